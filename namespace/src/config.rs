@@ -1,4 +1,4 @@
-//! Every knob of the metadata service.
+//! The settings and limits of the namespace.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,195 +16,191 @@ pub const QUIESCE_LONGEST: Duration = Duration::from_secs(1);
 /// The pause after a quiesce is this many times its duration.
 pub const QUIESCE_REST: u32 = 10;
 
-/// A brick that waits for a lull has had one after so long.
+/// A brick that waits for a quiesce gets one within this time.
 pub const QUIESCED_WITHIN: Duration = QUIESCE_LONGEST.saturating_mul(QUIESCE_REST + 3);
 
-/// Memory of the database for changes that are not in sorted files yet, in bytes.
+/// The size of RocksDB's memtable, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// The default of [`Config::cache_bytes`].
 pub const BLOCK_CACHE_BYTES: usize = 32 << 20;
-/// Commands that wait for the log before callers wait themselves.
+/// The most commands that are queued for the log. Further callers block.
 pub const QUEUE_COMMANDS: usize = 4096;
-/// Most commands of one batch.
+/// The most commands in one batch.
 pub const BATCH_COMMANDS: usize = 1024;
-/// Most answers kept for one session; a caller that does not say what it has received is
-/// told to wait beyond that.
+/// The most replies that are stored for one session. A session that has not acknowledged them gets `Busy`.
 pub const ANSWERS_A_SESSION: usize = 8192;
-/// Most inodes freed by one command.
+/// The most inodes that one command frees.
 pub const RECLAIM_INODES: usize = 256;
-/// Most trims acknowledged by one command.
+/// The most truncations that one command acknowledges.
 pub const TRIM_ACKS: usize = 512;
-/// Trims under way at a time on one brick.
+/// The most truncations in flight on one brick.
 pub const TRIMS_A_BRICK: usize = 64;
-/// Files that stay and are cut at a time.
+/// The most files that are truncated at a time, not counting deleted ones.
 pub const CUT_FILES: usize = 64;
-/// Batches of cuts that bricks have missed, beside those.
+/// The most batches of missed truncations that are in flight besides those files.
 pub const CUT_BATCHES: usize = 2;
-/// Who waits for a cut says so no more often than this.
+/// A request that waits for a truncation queues the file again at this interval.
 pub const ASK_FOR_CUT: Duration = Duration::from_millis(250);
-/// Files in the queue of trims; those beyond are found by reading the records again.
+/// The most files in the truncation queue. A scan of the records finds the rest.
 pub const TRIM_QUEUE: usize = 65536;
-/// Chunks a brick is asked for at a time when those of no use are looked for.
+/// The page size of a brick's listing during garbage collection.
 pub const COLLECT_PAGE: u32 = 1024;
-/// Most chunks told by one command that are of no use.
+/// The most garbage chunks in one command.
 pub const COLLECT_CHUNKS: usize = 256;
-/// Problems a check tells at most.
+/// The most problems that a check reports.
 pub const CHECK_PROBLEMS: usize = 1000;
-/// Flaws of a phase that are mended after one look at everything, at most.
+/// The most inconsistencies of one phase that are repaired after one scan.
 pub const CHECK_FLAWS: usize = 4096;
 /// The inodes that a check has in memory at a time.
 pub const CHECK_PAGE: usize = 4096;
 /// The most entries in one page of the whole change journal.
 pub const JOURNAL_PAGE: usize = 1024;
-/// Flaws mended at a time.
+/// The most repairs in flight.
 pub const REPAIRS_AT_ONCE: usize = 64;
-/// Files one page of a check gives at most.
+/// The most files in one page of a check.
 pub const CHECK_FILES: u32 = 4096;
-/// Bytes of paths in one answer, unless the first is longer.
+/// The most bytes of paths in one reply. The first path may exceed it.
 pub const PATHS_BYTES: usize = 256 << 10;
-/// Locks of a kind on one file.
+/// The most locks of one kind on one file.
 pub const LOCKS_A_FILE: usize = 4096;
-/// Longest wait for a lock in one call, in milliseconds.
+/// The longest wait for a lock in one request, in milliseconds.
 pub const LOCK_WAIT_MS: u32 = 30_000;
-/// Entries of the change journal beyond this number are dropped, where the administrator has not said otherwise: some
-/// 100 MiB.
+/// The default limit on the entries of the change journal. They take about 100 MiB.
 pub const JOURNAL_ENTRIES: u64 = 1 << 20;
-/// Most that the administrator may say: indexes stay far from their end.
+/// The highest limit that the administrator may set. It keeps the indexes far from overflowing.
 pub const JOURNAL_ENTRIES_MOST: u64 = 1 << 32;
-/// Entries of the change journal older than this are dropped, where the administrator has not said otherwise, in
-/// seconds: 30 days.
+/// The default limit on the age of the change journal's entries, in seconds.
 pub const JOURNAL_AGE_S: u64 = 30 * 86_400;
-/// Entries of the change journal in one answer.
+/// The most entries of the change journal in one reply to a watch.
 pub const WATCH_ENTRIES: u32 = 256;
-/// Longest wait for a change in one call, in milliseconds.
+/// The longest wait for a change event in one request, in milliseconds.
 pub const WATCH_WAIT_MS: u32 = 30_000;
-/// Calls that wait for changes and are woken by them; those beyond look again every now and then.
+/// The most watch requests that a change wakes. Further requests poll.
 pub const WATCHES: usize = 65_536;
-/// How often calls beyond [`WATCHES`] look, in milliseconds.
+/// The polling interval of requests beyond [`WATCHES`], in milliseconds.
 pub const WATCH_LOOK_MS: u64 = 250;
-/// Directories that say what becomes of files without a name, at a time.
+/// The most directories with a trash rule.
 pub const TRASHES: usize = 4096;
-/// Directories between a file and the one that has the trash: below more of them, files are not kept.
+/// The most directory levels between a file and its trash rule. A deeper file is deleted and not moved to the trash.
 pub const TRASH_DEPTH: usize = 4096;
-/// Names in the trash that are removed by one command.
+/// The most entries that one command removes from the trash.
 pub const DISCARD_NAMES: usize = 256;
-/// Join tokens there may be at a time.
+/// The most join tokens that exist at a time.
 pub const TOKENS: usize = 10_000;
-/// Longest life of a join token, in seconds: a year.
+/// The longest lifetime of a join token, in seconds.
 pub const TOKEN_TTL_MOST_S: u32 = 366 * 86_400;
-/// Most uses of one join token.
+/// The most uses of one join token.
 pub const TOKEN_USES_MOST: u32 = 100_000;
-/// How long it is remembered of a join token that it has expired, in seconds.
+/// How long the record of an expired join token is retained, in seconds.
 pub const TOKEN_KEPT_S: i64 = 86_400;
-/// Longest wait of a call for a newer map, in milliseconds.
+/// The longest wait for a newer map in one request, in milliseconds.
 pub const MAP_WAIT_MS: u32 = 30_000;
 
-/// Knobs of one member of the metadata service.
+/// The settings of one namespace server.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Its directory.
+    /// The data directory.
     pub dir: PathBuf,
-    /// Where it listens.
+    /// The address to listen at.
     pub listen: Endpoint,
-    /// Replicas of new chains, where the cluster is new. 1 to 3, default 2.
+    /// The number of replicas in each chain of a new cluster, from 1 to 3. Default 2.
     pub replicas: u8,
-    /// Bricks that must have come up before chains are made of them, where the cluster is new.
-    /// Default 0: as many as there are replicas, on different machines.
+    /// The number of bricks that must register before a new cluster builds its chains. The default of 0 means one
+    /// brick for each replica, on different machines.
     pub birth_bricks: u32,
     /// The size of the database's block cache. Default 32 MiB.
     pub cache_bytes: usize,
-    /// A session that is not renewed for this long ends when somebody needs what it has. Default 12 s.
+    /// A session that is not renewed for this long is evicted when another one needs what it holds. Default 12 s.
     pub session_ttl: Duration,
-    /// Sessions are asked to renew this often. Default 3 s.
+    /// The interval at which clients are asked to renew their sessions. Default 3 s.
     pub session_renew: Duration,
-    /// The same of sessions of class `ha`. Default 5 s.
+    /// [`Config::session_ttl`] for sessions of class `ha`. Default 5 s.
     pub ha_session_ttl: Duration,
-    /// The same of sessions of class `ha`. Default 1 s.
+    /// [`Config::session_renew`] for sessions of class `ha`. Default 1 s.
     pub ha_session_renew: Duration,
-    /// A session that nobody hears is ended after this time though nobody needs what it has. Default 24 h.
+    /// A session that is not renewed for this long is evicted even if it blocks no other. Default 24 h.
     pub session_keep: Duration,
-    /// A mount has this long to bring what was written under a lock that was broken to the bricks, and to give it up, before its
-    /// session is ended. Default 3 s.
+    /// The time in which a mount must flush the writes under a broken lock and release the lock. Its session is
+    /// evicted afterwards. Default 3 s.
     pub recall_grace: Duration,
-    /// A brick is dead when not heard for this long. It stops serving by itself earlier: the
-    /// heartbeats of one that does not are refused. Default: [`BrickTiming`]'s, 2.5 s.
+    /// A brick without a heartbeat for this long is dead. A brick must stop serving sooner by itself, and the leader
+    /// rejects the heartbeats of one that would not. The default is [`BrickTiming`]'s, 2.5 s.
     pub brick_dead_after: Duration,
-    /// Longest wait for an address to refuse or take a connection, when the connection of a
-    /// brick's heartbeats has ended. Default 200 ms.
+    /// The timeout of the probe that connects to a brick after its heartbeat connection has closed. Default 200 ms.
     pub probe_timeout: Duration,
-    /// How often a brick is asked for a sign of life of which others say that they get none. Default 500 ms.
+    /// The interval at which the leader probes a brick that others report as unreachable. Default 500 ms.
     pub ask_every: Duration,
-    /// How often it is looked whether members of chains are to be moved. Default 500 ms.
+    /// The interval at which the planner checks whether replicas must move. Default 500 ms.
     pub plan_every: Duration,
-    /// Bricks have this long to be heard after the service starts. Default 5 s.
+    /// The time in which bricks must send their first heartbeat to a new leader. Default 5 s.
     pub brick_grace: Duration,
-    /// How often deadlines of bricks and sessions are looked at. Default 100 ms.
+    /// The interval at which the deadlines of bricks and sessions are checked. Default 100 ms.
     pub tick: Duration,
-    /// A tick this late means that this process stood still: deadlines are moved by the
-    /// lateness instead of declaring everybody dead. Default 1 s.
+    /// A tick that is this late means that the process stalled. The leader then extends all deadlines by the delay,
+    /// so that it does not declare every brick and session dead. Default 1 s.
     pub stall: Duration,
-    /// Longest wait for a brick that comes up to answer at its address. Default 1 s.
+    /// The time in which a registering brick must reply at its own address. Default 1 s.
     pub call_back: Duration,
-    /// Longest time one trim may take on a brick. Default 5 s.
+    /// The timeout of one truncation request to a brick. Default 5 s.
     pub trim_timeout: Duration,
-    /// Removed files wait so long for a brick that is far behind with its cuts or is to enter chains, and comes no further. Default 13 s.
+    /// How long the freeing of deleted files waits for a brick that makes no progress with its pending truncations,
+    /// if it has many of them or waits to join chains. Default 13 s.
     pub freeing_patience: Duration,
-    /// Longest time a call waits for trims before it is told to try again, shorter than clients wait for an answer. Default 8 s.
+    /// How long a request waits for truncations before the client is asked to retry. It is shorter than the clients'
+    /// timeout. Default 8 s.
     pub trim_wait: Duration,
-    /// How often orphans and trims nobody spoke of are looked for. Default 2 s.
+    /// The interval of the scans for orphans and pending truncations that no command has announced. Default 2 s.
     pub sweep: Duration,
-    /// How often chunks that are of no use are looked for on all bricks; more often after a
-    /// start and when a brick came up, from `sweep` on by doubling. Default 1 h.
+    /// The interval of garbage collection on all bricks. After a start or a brick's registration, the interval begins
+    /// at `sweep` and doubles up to this value. Default 1 h.
     pub collect: Duration,
-    /// Longest time a brick may take to list a page of chunks. Default 5 s.
+    /// The time in which a brick must list one page of chunks. Default 5 s.
     pub list_timeout: Duration,
-    /// Longest wait of a registering brick for a sign of life of the others of its chains.
-    /// Default 10 s.
+    /// How long a registration waits for a sign of life from the brick's peers in its chains. Default 10 s.
     pub register_wait: Duration,
-    /// How long one call waits for a check. Default 20 s.
+    /// How long one request waits for a check. Default 20 s.
     pub check_wait: Duration,
-    /// What certifies those who join. Default none: nobody can join.
+    /// The authority that issues credentials to joining nodes. Without one, which is the default, no node can join.
     pub authority: Option<Arc<Authority>>,
-    /// How often expired join tokens are looked for. Default 5 s.
+    /// The interval of the scan for expired join tokens. Default 5 s.
     pub token_sweep: Duration,
-    /// Added to the machine's clock where join tokens expire and removed files go, in seconds; tests set clocks
-    /// with it. Default 0.
+    /// Seconds that are added to the system clock for the expiry of join tokens and of the trash. Only tests set it.
     pub clock_offset_s: i64,
-    /// The member that this is. Default none: it is alone, and will be.
+    /// The server's identity in Raft. Without one, which is the default, it runs alone and no other server can join.
     pub member: Option<MemberConfig>,
 }
 
-/// One of several members, or one that others may join.
+/// The settings of a server that runs Raft, with other servers or until they join.
 #[derive(Clone)]
 pub struct MemberConfig {
-    /// Its number, for good: see [`MemberId`].
+    /// The server's permanent id.
     pub id: MemberId,
-    /// Where the others and all callers reach it.
+    /// The address at which other servers and all clients reach it.
     pub endpoint: Endpoint,
-    /// It is the first one, and its state is the one that the log goes on from.
+    /// Whether this is the first server. The log starts from the founder's state.
     pub founder: bool,
-    /// How it keeps in touch.
+    /// The timeouts and log limits of Raft.
     pub timing: Timing,
-    /// What its log is written to.
+    /// The disk that stores the log.
     pub disk: Arc<dyn Disk>,
 }
 
 impl std::fmt::Debug for MemberConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { id, endpoint, founder, timing, .. } = self;
-        write!(f, "MemberConfig {{ id: {id:016x}, endpoint: {endpoint}, founder: {founder}, {timing:?} }}")
+        write!(f, "ServerConfig {{ id: {id:016x}, endpoint: {endpoint}, founder: {founder}, {timing:?} }}")
     }
 }
 
 impl MemberConfig {
-    /// A member with the default timing, on the disk of its directory.
+    /// A server with the default timing and the real disk.
     pub fn new(id: MemberId, endpoint: Endpoint, founder: bool) -> Self {
         Self { id, endpoint, founder, timing: Timing::default(), disk: Arc::new(RealDisk) }
     }
 }
 
 impl Config {
-    /// The defaults, for a directory and an address.
+    /// The default settings for a directory and an address.
     pub fn new(dir: impl Into<PathBuf>, listen: Endpoint) -> Self {
         Self {
             dir: dir.into(),
@@ -241,28 +237,28 @@ impl Config {
         }
     }
 
-    /// How long sessions live without being heard.
+    /// The times to live of both session classes.
     pub fn session_ttls(&self) -> Ttls {
         Ttls { standard: self.session_ttl, ha: self.ha_session_ttl }
     }
 }
 
-/// How a member keeps in touch.
+/// The timeouts and log limits of Raft.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// The leader says that it leads this often. Default 100 ms.
+    /// The interval of the leader's heartbeats. Default 100 ms.
     pub heartbeat: Duration,
-    /// Silence of the leader before a member wants to lead itself: at least this long beyond
-    /// `election_most`. Default 400 ms.
+    /// The lower bound of the election timeout. A follower starts an election when the leader has been silent for
+    /// `election_max` plus this timeout. Default 400 ms.
     pub election_least: Duration,
-    /// At most so long beyond itself; also how long a leader may count on a majority's answer.
+    /// The upper bound of the election timeout. It is also how long a leader may rely on a quorum's acknowledgement.
     /// Default 700 ms.
     pub election_most: Duration,
-    /// Entries after which a snapshot is made. Default 50,000.
+    /// The number of entries between two snapshots. Default 50,000.
     pub snapshot_every: u64,
-    /// Entries kept behind a snapshot for members that are a little behind. Default 10,000.
+    /// The number of entries that are retained before a snapshot, for servers that lag a little. Default 10,000.
     pub keep_entries: u64,
-    /// Bytes of entries at which half of them are cut away, however few they are. Default 256 MiB.
+    /// A log that exceeds this size is compacted to half of it, however few entries it has. Default 256 MiB.
     pub most_log_bytes: u64,
 }
 
@@ -279,16 +275,16 @@ impl Default for Timing {
     }
 }
 
-/// Names a member for good: a random number, made with its directory. One that lost its directory is
-/// another member, since it may have promised things that it knows nothing of.
+/// The permanent id of a server: a random number that is created with its directory. A server that has lost its
+/// directory needs a new id, because it has forgotten its votes and acknowledgements.
 pub type MemberId = u64;
 
-/// How long sessions live without being heard.
+/// How long sessions live without a renewal.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ttls {
-    /// Of the standard class.
+    /// The time to live of the standard class.
     pub standard: Duration,
-    /// Of class `ha`.
+    /// The time to live of class `ha`.
     pub ha: Duration,
 }
 

@@ -1,25 +1,25 @@
-//! The few things the log asks of a disk, so that tests can have one that is full or breaks.
+//! The disk operations of the log. They are a trait so that tests can inject a full or failing disk.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// A disk. Errors are final: what was written before one may or may not be there.
+/// A disk. An error is final: earlier writes may or may not have reached the disk.
 pub trait Disk: Send + Sync + 'static {
-    /// Writes all bytes at an offset, in bytes.
+    /// Writes all of `bytes` at `offset`.
     ///
     /// # Errors
-    /// If they cannot all be written.
+    /// The bytes cannot all be written.
     fn write(&self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Returns when everything written to the file is durable.
     ///
     /// # Errors
-    /// If it is not.
+    /// The flush failed.
     fn sync(&self, file: &File) -> io::Result<()>;
 }
 
-/// The operating system's.
+/// The operating system's files.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 

@@ -1,4 +1,4 @@
-//! Why the metadata service cannot do its work, and what of it a caller hears.
+//! The errors of a namespace server, the advice for each, and the status that a client receives.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -7,11 +7,11 @@ use wire::id::ClusterId;
 use wire::net::NetError;
 use wire::status::Status;
 
-/// What to do about a journal that lacks something.
-pub const JOURNAL_ADVICE: &str = "remove this member and have an empty directory join in its place; where it is the only one, put its backup back, or go \
-                      on with what is left: `brickyard namespace recover`";
+/// The advice for a journal that has lost records.
+pub const JOURNAL_ADVICE: &str = "remove this server and add a new one with an empty directory; if it is the only server, \
+    restore its backup, or continue with the rest of the log: `brickyard namespace recover`";
 
-/// A failure of the service itself; what a rule of the filesystem forbids is a [`Status`].
+/// A failure of the server itself. A request that breaks a rule of the filesystem gets a [`Status`] instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The directory belongs to another cluster.
@@ -19,44 +19,44 @@ pub enum Error {
     OtherCluster {
         /// The directory.
         dir: PathBuf,
-        /// Its cluster.
+        /// The cluster that it belongs to.
         found: ClusterId,
         /// The cluster of this program's credential.
         expected: ClusterId,
     },
-    /// The directory was written by a later program.
-    #[error("{} is of format {found}, and this program knows formats up to {known}; use a newer one", dir.display())]
+    /// A newer version wrote the directory.
+    #[error("{} has format {found}, and this program reads formats up to {known}; use a newer one", dir.display())]
     NewerFormat {
         /// The directory.
         dir: PathBuf,
         /// Its format.
         found: u32,
-        /// The latest format known here.
+        /// The newest format that this program reads.
         known: u32,
     },
-    /// The directory is something else.
+    /// The directory does not hold a complete namespace.
     #[error("{} is not a namespace directory: {detail}", dir.display())]
     NotNamespace {
         /// The directory.
         dir: PathBuf,
-        /// Why.
+        /// The reason.
         detail: String,
     },
-    /// The state lacks what was durable in it.
+    /// The database has lost changes that were durable.
     #[error(
-        "the end of the namespace's state is lost: it ends with change {last}, and had {had}; put its backup back, or, to go on with what \
-         is left, remove {}",
+        "the namespace's state has lost its end: it ends with change {last}, but change {had} was durable; restore its \
+         backup, or, to continue with the remaining state, remove {}",
         note.display()
     )]
     LostEnd {
-        /// Where it is noted.
+        /// The file that holds the high-water mark.
         note: PathBuf,
-        /// The number of the last change that is there.
+        /// The number of the last change in the database.
         last: u64,
-        /// The number of the last one that was.
+        /// The number of the last change that was durable.
         had: u64,
     },
-    /// Another process has the directory.
+    /// Another process has the directory open.
     #[error("{} is in use by another process", dir.display())]
     InUse {
         /// The directory.
@@ -65,15 +65,15 @@ pub enum Error {
     /// A file could not be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
     /// The database failed.
     #[error("database: {0}")]
     Db(#[from] rocksdb::Error),
-    /// A record is not what it must be.
+    /// A record is missing or invalid.
     #[error("record {key}: {detail}")]
     Corrupt {
         /// Its key.
@@ -84,25 +84,25 @@ pub enum Error {
     /// A record could not be encoded.
     #[error("encoding a record: {detail}")]
     Encode {
-        /// Why.
+        /// The cause.
         detail: String,
     },
     /// The thread that applies commands could not be started.
     #[error("starting a thread: {0}")]
     Thread(std::io::Error),
-    /// The directory is that of one of several members.
-    #[error("{} is that of a member of several: its state is not whole without the others", dir.display())]
+    /// The directory has a Raft log, but the settings have no Raft identity.
+    #[error("{} belongs to a replicated namespace: its state is incomplete without the other servers", dir.display())]
     NeedsMembers {
         /// The directory.
         dir: PathBuf,
     },
-    /// The log of several members could not be started.
+    /// The replicated log could not be started.
     #[error("the namespace's log: {0}")]
     Log(String),
     /// The log on this disk cannot be used.
     #[error("the namespace's log: {0}")]
     Journal(#[from] JournalError),
-    /// Nobody waits for the result of a long read any more.
+    /// No client waits for the result of the check any more.
     #[error("the check was abandoned")]
     Abandoned,
     /// The service cannot listen.
@@ -110,50 +110,51 @@ pub enum Error {
     Net(#[from] NetError),
 }
 
-/// Where the state is damaged.
-const MEND: &str = "if it is damaged, put its backup back; one of several members is removed instead, and an empty directory joins in its place";
-/// Where its disk is full.
-const MAKE_ROOM: &str = "make room on its disk";
+/// The advice for a damaged state.
+const RESTORE: &str = "if it is damaged, restore its backup; if there are other servers, remove this one instead and add \
+    a new one with an empty directory";
+/// The advice for a full disk.
+const FREE_SPACE: &str = "free space on its disk";
 
-/// What to do about a file that can't be read or written.
-fn about_file(why: &io::Error) -> &'static str {
-    match why.kind() {
-        ErrorKind::PermissionDenied => "run it as the user whom the directory belongs to, or as root",
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => MAKE_ROOM,
+/// The advice for a file that cannot be read or written.
+fn io_advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        ErrorKind::PermissionDenied => "run it as the owner of the directory, or as root",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => FREE_SPACE,
         ErrorKind::ReadOnlyFilesystem => {
-            "the kernel has turned its disk read-only, or it was mounted so: look at the kernel's log, check the disk, and mount it again"
+            "its disk is mounted read-only, perhaps after an error: read the kernel's log, check the disk, and mount it again"
         }
-        _ => MEND,
+        _ => RESTORE,
     }
 }
 
 impl Error {
-    /// What is to be done where a directory can't be opened, if the message does not say so itself
+    /// The advice for a directory that cannot be opened, unless the message includes it
     /// (`every_refusal_of_a_directory_says_what_to_do`).
     pub fn advice(&self) -> Option<&'static str> {
         match self {
-            Error::Db(_) | Error::Log(_) if self.to_string().contains("No space left") => Some(MAKE_ROOM),
-            Error::Db(_) | Error::Corrupt { .. } | Error::Log(_) => Some(MEND),
+            Error::Db(_) | Error::Log(_) if self.to_string().contains("No space left") => Some(FREE_SPACE),
+            Error::Db(_) | Error::Corrupt { .. } | Error::Log(_) => Some(RESTORE),
             Error::Io { source, .. } | Error::Journal(JournalError::Io { source, .. }) => {
-                Some(about_file(source))
+                Some(io_advice(source))
             }
             Error::Journal(JournalError::Refused { detail, .. }) => {
-                (!detail.contains(JOURNAL_ADVICE)).then_some(MEND)
+                (!detail.contains(JOURNAL_ADVICE)).then_some(RESTORE)
             }
-            // Of a member whose log is gone it says more.
+            // The message for a missing log includes its own advice.
             Error::NotNamespace { detail, .. } if detail.contains("backup") => None,
             Error::NotNamespace { .. } => {
-                Some("give the directory that `brickyard init` made, or put its backup back")
+                Some("give the directory that `brickyard init` created, or restore its backup")
             }
             Error::OtherCluster { .. } => {
-                Some("put this cluster's directory there, or look whether the right disk is mounted")
+                Some("put this cluster's directory there, or check that the right disk is mounted")
             }
             Error::InUse { .. } => Some("stop that one first"),
             Error::NeedsMembers { .. } => Some(
-                "start it with `brickyard namespace --dir`, or have it go on alone with `brickyard namespace recover`",
+                "start it with `brickyard namespace --dir`, or make it the only server with `brickyard namespace recover`",
             ),
             Error::Thread(_) => {
-                Some("the system gives no more threads: raise the limit (TasksMax, ulimit -u)")
+                Some("the system allows no more threads: raise the limit (TasksMax, ulimit -u)")
             }
             Error::NewerFormat { .. }
             | Error::LostEnd { .. }
@@ -165,7 +166,7 @@ impl Error {
 }
 
 impl From<&Error> for Status {
-    /// What a caller hears: it is this disk that failed, and the caller can't mend it.
+    /// A client cannot repair any of these errors, so it sees them all as a failure of the server's disk.
     fn from(_: &Error) -> Status {
         Status::DiskFailed
     }
@@ -177,15 +178,15 @@ pub enum JournalError {
     /// The disk failed.
     #[error("{}: {source}", path.display())]
     Io {
-        /// File or directory.
+        /// The file or directory.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// It is somebody else's, or damaged. It is left as it is.
+    /// The journal is damaged, or belongs to another server. It is left unchanged.
     #[error("{}: {detail}", path.display())]
     Refused {
-        /// File.
+        /// The file or directory.
         path: PathBuf,
         /// What is wrong.
         detail: String,

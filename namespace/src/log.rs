@@ -10,55 +10,56 @@ use wire::status::Status;
 
 use crate::command::{Answer, Command, LogIndex};
 
-/// A command that was carried out, or refused by a rule.
+/// A committed command, which was either applied or rejected by a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed {
-    /// Its place in the log. What was answered before it was proposed has a smaller one.
+    /// Its position in the log. Every command that was acknowledged before this one was proposed has a lower one.
     pub index: LogIndex,
-    /// What it gave.
+    /// Its result.
     pub answer: Answer,
 }
 
-/// Who puts commands in order.
+/// Which server leads, as this one knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leadership {
-    /// This member, in this term: no other member leads in it.
+    /// This server leads. A term has only one leader.
     Leading {
-        /// Grows from leader to leader.
+        /// The Raft term, which grows with each new leader.
         term: u64,
     },
-    /// Another one, or nobody knows.
+    /// Another server leads, or the leader is unknown.
     Following {
-        /// Where the leader is.
+        /// The leader's address.
         leader: Option<Endpoint>,
     },
 }
 
-/// Puts commands in order.
+/// Orders commands, makes them durable and applies them.
 pub trait Log: Send + Sync + 'static {
-    /// Proposes a command and gives its answer once its effects are durable and visible to
-    /// reads. A dropped future does not take the command back.
+    /// Proposes a command, and returns its result once its effects are durable and visible to reads. Dropping the
+    /// future does not cancel the command.
     ///
     /// # Errors
-    /// If it is not known to have been carried out: it may be, later. A call of a session can be
-    /// proposed again, to whoever leads, and has its one answer then.
+    /// The outcome is unknown: the command may still be applied. A session's request can be proposed again to any
+    /// leader, and is applied only once.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Placed, Status>>;
 
-    /// Returns when reads see everything that was answered before the call, by whichever member.
+    /// Returns when reads see every command that any server acknowledged before this call.
     ///
     /// # Errors
-    /// If this member does not lead.
+    /// This server does not lead.
     fn read_barrier(&self) -> BoxFuture<'_, Result<(), Status>>;
 
-    /// As [`Log::read_barrier`], and mostly at once: it relies on clocks that go equally fast, within a tenth.
+    /// Like [`Log::read_barrier`], but usually returns at once. It assumes that the servers' clock rates differ by less
+    /// than a tenth.
     ///
     /// # Errors
-    /// If this member does not lead.
+    /// This server does not lead.
     fn read_lease(&self) -> BoxFuture<'_, Result<(), Status>> {
         self.read_barrier()
     }
 
-    /// Who leads, as this member knows.
+    /// Watches which server leads.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// The namespace servers as this one knows them, or `None` if the log is not replicated.
@@ -66,7 +67,8 @@ pub trait Log: Send + Sync + 'static {
         None
     }
 
-    /// Stops this server, which can no longer read its state, if the others can continue without it. Returns whether they can.
+    /// Stops this server, which can no longer read its state, if the others can continue without it. Returns whether
+    /// they can.
     fn leave_to_others(&self) -> bool {
         false
     }

@@ -1,9 +1,9 @@
-//! What the service has done, as plain numbers.
+//! The counters of one namespace server.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Counters since the start. They only grow, except where said.
+/// The counters since the server started. They only grow.
 #[derive(Debug, Default)]
 pub struct Metrics {
     commands: AtomicU64,
@@ -23,38 +23,38 @@ pub struct Metrics {
     changes_told: AtomicU64,
 }
 
-/// A moment of [`Metrics`].
+/// The values of [`Metrics`] at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Snapshot {
     /// Commands applied.
     pub commands: u64,
-    /// Batches they were applied in: flushes of the disk.
+    /// Batches applied.
     pub batches: u64,
-    /// Commands of the largest batch.
+    /// Commands in the largest batch.
     pub largest_batch: u64,
-    /// Time spent in applying and flushing, in microseconds.
+    /// Time spent applying and flushing, in microseconds.
     pub apply_us: u64,
     /// Longest time for one batch, in microseconds.
     pub slowest_apply_us: u64,
-    /// Calls answered by reading alone.
+    /// Requests served without a command.
     pub reads: u64,
-    /// Trims bricks have acknowledged.
+    /// Truncations that bricks have acknowledged.
     pub trims_done: u64,
-    /// Trims that failed and are tried again.
+    /// Truncations that failed and are retried.
     pub trims_failed: u64,
     /// Inodes freed.
     pub reclaimed: u64,
-    /// Files that were cut because chunks of no use were found.
+    /// Files that were truncated because garbage chunks were found.
     pub collected: u64,
-    /// Sessions that were not renewed.
+    /// Sessions evicted because they were not renewed.
     pub sessions_expired: u64,
     /// Bricks declared dead.
     pub bricks_died: u64,
     /// Times a brick joined or left a chain for repair, drain or rebalancing.
     pub members_moved: u64,
-    /// Times a brick's address was looked at since its connection had ended.
+    /// Probes of a brick's address after its connection had closed.
     pub probes: u64,
-    /// Entries of the change journal told to those who watch directories.
+    /// Change events sent to watchers.
     pub changes_told: u64,
 }
 
@@ -111,11 +111,11 @@ impl Metrics {
         add(&self.probes, 1);
     }
 
-    pub(crate) fn moved(&self, members: u64) {
-        add(&self.members_moved, members);
+    pub(crate) fn moved(&self, replicas: u64) {
+        add(&self.members_moved, replicas);
     }
 
-    /// All numbers now.
+    /// The current values.
     pub fn snapshot(&self) -> Snapshot {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Snapshot {

@@ -1,4 +1,4 @@
-//! A batch in the making: changes over the state, each command all or nothing.
+//! The transaction that collects the changes of one batch on top of the state. Each command in it is atomic.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,12 +16,12 @@ use crate::error::Error;
 use crate::store::records::{Counters, Entry, Estates, Inode, Trashes, decode, encode};
 use crate::store::{Changes, Read, Visit, keys};
 
-/// Why a command stopped.
+/// Why a command failed.
 #[derive(Debug)]
 pub enum Fail {
-    /// A rule said no; that is its answer.
+    /// A rule rejected the command. The status is its result.
     Status(Status),
-    /// The state could not be read; no command can be applied any more.
+    /// The state could not be read. No further command can be applied.
     Store(Error),
 }
 
@@ -43,57 +43,57 @@ impl From<Error> for Fail {
     }
 }
 
-/// Result of a step of a command.
+/// The result of one step of a command.
 pub type Do<T> = Result<T, Fail>;
 
-/// A record of the state, if it is there.
+/// Reads and decodes a record, if it exists.
 ///
 /// # Errors
-/// If the disk fails or the record is not one.
+/// The disk fails, or the record is invalid.
 pub fn load<T: DeserializeOwned>(from: &(impl Read + ?Sized), key: &[u8]) -> Result<Option<T>, Error> {
     from.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
 }
 
-/// What a key had in a batch: nothing, or a value or a deletion.
-type Before = Option<Option<Vec<u8>>>;
+/// The earlier change of a key in the batch: `None` if there was none, otherwise a deletion or a value.
+type PriorChange = Option<Option<Vec<u8>>>;
 
-/// Records of an inode before a command.
+/// The encoded records of an inode before a command.
 pub struct Former {
     /// The inode.
     pub inode: Option<Vec<u8>>,
-    /// Where its newest name was.
+    /// The back link of its newest name.
     pub place: Option<Vec<u8>>,
 }
 
-/// A batch in the making over `base`.
+/// The uncommitted changes of a batch, on top of `base`.
 pub struct Txn<'a> {
     base: &'a dyn Read,
     changes: Changes,
-    /// What to put back if the command at work fails: a key and what was in `changes`.
-    undo: Vec<(Vec<u8>, Before)>,
-    /// The present of the command at work.
+    /// The undo log of the current command: each key that it wrote, with the key's earlier entry in `changes`.
+    undo: Vec<(Vec<u8>, PriorChange)>,
+    /// The time of the current command.
     pub at: Timestamp,
-    /// Numbers given out, and numbers of things.
+    /// The next ids, and the object counts.
     pub counters: Counters,
-    /// What the change journal holds.
+    /// The bounds and limits of the change journal.
     pub journal: Journal,
-    /// The map as changed so far.
+    /// The cluster map, with the changes of this batch.
     pub map: Arc<ClusterMap>,
-    /// What becomes of files that lose their last name.
+    /// The trash rules.
     pub trashes: Arc<Trashes>,
-    /// Directories that belong to one session each.
+    /// The directory delegations.
     pub estates: Arc<Estates>,
-    /// Those of them that others need; also by commands that were refused for that.
+    /// The delegations to recall. A rejected command adds to it too.
     pub wanted: Vec<Ino>,
-    /// The number that the next inode gets, if it is not the next one.
+    /// A reserved number that the next inode gets, in place of the counter's.
     pub given: Option<Ino>,
-    /// The command at work changed the map.
+    /// Whether the current command has changed the map.
     map_changed: bool,
-    /// What others should look at.
+    /// The effects on the leader state.
     pub effects: Effects,
 }
 
-/// A point in a batch to go back to.
+/// The in-memory state before a command, for [`Txn::revert`].
 pub struct Mark {
     counters: Counters,
     journal: Journal,
@@ -144,10 +144,10 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// A step of a command: where a rule refuses it nothing of it is done, and the command goes on.
+    /// Runs one step of a command. If a rule rejects the step, only the step is undone and the command continues.
     ///
     /// # Errors
-    /// If the state can't be read.
+    /// The state cannot be read.
     pub fn step<T>(&mut self, work: impl FnOnce(&mut Self) -> Do<T>) -> Do<Result<T, Status>> {
         let done = self.undo.len();
         let (counters, journal, trashes) = (self.counters.clone(), self.journal, self.trashes.clone());
@@ -158,7 +158,7 @@ impl<'a> Txn<'a> {
             Ok(result) => Ok(Ok(result)),
             Err(Fail::Status(status)) => {
                 self.undo_from(done);
-                // What others should look at is only a hint, and may stay.
+                // The effects are only hints, so they need not be undone.
                 (self.counters, self.journal, self.trashes) = (counters, journal, trashes);
                 (self.map, self.map_changed, self.estates) = (map, map_changed, estates);
                 Ok(Err(status))
@@ -167,12 +167,12 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// Ends a command that was carried out, for this session.
-    pub fn keep(&mut self, mark: Mark, who: Option<SessionId>) {
-        let touched: Vec<_> = self.changed().map(|ino| (ino, who)).collect();
+    /// Commits the current command to the batch. `session` is the session that sent it.
+    pub fn keep(&mut self, savepoint: Mark, session: Option<SessionId>) {
+        let touched: Vec<_> = self.changed().map(|ino| (ino, session)).collect();
         self.effects.touched.extend(touched);
         self.undo.clear();
-        let new = std::mem::replace(&mut self.effects, mark.effects);
+        let new = std::mem::replace(&mut self.effects, savepoint.effects);
         self.effects.trims.extend(new.trims);
         self.effects.trimmed |= new.trimmed;
         self.effects.orphans |= new.orphans;
@@ -189,18 +189,18 @@ impl<'a> Txn<'a> {
         self.effects.lost.extend(new.lost);
     }
 
-    /// Takes back all that the command at work did.
-    pub fn revert(&mut self, mark: Mark) {
+    /// Undoes the current command.
+    pub fn revert(&mut self, savepoint: Mark) {
         self.undo_from(0);
-        self.counters = mark.counters;
-        self.journal = mark.journal;
-        self.map = mark.map;
-        self.trashes = mark.trashes;
-        self.estates = mark.estates;
-        self.effects = mark.effects;
+        self.counters = savepoint.counters;
+        self.journal = savepoint.journal;
+        self.map = savepoint.map;
+        self.trashes = savepoint.trashes;
+        self.estates = savepoint.estates;
+        self.effects = savepoint.effects;
     }
 
-    /// Takes back what the command at work has written since there were so many changes.
+    /// Undoes the writes from position `first` of the undo log on.
     fn undo_from(&mut self, first: usize) {
         for (key, before) in self.undo.split_off(first).into_iter().rev() {
             match before {
@@ -210,7 +210,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// The changes of all commands kept.
+    /// The changes and effects of all committed commands.
     pub fn into_changes(mut self) -> (Changes, Effects) {
         self.effects.wanted = self.wanted;
         (self.changes, self.effects)
@@ -222,19 +222,20 @@ impl<'a> Txn<'a> {
         self.undo.push((key, before));
     }
 
-    /// Inodes that the command at work has changed, or names in them; some more than once.
+    /// The inodes whose record or entries the current command has changed. An inode may appear more than once.
     pub fn changed(&self) -> impl Iterator<Item = Ino> {
-        let is_one = |key: &[u8]| matches!(key.first(), Some(b'D' | b'I'));
-        self.undo.iter().filter(move |(key, _)| is_one(key)).filter_map(|(key, _)| keys::first(key).map(Ino))
+        let is_inode_or_entry = |key: &[u8]| matches!(key.first(), Some(b'D' | b'I'));
+        let changed = self.undo.iter().filter(move |(key, _)| is_inode_or_entry(key));
+        changed.filter_map(|(key, _)| keys::first(key).map(Ino))
     }
 
-    /// Inodes that the command at work has changed, or where their newest names are: with both records as they were before.
+    /// The inodes whose record or newest back link the current command has changed, with both records as they were.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     pub fn touched(&self) -> Result<BTreeMap<Ino, Former>, Error> {
-        // What the batch had before the command, where that was first changed by it.
-        let mut found: BTreeMap<Ino, [Option<&Before>; 2]> = BTreeMap::new();
+        // Only the first undo entry of a key has its value from before the command.
+        let mut found: BTreeMap<Ino, [Option<&PriorChange>; 2]> = BTreeMap::new();
         for (key, before) in &self.undo {
             let record = match key.first() {
                 Some(b'I') => 0,
@@ -244,14 +245,14 @@ impl<'a> Txn<'a> {
             let ino = Ino(keys::first(key).unwrap_or_default());
             found.entry(ino).or_default()[record].get_or_insert(before);
         }
-        let had = |key: &[u8], before: Option<&Before>| match before {
+        let value_before = |key: &[u8], before: Option<&PriorChange>| match before {
             Some(Some(value)) => Ok(value.clone()),
             Some(None) => self.base.get(key),
             None => self.get(key),
         };
         let former = found.into_iter().map(|(ino, [inode, place])| {
-            let inode = had(&keys::inode(ino), inode)?;
-            let place = had(&keys::place(ino), place)?;
+            let inode = value_before(&keys::inode(ino), inode)?;
+            let place = value_before(&keys::place(ino), place)?;
             Ok((ino, Former { inode, place }))
         });
         former.collect()
@@ -269,15 +270,15 @@ impl<'a> Txn<'a> {
         self.set(key, None);
     }
 
-    /// Deletes the oldest record behind a prefix, if there are `most` of them; `at` says of when one is.
+    /// Deletes the oldest record under `prefix` if there are at least `max` records. `at` returns a record's time.
     pub fn make_room<T: DeserializeOwned>(
         &mut self,
         prefix: &[u8],
-        most: usize,
+        max: usize,
         at: impl Fn(T) -> Timestamp,
     ) -> Do<()> {
         let records = self.all(prefix)?;
-        if records.len() < most {
+        if records.len() < max {
             return Ok(());
         }
         let dated = records.into_iter().map(|(key, value)| Ok((at(decode(&key, &value)?), key)));
@@ -287,17 +288,17 @@ impl<'a> Txn<'a> {
         Ok(())
     }
 
-    /// A record, if it is there.
+    /// Reads a record, if it exists.
     pub fn load<T: DeserializeOwned>(&self, key: &[u8]) -> Do<Option<T>> {
         Ok(load(self, key)?)
     }
 
-    /// An inode; an old number is stale.
+    /// Reads an inode. A number without an inode is stale.
     pub fn inode(&self, ino: Ino) -> Do<Inode> {
         self.load(&keys::inode(ino))?.ok_or_else(|| FsError::Stale.into())
     }
 
-    /// A directory, with or without a name.
+    /// Reads a directory, which may have been removed.
     pub fn dir(&self, ino: Ino) -> Do<Inode> {
         let inode = self.inode(ino)?;
         match inode.kind {
@@ -306,7 +307,7 @@ impl<'a> Txn<'a> {
         }
     }
 
-    /// A directory that can get entries: a removed one, still open somewhere, can not.
+    /// Reads a directory that can get new entries. A removed directory that is still open cannot.
     pub fn live_dir(&self, ino: Ino) -> Do<Inode> {
         let inode = self.dir(ino)?;
         if inode.nlink == 0 { Err(FsError::NotFound.into()) } else { Ok(inode) }
@@ -317,12 +318,12 @@ impl<'a> Txn<'a> {
         self.put(keys::inode(ino), inode)
     }
 
-    /// What a name stands for, if anything.
+    /// Reads a directory entry, if it exists.
     pub fn entry(&self, parent: Ino, name: &Name) -> Do<Option<Entry>> {
         self.load(&keys::entry(parent, name))
     }
 
-    /// The map, to be changed: its epoch grows, once a command.
+    /// The map, for changing it. The first call in a command increments its epoch.
     pub fn change_map(&mut self) -> &mut ClusterMap {
         let map = Arc::make_mut(&mut self.map);
         if !self.map_changed {

@@ -23,7 +23,7 @@ const READY_LIMIT: Duration = Duration::from_secs(90);
 /// How long a clean stop may take.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// What only says that the machine was too busy to run us in time: no fault of the product.
-const BUSY_MACHINE: &str = "this process stood still";
+const BUSY_MACHINE: &str = "this process stalled";
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
 const AFTER_CRASH: [&str; 2] = ["unmounting a mount whose process has died", "unclean"];
 /// What master and agent may say in the moment by which they outlive their mount: that they will try later, and nothing else,

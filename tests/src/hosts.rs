@@ -30,7 +30,7 @@ const READY_LIMIT: Duration = Duration::from_secs(60);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 const LEADER_LIMIT: Duration = Duration::from_secs(120);
 /// What only says that the machine was too busy to run us in time: no fault of the product.
-const BUSY_MACHINE: &str = "this process stood still";
+const BUSY_MACHINE: &str = "this process stalled";
 
 /// A process of the product on a host.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! Checks the replicated state and repairs it while the filesystem is in use.
 //!
 //! [`scan`] reads one snapshot and lists its inconsistencies. The leader proposes a command for each of them, and
-//! [`replicated`] checks it again before it repairs it.
+//! [`replicated`] verifies that the inconsistency still exists before it repairs it.
 
 pub mod replicated;
 mod requests;

@@ -23,45 +23,45 @@ use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
 use crate::txn::{Do, Txn};
 
-/// Sessions they may have given, and locks: a thousand a second for seven weeks.
+/// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
 pub const LOST_SESSIONS: u64 = 1 << 32;
 
-/// See [`LOST_SESSIONS`]; locks come as fast as files.
+/// The number of lock generations that lost states may have issued. Locks can be taken as fast as files are created.
 pub const LOST_LOCKS: u64 = 1 << 44;
 
-/// Goes on with a map that bricks have seen and this state does not know. One that it knows changes nothing.
+/// Adopts a map that bricks have seen. A map that this state already knows changes nothing.
 pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
     let before = txn.map.clone();
     if newest.cluster != before.cluster || newest.verify().is_err() {
         return Err(Status::Malformed.into());
     }
-    let saw = MapMemory { epoch: newest.epoch, mark: MapMark::of(newest) };
-    if knows(txn, &before, saw)? {
+    let seen = MapMemory { epoch: newest.epoch, mark: MapMark::of(newest) };
+    if knows(txn, &before, seen)? {
         return Ok(Outcome::Done);
     }
-    let far = |number: u64, lost: u64| number.checked_add(lost).ok_or(Status::Malformed);
+    let skip = |number: u64, lost: u64| number.checked_add(lost).ok_or(Status::Malformed);
     let mut map = newest.clone();
-    map.epoch = MapEpoch(far(map.epoch.max(before.epoch).0, LOST_EPOCHS)?);
+    map.epoch = MapEpoch(skip(map.epoch.max(before.epoch).0, LOST_EPOCHS)?);
     for chain in map.chains.values_mut() {
         let known = before.chains.get(&chain.id).map_or(0, |known| known.epoch.0);
-        chain.epoch = ChainEpoch(far(chain.epoch.0.max(known), LOST_EPOCHS)?);
+        chain.epoch = ChainEpoch(skip(chain.epoch.0.max(known), LOST_EPOCHS)?);
     }
-    let lost = (txn.counters.next_session, far(txn.counters.next_session, LOST_SESSIONS)?);
+    let lost = (txn.counters.next_session, skip(txn.counters.next_session, LOST_SESSIONS)?);
     map.blocked.extend(&before.blocked);
     map.revoked.extend(&before.revoked);
     map.blocked.insert_all(SessionId(lost.0), SessionId(lost.1 - 1), map.epoch);
     txn.counters.next_session = lost.1;
-    let next = far(txn.counters.next_ino.max(newest.inodes_below), LOST_INODES)?;
+    let next = skip(txn.counters.next_ino.max(newest.inodes_below), LOST_INODES)?;
     inode_numbers::lose(txn, next)?;
     map.inodes_below = next + inode_numbers::BLOCK;
     let locks: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
-    txn.put(keys::LOCK_GENERATION.to_vec(), &LockGeneration(far(locks.0, LOST_LOCKS)?))?;
-    // The marks are those of maps that were not seen by those who go on.
+    txn.put(keys::LOCK_GENERATION.to_vec(), &LockGeneration(skip(locks.0, LOST_LOCKS)?))?;
+    // The fingerprints belong to a history that the bricks have not followed.
     for (key, _) in txn.all(keys::MARKS)? {
         txn.delete(key);
     }
     *txn.change_map() = map;
-    keep_wishes(txn, &before)?;
+    keep_desired_state(txn, &before)?;
     truncations::renew(txn)?;
     end_sessions(txn)?;
     let alive: Vec<_> = txn.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
@@ -71,27 +71,27 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// What was wanted stays wanted of the bricks that are there, and disks that were replaced since do not come back.
-fn keep_wishes(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
+/// Keeps the desired state of the bricks that still exist, and records the disks that the lost states replaced.
+fn keep_desired_state(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
     let map = txn.map.clone();
-    let mut wishes = desired_state::load(txn)?;
+    let mut desired = desired_state::load(txn)?;
     let above = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
-    wishes.next_brick = wishes.next_brick.max(above);
-    wishes.draining.retain(|brick| map.bricks.contains_key(brick));
-    desired_state::store(txn, &wishes)?;
+    desired.next_brick = desired.next_brick.max(above);
+    desired.draining.retain(|brick| map.bricks.contains_key(brick));
+    desired_state::store(txn, &desired)?;
     let mut former: BTreeSet<StoreId> = txn.load(keys::FORMER_STORES)?.unwrap_or_default();
     let replaced = before.bricks.values().filter(|was| {
         was.store != StoreId([0; 16]) && map.bricks.get(&was.id).is_some_and(|now| now.store != was.store)
     });
     former.extend(replaced.map(|was| was.store));
-    // A disk that is in its place now was let in.
+    // A disk that is in the adopted map has been admitted.
     former.retain(|store| map.bricks.values().all(|brick| brick.store != *store));
     txn.put(keys::FORMER_STORES.to_vec(), &former)?;
     txn.delete(keys::GIVEN_UP.to_vec());
     Ok(())
 }
 
-/// Sessions that have ended since are over here as well.
+/// Ends the sessions that the lost states ended.
 fn end_sessions(txn: &mut Txn<'_>) -> Do<()> {
     let map = txn.map.clone();
     for (key, value) in txn.all(b"S")? {

@@ -18,11 +18,11 @@ use crate::tree::replicated::{
 };
 use crate::txn::{Do, Txn};
 
-pub(super) fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome> {
+pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> Do<Outcome> {
     match op {
         Op::Fs(request) => {
-            let session = who.ok_or(Status::Malformed)?.session;
-            verb(txn, session, request).map(Outcome::Fs)
+            let session = caller.ok_or(Status::Malformed)?.session;
+            mutate(txn, session, request).map(Outcome::Fs)
         }
         Op::OpenSession { client, host, mount, sharing } => {
             let (client, host, mount, sharing) = (*client, host.clone(), mount.clone(), *sharing);
@@ -51,7 +51,7 @@ pub(super) fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome
             membership::register(txn, brick, stayed).map(|()| Outcome::Done)
         }
         Op::BrickDead { brick, boot } => membership::dead(txn, &[(*brick, *boot)]).map(|()| Outcome::Done),
-        Op::BricksDead(lives) => membership::dead(txn, lives).map(|()| Outcome::Done),
+        Op::BricksDead(incarnations) => membership::dead(txn, incarnations).map(|()| Outcome::Done),
         Op::SyncDone { chain, epoch, brick } => {
             membership::sync_done(txn, *chain, *epoch, *brick).map(|()| Outcome::Done)
         }
@@ -62,13 +62,13 @@ pub(super) fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome
         Op::ForgetTokens { now } => tokens::forget(txn, *now).map(|()| Outcome::Done),
         Op::Collect(chunks) => garbage::collect(txn, chunks).map(Outcome::Collected),
         Op::AddBrick(brick) => desired_state::add(txn, brick).map(Outcome::Added),
-        Op::DrainBrick { brick, drain } => desired_state::drain(txn, *brick, *drain).map(told),
-        Op::RemoveBrick { brick, force } => desired_state::remove(txn, *brick, *force).map(told),
+        Op::DrainBrick { brick, drain } => desired_state::drain(txn, *brick, *drain).map(brick_outcome),
+        Op::RemoveBrick { brick, force } => desired_state::remove(txn, *brick, *force).map(brick_outcome),
         Op::Rebalance { on } => desired_state::rebalance(txn, *on).map(|()| Outcome::Done),
         Op::Configure(change) => desired_state::configure(txn, change).map(|()| Outcome::Done),
         Op::Move(steps) => desired_state::take_steps(txn, steps).map(Outcome::Moved),
         Op::ReplaceBrick { brick, store, lose_data } => {
-            membership::replace(txn, *brick, *store, *lose_data).map(told)
+            membership::replace(txn, *brick, *store, *lose_data).map(brick_outcome)
         }
         Op::Journal(change) => journal::configure(txn, change).map(Outcome::Journal),
         Op::CutOff(verdict) => {
@@ -91,31 +91,31 @@ pub(super) fn run(txn: &mut Txn<'_>, who: Option<Caller>, op: &Op) -> Do<Outcome
         Op::NoteCredential(info) => credentials::note(txn, info).map(|()| Outcome::Done),
         Op::Revoke(node) => credentials::revoke(txn, *node).map(|()| Outcome::Done),
         Op::AdoptV4(map) => adoption::adopt(txn, &map.as_ref().clone().into()),
-        Op::TakeBack(brick) => high_water::take_back(txn, *brick).map(told),
+        Op::TakeBack(brick) => high_water::take_back(txn, *brick).map(brick_outcome),
         Op::Adopt(map) => adoption::adopt(txn, map),
-        Op::NoteRecords(told) => high_water::note(txn, told).map(|()| Outcome::Done),
+        Op::NoteRecords(marks) => high_water::note(txn, marks).map(|()| Outcome::Done),
         Op::FreeLost => {
             inode_numbers::free_lost(txn);
             Ok(Outcome::Done)
         }
-        Op::BeginReign(reign) => {
-            inode_numbers::skip(txn, *reign)?;
+        Op::BeginReign(nonce) => {
+            inode_numbers::skip(txn, *nonce)?;
             retired::drop_records(txn)?;
-            txn.change_map().reign = *reign;
+            txn.change_map().reign = *nonce;
             Ok(Outcome::Done)
         }
-        Op::Repair(flaw) => replicated::mend(txn, flaw),
+        Op::Repair(inconsistency) => replicated::mend(txn, inconsistency),
         Op::Discard { of, names } => trash::discard(txn, *of, names),
     }
 }
 
-/// An order about bricks was carried out or refused.
-fn told(refusal: Option<BrickRefusal>) -> Outcome {
-    refusal.map_or(Outcome::Done, Outcome::Refused)
+/// The outcome of an administrator's command about bricks.
+fn brick_outcome(rejection: Option<BrickRefusal>) -> Outcome {
+    rejection.map_or(Outcome::Done, Outcome::Refused)
 }
 
-/// A verb that changes something.
-fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsReply> {
+/// Applies a filesystem mutation.
+fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsReply> {
     use FsRequest as F;
     flags::check(txn, request)?;
     match request {
@@ -136,7 +136,7 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         F::SetXattr { ino, name, value, mode } => xattrs::set(txn, session, *ino, name, value, *mode),
         F::RemoveXattr { ino, name } => xattrs::remove(txn, *ino, name),
         F::Lease(request) => write_leases::apply(txn, session, request),
-        F::Lock(wish) => locks::lock(txn, session, wish),
+        F::Lock(request) => locks::lock(txn, session, request),
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),
         F::BreakLock { ino, generation } => locks::break_lock(txn, *ino, *generation),
         F::DropLocks { ino, handle } => locks::drop_handle(txn, session, *ino, *handle),
@@ -146,8 +146,8 @@ fn verb(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRepl
         F::GiveEstate { dir } => Ok(delegations::give(txn, session, *dir)),
         F::Follow { steps, numbers } => delegations::follow(txn, session, None, steps, *numbers),
         F::FollowOnce { life, first, steps, numbers } => {
-            let telling = Telling::begin(txn, session, *life, *first)?;
-            delegations::follow(txn, session, Some(telling), steps, *numbers)
+            let flush = Telling::begin(txn, session, *life, *first)?;
+            delegations::follow(txn, session, Some(flush), steps, *numbers)
         }
         F::Open { .. }
         | F::Close { .. }

@@ -1,19 +1,18 @@
-//! The law of the namespace: commands in, changes of the state and answers out.
+//! The state machine of the namespace. It turns commands into changes of the state and into replies.
 //!
-//! Deterministic: no clock, no randomness, no I/O but the store it is given. Two machines that
-//! apply the same log to the same store are equal byte for byte. Invariants:
+//! It is deterministic: it has no clock, no randomness and no I/O other than its store. Two machines that apply the same
+//! log to the same store end up equal byte for byte.
 //!
-//! 1. A command is done wholly or not at all (`random_verbs_match_the_model`).
-//! 2. A batch and its place in the log are written as one; what was answered survives a crash
-//!    (`random_verbs_match_the_model`, which reopens between batches).
-//! 3. A call is carried out once, however often it arrives: until the session says that it
-//!    has the answer, the answer is kept, and after that the number is refused
-//!    (`random_verbs_match_the_model`, `a_forgotten_call_is_refused`).
-//! 4. Names, listings, link counts and sizes of directories agree at all times: after every
-//!    history of the tests, [`crate::fsck::scan`] finds nothing.
-//! 5. An inode number is given once (`inode_numbers_are_never_reused`).
+//! 1. A command is atomic (`random_verbs_match_the_model`).
+//! 2. A batch and its log index are written atomically, and an acknowledged command survives a crash
+//!    (`random_verbs_match_the_model`, which reopens the store between batches).
+//! 3. A request is applied once, however often it arrives. The machine stores the reply until the session acknowledges
+//!    it, and rejects the sequence number afterwards (`random_verbs_match_the_model`, `a_forgotten_call_is_refused`).
+//! 4. Entries, listings, link counts and directory sizes always agree: [`crate::fsck::scan`] finds no problem after any
+//!    history of the tests.
+//! 5. An inode number is issued only once (`inode_numbers_are_never_reused`).
 //!
-//! Not here: who may call, waiting for bricks, what sessions have open for reading.
+//! Access control, waiting for bricks, and the files that sessions have open for reading are outside the machine.
 
 pub mod adoption;
 mod dispatch;
@@ -39,9 +38,9 @@ use crate::tree::replicated::mkfs::{Birth, create};
 use crate::tree::replicated::{journal, trash, usage, usage_recount};
 use crate::txn::{Fail, Txn, load};
 
-/// Answers kept for one session.
+/// The replies that are stored for one session's retries.
 #[derive(Debug, Default)]
-struct Window {
+struct ReplyWindow {
     below: CallSeq,
     answers: BTreeMap<CallSeq, Answer>,
 }
@@ -54,15 +53,15 @@ pub struct Machine<S> {
     journal: Journal,
     map: Arc<ClusterMap>,
     trashes: Arc<Trashes>,
-    estates: Arc<Estates>,
-    windows: HashMap<SessionId, Window>,
+    delegations: Arc<Estates>,
+    windows: HashMap<SessionId, ReplyWindow>,
 }
 
 impl<S: Write> Machine<S> {
-    /// Takes up the state where the store has it; an empty store becomes a new filesystem.
+    /// Loads the state from the store. An empty store becomes a new filesystem.
     ///
     /// # Errors
-    /// If the store fails or holds what is not understood or another cluster's map.
+    /// The store fails, has an invalid record, or holds another cluster's map.
     pub fn open(
         store: Arc<S>,
         cluster: ClusterId,
@@ -83,12 +82,12 @@ impl<S: Write> Machine<S> {
         if map.cluster != cluster {
             return Err(Error::Corrupt {
                 key: keys::MAP.escape_ascii().to_string(),
-                detail: format!("the map is of cluster {}", map.cluster),
+                detail: format!("the map belongs to cluster {}", map.cluster),
             });
         }
         let trashes = Arc::new(trash::read(&*store)?);
-        let estates = Arc::new(delegations::read(&*store)?);
-        let mut windows: HashMap<SessionId, Window> = HashMap::new();
+        let delegations = Arc::new(delegations::read(&*store)?);
+        let mut windows: HashMap<SessionId, ReplyWindow> = HashMap::new();
         for (key, value) in store.all(b"A")? {
             let session = keys::first(&key).map(SessionId).ok_or_else(|| missing(&key))?;
             windows.entry(session).or_default().below = decode(&key, &value)?;
@@ -100,20 +99,20 @@ impl<S: Write> Machine<S> {
             let answer = decode(&key, &value)?;
             windows.entry(SessionId(session)).or_default().answers.insert(CallSeq(seq), answer);
         }
-        Ok(Self { store, applied, counters, journal, map: Arc::new(map), trashes, estates, windows })
+        Ok(Self { store, applied, counters, journal, map: Arc::new(map), trashes, delegations, windows })
     }
 
-    /// Place in the log of the last command applied.
+    /// The log index of the last applied command.
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// The map now.
+    /// The current map.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.map.clone()
     }
 
-    /// The store beneath.
+    /// The underlying store.
     pub fn store(&self) -> &Arc<S> {
         &self.store
     }
@@ -121,34 +120,33 @@ impl<S: Write> Machine<S> {
     /// Applies commands in order, as one batch that is durable when this returns.
     ///
     /// # Errors
-    /// If the store fails. Nothing is known of the batch then, and the machine must not be
-    /// used any more.
+    /// The store fails. The outcome of the batch is then unknown, and the machine must not be used again.
     pub fn apply(&mut self, entries: &[(LogIndex, Command)]) -> Result<Applied, Error> {
         self.apply_noting(entries, &[])
     }
 
-    /// The same, and writes with it records of whoever orders the commands.
+    /// Like [`Machine::apply`], and writes the log's own `records` in the same batch.
     ///
     /// # Errors
     /// See [`Machine::apply`].
     pub fn apply_noting(
         &mut self,
         entries: &[(LogIndex, Command)],
-        notes: &[Pair],
+        records: &[Pair],
     ) -> Result<Applied, Error> {
         let store = self.store.clone();
-        let (map, settings) = (self.map.clone(), (self.trashes.clone(), self.estates.clone()));
+        let (map, settings) = (self.map.clone(), (self.trashes.clone(), self.delegations.clone()));
         let mut txn = Txn::new(&*store, self.counters.clone(), self.journal, map, settings);
         let mut answers = Vec::with_capacity(entries.len());
         for (index, command) in entries {
             self.applied = *index;
-            answers.push(self.one(&mut txn, command)?);
+            answers.push(self.apply_one(&mut txn, command)?);
         }
         let journal_before = std::mem::replace(&mut self.journal, txn.journal);
         self.counters = txn.counters.clone();
         self.map = txn.map.clone();
         let trashes_before = std::mem::replace(&mut self.trashes, txn.trashes.clone());
-        let estates_before = std::mem::replace(&mut self.estates, txn.estates.clone());
+        let delegations_before = std::mem::replace(&mut self.delegations, txn.estates.clone());
         let (mut changes, mut effects) = txn.into_changes();
         changes.insert(keys::COUNTERS.to_vec(), Some(encode(&self.counters)?));
         changes.insert(keys::APPLIED.to_vec(), Some(encode(&self.applied)?));
@@ -158,77 +156,77 @@ impl<S: Write> Machine<S> {
         if !Arc::ptr_eq(&self.trashes, &trashes_before) {
             changes.insert(keys::TRASHES.to_vec(), Some(encode(&*self.trashes)?));
         }
-        if !Arc::ptr_eq(&self.estates, &estates_before) {
-            effects.estates = Some(self.estates.clone());
+        if !Arc::ptr_eq(&self.delegations, &delegations_before) {
+            effects.estates = Some(self.delegations.clone());
         }
         if effects.map.is_some() {
             changes.insert(keys::MAP.to_vec(), Some(encode_map(&self.map)?));
         }
-        changes.extend(notes.iter().map(|(key, value)| (key.clone(), Some(value.clone()))));
+        changes.extend(records.iter().map(|(key, value)| (key.clone(), Some(value.clone()))));
         store.write(&changes)?;
         Ok(Applied { answers, effects })
     }
 
-    /// One command, once.
-    fn one(&mut self, txn: &mut Txn<'_>, command: &Command) -> Result<Answer, Error> {
-        if let Some(who) = command.who {
-            if txn.get(&keys::session(who.session))?.is_none() {
+    /// Applies one command, unless it is a retry.
+    fn apply_one(&mut self, txn: &mut Txn<'_>, command: &Command) -> Result<Answer, Error> {
+        if let Some(caller) = command.who {
+            if txn.get(&keys::session(caller.session))?.is_none() {
                 return Ok(Err(Status::SessionGone));
             }
-            let window = self.windows.entry(who.session).or_default();
-            if who.answered_below > window.below {
-                window.below = who.answered_below;
-                let kept = window.answers.split_off(&who.answered_below);
+            let window = self.windows.entry(caller.session).or_default();
+            if caller.answered_below > window.below {
+                window.below = caller.answered_below;
+                let kept = window.answers.split_off(&caller.answered_below);
                 for seq in std::mem::replace(&mut window.answers, kept).into_keys() {
-                    txn.delete(keys::answer(who.session, seq));
+                    txn.delete(keys::answer(caller.session, seq));
                 }
-                txn.set(keys::answered(who.session), Some(encode(&window.below)?));
+                txn.set(keys::answered(caller.session), Some(encode(&window.below)?));
             }
-            if let Some(answer) = window.answers.get(&who.seq) {
+            if let Some(answer) = window.answers.get(&caller.seq) {
                 return Ok(answer.clone());
             }
-            if who.seq < window.below {
-                // A duplicate that the net held back: its caller has the answer and is gone.
+            if caller.seq < window.below {
+                // The network delayed a duplicate. Its caller already has the reply.
                 return Ok(Err(Status::Malformed));
             }
             if window.answers.len() >= ANSWERS_A_SESSION {
                 return Ok(Err(Status::Busy));
             }
         }
-        let mark = txn.begin(command.at);
+        let savepoint = txn.begin(command.at);
         let before = txn.map.clone();
-        let (session, estates) = (command.who.map(|who| who.session), txn.estates.clone());
+        let (session, delegations) = (command.who.map(|caller| caller.session), txn.estates.clone());
         let done = run(txn, command.who, &command.op)
-            .and_then(|outcome| delegations::guard(txn, &estates, session, &command.op).map(|()| outcome))
+            .and_then(|outcome| delegations::guard(txn, &delegations, session, &command.op).map(|()| outcome))
             .and_then(|outcome| truncations::follow(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::follow(txn, &command.op).map(|()| outcome))
             .and_then(|outcome| usage::tell(txn, &command.op, outcome));
         let answer = match done {
             Ok(outcome) => {
-                txn.keep(mark, session);
+                txn.keep(savepoint, session);
                 if txn.map.epoch != before.epoch {
                     map_history::note(txn)?;
                 }
                 Ok(outcome)
             }
             Err(Fail::Status(status)) => {
-                txn.revert(mark);
+                txn.revert(savepoint);
                 Err(status)
             }
             Err(Fail::Store(error)) => return Err(error),
         };
-        // "Busy" says that nothing was done and the same call may succeed later.
-        if let Some(who) = command.who
+        // `Busy` means that nothing was applied and that a retry may succeed, so it is not stored.
+        if let Some(caller) = command.who
             && answer != Err(Status::Busy)
         {
-            txn.set(keys::answer(who.session, who.seq), Some(encode(&answer)?));
-            self.windows.entry(who.session).or_default().answers.insert(who.seq, answer.clone());
+            txn.set(keys::answer(caller.session, caller.seq), Some(encode(&answer)?));
+            self.windows.entry(caller.session).or_default().answers.insert(caller.seq, answer.clone());
         }
         self.forget_ended(txn);
         Ok(answer)
     }
 
-    /// Answers of sessions that ended are of no use to anybody.
+    /// Deletes the stored replies of sessions that have ended.
     fn forget_ended(&mut self, txn: &mut Txn<'_>) {
         for session in txn.effects.ended.clone() {
             let Some(window) = self.windows.remove(&session) else { continue };

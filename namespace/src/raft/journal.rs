@@ -1,28 +1,24 @@
-//! Records in files, in order, with one flush for all that arrived meanwhile.
+//! An append-only journal of opaque records in segment files. One flush covers all records that arrived since the last.
 //!
 //! ```text
-//! DIR/<segment, 20 digits>.log   header, records, then zeros (written ahead, so that a flush need
+//! DIR/<segment, 20 digits>.log   header, records, then zeros (preallocated, so that a flush need
 //!                                not write the file's size too)
-//! header: magic "BRYDRLOG" | format u32 | cluster [16] | member u64 | segment u64 | crc32c u32
+//! header: magic "BRYDRLOG" | format u32 | cluster [16] | server u64 | segment u64 | crc32c u32
 //! record: length u32 | crc32c u32 | number u64 | durable u64 | kind u8 | body
 //! ```
-//! All numbers little-endian; the sum covers everything after it. `number` grows by one from record
-//! to record across files; `durable` is the number of the last record that was known durable when
-//! this one was made.
+//! All numbers are little-endian. A record's checksum covers everything after it. `number` grows by one from record to
+//! record, across segments. `durable` is the number of the last record that was durable when this one was appended.
 //!
-//! | format | since | why |
+//! | format | since | change |
 //! |---|---|---|
-//! | 1 | 0.1.0 | the first |
+//! | 1 | 0.1.0 | the first format |
 //!
-//! 1. What was said to be durable is found again, or the journal is refused: a bad record ends it
-//!    only if neither a later one nor the note beside it (`DIR.reached`, [`wire::reached`]) knows it as durable
+//! 1. Opening either recovers every record that was reported durable, or fails. An invalid record ends the journal only
+//!    if neither a later record nor the high-water mark (`DIR.reached`, [`wire::high_water`]) shows that it was durable
 //!    (`a_torn_end_is_cut`, `damage_in_the_middle_is_refused`, `a_journal_that_lost_its_end_is_refused`).
-//! 2. A journal of another cluster, member or format is refused and left as it is
-//!    (`foreign_journals_are_refused`).
-//! 3. After an error of the disk nothing is written any more: nobody knows what is on it
+//! 2. A journal of another cluster, server or format is rejected and left unchanged (`foreign_journals_are_refused`).
+//! 3. The journal writes nothing after a disk error, because the disk's content is then unknown
 //!    (`after_an_error_nothing_is_durable`).
-//!
-//! This module does not know what its records mean.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -43,62 +39,62 @@ use crate::store::hold::Hold;
 const MAGIC: &[u8; 8] = b"BRYDRLOG";
 pub(super) const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
-const HEAD_BYTES: usize = 25;
-/// A file that has reached this size is followed by another one, in bytes.
+const RECORD_HEADER_BYTES: usize = 25;
+/// A segment of this size is full.
 pub const SEGMENT_BYTES: u64 = 16 << 20;
-/// So much is zeroed ahead of what is written, in bytes.
-const AHEAD_BYTES: u64 = 1 << 20;
-/// Longest body of a record, in bytes.
+/// How far the writer fills the file with zeros beyond the last record.
+const PREALLOCATE_BYTES: u64 = 1 << 20;
+/// The longest body of a record.
 pub const RECORD_BYTES: usize = 64 << 20;
-/// So much is given to the thread though nobody waits for it, in bytes.
+/// This many buffered bytes go to the writer thread even without a sync.
 const PIECE_BYTES: usize = 1 << 20;
-/// Pieces of work that wait for the thread before callers do.
+/// The most jobs that are queued for the writer thread. Further callers block.
 const QUEUE: usize = 4096;
 
-/// Whose journal it is.
+/// The server that a journal belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
     /// The cluster.
     pub cluster: ClusterId,
-    /// The member.
+    /// The server's id.
     pub member: u64,
 }
 
-/// Where a record's body lies.
+/// The location of a record's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place {
-    /// Number of the file.
+pub struct RecordLocation {
+    /// The segment's number.
     pub segment: u64,
-    /// Offset in it, in bytes.
+    /// The offset in the segment, in bytes.
     pub offset: u64,
-    /// In bytes.
+    /// The length, in bytes.
     pub length: u32,
 }
 
-/// What becomes of a journal whose end is lost.
+/// How to open a journal that has lost its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LostEnd {
-    /// It is refused.
+    /// Opening fails.
     Refused,
-    /// Somebody says that it goes on with what is left.
+    /// The administrator has chosen to continue with the remaining records.
     Accepted,
 }
 
-/// Where is noted how far the journal in a directory has come: beside it, so that it does not go with that.
-pub fn note_of(dir: &Path) -> PathBuf {
+/// The file with the high-water mark of the journal in `dir`. It is outside `dir`, so that it survives the loss of that.
+pub fn high_water_path(dir: &Path) -> PathBuf {
     dir.with_extension("reached")
 }
 
-/// Is told when everything before it is durable, or why it is not.
+/// A callback that is called when all earlier records are durable, or with the error.
 pub type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Records that follow each other in a file.
+/// Consecutive records of one segment.
 #[derive(Debug, Default)]
 struct Piece {
     segment: u64,
     offset: u64,
     bytes: Vec<u8>,
-    /// Number of the last one.
+    /// The number of the last record.
     last: u64,
 }
 
@@ -112,11 +108,11 @@ struct Tail {
     segment: u64,
     offset: u64,
     number: u64,
-    /// What the thread has not been given yet: it is woken when somebody waits, or there is much.
+    /// The records that the writer thread has not received yet. It gets them at a sync, or when they are many.
     piece: Piece,
 }
 
-/// An open journal. Dropping it waits for what is queued.
+/// An open journal. Dropping it waits for the queued writes.
 pub struct Journal {
     dir: PathBuf,
     tail: Mutex<Tail>,
@@ -124,7 +120,7 @@ pub struct Journal {
     durable: Arc<AtomicU64>,
     readers: Mutex<HashMap<u64, Arc<File>>>,
     thread: Option<JoinHandle<()>>,
-    _hold: Hold,
+    _guard: Hold,
 }
 
 fn file_name(segment: u64) -> String {
@@ -155,7 +151,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One record found at an offset.
+/// A parsed record whose checksum is valid.
 struct Raw {
     number: u64,
     durable: u64,
@@ -165,21 +161,26 @@ struct Raw {
 
 fn record_at(bytes: &[u8], at: usize) -> Option<Raw> {
     let length = u32_at(bytes, at) as usize;
-    let end = at.checked_add(HEAD_BYTES)?.checked_add(length)?;
-    if length > RECORD_BYTES || at + HEAD_BYTES > bytes.len() || end > bytes.len() {
+    let end = at.checked_add(RECORD_HEADER_BYTES)?.checked_add(length)?;
+    if length > RECORD_BYTES || at + RECORD_HEADER_BYTES > bytes.len() || end > bytes.len() {
         return None;
     }
     let number = u64_at(bytes, at + 8);
-    // Zeros are no record: numbers begin at 1.
+    // Numbers begin at 1, so preallocated zeros are not a record.
     if number == 0 || crc32c::crc32c(&bytes[at + 8..end]) != u32_at(bytes, at + 4) {
         return None;
     }
-    Some(Raw { number, durable: u64_at(bytes, at + 16), kind: bytes[at + 24], body: at + HEAD_BYTES..end })
+    Some(Raw {
+        number,
+        durable: u64_at(bytes, at + 16),
+        kind: bytes[at + 24],
+        body: at + RECORD_HEADER_BYTES..end,
+    })
 }
 
-/// Whether a later record of this file knows `number` as durable.
+/// Whether a later record of this segment shows that record `number` was durable.
 fn known_durable(bytes: &[u8], from: usize, number: u64) -> bool {
-    (from..bytes.len().saturating_sub(HEAD_BYTES)).any(|at| {
+    (from..bytes.len().saturating_sub(RECORD_HEADER_BYTES)).any(|at| {
         let later = u64_at(bytes, at + 8);
         later > number
             && later - number < 1 << 20
@@ -188,29 +189,30 @@ fn known_durable(bytes: &[u8], from: usize, number: u64) -> bool {
 }
 
 impl Journal {
-    /// Opens the journal in `dir`, makes it if there is none, and shows all records in order.
+    /// Opens or creates the journal in `dir`, and passes all its records to `visit` in order.
     ///
     /// # Errors
-    /// If it is somebody else's or damaged, or lacks what was durable and that is not accepted; if the disk fails, or `visit` says what
-    /// it is given makes no sense.
+    /// The journal has another owner, is damaged, or has lost durable records and `lost_end` does not accept that.
+    /// Opening also fails if the disk fails or `visit` rejects a record.
     pub fn open(
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        hold: Hold,
+        guard: Hold,
         lost_end: LostEnd,
-        mut visit: impl FnMut(Place, u8, &[u8]) -> Result<(), String>,
+        mut visit: impl FnMut(RecordLocation, u8, &[u8]) -> Result<(), String>,
     ) -> Result<Self, JournalError> {
         let failed = |path: &Path| {
             let path = path.to_owned();
             move |source| JournalError::Io { path, source }
         };
         fs::create_dir_all(dir).map_err(failed(dir))?;
-        let note = note_of(dir);
-        let noting = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&note);
-        let noting = noting.map_err(failed(&note))?;
-        let noted = Reached::read(&noting, 0).map_err(failed(&note))?.unwrap_or(0);
-        let is_lost = |number: u64| number <= noted && lost_end == LostEnd::Refused;
+        let mark_path = high_water_path(dir);
+        let mark_file =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&mark_path);
+        let mark_file = mark_file.map_err(failed(&mark_path))?;
+        let marked = Reached::read(&mark_file, 0).map_err(failed(&mark_path))?.unwrap_or(0);
+        let is_lost = |number: u64| number <= marked && lost_end == LostEnd::Refused;
         let mut segments = Vec::new();
         for entry in fs::read_dir(dir).map_err(failed(dir))? {
             let name = entry.map_err(failed(dir))?.file_name();
@@ -224,54 +226,55 @@ impl Journal {
         let count = segments.len();
         for (at, segment) in segments.into_iter().enumerate() {
             let path = dir.join(file_name(segment));
-            let refused = |detail: String| JournalError::Refused { path: path.clone(), detail };
+            let rejected = |detail: String| JournalError::Refused { path: path.clone(), detail };
             let bytes = fs::read(&path).map_err(failed(&path))?;
             let last = at + 1 == count;
             if at > 0 && segment != tail.segment + 1 {
-                return Err(refused(format!("file {} of the log is missing before it", segment - 1)));
+                return Err(rejected(format!("file {} of the log is missing before it", segment - 1)));
             }
             if last && bytes.iter().all(|b| *b == 0) {
-                // Made, and never written: the one before is the last.
+                // The file was created but never written, so the previous one is the last.
                 fs::remove_file(&path).map_err(failed(&path))?;
                 break;
             }
-            check_header(&bytes, owner, segment).map_err(refused)?;
+            check_header(&bytes, owner, segment).map_err(rejected)?;
             let mut offset = HEADER_BYTES;
             while let Some(raw) = record_at(&bytes, offset) {
                 if next.is_some_and(|next| raw.number != next) {
-                    return Err(refused(format!("record {} stands where another one must", raw.number)));
+                    return Err(rejected(format!("record {} is out of sequence", raw.number)));
                 }
-                let place = Place { segment, offset: raw.body.start as u64, length: raw.body.len() as u32 };
-                visit(place, raw.kind, &bytes[raw.body.clone()]).map_err(refused)?;
+                let location =
+                    RecordLocation { segment, offset: raw.body.start as u64, length: raw.body.len() as u32 };
+                visit(location, raw.kind, &bytes[raw.body.clone()]).map_err(rejected)?;
                 next = Some(raw.number + 1);
                 offset = raw.body.end;
             }
             let number = next.unwrap_or(1);
             if bytes[offset..].iter().any(|b| *b != 0) {
                 if !last || is_lost(number) || known_durable(&bytes, offset + 1, number) {
-                    return Err(refused(format!(
+                    return Err(rejected(format!(
                         "it is damaged at byte {offset}: a record that was durable cannot be read; {JOURNAL_ADVICE}"
                     )));
                 }
-                tracing::warn!(path = %path.display(), offset, "cut the end of the log that a crash left half written");
+                tracing::warn!(path = %path.display(), offset, "truncated the torn end that a crash left in the log");
                 let file = OpenOptions::new().write(true).open(&path).map_err(failed(&path))?;
                 file.set_len(offset as u64).and_then(|()| file.sync_all()).map_err(failed(&path))?;
             }
             if last {
-                // What a killed process wrote may not be durable yet; from here on it is said to be.
+                // The writes of a killed process may not be durable yet, and from here on they count as durable.
                 File::open(&path).and_then(|file| file.sync_all()).map_err(failed(&path))?;
             }
             tail = Tail { segment, offset: offset as u64, number, ..Tail::default() };
         }
-        if noted >= tail.number {
-            let detail = format!("it ends with record {}, and record {noted} was durable", tail.number - 1);
+        if marked >= tail.number {
+            let detail = format!("it ends with record {}, and record {marked} was durable", tail.number - 1);
             if is_lost(tail.number) {
                 let detail = format!("{detail}: it has lost its end; {JOURNAL_ADVICE}");
                 return Err(JournalError::Refused { path: dir.to_owned(), detail });
             }
-            tracing::warn!(path = %dir.display(), "{detail}: goes on with what is left");
+            tracing::warn!(path = %dir.display(), "{detail}: continuing with the remaining records");
         }
-        let reached = Reached::begin(noting, 0, tail.number - 1).map_err(failed(&note))?;
+        let high_water = Reached::begin(mark_file, 0, tail.number - 1).map_err(failed(&mark_path))?;
         let durable = Arc::new(AtomicU64::new(tail.number - 1));
         let (queue, work) = mpsc::sync_channel(QUEUE);
         let writer = Writer {
@@ -279,7 +282,7 @@ impl Journal {
             owner,
             disk,
             durable: durable.clone(),
-            reached,
+            high_water,
             written: tail.number - 1,
             open: None,
             zeroed: 0,
@@ -299,37 +302,37 @@ impl Journal {
             durable,
             readers: Mutex::default(),
             thread: Some(thread),
-            _hold: hold,
+            _guard: guard,
         })
     }
 
-    /// Whether the next record should begin a new file.
+    /// Whether the next record should begin a new segment.
     pub fn is_full(&self) -> bool {
         lock(&self.tail).offset >= SEGMENT_BYTES
     }
 
-    /// Begins a new file; the next record is its first.
+    /// Begins a new segment with the next record.
     ///
     /// # Errors
-    /// If the thread is gone.
+    /// The writer thread has exited.
     pub fn rotate(&self) -> io::Result<()> {
         let mut tail = lock(&self.tail);
-        self.hand_on(&mut tail)?;
+        self.submit(&mut tail)?;
         tail.segment += 1;
         tail.offset = HEADER_BYTES as u64;
         Ok(())
     }
 
-    /// The file written to.
+    /// The number of the current segment.
     pub fn segment(&self) -> u64 {
         lock(&self.tail).segment
     }
 
-    /// Adds a record after all earlier ones; it is written with the next [`Journal::sync`], and durable when that says so.
+    /// Appends a record. The next [`Journal::sync`] writes it and makes it durable.
     ///
     /// # Errors
-    /// If it is too long, or the thread is gone.
-    pub fn push(&self, kind: u8, body: &[u8]) -> io::Result<Place> {
+    /// The record is too long, or the writer thread has exited.
+    pub fn push(&self, kind: u8, body: &[u8]) -> io::Result<RecordLocation> {
         let length = u32::try_from(body.len()).ok().filter(|_| body.len() <= RECORD_BYTES);
         let length = length.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "a record is too long"))?;
         let mut tail = lock(&self.tail);
@@ -348,18 +351,18 @@ impl Journal {
         bytes.extend_from_slice(body);
         let sum = crc32c::crc32c(&bytes[at + 8..]);
         bytes[at + 4..at + 8].copy_from_slice(&sum.to_le_bytes());
-        let is_much = bytes.len() >= PIECE_BYTES;
+        let is_large = bytes.len() >= PIECE_BYTES;
         tail.piece.last = number;
-        tail.offset += (HEAD_BYTES + body.len()) as u64;
+        tail.offset += (RECORD_HEADER_BYTES + body.len()) as u64;
         tail.number += 1;
-        if is_much {
-            self.hand_on(&mut tail)?;
+        if is_large {
+            self.submit(&mut tail)?;
         }
-        Ok(Place { segment, offset: offset + HEAD_BYTES as u64, length })
+        Ok(RecordLocation { segment, offset: offset + RECORD_HEADER_BYTES as u64, length })
     }
 
-    /// Gives the thread what was pushed: under the lock, so that it gets all in order.
-    fn hand_on(&self, tail: &mut Tail) -> io::Result<()> {
+    /// Sends the buffered records to the writer thread. The caller holds the lock, which keeps them in order.
+    fn submit(&self, tail: &mut Tail) -> io::Result<()> {
         let piece = std::mem::take(&mut tail.piece);
         if piece.bytes.is_empty() { Ok(()) } else { self.send(Work::Write(piece)) }
     }
@@ -367,48 +370,48 @@ impl Journal {
     /// Calls `done` when everything pushed before is durable.
     pub fn sync(&self, done: Done) {
         let mut tail = lock(&self.tail);
-        if let Err(error) = self.hand_on(&mut tail) {
+        if let Err(error) = self.submit(&mut tail) {
             return done(Err(error));
         }
         if let Some(queue) = &self.queue
             && let Err(mpsc::SendError(Work::Sync(done))) = queue.send(Work::Sync(done))
         {
-            done(Err(gone()));
+            done(Err(closed()));
         }
     }
 
     fn send(&self, work: Work) -> io::Result<()> {
         match &self.queue {
-            Some(queue) => queue.send(work).map_err(|_| gone()),
-            None => Err(gone()),
+            Some(queue) => queue.send(work).map_err(|_| closed()),
+            None => Err(closed()),
         }
     }
 
-    /// A record's body. It must have been written: see [`Journal::sync`].
+    /// Reads a record's body. The record must have been written: see [`Journal::sync`].
     ///
     /// # Errors
-    /// If the disk fails.
-    pub fn read(&self, place: Place) -> io::Result<Vec<u8>> {
+    /// The disk fails.
+    pub fn read(&self, location: RecordLocation) -> io::Result<Vec<u8>> {
         let file = {
             let mut readers = lock(&self.readers);
-            match readers.get(&place.segment) {
+            match readers.get(&location.segment) {
                 Some(file) => file.clone(),
                 None => {
-                    let file = Arc::new(File::open(self.dir.join(file_name(place.segment)))?);
-                    readers.insert(place.segment, file.clone());
+                    let file = Arc::new(File::open(self.dir.join(file_name(location.segment)))?);
+                    readers.insert(location.segment, file.clone());
                     file
                 }
             }
         };
-        let mut body = vec![0; place.length as usize];
-        file.read_exact_at(&mut body, place.offset)?;
+        let mut body = vec![0; location.length as usize];
+        file.read_exact_at(&mut body, location.offset)?;
         Ok(body)
     }
 
-    /// Deletes files before `segment`.
+    /// Deletes the segments before `segment`.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     pub fn delete_before(&self, segment: u64) -> io::Result<()> {
         lock(&self.readers).retain(|known, _| *known >= segment);
         let mut old = Vec::new();
@@ -418,7 +421,7 @@ impl Journal {
                 name.to_str().and_then(|n| n.strip_suffix(".log")).and_then(|n| n.parse::<u64>().ok());
             old.extend(number.filter(|n| *n < segment));
         }
-        // Oldest first: a crash in between must not leave a gap.
+        // The oldest goes first, so that a crash in between leaves no gap.
         old.sort_unstable();
         for number in old {
             fs::remove_file(self.dir.join(file_name(number)))?;
@@ -430,29 +433,29 @@ impl Journal {
 impl Drop for Journal {
     fn drop(&mut self) {
         let mut tail = std::mem::take(&mut *lock(&self.tail));
-        if self.hand_on(&mut tail).is_err() {
-            tracing::error!("the thread of the log has ended before it was told to");
+        if self.submit(&mut tail).is_err() {
+            tracing::error!("the log's writer thread exited early");
         }
         drop(self.queue.take());
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of the log did not end well");
+            tracing::error!("the log's writer thread panicked");
         }
     }
 }
 
-fn gone() -> io::Error {
-    io::Error::other("the log takes no more")
+fn closed() -> io::Error {
+    io::Error::other("the log is closed")
 }
 
 fn check_header(bytes: &[u8], owner: Owner, segment: u64) -> Result<(), String> {
     if bytes.len() < HEADER_BYTES || &bytes[..8] != MAGIC {
-        return Err("it is no file of a namespace's log".to_owned());
+        return Err("it is not a file of a namespace's log".to_owned());
     }
     let format = u32_at(bytes, 8);
     if format != FORMAT {
-        return Err(format!("it is of format {format}, and this program knows format {FORMAT}"));
+        return Err(format!("it has format {format}, and this program reads format {FORMAT}"));
     }
     if crc32c::crc32c(&bytes[..44]) != u32_at(bytes, 44) {
         return Err("its header is damaged".to_owned());
@@ -460,27 +463,27 @@ fn check_header(bytes: &[u8], owner: Owner, segment: u64) -> Result<(), String> 
     if bytes[12..28] != owner.cluster.0 {
         return Err("it is the log of another cluster".to_owned());
     }
-    let member = u64_at(bytes, 28);
-    if member != owner.member {
-        return Err(format!("it is the log of member {member:016x}, not of {:016x}", owner.member));
+    let server = u64_at(bytes, 28);
+    if server != owner.member {
+        return Err(format!("it is the log of server {server:016x}, not of {:016x}", owner.member));
     }
     if u64_at(bytes, 36) != segment {
-        return Err("its name is not the one it was written under".to_owned());
+        return Err("its name does not match the number in its header".to_owned());
     }
     Ok(())
 }
 
-/// The thread's side.
+/// The state of the writer thread.
 struct Writer {
     dir: PathBuf,
     owner: Owner,
     disk: Arc<dyn Disk>,
     durable: Arc<AtomicU64>,
-    reached: Reached,
-    /// Number of the last record that was written, be it in an earlier round.
+    high_water: Reached,
+    /// The number of the last record that was written, in this round or an earlier one.
     written: u64,
     open: Option<(u64, File)>,
-    /// The open file is written up to here, be it with zeros.
+    /// The length of the open file, with its preallocated zeros.
     zeroed: u64,
     failed: Option<(ErrorKind, String)>,
 }
@@ -518,7 +521,7 @@ impl Writer {
             }
             if self.failed.is_none() && self.written > self.durable.load(Ordering::Acquire) {
                 self.durable.store(self.written, Ordering::Release);
-                if let Err(error) = self.reached.note(self.written) {
+                if let Err(error) = self.high_water.note(self.written) {
                     self.fail(&error);
                 }
             }
@@ -536,7 +539,7 @@ impl Writer {
         self.failed = Some((error.kind(), error.to_string()));
     }
 
-    /// Writes what was gathered; `end` is where it ends.
+    /// Writes the buffer. `end` is the segment and the offset at which it ends.
     fn flush_buffer(&mut self, buffer: &mut Vec<u8>, end: (u64, u64)) {
         if buffer.is_empty() {
             return;
@@ -565,13 +568,13 @@ impl Writer {
             }
             self.open = Some((segment, file));
         }
-        let Some((_, file)) = &self.open else { return Err(gone()) };
+        let Some((_, file)) = &self.open else { return Err(closed()) };
         let end = offset + bytes.len() as u64;
         if end > self.zeroed {
             let from = self.zeroed.max(offset);
-            let zeros = vec![0; (end + AHEAD_BYTES - from) as usize];
+            let zeros = vec![0; (end + PREALLOCATE_BYTES - from) as usize];
             self.disk.write(file, &zeros, from)?;
-            self.zeroed = end + AHEAD_BYTES;
+            self.zeroed = end + PREALLOCATE_BYTES;
         }
         self.disk.write(file, bytes, offset)
     }

@@ -23,7 +23,7 @@ fn open_as(dir: &Path, owner: Owner, lost_end: LostEnd) -> Result<(Journal, Foun
     Ok((journal, found))
 }
 
-/// A directory of a log, in one that is the test's own: what is noted of it lies beside it.
+/// A log directory inside a temporary one, which also holds the high-water mark.
 fn log_dir() -> (tempfile::TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
@@ -31,20 +31,20 @@ fn log_dir() -> (tempfile::TempDir, PathBuf) {
 }
 
 fn wait(journal: &Journal) -> io::Result<()> {
-    let (done, heard) = mpsc::channel();
+    let (done, synced) = mpsc::channel();
     journal.sync(Box::new(move |result| done.send(result).unwrap()));
-    heard.recv().unwrap()
+    synced.recv().unwrap()
 }
 
-/// Records with a flush after each, so that each knows those before it as durable.
-fn written(dir: &Path, count: u8) -> Vec<Place> {
+/// Writes records with a flush after each, so that each one shows that all earlier ones were durable.
+fn written(dir: &Path, count: u8) -> Vec<RecordLocation> {
     let (journal, _) = open(dir, OURS).unwrap();
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     for n in 0..count {
-        places.push(journal.push(1, &[n; 100]).unwrap());
+        locations.push(journal.push(1, &[n; 100]).unwrap());
         wait(&journal).unwrap();
     }
-    places
+    locations
 }
 
 fn patch(dir: &Path, segment: u64, at: u64, bytes: &[u8]) {
@@ -52,21 +52,21 @@ fn patch(dir: &Path, segment: u64, at: u64, bytes: &[u8]) {
     file.write_all_at(bytes, at).unwrap();
 }
 
-/// What was pushed is found again, in order, over several files, and read back by its place.
+/// Records are recovered in order across segments, and can be read by their location.
 #[test]
 fn records_are_found_again() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
-    let mut places = Vec::new();
+    let mut locations = Vec::new();
     for n in 0..30u8 {
         if n % 10 == 9 {
             journal.rotate().unwrap();
         }
-        places.push(journal.push(n, &[n; 50]).unwrap());
+        locations.push(journal.push(n, &[n; 50]).unwrap());
     }
     wait(&journal).unwrap();
-    assert_eq!(journal.read(places[17]).unwrap(), [17; 50]);
-    journal.delete_before(places[9].segment).unwrap();
+    assert_eq!(journal.read(locations[17]).unwrap(), [17; 50]);
+    journal.delete_before(locations[9].segment).unwrap();
     drop(journal);
     let (journal, found) = open(&log, OURS).unwrap();
     assert_eq!(found, (9..30u8).map(|n| (n, vec![n; 50])).collect::<Vec<_>>());
@@ -76,16 +76,16 @@ fn records_are_found_again() {
     assert_eq!(open(&log, OURS).unwrap().1.len(), 22);
 }
 
-/// Invariant 1: what a crash left half written at the end is cut, and the journal goes on there.
+/// Invariant 1: a torn last record is truncated, and the journal continues there.
 #[test]
 fn a_torn_end_is_cut() {
     let (_dir, log) = log_dir();
     written(&log, 4);
     let (journal, _) = open(&log, OURS).unwrap();
-    // Nobody was told that it is durable.
-    let place = journal.push(1, &[4; 100]).unwrap();
+    // This record is never reported durable.
+    let location = journal.push(1, &[4; 100]).unwrap();
     drop(journal);
-    patch(&log, 1, place.offset + 50, &[9; 10]);
+    patch(&log, 1, location.offset + 50, &[9; 10]);
     let (journal, found) = open(&log, OURS).unwrap();
     assert_eq!(found.len(), 4);
     journal.push(2, b"again").unwrap();
@@ -95,35 +95,35 @@ fn a_torn_end_is_cut() {
     assert_eq!((found.len(), found[4].1.as_slice()), (5, b"again".as_slice()));
 }
 
-/// Writes of one flush may come to the disk in any order: a whole record behind a torn one does
-/// not make a journal damaged, if nobody was told that either was durable.
+/// The writes of one flush may reach the disk in any order. A complete record after a torn one is therefore not damage
+/// if neither was reported durable.
 #[test]
 fn a_flush_torn_in_the_middle_is_cut() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
-    let places: Vec<_> = (0..5u8).map(|n| journal.push(1, &[n; 100]).unwrap()).collect();
+    let locations: Vec<_> = (0..5u8).map(|n| journal.push(1, &[n; 100]).unwrap()).collect();
     drop(journal);
-    patch(&log, 1, places[2].offset + 50, &[9; 10]);
+    patch(&log, 1, locations[2].offset + 50, &[9; 10]);
     assert_eq!(open(&log, OURS).unwrap().1.len(), 2);
 }
 
-/// Invariant 1: damage before a record that knows what is damaged as durable is never cut.
+/// Invariant 1: a damaged record is never truncated if a later one shows that it was durable.
 #[test]
 fn damage_in_the_middle_is_refused() {
     let (_dir, log) = log_dir();
-    let places = written(&log, 5);
-    patch(&log, 1, places[1].offset + 50, &[9; 10]);
+    let locations = written(&log, 5);
+    patch(&log, 1, locations[1].offset + 50, &[9; 10]);
     let before = fs::read(log.join(file_name(1))).unwrap();
-    let refused = open(&log, OURS).err().unwrap().to_string();
-    assert!(refused.contains("damaged at byte"), "{refused}");
+    let error = open(&log, OURS).err().unwrap().to_string();
+    assert!(error.contains("damaged at byte"), "{error}");
     assert_eq!(fs::read(log.join(file_name(1))).unwrap(), before);
 }
 
-/// Invariant 1: what a journal itself can't show, since nothing stands behind it.
+/// Invariant 1: only the high-water mark reveals this damage, because no record follows it.
 #[test]
 fn a_journal_that_lost_its_end_is_refused() {
     let (_dir, log) = log_dir();
-    let places = written(&log, 5);
+    let locations = written(&log, 5);
     let file = log.join(file_name(1));
     let whole = fs::read(&file).unwrap();
     let zeroed = |from: u64| {
@@ -131,12 +131,12 @@ fn a_journal_that_lost_its_end_is_refused() {
         bytes[from as usize..].fill(0);
         bytes
     };
-    let end = places[3].offset + u64::from(places[3].length);
+    let end = locations[3].offset + u64::from(locations[3].length);
     let damaged = [
         ("its last record is zeros", zeroed(end)),
-        ("half of it is zeros", zeroed(places[2].offset)),
+        ("half of it is zeros", zeroed(locations[2].offset)),
         ("all of it is zeros", zeroed(0)),
-        ("it was cut", whole[..end as usize].to_vec()),
+        ("it was truncated", whole[..end as usize].to_vec()),
         ("it was emptied", Vec::new()),
         (
             "its last record is torn",
@@ -145,8 +145,8 @@ fn a_journal_that_lost_its_end_is_refused() {
     ];
     for (what, bytes) in damaged {
         fs::write(&file, &bytes).unwrap();
-        let refused = open(&log, OURS).err().unwrap_or_else(|| panic!("{what}, and it is taken")).to_string();
-        assert!(refused.contains("durable") && refused.contains("remove this member"), "{what}: {refused}");
+        let error = open(&log, OURS).err().unwrap_or_else(|| panic!("{what}, but it opens")).to_string();
+        assert!(error.contains("durable") && error.contains("remove this server"), "{what}: {error}");
         if bytes.iter().any(|byte| *byte != 0) {
             assert_eq!(fs::read(&file).unwrap(), bytes, "{what}: it was changed");
         }
@@ -155,7 +155,7 @@ fn a_journal_that_lost_its_end_is_refused() {
         fs::remove_file(removed).or_else(|_| fs::remove_dir_all(removed)).unwrap();
         assert!(open(&log, OURS).err().unwrap().to_string().contains("ends with record 0, and record 5 was"));
     }
-    // Somebody says that it goes on with what is left: from then on that is what it has.
+    // Once the loss is accepted, the remaining records are the whole journal.
     fs::write(&file, zeroed(end)).unwrap();
     let (journal, found) = open_as(&log, OURS, LostEnd::Accepted).unwrap();
     assert_eq!(found.len(), 4);
@@ -163,22 +163,22 @@ fn a_journal_that_lost_its_end_is_refused() {
     wait(&journal).unwrap();
     drop(journal);
     assert_eq!(open(&log, OURS).unwrap().1.len(), 5);
-    // One of before that was noted.
-    fs::remove_file(note_of(&log)).unwrap();
+    // A journal from before high-water marks existed has none.
+    fs::remove_file(high_water_path(&log)).unwrap();
     assert_eq!(open(&log, OURS).unwrap().1.len(), 5);
 }
 
-/// What is much is written though nobody waits for it. It is known durable when a later round has flushed it.
+/// A large record is written without a sync. It counts as durable once a later round has flushed it.
 #[test]
 fn what_a_later_flush_covers_is_durable() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     for n in 1..=10 {
-        let place = journal.push(1, &vec![n; PIECE_BYTES]).unwrap();
+        let location = journal.push(1, &vec![n; PIECE_BYTES]).unwrap();
         let is_written = || {
             let mut end = [0; 100];
             let file = fs::File::open(log.join(file_name(1)))?;
-            file.read_exact_at(&mut end, place.offset + u64::from(place.length) - 100)?;
+            file.read_exact_at(&mut end, location.offset + u64::from(location.length) - 100)?;
             io::Result::Ok(end == [n; 100])
         };
         while !is_written().is_ok_and(|written| written) {
@@ -190,7 +190,6 @@ fn what_a_later_flush_covers_is_durable() {
     }
 }
 
-/// A file that is missing in the middle is noticed.
 #[test]
 fn a_missing_file_is_refused() {
     let (_dir, log) = log_dir();
@@ -203,8 +202,8 @@ fn a_missing_file_is_refused() {
     wait(&journal).unwrap();
     drop(journal);
     fs::remove_file(log.join(file_name(2))).unwrap();
-    let refused = open(&log, OURS).err().unwrap().to_string();
-    assert!(refused.contains("file 2 of the log is missing"), "{refused}");
+    let error = open(&log, OURS).err().unwrap().to_string();
+    assert!(error.contains("file 2 of the log is missing"), "{error}");
 }
 
 /// Invariant 2.
@@ -215,11 +214,11 @@ fn foreign_journals_are_refused() {
     let other = Owner { cluster: ClusterId([8; 16]), ..OURS };
     assert!(open(&log, other).err().unwrap().to_string().contains("another cluster"));
     let other = Owner { member: 4, ..OURS };
-    assert!(open(&log, other).err().unwrap().to_string().contains("member 0000000000000003"));
+    assert!(open(&log, other).err().unwrap().to_string().contains("server 0000000000000003"));
     patch(&log, 1, 8, &9u32.to_le_bytes());
     assert!(open(&log, OURS).err().unwrap().to_string().contains("format 9"));
     patch(&log, 1, 0, b"SOMETHING");
-    assert!(open(&log, OURS).err().unwrap().to_string().contains("no file of a namespace's log"));
+    assert!(open(&log, OURS).err().unwrap().to_string().contains("not a file of a namespace's log"));
 }
 
 struct Failing(AtomicBool);
@@ -234,7 +233,7 @@ impl Disk for Failing {
     }
 }
 
-/// Invariant 3: a flush that failed once is not believed when it works the next time.
+/// Invariant 3: after one failed flush, later syncs fail even though the disk works again.
 #[test]
 fn after_an_error_nothing_is_durable() {
     let (_dir, log) = log_dir();

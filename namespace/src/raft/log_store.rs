@@ -1,11 +1,11 @@
-//! The log of a member: entries, votes and marks as records of one [`Journal`], with the newest
-//! entries in memory, too.
+//! One server's Raft log. Entries, votes and markers are records of one [`Journal`], and the newest entries are cached.
 //!
-//! 1. Entries, votes and cuts are one stream of records: what came first is durable first.
-//! 2. A vote is durable before it is given; an entry before it counts (`what_is_acknowledged_is_found_again`).
-//! 3. Files are deleted only when the mark that their entries are of no use is durable, and every
-//!    file begins with all marks, so that it needs none before it (`purged_files_are_not_missed`).
-//! 4. Entries follow each other without a gap, or the log is refused (`a_gap_is_refused`).
+//! 1. Entries, votes and truncations form one stream of records, which become durable in order.
+//! 2. A vote is durable before it is granted, and an entry before it is acknowledged
+//!    (`what_is_acknowledged_is_found_again`).
+//! 3. A segment is deleted only after the purge of its entries is durable. Each segment begins with the vote and the
+//!    markers, so it needs no earlier segment (`purged_files_are_not_missed`).
+//! 4. A log with a gap between its entries is rejected (`a_gap_is_refused`).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -20,25 +20,25 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use super::journal::{Journal, LostEnd, Owner, Place};
+use super::journal::{Journal, LostEnd, Owner, RecordLocation};
 use super::types::{Entry, LogId, Types, Vote};
 use crate::disk::Disk;
 use crate::error::JournalError;
 use crate::store::hold::Hold;
 
-/// Entries kept in memory, in bytes of their records; older ones are read from the disk.
+/// The size of the entry cache, in bytes of records. Older entries are read from the disk.
 const CACHE_BYTES: usize = 32 << 20;
-/// Most bytes of entries sent to another member at once; one entry may be larger.
+/// The most bytes of entries in one message to another server. A single entry may exceed it.
 const SEND_BYTES: usize = 1 << 20;
 
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
-const CUT: u8 = 3;
+const TRUNCATED: u8 = 3;
 const COMMITTED: u8 = 4;
 const PURGED: u8 = 5;
 
 struct Slot {
-    place: Place,
+    location: RecordLocation,
     id: LogId,
     entry: Option<Arc<Entry>>,
 }
@@ -49,18 +49,19 @@ struct State {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
-    /// Bytes of the entries in memory, and the first of them.
+    /// The size of the cached entries.
     cached_bytes: usize,
+    /// The index of the first cached entry.
     cached_from: u64,
 }
 
-/// The log; clones are the same.
+/// The log. Its clones share one state.
 #[derive(Clone)]
 pub struct Store {
     journal: Arc<Journal>,
     state: Arc<Mutex<State>>,
-    /// Entries up to here are durable, and so readable from the disk. Not in the state: the thread
-    /// that writes must never wait for those who wait for it.
+    /// The index up to which entries are durable, and can therefore be read from the disk. It is outside `state`
+    /// because the writer thread must not wait for that lock: its holder may be waiting for the writer.
     durable: Arc<AtomicU64>,
 }
 
@@ -75,65 +76,65 @@ fn pack<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
 fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
-        Ok(_) => Err("a record has bytes too many".to_owned()),
+        Ok(_) => Err("a record has trailing bytes".to_owned()),
         Err(error) => Err(format!("a record cannot be read: {error}")),
     }
 }
 
 impl State {
-    fn found(&mut self, place: Place, kind: u8, body: &[u8]) -> Result<(), String> {
+    fn replay(&mut self, location: RecordLocation, kind: u8, body: &[u8]) -> Result<(), String> {
         match kind {
             ENTRY => {
                 let entry: Entry = unpack(body)?;
                 let id = entry.log_id;
-                // A file may begin with a mark that is older than the entries which went with the file before: whether
-                // the first entry is the one that must be there is known at the end of the log.
+                // A segment's purge marker may be older than the entries that were deleted with the previous segment.
+                // The first entry can therefore be checked only at the end of the log.
                 let follows = self.slots.last_key_value().map(|(last, _)| last + 1);
                 if self.purged.is_some_and(|purged| id.index <= purged.index) {
                     return Ok(());
                 }
                 if follows.is_some_and(|follows| id.index != follows) {
-                    return Err(format!("entry {} stands where another one must", id.index));
+                    return Err(format!("entry {} is out of sequence", id.index));
                 }
-                self.slots.insert(id.index, Slot { place, id, entry: None });
+                self.slots.insert(id.index, Slot { location, id, entry: None });
             }
             VOTE => self.vote = unpack(body)?,
-            CUT => self.cut(unpack(body)?),
+            TRUNCATED => self.truncate(unpack(body)?),
             COMMITTED => self.committed = unpack(body)?,
             PURGED => self.purge(unpack(body)?),
-            kind => return Err(format!("records of kind {kind} are not known")),
+            kind => return Err(format!("record kind {kind} is unknown")),
         }
         Ok(())
     }
 
-    fn cut(&mut self, after: Option<u64>) {
-        let gone = self.slots.split_off(&after.map_or(0, |last| last + 1));
-        self.forget(gone.values());
+    fn truncate(&mut self, after: Option<u64>) {
+        let removed = self.slots.split_off(&after.map_or(0, |last| last + 1));
+        self.forget(removed.values());
     }
 
     fn purge(&mut self, upto: Option<LogId>) {
         let Some(upto) = upto else { return };
         let kept = self.slots.split_off(&(upto.index + 1));
-        let gone = std::mem::replace(&mut self.slots, kept);
-        self.forget(gone.values());
+        let removed = std::mem::replace(&mut self.slots, kept);
+        self.forget(removed.values());
         if self.purged.is_none_or(|purged| purged.index < upto.index) {
             self.purged = Some(upto);
         }
     }
 
-    fn forget<'a>(&mut self, gone: impl Iterator<Item = &'a Slot>) {
-        let cached = gone.filter(|slot| slot.entry.is_some()).map(|slot| slot.place.length as usize);
+    fn forget<'a>(&mut self, removed: impl Iterator<Item = &'a Slot>) {
+        let cached = removed.filter(|slot| slot.entry.is_some()).map(|slot| slot.location.length as usize);
         self.cached_bytes = self.cached_bytes.saturating_sub(cached.sum());
     }
 
-    /// Lets go of entries that can be read from the disk.
-    fn trim_cache(&mut self, durable: u64) {
+    /// Evicts durable entries until the cache fits its limit.
+    fn evict_cached(&mut self, durable: u64) {
         while self.cached_bytes > CACHE_BYTES && self.cached_from <= durable {
             let first = self.slots.range_mut(self.cached_from..=durable).next();
             let Some((index, slot)) = first else { return };
             let next = index + 1;
             if slot.entry.take().is_some() {
-                self.cached_bytes = self.cached_bytes.saturating_sub(slot.place.length as usize);
+                self.cached_bytes = self.cached_bytes.saturating_sub(slot.location.length as usize);
             }
             self.cached_from = next;
         }
@@ -141,15 +142,15 @@ impl State {
 }
 
 impl Store {
-    /// Opens the log in a directory, or makes it there.
+    /// Opens or creates the log in `dir`.
     ///
     /// # Errors
-    /// If it is somebody else's or damaged, or the disk fails.
-    pub fn open(dir: &Path, owner: Owner, disk: Arc<dyn Disk>, hold: Hold) -> Result<Self, JournalError> {
-        Self::open_as(dir, owner, disk, hold, LostEnd::Refused)
+    /// The log has another owner or is damaged, or the disk fails.
+    pub fn open(dir: &Path, owner: Owner, disk: Arc<dyn Disk>, guard: Hold) -> Result<Self, JournalError> {
+        Self::open_as(dir, owner, disk, guard, LostEnd::Refused)
     }
 
-    /// Opens what is left of it: also where its end is lost.
+    /// Opens the log even if it has lost its end.
     ///
     /// # Errors
     /// See [`Store::open`].
@@ -157,23 +158,23 @@ impl Store {
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        hold: Hold,
+        guard: Hold,
     ) -> Result<Self, JournalError> {
-        Self::open_as(dir, owner, disk, hold, LostEnd::Accepted)
+        Self::open_as(dir, owner, disk, guard, LostEnd::Accepted)
     }
 
     fn open_as(
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        hold: Hold,
+        guard: Hold,
         lost_end: LostEnd,
     ) -> Result<Self, JournalError> {
         let mut state = State::default();
-        let journal = Journal::open(dir, owner, disk, hold, lost_end, |place, kind, body| {
-            state.found(place, kind, body)
+        let journal = Journal::open(dir, owner, disk, guard, lost_end, |location, kind, body| {
+            state.replay(location, kind, body)
         })?;
-        // What was read from the disk can be read again.
+        // The recovered entries came from the disk, so they need no cache.
         let durable = state.slots.last_key_value().map_or(0, |(last, _)| *last);
         state.cached_from = durable + 1;
         if let (Some((first, _)), Some(purged)) = (state.slots.first_key_value(), state.purged)
@@ -203,8 +204,8 @@ impl Store {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a new file where it is time, with all marks at its head.
-    fn make_room(&self, state: &State) -> io::Result<()> {
+    /// Begins a new segment if the current one is full, and writes the vote and the markers at its start.
+    fn rotate_if_full(&self, state: &State) -> io::Result<()> {
         if self.journal.is_full() {
             self.journal.rotate()?;
             self.journal.push(PURGED, &pack(&state.purged)?)?;
@@ -215,35 +216,35 @@ impl Store {
     }
 
     async fn synced(&self) -> io::Result<()> {
-        let (done, heard) = oneshot::channel();
-        // Nobody listens only where the member was stopped.
+        let (done, synced) = oneshot::channel();
+        // The receiver is dropped only if the server was stopped.
         self.journal.sync(Box::new(move |result| drop(done.send(result))));
-        heard.await.unwrap_or_else(|_| Err(other("the log is closed")))
+        synced.await.unwrap_or_else(|_| Err(other("the log is closed")))
     }
 
-    /// Whether nothing was ever written to it. Who has a state has voted.
+    /// Whether the log was never written to. A server that has applied entries has at least a vote.
     pub fn is_new(&self) -> bool {
         let state = self.state();
         state.vote.is_none() && state.slots.is_empty() && state.purged.is_none()
     }
 
-    /// If the entries have more than so many bytes, the last one that has to go for half of that to be left.
-    pub fn excess(&self, most_bytes: u64) -> Option<u64> {
+    /// If the entries exceed `max_bytes`, returns the index up to which they must be purged to leave half of that.
+    pub fn excess(&self, max_bytes: u64) -> Option<u64> {
         let state = self.state();
         let mut sums = state.slots.iter().rev().scan(0, |sum, (index, slot)| {
-            *sum += u64::from(slot.place.length);
+            *sum += u64::from(slot.location.length);
             Some((*index, *sum))
         });
-        let (index, sum) = sums.find(|(_, sum)| *sum > most_bytes / 2)?;
-        (sum > most_bytes || sums.any(|(_, sum)| sum > most_bytes)).then_some(index)
+        let (index, sum) = sums.find(|(_, sum)| *sum > max_bytes / 2)?;
+        (sum > max_bytes || sums.any(|(_, sum)| sum > max_bytes)).then_some(index)
     }
 
-    /// The vote that is durable or about to be, whether a leader was known.
+    /// Whether the log has a vote, which is durable or about to be.
     pub fn has_voted(&self) -> bool {
         self.state().vote.is_some()
     }
 
-    fn entries(&self, range: impl RangeBounds<u64>, most: usize) -> io::Result<Vec<Entry>> {
+    fn entries(&self, range: impl RangeBounds<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let mut from_disk = Vec::new();
         let mut entries: Vec<Option<Entry>> = Vec::new();
         {
@@ -251,22 +252,22 @@ impl Store {
             let mut bytes = 0;
             if !is_empty(&range) {
                 for slot in state.slots.range(range).map(|(_, slot)| slot) {
-                    bytes += slot.place.length as usize;
-                    if bytes > most && !entries.is_empty() {
+                    bytes += slot.location.length as usize;
+                    if bytes > max_bytes && !entries.is_empty() {
                         break;
                     }
                     match &slot.entry {
                         Some(entry) => entries.push(Some(entry.as_ref().clone())),
                         None => {
-                            from_disk.push((entries.len(), slot.place));
+                            from_disk.push((entries.len(), slot.location));
                             entries.push(None);
                         }
                     }
                 }
             }
         }
-        for (at, place) in from_disk {
-            let entry: Entry = unpack(&self.journal.read(place)?).map_err(other)?;
+        for (at, location) in from_disk {
+            let entry: Entry = unpack(&self.journal.read(location)?).map_err(other)?;
             entries[at] = Some(entry);
         }
         Ok(entries.into_iter().flatten().collect())
@@ -316,7 +317,7 @@ impl RaftLogStorage<Types> for Store {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         {
             let mut state = self.state();
-            self.make_room(&state)?;
+            self.rotate_if_full(&state)?;
             self.journal.push(VOTE, &pack(&Some(*vote))?)?;
             state.vote = Some(*vote);
         }
@@ -325,8 +326,8 @@ impl RaftLogStorage<Types> for Store {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.state();
-        self.make_room(&state)?;
-        // Not waited for: what is older only means more to be applied by what others say.
+        self.rotate_if_full(&state)?;
+        // No sync is needed: if this marker is lost, the server learns the commit index from the leader.
         self.journal.push(COMMITTED, &pack(&committed)?)?;
         state.committed = committed;
         Ok(())
@@ -334,7 +335,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let state = self.state();
-        // The mark may have become durable before the entry has.
+        // The marker may have become durable before its entry.
         let last = state.slots.last_key_value().map(|(_, slot)| slot.id).or(state.purged);
         Ok(state.committed.min(last))
     }
@@ -347,13 +348,13 @@ impl RaftLogStorage<Types> for Store {
         let last = {
             let mut state = self.state();
             for entry in entries {
-                self.make_room(&state)?;
+                self.rotate_if_full(&state)?;
                 let (id, body) = (entry.log_id, pack(&entry)?);
-                let place = self.journal.push(ENTRY, &body)?;
-                state.cached_bytes += place.length as usize;
-                state.slots.insert(id.index, Slot { place, id, entry: Some(Arc::new(entry)) });
+                let location = self.journal.push(ENTRY, &body)?;
+                state.cached_bytes += location.length as usize;
+                state.slots.insert(id.index, Slot { location, id, entry: Some(Arc::new(entry)) });
             }
-            state.trim_cache(self.durable.load(Ordering::Acquire));
+            state.evict_cached(self.durable.load(Ordering::Acquire));
             state.slots.last_key_value().map_or(0, |(last, _)| *last)
         };
         let durable = self.durable.clone();
@@ -369,10 +370,10 @@ impl RaftLogStorage<Types> for Store {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         {
             let mut state = self.state();
-            self.make_room(&state)?;
+            self.rotate_if_full(&state)?;
             let after = last.map(|id| id.index);
-            self.journal.push(CUT, &pack(&after)?)?;
-            state.cut(after);
+            self.journal.push(TRUNCATED, &pack(&after)?)?;
+            state.truncate(after);
             state.cached_from = state.cached_from.min(after.map_or(0, |last| last + 1));
             self.durable.fetch_min(after.unwrap_or(0), Ordering::AcqRel);
         }
@@ -382,10 +383,10 @@ impl RaftLogStorage<Types> for Store {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let oldest = {
             let mut state = self.state();
-            self.make_room(&state)?;
+            self.rotate_if_full(&state)?;
             self.journal.push(PURGED, &pack(&Some(upto))?)?;
             state.purge(Some(upto));
-            state.slots.first_key_value().map_or(self.journal.segment(), |(_, slot)| slot.place.segment)
+            state.slots.first_key_value().map_or(self.journal.segment(), |(_, slot)| slot.location.segment)
         };
         self.synced().await?;
         self.journal.delete_before(oldest)

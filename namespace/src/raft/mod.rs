@@ -9,7 +9,7 @@
 //! ```text
 //! DIR/log/         the journal
 //! DIR/log.reached  its high-water mark
-//! DIR/snapshots/   snapshots that were made or are being received; emptied at each start
+//! DIR/snapshots/   snapshots that were built or are being received; emptied at each start
 //! ```
 
 pub mod journal;

@@ -1,13 +1,14 @@
-//! How soon each member gets what is new.
+//! Decides how soon each follower receives new entries.
 //!
-//! A majority has to have an entry before anybody is answered, and all have to have it sooner or later. Each message costs the one who sends it and the one who
-//! gets it much more than the entries in it. So as many members as are needed for a majority get what is new at once, and the others some
-//! milliseconds later, many entries together.
+//! An entry must reach a quorum before the leader replies, and the other followers only eventually. A message costs
+//! both sides much more than the entries in it. The leader therefore sends new entries at once to just enough followers
+//! for a quorum, and to the others in batches some milliseconds later.
 //!
-//! 1. There are always as many who get it at once as a majority needs, unless others do not answer: then everybody does
+//! 1. Enough followers for a quorum always get entries at once. If too few respond, all of them do
 //!    (`whoever_is_needed_does_not_wait`).
-//! 2. Those are chosen who answer fastest, and kept while they do (`who_becomes_slow_is_replaced`).
-//! 3. With entries nobody is told that more is decided than is, or less than was [`GATHER`] ago (`what_is_decided_is_told_in_steps`).
+//! 2. The leader chooses the fastest followers, and keeps them while they stay fast (`who_becomes_slow_is_replaced`).
+//! 3. The commit index that is sent with entries is never ahead of the real one, and at most [`BATCH_INTERVAL`] old
+//!    (`what_is_decided_is_told_in_steps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,103 +18,104 @@ use tokio::time::Instant;
 use super::types::LogId;
 use crate::config::MemberId;
 
-/// Least time between two messages with entries to a member that is not needed for a majority.
-pub const GATHER: Duration = Duration::from_millis(10);
-/// Who does not answer for so long is not counted on.
-const PATIENCE: Duration = Duration::from_millis(20);
-/// Who takes so many times as long as another one is replaced by that.
-const SLOWER: u32 = 4;
+/// The least time between two appends to a follower that the quorum does not need.
+pub const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// A follower that has not replied within this time does not count for the quorum.
+const RESPONSIVE_WITHIN: Duration = Duration::from_millis(20);
+/// A chosen follower is replaced if its latency is more than this many times another one's.
+const REPLACE_FACTOR: u32 = 4;
 
 #[derive(Debug, Default)]
 struct Follower {
-    /// When the message was sent that is not answered yet.
-    asked: Option<Instant>,
+    /// When the append in flight was sent.
+    sent_at: Option<Instant>,
     failed: bool,
-    /// How long answers take, as an average of the last ones.
-    takes: Option<Duration>,
+    /// The moving average of the reply time.
+    latency: Option<Duration>,
 }
 
 impl Follower {
-    fn answers(&self, now: Instant) -> bool {
-        !self.failed && self.asked.is_none_or(|asked| now.duration_since(asked) < PATIENCE)
+    fn is_responsive(&self, now: Instant) -> bool {
+        !self.failed && self.sent_at.is_none_or(|sent_at| now.duration_since(sent_at) < RESPONSIVE_WITHIN)
     }
 }
 
-/// See the module's head.
+/// Chooses the followers that get new entries at once.
 #[derive(Debug, Default)]
-pub struct Pace {
-    /// Whose answers count, but for the leader's own.
+pub struct Pacer {
+    /// The voters other than the leader.
     voters: BTreeSet<MemberId>,
     followers: BTreeMap<MemberId, Follower>,
     needed: BTreeSet<MemberId>,
 }
 
-impl Pace {
-    /// These are the other members that vote.
+impl Pacer {
+    /// Sets the voters other than the leader.
     pub fn set_voters(&mut self, voters: BTreeSet<MemberId>) {
         self.followers.retain(|id, _| voters.contains(id));
         self.voters = voters;
     }
 
-    /// A message with entries is sent.
-    pub fn asked(&mut self, member: MemberId, now: Instant) {
-        self.followers.entry(member).or_default().asked = Some(now);
+    /// Records that an append with entries was sent.
+    pub fn record_send(&mut self, server: MemberId, now: Instant) {
+        self.followers.entry(server).or_default().sent_at = Some(now);
     }
 
-    /// It was answered, or not.
-    pub fn answered(&mut self, member: MemberId, well: bool, now: Instant) {
-        let follower = self.followers.entry(member).or_default();
-        follower.failed = !well;
-        if let Some(asked) = follower.asked.take() {
-            let took = now.duration_since(asked);
-            follower.takes = Some(follower.takes.map_or(took, |takes| (7 * takes + took) / 8));
+    /// Records the reply to an append, or its failure.
+    pub fn record_reply(&mut self, server: MemberId, succeeded: bool, now: Instant) {
+        let follower = self.followers.entry(server).or_default();
+        follower.failed = !succeeded;
+        if let Some(sent_at) = follower.sent_at.take() {
+            let took = now.duration_since(sent_at);
+            follower.latency = Some(follower.latency.map_or(took, |latency| (7 * latency + took) / 8));
         }
     }
 
-    /// Whether a member is to get what is new at once: a majority needs it, or it is to catch up before it votes.
-    pub fn needs(&mut self, member: MemberId, now: Instant) -> bool {
-        if !self.voters.contains(&member) {
+    /// Whether a follower gets new entries at once: the quorum needs it, or it is a learner that must catch up.
+    pub fn needs(&mut self, server: MemberId, now: Instant) -> bool {
+        if !self.voters.contains(&server) {
             return true;
         }
-        // Beside the leader.
+        // The leader is the remaining server of the quorum.
         let wanted = self.voters.len().div_ceil(2);
-        let answer: BTreeMap<MemberId, Duration> =
-            self.voters.iter().filter_map(|id| self.speed(*id, now)).collect();
-        self.needed.retain(|id| answer.contains_key(id));
+        let latencies: BTreeMap<MemberId, Duration> =
+            self.voters.iter().filter_map(|id| self.latency_of(*id, now)).collect();
+        self.needed.retain(|id| latencies.contains_key(id));
         let fastest_other = |needed: &BTreeSet<MemberId>| {
-            let others = answer.iter().filter(|(id, _)| !needed.contains(id));
-            others.min_by_key(|(_, takes)| **takes).map(|(id, takes)| (*id, *takes))
+            let others = latencies.iter().filter(|(id, _)| !needed.contains(id));
+            others.min_by_key(|(_, latency)| **latency).map(|(id, latency)| (*id, *latency))
         };
         while self.needed.len() < wanted {
             let Some((id, _)) = fastest_other(&self.needed) else { return true };
             self.needed.insert(id);
         }
-        let slowest = self.needed.iter().map(|id| (answer[id], *id)).max();
-        if let (Some((takes, slowest)), Some((other, faster))) = (slowest, fastest_other(&self.needed))
-            && takes > SLOWER * faster
+        let slowest = self.needed.iter().map(|id| (latencies[id], *id)).max();
+        if let (Some((latency, slowest)), Some((other, faster))) = (slowest, fastest_other(&self.needed))
+            && latency > REPLACE_FACTOR * faster
         {
             self.needed.remove(&slowest);
             self.needed.insert(other);
         }
-        self.needed.contains(&member)
+        self.needed.contains(&server)
     }
 
-    /// How long the answers of a member take, if it answers.
-    fn speed(&self, member: MemberId, now: Instant) -> Option<(MemberId, Duration)> {
-        let follower = self.followers.get(&member).filter(|follower| follower.answers(now))?;
-        Some((member, follower.takes?))
+    /// The latency of a follower, if it is responsive.
+    fn latency_of(&self, server: MemberId, now: Instant) -> Option<(MemberId, Duration)> {
+        let follower = self.followers.get(&server).filter(|follower| follower.is_responsive(now))?;
+        Some((server, follower.latency?))
     }
 }
 
-/// What a member was last told to be decided, and when. It applies what it is told, and many entries together cost it much less than each by itself.
+/// The commit index that a follower last received, and when. The follower applies entries up to that index, which costs
+/// much less in batches than one by one.
 #[derive(Debug, Default)]
-pub struct Decided(Option<(Option<LogId>, Instant)>);
+pub struct SentCommit(Option<(Option<LogId>, Instant)>);
 
-impl Decided {
-    /// What to tell with the next entries, when so much is decided.
-    pub fn tell(&mut self, decided: Option<LogId>, now: Instant) -> Option<LogId> {
-        self.0.take_if(|(_, told_at)| now.duration_since(*told_at) >= GATHER);
-        self.0.get_or_insert((decided, now)).0
+impl SentCommit {
+    /// The commit index to send with the next entries, given the real one.
+    pub fn next(&mut self, committed: Option<LogId>, now: Instant) -> Option<LogId> {
+        self.0.take_if(|(_, sent_at)| now.duration_since(*sent_at) >= BATCH_INTERVAL);
+        self.0.get_or_insert((committed, now)).0
     }
 }
 
@@ -123,75 +125,78 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn exchange(pace: &mut Pace, member: MemberId, takes: Duration, now: Instant) {
-        pace.asked(member, now);
-        pace.answered(member, true, now + takes);
+    fn exchange(pacer: &mut Pacer, server: MemberId, latency: Duration, now: Instant) {
+        pacer.record_send(server, now);
+        pacer.record_reply(server, true, now + latency);
     }
 
-    fn needed(pace: &mut Pace, now: Instant) -> Vec<MemberId> {
-        (1..=4).filter(|member| pace.voters.contains(member) && pace.needs(*member, now)).collect()
+    fn needed(pacer: &mut Pacer, now: Instant) -> Vec<MemberId> {
+        (1..=4).filter(|server| pacer.voters.contains(server) && pacer.needs(*server, now)).collect()
     }
 
-    fn of(voters: &[MemberId]) -> Pace {
-        let mut pace = Pace::default();
-        pace.set_voters(voters.iter().copied().collect());
-        pace
+    fn with_voters(voters: &[MemberId]) -> Pacer {
+        let mut pacer = Pacer::default();
+        pacer.set_voters(voters.iter().copied().collect());
+        pacer
     }
 
-    /// Rule 1.
+    /// Invariant 1.
     #[test]
     fn whoever_is_needed_does_not_wait() {
         let now = Instant::now();
-        let mut pace = of(&[1, 2, 3, 4]);
-        assert_eq!(needed(&mut pace, now), [1, 2, 3, 4], "nobody has answered yet");
-        (1..=4).for_each(|member| exchange(&mut pace, member, MS, now));
-        assert_eq!(needed(&mut pace, now), [1, 2], "of five");
-        pace.asked(1, now);
-        assert_eq!(needed(&mut pace, now + MS), [1, 2]);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [2, 3], "one does not answer");
-        pace.answered(2, false, now);
-        pace.answered(3, false, now);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [1, 2, 3, 4], "too many do not");
-        exchange(&mut pace, 1, MS, now);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [1, 4]);
-        // Others leave, and one who does not vote yet joins.
-        pace.set_voters(BTreeSet::from([2, 3]));
-        exchange(&mut pace, 3, MS, now);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [3], "of three");
-        assert!(pace.needs(9, now));
-        exchange(&mut pace, 9, Duration::ZERO, now);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [3]);
-        pace.set_voters(BTreeSet::from([2]));
-        exchange(&mut pace, 2, MS, now);
-        assert_eq!(needed(&mut pace, now + PATIENCE), [2], "of two");
+        let mut pacer = with_voters(&[1, 2, 3, 4]);
+        assert_eq!(needed(&mut pacer, now), [1, 2, 3, 4], "no follower has replied yet");
+        (1..=4).for_each(|server| exchange(&mut pacer, server, MS, now));
+        assert_eq!(needed(&mut pacer, now), [1, 2], "five voters");
+        pacer.record_send(1, now);
+        assert_eq!(needed(&mut pacer, now + MS), [1, 2]);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [2, 3], "one follower is unresponsive");
+        pacer.record_reply(2, false, now);
+        pacer.record_reply(3, false, now);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [1, 2, 3, 4], "too many are unresponsive");
+        exchange(&mut pacer, 1, MS, now);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [1, 4]);
+        // Two voters leave, and a learner joins.
+        pacer.set_voters(BTreeSet::from([2, 3]));
+        exchange(&mut pacer, 3, MS, now);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [3], "three voters");
+        assert!(pacer.needs(9, now));
+        exchange(&mut pacer, 9, Duration::ZERO, now);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [3]);
+        pacer.set_voters(BTreeSet::from([2]));
+        exchange(&mut pacer, 2, MS, now);
+        assert_eq!(needed(&mut pacer, now + RESPONSIVE_WITHIN), [2], "two voters");
     }
 
-    /// Rule 3.
+    /// Invariant 3.
     #[test]
     fn what_is_decided_is_told_in_steps() {
-        let (mut decided, begun) = (Decided::default(), Instant::now());
+        let (mut committed, begun) = (SentCommit::default(), Instant::now());
         let id = |index| Some(openraft::testing::log_id::<super::super::types::Types>(1, 7, index));
-        for (index, after, told) in
-            [(1, Duration::ZERO, 1), (2, GATHER - MS, 1), (3, GATHER, 3), (4, GATHER + MS, 3)]
-        {
-            assert_eq!(decided.tell(id(index), begun + after), id(told));
+        for (index, after, sent) in [
+            (1, Duration::ZERO, 1),
+            (2, BATCH_INTERVAL - MS, 1),
+            (3, BATCH_INTERVAL, 3),
+            (4, BATCH_INTERVAL + MS, 3),
+        ] {
+            assert_eq!(committed.next(id(index), begun + after), id(sent));
         }
     }
 
-    /// Rule 2.
+    /// Invariant 2.
     #[test]
     fn who_becomes_slow_is_replaced() {
-        let (mut pace, now) = (of(&[1, 2]), Instant::now());
-        exchange(&mut pace, 1, 2 * MS, now);
-        exchange(&mut pace, 2, MS, now);
-        assert_eq!(needed(&mut pace, now), [2]);
+        let (mut pacer, now) = (with_voters(&[1, 2]), Instant::now());
+        exchange(&mut pacer, 1, 2 * MS, now);
+        exchange(&mut pacer, 2, MS, now);
+        assert_eq!(needed(&mut pacer, now), [2]);
         for _ in 0..50 {
-            exchange(&mut pace, 2, 3 * MS, now);
+            exchange(&mut pacer, 2, 3 * MS, now);
         }
-        assert_eq!(needed(&mut pace, now), [2], "as long as the other one is not much faster");
+        assert_eq!(needed(&mut pacer, now), [2], "the other follower is not much faster");
         for _ in 0..50 {
-            exchange(&mut pace, 2, 15 * MS, now);
+            exchange(&mut pacer, 2, 15 * MS, now);
         }
-        assert_eq!(needed(&mut pace, now), [1]);
+        assert_eq!(needed(&mut pacer, now), [1]);
     }
 }

@@ -1,12 +1,11 @@
-//! Calls between members, over the net that everybody uses.
+//! The RPCs between namespace servers, over the cluster's ordinary transport.
 //!
-//! 1. A call names the member it is for: another one at the same address does not answer it
-//!    (`a_member_answers_only_for_itself`).
-//! 2. A snapshot is installed only when all of it has come; see [`super::snapshot`].
-//! 3. What is decided by now is told with entries ([`Decided`]) or the next heartbeat: a message for that alone would cost as much as one with
-//!    entries, and those that come meanwhile would wait behind it (`what_is_decided_is_told_with_what_comes_next`).
-//! 4. Who has just started votes for nobody for a while: it may have answered a leader a moment ago, who counts on that, and does not
-//!    know it any more (`who_has_just_started_votes_for_nobody`).
+//! 1. An RPC names its target, and another server at the same address rejects it (`a_member_answers_only_for_itself`).
+//! 2. A server installs a snapshot only after it has received all of it. See [`super::snapshot`].
+//! 3. The commit index travels with entries ([`SentCommit`]) or with the next heartbeat. A message of its own would cost
+//!    as much as one with entries, and would delay the next entries (`what_is_decided_is_told_with_what_comes_next`).
+//! 4. A server grants no vote for a while after it starts. It may have acknowledged a leader just before the restart,
+//!    and that leader's lease relies on it (`who_has_just_started_votes_for_nobody`).
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,24 +28,24 @@ use wire::meta::{MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Delivery, Endpoint, Net};
 use wire::status::Status;
 
-use super::pacing::{Decided, GATHER, Pace};
-use super::quorum_contact::Heard;
+use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
+use super::quorum_contact::QuorumContact;
 use super::snapshot::{Dir, FileInfo, Incoming, Place, list, part};
 use super::state_machine::{Replica, Snapshot};
 use super::types::{Member, SnapshotMeta, Types, Vote};
 use crate::config::MemberId;
 use crate::sync::lock;
 
-/// Bytes of a snapshot sent at once.
+/// The bytes of a snapshot in one message.
 const PART_BYTES: usize = 1 << 20;
-/// Longest time for one part of a snapshot.
+/// The timeout for one part of a snapshot.
 const PART_DEADLINE: Duration = Duration::from_secs(10);
-/// Longest time for an append with entries. Up to 1 MiB must cross the link and reach the follower's disk.
+/// The timeout for an append with entries. Up to 1 MiB must cross the link and reach the follower's disk.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
-/// Longest time to verify and install a snapshot.
+/// The timeout for verifying and installing a snapshot.
 const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
 
-/// What a member sends another.
+/// An RPC with its target.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Message {
     to: MemberId,
@@ -77,16 +76,16 @@ pub(super) enum Answer {
     Failed(String),
 }
 
-/// Makes connections.
+/// Creates a [`Peer`] for each other server.
 pub struct Peers {
     net: Net,
-    pace: Arc<Mutex<Pace>>,
+    pacer: Arc<Mutex<Pacer>>,
 }
 
 impl Peers {
-    /// Over this net, at this pace.
-    pub fn new(net: Net, pace: Arc<Mutex<Pace>>) -> Self {
-        Self { net, pace }
+    /// Peers that send over `net`, and share `pacer`.
+    pub fn new(net: Net, pacer: Arc<Mutex<Pacer>>) -> Self {
+        Self { net, pacer }
     }
 }
 
@@ -98,29 +97,29 @@ impl RaftNetworkFactory<Types> for Peers {
             net: self.net.clone(),
             target,
             to: node.endpoint,
-            pace: self.pace.clone(),
-            decided: Decided::default(),
+            pacer: self.pacer.clone(),
+            sent_commit: SentCommit::default(),
         }
     }
 }
 
-/// One other member.
+/// The RPC client for one other server.
 pub struct Peer {
     net: Net,
     target: MemberId,
     to: Endpoint,
-    pace: Arc<Mutex<Pace>>,
-    decided: Decided,
+    pacer: Arc<Mutex<Pacer>>,
+    sent_commit: SentCommit,
 }
 
 type Rpc<T> = Result<T, RPCError<Types>>;
 
 fn unexpected() -> RPCError<Types> {
-    RPCError::Network(NetworkError::from_string("a member answered something else than was asked"))
+    RPCError::Network(NetworkError::from_string("a server's reply does not match the request"))
 }
 
 impl Peer {
-    async fn ask(&self, call: Call, within: Duration) -> Rpc<Answer> {
+    async fn request(&self, call: Call, timeout: Duration) -> Rpc<Answer> {
         let failed = |text: String| RPCError::Unreachable(Unreachable::from_string(text));
         let message = Message { to: self.target, call };
         let payload = postcard::to_stdvec(&message).map_err(|error| failed(error.to_string()))?;
@@ -130,7 +129,7 @@ impl Peer {
             answered_below: CallSeq(0),
             request: MetaRequest::Peer,
         };
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         match self.net.request::<MetaProtocol>(&self.to, &call, payload.into(), deadline).await {
             Ok((MetaReply::Peer, payload)) => match postcard::from_bytes(&payload) {
                 Ok(Answer::Failed(text)) => Err(failed(text)),
@@ -138,7 +137,7 @@ impl Peer {
                 Err(error) => Err(failed(error.to_string())),
             },
             Ok(_) => Err(unexpected()),
-            // An answer that did not come may be one that is only late: try again at once.
+            // The reply may only be late, so openraft should retry without a backoff.
             Err(CallError::Net(error)) if error.delivery() == Delivery::Sent => {
                 Err(RPCError::Network(NetworkError::from_string(error)))
             }
@@ -156,9 +155,10 @@ impl Peer {
         let dir = snapshot.snapshot.clone();
         let files = blocking(move || list(dir.path())).await.map_err(io)?;
         let begin = Call::SnapshotBegin { files: files.clone() };
-        let Answer::Begun { id } = self.ask(begin, PART_DEADLINE).await.map_err(|e| failed(e.to_string()))?
+        let Answer::Begun { id } =
+            self.request(begin, PART_DEADLINE).await.map_err(|e| failed(e.to_string()))?
         else {
-            return Err(failed("a member began no snapshot".to_owned()));
+            return Err(failed("the server did not begin to receive the snapshot".to_owned()));
         };
         for (number, file) in (0u32..).zip(files) {
             let mut offset = 0;
@@ -168,14 +168,14 @@ impl Peer {
                     blocking(move || part(dir.path(), &info, offset, PART_BYTES)).await.map_err(io)?;
                 let next = offset + bytes.len() as u64;
                 let call = Call::SnapshotPart { id, file: number, offset, bytes: bytes.into() };
-                self.ask(call, PART_DEADLINE).await.map_err(|e| failed(e.to_string()))?;
+                self.request(call, PART_DEADLINE).await.map_err(|e| failed(e.to_string()))?;
                 offset = next;
             }
         }
         let end = Call::SnapshotEnd { id, vote, meta: snapshot.meta };
-        match self.ask(end, INSTALL_DEADLINE).await {
+        match self.request(end, INSTALL_DEADLINE).await {
             Ok(Answer::Installed(response)) => Ok(response),
-            Ok(_) => Err(failed("a member installed no snapshot".to_owned())),
+            Ok(_) => Err(failed("the server did not install the snapshot".to_owned())),
             Err(error) => Err(failed(error.to_string())),
         }
     }
@@ -187,9 +187,9 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other)?
 }
 
-/// The messages to a member, without those that only say what is decided (rule 3), each when it is time for it. The first one also finds out
-/// what the member has.
-fn in_time<'s, W: Future<Output = ()> + Send + 's>(
+/// Delays each append by `wait`, and drops those that carry only a commit index (invariant 3). The first one is always
+/// sent at once, because it also finds the end of the follower's log.
+fn paced<'s, W: Future<Output = ()> + Send + 's>(
     messages: impl Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 's,
     wait: impl Fn() -> W + Send + 's,
 ) -> BoxStream<'s, AppendEntriesRequest<Types>> {
@@ -197,7 +197,7 @@ fn in_time<'s, W: Future<Output = ()> + Send + 's>(
         let wait = wait();
         async move {
             if !is_first {
-                // A heartbeat is one message, and counts when that is known.
+                // A heartbeat is a stream of one message. It counts only when the stream ends, so do not wait.
                 if messages.size_hint().1 == Some(0) {
                     return None;
                 }
@@ -214,25 +214,29 @@ fn in_time<'s, W: Future<Output = ()> + Send + 's>(
     rest.boxed()
 }
 
-/// Returns when a member should get what is new: at once, if a majority needs it.
-async fn turn(pace: Arc<Mutex<Pace>>, member: MemberId) {
-    let is_needed = lock(&pace).needs(member, Instant::now());
+/// Returns when a follower should get new entries: at once if the quorum needs it.
+async fn wait_for_turn(pacer: Arc<Mutex<Pacer>>, server: MemberId) {
+    let is_needed = lock(&pacer).needs(server, Instant::now());
     if !is_needed {
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_INTERVAL).await;
     }
 }
 
-type Answers<'a> = BoxStream<'a, Rpc<StreamAppendResult<Types>>>;
+type AppendReplies<'a> = BoxStream<'a, Rpc<StreamAppendResult<Types>>>;
 
 impl RaftNetworkV2<Types> for Peer {
     type SnapshotData = Arc<Dir>;
 
-    fn stream_append<'s, S>(&'s mut self, input: S, option: RPCOption) -> BoxFuture<'s, Rpc<Answers<'s>>>
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Rpc<AppendReplies<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        let (pace, member) = (self.pace.clone(), self.target);
-        let messages = in_time(input, move || turn(pace.clone(), member));
+        let (pacer, server) = (self.pacer.clone(), self.target);
+        let messages = paced(input, move || wait_for_turn(pacer.clone(), server));
         stream_append_sequential(self, messages, option)
     }
 
@@ -244,14 +248,14 @@ impl RaftNetworkV2<Types> for Peer {
         let is_measured = !rpc.entries.is_empty();
         if is_measured {
             let now = Instant::now();
-            lock(&self.pace).asked(self.target, now);
-            rpc.leader_commit = self.decided.tell(rpc.leader_commit, now);
+            lock(&self.pacer).record_send(self.target, now);
+            rpc.leader_commit = self.sent_commit.next(rpc.leader_commit, now);
         }
-        // The library allows the time between two heartbeats, which suits only a heartbeat.
-        let within = if is_measured { APPEND_DEADLINE } else { option.soft_ttl() };
-        let answer = self.ask(Call::Append(rpc), within).await;
+        // openraft's timeout is the heartbeat interval, which is too short for entries.
+        let timeout = if is_measured { APPEND_DEADLINE } else { option.soft_ttl() };
+        let answer = self.request(Call::Append(rpc), timeout).await;
         if is_measured {
-            lock(&self.pace).answered(self.target, answer.is_ok(), Instant::now());
+            lock(&self.pacer).record_reply(self.target, answer.is_ok(), Instant::now());
         }
         match answer? {
             Answer::Append(answer) => Ok(answer),
@@ -260,14 +264,14 @@ impl RaftNetworkV2<Types> for Peer {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        match self.ask(Call::Vote(rpc), option.soft_ttl()).await? {
+        match self.request(Call::Vote(rpc), option.soft_ttl()).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        match self.ask(Call::PreVote(rpc), option.soft_ttl()).await? {
+        match self.request(Call::PreVote(rpc), option.soft_ttl()).await? {
             Answer::Vote(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
@@ -291,40 +295,47 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Rpc<Result<(), TransferLeaderError<Types>>> {
-        match self.ask(Call::Transfer(rpc), option.soft_ttl()).await? {
+        match self.request(Call::Transfer(rpc), option.soft_ttl()).await? {
             Answer::Transfer(answer) => Ok(answer),
             _ => Err(unexpected()),
         }
     }
 }
 
-/// What a message asks this member.
-fn call_to(id: MemberId, payload: &[u8]) -> Result<Call, Status> {
+/// Decodes a message, and checks that it is addressed to server `id`.
+fn decode_for(id: MemberId, payload: &[u8]) -> Result<Call, Status> {
     let message: Message = postcard::from_bytes(payload).map_err(|_| Status::Malformed)?;
     if message.to == id { Ok(message.call) } else { Err(Status::Forbidden) }
 }
 
-/// Answers the calls of other members.
+/// Serves the RPCs of other servers.
 pub struct Receiver {
     raft: openraft::Raft<Types, Replica>,
     id: MemberId,
-    place: Arc<Place>,
+    snapshots: Arc<Place>,
     incoming: Mutex<Option<(u64, Arc<Incoming>)>>,
-    /// Before it, nobody gets a vote whom the leader has not sent.
+    /// Before this time, the server votes only in a leadership transfer.
     votes_from: Instant,
-    heard: Arc<Heard>,
+    quorum_contact: Arc<QuorumContact>,
 }
 
 impl Receiver {
-    /// For this member, which has just started and votes only after `abstains`.
+    /// The receiver of a server that has just started. It grants no vote until `abstains` has passed.
     pub fn new(
         raft: openraft::Raft<Types, Replica>,
         id: MemberId,
-        place: Arc<Place>,
+        snapshots: Arc<Place>,
         abstains: Duration,
-        heard: Arc<Heard>,
+        quorum_contact: Arc<QuorumContact>,
     ) -> Self {
-        Self { raft, id, place, incoming: Mutex::default(), votes_from: Instant::now() + abstains, heard }
+        Self {
+            raft,
+            id,
+            snapshots,
+            incoming: Mutex::default(),
+            votes_from: Instant::now() + abstains,
+            quorum_contact,
+        }
     }
 
     fn incoming(&self, id: u64) -> Result<Arc<Incoming>, String> {
@@ -335,35 +346,35 @@ impl Receiver {
         }
     }
 
-    /// Answers one call.
+    /// Serves one RPC.
     ///
     /// # Errors
-    /// If it is no such call, or for another member.
-    pub async fn answer(&self, payload: &[u8]) -> Result<Bytes, Status> {
-        let call = call_to(self.id, payload)?;
-        let answer = self.carry_out(call).await.unwrap_or_else(Answer::Failed);
+    /// The message is malformed, or is addressed to another server.
+    pub async fn handle(&self, payload: &[u8]) -> Result<Bytes, Status> {
+        let call = decode_for(self.id, payload)?;
+        let answer = self.dispatch(call).await.unwrap_or_else(Answer::Failed);
         Ok(postcard::to_stdvec(&answer).map_err(|_| Status::Malformed)?.into())
     }
 
-    async fn carry_out(&self, call: Call) -> Result<Answer, String> {
+    async fn dispatch(&self, call: Call) -> Result<Answer, String> {
         fn text(error: impl std::fmt::Display) -> String {
             error.to_string()
         }
-        // Why it has stopped is in its log once; openraft would say it again with each call.
+        // The reason for a stop is logged once. openraft would log it again for each RPC.
         self.raft.metrics().borrow_watched().running_state.as_ref().map_err(text)?;
         match call {
             Call::Append(rpc) => {
                 let answer = self.raft.append_entries(rpc).await.map_err(text)?;
-                // Who is refused so has led once.
+                // A sender with an outdated vote is a former leader, and proves no quorum.
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                    self.heard.note(Duration::ZERO);
+                    self.quorum_contact.record(Duration::ZERO);
                 }
                 Ok(Answer::Append(answer))
             }
             Call::Vote(VoteRequest { leadership_transfer: false, .. }) | Call::PreVote(_)
                 if Instant::now() < self.votes_from =>
             {
-                Err("it has just started and votes in a moment".to_owned())
+                Err("the server has just started and does not vote yet".to_owned())
             }
             Call::Vote(rpc) => self.raft.vote(rpc).await.map(Answer::Vote).map_err(text),
             Call::PreVote(rpc) => self.raft.pre_vote(rpc).await.map(Answer::Vote).map_err(text),
@@ -371,8 +382,8 @@ impl Receiver {
                 self.raft.handle_transfer_leader(rpc).await.map(Answer::Transfer).map_err(text)
             }
             Call::SnapshotBegin { files } => {
-                let place = self.place.clone();
-                let begun = blocking(move || Incoming::begin(&place, files)).await.map_err(text)?;
+                let snapshots = self.snapshots.clone();
+                let begun = blocking(move || Incoming::begin(&snapshots, files)).await.map_err(text)?;
                 let mut incoming = self.incoming.lock().unwrap_or_else(PoisonError::into_inner);
                 let id = incoming.as_ref().map_or(1, |(last, _)| last + 1);
                 *incoming = Some((id, Arc::new(begun)));
@@ -380,7 +391,7 @@ impl Receiver {
             }
             Call::SnapshotPart { id, file, offset, bytes } => {
                 let incoming = self.incoming(id)?;
-                self.heard.note(Duration::ZERO);
+                self.quorum_contact.record(Duration::ZERO);
                 blocking(move || incoming.part(file, offset, &bytes)).await.map_err(text)?;
                 Ok(Answer::Taken)
             }
@@ -403,32 +414,33 @@ mod tests {
     use super::super::types::Entry;
     use super::*;
 
-    /// Rule 1.
+    /// Invariant 1.
     #[test]
     fn a_member_answers_only_for_itself() {
         let message =
             postcard::to_stdvec(&Message { to: 7, call: Call::SnapshotBegin { files: Vec::new() } }).unwrap();
-        assert!(matches!(call_to(7, &message), Ok(Call::SnapshotBegin { .. })));
-        assert_eq!(call_to(8, &message).unwrap_err(), Status::Forbidden);
-        assert_eq!(call_to(7, &message[..message.len() - 1]).unwrap_err(), Status::Malformed);
+        assert!(matches!(decode_for(7, &message), Ok(Call::SnapshotBegin { .. })));
+        assert_eq!(decode_for(8, &message).unwrap_err(), Status::Forbidden);
+        assert_eq!(decode_for(7, &message[..message.len() - 1]).unwrap_err(), Status::Malformed);
     }
-    /// Rule 3.
+
+    /// Invariant 3.
     #[tokio::test]
     async fn what_is_decided_is_told_with_what_comes_next() {
-        let message = |decided: u64, entries: &[u64]| {
+        let message = |committed: u64, entries: &[u64]| {
             let id = |index| log_id::<Types>(1, 7, index);
             let entries = entries.iter().map(|index| Entry::new_blank(id(*index)));
             AppendEntriesRequest::<Types> {
                 vote: Vote::new_committed(1, 7),
                 prev_log_id: None,
                 entries: entries.collect(),
-                leader_commit: Some(id(decided)),
+                leader_commit: Some(id(committed)),
             }
         };
         let messages =
             [message(1, &[]), message(1, &[2, 3]), message(3, &[]), message(4, &[]), message(4, &[5])];
-        let sent = in_time(stream::iter(messages), || std::future::ready(()));
-        let decided: Vec<_> = sent.map(|rpc| rpc.leader_commit.map(|id| id.index)).collect().await;
-        assert_eq!(decided, [Some(1), Some(1), Some(4)]);
+        let sent = paced(stream::iter(messages), || std::future::ready(()));
+        let committed: Vec<_> = sent.map(|rpc| rpc.leader_commit.map(|id| id.index)).collect().await;
+        assert_eq!(committed, [Some(1), Some(1), Some(4)]);
     }
 }

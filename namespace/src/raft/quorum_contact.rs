@@ -1,4 +1,4 @@
-//! When a member heard last that there is a majority: by being answered by one, or by another one that leads.
+//! Tracks a server's last contact with a quorum: a quorum's acknowledgement, or a message from another leader.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -8,32 +8,32 @@ use wire::meta::Away;
 
 use crate::sync::lock;
 
-/// A member that has heard neither for so long is cut off: elections are long over by then.
-const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+/// A server without such contact for this long is partitioned. An election ends much sooner.
+const PARTITIONED_AFTER: Duration = Duration::from_secs(5);
 
-/// See the module's head.
+/// The time at which the server started, and the time of its last contact with a quorum.
 #[derive(Debug)]
-pub struct Heard(Mutex<(Instant, Option<Instant>)>);
+pub struct QuorumContact(Mutex<(Instant, Option<Instant>)>);
 
-impl Default for Heard {
+impl Default for QuorumContact {
     fn default() -> Self {
         Self(Mutex::new((Instant::now(), None)))
     }
 }
 
-impl Heard {
-    /// There was one so long ago.
-    pub fn note(&self, ago: Duration) {
-        let mut heard = lock(&self.0);
-        heard.1 = heard.1.max(Instant::now().checked_sub(ago));
+impl QuorumContact {
+    /// Records a contact that happened `ago`.
+    pub fn record(&self, ago: Duration) {
+        let mut times = lock(&self.0);
+        times.1 = times.1.max(Instant::now().checked_sub(ago));
     }
 
-    /// For how long there was none, if that is long; at least, if there was none since the member was started.
-    pub fn cut_off(&self) -> Option<Away> {
+    /// How long the server has been partitioned, if it is. Without any contact since the start, that is a lower bound.
+    pub fn partitioned(&self) -> Option<Away> {
         let (started, last) = *lock(&self.0);
         let silence = last.unwrap_or(started).elapsed();
         let ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
-        (silence >= CUT_OFF_AFTER).then_some(Away { ms, at_least: last.is_none() })
+        (silence >= PARTITIONED_AFTER).then_some(Away { ms, at_least: last.is_none() })
     }
 }
 
@@ -41,17 +41,17 @@ impl Heard {
 mod tests {
     use super::*;
 
-    /// What is heard late of an earlier moment does not hide a later one.
+    /// An earlier contact that is recorded late does not replace a later one.
     #[tokio::test(start_paused = true)]
     async fn a_member_is_cut_off_some_seconds_after_it_heard_others_last() {
-        let heard = Heard::default();
-        assert_eq!(heard.cut_off(), None);
+        let contact = QuorumContact::default();
+        assert_eq!(contact.partitioned(), None);
         tokio::time::advance(Duration::from_secs(6)).await;
-        assert_eq!(heard.cut_off(), Some(Away { ms: 6000, at_least: true }));
-        heard.note(Duration::from_secs(1));
-        heard.note(Duration::from_secs(3));
-        assert_eq!(heard.cut_off(), None);
+        assert_eq!(contact.partitioned(), Some(Away { ms: 6000, at_least: true }));
+        contact.record(Duration::from_secs(1));
+        contact.record(Duration::from_secs(3));
+        assert_eq!(contact.partitioned(), None);
         tokio::time::advance(Duration::from_secs(4)).await;
-        assert_eq!(heard.cut_off(), Some(Away { ms: 5000, at_least: false }));
+        assert_eq!(contact.partitioned(), Some(Away { ms: 5000, at_least: false }));
     }
 }

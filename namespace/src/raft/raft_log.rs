@@ -1,18 +1,18 @@
-//! A member of a namespace of several: proposals, reads, and who is a member.
+//! One server of a replicated namespace: proposals, linearizable reads and changes of the membership.
 //!
-//! 1. What was answered is on a majority (`no_acknowledged_command_is_lost`).
-//! 2. A read that begins after an answer sees it, whichever member answered: who leads is asked of
-//!    a majority for all reads that wait at that moment, or has been answered by one so lately that nobody else
-//!    can lead yet ([`Lease`]; `a_leader_that_is_cut_off_answers_nothing_old`).
-//! 3. A member has its number for good, and a directory that was lost comes back as another member:
-//!    it may have promised what it does not know any more.
-//! 4. Nobody but the founder ever holds the first entry of the log: it is cut away before anybody
-//!    joins, so that who joins begins with a snapshot (`members_join_while_commands_go_on`).
-//! 5. No order about members gives up the majority: who is needed afterwards has just answered
-//!    (`no_order_gives_up_the_majority`), and who is to lead answers and has everything
+//! 1. A quorum has every acknowledged command (`no_acknowledged_command_is_lost`).
+//! 2. A read sees every command that any server acknowledged before the read began. The leader confirms its role with
+//!    a quorum, once for all waiting reads, unless its [`Lease`] shows that no other server can lead yet
+//!    (`a_leader_that_is_cut_off_answers_nothing_old`).
+//! 3. A server's id is permanent. A server that has lost its directory returns under a new id, because it has forgotten
+//!    its votes and acknowledgements.
+//! 4. Only the founder ever holds the first entry of the log. It purges that entry before another server joins, so a new
+//!    server begins with a snapshot (`members_join_while_commands_go_on`).
+//! 5. No change of the membership loses the quorum: the servers that are needed afterwards have just replied
+//!    (`no_order_gives_up_the_majority`). The target of a leadership transfer replies and has every entry
 //!    (`who_does_not_answer_is_not_made_the_leader`).
-//! 6. A member knows when it heard last that there is a majority. What it has is as of then at the latest, and told only to who asks for that
-//!    (`requests/stale_reads.rs`).
+//! 6. A server knows the time of its last contact with a quorum. Its state is no newer than that, and a partitioned
+//!    server shows it only to clients that ask for a stale read (`requests/stale_reads.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,9 +32,9 @@ use wire::net::{BoxFuture, Endpoint, Net};
 use wire::status::Status;
 
 use super::log_store::Store;
-use super::pacing::Pace;
+use super::pacing::Pacer;
 use super::peers::{Peers, Receiver};
-use super::quorum_contact::Heard;
+use super::quorum_contact::QuorumContact;
 use super::snapshot::Place;
 use super::state_machine::Replica;
 use super::types::{Member, Types};
@@ -44,68 +44,71 @@ use crate::error::Error;
 use crate::log::{Leadership, Log, Placed};
 use crate::sync::lock;
 
-/// Reads that wait for the next barrier before callers wait themselves.
+/// The most reads that are queued for the next barrier. Further callers block.
 const BARRIER_QUEUE: usize = 4096;
-/// A leader that no majority has answered for so long is not told of as one, and a member that has not answered it for so
-/// long is away.
-const HEARD_WITHIN: Duration = Duration::from_secs(3);
-/// Longest wait for the answers that an order about members needs, and for what a member lacks that is to lead.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// Longest wait for a member to be taken out, once it is known that enough others answer.
+/// A leader without a quorum's acknowledgement for this long is not reported as the leader. A follower that has not
+/// replied for this long is reported as down.
+const RESPONSIVE_WITHIN: Duration = Duration::from_secs(3);
+/// How long a change of the membership waits for the replies that it needs, and for a server to catch up.
+const REPLY_WAIT: Duration = Duration::from_secs(3);
+/// How long a removal may take once enough of the other servers have replied.
 const REMOVE_WAIT: Duration = Duration::from_secs(30);
-/// Longest wait for the log's beginning to be cut away.
-const CUT_WAIT: Duration = Duration::from_secs(30);
-/// Time between two looks at how large the log is.
+/// How long the snapshot and the purge of the log's first entries may each take.
+const PURGE_WAIT: Duration = Duration::from_secs(30);
+/// The interval at which the size of the log is checked.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
-/// Why an order about members was not carried out.
+/// Why a change of the membership or a leadership transfer was not carried out.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// This member does not lead, or has no majority.
+    /// This server does not lead, or has no quorum.
     #[error("{0}")]
     Status(Status),
-    /// It contradicts who the members are.
-    #[error("refused: {0:?}")]
+    /// The current membership does not allow the change.
+    #[error("rejected: {0:?}")]
     Refused(MemberRefusal),
-    /// It may be carried out later.
+    /// The change did not complete. It may still take effect later.
     #[error("{0}")]
     Failed(String),
 }
 
-/// When this member leads for sure without asking anybody.
+/// The time in which this server is certain to lead, without asking a quorum.
 ///
-/// A member that has answered the leader helps nobody else to lead for `election_most`, and does not want to lead itself for `election_least`, not even if
-/// it is started anew meanwhile ([`super::peers::Receiver`] refuses its vote). The time of an answer is that of what it answers. So nobody else leads
-/// within the lesser of the two, of which an eighth is left for clocks that do not go equally fast. What was answered before this member led is applied
-/// once it has passed a barrier in its term, and what it answers is applied before.
+/// A follower that has replied to the leader grants no other vote for `election_max`, and starts no election for
+/// `election_min`. That holds across a restart too, because [`super::peers::Receiver`] then withholds its vote. A reply
+/// counts from the time at which its request was sent. No other server can therefore lead within the shorter of the
+/// two times, and the lease leaves an eighth of that as a margin for clock drift.
+///
+/// The lease holds only after a barrier in the current term, which applies all that earlier leaders acknowledged. This
+/// leader applies its own commands before it acknowledges them.
 #[derive(Debug)]
 struct Lease {
-    lasts: Duration,
+    duration: Duration,
     /// The last term in which a barrier was passed.
     passed: AtomicU64,
-    /// Another member is to lead, and may within the lease.
-    is_given_up: AtomicBool,
+    /// Whether a leadership transfer has begun. The target may then lead before the lease expires.
+    is_surrendered: AtomicBool,
 }
 
 impl Lease {
     fn new(timing: &Timing) -> Self {
-        let lasts = timing.election_least.min(timing.election_most) * 7 / 8;
-        Self { lasts, passed: AtomicU64::new(0), is_given_up: AtomicBool::new(false) }
+        let duration = timing.election_least.min(timing.election_most) * 7 / 8;
+        Self { duration, passed: AtomicU64::new(0), is_surrendered: AtomicBool::new(false) }
     }
 
     fn holds(&self, metrics: &Metrics) -> bool {
         metrics.state == ServerState::Leader
             && metrics.running_state.is_ok()
             && metrics.current_term == self.passed.load(Ordering::SeqCst)
-            && metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.lasts)
-            && !self.is_given_up.load(Ordering::SeqCst)
+            && metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < self.duration)
+            && !self.is_surrendered.load(Ordering::SeqCst)
     }
 }
 
 type Waiting = oneshot::Sender<Result<(), Status>>;
 type Metrics = openraft::RaftMetrics<Types>;
 
-/// See the module.
+/// The replicated log on one server.
 pub struct RaftLog {
     raft: openraft::Raft<Types, Replica>,
     id: MemberId,
@@ -113,20 +116,20 @@ pub struct RaftLog {
     barrier: mpsc::Sender<Waiting>,
     lease: Arc<Lease>,
     leadership: watch::Receiver<Leadership>,
-    /// Since when this member leads, if it does.
-    since: Arc<Mutex<Instant>>,
-    heard: Arc<Heard>,
-    /// Told when this member is to stop for good.
+    /// When this server last became the leader.
+    leading_since: Arc<Mutex<Instant>>,
+    quorum_contact: Arc<QuorumContact>,
+    /// Notified when this server must stop permanently.
     leave: Arc<Notify>,
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// How many of so many members are a majority.
-fn majority(of: usize) -> usize {
-    of / 2 + 1
+/// The size of a quorum.
+fn majority(voters: usize) -> usize {
+    voters / 2 + 1
 }
 
-/// The last entry that a member has, as this one knows, which leads.
+/// The index of a follower's last entry. Only the leader knows it.
 fn matched(metrics: &Metrics, id: MemberId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&id)?.as_ref().map(|last| last.index)
 }
@@ -135,7 +138,7 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn settings(timing: &Timing) -> Result<openraft::Config, Error> {
+fn raft_config(timing: &Timing) -> Result<openraft::Config, Error> {
     let config = openraft::Config {
         cluster_name: "namespace".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
@@ -148,8 +151,8 @@ fn settings(timing: &Timing) -> Result<openraft::Config, Error> {
         max_in_snapshot_log_to_keep: timing.keep_entries,
         purge_batch_size: 1024,
         install_snapshot_timeout: 10_000,
-        // Who led and is back may lack the last entries that others have: they were sent before they were written here. If it led on in the
-        // same term, it would give their places to others, and nobody could tell the two apart.
+        // A restarted leader may lack its last entries, which it sent before it wrote them. If it resumed the same term,
+        // it would reuse their log ids for other entries, and no server could tell the two apart.
         enable_leader_restore: Some(false),
         ..openraft::Config::default()
     };
@@ -157,72 +160,91 @@ fn settings(timing: &Timing) -> Result<openraft::Config, Error> {
 }
 
 impl RaftLog {
-    /// Starts a member. A founder with an empty log becomes the first and only one.
+    /// Starts Raft. A founder with an empty log becomes the only voter.
     ///
     /// # Errors
-    /// If the timing contradicts itself, or the member's disk fails.
+    /// The timing is invalid, or the disk fails.
     pub async fn start(
-        member: &MemberConfig,
+        settings: &MemberConfig,
         net: Net,
         store: Store,
         replica: Replica,
-        place: Arc<Place>,
+        snapshots: Arc<Place>,
     ) -> Result<Self, Error> {
-        let MemberConfig { id, endpoint, founder, timing, .. } = member;
+        let MemberConfig { id, endpoint, founder, timing, .. } = settings;
         let (id, endpoint) = (*id, *endpoint);
         let failed = |error: String| Error::Log(error);
-        let config = Arc::new(settings(timing)?);
-        let pace = Arc::<Mutex<Pace>>::default();
-        let raft = openraft::Raft::new(id, config, Peers::new(net, pace.clone()), store.clone(), replica)
+        let config = Arc::new(raft_config(timing)?);
+        let pacer = Arc::<Mutex<Pacer>>::default();
+        let raft = openraft::Raft::new(id, config, Peers::new(net, pacer.clone()), store.clone(), replica)
             .await
             .map_err(|error| failed(error.to_string()))?;
         if *founder && !raft.is_initialized().await.map_err(|error| failed(error.to_string()))? {
-            let members = BTreeMap::from([(id, Member { endpoint })]);
-            raft.initialize(members).await.map_err(|error| failed(error.to_string()))?;
+            let servers = BTreeMap::from([(id, Member { endpoint })]);
+            raft.initialize(servers).await.map_err(|error| failed(error.to_string()))?;
         }
         let voters: Vec<MemberId> =
             raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect();
         if voters == [id] {
-            // Nobody else can lead: there is no silence to wait for.
+            // No other server can lead, so the election timeout need not pass.
             raft.trigger().elect(false).await.map_err(|error| failed(error.to_string()))?;
         }
         let (barrier, waiting) = mpsc::channel(BARRIER_QUEUE);
-        let (tell, leadership) = watch::channel(Leadership::Following { leader: None });
-        let since = Arc::new(Mutex::new(Instant::now()));
+        let (publish, leadership) = watch::channel(Leadership::Following { leader: None });
+        let leading_since = Arc::new(Mutex::new(Instant::now()));
         let leave = Arc::new(Notify::new());
         let lease = Arc::new(Lease::new(timing));
-        let heard = Arc::new(Heard::default());
+        let quorum_contact = Arc::new(QuorumContact::default());
         let tasks = vec![
             tokio::spawn(barriers(raft.clone(), id, lease.clone(), waiting)),
-            tokio::spawn(follow(raft.clone(), id, tell, (since.clone(), heard.clone()), pace)),
-            tokio::spawn(keep_small(raft.clone(), store, timing.most_log_bytes)),
-            tokio::spawn(leave_when_told(raft.clone(), leave.clone())),
+            tokio::spawn(track_leadership(
+                raft.clone(),
+                id,
+                publish,
+                (leading_since.clone(), quorum_contact.clone()),
+                pacer,
+            )),
+            tokio::spawn(limit_log_size(raft.clone(), store, timing.most_log_bytes)),
+            tokio::spawn(stop_on_notice(raft.clone(), leave.clone())),
         ];
-        let receiver = Receiver::new(raft.clone(), id, place, timing.election_most, heard.clone());
-        Ok(Self { raft, id, receiver, barrier, lease, leadership, since, heard, leave, tasks })
+        let receiver =
+            Receiver::new(raft.clone(), id, snapshots, timing.election_most, quorum_contact.clone());
+        Ok(Self {
+            raft,
+            id,
+            receiver,
+            barrier,
+            lease,
+            leadership,
+            leading_since,
+            quorum_contact,
+            leave,
+            tasks,
+        })
     }
 
-    /// Its number.
+    /// This server's id.
     pub fn id(&self) -> MemberId {
         self.id
     }
 
-    /// Answers a call of another member.
+    /// Serves an RPC of another server.
     ///
     /// # Errors
-    /// If it makes no sense.
+    /// The message is malformed, or is addressed to another server.
     pub async fn peer(&self, payload: &[u8]) -> Result<Bytes, Status> {
-        self.receiver.answer(payload).await
+        self.receiver.handle(payload).await
     }
 
-    /// Who the members are. One that is being taken out is one until that can't be undone.
+    /// The servers of the namespace. A server that is being removed is listed until the removal is committed.
     pub fn members(&self) -> Vec<MemberInfo> {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let members = metrics.membership_config.membership();
-        let voters: BTreeSet<MemberId> = members.voter_ids().collect();
-        // It may have lost the others since, and not know yet that it leads nobody.
-        let heard = metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < HEARD_WITHIN);
-        let leads_itself = metrics.state == ServerState::Leader && (heard || voters.len() == 1);
+        let servers = metrics.membership_config.membership();
+        let voters: BTreeSet<MemberId> = servers.voter_ids().collect();
+        // A leader that has lost its quorum may not have stepped down yet.
+        let has_quorum =
+            metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < RESPONSIVE_WITHIN);
+        let leads_itself = metrics.state == ServerState::Leader && (has_quorum || voters.len() == 1);
         let leads = |id: MemberId| metrics.current_leader == Some(id) && (id != self.id || leads_itself);
         let state = |(id, endpoint): (MemberId, Endpoint)| MemberInfo {
             id,
@@ -230,69 +252,71 @@ impl RaftLog {
             votes: voters.contains(&id),
             leads: leads(id),
             has: if id == self.id { metrics.last_log_index } else { matched(&metrics, id) },
-            away: self.away(&metrics, id, voters.contains(&id)),
+            away: self.downtime(&metrics, id, voters.contains(&id)),
         };
         let leaving = metrics.committed_membership_config.membership().nodes();
         let all: BTreeMap<MemberId, Endpoint> =
-            leaving.chain(members.nodes()).map(|(id, member)| (*id, member.endpoint)).collect();
+            leaving.chain(servers.nodes()).map(|(id, server)| (*id, server.endpoint)).collect();
         all.into_iter().map(state).collect()
     }
 
-    /// For how long this member has heard neither a majority nor another one that leads, if that is long. One that is alone needs none.
+    /// How long this server has had no contact with a quorum, if it is partitioned. A single voter never is.
     pub fn cut_off(&self) -> Option<Away> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.membership_config.membership().voter_ids().eq([self.id]) {
             return None;
         }
-        note_majority(&self.heard, &metrics);
-        self.heard.cut_off()
+        record_quorum(&self.quorum_contact, &metrics);
+        self.quorum_contact.partitioned()
     }
 
-    /// The last entry that this member has carried out, if it has a vote, and so everything before, and can go on.
+    /// The index of the last applied entry, if this server is running and is a voter. A learner may lack earlier entries.
     pub fn knows_upto(&self) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let votes = metrics.membership_config.membership().voter_ids().any(|id| id == self.id);
         metrics.last_applied.filter(|_| votes && metrics.running_state.is_ok()).map(|last| last.index)
     }
 
-    /// For how long a member has not answered this one, which leads, if that is long.
-    fn away(&self, metrics: &Metrics, id: MemberId, votes: bool) -> Option<Away> {
+    /// How long a follower has not replied to this leader, if that is long enough to report.
+    fn downtime(&self, metrics: &Metrics, id: MemberId, votes: bool) -> Option<Away> {
         if metrics.state != ServerState::Leader || id == self.id {
             return None;
         }
         let (silence, at_least) = match metrics.heartbeat.as_ref()?.get(&id)? {
-            Some(heard) => (heard.elapsed(), false),
-            None if votes => (lock(&self.since).elapsed(), true),
-            // It was added a moment ago.
+            Some(replied) => (replied.elapsed(), false),
+            None if votes => (lock(&self.leading_since).elapsed(), true),
+            // The learner was added a moment ago.
             None => return None,
         };
-        (silence >= HEARD_WITHIN).then(|| Away { ms: millis(silence), at_least })
+        (silence >= RESPONSIVE_WITHIN).then(|| Away { ms: millis(silence), at_least })
     }
 
-    /// Who answers what is sent from now on, as soon as they are enough, or after a while. This member does.
-    async fn answering(
+    /// The servers that reply to a heartbeat sent from now on, with this one. Returns when they are `enough`, or after
+    /// [`REPLY_WAIT`].
+    async fn responsive(
         &self,
         enough: impl Fn(&BTreeSet<MemberId>) -> bool,
     ) -> Result<BTreeSet<MemberId>, MemberError> {
         let begun = Instant::now();
         let mut metrics = self.raft.metrics();
         loop {
-            let answering = {
+            let responsive = {
                 let metrics = metrics.borrow_watched();
-                let Some(heard) = &metrics.heartbeat else {
+                let Some(replies) = &metrics.heartbeat else {
                     return Err(MemberError::Status(self.not_leading()));
                 };
-                // The time of an answer is that of what it answers.
-                let now = heard.iter().filter(|(_, at)| at.is_some_and(|at| at.elapsed() < begun.elapsed()));
+                // A reply counts from the time at which its request was sent.
+                let now =
+                    replies.iter().filter(|(_, at)| at.is_some_and(|at| at.elapsed() < begun.elapsed()));
                 now.map(|(id, _)| *id).chain([self.id]).collect()
             };
-            if enough(&answering) {
-                return Ok(answering);
+            if enough(&responsive) {
+                return Ok(responsive);
             }
-            match timeout_at(begun + ANSWER_WAIT, metrics.changed()).await {
+            match timeout_at(begun + REPLY_WAIT, metrics.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(MemberError::Status(Status::NotLeader(None))),
-                Err(_) => return Ok(answering),
+                Err(_) => return Ok(responsive),
             }
         }
     }
@@ -301,7 +325,7 @@ impl RaftLog {
         match error {
             RaftError::APIError(
                 ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
-            ) => MemberError::Status(elsewhere(self.id, &to)),
+            ) => MemberError::Status(redirect(self.id, &to)),
             RaftError::APIError(other) => MemberError::Failed(other.to_string()),
             RaftError::Fatal(error) => {
                 tracing::debug!(%error, "the log has stopped");
@@ -310,8 +334,8 @@ impl RaftLog {
         }
     }
 
-    /// Cuts away the beginning of the log, see the module's invariant 4.
-    async fn cut_beginning(&self) -> Result<(), MemberError> {
+    /// Purges the first entries of the log, for invariant 4.
+    async fn purge_first_entries(&self) -> Result<(), MemberError> {
         let failed = |error: String| MemberError::Failed(error);
         if self.raft.metrics().borrow_watched().purged.is_some() {
             return Ok(());
@@ -319,185 +343,187 @@ impl RaftLog {
         self.raft.trigger().snapshot().await.map_err(|error| failed(error.to_string()))?;
         let metrics = self
             .raft
-            .wait(Some(CUT_WAIT))
+            .wait(Some(PURGE_WAIT))
             .metrics(|metrics| metrics.snapshot.is_some(), "a snapshot")
             .await
             .map_err(|error| failed(error.to_string()))?;
         let Some(upto) = metrics.snapshot else { return Ok(()) };
         self.raft.trigger().purge_log(upto.index).await.map_err(|error| failed(error.to_string()))?;
         let purged =
-            self.raft.wait(Some(CUT_WAIT)).metrics(|metrics| metrics.purged.is_some(), "a cut").await;
+            self.raft.wait(Some(PURGE_WAIT)).metrics(|metrics| metrics.purged.is_some(), "a purge").await;
         purged.map(|_| ()).map_err(|error| failed(error.to_string()))
     }
 
-    /// Takes a new member in: it gets everything, and then votes. Returns when it does.
+    /// Adds a server as a learner, and makes it a voter once it has caught up. Returns when it is a voter.
     ///
     /// # Errors
-    /// If this member does not lead, or loses its lead or majority meanwhile: it may be asked again.
+    /// This server does not lead, or loses the leadership or its quorum meanwhile. The caller may retry.
     pub async fn add(&self, id: MemberId, endpoint: Endpoint) -> Result<(), MemberError> {
         for known in self.members() {
             if (known.id == id) != (known.endpoint == endpoint) {
                 return Err(MemberError::Refused(MemberRefusal::Contradicts(known)));
             }
         }
-        self.cut_beginning().await?;
+        self.purge_first_entries().await?;
         let added = self.raft.add_learner(id, Member { endpoint }, true).await;
         added.map_err(|error| self.write_error(error))?;
-        // With it, more are needed than without: it must be one of them.
-        if !self.answering(|answering| answering.contains(&id)).await?.contains(&id) {
-            return Err(MemberError::Failed(format!("member {id:016x} does not answer any more")));
+        // The quorum may grow with the new voter, so that voter must be responsive.
+        if !self.responsive(|responsive| responsive.contains(&id)).await?.contains(&id) {
+            return Err(MemberError::Failed(format!("server {id:016x} has stopped responding")));
         }
-        // openraft is content with one that lacks thousands of entries.
+        // For openraft, a learner that lacks thousands of entries has caught up.
         self.catch_up(id)
             .await
-            .map_err(|_| MemberError::Failed(format!("member {id:016x} is not up to date yet")))?;
+            .map_err(|_| MemberError::Failed(format!("server {id:016x} has not caught up yet")))?;
         let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         self.raft.change_membership(voters, true).await.map(|_| ()).map_err(|error| self.write_error(error))
     }
 
-    /// Changes the address of this member, which must be the only one. Others would not find it to agree.
+    /// Changes the address of this server. It must be the only one, because others could not reach it to agree.
     ///
     /// # Errors
-    /// There are other members, or this one does not lead.
+    /// There are other servers, or this one does not lead.
     pub async fn move_to(&self, endpoint: Endpoint) -> Result<(), MemberError> {
-        if let Some(other) = self.members().into_iter().find(|member| member.id != self.id) {
+        if let Some(other) = self.members().into_iter().find(|server| server.id != self.id) {
             return Err(MemberError::Refused(MemberRefusal::Contradicts(other)));
         }
         let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id, Member { endpoint })]));
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| self.write_error(error))
     }
 
-    /// Takes a member out. It counts for nothing any more, and cannot come back.
+    /// Removes a server permanently.
     ///
     /// # Errors
-    /// If it leads, is the last one, or the others that answer would be no majority of the others; or see [`RaftLog::add`].
+    /// The server leads or is the last one, or the remaining servers that reply are not a quorum. See also
+    /// [`RaftLog::add`].
     pub async fn remove(&self, id: MemberId) -> Result<(), MemberError> {
-        let members = self.members();
-        let Some(member) = members.iter().find(|member| member.id == id) else {
+        let servers = self.members();
+        let Some(server) = servers.iter().find(|server| server.id == id) else {
             return Err(MemberError::Refused(MemberRefusal::Unknown));
         };
-        if member.leads {
+        if server.leads {
             return Err(MemberError::Refused(MemberRefusal::Leads));
         }
-        let change = if member.votes {
-            self.can_go_on_without(id, &members).await?;
+        let change = if server.votes {
+            self.check_quorum_without(id, &servers).await?;
             ChangeMembers::RemoveVoters(BTreeSet::from([id]))
         } else {
             ChangeMembers::RemoveNodes(BTreeSet::from([id]))
         };
         let removed = async {
             self.raft.change_membership(change, false).await.map_err(|error| self.write_error(error))?;
-            // Until then it is told to be one.
-            let gone = |metrics: &Metrics| {
+            // The server is listed until the removal is committed.
+            let is_removed = |metrics: &Metrics| {
                 metrics.state != ServerState::Leader
                     || metrics.committed_membership_config.membership().get_node(&id).is_none()
             };
-            let told = self.raft.wait(None).metrics(gone, "the removal is known").await;
-            told.map(|_| ()).map_err(|error| MemberError::Failed(error.to_string()))
+            let committed = self.raft.wait(None).metrics(is_removed, "the removal is committed").await;
+            committed.map(|_| ()).map_err(|error| MemberError::Failed(error.to_string()))
         };
-        let late = |_| MemberError::Failed("those that would be left have stopped answering".to_owned());
+        let late = |_| MemberError::Failed("the remaining servers have stopped responding".to_owned());
         timeout(REMOVE_WAIT, removed).await.map_err(late)?
     }
 
-    /// Whether those that answer now are a majority both with and without a member: both have to agree that it goes.
-    async fn can_go_on_without(&self, id: MemberId, members: &[MemberInfo]) -> Result<(), MemberError> {
-        let voters: BTreeSet<MemberId> = members.iter().filter(|m| m.votes).map(|m| m.id).collect();
-        let left: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != id).collect();
-        let most = |answering: &BTreeSet<MemberId>, of: &BTreeSet<MemberId>| {
-            of.intersection(answering).count() >= majority(of.len())
+    /// Checks that the responsive servers are a quorum both with and without `id`. Joint consensus needs both.
+    async fn check_quorum_without(&self, id: MemberId, servers: &[MemberInfo]) -> Result<(), MemberError> {
+        let voters: BTreeSet<MemberId> = servers.iter().filter(|m| m.votes).map(|m| m.id).collect();
+        let remaining: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != id).collect();
+        let is_quorum = |responsive: &BTreeSet<MemberId>, of: &BTreeSet<MemberId>| {
+            of.intersection(responsive).count() >= majority(of.len())
         };
-        let answering = self.answering(|now| most(now, &voters) && most(now, &left)).await?;
-        if !most(&answering, &voters) {
+        let responsive = self.responsive(|now| is_quorum(now, &voters) && is_quorum(now, &remaining)).await?;
+        if !is_quorum(&responsive, &voters) {
             return Err(MemberError::Status(Status::NoMajority));
         }
-        if most(&answering, &left) {
+        if is_quorum(&responsive, &remaining) {
             return Ok(());
         }
-        let is_silent = |member: &MemberInfo| left.contains(&member.id) && !answering.contains(&member.id);
+        let is_unresponsive =
+            |server: &MemberInfo| remaining.contains(&server.id) && !responsive.contains(&server.id);
         Err(MemberError::Refused(MemberRefusal::LeavesNoMajority {
-            silent: self.members().into_iter().filter(is_silent).collect(),
-            left: u32::try_from(left.len()).unwrap_or(u32::MAX),
+            silent: self.members().into_iter().filter(is_unresponsive).collect(),
+            left: u32::try_from(remaining.len()).unwrap_or(u32::MAX),
         }))
     }
 
-    /// Has another member lead. Returns when this one knows of it.
+    /// Transfers the leadership. Returns when this server knows that `to` leads.
     ///
     /// # Errors
-    /// If this member does not lead, the other one does not vote, does not answer or lacks something, or most others do not
-    /// answer: then nothing was changed. If it does not take over in time, somebody leads all the same.
+    /// Nothing has changed if this server does not lead or has no quorum, or if `to` is not a voter, does not reply or
+    /// lags. If `to` does not take over in time, some server still leads afterwards.
     pub async fn hand_over(&self, to: MemberId) -> Result<(), MemberError> {
-        let voters: Vec<MemberInfo> = self.members().into_iter().filter(|member| member.votes).collect();
-        let Some(target) = voters.iter().find(|member| member.id == to) else {
+        let voters: Vec<MemberInfo> = self.members().into_iter().filter(|server| server.votes).collect();
+        let Some(target) = voters.iter().find(|server| server.id == to) else {
             return Err(MemberError::Refused(MemberRefusal::Unknown));
         };
         if !matches!(*self.leadership.borrow(), Leadership::Leading { .. }) {
             return Err(MemberError::Status(self.not_leading()));
         }
-        let most = |answering: &BTreeSet<MemberId>| {
-            voters.iter().filter(|voter| answering.contains(&voter.id)).count() >= majority(voters.len())
+        let is_quorum = |responsive: &BTreeSet<MemberId>| {
+            voters.iter().filter(|voter| responsive.contains(&voter.id)).count() >= majority(voters.len())
         };
-        let answering = self.answering(|now| now.contains(&to) && most(now)).await?;
-        if !most(&answering) {
+        let responsive = self.responsive(|now| now.contains(&to) && is_quorum(now)).await?;
+        if !is_quorum(&responsive) {
             return Err(MemberError::Status(Status::NoMajority));
         }
-        if !answering.contains(&to) {
-            let now = self.members().into_iter().find(|member| member.id == to);
+        if !responsive.contains(&to) {
+            let now = self.members().into_iter().find(|server| server.id == to);
             return Err(MemberError::Refused(MemberRefusal::Away(now.unwrap_or(*target))));
         }
         self.catch_up(to).await?;
-        self.lease.is_given_up.store(true, Ordering::SeqCst);
+        self.lease.is_surrendered.store(true, Ordering::SeqCst);
         let asked = self.raft.trigger().transfer_leader(to).await;
         asked.map_err(|error| MemberError::Failed(error.to_string()))?;
         let led = |metrics: &Metrics| metrics.current_leader == Some(to);
         let taken = self.raft.wait(Some(Duration::from_secs(5))).metrics(led, "another leader").await;
-        taken.map(|_| ()).map_err(|_| MemberError::Failed(format!("member {to:016x} did not take over")))
+        taken.map(|_| ()).map_err(|_| MemberError::Failed(format!("server {to:016x} did not take over")))
     }
 
-    /// Returns when a member has everything that this one has now.
-    async fn catch_up(&self, member: MemberId) -> Result<(), MemberError> {
+    /// Returns when a follower has every entry that this server has now.
+    async fn catch_up(&self, server: MemberId) -> Result<(), MemberError> {
         let upto = self.raft.metrics().borrow_watched().last_log_index;
         let over =
-            |metrics: &Metrics| metrics.state != ServerState::Leader || matched(metrics, member) >= upto;
-        if self.raft.wait(Some(ANSWER_WAIT)).metrics(over, "a member catches up").await.is_ok() {
+            |metrics: &Metrics| metrics.state != ServerState::Leader || matched(metrics, server) >= upto;
+        if self.raft.wait(Some(REPLY_WAIT)).metrics(over, "a follower catches up").await.is_ok() {
             return Ok(());
         }
-        let info = self.members().into_iter().find(|known| known.id == member);
-        let member = info.ok_or(MemberError::Refused(MemberRefusal::Unknown))?;
-        let entries = upto.unwrap_or(0).saturating_sub(member.has.unwrap_or(0));
-        Err(MemberError::Refused(MemberRefusal::Lags { member, entries }))
+        let info = self.members().into_iter().find(|known| known.id == server);
+        let server = info.ok_or(MemberError::Refused(MemberRefusal::Unknown))?;
+        let entries = upto.unwrap_or(0).saturating_sub(server.has.unwrap_or(0));
+        Err(MemberError::Refused(MemberRefusal::Lags { member: server, entries }))
     }
 
     fn not_leading(&self) -> Status {
         match *self.leadership.borrow() {
-            // It leads no more, or not yet.
+            // This server has just lost the leadership, or has only just gained it.
             Leadership::Leading { .. } => Status::NotLeader(None),
             Leadership::Following { leader } => Status::NotLeader(leader),
         }
     }
 
-    /// The newest term that this member knows of.
+    /// The newest term that this server knows.
     pub fn term(&self) -> u64 {
         self.raft.metrics().borrow_watched().current_term
     }
 
-    /// What the log has of entries, for tests and people: cut up to, last, applied.
+    /// The indexes of the last purged entry, the last entry and the last applied entry, for tests and diagnosis.
     pub fn progress(&self) -> (Option<u64>, Option<u64>, Option<u64>) {
         let metrics = self.raft.metrics().borrow_watched().clone();
         (metrics.purged.map(|id| id.index), metrics.last_log_index, metrics.last_applied.map(|id| id.index))
     }
 
-    /// Makes a snapshot now.
+    /// Starts a snapshot now.
     ///
     /// # Errors
-    /// If the member has stopped.
+    /// Raft has stopped.
     pub async fn snapshot(&self) -> Result<(), MemberError> {
         self.raft.trigger().snapshot().await.map_err(|error| MemberError::Failed(error.to_string()))
     }
 
-    /// Stops: what is under way is answered as not known to be done.
+    /// Stops Raft. The proposals in flight fail with an unknown outcome.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "the log of the namespace did not stop well");
+            tracing::warn!(%error, "the namespace's log did not stop cleanly");
         }
         for task in &self.tasks {
             task.abort();
@@ -513,55 +539,55 @@ impl Drop for RaftLog {
     }
 }
 
-/// What a caller hears that should ask elsewhere.
-fn elsewhere(id: MemberId, to: &ForwardToLeader<Types>) -> Status {
+/// The status that redirects a caller to the leader.
+fn redirect(id: MemberId, to: &ForwardToLeader<Types>) -> Status {
     if to.leader_id == Some(id) {
-        // It leads, and has not heard a majority for a while.
+        // This server leads, but no quorum has acknowledged it for a while.
         return Status::NoMajority;
     }
-    Status::NotLeader(to.leader_node.as_ref().map(|member| member.endpoint))
+    Status::NotLeader(to.leader_node.as_ref().map(|server| server.endpoint))
 }
 
-/// Takes note of when a majority has answered this member, if it leads.
-fn note_majority(heard: &Heard, metrics: &Metrics) {
+/// Records the last acknowledgement by a quorum, if this server leads.
+fn record_quorum(quorum_contact: &QuorumContact, metrics: &Metrics) {
     if metrics.state == ServerState::Leader
         && let Some(at) = &metrics.last_quorum_acked
     {
-        heard.note(at.elapsed());
+        quorum_contact.record(at.elapsed());
     }
 }
 
-/// Has the log cut when it is large: openraft only counts entries, and one may hold many small files.
-async fn keep_small(raft: openraft::Raft<Types, Replica>, store: Store, most_bytes: u64) {
+/// Compacts the log when it exceeds `max_bytes`. openraft counts only entries, and one may hold many small files.
+async fn limit_log_size(raft: openraft::Raft<Types, Replica>, store: Store, max_bytes: u64) {
     loop {
         tokio::time::sleep(MEASURE_EVERY).await;
-        let Some(upto) = store.excess(most_bytes) else { continue };
+        let Some(upto) = store.excess(max_bytes) else { continue };
         let Metrics { snapshot, last_applied, .. } = raft.metrics().borrow_watched().clone();
-        // As far as a snapshot has it; the rest the next time.
-        let mut ordered = raft.trigger().purge_log(upto).await;
+        // The purge stops at the last snapshot. The next round purges the rest.
+        let mut triggered = raft.trigger().purge_log(upto).await;
         if snapshot < last_applied && snapshot.is_none_or(|last| last.index < upto) {
-            ordered = ordered.and(raft.trigger().snapshot().await);
+            triggered = triggered.and(raft.trigger().snapshot().await);
         }
-        if ordered.is_err() {
-            // It has stopped, and `follow` says why.
+        if triggered.is_err() {
+            // Raft has stopped, and `track_leadership` logs the reason.
             return;
         }
     }
 }
 
-/// Stops the member when it is told to.
-async fn leave_when_told(raft: openraft::Raft<Types, Replica>, leave: Arc<Notify>) {
+/// Stops Raft when `leave` is notified.
+async fn stop_on_notice(raft: openraft::Raft<Types, Replica>, leave: Arc<Notify>) {
     leave.notified().await;
     tracing::error!(
-        "this member can't read its state, has stopped, and leaves everything to the others: remove it (`brickyard namespace remove`), and have \
-         an empty directory join in its place"
+        "this server has stopped because it cannot read its state, and the other servers continue: remove it \
+         (`brickyard namespace remove`), and add a new one with an empty directory"
     );
     if let Err(error) = raft.shutdown().await {
-        tracing::warn!(%error, "the log of the namespace did not stop well");
+        tracing::warn!(%error, "the namespace's log did not stop cleanly");
     }
 }
 
-/// One barrier for all reads that wait at that moment.
+/// Runs one read barrier for all reads that are waiting, and repeats.
 async fn barriers(
     raft: openraft::Raft<Types, Replica>,
     id: MemberId,
@@ -575,69 +601,69 @@ async fn barriers(
             Ok(linearizer) => {
                 linearizer.await_ready(&raft).await.map(|_| ()).map_err(|_| Status::NotLeader(None))
             }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(elsewhere(id, &to)),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Err(redirect(id, &to)),
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(Status::NoMajority),
             Err(RaftError::Fatal(_)) => Err(Status::NotLeader(None)),
         };
         let is_new = passed.is_ok() && lease.passed.load(Ordering::SeqCst) != term;
         if is_new && metrics.borrow_watched().current_term == term {
-            // Whoever was to lead before this term does, or did.
-            lease.is_given_up.store(false, Ordering::SeqCst);
+            // Any transfer from an earlier term is over.
+            lease.is_surrendered.store(false, Ordering::SeqCst);
             lease.passed.store(term, Ordering::SeqCst);
         }
         for caller in all.drain(..) {
-            // Who does not wait any more needs no answer.
+            // The caller may have stopped waiting.
             let _ = caller.send(passed);
         }
     }
 }
 
-/// Tells who leads, since when this member does, and who the others are that vote.
-async fn follow(
+/// Publishes the leader, records when this server became it, and passes the voters to the pacer.
+async fn track_leadership(
     raft: openraft::Raft<Types, Replica>,
     id: MemberId,
-    tell: watch::Sender<Leadership>,
-    (since, heard): (Arc<Mutex<Instant>>, Arc<Heard>),
-    pace: Arc<Mutex<Pace>>,
+    publish: watch::Sender<Leadership>,
+    (leading_since, quorum_contact): (Arc<Mutex<Instant>>, Arc<QuorumContact>),
+    pacer: Arc<Mutex<Pacer>>,
 ) {
     let mut metrics = raft.metrics();
-    let mut told = false;
-    let mut members_since = None;
+    let mut is_logged = false;
+    let mut membership_id = None;
     loop {
         let now = {
             let metrics = metrics.borrow_watched();
-            note_majority(&heard, &metrics);
-            let members = &metrics.membership_config;
-            if members_since != *members.log_id() {
-                members_since = *members.log_id();
-                lock(&pace)
-                    .set_voters(members.membership().voter_ids().filter(|voter| *voter != id).collect());
+            record_quorum(&quorum_contact, &metrics);
+            let servers = &metrics.membership_config;
+            if membership_id != *servers.log_id() {
+                membership_id = *servers.log_id();
+                lock(&pacer)
+                    .set_voters(servers.membership().voter_ids().filter(|voter| *voter != id).collect());
             }
             let stopped = metrics.running_state.is_err();
             if let Err(error) = &metrics.running_state
-                && !std::mem::replace(&mut told, true)
+                && !std::mem::replace(&mut is_logged, true)
                 && !matches!(error, Fatal::Stopped)
             {
-                tracing::error!(%error, "this member has stopped and leaves everything to the others; restart it when its disk is well");
+                tracing::error!(%error, "this server has stopped, and the other servers continue; restart it when its disk works again");
             }
             match metrics.current_leader {
                 Some(leader) if leader == id && metrics.state == ServerState::Leader && !stopped => {
                     Leadership::Leading { term: metrics.current_term }
                 }
                 Some(leader) if leader != id && !stopped => {
-                    let members = metrics.membership_config.membership();
-                    Leadership::Following { leader: members.get_node(&leader).map(|member| member.endpoint) }
+                    let servers = metrics.membership_config.membership();
+                    Leadership::Following { leader: servers.get_node(&leader).map(|server| server.endpoint) }
                 }
                 _ => Leadership::Following { leader: None },
             }
         };
-        let is_new = *tell.borrow() != now;
+        let is_new = *publish.borrow() != now;
         if is_new && matches!(now, Leadership::Leading { .. }) {
-            *lock(&since) = Instant::now();
+            *lock(&leading_since) = Instant::now();
         }
-        tell.send_if_modified(|known| std::mem::replace(known, now) != now);
+        publish.send_if_modified(|known| std::mem::replace(known, now) != now);
         if metrics.changed().await.is_err() {
-            tell.send_replace(Leadership::Following { leader: None });
+            publish.send_replace(Leadership::Following { leader: None });
             return;
         }
     }
@@ -654,12 +680,12 @@ impl Log for RaftLog {
                 }
                 Err(error) => match self.write_error(error) {
                     MemberError::Status(status) => Err(status),
-                    MemberError::Refused(why) => {
-                        tracing::error!(?why, "the log refused a command");
+                    MemberError::Refused(reason) => {
+                        tracing::error!(?reason, "the log rejected a command");
                         Err(Status::Busy)
                     }
-                    MemberError::Failed(why) => {
-                        tracing::error!(why, "the log refused a command");
+                    MemberError::Failed(reason) => {
+                        tracing::error!(reason, "the log rejected a command");
                         Err(Status::Busy)
                     }
                 },
@@ -693,15 +719,16 @@ impl Log for RaftLog {
     fn leave_to_others(&self) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let voters: BTreeSet<MemberId> = metrics.membership_config.membership().voter_ids().collect();
-        let answers = |id: &MemberId| {
-            let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(id)).copied().flatten();
-            *id != self.id && heard.is_some_and(|at| at.elapsed() < HEARD_WITHIN)
+        let is_responsive = |id: &MemberId| {
+            let replied = metrics.heartbeat.as_ref().and_then(|replies| replies.get(id)).copied().flatten();
+            *id != self.id && replied.is_some_and(|at| at.elapsed() < RESPONSIVE_WITHIN)
         };
         let is_led = metrics.running_state.is_err() || metrics.current_leader.is_some_and(|id| id != self.id);
-        let go_on = is_led || voters.iter().filter(|id| answers(id)).count() >= majority(voters.len());
-        if go_on {
+        let can_continue =
+            is_led || voters.iter().filter(|id| is_responsive(id)).count() >= majority(voters.len());
+        if can_continue {
             self.leave.notify_one();
         }
-        go_on
+        can_continue
     }
 }

@@ -1,8 +1,8 @@
-//! Snapshots: directories that a checkpoint of the database made, sent file by file.
+//! Snapshots. Each is a directory with a checkpoint of the database, and is sent file by file.
 //!
-//! 1. What is installed is what was sent, byte for byte: each file is compared with the sum that its
-//!    sender told first (`a_snapshot_cut_short_is_refused`).
-//! 2. A directory lives as long as somebody sends it, and no longer than it is the newest.
+//! 1. The receiver installs exactly the bytes that were sent: it compares each file with the hash that the sender
+//!    announced (`a_snapshot_cut_short_is_refused`).
+//! 2. A snapshot's directory exists while it is the newest one or is being sent.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -15,18 +15,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::store::hold::Hold;
 
-/// Files of a snapshot at most.
-const MOST_FILES: usize = 100_000;
+/// The most files in a snapshot.
+const MAX_FILES: usize = 100_000;
 
-/// A directory that is removed when nobody uses it any more.
+/// A snapshot's directory. Dropping it removes the directory.
 #[derive(Debug)]
 pub struct Dir {
     path: PathBuf,
-    _hold: Hold,
+    _guard: Hold,
 }
 
 impl Dir {
-    /// Where it is.
+    /// The directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -42,33 +42,33 @@ impl Drop for Dir {
     }
 }
 
-/// Where snapshots are made and received: emptied at each start.
+/// The directory in which snapshots are built and received. It is emptied at each start.
 #[derive(Debug)]
 pub struct Place {
     dir: PathBuf,
     next: AtomicU64,
-    hold: Hold,
+    guard: Hold,
 }
 
 impl Place {
-    /// Empties the place.
+    /// Creates or empties the directory.
     ///
     /// # Errors
-    /// If the disk fails.
-    pub fn open(dir: PathBuf, hold: Hold) -> io::Result<Self> {
+    /// The disk fails.
+    pub fn open(dir: PathBuf, guard: Hold) -> io::Result<Self> {
         match fs::remove_dir_all(&dir) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
         fs::create_dir_all(&dir)?;
-        Ok(Self { dir, next: AtomicU64::new(0), hold })
+        Ok(Self { dir, next: AtomicU64::new(0), guard })
     }
 
-    /// Takes charge of a new directory, which is not made.
+    /// Reserves the path of a new snapshot. The caller creates the directory.
     pub fn dir(&self) -> Arc<Dir> {
         let path = self.dir.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        Arc::new(Dir { path, _hold: self.hold.clone() })
+        Arc::new(Dir { path, _guard: self.guard.clone() })
     }
 }
 
@@ -77,9 +77,9 @@ impl Place {
 pub struct FileInfo {
     /// Its name in the directory.
     pub name: String,
-    /// In bytes.
+    /// Its size.
     pub bytes: u64,
-    /// BLAKE3 of it.
+    /// Its BLAKE3 hash.
     pub sum: [u8; 32],
 }
 
@@ -98,15 +98,16 @@ fn sum(path: &Path) -> io::Result<(u64, [u8; 32])> {
     }
 }
 
-/// All files of a snapshot.
+/// Lists and hashes the files of a snapshot.
 ///
 /// # Errors
-/// If the disk fails.
+/// The disk fails.
 pub fn list(dir: &Path) -> io::Result<Vec<FileInfo>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        let name = entry.file_name().into_string().map_err(|_| io::Error::other("a file name is no text"))?;
+        let name =
+            entry.file_name().into_string().map_err(|_| io::Error::other("a file name is not UTF-8"))?;
         if !entry.file_type()?.is_file() {
             continue;
         }
@@ -117,18 +118,18 @@ pub fn list(dir: &Path) -> io::Result<Vec<FileInfo>> {
     Ok(files)
 }
 
-/// A part of a file.
+/// Reads up to `max` bytes of a file at `offset`.
 ///
 /// # Errors
-/// If the disk fails.
-pub fn part(dir: &Path, file: &FileInfo, offset: u64, most: usize) -> io::Result<Vec<u8>> {
-    let left = usize::try_from(file.bytes.saturating_sub(offset)).unwrap_or(most);
-    let mut bytes = vec![0; left.min(most)];
+/// The disk fails.
+pub fn part(dir: &Path, file: &FileInfo, offset: u64, max: usize) -> io::Result<Vec<u8>> {
+    let left = usize::try_from(file.bytes.saturating_sub(offset)).unwrap_or(max);
+    let mut bytes = vec![0; left.min(max)];
     File::open(dir.join(&file.name))?.read_exact_at(&mut bytes, offset)?;
     Ok(bytes)
 }
 
-/// A snapshot on its way in.
+/// A snapshot that is being received.
 #[derive(Debug)]
 pub struct Incoming {
     dir: Arc<Dir>,
@@ -136,18 +137,18 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Makes room for one.
+    /// Creates the snapshot's directory, and its files at their full size.
     ///
     /// # Errors
-    /// If its list makes no sense, or the disk fails.
-    pub fn begin(place: &Place, files: Vec<FileInfo>) -> io::Result<Self> {
+    /// The list is too long or has an invalid name, or the disk fails.
+    pub fn begin(root: &Place, files: Vec<FileInfo>) -> io::Result<Self> {
         let plain = |name: &str| {
             !name.is_empty() && name.len() < 200 && !name.contains(['/', '\0']) && name != "." && name != ".."
         };
-        if files.len() > MOST_FILES || !files.iter().all(|file| plain(&file.name)) {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the list of a snapshot makes no sense"));
+        if files.len() > MAX_FILES || !files.iter().all(|file| plain(&file.name)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "a snapshot's file list is invalid"));
         }
-        let dir = place.dir();
+        let dir = root.dir();
         fs::create_dir(dir.path())?;
         for file in &files {
             File::create_new(dir.path().join(&file.name))?.set_len(file.bytes)?;
@@ -155,10 +156,10 @@ impl Incoming {
         Ok(Self { dir, files })
     }
 
-    /// Takes a part.
+    /// Writes a part of a file.
     ///
     /// # Errors
-    /// If it belongs nowhere, or the disk fails.
+    /// The part lies outside the listed files, or the disk fails.
     pub fn part(&self, file: u32, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let file = self.files.get(file as usize).ok_or_else(|| io::Error::other("there is no such file"))?;
         if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > file.bytes) {
@@ -168,10 +169,10 @@ impl Incoming {
         out.write_all_at(bytes, offset)
     }
 
-    /// Compares all files with their sums and makes them durable.
+    /// Verifies the hashes of all files, and makes the files durable.
     ///
     /// # Errors
-    /// If one differs, or the disk fails.
+    /// A hash differs, or the disk fails.
     pub fn finish(&self) -> io::Result<Arc<Dir>> {
         for file in &self.files {
             let path = self.dir.path().join(&file.name);
@@ -191,17 +192,17 @@ impl Incoming {
 mod tests {
     use super::*;
 
-    /// Rule 1; and what is not a plain name in that directory is refused at once.
+    /// Invariant 1. A name that leads out of the directory is rejected at once.
     #[test]
     fn a_snapshot_cut_short_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
         fs::create_dir(&from).unwrap();
         fs::write(from.join("state"), [7; 1000]).unwrap();
-        let place = Place::open(dir.path().join("to"), Hold::default()).unwrap();
+        let root = Place::open(dir.path().join("to"), Hold::default()).unwrap();
         let files = list(&from).unwrap();
-        let whole = Incoming::begin(&place, files.clone()).unwrap();
-        let short = Incoming::begin(&place, files.clone()).unwrap();
+        let whole = Incoming::begin(&root, files.clone()).unwrap();
+        let short = Incoming::begin(&root, files.clone()).unwrap();
         for offset in [0, 600] {
             let bytes = part(&from, &files[0], offset, 600).unwrap();
             whole.part(0, offset, &bytes).unwrap();
@@ -211,6 +212,6 @@ mod tests {
         assert!(short.finish().is_err());
         assert!(whole.part(0, 999, &[7; 2]).is_err() && whole.part(1, 0, &[7]).is_err());
         let stray = FileInfo { name: "../state".to_owned(), ..files[0].clone() };
-        assert!(Incoming::begin(&place, vec![stray]).is_err());
+        assert!(Incoming::begin(&root, vec![stray]).is_err());
     }
 }

@@ -1,11 +1,11 @@
-//! The state machine beneath the replicated log.
+//! Applies the entries of the replicated log to the state machine, and builds and installs snapshots.
 //!
-//! 1. The place of the last entry applied and the members as of then are written with its effects, in
-//!    one batch: a state never says that it has more or less than it has (`a_killed_member_takes_up_its_state`).
-//! 2. Batches are in memory until a snapshot is made, which flushes them first; the log is cut only up
-//!    to a snapshot. So what a crash takes away is applied again from the log.
-//! 3. Only the member that founded the cluster applies the log from its beginning: the state that the
-//!    log begins with is nowhere else. All others begin with a snapshot (`a_member_without_a_beginning_applies_nothing`).
+//! 1. The id of the last applied entry and the membership are written in the same batch as the entry's effects. The
+//!    state therefore always knows exactly which entries it contains (`a_killed_member_takes_up_its_state`).
+//! 2. Batches may stay in memory until a snapshot flushes them, and the log is compacted only up to a snapshot. The log
+//!    therefore has every batch that a crash can lose.
+//! 3. Only the founder applies the log from its first entry, because only it has the initial state. Every other server
+//!    begins with a snapshot (`a_member_without_a_beginning_applies_nothing`).
 
 use std::io;
 use std::path::Path;
@@ -36,7 +36,7 @@ use crate::store::records::encode;
 use crate::tree::replicated::mkfs::Birth;
 use crate::txn::load;
 
-/// A snapshot as it is handed about.
+/// A snapshot as `openraft` passes it around.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Arc<Dir>>;
 type Newest = Arc<Mutex<Option<(SnapshotMeta, Arc<Dir>)>>>;
 
@@ -44,7 +44,7 @@ fn other(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-/// What a member applies entries to.
+/// One server's copy of the state, as `openraft` drives it.
 pub struct Replica {
     machine: Machine<Db>,
     cluster: ClusterId,
@@ -57,30 +57,30 @@ pub struct Replica {
     observe: Box<dyn FnMut(Effects) + Send + Sync>,
 }
 
-/// What a replica begins with.
+/// The arguments of [`Replica::open`].
 pub struct Beginning {
-    /// The state.
+    /// The state machine.
     pub machine: Machine<Db>,
-    /// Whose.
+    /// The cluster that the state belongs to.
     pub cluster: ClusterId,
-    /// Whether the state is where the log begins.
+    /// Whether the log starts from this state.
     pub founder: bool,
-    /// Where snapshots are made.
+    /// The directory in which snapshots are built.
     pub snapshots: Arc<Place>,
-    /// Counts.
+    /// The server's counters.
     pub metrics: Arc<Metrics>,
-    /// Is told the effects of each batch before its callers hear.
+    /// Receives the effects of each batch before its callers get their replies.
     pub observe: Box<dyn FnMut(Effects) + Send + Sync>,
 }
 
 impl Replica {
-    /// Takes up the state.
+    /// Reads the last applied entry and the membership from the state.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     pub fn open(from: Beginning) -> Result<Self, Error> {
-        let noted: Option<(Option<LogId>, Membership)> = load(&**from.machine.store(), keys::RAFT)?;
-        let (last, membership) = noted.unwrap_or_default();
+        let position: Option<(Option<LogId>, Membership)> = load(&**from.machine.store(), keys::RAFT)?;
+        let (last, membership) = position.unwrap_or_default();
         Ok(Self {
             machine: from.machine,
             cluster: from.cluster,
@@ -97,7 +97,7 @@ impl Replica {
     fn apply_batch(&mut self, entries: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let begun = Instant::now();
         if self.last.is_none() && !self.founder && !entries.is_empty() {
-            return Err(other("this member has no state for the log to go on from; it needs a snapshot"));
+            return Err(other("this server has no state to apply the log to; it needs a snapshot"));
         }
         let mut commands: Vec<(LogIndex, Command)> = Vec::with_capacity(entries.len());
         let mut callers = Vec::with_capacity(entries.len());
@@ -110,15 +110,16 @@ impl Replica {
                     commands.push((index, command));
                     is_command = true;
                 }
-                EntryPayload::Membership(members) => {
-                    self.membership = Membership::new(Some(entry.log_id), members);
+                EntryPayload::Membership(servers) => {
+                    self.membership = Membership::new(Some(entry.log_id), servers);
                 }
                 EntryPayload::Blank => {}
             }
             callers.push((index, is_command, caller));
         }
-        let note = encode(&(self.last, &self.membership)).map_err(other)?;
-        let applied = self.machine.apply_noting(&commands, &[(keys::RAFT.to_vec(), note)]).map_err(other)?;
+        let position = encode(&(self.last, &self.membership)).map_err(other)?;
+        let applied =
+            self.machine.apply_noting(&commands, &[(keys::RAFT.to_vec(), position)]).map_err(other)?;
         self.metrics.batch(commands.len(), begun.elapsed());
         (self.observe)(applied.effects);
         let mut answers = applied.answers.into_iter();
@@ -131,14 +132,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Applies everything a log has beyond the state. Gives how many entries that was.
+    /// Applies all entries of `log` that the state lacks, and returns their number.
     ///
     /// # Errors
-    /// If the log begins later than the state ends, or the disk fails.
+    /// The log begins after the state ends, or the disk fails.
     pub async fn catch_up(&mut self, mut log: Store) -> io::Result<u64> {
         let purged = log.get_log_state().await?.last_purged_log_id;
         if purged.map(|id| id.index) > self.last.map(|id| id.index) {
-            return Err(other("the log begins later than the state ends: one of them is of another time"));
+            return Err(other("the log begins after the state ends: they are from different times"));
         }
         let mut applied = 0;
         loop {
@@ -156,25 +157,26 @@ impl Replica {
         SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() }
     }
 
-    /// Makes a snapshot of the state as it is.
+    /// Builds a snapshot of the current state.
     fn checkpoint(&self) -> io::Result<(SnapshotMeta, Arc<Dir>)> {
         let dir = self.snapshots.dir();
         self.machine.store().checkpoint(dir.path()).map_err(other)?;
         Ok((self.meta(), dir))
     }
 
-    /// Looks whether a directory holds this cluster's state as `meta` says.
+    /// Checks that `dir` holds a state of this cluster that matches `meta`.
     fn check(&self, dir: &Path, meta: &SnapshotMeta) -> Result<(), Error> {
-        let wrong = |detail: String| Error::NotNamespace { dir: dir.to_owned(), detail };
-        let map = peek(dir, keys::MAP)?.ok_or_else(|| wrong("a snapshot without a map".to_owned()))?;
+        let invalid = |detail: String| Error::NotNamespace { dir: dir.to_owned(), detail };
+        let map = peek(dir, keys::MAP)?.ok_or_else(|| invalid("a snapshot without a map".to_owned()))?;
         let theirs = decode_map(keys::MAP, &map)?.cluster;
         if theirs != self.cluster {
             return Err(Error::OtherCluster { dir: dir.to_owned(), found: theirs, expected: self.cluster });
         }
-        let noted = peek(dir, keys::RAFT)?.ok_or_else(|| wrong("a snapshot without its place".to_owned()))?;
-        let (last, _): (Option<LogId>, Membership) = crate::store::records::decode(keys::RAFT, &noted)?;
+        let position =
+            peek(dir, keys::RAFT)?.ok_or_else(|| invalid("a snapshot without a log position".to_owned()))?;
+        let (last, _): (Option<LogId>, Membership) = crate::store::records::decode(keys::RAFT, &position)?;
         if last != meta.last_log_id {
-            return Err(wrong("a snapshot of another place in the log than it is sent as".to_owned()));
+            return Err(invalid("the snapshot's log position differs from the announced one".to_owned()));
         }
         Ok(())
     }
@@ -183,7 +185,7 @@ impl Replica {
         self.check(dir, meta)?;
         let db = self.machine.store().clone();
         db.replace(dir)?;
-        // The birth is never used: the snapshot has a state.
+        // The snapshot has a state, so the parameters for a new filesystem are never used.
         self.machine = Machine::open(db, self.cluster, Birth::from(1), Timestamp::now())?;
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -192,7 +194,7 @@ impl Replica {
     }
 }
 
-/// A snapshot that was made and is to be handed out.
+/// Hands a finished snapshot to `openraft`.
 pub struct Builder {
     made: Option<io::Result<(SnapshotMeta, Arc<Dir>)>>,
     newest: Newest,
@@ -202,7 +204,8 @@ impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = Arc<Dir>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (meta, snapshot) = self.made.take().unwrap_or_else(|| Err(other("it was handed out")))?;
+        let (meta, snapshot) =
+            self.made.take().unwrap_or_else(|| Err(other("the snapshot was already taken")))?;
         let newest = Some((meta.clone(), snapshot.clone()));
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = newest;
         Ok(RaftSnapshot { meta, snapshot })
@@ -247,7 +250,7 @@ impl RaftStateMachine<Types> for Replica {
         drop(snapshot);
         let made = self.checkpoint()?;
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(made);
-        tracing::info!(last = %self.last.map_or(0, |id| id.index), "took up the state of a snapshot");
+        tracing::info!(last = %self.last.map_or(0, |id| id.index), "installed a snapshot");
         Ok(())
     }
 

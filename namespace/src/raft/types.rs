@@ -1,4 +1,4 @@
-//! The types that [`openraft`] is made with.
+//! The type parameters of [`openraft`].
 
 use serde::{Deserialize, Serialize};
 use wire::net::Endpoint;
@@ -6,24 +6,24 @@ use wire::net::Endpoint;
 use crate::command::{Answer, Command, LogIndex};
 use crate::config::MemberId;
 
-/// What the members know of each other.
+/// A server's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where it is reached, by the others and by callers.
+    /// The address at which other servers and clients reach it.
     pub endpoint: Endpoint,
 }
 
-/// What applying an entry gave.
+/// The result of applying an entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
-    /// The entry's place.
+    /// The entry's position in the log.
     pub index: LogIndex,
-    /// Of a command.
+    /// The command's result, or `None` if the entry is not a command.
     pub answer: Option<Answer>,
 }
 
 openraft::declare_raft_types!(
-    /// The types.
+    /// The namespace's type configuration.
     pub Types:
         D = Command,
         R = Reply,
@@ -33,17 +33,17 @@ openraft::declare_raft_types!(
 
 /// An entry of the log.
 pub type Entry = openraft::type_config::alias::EntryOf<Types>;
-/// Place and leader of an entry.
+/// The index of an entry, and the leader that wrote it.
 pub type LogId = openraft::type_config::alias::LogIdOf<Types>;
-/// A promise to a candidate or leader.
+/// A vote for a candidate or leader.
 pub type Vote = openraft::type_config::alias::VoteOf<Types>;
-/// Who the members are, since which entry.
+/// The set of servers, and the entry that established it.
 pub type Membership = openraft::type_config::alias::StoredMembershipOf<Types>;
-/// What a snapshot holds.
+/// The last entry and the membership of a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 
 impl Default for Member {
-    /// Nowhere.
+    /// A placeholder that no server listens at.
     fn default() -> Self {
         Self { endpoint: Endpoint::Memory(0) }
     }

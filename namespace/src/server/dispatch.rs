@@ -14,13 +14,13 @@ use crate::coherence::requests::dispatch::Numbered;
 use crate::coherence::requests::sessions;
 use crate::command::{NewSession, NewToken, Op};
 use crate::server::namespace::Namespace;
-use crate::server::rollback::is_answered_behind;
+use crate::server::rollback::is_served_after_rollback;
 
-/// Where calls come in. It does not own the service: connections may outlive it, and its
-/// directory is to be free when it has stopped.
-pub(super) struct Door(pub(super) Weak<Namespace>);
+/// The handler of incoming requests. Its reference is weak because connections may outlive the server, whose directory
+/// must be free once it has stopped.
+pub(super) struct Dispatcher(pub(super) Weak<Namespace>);
 
-impl TypedHandler<MetaProtocol> for Door {
+impl TypedHandler<MetaProtocol> for Dispatcher {
     fn handle(
         self: Arc<Self>,
         peer: Arc<Peer>,
@@ -36,14 +36,14 @@ impl TypedHandler<MetaProtocol> for Door {
                     Err(status) => (Err(status), Bytes::new()),
                 };
             }
-            namespace.answer(&peer, request, &payload).await
+            namespace.serve(&peer, request, &payload).await
         })
     }
 }
 
 impl Namespace {
-    /// The answer to a call, and what goes beside it.
-    async fn answer(
+    /// Serves a request, and returns the reply with its payload.
+    async fn serve(
         self: Arc<Self>,
         peer: &Arc<Peer>,
         mut call: MetaCall,
@@ -56,30 +56,27 @@ impl Namespace {
             return (self.servers.look_back(request).map(MetaReply::Fs), Bytes::new());
         }
         if let MetaRequest::Fs(request) = call.request {
-            if let Err(status) = self.answers_files() {
+            if let Err(status) = self.check_serves_files() {
                 return (Err(status), Bytes::new());
             }
-            let who = Numbered { session: call.session, seq: call.seq, answered_below: call.answered_below };
-            let (reply, beside) = self.coherence.fs_under_lease(who, request, payload).await;
-            return (reply.map(MetaReply::Fs), beside);
+            let caller =
+                Numbered { session: call.session, seq: call.seq, answered_below: call.answered_below };
+            let (reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
+            return (reply.map(MetaReply::Fs), payload);
         }
-        (self.answer_of_cluster(peer, call).await, Bytes::new())
+        (self.serve_cluster(peer, call).await, Bytes::new())
     }
 
-    /// Whether this member answers calls about files now.
-    fn answers_files(&self) -> Result<(), Status> {
+    /// Checks that this server may serve filesystem requests now.
+    fn check_serves_files(&self) -> Result<(), Status> {
         self.ctx.leads()?;
         if self.ctx.is_behind() { Err(Status::NamespaceBehind) } else { Ok(()) }
     }
 
-    /// All that is not about files.
-    async fn answer_of_cluster(
-        self: Arc<Self>,
-        peer: &Arc<Peer>,
-        call: MetaCall,
-    ) -> Result<MetaReply, Status> {
+    /// Serves every request that is not a filesystem request.
+    async fn serve_cluster(self: Arc<Self>, peer: &Arc<Peer>, call: MetaCall) -> Result<MetaReply, Status> {
         if let MetaRequest::Cluster(ClusterRequest::Members) = call.request {
-            // Whoever is asked says what it knows, most of all when nobody leads.
+            // Every server replies with its own view, which matters most when there is no leader.
             return Ok(MetaReply::Cluster(ClusterReply::Members(self.ctx.members())));
         }
         if let MetaRequest::Cluster(ClusterRequest::Hears { map }) = call.request {
@@ -90,7 +87,7 @@ impl Namespace {
             return self.fsck.check(request).await.map(MetaReply::Check);
         }
         self.ctx.leads()?;
-        if self.ctx.is_behind() && !is_answered_behind(&call.request) {
+        if self.ctx.is_behind() && !is_served_after_rollback(&call.request) {
             return Err(Status::NamespaceBehind);
         }
         match call.request {
@@ -121,9 +118,9 @@ impl Namespace {
                 | C::Adopt { .. }
                 | C::Status
         ) {
-            // These are answered from memory, and only the memory of who leads counts. A brick that
-            // is told here that it lives was told so after the call began: whoever leads later gives it
-            // longer than it serves without hearing more.
+            // These are served from memory, and only the current leader's memory is valid. The barrier also proves
+            // that this server led after a brick sent its request. Any later leader therefore waits longer before
+            // it declares that brick dead than the brick serves on this reply.
             self.ctx.log.read_barrier().await?;
         }
         match request {

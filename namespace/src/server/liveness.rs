@@ -15,55 +15,55 @@ use crate::context::stop::{Stop, stopped};
 use crate::server::namespace::Namespace;
 use crate::sync::lock;
 
-/// So often it is noted how far the disks of bricks have come that commit.
-const NOTE_PERIOD: Duration = Duration::from_secs(10);
+/// The interval at which the high-water marks of the bricks' journals are recorded.
+const HIGH_WATER_PERIOD: Duration = Duration::from_secs(10);
 
-/// Whether this process runs.
-struct Pulse {
-    /// When it last did for certain.
+/// Detects stalls of this process.
+struct StallDetector {
+    /// The last time at which the process certainly ran.
     last: Instant,
-    /// How long it has stood still since that was looked at.
-    stood_still: Duration,
+    /// The total duration of the stalls for which the deadlines have not been extended yet.
+    stalled: Duration,
 }
 
-impl Pulse {
+impl StallDetector {
     fn new(now: Instant) -> Self {
-        Self { last: now, stood_still: Duration::ZERO }
+        Self { last: now, stalled: Duration::ZERO }
     }
 
-    /// It runs, as it should every `tick`.
+    /// Records that the process runs. It should do so at every `tick`.
     fn beat(&mut self, now: Instant, tick: Duration, stall: Duration) {
         let late = now.saturating_duration_since(self.last).saturating_sub(tick);
         self.last = self.last.max(now);
         if late > stall {
-            self.stood_still += late;
+            self.stalled += late;
         }
     }
 }
 
-/// Runs until told to stop.
+/// Runs until `stop` is signalled.
 pub async fn run(namespace: Arc<Namespace>, stop: Stop) {
-    let pulse = Mutex::new(Pulse::new(Instant::now()));
+    let detector = Mutex::new(StallDetector::new(Instant::now()));
     tokio::select! {
-        () = watch(&namespace, &pulse, stop) => {}
-        () = keep_beating(&namespace, &pulse) => {}
+        () = check_deadlines(&namespace, &detector, stop) => {}
+        () = keep_beating(&namespace, &detector) => {}
     }
 }
 
-/// Goes on while the other one is at work: what proposing takes is not standing still.
-async fn keep_beating(namespace: &Namespace, pulse: &Mutex<Pulse>) {
+/// Keeps beating while `check_deadlines` waits for a proposal, so that the wait does not count as a stall.
+async fn keep_beating(namespace: &Namespace, detector: &Mutex<StallDetector>) {
     let mut ticks = interval(namespace.ctx.config.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        lock(pulse).beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
+        lock(detector).beat(Instant::now(), namespace.ctx.config.tick, namespace.ctx.config.stall);
     }
 }
 
-async fn watch(namespace: &Arc<Namespace>, pulse: &Mutex<Pulse>, mut stop: Stop) {
+async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetector>, mut stop: Stop) {
     let mut ticks = interval(namespace.ctx.config.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut noted = Instant::now();
+    let mut recorded = Instant::now();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
@@ -72,13 +72,13 @@ async fn watch(namespace: &Arc<Namespace>, pulse: &Mutex<Pulse>, mut stop: Stop)
         }
         let now = Instant::now();
         let late = {
-            let mut pulse = lock(pulse);
-            // The other one may not have run since.
-            pulse.beat(now, namespace.ctx.config.tick, namespace.ctx.config.stall);
-            std::mem::take(&mut pulse.stood_still)
+            let mut detector = lock(detector);
+            // `keep_beating` may not have run since a stall.
+            detector.beat(now, namespace.ctx.config.tick, namespace.ctx.config.stall);
+            std::mem::take(&mut detector.stalled)
         };
         if !late.is_zero() {
-            warn!(late_ms = late.as_millis() as u64, "this process stood still; deadlines are extended");
+            warn!(late_ms = late.as_millis() as u64, "this process stalled; deadlines are extended");
             namespace.bricks.heartbeats().extend(late);
             namespace.coherence.sessions().extend(late);
         }
@@ -89,8 +89,8 @@ async fn watch(namespace: &Arc<Namespace>, pulse: &Mutex<Pulse>, mut stop: Stop)
         declare_dead(&namespace.bricks, now).await;
         resolve_partitions(&namespace.bricks, now).await;
         evict_unresponsive(&namespace.coherence, now).await;
-        if now.saturating_duration_since(noted) >= NOTE_PERIOD {
-            noted = now;
+        if now.saturating_duration_since(recorded) >= HIGH_WATER_PERIOD {
+            recorded = now;
             namespace.bricks.note_reached().await;
         }
         evict_for_broken_locks(&namespace.coherence, now).await;
@@ -104,19 +104,19 @@ mod tests {
     const TICK: Duration = Duration::from_millis(100);
     const STALL: Duration = Duration::from_secs(1);
 
-    /// Work that takes long is none while something else runs; and what the process missed counts once, whatever it was at, and whoever runs first.
+    /// Slow work is not a stall while the beats continue. A real stall counts once, whichever loop runs first after it.
     #[test]
     fn work_is_not_standing_still() {
         let begun = Instant::now();
-        let mut pulse = Pulse::new(begun);
+        let mut detector = StallDetector::new(begun);
         for tenth in 1..=50 {
-            pulse.beat(begun + TICK * tenth, TICK, STALL);
+            detector.beat(begun + TICK * tenth, TICK, STALL);
         }
-        assert_eq!(pulse.stood_still, Duration::ZERO);
+        assert_eq!(detector.stalled, Duration::ZERO);
         let after = begun + TICK * 75;
-        pulse.beat(after, TICK, STALL);
-        pulse.beat(after, TICK, STALL);
-        pulse.beat(after + TICK, TICK, STALL);
-        assert_eq!(pulse.stood_still, TICK * 24);
+        detector.beat(after, TICK, STALL);
+        detector.beat(after, TICK, STALL);
+        detector.beat(after + TICK, TICK, STALL);
+        assert_eq!(detector.stalled, TICK * 24);
     }
 }

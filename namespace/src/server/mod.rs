@@ -33,28 +33,28 @@ use crate::store::hold::Hold;
 
 pub use startup::start;
 
-/// Longest time calls may take to end when the service stops.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long each step of a stop waits for requests and threads to finish.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A member that runs. Dropping it ends it without ceremony; nothing that was answered is lost.
+/// A running server. Dropping it stops it abruptly, which loses no acknowledged change.
 pub struct Running {
     serving: Serving,
     namespace: Arc<Namespace>,
-    order: Order,
-    hold: Hold,
+    log_kind: LogKind,
+    dir_guard: Hold,
     stop: watch::Sender<bool>,
     terms: JoinHandle<()>,
 }
 
-/// Who puts commands in order.
+/// The implementation of the log.
 #[derive(Clone)]
-enum Order {
-    Alone(Arc<Solo>),
-    Member(Arc<RaftLog>),
+enum LogKind {
+    Solo(Arc<Solo>),
+    Raft(Arc<RaftLog>),
 }
 
 impl Running {
-    /// Where it is reached: the real port, where 0 was asked for.
+    /// The address that it listens at. If the settings gave port 0, this has the real port.
     pub fn endpoint(&self) -> Endpoint {
         self.serving.endpoint()
     }
@@ -64,40 +64,40 @@ impl Running {
         self.namespace.ctx.map()
     }
 
-    /// What it has done.
+    /// The current values of its counters.
     pub fn metrics(&self) -> Snapshot {
         self.namespace.ctx.metrics.snapshot()
     }
 
-    /// The log, where there are or may be other members.
+    /// The replicated log, if the server runs Raft.
     pub fn raft(&self) -> Option<&Arc<RaftLog>> {
-        match &self.order {
-            Order::Alone(_) => None,
-            Order::Member(raft) => Some(raft),
+        match &self.log_kind {
+            LogKind::Solo(_) => None,
+            LogKind::Raft(raft) => Some(raft),
         }
     }
 
-    /// All bricks are about to stop, and this process with them: those that are faster count as dead no more.
+    /// Announces that all bricks are about to stop with this process. Those that stop first are not declared dead.
     pub fn bricks_stop(&self) {
         self.namespace.bricks.heartbeats().stop();
     }
 
-    /// Whether it leads and answers.
+    /// Whether it leads and serves requests.
     pub fn leads(&self) -> bool {
         *self.namespace.ctx.leading.borrow()
     }
 
-    /// Returns when it is known that this member was taken out of the namespace; never, where it is one.
+    /// Returns when this server learns that it was removed from the namespace. It never returns otherwise.
     pub async fn removed(&self) {
         removal::wait(&self.namespace.servers).await;
     }
 
-    /// Returns when this member leads and answers, or knows who does, or after `limit`.
+    /// Returns when this server leads and serves requests, when it knows the leader, or after `limit`.
     pub async fn settled(&self, limit: Duration) {
-        let mut reigns = self.namespace.ctx.leading.subscribe();
+        let mut leading = self.namespace.ctx.leading.subscribe();
         let mut leadership = self.namespace.ctx.log.leadership();
         let known = async {
-            let leads = async { reigns.wait_for(|reigns| *reigns).await.is_ok() };
+            let leads = async { leading.wait_for(|leading| *leading).await.is_ok() };
             let follows = async {
                 let other = |now: &Leadership| matches!(now, Leadership::Following { leader: Some(_) });
                 leadership.wait_for(other).await.is_ok()
@@ -108,31 +108,30 @@ impl Running {
             }
         };
         if tokio::time::timeout(limit, known).await.is_err() {
-            warn!("no member of the namespace leads; this one waits for the others");
+            warn!("the namespace has no leader; this server waits for the others");
         }
     }
 
-    /// Stops: takes no further calls, lets running ones end for some seconds, and closes the
-    /// database.
+    /// Stops accepting requests, gives those in flight some seconds to finish, and closes the database.
     pub async fn stop(self) {
         let _ = self.stop.send(true);
         self.namespace.ctx.stopping.send_replace(true);
-        let drained = self.serving.stop(PATIENCE).await;
+        let drained = self.serving.stop(STOP_TIMEOUT).await;
         if drained.calls_given_up > 0 {
-            warn!(calls = drained.calls_given_up, "stopped in the middle of calls");
+            warn!(requests = drained.calls_given_up, "stopped with requests in flight");
         }
         if let Err(error) = self.terms.await {
-            warn!(%error, "the loops of the namespace did not end well");
+            warn!(%error, "the namespace's loops did not end cleanly");
         }
-        match &self.order {
-            Order::Alone(solo) => solo.stop().await,
-            Order::Member(raft) => raft.stop().await,
+        match &self.log_kind {
+            LogKind::Solo(solo) => solo.stop().await,
+            LogKind::Raft(raft) => raft.stop().await,
         }
-        drop(self.order);
+        drop(self.log_kind);
         let db = self.namespace.ctx.db.clone();
         drop(self.namespace);
         // A check may still be reading.
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while Arc::strong_count(&db) > 1 && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -143,28 +142,28 @@ impl Running {
         });
         match closed.await {
             Ok(Ok(())) => info!("the namespace is closed"),
-            Ok(Err(error)) => warn!(%error, "the database could not be flushed; its log has everything"),
+            Ok(Err(error)) => warn!(%error, "the database could not be flushed; its log has all changes"),
             Err(error) => warn!(%error, "the database could not be closed"),
         }
-        if !self.hold.let_go(PATIENCE).await {
-            warn!("something still works in the directory of the namespace");
+        if !self.dir_guard.let_go(STOP_TIMEOUT).await {
+            warn!("the namespace's directory is still in use");
         }
     }
 
-    /// Ends at once, as a killed process does: nothing is flushed, and who calls hears nothing.
+    /// Stops at once, like a killed process: it flushes nothing, and callers get no reply.
     pub async fn kill(self) {
         let _ = self.stop.send(true);
         self.terms.abort();
         let _ = self.terms.await;
         drop(self.serving);
-        match &self.order {
-            Order::Alone(solo) => solo.stop().await,
-            Order::Member(raft) => raft.stop().await,
+        match &self.log_kind {
+            LogKind::Solo(solo) => solo.stop().await,
+            LogKind::Raft(raft) => raft.stop().await,
         }
-        drop(self.order);
+        drop(self.log_kind);
         drop(self.namespace);
-        if !self.hold.let_go(PATIENCE).await {
-            warn!("something still works in the directory of the namespace");
+        if !self.dir_guard.let_go(STOP_TIMEOUT).await {
+            warn!("the namespace's directory is still in use");
         }
     }
 }

@@ -67,8 +67,8 @@ impl Namespace {
             detail: "missing".to_owned(),
         })?;
         let map = Arc::new(decode_map(keys::MAP, &map)?);
-        // Replies to the questions of earlier leaders may still arrive. Each term begins with a later map, so its numbers
-        // differ from theirs.
+        // Replies to the requests of earlier leaders may still arrive. Each term begins with a later map, so its request
+        // numbers differ from theirs.
         let first_number = map.epoch.0 << 32;
         self.coherence.reset(&map, first_number)?;
         self.bricks.reset(first_number);

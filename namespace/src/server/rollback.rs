@@ -1,4 +1,4 @@
-//! Serves a namespace that was rolled back: the requests that it still answers, and the adoption of the bricks' newest map.
+//! Serves a rolled-back namespace: the requests that it still accepts, and the adoption of the bricks' newest map.
 
 use std::collections::BTreeSet;
 
@@ -9,8 +9,8 @@ use wire::status::Status;
 use crate::command::Op;
 use crate::server::namespace::Namespace;
 
-/// Whether a call is answered while the state is behind: what tells of that, or ends it, and what has nothing to do with it.
-pub fn is_answered_behind(request: &MetaRequest) -> bool {
+/// Whether a request is served while the state is rolled back: it reports or ends the rollback, or does not depend on it.
+pub fn is_served_after_rollback(request: &MetaRequest) -> bool {
     use ClusterRequest as C;
     matches!(
         request,
@@ -31,7 +31,7 @@ pub fn is_answered_behind(request: &MetaRequest) -> bool {
 }
 
 impl Namespace {
-    /// Adopts the newest map that bricks have seen, if nobody else is waited for.
+    /// Adopts the newest map that bricks have seen, once all bricks except those in `without` have reported.
     pub(super) async fn adopt(&self, without: &BTreeSet<BrickId>) -> Result<ClusterReply, Status> {
         let due = self.bricks.seen_maps().due(without).cloned();
         let map = match due {
@@ -43,19 +43,19 @@ impl Namespace {
         };
         let adopted = map.epoch;
         self.ctx.propose_anyway(Op::Adopt(Box::new(map))).await?;
-        // Whoever was heard by the old map has its full time by the new one.
+        // The new map gives every brick and session its full time to report.
         self.reset_leader_state().map_err(|error| self.ctx.failed(&error))?;
         tracing::warn!(
             epoch = adopted.0,
             now = self.ctx.map().epoch.0,
             ?without,
-            "adopted the newest map that bricks have seen: bricks and chains are as they were by that one; names made or changed \
+            "adopted the newest map that bricks have seen: bricks and chains follow that map; metadata changes made \
              after this state was saved are lost"
         );
         Ok(ClusterReply::Adopted(adopted))
     }
 
-    /// Adopts it by itself as soon as nobody is waited for.
+    /// Adopts the newest map automatically, once all bricks have reported.
     pub(super) async fn adopt_if_due(&self) {
         let due = self.bricks.seen_maps().due(&BTreeSet::new()).is_ok();
         if due && let Err(status) = self.adopt(&BTreeSet::new()).await {

@@ -1,5 +1,5 @@
-//! One member: a thread that takes what has arrived, applies it as one batch with one
-//! flush of the database's own log, and answers. What arrives during the flush is the next batch.
+//! The log of a server that runs without Raft. One thread applies all queued commands as a batch, flushes the database's
+//! write-ahead log once, and replies. The commands that arrive during the flush form the next batch.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
@@ -21,7 +21,7 @@ use crate::store::Write;
 
 type Waiting = (Command, oneshot::Sender<Result<Placed, Status>>);
 
-/// A log of one member. Stops when dropped, after what is queued; dropping waits for that.
+/// The log of a single server. Dropping it waits until the queued commands are applied.
 pub struct Solo {
     queue: Mutex<Option<mpsc::Sender<Waiting>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -29,10 +29,10 @@ pub struct Solo {
 }
 
 impl Solo {
-    /// Starts the thread. `observe` is told the effects of each batch before its callers hear.
+    /// Starts the thread. `observe` receives the effects of each batch before its callers get their replies.
     ///
     /// # Errors
-    /// If no thread can be started.
+    /// The thread cannot be started.
     pub fn start<S: Write + Send + Sync + 'static>(
         machine: Machine<S>,
         metrics: Arc<Metrics>,
@@ -50,7 +50,7 @@ impl Solo {
         })
     }
 
-    /// Takes no more, and gives the thread to wait for, once.
+    /// Closes the queue. The first call returns the thread to join.
     fn close(&self) -> Option<JoinHandle<()>> {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
         self.thread.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -60,25 +60,24 @@ impl Solo {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Applies what is queued, and returns when the machine is gone. Later proposals are
-    /// answered "busy".
+    /// Applies the queued commands, and returns when the thread has dropped the machine. Later proposals get `Busy`.
     pub async fn stop(&self) {
         if let Some(thread) = self.close()
             && tokio::task::spawn_blocking(move || thread.join()).await.is_err()
         {
-            error!("the thread of the log could not be waited for");
+            error!("could not join the log's thread");
         }
     }
 }
 
 impl Drop for Solo {
     fn drop(&mut self) {
-        // The database must be closed before the process ends, or its threads meet destroyed
-        // globals. The thread itself never drops the log, so this cannot wait for itself.
+        // The database must be closed before the process exits, or its threads would use destroyed globals. The log's
+        // thread never drops the log, so it cannot join itself here.
         if let Some(thread) = self.close()
             && thread.join().is_err()
         {
-            error!("the thread of the log did not end well");
+            error!("the log's thread panicked");
         }
     }
 }
@@ -87,15 +86,15 @@ impl Log for Solo {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Placed, Status>> {
         Box::pin(async move {
             let queue = self.queue().ok_or(Status::Busy)?;
-            let (answer, heard) = oneshot::channel();
+            let (answer, result) = oneshot::channel();
             queue.send((command, answer)).await.map_err(|_| Status::Busy)?;
             drop(queue);
-            heard.await.unwrap_or(Err(Status::Busy))
+            result.await.unwrap_or(Err(Status::Busy))
         })
     }
 
     fn read_barrier(&self) -> BoxFuture<'_, Result<(), Status>> {
-        // Alone, what is in the store is what was answered.
+        // The store of a single server has every acknowledged command.
         Box::pin(std::future::ready(Ok(())))
     }
 
@@ -132,7 +131,7 @@ fn run<S: Write>(
                 indexes.zip(applied.answers).map(|(index, answer)| Ok(Placed { index, answer })).collect()
             }
             Some(Err(failure)) => {
-                // Nobody knows what of the batch is on the disk: only a new start can tell.
+                // Only a restart can tell how much of the batch reached the disk.
                 error!(error = %failure, "the namespace's store failed; nothing can be changed until it is restarted");
                 observe(Effects { failed: Some(failure.to_string()), ..Effects::default() });
                 broken = true;
@@ -142,7 +141,7 @@ fn run<S: Write>(
         };
         for (caller, answer) in callers.into_iter().zip(answers) {
             if caller.send(answer).is_err() {
-                debug!("a caller did not wait for its answer");
+                debug!("a caller did not wait for its reply");
             }
         }
     }

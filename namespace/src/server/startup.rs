@@ -22,11 +22,11 @@ use crate::raft::raft_log::RaftLog;
 use crate::raft::snapshot::Place;
 use crate::raft::state_machine::{Beginning, Replica};
 use crate::raft::{LOG_DIR, SNAPSHOTS_DIR};
-use crate::server::dispatch::Door;
+use crate::server::dispatch::Dispatcher;
 use crate::server::namespace::Namespace;
 use crate::server::observer::Observer;
 use crate::server::solo::Solo;
-use crate::server::{Order, Running, term};
+use crate::server::{LogKind, Running, term};
 use crate::store::db::{Db, Durability, current_dir, peek};
 use crate::store::hold::Hold;
 use crate::store::{Read, identity, keys};
@@ -46,46 +46,46 @@ pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Err
 async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     let cluster = net.identity().cluster;
     let metrics = Arc::new(Metrics::default());
-    let hold = Hold::default();
+    let dir_guard = Hold::default();
     let opened = {
         let config = config.clone();
-        let held = hold.clone();
+        let guard = dir_guard.clone();
         let birth = Birth { replicas: config.replicas, bricks: config.birth_bricks };
         tokio::task::spawn_blocking(move || {
             let dir = &config.dir;
             identity::claim(dir, cluster)?;
             let has_log = dir.join(LOG_DIR).exists();
-            let log_is_gone = || Error::NotNamespace {
+            let log_is_missing = || Error::NotNamespace {
                 dir: dir.clone(),
                 detail: format!(
-                    "its log ({LOG_DIR}) is gone: it may have promised what is in no state; remove this member and join anew, or, where \
-                     it is the only one, put its backup back"
+                    "its log ({LOG_DIR}) is missing, and may have held acknowledged changes; remove this server and add a \
+                     new one, or, if it is the only server, restore its backup"
                 ),
             };
-            if config.member.is_some() && !has_log && peeked(dir, keys::RAFT)? {
-                return Err(log_is_gone());
+            if config.member.is_some() && !has_log && has_record(dir, keys::RAFT)? {
+                return Err(log_is_missing());
             }
             let durability = match &config.member {
                 Some(_) => Durability::Log,
-                // Its state may lag behind its log.
+                // The state may lag behind the log, which only Raft can apply.
                 None if has_log => return Err(Error::NeedsMembers { dir: dir.clone() }),
                 None => Durability::Flush,
             };
-            let db = Arc::new(Db::open_with(dir, durability, held.clone())?.with_cache(config.cache_bytes));
+            let db = Arc::new(Db::open_with(dir, durability, guard.clone())?.with_cache(config.cache_bytes));
             let machine = Machine::open(db.clone(), cluster, birth, Timestamp::now())?;
             let parts = match &config.member {
-                Some(member) => {
-                    // What the log goes on from.
+                Some(server) => {
+                    // The log starts from this state, so the state must be durable first.
                     db.flush()?;
-                    let owner = Owner { cluster, member: member.id };
-                    let store = Store::open(&dir.join(LOG_DIR), owner, member.disk.clone(), held.clone())?;
+                    let owner = Owner { cluster, member: server.id };
+                    let store = Store::open(&dir.join(LOG_DIR), owner, server.disk.clone(), guard.clone())?;
                     if store.is_new() && Read::get(&*db, keys::RAFT)?.is_some() {
-                        return Err(log_is_gone());
+                        return Err(log_is_missing());
                     }
                     let path = dir.join(SNAPSHOTS_DIR);
-                    let place =
-                        Place::open(path.clone(), held).map_err(|source| Error::Io { path, source })?;
-                    Some((member.clone(), store, Arc::new(place)))
+                    let snapshots =
+                        Place::open(path.clone(), guard).map_err(|source| Error::Io { path, source })?;
+                    Some((server.clone(), store, Arc::new(snapshots)))
                 }
                 None => None,
             };
@@ -94,7 +94,7 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     };
     let (db, machine, parts) =
         opened.await.map_err(|error| Error::Thread(std::io::Error::other(error)))??;
-    // Nobody else has the directory, or gives leases by it.
+    // From here on, no other process has the directory open or grants leases from it.
     let begun_at = Instant::now();
     let (truncations, truncation_queue) = mpsc::channel(TRIM_QUEUE);
     let observer = Observer::new(&config, machine.map(), truncations);
@@ -104,52 +104,52 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
         let observer = observer.clone();
         move |effects| observer.observe(&effects)
     };
-    let (order, log, raft): (Order, Arc<dyn Log>, _) = match parts {
+    let (log_kind, log, raft): (LogKind, Arc<dyn Log>, _) = match parts {
         None => {
             let solo = Arc::new(Solo::start(machine, metrics.clone(), observe)?);
-            (Order::Alone(solo.clone()), solo, None)
+            (LogKind::Solo(solo.clone()), solo, None)
         }
-        Some((member, store, place)) => {
+        Some((server, store, snapshots)) => {
             let replica = Replica::open(Beginning {
                 machine,
                 cluster,
-                founder: member.founder,
-                snapshots: place.clone(),
+                founder: server.founder,
+                snapshots: snapshots.clone(),
                 metrics: metrics.clone(),
                 observe: Box::new(observe),
             })?;
-            let raft = Arc::new(RaftLog::start(&member, net.clone(), store, replica, place).await?);
-            (Order::Member(raft.clone()), raft.clone(), Some(raft))
+            let raft = Arc::new(RaftLog::start(&server, net.clone(), store, replica, snapshots).await?);
+            (LogKind::Raft(raft.clone()), raft.clone(), Some(raft))
         }
     };
     let listen = config.listen;
     let (maps, store_failure) = (observer.maps.clone(), observer.store_failure.clone());
     let ctx = Context::new(config, net.clone(), db, log, metrics, maps, store_failure);
     let namespace = Arc::new(Namespace::new(Arc::new(ctx), observer, raft, truncation_queue));
-    // Who is alone leads from the first moment.
+    // A server without Raft leads from the start.
     let leads = *namespace.ctx.log.leadership().borrow();
-    let begun = match &order {
-        Order::Alone(_) => {
+    let begun = match &log_kind {
+        LogKind::Solo(_) => {
             term::announce(&namespace).await.map_err(|status| Error::Log(status.to_string()))?;
-            term::outlast(&namespace, begun_at).await?;
+            term::await_old_leases(&namespace, begun_at).await?;
             Some((leads, term::begin(&namespace)?))
         }
-        Order::Member(_) => None,
+        LogKind::Raft(_) => None,
     };
-    let handler = Typed::<MetaProtocol, _>::handler(Arc::new(Door(Arc::downgrade(&namespace))));
+    let handler = Typed::<MetaProtocol, _>::handler(Arc::new(Dispatcher(Arc::downgrade(&namespace))));
     let serving = if namespace.ctx.config.authority.is_some() {
-        let doorway = Arc::new(Doorway(Arc::downgrade(&namespace.auth)));
-        net.serve_and_take_in(&listen, Service::Namespace, handler, doorway).await?
+        let join_handler = Arc::new(Doorway(Arc::downgrade(&namespace.auth)));
+        net.serve_and_take_in(&listen, Service::Namespace, handler, join_handler).await?
     } else {
         net.serve(&listen, Service::Namespace, handler).await?
     };
     let (stop, stopped) = watch::channel(false);
     let terms = tokio::spawn(term::run(namespace.clone(), begun, stopped));
-    Ok(Running { serving, namespace, order, hold, stop, terms })
+    Ok(Running { serving, namespace, log_kind, dir_guard, stop, terms })
 }
 
-/// Whether the database of a directory has a record, where there is a database.
-fn peeked(dir: &std::path::Path, key: &[u8]) -> Result<bool, Error> {
+/// Whether the directory has a database that contains `key`.
+fn has_record(dir: &std::path::Path, key: &[u8]) -> Result<bool, Error> {
     let path = current_dir(dir)?;
     Ok(path.join("CURRENT").exists() && peek(&path, key)?.is_some())
 }

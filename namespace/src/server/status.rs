@@ -8,7 +8,7 @@ use crate::server::namespace::Namespace;
 use crate::tree::replicated::inode_numbers;
 
 impl Namespace {
-    /// Everything for people.
+    /// Serves the status request.
     pub(super) fn status(&self) -> Result<ClusterReply, Status> {
         let status = self.collect().map_err(|error| self.ctx.failed(&error))?;
         Ok(ClusterReply::Status(Box::new(status)))

@@ -1,8 +1,8 @@
-//! Leading: what only the leader does begins when this member leads and has applied all that was
-//! answered before, and ends when it does not lead any more.
+//! Leader terms. The leader's work begins when this server leads and has applied every acknowledged command. It ends when
+//! the server loses the leadership.
 //!
-//! 1. Nobody is answered before what is in memory only was made anew, and no loop of an earlier
-//!    reign runs then (`a_new_leader_declares_nobody_dead`).
+//! 1. A new leader serves no request before it has reset its leader state, and no loop of an earlier term runs by then
+//!    (`a_new_leader_declares_nobody_dead`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,63 +22,64 @@ use crate::server::liveness;
 use crate::server::namespace::Namespace;
 use crate::store::{Read, keys};
 
-/// Time for loops to end by themselves.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause after a barrier that could not be passed.
+/// How long the loops have to end before they are aborted.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before the next attempt to begin a term.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What runs while this member leads.
-pub struct Reign {
+/// The loops that run while this server leads.
+pub struct Term {
     stop: watch::Sender<bool>,
     loops: JoinSet<()>,
 }
 
-/// What has to be done before a reign begins: a state that is set back later is told from this one by the number it draws, and numbers
-/// of inodes go on behind all that a lost state may have given.
+/// Commits a random leader nonce before a term begins. The nonce distinguishes this history from that of a state that is
+/// rolled back later. The command also moves the inode numbers beyond all that a lost state may have issued.
 ///
 /// # Errors
-/// If this member leads no more, or its disk fails.
+/// This server no longer leads, or its disk fails.
 pub async fn announce(namespace: &Namespace) -> Result<(), Status> {
     let drawn = wire::net::pki::random_id().map_err(|error| {
-        warn!(%error, "no random number can be had");
+        warn!(%error, "could not generate a random number");
         Status::Busy
     })?;
     let [a, b, c, d, e, f, g, h, ..] = drawn;
-    let reign = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
+    let nonce = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     if Read::get(&*namespace.ctx.db, keys::COMPACT_TABLES)
         .map_err(|error| namespace.ctx.failed(&error))?
         .is_none()
     {
         namespace.ctx.propose_anyway(Op::AllowCompactTables).await?;
     }
-    namespace.ctx.propose_anyway(Op::BeginReign(reign)).await.map(|_| ())
+    namespace.ctx.propose_anyway(Op::BeginReign(nonce)).await.map(|_| ())
 }
 
-/// After an election: members that heard the former leader have chosen nobody for so long that its leases are over, but for what clocks may
-/// differ ([`Timing`](crate::config::Timing)). Where it handed over it gave none before.
+/// How long a newly elected leader waits for the former leader's read leases. The election timeout has outlasted them, so
+/// this covers only clock drift ([`Timing`](crate::config::Timing)). Before a leadership transfer, the former
+/// leader lets its leases expire.
 const AFTER_ELECTION: Duration = Duration::from_millis(100);
 
-/// Mounts may still know things by leases of whoever led before: nobody hears of anything new until those are over. `since`: when
-/// this member began to lead, or, where there is no other, was started.
+/// Waits until the former leader's read leases have expired, because mounts may still cache under them. `since` is when
+/// this server began to lead, or when it started if it is the only one.
 ///
 /// # Errors
-/// If the disk fails.
-pub async fn outlast(namespace: &Namespace, since: Instant) -> Result<(), Error> {
-    // The only mount of a cluster knows what it changes by itself.
+/// The disk fails.
+pub async fn await_old_leases(namespace: &Namespace, since: Instant) -> Result<(), Error> {
+    // An exclusive mount makes every change itself, so its cache cannot be stale.
     let shared = Read::get(&*namespace.ctx.db, keys::SOLE)?.is_none() && namespace.ctx.db.any(b"S")?;
     if shared {
-        // One that is alone leads at once when it is started again.
-        let is_alone = namespace.ctx.members().iter().filter(|member| member.votes).count() < 2;
+        // A single server leads at once after a restart, without an election timeout.
+        let is_alone = namespace.ctx.members().iter().filter(|server| server.votes).count() < 2;
         sleep_until(since + if is_alone { LEASE_COUNTED } else { AFTER_ELECTION }).await;
     }
     Ok(())
 }
 
-/// Begins to lead.
+/// Resets the leader state, starts the loops, and begins to serve requests.
 ///
 /// # Errors
-/// If the disk fails.
-pub fn begin(namespace: &Arc<Namespace>) -> Result<Reign, Error> {
+/// The disk fails.
+pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     namespace.reset_leader_state()?;
     let (stop, stopped) = watch::channel(false);
     let mut loops = JoinSet::new();
@@ -88,41 +89,42 @@ pub fn begin(namespace: &Arc<Namespace>) -> Result<Reign, Error> {
     namespace.reclaim.spawn_loops(&mut loops, &stopped);
     namespace.auth.spawn_loops(&mut loops, &stopped);
     namespace.ctx.leading.send_replace(true);
-    Ok(Reign { stop, loops })
+    Ok(Term { stop, loops })
 }
 
-/// Ends to lead.
-async fn end(namespace: &Namespace, mut reign: Reign) {
+/// Stops serving requests, and ends the loops.
+async fn end(namespace: &Namespace, mut current: Term) {
     namespace.ctx.leading.send_replace(false);
-    reign.stop.send_replace(true);
+    current.stop.send_replace(true);
     let ended = async {
-        while let Some(ended) = reign.loops.join_next().await {
+        while let Some(ended) = current.loops.join_next().await {
             if let Err(error) = ended {
-                warn!(%error, "a loop of the namespace did not end well");
+                warn!(%error, "a loop of the namespace did not end cleanly");
             }
         }
     };
-    if timeout(PATIENCE, ended).await.is_err() {
-        // What it waits for is the answer to a proposal that nobody may ever give.
-        reign.loops.shutdown().await;
+    if timeout(STOP_TIMEOUT, ended).await.is_err() {
+        // A loop is waiting for the result of a proposal, which may never arrive.
+        current.loops.shutdown().await;
     }
 }
 
-/// Runs until told to stop, from a reign that has begun or from none.
-pub async fn run(namespace: Arc<Namespace>, mut reign: Option<(Leadership, Reign)>, mut stop: Stop) {
+/// Begins and ends terms as the leadership changes, until `stop` is signalled.
+/// `current` is a term that has already begun.
+pub async fn run(namespace: Arc<Namespace>, mut current: Option<(Leadership, Term)>, mut stop: Stop) {
     let mut leadership = namespace.ctx.log.leadership();
     loop {
         let now = *leadership.borrow_and_update();
-        if let Some((led, ended)) = reign.take_if(|(led, _)| *led != now) {
-            info!(?led, ?now, "leads the namespace no more");
+        if let Some((led, ended)) = current.take_if(|(led, _)| *led != now) {
+            info!(?led, ?now, "no longer leads the namespace");
             end(&namespace, ended).await;
         }
-        if let (Leadership::Leading { term }, None) = (now, &reign) {
+        if let (Leadership::Leading { term }, None) = (now, &current) {
             let since = Instant::now();
             let ready = async {
                 namespace.ctx.log.read_barrier().await?;
                 announce(&namespace).await?;
-                outlast(&namespace, since).await.map_err(|error| namespace.ctx.failed(&error))
+                await_old_leases(&namespace, since).await.map_err(|error| namespace.ctx.failed(&error))
             };
             let ready = tokio::select! {
                 ready = ready => ready,
@@ -135,20 +137,20 @@ pub async fn run(namespace: Arc<Namespace>, mut reign: Option<(Leadership, Reign
                 continue;
             };
             info!(term, "leads the namespace");
-            reign = Some((now, begun));
+            current = Some((now, begun));
         }
         tokio::select! {
             () = stopped(&mut stop) => {
-                if let Some((_, reign)) = reign.take() {
-                    end(&namespace, reign).await;
+                if let Some((_, current)) = current.take() {
+                    end(&namespace, current).await;
                 }
                 return;
             }
             changed = leadership.changed() => {
                 if changed.is_err() {
-                    // The log is gone: nothing can be led.
-                    if let Some((_, reign)) = reign.take() {
-                        end(&namespace, reign).await;
+                    // The log has stopped, so there is nothing to lead.
+                    if let Some((_, current)) = current.take() {
+                        end(&namespace, current).await;
                     }
                     return;
                 }

@@ -1,7 +1,7 @@
-//! RocksDB, set up for a small and busy store.
+//! RocksDB, tuned for a small and busy store.
 //!
-//! 1. The directory of the database is `db`, or what the file `CURRENT-DB` says: another database
-//!    takes its place by one rename, whatever crash comes (`another_state_takes_the_place`).
+//! 1. The database is in the directory that the file `CURRENT-DB` names, or else in `db`. One rename of that file
+//!    replaces the database, so a crash leaves either the old one or the new one (`another_state_takes_the_place`).
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -25,15 +25,15 @@ use crate::store::resident::{PAGE_RECORDS, Resident};
 use crate::store::{Changes, Read, Visit, Witness, Write, identity, keys};
 use crate::sync::lock;
 
-/// File that names the directory of the database, where it is not [`identity::DB`].
+/// The file that names the database's directory, if that is not [`identity::DB`].
 pub const POINTER: &str = "CURRENT-DB";
 
 /// What makes a batch durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// The database itself: each batch is flushed.
+    /// The database's own write-ahead log, which is flushed after each batch.
     Flush,
-    /// A log that has every batch until [`Db::flush`] returned after it: batches are in memory only.
+    /// The Raft log. Batches stay in memory, and the log must retain them until a later [`Db::flush`] has returned.
     Log,
 }
 
@@ -43,30 +43,30 @@ pub struct Db {
     durability: Durability,
     cache: Cache,
     db: RwLock<Arc<DB>>,
-    /// Locked before `db`.
+    /// Lock this before `db`.
     recent: Mutex<Recent>,
-    /// Where it is noted how far the database's own log has come, if that is what makes batches durable.
-    reached: Option<Reached>,
-    witness: OnceLock<Arc<dyn Witness>>,
-    _hold: Hold,
+    /// The high-water mark of the write-ahead log. It exists only with [`Durability::Flush`].
+    high_water: Option<Reached>,
+    observer: OnceLock<Arc<dyn Witness>>,
+    _guard: Hold,
 }
 
 /// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
 const TABLE_FORMAT: i32 = 7;
-/// Where it is noted how far the log of the database has come.
-const REACHED: &str = "db.reached";
+/// The file with the high-water mark of the write-ahead log.
+const HIGH_WATER_FILE: &str = "db.reached";
 
-/// The directory of the database in use in a namespace directory.
+/// The directory of the current database in a namespace directory.
 ///
 /// # Errors
-/// If that cannot be read.
+/// The pointer file is unreadable or invalid.
 pub fn current_dir(dir: &Path) -> Result<PathBuf, Error> {
     let pointer = dir.join(POINTER);
     match fs::read_to_string(&pointer) {
         Ok(name) if is_db_name(name.trim()) => Ok(dir.join(name.trim())),
         Ok(name) => Err(Error::NotNamespace {
             dir: dir.to_owned(),
-            detail: format!("{POINTER} says {:?}, which is no name of a database", name.trim()),
+            detail: format!("{POINTER} contains {:?}, which is not the name of a database", name.trim()),
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(dir.join(identity::DB)),
         Err(source) => Err(Error::Io { path: pointer, source }),
@@ -84,7 +84,7 @@ fn options(cache: &Cache, create: bool, durability: Durability) -> Options {
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     table.set_bloom_filter(10.0, false);
-    // In parts: filter and index of a large file fit into no shard of the cache, and would be read anew for each key.
+    // The whole filter and index of a large file fit no shard of the cache, and would be read again for each key.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     let mut options = Options::default();
@@ -93,15 +93,14 @@ fn options(cache: &Cache, create: bool, durability: Durability) -> Options {
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_max_write_buffer_number(3);
-    // Most commands ask for several records that are not there.
+    // Most commands look up several records that do not exist.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_max_background_jobs(2);
     options.set_max_open_files(512);
     options.set_max_total_wal_size(4 * WRITE_BUFFER_BYTES as u64);
     if durability == Durability::Flush {
-        // Writing into a file that was written before keeps its size, so that a flush of the
-        // log does not have to write the inode of the file too.
+        // A recycled log file keeps its size, so a flush need not write the file's inode too.
         options.set_recycle_log_file_num(2);
     }
     options.set_keep_log_file_num(3);
@@ -123,16 +122,16 @@ fn open(dir: &Path, path: &Path, cache: &Cache, create: bool, durability: Durabi
     })
 }
 
-/// What is kept in memory of a database that was just opened.
+/// The in-memory part of a database that was just opened.
 fn recent_of(db: &DB, durability: Durability) -> Result<Recent, Error> {
     let load = || Resident::load(|from, to, visit| walk(db, ReadOptions::default(), from, to, visit));
     Ok(Recent::new((durability == Durability::Log).then(load).transpose()?))
 }
 
-/// The note of how far the database has come, which ends with the change of this number: its log may have lost its end
-/// ([`wire::reached`]), which that itself takes for a crash.
-fn reached(dir: &Path, last: u64) -> Result<Reached, Error> {
-    let note = dir.join(REACHED);
+/// Checks that the database, whose last change is `last`, reaches its high-water mark ([`wire::high_water`]). RocksDB
+/// itself takes a write-ahead log that has lost its end for the result of a crash.
+fn open_high_water(dir: &Path, last: u64) -> Result<Reached, Error> {
+    let note = dir.join(HIGH_WATER_FILE);
     let io = |source| Error::Io { path: note.clone(), source };
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&note);
     let file = file.map_err(io)?;
@@ -143,30 +142,31 @@ fn reached(dir: &Path, last: u64) -> Result<Reached, Error> {
 }
 
 impl Db {
-    /// Opens the database in a directory that was claimed.
+    /// Opens the database in a directory that [`identity::claim`] has accepted.
     ///
     /// # Errors
-    /// If another process has it, it lacks what it had, or the disk fails.
+    /// Another process has it open, it has lost durable changes, or the disk fails.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         Self::open_with(dir, Durability::Flush, Hold::default())
     }
 
-    /// The same, where something else may make batches durable.
+    /// Like [`Db::open`], with a choice of what makes batches durable.
     ///
     /// # Errors
     /// See [`Db::open`].
-    pub fn open_with(dir: &Path, durability: Durability, hold: Hold) -> Result<Self, Error> {
+    pub fn open_with(dir: &Path, durability: Durability, guard: Hold) -> Result<Self, Error> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         let path = current_dir(dir)?;
-        // Behind a pointer there must be something.
+        // Only the default database may be created. One that the pointer file names must exist.
         let db = open(dir, &path, &cache, path == dir.join(identity::DB), durability)?;
-        let reached = match durability {
-            Durability::Flush => Some(reached(dir, db.latest_sequence_number())?),
+        let high_water = match durability {
+            Durability::Flush => Some(open_high_water(dir, db.latest_sequence_number())?),
             Durability::Log => None,
         };
-        let (recent, witness) = (Mutex::new(recent_of(&db, durability)?), OnceLock::new());
+        let (recent, observer) = (Mutex::new(recent_of(&db, durability)?), OnceLock::new());
         let db = RwLock::new(Arc::new(db));
-        let this = Self { dir: dir.to_owned(), durability, cache, db, recent, reached, witness, _hold: hold };
+        let this =
+            Self { dir: dir.to_owned(), durability, cache, db, recent, high_water, observer, _guard: guard };
         this.remove_others(&path);
         Ok(this)
     }
@@ -178,79 +178,79 @@ impl Db {
         self
     }
 
-    /// From now on somebody is told what batches change. The first one who asks for it.
-    pub fn tell(&self, witness: Arc<dyn Witness>) {
-        let _ = self.witness.set(witness);
+    /// Sets the observer of all later writes. Only the first call has an effect.
+    pub fn tell(&self, observer: Arc<dyn Witness>) {
+        let _ = self.observer.set(observer);
     }
 
-    fn now(&self) -> Arc<DB> {
+    fn current(&self) -> Arc<DB> {
         self.db.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Gives RocksDB what it does not have yet.
-    fn pass_on(&self, recent: &mut Recent) -> Result<(), rocksdb::Error> {
-        recent.pass_on(|changes| {
+    /// Writes the buffered changes to RocksDB.
+    fn drain(&self, recent: &mut Recent) -> Result<(), rocksdb::Error> {
+        recent.drain(|changes| {
             let mut options = WriteOptions::default();
             options.disable_wal(true);
-            self.now().write_opt(batch_of(changes), &options)
+            self.current().write_opt(batch_of(changes), &options)
         })
     }
 
-    /// Writes a batch that a log has.
+    /// Buffers a batch that the Raft log has made durable.
     fn write_logged(&self, changes: &Changes) -> Result<(), Error> {
         let mut recent = lock(&self.recent);
         if recent.add(changes) {
-            self.pass_on(&mut recent)?;
+            self.drain(&mut recent)?;
         }
         Ok(())
     }
 
-    /// Writes a batch that is nowhere else.
-    fn write_flushed(&self, changes: &Changes, reached: &Reached) -> Result<(), Error> {
-        let (db, mut options) = (self.now(), WriteOptions::default());
+    /// Writes a batch and makes it durable.
+    fn write_flushed(&self, changes: &Changes, high_water: &Reached) -> Result<(), Error> {
+        let (db, mut options) = (self.current(), WriteOptions::default());
         options.set_sync(true);
         db.write_opt(batch_of(changes), &options)?;
-        let noted = reached.note(db.latest_sequence_number());
-        noted.map_err(|source| Error::Io { path: self.dir.join(REACHED), source })
+        let recorded = high_water.note(db.latest_sequence_number());
+        recorded.map_err(|source| Error::Io { path: self.dir.join(HIGH_WATER_FILE), source })
     }
 
-    /// Shows a moment of the database, for reads that belong together.
+    /// Runs `read` on a snapshot, so that all its reads see one state.
     pub fn at_moment<T>(&self, read: impl FnOnce(&Moment<'_>) -> T) -> T {
-        let passed_on = self.pass_on(&mut lock(&self.recent));
-        let db = self.now();
-        read(&Moment { db: &db, snapshot: passed_on.map(|()| db.snapshot()) })
+        let drained = self.drain(&mut lock(&self.recent));
+        let db = self.current();
+        read(&Moment { db: &db, snapshot: drained.map(|()| db.snapshot()) })
     }
 
-    /// Writes everything out of memory, so that the next start has no log to read.
+    /// Writes all changes to table files, so that the next start has no log to replay.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     pub fn flush(&self) -> Result<(), Error> {
-        self.pass_on(&mut lock(&self.recent))?;
-        Ok(self.now().flush()?)
+        self.drain(&mut lock(&self.recent))?;
+        Ok(self.current().flush()?)
     }
 
-    /// Makes a directory that holds the state of now and shares files with this database.
+    /// Creates a directory with the current state. It shares files with this database.
     ///
     /// # Errors
-    /// If it exists, or the disk fails.
+    /// The directory exists, or the disk fails.
     pub fn checkpoint(&self, to: &Path) -> Result<(), Error> {
         self.flush()?;
-        let db = self.now();
+        let db = self.current();
         Ok(Checkpoint::new(&db)?.create_checkpoint(to)?)
     }
 
-    /// Takes the database in a directory beside this one in its place. Who is reading reads the
-    /// old one to the end.
+    /// Replaces this database with the one in `from`, which must be on the same filesystem. Reads in progress finish on
+    /// the old one.
     ///
     /// # Errors
-    /// If it cannot be opened or put in place; then nothing has changed.
+    /// The new database cannot be opened or moved. The old one then stays in use.
     pub fn replace(&self, from: &Path) -> Result<(), Error> {
         let io = |path: &Path| {
             let path = path.to_owned();
             move |source| Error::Io { path, source }
         };
-        // Opened where it is, it is seen to be whole before anything depends on it.
+        // Opening it in place proves that it is complete before anything depends on it.
         drop(open(&self.dir, from, &self.cache, false, self.durability)?);
         let mut number = 1u64;
         let name = loop {
@@ -280,7 +280,7 @@ impl Db {
         Ok(())
     }
 
-    /// Removes databases that are not in use. One that somebody still reads keeps its open files.
+    /// Removes the databases that are not in use. A reader of one of them keeps its open files.
     fn remove_others(&self, current: &Path) {
         let Ok(entries) = fs::read_dir(&self.dir) else { return };
         for entry in entries.flatten() {
@@ -295,10 +295,10 @@ impl Db {
     }
 }
 
-/// A record of a database that nobody has open.
+/// Reads one record of a database that is not open.
 ///
 /// # Errors
-/// If there is none, or the disk fails.
+/// There is no database, or the disk fails.
 pub fn peek(dir: &Path, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
     let cache = Cache::new_lru_cache(1 << 20);
     Ok(DB::open_for_read_only(&options(&cache, false, Durability::Log), dir, false)?.get(key)?)
@@ -324,7 +324,7 @@ fn walk(
 impl Read for Db {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let recent = lock(&self.recent).get(key);
-        recent.map_or_else(|| Ok(self.now().get(key)?), Ok)
+        recent.map_or_else(|| Ok(self.current().get(key)?), Ok)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
@@ -333,10 +333,10 @@ impl Read for Db {
             let mut recent = lock(&self.recent);
             let Some(page) = recent.resident.as_ref().and_then(|resident| resident.page(&from, to)) else {
                 if recent.has_any(&from, to) {
-                    self.pass_on(&mut recent)?;
+                    self.drain(&mut recent)?;
                 }
                 drop(recent);
-                return walk(&self.now(), ReadOptions::default(), &from, to, visit);
+                return walk(&self.current(), ReadOptions::default(), &from, to, visit);
             };
             // The visitor may read the database.
             drop(recent);
@@ -351,7 +351,7 @@ impl Read for Db {
     }
 }
 
-/// Inodes of which the attributes change, or a name in them.
+/// The inodes whose attributes or entries a batch changes.
 fn touched(changes: &Changes) -> BTreeSet<Ino> {
     let of = |tag: &[u8]| changes.range(tag.to_vec()..keys::after(tag));
     of(b"D").chain(of(b"I")).filter_map(|(key, _)| keys::first(key).map(Ino)).collect()
@@ -370,25 +370,25 @@ fn batch_of(changes: &Changes) -> WriteBatch {
 
 impl Write for Db {
     fn write(&self, changes: &Changes) -> Result<(), Error> {
-        let touched = self.witness.get().map(|witness| (witness, touched(changes)));
-        if let Some((witness, inodes)) = &touched {
-            witness.changing(inodes);
+        let touched = self.observer.get().map(|observer| (observer, touched(changes)));
+        if let Some((observer, inodes)) = &touched {
+            observer.changing(inodes);
         }
-        let written = match &self.reached {
-            Some(reached) => self.write_flushed(changes, reached),
+        let written = match &self.high_water {
+            Some(high_water) => self.write_flushed(changes, high_water),
             None => self.write_logged(changes),
         };
-        if let Some((witness, inodes)) = &touched {
-            witness.changed(inodes);
+        if let Some((observer, inodes)) = &touched {
+            observer.changed(inodes);
         }
         written
     }
 }
 
-/// A moment of a [`Db`].
+/// A snapshot of a [`Db`].
 pub struct Moment<'a> {
     db: &'a DB,
-    /// Or why there is none.
+    /// The snapshot, or the error from writing the buffered changes before it.
     snapshot: Result<rocksdb::Snapshot<'a>, rocksdb::Error>,
 }
 

@@ -1,25 +1,25 @@
-//! Who still works in a member's directory.
+//! Tracks the components that still use a server's directory.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often [`Hold::let_go`] looks.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The polling interval of [`DirGuard::wait_for_others`].
+const POLL_EVERY: Duration = Duration::from_millis(5);
 
-/// Kept, as its last field, by everything that writes in a member's directory: whoever stops a member
-/// can wait until all of them are gone, and with them their threads and files.
+/// Every component that writes to a server's directory has a clone as its last field. The code that stops the server can
+/// then wait until all of them have been dropped, with their threads and files.
 #[derive(Debug, Clone, Default)]
 pub struct Hold(Arc<()>);
 
 impl Hold {
-    /// Waits until this is the only one left. Gives whether that came to pass within `patience`.
-    pub async fn let_go(self, patience: Duration) -> bool {
-        let deadline = Instant::now() + patience;
+    /// Waits until all other clones are dropped. Returns whether that happened within `timeout`.
+    pub async fn let_go(self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
         while Arc::strong_count(&self.0) > 1 {
             if Instant::now() >= deadline {
                 return false;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_EVERY).await;
         }
         true
     }

@@ -1,6 +1,6 @@
-//! Who a directory is: written before anything else is, read before anything else is touched.
+//! The identity file of a namespace directory. It is written first, and read before any other file is touched.
 //!
-//! A directory of another cluster or of a later format is refused and left as it is
+//! A directory of another cluster or of a newer format is rejected and left unchanged
 //! (`foreign_directories_are_refused_untouched`).
 
 use std::fs::{self, File};
@@ -14,10 +14,10 @@ use crate::error::Error;
 
 /// The file's name.
 pub const FILE: &str = "namespace.json";
-/// The format of the directory this program writes.
+/// The directory format that this program writes.
 pub const FORMAT: u32 = 1;
 const MAGIC: &str = "brickyard-namespace";
-/// Directory of the database.
+/// The default directory of the database.
 pub const DB: &str = "db";
 
 #[derive(Serialize, Deserialize)]
@@ -27,10 +27,10 @@ struct Identity {
     cluster: String,
 }
 
-/// Checks that `dir` is the namespace of `cluster`; an empty or missing directory becomes it.
+/// Checks that `dir` is the namespace of `cluster`. An empty or missing directory is initialised as that.
 ///
 /// # Errors
-/// If it is anything else, or can't be read or written.
+/// The directory holds something else, or cannot be read or written.
 pub fn claim(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
     let io = |path: &Path| {
         let path = path.to_owned();
@@ -60,7 +60,7 @@ pub fn claim(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
 }
 
 fn check(dir: &Path, bytes: &[u8], cluster: ClusterId) -> Result<(), Error> {
-    /// What every format has.
+    /// The fields that every format has.
     #[derive(Deserialize)]
     struct Head {
         magic: String,
@@ -69,7 +69,7 @@ fn check(dir: &Path, bytes: &[u8], cluster: ClusterId) -> Result<(), Error> {
     let foreign = |detail: String| Error::NotNamespace { dir: dir.to_owned(), detail };
     let head: Head = serde_json::from_slice(bytes).map_err(|error| foreign(format!("{FILE}: {error}")))?;
     if head.magic != MAGIC {
-        return Err(foreign(format!("{FILE} says it is {:?}", head.magic)));
+        return Err(foreign(format!("{FILE} has the magic {:?}", head.magic)));
     }
     if head.format > FORMAT {
         return Err(Error::NewerFormat { dir: dir.to_owned(), found: head.format, known: FORMAT });
@@ -88,7 +88,7 @@ fn check(dir: &Path, bytes: &[u8], cluster: ClusterId) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    /// What is not ours is refused by name, and not a byte of it changes.
+    /// The error names what was found, and the directory is unchanged.
     #[test]
     fn foreign_directories_are_refused_untouched() {
         let ours = ClusterId([1; 16]);
@@ -111,7 +111,7 @@ mod tests {
         }
     }
 
-    /// The first claim makes the directory ours, and the second finds it so.
+    /// The first claim initialises the directory, and later ones check its cluster.
     #[test]
     fn a_directory_is_claimed_once() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Keys: a tag byte, then big-endian numbers, then a name, so that the order of bytes is the
-//! order of things (`keys_sort_as_their_numbers`).
+//! The keys of the database. A key is a tag byte, then big-endian numbers, then a name, so keys sort by their numbers
+//! (`keys_sort_as_their_numbers`).
 
 use wire::id::{CallSeq, DirCookie, Ino, JournalIndex, MapEpoch, NodeId, SessionId};
 use wire::join::TokenHash;
@@ -9,56 +9,56 @@ use crate::store::records::Place;
 
 /// The cluster map.
 pub const MAP: &[u8] = b"Cmap";
-/// Numbers given out and numbers of things.
+/// The next ids, and the object counts.
 pub const COUNTERS: &[u8] = b"Ccounters";
-/// The latest time that join tokens were judged by.
+/// The latest time at which join tokens were checked for expiry.
 pub const CLOCK: &[u8] = b"Cclock";
-/// What is wanted of the bricks.
+/// The administrator's desired state of the bricks.
 pub const WISHES: &[u8] = b"Cwishes";
-/// Disks that others have taken the place of.
+/// The disks that have been replaced.
 pub const FORMER_STORES: &[u8] = b"Cformer";
-/// Disks that may take the place of another one though data is lost by that, by the numbers of their bricks.
+/// The disks that may replace a brick's disk even though that loses data, by brick.
 pub const GIVEN_UP: &[u8] = b"Cgivenup";
-/// How far the journals of bricks' disks have come.
+/// The high-water marks of the bricks' journals.
 pub const RECORDS: &[u8] = b"Crecords";
-/// Disks that were set back and are to be let in with what they have, by the numbers of their bricks.
+/// The rolled-back disks that the administrator has admitted with their data, by brick.
 pub const TAKEN_BACK: &[u8] = b"Ctakenback";
-/// Numbers of inodes that states may have given which were lost.
+/// The inode numbers that lost states may have issued.
 pub const LOST_INODES: &[u8] = b"Clostinodes";
-/// Of these what mounts were given ahead and had not used.
+/// Those of the lost inode numbers that mounts had reserved and not used.
 pub const LOST_AHEAD: &[u8] = b"Clostahead";
-/// The session that has the cluster for itself, if there is one.
+/// The session of the exclusive mount, if there is one.
 pub const SOLE: &[u8] = b"Csole";
 /// The generation of the last lock that was granted.
 pub const LOCK_GENERATION: &[u8] = b"Cgeneration";
-/// What the change journal holds, and what it may.
+/// The bounds and limits of the change journal.
 pub const JOURNAL: &[u8] = b"Cjournal";
-/// Index of the last command whose effects are here.
+/// The index of the last applied command.
 pub const APPLIED: &[u8] = b"Capplied";
-/// Last entry of the replicated log whose effects are here, and the members as of then.
+/// The last applied entry of the Raft log, and the membership at that entry.
 pub const RAFT: &[u8] = b"Craft";
 
-/// How often numbers of things were counted right.
+/// How many times a repair has corrected the object counts.
 pub const TALLIES: &[u8] = b"Ctallies";
 
-/// Directories that have limits.
+/// The directories that have a quota.
 pub const LIMITED: &[u8] = b"Climited";
-/// There where sums of directories and users are kept.
+/// Exists once the usage of directories and users is recorded.
 pub const COUNTS_USAGE: &[u8] = b"Cusage";
-/// Directories that say what becomes of files that lose their last name.
+/// The trash rules, by directory.
 pub const TRASHES: &[u8] = b"Ctrash";
-/// When a session last lost estates that it had not given up.
+/// The last time at which delegations were revoked from a session.
 pub const ESTATES_LOST: &[u8] = b"Cestateslost";
 
-/// Before every batch of numbers of inodes that a mount was given ahead.
+/// The prefix of the batches of inode numbers that mounts have reserved.
 pub const AHEAD: &[u8] = b"n";
-/// Before every session that has a file open for writing.
+/// The prefix of the write leases' holders.
 pub const WRITERS: &[u8] = b"W";
-/// Before every directory that belongs to one session.
+/// The prefix of the directory delegations.
 pub const ESTATES: &[u8] = b"d";
-/// Before every mark of a map.
+/// The prefix of the map fingerprints.
 pub const MARKS: &[u8] = b"M";
-/// Before every mount that has told what it did in estates.
+/// The prefix of the deduplication table for delegated operations.
 pub const TELLERS: &[u8] = b"t";
 /// Prefixes of the records of protocol 1 that nothing reads. They must not be used again.
 pub const RETIRED: [&[u8]; 3] = [b"p", b"q", b"w"];
@@ -89,7 +89,7 @@ pub fn entry(parent: Ino, name: &Name) -> Vec<u8> {
     numbered(b'D', parent.0, name.as_bytes())
 }
 
-/// `D parent`, before every name.
+/// `D parent`: the prefix of a directory's entries.
 pub fn names(parent: Ino) -> Vec<u8> {
     numbered(b'D', parent.0, &[])
 }
@@ -99,49 +99,49 @@ pub fn listed(parent: Ino, cookie: DirCookie) -> Vec<u8> {
     numbered(b'R', parent.0, &cookie.0.to_be_bytes())
 }
 
-/// `R parent`, before every cookie.
+/// `R parent`: the prefix of a directory's listing.
 pub fn listing(parent: Ino) -> Vec<u8> {
     numbered(b'R', parent.0, &[])
 }
 
-/// `P ino`.
+/// `P ino`: the back link of an inode's newest name.
 pub fn place(ino: Ino) -> Vec<u8> {
     numbered(b'P', ino.0, &[])
 }
 
-/// `Y ino parent cookie`: where a name is that is not the newest one.
+/// `Y ino parent cookie`: the back link of a name other than the newest.
 pub fn other_place(ino: Ino, place: Place) -> Vec<u8> {
     let mut key = numbered(b'Y', ino.0, &place.parent.0.to_be_bytes());
     key.extend_from_slice(&place.cookie.0.to_be_bytes());
     key
 }
 
-/// `Y ino`, the prefix of all its names but the newest.
+/// `Y ino`: the prefix of all of an inode's back links but the newest.
 pub fn other_places(ino: Ino) -> Vec<u8> {
     numbered(b'Y', ino.0, &[])
 }
 
-/// `G dir`.
+/// `G dir`: the usage and quota of a directory tree.
 pub fn tree(dir: Ino) -> Vec<u8> {
     numbered(b'G', dir.0, &[])
 }
 
-/// `Z uid`.
+/// `Z uid`: the usage and quota of a user.
 pub fn owned(uid: u32) -> Vec<u8> {
     numbered(b'Z', uid.into(), &[])
 }
 
-/// `Z` and a number that no user has: everybody who has no limits of his own.
+/// `Z` with a number that is not a uid: the default quota, for users without their own.
 pub fn each_user() -> Vec<u8> {
     numbered(b'Z', u64::MAX, &[])
 }
 
-/// `X ino name`; with an empty name the prefix of all of an inode.
+/// `X ino name`. With an empty name, it is the prefix of all extended attributes of the inode.
 pub fn xattr(ino: Ino, name: &[u8]) -> Vec<u8> {
     numbered(b'X', ino.0, name)
 }
 
-/// `N ino`: the content of a small file.
+/// `N ino`: the inline data of a small file.
 pub fn content(ino: Ino) -> Vec<u8> {
     numbered(b'N', ino.0, &[])
 }
@@ -156,47 +156,47 @@ pub fn session(session: SessionId) -> Vec<u8> {
     numbered(b'S', session.0, &[])
 }
 
-/// `V session`: its class, where it is not the standard one.
+/// `V session`: the session's class, unless it is the standard one.
 pub fn class(session: SessionId) -> Vec<u8> {
     numbered(b'V', session.0, &[])
 }
 
-/// `d dir`: the session that it belongs to.
+/// `d dir`: the session that holds the directory's delegation.
 pub fn estate(dir: Ino) -> Vec<u8> {
     numbered(b'd', dir.0, &[])
 }
 
-/// `e session`: when it lost its estates last, if it ever did.
+/// `e session`: when the session's delegations were last revoked, if ever.
 pub fn lost_estates(session: SessionId) -> Vec<u8> {
     numbered(b'e', session.0, &[])
 }
 
-/// `A session`.
+/// `A session`: the sequence number below which the session has received all replies.
 pub fn answered(session: SessionId) -> Vec<u8> {
     numbered(b'A', session.0, &[])
 }
 
-/// `U session seq`.
+/// `U session seq`: the stored reply to a request.
 pub fn answer(session: SessionId, seq: CallSeq) -> Vec<u8> {
     numbered(b'U', session.0, &seq.0.to_be_bytes())
 }
 
-/// `U session`, the prefix of all its answers.
+/// `U session`: the prefix of a session's stored replies.
 pub fn answers(session: SessionId) -> Vec<u8> {
     numbered(b'U', session.0, &[])
 }
 
-/// `W ino session`.
+/// `W ino session`: the session holds the file's write lease.
 pub fn writer(ino: Ino, session: SessionId) -> Vec<u8> {
     numbered(b'W', ino.0, &session.0.to_be_bytes())
 }
 
-/// `W ino`, the prefix of all its writers.
+/// `W ino`: the prefix of a file's writers.
 pub fn writers(ino: Ino) -> Vec<u8> {
     numbered(b'W', ino.0, &[])
 }
 
-/// `L ino kind`: who holds locks of a kind on an inode.
+/// `L ino kind`: the locks of one kind on an inode.
 pub fn locks(ino: Ino, kind: LockKind) -> Vec<u8> {
     let kind = match kind {
         LockKind::Flock => 0,
@@ -205,7 +205,7 @@ pub fn locks(ino: Ino, kind: LockKind) -> Vec<u8> {
     numbered(b'L', ino.0, &[kind])
 }
 
-/// `L ino`, the prefix of locks of all kinds.
+/// `L ino`: the prefix of an inode's locks of all kinds.
 pub fn all_locks(ino: Ino) -> Vec<u8> {
     numbered(b'L', ino.0, &[])
 }
@@ -215,37 +215,37 @@ pub fn holds(session: SessionId, ino: Ino) -> Vec<u8> {
     numbered(b'H', session.0, &ino.0.to_be_bytes())
 }
 
-/// `H session`, the prefix of all inodes it holds locks on.
+/// `H session`: the prefix of the inodes on which a session holds locks.
 pub fn held_by(session: SessionId) -> Vec<u8> {
     numbered(b'H', session.0, &[])
 }
 
-/// `B session ino`: open files that are to give up their locks on the inode.
+/// `B session ino`: the open files that must release their broken locks on the inode.
 pub fn recalled(session: SessionId, ino: Ino) -> Vec<u8> {
     numbered(b'B', session.0, &ino.0.to_be_bytes())
 }
 
-/// `B session`, the prefix of all of a session.
+/// `B session`: the prefix of a session's lock recalls.
 pub fn recalled_of(session: SessionId) -> Vec<u8> {
     numbered(b'B', session.0, &[])
 }
 
-/// `J index`.
+/// `J index`: the directory of an entry of the change journal.
 pub fn journal(index: JournalIndex) -> Vec<u8> {
     numbered(b'J', index.0, &[])
 }
 
-/// `E dir index`.
+/// `E dir index`: a change event.
 pub fn change(dir: Ino, index: JournalIndex) -> Vec<u8> {
     numbered(b'E', dir.0, &index.0.to_be_bytes())
 }
 
-/// `E dir`, the prefix of all that changed in it.
+/// `E dir`: the prefix of a directory's change events.
 pub fn changes(dir: Ino) -> Vec<u8> {
     numbered(b'E', dir.0, &[])
 }
 
-/// `Q ino`.
+/// `Q ino`: a truncation under protocol 1.
 pub fn cut(ino: Ino) -> Vec<u8> {
     numbered(b'Q', ino.0, &[])
 }
@@ -255,27 +255,27 @@ pub fn file_lease(ino: Ino) -> Vec<u8> {
     numbered(b'v', ino.0, &[])
 }
 
-/// `F ino`: what bricks are to tell of a cut.
+/// `F ino`: the space that a pending truncation is expected to free.
 pub fn freeing(ino: Ino) -> Vec<u8> {
     numbered(b'F', ino.0, &[])
 }
 
-/// `T ino`.
+/// `T ino`: a pending truncation.
 pub fn trim(ino: Ino) -> Vec<u8> {
     numbered(b'T', ino.0, &[])
 }
 
-/// `n last`: a batch of numbers that were given ahead, by the last of them.
+/// `n last`: a batch of reserved inode numbers, by its last number.
 pub fn ahead(last: Ino) -> Vec<u8> {
     numbered(b'n', last.0, &[])
 }
 
-/// `M epoch`.
+/// `M epoch`: the fingerprint of a map.
 pub fn mark(epoch: MapEpoch) -> Vec<u8> {
     numbered(b'M', epoch.0, &[])
 }
 
-/// `K hash`.
+/// `K hash`: a join token.
 pub fn token(hash: TokenHash) -> Vec<u8> {
     let mut key = Vec::with_capacity(33);
     key.push(b'K');
@@ -298,7 +298,7 @@ pub fn owner(session: SessionId) -> Vec<u8> {
     numbered(b'c', session.0, &[])
 }
 
-/// `t client`: how far a mount has told what it did in estates.
+/// `t client`: the last delegated operation of a mount that was applied.
 pub fn teller(client: NodeId) -> Vec<u8> {
     [TELLERS, &client.0].concat()
 }
@@ -315,22 +315,22 @@ pub fn after(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// The number after a key's tag.
+/// The first number after a key's tag.
 pub fn first(key: &[u8]) -> Option<u64> {
     key.get(1..9)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The number after the first one.
+/// The second number after a key's tag.
 pub fn second(key: &[u8]) -> Option<u64> {
     key.get(9..17)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// The number after the second one.
+/// The third number after a key's tag.
 pub fn third(key: &[u8]) -> Option<u64> {
     key.get(17..25)?.try_into().ok().map(u64::from_be_bytes)
 }
 
-/// What follows the first number: a name.
+/// The name after a key's first number.
 pub fn rest(key: &[u8]) -> &[u8] {
     key.get(9..).unwrap_or_default()
 }
@@ -340,7 +340,7 @@ pub fn rest(key: &[u8]) -> &[u8] {
 mod tests {
     use super::*;
 
-    /// The bytes of every key, for good.
+    /// The bytes of the keys are a stored format.
     #[test]
     fn keys_are_golden() {
         let name = Name::new(&b"ab"[..]).unwrap();
@@ -404,7 +404,7 @@ mod tests {
         assert_eq!(third(&other_place(Ino(0x41), place)), Some(0x43));
     }
 
-    /// Order of bytes is order of numbers, and the end of a prefix is right at its end.
+    /// Byte order is numeric order, and `after` returns the first key beyond a prefix.
     #[test]
     fn keys_sort_as_their_numbers() {
         assert!(inode(Ino(255)) < inode(Ino(256)));

@@ -1,14 +1,14 @@
 //! The record of the cluster map.
 //!
-//! | format | since | why |
+//! | format | since | change |
 //! |---|---|---|
-//! | 1 | 0.1.0 | the first: ended sessions one by one, the oldest forgotten |
-//! | 2 | 0.1.0 | ended sessions as ranges, none forgotten |
-//! | 3 | 0.1.0 | which table is for new files; it was the last one |
-//! | 4 | 0.1.0 | how far numbers of inodes go, and the last reign; they were not known |
-//! | 5 | 0.2.0 | compact tables and revoked credentials; there were none |
+//! | 1 | 0.1.0 | the first format: lists ended sessions one by one, and forgets the oldest |
+//! | 2 | 0.1.0 | stores ended sessions as ranges, and forgets none |
+//! | 3 | 0.1.0 | names the chain table for new files, which was the last table before |
+//! | 4 | 0.1.0 | adds the bound on inode numbers and the last leader nonce |
+//! | 5 | 0.2.0 | adds compact tables and revoked credentials |
 //!
-//! Older formats are read, and become the newest with the next change (`old_maps_are_read`).
+//! Older formats are still read, and the next change of the map writes the newest (`old_maps_are_read`).
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ use wire::map::{BrickInfo, Chain, ClusterMap};
 
 use crate::error::Error;
 
-/// The format this program writes.
+/// The format that this program writes.
 pub const MAP_FORMAT: u8 = 5;
 
-/// A map of format 1 or 2, which differ in how sessions are kept that have ended.
+/// A map of format 1 or 2. They differ in how they store ended sessions.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(Serialize))]
 struct Old<Blocked> {
@@ -60,7 +60,7 @@ impl From<MapV4> for ClusterMap {
     }
 }
 
-/// Of format 1.
+/// The ended sessions of format 1.
 type OneByOne = BTreeMap<SessionId, MapEpoch>;
 
 fn ranges(sessions: OneByOne) -> EndedSessions {
@@ -72,7 +72,7 @@ fn ranges(sessions: OneByOne) -> EndedSessions {
 }
 
 impl<Blocked> Old<Blocked> {
-    fn renew(self, ended: impl FnOnce(Blocked) -> EndedSessions) -> ClusterMap {
+    fn upgrade(self, ended: impl FnOnce(Blocked) -> EndedSessions) -> ClusterMap {
         ClusterMap {
             cluster: self.cluster,
             epoch: self.epoch,
@@ -87,37 +87,37 @@ impl<Blocked> Old<Blocked> {
     }
 }
 
-/// The bytes of a map.
+/// Encodes a map.
 ///
 /// # Errors
-/// Never for a map; the encoder's signature allows it.
+/// The encoder's signature allows an error, but no map causes one.
 pub fn encode_map(map: &ClusterMap) -> Result<Vec<u8>, Error> {
     postcard::to_extend(map, vec![MAP_FORMAT]).map_err(|error| Error::Encode { detail: error.to_string() })
 }
 
-/// The map of bytes found under `key`.
+/// Decodes a map. `key` is used only in errors.
 ///
 /// # Errors
-/// If the format is unknown or the bytes are none of it.
+/// The format is unknown, or the bytes are invalid.
 pub fn decode_map(key: &[u8], bytes: &[u8]) -> Result<ClusterMap, Error> {
     let corrupt = |detail: String| Error::Corrupt { key: key.escape_ascii().to_string(), detail };
     match bytes.split_first() {
-        Some((1, body)) => whole::<Old<OneByOne>>(body).map(|old| old.renew(ranges)),
-        Some((2, body)) => whole::<Old<EndedSessions>>(body).map(|old| old.renew(|ended| ended)),
-        // It ends before the last two fields of format 4.
-        Some((3, body)) => whole::<MapV4>(&[body, &[0, 0]].concat()).map(ClusterMap::from),
-        Some((4, body)) => whole::<MapV4>(body).map(ClusterMap::from),
-        Some((&MAP_FORMAT, body)) => whole(body),
-        Some((format, _)) => Err(format!("record format {format} is not known")),
+        Some((1, body)) => decode_exact::<Old<OneByOne>>(body).map(|old| old.upgrade(ranges)),
+        Some((2, body)) => decode_exact::<Old<EndedSessions>>(body).map(|old| old.upgrade(|ended| ended)),
+        // Format 3 lacks the last two fields of format 4.
+        Some((3, body)) => decode_exact::<MapV4>(&[body, &[0, 0]].concat()).map(ClusterMap::from),
+        Some((4, body)) => decode_exact::<MapV4>(body).map(ClusterMap::from),
+        Some((&MAP_FORMAT, body)) => decode_exact(body),
+        Some((format, _)) => Err(format!("record format {format} is unknown")),
         None => Err("empty".to_owned()),
     }
     .map_err(corrupt)
 }
 
-/// The epoch of the map of bytes found under `key`: of all formats it comes second.
+/// Decodes only the epoch of a map, which is the second field in every format.
 ///
 /// # Errors
-/// If the bytes are no map.
+/// The bytes are not a map.
 pub fn decode_epoch(key: &[u8], bytes: &[u8]) -> Result<MapEpoch, Error> {
     let body = bytes.get(1..).unwrap_or_default();
     match postcard::take_from_bytes::<(ClusterId, MapEpoch)>(body) {
@@ -126,11 +126,11 @@ pub fn decode_epoch(key: &[u8], bytes: &[u8]) -> Result<MapEpoch, Error> {
     }
 }
 
-/// Bytes that are one value and nothing else.
-fn whole<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
+/// Decodes one value, and rejects trailing bytes.
+fn decode_exact<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
     match postcard::take_from_bytes(bytes).map_err(|error| error.to_string())? {
         (value, []) => Ok(value),
-        (_, more) => Err(format!("{} bytes too many", more.len())),
+        (_, more) => Err(format!("{} trailing bytes", more.len())),
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         map
     }
 
-    /// The bytes of formats 4 and 5, for good.
+    /// The bytes of formats 4 and 5 never change.
     #[test]
     fn maps_are_golden() {
         let mut map = map();
@@ -195,7 +195,7 @@ mod tests {
         assert!(hex(&encode_map(&map).unwrap()).ends_with(&end));
     }
 
-    /// A map of a directory of before is the same map now.
+    /// Formats 1 to 3 decode to the same map as the newest format.
     #[test]
     fn old_maps_are_read() {
         let new = map();

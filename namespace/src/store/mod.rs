@@ -1,57 +1,60 @@
-//! What lies on disk.
+//! The namespace's state on disk. This module knows no rule of the filesystem.
 //!
 //! ```text
-//! DIR/namespace.json   who this is: magic, format, cluster (see [`identity`])
-//! DIR/CURRENT-DB       name of the database's directory, where it came as a snapshot
-//! DIR/db/, DIR/db-N/   RocksDB, one column family, keys of one tag byte and big-endian numbers:
+//! DIR/namespace.json   the identity: magic, format and cluster
+//! DIR/CURRENT-DB       the name of the database's directory, if the database came from a snapshot
+//! DIR/db/, DIR/db-N/   RocksDB with one column family; a key is a tag byte and big-endian numbers:
 //!
-//!   I ino             -> Inode        attributes, parent and next cookie of a directory, target of a link
-//!   D parent name     -> Entry        what a name stands for, and its cookie
-//!   R parent cookie   -> Listed       the same by cookie: the order of a listing
-//!   P ino             -> Place        where its newest name is
-//!   Y ino parent cookie -> ()         where another name is
-//!   G dir             -> Tree         what is in it at any depth, and what may be; the directory it is in
-//!   Z uid             -> Owned        what a user has, and may have; of everybody: the highest number
-//!   X ino name        -> value        extended attribute
-//!   O ino             -> ()           inode without a name, to be freed when nobody has it open
-//!   S session         -> Session      who it is
-//!   V session         -> SessionClass how soon it may lose what it has, unless as usual
-//!   d dir             -> SessionId    the session that has the directory for itself
-//!   e session         -> Timestamp    when it lost its estates, though it lives: what it did there before comes late
-//!   A session         -> CallSeq      answers below this number were received
-//!   U session seq     -> Answer       answer of a call, for its retry
-//!   W ino session     -> ()           the session holds the write lease
-//!   v ino             -> FileLease    versions and grants; missing until the first `Acquire` or truncation
-//!   L ino kind        -> [LockHeld]   locks of a kind on a file
-//!   H session ino     -> ()           the session holds locks on it
-//!   B session ino     -> [handle]     open files of which a lock was broken, and that hold it still
-//!   J index           -> Ino          the change journal: the directory of each entry
-//!   E dir index       -> Change       the entry, with those of its directory
-//!   Q ino             -> Cut          a truncation under protocol 1, until the writers of that time are gone
-//!   T ino             -> Trim         bricks that still have to cut chunks of it
-//!   F ino             -> Freeing      they are to tell how much that frees
-//!   n ino             -> (Ino, SessionId)  numbers that a mount was given ahead, by the last: the next one that it uses
-//!   K hash            -> TokenRecord  join token: role, end, uses
-//!   k hash            -> Restrictions of the credentials that the token gives, if there are any
-//!   i node            -> CredentialInfo  a credential that was issued or seen
-//!   c session         -> NodeId       the credential that opened it; missing for sessions of 0.1.0
-//!   t client          -> Teller       how far a mount has told what it did in its estates, until it says goodbye
-//!   C "clock"         -> Timestamp    latest time that tokens were judged by
-//!   C "map"           -> ClusterMap   C "counters" -> Counters   C "applied" -> log index
-//!   C "wishes"        -> Wishes       what is wanted of the bricks; missing in old directories
-//!   C "journal"       -> Journal      what the change journal holds; missing in old directories
-//!   C "trash"         -> Trashes      directories that say what becomes of files without a name; missing where none ever did
-//!   C "tallies"       -> u64          how often numbers of things were counted right; missing where they never were wrong
-//!   C "usage"         -> ()           sums of directories and users are kept; missing in old directories, until they are opened
-//!   C "limited"       -> {Ino}        directories that have limits
-//!   C "compact"       -> ()           new chain tables may be compact; missing in old directories until a leader sets it
-//!   C "flags"         -> ()           an inode has had the immutable or append-only flag
-//!   C "estateslost"   -> Timestamp    when a session last lost estates; missing where none ever did
-//!   C "raft"          -> (LogId, members)   last entry of the log; missing where there is one member
+//!   I ino               -> Inode              attributes; a directory's parent and next cookie; a symlink's target
+//!   D parent name       -> Entry              a directory entry, with its cookie
+//!   R parent cookie     -> Listed             the same entry by cookie, in the order of a listing
+//!   P ino               -> BackLink           the directory and cookie of the newest name
+//!   Y ino parent cookie -> ()                 the back link of another name
+//!   G dir               -> TreeUsage          recursive usage, quota and parent of a directory
+//!   Z uid               -> UserUsage          usage and quota of a user; the highest number has the default quota
+//!   X ino name          -> value              an extended attribute
+//!   N ino               -> InlineRecord       the inline data of a small file
+//!   O ino               -> ()                 an orphan: an inode without a name, to be freed after its last close
+//!   S session           -> Session            the session's client
+//!   V session           -> SessionClass       the session's class, unless it is the standard one
+//!   d dir               -> SessionId          the holder of a directory delegation
+//!   e session           -> Timestamp          when a live session's delegations were revoked; its flushes arrive late
+//!   A session           -> CallSeq            the session has received all replies below this number
+//!   U session seq       -> Answer             the reply to a request, for its retry
+//!   W ino session       -> ()                 the session holds the write lease
+//!   v ino               -> FileLease          versions and grants; missing until the first `Acquire` or truncation
+//!   L ino kind          -> [LockHeld]         the locks of one kind on a file
+//!   H session ino       -> ()                 the session holds locks on the inode
+//!   B session ino       -> [handle]           the open files that still hold a broken lock
+//!   J index             -> Ino                the change journal: the directory of each entry
+//!   E dir index         -> Change             the change event, sorted by directory
+//!   Q ino               -> LegacyTruncation   a truncation under protocol 1, until the writers of that time have closed
+//!   T ino               -> PendingTruncation  the bricks that have yet to truncate the file's chunks
+//!   F ino               -> ExpectedFree       the bricks must report how much that truncation frees
+//!   n ino               -> (Ino, SessionId)   reserved inode numbers, by the last: the next unused one, and the mount
+//!   K hash              -> TokenRecord        a join token: role, expiry and uses
+//!   k hash              -> Restrictions       the restrictions of the credentials that a token issues, if any
+//!   i node              -> CredentialInfo     a credential that was issued or seen
+//!   c session           -> NodeId             the credential that opened the session; missing for sessions of 0.1.0
+//!   t client            -> DedupRecord        the last delegated operation that a mount flushed, until it unmounts
+//!   C "map"             -> ClusterMap         the cluster map
+//!   C "counters"        -> Counters           the next ids, and the object counts
+//!   C "applied"         -> LogIndex           the last applied command
+//!   C "clock"           -> Timestamp          the latest time at which tokens were checked for expiry
+//!   C "wishes"          -> DesiredState       the desired state of the bricks; missing in old directories
+//!   C "journal"         -> Journal            the bounds of the change journal; missing in old directories
+//!   C "trash"           -> Trashes            the trash rules; missing until the first one is set
+//!   C "tallies"         -> u64                how many repairs have corrected the counts; missing until the first
+//!   C "usage"           -> ()                 usage is recorded; missing in old directories until they are opened
+//!   C "limited"         -> {Ino}              the directories that have a quota
+//!   C "compact"         -> ()                 new chain tables may be compact; missing until a leader sets it
+//!   C "flags"           -> ()                 an inode has had the immutable or append-only flag
+//!   C "estateslost"     -> Timestamp          the last revocation of delegations; missing until the first
+//!   C "raft"            -> (LogId, servers)   the last applied entry of the Raft log; missing without Raft
 //! ```
 //!
-//! Every value begins with the version of its own format; [`records`] holds them, and its
-//! golden tests hold them still. This module knows no rule of a filesystem.
+//! [`identity`] owns the identity file, and [`keys`] lists every key. Each value begins with the version of its own
+//! format. [`records`] defines the values, and its golden tests pin their bytes.
 
 pub mod db;
 pub mod hold;
@@ -69,33 +72,33 @@ use wire::id::Ino;
 
 use crate::error::Error;
 
-/// Key and value of one record.
+/// The key and value of one record.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// Changes by key; none deletes.
+/// Changes by key. `None` deletes the key.
 pub type Changes = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// Is shown keys with their values, and says whether to go on.
+/// A callback that receives each key with its value, and returns whether to continue.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Error> + 'a;
 
-/// State that can be read: the database, a moment of it, or a batch in the making over it.
+/// Readable state: the database, a snapshot of it, or a transaction on top of it.
 pub trait Read {
     /// The value of a key.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
 
-    /// Visits keys from `from` to before `to` in order, until told to stop.
+    /// Visits the keys in `from..to` in order, until `visit` breaks.
     ///
     /// # Errors
-    /// If the disk fails, or what `visit` stops with.
+    /// The disk fails, or `visit` returns an error.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error>;
 
-    /// All records whose key begins with `prefix`. Only for what is known to be few.
+    /// All records whose key begins with `prefix`. Use it only for ranges that are known to be small.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     fn all(&self, prefix: &[u8]) -> Result<Vec<Pair>, Error> {
         let mut pairs = Vec::new();
         self.scan(prefix, &keys::after(prefix), &mut |key, value| {
@@ -108,7 +111,7 @@ pub trait Read {
     /// Whether any key begins with `prefix`.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// The disk fails.
     fn any(&self, prefix: &[u8]) -> Result<bool, Error> {
         let mut found = false;
         self.scan(prefix, &keys::after(prefix), &mut |_, _| {
@@ -119,20 +122,20 @@ pub trait Read {
     }
 }
 
-/// Is told which inodes, or names in them, are changed: before anybody can read that, and after.
+/// Observes which inodes a write changes, in their attributes or their entries.
 pub trait Witness: Send + Sync {
-    /// They are about to be.
+    /// Called before a reader can see the write.
     fn changing(&self, inodes: &BTreeSet<Ino>);
 
-    /// They are, or nobody knows whether they are: writing has failed.
+    /// Called after the write. It is also called after a failed write, whose outcome is unknown.
     fn changed(&self, inodes: &BTreeSet<Ino>);
 }
 
-/// State that a batch of changes can be written to, all or nothing and durable when it returns.
+/// Writable state. A batch is atomic, and is durable when the write returns.
 pub trait Write: Read {
-    /// Writes values and deletes the keys that come with none.
+    /// Writes a batch.
     ///
     /// # Errors
-    /// If the disk fails; then nothing is known of what is on it.
+    /// The disk fails. Its content is then unknown.
     fn write(&self, changes: &Changes) -> Result<(), Error>;
 }

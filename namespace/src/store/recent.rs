@@ -1,22 +1,23 @@
-//! Changes that RocksDB has not been given yet, where a log makes them durable.
+//! A write buffer in front of RocksDB, for changes that the Raft log has made durable.
 //!
-//! Most of what a command writes the next one reads and writes again: counters, the directory, the sums of those above it, the answer that is
-//! kept for a retry. Here each record is there once, as it is now; in RocksDB's table in memory it would be once for each command.
+//! Consecutive commands mostly rewrite the same records: the counters, the directory, the usage of its ancestors, and
+//! the reply that is stored for a retry. This buffer holds only the newest value of each record. RocksDB's memtable
+//! would hold one for each command.
 //!
-//! 1. RocksDB gets whole batches only, and all that came before them: what it has is a state that there once was.
-//! 2. Nobody who reads can tell where a record is (`what_is_read_is_what_was_written`).
+//! 1. RocksDB receives only whole batches, with all earlier ones. It therefore always holds a state that once existed.
+//! 2. A read returns the same whether a record is in the buffer or in RocksDB (`what_is_read_is_what_was_written`).
 
 use std::ops::Bound::{Included, Unbounded};
 
 use crate::store::Changes;
 use crate::store::resident::Resident;
 
-/// So many records are passed on together: about a millisecond's work, for which readers wait.
-const MOST_RECORDS: usize = 512;
-/// Or what is left of so many bytes that were written.
-const MOST_BYTES: usize = 1 << 20;
+/// The buffer is drained at this many records. That takes about a millisecond, during which readers wait.
+const MAX_RECORDS: usize = 512;
+/// The buffer is also drained after this many bytes were written to it.
+const MAX_BYTES: usize = 1 << 20;
 
-/// See the module's head.
+/// The changes that RocksDB has not received yet.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     changes: Changes,
@@ -30,7 +31,7 @@ impl Recent {
         Self { resident, ..Self::default() }
     }
 
-    /// Adds a batch. Gives whether it is time to pass all on.
+    /// Adds a batch. Returns whether the buffer should be drained.
     pub(super) fn add(&mut self, batch: &Changes) -> bool {
         if let Some(resident) = &mut self.resident {
             resident.apply(batch);
@@ -42,22 +43,22 @@ impl Recent {
                 None => drop(self.changes.insert(key.clone(), value.clone())),
             }
         }
-        self.changes.len() >= MOST_RECORDS || self.written_bytes >= MOST_BYTES
+        self.changes.len() >= MAX_RECORDS || self.written_bytes >= MAX_BYTES
     }
 
-    /// The value of a key, or that it has none, if it was changed.
+    /// The buffered change of a key: its value, or its deletion.
     pub(super) fn get(&self, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.changes.get(key).cloned()
     }
 
-    /// Whether a key from `from` to before `to` was changed.
+    /// Whether the buffer has a key in `from..to`.
     pub(super) fn has_any(&self, from: &[u8], to: &[u8]) -> bool {
         let next = self.changes.range::<[u8], _>((Included(from), Unbounded)).next();
         next.is_some_and(|(key, _)| key.as_slice() < to)
     }
 
-    /// Gives all to `write`, and forgets it if that went well.
-    pub(super) fn pass_on<E>(&mut self, write: impl FnOnce(&Changes) -> Result<(), E>) -> Result<(), E> {
+    /// Passes all changes to `write`, and empties the buffer if that succeeds.
+    pub(super) fn drain<E>(&mut self, write: impl FnOnce(&Changes) -> Result<(), E>) -> Result<(), E> {
         if !self.changes.is_empty() {
             write(&self.changes)?;
             *self = Self::new(self.resident.take());

@@ -1,12 +1,11 @@
-//! Values: one byte of format version, then postcard.
+//! The values of the database. A value is one byte of format version, then postcard.
 //!
-//! | format | since | why |
+//! | format | since | change |
 //! |---|---|---|
-//! | 1 | 0.1.0 | the first |
+//! | 1 | 0.1.0 | the first format |
 //!
-//! 1. The bytes of a format never change (`records_are_golden`); a new shape is a new format
-//!    beside the old one.
-//! 2. A format this program does not know is an error, never a guess (`unknown_formats_are_refused`).
+//! 1. The bytes of a format never change (`records_are_golden`). A new layout needs a new format beside the old one.
+//! 2. An unknown format is an error (`unknown_formats_are_refused`).
 
 use std::collections::BTreeMap;
 
@@ -21,62 +20,62 @@ use wire::status::FsError;
 
 use crate::error::Error;
 
-/// The format this program writes.
+/// The format that this program writes.
 pub const FORMAT: u8 = 1;
 
-/// See [`Inode::target`].
+/// The [`Inode::target`] of a file with inline data.
 pub const KEPT: &[u8] = b"N";
 
 /// An inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inode {
-    /// What it is.
+    /// The file type.
     pub kind: FileKind,
-    /// Permission bits.
+    /// The permission bits.
     pub mode: u16,
-    /// Names; of a directory 2 and one for each subdirectory; 0 when it has no name.
+    /// The link count. A directory has 2, plus one for each subdirectory. An inode without a name has 0.
     pub nlink: u32,
-    /// Owner.
+    /// The owner.
     pub uid: u32,
-    /// Group.
+    /// The group.
     pub gid: u32,
-    /// Device number.
+    /// The device number.
     pub rdev: u32,
-    /// Bytes; of a directory entries; of a link the length of its target.
+    /// The size in bytes. For a directory it is the number of entries, and for a symlink the length of its target.
     pub size: u64,
-    /// Bytes allocated for one copy.
+    /// The bytes allocated for one replica.
     pub allocated_bytes: u64,
-    /// Last access.
+    /// The time of the last access.
     pub atime: Timestamp,
-    /// Last change of content.
+    /// The time of the last change of the data.
     pub mtime: Timestamp,
-    /// Last change.
+    /// The time of the last change of any kind.
     pub ctime: Timestamp,
-    /// Creation.
+    /// The time of creation.
     pub btime: Timestamp,
-    /// When `mtime` was last set by hand, if it was not changed since: writes before that
-    /// moment, reported late, do not change it.
+    /// When `mtime` was set explicitly, if it has not changed since. An earlier write that is reported late does not
+    /// change `mtime`.
     pub mtime_set: Option<Timestamp>,
-    /// Where the bytes are; of a directory what its new files get.
+    /// The layout of a file's chunks. For a directory it is the layout of its new files.
     pub layout: FileLayout,
-    /// Number of extended attributes.
+    /// The number of extended attributes.
     pub xattrs: u32,
-    /// Length of the list of their names.
+    /// The length of the list of their names.
     pub xattr_list_bytes: u32,
-    /// It was open for writing once, so chunks may exist.
+    /// Whether the file was ever open for writing, so that chunks may exist.
     pub written: bool,
-    /// A writer died: chunks beyond the size may exist when the last writer closes.
+    /// Whether a writer has died. Chunks beyond the size may then exist when the last writer closes.
     pub dirty_tail: bool,
     /// The parent of a directory. For other inodes the directory in which they were made, or 0 if 0.1.0 made them.
     pub parent: Ino,
-    /// Cookie of the next entry, of directories.
+    /// The cookie of a directory's next entry.
     pub next_cookie: DirCookie,
-    /// Where it points, of symbolic links; [`KEPT`] of files whose content is kept here.
+    /// The target of a symlink, or [`INLINE_MARKER`] for a file with inline data.
     pub target: Bytes,
 }
 
 impl Inode {
-    /// What `stat` tells.
+    /// The attributes that `stat` returns.
     pub fn attr(&self, ino: Ino) -> Attr {
         Attr {
             ino,
@@ -98,191 +97,192 @@ impl Inode {
         }
     }
 
-    /// Whether its content is in a record of its own here, and not on bricks.
+    /// Whether the file's data is inline in the namespace, and not on bricks.
     pub fn is_kept(&self) -> bool {
         self.kind == FileKind::File && !self.target.is_empty()
     }
 }
 
-/// The content of a small file.
+/// The inline data of a small file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// What it begins with; zeros follow up to its size.
+    /// The first bytes of the file. Zeros follow up to its size.
     pub bytes: Bytes,
-    /// The session that puts it on bricks.
+    /// The session that is moving the data to bricks.
     pub taken_by: Option<SessionId>,
 }
 
-/// What a name stands for.
+/// A directory entry, stored under its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The inode.
     pub ino: Ino,
-    /// What it is.
+    /// The inode's file type.
     pub kind: FileKind,
-    /// Its place in the listing.
+    /// The entry's position in the listing.
     pub cookie: DirCookie,
 }
 
-/// An entry by its place in the listing.
+/// A directory entry, stored under its cookie.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     /// The name.
     pub name: Name,
     /// The inode.
     pub ino: Ino,
-    /// What it is.
+    /// The inode's file type.
     pub kind: FileKind,
 }
 
-/// Where an inode's name is: the newest one, of those that have several.
+/// Leads from an inode to one of its directory entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// The directory.
     pub parent: Ino,
-    /// The place in its listing.
+    /// The entry's position in the listing.
     pub cookie: DirCookie,
 }
 
-/// What is in a directory at any depth.
+/// The usage and quota of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Tree {
-    /// The directory that it is in; the root is in itself.
+    /// The parent directory. The root is its own parent.
     pub parent: Ino,
-    /// What there is, without the directory itself.
+    /// The usage at any depth, without the directory itself.
     pub usage: Usage,
-    /// What may be.
+    /// The quota.
     pub limits: Limits,
 }
 
-/// What a user has.
+/// The usage and quota of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Owned {
-    /// What there is, with a name or without.
+    /// The usage of the user's inodes, with or without a name.
     pub usage: Usage,
-    /// What may be.
+    /// The quota.
     pub limits: Limits,
 }
 
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Who.
+    /// The client's node id.
     pub client: NodeId,
-    /// The machine.
+    /// The client's host name.
     pub host: String,
-    /// Where it is mounted there.
+    /// The mount point on that host.
     pub mount: String,
-    /// Since when.
+    /// When the session was opened.
     pub since: Timestamp,
 }
 
-/// Chunks to be cut.
+/// A truncation of a file's chunks that some bricks have yet to carry out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trim {
-    /// Chunk size of the file, in bytes.
+    /// The file's chunk size, in bytes.
     pub chunk_bytes: u32,
-    /// Bricks that have not done it, each with the bytes that stay there.
+    /// Those bricks, each with the file size to which it must truncate.
     pub owed: BTreeMap<BrickId, u64>,
 }
 
-/// Bricks are to tell how much of a file a cut frees, since its size alone does not say that of a file with holes.
+/// The accounting of a pending truncation. The bricks must report how much it frees, because the size of a sparse file
+/// does not show that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Freeing {
-    /// Bytes that were taken off what the file counts when its size changed: it can't have more than that.
+    /// The bytes that were already deducted from the file's allocation, because they cannot fit into its new size.
     pub taken: u64,
-    /// Bytes that can become free at most. Of more nobody has told that they were written.
+    /// The most bytes that the truncation can free. Any more would come from writes that no client has reported.
     pub most: u64,
 }
 
-/// A file was cut while it was open for writing: what was written meanwhile may be gone.
+/// A truncation under protocol 1 while the file was open for writing. Concurrent writes may have been discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cut {
-    /// The least size it was cut to.
+    /// The smallest size to which the file was truncated.
     pub size: u64,
-    /// Who cut it last. It writes on when it was told that the cut is over.
+    /// The session that truncated it last. That session writes again only after the truncation has completed.
     pub by: SessionId,
-    /// And knows this `ctime` then.
+    /// The `ctime` that this session knows by then.
     pub at: Timestamp,
-    /// Any other who knows this `ctime` began to write when all was over.
+    /// Any other writer that knows this `ctime` began to write after the truncation had completed.
     pub over: Option<Timestamp>,
 }
 
-/// What a directory says of files that lose their last name in it and below.
+/// A directory's policy for files that lose their last name in it or below it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trash {
-    /// What becomes of them.
+    /// The current rule.
     pub rule: TrashRule,
-    /// How long what is in its trash stays there, in seconds: by the last rule that kept something.
+    /// How long files stay in its trash, in seconds. It comes from the last rule that retained files.
     pub for_s: u32,
-    /// Its trash; 0 while there is none.
+    /// Its trash directory, or 0 if it has none.
     pub home: Ino,
 }
 
-/// All directories that say something of that, or have a trash.
+/// All directories that have a trash rule or a trash directory.
 pub type Trashes = BTreeMap<Ino, Trash>;
 
-/// Directories that belong to one session each.
+/// The holder of each directory delegation.
 pub type Estates = BTreeMap<Ino, SessionId>;
 
-/// How far a mount has told what it did in its estates.
+/// A mount's entry in the deduplication table for delegated operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Teller {
-    /// Which life of it.
+    /// The mount's incarnation.
     pub life: BootId,
-    /// The number of the last step that it told.
+    /// The number of the last step that it flushed.
     pub upto: u64,
-    /// Steps of the last call that could not be taken.
+    /// The rejected steps of its last flush.
     pub refused: Vec<(u64, FsError)>,
-    /// When it told them.
+    /// The time of that flush.
     pub at: Timestamp,
 }
 
 /// A join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// What its users become.
+    /// The role of the credentials that it issues.
     pub role: Role,
-    /// When it ends.
+    /// When it expires.
     pub expires: Timestamp,
-    /// How often it may still be used.
+    /// How many more times it may be used.
     pub uses_left: u32,
-    /// Who has used it.
+    /// The nodes that have used it.
     pub redeemed: Vec<NodeId>,
 }
 
-/// Numbers given out, and numbers of things.
+/// The next ids, and the object counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Next inode number.
+    /// The next inode number.
     pub next_ino: u64,
-    /// Next session number.
+    /// The next session id.
     pub next_session: u64,
-    /// Inodes that exist, those without a name too.
+    /// The number of inodes, including orphans.
     pub inodes: u64,
-    /// Inodes without a name.
+    /// The number of inodes without a name.
     pub orphans: u64,
-    /// Files with chunks to be cut.
+    /// The number of files with a pending truncation.
     pub trims: u64,
-    /// Trims each brick owes.
+    /// The number of pending truncations of each brick.
     pub owed: BTreeMap<BrickId, u64>,
 }
 
-/// The bytes of a record.
+/// Encodes a record.
 ///
 /// # Errors
-/// Never for the records of this module; the encoder's signature allows it.
+/// The encoder's signature allows an error, but no record of this module causes one.
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>, Error> {
-    // Room for an inode, the most frequent record.
+    // This fits an inode, the most frequent record.
     let mut bytes = Vec::with_capacity(128);
     bytes.push(FORMAT);
     postcard::to_extend(record, bytes).map_err(|error| Error::Encode { detail: error.to_string() })
 }
 
-/// The record of bytes found under `key`.
+/// Decodes a record. `key` is used only in errors.
 ///
 /// # Errors
-/// If the format is unknown or the bytes are none of it.
+/// The format is unknown, or the bytes are invalid.
 pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
     let corrupt = |detail: String| Error::Corrupt { key: key.escape_ascii().to_string(), detail };
     match bytes.split_first() {
@@ -290,11 +290,11 @@ pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error>
             let (record, rest) =
                 postcard::take_from_bytes(body).map_err(|error| corrupt(error.to_string()))?;
             if !rest.is_empty() {
-                return Err(corrupt(format!("{} bytes too many", rest.len())));
+                return Err(corrupt(format!("{} trailing bytes", rest.len())));
             }
             Ok(record)
         }
-        Some((format, _)) => Err(corrupt(format!("record format {format} is not known"))),
+        Some((format, _)) => Err(corrupt(format!("record format {format} is unknown"))),
         None => Err(corrupt("empty".to_owned())),
     }
 }
@@ -323,7 +323,7 @@ mod tests {
         Timestamp { secs, nanos: 5 }
     }
 
-    /// The bytes of every record, for good.
+    /// Invariant 1.
     #[test]
     fn records_are_golden() {
         golden(SessionClass::Ha, "0101");
@@ -431,7 +431,7 @@ mod tests {
         );
     }
 
-    /// A record of a later format is not guessed at.
+    /// Invariant 2.
     #[test]
     fn unknown_formats_are_refused() {
         let mut bytes = encode(&Entry { ino: Ino(1), kind: FileKind::File, cookie: DirCookie(1) }).unwrap();

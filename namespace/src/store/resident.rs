@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::store::{Changes, Visit, keys};
 
 const PREFIXES: [&[u8]; 2] = [keys::WRITERS, keys::AHEAD];
-/// A scan copies so many records at a time.
+/// A scan copies this many records at a time.
 pub(super) const PAGE_RECORDS: usize = 16;
 
 /// The records under [`PREFIXES`].
@@ -42,7 +42,7 @@ impl Resident {
         }
     }
 
-    /// The first records from `from` to before `to`, or `None` if that range is not resident.
+    /// The first records in `from..to`, or `None` if that range is not resident.
     pub(super) fn page(&self, from: &[u8], to: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
         PREFIXES.iter().find(|prefix| from.starts_with(prefix) && to <= keys::after(prefix).as_slice())?;
         let records = self.0.range::<[u8], _>((Included(from), Unbounded));

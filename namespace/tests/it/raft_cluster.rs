@@ -399,10 +399,10 @@ async fn a_log_of_another_member_is_refused() {
     let mut config = servers.configs[0].clone();
     config.member.as_mut().unwrap().id = 5;
     let rejected = start(config, net()).await.err().unwrap().to_string();
-    assert!(rejected.contains("the log of member 0000000000000001"), "{rejected}");
+    assert!(rejected.contains("the log of server 0000000000000001"), "{rejected}");
     let standalone = Config { member: None, ..servers.configs[0].clone() };
     let rejected = start(standalone, net()).await.err().unwrap().to_string();
-    assert!(rejected.contains("a member of several"), "{rejected}");
+    assert!(rejected.contains("belongs to a replicated namespace"), "{rejected}");
     assert!(servers.dir.path().join("0/log").exists());
 }
 

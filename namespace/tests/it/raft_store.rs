@@ -103,7 +103,7 @@ async fn a_gap_is_refused() {
     drop(store);
     let rejected = Store::open(&dir.path().join("log"), OWNER, Arc::new(RealDisk), Hold::default()).err();
     let message = rejected.map(|error| error.to_string()).unwrap_or_default();
-    assert!(message.contains("entry 6 stands where another one must"), "{message:?}");
+    assert!(message.contains("entry 6 is out of sequence"), "{message:?}");
 }
 
 /// A purge deletes the files of the purged entries, and the log opens without them.

@@ -266,7 +266,7 @@ async fn the_administrator_orders_a_repair() {
     }
     let is_reported = |what: &str, path: &str| reported.iter().any(|(w, p)| w.contains(what) && p == path);
     assert!(is_reported("is 1, and was 3", "/kept"), "{reported:?}");
-    assert!(is_reported("had no name any more", &format!("/lost+found/#{lost}")), "{reported:?}");
+    assert!(is_reported("had no name, and was linked", &format!("/lost+found/#{lost}")), "{reported:?}");
     cluster.assert_consistent().await;
     // A client can still use the file under its inode number.
     let again = client.attr(FsRequest::GetAttr { ino: lost }).await.unwrap();

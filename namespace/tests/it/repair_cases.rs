@@ -34,7 +34,7 @@ pub const NAMES: &[Case] = &[
         "a listing record without its entry",
         |world, tree| world.remove(keys::entry(tree.dir, &name("file"))),
         "lists 2, has 1 entries",
-        "has the name",
+        "recreated the entry",
         paths_are_as_before,
     ),
     (
@@ -43,8 +43,8 @@ pub const NAMES: &[Case] = &[
             let cookie = world.entry(tree.dir, "sub").cookie;
             world.remove(keys::listed(tree.dir, cookie));
         },
-        "the listing does not have it",
-        "is listed in its place again",
+        "is missing from the listing",
+        "was restored in the listing",
         paths_are_as_before,
     ),
     (
@@ -55,7 +55,7 @@ pub const NAMES: &[Case] = &[
             world.put_record(keys::listed(tree.dir, DirCookie(99)), &listed);
         },
         "lists 3, has 2 entries",
-        "is not listed any more",
+        "from the listing: it has no matching entry",
         paths_are_as_before,
     ),
     (
@@ -66,22 +66,22 @@ pub const NAMES: &[Case] = &[
             let entry = Entry { cookie: DirCookie(1 << 63), ..entry };
             world.put_record(keys::entry(tree.dir, &name("sub")), &entry);
         },
-        "was never given",
-        "is listed in its place again",
+        "was never issued",
+        "was restored in the listing",
         paths_are_as_before,
     ),
     (
         "a directory whose cookie counter was reset",
         |world, tree| world.corrupt_inode(tree.dir, |dir| dir.next_cookie = DirCookie(16)),
-        "was never given",
-        "is listed in its place again",
+        "was never issued",
+        "was restored in the listing",
         paths_are_as_before,
     ),
     (
         "an entry whose inode is missing",
         |world, tree| world.remove(keys::inode(tree.deep)),
         "does not exist",
-        "was removed",
+        "removed the entry",
         |world, tree| {
             assert_eq!(world.lookup(tree.sub, "deep").unwrap_err(), FsError::NotFound.into());
             let lost = inode_numbers::lost(world.store()).unwrap();
@@ -94,15 +94,15 @@ pub const NAMES: &[Case] = &[
             let entry = Entry { kind: FileKind::Fifo, ..world.entry(tree.sub, "deep") };
             world.put_record(keys::entry(tree.sub, &name("deep")), &entry);
         },
-        "is Fifo by name and File by inode",
-        "is File by name",
+        "is Fifo in the entry and File in the inode",
+        "now has its inode's type, File",
         paths_are_as_before,
     ),
     (
         "a directory without its inode",
         |world, tree| world.remove(keys::inode(tree.dir)),
-        "is no directory",
-        "was made anew",
+        "is not a directory",
+        "was recreated",
         |world, tree| {
             paths_are_as_before(world, tree);
             assert_eq!(world.inode(tree.dir).parent, ROOT);
@@ -114,8 +114,8 @@ pub const NAMES: &[Case] = &[
             world.forget(ROOT, "dir");
             world.remove(keys::inode(tree.dir));
         },
-        "is no directory",
-        "was made anew",
+        "is not a directory",
+        "was recreated",
         |world, tree| {
             let path = format!("/lost+found/#{}/sub/deep", tree.dir);
             assert_eq!(world.paths(&[tree.deep]), [path]);
@@ -125,7 +125,7 @@ pub const NAMES: &[Case] = &[
         "a missing root",
         |world, _| world.remove(keys::inode(ROOT)),
         "there is no root directory",
-        "was made anew",
+        "was recreated",
         paths_are_as_before,
     ),
     (
@@ -134,15 +134,15 @@ pub const NAMES: &[Case] = &[
             world.corrupt_inode(ROOT, |root| root.nlink = 0);
             world.put_record(keys::orphan(ROOT), &());
         },
-        "the root directory counts as removed",
-        "is not to be freed",
+        "the root directory is marked as an orphan",
+        "is no longer marked as an orphan",
         paths_are_as_before,
     ),
     (
         "a file without a name",
         |world, tree| world.forget(tree.sub, "deep"),
         "link count 1, 0 names",
-        "had no name any more",
+        "had no name, and was linked",
         |world, tree| {
             let lost = lost_found(world.store()).unwrap().unwrap();
             let deep = world.lookup(lost, &format!("#{}", tree.deep)).unwrap();
@@ -153,7 +153,7 @@ pub const NAMES: &[Case] = &[
         "a directory without a name",
         |world, _| world.forget(ROOT, "dir"),
         "cannot be reached from the root",
-        "had no name any more",
+        "had no name, and was linked",
         |world, tree| {
             assert_eq!(world.paths(&[tree.sub]), [format!("/lost+found/#{}/sub", tree.dir)]);
             assert_eq!(world.attr(ROOT).nlink, 3);
@@ -162,8 +162,8 @@ pub const NAMES: &[Case] = &[
     (
         "a wrong back link",
         |world, tree| world.put_record(keys::place(tree.sub), &Place { parent: ROOT, cookie: DirCookie(90) }),
-        "has no name at place 90",
-        "is known again",
+        "its back link to cookie 90",
+        "corrected its back link",
         paths_are_as_before,
     ),
     (
@@ -175,7 +175,7 @@ pub const NAMES: &[Case] = &[
             world.put_record(keys::listed(tree.sub, entry.cookie), &listed);
         },
         "2 names",
-        "had several names, and lost",
+        "had several names: removed",
         paths_are_as_before,
     ),
     (
@@ -188,7 +188,7 @@ pub const NAMES: &[Case] = &[
             world.put_record(keys::listed(tree.sub, entry.cookie), &listed);
         },
         "cannot be reached from the root",
-        "was in itself",
+        "was its own ancestor",
         |world, tree| {
             assert_eq!(world.paths(&[tree.sub]), [format!("/lost+found/#{}/sub", tree.dir)]);
         },
@@ -207,21 +207,21 @@ pub const INODES: &[Case] = &[
         "a wrong size and link count of a directory",
         |world, tree| world.corrupt_inode(tree.dir, |dir| (dir.size, dir.nlink) = (9, 9)),
         "size 9, 2 entries",
-        "has 2 entries, and said 9",
+        "is 2, and was 9",
         paths_are_as_before,
     ),
     (
         "a directory with a wrong parent",
         |world, tree| world.corrupt_inode(tree.sub, |dir| dir.parent = ROOT),
-        "says 1",
-        "is in",
+        "its recorded parent is 1",
+        "the parent of directory",
         paths_are_as_before,
     ),
     (
         "a linked file in the orphan list",
         |world, tree| world.put_record(keys::orphan(tree.deep), &()),
         "link count 1 and orphan: true",
-        "is not to be freed",
+        "is no longer marked as an orphan",
         paths_are_as_before,
     ),
     (
@@ -231,34 +231,34 @@ pub const INODES: &[Case] = &[
             world.corrupt_inode(tree.deep, |inode| inode.nlink = 0);
         },
         "link count 0 and orphan: false",
-        "had no name any more",
+        "had no name, and was linked",
         nothing,
     ),
     (
         "an orphan without an inode",
         |world, _| world.put_record(keys::orphan(Ino(77)), &()),
         "orphan 77 does not exist",
-        "is not waited for",
+        "removed the orphan record",
         paths_are_as_before,
     ),
     (
         "extended attributes without an inode",
         |world, _| world.put_record(keys::xattr(Ino(77), b"user.b"), &Bytes::new()),
         "extended attributes of inode 77",
-        "are gone",
+        "extended attributes of inode 77, which does not exist",
         paths_are_as_before,
     ),
     (
         "a wrong count of extended attributes",
         |world, tree| world.corrupt_inode(tree.deep, |inode| inode.xattrs = 0),
         "counts 0 extended attributes, has 1",
-        "has 1 extended attributes, and said 0",
+        "is 1, and was 0",
         |world, tree| assert_eq!(world.attr(tree.deep).xattrs, 1),
     ),
     (
         "an mtime later than the ctime",
         |world, tree| world.corrupt_inode(tree.deep, |inode| inode.mtime.secs += 1 << 30),
-        "mtime is beyond ctime",
+        "mtime is later than ctime",
         "counts as set",
         paths_are_as_before,
     ),
@@ -268,22 +268,22 @@ pub const HELD: &[Case] = &[
     (
         "a lock missing from its session's index",
         |world, tree| world.remove(keys::holds(world.session, tree.written)),
-        "and does not know",
-        "knows again",
+        "lacks inode",
+        "to the lock index",
         nothing,
     ),
     (
         "a session's index entry without a lock",
         |world, tree| world.put_record(keys::holds(world.session, tree.deep), &()),
-        "and holds none",
-        "is not said any more",
+        "on which it holds no lock",
+        "from the lock index",
         nothing,
     ),
     (
         "an empty lock record",
         |world, tree| world.put_record(keys::locks(tree.deep, LockKind::Range), &Vec::<LockHeld>::new()),
-        "and a record of them",
-        "an empty record",
+        "an empty lock record",
+        "removed an empty lock record",
         nothing,
     ),
     (
@@ -294,28 +294,28 @@ pub const HELD: &[Case] = &[
             world.put_record(keys::holds(world.session, Ino(77)), &());
         },
         "locks on inode 77, which does not exist",
-        "are gone",
+        "removed the locks on inode 77",
         nothing,
     ),
     (
         "a lock with an unallocated generation",
         |world, _| world.put_record(keys::LOCK_GENERATION.to_vec(), &LockGeneration(0)),
-        "was given before its turn",
-        "go on after",
+        "is ahead of its counter",
+        "continue after",
         nothing,
     ),
     (
         "a recall of a lock that is not held",
         |world, tree| world.put_record(keys::recalled(world.session, tree.deep), &vec![LockHandle(5)]),
         "that it does not hold",
-        "is not to give up",
+        "dropped the recalls",
         nothing,
     ),
     (
         "an ended session that still has records",
         |world, _| world.remove(keys::session(world.session)),
-        "which is over",
-        "it is blocked",
+        "which has ended",
+        "it is now fenced",
         |world, tree| {
             assert!(world.machine.map().blocked.contains_key(&world.session));
             assert!(!world.store().any(&keys::writers(tree.written)).unwrap());
@@ -325,8 +325,8 @@ pub const HELD: &[Case] = &[
     (
         "a directory that is open for writing",
         |world, tree| world.put_record(keys::writer(tree.dir, world.session), &()),
-        "is open for writing and no file",
-        "is not open for writing",
+        "is open for writing but is not a file",
+        "removed the write lease",
         paths_are_as_before,
     ),
     (
@@ -335,15 +335,15 @@ pub const HELD: &[Case] = &[
             let at = Timestamp { secs: 1, nanos: 0 };
             world.put_record(keys::cut(tree.deep), &Cut { size: 1, by: world.session, at, over: None });
         },
-        "a cut of inode",
-        "is not kept any more",
+        "a truncation record of inode",
+        "removed a truncation record",
         paths_are_as_before,
     ),
     (
         "a lease record without an inode",
         |world, _| world.put_record(keys::file_lease(Ino(9999)), &FileLease::default()),
         "a lease record of inode 9999",
-        "is gone",
+        "removed the lease record",
         paths_are_as_before,
     ),
 ];
@@ -358,8 +358,8 @@ pub const NUMBERS: &[Case] = &[
             world.remove(keys::owned(10));
             world.put_record(keys::owned(77), &Owned { usage: sum.usage, ..Owned::default() });
         },
-        "what is in it in all is counted wrong",
-        "was counted anew",
+        "its recorded usage is wrong",
+        "recounted the usage",
         nothing,
     ),
     (
@@ -369,15 +369,15 @@ pub const NUMBERS: &[Case] = &[
             assert_eq!(others.len(), 1);
             world.remove(others[0].0.clone());
         },
-        "where its names are is not known",
-        "was counted anew",
+        "its back links do not match its names",
+        "recounted the usage",
         paths_are_as_before,
     ),
     (
         "a truncation that is pending on no brick",
         |world, _| world.put_record(keys::trim(Ino(5)), &Trim { chunk_bytes: 1, owed: BTreeMap::new() }),
-        "nobody owes it",
-        "a trim of inode 5",
+        "is pending on no brick",
+        "a truncation of inode 5",
         nothing,
     ),
     (
@@ -388,8 +388,8 @@ pub const NUMBERS: &[Case] = &[
             counters.owed.insert(BrickId(3), 4);
             world.put_record(keys::COUNTERS.to_vec(), &counters);
         },
-        "counted inodes, orphans and trims",
-        "are counted right",
+        "counted inodes, orphans and truncations",
+        "corrected the counts",
         nothing,
     ),
     (
@@ -399,8 +399,8 @@ pub const NUMBERS: &[Case] = &[
             counters.next_ino = tree.file.0;
             world.put_record(keys::COUNTERS.to_vec(), &counters);
         },
-        "was given before its turn",
-        "numbers of inodes go on",
+        "is ahead of its counter",
+        "the next inode number is",
         |world, tree| {
             let new = world.mkdir(ROOT, "new");
             assert!(new > tree.written, "{new}");
@@ -414,13 +414,13 @@ pub const NUMBERS: &[Case] = &[
             world.put_record(keys::COUNTERS.to_vec(), &counters);
         },
         "the map allows them below",
-        "the map allows inodes up to",
+        "the map now allows the issued inode numbers up to",
         paths_are_as_before,
     ),
     (
         "a gap in the change journal",
         |world, _| world.remove(keys::journal(JournalIndex(3))),
-        "change journal: entry 4 comes where 3 should",
+        "change journal: found entry 4, expected 3",
         "the change journal begins at entry 4",
         nothing,
     ),
@@ -453,8 +453,8 @@ pub const NUMBERS: &[Case] = &[
             journal.first = JournalIndex(4);
             world.put_record(keys::JOURNAL.to_vec(), &journal);
         },
-        "comes where 4 should",
-        "are gone",
+        ", expected 4",
+        "from before the start of the change journal",
         nothing,
     ),
     (
@@ -464,7 +464,7 @@ pub const NUMBERS: &[Case] = &[
             journal.next = JournalIndex(journal.next.0 - 1);
             world.put_record(keys::JOURNAL.to_vec(), &journal);
         },
-        "is said to before",
+        "but its recorded end is",
         "the change journal begins",
         nothing,
     ),

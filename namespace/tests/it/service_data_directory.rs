@@ -14,8 +14,8 @@ use crate::service_helpers::mkdir;
 /// server must start, or give one line with advice, and not only the error of the OS or the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_refusal_of_a_directory_says_what_to_do() {
-    const ADVICE: [&str; 6] =
-        ["put its backup back", "join anew", "joins in its place", "use a newer", "stop that one", "remove "];
+    const ADVICE: [&str; 5] =
+        ["restore its backup", "add a new one", "use a newer", "stop that one", "remove "];
     let raft = |config: &mut Config| {
         config.member = Some(MemberConfig::new(7, config.listen, true));
     };

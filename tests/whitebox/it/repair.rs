@@ -127,8 +127,8 @@ fn a_damaged_namespace_is_mended_while_it_is_in_use() -> Result<()> {
     let lost = cluster.mount().join("lost+found");
     let kept = lost.join(format!("#{unnamed}"));
     for told in [
-        "has the name".to_owned(),
-        "was made anew".to_owned(),
+        "recreated the entry".to_owned(),
+        "was recreated".to_owned(),
         "is 2, and was 9: /tree/again".to_owned(),
         format!("lost+found: /lost+found/#{unmoored}"),
         format!("lost+found: /lost+found/#{unnamed}"),

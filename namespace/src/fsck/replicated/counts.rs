@@ -1,11 +1,11 @@
-//! What inodes say of their names, entries and attributes.
+//! Repairs an inode's counts of its names, entries and extended attributes, and the shape of the directory tree.
 
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
 use wire::meta::{FileKind, What};
 
-use super::{Done, keep, take_name, tell, tell_of_none, unmark};
+use super::{Repairs, link_into_lost_found, remove_entry, report, report_without_path, unmark_orphan};
 use crate::command::inconsistency::{Count, Named};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
@@ -14,10 +14,10 @@ use crate::tree::replicated::files::{changed, modified};
 use crate::tree::replicated::{inline_data, journal};
 use crate::txn::{Do, Txn};
 
-/// Directories that are followed upwards at most.
+/// The most ancestors that the search for a cycle follows.
 const MAX_DEPTH: usize = 1 << 16;
 
-/// Number of extended attributes, and length of the list of their names.
+/// The number of an inode's extended attributes, and the length of the list of their names.
 pub fn xattr_sums(txn: &Txn<'_>, ino: Ino) -> Do<(u32, u32)> {
     let prefix = keys::xattr(ino, &[]);
     let mut sums = (0u32, 0u32);
@@ -29,24 +29,27 @@ pub fn xattr_sums(txn: &Txn<'_>, ino: Ino) -> Do<(u32, u32)> {
     Ok(sums)
 }
 
-/// An inode without a name that does not exist.
-pub fn orphan(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
-    if txn.get(&keys::inode(ino))?.is_none() && unmark(txn, ino)? {
-        tell_of_none(done, format!("inode {ino}, which does not exist, is not waited for any more"));
+/// Deletes the orphan record of an inode that does not exist.
+pub fn orphan(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+    if txn.get(&keys::inode(ino))?.is_none() && unmark_orphan(txn, ino)? {
+        report_without_path(
+            repairs,
+            format!("removed the orphan record of inode {ino}, which does not exist"),
+        );
     }
     Ok(())
 }
 
-/// Extended attributes of an inode that does not exist.
-pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
+/// Deletes the extended attributes of an inode that does not exist.
+pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     if txn.get(&keys::inode(ino))?.is_some() || txn.any(&keys::names(ino))? {
         return Ok(());
     }
     let pairs = txn.all(&keys::xattr(ino, &[]))?;
     if !pairs.is_empty() {
-        tell_of_none(
-            done,
-            format!("{} extended attributes of inode {ino}, which does not exist, are gone", pairs.len()),
+        report_without_path(
+            repairs,
+            format!("removed {} extended attributes of inode {ino}, which does not exist", pairs.len()),
         );
     }
     for (key, _) in pairs {
@@ -55,8 +58,8 @@ pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
     Ok(())
 }
 
-/// Content of an inode that says it has none here, or none of one that says it has.
-pub fn content(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
+/// Clears the inline marker of a file whose inline data is missing, or deletes inline data that no file has.
+pub fn inline_data(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     let inode = txn.load::<Inode>(&keys::inode(ino))?;
     let is_there = txn.get(&keys::content(ino))?.is_some();
     match inode {
@@ -64,41 +67,44 @@ pub fn content(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
             inline_data::forget(txn, ino, &mut inode);
             changed(&mut inode, txn.at);
             txn.put_inode(ino, &inode)?;
-            tell(done, ino, "its content is lost: it reads as zeros".to_owned());
+            report(repairs, ino, "the file's inline data is lost, and it reads as zeros".to_owned());
         }
         inode if is_there && !inode.as_ref().is_some_and(Inode::is_kept) => {
             txn.delete(keys::content(ino));
-            tell_of_none(done, format!("content of inode {ino}, which has none, is gone"));
+            report_without_path(repairs, format!("removed stray inline data of inode {ino}"));
         }
         _ => {}
     }
     Ok(())
 }
 
-/// What an inode counts of its extended attributes, and its times.
-pub fn inode(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
+/// Corrects an inode's count of extended attributes, its times, and a directory's next cookie.
+pub fn inode(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     let before = inode.clone();
     (inode.xattrs, inode.xattr_list_bytes) = xattr_sums(txn, ino)?;
     if (inode.xattrs, inode.xattr_list_bytes) != (before.xattrs, before.xattr_list_bytes) {
-        tell(
-            done,
+        report(
+            repairs,
             ino,
-            format!("inode {ino} has {} extended attributes, and said {}", inode.xattrs, before.xattrs),
+            format!(
+                "the extended attribute count of inode {ino} is {}, and was {}",
+                inode.xattrs, before.xattrs
+            ),
         );
     }
     if inode.mtime_set.is_none() && inode.mtime > inode.ctime {
-        // As if it had been set by hand.
+        // Only an explicit `mtime` may be later than `ctime`.
         inode.mtime_set = Some(inode.ctime);
-        tell(
-            done,
+        report(
+            repairs,
             ino,
-            format!("inode {ino}: its time of modification, which is in the future, counts as set"),
+            format!("inode {ino}: its mtime, which is later than its ctime, now counts as set explicitly"),
         );
     }
     if inode.kind == FileKind::Directory && inode.next_cookie < FIRST_COOKIE {
         inode.next_cookie = FIRST_COOKIE;
-        tell(done, ino, format!("directory {ino}: its listing begins at {FIRST_COOKIE} again"));
+        report(repairs, ino, format!("directory {ino}: reset its next cookie to {FIRST_COOKIE}"));
     }
     if inode == before {
         return Ok(());
@@ -107,8 +113,8 @@ pub fn inode(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
     txn.put_inode(ino, &inode)
 }
 
-/// Names and entries as counted, if they are still those.
-pub fn names(txn: &mut Txn<'_>, count: &Count, done: &mut Done) -> Do<()> {
+/// Writes the scan's counts of names and entries to the inode, unless the inode has changed since the scan.
+pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> {
     let ino = count.ino;
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     if inode.ctime != count.ctime {
@@ -117,12 +123,12 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, done: &mut Done) -> Do<()> {
     let (is_dir, is_root) = (inode.kind == FileKind::Directory, ino == Ino::ROOT);
     let is_marked = txn.get(&keys::orphan(ino))?.is_some();
     if count.names == 0 && !is_root && is_marked && inode.nlink == 0 && count.entries == 0 {
-        // It was removed, and is in use or about to be freed.
+        // This is a valid orphan, which is still open or about to be freed.
         if is_dir && inode.size != 0 {
             inode.size = 0;
             changed(&mut inode, txn.at);
             txn.put_inode(ino, &inode)?;
-            tell_of_none(done, format!("directory {ino}, which was removed, says that it is empty"));
+            report_without_path(repairs, format!("set the size of directory {ino}, which was removed, to 0"));
         }
         return Ok(());
     }
@@ -134,27 +140,35 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, done: &mut Done) -> Do<()> {
         inode.nlink = count.names;
     }
     if count.names == 0 && !is_root {
-        keep(txn, ino, &mut inode, done)?;
+        link_into_lost_found(txn, ino, &mut inode, repairs)?;
         return txn.put_inode(ino, &inode);
     }
     if is_dir {
         inode.parent = if is_root { ino } else { count.parent };
     }
-    if unmark(txn, ino)? {
-        tell(done, ino, format!("inode {ino} has a name, and is not to be freed"));
+    if unmark_orphan(txn, ino)? {
+        report(repairs, ino, format!("inode {ino} has a name, and is no longer marked as an orphan"));
     }
     if inode.nlink != before.nlink {
-        tell(
-            done,
+        report(
+            repairs,
             ino,
             format!("the link count of inode {ino} is {}, and was {}", inode.nlink, before.nlink),
         );
     }
     if inode.size != before.size {
-        tell(done, ino, format!("directory {ino} has {} entries, and said {}", inode.size, before.size));
+        report(
+            repairs,
+            ino,
+            format!("the entry count of directory {ino} is {}, and was {}", inode.size, before.size),
+        );
     }
     if inode.parent != before.parent {
-        tell(done, ino, format!("directory {ino} is in {}, and said {}", inode.parent, before.parent));
+        report(
+            repairs,
+            ino,
+            format!("the parent of directory {ino} is {}, and was {}", inode.parent, before.parent),
+        );
     }
     if inode == before {
         return Ok(());
@@ -163,8 +177,14 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, done: &mut Done) -> Do<()> {
     txn.put_inode(ino, &inode)
 }
 
-/// Removes one of several names of a directory, which has another one.
-pub fn extra(txn: &mut Txn<'_>, ino: Ino, extra: &Named, kept: Option<&Named>, done: &mut Done) -> Do<()> {
+/// Removes the name `extra` of a directory, if the directory still has the name `kept` or is the root.
+pub fn extra(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    extra: &Named,
+    kept: Option<&Named>,
+    repairs: &mut Repairs,
+) -> Do<()> {
     let (parent, name) = extra;
     let Some(entry) = txn.entry(*parent, name)?.filter(|entry| entry.ino == ino) else { return Ok(()) };
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
@@ -176,7 +196,7 @@ pub fn extra(txn: &mut Txn<'_>, ino: Ino, extra: &Named, kept: Option<&Named>, d
         return Ok(());
     }
     let Some(mut dir) = txn.load::<Inode>(&keys::inode(*parent))? else { return Ok(()) };
-    take_name(txn, *parent, &mut dir, name, &entry)?;
+    remove_entry(txn, *parent, &mut dir, name, &entry)?;
     modified(&mut dir, txn.at);
     if *parent == ino {
         inode = dir;
@@ -186,12 +206,12 @@ pub fn extra(txn: &mut Txn<'_>, ino: Ino, extra: &Named, kept: Option<&Named>, d
     }
     txn.put_inode(ino, &inode)?;
     journal::note(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
-    tell(done, ino, format!("directory {ino} had several names, and lost {parent}/{name}"));
+    report(repairs, ino, format!("directory {ino} had several names: removed {parent}/{name}"));
     Ok(())
 }
 
-/// A directory that is in itself by way of others is taken out of there.
-pub fn ring(txn: &mut Txn<'_>, ino: Ino, (parent, name): &Named, done: &mut Done) -> Do<()> {
+/// Breaks a cycle: moves a directory that is its own ancestor to `lost+found`.
+pub fn cycle(txn: &mut Txn<'_>, ino: Ino, (parent, name): &Named, repairs: &mut Repairs) -> Do<()> {
     let Some(entry) = txn.entry(*parent, name)?.filter(|entry| entry.ino == ino) else { return Ok(()) };
     let mut at = *parent;
     let mut depth = 0;
@@ -204,13 +224,13 @@ pub fn ring(txn: &mut Txn<'_>, ino: Ino, (parent, name): &Named, done: &mut Done
         at = dir.parent;
     }
     let Some(mut dir) = txn.load::<Inode>(&keys::inode(*parent))? else { return Ok(()) };
-    take_name(txn, *parent, &mut dir, name, &entry)?;
+    remove_entry(txn, *parent, &mut dir, name, &entry)?;
     modified(&mut dir, txn.at);
     txn.put_inode(*parent, &dir)?;
     journal::note(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
-    // Read only now: it may be in itself.
+    // The directory may be its own parent, so it is read only after the parent was written.
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
-    tell(done, ino, format!("directory {ino} was in itself, as {parent}/{name}, and out of reach"));
-    keep(txn, ino, &mut inode, done)?;
+    report(repairs, ino, format!("directory {ino} was its own ancestor as {parent}/{name}, and unreachable"));
+    link_into_lost_found(txn, ino, &mut inode, repairs)?;
     txn.put_inode(ino, &inode)
 }

@@ -1,4 +1,4 @@
-//! Names, places in listings, and directories that are missing.
+//! Repairs directory entries, listings and back links, and recreates missing directories.
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
@@ -7,7 +7,9 @@ use wire::meta::{FileKind, Name, Timestamp, What};
 use wire::status::FsError;
 
 use super::counts::xattr_sums;
-use super::{Done, MOST_COOKIE, ensure_free_place, keep, take_name, tell, unmark};
+use super::{
+    MAX_COOKIE, Repairs, ensure_free_cookie, link_into_lost_found, remove_entry, report, unmark_orphan,
+};
 use crate::command::inconsistency::{LostDir, Named};
 use crate::store::records::{Entry, Inode, Listed, Place};
 use crate::store::{Read, keys};
@@ -16,57 +18,61 @@ use crate::tree::replicated::files::{changed, modified};
 use crate::tree::replicated::{inode_numbers, journal};
 use crate::txn::{Do, Txn};
 
-/// A name whose inode, kind or place is not right.
-pub fn entry(txn: &mut Txn<'_>, parent: Ino, name: &Name, done: &mut Done) -> Do<()> {
+/// Repairs an entry whose inode is missing, or whose file type or cookie is wrong.
+pub fn entry(txn: &mut Txn<'_>, parent: Ino, name: &Name, repairs: &mut Repairs) -> Do<()> {
     let Some(entry) = txn.entry(parent, name)? else { return Ok(()) };
     let Some(dir) = txn.load::<Inode>(&keys::inode(parent))? else { return Ok(()) };
     if dir.kind != FileKind::Directory {
         return Ok(());
     }
     let Some(inode) = txn.load::<Inode>(&keys::inode(entry.ino))? else {
-        // A directory is made anew instead.
+        // `recreate_dir` repairs a missing directory.
         return if entry.kind == FileKind::Directory {
             Ok(())
         } else {
-            remove(txn, (parent, dir), name, &entry, done)
+            remove(txn, (parent, dir), name, &entry, repairs)
         };
     };
     if inode.kind != entry.kind && inode.kind != FileKind::Directory && txn.any(&keys::names(entry.ino))? {
-        // Things are in it, so its record may be the one that is wrong.
+        // The inode has entries, so its own file type may be the wrong one.
         return Ok(());
     }
-    place_again(txn, (parent, dir), name, Entry { kind: inode.kind, ..entry }, entry, done)
+    relist(txn, (parent, dir), name, Entry { kind: inode.kind, ..entry }, entry, repairs)
 }
 
-/// Removes a name that stands for nothing.
+/// Removes an entry whose inode does not exist.
 fn remove(
     txn: &mut Txn<'_>,
     (parent, mut dir): (Ino, Inode),
     name: &Name,
     entry: &Entry,
-    done: &mut Done,
+    repairs: &mut Repairs,
 ) -> Do<()> {
     let ino = entry.ino;
-    take_name(txn, parent, &mut dir, name, entry)?;
+    remove_entry(txn, parent, &mut dir, name, entry)?;
     modified(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     if entry.kind == FileKind::File {
-        // What bricks have of it is kept until the administrator says otherwise.
+        // Bricks keep the file's chunks until the administrator frees them.
         inode_numbers::keep(txn, ino, ino)?;
     }
     journal::note(txn, parent, name, (ino, entry.kind), What::Unlink)?;
-    tell(done, parent, format!("the name {parent}/{name} of inode {ino}, which does not exist, was removed"));
+    report(
+        repairs,
+        parent,
+        format!("removed the entry {parent}/{name} of inode {ino}, which does not exist"),
+    );
     Ok(())
 }
 
-/// Makes a name what it is to be, at a place in the listing that nothing else has.
-fn place_again(
+/// Rewrites an entry as `after`, and lists it under a cookie that no other entry has.
+fn relist(
     txn: &mut Txn<'_>,
     (parent, mut dir): (Ino, Inode),
     name: &Name,
     mut after: Entry,
     before: Entry,
-    done: &mut Done,
+    repairs: &mut Repairs,
 ) -> Do<()> {
     let listed = |entry: &Entry| Listed { name: name.clone(), ino: entry.ino, kind: entry.kind };
     let there: Option<Listed> = txn.load(&keys::listed(parent, before.cookie))?;
@@ -75,7 +81,7 @@ fn place_again(
         return Ok(());
     }
     let is_own = there.as_ref().is_some_and(|there| there.name == *name);
-    let is_sane = (FIRST_COOKIE.0..MOST_COOKIE).contains(&before.cookie.0);
+    let is_sane = (FIRST_COOKIE.0..MAX_COOKIE).contains(&before.cookie.0);
     let is_taken = match &there {
         Some(there) if !is_own => {
             let owner = txn.entry(parent, &there.name)?;
@@ -89,15 +95,15 @@ fn place_again(
         if is_own {
             txn.delete(keys::listed(parent, before.cookie));
         }
-        ensure_free_place(txn, parent, &mut dir)?;
+        ensure_free_cookie(txn, parent, &mut dir)?;
         after.cookie = dir.next_cookie;
         dir.next_cookie = DirCookie(after.cookie.0 + 1);
     }
     txn.put(keys::entry(parent, name), &after)?;
     txn.put(keys::listed(parent, after.cookie), &listed(&after))?;
-    let place: Option<Place> = txn.load(&keys::place(after.ino))?;
+    let link: Option<Place> = txn.load(&keys::place(after.ino))?;
     let (old, new) = (Place { parent, cookie: before.cookie }, Place { parent, cookie: after.cookie });
-    if place.is_none_or(|place| place == old) {
+    if link.is_none_or(|link| link == old) {
         txn.put(keys::place(after.ino), &new)?;
     } else if old != new {
         txn.delete(keys::other_place(after.ino, old));
@@ -106,20 +112,25 @@ fn place_again(
     modified(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     if after.kind == before.kind {
-        tell(done, after.ino, format!("{parent}/{name} is listed in its place again"));
+        report(repairs, after.ino, format!("{parent}/{name} was restored in the listing"));
     } else {
-        tell(done, after.ino, format!("{parent}/{name} is {:?} by name, as by its inode", after.kind));
+        report(
+            repairs,
+            after.ino,
+            format!("the entry {parent}/{name} now has its inode's type, {:?}", after.kind),
+        );
     }
     Ok(())
 }
 
-/// A place in a listing whose name says another one, or is missing. The name is made again if the inode says that it is there.
+/// Repairs a listing record whose entry is missing or has another cookie. It recreates a missing entry if the inode
+/// refers to it, and otherwise deletes the record.
 pub fn listed(
     txn: &mut Txn<'_>,
     parent: Ino,
     cookie: DirCookie,
     short: Option<Timestamp>,
-    done: &mut Done,
+    repairs: &mut Repairs,
 ) -> Do<()> {
     let Some(listed) = txn.load::<Listed>(&keys::listed(parent, cookie))? else { return Ok(()) };
     let name = &listed.name;
@@ -134,7 +145,7 @@ pub fn listed(
     {
         let entry = Entry { ino: listed.ino, kind: inode.kind, cookie };
         crate::tree::replicated::dirs::put_name(txn, parent, name, entry)?;
-        // The directory counts it still, or is counted after this.
+        // The directory's counts still include the entry, or a later phase corrects them.
         dir.next_cookie = dir.next_cookie.max(DirCookie(cookie.0 + 1));
         modified(&mut dir, txn.at);
         txn.put_inode(parent, &dir)?;
@@ -142,10 +153,10 @@ pub fn listed(
         txn.put_inode(listed.ino, &inode)?;
         let what = if inode.kind == FileKind::Directory { What::Mkdir } else { What::Link };
         journal::note(txn, parent, name, (listed.ino, inode.kind), what)?;
-        tell(
-            done,
+        report(
+            repairs,
             listed.ino,
-            format!("inode {} has the name {parent}/{name} again, which was listed only", listed.ino),
+            format!("recreated the entry {parent}/{name} of inode {} from the listing", listed.ino),
         );
         return Ok(());
     }
@@ -154,11 +165,11 @@ pub fn listed(
         modified(&mut dir, txn.at);
         txn.put_inode(parent, &dir)?;
     }
-    tell(done, parent, format!("{parent}/{name} was listed and is no name: it is not listed any more"));
+    report(repairs, parent, format!("removed {parent}/{name} from the listing: it has no matching entry"));
     Ok(())
 }
 
-/// Whether an inode says that it has a name at a place of a listing.
+/// Whether an inode's own records show that it has a name at this cookie of `parent`.
 fn is_named_here(
     txn: &Txn<'_>,
     (parent, cookie): (Ino, DirCookie),
@@ -166,26 +177,25 @@ fn is_named_here(
     inode: &Inode,
     short: Option<Timestamp>,
 ) -> Do<bool> {
-    let is_sane = (FIRST_COOKIE.0..MOST_COOKIE).contains(&cookie.0);
+    let is_sane = (FIRST_COOKIE.0..MAX_COOKIE).contains(&cookie.0);
     if !is_sane || ino == Ino::ROOT || txn.get(&keys::orphan(ino))?.is_some() {
         return Ok(false);
     }
-    let place: Option<Place> = txn.load(&keys::place(ino))?;
-    if place == Some(Place { parent, cookie }) {
+    let link: Option<Place> = txn.load(&keys::place(ino))?;
+    if link == Some(Place { parent, cookie }) {
         return Ok(true);
     }
     Ok(match inode.kind {
-        FileKind::Directory => place.is_none() && inode.parent == parent,
+        FileKind::Directory => link.is_none() && inode.parent == parent,
         _ => short == Some(inode.ctime),
     })
 }
 
-/// Where the newest name of an inode is.
-pub fn place(txn: &mut Txn<'_>, ino: Ino, named: Option<&Named>, done: &mut Done) -> Do<()> {
-    let Some(place) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
-    let is_there = txn
-        .load::<Listed>(&keys::listed(place.parent, place.cookie))?
-        .is_some_and(|listed| listed.ino == ino);
+/// Repairs the back link of an inode's newest name.
+pub fn back_link(txn: &mut Txn<'_>, ino: Ino, named: Option<&Named>, repairs: &mut Repairs) -> Do<()> {
+    let Some(link) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
+    let is_there =
+        txn.load::<Listed>(&keys::listed(link.parent, link.cookie))?.is_some_and(|listed| listed.ino == ino);
     if is_there && txn.load::<Inode>(&keys::inode(ino))?.is_some() {
         return Ok(());
     }
@@ -197,12 +207,12 @@ pub fn place(txn: &mut Txn<'_>, ino: Ino, named: Option<&Named>, done: &mut Done
         Some((parent, entry)) => txn.put(keys::place(ino), &Place { parent, cookie: entry.cookie })?,
         None => txn.delete(keys::place(ino)),
     }
-    tell(done, ino, format!("inode {ino}: where its name is is known again, as far as it has one"));
+    report(repairs, ino, format!("inode {ino}: corrected its back link"));
     Ok(())
 }
 
-/// Makes a directory again of which only the record is missing: what is in it, and its name, are there.
-pub fn make_anew(txn: &mut Txn<'_>, lost: &LostDir, done: &mut Done) -> Do<()> {
+/// Recreates a directory whose inode is missing, but that still has entries or a name.
+pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) -> Do<()> {
     let ino = lost.ino;
     if txn.get(&keys::inode(ino))?.is_some() || ino.0 >= txn.counters.next_ino {
         return Ok(());
@@ -250,17 +260,17 @@ pub fn make_anew(txn: &mut Txn<'_>, lost: &LostDir, done: &mut Done) -> Do<()> {
         target: Bytes::new(),
     };
     txn.counters.inodes += 1;
-    unmark(txn, ino)?;
-    tell(
-        done,
+    unmark_orphan(txn, ino)?;
+    report(
+        repairs,
         ino,
         format!(
-            "directory {ino}, with {} entries, was made anew: its owner is root, its mode {:o}, its times are now",
+            "directory {ino}, with {} entries, was recreated with owner root, mode {:o} and the current time",
             lost.entries, inode.mode
         ),
     );
     if parent.is_none() {
-        keep(txn, ino, &mut inode, done)?;
+        link_into_lost_found(txn, ino, &mut inode, repairs)?;
     }
     txn.put_inode(ino, &inode)
 }

@@ -1,11 +1,11 @@
-//! Numbers given and counted, and the change journal.
+//! Repairs the counters, the usage records, pending truncations and the change journal.
 
 use std::ops::ControlFlow;
 
 use wire::id::{Ino, JournalIndex};
 use wire::status::FsError;
 
-use super::{Done, MOST_AHEAD, tell_of_none};
+use super::{MAX_AHEAD, Repairs, report_without_path};
 use crate::command::inconsistency::Tally;
 use crate::config::JOURNAL_ENTRIES_MOST;
 use crate::store::records::{Trim, decode};
@@ -14,30 +14,30 @@ use crate::tree::replicated::journal::{TRIM_MOST, has_begun};
 use crate::tree::replicated::{inode_numbers, usage_recount};
 use crate::txn::{Do, Txn};
 
-/// The next inode gets a number beyond this one. What bricks have of the numbers in between is kept, as is what they have of those that
-/// a lost state gave.
-pub fn next_ino(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
+/// Moves the next inode number beyond `ino`. Bricks keep the chunks of the skipped numbers, as they do for the numbers
+/// that a lost state issued.
+pub fn next_ino(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     let next = txn.counters.next_ino;
     if inode_numbers::allow_given(txn) {
-        tell_of_none(done, format!("the map allows inodes up to {next}, which were given"));
+        report_without_path(repairs, format!("the map now allows the issued inode numbers up to {next}"));
     }
-    if ino.0 < next || ino.0 - next > MOST_AHEAD {
+    if ino.0 < next || ino.0 - next > MAX_AHEAD {
         return Ok(());
     }
     inode_numbers::pass(txn, ino)?;
-    tell_of_none(done, format!("numbers of inodes go on with {}, and not with {next}", ino.0 + 1));
+    report_without_path(repairs, format!("the next inode number is {}, and was {next}", ino.0 + 1));
     Ok(())
 }
 
-/// Where names are, and what directories and users have in all, is counted anew: a second for a million files, in which nothing else
-/// changes.
-pub fn usage(txn: &mut Txn<'_>, done: &mut Done) -> Do<()> {
+/// Rebuilds the back links, and recounts the usage of all directories and users. That takes about a second for a million
+/// files, during which no other command is applied.
+pub fn usage(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
     let differences = usage_recount::differences(txn)?;
     if !differences.is_empty() {
         let number = differences.len();
-        tell_of_none(
-            done,
-            format!("what directories and users have in all was counted anew: {number} numbers changed"),
+        report_without_path(
+            repairs,
+            format!("recounted the usage of directories and users: {number} records changed"),
         );
     }
     for (key, value) in differences {
@@ -46,31 +46,34 @@ pub fn usage(txn: &mut Txn<'_>, done: &mut Done) -> Do<()> {
     Ok(())
 }
 
-/// Chunks that are to be cut, and nobody owes it.
-pub fn trim(txn: &mut Txn<'_>, ino: Ino, done: &mut Done) -> Do<()> {
+/// Deletes a truncation record that is pending on no brick.
+pub fn truncation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     let key = keys::trim(ino);
-    if txn.load::<Trim>(&key)?.is_some_and(|trim| trim.owed.is_empty()) {
+    if txn.load::<Trim>(&key)?.is_some_and(|truncation| truncation.owed.is_empty()) {
         txn.delete(key);
         txn.counters.trims = txn.counters.trims.saturating_sub(1);
-        tell_of_none(done, format!("a trim of inode {ino} that nobody owes is gone"));
+        report_without_path(
+            repairs,
+            format!("removed a truncation of inode {ino} that was pending on no brick"),
+        );
     }
     Ok(())
 }
 
-/// The change journal begins where it has everything. Who wants to know of earlier changes is told that they are lost.
-pub fn journal(txn: &mut Txn<'_>, first: JournalIndex, next: JournalIndex, done: &mut Done) -> Do<()> {
+/// Moves the start of the change journal beyond its gaps. Watchers learn that earlier events are lost.
+pub fn journal(txn: &mut Txn<'_>, first: JournalIndex, next: JournalIndex, repairs: &mut Repairs) -> Do<()> {
     let before = txn.journal;
     if !has_begun(&before) || next.0.saturating_sub(before.next.0) > JOURNAL_ENTRIES_MOST {
         return Ok(());
     }
-    // What was noted since the survey has no gaps.
+    // The entries that were appended since the scan have no gaps.
     txn.journal.next = before.next.max(next);
     txn.journal.first = before.first.max(first.min(txn.journal.next));
     if txn.journal != before {
-        tell_of_none(
-            done,
+        report_without_path(
+            repairs,
             format!(
-                "the change journal begins at entry {} and goes on with {}: who watches looks at everything anew",
+                "the change journal begins at entry {} and continues with entry {}; watchers rescan",
                 txn.journal.first, txn.journal.next
             ),
         );
@@ -78,17 +81,20 @@ pub fn journal(txn: &mut Txn<'_>, first: JournalIndex, next: JournalIndex, done:
     Ok(())
 }
 
-/// Drops entries from before the beginning of the change journal, a limited number.
-pub fn old_changes(txn: &mut Txn<'_>, done: &mut Done) -> Do<()> {
+/// Deletes a limited number of entries that precede the start of the change journal.
+pub fn old_changes(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
     let mut old = Vec::new();
     txn.scan(&keys::journal(JournalIndex(0)), &keys::journal(txn.journal.first), &mut |key, value| {
         let index = JournalIndex(keys::first(key).unwrap_or_default());
-        // One that can't be read names no directory; what that has of it is found there.
+        // An unreadable entry names no directory. The scan finds the directory's record of it separately.
         old.push((index, decode::<Ino>(key, value).ok()));
         Ok(if old.len() < TRIM_MOST { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     if !old.is_empty() {
-        tell_of_none(done, format!("{} entries of before the change journal begins are gone", old.len()));
+        report_without_path(
+            repairs,
+            format!("removed {} entries from before the start of the change journal", old.len()),
+        );
     }
     for (index, dir) in old {
         txn.delete(keys::journal(index));
@@ -99,34 +105,34 @@ pub fn old_changes(txn: &mut Txn<'_>, done: &mut Done) -> Do<()> {
     Ok(())
 }
 
-/// An entry of a directory that the change journal does not have.
-pub fn change(txn: &mut Txn<'_>, dir: Ino, index: JournalIndex, done: &mut Done) -> Do<()> {
+/// Deletes a directory's change event that the change journal does not list.
+pub fn change(txn: &mut Txn<'_>, dir: Ino, index: JournalIndex, repairs: &mut Repairs) -> Do<()> {
     let of: Option<Ino> = txn.load(&keys::journal(index))?;
     let is_kept = (txn.journal.first..txn.journal.next).contains(&index);
     let key = keys::change(dir, index);
     if (!is_kept || of != Some(dir)) && txn.get(&key)?.is_some() {
         txn.delete(key);
-        tell_of_none(
-            done,
-            format!("entry {index} of directory {dir}, which the change journal does not have, is gone"),
+        report_without_path(
+            repairs,
+            format!("removed event {index} of directory {dir}, which the change journal does not have"),
         );
     }
     Ok(())
 }
 
-/// Counts right what was counted wrong, unless that was done since.
-pub fn tally(txn: &mut Txn<'_>, tally: &Tally, done: &mut Done) -> Do<()> {
+/// Corrects the object counts, unless another repair has done so since the scan.
+pub fn tally(txn: &mut Txn<'_>, tally: &Tally, repairs: &mut Repairs) -> Do<()> {
     let seen: u64 = txn.load(keys::TALLIES)?.unwrap_or_default();
     if seen != tally.seen {
         return Ok(());
     }
-    let right = |counted: u64, by: i64| counted.checked_add_signed(by).ok_or(FsError::Invalid);
+    let correct = |counted: u64, by: i64| counted.checked_add_signed(by).ok_or(FsError::Invalid);
     let mut counters = txn.counters.clone();
-    counters.inodes = right(counters.inodes, tally.inodes)?;
-    counters.orphans = right(counters.orphans, tally.orphans)?;
-    counters.trims = right(counters.trims, tally.trims)?;
+    counters.inodes = correct(counters.inodes, tally.inodes)?;
+    counters.orphans = correct(counters.orphans, tally.orphans)?;
+    counters.trims = correct(counters.trims, tally.trims)?;
     for (brick, by) in &tally.owed {
-        let count = right(counters.owed.get(brick).copied().unwrap_or_default(), *by)?;
+        let count = correct(counters.owed.get(brick).copied().unwrap_or_default(), *by)?;
         counters.owed.insert(*brick, count);
     }
     counters.owed.retain(|_, count| *count > 0);
@@ -135,6 +141,9 @@ pub fn tally(txn: &mut Txn<'_>, tally: &Tally, done: &mut Done) -> Do<()> {
     }
     txn.put(keys::TALLIES.to_vec(), &(seen + 1))?;
     txn.counters = counters;
-    tell_of_none(done, "inodes, those without a name, and trims are counted right".to_owned());
+    report_without_path(
+        repairs,
+        "corrected the counts of inodes, orphans and pending truncations".to_owned(),
+    );
     Ok(())
 }

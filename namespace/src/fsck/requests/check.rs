@@ -1,4 +1,4 @@
-//! Reading everything to verify it, off the threads that answer calls.
+//! Serves check requests. The scans run on blocking threads, so that they delay no other request.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use wire::status::Status;
 use crate::config::CHECK_FILES;
 use crate::error::Error;
 use crate::fsck::Fsck;
-use crate::fsck::requests::long_checks::{Interest, WhileWanted};
+use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
 use crate::fsck::scan::{Report, verify};
 use crate::store::records::{Inode, Trim, decode};
 use crate::store::{Read, keys};
 
 impl Fsck {
-    /// A call of a check.
+    /// Serves one check request.
     pub(crate) async fn check(self: &Arc<Self>, request: CheckRequest) -> Result<CheckReply, Status> {
         if !matches!(request, CheckRequest::OwnSurvey | CheckRequest::Await(_)) {
             self.ctx.log.read_barrier().await?;
@@ -25,15 +25,15 @@ impl Fsck {
         let this = self.clone();
         match request {
             CheckRequest::Namespace => {
-                self.start_check(|interest| async move {
-                    let Report { inodes, entries, problems, .. } = this.survey(interest).await?;
+                self.start_check(|last_poll| async move {
+                    let Report { inodes, entries, problems, .. } = this.scan(last_poll).await?;
                     Ok(CheckReply::Problems { inodes, entries, problems })
                 })
                 .await
             }
             CheckRequest::Survey | CheckRequest::OwnSurvey => {
-                self.start_check(|interest| async move {
-                    let report = this.survey(interest).await?;
+                self.start_check(|last_poll| async move {
+                    let report = this.scan(last_poll).await?;
                     let mendable = report.mendable();
                     let Report { inodes, entries, problems, .. } = report;
                     Ok(CheckReply::Surveyed { inodes, entries, problems, mendable })
@@ -41,7 +41,7 @@ impl Fsck {
                 .await
             }
             CheckRequest::Repair => {
-                self.start_check(|interest| async move { this.repair(interest).await }).await
+                self.start_check(|last_poll| async move { this.repair(last_poll).await }).await
             }
             CheckRequest::Await(number) => self.await_check(number).await,
             CheckRequest::Files { after, max } => {
@@ -51,17 +51,17 @@ impl Fsck {
     }
 
     /// Verifies a snapshot of this server's state.
-    pub(super) async fn survey(self: &Arc<Self>, interest: Interest) -> Result<Report, Status> {
+    pub(super) async fn scan(self: &Arc<Self>, last_poll: LastPoll) -> Result<Report, Status> {
         self.ctx
             .read_aside(move |ctx| {
-                let is_wanted = || interest.lasts() && !*ctx.stopping.borrow();
+                let is_wanted = || last_poll.is_recent() && !*ctx.stopping.borrow();
                 ctx.db.at_moment(|moment| verify(&WhileWanted { state: moment, is_wanted: &is_wanted }))
             })
             .await
     }
 }
 
-/// A page of files, with those that are gone and whose chunks are still being freed.
+/// One page of files. It includes deleted files whose chunks are still being freed.
 fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
     let max = max.clamp(1, CHECK_FILES) as usize;
     let Some(first) = after.0.checked_add(1).map(Ino) else {
@@ -82,7 +82,7 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
             ino,
             kind: inode.kind,
             size: inode.size,
-            // Nothing of what is kept here is with bricks.
+            // Inline data takes no space on bricks.
             allocated_bytes: if inode.is_kept() { 0 } else { inode.allocated_bytes },
             layout: inode.layout,
             open_for_write: inode.dirty_tail || state.any(&keys::writers(ino))?,
@@ -93,16 +93,16 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    // A full page may be the last one; the next is empty then.
+    // If a full page is the last one, the next page is empty.
     let end = last.is_none();
     let until = last.map_or_else(|| keys::after(b"T"), |ino| keys::trim(Ino(ino.0.saturating_add(1))));
-    let mut gone = Vec::new();
+    let mut deleted = Vec::new();
     state.scan(&keys::trim(first), &until, &mut |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         if state.get(&keys::inode(ino))?.is_none() {
-            let trim: Trim = decode(key, value)?;
-            let layout = FileLayout { chunk_bytes: trim.chunk_bytes, ..FileLayout::default() };
-            gone.push(InodeSummary {
+            let truncation: Trim = decode(key, value)?;
+            let layout = FileLayout { chunk_bytes: truncation.chunk_bytes, ..FileLayout::default() };
+            deleted.push(InodeSummary {
                 ino,
                 kind: FileKind::File,
                 size: 0,
@@ -114,7 +114,7 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    inodes.extend(gone);
+    inodes.extend(deleted);
     inodes.sort_by_key(|i| i.ino);
     Ok(CheckReply::Inodes { inodes, end })
 }

@@ -1,9 +1,9 @@
-//! Checks that take longer than one call.
+//! Checks that take longer than one request.
 //!
-//! A check reads one snapshot from start to end, which takes as long as the namespace is large. It therefore runs as a
-//! task. A call waits for that task for a while and then returns its number, and the caller asks again.
+//! A check reads a whole snapshot, so its duration grows with the namespace. It therefore runs as a task. A request
+//! waits for the task for a while and then returns the task's number, with which the client polls.
 //!
-//! 1. A check ends when nobody asks for it any more, or when the server stops (`an_abandoned_check_ends`).
+//! 1. A check ends when its client stops polling, or when the server stops (`an_abandoned_check_ends`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -19,15 +19,15 @@ use crate::fsck::Fsck;
 use crate::store::{Read, Visit};
 use crate::sync::lock;
 
-/// A check is abandoned when its caller has not asked for this long.
+/// A check is abandoned when its client has not polled for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
-/// When a check's caller asked for it last.
+/// The time at which a check's client last polled.
 #[derive(Debug, Clone)]
-pub(super) struct Interest(Arc<Mutex<Instant>>);
+pub(super) struct LastPoll(Arc<Mutex<Instant>>);
 
-impl Interest {
-    pub(super) fn lasts(&self) -> bool {
+impl LastPoll {
+    pub(super) fn is_recent(&self) -> bool {
         lock(&self.0).elapsed() < ABANDONED_AFTER
     }
 }
@@ -35,30 +35,30 @@ impl Interest {
 #[derive(Debug)]
 struct Check {
     task: JoinHandle<Result<CheckReply, Status>>,
-    interest: Interest,
+    last_poll: LastPoll,
 }
 
-/// The checks for which no call is waiting, by their numbers.
+/// The checks for which no request is waiting, by their numbers.
 #[derive(Debug, Default)]
 pub struct LongChecks(Mutex<HashMap<u64, Check>>);
 
 impl Fsck {
     /// Starts a check, and waits for it for a while.
-    pub(super) async fn start_check<F>(&self, check: impl FnOnce(Interest) -> F) -> Result<CheckReply, Status>
+    pub(super) async fn start_check<F>(&self, check: impl FnOnce(LastPoll) -> F) -> Result<CheckReply, Status>
     where
         F: Future<Output = Result<CheckReply, Status>> + Send + 'static,
     {
-        lock(&self.long_checks.0).retain(|_, check| check.interest.lasts());
-        let interest = Interest(Arc::new(Mutex::new(Instant::now())));
-        let check = Check { task: tokio::spawn(check(interest.clone())), interest };
+        lock(&self.long_checks.0).retain(|_, check| check.last_poll.is_recent());
+        let last_poll = LastPoll(Arc::new(Mutex::new(Instant::now())));
+        let check = Check { task: tokio::spawn(check(last_poll.clone())), last_poll };
         let [a, b, c, d, e, f, g, h, ..] = wire::net::pki::random_id().map_err(|_| Status::Busy)?;
         self.wait_for_check(u64::from_le_bytes([a, b, c, d, e, f, g, h]), check).await
     }
 
-    /// Waits some more for a check.
+    /// Waits for a running check again.
     pub(super) async fn await_check(&self, number: u64) -> Result<CheckReply, Status> {
         let check = lock(&self.long_checks.0).remove(&number).ok_or(Status::Malformed)?;
-        *lock(&check.interest.0) = Instant::now();
+        *lock(&check.last_poll.0) = Instant::now();
         self.wait_for_check(number, check).await
     }
 
@@ -66,7 +66,7 @@ impl Fsck {
         match timeout(self.ctx.config.check_wait, &mut check.task).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(error)) => {
-                tracing::error!(%error, "a check did not end");
+                tracing::error!(%error, "a check's task failed");
                 Err(Status::Busy)
             }
             Err(_) => {
@@ -77,7 +77,7 @@ impl Fsck {
     }
 }
 
-/// A state whose scans fail with [`Error::Abandoned`] once nobody wants their result.
+/// A state whose scans fail with [`Error::Abandoned`] once `is_wanted` returns false.
 pub(super) struct WhileWanted<'a> {
     pub(super) state: &'a dyn Read,
     pub(super) is_wanted: &'a dyn Fn() -> bool,

@@ -1,7 +1,8 @@
-//! Mending what a survey finds: see [`crate::fsck::replicated`].
+//! Scans the state and proposes the repairs that [`crate::fsck::replicated`] applies.
 //!
-//! 1. Every flaw is a command of its own, judged again when it is applied; what is done is told as that command found it.
-//! 2. Flaws of a phase are mended before the next phase is looked at, by a new survey: what is counted follows from what is there.
+//! 1. Each inconsistency gets its own command, which checks it again. The reply lists what the commands really did.
+//! 2. The repairs of one phase complete before a new scan looks for those of the next phase, because the counts depend
+//!    on the records that earlier phases restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,55 +17,62 @@ use crate::command::{Op, Outcome};
 use crate::config::REPAIRS_AT_ONCE;
 use crate::error::Error;
 use crate::fsck::Fsck;
-use crate::fsck::requests::long_checks::Interest;
+use crate::fsck::requests::long_checks::LastPoll;
 use crate::store::{Read, keys};
 use crate::tree::replicated::lost_found::lost_found;
 use crate::tree::replicated::queries;
 
 impl Fsck {
-    /// Mends flaws of the first phase in which there is something to mend.
-    pub(super) async fn repair(self: &Arc<Self>, interest: Interest) -> Result<CheckReply, Status> {
-        let report = self.survey(interest).await?;
-        let mut mended = Vec::new();
-        for flaws in report.flaws.into_values() {
-            self.mend(flaws, &mut mended).await?;
-            if !mended.is_empty() {
+    /// Repairs the inconsistencies of the first phase in which a repair changes something.
+    pub(super) async fn repair(self: &Arc<Self>, last_poll: LastPoll) -> Result<CheckReply, Status> {
+        let report = self.scan(last_poll).await?;
+        let mut repaired = Vec::new();
+        for inconsistencies in report.flaws.into_values() {
+            self.repair_phase(inconsistencies, &mut repaired).await?;
+            if !repaired.is_empty() {
                 break;
             }
         }
-        for Mended { what, .. } in &mended {
-            tracing::info!(what, "the namespace was repaired, as the administrator ordered");
+        for Mended { what, .. } in &repaired {
+            tracing::info!(what, "repaired the namespace at the administrator's request");
         }
         let sole = self.ctx.db.get(keys::SOLE).map_err(|error| self.ctx.failed(&error))?.is_some();
-        let more = !mended.is_empty();
-        let untold = mended.len().saturating_sub(MAX_REPAIRS) as u64;
-        mended.truncate(MAX_REPAIRS);
-        let repairs = self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| told(moment, mended))).await?;
+        let more = !repaired.is_empty();
+        let untold = repaired.len().saturating_sub(MAX_REPAIRS) as u64;
+        repaired.truncate(MAX_REPAIRS);
+        let repairs =
+            self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| with_paths(moment, repaired))).await?;
         Ok(CheckReply::Repaired { repairs, untold, more, sole })
     }
 
-    /// Has flaws of one phase mended.
-    async fn mend(&self, flaws: BTreeSet<Flaw>, mended: &mut Vec<Mended>) -> Result<(), Status> {
-        if flaws.iter().any(Flaw::needs_lost_found)
+    /// Repairs the inconsistencies of one phase.
+    async fn repair_phase(
+        &self,
+        inconsistencies: BTreeSet<Flaw>,
+        repaired: &mut Vec<Mended>,
+    ) -> Result<(), Status> {
+        if inconsistencies.iter().any(Flaw::needs_lost_found)
             && lost_found(&*self.ctx.db).map_err(|error| self.ctx.failed(&error))?.is_none()
         {
-            mended.extend(self.mend_one(Flaw::LostFound).await?);
+            repaired.extend(self.repair_one(Flaw::LostFound).await?);
         }
-        let mut under_way = stream::iter(flaws).map(|flaw| self.mend_one(flaw)).buffered(REPAIRS_AT_ONCE);
+        let mut under_way = stream::iter(inconsistencies)
+            .map(|inconsistency| self.repair_one(inconsistency))
+            .buffered(REPAIRS_AT_ONCE);
         while let Some(some) = under_way.next().await {
-            mended.extend(some?);
+            repaired.extend(some?);
         }
         Ok(())
     }
 
-    /// Proposes one; what was done.
-    async fn mend_one(&self, flaw: Flaw) -> Result<Vec<Mended>, Status> {
-        match self.ctx.propose(Op::Repair(flaw.clone())).await {
-            Ok(Outcome::Mended(mended)) => Ok(mended),
+    /// Proposes one repair, and returns what it did.
+    async fn repair_one(&self, inconsistency: Flaw) -> Result<Vec<Mended>, Status> {
+        match self.ctx.propose(Op::Repair(inconsistency.clone())).await {
+            Ok(Outcome::Mended(repaired)) => Ok(repaired),
             Ok(_) => Ok(Vec::new()),
-            // It was left alone; others may be mended.
+            // The command changed nothing, and the other repairs can still succeed.
             Err(status @ (Status::Fs(_) | Status::Malformed)) => {
-                tracing::warn!(?flaw, %status, "something that is wrong could not be mended");
+                tracing::warn!(inconsistency = ?inconsistency, %status, "could not repair an inconsistency");
                 Ok(Vec::new())
             }
             Err(status) => Err(status),
@@ -72,13 +80,13 @@ impl Fsck {
     }
 }
 
-/// With paths, as they are now.
-fn told(state: &dyn Read, mended: Vec<Mended>) -> Result<Vec<Repair>, Error> {
+/// Adds the current path of its inode to each repair.
+fn with_paths(state: &dyn Read, repaired: Vec<Mended>) -> Result<Vec<Repair>, Error> {
     let mut dirs = BTreeMap::new();
-    let mut repairs = Vec::with_capacity(mended.len());
-    for Mended { what, at } in mended {
+    let mut repairs = Vec::with_capacity(repaired.len());
+    for Mended { what, at } in repaired {
         let path = match at {
-            // One with a record that can't be read has none.
+            // An inode has no path if a record on the way is unreadable.
             Some(ino) => queries::path(state, ino, &mut dirs).ok().flatten(),
             None => None,
         };

@@ -22,7 +22,7 @@ pub(super) fn name_of(key: &[u8]) -> Option<Name> {
 
 struct Scan<'a, 'r> {
     names: Names<'a>,
-    /// The directories that do not exist, and that an entry is in or points to.
+    /// The missing directories that contain an entry, or that an entry points to.
     missing: BTreeMap<Ino, LostDir>,
     report: &'r mut Report,
     sums: &'r mut Sums,
@@ -34,13 +34,13 @@ pub(super) fn check<'a>(
     report: &mut Report,
     sums: &mut Sums,
 ) -> Result<Names<'a>, Error> {
-    let names = Names { state, unplaced: BTreeMap::new(), highest: Ino(0), is_blind: false };
+    let names = Names { state, without_back_link: BTreeMap::new(), highest: Ino(0), is_incomplete: false };
     let mut scan = Scan { names, missing: BTreeMap::new(), report, sums };
     let mut dir = (Ino::ROOT, inode(state, Ino::ROOT)?);
     match &dir.1 {
         Found::Record(Inode { kind: FileKind::Directory, .. }) | Found::Unreadable => {}
         root => {
-            scan.report.wrong("there is no root directory".to_owned());
+            scan.report.add_problem("there is no root directory".to_owned());
             if !root.exists() {
                 scan.miss(Ino::ROOT);
             }
@@ -55,7 +55,7 @@ pub(super) fn check<'a>(
     })?;
     scan.sums.end_directory(state)?;
     for missing in scan.missing.into_values() {
-        scan.report.flaw(Flaw::Dir(missing));
+        scan.report.add_inconsistency(Flaw::Dir(missing));
     }
     Ok(scan.names)
 }
@@ -74,42 +74,45 @@ impl Scan<'_, '_> {
         let path = || format!("{parent}/{}", keys::rest(key).escape_ascii());
         self.report.entries += 1;
         let (Some(entry), name) = (record::<Entry>(self.report, key, value), name_of(key)) else {
-            self.names.is_blind = true;
+            self.names.is_incomplete = true;
             return Ok(());
         };
         let Some(name) = name else {
-            self.report.wrong(format!("{}: is no name", path()));
-            self.names.is_blind = true;
+            self.report.add_problem(format!("{}: invalid name", path()));
+            self.names.is_incomplete = true;
             return Ok(());
         };
-        let flaw = || Flaw::Entry { parent, name: name.clone() };
+        let inconsistency = || Flaw::Entry { parent, name: name.clone() };
         let Entry { ino, kind, cookie } = entry;
         self.names.highest = self.names.highest.max(ino);
 
         let found = inode(state, ino)?;
         match &found {
-            Found::Record(inode) => self.report.should(inode.kind == kind, || {
-                (format!("{}: is {kind:?} by name and {:?} by inode", path(), inode.kind), flaw())
+            Found::Record(inode) => self.report.check_repairable(inode.kind == kind, || {
+                (
+                    format!("{}: is {kind:?} in the entry and {:?} in the inode", path(), inode.kind),
+                    inconsistency(),
+                )
             }),
             Found::Unreadable => {}
             Found::Missing => {
-                self.report.wrong(format!("{}: inode {ino} does not exist", path()));
+                self.report.add_problem(format!("{}: inode {ino} does not exist", path()));
                 if kind == FileKind::Directory {
                     self.miss(ino).named.get_or_insert_with(|| (parent, name.clone()));
                 } else {
-                    self.report.flaw(flaw());
+                    self.report.add_inconsistency(inconsistency());
                 }
             }
         }
         match dir {
             Found::Record(dir @ Inode { kind: FileKind::Directory, .. }) => {
-                self.report.should((FIRST_COOKIE..dir.next_cookie).contains(&cookie), || {
-                    (format!("{}: cookie {cookie} was never given", path()), flaw())
+                self.report.check_repairable((FIRST_COOKIE..dir.next_cookie).contains(&cookie), || {
+                    (format!("{}: cookie {cookie} was never issued", path()), inconsistency())
                 });
             }
             Found::Unreadable => {}
             dir => {
-                self.report.wrong(format!("{}: {parent} is no directory", path()));
+                self.report.add_problem(format!("{}: {parent} is not a directory", path()));
                 if !dir.exists() {
                     let missing = self.miss(parent);
                     missing.entries += 1;
@@ -123,13 +126,15 @@ impl Scan<'_, '_> {
         let listed = listed.and_then(|value| record::<Listed>(self.report, key, &value));
         let agrees =
             listed.is_some_and(|listed| (listed.ino, listed.kind, &listed.name) == (ino, kind, &name));
-        self.report.should(agrees, || (format!("{}: the listing does not have it", path()), flaw()));
+        self.report.check_repairable(agrees, || {
+            (format!("{}: is missing from the listing", path()), inconsistency())
+        });
 
-        let place = Place { parent, cookie };
-        let is_newest = find(state, &keys::place(ino))?.readable() == Some(place);
-        if !(agrees && (is_newest || state.get(&keys::other_place(ino, place))?.is_some())) {
-            self.names.unplaced.entry(ino).or_default().push((parent, name));
-            self.sums.misplaced(ino);
+        let back_link = Place { parent, cookie };
+        let is_newest = find(state, &keys::place(ino))?.readable() == Some(back_link);
+        if !(agrees && (is_newest || state.get(&keys::other_place(ino, back_link))?.is_some())) {
+            self.names.without_back_link.entry(ino).or_default().push((parent, name));
+            self.sums.wrong_back_links(ino);
         }
         self.sums.add_entry(state, parent, found.readable().filter(|_| is_newest).map(|inode| (ino, inode)))
     }

@@ -9,7 +9,7 @@ use wire::id::{DirCookie, Ino};
 use wire::meta::{FileKind, Usage};
 
 use super::entries::name_of;
-use super::names::{Names, named_in, other_place};
+use super::names::{Names, named_in, other_back_link};
 use super::sums::Sums;
 use super::tree::{Climber, has_extra_names};
 use super::{Found, Report, each, find, ino_of, inode, record};
@@ -19,14 +19,14 @@ use crate::store::records::{Content, Entry, Inode, Listed, Place, Tree, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
 
-/// What was counted over all inodes.
+/// The totals over all inodes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Totals {
     pub orphans: u64,
     pub highest: Ino,
 }
 
-/// An inode, and what the other records say of it.
+/// An inode, with the facts that the other records give about it.
 struct Node {
     inode: Inode,
     found: Facts,
@@ -35,13 +35,13 @@ struct Node {
 #[derive(Default)]
 struct Facts {
     is_orphan: bool,
-    has_content: bool,
+    has_inline_data: bool,
     entries: u64,
     subdirs: u32,
     xattrs: u32,
     xattr_list_bytes: u32,
-    place: Option<Place>,
-    has_other_places: bool,
+    back_link: Option<Place>,
+    has_other_back_links: bool,
     tree: Option<Tree>,
 }
 
@@ -94,17 +94,18 @@ pub(super) fn check(
         let mut page = Page::read(names, from, size, report)?;
         page.listings(report)?;
         page.xattrs(report)?;
-        page.contents_and_orphans(report)?;
-        page.places(report, sums)?;
+        page.inline_data_and_orphans(report)?;
+        page.back_links(report, sums)?;
         for (ino, node) in &page.nodes {
             let found = &node.found;
-            let own = if found.has_other_places { names.of(*ino)? } else { names.at(*ino, found.place)? };
+            let own =
+                if found.has_other_back_links { names.of(*ino)? } else { names.at(*ino, found.back_link)? };
             check_fields(*ino, node, report);
-            check_links(*ino, node, &own, names.is_blind, report);
+            check_links(*ino, node, &own, names.is_incomplete, report);
             if node.is_dir() && !found.is_orphan {
                 climber.check_reached(*ino, report)?;
             }
-            if has_extra_names(*ino, &node.inode, &own) && !names.is_blind {
+            if has_extra_names(*ino, &node.inode, &own) && !names.is_incomplete {
                 climber.drop_extra_names(*ino, &node.inode, &own, report)?;
             }
             check_usage(*ino, node, &own, sums);
@@ -141,7 +142,7 @@ impl<'a> Page<'a> {
         self.nodes.get_mut(&ino).map(|node| &mut node.found)
     }
 
-    /// Counts the entries of each directory. Every entry is listed, so an equal count means that nothing else is.
+    /// Counts the entries of each directory. Every entry is listed, so equal counts mean that no listing record is stray.
     fn listings(&mut self, report: &mut Report) -> Result<(), Error> {
         let (mut entries, mut listed) = (BTreeMap::<Ino, u64>::new(), BTreeMap::<Ino, u64>::new());
         self.bounds.clone().each(self.state, b"D", |key, value| {
@@ -164,7 +165,7 @@ impl<'a> Page<'a> {
         for (dir, count) in listed {
             let entries = entries.get(&dir).copied().unwrap_or(0);
             if count != entries && !self.unreadable.contains(&dir) {
-                report.wrong(format!("directory {dir}: lists {count}, has {entries} entries"));
+                report.add_problem(format!("directory {dir}: lists {count}, has {entries} entries"));
                 self.stray_listings(dir, report)?;
             }
         }
@@ -185,9 +186,9 @@ impl<'a> Page<'a> {
                 |inode: &Inode| inode.kind != FileKind::Directory && inode.nlink as usize > names;
             let short = inode(self.state, listed.ino)?
                 .readable()
-                .filter(|_| !self.names.is_blind)
+                .filter(|_| !self.names.is_incomplete)
                 .filter(lacks_a_name);
-            report.flaw(Flaw::Listed { parent, cookie, short: short.map(|inode| inode.ctime) });
+            report.add_inconsistency(Flaw::Listed { parent, cookie, short: short.map(|inode| inode.ctime) });
             Ok(())
         })
     }
@@ -201,32 +202,31 @@ impl<'a> Page<'a> {
                 found.xattr_list_bytes =
                     found.xattr_list_bytes.saturating_add(keys::rest(key).len() as u32 + 1);
             } else if !self.exists(ino) && reported.replace(ino) != Some(ino) {
-                report.wrong(format!("extended attributes of inode {ino}, which does not exist"));
-                report.flaw(Flaw::Xattrs(ino));
+                report.add_problem(format!("extended attributes of inode {ino}, which does not exist"));
+                report.add_inconsistency(Flaw::Xattrs(ino));
             }
             Ok(())
         })
     }
 
-    fn contents_and_orphans(&mut self, report: &mut Report) -> Result<(), Error> {
+    fn inline_data_and_orphans(&mut self, report: &mut Report) -> Result<(), Error> {
         let bounds = self.bounds.clone();
         bounds.each(self.state, b"N", |key, value| {
             let ino = ino_of(key);
             record::<Content>(report, key, value);
             match self.nodes.get_mut(&ino).filter(|node| node.inode.is_kept()) {
-                Some(node) => node.found.has_content = true,
-                None => report.should(self.unreadable.contains(&ino), || {
-                    (
-                        format!("content without a file: inode {ino} is not kept as it says"),
-                        Flaw::Content(ino),
-                    )
+                Some(node) => node.found.has_inline_data = true,
+                None => report.check_repairable(self.unreadable.contains(&ino), || {
+                    (format!("stray inline data: inode {ino} is not an inline file"), Flaw::Content(ino))
                 }),
             }
             Ok(())
         })?;
         bounds.each(self.state, b"O", |key, _| {
             let ino = ino_of(key);
-            report.should(self.exists(ino), || (format!("orphan {ino} does not exist"), Flaw::Orphan(ino)));
+            report.check_repairable(self.exists(ino), || {
+                (format!("orphan {ino} does not exist"), Flaw::Orphan(ino))
+            });
             if let Some(found) = self.facts(ino) {
                 found.is_orphan = true;
             }
@@ -234,16 +234,16 @@ impl<'a> Page<'a> {
         })
     }
 
-    /// Reads the place records, and the usage records of the directories.
-    fn places(&mut self, report: &mut Report, sums: &mut Sums) -> Result<(), Error> {
+    /// Reads the back links, and the usage records of the directories.
+    fn back_links(&mut self, report: &mut Report, sums: &mut Sums) -> Result<(), Error> {
         let bounds = self.bounds.clone();
         bounds.each(self.state, b"P", |key, value| {
             let ino = ino_of(key);
-            let Some(place) = record::<Place>(report, key, value) else { return Ok(()) };
+            let Some(back_link) = record::<Place>(report, key, value) else { return Ok(()) };
             if let Some(found) = self.facts(ino) {
-                found.place = Some(place);
+                found.back_link = Some(back_link);
             }
-            let is_there = match self.state.get(&keys::listed(place.parent, place.cookie))? {
+            let is_there = match self.state.get(&keys::listed(back_link.parent, back_link.cookie))? {
                 None => false,
                 Some(value) => match record::<Listed>(report, key, &value) {
                     Some(listed) => listed.ino == ino,
@@ -251,20 +251,22 @@ impl<'a> Page<'a> {
                 },
             };
             if !is_there || !self.exists(ino) {
-                let Place { parent, cookie } = place;
-                report.wrong(format!("inode {ino}: has no name at place {cookie} of directory {parent}"));
-                report.flaw(Flaw::Place { ino, named: self.names.of(ino)?.into_iter().next() });
+                let Place { parent, cookie } = back_link;
+                report.add_problem(format!(
+                    "inode {ino}: its back link to cookie {cookie} of directory {parent} is stale"
+                ));
+                report.add_inconsistency(Flaw::Place { ino, named: self.names.of(ino)?.into_iter().next() });
             }
             Ok(())
         })?;
         bounds.each(self.state, b"Y", |key, _| {
-            let (ino, place) = (ino_of(key), other_place(key));
+            let (ino, back_link) = (ino_of(key), other_back_link(key));
             let is_other = self.facts(ino).is_some_and(|found| {
-                found.has_other_places = true;
-                found.place != Some(place)
+                found.has_other_back_links = true;
+                found.back_link != Some(back_link)
             });
-            if !is_other || self.names.name_at(ino, place)?.is_none() {
-                sums.misplaced(ino);
+            if !is_other || self.names.name_at(ino, back_link)?.is_none() {
+                sums.wrong_back_links(ino);
             }
             Ok(())
         })?;
@@ -279,65 +281,75 @@ impl<'a> Page<'a> {
     }
 }
 
-/// The fields that need no names to be judged.
+/// Checks the fields that do not depend on the inode's names.
 fn check_fields(ino: Ino, node: &Node, report: &mut Report) {
     let Node { inode, found } = node;
-    report.should(inode.mtime_set.is_some() || inode.mtime <= inode.ctime, || {
-        (format!("inode {ino}: mtime is beyond ctime"), Flaw::Inode(ino))
+    report.check_repairable(inode.mtime_set.is_some() || inode.mtime <= inode.ctime, || {
+        (format!("inode {ino}: mtime is later than ctime"), Flaw::Inode(ino))
     });
-    report.should(!node.is_dir() || inode.next_cookie >= FIRST_COOKIE, || {
+    report.check_repairable(!node.is_dir() || inode.next_cookie >= FIRST_COOKIE, || {
         let next = inode.next_cookie;
-        (format!("directory {ino}: its listing goes on with {next}, which is none of its"), Flaw::Inode(ino))
+        (format!("directory {ino}: its next cookie {next} is invalid"), Flaw::Inode(ino))
     });
-    report.should((found.xattrs, found.xattr_list_bytes) == (inode.xattrs, inode.xattr_list_bytes), || {
-        (
-            format!("inode {ino}: counts {} extended attributes, has {}", inode.xattrs, found.xattrs),
-            Flaw::Inode(ino),
-        )
-    });
-    report.should(found.has_content || !inode.is_kept(), || {
-        (format!("the content of inode {ino} is not kept as it says"), Flaw::Content(ino))
+    report.check_repairable(
+        (found.xattrs, found.xattr_list_bytes) == (inode.xattrs, inode.xattr_list_bytes),
+        || {
+            (
+                format!("inode {ino}: counts {} extended attributes, has {}", inode.xattrs, found.xattrs),
+                Flaw::Inode(ino),
+            )
+        },
+    );
+    report.check_repairable(found.has_inline_data || !inode.is_kept(), || {
+        (format!("the inline data of inode {ino} is missing"), Flaw::Content(ino))
     });
 }
 
-fn check_links(ino: Ino, node: &Node, own: &[Named], is_blind: bool, report: &mut Report) {
+fn check_links(ino: Ino, node: &Node, own: &[Named], is_incomplete: bool, report: &mut Report) {
     let Inode { nlink, size, parent, ctime, .. } = node.inode;
     let Facts { is_orphan, entries, subdirs, .. } = node.found;
     let (names, named_in, is_root) = (own.len() as u32, named_in(own), ino == Ino::ROOT);
-    let mut is_sound = true;
-    let mut must = |holds: bool, problem: &dyn Fn() -> String| {
-        is_sound &= holds;
-        report.must(holds, problem);
+    let mut is_consistent = true;
+    let mut check = |holds: bool, problem: &dyn Fn() -> String| {
+        is_consistent &= holds;
+        report.check(holds, problem);
     };
-    must(is_orphan == (nlink == 0), &|| format!("inode {ino}: link count {nlink} and orphan: {is_orphan}"));
+    check(is_orphan == (nlink == 0), &|| format!("inode {ino}: link count {nlink} and orphan: {is_orphan}"));
     if node.is_dir() {
-        must(!is_root || !is_orphan, &|| "the root directory counts as removed".to_owned());
-        must(size == entries, &|| format!("directory {ino}: size {size}, {entries} entries"));
-        must(is_orphan || nlink == subdirs.saturating_add(2), &|| {
+        check(!is_root || !is_orphan, &|| "the root directory is marked as an orphan".to_owned());
+        check(size == entries, &|| format!("directory {ino}: size {size}, {entries} entries"));
+        check(is_orphan || nlink == subdirs.saturating_add(2), &|| {
             format!("directory {ino}: link count {nlink}, {subdirs} subdirectories")
         });
-        must(!is_orphan || entries == 0, &|| format!("directory {ino}: removed with entries"));
-        must(names == u32::from(!is_orphan && !is_root), &|| format!("directory {ino}: {names} names"));
-        must(is_root || is_orphan || names == 0 || parent == named_in, &|| {
-            format!("directory {ino}: is in {named_in}, says {parent}")
+        check(!is_orphan || entries == 0, &|| format!("directory {ino}: removed with entries"));
+        check(names == u32::from(!is_orphan && !is_root), &|| format!("directory {ino}: {names} names"));
+        check(is_root || is_orphan || names == 0 || parent == named_in, &|| {
+            format!("directory {ino}: is in {named_in}, but its recorded parent is {parent}")
         });
     } else {
-        must(nlink == names, &|| format!("inode {ino}: link count {nlink}, {names} names"));
+        check(nlink == names, &|| format!("inode {ino}: link count {nlink}, {names} names"));
     }
-    // The extra names of a directory have to go first.
-    if !is_sound && !is_blind && !has_extra_names(ino, &node.inode, own) {
-        report.flaw(Flaw::Names(Count { ino, ctime, names, entries, subdirs, parent: named_in }));
+    // The extra names of a directory must be removed first.
+    if !is_consistent && !is_incomplete && !has_extra_names(ino, &node.inode, own) {
+        report.add_inconsistency(Flaw::Names(Count {
+            ino,
+            ctime,
+            names,
+            entries,
+            subdirs,
+            parent: named_in,
+        }));
     }
 }
 
-/// The scan of the entries has compared the sums of the directories that have any.
+/// Checks an inode's usage records. The scan of the entries has already compared the sums of non-empty directories.
 fn check_usage(ino: Ino, node: &Node, own: &[Named], sums: &mut Sums) {
-    let Facts { place, tree, entries, .. } = node.found;
+    let Facts { back_link, tree, entries, .. } = node.found;
     sums.add_inode(&node.inode);
-    if place.is_none() && !own.is_empty() {
-        sums.misplaced(ino);
+    if back_link.is_none() && !own.is_empty() {
+        sums.wrong_back_links(ino);
     }
-    let parent = place.map(|place| place.parent).or((ino == Ino::ROOT).then_some(Ino::ROOT));
+    let parent = back_link.map(|back_link| back_link.parent).or((ino == Ino::ROOT).then_some(Ino::ROOT));
     let has_too_much = entries == 0 && tree.is_some_and(|tree| tree.usage != Usage::default());
     if tree.map(|tree| tree.parent) != parent.filter(|_| node.is_dir()) || has_too_much {
         sums.miscounted(ino);

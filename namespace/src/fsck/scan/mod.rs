@@ -1,12 +1,12 @@
-//! Everything against everything: names and inodes, listings, places, link counts, sizes of directories,
-//! orphans, attributes, writers, counters, the map. Reads one moment of the state.
+//! Cross-checks all records of one snapshot: entries, inodes, listings, back links, link counts, directory sizes,
+//! orphans, extended attributes, writers, counters and the map.
 //!
-//! 1. What is wrong is told in words, and as a [`Flaw`] where [`crate::fsck::replicated`] may mend it. There is no flaw without a problem
-//!    (`each_flaw_is_mended`).
-//! 2. A record that can't be read is a problem of its own. What depends on it is neither told nor mended
+//! 1. The scan describes each problem in words. It adds a [`Flaw`] if [`crate::fsck::replicated`] may repair the
+//!    problem, and never adds one without a problem (`each_flaw_is_mended`).
+//! 2. An unreadable record is a problem of its own. Nothing that depends on it is reported or repaired
 //!    (`what_cannot_be_read_is_left_alone`).
-//! 3. Two members of the same state report the same, in the same order.
-//! 4. Its memory grows with the damage and with the number of users, but not with the number of files. `entries`
+//! 3. Two servers with the same state report the same problems in the same order.
+//! 4. The scan's memory grows with the damage and with the number of users, but not with the number of files. `entries`
 //!    reads the entries one by one, and `inodes` reads the inodes in pages (`the_size_of_a_page_changes_no_result`).
 
 mod entries;
@@ -32,49 +32,49 @@ use crate::store::{Read, keys};
 /// What a check found.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Inodes looked at.
+    /// The number of inodes that were scanned.
     pub inodes: u64,
-    /// Entries looked at.
+    /// The number of directory entries that were scanned.
     pub entries: u64,
-    /// What is wrong, at most [`CHECK_PROBLEMS`].
+    /// The descriptions of at most [`CHECK_PROBLEMS`] problems.
     pub problems: Vec<String>,
-    /// What of it may be mended, by phase (see [`Flaw::phase`]), at most [`CHECK_FLAWS`] of each.
+    /// The repairable inconsistencies by [`Flaw::phase`], at most [`CHECK_INCONSISTENCIES`] in each phase.
     pub flaws: BTreeMap<u8, BTreeSet<Flaw>>,
 }
 
 impl Report {
-    /// Something is wrong.
-    fn wrong(&mut self, problem: String) {
+    /// Reports a problem.
+    fn add_problem(&mut self, problem: String) {
         if self.problems.len() < CHECK_PROBLEMS {
             self.problems.push(problem);
         }
     }
 
-    /// Something may be mended.
-    fn flaw(&mut self, flaw: Flaw) {
-        let flaws = self.flaws.entry(flaw.phase()).or_default();
+    /// Adds an inconsistency for the repair.
+    fn add_inconsistency(&mut self, inconsistency: Flaw) {
+        let flaws = self.flaws.entry(inconsistency.phase()).or_default();
         if flaws.len() < CHECK_FLAWS {
-            flaws.insert(flaw);
+            flaws.insert(inconsistency);
         }
     }
 
-    /// Something is wrong that can't be mended, unless it holds.
-    fn must(&mut self, holds: bool, problem: impl FnOnce() -> String) {
+    /// Reports a problem unless `holds`, and adds nothing for the repair.
+    fn check(&mut self, holds: bool, problem: impl FnOnce() -> String) {
         if !holds {
-            self.wrong(problem());
+            self.add_problem(problem());
         }
     }
 
-    /// Something is wrong and may be mended, unless it holds.
-    fn should(&mut self, holds: bool, problem: impl FnOnce() -> (String, Flaw)) {
+    /// Reports a problem and its repairable inconsistency unless `holds`.
+    fn check_repairable(&mut self, holds: bool, problem: impl FnOnce() -> (String, Flaw)) {
         if !holds {
-            let (problem, flaw) = problem();
-            self.wrong(problem);
-            self.flaw(flaw);
+            let (problem, inconsistency) = problem();
+            self.add_problem(problem);
+            self.add_inconsistency(inconsistency);
         }
     }
 
-    /// How much may be mended.
+    /// The number of repairable inconsistencies.
     pub fn mendable(&self) -> u64 {
         self.flaws.values().map(|flaws| flaws.len() as u64).sum()
     }
@@ -91,10 +91,10 @@ fn each(
     })
 }
 
-/// Checks it all.
+/// Checks the whole state.
 ///
 /// # Errors
-/// If the disk fails; a record that cannot be read is a problem, not an error.
+/// The disk fails. An unreadable record is a problem in the report, and not an error.
 pub fn verify(state: &dyn Read) -> Result<Report, Error> {
     verify_in_pages(state, CHECK_PAGE)
 }
@@ -113,7 +113,7 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
     numbers::map(state, &mut report, next_ino)?;
     numbers::changes(state, &mut report)?;
     if report.problems.is_empty() {
-        // They follow from the rest, and are judged where that is right.
+        // The usage derives from the other records, so it can be checked only if those are consistent.
         sums.report(state, &mut report)?;
     }
     Ok(report)
@@ -156,7 +156,7 @@ fn record<T: DeserializeOwned>(report: &mut Report, key: &[u8], value: &[u8]) ->
     match decode(key, value) {
         Ok(record) => Some(record),
         Err(error) => {
-            report.wrong(error.to_string());
+            report.add_problem(error.to_string());
             None
         }
     }

@@ -1,7 +1,7 @@
 //! Finds the names of an inode without having all names in memory.
 //!
-//! In a sound state, the place records of an inode lead through the listing to each of its entries. The scan of the
-//! entries remembers those that cannot be found that way. Both together are all names, whatever is damaged.
+//! In a consistent state, the back links of an inode lead through the listing to each of its entries. The scan of the
+//! entries remembers those that cannot be found that way. The two sets together are all names, whatever is damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +17,16 @@ use crate::store::{Read, keys};
 /// The names of all inodes.
 pub(super) struct Names<'a> {
     pub state: &'a dyn Read,
-    /// The entries to which no place record leads.
-    pub unplaced: BTreeMap<Ino, Vec<Named>>,
+    /// The entries to which no back link leads.
+    pub without_back_link: BTreeMap<Ino, Vec<Named>>,
     /// The highest inode number that an entry has.
     pub highest: Ino,
-    /// An entry is unreadable, so an inode may have more names than are known.
-    pub is_blind: bool,
+    /// Whether an entry is unreadable. An inode may then have more names than are known.
+    pub is_incomplete: bool,
 }
 
-/// The place in a key of [`keys::other_place`].
-pub(super) fn other_place(key: &[u8]) -> Place {
+/// The back link in a key of [`keys::other_back_link`].
+pub(super) fn other_back_link(key: &[u8]) -> Place {
     let (parent, cookie) = (keys::second(key).unwrap_or_default(), keys::third(key).unwrap_or_default());
     Place { parent: Ino(parent), cookie: DirCookie(cookie) }
 }
@@ -36,24 +36,26 @@ impl Names<'_> {
     pub fn of(&self, ino: Ino) -> Result<Vec<Named>, Error> {
         let newest: Option<Place> = find(self.state, &keys::place(ino))?.readable();
         let others = self.state.all(&keys::other_places(ino))?;
-        self.at(ino, newest.into_iter().chain(others.iter().map(|(key, _)| other_place(key))))
+        self.at(ino, newest.into_iter().chain(others.iter().map(|(key, _)| other_back_link(key))))
     }
 
-    /// The same where the inode's place records are known.
-    pub fn at(&self, ino: Ino, places: impl IntoIterator<Item = Place>) -> Result<Vec<Named>, Error> {
-        let mut names: BTreeSet<Named> = self.unplaced.get(&ino).into_iter().flatten().cloned().collect();
-        for place in places {
-            names.extend(self.name_at(ino, place)?.map(|name| (place.parent, name)));
+    /// Like [`Names::of`], for a caller that has already read the inode's back links.
+    pub fn at(&self, ino: Ino, back_links: impl IntoIterator<Item = Place>) -> Result<Vec<Named>, Error> {
+        let mut names: BTreeSet<Named> =
+            self.without_back_link.get(&ino).into_iter().flatten().cloned().collect();
+        for back_link in back_links {
+            names.extend(self.name_at(ino, back_link)?.map(|name| (back_link.parent, name)));
         }
         Ok(names.into_iter().collect())
     }
 
-    /// The name at a place, if the listing and the entry agree that it is this inode's.
-    pub fn name_at(&self, ino: Ino, place: Place) -> Result<Option<Name>, Error> {
-        let listed = find::<Listed>(self.state, &keys::listed(place.parent, place.cookie))?.readable();
+    /// The name that a back link leads to, if the listing and the entry agree that it belongs to this inode.
+    pub fn name_at(&self, ino: Ino, back_link: Place) -> Result<Option<Name>, Error> {
+        let listed =
+            find::<Listed>(self.state, &keys::listed(back_link.parent, back_link.cookie))?.readable();
         let Some(Listed { name, .. }) = listed else { return Ok(None) };
-        let entry = find::<Entry>(self.state, &keys::entry(place.parent, &name))?.readable();
-        Ok(entry.is_some_and(|entry| (entry.ino, entry.cookie) == (ino, place.cookie)).then_some(name))
+        let entry = find::<Entry>(self.state, &keys::entry(back_link.parent, &name))?.readable();
+        Ok(entry.is_some_and(|entry| (entry.ino, entry.cookie) == (ino, back_link.cookie)).then_some(name))
     }
 }
 

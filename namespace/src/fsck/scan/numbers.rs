@@ -1,4 +1,4 @@
-//! Numbers given and counted, the map, the change journal.
+//! Checks the counters, the cluster map and the change journal.
 
 use std::collections::BTreeMap;
 
@@ -10,55 +10,58 @@ use super::{Report, each, record};
 use crate::command::inconsistency::{Flaw, Tally};
 use crate::config::JOURNAL_ENTRIES_MOST;
 use crate::error::Error;
-use crate::fsck::replicated::MOST_AHEAD;
+use crate::fsck::replicated::MAX_AHEAD;
 use crate::store::maps::decode_map;
 use crate::store::records::{Counters, Trim, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::journal::{self, TRIM_MOST, has_begun};
 
-/// What is missing from what was counted.
-fn by(found: u64, counted: u64) -> i64 {
+/// The correction that turns `counted` into `found`.
+fn correction(found: u64, counted: u64) -> i64 {
     let difference = i128::from(found) - i128::from(counted);
     i64::try_from(difference).unwrap_or_default()
 }
 
-/// Gives the next number of an inode, where that is known.
+/// Checks the counters. Returns the next inode number, if the counters are readable.
 pub(super) fn counters(
     state: &dyn Read,
     report: &mut Report,
     totals: &Totals,
     highest_named: Ino,
 ) -> Result<Option<u64>, Error> {
-    let mut owed: BTreeMap<BrickId, u64> = BTreeMap::new();
-    let mut trims = 0;
+    let mut pending: BTreeMap<BrickId, u64> = BTreeMap::new();
+    let mut truncations = 0;
     let mut is_known = true;
     each(state, b"T", |key, value| {
-        trims += 1;
-        let Some(trim) = record::<Trim>(report, key, value) else {
+        truncations += 1;
+        let Some(truncation) = record::<Trim>(report, key, value) else {
             is_known = false;
             return Ok(());
         };
-        for brick in trim.owed.keys() {
-            *owed.entry(*brick).or_default() += 1;
+        for brick in truncation.owed.keys() {
+            *pending.entry(*brick).or_default() += 1;
         }
-        report.should(!trim.owed.is_empty(), || {
+        report.check_repairable(!truncation.owed.is_empty(), || {
             let ino = Ino(keys::first(key).unwrap_or_default());
-            (format!("trim {}: nobody owes it", key.escape_ascii()), Flaw::Trim(ino))
+            (format!("truncation {}: is pending on no brick", key.escape_ascii()), Flaw::Trim(ino))
         });
         Ok(())
     })?;
     let counters = state.get(keys::COUNTERS)?;
     let Some(counters) = counters.and_then(|v| record::<Counters>(report, keys::COUNTERS, &v)) else {
-        report.wrong("the counters are missing".to_owned());
+        report.add_problem("the counters are missing".to_owned());
         return Ok(None);
     };
     let Totals { orphans, highest } = *totals;
     let counted = (counters.inodes, counters.orphans, counters.trims);
-    let found = (report.inodes, orphans, trims);
-    let is_right = counted == found && counters.owed == owed;
-    report
-        .must(counted == found, || format!("counted inodes, orphans and trims {counted:?}, found {found:?}"));
-    report.must(counters.owed == owed, || format!("counted trims owed {:?}, found {owed:?}", counters.owed));
+    let found = (report.inodes, orphans, truncations);
+    let is_right = counted == found && counters.owed == pending;
+    report.check(counted == found, || {
+        format!("counted inodes, orphans and truncations {counted:?}, found {found:?}")
+    });
+    report.check(counters.owed == pending, || {
+        format!("counted pending truncations {:?}, found {pending:?}", counters.owed)
+    });
     let seen = match state.get(keys::TALLIES)? {
         Some(value) => record::<u64>(report, keys::TALLIES, &value),
         None => Some(0),
@@ -67,68 +70,71 @@ pub(super) fn counters(
         && is_known
         && let Some(seen) = seen
     {
-        let bricks = owed.keys().chain(counters.owed.keys()).copied();
+        let bricks = pending.keys().chain(counters.owed.keys()).copied();
         let of = |map: &BTreeMap<BrickId, u64>, brick| map.get(&brick).copied().unwrap_or_default();
-        let owed = bricks.map(|brick| (brick, by(of(&owed, brick), of(&counters.owed, brick))));
-        report.flaw(Flaw::Tally(Tally {
+        let pending = bricks.map(|brick| (brick, correction(of(&pending, brick), of(&counters.owed, brick))));
+        report.add_inconsistency(Flaw::Tally(Tally {
             seen,
-            inodes: by(found.0, counted.0),
-            orphans: by(found.1, counted.1),
-            trims: by(found.2, counted.2),
-            owed: owed.filter(|(_, by)| *by != 0).collect(),
+            inodes: correction(found.0, counted.0),
+            orphans: correction(found.1, counted.1),
+            trims: correction(found.2, counted.2),
+            owed: pending.filter(|(_, by)| *by != 0).collect(),
         }));
     }
-    report.must(highest.0 < counters.next_ino, || format!("inode {highest} was given before its turn"));
-    let mut given_ahead = Ino::default();
+    report.check(highest.0 < counters.next_ino, || format!("inode {highest} is ahead of its counter"));
+    let mut reserved = Ino::default();
     each(state, keys::AHEAD, |key, value| {
         if record::<(Ino, SessionId)>(report, key, value).is_some() {
-            given_ahead = given_ahead.max(Ino(keys::first(key).unwrap_or_default()));
+            reserved = reserved.max(Ino(keys::first(key).unwrap_or_default()));
         }
         Ok(())
     })?;
-    report.must(given_ahead.0 < counters.next_ino, || {
-        format!("number {given_ahead} of a batch was given before its turn")
+    report.check(reserved.0 < counters.next_ino, || {
+        format!("reserved inode number {reserved} is ahead of its counter")
     });
-    let ahead = highest.max(highest_named).max(given_ahead);
-    if ahead.0 >= counters.next_ino && ahead.0 - counters.next_ino <= MOST_AHEAD {
-        report.flaw(Flaw::NextIno(ahead));
-    } else if highest.0 >= counters.next_ino && highest.0 - counters.next_ino <= MOST_AHEAD {
-        report.flaw(Flaw::NextIno(highest));
+    let ahead = highest.max(highest_named).max(reserved);
+    if ahead.0 >= counters.next_ino && ahead.0 - counters.next_ino <= MAX_AHEAD {
+        report.add_inconsistency(Flaw::NextIno(ahead));
+    } else if highest.0 >= counters.next_ino && highest.0 - counters.next_ino <= MAX_AHEAD {
+        report.add_inconsistency(Flaw::NextIno(highest));
     }
     Ok(Some(counters.next_ino))
 }
 
 pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) -> Result<(), Error> {
     match state.get(keys::MAP)?.map(|bytes| decode_map(keys::MAP, &bytes)) {
-        None => report.wrong("the cluster map is missing".to_owned()),
-        Some(Err(error)) => report.wrong(error.to_string()),
+        None => report.add_problem("the cluster map is missing".to_owned()),
+        Some(Err(error)) => report.add_problem(error.to_string()),
         Some(Ok(map)) => {
             let given = next_ino.unwrap_or_default();
-            report.should(map.inodes_below == 0 || given <= map.inodes_below, || {
+            report.check_repairable(map.inodes_below == 0 || given <= map.inodes_below, || {
                 (
-                    format!("inodes are given up to {given}, the map allows them below {}", map.inodes_below),
+                    format!(
+                        "inode numbers are issued up to {given}, but the map allows them below {}",
+                        map.inodes_below
+                    ),
                     Flaw::NextIno(Ino(given.saturating_sub(1))),
                 )
             });
             if let Err(problem) = map.verify() {
-                report.wrong(format!("cluster map: {problem}"));
+                report.add_problem(format!("cluster map: {problem}"));
             }
         }
     }
     Ok(())
 }
 
-/// The journal has every entry from its first to its last one, and every directory its own.
+/// Checks that the change journal has no gaps, and that it agrees with the directories' change events.
 pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
     let journal = journal::read(state)?;
-    // From here on everything is there.
+    // The journal has no gap from this index on.
     let mut whole = journal.first;
     let mut next = journal.first;
     let mut old = 0usize;
     each(state, b"J", |key, value| {
         let index = JournalIndex(keys::first(key).unwrap_or_default());
         old += usize::from(index < journal.first);
-        report.must(index == next, || format!("change journal: entry {index} comes where {next} should"));
+        report.check(index == next, || format!("change journal: found entry {index}, expected {next}"));
         if index != next {
             whole = whole.max(index);
         }
@@ -139,14 +145,14 @@ pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error
         };
         let change = state.get(&keys::change(dir, index))?;
         let is_there = change.is_some_and(|value| record::<Change>(report, key, &value).is_some());
-        report.must(is_there, || format!("change journal: directory {dir} does not have entry {index}"));
+        report.check(is_there, || format!("change journal: directory {dir} does not have entry {index}"));
         if !is_there {
             whole = whole.max(next);
         }
         Ok(())
     })?;
-    report.must(next == journal.next, || {
-        format!("change journal: it ends before {next}, and is said to before {}", journal.next)
+    report.check(next == journal.next, || {
+        format!("change journal: it ends before {next}, but its recorded end is {}", journal.next)
     });
     if next < journal.next {
         whole = journal.next;
@@ -164,7 +170,7 @@ pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error
         Ok(())
     })?;
     let entries = journal.next.0.saturating_sub(journal.first.0);
-    report.must(of_dirs == entries, || {
+    report.check(of_dirs == entries, || {
         format!("change journal: {entries} entries, {of_dirs} in the directories")
     });
     if !has_begun(&journal) {
@@ -172,13 +178,13 @@ pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error
     }
     let end = next.max(journal.next);
     if (whole > journal.first || end != journal.next) && end.0 - journal.next.0 <= JOURNAL_ENTRIES_MOST {
-        report.flaw(Flaw::Journal { first: whole.min(end), next: end });
+        report.add_inconsistency(Flaw::Journal { first: whole.min(end), next: end });
     }
     for order in 0..u32::try_from(old.div_ceil(TRIM_MOST)).unwrap_or(u32::MAX) {
-        report.flaw(Flaw::OldChanges(order));
+        report.add_inconsistency(Flaw::OldChanges(order));
     }
     for (dir, index) in strays {
-        report.flaw(Flaw::Change { dir, index });
+        report.add_inconsistency(Flaw::Change { dir, index });
     }
     Ok(())
 }

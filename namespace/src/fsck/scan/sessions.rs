@@ -1,4 +1,4 @@
-//! Sessions, and what they have.
+//! Checks the state of sessions: write leases, stored replies and locks.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -20,9 +20,9 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
     each(state, b"W", |key, _| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         let session = SessionId(keys::second(key).unwrap_or_default());
-        report.should(known.contains(&session), || {
+        report.check_repairable(known.contains(&session), || {
             (
-                format!("inode {ino} is open for writing in session {session}, which is over"),
+                format!("inode {ino} is open for writing in session {session}, which has ended"),
                 Flaw::Session(session),
             )
         });
@@ -30,23 +30,23 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
             Found::Record(inode) => inode.kind == FileKind::File,
             found => found.exists(),
         };
-        report.should(is_file, || {
-            (format!("inode {ino} is open for writing and no file"), Flaw::Writer { ino, session })
+        report.check_repairable(is_file, || {
+            (format!("inode {ino} is open for writing but is not a file"), Flaw::Writer { ino, session })
         });
         Ok(())
     })?;
     each(state, b"Q", |key, _| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         let is_written = state.any(&keys::writers(ino))?;
-        report.should(is_written, || {
-            (format!("a cut of inode {ino} is kept, and nobody has it open for writing"), Flaw::Cut(ino))
+        report.check_repairable(is_written, || {
+            (format!("a truncation record of inode {ino}, which has no writer"), Flaw::Cut(ino))
         });
         Ok(())
     })?;
     each(state, b"v", |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         record::<FileLease>(report, key, value);
-        report.should(inode(state, ino)?.exists(), || {
+        report.check_repairable(inode(state, ino)?.exists(), || {
             (format!("a lease record of inode {ino}, which does not exist"), Flaw::Cut(ino))
         });
         Ok(())
@@ -54,8 +54,8 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
     for tag in [b"A", b"U"] {
         each(state, tag, |key, _| {
             let session = SessionId(keys::first(key).unwrap_or_default());
-            report.should(known.contains(&session), || {
-                (format!("answers of session {session}, which is over"), Flaw::Session(session))
+            report.check_repairable(known.contains(&session), || {
+                (format!("stored replies of session {session}, which has ended"), Flaw::Session(session))
             });
             Ok(())
         })?;
@@ -63,8 +63,8 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
     Ok(())
 }
 
-/// What is held excludes nobody who holds something, is of files and sessions that exist, and every session
-/// knows where it holds something.
+/// Checks that no two locks conflict, that their inodes and sessions exist, and that each session's index of locked
+/// inodes is right.
 pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
     let mut holds: BTreeSet<(SessionId, Ino)> = BTreeSet::new();
     let mut unreadable: BTreeSet<Ino> = BTreeSet::new();
@@ -75,11 +75,11 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
             unreadable.insert(ino);
             return Ok(());
         };
-        report.should(inode(state, ino)?.exists(), || {
+        report.check_repairable(inode(state, ino)?.exists(), || {
             (format!("locks on inode {ino}, which does not exist"), Flaw::Locks(ino))
         });
-        report.should(!held.is_empty(), || {
-            (format!("no locks on inode {ino}, and a record of them"), Flaw::Locks(ino))
+        report.check_repairable(!held.is_empty(), || {
+            (format!("an empty lock record of inode {ino}"), Flaw::Locks(ino))
         });
         for (at, lock) in held.iter().enumerate() {
             holds.insert((lock.session, ino));
@@ -88,7 +88,7 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
                 let same = (other.session, other.owner) == (lock.session, lock.owner);
                 lock.range.overlaps(other.range) && (same || lock.mode.excludes(other.mode))
             });
-            report.must(!clash, || format!("inode {ino}: locks that exclude each other"));
+            report.check(!clash, || format!("inode {ino}: conflicting locks"));
         }
         Ok(())
     })?;
@@ -96,14 +96,17 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         let session = SessionId(keys::first(key).unwrap_or_default());
         let ino = Ino(keys::second(key).unwrap_or_default());
         let has = holds.remove(&(session, ino)) || unreadable.contains(&ino);
-        report.should(has, || {
+        report.check_repairable(has, || {
             (
-                format!("session {session} is said to hold locks on inode {ino}, and holds none"),
+                format!("the lock index of session {session} lists inode {ino}, on which it holds no lock"),
                 Flaw::Holds { session, ino },
             )
         });
-        report.should(state.get(&keys::session(session))?.is_some(), || {
-            (format!("session {session}, which is over, holds locks on inode {ino}"), Flaw::Session(session))
+        report.check_repairable(state.get(&keys::session(session))?.is_some(), || {
+            (
+                format!("session {session}, which has ended, holds locks on inode {ino}"),
+                Flaw::Session(session),
+            )
         });
         Ok(())
     })?;
@@ -116,24 +119,26 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         }
         let held = all_held(state, ino)?;
         let holds = |handle| held.iter().any(|(_, lock)| (lock.session, lock.handle) == (session, handle));
-        report.should(!recalled.is_empty() && recalled.iter().all(|handle| holds(*handle)), || {
+        report.check_repairable(!recalled.is_empty() && recalled.iter().all(|handle| holds(*handle)), || {
             (
-                format!("session {session} is to give up locks on inode {ino} that it does not hold"),
+                format!("session {session} has a recall of locks on inode {ino} that it does not hold"),
                 Flaw::Recalled { session, ino },
             )
         });
         Ok(())
     })?;
     for (session, ino) in holds {
-        report.wrong(format!("session {session} holds locks on inode {ino} and does not know"));
-        report.flaw(Flaw::Holds { session, ino });
+        report.add_problem(format!(
+            "the lock index of session {session} lacks inode {ino}, on which it holds locks"
+        ));
+        report.add_inconsistency(Flaw::Holds { session, ino });
     }
     let given: LockGeneration = match state.get(keys::LOCK_GENERATION)? {
         Some(value) => record(report, keys::LOCK_GENERATION, &value).unwrap_or_default(),
         None => LockGeneration::default(),
     };
-    report.should(last.0 <= given, || {
-        (format!("lock generation {} was given before its turn", last.0), Flaw::LockGeneration(last.1))
+    report.check_repairable(last.0 <= given, || {
+        (format!("lock generation {} is ahead of its counter", last.0), Flaw::LockGeneration(last.1))
     });
     Ok(())
 }

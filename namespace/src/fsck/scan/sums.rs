@@ -1,4 +1,4 @@
-//! Checks the usage that is recorded for directories and users, and the place records that it is counted by.
+//! Checks the recorded usage of directories and users, and the back links by which it is counted.
 //!
 //! A directory's sum is compared with its own entries and the recorded sums of its subdirectories. If that holds for
 //! every directory, every sum is right.
@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::store::records::{Inode, Owned, Tree};
 use crate::store::{Read, keys};
 
-/// The sums so far, and what was wrong with the finished ones.
+/// The running sums, and the problems of the finished ones.
 #[derive(Default)]
 pub(super) struct Sums {
     /// The directory whose entries are being added.
@@ -40,20 +40,20 @@ fn recorded(state: &dyn Read, dir: Ino) -> Result<Usage, Error> {
 }
 
 impl Sums {
-    fn wrong(&mut self, problem: String) {
+    fn add_problem(&mut self, problem: String) {
         if self.problems.len() < CHECK_PROBLEMS {
             self.problems.insert(problem);
         }
     }
 
-    /// The place records of an inode are not its names.
-    pub fn misplaced(&mut self, ino: Ino) {
-        self.wrong(format!("inode {ino}: where its names are is not known"));
+    /// Reports that the back links of an inode do not match its names.
+    pub fn wrong_back_links(&mut self, ino: Ino) {
+        self.add_problem(format!("inode {ino}: its back links do not match its names"));
     }
 
-    /// The record of a directory's usage is wrong, missing or superfluous.
+    /// Reports that a directory's usage record is wrong, missing or superfluous.
     pub fn miscounted(&mut self, dir: Ino) {
-        self.wrong(format!("directory {dir}: what is in it in all is counted wrong"));
+        self.add_problem(format!("directory {dir}: its recorded usage is wrong"));
     }
 
     /// Adds an entry, in the order of the directories. An inode counts only under its newest name.
@@ -76,7 +76,7 @@ impl Sums {
         Ok(())
     }
 
-    /// The last entry of a directory has been added.
+    /// Compares the sum of the current directory, whose last entry has been added.
     pub fn end_directory(&mut self, state: &dyn Read) -> Result<(), Error> {
         if let Some((dir, sum)) = self.directory.take()
             && recorded(state, dir)? != sum
@@ -107,10 +107,10 @@ impl Sums {
             Ok(())
         })?;
         let users = wrong.into_iter().chain(self.users.into_keys());
-        let users = users.map(|uid| format!("user {uid}: what he has in all is counted wrong"));
+        let users = users.map(|uid| format!("user {uid}: the recorded usage is wrong"));
         for problem in self.problems.into_iter().chain(users) {
-            report.wrong(problem);
-            report.flaw(Flaw::Usage);
+            report.add_problem(problem);
+            report.add_inconsistency(Flaw::Usage);
         }
         Ok(())
     }

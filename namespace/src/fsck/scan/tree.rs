@@ -12,15 +12,15 @@ use crate::error::Error;
 use crate::store::keys;
 use crate::store::records::{Entry, Inode, Place};
 
-/// The most directories of which it is remembered whether they lead to the root.
-const REMEMBERED: usize = 1 << 18;
+/// The most directories in the cache of [`Climber`].
+const MAX_CACHED: usize = 1 << 18;
 
 /// Whether a directory has more names than it may.
 pub(super) fn has_extra_names(ino: Ino, inode: &Inode, names: &[Named]) -> bool {
     inode.kind == FileKind::Directory && names.len() > usize::from(ino != Ino::ROOT)
 }
 
-/// Follows directories upwards.
+/// Follows directories upwards, and caches whether they lead to the root.
 pub(super) struct Climber<'a> {
     names: &'a Names<'a>,
     leads_to_root: HashMap<Ino, bool>,
@@ -31,9 +31,9 @@ impl<'a> Climber<'a> {
         Climber { names, leads_to_root: HashMap::new() }
     }
 
-    /// Reports a directory that does not lead to the root, and the ring that it leads to instead.
+    /// Reports a directory that does not lead to the root, and the cycle that it leads to instead.
     pub fn check_reached(&mut self, ino: Ino, report: &mut Report) -> Result<(), Error> {
-        if self.leads_to_root.len() > REMEMBERED {
+        if self.leads_to_root.len() > MAX_CACHED {
             self.leads_to_root.clear();
         }
         let (mut path, mut on_path, mut at) = (Vec::new(), HashSet::new(), ino);
@@ -43,27 +43,27 @@ impl<'a> Climber<'a> {
             }
             if !on_path.insert(at) {
                 let first = path.iter().copied().skip_while(|ino| *ino != at).min().unwrap_or(at);
-                self.open_ring(first, report)?;
+                self.break_cycle(first, report)?;
                 break false;
             }
             path.push(at);
             match inode(self.names.state, at)? {
                 Found::Record(_) => at = named_in(&self.names.of(at)?),
-                // What is above an unreadable directory is not known.
+                // The ancestors of an unreadable directory are unknown, so it is not reported.
                 found => break found.exists(),
             }
         };
         self.leads_to_root.extend(path.into_iter().map(|at| (at, is_reached)));
-        report.must(is_reached, || format!("directory {ino} cannot be reached from the root"));
+        report.check(is_reached, || format!("directory {ino} cannot be reached from the root"));
         Ok(())
     }
 
-    fn open_ring(&self, ino: Ino, report: &mut Report) -> Result<(), Error> {
+    fn break_cycle(&self, ino: Ino, report: &mut Report) -> Result<(), Error> {
         let names = self.names.of(ino)?;
         let has_extra =
             inode(self.names.state, ino)?.readable().is_some_and(|dir| has_extra_names(ino, &dir, &names));
-        if let Some(name) = names.into_iter().next().filter(|_| !self.names.is_blind && !has_extra) {
-            report.flaw(Flaw::Loop { ino, name });
+        if let Some(name) = names.into_iter().next().filter(|_| !self.names.is_incomplete && !has_extra) {
+            report.add_inconsistency(Flaw::Loop { ino, name });
         }
         Ok(())
     }
@@ -78,7 +78,7 @@ impl<'a> Climber<'a> {
     ) -> Result<(), Error> {
         let keep = if ino == Ino::ROOT { None } else { self.best_name(ino, dir, names)? };
         for name in names.iter().filter(|name| Some(*name) != keep) {
-            report.flaw(Flaw::Extra { ino, name: name.clone(), keep: keep.cloned() });
+            report.add_inconsistency(Flaw::Extra { ino, name: name.clone(), keep: keep.cloned() });
         }
         Ok(())
     }

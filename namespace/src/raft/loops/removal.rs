@@ -1,8 +1,8 @@
-//! Whether the others have taken this member out of the namespace. It may have been away then, and the log tells it nothing: who is no
-//! member gets no entries, not even the one that says so.
+//! Detects that this server was removed from the namespace. Its log may not show that: it may have been down, and a
+//! removed server receives no entries, not even the one that removes it.
 //!
-//! 1. It is believed only of a member that leads, as a majority has just confirmed to it, and counts this one no more
-//!    (`who_was_removed_hears_of_it`). Whoever leads knows all that was decided before, also that this one was counted.
+//! 1. The server believes only a leader that a quorum has just confirmed and that no longer lists it
+//!    (`who_was_removed_hears_of_it`). A leader has every committed entry, including the one that added this server.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -18,19 +18,20 @@ use wire::net::{Endpoint, Net};
 use crate::config::MemberId;
 use crate::raft::Servers;
 
-/// Pause between two looks.
+/// The pause between two polls.
 const PAUSE: Duration = Duration::from_secs(3);
-/// Longest wait for an answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(2);
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns when it is so. Who leads, or never was a member, is not to ask; one that led and hears no majority is.
+/// Returns when this server has been removed. A server that never joined has no peers to poll, and a leader polls only
+/// while it is partitioned.
 pub async fn wait(servers: &Servers) {
     let Some(raft) = &servers.raft else { return pending().await };
     loop {
-        let others = raft.members().into_iter().filter(|member| member.id != raft.id());
+        let others = raft.members().into_iter().filter(|server| server.id != raft.id());
         let leads = *servers.ctx.leading.borrow() && raft.cut_off().is_none();
         if !leads
-            && is_removed(&servers.ctx.net, raft.id(), others.map(|member| member.endpoint).collect()).await
+            && is_removed(&servers.ctx.net, raft.id(), others.map(|server| server.endpoint).collect()).await
         {
             return;
         }
@@ -39,16 +40,16 @@ pub async fn wait(servers: &Servers) {
 }
 
 async fn is_removed(net: &Net, own: MemberId, others: Vec<Endpoint>) -> bool {
-    let first = members_by(net, &others).await;
-    let leaders = first.iter().flat_map(|(_, told)| told).filter(|member| member.leads);
+    let first = server_lists(net, &others).await;
+    let leaders = first.iter().flat_map(|(_, listed)| listed).filter(|server| server.leads);
     let more: Vec<Endpoint> =
         leaders.map(|leader| leader.endpoint).filter(|leader| !others.contains(leader)).collect();
-    let second = members_by(net, &more).await;
-    for (by, told) in first.into_iter().chain(second) {
-        let leads = told.iter().any(|member| member.leads && member.endpoint == by);
-        // What it knows may be old: it asks the others before it answers this.
+    let second = server_lists(net, &more).await;
+    for (by, listed) in first.into_iter().chain(second) {
+        let leads = listed.iter().any(|server| server.leads && server.endpoint == by);
+        // The list may be stale. A status request passes a read barrier first.
         if leads
-            && lacks(&told, own)
+            && lacks(&listed, own)
             && let Some(ClusterReply::Status(status)) = ask(net, by, ClusterRequest::Status).await
             && lacks(&status.members, own)
         {
@@ -58,29 +59,29 @@ async fn is_removed(net: &Net, own: MemberId, others: Vec<Endpoint>) -> bool {
     false
 }
 
-fn lacks(members: &[MemberInfo], own: MemberId) -> bool {
-    !members.iter().any(|member| member.id == own)
+fn lacks(listed: &[MemberInfo], own: MemberId) -> bool {
+    !listed.iter().any(|server| server.id == own)
 }
 
-/// Who the members are, by each of those that answer.
-async fn members_by(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<MemberInfo>)> {
+/// The list of servers according to each of `asked` that replies.
+async fn server_lists(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<MemberInfo>)> {
     let mut calls = JoinSet::new();
     let mut once = BTreeSet::new();
     for by in asked.iter().copied().filter(|by| once.insert(by.to_string())) {
         let net = net.clone();
         calls.spawn(async move { (by, ask(&net, by, ClusterRequest::Members).await) });
     }
-    let told = |(by, reply)| match reply {
-        Some(ClusterReply::Members(members)) => Some((by, members)),
+    let list_of = |(by, reply)| match reply {
+        Some(ClusterReply::Members(listed)) => Some((by, listed)),
         _ => None,
     };
-    calls.join_all().await.into_iter().filter_map(told).collect()
+    calls.join_all().await.into_iter().filter_map(list_of).collect()
 }
 
 async fn ask(net: &Net, to: Endpoint, request: ClusterRequest) -> Option<ClusterReply> {
     let request = MetaRequest::Cluster(request);
     let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-    let deadline = Instant::now() + ANSWER_WAIT;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     match net.request::<MetaProtocol>(&to, &call, Bytes::new(), deadline).await {
         Ok((MetaReply::Cluster(reply), _)) => Some(reply),
         _ => None,

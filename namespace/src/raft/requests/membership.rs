@@ -1,4 +1,4 @@
-//! Who the members of the namespace are: told, and changed while it serves.
+//! Serves changes of the membership, leadership transfers, and the RPCs of other servers.
 
 use std::time::Duration;
 
@@ -12,35 +12,35 @@ use crate::config::MemberId;
 use crate::raft::Servers;
 use crate::raft::raft_log::MemberError;
 
-/// Longer than handing over takes, also where it seems to have failed.
-const HAND_OVER: Duration = Duration::from_secs(20);
+/// Longer than a leadership transfer can take, even one that appears to have failed.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Servers {
-    /// Takes a member in.
+    /// Adds a server.
     pub(crate) async fn add_member(&self, id: MemberId, endpoint: Endpoint) -> Result<ClusterReply, Status> {
         let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
-        told("add", id, raft.add(id, endpoint).await)
+        reply("add", id, raft.add(id, endpoint).await)
     }
 
-    /// Takes a member out.
+    /// Removes a server.
     pub(crate) async fn remove_member(&self, id: MemberId) -> Result<ClusterReply, Status> {
         let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
-        told("remove", id, raft.remove(id).await)
+        reply("remove", id, raft.remove(id).await)
     }
 
-    /// Has a member lead.
+    /// Transfers the leadership to a server.
     pub(crate) async fn have_lead(&self, id: MemberId) -> Result<ClusterReply, Status> {
         let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
-        if raft.members().iter().any(|member| member.id == id && member.leads) {
-            return told("lead", id, Ok(()));
+        if raft.members().iter().any(|server| server.id == id && server.leads) {
+            return reply("lead", id, Ok(()));
         }
-        // The next one relies on it that leases of this one are over.
-        self.coherence.read_leases().pause(Instant::now() + HAND_OVER);
+        // The next leader relies on this one's read leases having expired.
+        self.coherence.read_leases().pause(Instant::now() + TRANSFER_TIMEOUT);
         sleep(LEASE_COUNTED).await;
-        told("lead", id, raft.hand_over(id).await)
+        reply("lead", id, raft.hand_over(id).await)
     }
 
-    /// A call of another member.
+    /// Serves an RPC of another server.
     pub(crate) async fn peer(&self, role: Role, payload: &[u8]) -> Result<Bytes, Status> {
         match &self.raft {
             Some(raft) if role == Role::Namespace => raft.peer(payload).await,
@@ -49,20 +49,20 @@ impl Servers {
     }
 }
 
-fn told(order: &str, id: MemberId, done: Result<(), MemberError>) -> Result<ClusterReply, Status> {
+fn reply(change: &str, id: MemberId, done: Result<(), MemberError>) -> Result<ClusterReply, Status> {
     match done {
         Ok(()) => {
-            tracing::info!(order, member = format!("{id:016x}"), "an order about a member was carried out");
+            tracing::info!(change, server = format!("{id:016x}"), "changed the namespace's servers");
             Ok(ClusterReply::Done)
         }
         Err(MemberError::Status(status)) => Err(status),
-        Err(MemberError::Refused(why)) => Ok(ClusterReply::MemberRefused(why)),
+        Err(MemberError::Refused(reason)) => Ok(ClusterReply::MemberRefused(reason)),
         Err(MemberError::Failed(error)) => {
             tracing::warn!(
-                order,
-                member = format!("{id:016x}"),
+                change,
+                server = format!("{id:016x}"),
                 error,
-                "an order about a member was not carried out"
+                "could not change the namespace's servers"
             );
             Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut))
         }

@@ -1,8 +1,8 @@
-//! What only looks, answered by a member that hears no others: by what it has.
+//! Stale reads, which a partitioned server serves from its own state.
 //!
-//! 1. Only who asks for it is answered so, and only while the member hears neither a majority nor who leads
-//!    (`who_is_cut_off_tells_what_it_has_to_who_asks_for_that`). So a member that is cut off from the others draws nobody to itself.
-//! 2. Nothing comes of it: no session, no lease, no lock, no entry of the log.
+//! 1. A server serves a stale read only if the client asks for one, and only while it has no contact with a quorum
+//!    (`who_is_cut_off_tells_what_it_has_to_who_asks_for_that`). A partitioned server therefore attracts no clients.
+//! 2. A stale read creates no session, lease, lock or log entry.
 
 use wire::id::MapEpoch;
 use wire::meta::{ClusterReply, FsReply, FsRequest};
@@ -11,34 +11,34 @@ use wire::status::Status;
 use crate::raft::Servers;
 
 impl Servers {
-    /// Whether this member hears others; one that is alone needs none.
+    /// Reports whether this server is partitioned, and how far its state goes. A single server is never partitioned.
     pub(crate) fn hears(&self, known: MapEpoch) -> ClusterReply {
         let cut_off = self.raft.as_ref().and_then(|raft| raft.cut_off());
         let has = self.raft.as_ref().and_then(|raft| raft.knows_upto());
         let map = self.ctx.map();
-        // One that was away while others went on has nothing worth reading.
+        // A state that is older than the client's map is not worth reading.
         let has = has.filter(|_| map.epoch >= known);
         let news = (cut_off.is_some() && map.epoch > known).then(|| Box::new(map.as_ref().clone()));
         ClusterReply::Hears { cut_off, has, map: news }
     }
 
-    /// Answers by what this member has.
+    /// Serves a read from this server's own state.
     ///
     /// # Errors
-    /// [`Status::NotLeader`] if it is not cut off; or what the state says.
+    /// [`Status::NotLeader`] if the server is not partitioned, or the error of the read itself.
     pub(crate) fn look_back(&self, request: &FsRequest) -> Result<FsReply, Status> {
         if !request.looks_back() {
             return Err(Status::Malformed);
         }
-        self.is_cut_off()?;
+        self.check_partitioned()?;
         self.ctx.metrics.read();
         let reply = self.coherence.by_state(request);
-        // Who leads by now may have answered something newer before this was read.
-        self.is_cut_off()?;
+        // If contact has returned meanwhile, a leader may have acknowledged newer changes before the read.
+        self.check_partitioned()?;
         reply
     }
 
-    fn is_cut_off(&self) -> Result<(), Status> {
+    fn check_partitioned(&self) -> Result<(), Status> {
         if self.ctx.is_behind() {
             return Err(Status::NamespaceBehind);
         }
