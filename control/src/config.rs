@@ -14,7 +14,7 @@ pub(crate) const INTAKE_MAX: usize = 1_000;
 pub(crate) const REJECTED_MAX: usize = 200;
 /// Journal records after which a new snapshot is published (or a quarter of the queue, if that is more).
 pub(crate) const SNAPSHOT_EVERY: u64 = 1_000;
-/// A claimed number without a submission is given up after this, in seconds.
+/// A claimed number without a submission expires after this many seconds.
 pub(crate) const CLAIM_AGE_MAX_S: u64 = 3_600;
 /// An unfinished file of a user in `incoming` is removed after this, in seconds.
 pub(crate) const UNFINISHED_AGE_MAX_S: u64 = 86_400;

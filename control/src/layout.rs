@@ -6,7 +6,7 @@
 //! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `plan::config::settings`
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
-//! master/active            who that is; replaced by rename every few seconds
+//! master/active            the identity of the active master; replaced by rename every few seconds
 //! master/processes/        HOST.PID: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
 //! master/settings.accepted the last valid version of the other five
@@ -22,10 +22,10 @@
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::messages`
 //! streams/                 1777: see `ha::stream`
 //! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
-//! jobs/ids/                1777: one empty file a claimed job number, owned by who claimed it
+//! jobs/ids/                1777: one empty file for each claimed job number, owned by the submitter
 //! jobs/first-id            numbers below this are used up
 //! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, renamed in by users
-//! jobs/rejected/           what the master found in incoming and won't have
+//! jobs/rejected/           the incoming files that the master has rejected
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
 //! jobs/spool/ID            the submission of an accepted job, until it is accounted for

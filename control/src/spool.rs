@@ -1,4 +1,4 @@
-//! The agent's local spool: what it accepted and how it ended. Not on the mount.
+//! The agent's spool on a local disk: the runs that it has accepted, and how they ended.
 //!
 //! ```text
 //! cluster              id of the cluster it belongs to
@@ -11,8 +11,8 @@
 //! runs/RUN/evict       the run is to save its state and end
 //! runs/RUN/suspend     the run is to be stopped while this exists
 //! runs/RUN/started     durable before the job is started
-//! runs/RUN/exit        how it ended, durable before anybody is told
-//! runs/RUN/log         what the supervisor had to say
+//! runs/RUN/exit        how it ended; durable before the end is reported
+//! runs/RUN/log         the shepherd's log
 //! ```
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -62,8 +62,8 @@ pub(crate) struct Work {
     pub queue: QueueView,
     pub host: String,
     pub root: String,
-    /// The cluster's id, by which its places on this host are told from another cluster's. Empty in
-    /// what releases before it was there have written.
+    /// The cluster's id, which separates its paths on this host from another cluster's. Empty in files of releases that
+    /// lacked this field.
     #[serde(default)]
     pub cluster: String,
     /// See [`Assignment::rerun`](queue::message::Assignment::rerun).
@@ -154,7 +154,7 @@ impl Drop for SpoolLock {
     }
 }
 
-/// Takes a lock or says who has it.
+/// Takes a lock, or fails with an error that names `holder`.
 fn lock_or_held(file: &File, path: &Path, holder: &str) -> Result<()> {
     match file.try_lock() {
         Ok(()) => Ok(()),

@@ -83,7 +83,7 @@ pub fn add_hosts(root: &Path, hosts: u32) -> Result<()> {
     Ok(())
 }
 
-/// Like [`fill`], and then starts the jobs for which the hosts of [`add_hosts`] have room.
+/// Like [`fill`], and then starts the jobs that fit on the hosts of [`add_hosts`].
 ///
 /// # Errors
 /// See [`fill`].

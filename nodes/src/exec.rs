@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! commands/ID/request        the action and the hosts; the sender locks it while it waits
-//! commands/ID/HOST.claim     made exclusively: by the daemon to begin, or by the sender to give up
+//! commands/ID/HOST.claim     created exclusively: by the daemon to begin, or by the sender to cancel
 //! commands/ID/HOST.answer    how it ended
 //! ```
 //!

@@ -57,7 +57,7 @@ fn is_disabled(state: &Queue, queue: &str, host: &str) -> bool {
     state.switches.get(queue).is_some_and(|all| all.of(host).disabled == Some(true))
 }
 
-/// The queues that nobody has disabled on each of the hosts.
+/// The queues that are enabled on each of the hosts.
 ///
 /// # Errors
 /// The control directory cannot be read.

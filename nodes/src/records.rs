@@ -52,7 +52,7 @@ pub fn toml_names(dir: &Path) -> Result<Vec<String>> {
     Ok(names(dir)?.iter().filter_map(|name| Some(name.strip_suffix(".toml")?.to_owned())).collect())
 }
 
-/// The key `version` of a stored file. A file that somebody has typed can leave it out.
+/// The key `version` of a stored file. A hand-written file may omit it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Version;
@@ -107,13 +107,13 @@ fn was_granted(outcome: Result<(), TryLockError>, path: &Path) -> Result<bool> {
     }
 }
 
-/// Takes a lock, unless somebody has it.
+/// Takes a lock. `None` if it is held already.
 pub fn try_lock(path: &Path) -> Result<Option<File>> {
     let file = open_lock(path)?;
     Ok(was_granted(file.try_lock(), path)?.then_some(file))
 }
 
-/// Whether somebody has the lock. Two callers of this do not disturb each other.
+/// Whether the lock is held. Two callers of this do not disturb each other.
 pub fn is_locked(path: &Path) -> Result<bool> {
     match optional(File::open(path)).with_context(|| format!("cannot open {}", path.display()))? {
         Some(file) => Ok(!was_granted(file.try_lock_shared(), path)?),

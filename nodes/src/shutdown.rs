@@ -119,7 +119,7 @@ impl Plan {
         power_off(site, &self.disk_servers, &[], tell)
     }
 
-    /// Carries the plan out, and tells each step. With `now`, it does not wait for jobs and VMs.
+    /// Carries the plan out, and reports each step. With `now`, it does not wait for jobs and VMs.
     ///
     /// # Errors
     /// A machine has not obeyed. The steps after it are not begun.
@@ -158,7 +158,7 @@ fn wait_until_idle(site: &Site, stop: &Stop, tell: &mut dyn FnMut(&str)) -> Resu
     }
 }
 
-/// Tells which nodes have obeyed, also if others have not.
+/// Reports the nodes that have obeyed, even if others have not.
 fn power_off(site: &Site, nodes: &[Node], after: &[SocketAddr], tell: &mut dyn FnMut(&str)) -> Result<()> {
     let when = if after.is_empty() { "" } else { " after the disk servers" };
     for (hosts, outcome) in

@@ -124,7 +124,7 @@ impl Site {
         self.nodes().join("commands")
     }
 
-    /// Waits until nobody else changes nodes, groups or accounts.
+    /// Waits until no other process changes nodes, groups or accounts.
     pub(crate) fn lock_for_change(&self) -> Result<File> {
         records::lock(&self.nodes().join("locks/change"))
     }

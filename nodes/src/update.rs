@@ -90,7 +90,7 @@ struct Update<'a> {
     rebooting: Vec<(Unit, Instant)>,
     /// Whether servers have rebooted since the filesystem was last seen healthy.
     is_recovering: bool,
-    /// The last reason for waiting that was told.
+    /// The last reason for waiting that was reported.
     reason: String,
 }
 
@@ -225,7 +225,7 @@ impl Update<'_> {
     }
 }
 
-/// Updates some nodes, and tells each step. Nodes that were not rebooted get their jobs again, however it ends.
+/// Updates some nodes, and reports each step. Nodes that were not rebooted get their jobs again, however it ends.
 ///
 /// # Errors
 /// A node has not come back with its image, or `stop` was set. Running it again goes on with the remaining nodes.

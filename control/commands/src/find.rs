@@ -1,4 +1,4 @@
-//! Where the control directory is.
+//! Finds the control directory.
 
 use std::path::{Path, PathBuf};
 

@@ -1,17 +1,18 @@
-//! The commands users type. Each is a `main` that takes the arguments behind the command's name and gives the exit code.
+//! The scheduler's commands. Each is a `main` that takes the arguments after the command's name and returns the exit code.
 //!
-//! They find the control directory by the variable `BRICKYARD_ROOT` (a mount point or the directory itself), or else by looking for
-//! a mounted Brickyard filesystem: the one the working directory is in, or the one mounted last. They ask no server: handing in is a rename into `jobs/incoming`, asking is reading the
-//! snapshot and the journal's tail.
+//! A command finds the control directory through `BRICKYARD_ROOT`, which names a mount point or the directory itself.
+//! Without that variable it uses the Brickyard mount of the working directory, or else the one mounted last. It contacts
+//! no server: a submission is a rename into `jobs/incoming`, and a query reads the snapshot and the journal's tail.
 //!
-//! What they say is what Grid Engine's say, since scripts read it, and so are their exit codes:
+//! Scripts parse the output and the exit codes, so both follow Grid Engine:
 //!
-//! 1. Whatever is refused gives exit code 1, also a command line that isn't understood: `qsub -sync y` has all others for what
-//!    the job says. Only a user with too many jobs gets 25, and `qstat -j` gives 2 if it cannot read the cluster. `wrong_input_is_refused_in_one_clear_line`
-//! 2. A command that does nothing says why in one line on standard error, which begins with its name; only where a job isn't
-//!    taken as it is asked for, these are Grid Engine's two lines, "Unable to run job: ..." and "Exiting.".
-//! 3. What is done about a job or isn't (there is none of this number, it is somebody else's) is the command's answer, on
-//!    standard output, one line a job: the others are done all the same. `answers_about_single_jobs_are_grid_engines`
+//! 1. Every error gives exit code 1, including a usage error, because `qsub -sync y` passes on the job's own code. There
+//!    are two exceptions: 25 for a user with too many jobs, and 2 if `qstat -j` cannot read the cluster
+//!    (`wrong_input_is_refused_in_one_clear_line`).
+//! 2. A command that fails prints one line on standard error, which begins with its name. A rejected job gets Grid
+//!    Engine's two lines instead: "Unable to run job: ..." and "Exiting.".
+//! 3. The result for each job is one line on standard output, even if the job does not exist or belongs to another user.
+//!    The command still handles the other jobs (`answers_about_single_jobs_are_grid_engines`).
 
 mod find;
 mod job_command;
@@ -72,7 +73,7 @@ const UNABLE: &str = "Unable to run job: ";
 /// Why a command ends with an exit code that isn't 0.
 #[derive(Debug)]
 pub struct Failure {
-    /// What to tell, one clear line (Grid Engine's own messages may have two); empty when all was told.
+    /// The message: one line, or two for Grid Engine's own. Empty if everything has been printed already.
     pub text: String,
     /// The exit code.
     pub code: u8,
@@ -96,7 +97,7 @@ impl From<Error> for Failure {
 
 impl From<std::io::Error> for Failure {
     fn from(e: std::io::Error) -> Self {
-        // The reader of our output went away, as `head` does: nothing to tell anybody.
+        // The reader has closed the pipe, as `head` does. That needs no message.
         if e.kind() == std::io::ErrorKind::BrokenPipe {
             return Failure::silent(0);
         }
@@ -110,7 +111,7 @@ pub(crate) fn finish(name: &str, result: std::result::Result<(), Failure>) -> Ex
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.text.is_empty() {
-                // Nowhere to tell it if stderr is closed: the exit code still says it.
+                // If standard error is closed, the exit code still reports the failure.
                 let _told = if failure.text.starts_with(UNABLE) {
                     writeln!(std::io::stderr(), "{}.\nExiting.", failure.text)
                 } else {
@@ -125,8 +126,8 @@ pub(crate) fn finish(name: &str, result: std::result::Result<(), Failure>) -> Ex
 /// Where a command's answer goes.
 pub(crate) type Output = BufWriter<StdoutLock<'static>>;
 
-/// What the commands that show or change jobs have in common: arguments as text, `--help`, and an answer that is
-/// written out whatever becomes of `body`.
+/// Runs a command that shows or changes jobs: converts the arguments to text, handles `--help`, and writes the
+/// output even if `body` fails.
 pub(crate) fn run(
     name: &str,
     args: Vec<OsString>,
@@ -177,7 +178,7 @@ pub fn control_directory() -> Result<std::path::PathBuf> {
 
 /// Says something on standard error that does not stop the command.
 pub(crate) fn warn(text: &str) {
-    // Whoever has closed it wants no warnings.
+    // A closed standard error is no reason to fail.
     let _told = writeln!(std::io::stderr(), "warning: {text}");
 }
 

@@ -103,7 +103,7 @@ fn qsub(args: Vec<OsString>) -> Result<(), Failure> {
     if !submitter.validate(&spec, &options)? {
         return Ok(());
     }
-    // From here on ^C must not leave a job behind that nobody knows of.
+    // From here on, Ctrl-C must not leave a job behind without the user's knowledge.
     let signals = (options.sync == Some(true)).then(wait::interrupts).transpose()?;
     submitter.submit(&mut spec, &script)?;
     let mut start = wait::Start::new(&submitter.layout, spec.id, true);

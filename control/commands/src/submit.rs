@@ -29,9 +29,9 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::options::{Options, Validation};
 use crate::{Failure, UNABLE, find, request, view, warn};
 
-/// A claimed number older than this is not used any more: the master gives it up after an hour.
+/// A claimed number older than this is not used, because the master abandons a claim after an hour.
 const CLAIM_USE_MAX_S: i64 = 600;
-/// Job numbers tried when the machine stalls between claiming and handing in, or somebody sits on the name.
+/// The most job numbers to try. An attempt fails if the host stalls after the claim, or if the file name is taken.
 const CLAIMS_MAX: u32 = 100;
 /// Grid Engine's exit code for a user who has too many jobs.
 const TOO_MANY_JOBS: u8 = 25;
@@ -43,7 +43,7 @@ pub(crate) fn unable(reason: impl std::fmt::Display) -> Failure {
     Failure::new(format!("{UNABLE}{reason}"))
 }
 
-/// Who submits, from where, and to which cluster.
+/// The submitting user, the origin of the submission, and the cluster.
 #[derive(Debug)]
 pub(crate) struct Submitter {
     pub layout: Layout,
@@ -240,7 +240,7 @@ fn store(
             })
         };
         match disk.publish_with(&incoming, &name, &bytes, 0o600, sync) {
-            // Somebody sits on the name: it isn't worth a number, there are others.
+            // Another file has this name. Try the next number.
             Err(Error::Io { act: "rename", why, .. }) if sat_upon(&why) => continue,
             other => other?,
         }

@@ -33,7 +33,7 @@ pub(crate) fn delete(layout: &Layout, job: JobId) -> Result<(), Failure> {
 pub(crate) struct Start<'a> {
     layout: &'a Layout,
     job: JobId,
-    /// With `-now y`: when the job is given up.
+    /// With `-now y`: the time by which the job must have started.
     deadline: Option<Instant>,
     follower: recover::Follower,
 }
@@ -88,7 +88,7 @@ pub(crate) fn interrupts() -> Result<SignalFd, Failure> {
     Ok(files::Interrupts::catch()?.into_signal_fd())
 }
 
-/// Tells of tasks that wait in error state for somebody to look into them, once each time one gets there.
+/// Reports a task once each time that it enters the error state.
 #[derive(Debug, Default)]
 struct ErrorNews {
     /// Tasks in error state by the number of the run that failed.
@@ -150,7 +150,7 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Resu
         if let Ok(found) = follower.catch_up(layout) {
             let finished = found.queue.finished.iter().find(|f| f.new.id == spec.id);
             if let Some(finished) = finished {
-                // Whoever waited may ask `qacct` next. Its line comes a moment later, unless the master has died or somebody cuts the file.
+                // The caller may run `qacct` next. The job's line follows shortly, unless the master has died or the file is truncated.
                 let mut lines = found.ledgers.iter().filter(|(job, _)| *job == spec.id);
                 let is_late = ended.get_or_insert_with(Instant::now).elapsed() >= LINE_WAIT;
                 if is_late || lines.all(|(_, line)| ledger::is_written(layout, line).unwrap_or(false)) {
@@ -159,7 +159,7 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Resu
             }
             if let Some(job) = found.queue.jobs.get(&spec.id) {
                 for line in news.lines(job) {
-                    // Whoever closed it wants no news; the waiting is for the exit code.
+                    // If standard error is closed, keep waiting for the exit code.
                     let _told = writeln!(std::io::stderr(), "qsub: {line}");
                 }
             }
@@ -169,7 +169,7 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Resu
             if !pending {
                 vanished += 1;
             }
-            // Two looks: between reading the queue and looking into incoming the master may have taken it in.
+            // One miss proves nothing: the master may accept the job between the reads of the queue and of `incoming`.
             if vanished > 2 {
                 return from_accounting(layout, spec);
             }
@@ -267,7 +267,7 @@ mod tests {
         key
     }
 
-    /// Each time a task gets into error state it is told once, with the commands that end that.
+    /// Each entry into the error state is reported once, with the commands that resolve it.
     #[test]
     fn an_error_state_is_told_once_each_time() {
         let mut bench = Bench::with_hosts(&[], &[("n", 1)]);
@@ -289,7 +289,7 @@ mod tests {
         let said = news.lines(&bench.queue.jobs[&job]);
         assert_eq!(said.len(), 1, "{said:?}");
         assert!(said[0].starts_with("tasks 2-3:1 of job 7 are in error state"), "{said:?}");
-        // Cleared and failed again, though nobody looked in between.
+        // The task is cleared and fails again between two polls.
         bench.command(0, &Command::Clear { job, tasks: None }).unwrap();
         assert_eq!(run_one(&mut bench, 100).run, 2);
         let said = news.lines(&bench.queue.jobs[&job]);

@@ -1,7 +1,7 @@
 //! The HTTP server of the dashboard and of every role's `/metrics`.
 //!
-//! 1. Slow or idle clients hold up nobody: each has its own task, and the oldest connection makes room for a new one
-//!    (`idle_connections_make_room`).
+//! 1. Slow or idle clients block no other client: each has its own task, and at the limit a new connection replaces the
+//!    oldest (`idle_connections_make_room`).
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

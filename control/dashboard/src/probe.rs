@@ -1,4 +1,4 @@
-//! A thread that reads one thing again and again. Its readers never wait for it.
+//! A thread that polls one source. Readers of the result never wait for it.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! `alerts.toml`: what counts as a problem, and who hears of it.
+//! `alerts.toml`: the alert rules and their recipients.
 
 use std::collections::BTreeMap;
 use std::path::Path;

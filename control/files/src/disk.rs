@@ -1,10 +1,9 @@
-//! The few acts on the disk by which master and agent change anything, and a switch that makes any of
-//! them the last one before a crash.
+//! The file operations through which master and agent make all changes. A test can inject a crash at any of them.
 //!
-//! 1. A published file is complete before its name appears, and on stable storage unless its writer makes it again after
-//!    a crash anyway. `publishing_replaces_in_one_step_and_leaves_nothing_else`
-//! 2. Reading a file somebody else may have put there never follows a symbolic link, never blocks on a fifo and
-//!    never takes more than the named maximum into memory. `hostile_files_are_refused`
+//! 1. A published file is complete before its name appears. It is also durable, unless its writer recreates it after
+//!    a crash (`publishing_replaces_in_one_step_and_leaves_nothing_else`).
+//! 2. A read of an untrusted file follows no symbolic link, never blocks on a FIFO and has a size limit
+//!    (`hostile_files_are_refused`).
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{Read, Write};
@@ -17,7 +16,7 @@ use rustix::fs::OFlags;
 
 use crate::{At, Error, Result, shown};
 
-/// Start of every name that isn't finished; nobody but its maker looks at such a file.
+/// The prefix of temporary names. Only the creator of such a file reads it.
 pub const UNFINISHED: &str = ".tmp.";
 
 static SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -65,7 +64,7 @@ impl Disk {
         self.publish_with(dir, name, bytes, mode, File::sync_all)
     }
 
-    /// As [`Disk::publish`] without the fsync: for what its writer makes again after a crash, and whose reader can tell damage.
+    /// [`Disk::publish`] without the fsync, for a file that its writer recreates after a crash and whose reader detects damage.
     pub fn publish_unsynced(&self, dir: &Path, name: &str, bytes: &[u8], mode: u32) -> Result<()> {
         self.publish_with(dir, name, bytes, mode, |_| Ok(()))
     }
@@ -137,8 +136,8 @@ impl Disk {
         }
     }
 
-    /// Removes what a user may have made, whatever it is. A directory is moved into `aside`, because emptying it
-    /// takes as long as its owner likes.
+    /// Removes a user's entry of any type. A directory is moved into `aside`, because its owner controls how long it takes
+    /// to empty.
     pub fn discard(&self, path: &Path, aside: &Path) -> Result<()> {
         let moved = match self.remove(path) {
             Err(Error::Io { why, .. }) if why.kind() == std::io::ErrorKind::IsADirectory => {
@@ -190,7 +189,7 @@ pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     }
 }
 
-/// A file somebody else may have put there: its bytes and whose it is.
+/// The content and the owner of an untrusted file.
 #[derive(Debug)]
 pub struct Found {
     /// All bytes.

@@ -1,4 +1,4 @@
-//! The error type of all crates of `control`. A variant is something a caller does differently.
+//! The error type of all crates of `control`. Each variant is a case that callers handle differently.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ pub enum Error {
         act: &'static str,
         /// The file or directory it was done to.
         path: PathBuf,
-        /// The cause. It is in the message, and so not told as a cause of its own.
+        /// The cause. The message includes it, so it is not also the error's `source`.
         why: io::Error,
     },
     /// A file isn't what it should be: damaged, foreign or hostile.
@@ -36,12 +36,12 @@ pub enum Error {
         /// The latest one this release reads.
         known: u32,
     },
-    /// Somebody else holds the lock that makes an owner.
+    /// Another process holds the lock.
     #[error("{path} is locked by another process{holder}")]
     Held {
         /// The lock file.
         path: PathBuf,
-        /// Who, as far as known, with a leading blank.
+        /// A description of the holder with a leading space, or empty.
         holder: String,
     },
     /// This master has lost its lock, and the mount rejects all its changes.
@@ -140,7 +140,7 @@ impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
     }
 }
 
-/// Logs an error that a loop meets again and again only when it is new.
+/// Logs a recurring error of a loop only when it changes.
 #[derive(Debug, Default)]
 pub struct Complaint {
     last: Option<String>,

@@ -19,9 +19,9 @@ use rustix::fs::{Mode, OFlags};
 use crate::disk::{self, Disk};
 use crate::{At, Error, Result};
 
-/// Mode of directories every user may put files into and nobody may take others' out of.
+/// The mode of a directory in which all users may create files, and remove only their own.
 pub const DROP_BOX: u32 = 0o1777;
-/// Mode of the directories only master and agents write.
+/// The mode of the directories that only master and agents write.
 pub const OURS: u32 = 0o755;
 
 /// Paths below one control directory.
@@ -33,7 +33,7 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The layout below `root`; looks at nothing.
+    /// The layout below `root`. It does no I/O.
     #[must_use]
     pub fn new(root: &Path) -> Self {
         Layout { root: root.to_path_buf(), _pin: None }
@@ -149,7 +149,7 @@ pub fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str, mode: u32
     }
 }
 
-/// Creates a directory with exactly `mode`, whatever the umask. With `mend`, it also resets the mode of an existing one.
+/// Creates a directory with exactly `mode`, regardless of the umask. With `reset_mode`, an existing one gets it too.
 pub fn make(disk: &Disk, dir: &Path, mode: u32, mend: bool) -> Result<()> {
     if disk.make_dir(dir, mode)? || mend {
         // The umask may have taken bits away; a directory of another owner that is right already needs no change.

@@ -63,12 +63,12 @@ impl Stop {
     /// A token that isn't set.
     #[must_use]
     pub fn new() -> Self {
-        // Without a descriptor (table full) the flag alone still works, looked at every UNWATCHED_MAX.
+        // If the descriptor table is full, the flag alone still works: it is polled every `UNWATCHED_MAX`.
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).ok();
         Stop(Arc::new(Inner { set: AtomicBool::new(false), event }))
     }
 
-    /// Asks everybody who holds a clone to end.
+    /// Asks all holders of a clone to stop.
     pub fn set(&self) {
         self.0.set.store(true, Ordering::SeqCst);
         if let Some(event) = &self.0.event {
@@ -78,7 +78,7 @@ impl Stop {
         }
     }
 
-    /// True once somebody asked to end.
+    /// Whether a stop has been requested.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.set.load(Ordering::SeqCst)
@@ -110,7 +110,7 @@ impl Stop {
             tv_sec: i64::try_from(timeout.as_secs()).unwrap_or(i64::MAX),
             tv_nsec: timeout.subsec_nanos().into(),
         };
-        // An interrupted or failed poll only means an early look around, which is always allowed.
+        // An interrupted or failed poll is only a spurious wake-up, which callers tolerate.
         let _early_is_fine = poll(&mut fds, Some(&timeout));
     }
 }

@@ -34,7 +34,7 @@ pub fn read(path: &Path) -> Result<String> {
 
 /// The same for a file that is open.
 pub(crate) fn read_from(file: std::fs::File, path: &Path) -> Result<String> {
-    // Without room, `read_to_end` begins with many small reads.
+    // Without spare capacity, `read_to_end` begins with many small reads.
     let mut bytes = Vec::with_capacity(8 << 10);
     file.take(MESSAGE_MAX + 1).read_to_end(&mut bytes).at("read", path)?;
     if bytes.len() as u64 > MESSAGE_MAX {

@@ -1,4 +1,4 @@
-//! Who a uid is: the machine's user database through its name service, so that LDAP or NIS users count too.
+//! The host's user database, through the name service, so that it includes LDAP and NIS users.
 
 use std::ffi::CString;
 use std::os::unix::process::CommandExt;
@@ -122,7 +122,7 @@ pub fn number_of(name: &str) -> Option<u32> {
     User::from_name(name).ok().flatten().map(|user| user.uid.as_raw())
 }
 
-/// Who runs this process.
+/// The user of this process.
 pub fn me() -> Result<Person> {
     let uid = rustix::process::getuid().as_raw();
     by_uid(uid)?.ok_or_else(|| Error::Config(format!("uid {uid} has no entry in the user database")))

@@ -4,7 +4,7 @@
 //! they come from inotify, which misses those of other machines.
 //!
 //! 1. A change made after [`Watch::add`] is never missed. `a_change_before_the_wait_is_seen`
-//! 2. The caller is told to scan everything at a fixed interval, however many changes are reported in between.
+//! 2. A full scan is requested at a fixed interval, however many changes are reported in between.
 //!    `a_stream_of_changes_does_not_put_off_the_scan`
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -56,12 +56,12 @@ impl<T> Default for Changes<T> {
 }
 
 impl<T: Ord> Changes<T> {
-    /// Tells the caller to scan everything.
+    /// Requests a full scan.
     pub fn everything() -> Self {
         Changes { scan: true, names: BTreeMap::new() }
     }
 
-    /// Whether the directory with this tag has to be looked at.
+    /// Whether the directory with this tag may have changed.
     pub fn touches(&self, tag: &T) -> bool {
         self.scan || self.names.contains_key(tag)
     }
@@ -71,7 +71,7 @@ impl<T: Ord> Changes<T> {
         self.scan || self.names.get(tag).is_some_and(|names| names.iter().any(|name| matters(name)))
     }
 
-    /// The names to look at in a directory: those reported, or all of them at a scan. Some may be gone again.
+    /// The names to examine in a directory: those reported, or all of them at a full scan. Some may no longer exist.
     pub fn names_in(&self, tag: &T, dir: &Path) -> crate::Result<Vec<String>> {
         if self.scan {
             return disk::names(dir);

@@ -75,7 +75,7 @@ fn get_json<T: DeserializeOwned>(file: &File, name: &str) -> Result<Option<T>> {
     Ok(get(file, name)?.and_then(|value| serde_json::from_slice(&value).ok()))
 }
 
-/// Who holds `flock` locks on the file. `None` if the filesystem is not Brickyard.
+/// The holders of `flock` locks on the file. `None` if the filesystem is not Brickyard.
 pub(crate) fn holders(file: &File) -> Result<Option<Vec<Holder>>> {
     let lines = |value: Vec<u8>| {
         let locks = value.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice(line).ok());

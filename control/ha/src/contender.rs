@@ -26,7 +26,7 @@ struct Pulse {
     replaced: Option<u64>,
 }
 
-/// A process that wants a lock. It polls, so that it can give up or wait for several locks.
+/// A process that waits for a lock. It polls, so that it can stop waiting or wait for several locks.
 #[derive(Debug)]
 pub struct Contender {
     path: PathBuf,
@@ -81,7 +81,7 @@ impl Contender {
         Ok(self)
     }
 
-    /// A holder without a heartbeat counts as alive while somebody keeps replacing this file.
+    /// A holder without a heartbeat counts as alive while this file keeps being replaced.
     pub fn or_alive_while_replaced(self, path: PathBuf) -> Contender {
         Contender { sign_of_life: Some(path), ..self }
     }
@@ -110,13 +110,13 @@ impl Contender {
         let locked = std::mem::replace(&mut self.file, open(&self.path)?);
         let inode = |file: &File| file.metadata().map(|meta| meta.ino()).at("stat", &self.path);
         if inode(&locked)? != inode(&self.file)? {
-            // Somebody has replaced the lock file, and a lock on the old one excludes nobody.
+            // The lock file was replaced, and a lock on the old one excludes no other process.
             return Ok(None);
         }
         Held::new(locked, &self.path, terms).map(Some)
     }
 
-    /// `false` means that only a lock request can tell.
+    /// `false` means unknown: only a lock request can decide.
     fn is_held_by_a_live_holder(&mut self) -> Result<bool> {
         let (file, path) = (&self.file, &self.path);
         let holders = attributes::holders(file).at("list the locks of", path)?.unwrap_or_default();

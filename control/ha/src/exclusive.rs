@@ -73,7 +73,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<u8> {
     Ok(LOCK_LOST)
 }
 
-/// On a machine whose mount is missing, a lock in the empty mount point would exclude nobody.
+/// If the mount is missing, a lock in the empty mount point would not exclude other hosts.
 fn check_place(lock: &Path) -> Result<()> {
     let path = std::path::absolute(lock).at("find", lock)?;
     let place = if path.exists() { &path } else { path.parent().unwrap_or(&path) };

@@ -31,7 +31,7 @@ pub struct Terms {
 }
 
 impl Terms {
-    /// For a lock that nobody contends for.
+    /// For an uncontended lock.
     pub const fn without_heartbeat(reach: Reach) -> Terms {
         Terms { reach, timeout: None, progress_within: None }
     }
@@ -84,7 +84,7 @@ impl fmt::Display for Loss {
 pub struct Tenure {
     loss: OnceLock<Loss>,
     ended: Stop,
-    /// The [`uptime`] in milliseconds until which nobody else can get the lock.
+    /// The [`uptime`] in milliseconds until which no other process can get the lock.
     guaranteed_until_ms: AtomicU64,
     /// The [`uptime`] in milliseconds of the last [`Held::note_progress`].
     progress_ms: AtomicU64,

@@ -46,7 +46,7 @@ pub fn run(line: &str, variables: &[(String, String)], limit: Duration, cancel: 
     attempt().unwrap_or_else(|error| Err(format!("cannot run it: {error}")))
 }
 
-/// What the notification command is told.
+/// The event that is passed to the notification command.
 #[derive(Debug, Clone, Copy)]
 pub struct Event<'a> {
     /// `BRICKYARD_EVENT`.

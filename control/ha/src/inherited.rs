@@ -1,7 +1,7 @@
-//! What a new process must not inherit: descriptors, and signals its makers blocked or ignored.
+//! Keeps a new process from inheriting descriptors, and blocked or ignored signals.
 //!
-//! Every descriptor of this program is opened close-on-exec; one of a library that isn't would keep a dead server's lock or a dead
-//! mount's device open for as long as a job runs. So the supervisor begins by closing whatever it has beyond the standard three.
+//! This program opens every descriptor with close-on-exec, but a library may not. Such a descriptor would keep a dead
+//! server's lock or a dead mount's device open while a job runs. So a supervisor first closes all but the standard three.
 
 /// Closes all descriptors beyond stderr. Only for the very beginning of a process.
 #[allow(unsafe_code)]

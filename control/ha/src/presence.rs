@@ -83,7 +83,7 @@ pub fn sweep(dir: &Path) -> Result<()> {
 impl Presence {
     /// Creates or replaces the entry at `path`.
     pub fn enter(path: PathBuf) -> Result<Presence> {
-        // Locked before it has its name, so that nobody takes it for a dead entry or locks it first.
+        // Lock it before the rename, so that no other process takes it for a dead entry or locks it first.
         let new = path.with_file_name(format!("{}{}", disk::UNFINISHED, disk::unique()));
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(&new, flags, 0o600.into()).at("create", &new)?);

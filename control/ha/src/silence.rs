@@ -1,11 +1,11 @@
-//! Measures for how long another process has shown no sign of life.
+//! Measures how long another process has been unresponsive.
 
 use std::time::{Duration, Instant};
 
 /// The time for which an observed value has stayed the same.
 ///
 /// A long gap between two observations counts only in part. The observer may have been stopped, or the filesystem
-/// may have stalled for everybody, and then the other process could not show a sign of life either.
+/// may have stalled for all clients, and then the other process could not send a heartbeat either.
 #[derive(Debug)]
 pub struct Silence<T> {
     most_per_gap: Duration,
@@ -14,7 +14,7 @@ pub struct Silence<T> {
 }
 
 impl<T: PartialEq> Silence<T> {
-    /// For an observer that looks once every `period`.
+    /// For an observer that polls once every `period`.
     pub fn new(period: Duration) -> Self {
         Silence { most_per_gap: period + Duration::from_millis(500), last: None, silent: Duration::ZERO }
     }

@@ -27,7 +27,7 @@ pub(crate) const NAME_MAX: usize = 48;
 pub(crate) const UNITS_MAX: usize = 16;
 /// The largest magnitude. The history stores 32-bit numbers.
 const VALUE_MAX: f64 = 1e30;
-/// The entries of a directory that are looked at.
+/// The most entries that are read from one directory.
 const ENTRIES_MAX: usize = 4 * METRICS_MAX;
 const FILE_MAX: u64 = 1024;
 const KIND: sealed::Kind = sealed::Kind { name: "metric", version: 1 };

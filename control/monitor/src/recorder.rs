@@ -17,7 +17,7 @@ const BACKLOG: usize = 30;
 
 type Round = (u64, Vec<(Source, Sample)>);
 
-/// The thread ends after this is dropped. Nobody waits for it.
+/// The thread ends after this is dropped. It is not joined.
 #[derive(Debug)]
 pub struct Recorder(SyncSender<Round>);
 

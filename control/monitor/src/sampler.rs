@@ -19,7 +19,7 @@ use crate::{custom, export};
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const SECTOR_BYTES: u64 = 512;
 
-/// The thread ends after this is dropped. Nobody waits for it, because it may wait for the mount.
+/// The thread ends after this is dropped. It is not joined, because it may be blocked on the mount.
 #[derive(Debug)]
 pub struct Sampler {
     latest: Arc<Mutex<Sample>>,

@@ -81,7 +81,7 @@ pub enum Suspension {
     Threshold,
 }
 
-/// What a host is told to do with a run. Each is a file beside the assignment.
+/// The master's instruction to a host about a run. Each is a file beside the assignment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Order {
     /// Kill it.
@@ -150,7 +150,7 @@ impl QueueSwitches {
         }
     }
 
-    /// The state on one host. The host's own switches override those of the whole queue.
+    /// The state on one host. Its own switches override those of the whole queue. Only a host has an error state.
     pub fn of(&self, host: &str) -> Switches {
         let own = self.hosts.get(host).cloned().unwrap_or_default();
         Switches {

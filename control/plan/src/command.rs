@@ -1,4 +1,4 @@
-//! What users and operators can do to jobs and queues, and who may do it.
+//! The commands of users and operators on jobs and queues, and the permissions that they need.
 //!
 //! The commands ask the same function as the master, so they can answer before the master has seen the request.
 
@@ -15,7 +15,7 @@ use crate::ranges::Ranges;
 use crate::record::{Job, NewJob, Record, Run};
 use crate::request::is_default;
 
-/// User to master. The owner of its file says who it comes from. `tasks: None` means all tasks.
+/// A user's command to the master. The owner of its file is the sender. `tasks: None` means all tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
@@ -79,7 +79,7 @@ pub enum Command {
     },
 }
 
-/// Who gives a command.
+/// The user who gives a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Actor {
     /// The owner of the command's file.
@@ -103,7 +103,7 @@ impl Actor {
 pub enum Refusal {
     /// There is no such job (any more).
     NoSuchJob,
-    /// It belongs to somebody else, or only an operator may do this.
+    /// The job belongs to another user, or only an operator may do this.
     NotPermitted,
     /// There is nothing left to do it to.
     AlreadyDone,

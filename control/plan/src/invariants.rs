@@ -53,7 +53,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Replays the records, and checks what an outsider who sees only them and their effects can say.
+/// Replays the records, and checks the invariants that follow from them and their effects alone.
 fn check(bench: &Bench) {
     let (mut queue, mut submitted, mut given) = (Queue::default(), BTreeSet::new(), BTreeSet::new());
     let (mut assigned, mut over) = (BTreeSet::<(RunKey, String)>::new(), BTreeSet::new());

@@ -40,7 +40,7 @@ pub struct Queue {
     pub accepted: Ranges,
     /// The last `FINISHED_MAX` jobs that are over, oldest first.
     pub finished: VecDeque<Finished>,
-    /// Hosts that have been silent for `host_timeout`. Nobody knows the state of their runs.
+    /// Hosts that have sent no heartbeat for `host_timeout`. The state of their runs is unknown.
     pub down: BTreeSet<String>,
     /// By the name of the cluster queue.
     pub switches: BTreeMap<String, QueueSwitches>,

@@ -1,4 +1,4 @@
-//! What is written down about a job, and the records by which the queue changes.
+//! The stored description of a job, and the journal records that change the queue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub struct NewJob {
     pub name: String,
     /// The submission file's owner.
     pub owner: String,
-    /// His uid; the authority on who may do what with the job.
+    /// The owner's uid. All permission checks use it.
     pub uid: u32,
     /// His primary group.
     pub group: String,
@@ -163,7 +163,7 @@ pub struct Exit {
     /// Why, in words, when `failed` isn't 0.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The supervisor vanished without a word: nobody knows how the job ended.
+    /// The shepherd died without an exit record, so the job's outcome is unknown.
     #[serde(default)]
     pub lost: bool,
     /// Nothing of the job was executed, and not for a fault of its own: the mount was away when it was about to begin. It is to
@@ -176,7 +176,7 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// The end of a run whose outcome nobody knows.
+    /// The end of a run whose outcome is unknown.
     #[must_use]
     pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
         Exit {
@@ -233,9 +233,9 @@ pub enum Verdict {
     Deleted,
     /// The task runs again.
     Requeued,
-    /// The task waits in error state until somebody clears it.
+    /// The task waits in error state until it is cleared.
     Error(String),
-    /// Nobody knows how it ended, and it must not run twice: the task is over.
+    /// The outcome is unknown and the task must not run twice, so it is over.
     Lost,
 }
 
@@ -259,7 +259,7 @@ pub enum Record {
     Submitted(NewJob),
     /// `qalter` or an operator's hold has changed a job.
     Altered(NewJob),
-    /// A job number is given up: its claimer never submitted.
+    /// A job number was claimed and never submitted. It now counts as used.
     Abandoned {
         /// The number.
         job: JobId,
@@ -341,14 +341,14 @@ pub enum Record {
         /// The change.
         switch: Switch,
     },
-    /// Somebody who may deleted a job or some of its tasks.
+    /// An authorized user has deleted a job or some of its tasks.
     Deleted {
         /// The job.
         job: JobId,
         /// Task numbers; `None` for all.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tasks: Option<Ranges>,
-        /// Who.
+        /// That user's name.
         by: String,
         /// Drop running tasks at once without waiting for the host.
         force: bool,
@@ -373,7 +373,7 @@ pub enum Record {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tasks: Option<Ranges>,
     },
-    /// A host has been silent for `host_timeout`, or was heard again.
+    /// A host has sent no heartbeat for `host_timeout`, or has resumed its heartbeats.
     HostState {
         /// The host.
         host: String,
@@ -412,7 +412,7 @@ pub struct Run {
     pub phase: Phase,
     /// When it got there, ms since 1970.
     pub since_ms: i64,
-    /// Somebody wants it to end.
+    /// Its deletion has been requested.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
     /// What the planner has granted.
@@ -492,7 +492,7 @@ pub struct Job {
     /// For tasks that have run and may run again: number of their last run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attempts: BTreeMap<TaskId, u32>,
-    /// Tasks over, whatever the end.
+    /// The number of tasks that have ended, with any result.
     #[serde(default)]
     pub over: u64,
     /// The first `BAD_ENDS_MAX` tasks that didn't end with status 0.

@@ -184,7 +184,7 @@ impl Waits {
     }
 }
 
-/// What people are told about a job. Nothing here affects its scheduling.
+/// A job's mail options and context variables. They do not affect its scheduling.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Notes {

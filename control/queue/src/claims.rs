@@ -1,17 +1,17 @@
-//! How a job gets its number without a master.
+//! Allocates job numbers without a master.
 //!
-//! `jobs/ids/` is a directory everybody may make files in and nobody may remove others' from (mode 1777). A number is claimed by
-//! creating the file of that name exclusively: the kernel lets exactly one win, and the file's owner says who. The
-//! claim stays until the number is used up for good, so a number is never given out twice, whoever crashes where.
+//! `jobs/ids/` has mode 1777. A submitter claims a number by creating the file of that name exclusively, so exactly one
+//! submitter succeeds, and it owns the file. The claim stays until the number is durably used, so no crash lets a number
+//! be allocated twice.
 //!
-//! `jobs/first-id`, written by the master alone, says below which number all are used up: accepted in the journal, or
-//! abandoned there because the claim got older than an hour. Only then claims below it are removed, so the directory stays small.
-//! A claimer that read an old `first-id` might create a claim again that was just removed; so it looks at `first-id` once
-//! more after creating its claim and starts over when the number is below it.
+//! Only the master writes `jobs/first-id`. All numbers below it are used: the journal records them as accepted, or as
+//! abandoned because the claim was older than an hour. The master removes only claims below it, which keeps the directory
+//! small. A submitter that has read an old `first-id` may recreate a claim that was just removed. So it reads `first-id`
+//! again after creating its claim, and retries if its number is lower.
 //!
-//! What a hostile user can do: claim numbers (others skip them, in logarithmic time, and the numbers come back into line
-//! when the claims get old), or fill the disk, as anywhere. What he can't: take a number from somebody, move the
-//! counter back, make it jump (a number must be within a million of `first-id`), or hold a lock everybody needs.
+//! A hostile user can fill the disk, and can claim numbers. Other submitters skip those in logarithmic time, and the
+//! claims expire. That user cannot take another user's number, move the counter back, make it jump (a number must be
+//! within a million of `first-id`), or hold a lock that others need.
 //!
 //! 1. Concurrent claimers get different numbers. `claimers_at_the_same_time_get_different_numbers`
 //! 2. A number below `first-id` is never claimed. `a_used_up_number_is_never_claimed_again`
@@ -50,7 +50,7 @@ pub fn set_first_id(disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
     disk.sync_dir(&layout.jobs())
 }
 
-/// Claims a number nobody had. It is durable once `jobs/ids` is synced.
+/// Claims an unused number. The claim is durable once `jobs/ids` is synced.
 ///
 /// # Errors
 /// When the directory can't be written, or all numbers of the window are claimed.

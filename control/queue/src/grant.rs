@@ -72,7 +72,7 @@ pub struct Machine {
     pub hypervisor: Hypervisor,
 }
 
-/// How a run is told to save its state. See [`Checkpoint`](plan::config::queues::Checkpoint).
+/// The checkpoint settings of a run. See [`Checkpoint`](plan::config::queues::Checkpoint).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saving {
     /// The checkpointing environment.

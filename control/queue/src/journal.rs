@@ -6,13 +6,13 @@
 //! CRC32C {"seq":121,"record":{...}}
 //! ```
 //!
-//! The checksum (eight hex digits) covers the JSON behind it. Records are numbered through all terms and parts. A term's
-//! master writes its own files only; a new part begins whenever a snapshot was published, and older parts go.
+//! The checksum (eight hex digits) covers the JSON after it. Records are numbered across all terms and parts. A master
+//! writes only the files of its own term. After each snapshot it begins a new part and removes the older ones.
 //!
-//! 1. `append` returns after the records are on stable storage, all of a batch with one fsync.
-//! 2. A line that isn't whole is tolerated only where nothing whole follows: that is a crash in the middle of a write. Anywhere
-//!    else it is damage and refused. `a_torn_tail_is_cut_and_damage_before_it_is_refused`
-//! 3. Numbers without a gap: a missing part is noticed. `a_missing_part_is_noticed`
+//! 1. `append` returns after the records are on stable storage. A batch takes one fsync.
+//! 2. An incomplete line is tolerated only if no complete line follows: it is then a torn write. Anywhere else it is
+//!    corruption, and an error (`a_torn_tail_is_cut_and_damage_before_it_is_refused`).
+//! 3. Record numbers have no gaps, so a missing part is detected (`a_missing_part_is_noticed`).
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom};

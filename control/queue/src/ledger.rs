@@ -1,13 +1,13 @@
-//! The accounting file: one line a finished run, exactly once.
+//! The accounting file: exactly one line for each finished run.
 //!
-//! A run's end is journaled together with its line and the line's offset in the file; only then the line is written, there.
-//! After a crash the lines of the journal's tail are written again: at the same place the same bytes, which changes
-//! nothing when they are there. Lines before the snapshot need no second look, as the file is synced before each snapshot.
+//! The master journals a run's end together with its line and the line's offset, and then writes the line at that offset.
+//! After a crash it writes the lines of the journal's tail again, which is idempotent. Earlier lines need no replay,
+//! because the file is synced before each snapshot.
 //!
-//! The administrator may move the file away to rotate it. The next batch then begins a new one. Only if the master crashed
-//! between journal and file at the same moment, the lines in question are looked for in the moved files (`accounting.*`) too.
+//! The administrator may rename the file to rotate it. The next batch then begins a new one. If the master has crashed
+//! between the journal and the file at that moment, it also searches the rotated files (`accounting.*`) for those lines.
 //!
-//! 1. Writing a line again never doubles it, wherever the first try stopped. `a_line_is_there_once_wherever_the_first_try_stopped`
+//! 1. A replay never duplicates a line (`a_line_is_there_once_wherever_the_first_try_stopped`).
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -32,7 +32,7 @@ pub struct LedgerFile {
     file: File,
     ino: u64,
     end: u64,
-    /// Places were given that aren't written yet.
+    /// Offsets have been assigned to lines that are not written yet.
     placed: bool,
     dirty: bool,
 }
@@ -62,7 +62,7 @@ impl LedgerFile {
         })
     }
 
-    /// Looks whether the file was moved away or cut since the last batch; does nothing within a batch.
+    /// Detects whether the file was renamed or truncated since the last batch. It does nothing within a batch.
     pub fn refresh(&mut self, layout: &Layout) -> Result<()> {
         if self.placed {
             return Ok(());

@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::message::{Active, MASTER};
 use crate::paths::QueuePaths;
 
-/// The name of the file in `master/` that says who is active.
+/// The name of the file in `master/` that identifies the active master.
 pub const ACTIVE: &str = "active";
 /// The file in `master/` with the number of a term that is asked to end.
 const STEP_DOWN: &str = "step-down";
@@ -35,7 +35,7 @@ pub struct Process {
 /// The active master.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Leader {
-    /// Who it is.
+    /// The master's identity.
     #[serde(flatten)]
     pub process: Process,
     /// Grows with each change of master.

@@ -1,4 +1,4 @@
-//! The small files by which master, agents and `q` commands talk. Each is a sealed JSON value.
+//! The small files that master, agents and `q` commands exchange. Each is a sealed JSON value.
 
 use files::names::plain_name;
 use files::sealed::Kind;
@@ -59,7 +59,7 @@ impl From<&QueueConfig> for QueueView {
 pub struct Assignment {
     /// The run.
     pub key: RunKey,
-    /// Who submitted it, by the submission file's owner.
+    /// The submitter: the owner of the submission file.
     pub uid: u32,
     /// BLAKE3 of the submission file: nothing else may be run.
     pub digest: String,
@@ -165,7 +165,7 @@ pub struct HostStatus {
     pub mem_total_bytes: u64,
     /// The memory that the kernel reports as available.
     pub mem_available_bytes: u64,
-    /// Differs at every writing, so that a repeated reading tells a live agent from a dead one's last word.
+    /// Changes with every write, so that a reader can distinguish a live agent from a stale file.
     pub beat: u64,
     /// False when the agent is about to leave.
     pub accepting: bool,
@@ -207,7 +207,7 @@ impl HostStatus {
     }
 }
 
-/// Who is the master.
+/// The identity of the active master.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Active {
     /// Its host.

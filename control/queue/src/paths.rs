@@ -99,7 +99,7 @@ impl QueuePaths for Layout {}
 
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
-/// Each host has the program in a place of its own, which a job finds in this variable.
+/// The program's path differs between hosts, so the script takes it from the job's `BRICKYARD_PROGRAM`.
 const QRSH: &str = "#!/bin/sh\nexec \"${BRICKYARD_PROGRAM:-brickyard}\" qrsh \"$@\"\n";
 
 /// Creates the scheduler's directories and the stock configuration files. It also resets the modes of the directories

@@ -1,5 +1,5 @@
-//! The queue as the files say it is: snapshot, then the journal's records behind it. For a new master, and for every
-//! `q` command, so that they work without a master.
+//! Rebuilds the queue from the snapshot and the later journal records. A new master does this, and so does every
+//! `q` command, which therefore works without a master.
 
 use files::disk::Disk;
 use files::layout::Layout;
@@ -42,7 +42,7 @@ impl Follower {
         Ok(&self.state.insert(state).0)
     }
 
-    /// Reads the rest when nobody else writes, and makes it durable first. A record that was seen must not vanish in a
+    /// Makes the remaining records durable and reads them, once no other master writes. A record must not be lost in a
     /// power failure after records that build on it.
     pub fn take_over(mut self, disk: &Disk, layout: &Layout) -> Result<Recovered> {
         for part in journal::parts(&layout.journal())? {

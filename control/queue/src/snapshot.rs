@@ -1,7 +1,7 @@
 //! The snapshot of the queue, `jobs/state`: sealed text, one JSON value a line.
 //!
-//! First line: up to which journal record it goes, and the used-up numbers. Then one line for each job that isn't over, then one
-//! for each that is and is still remembered.
+//! The first line has the number of the last journal record included, and the used job numbers. One line follows for each
+//! unfinished job, and then one for each finished job that is still remembered.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;

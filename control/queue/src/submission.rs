@@ -1,7 +1,7 @@
-//! What `qsub` hands in: one sealed file `job.ID` with everything the job needs, so that later edits of the script change nothing.
+//! A submission: one sealed file `job.ID` with everything that the job needs, so later edits of the script have no effect.
 //!
-//! Content: one line of JSON ([`Spec`]), then the bytes of the script (none for `-b y`). The file never says who submits: that is its
-//! owner.
+//! It holds one line of JSON ([`Spec`]), and then the script (none for `-b y`). It does not name the submitter, who is the
+//! file's owner.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -172,7 +172,7 @@ impl Spec {
         self.environment.extend(environment);
     }
 
-    /// What is wrong with it, whoever wrote it.
+    /// Describes why it is invalid. It may come from an untrusted writer.
     pub fn fault(&self) -> Option<String> {
         if let Some(fault) = self.job(0, Default::default(), String::new()).fault() {
             return Some(fault);

@@ -60,7 +60,7 @@ pub struct View {
 impl View {
     /// Reads the queue and the incoming files.
     pub fn with(layout: Layout, settings: Settings) -> Result<View> {
-        // Incoming first: what the master takes between the two looks is then seen in one of them.
+        // Read `incoming` first: a file that the master accepts between the two reads then appears in one of them.
         let (mut jobs, mut commands) = (Vec::new(), Vec::new());
         for name in disk::names(&layout.incoming())? {
             let path = layout.incoming().join(&name);

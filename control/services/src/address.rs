@@ -31,7 +31,7 @@ use crate::arp::Arp;
 /// The address's `valid_lft`, in seconds.
 const LIFETIME_S: u32 = 3;
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// How often the holder looks whether its lock is in doubt.
+/// How often the holder checks whether its lock is in doubt.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// So many renewals after the start send a gratuitous ARP, and one in [`ANNOUNCE_ONE_IN`] afterwards.
 const FIRST_ANNOUNCEMENTS: u64 = 5;
@@ -142,7 +142,7 @@ impl Placement {
         }
     }
 
-    /// Who has the address now.
+    /// Describes the current user of the address.
     fn user(&self) -> io::Result<Option<String>> {
         if let Some(own) = assigned()?.into_iter().find(|own| own.ip == self.address.ip) {
             return Ok(Some(format!("{} on this host", own.interface)));

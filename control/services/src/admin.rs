@@ -98,7 +98,7 @@ pub fn add(root: &Path, name: &str, source: &Path, replace: bool) -> Result<Stat
     if files.orders()?.stopped { status::read(&files) } else { wait_until_up(&files) }
 }
 
-/// Starts a service that was stopped, and lets the hosts that have given up try again at once.
+/// Starts a service that was stopped, and lets the hosts on which it has failed retry at once.
 ///
 /// # Errors
 /// There is no such service, or it does not come up.

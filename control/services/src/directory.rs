@@ -6,7 +6,7 @@
 //! services/NAME/members               "HOST ADDRESS" for each instance that is up
 //! services/NAME/stopped               exists between `service stop` and `service start`
 //! services/NAME/move,FROM,TO          a move in progress
-//! services/NAME/failed,HOST           the host has given up for now; the content says why
+//! services/NAME/failed,HOST           the service has failed on this host; the content says why
 //! services/NAME/locks/I               0600: the guarded lock of instance I
 //! services/NAME/locks/I.host          a symbolic link whose target is the last host that ran it
 //! services/NAME/instances/I,HOST,ADDRESS,STATE,REVISION    the presence entry of a supervisor with an instance
@@ -111,7 +111,7 @@ pub(crate) struct Move {
 pub(crate) struct Orders {
     pub stopped: bool,
     pub moving: Option<Move>,
-    /// The hosts that have given up.
+    /// The hosts on which the service has failed.
     pub failed: BTreeSet<String>,
 }
 

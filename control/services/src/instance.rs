@@ -29,7 +29,7 @@ const RESTART_PAUSE: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(crate) enum End {
     Lost(Loss),
-    /// The host gives up, for this reason.
+    /// The instance has failed on this host, for this reason.
     Failed(String),
 }
 

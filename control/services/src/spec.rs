@@ -71,11 +71,11 @@ pub(crate) struct Health {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Restart {
-    /// A host gives up the instance when it would need more restarts than this within `window`.
+    /// A host releases the instance when it would need more restarts than this within `window`.
     pub limit: u32,
     #[serde(deserialize_with = "duration::<1000, _>")]
     pub window: Duration,
-    /// A host that has given up contends again after this long.
+    /// A host on which the service has failed contends again after this long.
     #[serde(deserialize_with = "duration::<1000, _>")]
     pub retry: Duration,
 }

@@ -21,7 +21,7 @@ pub enum Condition {
     Degraded,
     /// None is, but one is starting.
     Starting,
-    /// None runs, and a host has given up.
+    /// No instance runs, and the service has failed on a host.
     Failed,
     /// None runs.
     Down,
@@ -65,7 +65,7 @@ pub struct Status {
     pub instances: Vec<Instance>,
     /// The hosts that could take an instance now.
     pub standby: Vec<String>,
-    /// The hosts that have given up, and why.
+    /// The hosts on which the service has failed, and why.
     pub failed: BTreeMap<String, String>,
     /// Its floating address.
     pub address: Option<String>,

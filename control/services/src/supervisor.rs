@@ -1,4 +1,4 @@
-//! The process that looks after one service on one host: `brickyard service-supervisor`.
+//! The process that supervises one service on one host: `brickyard service-supervisor`.
 //!
 //! It polls the locks of all instances. Without an instance it takes the first free lock. Every supervisor breaks the
 //! lock of a holder that hangs and removes its entry, so the member list is right even if no host can take over.
@@ -201,7 +201,7 @@ impl<'a> Supervisor<'a> {
     }
 
     fn poll_locks(&mut self) -> Result<()> {
-        // Listed before the locks are looked at: an entry is made after its lock is taken.
+        // List the entries before testing the locks, because an entry is created after its lock is taken.
         let entries = self.files.entries()?;
         let terms = Terms::with_heartbeat(self.tree.supervisor_reach(), self.failover.now.lock_timeout);
         for number in 0..self.contenders.len() as u32 {

@@ -1,4 +1,4 @@
-//! What this machine is and how it is.
+//! This host's hardware and load.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Starting shepherds, and knowing whether one lives.
+//! Starts shepherds, and detects whether one is alive.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
@@ -12,7 +12,7 @@ use plan::RunKey;
 
 use crate::spool;
 
-/// Who starts supervisors and knows whether one lives.
+/// Starts shepherds, and detects whether one is alive.
 pub(crate) trait Launch {
     /// Starts the supervisor of a run whose directory is `dir`.
     fn launch(&mut self, key: RunKey, dir: &Path) -> std::io::Result<()>;
@@ -32,7 +32,7 @@ impl Processes {
         Processes { command, children: Children::new(Duration::ZERO) }
     }
 
-    /// Collects the shepherds that have ended. One ends only after it has written the exit, when nobody asks for it.
+    /// Reaps the shepherds that have ended. A shepherd ends after writing its exit record, when the agent no longer polls it.
     pub fn reap(&mut self) {
         self.children.reap();
     }

@@ -1,15 +1,15 @@
-//! The agent: runs on each compute node what the master assigns, under supervisors that outlive it.
+//! The agent: starts the runs that the master assigns to its host, under shepherds that outlive it.
 //!
-//! An assignment becomes a directory in the agent's local spool before anything is started; from then on the spool knows whether
-//! the run was started and how it ended, whatever happens to agent, master and mount. The directory goes only when the
-//! assignment's absence is durable: as long as the master could still send the run, the agent remembers it.
+//! An assignment becomes a directory in the agent's local spool before anything is started. From then on the spool records
+//! whether the run was started and how it ended, even if agent, master or mount fail. The agent removes the directory only
+//! when the removal of the assignment is durable, so it remembers a run for as long as the master could send it again.
 //!
-//! 1. A run is started at most once. The supervisor locks the run's directory and writes `started` durably before it
-//!    starts the job, and never starts one that has it. `every_job_ends_once_whatever_crashes_where`
-//! 2. A run is accepted only after its assignment is durable, and forgotten only after its absence is.
-//! 3. What is run is what was accepted: the submission's digest must agree. `a_changed_submission_is_not_run`
-//! 4. A run that was started and has neither supervisor nor exit record is reported lost, never started again, after what is
-//!    left of it is cleared away. `a_lost_run_leaves_nothing_behind`
+//! 1. A run is started at most once. The shepherd locks the run's directory and writes `started` durably before it starts
+//!    the job, and never starts a run that has this file (`every_job_ends_once_whatever_crashes_where`).
+//! 2. A run is accepted only after its assignment is durable, and forgotten only after the assignment's removal is.
+//! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
+//! 4. A started run with neither shepherd nor exit record is cleaned up and reported as lost. It is never started again
+//!    (`a_lost_run_leaves_nothing_behind`).
 
 pub(crate) mod host;
 mod launch;
@@ -301,7 +301,7 @@ impl Agent {
             local.exit = self.spool.exit(key)?;
         }
         if local.exit.is_none() && !launch.lives(key, &self.spool.dir(key))? {
-            // It may have written its last word between our two looks.
+            // The shepherd may have written its exit record between the two checks.
             local.exit = self.spool.exit(key)?;
             if local.exit.is_none() {
                 if let Some(started_ms) = self.spool.started(key)? {
@@ -356,7 +356,7 @@ impl Agent {
         Ok(POLL)
     }
 
-    /// Tells how the host is.
+    /// Publishes the host's status as a heartbeat.
     pub fn beat(&mut self, accepting: bool) -> Result<()> {
         self.beat += 1;
         let facts = host::facts();
@@ -380,9 +380,9 @@ impl Agent {
     }
 }
 
-/// What a supervisor does at the end, for one that vanished: ends the processes that are left, removes `TMPDIR`. Done before the end
-/// is on record: until then no other run of the task can be here. What can't be done is told and left, since the
-/// accounting must not wait for it.
+/// Cleans up after a shepherd that has died: kills the remaining processes and removes `TMPDIR`. This precedes the exit
+/// record, so no other run of the task can be on this host yet. A failure is only logged, because the accounting must not
+/// wait.
 fn clear_away(dir: &Path) {
     let work = match spool::read_work(dir) {
         Ok((work, _)) => work,

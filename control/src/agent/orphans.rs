@@ -15,14 +15,14 @@ pub(super) fn kill(dir: &Path, uid: u32) -> usize {
     for entry in entries.flatten() {
         let number = entry.file_name().to_str().and_then(|n| n.parse::<i32>().ok());
         let Some(pid) = number.and_then(Pid::from_raw) else { continue };
-        // Held before it is looked at, so that nobody else gets the signal should the number be given anew.
+        // Open the pidfd before examining the process, so that a reused PID cannot receive the signal.
         let Ok(held) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
         let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
         let theirs = entry.metadata().is_ok_and(|meta| meta.uid() == uid)
             && environment.split(|b| *b == 0).any(|variable| variable == mark.as_bytes());
         if theirs {
             found += 1;
-            // Gone meanwhile: the caller looks again.
+            // The process may have exited meanwhile. The caller scans again.
             let _looked_at_again = pidfd_send_signal(held, Signal::KILL);
         }
     }

@@ -1,4 +1,4 @@
-//! The life of an agent process: it holds its host's lock, and takes it again after any loss.
+//! The main loop of an agent process: it holds its host's lock, and takes it again after any loss.
 
 use std::time::{Duration, Instant};
 

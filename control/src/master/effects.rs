@@ -1,4 +1,4 @@
-//! Carrying out the effects of records. Every act here may be done again after a crash.
+//! Carries out the effects of records. Each is idempotent, because a crash may repeat it.
 
 use std::collections::BTreeSet;
 use std::path::Path;

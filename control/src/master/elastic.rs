@@ -2,8 +2,8 @@
 //!
 //! | phase | it ends when | next |
 //! |---|---|---|
-//! | none | the agent of a group's node is heard, because somebody has switched it on | up |
-//! | starting | the node's agent is heard | up |
+//! | none | the agent of a group's node sends a heartbeat, because the node was switched on by hand | up |
+//! | starting | the node's agent sends a heartbeat | up |
 //! | starting | the provider fails, or `start_timeout` is over | stopping |
 //! | up | the node has had no job for `idle_after`, or is down | stopping |
 //! | stopping | the provider has stopped it | forgotten |

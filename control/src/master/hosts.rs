@@ -58,7 +58,7 @@ impl Hosts {
         known.and_then(|known| known.status.as_ref()).is_some_and(|status| status.accepting)
     }
 
-    /// For how long a host had been silent at the last look.
+    /// How long a host had been without a heartbeat at the last poll.
     pub fn silence(&self, host: &str) -> Duration {
         self.known.get(host).map_or(Duration::ZERO, |known| known.silence.so_far())
     }

@@ -1,4 +1,4 @@
-//! Taking what users put into `incoming`, whoever they are and whatever it is.
+//! Accepts or rejects the files in `incoming`. They are untrusted input.
 
 use std::path::Path;
 
@@ -73,7 +73,7 @@ impl Master {
         }
     }
 
-    /// The number is used up: either a crash kept the file here, or somebody tries an old number.
+    /// Handles a number that is already used: a crash has left the file here, or a user is reusing an old number.
     pub(super) fn taken_before(&mut self, id: JobId, name: &str) -> Result<()> {
         let path = self.layout.incoming().join(name);
         if !exists(&path)? {
@@ -96,7 +96,7 @@ impl Master {
         if same { self.disk.rename(&path, &spooled) } else { self.reject(name, "it isn't what was accepted") }
     }
 
-    /// Reads a submission as what it is: somebody's file.
+    /// Reads and validates an untrusted submission.
     fn judge(&mut self, id: JobId, path: &Path) -> Result<NewJob> {
         let refuse = |reason: String| Error::Format { path: shown(path), reason };
         let first = self.queue.accepted.first_gap(1);
@@ -150,7 +150,7 @@ impl Master {
         Ok(())
     }
 
-    /// Moves a file that nobody can use into `rejected`.
+    /// Moves an unusable file into `rejected`.
     fn reject(&mut self, name: &str, reason: &str) -> Result<()> {
         /// Leaves room for the unique prefix within the longest file name.
         const NAME_KEPT: usize = 32;

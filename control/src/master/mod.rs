@@ -1,11 +1,11 @@
 //! The master: accepts jobs, assigns them to hosts and writes the accounting.
 //!
-//! [`run`] is the life of a master process: standby, active, and standby again. While it is active it repeats one
+//! [`run`] is the main loop of a master process: standby, active, and standby again. While it is active it repeats one
 //! round (`Master::step`): read what has changed, decide, journal with one fsync, carry out the effects. Everything
 //! outside follows from the journal, so the next master repairs a crash between any two steps.
 //!
 //! 1. Nothing is carried out that isn't on stable storage in the journal. `every_job_ends_once_whatever_crashes_where`
-//! 2. A file in `incoming` is judged by its owner, its claim and its content; whatever it is, the master goes on.
+//! 2. A file in `incoming` is validated by its owner, its claim and its content. No such file stops the master.
 //!    `hostile_incoming_files_are_moved_aside`
 //! 3. The master holds a guarded lock, so the mount rejects all its changes once another master can be active.
 //! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master starts again.
@@ -104,7 +104,7 @@ pub(crate) struct Master {
     effects: Vec<Effect>,
     /// Files to remove once the round's decisions are durable, in this order.
     handled: Vec<PathBuf>,
-    /// Files in `incoming` that can't even be moved away; looked over.
+    /// Files in `incoming` that cannot even be moved away. The master skips them.
     ignored: BTreeSet<String>,
     /// The last round has left submissions or reports.
     backlog: bool,
@@ -290,7 +290,7 @@ impl Master {
             Record::Ended { ledger, .. } => ledger.as_ref(),
             _ => None,
         }))?;
-        // Other machines see it only then: whoever waited for a job may ask for its line next.
+        // Other hosts see the lines only after the sync, and a user who has waited for a job may run `qacct` next.
         self.ledger.sync()?;
         self.mail.send(&self.settings.policy.mail, &self.config.hostname);
         self.carry_out(clean_up)?;

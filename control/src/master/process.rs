@@ -1,4 +1,4 @@
-//! The life of a master process.
+//! The states of a master process.
 //!
 //! | state | it leaves when | and then |
 //! |---|---|---|
@@ -85,7 +85,7 @@ fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
         Presence::enter(processes.join(format!("{}.{}", config.hostname, std::process::id())))?;
     while let Some((held, follower)) = stand_by(layout, &mut contender, &mut presence, stop)? {
         let outcome = lead(config, layout, &held, follower, stop);
-        // The loss explains whatever has failed after it.
+        // A lost lock explains any later failure.
         match held.confirm() {
             None => outcome?,
             Some(Loss::Unmounted(errno)) => return Err(errno).at("use", layout.root()),

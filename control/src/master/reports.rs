@@ -1,4 +1,4 @@
-//! Taking what agents report.
+//! Applies the agents' reports.
 
 use files::watch::Changes;
 use files::{Error, Result, sealed};

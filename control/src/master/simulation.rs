@@ -28,7 +28,7 @@ use crate::spool::{self, Spool};
 const SLOTS: u32 = 3;
 const HOST: &str = "node1";
 
-/// Crashes at the n-th act from now on; a negative count never does. Before each act it looks at what an agent would see now.
+/// Crashes at the n-th disk operation from now on, or never if n is negative. Before each one it checks the assignments.
 struct Crasher {
     left: AtomicI64,
     salt: AtomicU64,
@@ -41,7 +41,7 @@ impl Crasher {
         Arc::new(Crasher { left: AtomicI64::new(-1), salt: AtomicU64::new(0), layout })
     }
 
-    /// An agent may look at any moment: what is assigned must be there to be run.
+    /// An agent may read at any moment, so every assigned run must have its submission.
     fn judge_assignments(&self) {
         let Ok(names) = files::disk::names(&self.layout.assign(HOST)) else { return };
         for key in names.iter().filter_map(|n| n.parse::<RunKey>().ok()) {
@@ -65,7 +65,7 @@ impl Faults for Crasher {
         if self.left.fetch_sub(1, Ordering::SeqCst) > 0 {
             return None;
         }
-        // Stays crashed until armed anew.
+        // It stays crashed until it is armed again.
         self.left.store(0, Ordering::SeqCst);
         Some(usize::try_from(self.salt.load(Ordering::SeqCst)).unwrap() % (len + 1))
     }

@@ -136,7 +136,7 @@ impl Master {
         Ok(())
     }
 
-    /// Moves `first-id` on, has the claims below it removed, and gives up old claims.
+    /// Advances `first-id`, schedules the claims below it for removal, and abandons expired claims.
     fn tidy_claims(&mut self, now: Instant) -> Result<()> {
         // `first-id` may only say what the journal has.
         self.commit()?;

@@ -1,4 +1,4 @@
-//! Files that can't be read for a while, as when the mount goes: rule 4 of the master.
+//! Tests of the master's rule 4: files that are unreadable for a while, as during an outage of the mount.
 #![allow(clippy::unwrap_used)]
 
 use std::fs::{self, Permissions};
@@ -20,7 +20,7 @@ fn one_round(layout: &Layout) -> Result<bool> {
     Master::for_test(layout, Disk::default())?.scan()
 }
 
-/// A round in which nobody, not even root, can read `path`: it fails for that, and the file stays.
+/// Runs a round in which not even root can read `path`. The round fails, and the file stays.
 fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
     fs::set_permissions(path, Permissions::from_mode(0o000)).unwrap();
     let without_privileges = || {

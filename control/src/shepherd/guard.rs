@@ -53,8 +53,8 @@ impl RunLock {
         self.held.as_ref()
     }
 
-    /// Why the lock has ended, as far as this process has heard. Without a guard it ends only with the mount, and
-    /// nobody tells this process.
+    /// Why the lock has ended, if this process knows. An unguarded lock ends only with the mount, and this process gets no
+    /// notice of that.
     pub fn loss(&self) -> Option<Loss> {
         let held = self.held()?;
         if held.is_guarded() { held.tenure().loss() } else { held.confirm() }

@@ -1,9 +1,9 @@
-//! How much memory a job's largest process had.
+//! Measures the peak memory of a job's largest process.
 //!
-//! The kernel's own number for a process that was waited for (`ru_maxrss`) includes what the process was before it became the
-//! job: the supervisor and its second stage, which need more than many a job. So it is the job's only when it is larger than
-//! what those had. Otherwise the job's processes are looked at while they live: each one's high-water mark, often at first, then
-//! once a second. `the_memory_accounted_for_is_the_jobs`
+//! The kernel's `ru_maxrss` of a reaped process includes the time before `exec`, as the shepherd and its second stage.
+//! Those need more memory than many jobs, so the value counts only if it exceeds theirs. Otherwise the shepherd uses
+//! samples of each process's high-water mark, taken often at first and then once a second
+//! (`the_memory_accounted_for_is_the_jobs`).
 
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,14 +13,14 @@ use files::watch::POLL;
 use ha::descendants;
 use rustix::process::Pid;
 
-/// First word of the line in which the second stage tells what it had before it became the job.
+/// The first word of the line in which the second stage reports its peak memory before `exec`.
 const STAGE: &str = "stage ";
 /// What the stage may still take on between telling and becoming the job.
 const MARGIN_KIB: i64 = 512;
-/// Time between the first two looks; doubled each time.
+/// The time between the first two samples. It doubles each time.
 const FIRST_GAP: Duration = Duration::from_millis(1);
 
-/// The high-water mark of a living process' resident memory in KiB; 0 if it can't be told.
+/// The high-water mark of a live process's resident memory in KiB; 0 if unknown.
 fn high_water(status: &str) -> i64 {
     let kib = |line: &str| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok();
     std::fs::read_to_string(status).ok().and_then(|text| text.lines().find_map(kib)).unwrap_or(0)
@@ -30,7 +30,7 @@ fn own() -> i64 {
     high_water("/proc/self/status")
 }
 
-/// Tells the supervisor, who reads at the other end, what this stage has had.
+/// Reports this stage's peak memory to the shepherd.
 pub(super) fn tell_stage(mut to: impl Write) -> std::io::Result<()> {
     writeln!(to, "{STAGE}{}", own())
 }
@@ -106,12 +106,12 @@ impl Looks {
         Looks { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP }
     }
 
-    /// How long until the next look.
+    /// The time until the next sample.
     pub fn wait(&self) -> Duration {
         self.next.saturating_duration_since(Instant::now())
     }
 
-    /// Looks at all processes of the job, if it is time to.
+    /// Samples all processes of the job, if a sample is due.
     pub fn look(&mut self) {
         if !self.wait().is_zero() {
             return;

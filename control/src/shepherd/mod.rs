@@ -1,19 +1,18 @@
 //! The supervisor of one run: `brickyard shepherd DIR`.
 //!
-//! A small process of its own, in its own session, that needs neither agent nor master: all it reads and writes lies in the
-//! run's directory of the agent's local spool. Only a rerunnable run also holds a lock on the mount ([`guard`]).
-//! It starts the job through a second short-lived stage ([`starter`]), which becomes the
-//! user and then the job.
+//! The shepherd is a small process in its own session, and needs neither agent nor master. It reads and writes only the
+//! run's directory in the agent's local spool. A rerunnable run also holds a lock on the mount ([`guard`]). The job starts
+//! through a short-lived second stage ([`starter`]), which switches to the user and executes the job.
 //!
-//! 1. It holds the lock of the directory for as long as it lives; of two for the same run one ends at once.
-//! 2. `started` is durable before the job exists; a directory that has it (or `exit`) is never started again.
-//! 3. `exit` is durable before anybody is told.
-//! 4. A job that couldn't begin because the mount was away is reported as not begun, so that it runs again; any other reason is the
-//!    job's error. `a_job_that_finds_the_mount_away_runs_later`, `what_cannot_begin_is_in_error_with_a_reason`
-//! 5. When the job's first process is over, what it left behind is killed: the slot is free for the next one.
-//! 6. It enforces the job's limits by itself ([`rules`], [`cgroup`]), so they hold while agent and master are down.
+//! 1. The shepherd holds the directory's lock until it exits. A second shepherd for the same run exits at once.
+//! 2. `started` is durable before the job exists. A directory with `started` or `exit` is never started again.
+//! 3. `exit` is durable before the end is reported.
+//! 4. A job that could not start because the mount was down is reported as not begun, so that it runs again. Any other
+//!    cause is the job's error (`a_job_that_finds_the_mount_away_runs_later`, `what_cannot_begin_is_in_error_with_a_reason`).
+//! 5. When the job's first process ends, its remaining processes are killed, which frees the slot.
+//! 6. The shepherd enforces the job's limits ([`rules`], [`cgroup`]), so they hold while agent and master are down.
 //!
-//! All are tried by the integration tests (`tests/it`), which kill agent, master and supervisors in the middle.
+//! The integration tests (`tests/it`) check these rules while they kill agent, master and shepherds.
 
 pub(crate) mod cgroup;
 mod dialects;
@@ -81,7 +80,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 fn supervise(dir: &Path) -> Result<()> {
     inherited::close();
-    // Fails only for the leader of a group, which then has what it needs: nobody's terminal reaches it.
+    // This fails only for a process group leader, which is already detached from any terminal's signals.
     if let Err(error) = rustix::process::setsid() {
         eprintln!("shepherd: no session of its own: {error}");
     }
@@ -153,7 +152,7 @@ fn lock(dir: &Path) -> Result<Option<File>> {
     }
 }
 
-/// Wakes the agent. It looks once a second anyway, so a failure only costs that second.
+/// Wakes the agent. It also polls once a second, so a failure costs at most that second.
 fn wake_agent(dir: &Path) {
     let (Some(runs), Some(name)) = (dir.parent(), dir.file_name()) else { return };
     let path = runs.with_file_name("events").join(format!("{}.exit", name.to_string_lossy()));

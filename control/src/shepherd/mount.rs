@@ -1,8 +1,8 @@
-//! Was the cluster's mount there all the time?
+//! Detects whether the cluster's mount was interrupted while a job started.
 //!
-//! A directory that can't be entered is the job's error when the mount is there, and nobody's when the mount isn't: when it died with
-//! its process while the supervisor lived on, when it is taken away, when another one has just taken its place. The
-//! control directory lies on the same mount and tells one case from the other.
+//! A directory that cannot be entered is the job's error only if the mount was up. The mount's process may have died, or
+//! the filesystem may have been unmounted or remounted. The control directory is on the same mount, so it distinguishes
+//! these cases.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -19,15 +19,15 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// Looks now.
+    /// Opens the file on the current mount.
     pub fn now(root: &Path) -> Seen {
         let path = Layout::new(root).id();
         let id = File::open(&path);
         Seen { path, id }
     }
 
-    /// Was it away at the first look, did it go since, or is another one in its place? A directory closed to this user says nothing
-    /// and counts as there.
+    /// Whether the mount was down at [`Self::now`], or has since ended or been replaced. A permission error counts as a mount
+    /// that is up.
     pub fn went_away(&self) -> bool {
         let file = match &self.id {
             Ok(file) => file,

@@ -55,7 +55,7 @@ fn outcome(failed: u32, exit_status: i32, reason: String) -> Exit {
 }
 
 impl Run<'_> {
-    /// Runs the job to its end, whatever that is.
+    /// Runs the job until it ends.
     pub fn supervise(mut self, script: &[u8]) -> Exit {
         let started_ms = self.clock.now_ms();
         if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms) {
@@ -294,7 +294,7 @@ fn kill_leftovers() {
     }
 }
 
-/// Waits for all who are over; status and `failed` code of the process `first` if it is among them.
+/// Reaps all children that have ended. Returns the status and `failed` code of `first` if it is among them.
 fn reap(first: Pid) -> Option<(i32, u32)> {
     let mut found = None;
     while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {

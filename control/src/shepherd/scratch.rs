@@ -1,9 +1,9 @@
 //! The job's own scratch directory, `TMPDIR`, and the directory beside it with the lists of its hosts.
 //!
-//! 1. It is empty when the job begins, and gone before the run's end is on record: by its supervisor, or by the agent when the
-//!    supervisor vanished. Until then no other run of the task can have begun, so it is never a living run's that is removed.
-//!    `a_lost_run_leaves_nothing_behind`
-//! 2. Nothing outside is touched, whatever the job put there or in its place: links are removed, not followed.
+//! 1. It is empty when the job begins, and removed before the run's end is recorded: by the shepherd, or by the agent if
+//!    the shepherd has died. No other run of the task can begin before that, so a live run's directory is never removed
+//!    (`a_lost_run_leaves_nothing_behind`).
+//! 2. The removal follows no symbolic link, so it changes nothing outside the directory.
 
 use std::path::{Path, PathBuf};
 
@@ -68,7 +68,7 @@ pub(super) fn make(work: &Work) -> Result<()> {
 fn make_empty(path: PathBuf, mode: u32) -> Result<()> {
     let disk = Disk::default();
     if !disk.make_dir(&path, mode)? {
-        // Of a run that a crash ended, or somebody's who guessed the name: its contents are none of this job's.
+        // A crashed run has left it, or another user has guessed the name. This job must not get its contents.
         disk.remove(&path).or_else(|_| disk.remove_tree(&path))?;
         if !disk.make_dir(&path, mode)? {
             return Err(Error::Format { path, reason: "somebody else makes it again and again".into() });

@@ -1,4 +1,4 @@
-//! What a process that the shepherd starts is to become.
+//! The roles of the processes that the shepherd starts.
 
 use std::ffi::OsString;
 use std::path::Path;

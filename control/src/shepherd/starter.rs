@@ -1,7 +1,7 @@
-//! The second stage: a fresh process with one thread that becomes the user and then the job, or one of its helpers.
+//! The second stage: a new single-threaded process that switches to the user and executes the job or one of its helpers.
 //!
-//! It is a stage of its own because becoming another user is safe only where no other thread runs, and because output files must
-//! be opened, directories entered and programs looked up with the user's rights, not the agent's.
+//! It is a separate process because a change of user is safe only without other threads. It also opens the output files,
+//! enters the directory and finds the program with the user's rights, and not the agent's.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -123,8 +123,8 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
     let group = machine.and_then(|_| vm::qemu::kvm_group());
     users::become_user(&work.person.name, work.person.uid, work.person.gid, group).map_err(before)?;
-    // Should the supervisor be killed, nobody would count this job's slot any more: it ends too. (Becoming a user clears this, so
-    // it comes after.)
+    // The job must die with its shepherd, or it would run without occupying a slot. A change of user clears this
+    // setting, so it comes afterwards.
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 

@@ -47,7 +47,7 @@ fn a_running_job_outlives_master_and_agent() {
     c.kill_agent();
     c.kill_master();
     c.script("go", "");
-    // It ends while nobody looks.
+    // The job ends unobserved.
     c.wait_text("out", "begin\nend\n");
     eventually("its exit is on record", || {
         c.spool().join(format!("runs/{id}.1.1/exit")).exists().then_some(())
@@ -187,7 +187,7 @@ fn a_lost_run_leaves_nothing_behind() {
     assert!(!spool.join(format!("runs/{neighbour}.1.1/exit")).exists());
 }
 
-/// Writes to a fifo as soon as somebody reads it.
+/// Writes to a FIFO as soon as it has a reader.
 fn feed(fifo: &Path, text: &str) {
     let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let mut open = File::options();

@@ -74,7 +74,7 @@ fn nobody_submits_for_somebody_else() {
     for path in [incoming.join(format!("job.{strange}")), c.root().join("jobs/ids").join(&strange)] {
         std::os::unix::fs::chown(path, Some(4_000_000_001), None).unwrap();
     }
-    // Somebody sits on the name the next number would take: the next submitter takes another number.
+    // Another user's file has the next number's name, so the next submitter takes another number.
     nobodys("job.3", b"squatter");
     let said = c.say_as_nobody(&["qsub", "-terse", "-cwd", "-b", "y", "true"]);
     assert_eq!(said.out, "3\n", "it was his own");

@@ -221,7 +221,7 @@ fn an_array_runs_each_task_once() {
     assert_eq!(c.accounting(id).len(), 3);
 }
 
-/// Who waits for a job in error state learns it at once, with what to do, and still gets the end.
+/// `qsub -sync y` reports an error state at once, with advice, and still waits for the end.
 fn sync_tells_of_an_error_state() {
     let c = Cluster::running(1);
     let waiting = |command: &str, name: &str| {
@@ -285,7 +285,7 @@ fn sync_gives_the_exit_code() {
         "grep -E '^Sig(Blk|Ign)' /proc/self/status",
     ]);
     assert_eq!(said.code, 0);
-    // The two above 31 are the C library's own; nobody can change them.
+    // The two above 31 are reserved by the C library, and cannot be changed.
     let masks: Vec<u64> = c
         .text("sig")
         .unwrap()
@@ -636,7 +636,7 @@ fn wrong_input_is_refused_in_one_clear_line() {
         assert_eq!((said.code, said.out.as_str()), (1, ""), "{words:?}: {said:?}");
         let lines: Vec<&str> = said.err.lines().collect();
         assert!(lines[0].contains(want), "{words:?}: {said:?}");
-        // A job that isn't taken as it is asked for is told in Grid Engine's two lines, all else in one.
+        // A rejected job gets Grid Engine's two lines. Any other error gets one.
         let not_taken = ["-q", "-pe", "7.1"].iter().any(|w| words[1..].iter().any(|word| word.ends_with(w)))
             || words.contains(&"a/b");
         if not_taken {
@@ -679,7 +679,7 @@ fn the_memory_accounted_for_is_the_jobs() {
     });
     assert!(its < supervisors, "the supervisor is so small ({supervisors} KiB) that nothing is tried here");
     assert!((0.8 * its..1.2 * its).contains(&kib(1)), "{} KiB for a sleep with {its}", kib(1));
-    // A large one that is gone between two looks, and not the first process of the job.
+    // A large process that ends between two samples, and is not the job's first.
     let id = c.submit(&[], "dd if=/dev/zero of=/dev/null bs=64M count=1 2>/dev/null; sleep 0.01\n");
     assert!((65_536.0..75_000.0).contains(&kib(id)), "{} KiB for a block of 64 MiB", kib(id));
     // One that didn't begin.

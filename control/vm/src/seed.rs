@@ -23,7 +23,7 @@ pub(crate) const DISK: &str = "seed";
 
 #[derive(Debug, Default)]
 pub(crate) struct Seed<'a> {
-    /// Tells this VM from others that were cloned from the same disk.
+    /// Distinguishes this VM from other clones of the same disk.
     pub identity: String,
     pub hostname: &'a str,
     pub cards: &'a [Card],

@@ -68,7 +68,7 @@ fn tables(subnet: Subnet, nodes: &[Node]) -> [(&'static str, String); 3] {
     [("hosts", hosts_file::lines(nodes)), ("dhcp-hosts", leases.collect()), ("dhcp-options", options)]
 }
 
-/// dnsmasq gives up root, so everybody must be able to read its files.
+/// dnsmasq drops root, so its files must be world-readable.
 fn open_to_all(dir: &Path) -> std::io::Result<()> {
     std::fs::set_permissions(dir, Permissions::from_mode(0o755))
 }

@@ -66,7 +66,7 @@ pub enum Content {
     Absent,
 }
 
-/// What the iPXE script tells the installer, on the kernel's command line.
+/// The parameters that the iPXE script passes to the installer on the kernel's command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Handover {
     pub server: SocketAddrV4,

@@ -27,7 +27,7 @@ const BOOT_ID: &str = "proc/sys/kernel/random/boot_id";
 const POST_BOOT_LOG: &str = "var/log/brickyard-post-boot.log";
 const POST_BOOT_LIMIT: Duration = Duration::from_secs(1800);
 
-/// The machine that the daemon looks after.
+/// The machine that the daemon manages.
 #[derive(Debug, Clone)]
 pub struct Machine {
     /// Its name in the cluster.
@@ -53,7 +53,7 @@ pub struct Daemon {
     stop: Stop,
     watch: Watch<Dir>,
     boot: Boot,
-    /// Tells others that the daemon runs.
+    /// Shows other processes that the daemon runs.
     lock: Option<File>,
     /// When the directories of nodes and users had last changed at the last successful sync.
     synced: Option<[SystemTime; 2]>,

@@ -59,7 +59,7 @@ pub enum Source {
 /// There is none, or the image of that name is not one.
 pub fn find(site: &Site, name: &str) -> Result<Image> {
     let image = Image::find(site.root(), name)?;
-    // Every user can add images, and whoever has made a node's image is root on that node.
+    // Every user can add images, and the creator of a node's image is root on that node.
     let is_trusted = [0, Layout::new(site.root()).administrator()?].contains(&image.uid());
     ensure!(is_trusted, "the image {} belongs to {}, and nodes boot only root's", image.name, image.owner);
     let is_system = image.description.append.as_deref() == Some(MARK);

@@ -134,7 +134,7 @@ impl Disk {
         table.with_context(|| format!("{} has no partition table", self.path.display()))
     }
 
-    /// The record, unless somebody has partitioned the disk again since it was written.
+    /// The record, unless the disk has been repartitioned since it was written.
     pub fn record(&self) -> Result<Option<Record>> {
         let sector = self.read(RECORD_AT, RECORD_BYTES as u64)?;
         let Some(text) = sector.strip_prefix(MAGIC) else { return Ok(None) };
@@ -177,7 +177,7 @@ impl Disk {
         Ok(sizes.into_iter().filter(|(_, mib)| *mib > 0).collect())
     }
 
-    /// Erases the marks of whatever was on the disk, writes a new partition table, and returns its GUID.
+    /// Erases the signatures of the disk's former content, writes a new partition table, and returns its GUID.
     pub fn partition(&self, sizes: &[(Partition, u64)]) -> Result<String> {
         for (offset, length) in [(0, RECORD_AT), (MIB, EDGE_BYTES), (self.size - EDGE_BYTES, EDGE_BYTES)] {
             self.write(offset, &vec![0; length as usize])?;

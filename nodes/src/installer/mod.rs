@@ -31,7 +31,7 @@ use disk::{Disk, Partition, Record};
 /// Prepares this machine's disk if it has booted from the network, and returns the device of its system partition.
 ///
 /// # Errors
-/// Why the node cannot boot now. The boot server has been told if it can be reached. The caller tries again.
+/// Why the node cannot boot now. The boot server gets a report if it is reachable. The caller retries.
 pub fn run() -> Result<PathBuf> {
     let options =
         std::fs::read_to_string("/proc/cmdline").context("cannot read the kernel's command line")?;

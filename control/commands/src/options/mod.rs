@@ -42,7 +42,7 @@ pub(crate) enum Tool {
 pub(crate) struct Asked {
     pub name: String,
     pub value: String,
-    /// It counts once on each host, whatever the resource says.
+    /// It counts once on each host, regardless of the resource's definition.
     pub per_host: bool,
     /// It comes from a request file.
     pub is_default: bool,

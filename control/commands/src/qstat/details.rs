@@ -1,4 +1,4 @@
-//! `qstat -j`: all about single jobs.
+//! `qstat -j`: the details of single jobs.
 
 use std::io::Write;
 

@@ -142,7 +142,7 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if asked.clusters {
         return queues::summary(out, &view, &asked);
     }
-    // `qstat -f` shows everybody's jobs unless told otherwise, `qstat` the caller's.
+    // Without `-u`, `qstat -f` shows the jobs of all users, and `qstat` those of the caller.
     if asked.users.is_empty() {
         asked.users.push(if asked.full { "*".into() } else { users::me()?.name });
     }

@@ -1,4 +1,4 @@
-//! Who may see the dashboard.
+//! Access control for the dashboard.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::Path;

@@ -37,7 +37,7 @@ use crate::presence::{self, Presence};
 const SEGMENT_BYTES: u64 = 1 << 20;
 /// Segments that may be unread.
 const WINDOW: u64 = 8;
-/// Longest wait without a look at the files, for filesystems that report no changes.
+/// The polling interval, for filesystems that report no changes.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The most data in one frame.
 pub const CHUNK_BYTES: usize = 256 << 10;

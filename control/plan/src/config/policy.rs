@@ -29,11 +29,11 @@ pub struct Policy {
     pub user_fshare: u32,
     /// The `shares` of a user who has none of their own.
     pub user_shares: u32,
-    /// The most jobs that one user may have in the queue.
+    /// The most jobs that one user may have waiting or running; 0 means no limit.
     pub max_jobs_per_user: u32,
-    /// The most jobs and tasks that one user may have running at once.
+    /// The most jobs and tasks that one user may have running at once; 0 means no limit.
     pub max_running_per_user: u32,
-    /// The most slots that one user may use at once.
+    /// The most slots that one user may use at once; 0 means no limit.
     pub max_slots_per_user: u32,
     /// Waiting jobs that one planning pass examines.
     pub window: usize,

@@ -254,7 +254,7 @@ impl ParallelEnvironment {
     }
 }
 
-/// A checkpointing environment: how a job is told to save its state.
+/// A checkpointing environment: the signal or command that makes a job save its state.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Checkpoint {

@@ -1,7 +1,7 @@
 //! The planner: a pure function from the queue, the settings, the hosts and the time to allocations.
 //!
 //! One pass takes the waiting jobs in the order of their priority (`order`). It finds the queue instances that suit
-//! each job (`need`) and places the job on those with room (`place`). For a job that does not fit yet it reserves
+//! each job (`need`) and places the job on those with free capacity (`place`). For a job that does not fit yet it reserves
 //! resources (`reserve`), and later jobs start only if they do not delay it.
 //!
 //! 1. No allocation exceeds a capacity or a limit, or lacks a permission. `no_capacity_or_limit_is_exceeded`

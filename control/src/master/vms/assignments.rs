@@ -1,4 +1,4 @@
-//! Brings the hosts' assignments into line with the saved records. Every act here may be repeated.
+//! Makes the hosts' assignments match the saved records. Every step is idempotent.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `requests` | what users ask for |
 //! | `runs` | what hosts report, and which runs are lost |
-//! | `assignments` | what hosts are told |
+//! | `assignments` | what the master sends to hosts |
 
 mod assignments;
 mod requests;

@@ -1,4 +1,4 @@
-//! What users do with VMs. Each act is a request to the master, and a wait for its effect in the records.
+//! The users' operations on VMs. Each sends a request to the master, and waits for its effect in the records.
 
 pub(crate) mod create;
 pub(crate) mod session;
@@ -25,7 +25,7 @@ use crate::paths::VmPaths;
 use crate::spec::{Spec, Template};
 use crate::state::{Goal, Machines, Phase, Vm};
 
-/// A command gives up when no master has been active for this long.
+/// A command fails when no master has been active for this long.
 const MASTER_WITHIN: Duration = Duration::from_secs(15);
 /// A new master needs a moment to hear the hosts, so a VM may wait this long for one.
 const HOST_WITHIN: Duration = Duration::from_secs(3);

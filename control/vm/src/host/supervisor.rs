@@ -281,7 +281,7 @@ impl<'a> Supervisor<'a> {
             stop.fd().filter(|_| !stop.is_set()),
         ];
         let changes = self.watch.wait(timeout, &fds.into_iter().flatten().collect::<Vec<_>>());
-        // Without a guard nobody tells this process that the mount has gone.
+        // Without a guard, this process gets no notice when the mount ends.
         if let Some(loss) = if held.is_guarded() { held.tenure().loss() } else { held.confirm() } {
             return Err(End::Lost(loss.to_string()));
         }

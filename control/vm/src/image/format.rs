@@ -25,7 +25,7 @@ const FOREIGN: [(usize, &[u8], &str); 8] = [
     (64, b"\x7f\x10\xda\xbe", "it is a VDI file: convert it with qemu-img convert -O raw"),
 ];
 
-/// The format of a disk. QEMU is always told it, because a guest can write any header into a raw disk.
+/// The format of a disk. QEMU always gets it explicitly, because a guest can write any header into a raw disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Format {

@@ -65,7 +65,7 @@ pub struct Description {
     pub format: Format,
     /// The bytes that a guest sees.
     pub virtual_size: u64,
-    /// Who made it. [`Image::owner`] is the authority.
+    /// The name of its creator, for display. [`Image::owner`] is the authority.
     pub owner: String,
     /// The file or the VM that it was made from.
     pub origin: String,

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | here | cards, and the master's plan of the VXLAN overlays: `machines/overlays` |
+//! | here | the master's plan of the VXLAN overlays: `machines/overlays` |
 //! | `bridge` | makes a host's bridges and VXLAN devices follow that plan |
 //! | `tap` | a card's device and its packet filter |
 
@@ -52,7 +52,7 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
             |name: &&String| network.hosts.iter().any(|wanted| selects_host(settings, wanted, name));
         let invited =
             hosts.keys().filter(is_invited).filter(|name| settings.machines.elastic_of(name).is_none());
-        // A new master has not heard the hosts yet.
+        // A new master has received no heartbeats yet.
         let known = machines.overlays.get(&id).into_iter().flat_map(|old| old.members.keys());
         let names: BTreeSet<&String> =
             std::mem::take(&mut names).into_iter().chain(invited).chain(known.filter(is_invited)).collect();
