@@ -27,7 +27,8 @@ const BUSY_MACHINE: &str = "this process stalled";
 /// What a start after kill -9 may say: the mount was dead, clients and bricks come again.
 const AFTER_CRASH: [&str; 2] = ["unmounting a mount whose process has died", "unclean"];
 /// What master and agent may say in the moment by which they outlive their mount: that they will try later, and nothing else,
-const WITHOUT_MOUNT: [&str; 3] = ["the master starts again", "the agent tries again", "left where it is"];
+const WITHOUT_MOUNT: [&str; 3] =
+    ["the master restarts every second", "the agent tries again", "left where it is"];
 /// and only for these reasons: `ECONNABORTED`, `ENOTCONN`.
 const MOUNT_DIED: [&str; 2] = ["(os error 103)", "(os error 107)"];
 /// Directories of tests begin with this, followed by the process id of the test.

@@ -23,7 +23,7 @@ pub(crate) fn layout() -> Result<Layout, Failure> {
             .map(|p| Layout::new(p))
             .ok_or_else(|| {
                 Failure::new(format!(
-                    "{VARIABLE}={} isn't a mounted Brickyard filesystem nor its {NAME} directory: mount it or set the variable right",
+                    "{VARIABLE}={} is neither a Brickyard mount nor its {NAME} directory: mount it or correct the variable",
                     given.display()
                 ))
             });
@@ -60,7 +60,7 @@ fn nearest_first(mut mounts: Vec<PathBuf>, here: Option<&Path>) -> Vec<PathBuf> 
 /// An absolute path of the working directory, as the user sees it.
 pub(crate) fn working_directory() -> Result<String, Failure> {
     let real = std::env::current_dir()
-        .map_err(|e| Failure::new(format!("can't tell the working directory: {e}")))?;
+        .map_err(|e| Failure::new(format!("cannot get the working directory: {e}")))?;
     // `PWD` keeps the links the user came by, if it is the same place.
     let seen = std::env::var("PWD").ok().map(PathBuf::from).filter(|p| p.is_absolute() && same(p, &real));
     let path = seen.unwrap_or(real);

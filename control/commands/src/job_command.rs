@@ -46,7 +46,7 @@ impl Changes {
     pub fn of_jobs(words: &[String], users: &[String]) -> Result<(Changes, Vec<Meant>), Failure> {
         let targets = select::parse_list(words)?;
         if targets.is_empty() && users.is_empty() {
-            return Err(Failure::new("which job? Give its number or name (--help says more)"));
+            return Err(Failure::new("no job given: give its number or name (see --help)"));
         }
         let mut changes = Changes::begin()?;
         let meant = changes.resolve(targets, users);

@@ -22,7 +22,7 @@ usage: qacct [options]
 
 Shows what finished jobs used. Without -j: totals.
 
-  -j [JOB]        all about the runs of a job: number, name or pattern
+  -j [JOB]        details of the runs of a job: number, name or pattern
   -t N[-M[:S]]    only these tasks
   -o [USER]       only this user's; without a name: totals for each user
   -q [QUEUE]      likewise for queues

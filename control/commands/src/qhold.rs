@@ -11,7 +11,7 @@ use crate::{Failure, Output, run, unknown_option, value_of};
 const HOLD_HELP: &str = "\
 usage: qhold [-h u|o|s] [-u USER,...] JOB,...
 
-Holds waiting jobs: they don't begin until qrls releases them. What runs goes on.
+Holds waiting jobs: they do not start until qrls releases them. Running tasks continue.
 JOB: number, ID.TASKS, name or pattern. -h o and -h s set a hold that only an operator can release.
 ";
 

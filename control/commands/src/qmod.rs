@@ -21,7 +21,7 @@ Jobs, by number, ID.TASK, name or pattern:
   -rj             end and queue again; with -f also jobs that are not rerunnable
 
 Queues, for operators. '*@HOST' means all queues of a host:
-  -d, -e          disable, enable. Running jobs go on, and those with -ckpt are moved.
+  -d, -e          disable, enable. Running jobs continue, and those with -ckpt are moved.
   -sq, -usq       suspend, resume, with their jobs
   -cq             clear the error state (E)
   -rq             queue their jobs again, as -rj
@@ -48,13 +48,11 @@ fn qmod(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         }
     }
     if actions.is_empty() {
-        return Err(Failure::new(
-            "what is to be done? Give an option, as in qmod -cj JOB (qmod --help lists them)",
-        ));
+        return Err(Failure::new("no option given: use one such as qmod -cj JOB (qmod --help lists them)"));
     }
     if let Some((option, _)) = actions.iter().find(|(_, words)| words.is_empty()) {
         return Err(Failure::new(format!(
-            "which {}? {option} needs one",
+            "no {} given: {option} needs one",
             if option.ends_with('j') { "job" } else { "queue" }
         )));
     }

@@ -247,14 +247,14 @@ fn store(
         disk.sync_dir(&incoming)?;
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             return Err(Failure::new(format!(
-                "the machine stood still while job {} was handed in; look with qstat whether it was accepted",
+                "this host stalled while job {} was submitted; check with qstat whether it was accepted",
                 spec.id
             )));
         }
         return Ok(());
     }
     Err(Failure::new(format!(
-        "no job number out of {CLAIMS_MAX} could be used: the machine stands still, or {} is full of others' files",
+        "none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling, or {} is full of other users' files",
         incoming.display()
     )))
 }

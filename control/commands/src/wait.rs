@@ -207,7 +207,7 @@ fn report_end(finished: &Finished) -> Result<(), Failure> {
                         1
                     }
                     _ => {
-                        writeln!(err, "{what} was lost: nobody knows how it ended.")?;
+                        writeln!(err, "{what} was lost: its exit status is unknown.")?;
                         1
                     }
                 };

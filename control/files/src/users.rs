@@ -83,7 +83,7 @@ pub fn become_user(name: &str, uid: u32, gid: u32, extra: Option<u32>) -> Result
     nix::unistd::setresuid(uid, uid, uid).map_err(|e| format!("can't become {name}: {e}"))?;
     // The one mistake that must never pass unnoticed.
     if !uid.is_root() && (nix::unistd::getuid().is_root() || nix::unistd::setuid(Uid::from_raw(0)).is_ok()) {
-        return Err(format!("becoming {name} left root's rights"));
+        return Err(format!("root's privileges remain after the switch to {name}"));
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ pub enum Loss {
     Lost,
     /// It could not be confirmed in time, so others may get it soon.
     InDoubt,
-    /// The mount has gone away.
+    /// The mount has ended.
     Unmounted(Errno),
     /// Its file was removed or renamed, so others can lock a new file of the same name.
     Removed,
@@ -72,7 +72,7 @@ impl fmt::Display for Loss {
         match self {
             Loss::Lost => f.write_str("the lock was broken or lost"),
             Loss::InDoubt => f.write_str("the lock could not be confirmed in time"),
-            Loss::Unmounted(error) => write!(f, "the mount has gone away: {error}"),
+            Loss::Unmounted(error) => write!(f, "the mount has ended: {error}"),
             Loss::Removed => f.write_str("the lock file was removed or renamed"),
             Loss::Released => f.write_str("the lock was released"),
         }

@@ -38,7 +38,7 @@ pub fn deliver(config: &MailConfig, letter: &Letter) -> Result<(), String> {
     let from = complete(config.from.as_deref().unwrap_or("root"));
     let to: Vec<String> = letter.to.iter().map(|address| complete(address)).collect();
     if to.is_empty() {
-        return Err("the owner's name is no mail address: use qsub -M".into());
+        return Err("the owner's name is not a mail address: use qsub -M".into());
     }
     let message = MessageBuilder::new()
         .from(from.as_str())

@@ -88,7 +88,7 @@ fn first_unclaimed(layout: &Layout, from: u64) -> Result<u64> {
         let probe = taken + step;
         if probe >= from + ID_WINDOW {
             return Err(Error::Config(format!(
-                "all job numbers from {from} on are claimed; an administrator may look into {}",
+                "all job numbers from {from} on are claimed; ask an administrator to check {}",
                 ids.display()
             )));
         }

@@ -146,7 +146,7 @@ impl Cursor {
             let (Some(end), Some(json)) = (end, json) else {
                 if whole_record_in(&rest[1..]) {
                     return Err(refuse(format!(
-                        "it is damaged at byte {at}, with whole records behind; see `brickyard master recover --help`"
+                        "it is damaged at byte {at}, and complete records follow; see `brickyard master recover --help`"
                     )));
                 }
                 return Ok(true);
@@ -155,7 +155,7 @@ impl Cursor {
             if let Some(seq) = self.next {
                 let line: LineIn = serde_json::from_slice(json).map_err(wrong)?;
                 if line.seq != seq {
-                    return Err(refuse(format!("record {} stands where {seq} is expected", line.seq)));
+                    return Err(refuse(format!("found record {} instead of {seq}", line.seq)));
                 }
                 take(seq, line.record)?;
                 self.next = Some(seq + 1);
@@ -163,7 +163,7 @@ impl Cursor {
                 let header: Header = serde_json::from_slice(json).map_err(wrong)?;
                 check_version(&header, &path)?;
                 if header.term != self.part.term {
-                    return Err(refuse(format!("it says it is of term {}", header.term)));
+                    return Err(refuse(format!("its header has term {}", header.term)));
                 }
                 self.next = Some(header.first);
             }
@@ -340,7 +340,7 @@ mod tests {
         journal.append(&[abandoned(1)]).unwrap();
         journal.next = 3;
         journal.append(&[abandoned(3)]).unwrap();
-        assert!(all(dir.path()).unwrap_err().to_string().contains("record 3 stands where 2"));
+        assert!(all(dir.path()).unwrap_err().to_string().contains("found record 3 instead of 2"));
     }
 
     #[test]

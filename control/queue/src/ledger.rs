@@ -154,7 +154,10 @@ impl LedgerFile {
                 }
             }
         }
-        tracing::info!(line = ledger.line.trim_end(), "accounting line put at the end: its place is gone");
+        tracing::info!(
+            line = ledger.line.trim_end(),
+            "the accounting line is appended, because its offset is no longer valid"
+        );
         self.disk.write_at(&self.file, &self.path, self.end, line)?;
         self.end += line.len() as u64;
         self.dirty = true;

@@ -88,7 +88,7 @@ impl<'a> Supervisor<'a> {
         held::lift_guards(&files.layout)?;
         let definition = files.definition()?;
         let (spec, _) =
-            definition.valid.ok_or_else(|| Error::Config("the service file has a mistake".into()))?;
+            definition.valid.ok_or_else(|| Error::Config("the service file is invalid".into()))?;
         files.make_directories()?;
         let mut watch = Watch::new(stop.clone());
         watch.add(&files.layout.services(), Dir::Services, Interest::Everything);

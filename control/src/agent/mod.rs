@@ -200,7 +200,7 @@ impl Agent {
             Ok(None) => return Ok(()),
             Ok(Some(_)) | Err(Error::Format { .. } | Error::Newer { .. }) => {
                 // The next master replaces one that a crash has damaged. One of a newer release is not for this agent.
-                tracing::error!(path = %shown(&path).display(), "assignment not understood: left alone");
+                tracing::error!(path = %shown(&path).display(), "an invalid assignment is ignored");
                 self.assigned.remove(&key);
                 return Ok(());
             }
@@ -246,7 +246,7 @@ impl Agent {
         let path = self.layout.spool().join(key.job.to_string());
         let refuse = |reason: &str| Error::Format { path: shown(&path), reason: reason.to_owned() };
         let found = disk::read_bounded(&path, SUBMISSION_MAX).map_err(|e| {
-            if e.is_not_found() { refuse("the submission is gone from the spool") } else { e }
+            if e.is_not_found() { refuse("the submission is missing from the spool") } else { e }
         })?;
         if found.uid != assignment.uid || submission::digest(&found.bytes) != assignment.digest {
             return Err(refuse("it isn't the submission that was accepted"));

@@ -83,7 +83,7 @@ impl Master {
     fn publish_if_dir(&self, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
         match self.disk.publish_unsynced(dir, name, bytes, 0o644) {
             Err(e) if e.is_not_found() => {
-                tracing::warn!(dir = %dir.display(), name, "the host's directory is gone: not sent");
+                tracing::warn!(dir = %dir.display(), name, "the host's directory is missing, so the file is not sent");
                 Ok(())
             }
             other => other,

@@ -110,7 +110,7 @@ impl Master {
         }
         let (spec, _) = submission::decode(&found.bytes, path)?;
         if spec.id != id {
-            return Err(refuse(format!("it says that it is job {}", spec.id)));
+            return Err(refuse(format!("its content has the job number {}", spec.id)));
         }
         if spec.priority > 0 && !self.actor(found.uid).is_operator {
             return Err(refuse("only an operator may raise a priority".into()));
@@ -158,10 +158,10 @@ impl Master {
         match self.disk.rename(&self.layout.incoming().join(name), &self.layout.rejected().join(kept)) {
             Err(error) if error.is_not_found() => {}
             Err(error @ Error::Io { .. }) if !error.is_outage() => {
-                tracing::warn!(%error, reason, "refused from incoming, and left there");
+                tracing::warn!(%error, reason, "an incoming file is rejected, and cannot be moved");
                 self.ignored.insert(name.to_owned());
             }
-            other => other.map(|()| tracing::warn!(file = ?name, reason, "refused from incoming"))?,
+            other => other.map(|()| tracing::warn!(file = ?name, reason, "an incoming file is rejected"))?,
         }
         Ok(())
     }

@@ -59,7 +59,7 @@ pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
                 if begun.elapsed() > 10 * RETRY_PAUSE {
                     complaint.clear();
                 }
-                complaint.warn("the master starts again every second until this passes", &error);
+                complaint.warn("the master restarts every second until this error ends", &error);
                 stop.wait(RETRY_PAUSE);
             }
             other => return other,

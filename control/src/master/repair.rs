@@ -107,7 +107,7 @@ fn back_up(layout: &Layout, parts: &[Part]) -> Result<PathBuf> {
 fn describe(record: &Record) -> String {
     match record {
         Record::Submitted(new) => format!("job {} was accepted", new.id),
-        Record::Abandoned { job } => format!("the number {job} was given up"),
+        Record::Abandoned { job } => format!("the number {job} was abandoned"),
         Record::Dispatched { key, host, .. } => format!("run {key} was sent to {host}"),
         Record::Started { key, .. } => format!("run {key} started"),
         Record::Ended { key, exit, .. } => format!("run {key} ended with status {}", exit.exit_status),

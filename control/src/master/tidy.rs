@@ -155,7 +155,7 @@ impl Master {
                 && let Some(record) = self.queue.abandon(JobId(id))
                 && !exists(&self.layout.incoming().join(format!("{JOB_PREFIX}{id}")))?
             {
-                tracing::info!(job = id, "number given up: claimed long ago and never submitted");
+                tracing::info!(job = id, "the claim of a job number has expired without a submission");
                 self.decide(record)?;
             }
         }

@@ -66,7 +66,7 @@ impl Words {
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => break,
                 Err(error) => {
-                    eprintln!("shepherd: can't hear the first stage: {error}");
+                    eprintln!("shepherd: cannot read from the first stage: {error}");
                     self.ended = true;
                 }
             }

@@ -71,7 +71,7 @@ fn make_empty(path: PathBuf, mode: u32) -> Result<()> {
         // A crashed run has left it, or another user has guessed the name. This job must not get its contents.
         disk.remove(&path).or_else(|_| disk.remove_tree(&path))?;
         if !disk.make_dir(&path, mode)? {
-            return Err(Error::Format { path, reason: "somebody else makes it again and again".into() });
+            return Err(Error::Format { path, reason: "another process keeps recreating it".into() });
         }
     }
     Ok(())

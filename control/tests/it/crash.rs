@@ -30,7 +30,7 @@ fn jobs_are_accepted_without_a_master() {
     assert_eq!(c.states(id), ["qw"], "shown before any master saw it");
     let gone = c.submit(&["-o", "gone"], "echo ran\n");
     assert_eq!(c.say(&["qdel", &gone.to_string()]).code, 0, "deleted before any master saw it");
-    assert!(c.say(&["qstat", "-j", &id.to_string()]).out.contains("not yet taken in"));
+    assert!(c.say(&["qstat", "-j", &id.to_string()]).out.contains("not yet accepted"));
     c.start_master();
     c.start_agent();
     c.wait_text("out", "ran\n");

@@ -616,7 +616,7 @@ fn wrong_input_is_refused_in_one_clear_line() {
         (&["qstat", "-s", "x"], "letters of prshza"),
         (&["qstat", "-g", "x"], "c or d"),
         (&["qstat", "-j", "7."], "neither a job number nor a job name"),
-        (&["qdel"], "which job?"),
+        (&["qdel"], "no job given"),
         (&["qdel", "-zz"], "unknown option"),
         (&["qdel", "0"], "neither a job number"),
         (&["qdel", "-t", "x", "1"], "not a valid range"),
@@ -624,8 +624,8 @@ fn wrong_input_is_refused_in_one_clear_line() {
         (&["qacct", "-f", "/no/such/file"], "/no/such/file"),
         (&["qmod", "1"], "qmod -cj"),
         (&["qmod", "-zz"], "unknown option"),
-        (&["qmod", "-cj"], "which job?"),
-        (&["qhold"], "which job?"),
+        (&["qmod", "-cj"], "no job given"),
+        (&["qhold"], "no job given"),
         (&["qhold", "-zz"], "unknown option"),
         (&["qrls", "-h", "x", "1"], "user hold"),
         (&["qstat", "-j", "99"], "do not exist: 99"),
@@ -652,7 +652,7 @@ fn wrong_input_is_refused_in_one_clear_line() {
     }
     let elsewhere = c.command(&["qstat"]).env("BRICKYARD_ROOT", "/tmp/no/such/mount").output().unwrap();
     assert_eq!(elsewhere.status.code(), Some(1));
-    assert!(String::from_utf8(elsewhere.stderr).unwrap().contains("mount it or set the variable right"));
+    assert!(String::from_utf8(elsewhere.stderr).unwrap().contains("mount it or correct the variable"));
 }
 
 /// `ru_maxrss` is of the job's largest process, not of its supervisor, of which it was forked.

@@ -47,7 +47,7 @@ pub fn run() -> Result<PathBuf> {
         Ok(device) => card.bring_down().map(|()| device),
         Err(error) => {
             if let Err(unsent) = client.report(Stage::Stopped, &format!("{error:#}")) {
-                eprintln!("brickyard: cannot tell the boot server: {unsent:#}");
+                eprintln!("brickyard: cannot report to the boot server: {unsent:#}");
             }
             Err(error)
         }

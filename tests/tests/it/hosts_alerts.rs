@@ -107,7 +107,7 @@ fn failovers_metrics_and_a_hung_mount_are_announced() -> Result<()> {
     node.sh(r#"brickyard metric unset '<script>"x"'"#)?;
     w.inbox.expect("resolved", "metric:node0:<script>\"x\"", "RESOLVED: <script>")?;
 
-    ensure!(node.refusal("brickyard alert silence host_dead")?.contains("is no kind of alert"));
+    ensure!(node.refusal("brickyard alert silence host_dead")?.contains("is not a kind of alert"));
     node.sh("brickyard alert silence '*:node1' --for 1h --comment 'new disk'")?;
     w.fleet.nodes[1].crash()?;
     w.inbox.expect("firing", "master_failover", "WARNING: the master has moved from node1 to node0")?;

@@ -61,7 +61,7 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 fn qconf(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let Some((option, values)) = words.split_first() else {
-        return Err(Failure::new("what is to be done? qconf --help lists the options"));
+        return Err(Failure::new("no option given (qconf --help lists them)"));
     };
     let mut qconf = Qconf { layout: find::layout()?, out };
     match (*option, values) {
@@ -125,7 +125,7 @@ impl Qconf<'_> {
             .map_or_else(Some, |in_force| in_force.mistake)
             .filter(|_| verb == "-s")
         {
-            warn(&format!("this is what the files say, but it is not in force: {mistake}"));
+            warn(&format!("these settings are from the files, and are not in force: {mistake}"));
         }
         let find = |suffix: &str| kinds::ALL.into_iter().find(|kind| kind.suffix == suffix);
         if let Some(kind) = suffix.strip_suffix('l').and_then(find).filter(|_| verb == "-s") {

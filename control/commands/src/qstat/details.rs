@@ -70,7 +70,7 @@ pub(super) fn gather(view: &View, targets: &[Target]) -> Result<(Vec<Facts>, Vec
     for job in jobs {
         let mut facts = of_job(view, job)?;
         let mut reasons = Vec::from_iter(
-            view.incoming.contains(&job.new.id).then(|| "handed in, not yet taken in by a master".to_owned()),
+            view.incoming.contains(&job.new.id).then(|| "submitted, not yet accepted by a master".to_owned()),
         );
         if !job.waiting.is_empty() && explained < EXPLAINED_MAX {
             explained += 1;

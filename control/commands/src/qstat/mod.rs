@@ -36,7 +36,7 @@ Shows jobs: yours, or those of the users given.
   -g t            one line for each host of a parallel job
   -r              with full names and requests
   -ext            with projects and tickets
-  -j [JOB,...]    all about jobs, and why they wait
+  -j [JOB,...]    details of jobs, and why they wait
   -xml            as XML
   --help          this text
 

@@ -32,7 +32,7 @@ impl Silence {
         let kind = self.pattern.split(':').next().unwrap_or_default();
         if !Kind::VARIANTS.iter().any(|known| files::pattern::matches(kind, known)) {
             return Err(format!(
-                "{kind:?} is no kind of alert: use '*' or one of {}",
+                "{kind:?} is not a kind of alert: use '*' or one of {}",
                 Kind::VARIANTS.join(", ")
             ));
         }

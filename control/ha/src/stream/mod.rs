@@ -90,7 +90,7 @@ impl Stream {
         {
             return Err(Error::Format {
                 path: shown(&paths.dir),
-                reason: "it is not this user's alone".into(),
+                reason: "it is not private to this user".into(),
             });
         }
         let presence = Presence::enter(paths.dir.join(paths.own))?;

@@ -40,7 +40,7 @@ pub fn serve(stream: Stream, mut sender: Sender, prepare: impl FnOnce(&Start) ->
         Received::Frame(Frame::Start(start)) if stream.is_peer_alive()? => start,
         _ => {
             stream.remove();
-            return Err(Error::Config("the client has gone".into()));
+            return Err(Error::Config("the client has disconnected".into()));
         }
     };
     sender.send(&Frame::Started)?;
@@ -150,7 +150,7 @@ fn pass_output(
         if checked.elapsed() >= POLL {
             checked = Instant::now();
             if !stream.is_peer_alive()? {
-                return Err(Error::Config("the client has gone".into()));
+                return Err(Error::Config("the client has disconnected".into()));
             }
         }
     }

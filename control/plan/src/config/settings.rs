@@ -398,7 +398,7 @@ fn check_resource(resource: &mut Resource) -> Result<(), String> {
     }
     match &resource.variable {
         Some(name) if name.is_empty() || name.contains(['=', '\0']) => {
-            Err(format!("{name:?} is no variable name"))
+            Err(format!("{name:?} is not a variable name"))
         }
         Some(_) if resource.kind != Kind::Int => Err("only the type int can have a variable".into()),
         _ => Ok(()),

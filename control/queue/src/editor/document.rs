@@ -163,7 +163,7 @@ impl Files {
         let (text, dir) = (self.document.to_string(), self.layout.config());
         self.texts.insert(self.name.to_owned(), text.clone());
         Settings::parse(&self.texts, &dir).map_err(|error| {
-            Error::Refused(format!("nothing is changed, because this would be wrong: {error}"))
+            Error::Refused(format!("nothing is changed, because the result would be invalid: {error}"))
         })?;
         // Every user's `qsub` reads it, whatever this user's umask is.
         files::publish(&dir.join(self.name), text.as_bytes(), 0o644)

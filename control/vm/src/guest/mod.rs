@@ -125,7 +125,7 @@ impl Guest {
                 .shell(&format!("{ENTER_MEMORY}; {{ {state}; {output}; echo ,; {errors}; }} 2>/dev/null"))?;
             let Some(Progress { is_alive, status, is_disk_full, outputs }) = Progress::parse(&answer) else {
                 return refuse(
-                    "the guest's answer makes no sense: it needs sh, base64, head, tail and setsid".into(),
+                    "the guest's answer is invalid: it needs sh, base64, head, tail and setsid".into(),
                 );
             };
             let has_more = outputs.iter().any(|output| output.len() == DOWNLOAD_BYTES);

@@ -43,7 +43,7 @@ fn serve_one((stream, mut sender): (Stream, Sender), guest: &Guest, console: &Co
             attach(&stream, receiver, &mut sender, console)
         }
         Ok(Received::Frame(Frame::Start(start))) => execute(&stream, &start.words, &mut sender, guest),
-        _ => refuse("the client has gone".into()),
+        _ => refuse("the client has disconnected".into()),
     };
     let told = status.or_else(|error| {
         sender.send(&Frame::Errors(format!("brickyard: {error}\n").into())).map(|()| LOST.into())
@@ -57,7 +57,7 @@ fn serve_one((stream, mut sender): (Stream, Sender), guest: &Guest, console: &Co
 }
 
 fn check_client(stream: &Stream) -> Result<()> {
-    if stream.is_peer_alive()? { Ok(()) } else { refuse("the client has gone".into()) }
+    if stream.is_peer_alive()? { Ok(()) } else { refuse("the client has disconnected".into()) }
 }
 
 fn attach(stream: &Stream, mut receiver: Receiver, sender: &mut Sender, console: &Console) -> Result<i32> {

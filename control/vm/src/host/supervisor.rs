@@ -260,7 +260,7 @@ impl<'a> Supervisor<'a> {
     /// A guest that runs is not ended because QEMU refuses a command.
     pub fn try_order(&mut self, command: &'static str) {
         if let Err(error) = self.qmp.order(command) {
-            self.complaint.warn("QEMU has not obeyed", &error);
+            self.complaint.warn("a command to QEMU has failed", &error);
         }
     }
 
