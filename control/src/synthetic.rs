@@ -44,7 +44,10 @@ fn add_jobs(queue: &mut Queue, count: u64) -> Result<()> {
 }
 
 fn apply(queue: &mut Queue, record: &Record) -> Result<()> {
-    queue.apply(record).map(drop).map_err(|contradiction| Error::Law { seq: 0, reason: contradiction.0 })
+    queue
+        .apply(record)
+        .map(drop)
+        .map_err(|contradiction| Error::InvalidRecord { seq: 0, reason: contradiction.0 })
 }
 
 /// Puts waiting jobs into a control directory that no master has used. They have no scripts, so they cannot run.

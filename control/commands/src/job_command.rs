@@ -15,12 +15,12 @@ use crate::{Failure, Output, find, view};
 
 /// A job, or some of its tasks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Meant {
+pub(crate) struct SelectedJob {
     pub job: JobId,
     pub range: Option<TaskRange>,
 }
 
-impl Meant {
+impl SelectedJob {
     pub fn tasks(&self) -> Option<Ranges> {
         self.range.as_ref().map(select::numbers)
     }
@@ -43,7 +43,7 @@ impl Changes {
     }
 
     /// Begins with the jobs that `words` and the patterns of `-u` name. A name means only jobs that the user may change.
-    pub fn of_jobs(words: &[String], users: &[String]) -> Result<(Changes, Vec<Meant>), Failure> {
+    pub fn of_jobs(words: &[String], users: &[String]) -> Result<(Changes, Vec<SelectedJob>), Failure> {
         let targets = select::parse_list(words)?;
         if targets.is_empty() && users.is_empty() {
             return Err(Failure::new("no job given: give its number or name (see --help)"));
@@ -53,8 +53,8 @@ impl Changes {
         Ok((changes, meant))
     }
 
-    pub fn resolve(&mut self, targets: Vec<Target>, users: &[String]) -> Vec<Meant> {
-        let (mut meant, whole) = (Vec::new(), |job: &plan::Job| Meant { job: job.new.id, range: None });
+    pub fn resolve(&mut self, targets: Vec<Target>, users: &[String]) -> Vec<SelectedJob> {
+        let (mut meant, whole) = (Vec::new(), |job: &plan::Job| SelectedJob { job: job.new.id, range: None });
         for user in users {
             let before = meant.len();
             meant.extend(select::of_user(&self.view.queue, user).map(whole));
@@ -64,7 +64,7 @@ impl Changes {
         }
         for target in targets {
             match target {
-                Target::Job(job, range) => meant.push(Meant { job, range }),
+                Target::Job(job, range) => meant.push(SelectedJob { job, range }),
                 Target::Name(name) => {
                     let (before, actor) = (meant.len(), &self.actor);
                     let named = select::of_name(&self.view.queue, &name);
@@ -106,7 +106,7 @@ impl Changes {
     }
 
     /// Sets or releases holds, by the letters of `qalter -h`.
-    pub fn change_holds(&mut self, meant: Meant, letters: &str) {
+    pub fn change_holds(&mut self, meant: SelectedJob, letters: &str) {
         let job = meant.job;
         let changes =
             letters.chars().map(|letter| (letter.is_lowercase() && letter != 'n', !"uUn".contains(letter)));

@@ -85,7 +85,7 @@ const KEYS: [(&str, &str, usize); 9] = [
 ];
 
 #[derive(Default)]
-struct Asked {
+struct Args {
     job: Option<Option<String>>,
     tasks: Option<TaskRange>,
     /// By the place in [`KEYS`], each with its pattern.
@@ -96,8 +96,8 @@ struct Asked {
     file: Option<PathBuf>,
 }
 
-fn parse(args: Vec<String>) -> Result<Asked, Failure> {
-    let mut asked = Asked::default();
+fn parse(args: Vec<String>) -> Result<Args, Failure> {
+    let mut asked = Args::default();
     let mut args = args.into_iter().peekable();
     let time = |text: String| {
         local_time::parse_compact(&text, now_ms()).map(|ms| Some(ms / 1000)).map_err(Failure::new)
@@ -130,7 +130,7 @@ fn parse(args: Vec<String>) -> Result<Asked, Failure> {
     Ok(asked)
 }
 
-impl Asked {
+impl Args {
     fn wants(&self, line: &Line) -> bool {
         let is_meant = |(key, wanted): (&usize, &Option<String>)| {
             wanted.as_ref().is_none_or(|wanted| pattern::matches(wanted, line.field(KEYS[*key].2)))
@@ -323,7 +323,7 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
 }
 
 /// Adds up by the keys, or all together.
-fn totals(out: &mut impl Write, path: &Path, asked: &Asked) -> Result<(), Failure> {
+fn totals(out: &mut impl Write, path: &Path, asked: &Args) -> Result<(), Failure> {
     let keys: Vec<(&str, usize)> = asked.keys.keys().map(|key| (KEYS[*key].1, KEYS[*key].2)).collect();
     let mut sums: BTreeMap<Vec<String>, [f64; 7]> = BTreeMap::new();
     if keys.is_empty() {

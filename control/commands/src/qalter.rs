@@ -7,7 +7,7 @@ use files::users;
 use plan::request::Overrides;
 use plan::{Command, JobId, NewJob, Refusal};
 
-use crate::job_command::{Changes, Meant};
+use crate::job_command::{Changes, SelectedJob};
 use crate::options::{self, Options, Tool, Validation};
 use crate::{Failure, Output, find, request, run, submit, view};
 
@@ -79,7 +79,7 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
         }
     }
     if !options.hold_changes.is_empty() {
-        changes.change_holds(Meant { job, range: None }, &options.hold_changes);
+        changes.change_holds(SelectedJob { job, range: None }, &options.hold_changes);
     }
     Ok(())
 }

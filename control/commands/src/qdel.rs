@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use plan::Command;
 use queue::lists;
 
-use crate::job_command::{Changes, Meant};
+use crate::job_command::{Changes, SelectedJob};
 use crate::{Failure, Output, run, unknown_option, value_of};
 
 const HELP: &str = "\
@@ -39,12 +39,12 @@ fn qdel(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     }
     let (mut changes, doomed) = Changes::of_jobs(&words, &users)?;
     for meant in doomed {
-        delete(&mut changes, Meant { range: meant.range.or(only), ..meant }, force);
+        delete(&mut changes, SelectedJob { range: meant.range.or(only), ..meant }, force);
     }
     changes.finish(out)
 }
 
-fn delete(changes: &mut Changes, meant: Meant, force: bool) {
+fn delete(changes: &mut Changes, meant: SelectedJob, force: bool) {
     let (job, tasks, user) = (meant.job, meant.tasks(), changes.actor.name.clone());
     let is_running =
         changes.view.queue.jobs.get(&job).is_some_and(|job| job.runs_among(tasks.as_ref()).next().is_some());

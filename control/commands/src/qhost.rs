@@ -49,7 +49,7 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct Args {
     hosts: Vec<String>,
     queues: bool,
     /// Whose jobs are shown.
@@ -58,8 +58,8 @@ struct Asked {
     xml: bool,
 }
 
-fn parse(args: Vec<String>) -> Result<Asked, Failure> {
-    let (mut asked, mut args) = (Asked::default(), args.into_iter().peekable());
+fn parse(args: Vec<String>) -> Result<Args, Failure> {
+    let (mut asked, mut args) = (Args::default(), args.into_iter().peekable());
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "-h" => asked.hosts.extend(list(&value_of(&arg, &mut args)?)),

@@ -9,7 +9,7 @@ use plan::{Command, Refusal, Switch};
 use queue::lists;
 use queue::view::host_names;
 
-use crate::job_command::{Changes, Meant};
+use crate::job_command::{Changes, SelectedJob};
 use crate::{Failure, Output, run, select, unknown_option};
 
 const HELP: &str = "\
@@ -73,7 +73,7 @@ fn qmod(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     changes.finish(out)
 }
 
-fn change_job(changes: &mut Changes, verb: &str, meant: Meant, force: bool) {
+fn change_job(changes: &mut Changes, verb: &str, meant: SelectedJob, force: bool) {
     let (job, tasks, user) = (meant.job, meant.tasks(), &changes.actor.name);
     let (command, done, already) = match verb {
         "-c" => (
@@ -146,11 +146,11 @@ fn change_queues(changes: &mut Changes, verb: &str, entry: &str, force: bool) ->
     Ok(())
 }
 
-fn runs_in(changes: &Changes, queue: &str, host: Option<&str>) -> Vec<Meant> {
+fn runs_in(changes: &Changes, queue: &str, host: Option<&str>) -> Vec<SelectedJob> {
     let runs = changes.view.queue.runs().filter(|(_, run)| {
         changes.view.settings.queue_name(run.allocation.queue()) == queue
             && host.is_none_or(|host| run.is_on(host))
     });
-    runs.map(|(key, _)| Meant { job: key.job, range: plan::TaskRange::new(key.task.0, key.task.0, 1) })
+    runs.map(|(key, _)| SelectedJob { job: key.job, range: plan::TaskRange::new(key.task.0, key.task.0, 1) })
         .collect()
 }

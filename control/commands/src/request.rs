@@ -13,7 +13,7 @@ use plan::request::{Checkpointing, Overrides};
 use plan::{JobId, NewJob, Queue, Request};
 use queue::variables::PLACEHOLDERS;
 
-use crate::options::{Asked, ContextEdit, Options};
+use crate::options::{ContextEdit, Options, ResourceRequest};
 use crate::warn;
 
 fn set<T: Clone>(field: &mut T, given: Option<&T>) {
@@ -114,7 +114,7 @@ fn apply_request(options: &Options, request: &mut Request, settings: &Settings) 
 
 /// The requests by their proper names, and the names of those that count for each host. The last of a name wins.
 fn requests(
-    asked: &[Asked],
+    asked: &[ResourceRequest],
     settings: &Settings,
 ) -> Result<(BTreeMap<String, Value>, BTreeSet<String>), Rejection> {
     let mut all = BTreeMap::new();

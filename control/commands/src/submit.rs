@@ -202,7 +202,7 @@ fn boot_seconds() -> i64 {
 }
 
 /// Is the name taken by another user's file, or by a directory?
-fn sat_upon(error: &std::io::Error) -> bool {
+fn is_name_taken(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, PermissionDenied};
     matches!(error.kind(), PermissionDenied | IsADirectory | NotADirectory | DirectoryNotEmpty)
 }
@@ -241,7 +241,7 @@ fn store(
         };
         match disk.publish_with(&incoming, &name, &bytes, 0o600, sync) {
             // Another file has this name. Try the next number.
-            Err(Error::Io { act: "rename", why, .. }) if sat_upon(&why) => continue,
+            Err(Error::Io { act: "rename", why, .. }) if is_name_taken(&why) => continue,
             other => other?,
         }
         disk.sync_dir(&incoming)?;

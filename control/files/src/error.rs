@@ -68,7 +68,7 @@ pub enum Error {
     #[error(
         "journal record {seq} doesn't follow from the queue before it: {reason}; see `brickyard master recover --help`"
     )]
-    Law {
+    InvalidRecord {
         /// Sequence number of the record, 0 when it wasn't journaled yet.
         seq: u64,
         /// What contradicts.
@@ -142,11 +142,11 @@ impl<T, E: Into<io::Error>> At<T> for std::result::Result<T, E> {
 
 /// Logs a recurring error of a loop only when it changes.
 #[derive(Debug, Default)]
-pub struct Complaint {
+pub struct WarnOnce {
     last: Option<String>,
 }
 
-impl Complaint {
+impl WarnOnce {
     /// Logs the error unless it repeats the previous one.
     pub fn warn(&mut self, what: &str, error: &impl std::fmt::Display) {
         let error = error.to_string();

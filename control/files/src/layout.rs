@@ -150,8 +150,8 @@ pub fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str, mode: u32
 }
 
 /// Creates a directory with exactly `mode`, regardless of the umask. With `reset_mode`, an existing one gets it too.
-pub fn make(disk: &Disk, dir: &Path, mode: u32, mend: bool) -> Result<()> {
-    if disk.make_dir(dir, mode)? || mend {
+pub fn make(disk: &Disk, dir: &Path, mode: u32, reset_mode: bool) -> Result<()> {
+    if disk.make_dir(dir, mode)? || reset_mode {
         // The umask may have taken bits away; a directory of another owner that is right already needs no change.
         let now = std::fs::symlink_metadata(dir).at("stat", dir)?;
         if !now.is_dir() {

@@ -41,5 +41,5 @@ pub mod users;
 pub mod watch;
 
 pub use disk::publish;
-pub use error::{At, Complaint, Error, Result, refuse, shown};
+pub use error::{At, Error, Result, WarnOnce, refuse, shown};
 pub use stop::{Interrupts, Stop};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use files::{At, Result, Stop};
 use rustix::process::{Pid, PidfdFlags, Signal};
 
-use crate::held::{Held, Tenure};
+use crate::held::{HeldLock, Tenure};
 use crate::process_tree::ProcessTree;
 use crate::stage::{self, Launch};
 
@@ -47,7 +47,7 @@ impl Supervised {
     ///
     /// The command is killed when the calling thread ends.
     pub fn start(
-        held: &Held,
+        held: &HeldLock,
         tree: &Arc<ProcessTree>,
         launch: &Launch,
         prepare: impl FnOnce(&mut Command),

@@ -9,7 +9,7 @@ use files::{At, Result, shown};
 use rustix::fs::{Mode, OFlags};
 
 use crate::attributes::{self, Heartbeat, Holder};
-use crate::held::{Held, Terms};
+use crate::held::{HeldLock, Terms};
 use crate::silence::Silence;
 
 /// A holder that is silent for this long may be partitioned. A lock request then lets the namespace end its session.
@@ -97,7 +97,7 @@ impl Contender {
     }
 
     /// Takes the lock if it is free, or if its holder's heartbeat is stale.
-    pub fn try_take(&mut self, terms: Terms) -> Result<Option<Held>> {
+    pub fn try_take(&mut self, terms: Terms) -> Result<Option<HeldLock>> {
         if self.is_held_by_a_live_holder()? {
             return Ok(None);
         }
@@ -113,7 +113,7 @@ impl Contender {
             // The lock file was replaced, and a lock on the old one excludes no other process.
             return Ok(None);
         }
-        Held::new(locked, &self.path, terms).map(Some)
+        HeldLock::new(locked, &self.path, terms).map(Some)
     }
 
     /// `false` means unknown: only a lock request can decide.

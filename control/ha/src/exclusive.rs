@@ -8,11 +8,11 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use files::{At, Complaint, Error, Result, Stop, disk};
+use files::{At, Error, Result, Stop, WarnOnce, disk};
 
 use crate::command::Supervised;
 use crate::contender::Contender;
-use crate::held::{Held, Terms};
+use crate::held::{HeldLock, Terms};
 use crate::process_tree::ProcessTree;
 use crate::stage::Launch;
 
@@ -84,16 +84,21 @@ fn check_place(lock: &Path) -> Result<()> {
     Err(Error::Config(format!("{} is not on a Brickyard mount: is the filesystem mounted?", lock.display())))
 }
 
-fn wait(config: &Config, contender: &mut Contender, tree: &ProcessTree, stop: &Stop) -> Result<Option<Held>> {
+fn wait(
+    config: &Config,
+    contender: &mut Contender,
+    tree: &ProcessTree,
+    stop: &Stop,
+) -> Result<Option<HeldLock>> {
     let terms = Terms::with_heartbeat(tree.supervisor_reach(), config.timeout);
-    let mut complaint = Complaint::default();
+    let mut warn_once = WarnOnce::default();
     for attempt in 0u64.. {
         match contender.try_take(terms) {
             Ok(Some(held)) => return Ok(Some(held)),
             Ok(None) if attempt == 0 => tracing::info!(lock = %config.lock.display(), "waiting for the lock"),
-            Ok(None) => complaint.clear(),
+            Ok(None) => warn_once.clear(),
             // A standby has to outlast an outage of the cluster.
-            Err(error) if error.is_outage() => complaint.warn("still waiting for the lock", &error),
+            Err(error) if error.is_outage() => warn_once.warn("still waiting for the lock", &error),
             Err(error) => return Err(error),
         }
         if stop.wait(POLL) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
 use files::text_file::{self, duration};
-use files::{Complaint, Error, Result};
+use files::{Error, Result, WarnOnce};
 use serde::Deserialize;
 
 /// Its name in `config/`.
@@ -81,7 +81,7 @@ pub struct FailoverFile {
     /// The settings as of the last [`reload`](Self::reload).
     pub now: Failover,
     text: String,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 impl FailoverFile {
@@ -89,10 +89,10 @@ impl FailoverFile {
     pub fn reload(&mut self, layout: &Layout) -> Result<()> {
         (self.now, self.text) = match read(&layout.config().join(FILE)) {
             Err(error @ Error::Config(_)) => {
-                self.complaint.warn("the previous settings stay in force", &error);
+                self.warn_once.warn("the previous settings stay in force", &error);
                 read(&layout.master().join(ACCEPTED))?
             }
-            other => other.inspect(|_| self.complaint.clear())?,
+            other => other.inspect(|_| self.warn_once.clear())?,
         };
         Ok(())
     }

@@ -26,7 +26,7 @@ pub struct Terms {
     pub reach: Reach,
     /// Others may break the lock after this long without a heartbeat. `None`: the holder writes none.
     pub timeout: Option<Duration>,
-    /// The heartbeat stops when [`Held::note_progress`] was not called for this long.
+    /// The heartbeat stops when [`HeldLock::note_progress`] was not called for this long.
     pub progress_within: Option<Duration>,
 }
 
@@ -86,7 +86,7 @@ pub struct Tenure {
     ended: Stop,
     /// The [`uptime`] in milliseconds until which no other process can get the lock.
     guaranteed_until_ms: AtomicU64,
-    /// The [`uptime`] in milliseconds of the last [`Held::note_progress`].
+    /// The [`uptime`] in milliseconds of the last [`HeldLock::note_progress`].
     progress_ms: AtomicU64,
 }
 
@@ -129,16 +129,16 @@ impl Tenure {
 
 /// A lock that this process holds. Dropping it releases the lock and lifts the guard.
 #[derive(Debug)]
-pub struct Held {
+pub struct HeldLock {
     file: Arc<File>,
     path: PathBuf,
     guarded: bool,
     tenure: Arc<Tenure>,
 }
 
-impl Held {
+impl HeldLock {
     /// Guards a file that this process has just locked, and starts the heartbeat.
-    pub(crate) fn new(file: File, path: &Path, terms: Terms) -> Result<Held> {
+    pub(crate) fn new(file: File, path: &Path, terms: Terms) -> Result<HeldLock> {
         let guarded = match attributes::set_guard(&file, terms.reach) {
             Err(Errno::PERM) => Err(Error::Config(format!(
                 "{} is on a mount that has no guards: mount it with brickyard 0.2.0 or later",
@@ -152,7 +152,7 @@ impl Held {
             guaranteed_until_ms: AtomicU64::new(u64::MAX),
             progress_ms: AtomicU64::new(ms(uptime())),
         });
-        let held = Held { file: Arc::new(file), path: path.to_owned(), guarded, tenure };
+        let held = HeldLock { file: Arc::new(file), path: path.to_owned(), guarded, tenure };
         if guarded {
             held.spawn("guard", |file, tenure| tenure.end(Loss::of(attributes::wait_for_loss(file))))?;
         }
@@ -210,7 +210,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for HeldLock {
     fn drop(&mut self) {
         self.tenure.end(Loss::Released);
         // The threads share the open file, so closing it here would not release the lock.

@@ -49,7 +49,7 @@ pub struct Grant {
     pub checkpoint: Option<Saving>,
     /// The VM in which the job runs.
     #[serde(skip_serializing_if = "is_default")]
-    pub machine: Option<Box<Machine>>,
+    pub machine: Option<Box<JobVm>>,
     /// As they are after `qalter`.
     pub name: Option<String>,
     /// The account string, as it is after `qalter`.
@@ -61,7 +61,7 @@ pub struct Grant {
 
 /// The VM of a job with `-l image`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct JobVm {
     /// The image that it boots.
     pub image: String,
     /// Virtual processors.
@@ -104,7 +104,7 @@ impl Grant {
             let numbers: Vec<String> = numbers.iter().map(u32::to_string).collect();
             Some((settings.resources.get(resource)?.variable.clone()?, numbers.join(",")))
         };
-        let machine = new.request.image().zip(share).map(|(image, share)| Machine {
+        let machine = new.request.image().zip(share).map(|(image, share)| JobVm {
             image: image.to_owned(),
             cpus: share.slots,
             memory: Size::of_bytes(share.consumed.get(MEMORY).copied().unwrap_or(0)),

@@ -66,7 +66,7 @@ impl Follower {
                 // A part is gone, or the parts begin after this snapshot: there is a newer one.
                 Err(error)
                     if attempts < ATTEMPTS_MAX
-                        && (error.is_not_found() || matches!(error, Error::Law { .. })) =>
+                        && (error.is_not_found() || matches!(error, Error::InvalidRecord { .. })) =>
                 {
                     attempts += 1;
                 }
@@ -103,9 +103,9 @@ impl Recovered {
         }
         if seq != self.seq + 1 {
             let reason = format!("the record before it is {}: a journal part is missing", self.seq);
-            return Err(Error::Law { seq, reason });
+            return Err(Error::InvalidRecord { seq, reason });
         }
-        self.queue.apply(&record).map_err(|c| Error::Law { seq, reason: c.0 })?;
+        self.queue.apply(&record).map_err(|c| Error::InvalidRecord { seq, reason: c.0 })?;
         (self.seq, self.tail) = (seq, self.tail + 1);
         if let Record::Ended { key, ledger: Some(ledger), .. } = record {
             self.ledgers.push((key.job, ledger));
@@ -182,6 +182,6 @@ mod tests {
         let mut two = one.next_part().unwrap();
         two.append(&[abandoned(2)]).unwrap();
         std::fs::remove_file(layout.journal().join("0000000001.000001")).unwrap();
-        assert!(matches!(view(&layout).unwrap_err(), Error::Law { seq: 2, .. }));
+        assert!(matches!(view(&layout).unwrap_err(), Error::InvalidRecord { seq: 2, .. }));
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use files::{Complaint, Stop};
+use files::{Stop, WarnOnce};
 use ha::held::Tenure;
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
@@ -32,7 +32,7 @@ use crate::arp::Arp;
 const LIFETIME_S: u32 = 3;
 const RENEW_EVERY: Duration = Duration::from_millis(500);
 /// How often the holder checks whether its lock is in doubt.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_EVERY: Duration = Duration::from_millis(50);
 /// So many renewals after the start send a gratuitous ARP, and one in [`ANNOUNCE_ONE_IN`] afterwards.
 const FIRST_ANNOUNCEMENTS: u64 = 5;
 const ANNOUNCE_ONE_IN: u64 = 60;
@@ -156,14 +156,14 @@ impl Placement {
             if begun.elapsed() > FREE_WITHIN {
                 return Err(io::Error::other(format!("it is in use by {user}")));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_EVERY);
         }
         Ok(())
     }
 
     /// Renews the address until `done` is set or the lock is in doubt, and then removes it.
     fn keep(&self, tenure: &Tenure, done: &Stop) {
-        let (mut complaint, mut renewals, mut due) = (Complaint::default(), 0, Instant::now());
+        let (mut warn_once, mut renewals, mut due) = (WarnOnce::default(), 0, Instant::now());
         while tenure.lasts(Duration::ZERO) && !done.is_set() {
             if Instant::now() >= due {
                 let announces = renewals < FIRST_ANNOUNCEMENTS || renewals % ANNOUNCE_ONE_IN == 0;
@@ -171,12 +171,12 @@ impl Placement {
                     .renew()
                     .and_then(|()| if announces { self.arp.announce(self.address.ip) } else { Ok(()) })
                 {
-                    Ok(()) => complaint.clear(),
-                    Err(error) => complaint.warn("cannot renew the floating address", &error),
+                    Ok(()) => warn_once.clear(),
+                    Err(error) => warn_once.warn("cannot renew the floating address", &error),
                 }
                 (renewals, due) = (renewals + 1, Instant::now() + RENEW_EVERY);
             }
-            done.wait(LOOK_EVERY);
+            done.wait(POLL_EVERY);
         }
         if let Err(error) = self.remove() {
             tracing::warn!(address = %self.address, %error, "cannot remove the floating address: it expires by itself");

@@ -6,10 +6,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use files::{Complaint, Result};
+use files::{Result, WarnOnce};
 use ha::ProcessTree;
 use ha::command::Supervised;
-use ha::held::{Held, Loss};
+use ha::held::{HeldLock, Loss};
 
 use crate::address::{self, Floating};
 use crate::config::Config;
@@ -47,17 +47,23 @@ struct Running {
 pub(crate) struct Instance {
     running: Option<Running>,
     floating: Option<Floating>,
-    held: Held,
+    held: HeldLock,
     tree: Arc<ProcessTree>,
     pub entry: Entry,
     /// When the command failed, within the restart window.
     failures: VecDeque<Instant>,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 impl Instance {
     /// An instance whose lock this process has just taken. [`Instance::tend`] starts it.
-    pub fn new(config: &Config, spec: &Spec, number: u32, held: Held, tree: Arc<ProcessTree>) -> Instance {
+    pub fn new(
+        config: &Config,
+        spec: &Spec,
+        number: u32,
+        held: HeldLock,
+        tree: Arc<ProcessTree>,
+    ) -> Instance {
         let address =
             address::own(spec.interface.as_deref()).map(|ip| ip.to_string()).unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot list this host's addresses: the member list has its name");
@@ -65,8 +71,8 @@ impl Instance {
             });
         let (host, revision) = (config.host.clone(), spec.revision());
         let entry = Entry { number, host, address, state: State::Starting, revision };
-        let (failures, complaint) = Default::default();
-        Instance { running: None, floating: None, held, tree, entry, failures, complaint }
+        let (failures, warn_once) = Default::default();
+        Instance { running: None, floating: None, held, tree, entry, failures, warn_once }
     }
 
     /// Descriptors that become readable when [`Instance::tend`] has something to do.
@@ -124,7 +130,7 @@ impl Instance {
             return Err(format!("the command ended after {:.1} s ({status}){said}{hint}", age.as_secs_f32()));
         }
         if let Some(Err(error)) = running.output.as_ref().map(Output::rotate) {
-            self.complaint.warn("cannot rotate the service's output", &error);
+            self.warn_once.warn("cannot rotate the service's output", &error);
         }
         match running.checker.as_ref().map(Checker::verdict) {
             Some(Verdict::Unhealthy(reason)) => return Err(reason),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Complaint, Result, Stop, disk};
+use files::{At, Result, Stop, WarnOnce, disk};
 use ha::Children;
 use ha::background::{Background, ManagerConfig};
 
@@ -30,7 +30,7 @@ struct Supervisors {
     /// When each service was last wanted, for at most [`UNWANTED_FOR`].
     last_wanted: BTreeMap<String, Instant>,
     children: Children<String>,
-    mistakes: BTreeMap<String, Complaint>,
+    mistakes: BTreeMap<String, WarnOnce>,
 }
 
 impl Supervisors {
@@ -43,7 +43,7 @@ impl Supervisors {
     fn run(&mut self, done: &Stop) {
         let mut watch = Watch::new(done.clone());
         watch.add(&self.layout.services(), (), Interest::Everything);
-        let (mut changes, mut outdated, mut complaint) = (Changes::everything(), true, Complaint::default());
+        let (mut changes, mut outdated, mut warn_once) = (Changes::everything(), true, WarnOnce::default());
         while !done.is_set() {
             outdated |= changes.touches(&());
             if outdated {
@@ -53,8 +53,8 @@ impl Supervisors {
                 outdated = read.is_err();
             }
             match self.adjust() {
-                Ok(()) => complaint.clear(),
-                Err(error) => complaint.warn("cannot run the supervisor of a service", &error),
+                Ok(()) => warn_once.clear(),
+                Err(error) => warn_once.warn("cannot run the supervisor of a service", &error),
             }
             changes = watch.wait(POLL, &[]);
         }
@@ -77,9 +77,9 @@ impl Supervisors {
                 } else {
                     "a service is not started"
                 };
-                let mut complaint = self.mistakes.remove(&name).unwrap_or_default();
-                complaint.warn(effect, &mistake);
-                mistakes.insert(name.clone(), complaint);
+                let mut warn_once = self.mistakes.remove(&name).unwrap_or_default();
+                warn_once.warn(effect, &mistake);
+                mistakes.insert(name.clone(), warn_once);
             }
             if valid.is_some_and(|(spec, _)| spec.may_run_on(host) || spec.on_change_for(host).is_some()) {
                 wanted.insert(name);

@@ -3,7 +3,7 @@
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use files::{At, Complaint, Result, Stop};
+use files::{At, Result, Stop, WarnOnce};
 use ha::hook;
 
 use crate::config::Config;
@@ -37,7 +37,7 @@ pub(crate) struct OnChange {
     done: Option<Call>,
     running: Option<JoinHandle<Result<Call, String>>>,
     failed: Option<Instant>,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 impl OnChange {
@@ -46,7 +46,7 @@ impl OnChange {
             match ended.join().unwrap_or_else(|_| Err("its thread has panicked".into())) {
                 Ok(call) => *self = OnChange { done: Some(call), ..OnChange::default() },
                 Err(error) => {
-                    self.complaint.warn("on_change failed and is tried again every 5 s", &error);
+                    self.warn_once.warn("on_change failed and is tried again every 5 s", &error);
                     (self.done, self.failed) = (None, Some(Instant::now()));
                 }
             }

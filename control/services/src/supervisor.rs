@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Complaint, Error, Result, Stop};
+use files::{At, Error, Result, Stop, WarnOnce};
 use ha::ProcessTree;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
@@ -40,12 +40,12 @@ pub(crate) const MOVE_WITHIN: Duration = Duration::from_secs(15);
 /// The name is not a service's, or this process cannot keep track of child processes.
 pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let _span = tracing::error_span!("service", name = config.name).entered();
-    let (tree, mut complaint) = (Arc::new(ProcessTree::new()?), Complaint::default());
+    let (tree, mut warn_once) = (Arc::new(ProcessTree::new()?), WarnOnce::default());
     while !stop.is_set() {
         if let Err(error) =
             Supervisor::open(config, &tree, stop).and_then(|supervisor| supervisor.serve(stop))
         {
-            complaint.warn("the supervisor tries again", &error);
+            warn_once.warn("the supervisor tries again", &error);
             stop.wait(POLL);
         }
     }
@@ -118,7 +118,7 @@ impl<'a> Supervisor<'a> {
     /// Works on one mount. An error never stops a running instance: only the loss of its lock does.
     fn serve(mut self, stop: &Stop) -> Result<()> {
         let (mut changes, mut polled) = (Changes::everything(), Instant::now());
-        let (mut complaint, mut listing) = (Complaint::default(), Complaint::default());
+        let (mut warn_once, mut listing) = (WarnOnce::default(), WarnOnce::default());
         while !stop.is_set() {
             self.outdated |= changes.touches_name(&Dir::Services, |name| name == self.files.file_name())
                 || changes.touches(&Dir::Own)
@@ -133,9 +133,9 @@ impl<'a> Supervisor<'a> {
                 return Err(Error::Config(format!("the instance was killed: {loss}")));
             }
             match outcome.and_then(|()| self.show_state()) {
-                Ok(()) => complaint.clear(),
+                Ok(()) => warn_once.clear(),
                 Err(error) if self.instance.is_none() => return Err(error),
-                Err(error) => complaint.warn("the instance keeps running", &error),
+                Err(error) => warn_once.warn("the instance keeps running", &error),
             }
             if polls {
                 match self.keep_records() {

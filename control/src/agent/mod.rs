@@ -306,7 +306,7 @@ impl Agent {
             if local.exit.is_none() {
                 if let Some(started_ms) = self.spool.started(key)? {
                     tracing::warn!(run = %key, "its supervisor vanished: lost");
-                    clear_away(&self.spool.dir(key));
+                    clean_up_lost_run(&self.spool.dir(key));
                     let exit = Exit::lost(
                         Some(started_ms),
                         now_ms(),
@@ -383,7 +383,7 @@ impl Agent {
 /// Cleans up after a shepherd that has died: kills the remaining processes and removes `TMPDIR`. This precedes the exit
 /// record, so no other run of the task can be on this host yet. A failure is only logged, because the accounting must not
 /// wait.
-fn clear_away(dir: &Path) {
+fn clean_up_lost_run(dir: &Path) {
     let work = match spool::read_work(dir) {
         Ok((work, _)) => work,
         Err(error) => {

@@ -7,12 +7,12 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, Watch};
-use files::{At, Complaint, Error, Result, Stop, shown};
+use files::{At, Error, Result, Stop, WarnOnce, shown};
 use ha::attributes::Reach;
 use ha::background::Background;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
-use ha::held::{self, Held, Loss, Terms};
+use ha::held::{self, HeldLock, Loss, Terms};
 use monitor::sampler::Sampler;
 use monitor::{custom, export};
 use queue::paths::QueuePaths;
@@ -43,7 +43,7 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
         shepherds: Processes::new(config.shepherd_command.clone()),
         spool,
         managers: None,
-        complaint: Complaint::default(),
+        warn_once: WarnOnce::default(),
     };
     while !stop.is_set() {
         match process.serve() {
@@ -54,7 +54,7 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
                 return Err(error);
             }
             Err(error @ (Error::Io { .. } | Error::Config(_) | Error::Held { .. })) => {
-                process.complaint.warn("the agent tries again", &error);
+                process.warn_once.warn("the agent tries again", &error);
                 stop.wait(RETRY_PAUSE);
             }
             Err(error) => return Err(error),
@@ -89,7 +89,7 @@ struct Process<'a> {
     shepherds: Processes,
     /// The threads for services and VMs. They are started once this agent has had its host's lock.
     managers: Option<[Background; 2]>,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 impl Process<'_> {
@@ -121,7 +121,7 @@ impl Process<'_> {
     }
 
     /// Returns at `stop`, and at the end of the lock.
-    fn work(&mut self, layout: &Layout, held: &Held) -> Result<()> {
+    fn work(&mut self, layout: &Layout, held: &HeldLock) -> Result<()> {
         let mut watch = Watch::new(self.stop.clone());
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
         watch.add(&layout.config(), Dir::Config, Interest::Everything);
@@ -151,7 +151,7 @@ impl Process<'_> {
             let next_step = export::AGENT_ROUNDS
                 .observe_closure_duration(|| agent.step(&mut self.shepherds, &changes))?;
             self.shepherds.reap();
-            self.complaint.clear();
+            self.warn_once.clear();
             changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);
         }
         // Without this the master finds out by the silence.

@@ -109,7 +109,7 @@ impl Master {
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
-    pub(super) fn tidy_after_crash(&mut self) -> Result<()> {
+    pub(super) fn clean_up_after_crash(&mut self) -> Result<()> {
         for dir in [self.layout.jobs(), self.layout.master()] {
             disk::sweep_unfinished(&self.disk, &dir)?;
         }
@@ -132,12 +132,12 @@ impl Master {
                 self.disk.remove(&dir.join(name))?;
             }
         }
-        self.tidy_spool()
+        self.clean_up_spool()
     }
 
     /// The spool has what is accepted and nothing else, before anything is assigned again: an agent reads a submission as soon as it
     /// sees an assignment. `every_job_ends_once_whatever_crashes_where`
-    fn tidy_spool(&mut self) -> Result<()> {
+    fn clean_up_spool(&mut self) -> Result<()> {
         let mut spooled = BTreeSet::new();
         for name in disk::names(&self.layout.spool())? {
             match name.parse().map(JobId) {

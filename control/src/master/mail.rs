@@ -5,7 +5,7 @@
 
 use std::sync::mpsc::{self, SyncSender};
 
-use files::Complaint;
+use files::WarnOnce;
 use monitor::mail::{Letter, deliver};
 use plan::config::mail::{MailConfig, is_mail_address};
 use plan::config::settings::Settings;
@@ -21,7 +21,7 @@ pub(super) struct Outbox {
     /// About the records that are not journaled yet.
     pending: Vec<Letter>,
     sender: Option<SyncSender<(MailConfig, Letter)>>,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 /// What has happened, and the letters of `-m` that ask to hear of it.
@@ -87,7 +87,7 @@ impl Outbox {
                 .sender()
                 .and_then(|sender| sender.try_send((config, letter)).map_err(|error| error.to_string()));
             if let Err(error) = queued {
-                self.complaint.warn("mail about a job is dropped", &error);
+                self.warn_once.warn("mail about a job is dropped", &error);
             }
         }
     }
@@ -96,11 +96,11 @@ impl Outbox {
         let start = || {
             let (sender, letters) = mpsc::sync_channel::<(MailConfig, Letter)>(BACKLOG_MAX);
             let send = move || {
-                let mut complaint = Complaint::default();
+                let mut warn_once = WarnOnce::default();
                 for (config, letter) in letters {
                     match deliver(&config, &letter) {
-                        Ok(()) => complaint.clear(),
-                        Err(error) => complaint.warn("mail about a job was not sent", &error),
+                        Ok(()) => warn_once.clear(),
+                        Err(error) => warn_once.warn("mail about a job was not sent", &error),
                     }
                 }
             };

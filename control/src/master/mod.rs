@@ -11,6 +11,7 @@
 //! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master starts again.
 //!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
+mod cleanup;
 mod effects;
 mod elastic;
 mod hosts;
@@ -22,7 +23,6 @@ mod process;
 mod provider;
 pub mod repair;
 mod reports;
-mod tidy;
 mod vms;
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
 use files::layout::Layout;
 use files::watch::{Changes, POLL};
-use files::{Complaint, Error, Result, sealed};
+use files::{Error, Result, WarnOnce, sealed};
 use ha::failover::FailoverFile;
 use ha::hook::{self, Event};
 use plan::config::DISPATCH_MAX;
@@ -81,7 +81,7 @@ pub(crate) struct Master {
     disk: Disk,
     settings: Settings,
     /// About a mistake in the settings.
-    complaint: Complaint,
+    warn_once: WarnOnce,
     /// See [`Layout::administrator`].
     administrator: u32,
     failover: FailoverFile,
@@ -95,7 +95,7 @@ pub(crate) struct Master {
     vms: vms::Vms,
     nodes: elastic::Nodes,
     owners: owners::Owners,
-    tidy: tidy::Tidy,
+    cleanup: cleanup::Cleanup,
     mail: mail::Outbox,
     since_ms: i64,
     clock: SteadyClock,
@@ -131,7 +131,7 @@ impl Master {
         let now = Instant::now();
         let mut master = Master {
             owners: owners::Owners::new(&recovered.queue),
-            tidy: tidy::Tidy::new(&layout)?,
+            cleanup: cleanup::Cleanup::new(&layout)?,
             vms: vms::Vms::read(&layout)?,
             nodes: elastic::Nodes::read(&layout)?,
             mail: mail::Outbox::default(),
@@ -139,7 +139,7 @@ impl Master {
             layout,
             disk,
             settings,
-            complaint: Complaint::default(),
+            warn_once: WarnOnce::default(),
             failover: FailoverFile::default(),
             queue: recovered.queue,
             seq: recovered.seq,
@@ -162,7 +162,7 @@ impl Master {
             config,
         };
         master.read_settings()?;
-        master.tidy_after_crash()?;
+        master.clean_up_after_crash()?;
         master.meet_hosts()?;
         let outstanding = master.queue.outstanding();
         master.carry_out(outstanding)?;
@@ -205,7 +205,7 @@ impl Master {
         }
         self.check_hosts(now)?;
         self.name_owners()?;
-        self.tidy(now)?;
+        self.clean_up(now)?;
         // Start times and loads change without a record.
         self.needs_plan = true;
         let more = self.dispatch()?;
@@ -225,8 +225,8 @@ impl Master {
     fn read_settings(&mut self) -> Result<()> {
         let in_force = InForce::load(&self.layout)?;
         match &in_force.mistake {
-            Some(error) => self.complaint.warn("the previous settings stay in force", error),
-            None => self.complaint.clear(),
+            Some(error) => self.warn_once.warn("the previous settings stay in force", error),
+            None => self.warn_once.clear(),
         }
         in_force.accept(&self.layout)?;
         self.needs_plan |= self.settings != in_force.settings;
@@ -272,7 +272,8 @@ impl Master {
         self.seq += 1;
         self.needs_plan |= !matches!(record, Record::Started { .. });
         self.mail.note(&record, &self.queue, &self.settings);
-        let effects = self.queue.apply(&record).map_err(|c| Error::Law { seq: self.seq, reason: c.0 })?;
+        let effects =
+            self.queue.apply(&record).map_err(|c| Error::InvalidRecord { seq: self.seq, reason: c.0 })?;
         self.effects.extend(effects);
         self.batch.push(record);
         Ok(())

@@ -12,11 +12,11 @@ use files::disk::Disk;
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Complaint, Error, Result, Stop, shown};
+use files::{At, Error, Result, Stop, WarnOnce, shown};
 use ha::attributes::Reach;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
-use ha::held::{self, Held, Loss, Terms};
+use ha::held::{self, HeldLock, Loss, Terms};
 use ha::presence::{self, Presence};
 use monitor::export;
 use queue::masters::{ACTIVE, is_asked_to_step_down};
@@ -46,7 +46,7 @@ pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
     Layout::new(&config.root).cluster_id()?;
     export::master(&[]);
-    let mut complaint = Complaint::default();
+    let mut warn_once = WarnOnce::default();
     while !stop.is_set() {
         let begun = Instant::now();
         let outcome = match Layout::pinned(&config.root) {
@@ -57,9 +57,9 @@ pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
         match outcome {
             Err(error @ Error::Io { .. }) => {
                 if begun.elapsed() > 10 * RETRY_PAUSE {
-                    complaint.clear();
+                    warn_once.clear();
                 }
-                complaint.warn("the master restarts every second until this error ends", &error);
+                warn_once.warn("the master restarts every second until this error ends", &error);
                 stop.wait(RETRY_PAUSE);
             }
             other => return other,
@@ -106,9 +106,9 @@ fn stand_by(
     contender: &mut Contender,
     presence: &mut Presence,
     stop: &Stop,
-) -> Result<Option<(Held, Follower)>> {
-    let (mut follower, mut failover, mut complaint) =
-        (Follower::default(), FailoverFile::default(), Complaint::default());
+) -> Result<Option<(HeldLock, Follower)>> {
+    let (mut follower, mut failover, mut warn_once) =
+        (Follower::default(), FailoverFile::default(), WarnOnce::default());
     let mut followed: Option<Instant> = None;
     failover.reload(layout)?;
     while !stop.is_set() {
@@ -125,8 +125,8 @@ fn stand_by(
             presence.renew()?;
             failover.reload(layout)?;
             match follower.catch_up(layout) {
-                Ok(_) => complaint.clear(),
-                Err(error) => complaint.warn("the standby cannot follow the journal", &error),
+                Ok(_) => warn_once.clear(),
+                Err(error) => warn_once.warn("the standby cannot follow the journal", &error),
             }
         }
         stop.wait(LOCK_POLL);
@@ -135,7 +135,13 @@ fn stand_by(
 }
 
 /// One term. It ends without an error at `stop`, at a request to step down, and at the end of the lock.
-fn lead(config: &MasterConfig, layout: &Layout, held: &Held, follower: Follower, stop: &Stop) -> Result<()> {
+fn lead(
+    config: &MasterConfig,
+    layout: &Layout,
+    held: &HeldLock,
+    follower: Follower,
+    stop: &Stop,
+) -> Result<()> {
     let mut watch = Watch::new(stop.clone());
     watch.add(&layout.incoming(), Dir::Incoming, Interest::Arrivals);
     watch.add(&layout.reports(), Dir::Reports, Interest::Arrivals);

@@ -13,7 +13,7 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::{At, Error, Result, shown};
 use ha::attributes::Reach;
-use ha::held::{Held, Terms};
+use ha::held::{HeldLock, Terms};
 use plan::ids::plain_number;
 use plan::{JobId, Ledger, NewJob, Record};
 use queue::journal::{self, Journal, Part};
@@ -74,14 +74,14 @@ pub fn recover(root: &Path, dry_run: bool) -> Result<Recovery> {
 fn problem(layout: &Layout) -> Result<Option<String>> {
     match recover::view(layout) {
         Ok(_) => Ok(None),
-        Err(error @ (Error::Law { .. } | Error::Format { .. })) => {
+        Err(error @ (Error::InvalidRecord { .. } | Error::Format { .. })) => {
             Ok(error.to_string().split("; see `").next().map(str::to_owned))
         }
         Err(error) => Err(error),
     }
 }
 
-fn lock(layout: &Layout) -> Result<Held> {
+fn lock(layout: &Layout) -> Result<HeldLock> {
     let (mut contender, begun) = (contender(layout)?, Instant::now());
     while begun.elapsed() < LOCK_WITHIN {
         if let Some(held) = contender.try_take(Terms::with_heartbeat(Reach::Process, LOCK_WITHIN))? {

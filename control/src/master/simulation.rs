@@ -72,7 +72,7 @@ impl Faults for Crasher {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Life {
+enum JobState {
     Fresh,
     Running,
 }
@@ -80,7 +80,7 @@ enum Life {
 /// Supervisors and their jobs, and what an omniscient onlooker notes of them.
 #[derive(Default)]
 struct Shepherds {
-    live: BTreeMap<RunKey, (Life, PathBuf)>,
+    live: BTreeMap<RunKey, (JobState, PathBuf)>,
     started: BTreeMap<RunKey, u32>,
     /// Tasks that came to an end with status 0 or 1, or lost without a right to be run again.
     done: BTreeSet<(JobId, TaskId)>,
@@ -90,7 +90,7 @@ struct Shepherds {
 impl Launch for Shepherds {
     fn launch(&mut self, key: RunKey, dir: &Path) -> std::io::Result<()> {
         // The second supervisor of a run finds the lock taken and ends.
-        self.live.entry(key).or_insert((Life::Fresh, dir.to_path_buf()));
+        self.live.entry(key).or_insert((JobState::Fresh, dir.to_path_buf()));
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl Shepherds {
         let killed = dir.join("kill").exists();
         let task = (key.job, key.task);
         match life {
-            Life::Fresh => {
+            JobState::Fresh => {
                 if spool::read_exit(&dir).unwrap().is_some() || spool::read_started(&dir).unwrap().is_some() {
                     self.live.remove(&key);
                 } else if killed {
@@ -125,8 +125,8 @@ impl Shepherds {
                     *times += 1;
                     assert_eq!(*times, 1, "{key} was started twice");
                     assert!(!self.done.contains(&task), "{key} was started after its task was over");
-                    self.live.insert(key, (Life::Running, dir));
-                    let running = self.live.iter().filter(|(_, (l, _))| *l == Life::Running);
+                    self.live.insert(key, (JobState::Running, dir));
+                    let running = self.live.iter().filter(|(_, (l, _))| *l == JobState::Running);
                     let running: Vec<_> = running.map(|(k, _)| *k).collect();
                     assert!(
                         running.len() <= usize::try_from(SLOTS).unwrap(),
@@ -136,7 +136,7 @@ impl Shepherds {
                     assert_eq!(tasks.len(), running.len(), "a task runs twice at a time: {running:?}");
                 }
             }
-            Life::Running => {
+            JobState::Running => {
                 self.live.remove(&key);
                 if !self.healed && rng.u64(..15) == 0 {
                     // The machine's power failed: no word is left.
@@ -223,14 +223,14 @@ impl World {
             self.arm(&crasher);
             self.master = crashed(Master::for_test(&self.layout, Disk::faulty(crasher)));
         }
-        let (snapshot, tidy) = (self.rng.u64(..12) == 0, self.rng.u64(..6) == 0);
+        let (snapshot, cleanup) = (self.rng.u64(..12) == 0, self.rng.u64(..6) == 0);
         let Some(master) = &mut self.master else {
             self.crashes += 1;
             return;
         };
         let mut result = master.scan().map(|_| ());
-        if result.is_ok() && tidy {
-            result = master.tidy(std::time::Instant::now());
+        if result.is_ok() && cleanup {
+            result = master.clean_up(std::time::Instant::now());
         }
         if result.is_ok() && snapshot {
             result = master.snapshot();

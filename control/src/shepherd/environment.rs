@@ -18,7 +18,7 @@ pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
 
 /// Paths that are known only when the job is about to begin.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Places {
+pub(crate) struct JobPaths {
     pub cwd: String,
     pub stdin: String,
     pub stdout: String,
@@ -31,7 +31,7 @@ pub(crate) struct Places {
 /// The whole environment, on top of the variables that the user has `exported`.
 pub(crate) fn build(
     work: &Work,
-    places: &Places,
+    places: &JobPaths,
     exported: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
     let (spec, grant, hosts) = (&work.spec, &work.grant, work.hosts());
@@ -129,7 +129,7 @@ pub(crate) fn build(
 
 /// The environment of an administrator's command. It has nothing that the user has exported, and the lower-case
 /// variables that Grid Engine replaces in such commands.
-pub(crate) fn for_hook(work: &Work, places: &Places) -> BTreeMap<String, String> {
+pub(crate) fn for_hook(work: &Work, places: &JobPaths) -> BTreeMap<String, String> {
     let mut env = build(work, places, BTreeMap::new());
     for (name, same_as) in [
         ("host", "HOSTNAME"),
@@ -245,7 +245,7 @@ pub(crate) mod tests {
     fn a_job_sees_the_documented_variables_and_none_of_the_agents() {
         let env = build(
             &work(),
-            &Places { cwd: "/home/ann".into(), tmpdir: "/tmp/7.1.all.q".into(), ..Places::default() },
+            &JobPaths { cwd: "/home/ann".into(), tmpdir: "/tmp/7.1.all.q".into(), ..JobPaths::default() },
             BTreeMap::from([("MINE".into(), "1".into()), ("JOB_ID".into(), "999".into())]),
         );
         for (key, value) in [

@@ -11,7 +11,7 @@ use files::layout::{Layout, exists};
 use files::{Error, Result};
 use ha::attributes::Reach;
 use ha::contender::Contender;
-use ha::held::{Held, Loss, Terms};
+use ha::held::{HeldLock, Loss, Terms};
 use queue::paths::QueuePaths;
 
 use crate::spool::Work;
@@ -20,7 +20,7 @@ use crate::spool::Work;
 #[derive(Debug)]
 pub(super) struct RunLock {
     /// `None` only while this is dropped.
-    held: Option<Held>,
+    held: Option<HeldLock>,
     file: std::path::PathBuf,
     /// Keeps `file` valid.
     _layout: Layout,
@@ -49,7 +49,7 @@ impl RunLock {
         Ok(Some(lock))
     }
 
-    pub fn held(&self) -> Option<&Held> {
+    pub fn held(&self) -> Option<&HeldLock> {
         self.held.as_ref()
     }
 

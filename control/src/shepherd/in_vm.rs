@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::path::Path;
 
-use queue::grant::Machine;
+use queue::grant::JobVm;
 use vm::job::{Booting, Job, SCRIPT};
 
-use super::environment::{self, Places};
+use super::environment::{self, JobPaths};
 use super::script;
 use super::starter::{Refusal, before};
 use crate::spool::Work;
@@ -17,8 +17,8 @@ const VM_FAILED: i32 = 255;
 
 pub(super) fn boot(
     work: &Work,
-    machine: &Machine,
-    mut places: Places,
+    machine: &JobVm,
+    mut places: JobPaths,
     file: Option<File>,
     stdin: File,
 ) -> Result<Booting, Refusal> {

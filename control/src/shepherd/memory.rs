@@ -31,7 +31,7 @@ fn own() -> i64 {
 }
 
 /// Reports this stage's peak memory to the shepherd.
-pub(super) fn tell_stage(mut to: impl Write) -> std::io::Result<()> {
+pub(super) fn report_stage(mut to: impl Write) -> std::io::Result<()> {
     writeln!(to, "{STAGE}{}", own())
 }
 
@@ -94,16 +94,16 @@ impl Words {
 
 /// The largest process seen so far.
 #[derive(Debug)]
-pub(super) struct Looks {
+pub(super) struct MemorySampler {
     seen_kib: i64,
     next: Instant,
     gap: Duration,
 }
 
-impl Looks {
+impl MemorySampler {
     /// Nothing was seen yet.
-    pub fn new() -> Looks {
-        Looks { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP }
+    pub fn new() -> MemorySampler {
+        MemorySampler { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP }
     }
 
     /// The time until the next sample.
@@ -112,7 +112,7 @@ impl Looks {
     }
 
     /// Samples all processes of the job, if a sample is due.
-    pub fn look(&mut self) {
+    pub fn sample(&mut self) {
         if !self.wait().is_zero() {
             return;
         }
@@ -156,7 +156,7 @@ mod tests {
         let mut words = Words::new(reader).unwrap();
         assert!(!words.ended() && words.pending().is_some());
         let mut writer = std::fs::File::from(writer);
-        tell_stage(&writer).unwrap();
+        report_stage(&writer).unwrap();
         assert!(!words.ended());
         writer.write_all(b"refused 27 no such shell\n").unwrap();
         drop(writer);

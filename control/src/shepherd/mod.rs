@@ -113,12 +113,12 @@ fn supervise(dir: &Path) -> Result<()> {
         }
     };
     // The outcome exists only in this process, so a full disk is waited out.
-    let mut complained = false;
+    let mut warned = false;
     while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit) {
         if error.is_not_found() {
             return Err(error);
         }
-        if !std::mem::replace(&mut complained, true) {
+        if !std::mem::replace(&mut warned, true) {
             // The log is on the same disk.
             let _ = writeln!(std::io::stderr(), "shepherd: trying again every second: {error}");
         }

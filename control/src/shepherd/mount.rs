@@ -12,23 +12,23 @@ use files::layout::Layout;
 
 /// The control directory's `id` as it was at one moment.
 #[derive(Debug)]
-pub(super) struct Seen {
+pub(super) struct MountProbe {
     path: PathBuf,
     /// Held open, so that it can be asked later although another mount may lie at its path by then.
     id: std::io::Result<File>,
 }
 
-impl Seen {
+impl MountProbe {
     /// Opens the file on the current mount.
-    pub fn now(root: &Path) -> Seen {
+    pub fn now(root: &Path) -> MountProbe {
         let path = Layout::new(root).id();
         let id = File::open(&path);
-        Seen { path, id }
+        MountProbe { path, id }
     }
 
     /// Whether the mount was down at [`Self::now`], or has since ended or been replaced. A permission error counts as a mount
     /// that is up.
-    pub fn went_away(&self) -> bool {
+    pub fn was_interrupted(&self) -> bool {
         let file = match &self.id {
             Ok(file) => file,
             Err(error) => return means_away(error),
@@ -64,13 +64,13 @@ mod tests {
         let (root, other) = (dir.path().join("root"), dir.path().join("other"));
         crate::init(&root).unwrap();
         crate::init(&other).unwrap();
-        let seen = Seen::now(&root);
-        assert!(!seen.went_away());
+        let seen = MountProbe::now(&root);
+        assert!(!seen.was_interrupted());
         std::fs::rename(&root, dir.path().join("away")).unwrap();
-        assert!(seen.went_away());
-        assert!(Seen::now(&root).went_away(), "it was away from the beginning");
+        assert!(seen.was_interrupted());
+        assert!(MountProbe::now(&root).was_interrupted(), "it was away from the beginning");
         std::fs::rename(&other, &root).unwrap();
-        assert!(seen.went_away(), "another one is in its place");
-        assert!(!Seen::now(&root).went_away());
+        assert!(seen.was_interrupted(), "another one is in its place");
+        assert!(!MountProbe::now(&root).was_interrupted());
     }
 }

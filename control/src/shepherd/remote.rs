@@ -15,7 +15,7 @@ use ha::stream::{Sender, Start, Stream, relay};
 use queue::paths::QueuePaths;
 use queue::streams;
 
-use super::environment::{self, Places};
+use super::environment::{self, JobPaths};
 use crate::spool::Work;
 
 /// How long a job waits for its stream. `qrsh` makes that once it knows the job's number.
@@ -36,11 +36,11 @@ pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
 }
 
 /// Serves one stream, and returns the exit status of its command.
-pub(super) fn serve(work: &Work, places: &Places, (stream, sender): (Stream, Sender)) -> Result<i32> {
+pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<i32> {
     relay::serve(stream, sender, |start| command(work, places, start))
 }
 
-fn command(work: &Work, places: &Places, start: &Start) -> Command {
+fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {
     let mut command = match start.words.split_first() {
         Some((program, args)) if start.no_shell => {
             let mut command = Command::new(program);
@@ -64,14 +64,14 @@ fn command(work: &Work, places: &Places, start: &Start) -> Command {
     let exported = work.spec.environment.clone().into_iter().chain(start.environment.clone()).collect();
     command.current_dir(&cwd).env_clear().envs(environment::build(
         work,
-        &Places { cwd, ..places.clone() },
+        &JobPaths { cwd, ..places.clone() },
         exported,
     ));
     command
 }
 
 /// Serves `qrsh -inherit` until the shepherd kills this process.
-pub(super) fn serve_tasks(work: &Work, places: &Places) -> ! {
+pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
     let (layout, prefix) =
         (Layout::new(Path::new(&work.root)), streams::prefix_for_tasks(work.key, &work.host));
     let mut watch = Watch::new(Stop::new());

@@ -11,7 +11,7 @@ use files::disk::Disk;
 use files::watch::{POLL, Watch};
 use files::{At, Result};
 use ha::descendants;
-use ha::held::Held;
+use ha::held::HeldLock;
 use ha::process_tree::signal_all;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signalfd::SignalFd;
@@ -21,7 +21,7 @@ use rustix::process::{Pid, Signal, WaitOptions};
 
 use super::cgroup::{Cgroup, Counters};
 use super::guard::RunLock;
-use super::memory::{Looks, Words};
+use super::memory::{MemorySampler, Words};
 use super::rules::{Act, Cause, Rules, Seen};
 use super::stage::Role;
 use super::starter::Refusal;
@@ -69,7 +69,7 @@ impl Run<'_> {
         }
         let (started_ms, ended_ms) = ((!exit.unbegun).then_some(started_ms), self.clock.now_ms());
         // A job that was fenced may have failed by itself before it was killed.
-        match self.lock.as_ref().and_then(RunLock::held).and_then(Held::confirm) {
+        match self.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
             Some(loss) if !exit.unbegun => {
                 Exit { usage: exit.usage, ..Exit::lost(started_ms, ended_ms, loss.to_string()) }
             }
@@ -116,7 +116,7 @@ impl Run<'_> {
         Ok((Pid::from_child(&child), words))
     }
 
-    /// Starts a stage that runs beside the job and ends with it. Its complaints go to the run's log.
+    /// Starts a stage that runs beside the job and ends with it. Its errors go to the run's log.
     fn start_beside(&self, role: Role) -> Result<Pid> {
         Ok(Pid::from_child(&role.command(self.lock.as_ref())?.spawn().at("start a stage of", self.dir)?))
     }
@@ -164,28 +164,34 @@ impl Run<'_> {
         if role == Role::Job && self.work.grant.hosts.len() > 1 {
             self.start_beside(Role::Tasks)?;
         }
-        let ((job, mut words), mut looks) = (self.start(role)?, Looks::new());
-        let mut exit = self.attend(job, &mut words, &mut looks, cgroup.as_ref());
+        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new());
+        let mut exit = self.attend(job, &mut words, &mut sampler, cgroup.as_ref());
         kill_leftovers();
         let mut usage = usage();
         usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.counters().peak_bytes);
         match Refusal::parse(&words.refusal()) {
             // Of a job that didn't begin, nothing had any memory.
             Some(refusal) => (exit, usage.maxrss_kib) = (refusal.into_exit(), 0),
-            None => usage.maxrss_kib = looks.verdict(usage.maxrss_kib, &words),
+            None => usage.maxrss_kib = sampler.verdict(usage.maxrss_kib, &words),
         }
         Ok(Exit { usage, ..exit })
     }
 
     /// Stays with the job until its first process is over, and does what the rules say.
-    fn attend(&mut self, job: Pid, words: &mut Words, looks: &mut Looks, cgroup: Option<&Cgroup>) -> Exit {
+    fn attend(
+        &mut self,
+        job: Pid,
+        words: &mut Words,
+        sampler: &mut MemorySampler,
+        cgroup: Option<&Cgroup>,
+    ) -> Exit {
         let (mut rules, begun, mut has_alarmed) = (Rules::new(self.work), files::clock::uptime(), false);
         let mut checkpointer = None;
         loop {
             // Before, the processes are ours and not the job's.
             let has_begun = words.ended();
             if has_begun {
-                looks.look();
+                sampler.sample();
             }
             let end = reap(job);
             has_alarmed |= cgroup.is_some_and(Cgroup::take_alarm);
@@ -208,7 +214,7 @@ impl Run<'_> {
             let pause = if is_killed { KILL_PAUSE } else { due };
             let alarm = cgroup.and_then(Cgroup::alarm);
             let fds: Vec<_> = [words.pending(), alarm].into_iter().flatten().collect();
-            self.wait(if has_begun { pause.min(looks.wait()) } else { pause }, &fds);
+            self.wait(if has_begun { pause.min(sampler.wait()) } else { pause }, &fds);
         }
     }
 

@@ -11,7 +11,7 @@ use plan::record::failed;
 use queue::submission::Dialect;
 use rustix::io::FdFlags;
 
-use super::environment::{Places, expand};
+use super::environment::{JobPaths, expand};
 use super::starter::Refusal;
 use crate::spool::Work;
 
@@ -38,7 +38,7 @@ pub(super) struct Files {
 
 impl Files {
     /// Opens them as the user, and notes their paths. `replace` empties output files that exist.
-    pub fn open(work: &Work, places: &mut Places, replace: bool) -> Result<Files, Refusal> {
+    pub fn open(work: &Work, places: &mut JobPaths, replace: bool) -> Result<Files, Refusal> {
         let (spec, cwd) = (&work.spec, PathBuf::from(&places.cwd));
         let stdin_path = cwd.join(
             spec.stdin.as_ref().map_or("/dev/null".into(), |path| expand(local_part(path, &work.host), work)),

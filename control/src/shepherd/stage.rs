@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use files::{Error, Result};
-use ha::held::Held;
+use ha::held::HeldLock;
 use serde::{Deserialize, Serialize};
 
 use super::STAGE;
@@ -61,7 +61,7 @@ impl Role {
             .stdout(Stdio::null())
             .env(ROLE_VARIABLE, role)
             .env_remove(LOCK_VARIABLE);
-        if let Some(lock) = lock.and_then(RunLock::held).and_then(Held::path_for_children) {
+        if let Some(lock) = lock.and_then(RunLock::held).and_then(HeldLock::path_for_children) {
             command.env(LOCK_VARIABLE, lock);
         }
         Ok(command)

@@ -16,8 +16,8 @@ use plan::Exit;
 use plan::record::failed;
 use queue::submission::Dialect;
 
-use super::environment::{self, Places};
-use super::mount::Seen;
+use super::environment::{self, JobPaths};
+use super::mount::MountProbe;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
 use super::{cgroup, in_vm, remote, rlimits, scratch};
@@ -105,7 +105,7 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let cwd = work.spec.cwd.clone().unwrap_or_else(|| work.person.home.clone());
     let mut places =
-        Places { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..Places::default() };
+        JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
     let hook = role.hook(&work);
     if let Some(line) = hook.and_then(|line| line.strip_prefix(AS_ROOT)) {
         // The user's home must not supply it with start-up files.
@@ -128,7 +128,7 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 
-    let mount = Seen::now(Path::new(&work.root));
+    let mount = MountProbe::now(Path::new(&work.root));
     let limit =
         || rlimits::set(&work.grant, has_cgroup).map_err(|e| before(format!("can't set its limits: {e}")));
     let begin = || {
@@ -154,10 +154,10 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         }
         Err(exec(&mut command, supervisor.as_ref()))
     };
-    begin().map_err(|refusal| Refusal { away: mount.went_away(), ..refusal })
+    begin().map_err(|refusal| Refusal { away: mount.was_interrupted(), ..refusal })
 }
 
-fn change_directory(places: &mut Places, role: Role) -> Result<(), Refusal> {
+fn change_directory(places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
     match std::env::set_current_dir(&places.cwd) {
         // A job need not use its other hosts' files at all.
         Err(_) if role == Role::Tasks => places.cwd.clone_from(&places.tmpdir),
@@ -172,7 +172,7 @@ fn change_directory(places: &mut Places, role: Role) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn hook_command(work: &Work, places: &Places, role: Role, line: &str) -> Command {
+fn hook_command(work: &Work, places: &JobPaths, role: Role, line: &str) -> Command {
     let mut command = Command::new("/bin/sh");
     command.args(["-c", line]).env_clear().envs(environment::for_hook(work, places));
     match role {
@@ -185,7 +185,7 @@ fn hook_command(work: &Work, places: &Places, role: Role, line: &str) -> Command
 
 fn batch_command(
     work: &Work,
-    places: &mut Places,
+    places: &mut JobPaths,
     script: Option<&Path>,
     file: Option<File>,
 ) -> Result<Command, Refusal> {
@@ -197,7 +197,7 @@ fn batch_command(
 }
 
 /// Connects a command to the job's files. An interactive job has none.
-fn redirect(command: &mut Command, work: &Work, places: &mut Places, role: Role) -> Result<(), Refusal> {
+fn redirect(command: &mut Command, work: &Work, places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
     if work.spec.stream.is_some() {
         command.stderr(Stdio::null());
         return Ok(());
@@ -210,7 +210,7 @@ fn redirect(command: &mut Command, work: &Work, places: &mut Places, role: Role)
     Ok(())
 }
 
-fn open_files(work: &Work, places: &mut Places, role: Role) -> Result<Files, Refusal> {
+fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, Refusal> {
     // Grid Engine appends to output files. The other two replace them, and a rerun keeps what is there.
     let replaces = work
         .spec
@@ -234,7 +234,7 @@ fn detach(supervisor: &mut Option<File>) -> Result<(), Refusal> {
 fn exec(command: &mut Command, supervisor: Option<&File>) -> Refusal {
     if let Some(supervisor) = supervisor {
         // It only makes the accounting of the job's memory exact.
-        let _told = super::memory::tell_stage(supervisor);
+        let _told = super::memory::report_stage(supervisor);
     }
     let error = command.exec();
     Refusal::new(failed::SHELL, format!("can't execute {}: {error}", command.get_program().to_string_lossy()))
@@ -243,7 +243,7 @@ fn exec(command: &mut Command, supervisor: Option<&File>) -> Refusal {
 /// Becomes the server of the run's streams.
 fn serve(
     work: &Work,
-    places: &Places,
+    places: &JobPaths,
     role: Role,
     supervisor: &mut Option<File>,
 ) -> Result<Infallible, Refusal> {

@@ -13,7 +13,7 @@ use std::fs::File;
 use anyhow::{Context, Result, bail, ensure};
 pub use group::Group;
 pub use node::{Node, Role};
-use queue::editor::membership::{self, Move, Place};
+use queue::editor::membership::{self, HostMembership, Move};
 
 use crate::values::{ImageName, Label, check_address};
 use crate::{Site, image, records};
@@ -171,8 +171,8 @@ impl<'a> Change<'a> {
     }
 }
 
-fn place(node: &Node) -> Place<'_> {
-    Place { group: &node.group, runs_jobs: node.role == Role::Compute }
+fn place(node: &Node) -> HostMembership<'_> {
+    HostMembership { group: &node.group, runs_jobs: node.role == Role::Compute }
 }
 
 /// The image that a node gets at its next network boot: its own, or else its group's.

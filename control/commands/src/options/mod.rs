@@ -39,7 +39,7 @@ pub(crate) enum Tool {
 
 /// One entry of `-l`, as it was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct ResourceRequest {
     pub name: String,
     pub value: String,
     /// It counts once on each host, regardless of the resource's definition.
@@ -48,13 +48,18 @@ pub(crate) struct Asked {
     pub is_default: bool,
 }
 
-impl Asked {
-    fn new(name: &str, value: impl ToString) -> Asked {
-        Asked { name: name.to_owned(), value: value.to_string(), per_host: false, is_default: false }
+impl ResourceRequest {
+    fn new(name: &str, value: impl ToString) -> ResourceRequest {
+        ResourceRequest {
+            name: name.to_owned(),
+            value: value.to_string(),
+            per_host: false,
+            is_default: false,
+        }
     }
 
-    fn per_host(name: &str, value: impl ToString) -> Asked {
-        Asked { per_host: true, ..Asked::new(name, value) }
+    fn per_host(name: &str, value: impl ToString) -> ResourceRequest {
+        ResourceRequest { per_host: true, ..ResourceRequest::new(name, value) }
     }
 }
 
@@ -96,8 +101,8 @@ pub(crate) struct Options {
     /// `-v`: names with the values given; `None`: the value of the submitter's environment.
     pub variables: BTreeMap<String, Option<String>>,
     pub all_variables: bool,
-    pub hard: Vec<Asked>,
-    pub soft: Vec<Asked>,
+    pub hard: Vec<ResourceRequest>,
+    pub soft: Vec<ResourceRequest>,
     pub queues: Option<Vec<String>>,
     pub soft_queues: Option<Vec<String>>,
     pub master_queues: Option<Vec<String>>,

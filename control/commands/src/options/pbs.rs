@@ -11,7 +11,7 @@ use queue::local_time;
 use queue::submission::{Dialect, Pbs};
 
 use super::values::{self, count, yes_no};
-use super::{Asked, Options, Translator};
+use super::{Options, ResourceRequest, Translator};
 
 #[derive(Debug, Default)]
 pub(super) struct PbsScript {
@@ -49,7 +49,7 @@ impl Translator for PbsScript {
         match option {
             "-V" if attached.is_empty() => o.all_variables = true,
             "-h" if attached.is_empty() => o.hold = true,
-            "-n" if attached.is_empty() => o.hard.push(Asked::new("excl", true)),
+            "-n" if attached.is_empty() => o.hard.push(ResourceRequest::new("excl", true)),
             "-N" => o.name = Some(value()?),
             "-o" => o.stdout = Some(value()?),
             "-e" => o.stderr = Some(value()?),
@@ -101,8 +101,8 @@ impl Translator for PbsScript {
         });
         let total = self.chunk_bytes.map(|bytes| bytes.saturating_mul(chunks.into())).or(self.job_bytes);
         o.hard.extend(total.map(|bytes| match chunks {
-            1 => Asked::per_host("h_vmem", bytes),
-            _ => Asked::new("h_vmem", bytes.div_ceil(slots.into())),
+            1 => ResourceRequest::per_host("h_vmem", bytes),
+            _ => ResourceRequest::new("h_vmem", bytes.div_ceil(slots.into())),
         }));
 
         let task = if o.array.or(outside.array).is_some() { ".${TASK_ID}" } else { "" };
@@ -153,14 +153,14 @@ impl PbsScript {
         let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
         let wrong = || format!("-l {entry} cannot be honoured");
         match name.to_ascii_lowercase().as_str() {
-            "walltime" => o.hard.push(Asked::new("h_rt", seconds(value).ok_or_else(wrong)?)),
-            "cput" | "pcput" => o.hard.push(Asked {
+            "walltime" => o.hard.push(ResourceRequest::new("h_rt", seconds(value).ok_or_else(wrong)?)),
+            "cput" | "pcput" => o.hard.push(ResourceRequest {
                 per_host: name == "cput",
-                ..Asked::new("h_cpu", seconds(value).ok_or_else(wrong)?)
+                ..ResourceRequest::new("h_cpu", seconds(value).ok_or_else(wrong)?)
             }),
             "mem" | "vmem" => self.job_bytes = self.job_bytes.max(Some(bytes(value).ok_or_else(wrong)?)),
-            "pmem" | "pvmem" => o.hard.push(Asked::new("h_vmem", bytes(value).ok_or_else(wrong)?)),
-            "file" => o.hard.push(Asked::new("h_fsize", bytes(value).ok_or_else(wrong)?)),
+            "pmem" | "pvmem" => o.hard.push(ResourceRequest::new("h_vmem", bytes(value).ok_or_else(wrong)?)),
+            "file" => o.hard.push(ResourceRequest::new("h_fsize", bytes(value).ok_or_else(wrong)?)),
             "procs" => self.chunks = Some(count(name, value)?),
             "nodes" | "select" if value.contains('+') => {
                 return Err(format!("{}: all nodes of a job are alike", wrong()));
@@ -170,7 +170,7 @@ impl PbsScript {
                 for (place, part) in value.split(':').enumerate() {
                     match (place, part.contains('=')) {
                         (0, false) if whole(part).is_some() => self.chunks = Some(count(name, part)?),
-                        (0, false) => o.hard.push(Asked::new("hostname", part)),
+                        (0, false) => o.hard.push(ResourceRequest::new("hostname", part)),
                         _ => self.of_chunk(part, o)?,
                     }
                 }
@@ -191,21 +191,21 @@ impl PbsScript {
             "mem" | "vmem" => {
                 self.chunk_bytes = Some(bytes(value).ok_or_else(|| format!("{entry} is not a size"))?)
             }
-            "host" => o.hard.push(Asked::new("hostname", value)),
+            "host" => o.hard.push(ResourceRequest::new("hostname", value)),
             // These two are counted for each host, so chunks cannot share one.
             "mpiprocs" => (self.pbs.ranks_per_host, self.scatter) = (Some(count(name, value)?), true),
             "ngpus" | "gpus" => {
-                o.hard.push(Asked::per_host(Resource::GPU, value));
+                o.hard.push(ResourceRequest::per_host(Resource::GPU, value));
                 self.scatter = true;
             }
-            _ => o.hard.push(Asked::new(name, value)),
+            _ => o.hard.push(ResourceRequest::new(name, value)),
         }
         Ok(())
     }
 
     fn place(&mut self, how: &str, o: &mut Options) -> Option<()> {
         match how {
-            "excl" | "exclhost" | "singlejob" => o.hard.push(Asked::new("excl", true)),
+            "excl" | "exclhost" | "singlejob" => o.hard.push(ResourceRequest::new("excl", true)),
             "scatter" | "vscatter" => self.scatter = true,
             "pack" => self.pack = true,
             "free" | "shared" => {}

@@ -10,7 +10,7 @@ use queue::local_time;
 use queue::submission::{Dialect, Slurm};
 
 use super::values::{self, count};
-use super::{Asked, ContextEdit, Options, Translator};
+use super::{ContextEdit, Options, ResourceRequest, Translator};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Takes {
@@ -184,12 +184,12 @@ impl Translator for SlurmScript {
             if gpus % nodes != 0 {
                 return Err(format!("--gpus={gpus} cannot be divided among {nodes} nodes"));
             }
-            o.hard.push(Asked::per_host(Resource::GPU, gpus / nodes));
+            o.hard.push(ResourceRequest::per_host(Resource::GPU, gpus / nodes));
         }
         let wanted = (!self.hosts.is_empty()).then(|| format!("({})", self.hosts.join("|")));
         let hosts: Vec<String> =
             wanted.into_iter().chain(self.excluded.iter().map(|host| format!("!{host}"))).collect();
-        o.hard.extend((!hosts.is_empty()).then(|| Asked::new("hostname", hosts.join("&"))));
+        o.hard.extend((!hosts.is_empty()).then(|| ResourceRequest::new("hostname", hosts.join("&"))));
 
         let job_id = if o.array.or(outside.array).is_some() { "${JOB_ID}_${TASK_ID}" } else { "${JOB_ID}" };
         o.stdout.get_or_insert_with(|| format!("slurm-{TASK_JOB_ID}.out"));
@@ -214,12 +214,18 @@ impl SlurmScript {
             "ntasks" => self.slurm.tasks = number(value)?,
             "ntasks-per-node" | "tasks-per-node" => self.slurm.tasks_per_node = number(value)?,
             "cpus-per-task" => self.slurm.cpus_per_task = number(value)?,
-            "time" => return Ok(seconds(value).map(|seconds| o.hard.push(Asked::new("h_rt", seconds)))),
+            "time" => {
+                return Ok(seconds(value).map(|seconds| o.hard.push(ResourceRequest::new("h_rt", seconds))));
+            }
             // All memory of the node.
-            "mem" if bytes(value) == Some(0) => o.hard.push(Asked::new("excl", true)),
-            "mem" => return Ok(bytes(value).map(|bytes| o.hard.push(Asked::per_host("h_vmem", bytes)))),
-            "mem-per-cpu" => return Ok(bytes(value).map(|bytes| o.hard.push(Asked::new("h_vmem", bytes)))),
-            "exclusive" => o.hard.push(Asked::new("excl", true)),
+            "mem" if bytes(value) == Some(0) => o.hard.push(ResourceRequest::new("excl", true)),
+            "mem" => {
+                return Ok(bytes(value).map(|bytes| o.hard.push(ResourceRequest::per_host("h_vmem", bytes))));
+            }
+            "mem-per-cpu" => {
+                return Ok(bytes(value).map(|bytes| o.hard.push(ResourceRequest::new("h_vmem", bytes))));
+            }
+            "exclusive" => o.hard.push(ResourceRequest::new("excl", true)),
             "gres" => {
                 list(value).iter().for_each(|entry| generic(entry.trim_start_matches("gres/"), true, o))
             }
@@ -230,7 +236,7 @@ impl SlurmScript {
                 generic(&format!("{}:{value}", Resource::GPU), true, o);
             }
             "constraint" if !value.contains(['|', '[', '*', '(']) => {
-                o.hard.extend(value.split(['&', ',']).map(|feature| Asked::new(feature, true)));
+                o.hard.extend(value.split(['&', ',']).map(|feature| ResourceRequest::new(feature, true)));
             }
             "nodelist" => return Ok(host_list(value).map(|hosts| self.hosts = hosts)),
             "exclude" => return Ok(host_list(value).map(|hosts| self.excluded = hosts)),
@@ -279,8 +285,8 @@ fn generic(entry: &str, per_host: bool, o: &mut Options) {
     let is_count =
         |part: &str| part.trim_end_matches(['K', 'M', 'G', 'T']).bytes().all(|byte| byte.is_ascii_digit());
     let amount = if parts.len() > 1 { parts.pop_if(|last| is_count(last)) } else { None };
-    o.hard.push(Asked { per_host, ..Asked::new(parts[0], amount.unwrap_or("1")) });
-    o.hard.extend(parts[1..].iter().map(|kind| Asked::new(kind, true)));
+    o.hard.push(ResourceRequest { per_host, ..ResourceRequest::new(parts[0], amount.unwrap_or("1")) });
+    o.hard.extend(parts[1..].iter().map(|kind| ResourceRequest::new(kind, true)));
 }
 
 /// `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. 0 means no limit.

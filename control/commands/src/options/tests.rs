@@ -16,7 +16,7 @@ fn gist(text: &str) -> String {
     let options = script(text).unwrap();
     let parallel =
         options.parallel.map(|pe| format!("{} {} {:?} {}", pe.name, pe.range(), pe.per_host, pe.multiple));
-    let asked = |asked: &Asked| {
+    let asked = |asked: &ResourceRequest| {
         format!("{}={}{}", asked.name, asked.value, if asked.per_host { "/host" } else { "" })
     };
     parallel.into_iter().chain(options.hard.iter().map(asked)).collect::<Vec<_>>().join(" ")
@@ -38,7 +38,10 @@ fn the_documented_options_are_understood() {
     );
     assert_eq!(
         (o.hard, o.soft),
-        (vec![Asked::new("a", 1), Asked::new("b", true)], vec![Asked::new("h", "x | y")])
+        (
+            vec![ResourceRequest::new("a", 1), ResourceRequest::new("b", true)],
+            vec![ResourceRequest::new("h", "x | y")]
+        )
     );
     assert_eq!((o.queues.unwrap(), o.soft_queues.unwrap()), (vec!["h".to_owned()], vec!["s".to_owned()]));
     assert_eq!(o.parallel.unwrap().range(), "4-");

@@ -8,7 +8,7 @@ use plan::config::resources::whole;
 use plan::config::{ENTRY_MAX, SLOTS_MAX};
 use queue::lists::{list, tasks};
 
-use super::Asked;
+use super::ResourceRequest;
 
 pub(super) fn filled(option: &str, value: String) -> Result<String, String> {
     if value.is_empty() { Err(format!("option {option} needs a value that isn't empty")) } else { Ok(value) }
@@ -87,7 +87,7 @@ pub(super) fn slots(value: &str) -> Result<(u32, u32), String> {
 }
 
 /// `NAME[=VALUE],...` of `-l`. A name alone means true.
-pub(super) fn requests(value: &str) -> Vec<Asked> {
+pub(super) fn requests(value: &str) -> Vec<ResourceRequest> {
     // A blank next to an operator belongs to an expression.
     let is_expression = |entry: &&str| entry.contains(['|', '&']);
     let entries = value
@@ -95,9 +95,10 @@ pub(super) fn requests(value: &str) -> Vec<Asked> {
         .flat_map(|entry| if is_expression(&entry) { vec![entry.to_owned()] } else { list(entry) });
     entries
         .map(|entry| {
-            entry
-                .split_once('=')
-                .map_or_else(|| Asked::new(&entry, "true"), |(name, value)| Asked::new(name.trim(), value))
+            entry.split_once('=').map_or_else(
+                || ResourceRequest::new(&entry, "true"),
+                |(name, value)| ResourceRequest::new(name.trim(), value),
+            )
         })
         .collect()
 }

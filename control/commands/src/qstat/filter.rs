@@ -7,10 +7,10 @@ use plan::{NewJob, Share, Verdict};
 use queue::rows::{Kind, Row, of_jobs};
 use queue::view::View;
 
-use crate::qstat::Asked;
+use crate::qstat::Args;
 
 /// The rows that the options ask for.
-pub(super) fn select<'a>(view: &'a View, asked: &Asked) -> Vec<Row<'a>> {
+pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
     let states = asked.states.as_deref().unwrap_or("a");
     let is_meant = |new: &NewJob| {
         let requests =

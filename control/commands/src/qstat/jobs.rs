@@ -8,7 +8,7 @@ use queue::local_time;
 use queue::rows::{Kind, Row};
 use queue::view::View;
 
-use super::Asked;
+use super::Args;
 use crate::Failure;
 use crate::xml::Xml;
 
@@ -16,12 +16,7 @@ const HEAD: &str = "job-ID  prior   name       user         state submit/start a
 const EXTENDED_HEAD: &str = "job-ID  prior   ntckts  name       user         project          department state cpu        mem     io      \
                              tckts ovrts otckt ftckt stckt share ";
 
-pub(super) fn list(
-    out: &mut impl Write,
-    view: &View,
-    asked: &Asked,
-    rows: &[Row<'_>],
-) -> Result<(), Failure> {
+pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<'_>]) -> Result<(), Failure> {
     if asked.xml {
         return Ok(Xml::document(out, "job_info", |xml| {
             xml.element("queue_info", &[], |xml| {
@@ -43,7 +38,7 @@ pub(super) fn list(
 }
 
 /// Writes one row. Under its queue it has no column for that.
-pub(super) fn line(out: &mut impl Write, view: &View, asked: &Asked, row: &Row<'_>) -> io::Result<()> {
+pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
     let (new, rank) = (row.new, row.rank);
     write!(out, "{:>7} {:7.5} ", new.id.0, rank.priority)?;
     if asked.extended {
@@ -123,7 +118,7 @@ fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static st
 pub(super) fn as_xml<'a, W: Write>(
     xml: &mut Xml<W>,
     view: &View,
-    asked: &Asked,
+    asked: &Args,
     mut rows: impl Iterator<Item = &'a Row<'a>>,
 ) -> io::Result<()> {
     rows.try_for_each(|row| {
@@ -136,7 +131,7 @@ pub(super) fn as_xml<'a, W: Write>(
     })
 }
 
-fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Asked, row: &Row<'_>) -> io::Result<()> {
+fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
     let (new, rank) = (row.new, row.rank);
     xml.text("JB_job_number", new.id)?;
     xml.text("JAT_prio", format_args!("{:.5}", rank.priority))?;

@@ -55,7 +55,7 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct Args {
     users: Vec<String>,
     states: Option<String>,
     queues: Vec<String>,
@@ -74,8 +74,8 @@ struct Asked {
     jobs: Option<Vec<Target>>,
 }
 
-fn parse(args: Vec<String>) -> Result<Asked, Failure> {
-    let mut asked = Asked::default();
+fn parse(args: Vec<String>) -> Result<Args, Failure> {
+    let mut asked = Args::default();
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
         match arg.as_str() {

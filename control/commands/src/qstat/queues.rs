@@ -10,11 +10,11 @@ use plan::planner::{self, Groups, InstanceView};
 use queue::rows::{Kind, Row};
 use queue::view::{Hosts, View};
 
-use super::{Asked, jobs};
+use super::{Args, jobs};
 use crate::Failure;
 use crate::xml::Xml;
 
-fn instances(view: &View, hosts: &Hosts, asked: &Asked) -> Vec<InstanceView> {
+fn instances(view: &View, hosts: &Hosts, asked: &Args) -> Vec<InstanceView> {
     let mut instances = planner::instances(view.world(hosts, &Groups::new()));
     instances
         .retain(|instance| any_selects(&view.settings, &asked.queues, &instance.queue, Some(&instance.host)));
@@ -58,7 +58,7 @@ struct Section<'a> {
 pub(super) fn with_jobs(
     out: &mut impl Write,
     view: &View,
-    asked: &Asked,
+    asked: &Args,
     rows: &[Row<'_>],
 ) -> Result<(), Failure> {
     let hosts = view.hosts()?;
@@ -97,7 +97,7 @@ pub(super) fn with_jobs(
 }
 
 impl Section<'_> {
-    fn resources(&self, view: &View, asked: &Asked) -> Vec<(String, String, String)> {
+    fn resources(&self, view: &View, asked: &Args) -> Vec<(String, String, String)> {
         asked
             .resources
             .as_ref()
@@ -105,7 +105,7 @@ impl Section<'_> {
             .unwrap_or_default()
     }
 
-    fn causes(&self, asked: &Asked) -> Vec<String> {
+    fn causes(&self, asked: &Args) -> Vec<String> {
         let state = &self.instance.state;
         let cause = |(letter, cause): (char, &str)| match &state.error {
             Some(error) if letter == 'E' => format!("E: {}", error.replace(char::is_control, " ")),
@@ -114,7 +114,7 @@ impl Section<'_> {
         state.causes().filter(|_| asked.explain).map(cause).collect()
     }
 
-    fn as_text(&self, out: &mut impl Write, view: &View, asked: &Asked) -> io::Result<()> {
+    fn as_text(&self, out: &mut impl Write, view: &View, asked: &Args) -> io::Result<()> {
         let Section { name, instance, load, arch, rows } = self;
         let (kind, used) = (queue_type(instance), format!("0/{}/{}", instance.used, instance.slots));
         writeln!(
@@ -130,7 +130,7 @@ impl Section<'_> {
         rows.iter().try_for_each(|row| jobs::line(out, view, asked, row))
     }
 
-    fn as_xml<W: Write>(&self, xml: &mut Xml<W>, view: &View, asked: &Asked) -> io::Result<()> {
+    fn as_xml<W: Write>(&self, xml: &mut Xml<W>, view: &View, asked: &Args) -> io::Result<()> {
         let instance = &self.instance;
         xml.element("Queue-List", &[], |xml| {
             xml.text("name", &self.name)?;
@@ -170,7 +170,7 @@ struct Totals {
     cores: u32,
 }
 
-pub(super) fn summary(out: &mut impl Write, view: &View, asked: &Asked) -> Result<(), Failure> {
+pub(super) fn summary(out: &mut impl Write, view: &View, asked: &Args) -> Result<(), Failure> {
     let hosts = view.hosts()?;
     let queues = view
         .settings

@@ -29,7 +29,7 @@ const READERS: usize = 8;
 const CACHED_MAX: usize = 128;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-pub(super) struct Wanted {
+pub(super) struct Args {
     /// `cluster`, `masters`, `disk-servers`, `queue:NAME` or `host:NAME`.
     source: String,
     /// In seconds.
@@ -47,7 +47,7 @@ struct Answer {
 /// The histories that were read lately.
 #[derive(Debug)]
 pub(super) struct Histories {
-    cached: Mutex<BTreeMap<Wanted, (Instant, Arc<History>)>>,
+    cached: Mutex<BTreeMap<Args, (Instant, Arc<History>)>>,
     readers: Arc<Semaphore>,
 }
 
@@ -58,7 +58,7 @@ impl Default for Histories {
 }
 
 impl Histories {
-    fn keep(&self, wanted: Wanted, history: History) {
+    fn keep(&self, wanted: Args, history: History) {
         let mut cached = lock(&self.cached);
         let oldest = cached.iter().min_by_key(|(_, (at, _))| *at).map(|(wanted, _)| wanted.clone());
         if let Some(oldest) = oldest.filter(|_| cached.len() >= CACHED_MAX) {
@@ -92,7 +92,7 @@ fn read(root: &Path, sources: &[Source], range_s: u64) -> files::Result<History>
     Ok(sum)
 }
 
-pub(super) async fn serve(State(site): Shared, Query(wanted): Query<Wanted>) -> Response {
+pub(super) async fn serve(State(site): Shared, Query(wanted): Query<Args>) -> Response {
     let hosts = |names: BTreeSet<String>| names.into_iter().map(Source::Host).collect();
     let sources: Vec<Source> = match wanted.source.split_once(':').unwrap_or((&wanted.source, "")) {
         _ if !RANGES.iter().any(|(_, seconds)| *seconds == wanted.range) => {

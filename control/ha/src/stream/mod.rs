@@ -38,7 +38,7 @@ const SEGMENT_BYTES: u64 = 1 << 20;
 /// Segments that may be unread.
 const WINDOW: u64 = 8;
 /// The polling interval, for filesystems that report no changes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The most data in one frame.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
@@ -157,7 +157,7 @@ impl Sender {
                 return Err(std::io::ErrorKind::BrokenPipe).at("write to", &self.paths.dir);
             }
             std::thread::sleep(pause);
-            pause = LOOK_EVERY.min(pause * 2);
+            pause = POLL_EVERY.min(pause * 2);
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl Receiver {
             Some(frame) => Ok(Received::Frame(frame)),
             None if self.is_over => Ok(Received::End),
             None => {
-                self.watch.wait(LOOK_EVERY, &[]);
+                self.watch.wait(POLL_EVERY, &[]);
                 Ok(Received::Nothing)
             }
         }

@@ -16,7 +16,7 @@ use super::kinds::{self, Kind};
 
 /// Where a host belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Place<'a> {
+pub struct HostMembership<'a> {
     /// The host group, without its `@`.
     pub group: &'a str,
     /// A host that runs jobs is in the queue `GROUP.q`. Any other has no slots.
@@ -29,9 +29,9 @@ pub struct Move<'a> {
     /// Its name.
     pub host: &'a str,
     /// `None` for a new host.
-    pub from: Option<Place<'a>>,
+    pub from: Option<HostMembership<'a>>,
     /// `None` removes the host with its settings.
-    pub to: Option<Place<'a>>,
+    pub to: Option<HostMembership<'a>>,
 }
 
 /// Keeps only the text, so that a caller takes no cause of a failed edit for one of its own.
@@ -89,7 +89,7 @@ fn change_hosts(layout: &Layout, moves: &[Move<'_>]) -> Result<()> {
 
 fn add_queues(layout: &Layout, moves: &[Move<'_>]) -> Result<()> {
     let mut files = Files::lock(layout, queues::FILE)?;
-    for Place { group, .. } in moves.iter().filter_map(|one| one.to).filter(|to| to.runs_jobs) {
+    for HostMembership { group, .. } in moves.iter().filter_map(|one| one.to).filter(|to| to.runs_jobs) {
         let name = format!("{group}.q");
         if files.entry(&kinds::QUEUE, &name).is_none() {
             let mut table = new_object(&kinds::QUEUE, &name);

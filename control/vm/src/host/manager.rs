@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Complaint, Result, Stop};
+use files::{At, Result, Stop, WarnOnce};
 use ha::Children;
 use ha::background::{Background, ManagerConfig};
 use queue::paths::QueuePaths;
@@ -65,7 +65,7 @@ impl Supervisors {
         let (host, mut watch) = (self.config.hostname.clone(), Watch::new(done.clone()));
         watch.add(&self.layout.vm_assignments(&host), Dir::Assignments, Interest::Everything);
         watch.add(&self.layout.machines(), Dir::Machines, Interest::Arrivals);
-        let (mut changes, mut complaints) = (Changes::everything(), <[Complaint; 2]>::default());
+        let (mut changes, mut warnings) = (Changes::everything(), <[WarnOnce; 2]>::default());
         while !done.is_set() {
             let mut results = vec![self.adjust(&changes)];
             if changes.touches_name(&Dir::Machines, |name| name == network::FILE)
@@ -77,13 +77,13 @@ impl Supervisors {
                 );
             }
             let has_failed = results.iter().any(Result::is_err);
-            for (result, complaint) in results.into_iter().zip(&mut complaints) {
+            for (result, warn_once) in results.into_iter().zip(&mut warnings) {
                 match result {
                     // The agent itself reports a mount that is away.
                     Err(error) if self.layout.cluster_id().is_ok() => {
-                        complaint.warn("the VMs are tried again", &error)
+                        warn_once.warn("the VMs are tried again", &error)
                     }
-                    _ => complaint.clear(),
+                    _ => warn_once.clear(),
                 }
             }
             changes = watch.wait(POLL, &[]);

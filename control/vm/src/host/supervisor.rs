@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::plain_name;
 use files::watch::{Interest, POLL, Watch};
-use files::{At, Complaint, Error, Result, Stop, refuse, sealed, users};
+use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users};
 use ha::ProcessTree;
 use ha::command::Supervised;
 use ha::contender::Contender;
-use ha::held::{Held, Terms};
+use ha::held::{HeldLock, Terms};
 use ha::hook;
 use ha::stage::Launch;
 use serde_json::json;
@@ -104,7 +104,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
 pub(super) struct Context<'a> {
     config: &'a Config,
     pub files: RunFiles<'a>,
-    held: &'a Held,
+    held: &'a HeldLock,
     pub stop: &'a Stop,
     local: &'a Path,
 }
@@ -126,7 +126,7 @@ pub(super) struct Supervisor<'a> {
     is_outdated: bool,
     report: Report,
     is_reported: bool,
-    complaint: Complaint,
+    warn_once: WarnOnce,
 }
 
 fn attach_cards(context: Context<'_>, assignment: &Assignment) -> Result<Vec<Tap>> {
@@ -165,8 +165,8 @@ impl<'a> Supervisor<'a> {
         let runner = Supervised::start(context.held, tree, &launch, |command| {
             command.env_clear().env("PATH", qemu::search_path()).stdin(wait).stderr(stderr);
         })?;
-        let (report, complaint) =
-            (Report { phase: Phase::Starting, ..Report::default() }, Complaint::default());
+        let (report, warn_once) =
+            (Report { phase: Phase::Starting, ..Report::default() }, WarnOnce::default());
         let (is_outdated, is_reported) = (false, true);
         Ok(Supervisor {
             runner,
@@ -181,7 +181,7 @@ impl<'a> Supervisor<'a> {
             is_outdated,
             report,
             is_reported,
-            complaint,
+            warn_once,
         })
     }
 
@@ -260,7 +260,7 @@ impl<'a> Supervisor<'a> {
     /// A guest that runs is not ended because QEMU refuses a command.
     pub fn try_order(&mut self, command: &'static str) {
         if let Err(error) = self.qmp.order(command) {
-            self.complaint.warn("a command to QEMU has failed", &error);
+            self.warn_once.warn("a command to QEMU has failed", &error);
         }
     }
 
@@ -272,7 +272,7 @@ impl<'a> Supervisor<'a> {
         let Context { config, files, held, stop, .. } = self.context;
         if !self.is_reported {
             self.is_reported =
-                files.send(&self.report).inspect_err(|error| self.complaint.warn("no report", error)).is_ok();
+                files.send(&self.report).inspect_err(|error| self.warn_once.warn("no report", error)).is_ok();
         }
         let fds = [
             Some(self.qmp.fd()),
@@ -302,7 +302,7 @@ impl<'a> Supervisor<'a> {
             match sealed::read_json(ASSIGNMENT, &files.assignment(&config.host)) {
                 Ok(assignment) => self.assignment = assignment.ok_or(End::Stopped)?,
                 Err(error) => {
-                    self.complaint.warn("the last orders stay in force", &error);
+                    self.warn_once.warn("the last orders stay in force", &error);
                     self.is_outdated = true;
                 }
             }

@@ -23,7 +23,7 @@ use files::layout::Layout;
 use files::{At, Error, Result, refuse};
 use ha::hook;
 use ha::stream::Frame;
-use queue::grant::Machine;
+use queue::grant::JobVm;
 
 use crate::guest::Guest;
 use crate::image::{DISK, Format, INITRD, Image, KERNEL};
@@ -49,7 +49,7 @@ pub struct Job<'a> {
     /// The control directory.
     pub root: &'a Path,
     /// The VM's image and size.
-    pub machine: &'a Machine,
+    pub machine: &'a JobVm,
     /// The guest's host name.
     pub hostname: String,
     /// A local directory for the archives.
@@ -143,7 +143,7 @@ impl Job<'_> {
 
     /// Clones the image, packs the input and starts QEMU.
     pub fn boot(self) -> Result<Booting> {
-        let Machine { image, cpus, memory, hypervisor } = self.machine;
+        let JobVm { image, cpus, memory, hypervisor } = self.machine;
         let (image, mut clone) =
             (Image::find(self.root, image)?, unnamed_file(&Layout::new(self.root).vms())?);
         image.clone_file(DISK, &mut clone)?;

@@ -27,7 +27,7 @@ const STREAMS_EVERY: Duration = Duration::from_secs(60);
 
 /// The state of the clean-up.
 #[derive(Debug)]
-pub(super) struct Tidy {
+pub(super) struct Cleanup {
     first_id: u64,
     claims: Ages,
     incoming: Ages,
@@ -55,10 +55,10 @@ impl Ages {
     }
 }
 
-impl Tidy {
-    pub fn new(layout: &Layout) -> Result<Tidy> {
+impl Cleanup {
+    pub fn new(layout: &Layout) -> Result<Cleanup> {
         let (claims, incoming, streams) = Default::default();
-        Ok(Tidy {
+        Ok(Cleanup {
             first_id: claims::first_id(layout)?,
             claims,
             incoming,
@@ -90,65 +90,66 @@ impl Master {
         self.disk.discard(path, &self.layout.rejected())
     }
 
-    pub(super) fn tidy(&mut self, now: Instant) -> Result<()> {
-        if self.tidy.is_sweeping() {
+    pub(super) fn clean_up(&mut self, now: Instant) -> Result<()> {
+        if self.cleanup.is_sweeping() {
             return Ok(());
         }
-        self.tidy_claims(now)?;
-        self.tidy_streams(now)?;
+        self.clean_up_claims(now)?;
+        self.clean_up_streams(now)?;
         let leftovers = self.vm_leftovers(now)?;
-        self.tidy.to_sweep.extend(leftovers);
+        self.cleanup.to_sweep.extend(leftovers);
         let dir = self.layout.incoming();
-        for (name, age) in self.tidy.incoming.list(&dir, now)? {
+        for (name, age) in self.cleanup.incoming.list(&dir, now)? {
             let is_litter = name.to_str().is_none_or(|name| name.starts_with(UNFINISHED));
             if is_litter && age.as_secs() > UNFINISHED_AGE_MAX_S {
-                self.tidy.to_sweep.push(dir.join(name));
+                self.cleanup.to_sweep.push(dir.join(name));
             }
         }
         // Their names begin with the time.
         let rejected = disk::names(&self.layout.rejected())?.into_iter().rev().skip(REJECTED_MAX);
-        self.tidy.to_sweep.extend(rejected.map(|name| self.layout.rejected().join(name)));
-        if !self.tidy.to_sweep.is_empty() {
+        self.cleanup.to_sweep.extend(rejected.map(|name| self.layout.rejected().join(name)));
+        if !self.cleanup.to_sweep.is_empty() {
             // The clone keeps the descriptor open that the paths lead through.
-            let (paths, layout) = (std::mem::take(&mut self.tidy.to_sweep), self.layout.clone());
+            let (paths, layout) = (std::mem::take(&mut self.cleanup.to_sweep), self.layout.clone());
             let sweeper = std::thread::Builder::new().name("sweeper".into()).spawn(move || {
                 sweep(paths);
                 drop(layout);
             });
-            self.tidy.sweeper = Some(sweeper.map_err(|error| Error::Config(format!("no thread: {error}")))?);
+            self.cleanup.sweeper =
+                Some(sweeper.map_err(|error| Error::Config(format!("no thread: {error}")))?);
         }
         Ok(())
     }
 
     /// Has the streams removed whose two ends were killed.
-    fn tidy_streams(&mut self, now: Instant) -> Result<()> {
-        if now < self.tidy.streams_due {
+    fn clean_up_streams(&mut self, now: Instant) -> Result<()> {
+        if now < self.cleanup.streams_due {
             return Ok(());
         }
-        self.tidy.streams_due = now + STREAMS_EVERY;
+        self.cleanup.streams_due = now + STREAMS_EVERY;
         let dir = self.layout.streams();
-        for (name, age) in disk::optional(self.tidy.streams.list(&dir, now))?.unwrap_or_default() {
+        for (name, age) in disk::optional(self.cleanup.streams.list(&dir, now))?.unwrap_or_default() {
             let job = name.to_str().and_then(queue::streams::job_of);
             if age >= STREAMS_EVERY && !job.is_some_and(|job| self.queue.jobs.contains_key(&job)) {
-                self.tidy.to_sweep.push(dir.join(name));
+                self.cleanup.to_sweep.push(dir.join(name));
             }
         }
         Ok(())
     }
 
     /// Advances `first-id`, schedules the claims below it for removal, and abandons expired claims.
-    fn tidy_claims(&mut self, now: Instant) -> Result<()> {
+    fn clean_up_claims(&mut self, now: Instant) -> Result<()> {
         // `first-id` may only say what the journal has.
         self.commit()?;
         let (dir, first) = (self.layout.ids(), self.queue.accepted.first_gap(1));
-        if first > self.tidy.first_id {
+        if first > self.cleanup.first_id {
             claims::set_first_id(&self.disk, &self.layout, first)?;
-            self.tidy.first_id = first;
+            self.cleanup.first_id = first;
         }
-        for (name, age) in self.tidy.claims.list(&dir, now)? {
+        for (name, age) in self.cleanup.claims.list(&dir, now)? {
             let window = first..first.saturating_add(ID_WINDOW);
             let Some(id) = name.to_str().and_then(plain_number).filter(|id| window.contains(id)) else {
-                self.tidy.to_sweep.push(dir.join(name));
+                self.cleanup.to_sweep.push(dir.join(name));
                 continue;
             };
             if age.as_secs() > CLAIM_AGE_MAX_S
@@ -176,7 +177,7 @@ mod tests {
         let mut master = Master::for_test(&layout, Disk::default()).unwrap();
         let start = Instant::now();
         for (seconds, given_up) in [(0, false), (CLAIM_AGE_MAX_S, false), (CLAIM_AGE_MAX_S + 1, true)] {
-            master.tidy(start + Duration::from_secs(seconds)).unwrap();
+            master.clean_up(start + Duration::from_secs(seconds)).unwrap();
             assert_eq!(master.queue.accepted.contains(id.0), given_up, "after {seconds} s");
         }
     }
