@@ -51,7 +51,7 @@ impl UserDir {
         self.file_with(name, OFlags::RDONLY)
     }
 
-    /// Opens one of its files with `flags`. It follows no symbolic link and does not block.
+    /// Opens one of its files with `flags`. It follows no symbolic link, and accepts only a regular file of the owner.
     pub fn file_with(&self, name: &str, flags: OFlags) -> Result<File> {
         let (path, careful) = (self.path().join(name), OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY);
         let file = match rustix::fs::open(&path, flags | careful | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR) {

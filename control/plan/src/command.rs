@@ -25,7 +25,7 @@ pub enum Command {
         job: JobId,
         /// Its task numbers.
         tasks: Option<Ranges>,
-        /// Drops running tasks without waiting for their hosts.
+        /// Drops running tasks without waiting for their hosts. It has an effect only for an operator.
         force: bool,
     },
     /// `qhold` or `qrls`.

@@ -34,10 +34,10 @@ pub struct Grant {
     /// Variables such as `CUDA_VISIBLE_DEVICES`.
     #[serde(skip_serializing_if = "is_default")]
     pub variables: BTreeMap<String, String>,
-    /// Commands for before and after the job, on its first host.
+    /// The commands that run before the job, on its first host.
     #[serde(skip_serializing_if = "is_default")]
     pub before: Vec<String>,
-    /// The commands for after the job.
+    /// The commands that run after the job, on its first host.
     #[serde(skip_serializing_if = "is_default")]
     pub after: Vec<String>,
     /// The queue's nice value.

@@ -149,7 +149,7 @@ pub struct Spec {
     /// Whether it restarts after a fault.
     #[serde(default)]
     pub ha: bool,
-    /// The lab or the cluster that it belongs to.
+    /// The lab that it belongs to.
     pub lab: Option<String>,
     /// The cluster that it belongs to.
     pub cluster: Option<String>,

@@ -83,9 +83,9 @@ pub struct Vm {
     pub directory: u64,
     /// Its `vm.toml`, as the master last read it while the VM had no run.
     pub spec: Spec,
-    /// These two keep the settings of its last start, so that a migration finds the same hardware.
+    /// Its network cards at its last start, so that a migration finds the same hardware.
     pub cards: Vec<Card>,
-    /// The settings for QEMU at its last start.
+    /// The settings for QEMU at its last start, for the same reason.
     pub hypervisor: Hypervisor,
     /// When the master first recorded it, in milliseconds since 1970.
     pub created_ms: i64,

@@ -26,7 +26,7 @@ pub struct Elastic {
     /// The nodes that run even without jobs.
     pub min: u32,
     pub(crate) max: u32,
-    /// The slots and the memory of one node.
+    /// The slots of one node.
     pub slots: u32,
     /// The memory of one node.
     pub memory: Size,
@@ -40,11 +40,11 @@ pub struct Elastic {
     pub credential: Option<PathBuf>,
     /// The addresses of the namespace servers, as the master and the nodes reach them.
     pub join: Option<String>,
-    /// The outside provider's commands.
+    /// The outside provider's command that starts a node.
     pub start: Option<String>,
     /// The outside provider's command that stops a node.
     pub stop: Option<String>,
-    /// The local provider's image and network.
+    /// The image of the local provider's VMs.
     pub image: Option<String>,
     /// The network of the local provider's VMs.
     pub network: Option<String>,

@@ -70,11 +70,11 @@ pub struct QueueConfig {
     pub projects: Vec<String>,
     /// The projects that may not use it.
     pub xprojects: Vec<String>,
-    /// Names or patterns.
+    /// Names or patterns of its parallel environments.
     pub pe_list: Vec<String>,
     /// Names or patterns of its checkpointing environments.
     pub ckpt_list: Vec<String>,
-    /// The most slots that one user may use in it.
+    /// The most slots that one user may use in it. `None` and 0 mean no limit.
     pub max_slots_per_user: Option<u32>,
     /// Load average per core above which a host takes no jobs.
     pub load_threshold: Option<f64>,
@@ -230,9 +230,9 @@ pub struct ParallelEnvironment {
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
     pub(crate) xuser_lists: Vec<String>,
-    /// Commands that run before and after the job, on its first host.
+    /// The command that runs before the job, on its first host.
     pub start: Option<String>,
-    /// The command that runs after the job.
+    /// The command that runs after the job, on its first host.
     pub stop: Option<String>,
 }
 
