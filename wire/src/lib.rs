@@ -9,6 +9,7 @@
 //! - [`join`]: how a machine obtains its certificate
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
+//! - [`publish`]: how a small file is replaced atomically
 //!
 //! This crate makes no decisions about files or bricks, and stores no file data.
 //!
@@ -36,6 +37,7 @@ pub mod net;
 pub mod ping;
 #[cfg(test)]
 mod pinned;
+pub mod publish;
 pub mod reached;
 pub mod schema;
 pub mod status;

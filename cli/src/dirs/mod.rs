@@ -235,15 +235,8 @@ pub fn write<T: Serialize>(path: &Path, kind: Kind, value: &T) -> Result<()> {
 pub fn publish(path: &Path, bytes: &[u8]) -> Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
-    let write = || -> std::io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&new, path)?;
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
-    };
-    write().with_context(|| format!("cannot write {}", path.display()))
+    wire::publish::publish(path, new.as_ref(), bytes, 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]

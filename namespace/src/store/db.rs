@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
@@ -15,6 +15,7 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 use wire::id::Ino;
+use wire::publish::publish;
 use wire::reached::Reached;
 
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
@@ -262,15 +263,11 @@ impl Db {
         };
         let path = self.dir.join(&name);
         fs::rename(from, &path).map_err(io(from))?;
-        let sync_dir = || File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io(&self.dir));
-        sync_dir()?;
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io(&self.dir))?;
         let db = open(&self.dir, &path, &self.cache, false, self.durability)?;
         let loaded = recent_of(&db, self.durability)?;
-        let draft = self.dir.join("CURRENT-DB.new");
-        let mut out = File::create(&draft).map_err(io(&draft))?;
-        out.write_all(name.as_bytes()).and_then(|()| out.sync_all()).map_err(io(&draft))?;
-        fs::rename(&draft, self.dir.join(POINTER)).map_err(io(&draft))?;
-        sync_dir()?;
+        let pointer = self.dir.join(POINTER);
+        publish(&pointer, &self.dir.join("CURRENT-DB.new"), name.as_bytes(), 0o666).map_err(io(&pointer))?;
         {
             let mut recent = lock(&self.recent);
             *recent = loaded;

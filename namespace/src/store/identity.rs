@@ -3,12 +3,13 @@
 //! A directory of another cluster or of a newer format is rejected and left unchanged
 //! (`foreign_directories_are_refused_untouched`).
 
-use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use wire::id::ClusterId;
+use wire::publish::publish;
 
 use crate::error::Error;
 
@@ -52,11 +53,7 @@ pub fn claim(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
     let identity = Identity { magic: MAGIC.to_owned(), format: FORMAT, cluster: cluster.to_string() };
     let text =
         serde_json::to_vec_pretty(&identity).map_err(|error| Error::Encode { detail: error.to_string() })?;
-    let draft = dir.join("namespace.json.new");
-    let mut out = File::create(&draft).map_err(io(&draft))?;
-    out.write_all(&text).and_then(|()| out.sync_all()).map_err(io(&draft))?;
-    fs::rename(&draft, &file).map_err(io(&file))?;
-    File::open(dir).and_then(|d| d.sync_all()).map_err(io(dir))
+    publish(&file, &dir.join("namespace.json.new"), &text, 0o666).map_err(io(&file))
 }
 
 fn check(dir: &Path, bytes: &[u8], cluster: ClusterId) -> Result<(), Error> {

@@ -9,9 +9,9 @@
 
 use std::fmt;
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -28,6 +28,7 @@ use crate::handshake::{Identity, Role};
 use crate::id::{ClusterId, NodeId};
 use crate::join::{Fingerprint, PublicKey};
 use crate::net::holder::{self, Holder, Restrictions};
+use crate::publish::publish;
 
 const CREDENTIAL_HEADER: &str = "brickyard credential 1";
 const AUTHORITY_HEADER: &str = "brickyard authority 1";
@@ -564,7 +565,7 @@ fn read_text(path: &Path) -> Result<String, CredentialError> {
     fs::read_to_string(path).map_err(failed)
 }
 
-/// Replaces a file atomically: writes and syncs a temporary file, renames it, and syncs the directory.
+/// Replaces a file that only its owner can read, and creates its directory if necessary.
 fn write_private(path: &Path, text: &str) -> Result<(), CredentialError> {
     let attempt = || -> io::Result<()> {
         let parent = match path.parent() {
@@ -574,22 +575,7 @@ fn write_private(path: &Path, text: &str) -> Result<(), CredentialError> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".new.{}", std::process::id()));
-        let temporary = PathBuf::from(temporary);
-        match fs::remove_file(&temporary) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        let written = file
-            .write_all(text.as_bytes())
-            .and_then(|()| file.sync_all())
-            .and_then(|()| fs::rename(&temporary, path));
-        if let Err(error) = written {
-            // Report the first error. A leftover file is harmless, because only its owner can read it.
-            let _ = fs::remove_file(&temporary);
-            return Err(error);
-        }
-        fs::File::open(parent)?.sync_all()
+        publish(path, temporary.as_ref(), text.as_bytes(), 0o600)
     };
     attempt().map_err(|source| io_error("write", path, source))
 }

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ClusterId, StoreId};
 use wire::map::ClusterMap;
+use wire::publish::publish;
 
 use crate::ChunkStore;
 use crate::disk::Io;
@@ -198,15 +199,8 @@ pub fn format_as(dir: &Path, cluster: ClusterId, brick: BrickId, store: StoreId)
 
 /// Atomically writes one of the two identity files.
 fn write_identity(dir: &Path, name: &str, text: &str) -> Result<(), DirError> {
-    let (file, new) = (dir.join(name), dir.join("brick.json.new"));
-    let write = || {
-        let mut out = File::create(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, &file)?;
-        File::open(dir)?.sync_all()
-    };
-    write().map_err(at(&file))
+    let file = dir.join(name);
+    publish(&file, &dir.join("brick.json.new"), text.as_bytes(), 0o666).map_err(at(&file))
 }
 
 /// Rewrites the file or its copy from the other, where one is missing or damaged.

@@ -9,11 +9,12 @@
 //! 1. Salvage never overwrites files that it did not write (`foreign_output_is_rejected`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use wire::publish::publish;
 
 use super::copies::{Source, Variant};
 use super::{SalvageError, at};
@@ -104,13 +105,7 @@ impl State {
         let body = postcard::to_stdvec(self).map_err(|e| at(&file)(io::Error::other(e)))?;
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
-        let write = || {
-            let mut to = File::create(&new)?;
-            to.write_all(&bytes)?;
-            to.sync_all()?;
-            fs::rename(&new, &file)
-        };
-        write().map_err(at(&file))
+        publish(&file, &new, &bytes, 0o666).map_err(at(&file))
     }
 
     /// The label of a brick: its number, and its store id if several disks have that number.
