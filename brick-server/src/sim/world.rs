@@ -7,32 +7,24 @@ use std::task::Waker;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, NodeId};
 use wire::net::{Fate, Identity, Weather};
 
 use crate::mutex::lock;
 
-/// Numbers from a seed: SplitMix64.
+/// The generator that all tasks of a simulation share.
 #[derive(Debug)]
-pub struct Dice(Mutex<u64>);
+pub struct Dice(Mutex<Random>);
 
 impl Dice {
     pub fn new(seed: u64) -> Dice {
-        Dice(Mutex::new(seed))
-    }
-
-    pub fn next(&self) -> u64 {
-        let mut state = lock(&self.0);
-        *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = *state;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+        Dice(Mutex::new(Random(seed)))
     }
 
     /// Below `n`.
     pub fn below(&self, n: u64) -> u64 {
-        self.next() % n.max(1)
+        lock(&self.0).below(n)
     }
 
     pub fn one_in(&self, n: u64) -> bool {

@@ -20,9 +20,11 @@ pub fn of(bytes: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use wire::fuzz::Random;
+
     use super::*;
     use crate::disk::BLOCK;
-    use crate::disk::faulty::Random;
+    use crate::disk::faulty::sealed_blocks;
 
     /// The values are those of the reference implementation.
     #[test]
@@ -33,7 +35,7 @@ mod tests {
 
     #[test]
     fn blocks_with_their_own_crc_differ() {
-        let [one, other] = [1, 2].map(|seed| Random(seed).sealed_blocks(BLOCK));
+        let [one, other] = [1, 2].map(|seed| sealed_blocks(&mut Random(seed), BLOCK));
         assert_eq!(crc32c::crc32c(&one), crc32c::crc32c(&other));
         assert_ne!(of(&one), of(&other));
     }

@@ -5,15 +5,11 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use wire::brick::Change;
+use wire::fuzz::Random;
 use wire::id::BrickId;
 use wire::map::MemberState::{Offline, Serving, Syncing};
 
 use crate::support::{CHAIN, Cluster, key, until};
-
-fn random(state: &mut u64) -> u64 {
-    *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-    *state >> 33
-}
 
 /// Concurrent writers of one chunk, each in its own range: nothing is lost or mixed, and the
 /// copies are equal.
@@ -53,17 +49,17 @@ async fn kills_in_between_lose_nothing_committed() {
     };
     for seed in seeds {
         eprintln!("BRICKYARD_SEED={seed}");
-        let mut state = seed;
+        let mut random = Random(seed);
         let mut cluster = Cluster::pair().await;
         let mut model = std::collections::BTreeMap::new();
         for _ in 0..6 {
-            for _ in 0..1 + random(&mut state) % 20 {
-                let key = key(1 + random(&mut state) % 4, 0);
-                let offset = (random(&mut state) % 100_000) as u32;
-                let data = vec![random(&mut state) as u8; 1 + (random(&mut state) % 90_000) as usize];
+            for _ in 0..1 + random.below(20) {
+                let key = key(1 + random.below(4), 0);
+                let offset = random.below(100_000) as u32;
+                let data = vec![random.bits() as u8; 1 + random.below(90_000) as usize];
                 let bytes: &mut Vec<u8> = model.entry(key).or_default();
                 let end = offset as usize + data.len();
-                if random(&mut state).is_multiple_of(4) {
+                if random.one_in(4) {
                     cluster.change(key, Change::Punch { offset, len: data.len() as u32 }, &[]).await;
                     let len = bytes.len();
                     bytes[(offset as usize).min(len)..end.min(len)].fill(0);
@@ -77,8 +73,8 @@ async fn kills_in_between_lose_nothing_committed() {
             for member in cluster.namespace.map().chains[&CHAIN].serving() {
                 cluster.commit(member.0).await;
             }
-            let victim = (random(&mut state) % 2) as u32;
-            match random(&mut state) % 3 {
+            let victim = random.below(2) as u32;
+            match random.below(3) {
                 0 => {
                     cluster.crash(victim).await;
                     cluster.up(victim).await;
@@ -92,7 +88,7 @@ async fn kills_in_between_lose_nothing_committed() {
                 _ => {
                     cluster.crash(victim).await;
                     cluster.namespace.set_chain(CHAIN, &[(1 - victim, Serving), (victim, Offline)]);
-                    let lonely = key(1 + random(&mut state) % 4, 0);
+                    let lonely = key(1 + random.below(4), 0);
                     cluster.write(lonely, 50, b"written while one was away").await;
                     let bytes = model.entry(lonely).or_default();
                     bytes.resize(bytes.len().max(76), 0);

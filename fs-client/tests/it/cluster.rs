@@ -7,6 +7,7 @@ use std::time::Duration;
 use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
 use bytes::Bytes;
 use wire::brick::BrickProtocol;
+use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId, StoreId};
 use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
 use wire::meta::{MetaCall, MetaProtocol, MetaReply};
@@ -171,13 +172,5 @@ pub fn read_write() -> OpenOptions {
 
 /// Bytes that differ from place to place.
 pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    (0..len)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            (state >> 32) as u8
-        })
-        .collect()
+    Random(seed).bytes(len)
 }

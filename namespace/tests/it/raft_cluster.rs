@@ -10,6 +10,7 @@ use namespace::config::Timing;
 use namespace::{Config, recover, start};
 use tokio::time::{Instant, sleep};
 use wire::brick::BrickProtocol;
+use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, Ino, MapEpoch};
 use wire::meta::*;
 use wire::net::typed::Typed;
@@ -584,12 +585,8 @@ async fn who_cannot_read_its_state_leaves_it_to_the_others() {
 
 /// Pseudo-random letters, which the database's compression leaves as they are.
 fn letters(seed: u64) -> String {
-    let mut at = seed;
-    let mut next = || {
-        at = at.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        char::from(b'a' + (at >> 40) as u8 % 26)
-    };
-    (0..200).map(|_| next()).collect()
+    let mut random = Random(seed);
+    (0..200).map(|_| char::from(b'a' + random.below(26) as u8)).collect()
 }
 
 /// Flips a bit of `text` in one of the database's table files.

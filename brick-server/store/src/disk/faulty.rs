@@ -4,50 +4,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use wire::fuzz::Random;
+
 use super::{BLOCK, Disk, ReadPart, Space, WritePart};
 
 const SECTOR: usize = 512;
 
-/// A seeded RNG: SplitMix64.
-#[derive(Debug, Clone)]
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        x ^ (x >> 31)
+/// Random bytes in which each whole block ends in its own CRC32C, as some programs' pages do. All such blocks have the
+/// same CRC32C.
+pub fn sealed_blocks(random: &mut Random, n: usize) -> Vec<u8> {
+    let mut out = random.bytes(n);
+    for block in out.chunks_exact_mut(BLOCK) {
+        let (page, seal) = block.split_at_mut(BLOCK - size_of::<u32>());
+        seal.copy_from_slice(&crc32c::crc32c(page).to_le_bytes());
     }
-
-    pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    pub fn bytes(&mut self, n: usize) -> Vec<u8> {
-        let mut out = vec![0; n];
-        for piece in out.chunks_mut(8) {
-            let bytes = self.next().to_le_bytes();
-            piece.copy_from_slice(&bytes[..piece.len()]);
-        }
-        out
-    }
-
-    /// Random bytes in which each whole block ends in its own CRC32C, as some programs' pages do. All such blocks have
-    /// the same CRC32C.
-    pub fn sealed_blocks(&mut self, n: usize) -> Vec<u8> {
-        let mut out = self.bytes(n);
-        for block in out.chunks_exact_mut(BLOCK) {
-            let (page, seal) = block.split_at_mut(BLOCK - size_of::<u32>());
-            seal.copy_from_slice(&crc32c::crc32c(page).to_le_bytes());
-        }
-        out
-    }
+    out
 }
 
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId};
 use wire::map::{ClusterMap, MemberState};
 use wire::meta::Wishes;
@@ -13,25 +14,8 @@ use super::plan::{Facts, plan, take};
 use super::plan_tests::{cluster, facts};
 use super::*;
 
-/// A small pseudorandom generator (SplitMix64, as published by Steele, Lea and Flood in 2014).
-struct Rng(u64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn below(&mut self, n: usize) -> usize {
-        (self.next() % n as u64) as usize
-    }
-}
-
 struct World {
-    rng: Rng,
+    rng: Random,
     /// True after the faults have stopped.
     is_healing: bool,
     map: ClusterMap,
@@ -47,23 +31,23 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let mut rng = Rng(seed);
-        let bricks = 4 + rng.below(4) as u32;
-        let per_host = 1 + rng.below(2) as u32;
-        let replicas = 1 + rng.below(3) as u8;
+        let mut rng = Random(seed);
+        let bricks = 4 + rng.index(4) as u32;
+        let per_host = 1 + rng.index(2) as u32;
+        let replicas = 1 + rng.index(3) as u8;
         let hosts: Vec<u32> = (0..bricks).map(|b| b / per_host).collect();
         let map = cluster(&hosts, replicas);
         let mut facts = facts(&map);
         // Some chains are empty.
         facts.sizes =
-            map.chains.keys().map(|chain| (*chain, (rng.below(8) as u64).saturating_sub(4) << 30)).collect();
+            map.chains.keys().map(|chain| (*chain, (rng.index(8) as u64).saturating_sub(4) << 30)).collect();
         let written = map.chains.keys().map(|c| (*c, 0)).collect();
         let held = map.chains.values().flat_map(|c| c.members.iter().map(|m| ((m.brick, c.id), 0))).collect();
         Self { rng, is_healing: false, map, desired: Wishes::new(0), facts, written, held, late: None }
     }
 
     fn any_brick(&mut self) -> BrickId {
-        BrickId(self.rng.below(self.map.bricks.len()) as u32)
+        BrickId(self.rng.index(self.map.bricks.len()) as u32)
     }
 
     fn is_up(&self, brick: BrickId) -> bool {
@@ -90,9 +74,9 @@ impl World {
 
     /// Some bricks lose power, or all do.
     fn lose_power(&mut self) {
-        let among = 1 + self.rng.below(3);
+        let among = 1 + self.rng.index(3);
         let up: Vec<_> = self.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
-        let dead: Vec<_> = up.into_iter().filter(|_| self.rng.below(among) == 0).collect();
+        let dead: Vec<_> = up.into_iter().filter(|_| self.rng.index(among) == 0).collect();
         self.die(&dead);
     }
 
@@ -129,7 +113,7 @@ impl World {
     }
 
     fn write(&mut self) {
-        let chain = &self.map.chains[&ChainId(1 + self.rng.below(self.map.chains.len()) as u32)];
+        let chain = &self.map.chains[&ChainId(1 + self.rng.index(self.map.chains.len()) as u32)];
         if chain.head().is_some() {
             let written = self.written.get_mut(&chain.id).unwrap();
             *written += 1;
@@ -150,8 +134,8 @@ impl World {
         if syncing.is_empty() {
             return;
         }
-        let report = syncing[self.rng.below(syncing.len())];
-        if !at_once && self.rng.below(4) == 0 {
+        let report = syncing[self.rng.index(syncing.len())];
+        if !at_once && self.rng.index(4) == 0 {
             self.late = Some(report);
             return;
         }
@@ -179,7 +163,7 @@ impl World {
     fn plan(&mut self) -> usize {
         let alive: Vec<_> = self.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
         let slow = if self.is_healing { 0 } else { 3 };
-        self.facts.informed = alive.into_iter().filter(|_| self.rng.below(10) >= slow).collect();
+        self.facts.informed = alive.into_iter().filter(|_| self.rng.index(10) >= slow).collect();
         let planned = plan(&self.map, &self.desired, &self.facts);
         for step in &planned.steps {
             let mut chain = self.map.chains[&step.chain()].clone();
@@ -203,7 +187,7 @@ impl World {
 
     fn fault(&mut self) {
         let brick = self.any_brick();
-        match self.rng.below(40) {
+        match self.rng.index(40) {
             0..6 if self.is_up(brick) => self.die(&[brick]),
             6..12 if !self.is_up(brick) => self.come_back(brick),
             12 if self.is_up(brick) => {
@@ -211,7 +195,7 @@ impl World {
                 let stayed: BTreeSet<_> = stayed.collect();
                 self.each_chain(|chain| restarted(chain, brick, &stayed));
             }
-            13 if self.rng.below(8) == 0 => self.replace(brick),
+            13 if self.rng.index(8) == 0 => self.replace(brick),
             14 if !self.is_up(brick) => {
                 self.facts.lost.insert(brick);
             }
@@ -222,8 +206,8 @@ impl World {
             }
             16 => self.desired.rebalancing = !self.desired.rebalancing,
             17 => self.deliver_late(),
-            18 if self.rng.below(4) == 0 => self.step_back(),
-            25 if self.rng.below(2) == 0 => self.lose_power(),
+            18 if self.rng.index(4) == 0 => self.step_back(),
+            25 if self.rng.index(2) == 0 => self.lose_power(),
             18 => self.cut_off(),
             19..24 => self.sync(false),
             24..28 => {
@@ -235,7 +219,7 @@ impl World {
 
     /// Partitions a replica from the heads of its chains.
     fn cut_off(&mut self) {
-        let (brick, of_head) = (self.any_brick(), self.rng.below(3) == 0);
+        let (brick, of_head) = (self.any_brick(), self.rng.index(3) == 0);
         self.each_chain(|chain| {
             let Some(head) = chain.head() else { return false };
             cut_off(chain, head, brick, if of_head { head } else { brick })

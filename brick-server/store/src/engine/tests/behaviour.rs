@@ -16,7 +16,7 @@ fn flipped_bits_are_found() {
         store.commit().unwrap();
         let positions = positions(&store);
         let block = random.below(positions.len() as u64) as u32;
-        disk.flip(positions[block as usize], random.next());
+        disk.flip(positions[block as usize], random.bits());
         let start = block * BLOCK_BYTES;
         let found = store.read(key(0), start, 10);
         let corrupt = StoreError::Corrupt { key: key(0), version, blocks: vec![block] };

@@ -25,7 +25,7 @@ fn corrupt_and_misdirected_blocks_are_detected() {
                 if !positions.is_empty() {
                     machine
                         .data
-                        .flip(positions[random.below(positions.len() as u64) as usize], random.next());
+                        .flip(positions[random.below(positions.len() as u64) as usize], random.bits());
                     damaged = true;
                 }
             }
@@ -93,7 +93,7 @@ fn damaged_journals_are_detected() {
         drop(store);
         if seed % 2 == 1 {
             // Damage an early record. A damaged last record looks like one that a crash has torn.
-            machine.journal[0].poke(8192 + random.below(3000), &[random.next() as u8 | 1, 0x55]);
+            machine.journal[0].poke(8192 + random.below(3000), &[random.bits() as u8 | 1, 0x55]);
         }
         let machine = machine.crash(&mut random);
         match try_open(&machine, LIMITS) {

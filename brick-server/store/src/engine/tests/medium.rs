@@ -1,7 +1,9 @@
 //! The simulated disks and index of one store.
 
+use wire::fuzz::Random;
+
 use crate::Medium;
-use crate::disk::faulty::{FaultyDisk, Random};
+use crate::disk::faulty::FaultyDisk;
 use crate::index::memory::MemIndex;
 use crate::state::path_hints::PathHints;
 

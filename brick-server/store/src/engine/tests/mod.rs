@@ -19,10 +19,11 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use wire::brick::{Change, Extent, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::fuzz::Random;
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
 
 use crate::disk::BLOCK;
-use crate::disk::faulty::{FaultyDisk, Random};
+use crate::disk::faulty::{FaultyDisk, sealed_blocks};
 use crate::index::IndexError;
 use crate::index::memory::MemIndex;
 use crate::index::record::{GROUP_BLOCKS, Group, Slot};
@@ -106,7 +107,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             if random.one_in(2) {
                 len = len.next_multiple_of(BLOCK as u64);
             }
-            let data = random.sealed_blocks(len as usize);
+            let data = sealed_blocks(random, len as usize);
             let end = (offset + len) as usize;
             write(store, key, offset as u32, &data)?;
             bytes.resize(bytes.len().max(end), 0);
@@ -169,7 +170,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
                     0 => part.fill(0),
                     1 | 2 => store.stage_existing(&mut staged, Extent { offset, len: part.len() as u32 })?,
                     _ => {
-                        part.copy_from_slice(&random.sealed_blocks(part.len()));
+                        part.copy_from_slice(&sealed_blocks(random, part.len()));
                         store.stage(&mut staged, offset, &Bytes::copy_from_slice(part))?;
                     }
                 }

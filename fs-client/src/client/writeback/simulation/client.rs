@@ -107,7 +107,7 @@ impl Client {
     /// Takes one random step. Returns the sessions that the namespace recalls for it.
     pub(super) fn act(&mut self, world: &mut World) -> Vec<SessionId> {
         self.now += Duration::from_millis(5);
-        match world.random.below(16) {
+        match world.random.index(16) {
             0..4 => return self.operate(world),
             4 => self.read(world),
             _ => self.work(world),
@@ -179,7 +179,7 @@ impl Client {
 
     /// A program writes, appends, punches, truncates or syncs.
     fn operate(&mut self, world: &mut World) -> Vec<SessionId> {
-        let kind = world.random.below(12);
+        let kind = world.random.index(12);
         let need = if kind < 7 { Need::Write(1 << 20) } else { Need::Exclusive };
         let grant = match self.cache.lease.next(need, self.now) {
             Next::Acquire(..) => return self.acquire(need, world),
@@ -203,8 +203,8 @@ impl Client {
         } else {
             (0, BYTES)
         };
-        let start = if kind == 7 { size } else { first + world.random.below(end - first) };
-        let range = start..end.min(start + 1 + world.random.below(12));
+        let start = if kind == 7 { size } else { first + world.random.index(end - first) };
+        let range = start..end.min(start + 1 + world.random.index(12));
         let is_sent = self.cache.has_sent(&self.cache.barrier());
         match kind {
             0..8 if !range.is_empty() => {
@@ -251,7 +251,7 @@ impl Client {
 
     /// One step of the background work.
     fn work(&mut self, world: &mut World) {
-        match world.random.below(12) {
+        match world.random.index(12) {
             0 => self.cache.hurry(),
             1..5 => self.move_piece(world),
             5..7 => self.move_commit(world),
@@ -274,7 +274,7 @@ impl Client {
         if self.pieces.is_empty() {
             return;
         }
-        let ((session, piece), reply) = self.pieces.swap_remove(world.random.below(self.pieces.len()));
+        let ((session, piece), reply) = self.pieces.swap_remove(world.random.index(self.pieces.len()));
         if let Some(outcome) = reply {
             return assert!(!self.cache.landed(piece.offset, outcome));
         }

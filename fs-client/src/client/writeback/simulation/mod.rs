@@ -11,6 +11,7 @@ mod registers;
 
 use std::collections::BTreeMap;
 
+use wire::fuzz::Random;
 use wire::meta::RecalledFor;
 
 use client::Client;
@@ -21,22 +22,6 @@ use registers::Registers;
 const BYTES: usize = 48;
 const CLIENTS: usize = 3;
 const STEPS: usize = 4000;
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed ^ (mixed >> 31)) % bound as u64) as usize
-    }
-
-    fn one_in(&mut self, odds: usize) -> bool {
-        self.below(odds) == 0
-    }
-}
 
 /// Everything but the clients.
 struct World {
@@ -62,11 +47,11 @@ impl World {
 }
 
 fn step(world: &mut World, clients: &mut [Client]) {
-    let client = world.random.below(CLIENTS);
-    match world.random.below(400) {
+    let client = world.random.index(CLIENTS);
+    match world.random.index(400) {
         0..4 => {
             world.count("brick restart");
-            let kept = world.random.below(4);
+            let kept = world.random.index(4);
             world.cluster.restart_brick(kept);
         }
         4..6 => {
