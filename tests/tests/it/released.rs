@@ -53,7 +53,7 @@ fn verify_tree(machine: &mut Machine) -> Result<()> {
 #[test]
 fn the_released_one_machine_cluster_opens_whole() -> Result<()> {
     let (workshop, mut world) = (Workshop::new()?, World::new()?);
-    let mut node = machine_with("one-machine.tar.xz", &workshop, &mut world)?;
+    let mut node = machine_with("0.1.0/one-machine.tar.xz", &workshop, &mut world)?;
     let mut up = node.process("up --data /srv/brickyard --mount /mnt/brickyard");
     up.start()?;
     verify_tree(&mut node)?;
@@ -83,7 +83,7 @@ fn the_released_one_machine_cluster_opens_whole() -> Result<()> {
 #[test]
 fn the_released_cluster_of_three_opens_whole_and_keeps_its_metric_names() -> Result<()> {
     let (workshop, mut world) = (Workshop::new()?, World::new()?);
-    let mut node = machine_with("three-members.tar.xz", &workshop, &mut world)?;
+    let mut node = machine_with("0.1.0/three-members.tar.xz", &workshop, &mut world)?;
     let servers = (1..=3).map(|n| format!("namespace --dir /srv/brickyard/ns{n} --metrics 127.0.0.1:900{n}"));
     let bricks = (1..=3).map(|n| format!("brick --dir /srv/brickyard/brick{n} --metrics 127.0.0.1:910{n}"));
     let mut processes: Vec<Process> = servers.chain(bricks).map(|line| node.process(&line)).collect();
