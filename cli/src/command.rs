@@ -336,7 +336,7 @@ mod tests {
         }
     }
 
-    /// Adds one line for each subcommand, flag and value of an enumerated flag.
+    /// Adds one line for each subcommand, alias, flag and value of an enumerated flag.
     fn surface(command: &clap::Command, path: &str, lines: &mut Vec<String>) {
         lines.push(path.to_owned());
         for arg in command.get_arguments() {
@@ -352,7 +352,9 @@ mod tests {
             }
         }
         for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
-            surface(sub, &format!("{path} {}", sub.get_name()), lines);
+            for name in sub.get_all_aliases().chain([sub.get_name()]) {
+                surface(sub, &format!("{path} {name}"), lines);
+            }
         }
     }
 
