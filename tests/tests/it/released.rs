@@ -1,130 +1,378 @@
-//! The clusters that release 0.1.0 wrote open whole, and its metric names still exist.
+//! The clusters and backups that released programs wrote open whole, and the released names still exist.
 //!
 //! `tests/released/README.md` describes the files.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::{Workshop, binary};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::machine::Machine;
 use brickyard_tests::netns::World;
 use brickyard_tests::{Run, wait};
+use serde_json::{Value, json};
 
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
 const LIMIT: Duration = Duration::from_secs(90);
-/// The end of the 365 days for which the released trash keeps its file, in seconds since 1970.
-const TRASH_EXPIRES_S: u64 = 1_830_124_800;
+const SERVERS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
+const BACKUP: &str = "/srv/brickyard/backup";
 
-fn released(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
+struct Release {
+    version: &'static str,
+    /// The day on which its archives were written, in UTC.
+    day: &'static str,
 }
 
-/// The host `node1`, with an archive unpacked in `/srv/brickyard`.
-fn machine_with(archive: &str, workshop: &Workshop, world: &mut World) -> Result<Machine> {
-    let mut machine = Machine::new("node1", &world.host()?, workshop.path())?;
-    machine.shell(&format!("tar --sparse -xJf {} -C /srv/brickyard", released(archive).display()))?;
-    Ok(machine)
+const V0_1_0: Release = Release { version: "0.1.0", day: "2026-12-30" };
+const V0_2_0: Release = Release { version: "0.2.0", day: "2026-12-31" };
+
+/// The host `node1`, on which the archives of one release are unpacked.
+struct Node {
+    release: Release,
+    /// The variables that start Brickyard's clock at the end of the release's day. By the real clock, the archives'
+    /// trash and certificates expire.
+    clock: String,
+    machine: Machine,
+    _world: World,
+    _workshop: Workshop,
 }
 
-fn expect(machine: &mut Machine, line: &str, expected: &str) -> Result<()> {
-    let output = machine.shell(line)?;
-    ensure!(output == expected, "`{line}` printed {output:?} instead of {expected:?}");
-    Ok(())
+impl Node {
+    fn new(release: Release) -> Result<Node> {
+        let (workshop, mut world) = (Workshop::new()?, World::new()?);
+        let mut machine = Machine::new("node1", &world.host()?, workshop.path())?;
+        let library = machine
+            .shell("ls /usr/lib/*/faketime/libfaketimeMT.so.1")
+            .context("faketime is not installed")?;
+        // A killed process leaves libfaketime's shared memory behind.
+        machine.shell("mount -t tmpfs none /dev/shm")?;
+        let start_s: i64 = machine.shell(&format!("date -u -d '{} 23:59:59' +%s", release.day))?.parse()?;
+        let offset_s = start_s - i64::try_from(UNIX_EPOCH.elapsed()?.as_secs())?;
+        let clock = format!(
+            "LD_PRELOAD={library} FAKETIME={offset_s:+} FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"
+        );
+        Ok(Node { release, clock, machine, _world: world, _workshop: workshop })
+    }
+
+    fn unpack(&self, archive: &str, dir: &str) -> Result<()> {
+        let tar = "tar --sparse --xattrs --xattrs-include='*' --acls --numeric-owner -p";
+        let archive = format!("{RELEASED}/{}/{archive}.tar.xz", self.release.version);
+        self.shell(&format!("mkdir -p {dir}; {tar} -xJf '{archive}' -C {dir}")).map(drop)
+    }
+
+    /// A `brickyard` process that is not started yet.
+    fn process(&self, args: &str) -> Process {
+        self.machine.program("/usr/bin/env", &format!("{} /usr/local/bin/brickyard {args}", self.clock))
+    }
+
+    fn spawn(&self, args: &str) -> Result<Process> {
+        let mut process = self.process(args);
+        process.spawn().map(|_| process)
+    }
+
+    /// Like `spawn`, but waits for the `ready:` line.
+    fn start(&self, args: &str) -> Result<Process> {
+        let mut process = self.process(args);
+        process.start().map(|_| process)
+    }
+
+    /// A shell line that starts in `/mnt/brickyard`.
+    fn script(&self, line: &str) -> Run {
+        let prelude = format!(r#"brickyard() {{ env {} brickyard "$@"; }}; cd /mnt/brickyard"#, self.clock);
+        let bash = self.machine.run("bash").args(["-ec", &format!("{prelude}; {line}")]);
+        bash.env("BRICKYARD_ROOT", "/mnt/brickyard").env("LC_ALL", "C")
+    }
+
+    fn shell(&self, line: &str) -> Result<String> {
+        Ok(self.script(line).ok()?.text())
+    }
+
+    fn expect(&self, line: &str, expected: &str) -> Result<()> {
+        let output = self.shell(line)?;
+        ensure!(output == expected, "`{line}` printed {output:?} instead of {expected:?}");
+        Ok(())
+    }
+
+    /// The JSON output of a command must include `expected`.
+    fn expect_json(&self, command: &str, expected: &Value) -> Result<()> {
+        let output: Value = serde_json::from_str(&self.shell(&format!("brickyard {command} --json"))?)?;
+        ensure!(
+            includes(&output, expected),
+            "`{command}` printed {output}, which does not include {expected}"
+        );
+        Ok(())
+    }
+
+    fn verify_sums(&self, dir: &str, list: &str) -> Result<()> {
+        self.expect(&format!("cd {dir}; sha256sum --quiet --strict -c '{RELEASED}/{list}'"), "")
+    }
+
+    fn verify_tree(&self, dir: &str) -> Result<()> {
+        self.verify_sums(dir, "tree.sha256")?;
+        for (line, expected) in [
+            ("stat -c '%h %u %g %a %.9Y' hard", "2 1234 4321 640 1234567890.123456789"),
+            ("test hard -ef sizes/70000 && getfattr --only-values -n user.origin hard", "released"),
+            ("test -p fifo && readlink soft", "sizes/1"),
+            ("test $(stat -c %b sparse) -lt 100", ""),
+            ("getfacl -n many | grep default:user:1234", "default:user:1234:rwx"),
+        ] {
+            self.expect(&format!("cd {dir}; {line}"), expected)?;
+        }
+        Ok(())
+    }
+
+    /// Verifies the mount's tree, and adds the file `written` to it.
+    fn verify_mount(&self) -> Result<()> {
+        self.verify_tree("tree")?;
+        self.expect("cd tree; echo new >written && sync written && cat written", "new")
+    }
+
+    fn verify_clones(&self) -> Result<()> {
+        self.verify_sums("clones", "0.2.0/clones.sha256")?;
+        self.expect("lsattr clones/same | cut -d' ' -f1 | tr -d -", "i")?;
+        // A write to shared blocks must not show in the clones.
+        self.shell("cd clones; printf other | dd of=source conv=notrunc,fsync status=none")?;
+        let clones = format!("grep -v ' source$' '{RELEASED}/0.2.0/clones.sha256'");
+        let uncached = "for file in *; do dd if=$file iflag=nocache count=0 status=none; done";
+        self.expect(&format!("cd clones; {uncached}; {clones} | sha256sum --quiet --strict -c"), "")
+    }
 }
 
-fn verify_tree(machine: &mut Machine) -> Result<()> {
-    let sums = format!("sha256sum --quiet --strict -c {}", released("tree.sha256").display());
+/// Like equality, but an object may have further keys.
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (Value::Object(actual), Value::Object(expected)) => {
+            expected.iter().all(|(key, value)| actual.get(key).is_some_and(|found| includes(found, value)))
+        }
+        (Value::Array(actual), Value::Array(expected)) => {
+            actual.len() == expected.len() && actual.iter().zip(expected).all(|(a, e)| includes(a, e))
+        }
+        _ => actual == expected,
+    }
+}
+
+/// Retries a check until it passes. After the deadline, the error has the check's last failure.
+fn eventually(mut check: impl FnMut() -> Result<()>) -> Result<()> {
+    let mut last = Ok(());
+    let waited = wait::until_true("the check passes", LIMIT, || {
+        last = check();
+        Ok(last.is_ok())
+    });
+    waited.or_else(|timeout| last.context(timeout))
+}
+
+/// Starts a one-machine cluster, and verifies the contents that all releases have.
+fn open_one_machine(node: &Node) -> Result<Process> {
+    node.unpack("one-machine", "/srv/brickyard")?;
+    let up = node.start("up --data /srv/brickyard --mount /mnt/brickyard --slots 4")?;
+    node.verify_mount()?;
     for (line, expected) in [
-        (sums.as_str(), ""),
-        ("stat -c '%h %u %g %a %.9Y' hard", "2 1234 4321 640 1234567890.123456789"),
-        ("test hard -ef sizes/70000 && getfattr --only-values -n user.origin hard", "released"),
-        ("test -p fifo && readlink soft", "sizes/1"),
-        ("test $(stat -c %b sparse) -lt 100", ""),
-        ("getfacl -n many | grep default:user:1234", "default:user:1234:rwx"),
-        ("echo new >added && sync added && cat added", "new"),
+        ("getfattr --only-values -n user.brickyard.quota home", r#"{"bytes":1073741824,"files":null}"#),
+        ("getfattr --only-values -n user.brickyard.trash home | cut -d' ' -f1", "365d"),
+        ("brickyard qacct -j 1 | awk '$1 == \"exit_status\" { print $2 }'", "7"),
+        ("brickyard qstat | awk 'NR > 2 { print $1, $5 }'", "2 hqw\n3 hqw"),
     ] {
-        expect(machine, &format!("cd /mnt/brickyard/tree; {line}"), expected)?;
+        node.expect(line, expected)?;
     }
-    Ok(())
+    node.expect(&format!("ls home/.trash/{}", node.release.day), "removed")?;
+    Ok(up)
 }
 
-#[test]
-fn the_released_one_machine_cluster_opens_whole() -> Result<()> {
-    let (workshop, mut world) = (Workshop::new()?, World::new()?);
-    let mut node = machine_with("0.1.0/one-machine.tar.xz", &workshop, &mut world)?;
-    let mut up = node.process("up --data /srv/brickyard --mount /mnt/brickyard");
-    up.start()?;
-    verify_tree(&mut node)?;
-    let quota = "getfattr --only-values -n user.brickyard.quota /mnt/brickyard/home";
-    expect(&mut node, quota, r#"{"bytes":1073741824,"files":null}"#)?;
-    expect(
-        &mut node,
-        "getfattr --only-values -n user.brickyard.trash /mnt/brickyard/home | cut -d' ' -f1",
-        "365d",
-    )?;
-    if std::time::UNIX_EPOCH.elapsed()?.as_secs() < TRASH_EXPIRES_S {
-        expect(&mut node, "ls /mnt/brickyard/home/.trash/2026-12-30", "removed")?;
-    }
+/// Releases the holds of `jobs`. Job 2 and the three tasks of job 3 must then succeed.
+fn run_held_jobs(node: &Node, jobs: &str) -> Result<()> {
+    node.shell(&format!("brickyard qrls {jobs}"))?;
+    eventually(|| {
+        node.expect("brickyard qstat", "")?;
+        node.expect("brickyard qacct -j 2 | grep -cE '^exit_status +0'", "1")?;
+        node.expect("brickyard qacct -j 3 | grep -cE '^exit_status +0'", "3")
+    })
+}
 
-    let q = |line: &str| format!("export BRICKYARD_ROOT=/mnt/brickyard; brickyard {line}");
-    expect(&mut node, &q("qacct -j 1 | awk '$1 == \"exit_status\" { print $2 }'"), "7")?;
-    expect(&mut node, &q("qstat | awk 'NR > 2 { print $1, $5 }'"), "2 hqw\n3 hqw")?;
-    node.shell(&q("qrls 2 3"))?;
-    wait::until_true("the held jobs run", LIMIT, || Ok(node.shell(&q("qstat"))?.is_empty()))?;
-    for (job, tasks) in [(2, "1"), (3, "3")] {
-        expect(&mut node, &q(&format!("qacct -j {job} | grep -cE '^exit_status +0'")), tasks)?;
-    }
+fn close_one_machine(node: &Node, mut up: Process) -> Result<()> {
     node.shell("brickyard check --data-too --data /srv/brickyard")?;
     up.stop()
 }
 
 #[test]
-fn the_released_cluster_of_three_opens_whole_and_keeps_its_metric_names() -> Result<()> {
-    let (workshop, mut world) = (Workshop::new()?, World::new()?);
-    let mut node = machine_with("0.1.0/three-members.tar.xz", &workshop, &mut world)?;
-    let servers = (1..=3).map(|n| format!("namespace --dir /srv/brickyard/ns{n} --metrics 127.0.0.1:900{n}"));
-    let bricks = (1..=3).map(|n| format!("brick --dir /srv/brickyard/brick{n} --metrics 127.0.0.1:910{n}"));
-    let mut processes: Vec<Process> = servers.chain(bricks).map(|line| node.process(&line)).collect();
-    for process in &mut processes {
-        process.spawn()?;
-    }
-    let mut mount = node.process(
-        "mount 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003:/ /mnt/brickyard -f \
-         -o cred=/srv/brickyard/client.cred,metrics=127.0.0.1:9200",
-    );
-    mount.start()?;
-    verify_tree(&mut node)?;
-    let admin = "--cred /srv/brickyard/ns1/admin.cred --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
-    wait::until_true("the cluster is healthy", LIMIT, || {
-        Ok(node.shell(&format!("brickyard status {admin} || true"))?.contains("healthy"))
-    })?;
-    node.shell(&format!("brickyard check --data-too {admin}"))?;
+fn the_one_machine_cluster_of_0_1_0_opens_whole() -> Result<()> {
+    let node = Node::new(V0_1_0)?;
+    let up = open_one_machine(&node)?;
+    run_held_jobs(&node, "2 3")?;
+    close_one_machine(&node, up)
+}
 
-    let mut names = BTreeSet::new();
-    for port in [9001, 9101, 9200] {
-        let get = format!(
-            r"exec 3<>/dev/tcp/127.0.0.1/{port}; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3; cat <&3"
-        );
-        names.extend(
-            node.shell(&get)?.lines().filter_map(|line| line.split(['{', ' ']).next()).map(str::to_owned),
-        );
+#[test]
+fn the_one_machine_cluster_of_0_2_0_opens_whole() -> Result<()> {
+    let node = Node::new(V0_2_0)?;
+    let up = open_one_machine(&node)?;
+    node.verify_clones()?;
+    node.expect("brickyard trash restore home/removed >/dev/null; cat home/removed", "gone")?;
+
+    node.expect("brickyard qstat -j 3 | awk '$1 == \"jid_predecessor_list:\" { print $2 }'", "2")?;
+    run_held_jobs(&node, "2")?;
+    node.expect("cat jobs/held.o2 jobs/array.o3.{1,2,3}", "ran 1 hello\ntask 1\ntask 2\ntask 3")?;
+
+    let sleeper = json!([{ "name": "sleeper", "state": "up", "definition": "command = \"sleep 100000\"\n" }]);
+    eventually(|| node.expect_json("service list", &sleeper))?;
+    for (command, expected) in [
+        ("image list", json!([{ "name": "text-1", "description": { "format": "raw" } }])),
+        ("image verify text-1", json!({ "name": "text-1" })),
+        ("vm list", json!([{ "name": "big", "state": "stopped", "image": "text-1", "cpus": 64 }])),
+        ("vm show big", json!({ "memory": "128M" })),
+        ("node list", json!([{ "name": "n01", "mac": "52:54:00:ab:00:01", "address": "10.77.0.51" }])),
+        ("user list", json!([{ "name": "ann", "uid": 2000, "group": "physics" }])),
+        ("metric list", json!({ "answer": { "value": 42.0 } })),
+    ] {
+        node.expect_json(command, &expected)?;
     }
-    let promised = std::fs::read_to_string(released("metrics.txt"))?;
-    let missing: Vec<&str> = promised.lines().filter(|name| !names.contains(*name)).collect();
-    ensure!(missing.is_empty() && promised.lines().count() > 50, "released metrics are missing: {missing:?}");
-    mount.stop()?;
-    processes.iter_mut().rev().try_for_each(Process::stop)
+    node.shell("brickyard image export text-1 /srv/exported")?;
+    for disk in ["/srv/exported", ".cluster/vms/big/disk"] {
+        node.shell(&format!("yes 'a disk of text' | head -c 2M | cmp - {disk}"))?;
+    }
+
+    verify_backup(&node)?;
+    close_one_machine(&node, up)
+}
+
+/// Adds a version to the backup of 0.2.0, and restores all three. The backup's cluster must be running.
+fn verify_backup(node: &Node) -> Result<()> {
+    let [first, second] = ["2026-12-31T20:35:35Z", "2026-12-31T20:35:42Z"];
+    node.unpack("backup", BACKUP)?;
+    node.expect_json(&format!("restore {BACKUP} --list"), &json!({ "versions": [first, second] }))?;
+    // `extra` has each file that the version has beside the tree, with its content.
+    let verify_version = |at: &str, extra: &str| {
+        let target = "/srv/brickyard/restored";
+        node.shell(&format!("rm -rf {target}; brickyard restore {BACKUP} {target} {at}"))?;
+        node.verify_tree(target)?;
+        node.expect(&format!("cd {target}; grep -sH '' added written || true"), extra)
+    };
+    let verify_released_versions = || {
+        verify_version(&format!("--at {first}"), "")?;
+        verify_version(&format!("--at {second}"), "added:later")
+    };
+    verify_released_versions()?;
+
+    // The run continues from the released journal position, and so copies only `written`.
+    let report = json!({ "scanned": false, "copied": 1, "failed": 0 });
+    node.expect_json(&format!("backup /mnt/brickyard/tree {BACKUP} --data /srv/brickyard"), &report)?;
+    verify_version("", "written:new")?;
+    verify_released_versions()
+}
+
+/// The processes of a cluster with three namespace servers.
+struct ThreeMembers {
+    mount: Process,
+    bricks: Vec<Process>,
+    servers: Vec<Process>,
+}
+
+/// The options of an administrator's command for that cluster.
+fn admin() -> String {
+    format!("--cred /srv/brickyard/ns1/admin.cred --join {SERVERS}")
+}
+
+/// The arguments that mount that cluster in the foreground.
+fn mount(dir: &str, credential: &str) -> String {
+    format!("mount {SERVERS}:/ {dir} -f -o cred=/srv/brickyard/{credential}.cred")
+}
+
+/// Starts such a cluster, and verifies the contents that all releases have.
+fn open_three_members(node: &Node) -> Result<ThreeMembers> {
+    node.unpack("three-members", "/srv/brickyard")?;
+    let three = |role: &str, dir: &str, port: u16| -> Result<Vec<Process>> {
+        let args = |n| format!("{role} --dir /srv/brickyard/{dir}{n} --metrics 127.0.0.1:{}", port + n);
+        (1..=3_u16).map(|n| node.spawn(&args(n))).collect()
+    };
+    let (servers, bricks) = (three("namespace", "ns", 9000)?, three("brick", "brick", 9100)?);
+    let mount = node.start(&format!("{},metrics=127.0.0.1:9200", mount("/mnt/brickyard", "client")))?;
+    node.verify_mount()?;
+    let voter = json!({ "votes": true, "answers": true });
+    let status = json!({ "health": "healthy", "members": [voter, voter, voter] });
+    eventually(|| node.expect_json(&format!("status {}", admin()), &status))?;
+    node.shell(&format!("brickyard check --data-too {}", admin()))?;
+    Ok(ThreeMembers { mount, bricks, servers })
+}
+
+fn stop(processes: &mut [Process]) -> Result<()> {
+    processes.iter_mut().try_for_each(Process::stop)
+}
+
+#[test]
+fn the_three_member_cluster_of_0_1_0_opens_whole() -> Result<()> {
+    let node = Node::new(V0_1_0)?;
+    let mut cluster = open_three_members(&node)?;
+    cluster.mount.stop()?;
+    stop(&mut cluster.bricks)?;
+    stop(&mut cluster.servers)
+}
+
+#[test]
+fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metrics() -> Result<()> {
+    let node = Node::new(V0_2_0)?;
+    let mut cluster = open_three_members(&node)?;
+    node.verify_clones()?;
+    verify_metric_names(&node)?;
+    cluster.mount.stop()?;
+
+    let revoked = node.script(&format!("brickyard {}", mount("/mnt/brickyard", "revoked")));
+    let error = revoked.run()?.exited_with(&[32])?.error_text();
+    ensure!(error.replace("revoked.cred", "").contains("revoked"), "{error}");
+
+    let mut read_only = node.start(&mount("/mnt/brickyard", "read-only"))?;
+    node.verify_tree("tree")?;
+    for write in ["touch new", "truncate -s 0 tree/sizes/4097"] {
+        node.expect(&format!("{write} 2>&1 | grep -o 'Read-only file system'"), "Read-only file system")?;
+    }
+    read_only.stop()?;
+
+    // The namespace stores inline files, so a mount with an empty cache reads them while all bricks are down.
+    cluster.mount.start()?;
+    stop(&mut cluster.bricks)?;
+    let inline = format!("grep -E ' (sizes/(1|4096)|many/[0-9]{{1,2}})$' '{RELEASED}/tree.sha256'");
+    node.expect(&format!("cd tree; {inline} | sha256sum --strict -c | grep -c ': OK$'"), "102")?;
+    cluster.mount.stop()?;
+    stop(&mut cluster.servers)
+}
+
+/// Adds a master, an agent and a dashboard to a running three-member cluster, and scrapes every role.
+fn verify_metric_names(node: &Node) -> Result<()> {
+    // Some metrics exist only on a host with a temperature sensor or a local disk, or while an alert is active.
+    node.shell(
+        r#"mount -t tmpfs none /sys/class; mkdir -p /sys/class/hwmon/0 /mnt/disk /srv/alerts
+        echo 40000 >/sys/class/hwmon/0/temp1_input
+        mount -t tmpfs /dev/disk /mnt/disk
+        printf '[[metric]]\nname = "temperature"\nabove = 30\n[rule.metric]\nafter = "0s"\n' >/srv/alerts/alerts.toml"#,
+    )?;
+    let root = "--root /mnt/brickyard/.cluster";
+    let master = node.spawn(&format!("master {root} --metrics 127.0.0.1:9301"))?;
+    eventually(|| node.shell("brickyard master status --json | grep '\"term\"'").map(drop))?;
+    let agent = node.spawn(&format!("agent {root} --spool /srv/spool --metrics 127.0.0.1:9302"))?;
+    let dashboard = node.start(&format!("dashboard {root} {} --alerts /srv/alerts", admin()))?;
+    eventually(|| node.shell("brickyard metric set answer 42").map(drop))?;
+
+    let released = std::fs::read_to_string(format!("{RELEASED}/metrics.txt"))?;
+    let mut missing: BTreeSet<&str> = released.lines().collect();
+    ensure!(missing.len() > 150, "the list has only {} names", missing.len());
+    eventually(|| {
+        // The agent takes a sample only every 10 s, so faster scrapes would waste processor time.
+        let scrape = "sleep 0.5; curl -sS --noproxy '*' 127.0.0.1:{9001,9101,9200,9301,9302,7080}/metrics";
+        for name in node.shell(scrape)?.lines().filter_map(|line| line.split(['{', ' ']).next()) {
+            missing.remove(name);
+        }
+        ensure!(missing.is_empty(), "released metrics are missing: {missing:?}");
+        Ok(())
+    })?;
+    stop(&mut [dashboard, agent, master])
 }
 
 #[test]
 fn the_scheduler_commands_keep_their_released_flags() -> Result<()> {
-    for line in std::fs::read_to_string(released("scheduler-flags.txt"))?.lines() {
+    for line in std::fs::read_to_string(format!("{RELEASED}/scheduler-flags.txt"))?.lines() {
         let mut words = line.split(' ');
         let help = Run::new(binary()?).args(words.next()).arg("--help").ok()?.text();
         let documented: BTreeSet<&str> =
-            help.split(|c: char| !(c.is_alphanumeric() || "-_".contains(c))).collect();
+            help.split(|c: char| !(c.is_alphanumeric() || "-_@".contains(c))).collect();
         let missing: Vec<&str> = words.filter(|flag| !documented.contains(flag)).collect();
         ensure!(missing.is_empty(), "{line}: the help lacks {missing:?}");
     }
