@@ -16,7 +16,7 @@ use bytes::Bytes;
 use rustix::fs::OFlags;
 use store::dir::{FileStore, LockedDir};
 use store::{ChunkStore, Limits, Pressure, StoreCounters, StoreError};
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES};
 use wire::id::{BrickId, ChainId, ChunkVersion, ClusterId, Ino};
 
@@ -102,7 +102,7 @@ impl Sides {
     fn change(&self, at: usize, data: &Bytes) -> Result<()> {
         let (key, offset) = self.chunk(at);
         let base = self.store.chunk(key)?.map_or(ChunkVersion(0), |header| header.version);
-        let prepared = self.store.prepare(key, base, Change::Write { offset }, data)?;
+        let prepared = self.store.prepare(key, base, WriteOp::Write { offset }, data)?;
         self.store.publish(prepared, ChainId(1), None, ChunkVersion(base.0 + 1))?;
         Ok(())
     }

@@ -122,15 +122,17 @@ impl Brick {
         let Brick { disk, cluster, repair, reads, resync, writes, truncations, .. } = self;
         let map = call.map;
         let reply = match call.request {
-            R::Change { chain, key, writer, answered_below, change } => {
+            R::Write { chain, key, writer, answered_below, change } => {
                 let request = head::Request { chain, key, writer, answered_below, change, fed };
                 head::write(writes, map, request, payload).await
             }
-            R::Forward { chain, key, writer, base, to, change, fed } => {
+            R::Forward { chain, key, writer, base, to, change, pipelined: fed } => {
                 let request = replica::Request { chain, key, writer, base, to, change, fed };
                 replica::apply(writes, map, request, payload).await
             }
-            R::Feed { chain, feed, offset } => pipeline::receive(writes, chain, feed, offset, payload).await,
+            R::Pipeline { chain, pipelined: feed, offset } => {
+                pipeline::receive(writes, chain, feed, offset, payload).await
+            }
             R::Commit => {
                 self.metrics.commits.add(1);
                 disk.commit().await.map(|()| BrickReply::Committed { boot: cluster.boot })
@@ -140,8 +142,10 @@ impl Brick {
                 return data::read(reads, map, chain, key, offset, len).await;
             }
             R::Extents { chain, key } => data::extents(reads, map, chain, key).await,
-            R::Settled { chain, keys, wait } => version_query::answer(reads, map, chain, keys, wait).await,
-            R::LookBack { chain, look } => return stale::read(reads, chain, look).await,
+            R::QueryVersions { chain, keys, wait } => {
+                version_query::answer(reads, map, chain, keys, wait).await
+            }
+            R::StaleRead { chain, read: look } => return stale::read(reads, chain, look).await,
             R::List { chain, after, max } => {
                 // An older map must not free a chunk that another replica relies on.
                 if role == Role::Brick {
@@ -152,31 +156,39 @@ impl Brick {
             R::Files { after, max } => list::files(disk, after, max).await,
             R::ListFile { chain, ino, from, max } => list::list_file(reads, map, chain, ino, from, max).await,
 
-            R::Survey { chain, after, spans, salt } => {
+            R::CompareSpans { chain, after, spans, salt } => {
                 differences::answer(resync, map, chain, after, spans, salt).await
             }
-            R::Level { chain, key, member } => reconcile::handle(resync, map, chain, key, member).await,
+            R::Reconcile { chain, key, replica: member } => {
+                reconcile::handle(resync, map, chain, key, member).await
+            }
             R::Patch { chain, parts } => patch::patch(resync, map, chain, parts, payload).await,
             R::Pieces { chain, key } => digests::pieces(resync, map, chain, key).await,
             R::Digests { chain, key, ranges, unit_bytes, salt } => {
                 let digests = digests::digests(resync, map, chain, key, ranges, unit_bytes, salt).await?;
                 return Ok((BrickReply::Done, digests));
             }
-            R::ReadLeft { chain, key, offset, len } => {
+            R::ReadDamaged { chain, key, offset, len } => {
                 return digests::read_left(resync, map, chain, key, Extent { offset, len }).await;
             }
             R::Drop { chain, key, version } => removal::drop_chunk(resync, map, chain, key, version).await,
-            R::Spent { chain, key, version } => removal::spent(resync, map, chain, key, version).await,
-            R::IsBuried { chain, key, version } => removal::buried(resync, map, chain, key, version).await,
+            R::ReserveVersion { chain, key, version } => {
+                removal::spent(resync, map, chain, key, version).await
+            }
+            R::HasTombstone { chain, key, version } => {
+                removal::buried(resync, map, chain, key, version).await
+            }
 
             R::ReadCopy { chain, key, offset, len } => {
                 return blocks::read_copy(repair, map, chain, key, offset, len).await;
             }
             R::Scrub { begin } => Ok(scrub::request(repair, begin)),
             R::Verify { key } => scrub::verify(repair, key).await,
-            R::Mend { chain, key, offset } => handoff::accept(repair, map, chain, key, offset, payload).await,
+            R::Handoff { chain, key, offset } => {
+                handoff::accept(repair, map, chain, key, offset, payload).await
+            }
 
-            R::Trim { cuts, order } => truncate::trim(truncations, map, order, &cuts).await,
+            R::Truncate { truncations: cuts, order } => truncate::trim(truncations, map, order, &cuts).await,
 
             R::Ping => return Ok((BrickReply::Done, payload)),
             R::Relay { to, request } => return relay::relay(cluster, role, map, to, &request, payload).await,
@@ -193,7 +205,7 @@ impl Brick {
             total_bytes: usage.used_bytes + usage.free_bytes,
             free_bytes: usage.free_bytes,
             disk_bytes: usage.disk_bytes,
-            silent_ms: ms(self.disk.store.stalled_for()),
+            disk_stall_ms: ms(self.disk.store.stalled_for()),
             chunks: usage.chunks,
             corrupt_blocks: self.metrics.corrupt_blocks.get(),
             repaired_blocks: self.metrics.repaired_blocks.get(),
@@ -232,7 +244,7 @@ impl Brick {
             let silence = self.disk.store.stalled_for();
             if silence >= SILENT_FOR {
                 let last = lock(&self.last_report).clone();
-                return BrickReport { failed: Some(silent(silence)), silent_ms: ms(silence), ..last };
+                return BrickReport { failed: Some(silent(silence)), disk_stall_ms: ms(silence), ..last };
             }
         }
     }

@@ -257,7 +257,7 @@ impl Supervisor {
     async fn report_failure(&self, boot: BootId, report: &BrickReport) {
         let namespaces = NamespaceClient::new(self.net.clone(), self.config.namespaces.clone());
         let (brick, map, report) = (self.config.brick, wire::id::MapEpoch(0), report.clone());
-        let heartbeat = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
+        let heartbeat = ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report };
         if let Err(error) = namespaces.ask(heartbeat).await {
             tracing::info!(brick = %self.config.brick, %error, "could not report the failure; the namespace will notice the missing heartbeats");
         }

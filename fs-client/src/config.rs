@@ -76,7 +76,7 @@ impl ClientConfig {
             flush_age: Duration::from_secs(1),
             commit_age: Duration::from_secs(5),
             closes_every: Duration::ZERO,
-            kept_bytes: wire::meta::MAX_KEPT_BYTES,
+            kept_bytes: wire::meta::MAX_INLINE_BYTES,
             readahead_handle_bytes: 32 << 20,
             readahead_bytes: 64 << 20,
             streams: 0,

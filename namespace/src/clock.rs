@@ -1,9 +1,9 @@
 //! Two clocks that tolerate changes of the system time. Join tokens expire by the first, and the trash by the second.
 //!
 //! 1. [`SteadyClock`] is never earlier than the latest time in the state, and it advances even if the system clock is
-//!    set back (`it_never_goes_back_and_never_stops`).
+//!    set back (`steady_clock_never_goes_back_or_stops`).
 //! 2. [`WallClock`] distrusts the system clock for a day after a jump forward, which leaves time to correct a mistake
-//!    (`a_clock_that_was_set_ahead_is_believed_after_a_day`).
+//!    (`forward_jump_is_trusted_after_a_day`).
 
 use std::time::{Duration, Instant};
 
@@ -59,18 +59,18 @@ impl WallClock {
     }
 
     /// Whether the system clock was suspect at the last check.
-    pub fn is_doubted(&self) -> bool {
+    pub fn is_suspect(&self) -> bool {
         self.ahead_since.is_some()
     }
 
     /// Checks the system clock `wall` at the uptime `at`, and returns whether it can be trusted.
-    pub fn is_right(&mut self, wall: Timestamp, at: Duration) -> bool {
+    pub fn is_trusted(&mut self, wall: Timestamp, at: Duration) -> bool {
         if wall <= plus(self.base, at.saturating_sub(self.at) + TOLERATED_JUMP) {
             self.ahead_since = None;
         } else if at.saturating_sub(*self.ahead_since.get_or_insert(at)) >= SUSPECT_FOR {
             *self = Self::new(wall, at);
         }
-        !self.is_doubted()
+        !self.is_suspect()
     }
 }
 
@@ -80,7 +80,7 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn it_never_goes_back_and_never_stops() {
+    fn steady_clock_never_goes_back_or_stops() {
         let time = |secs, nanos| Timestamp { secs, nanos };
         let start = Instant::now();
         let mut clock = SteadyClock::new(time(1000, 900_000_000), start);
@@ -95,16 +95,20 @@ mod tests {
 
     /// Invariant 2.
     #[test]
-    fn a_clock_that_was_set_ahead_is_believed_after_a_day() {
+    fn forward_jump_is_trusted_after_a_day() {
         let wall = |secs| Timestamp { secs, nanos: 0 };
         let at = Duration::from_secs;
         let mut clock = WallClock::new(wall(1_000_000), at(50));
-        assert!(clock.is_right(wall(1_003_000), at(60)) && clock.is_right(wall(5), at(70)));
+        assert!(clock.is_trusted(wall(1_003_000), at(60)) && clock.is_trusted(wall(5), at(70)));
         // The clock jumps a year forward, and is corrected.
-        assert!(!clock.is_right(wall(32_000_000), at(100)) && !clock.is_right(wall(32_000_600), at(700)));
-        assert!(clock.is_right(wall(1_000_750), at(800)));
+        assert!(!clock.is_trusted(wall(32_000_000), at(100)) && !clock.is_trusted(wall(32_000_600), at(700)));
+        assert!(clock.is_trusted(wall(1_000_750), at(800)));
         // The same jump lasts for a day, so the new time is accepted.
-        assert!(!clock.is_right(wall(32_000_000), at(1000)) && !clock.is_right(wall(32_086_399), at(87_399)));
-        assert!(clock.is_right(wall(32_086_400), at(87_400)) && clock.is_right(wall(32_086_500), at(87_500)));
+        assert!(
+            !clock.is_trusted(wall(32_000_000), at(1000)) && !clock.is_trusted(wall(32_086_399), at(87_399))
+        );
+        assert!(
+            clock.is_trusted(wall(32_086_400), at(87_400)) && clock.is_trusted(wall(32_086_500), at(87_500))
+        );
     }
 }

@@ -11,13 +11,13 @@ use wire::timing::BrickTiming;
 use crate::disk::{Disk, RealDisk};
 
 /// The longest time for which the leader quiesces truncations.
-pub const QUIESCE_LONGEST: Duration = Duration::from_secs(1);
+pub const MAX_QUIESCE: Duration = Duration::from_secs(1);
 
 /// The pause after a quiesce is this many times its duration.
-pub const QUIESCE_REST: u32 = 10;
+pub const QUIESCE_PAUSE_FACTOR: u32 = 10;
 
 /// A brick that waits for a quiesce gets one within this time.
-pub const QUIESCED_WITHIN: Duration = QUIESCE_LONGEST.saturating_mul(QUIESCE_REST + 3);
+pub const QUIESCED_WITHIN: Duration = MAX_QUIESCE.saturating_mul(QUIESCE_PAUSE_FACTOR + 3);
 
 /// The size of RocksDB's memtable, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
@@ -28,21 +28,21 @@ pub const QUEUE_COMMANDS: usize = 4096;
 /// The most commands in one batch.
 pub const BATCH_COMMANDS: usize = 1024;
 /// The most replies that are stored for one session. A session that has not acknowledged them gets `Busy`.
-pub const ANSWERS_A_SESSION: usize = 8192;
+pub const REPLIES_PER_SESSION: usize = 8192;
 /// The most inodes that one command frees.
 pub const RECLAIM_INODES: usize = 256;
 /// The most truncations that one command acknowledges.
-pub const TRIM_ACKS: usize = 512;
+pub const TRUNCATION_ACKS: usize = 512;
 /// The most truncations in flight on one brick.
-pub const TRIMS_A_BRICK: usize = 64;
+pub const TRUNCATIONS_PER_BRICK: usize = 64;
 /// The most files that are truncated at a time, not counting deleted ones.
-pub const CUT_FILES: usize = 64;
+pub const TRUNCATING_FILES: usize = 64;
 /// The most batches of missed truncations that are in flight besides those files.
-pub const CUT_BATCHES: usize = 2;
+pub const TRUNCATION_BATCHES: usize = 2;
 /// A request that waits for a truncation queues the file again at this interval.
-pub const ASK_FOR_CUT: Duration = Duration::from_millis(250);
+pub const REQUEUE_TRUNCATION_EVERY: Duration = Duration::from_millis(250);
 /// The most files in the truncation queue. A scan of the records finds the rest.
-pub const TRIM_QUEUE: usize = 65536;
+pub const TRUNCATION_QUEUE: usize = 65536;
 /// The page size of a brick's listing during garbage collection.
 pub const COLLECT_PAGE: u32 = 1024;
 /// The most garbage chunks in one command.
@@ -50,7 +50,7 @@ pub const COLLECT_CHUNKS: usize = 256;
 /// The most problems that a check reports.
 pub const CHECK_PROBLEMS: usize = 1000;
 /// The most inconsistencies of one phase that are repaired after one scan.
-pub const CHECK_FLAWS: usize = 4096;
+pub const CHECK_INCONSISTENCIES: usize = 4096;
 /// The inodes that a check has in memory at a time.
 pub const CHECK_PAGE: usize = 4096;
 /// The most entries in one page of the whole change journal.
@@ -62,13 +62,13 @@ pub const CHECK_FILES: u32 = 4096;
 /// The most bytes of paths in one reply. The first path may exceed it.
 pub const PATHS_BYTES: usize = 256 << 10;
 /// The most locks of one kind on one file.
-pub const LOCKS_A_FILE: usize = 4096;
+pub const LOCKS_PER_FILE: usize = 4096;
 /// The longest wait for a lock in one request, in milliseconds.
 pub const LOCK_WAIT_MS: u32 = 30_000;
 /// The default limit on the entries of the change journal. They take about 100 MiB.
 pub const JOURNAL_ENTRIES: u64 = 1 << 20;
 /// The highest limit that the administrator may set. It keeps the indexes far from overflowing.
-pub const JOURNAL_ENTRIES_MOST: u64 = 1 << 32;
+pub const MAX_JOURNAL_ENTRIES: u64 = 1 << 32;
 /// The default limit on the age of the change journal's entries, in seconds.
 pub const JOURNAL_AGE_S: u64 = 30 * 86_400;
 /// The most entries of the change journal in one reply to a watch.
@@ -78,7 +78,7 @@ pub const WATCH_WAIT_MS: u32 = 30_000;
 /// The most watch requests that a change wakes. Further requests poll.
 pub const WATCHES: usize = 65_536;
 /// The polling interval of requests beyond [`WATCHES`], in milliseconds.
-pub const WATCH_LOOK_MS: u64 = 250;
+pub const WATCH_POLL_MS: u64 = 250;
 /// The most directories with a trash rule.
 pub const TRASHES: usize = 4096;
 /// The most directory levels between a file and its trash rule. A deeper file is deleted and not moved to the trash.
@@ -88,11 +88,11 @@ pub const DISCARD_NAMES: usize = 256;
 /// The most join tokens that exist at a time.
 pub const TOKENS: usize = 10_000;
 /// The longest lifetime of a join token, in seconds.
-pub const TOKEN_TTL_MOST_S: u32 = 366 * 86_400;
+pub const MAX_TOKEN_TTL_S: u32 = 366 * 86_400;
 /// The most uses of one join token.
-pub const TOKEN_USES_MOST: u32 = 100_000;
+pub const MAX_TOKEN_USES: u32 = 100_000;
 /// How long the record of an expired join token is retained, in seconds.
-pub const TOKEN_KEPT_S: i64 = 86_400;
+pub const TOKEN_RETENTION_S: i64 = 86_400;
 /// The longest wait for a newer map in one request, in milliseconds.
 pub const MAP_WAIT_MS: u32 = 30_000;
 
@@ -107,7 +107,7 @@ pub struct Config {
     pub replicas: u8,
     /// The number of bricks that must register before a new cluster builds its chains. The default of 0 means one
     /// brick for each replica, on different machines.
-    pub birth_bricks: u32,
+    pub initial_bricks: u32,
     /// The size of the database's block cache. Default 32 MiB.
     pub cache_bytes: usize,
     /// A session that is not renewed for this long is evicted when another one needs what it holds. Default 12 s.
@@ -119,7 +119,7 @@ pub struct Config {
     /// [`Config::session_renew`] for sessions of class `ha`. Default 1 s.
     pub ha_session_renew: Duration,
     /// A session that is not renewed for this long is evicted even if it blocks no other. Default 24 h.
-    pub session_keep: Duration,
+    pub session_retention: Duration,
     /// The time in which a mount must flush the writes under a broken lock and release the lock. Its session is
     /// evicted afterwards. Default 3 s.
     pub recall_grace: Duration,
@@ -129,7 +129,7 @@ pub struct Config {
     /// The timeout of the probe that connects to a brick after its heartbeat connection has closed. Default 200 ms.
     pub probe_timeout: Duration,
     /// The interval at which the leader probes a brick that others report as unreachable. Default 500 ms.
-    pub ask_every: Duration,
+    pub probe_suspects_every: Duration,
     /// The interval at which the planner checks whether replicas must move. Default 500 ms.
     pub plan_every: Duration,
     /// The time in which bricks must send their first heartbeat to a new leader. Default 5 s.
@@ -140,15 +140,15 @@ pub struct Config {
     /// so that it does not declare every brick and session dead. Default 1 s.
     pub stall: Duration,
     /// The time in which a registering brick must reply at its own address. Default 1 s.
-    pub call_back: Duration,
+    pub callback_timeout: Duration,
     /// The timeout of one truncation request to a brick. Default 5 s.
-    pub trim_timeout: Duration,
+    pub truncation_timeout: Duration,
     /// How long the freeing of deleted files waits for a brick that makes no progress with its pending truncations,
     /// if it has many of them or waits to join chains. Default 13 s.
-    pub freeing_patience: Duration,
+    pub throttle_timeout: Duration,
     /// How long a request waits for truncations before the client is asked to retry. It is shorter than the clients'
     /// timeout. Default 8 s.
-    pub trim_wait: Duration,
+    pub truncation_wait: Duration,
     /// The interval of the scans for orphans and pending truncations that no command has announced. Default 2 s.
     pub sweep: Duration,
     /// The interval of garbage collection on all bricks. After a start or a brick's registration, the interval begins
@@ -167,14 +167,14 @@ pub struct Config {
     /// Seconds that are added to the system clock for the expiry of join tokens and of the trash. Only tests set it.
     pub clock_offset_s: i64,
     /// The server's identity in Raft. Without one, which is the default, it runs alone and no other server can join.
-    pub member: Option<MemberConfig>,
+    pub server: Option<ServerConfig>,
 }
 
 /// The settings of a server that runs Raft, with other servers or until they join.
 #[derive(Clone)]
-pub struct MemberConfig {
+pub struct ServerConfig {
     /// The server's permanent id.
-    pub id: MemberId,
+    pub id: ServerId,
     /// The address at which other servers and all clients reach it.
     pub endpoint: Endpoint,
     /// Whether this is the first server. The log starts from the founder's state.
@@ -185,16 +185,16 @@ pub struct MemberConfig {
     pub disk: Arc<dyn Disk>,
 }
 
-impl std::fmt::Debug for MemberConfig {
+impl std::fmt::Debug for ServerConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self { id, endpoint, founder, timing, .. } = self;
         write!(f, "ServerConfig {{ id: {id:016x}, endpoint: {endpoint}, founder: {founder}, {timing:?} }}")
     }
 }
 
-impl MemberConfig {
+impl ServerConfig {
     /// A server with the default timing and the real disk.
-    pub fn new(id: MemberId, endpoint: Endpoint, founder: bool) -> Self {
+    pub fn new(id: ServerId, endpoint: Endpoint, founder: bool) -> Self {
         Self { id, endpoint, founder, timing: Timing::default(), disk: Arc::new(RealDisk) }
     }
 }
@@ -206,25 +206,25 @@ impl Config {
             dir: dir.into(),
             listen,
             replicas: 2,
-            birth_bricks: 0,
+            initial_bricks: 0,
             cache_bytes: BLOCK_CACHE_BYTES,
             session_ttl: Duration::from_secs(12),
             session_renew: Duration::from_secs(3),
             ha_session_ttl: Duration::from_secs(5),
             ha_session_renew: Duration::from_secs(1),
-            session_keep: Duration::from_secs(86_400),
+            session_retention: Duration::from_secs(86_400),
             recall_grace: Duration::from_secs(3),
             brick_dead_after: BrickTiming::default().dead_after,
             probe_timeout: Duration::from_millis(200),
-            ask_every: Duration::from_millis(500),
+            probe_suspects_every: Duration::from_millis(500),
             plan_every: Duration::from_millis(500),
             brick_grace: Duration::from_secs(5),
             tick: Duration::from_millis(100),
             stall: Duration::from_secs(1),
-            call_back: Duration::from_secs(1),
-            trim_timeout: Duration::from_secs(5),
-            freeing_patience: QUIESCED_WITHIN,
-            trim_wait: Duration::from_secs(8),
+            callback_timeout: Duration::from_secs(1),
+            truncation_timeout: Duration::from_secs(5),
+            throttle_timeout: QUIESCED_WITHIN,
+            truncation_wait: Duration::from_secs(8),
             sweep: Duration::from_secs(2),
             collect: Duration::from_secs(3600),
             list_timeout: Duration::from_secs(5),
@@ -233,7 +233,7 @@ impl Config {
             authority: None,
             token_sweep: Duration::from_secs(5),
             clock_offset_s: 0,
-            member: None,
+            server: None,
         }
     }
 
@@ -250,34 +250,34 @@ pub struct Timing {
     pub heartbeat: Duration,
     /// The lower bound of the election timeout. A follower starts an election when the leader has been silent for
     /// `election_max` plus this timeout. Default 400 ms.
-    pub election_least: Duration,
+    pub election_min: Duration,
     /// The upper bound of the election timeout. It is also how long a leader may rely on a quorum's acknowledgement.
     /// Default 700 ms.
-    pub election_most: Duration,
+    pub election_max: Duration,
     /// The number of entries between two snapshots. Default 50,000.
     pub snapshot_every: u64,
     /// The number of entries that are retained before a snapshot, for servers that lag a little. Default 10,000.
     pub keep_entries: u64,
     /// A log that exceeds this size is compacted to half of it, however few entries it has. Default 256 MiB.
-    pub most_log_bytes: u64,
+    pub max_log_bytes: u64,
 }
 
 impl Default for Timing {
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
-            election_least: Duration::from_millis(400),
-            election_most: Duration::from_millis(700),
+            election_min: Duration::from_millis(400),
+            election_max: Duration::from_millis(700),
             snapshot_every: 50_000,
             keep_entries: 10_000,
-            most_log_bytes: 256 << 20,
+            max_log_bytes: 256 << 20,
         }
     }
 }
 
 /// The permanent id of a server: a random number that is created with its directory. A server that has lost its
 /// directory needs a new id, because it has forgotten its votes and acknowledgements.
-pub type MemberId = u64;
+pub type ServerId = u64;
 
 /// How long sessions live without a renewal.
 #[derive(Debug, Clone, Copy, Default)]

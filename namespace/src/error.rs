@@ -44,17 +44,17 @@ pub enum Error {
     },
     /// The database has lost changes that were durable.
     #[error(
-        "the namespace's state has lost its end: it ends with change {last}, but change {had} was durable; restore its \
+        "the namespace's state has lost its end: it ends with change {last}, but change {durable} was durable; restore its \
          backup, or, to continue with the remaining state, remove {}",
-        note.display()
+        mark.display()
     )]
     LostEnd {
         /// The file that holds the high-water mark.
-        note: PathBuf,
+        mark: PathBuf,
         /// The number of the last change in the database.
         last: u64,
         /// The number of the last change that was durable.
-        had: u64,
+        durable: u64,
     },
     /// Another process has the directory open.
     #[error("{} is in use by another process", dir.display())]
@@ -92,7 +92,7 @@ pub enum Error {
     Thread(std::io::Error),
     /// The directory has a Raft log, but the settings have no Raft identity.
     #[error("{} belongs to a replicated namespace: its state is incomplete without the other servers", dir.display())]
-    NeedsMembers {
+    NeedsRaft {
         /// The directory.
         dir: PathBuf,
     },
@@ -130,7 +130,7 @@ fn io_advice(error: &io::Error) -> &'static str {
 
 impl Error {
     /// The advice for a directory that cannot be opened, unless the message includes it
-    /// (`every_refusal_of_a_directory_says_what_to_do`).
+    /// (`every_data_directory_error_gives_advice`).
     pub fn advice(&self) -> Option<&'static str> {
         match self {
             Error::Db(_) | Error::Log(_) if self.to_string().contains("No space left") => Some(FREE_SPACE),
@@ -138,7 +138,7 @@ impl Error {
             Error::Io { source, .. } | Error::Journal(JournalError::Io { source, .. }) => {
                 Some(io_advice(source))
             }
-            Error::Journal(JournalError::Refused { detail, .. }) => {
+            Error::Journal(JournalError::Rejected { detail, .. }) => {
                 (!detail.contains(JOURNAL_ADVICE)).then_some(RESTORE)
             }
             // The message for a missing log includes its own advice.
@@ -150,7 +150,7 @@ impl Error {
                 Some("put this cluster's directory there, or check that the right disk is mounted")
             }
             Error::InUse { .. } => Some("stop that one first"),
-            Error::NeedsMembers { .. } => Some(
+            Error::NeedsRaft { .. } => Some(
                 "start it with `brickyard namespace --dir`, or make it the only server with `brickyard namespace recover`",
             ),
             Error::Thread(_) => {
@@ -185,7 +185,7 @@ pub enum JournalError {
     },
     /// The journal is damaged, or belongs to another server. It is left unchanged.
     #[error("{}: {detail}", path.display())]
-    Refused {
+    Rejected {
         /// The file or directory.
         path: PathBuf,
         /// What is wrong.

@@ -27,11 +27,11 @@
 //!
 //! Invariants of the whole service:
 //!
-//! 1. The leader replies to a mutation only after it is durable (`answers_survive_a_crash`).
+//! 1. The leader replies to a mutation only after it is durable (`acknowledged_mutations_survive_a_crash`).
 //! 2. A file without a link exists while a session has it open, and is freed afterwards
 //!    (`unlinked_files_live_while_open`).
 //! 3. Truncated bytes never reappear. The leader replies to a truncation when no live brick has them, and a dead brick
-//!    frees them before it rejoins a chain (`a_dead_brick_cuts_before_it_is_back`).
+//!    frees them before it rejoins a chain (`dead_brick_truncates_before_it_rejoins`).
 
 pub mod auth;
 pub mod bricks;

@@ -4,7 +4,7 @@
 //! which implementation runs.
 
 use tokio::sync::watch;
-use wire::meta::MemberInfo;
+use wire::meta::ServerInfo;
 use wire::net::{BoxFuture, Endpoint};
 use wire::status::Status;
 
@@ -12,7 +12,7 @@ use crate::command::{Answer, Command, LogIndex};
 
 /// A committed command, which was either applied or rejected by a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placed {
+pub struct Committed {
     /// Its position in the log. Every command that was acknowledged before this one was proposed has a lower one.
     pub index: LogIndex,
     /// Its result.
@@ -42,7 +42,7 @@ pub trait Log: Send + Sync + 'static {
     /// # Errors
     /// The outcome is unknown: the command may still be applied. A session's request can be proposed again to any
     /// leader, and is applied only once.
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Placed, Status>>;
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Committed, Status>>;
 
     /// Returns when reads see every command that any server acknowledged before this call.
     ///
@@ -63,7 +63,7 @@ pub trait Log: Send + Sync + 'static {
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
     /// The namespace servers as this one knows them, or `None` if the log is not replicated.
-    fn servers(&self) -> Option<Vec<MemberInfo>> {
+    fn servers(&self) -> Option<Vec<ServerInfo>> {
         None
     }
 

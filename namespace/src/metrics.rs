@@ -12,15 +12,15 @@ pub struct Metrics {
     apply_us: AtomicU64,
     slowest_apply_us: AtomicU64,
     reads: AtomicU64,
-    trims_done: AtomicU64,
-    trims_failed: AtomicU64,
+    truncations_done: AtomicU64,
+    truncations_failed: AtomicU64,
     reclaimed: AtomicU64,
     collected: AtomicU64,
     sessions_expired: AtomicU64,
     bricks_died: AtomicU64,
-    members_moved: AtomicU64,
+    replicas_moved: AtomicU64,
     probes: AtomicU64,
-    changes_told: AtomicU64,
+    events_sent: AtomicU64,
 }
 
 /// The values of [`Metrics`] at one time.
@@ -39,9 +39,9 @@ pub struct Snapshot {
     /// Requests served without a command.
     pub reads: u64,
     /// Truncations that bricks have acknowledged.
-    pub trims_done: u64,
+    pub truncations_done: u64,
     /// Truncations that failed and are retried.
-    pub trims_failed: u64,
+    pub truncations_failed: u64,
     /// Inodes freed.
     pub reclaimed: u64,
     /// Files that were truncated because garbage chunks were found.
@@ -51,11 +51,11 @@ pub struct Snapshot {
     /// Bricks declared dead.
     pub bricks_died: u64,
     /// Times a brick joined or left a chain for repair, drain or rebalancing.
-    pub members_moved: u64,
+    pub replicas_moved: u64,
     /// Probes of a brick's address after its connection had closed.
     pub probes: u64,
     /// Change events sent to watchers.
-    pub changes_told: u64,
+    pub events_sent: u64,
 }
 
 fn add(counter: &AtomicU64, amount: u64) {
@@ -79,12 +79,12 @@ impl Metrics {
         add(&self.reads, 1);
     }
 
-    pub(crate) fn trimmed(&self, done: u64) {
-        add(&self.trims_done, done);
+    pub(crate) fn truncated(&self, done: u64) {
+        add(&self.truncations_done, done);
     }
 
-    pub(crate) fn trim_failed(&self) {
-        add(&self.trims_failed, 1);
+    pub(crate) fn truncation_failed(&self) {
+        add(&self.truncations_failed, 1);
     }
 
     pub(crate) fn reclaim(&self, inodes: u64) {
@@ -103,8 +103,8 @@ impl Metrics {
         add(&self.bricks_died, 1);
     }
 
-    pub(crate) fn told_changes(&self, entries: u64) {
-        add(&self.changes_told, entries);
+    pub(crate) fn sent_events(&self, entries: u64) {
+        add(&self.events_sent, entries);
     }
 
     pub(crate) fn probed(&self) {
@@ -112,7 +112,7 @@ impl Metrics {
     }
 
     pub(crate) fn moved(&self, replicas: u64) {
-        add(&self.members_moved, replicas);
+        add(&self.replicas_moved, replicas);
     }
 
     /// The current values.
@@ -125,15 +125,15 @@ impl Metrics {
             apply_us: get(&self.apply_us),
             slowest_apply_us: get(&self.slowest_apply_us),
             reads: get(&self.reads),
-            trims_done: get(&self.trims_done),
-            trims_failed: get(&self.trims_failed),
+            truncations_done: get(&self.truncations_done),
+            truncations_failed: get(&self.truncations_failed),
             reclaimed: get(&self.reclaimed),
             collected: get(&self.collected),
             sessions_expired: get(&self.sessions_expired),
             bricks_died: get(&self.bricks_died),
-            members_moved: get(&self.members_moved),
+            replicas_moved: get(&self.replicas_moved),
             probes: get(&self.probes),
-            changes_told: get(&self.changes_told),
+            events_sent: get(&self.events_sent),
         }
     }
 }

@@ -13,38 +13,38 @@ use wire::status::{FsError, Status};
 
 use crate::command::effects::Effects;
 use crate::error::Error;
-use crate::store::records::{Counters, Entry, Estates, Inode, Trashes, decode, encode};
+use crate::store::records::{Counters, DelegationHolders, Entry, Inode, Trashes, decode, encode};
 use crate::store::{Changes, Read, Visit, keys};
 
 /// Why a command failed.
 #[derive(Debug)]
-pub enum Fail {
+pub enum TxnError {
     /// A rule rejected the command. The status is its result.
     Status(Status),
     /// The state could not be read. No further command can be applied.
     Store(Error),
 }
 
-impl From<FsError> for Fail {
+impl From<FsError> for TxnError {
     fn from(error: FsError) -> Self {
-        Fail::Status(Status::Fs(error))
+        TxnError::Status(Status::Fs(error))
     }
 }
 
-impl From<Status> for Fail {
+impl From<Status> for TxnError {
     fn from(status: Status) -> Self {
-        Fail::Status(status)
+        TxnError::Status(status)
     }
 }
 
-impl From<Error> for Fail {
+impl From<Error> for TxnError {
     fn from(error: Error) -> Self {
-        Fail::Store(error)
+        TxnError::Store(error)
     }
 }
 
 /// The result of one step of a command.
-pub type Do<T> = Result<T, Fail>;
+pub type TxnResult<T> = Result<T, TxnError>;
 
 /// Reads and decodes a record, if it exists.
 ///
@@ -58,11 +58,11 @@ pub fn load<T: DeserializeOwned>(from: &(impl Read + ?Sized), key: &[u8]) -> Res
 type PriorChange = Option<Option<Vec<u8>>>;
 
 /// The encoded records of an inode before a command.
-pub struct Former {
+pub struct PriorRecords {
     /// The inode.
     pub inode: Option<Vec<u8>>,
     /// The back link of its newest name.
-    pub place: Option<Vec<u8>>,
+    pub back_link: Option<Vec<u8>>,
 }
 
 /// The uncommitted changes of a batch, on top of `base`.
@@ -82,11 +82,11 @@ pub struct Txn<'a> {
     /// The trash rules.
     pub trashes: Arc<Trashes>,
     /// The directory delegations.
-    pub estates: Arc<Estates>,
+    pub delegations: Arc<DelegationHolders>,
     /// The delegations to recall. A rejected command adds to it too.
-    pub wanted: Vec<Ino>,
+    pub needed_delegations: Vec<Ino>,
     /// A reserved number that the next inode gets, in place of the counter's.
-    pub given: Option<Ino>,
+    pub reserved_ino: Option<Ino>,
     /// Whether the current command has changed the map.
     map_changed: bool,
     /// The effects on the leader state.
@@ -94,12 +94,12 @@ pub struct Txn<'a> {
 }
 
 /// The in-memory state before a command, for [`Txn::revert`].
-pub struct Mark {
+pub struct Savepoint {
     counters: Counters,
     journal: Journal,
     map: Arc<ClusterMap>,
     trashes: Arc<Trashes>,
-    estates: Arc<Estates>,
+    delegations: Arc<DelegationHolders>,
     effects: Effects,
 }
 
@@ -110,7 +110,7 @@ impl<'a> Txn<'a> {
         counters: Counters,
         journal: Journal,
         map: Arc<ClusterMap>,
-        (trashes, estates): (Arc<Trashes>, Arc<Estates>),
+        (trashes, estates): (Arc<Trashes>, Arc<DelegationHolders>),
     ) -> Self {
         Self {
             base,
@@ -121,25 +121,25 @@ impl<'a> Txn<'a> {
             journal,
             map,
             trashes,
-            estates,
-            wanted: Vec::new(),
-            given: None,
+            delegations: estates,
+            needed_delegations: Vec::new(),
+            reserved_ino: None,
             map_changed: false,
             effects: Effects::default(),
         }
     }
 
     /// Begins a command.
-    pub fn begin(&mut self, at: Timestamp) -> Mark {
+    pub fn begin(&mut self, at: Timestamp) -> Savepoint {
         self.at = at;
         self.undo.clear();
         self.map_changed = false;
-        Mark {
+        Savepoint {
             counters: self.counters.clone(),
             journal: self.journal,
             map: self.map.clone(),
             trashes: self.trashes.clone(),
-            estates: self.estates.clone(),
+            delegations: self.delegations.clone(),
             effects: std::mem::take(&mut self.effects),
         }
     }
@@ -148,19 +148,19 @@ impl<'a> Txn<'a> {
     ///
     /// # Errors
     /// The state cannot be read.
-    pub fn step<T>(&mut self, work: impl FnOnce(&mut Self) -> Do<T>) -> Do<Result<T, Status>> {
+    pub fn step<T>(&mut self, work: impl FnOnce(&mut Self) -> TxnResult<T>) -> TxnResult<Result<T, Status>> {
         let done = self.undo.len();
         let (counters, journal, trashes) = (self.counters.clone(), self.journal, self.trashes.clone());
-        let (map, map_changed, estates) = (self.map.clone(), self.map_changed, self.estates.clone());
+        let (map, map_changed, estates) = (self.map.clone(), self.map_changed, self.delegations.clone());
         let result = work(self);
-        self.given = None;
+        self.reserved_ino = None;
         match result {
             Ok(result) => Ok(Ok(result)),
-            Err(Fail::Status(status)) => {
+            Err(TxnError::Status(status)) => {
                 self.undo_from(done);
                 // The effects are only hints, so they need not be undone.
                 (self.counters, self.journal, self.trashes) = (counters, journal, trashes);
-                (self.map, self.map_changed, self.estates) = (map, map_changed, estates);
+                (self.map, self.map_changed, self.delegations) = (map, map_changed, estates);
                 Ok(Err(status))
             }
             Err(fail) => Err(fail),
@@ -168,13 +168,13 @@ impl<'a> Txn<'a> {
     }
 
     /// Commits the current command to the batch. `session` is the session that sent it.
-    pub fn keep(&mut self, savepoint: Mark, session: Option<SessionId>) {
+    pub fn commit(&mut self, savepoint: Savepoint, session: Option<SessionId>) {
         let touched: Vec<_> = self.changed().map(|ino| (ino, session)).collect();
         self.effects.touched.extend(touched);
         self.undo.clear();
         let new = std::mem::replace(&mut self.effects, savepoint.effects);
-        self.effects.trims.extend(new.trims);
-        self.effects.trimmed |= new.trimmed;
+        self.effects.truncations.extend(new.truncations);
+        self.effects.truncation_progress |= new.truncation_progress;
         self.effects.orphans |= new.orphans;
         self.effects.released |= new.released;
         if self.map_changed {
@@ -186,17 +186,17 @@ impl<'a> Txn<'a> {
         self.effects.recalled.extend(new.recalled);
         self.effects.changed.extend(new.changed);
         self.effects.touched.extend(new.touched);
-        self.effects.lost.extend(new.lost);
+        self.effects.lost_chains.extend(new.lost_chains);
     }
 
     /// Undoes the current command.
-    pub fn revert(&mut self, savepoint: Mark) {
+    pub fn revert(&mut self, savepoint: Savepoint) {
         self.undo_from(0);
         self.counters = savepoint.counters;
         self.journal = savepoint.journal;
         self.map = savepoint.map;
         self.trashes = savepoint.trashes;
-        self.estates = savepoint.estates;
+        self.delegations = savepoint.delegations;
         self.effects = savepoint.effects;
     }
 
@@ -212,7 +212,7 @@ impl<'a> Txn<'a> {
 
     /// The changes and effects of all committed commands.
     pub fn into_changes(mut self) -> (Changes, Effects) {
-        self.effects.wanted = self.wanted;
+        self.effects.needed_delegations = self.needed_delegations;
         (self.changes, self.effects)
     }
 
@@ -233,7 +233,7 @@ impl<'a> Txn<'a> {
     ///
     /// # Errors
     /// The disk fails.
-    pub fn touched(&self) -> Result<BTreeMap<Ino, Former>, Error> {
+    pub fn touched(&self) -> Result<BTreeMap<Ino, PriorRecords>, Error> {
         // Only the first undo entry of a key has its value from before the command.
         let mut found: BTreeMap<Ino, [Option<&PriorChange>; 2]> = BTreeMap::new();
         for (key, before) in &self.undo {
@@ -252,14 +252,14 @@ impl<'a> Txn<'a> {
         };
         let former = found.into_iter().map(|(ino, [inode, place])| {
             let inode = value_before(&keys::inode(ino), inode)?;
-            let place = value_before(&keys::place(ino), place)?;
-            Ok((ino, Former { inode, place }))
+            let place = value_before(&keys::back_link(ino), place)?;
+            Ok((ino, PriorRecords { inode, back_link: place }))
         });
         former.collect()
     }
 
     /// Writes a record.
-    pub fn put<T: Serialize>(&mut self, key: Vec<u8>, record: &T) -> Do<()> {
+    pub fn put<T: Serialize>(&mut self, key: Vec<u8>, record: &T) -> TxnResult<()> {
         let value = encode(record)?;
         self.set(key, Some(value));
         Ok(())
@@ -271,12 +271,12 @@ impl<'a> Txn<'a> {
     }
 
     /// Deletes the oldest record under `prefix` if there are at least `max` records. `at` returns a record's time.
-    pub fn make_room<T: DeserializeOwned>(
+    pub fn evict_oldest<T: DeserializeOwned>(
         &mut self,
         prefix: &[u8],
         max: usize,
         at: impl Fn(T) -> Timestamp,
-    ) -> Do<()> {
+    ) -> TxnResult<()> {
         let records = self.all(prefix)?;
         if records.len() < max {
             return Ok(());
@@ -289,17 +289,17 @@ impl<'a> Txn<'a> {
     }
 
     /// Reads a record, if it exists.
-    pub fn load<T: DeserializeOwned>(&self, key: &[u8]) -> Do<Option<T>> {
+    pub fn load<T: DeserializeOwned>(&self, key: &[u8]) -> TxnResult<Option<T>> {
         Ok(load(self, key)?)
     }
 
     /// Reads an inode. A number without an inode is stale.
-    pub fn inode(&self, ino: Ino) -> Do<Inode> {
+    pub fn inode(&self, ino: Ino) -> TxnResult<Inode> {
         self.load(&keys::inode(ino))?.ok_or_else(|| FsError::Stale.into())
     }
 
     /// Reads a directory, which may have been removed.
-    pub fn dir(&self, ino: Ino) -> Do<Inode> {
+    pub fn dir(&self, ino: Ino) -> TxnResult<Inode> {
         let inode = self.inode(ino)?;
         match inode.kind {
             FileKind::Directory => Ok(inode),
@@ -308,18 +308,18 @@ impl<'a> Txn<'a> {
     }
 
     /// Reads a directory that can get new entries. A removed directory that is still open cannot.
-    pub fn live_dir(&self, ino: Ino) -> Do<Inode> {
+    pub fn live_dir(&self, ino: Ino) -> TxnResult<Inode> {
         let inode = self.dir(ino)?;
         if inode.nlink == 0 { Err(FsError::NotFound.into()) } else { Ok(inode) }
     }
 
     /// Writes an inode.
-    pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> Do<()> {
+    pub fn put_inode(&mut self, ino: Ino, inode: &Inode) -> TxnResult<()> {
         self.put(keys::inode(ino), inode)
     }
 
     /// Reads a directory entry, if it exists.
-    pub fn entry(&self, parent: Ino, name: &Name) -> Do<Option<Entry>> {
+    pub fn entry(&self, parent: Ino, name: &Name) -> TxnResult<Option<Entry>> {
         self.load(&keys::entry(parent, name))
     }
 

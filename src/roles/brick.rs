@@ -20,7 +20,9 @@ use store::dir;
 use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ClusterId, MapEpoch, StoreId};
 use wire::join::Replaced;
-use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, NewBrick};
+use wire::meta::{
+    BrickRejection, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, NewBrick,
+};
 use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
 use super::exporter::Exporter;
@@ -318,12 +320,12 @@ async fn request_replacement(
     );
     match admin.cluster(ClusterRequest::ReplaceBrick { brick, store, lose_data }).await? {
         ClusterReply::Done => Ok(brick),
-        ClusterReply::Refused(BrickRefusal::OnlyCopy(only)) => bail!(
+        ClusterReply::Rejected(BrickRejection::OnlyCopy(only)) => bail!(
             "--replace {brick}: no other brick has all data of {}: bring the old disk back (`brickyard salvage` \
              extracts its files), or add --lose-data to discard that data",
             bricks::named(&only)
         ),
-        ClusterReply::Refused(_) => Err(unknown()),
+        ClusterReply::Rejected(_) => Err(unknown()),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }

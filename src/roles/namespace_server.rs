@@ -24,9 +24,9 @@ use cli::roles::namespace::{InitOptions, NamespaceOptions, ServerOptions};
 use cli::term::errors;
 use cli::term::show::counted;
 use cli::{dirs, println};
-use namespace::config::MemberConfig;
+use namespace::config::ServerConfig;
 use wire::id::{ClusterId, NodeId};
-use wire::meta::{AuthorityText, ClusterReply, ClusterRequest, MemberRefusal};
+use wire::meta::{AuthorityText, ClusterReply, ClusterRequest, ServerRejection};
 use wire::net::pki::random_id;
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
@@ -190,8 +190,8 @@ pub fn run(options: &NamespaceOptions) -> Result<ExitCode> {
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
     config.cache_bytes = options.cache.unwrap_or(config.cache_bytes);
     config.authority = Some(Arc::new(authority));
-    config.member =
-        Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
+    config.server =
+        Some(ServerConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
     config.clock_offset_s = match std::env::var(CLOCK_OFFSET) {
         Ok(text) => {
             text.parse().with_context(|| format!("{CLOCK_OFFSET}={text} is not a number of seconds"))?
@@ -240,12 +240,12 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
             ClusterReply::Authority(AuthorityText(pem)) => pem,
             other => bail!("unexpected reply from the namespace: {other:?}"),
         };
-        let members = match admin.cluster(ClusterRequest::Members).await? {
-            ClusterReply::Members(members) => members,
+        let members = match admin.cluster(ClusterRequest::Servers).await? {
+            ClusterReply::Servers(members) => members,
             other => bail!("unexpected reply from the namespace: {other:?}"),
         };
         if let Some(there) = members.iter().find(|member| member.endpoint == Endpoint::Tls(listen)) {
-            bail!("{}", servers::rejection_message(&MemberRefusal::Contradicts(*there)));
+            bail!("{}", servers::rejection_message(&ServerRejection::Conflicts(*there)));
         }
         let credential = with_servers(credential, members.iter().map(|member| member.endpoint));
         credential.save(&file)?;
@@ -269,14 +269,14 @@ fn join(dir: &Path, options: &ServerOptions) -> Result<()> {
 async fn become_voter(net: Net, credential: &Credential, dir: &Path, identity: &mut Identity) -> Result<()> {
     let admin = Admin::over(net, credential.namespaces().to_vec())?;
     let request =
-        ClusterRequest::AddMember { id: identity.number()?, endpoint: Endpoint::Tls(identity.listen) };
+        ClusterRequest::AddServer { id: identity.number()?, endpoint: Endpoint::Tls(identity.listen) };
     loop {
         match admin.cluster(request.clone()).await {
             Ok(ClusterReply::Done) => break,
-            Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut)) => {
+            Ok(ClusterReply::ServerRejected(ServerRejection::TimedOut)) => {
                 tracing::info!("this server is catching up with the leader");
             }
-            Ok(ClusterReply::MemberRefused(why)) => bail!("{}", servers::rejection_message(&why)),
+            Ok(ClusterReply::ServerRejected(why)) => bail!("{}", servers::rejection_message(&why)),
             Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
             Err(error) => {
                 let error = errors::one_line(&error);
@@ -313,7 +313,7 @@ async fn serve(
             become_voter(net.clone(), &credential, dir, &mut identity).await?;
         }
         let ready = async {
-            running.settled(LEADER_WAIT).await;
+            running.await_leader(LEADER_WAIT).await;
             lifecycle::ready(&format!("namespace of cluster {cluster} at {}", running.endpoint()))?;
             std::future::pending().await
         };

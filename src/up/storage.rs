@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    AttrChanges, BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol,
+    AttrChanges, BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol,
     MetaReply, MetaRequest,
 };
 use wire::net::pki::random_id;
@@ -197,7 +197,7 @@ impl Storage {
             tracing::info!(%error, "not everything is written yet");
         }
         let closed = self.client.shutdown_within(FLUSH_LIMIT).await.context("stopped with data unwritten");
-        self.namespace.bricks_stop();
+        self.namespace.expect_bricks_to_stop();
         let committed = stop_bricks(self.bricks).await;
         self.namespace.stop().await;
         drop(self.data_dir);
@@ -245,7 +245,7 @@ impl Starting {
             tracing::warn!(%error, "could not end the session cleanly");
         }
         if let Some(namespace) = &self.namespace {
-            namespace.bricks_stop();
+            namespace.expect_bricks_to_stop();
         }
         if let Err(error) = stop_bricks(self.bricks).await {
             tracing::warn!(%error, "could not stop the bricks cleanly");
@@ -338,7 +338,7 @@ async fn replace_disk(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &P
     let request = ClusterRequest::ReplaceBrick { brick, store: identity.store, lose_data: true };
     match ask(admin, namespace, request).await? {
         // The namespace of a new cluster does not know the brick yet.
-        ClusterReply::Done | ClusterReply::Refused(BrickRefusal::Unknown) => Ok(()),
+        ClusterReply::Done | ClusterReply::Rejected(BrickRejection::Unknown) => Ok(()),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
@@ -399,7 +399,7 @@ async fn catch_up(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) -> Result
     let mut logged = String::new();
     loop {
         let status = status(admin, namespace).await?;
-        let Some(behind) = &status.behind else { return Ok(()) };
+        let Some(behind) = &status.rollback else { return Ok(()) };
         let text = rollback_as_text(status.map.epoch, behind);
         if begun.elapsed() >= CATCH_UP && text != logged {
             data_dir.publish_endpoints(&[namespace.to_string()])?;
@@ -431,7 +431,7 @@ async fn wait_for_chains(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) ->
     let mut until = Instant::now() + CHAINS_DEADLINE;
     loop {
         let status = status(admin, namespace).await?;
-        if status.behind.is_some() {
+        if status.rollback.is_some() {
             catch_up(admin, namespace, data_dir).await?;
             until = Instant::now() + CHAINS_DEADLINE;
             continue;
@@ -476,19 +476,19 @@ async fn give_root_directory_to_user(client: &Client) -> Result<()> {
 mod tests {
     use super::*;
     use wire::id::ChainEpoch;
-    use wire::map::{Chain, Member, MemberState};
+    use wire::map::{Chain, Replica, ReplicaState};
 
     /// A missing directory can be recreated only while another brick has all its data.
     #[test]
     fn sole_complete_replicas_are_found() {
-        use MemberState::{LastServing, Offline, Serving, Syncing};
+        use ReplicaState::{LastServing, Offline, Serving, Syncing};
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         for (id, members) in [
             (1, [(0, Serving), (1, Serving)]),
             (2, [(1, LastServing), (2, Offline)]),
             (3, [(2, Serving), (0, Syncing)]),
         ] {
-            let members = members.map(|(brick, state)| Member { brick: BrickId(brick), state }).to_vec();
+            let members = members.map(|(brick, state)| Replica { brick: BrickId(brick), state }).to_vec();
             map.chains.insert(ChainId(id), Chain { id: ChainId(id), epoch: ChainEpoch(1), members });
         }
         let only = |gone: &[u32]| -> Vec<(u32, Vec<u32>)> {

@@ -46,7 +46,8 @@ pub struct BrickCall {
 
 /// A modification of a chunk's bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Change {
+#[serde(rename = "Change")]
+pub enum WriteOp {
     /// Writes the request's payload at `offset`.
     Write {
         /// The offset in the chunk, in bytes.
@@ -73,7 +74,8 @@ pub enum Change {
 
 /// Identifies a payload that travels down the chain ahead of its write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Feed {
+#[serde(rename = "Feed")]
+pub struct PipelinedPayload {
     /// The head that started the pipeline, and its incarnation.
     pub head: (BrickId, BootId),
     /// A number that is unique in that incarnation.
@@ -146,12 +148,14 @@ pub struct Span {
     /// The last key of the range.
     pub last: ChunkKey,
     /// How much the reply says about the chunks in the range.
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")]
+    pub detail: SpanDetail,
 }
 
 /// How much a reply says about a [`Span`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Wanted {
+#[serde(rename = "Wanted")]
+pub enum SpanDetail {
     /// Nothing: the span is a gap between two others.
     Nothing,
     /// One digest of all its chunks.
@@ -165,11 +169,12 @@ pub enum Wanted {
 pub type SpanDigest = [u8; 8];
 
 /// The most files in one [`BrickRequest::Truncate`].
-pub const MOST_CUTS: usize = 32;
+pub const MAX_TRUNCATIONS: usize = 32;
 
 /// The size to which a brick truncates its chunks of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cut {
+#[serde(rename = "Cut")]
+pub struct Truncation {
     /// The file.
     pub ino: Ino,
     /// Its chunk size, in bytes.
@@ -180,17 +185,20 @@ pub struct Cut {
 
 /// The result of a [`Truncation`] on one brick.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trimmed {
+#[serde(rename = "Trimmed")]
+pub struct Truncated {
     /// Bytes freed in the chunks of which this brick is the head. The sum over all bricks thus counts one copy.
     pub freed_bytes: u64,
     /// The number of chunks that had data past the new size.
-    pub cut_chunks: u64,
+    #[serde(rename = "cut_chunks")]
+    pub truncated_chunks: u64,
 }
 
 /// Orders the truncations of a file. A request that has timed out may still be in transit or queued in a brick after a
 /// later one has completed and the file has been rewritten.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TrimOrder {
+#[serde(rename = "TrimOrder")]
+pub struct TruncationOrder {
     /// Increases with each leader of the namespace.
     pub term: u64,
     /// Increases with each request of one leader.
@@ -199,7 +207,8 @@ pub struct TrimOrder {
 
 /// The reads that a brick serves while it has no contact with the namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum LookBack {
+#[serde(rename = "LookBack")]
+pub enum StaleRead {
     /// As [`BrickRequest::Read`].
     Read {
         /// The chunk.
@@ -242,7 +251,9 @@ pub enum BrickRequest {
         len: u32,
     },
     /// Client to head: modifies a chunk on all in-sync replicas. -> `Written`
-    Change {
+    #[serde(rename = "Change")]
+    #[strum(serialize = "change")]
+    Write {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
@@ -252,7 +263,7 @@ pub enum BrickRequest {
         /// The session no longer waits for requests below this number. Such a request has no effect if it arrives late.
         answered_below: CallSeq,
         /// The modification.
-        change: Change,
+        change: WriteOp,
     },
     /// Makes every write that this brick has acknowledged durable. -> `Committed`
     Commit,
@@ -278,10 +289,11 @@ pub enum BrickRequest {
         /// knows, no earlier chunk with this key had.
         to: ChunkVersion,
         /// The modification.
-        change: Change,
+        change: WriteOp,
         /// Set if the payload was sent ahead by [`BrickRequest::Pipeline`]. A replica that lacks it answers
         /// `PayloadMissing`.
-        fed: Option<Feed>,
+        #[serde(rename = "fed")]
+        pipelined: Option<PipelinedPayload>,
     },
     /// Between replicas: removes a chunk that the head no longer has. -> `Done`
     Drop {
@@ -305,12 +317,15 @@ pub enum BrickRequest {
     },
     /// Namespace to brick: frees all data of these files past their new sizes. Size 0 removes every chunk. The request
     /// is idempotent, and its effect is durable before the reply. -> `Truncated`, with an error for each file to retry
-    Trim {
+    #[serde(rename = "Trim")]
+    #[strum(serialize = "trim")]
+    Truncate {
         /// At most [`MAX_TRUNCATIONS`] files. A brick that was down has a pending truncation for every file that was
         /// removed meanwhile, and one request for each would cost more traffic than many writes.
-        cuts: Vec<Cut>,
+        #[serde(rename = "cuts")]
+        truncations: Vec<Truncation>,
         /// The brick answers [`Status::Busy`] for a file if it has already seen a later truncation of it.
-        order: TrimOrder,
+        order: TruncationOrder,
     },
     /// Lists chunks in key order. -> `Chunks`
     List {
@@ -340,7 +355,9 @@ pub enum BrickRequest {
         max: u32,
     },
     /// Replica to head: asks which version of each chunk is on all replicas. -> `Versions`
-    Settled {
+    #[serde(rename = "Settled")]
+    #[strum(serialize = "settled")]
+    QueryVersions {
         /// The chain.
         chain: ChainRef,
         /// The chunks.
@@ -349,13 +366,16 @@ pub enum BrickRequest {
         wait: bool,
     },
     /// Replica to head: asks the head to make the replica's copy of a chunk equal to its own. -> `Done`
-    Level {
+    #[serde(rename = "Level")]
+    #[strum(serialize = "level")]
+    Reconcile {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
         key: ChunkKey,
         /// The replica that asks.
-        member: BrickId,
+        #[serde(rename = "member")]
+        replica: BrickId,
     },
     /// Between replicas: asks for the digests of the 64 KiB pieces of a chunk. -> `Pieces`
     Pieces {
@@ -379,7 +399,9 @@ pub enum BrickRequest {
         begin: bool,
     },
     /// As [`BrickRequest::ReadCopy`], for a copy with blocks that no replica can read. -> `Damaged`
-    ReadLeft {
+    #[serde(rename = "ReadLeft")]
+    #[strum(serialize = "read_left")]
+    ReadDamaged {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
@@ -401,26 +423,34 @@ pub enum BrickRequest {
     },
     /// Reads what the chain held when this brick last had contact with the namespace. A client sends it when it finds
     /// no leader. -> the reply to the inner read, or [`Status::Busy`] if the brick has contact with the namespace
-    LookBack {
+    #[serde(rename = "LookBack")]
+    #[strum(serialize = "look_back")]
+    StaleRead {
         /// The chain. The brick may know a later epoch than the caller.
         chain: ChainRef,
         /// The read.
-        look: LookBack,
+        #[serde(rename = "look")]
+        read: StaleRead,
     },
     /// To the next serving replica: the payload is a segment of a write that the head may still be receiving. The
     /// replica forwards it, and buffers it for the [`BrickRequest::Forward`] that names it. No chunk changes.
     /// -> `Pipelined`
-    Feed {
+    #[serde(rename = "Feed")]
+    #[strum(serialize = "feed")]
+    Pipeline {
         /// The chain.
         chain: ChainRef,
         /// The payload to which the segment belongs.
-        feed: Feed,
+        #[serde(rename = "feed")]
+        pipelined: PipelinedPayload,
         /// The segment's offset in that payload, in bytes.
         offset: u32,
     },
     /// To a replica, from a brick that has left the chain and is about to free its copy of a chunk. The replica repairs
     /// its corrupt blocks from the payload, which may be empty. -> `Verified`, for the whole chunk after the repair
-    Mend {
+    #[serde(rename = "Mend")]
+    #[strum(serialize = "mend")]
+    Handoff {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
@@ -445,7 +475,9 @@ pub enum BrickRequest {
     },
     /// To the head, from a replica that is about to send a [`BrickRequest::Drop`] with this version. If the head
     /// recreates the chunk, it must use a higher version. It replies once the chunk has no in-flight write. -> `Done`
-    Spent {
+    #[serde(rename = "Spent")]
+    #[strum(serialize = "spent")]
+    ReserveVersion {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
@@ -456,7 +488,9 @@ pub enum BrickRequest {
     /// Between replicas: one round of set reconciliation. The receiver describes its chunks of a chain in just enough
     /// detail to find the differences. -> `Spans`, or `Chunks` with the first page after `after` if the spans hold too
     /// many chunks
-    Survey {
+    #[serde(rename = "Survey")]
+    #[strum(serialize = "survey")]
+    CompareSpans {
         /// The chain.
         chain: ChainId,
         /// The key before the first span.
@@ -475,7 +509,9 @@ pub enum BrickRequest {
         max: u32,
     },
     /// From a new head: asks whether the replica has recently removed a chunk that it lacks. -> `Tombstone`
-    IsBuried {
+    #[serde(rename = "IsBuried")]
+    #[strum(serialize = "is_buried")]
+    HasTombstone {
         /// The chain.
         chain: ChainRef,
         /// The chunk.
@@ -487,23 +523,23 @@ pub enum BrickRequest {
 
 impl BrickRequest {
     /// This request as a [`BrickRequest::StaleRead`], if it has such a form.
-    pub fn to_look_back(&self) -> Option<BrickRequest> {
+    pub fn to_stale_read(&self) -> Option<BrickRequest> {
         let (chain, look) = match *self {
-            BrickRequest::Read { chain, key, offset, len } => (chain, LookBack::Read { key, offset, len }),
-            BrickRequest::Extents { chain, key } => (chain, LookBack::Extents { key }),
+            BrickRequest::Read { chain, key, offset, len } => (chain, StaleRead::Read { key, offset, len }),
+            BrickRequest::Extents { chain, key } => (chain, StaleRead::Extents { key }),
             BrickRequest::ListFile { chain, ino, from, max } => {
-                (chain, LookBack::ListFile { ino, from, max })
+                (chain, StaleRead::ListFile { ino, from, max })
             }
             _ => return None,
         };
-        Some(BrickRequest::LookBack { chain, look })
+        Some(BrickRequest::StaleRead { chain, read: look })
     }
 
     /// Wraps this request in a [`BrickRequest::Relay`] for the brick `to`.
     ///
     /// # Errors
     /// [`CallError::Malformed`] if the request cannot be encoded.
-    pub fn to_be_relayed(&self, to: BrickId) -> Result<BrickRequest, CallError> {
+    pub fn to_relay(&self, to: BrickId) -> Result<BrickRequest, CallError> {
         let encoded = postcard::to_stdvec(self);
         let malformed = |e: postcard::Error| CallError::Malformed { what: "request", detail: e.to_string() };
         Ok(BrickRequest::Relay { to, request: encoded.map_err(malformed)?.into() })
@@ -548,13 +584,15 @@ pub enum BrickReply {
         version: ChunkVersion,
     },
     /// All in-sync replicas have the write in memory.
-    Changed {
+    #[serde(rename = "Changed")]
+    Written {
         /// The chunk's new version.
         version: ChunkVersion,
         /// The change in the bytes allocated for one replica.
         allocated_delta_bytes: i64,
         /// The replicas that have the write, with their incarnations. The client must commit it on them.
-        members: Vec<(BrickId, BootId)>,
+        #[serde(rename = "members")]
+        replicas: Vec<(BrickId, BootId)>,
     },
     /// Every write that this incarnation acknowledged before the request is durable.
     Committed {
@@ -569,7 +607,8 @@ pub enum BrickReply {
         extents: Vec<Extent>,
     },
     /// The result of each truncation, in the order of the request.
-    Trimmed(Vec<Result<Trimmed, Status>>),
+    #[serde(rename = "Trimmed")]
+    Truncated(Vec<Result<Truncated, Status>>),
     /// A page of chunks.
     Chunks {
         /// The chunks, in key order.
@@ -585,7 +624,8 @@ pub enum BrickReply {
         corrupt_blocks: u32,
     },
     /// The version of each chunk that all replicas have.
-    Settled {
+    #[serde(rename = "Settled")]
+    Versions {
         /// The versions, in the order of the request. 0 means that the chunk does not exist, and `None` that the head
         /// does not know yet.
         versions: Vec<Option<ChunkVersion>>,
@@ -603,23 +643,28 @@ pub enum BrickReply {
     /// The scrubber's progress.
     Scrub(ScrubReport),
     /// The payload is the readable data, with zeros in place of lost blocks.
-    Left {
+    #[serde(rename = "Left")]
+    Damaged {
         /// The version that was read.
         version: ChunkVersion,
         /// The blocks that no replica can read, in order.
         lost: Vec<LostBlock>,
     },
     /// The segment is buffered.
-    Fed {
+    #[serde(rename = "Fed")]
+    Pipelined {
         /// The number of consecutive replicas that have it, starting with the receiver.
-        members: u8,
+        #[serde(rename = "members")]
+        replicas: u8,
     },
     /// The replica lacks the pipelined payload and did nothing. The head must resend the write with its payload.
-    NotFed,
+    #[serde(rename = "NotFed")]
+    PayloadMissing,
     /// The results of the first parts, at least one. The replica skipped the others for lack of time or space.
     Patched(Vec<Result<(), Status>>),
     /// The description of the spans.
-    Surveyed {
+    #[serde(rename = "Surveyed")]
+    Spans {
         /// The requested digests, in the order of the request.
         digests: Vec<SpanDigest>,
         /// The requested chunks, in key order and without their writers.
@@ -630,12 +675,14 @@ pub enum BrickReply {
     Files {
         /// The last chunk of each file among the scanned chunks.
         #[serde(with = "crate::deflated")]
-        lasts: LastChunks,
+        #[serde(rename = "lasts")]
+        last_chunks: LastChunks,
         /// Whether this is the last page.
         end: bool,
     },
     /// Whether the replica remembers removing the chunk, at that version or a later one.
-    Buried(bool),
+    #[serde(rename = "Buried")]
+    Tombstone(bool),
 }
 
 /// The bricks' protocol.
@@ -655,7 +702,7 @@ impl Protocol for BrickProtocol {
         match call.request {
             BrickRequest::Read { len, .. }
             | BrickRequest::ReadCopy { len, .. }
-            | BrickRequest::ReadLeft { len, .. } => len as usize,
+            | BrickRequest::ReadDamaged { len, .. } => len as usize,
             _ => 0,
         }
     }

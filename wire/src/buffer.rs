@@ -118,14 +118,14 @@ pub struct Buffer {
 
 impl Buffer {
     /// `len` bytes that may hold old data. The caller must overwrite all of them before it exposes them.
-    pub fn any(len: usize) -> Self {
+    pub fn unzeroed(len: usize) -> Self {
         let slot = (SLOT_BYTES / 2..=SLOT_BYTES).contains(&len).then(|| free_slots().pop());
         Self { memory: slot.flatten().map_or_else(|| Memory::Heap(heap(len)), Memory::Slot), len }
     }
 
     /// `len` zeros.
     pub fn zeros(len: usize) -> Self {
-        let mut this = Self::any(len);
+        let mut this = Self::unzeroed(len);
         if REUSED.contains(&len) {
             this.fill(0);
         }
@@ -202,7 +202,7 @@ mod tests {
     #[test]
     fn zeros_clears_reused_memory() {
         for (used, len) in [(100_000, 60_000), (MIB, 600_000)] {
-            Buffer::any(used).fill(7);
+            Buffer::unzeroed(used).fill(7);
             assert_eq!(*Buffer::zeros(len), vec![0; len]);
         }
     }
@@ -226,7 +226,7 @@ mod tests {
         let slots =
             |buffers: &[Buffer]| buffers.iter().filter(|b| matches!(b.memory, Memory::Slot(_))).count();
         let take_all = || {
-            let mut buffers: Vec<_> = (0..2 * ARENA_BYTES / MIB).map(|_| Buffer::any(MIB)).collect();
+            let mut buffers: Vec<_> = (0..2 * ARENA_BYTES / MIB).map(|_| Buffer::unzeroed(MIB)).collect();
             buffers.iter_mut().zip(0..).for_each(|(buffer, number)| buffer.fill(number));
             assert!(buffers.iter().zip(0..).all(|(buffer, number)| **buffer == vec![number; MIB]));
             slots(&buffers)

@@ -20,7 +20,7 @@
 use std::sync::Arc;
 
 use crate::id::{BootId, BrickId, ChainEpoch, ChainId};
-use crate::map::{Chain, MemberState};
+use crate::map::{Chain, ReplicaState};
 
 /// A replica that applied a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub struct Holder {
     /// The incarnation in which it applied the write.
     pub boot: BootId,
     /// Whether it was serving at that time, and not syncing.
-    pub served: bool,
+    pub was_serving: bool,
 }
 
 /// The replicas that acknowledged a write.
@@ -41,7 +41,7 @@ pub struct Holders {
     /// The chain's epoch at the write.
     pub epoch: ChainEpoch,
     /// Every replica that applied the write.
-    pub members: Arc<[Holder]>,
+    pub replicas: Arc<[Holder]>,
 }
 
 /// What a round of commits proves about a write.
@@ -52,7 +52,7 @@ pub enum Verdict {
     /// A replica whose commit is needed did not answer.
     Unknown,
     /// The write may be lost, and the client must replay it.
-    Again,
+    Replay,
 }
 
 /// Within this many epochs of a chain, no replica can leave it and serve again in the same incarnation.
@@ -62,10 +62,10 @@ impl Holders {
     /// The holders of a write that the replicas in `applied` acknowledged. `chain` is the chain at that time.
     pub fn of(chain: &Chain, applied: &[(BrickId, BootId)]) -> Holders {
         let holder = |&(brick, boot): &(BrickId, BootId)| {
-            let served = chain.state_of(brick) == Some(MemberState::Serving);
-            Holder { brick, boot, served }
+            let served = chain.state_of(brick) == Some(ReplicaState::Serving);
+            Holder { brick, boot, was_serving: served }
         };
-        Holders { chain: chain.id, epoch: chain.epoch, members: applied.iter().map(holder).collect() }
+        Holders { chain: chain.id, epoch: chain.epoch, replicas: applied.iter().map(holder).collect() }
     }
 
     /// Decides whether the write is durable. `chain` must come from a map that is not older than the acknowledgement.
@@ -73,30 +73,30 @@ impl Holders {
     pub fn judge(&self, chain: Option<&Chain>, committed: impl Fn(BrickId) -> Option<BootId>) -> Verdict {
         let unbroken = chain.is_some_and(|chain| chain.epoch.0 <= self.epoch.0 + UNBROKEN_EPOCHS);
         let (mut witnesses, mut absent, mut unknown) = (0, 0, false);
-        for &Holder { brick, boot, served } in self.members.iter() {
+        for &Holder { brick, boot, was_serving: served } in self.replicas.iter() {
             let state = chain.and_then(|chain| chain.state_of(brick));
             // A last-serving replica returns with its data unchanged, and the others resync from it.
             let in_sync = matches!(
                 state,
                 Some(
-                    MemberState::Serving
-                        | MemberState::Syncing
-                        | MemberState::LastServing
-                        | MemberState::Leaving
+                    ReplicaState::Serving
+                        | ReplicaState::Syncing
+                        | ReplicaState::LastServing
+                        | ReplicaState::Leaving
                 )
             );
             match committed(brick) {
                 Some(now) if now == boot => {
-                    witnesses += usize::from(served && unbroken && state == Some(MemberState::Serving));
+                    witnesses += usize::from(served && unbroken && state == Some(ReplicaState::Serving));
                 }
                 _ if !in_sync => absent += 1,
-                Some(_) => return Verdict::Again,
+                Some(_) => return Verdict::Replay,
                 None => unknown = true,
             }
         }
         match (unknown, witnesses) {
             (true, _) => Verdict::Unknown,
-            (false, 0) if absent > 0 || self.members.is_empty() => Verdict::Again,
+            (false, 0) if absent > 0 || self.replicas.is_empty() => Verdict::Replay,
             (false, _) => Verdict::Durable,
         }
     }
@@ -105,15 +105,15 @@ impl Holders {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::map::Member;
-    use MemberState::{LastServing, Offline, Serving, Syncing, Waiting};
+    use crate::map::Replica;
+    use ReplicaState::{LastServing, Offline, Serving, Syncing, Waiting};
 
     const A: BrickId = BrickId(1);
     const B: BrickId = BrickId(2);
     const C: BrickId = BrickId(3);
 
-    fn chain(epoch: u64, members: &[(BrickId, MemberState)]) -> Chain {
-        let members = members.iter().map(|&(brick, state)| Member { brick, state }).collect();
+    fn chain(epoch: u64, members: &[(BrickId, ReplicaState)]) -> Chain {
+        let members = members.iter().map(|&(brick, state)| Replica { brick, state }).collect();
         Chain { id: ChainId(1), epoch: ChainEpoch(epoch), members }
     }
 
@@ -131,21 +131,21 @@ mod tests {
         let both = chain(5, &[(A, Serving), (B, Serving)]);
         assert_eq!(judge(&both, &[(A, 10), (B, 20)]), Verdict::Durable);
         assert_eq!(judge(&both, &[(B, 20)]), Verdict::Unknown);
-        assert_eq!(judge(&both, &[(A, 11), (B, 20)]), Verdict::Again);
+        assert_eq!(judge(&both, &[(A, 11), (B, 20)]), Verdict::Replay);
         let one = chain(6, &[(B, Serving), (A, Offline)]);
         assert_eq!(judge(&one, &[(B, 20)]), Verdict::Durable);
         assert_eq!(judge(&one, &[]), Verdict::Unknown);
-        assert_eq!(judge(&one, &[(A, 11), (B, 21)]), Verdict::Again);
+        assert_eq!(judge(&one, &[(A, 11), (B, 21)]), Verdict::Replay);
         // A has left the chain and is resyncing. B has served throughout.
         let back = chain(7, &[(B, Serving), (A, Syncing)]);
         assert_eq!(judge(&back, &[(B, 20), (A, 10)]), Verdict::Durable);
-        assert_eq!(judge(&chain(8, &[(B, Serving), (A, Offline)]), &[(B, 20)]), Verdict::Again);
+        assert_eq!(judge(&chain(8, &[(B, Serving), (A, Offline)]), &[(B, 20)]), Verdict::Replay);
         let last = chain(7, &[(B, LastServing), (A, Offline)]);
         assert_eq!(judge(&last, &[]), Verdict::Unknown);
         // No holder has restarted, so their current states do not matter.
         assert_eq!(judge(&chain(9, &[(C, Serving)]), &[(A, 10), (B, 20)]), Verdict::Durable);
-        let no_holders = Holders { chain: ChainId(1), epoch: ChainEpoch(5), members: Arc::new([]) };
-        assert_eq!(no_holders.judge(Some(&both), |_| None), Verdict::Again);
+        let no_holders = Holders { chain: ChainId(1), epoch: ChainEpoch(5), replicas: Arc::new([]) };
+        assert_eq!(no_holders.judge(Some(&both), |_| None), Verdict::Replay);
     }
 
     /// B applies the write while it is syncing. A, the only serving replica, loses the write in a restart, resyncs B
@@ -155,7 +155,7 @@ mod tests {
         let then = chain(5, &[(A, Serving), (B, Syncing)]);
         let holders = Holders::of(&then, &[(A, BootId(10)), (B, BootId(20))]);
         let after = chain(7, &[(B, Serving)]);
-        assert_eq!(holders.judge(Some(&after), |brick| (brick == B).then_some(BootId(20))), Verdict::Again);
+        assert_eq!(holders.judge(Some(&after), |brick| (brick == B).then_some(BootId(20))), Verdict::Replay);
         // The syncing replica must still commit.
         let meanwhile = |brick| (brick == A).then_some(BootId(10));
         assert_eq!(holders.judge(Some(&then), meanwhile), Verdict::Unknown);
@@ -170,13 +170,13 @@ mod tests {
     #[test]
     fn resynced_replica_proves_nothing() {
         let after = chain(9, &[(B, Serving), (A, Offline)]);
-        assert_eq!(judge(&after, &[(B, 20)]), Verdict::Again);
+        assert_eq!(judge(&after, &[(B, 20)]), Verdict::Replay);
         let replaced = chain(9, &[(C, Serving), (B, Serving)]);
-        assert_eq!(judge(&replaced, &[(B, 20)]), Verdict::Again);
+        assert_eq!(judge(&replaced, &[(B, 20)]), Verdict::Replay);
         // The same holds during the resync.
         for state in [Syncing, Waiting] {
             let meanwhile = chain(6, &[(C, Serving), (B, state), (A, Offline)]);
-            assert_eq!(judge(&meanwhile, &[(B, 20)]), Verdict::Again);
+            assert_eq!(judge(&meanwhile, &[(B, 20)]), Verdict::Replay);
         }
     }
 }

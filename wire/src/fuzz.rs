@@ -63,14 +63,14 @@ fn env_number(name: &str) -> Option<u64> {
 
 impl Campaign {
     /// A campaign of `rounds` rounds, unless the environment sets a duration.
-    pub fn of(rounds: u64) -> Campaign {
+    pub fn new(rounds: u64) -> Campaign {
         let seed = env_number("BRICKYARD_SEED").unwrap_or(1);
         let until = env_number("BRICKYARD_FUZZ_SECONDS").map(|s| Instant::now() + Duration::from_secs(s));
         Campaign { seed, random: Random(seed), round: 0, rounds, until }
     }
 
     /// Begins the next round. Returns `false` when the campaign is over.
-    pub fn goes_on(&mut self) -> bool {
+    pub fn next_round(&mut self) -> bool {
         self.round += 1;
         self.until.map_or(self.round <= self.rounds, |until| Instant::now() < until)
     }
@@ -86,7 +86,7 @@ impl Campaign {
     }
 
     /// A random one of `messages`, mutated in one to four places.
-    pub fn spoil(&mut self, messages: &[Vec<u8>]) -> Vec<u8> {
+    pub fn mutate(&mut self, messages: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = self.pick(messages).clone();
         for _ in 0..=self.below(4) {
             let at = self.below(bytes.len() as u64 + 1) as usize;

@@ -19,6 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId, ParseIdError};
 
+// Programs that were written against 0.2.0 use this name.
+#[doc(hidden)]
+pub use self::HandshakeRejection as Refusal;
+
 /// The version of all messages. A server rejects a peer with another number, and programs with equal numbers work
 /// together. Any changed message raises it: `pinned::every_message_is_pinned` fails until then.
 ///
@@ -147,7 +151,8 @@ pub struct Hello {
 
 /// Why a server rejects a caller. The `theirs` fields describe the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+#[serde(rename = "Refusal")]
+pub enum HandshakeRejection {
     /// The server belongs to another cluster.
     OtherCluster {
         /// The server's cluster.
@@ -167,24 +172,24 @@ pub enum Refusal {
     Forbidden,
 }
 
-impl Refusal {
+impl HandshakeRejection {
     /// A one-line explanation that names both sides. `mine` is the rejected caller's hello.
     pub fn explain(&self, mine: &Hello) -> String {
         match self {
-            Refusal::OtherCluster { theirs } => {
+            HandshakeRejection::OtherCluster { theirs } => {
                 format!("it belongs to cluster {theirs}, and this program to cluster {}", mine.caller.cluster)
             }
-            Refusal::OtherVersion { theirs } => format!(
+            HandshakeRejection::OtherVersion { theirs } => format!(
                 "it speaks protocol version {theirs}, and this program version {}; \
                  upgrade the older one",
                 mine.version
             ),
-            Refusal::WrongService { theirs } => format!(
+            HandshakeRejection::WrongService { theirs } => format!(
                 "it serves the {theirs} service, and the {} service was asked for; \
                  check the address",
                 mine.service
             ),
-            Refusal::Forbidden => {
+            HandshakeRejection::Forbidden => {
                 format!("a credential of role {} may not call the {} service", mine.caller.role, mine.service)
             }
         }
@@ -197,7 +202,7 @@ pub enum Answer {
     /// The caller is admitted and may send requests. The identity is the server's.
     Welcome(Identity),
     /// The caller is rejected, and the server closes the connection.
-    Refused(Refusal),
+    Refused(HandshakeRejection),
 }
 
 /// Why a handshake message cannot be decoded.
@@ -228,7 +233,7 @@ pub(crate) struct HelloBody {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum AnswerBody {
     Welcome(Identity),
-    Refused(Refusal),
+    Refused(HandshakeRejection),
 }
 
 fn encode(version: u16, body: &impl Serialize) -> Vec<u8> {
@@ -292,7 +297,7 @@ impl Answer {
             Ok(AnswerBody::Welcome(identity)) => Ok(Answer::Welcome(identity)),
             Ok(AnswerBody::Refused(refusal)) => Ok(Answer::Refused(refusal)),
             Err(HandshakeError::OtherVersion { theirs }) => {
-                Ok(Answer::Refused(Refusal::OtherVersion { theirs }))
+                Ok(Answer::Refused(HandshakeRejection::OtherVersion { theirs }))
             }
             Err(error) => Err(error),
         }
@@ -319,16 +324,16 @@ impl HandshakeServer {
         let hello = match Hello::decode(bytes, self.version) {
             Ok(hello) => hello,
             Err(HandshakeError::OtherVersion { .. }) => {
-                return Ok(Answer::Refused(Refusal::OtherVersion { theirs: self.version }));
+                return Ok(Answer::Refused(HandshakeRejection::OtherVersion { theirs: self.version }));
             }
             Err(error) => return Err(error),
         };
         let refusal = if hello.caller.cluster != self.identity.cluster {
-            Refusal::OtherCluster { theirs: self.identity.cluster }
+            HandshakeRejection::OtherCluster { theirs: self.identity.cluster }
         } else if hello.service != self.service {
-            Refusal::WrongService { theirs: self.service }
+            HandshakeRejection::WrongService { theirs: self.service }
         } else if hello.caller != *certified || !self.service.may_be_called_by(certified.role) {
-            Refusal::Forbidden
+            HandshakeRejection::Forbidden
         } else {
             return Ok(Answer::Welcome(self.identity));
         };
@@ -379,10 +384,10 @@ mod tests {
         assert_eq!(welcome.encode(1), golden);
         assert_eq!(Answer::decode(&golden, 1).unwrap(), welcome);
 
-        let refusals: [(Refusal, &[u8]); 3] = [
-            (Refusal::OtherVersion { theirs: 300 }, b"BRYD\x01\x00\x01\x01\xac\x02"),
-            (Refusal::WrongService { theirs: Service::Brick }, b"BRYD\x01\x00\x01\x02\x01"),
-            (Refusal::Forbidden, b"BRYD\x01\x00\x01\x03"),
+        let refusals: [(HandshakeRejection, &[u8]); 3] = [
+            (HandshakeRejection::OtherVersion { theirs: 300 }, b"BRYD\x01\x00\x01\x01\xac\x02"),
+            (HandshakeRejection::WrongService { theirs: Service::Brick }, b"BRYD\x01\x00\x01\x02\x01"),
+            (HandshakeRejection::Forbidden, b"BRYD\x01\x00\x01\x03"),
         ];
         for (refusal, golden) in refusals {
             assert_eq!(Answer::Refused(refusal).encode(1), golden);
@@ -396,9 +401,9 @@ mod tests {
         let older = Hello { version: 1, ..hello() };
         let certified = identity(Role::Client);
         let answer = server().answer_hello(&older.encode(), &certified).unwrap();
-        assert_eq!(answer, Answer::Refused(Refusal::OtherVersion { theirs: PROTOCOL_VERSION }));
+        assert_eq!(answer, Answer::Refused(HandshakeRejection::OtherVersion { theirs: PROTOCOL_VERSION }));
         let decoded = Answer::decode(b"BRYD\x07\x00 of a later version", 1).unwrap();
-        assert_eq!(decoded, Answer::Refused(Refusal::OtherVersion { theirs: 7 }));
+        assert_eq!(decoded, Answer::Refused(HandshakeRejection::OtherVersion { theirs: 7 }));
         let Answer::Refused(refusal) = decoded else { panic!("asserted above") };
         assert_eq!(
             refusal.explain(&older),
@@ -414,16 +419,16 @@ mod tests {
         assert_eq!(answer_hello(hello(), Role::Client), Answer::Welcome(server.identity));
         let mut false_role = hello();
         false_role.caller.role = Role::Admin;
-        assert_eq!(answer_hello(false_role, Role::Client), Answer::Refused(Refusal::Forbidden));
+        assert_eq!(answer_hello(false_role, Role::Client), Answer::Refused(HandshakeRejection::Forbidden));
         let mut agent = hello();
         agent.caller.role = Role::Agent;
-        assert_eq!(answer_hello(agent, Role::Agent), Answer::Refused(Refusal::Forbidden));
+        assert_eq!(answer_hello(agent, Role::Agent), Answer::Refused(HandshakeRejection::Forbidden));
         let wrong_service = Hello { service: Service::Namespace, ..hello() };
-        let wrong = Refusal::WrongService { theirs: Service::Brick };
+        let wrong = HandshakeRejection::WrongService { theirs: Service::Brick };
         assert_eq!(answer_hello(wrong_service, Role::Client), Answer::Refused(wrong));
         let mut foreign = hello();
         foreign.caller.cluster = ClusterId([2; 16]);
-        let other = Refusal::OtherCluster { theirs: server.identity.cluster };
+        let other = HandshakeRejection::OtherCluster { theirs: server.identity.cluster };
         assert_eq!(answer_hello(foreign, Role::Client), Answer::Refused(other));
         assert!(other.explain(&foreign).contains("c1c1c1"));
         assert!(other.explain(&foreign).contains("020202"));

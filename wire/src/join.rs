@@ -25,6 +25,10 @@ use serde::{Deserialize, Serialize};
 use crate::handshake::Role;
 use crate::id::{BrickId, ClusterId, NodeId};
 
+// Programs that were written against 0.2.0 use this name.
+#[doc(hidden)]
+pub use self::JoinRejection as JoinRefusal;
+
 /// The version of the join protocol.
 ///
 /// | version | since | why |
@@ -192,12 +196,13 @@ pub enum JoinAnswer {
         authority: String,
     },
     /// The machine is rejected.
-    Refused(JoinRefusal),
+    Refused(JoinRejection),
 }
 
 /// Why the namespace rejects a join request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum JoinRefusal {
+#[serde(rename = "JoinRefusal")]
+pub enum JoinRejection {
     /// The token never existed, or expired so long ago that the namespace has deleted it.
     #[error("the cluster does not know this join token; make one with `brickyard token`")]
     Unknown,
@@ -353,13 +358,13 @@ mod tests {
         let granted = JoinAnswer::Granted { certificate: "c".into(), authority: "a".into() };
         let answers: [(JoinAnswer, &[u8]); 5] = [
             (granted, b"BRYJ\x02\x00\x00\x01c\x01a"),
-            (JoinAnswer::Refused(JoinRefusal::Unknown), b"BRYJ\x02\x00\x01\x00"),
+            (JoinAnswer::Refused(JoinRejection::Unknown), b"BRYJ\x02\x00\x01\x00"),
             (
-                JoinAnswer::Refused(JoinRefusal::OtherRole { theirs: Role::Client }),
+                JoinAnswer::Refused(JoinRejection::OtherRole { theirs: Role::Client }),
                 b"BRYJ\x02\x00\x01\x03\x03",
             ),
-            (JoinAnswer::Refused(JoinRefusal::Busy), b"BRYJ\x02\x00\x01\x06"),
-            (JoinAnswer::Refused(JoinRefusal::LivingBrick(BrickId(7))), b"BRYJ\x02\x00\x01\x08\x07"),
+            (JoinAnswer::Refused(JoinRejection::Busy), b"BRYJ\x02\x00\x01\x06"),
+            (JoinAnswer::Refused(JoinRejection::LivingBrick(BrickId(7))), b"BRYJ\x02\x00\x01\x08\x07"),
         ];
         for (answer, golden) in answers {
             assert_eq!(encode(&answer).unwrap(), golden);

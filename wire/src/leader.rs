@@ -57,15 +57,15 @@ impl State {
 
 /// The namespace servers that a caller knows, and the one that it sends requests to.
 #[derive(Debug)]
-pub struct Members {
+pub struct NamespaceServers {
     state: Mutex<State>,
     /// The time of the last probe for a leader. The lock is held during a probe.
     last_probe: tokio::sync::Mutex<Option<Instant>>,
 }
 
-impl Members {
+impl NamespaceServers {
     /// The first server is the initial target.
-    pub fn new(known: Vec<Endpoint>) -> Members {
+    pub fn new(known: Vec<Endpoint>) -> NamespaceServers {
         let state = State {
             configured: known.clone(),
             target: known.first().copied(),
@@ -73,7 +73,7 @@ impl Members {
             turn: 0,
             suspect: None,
         };
-        Members { state: Mutex::new(state), last_probe: tokio::sync::Mutex::default() }
+        NamespaceServers { state: Mutex::new(state), last_probe: tokio::sync::Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -81,7 +81,7 @@ impl Members {
     }
 
     /// The server for the next request. `None` if no server was configured.
-    pub fn to_ask(&self) -> Option<Endpoint> {
+    pub fn target(&self) -> Option<Endpoint> {
         self.state().target
     }
 
@@ -103,7 +103,7 @@ impl Members {
     }
 
     /// Replaces the configured addresses, for example after their names resolve to new ones.
-    pub fn replace_given(&self, configured: Vec<Endpoint>) {
+    pub fn replace_configured(&self, configured: Vec<Endpoint>) {
         let mut state = self.state();
         state.add(configured.iter().copied());
         state.configured = configured;
@@ -114,14 +114,14 @@ impl Members {
     /// # Errors
     /// The server's status or a network error. [`Status::NotLeader`] if a probe finds another leader before the
     /// reply.
-    pub async fn ask(
+    pub async fn request(
         &self,
         net: &Net,
         call: &MetaCall,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(MetaReply, Bytes), CallError> {
-        let server = self.to_ask().ok_or(CallError::Status(Status::NotLeader(None)))?;
+        let server = self.target().ok_or(CallError::Status(Status::NotLeader(None)))?;
         let answer = tokio::select! {
             biased;
             answer = net.request::<MetaProtocol>(&server, call, payload, deadline) => {
@@ -136,7 +136,7 @@ impl Members {
                 Err(CallError::Status(Status::NotLeader(Some(leader))))
             }
         };
-        answer.inspect_err(|failed| self.failed(server, failed))
+        answer.inspect_err(|failed| self.record_failure(server, failed))
     }
 
     /// Probes until another server than `of`, which has just been sent a request, should be the target.
@@ -159,7 +159,7 @@ impl Members {
     async fn find_other_leader(&self, net: &Net, than: Endpoint) -> Option<Endpoint> {
         let mut last = self.last_probe.lock().await;
         // Another request may have changed the target meanwhile.
-        let elsewhere = self.to_ask().filter(|now| *now != than);
+        let elsewhere = self.target().filter(|now| *now != than);
         if elsewhere.is_some() || last.is_some_and(|last| last.elapsed() < PROBE_PAUSE) {
             return elsewhere;
         }
@@ -178,7 +178,7 @@ impl Members {
     }
 
     /// Records that a request to `server` failed. This may change the target.
-    pub fn failed(&self, server: Endpoint, error: &CallError) {
+    pub fn record_failure(&self, server: Endpoint, error: &CallError) {
         let mut state = self.state();
         if state.target != Some(server) {
             return;
@@ -194,7 +194,7 @@ impl Members {
     }
 
     /// Whether a retry, possibly at another server, may reach a leader.
-    pub fn is_elsewhere(error: &CallError) -> bool {
+    pub fn retry_may_find_leader(error: &CallError) -> bool {
         match error.status() {
             Some(status) => matches!(status, Status::NotLeader(_) | Status::NoMajority),
             None => error.advice() == Advice::Retry,
@@ -232,31 +232,31 @@ mod tests {
     /// Invariant 1, also for a leader that the caller did not know.
     #[test]
     fn callers_find_the_leader() {
-        let servers = Members::new(vec![A, B]);
+        let servers = NamespaceServers::new(vec![A, B]);
         let not_leader = |leader| CallError::Status(Status::NotLeader(leader));
-        servers.failed(A, &not_leader(Some(NEW)));
-        assert_eq!(servers.to_ask(), Some(NEW));
+        servers.record_failure(A, &not_leader(Some(NEW)));
+        assert_eq!(servers.target(), Some(NEW));
         // A late failure at a former target changes nothing.
-        servers.failed(A, &not_leader(Some(B)));
-        assert_eq!(servers.to_ask(), Some(NEW));
-        servers.failed(NEW, &not_leader(None));
-        assert_eq!(servers.to_ask(), Some(B));
-        servers.failed(B, &CallError::Status(Status::NoMajority));
-        assert_eq!(servers.to_ask(), Some(A));
-        servers.failed(A, &CallError::Status(Status::Busy));
-        assert_eq!(servers.to_ask(), Some(A), "a busy leader stays the target");
+        servers.record_failure(A, &not_leader(Some(B)));
+        assert_eq!(servers.target(), Some(NEW));
+        servers.record_failure(NEW, &not_leader(None));
+        assert_eq!(servers.target(), Some(B));
+        servers.record_failure(B, &CallError::Status(Status::NoMajority));
+        assert_eq!(servers.target(), Some(A));
+        servers.record_failure(A, &CallError::Status(Status::Busy));
+        assert_eq!(servers.target(), Some(A), "a busy leader stays the target");
     }
 
     /// The caller tries learned servers too, and never forgets the configured ones.
     #[test]
     fn callers_learn_of_servers() {
-        let one = Members::new(vec![A]);
+        let one = NamespaceServers::new(vec![A]);
         one.learn([NEW, B]);
-        assert_eq!((one.to_ask(), one.count()), (Some(A), 3));
+        assert_eq!((one.target(), one.count()), (Some(A), 3));
         let mut tried = Vec::new();
         for _ in 0..3 {
-            let server = one.to_ask().unwrap_or(A);
-            one.failed(server, &CallError::Status(Status::NotLeader(None)));
+            let server = one.target().unwrap_or(A);
+            one.record_failure(server, &CallError::Status(Status::NotLeader(None)));
             tried.push(server);
         }
         assert_eq!(tried, [A, NEW, B]);
@@ -266,9 +266,9 @@ mod tests {
 
     #[test]
     fn single_server_stays_the_target() {
-        let one = Members::new(vec![A]);
+        let one = NamespaceServers::new(vec![A]);
         let not_leader = |leader| CallError::Status(Status::NotLeader(leader));
-        one.failed(A, &not_leader(None));
-        assert_eq!(one.to_ask(), Some(A));
+        one.record_failure(A, &not_leader(None));
+        assert_eq!(one.target(), Some(A));
     }
 }

@@ -25,6 +25,10 @@ use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeI
 pub use change::MapChange;
 pub use compact::CompactTables;
 
+// Programs that were written against 0.2.0 use these names.
+#[doc(hidden)]
+pub use self::{Replica as Member, ReplicaState as MemberState};
+
 /// The most credentials that a cluster can revoke. Each takes 16 bytes of the map.
 pub const MAX_REVOKED: usize = 10_000;
 
@@ -32,11 +36,12 @@ pub const MAX_REVOKED: usize = 10_000;
 ///
 /// The lost state may have issued epochs that no brick has seen. Each brick or session that comes or goes can cause a
 /// new map, and bricks see a map within a second. The gap covers a thousand maps a second for a quarter of an hour.
-pub const LOST_EPOCHS: u64 = 1 << 20;
+pub const ROLLBACK_EPOCH_GAP: u64 = 1 << 20;
 
 /// The state of one brick in one chain, modelled on the public target states of 3FS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum MemberState {
+#[serde(rename = "MemberState")]
+pub enum ReplicaState {
     /// The replica holds all acknowledged writes, and accepts reads and writes.
     Serving,
     /// The replica receives every new write while it is resynced. It serves no reads.
@@ -56,11 +61,12 @@ pub enum MemberState {
 
 /// One replica of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+#[serde(rename = "Member")]
+pub struct Replica {
     /// The brick.
     pub brick: BrickId,
     /// The brick's state in this chain.
-    pub state: MemberState,
+    pub state: ReplicaState,
 }
 
 /// An ordered group of bricks that hold the same chunks.
@@ -71,7 +77,7 @@ pub struct Chain {
     /// Increases with every change of `members`.
     pub epoch: ChainEpoch,
     /// The replicas, serving ones first.
-    pub members: Vec<Member>,
+    pub members: Vec<Replica>,
 }
 
 impl Chain {
@@ -82,31 +88,31 @@ impl Chain {
 
     /// The serving replicas, head first.
     pub fn serving(&self) -> impl Iterator<Item = BrickId> + '_ {
-        self.with_state(MemberState::Serving)
+        self.with_state(ReplicaState::Serving)
     }
 
     /// The serving and last-serving replicas. Each of them holds all acknowledged writes, but may be down.
     pub fn with_all(&self) -> impl Iterator<Item = BrickId> + '_ {
-        let has_all = |m: &&Member| matches!(m.state, MemberState::Serving | MemberState::LastServing);
+        let has_all = |m: &&Replica| matches!(m.state, ReplicaState::Serving | ReplicaState::LastServing);
         self.members.iter().filter(has_all).map(|m| m.brick)
     }
 
     /// The replicas that are being resynced.
     pub fn syncing(&self) -> impl Iterator<Item = BrickId> + '_ {
-        self.with_state(MemberState::Syncing)
+        self.with_state(ReplicaState::Syncing)
     }
 
     /// The replicas in the state [`ReplicaState::Leaving`].
     pub fn leaving(&self) -> impl Iterator<Item = BrickId> + '_ {
-        self.with_state(MemberState::Leaving)
+        self.with_state(ReplicaState::Leaving)
     }
 
     /// The state of `brick`, if it is a replica of this chain.
-    pub fn state_of(&self, brick: BrickId) -> Option<MemberState> {
+    pub fn state_of(&self, brick: BrickId) -> Option<ReplicaState> {
         self.members.iter().find(|m| m.brick == brick).map(|m| m.state)
     }
 
-    fn with_state(&self, state: MemberState) -> impl Iterator<Item = BrickId> + '_ {
+    fn with_state(&self, state: ReplicaState) -> impl Iterator<Item = BrickId> + '_ {
         self.members.iter().filter(move |m| m.state == state).map(|m| m.brick)
     }
 }
@@ -253,14 +259,14 @@ impl ClusterMap {
                     return Err(format!("chain {}: brick {} appears twice", chain.id, member.brick));
                 }
                 match member.state {
-                    MemberState::Serving if serving_over => {
+                    ReplicaState::Serving if serving_over => {
                         return Err(format!("chain {}: a serving replica is out of order", chain.id));
                     }
-                    MemberState::Serving => {}
+                    ReplicaState::Serving => {}
                     _ => serving_over = true,
                 }
             }
-            if chain.head().is_some() && chain.members.iter().any(|m| m.state == MemberState::LastServing) {
+            if chain.head().is_some() && chain.members.iter().any(|m| m.state == ReplicaState::LastServing) {
                 return Err(format!("chain {}: has both serving and last-serving replicas", chain.id));
             }
             if chain.head().is_none() && chain.leaving().next().is_some() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::brick::BrickProtocol;
 use crate::handshake::{AnswerBody, HelloBody, PROTOCOL_VERSION};
 use crate::join::{JOIN_VERSION, JoinAnswer, JoinRequest};
-use crate::meta::{Keeper, Leased, MetaProtocol};
+use crate::meta::{MetaProtocol, ReadLeaseGrant, ReadLeaseRequest};
 use crate::net::Protocol;
 use crate::schema::{Allowed, Schema};
 use crate::status::Status;
@@ -26,7 +26,7 @@ fn every_message_is_pinned() {
     add_protocol::<BrickProtocol>(&mut schema);
     schema.add::<(HelloBody, AnswerBody)>().unwrap();
     // These two travel as the payload of a metadata call.
-    schema.add::<(Keeper, Leased)>().unwrap();
+    schema.add::<(ReadLeaseRequest, ReadLeaseGrant)>().unwrap();
     schema.assert_pinned(&pinned("protocol.txt"), &format!("protocol {PROTOCOL_VERSION}"), Allowed::Nothing);
 }
 

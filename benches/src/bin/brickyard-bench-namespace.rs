@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use namespace::config::MemberConfig;
+use namespace::config::ServerConfig;
 use namespace::{Config, Running, start};
 use wire::id::{CallSeq, ClusterId, DirCookie, Ino, NodeId, SessionId};
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::meta::{
-    Attempt, ClusterReply, ClusterRequest, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MetaCall,
-    MetaProtocol, MetaReply, MetaRequest, Name, NewInode, SessionClass, Sharing,
+    ClusterReply, ClusterRequest, FileKind, FsReply, FsRequest, MAX_DIR_ENTRIES, MetaCall, MetaProtocol,
+    MetaReply, MetaRequest, Name, NewInode, SessionAttempt, SessionClass, Sharing,
 };
 use wire::net::{Authority, Endpoint, MemoryHub, Net, NetConfig, Role};
 
@@ -44,7 +44,7 @@ const CLUSTER: ClusterId = ClusterId([1; 16]);
 struct Cluster {
     authority: Authority,
     hub: MemoryHub,
-    members: Arc<Members>,
+    members: Arc<NamespaceServers>,
     running: Vec<Running>,
 }
 
@@ -54,17 +54,17 @@ impl Cluster {
         let hub = MemoryHub::new();
         let authority = Authority::create(CLUSTER)?;
         let endpoints: Vec<Endpoint> = (1..=count.max(1)).map(Endpoint::Memory).collect();
-        let members = Arc::new(Members::new(endpoints));
+        let members = Arc::new(NamespaceServers::new(endpoints));
         let mut cluster = Cluster { authority, hub, members, running: Vec::new() };
         for number in 1..=count.max(1) {
             let endpoint = Endpoint::Memory(number);
             let mut config = Config::new(dir.join(number.to_string()), endpoint);
-            config.member = (count > 0).then(|| MemberConfig::new(number, endpoint, number == 1));
+            config.server = (count > 0).then(|| ServerConfig::new(number, endpoint, number == 1));
             let net = cluster.net(Role::Namespace, 100 + number as u8)?;
             cluster.running.push(start(config, net).await?);
             if number > 1 {
                 let admin = cluster.net(Role::Admin, 99)?;
-                let add = MetaRequest::Cluster(ClusterRequest::AddMember { id: number, endpoint });
+                let add = MetaRequest::Cluster(ClusterRequest::AddServer { id: number, endpoint });
                 ask(&admin, &cluster.members, None, 0, add).await?;
             }
         }
@@ -82,7 +82,7 @@ impl Cluster {
 
 async fn ask(
     net: &Net,
-    members: &Members,
+    members: &NamespaceServers,
     session: Option<SessionId>,
     seq: u64,
     request: MetaRequest,
@@ -90,12 +90,12 @@ async fn ask(
     let call = MetaCall { session, seq: CallSeq(seq), answered_below: CallSeq(seq), request };
     let until = Instant::now() + Duration::from_secs(20);
     loop {
-        let to = members.to_ask().context("no member")?;
+        let to = members.target().context("no member")?;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         match net.request::<MetaProtocol>(&to, &call, Bytes::new(), deadline).await {
             Ok((reply, _)) => return Ok(reply),
-            Err(failed) if Members::is_elsewhere(&failed) && Instant::now() < until => {
-                members.failed(to, &failed);
+            Err(failed) if NamespaceServers::retry_may_find_leader(&failed) && Instant::now() < until => {
+                members.record_failure(to, &failed);
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Err(failed) => return Err(failed.into()),
@@ -103,14 +103,14 @@ async fn ask(
     }
 }
 
-async fn open_session(net: &Net, members: &Members, number: u8) -> Result<SessionId> {
+async fn open_session(net: &Net, members: &NamespaceServers, number: u8) -> Result<SessionId> {
     let open = ClusterRequest::OpenSession {
         client: NodeId([number; 16]),
         host: "h".to_owned(),
         mount: "/m".to_owned(),
         sharing: Sharing::Shared,
         class: SessionClass::Standard,
-        attempt: Attempt::next(),
+        attempt: SessionAttempt::next(),
     };
     match ask(net, members, None, 0, MetaRequest::Cluster(open)).await? {
         MetaReply::Cluster(ClusterReply::Session(grant)) => Ok(grant.session),
@@ -121,7 +121,7 @@ async fn open_session(net: &Net, members: &Members, number: u8) -> Result<Sessio
 /// Makes files in one session until told to stop: of directories there is a most in one.
 async fn caller(
     net: Net,
-    members: Arc<Members>,
+    members: Arc<NamespaceServers>,
     number: u8,
     round: u64,
     stop: Arc<AtomicBool>,
@@ -142,7 +142,7 @@ async fn caller(
 }
 
 /// Lists the directory of all files from one end to the other; how many names it gives.
-async fn list(net: &Net, members: &Members, number: u8) -> Result<u64> {
+async fn list(net: &Net, members: &NamespaceServers, number: u8) -> Result<u64> {
     let session = open_session(net, members, number).await?;
     let (mut names, mut after) = (0, DirCookie(0));
     loop {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest};
 use wire::id::MapEpoch;
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::meta::{BrickReport, ClusterReply, ClusterRequest};
 use wire::net::{BoxFuture, CallError};
 use wire::status::Status;
@@ -155,15 +155,20 @@ async fn register(cluster: &Arc<Cluster>) -> Result<(), CallError> {
     let sent = Instant::now();
     let (saw, newest) = (cluster.newest_fingerprint(), cluster.newest_map());
     let (lives, records) = (cluster.disk.incarnations(), cluster.disk.store.records());
-    let request = ClusterRequest::ComeUp { brick: cluster.registration.clone(), lives, saw, records };
+    let request = ClusterRequest::Register {
+        brick: cluster.registration.clone(),
+        incarnations: lives,
+        seen: saw,
+        records,
+    };
     match cluster.namespace.ask(request).await? {
         ClusterReply::Map(map) if newest.is_some_and(|newest| map.epoch < newest.epoch) => {
             Err(CallError::Status(Status::NamespaceBehind))
         }
-        ClusterReply::Behind { tell_map } => {
+        ClusterReply::RolledBack { send_map: tell_map } => {
             if let Some(map) = cluster.newest_map().filter(|_| tell_map) {
                 let map = Box::new(map.as_ref().clone());
-                cluster.namespace.ask(ClusterRequest::Saw { brick: cluster.id, map }).await?;
+                cluster.namespace.ask(ClusterRequest::ReportMap { brick: cluster.id, map }).await?;
             }
             Err(CallError::Status(Status::NamespaceBehind))
         }
@@ -213,11 +218,17 @@ async fn beat(
     }
     let sent = Instant::now();
     let (has, mark) = cluster.maps.has();
-    let request = ClusterRequest::Heartbeat { brick: cluster.id, boot: cluster.boot, map: has, mark, report };
+    let request = ClusterRequest::Heartbeat {
+        brick: cluster.id,
+        boot: cluster.boot,
+        map: has,
+        fingerprint: mark,
+        report,
+    };
     let (map, calls) = match cluster.namespace.ask(request).await? {
         ClusterReply::Heartbeat { register: true, .. } => return Ok(Beaten::Unknown),
         ClusterReply::Heartbeat { map, register: false } => (map, Vec::new()),
-        ClusterReply::Errands { map, calls } => (map, calls),
+        ClusterReply::Piggybacked { map, requests: calls } => (map, calls),
         _ => return Err(CallError::Status(Status::Malformed)),
     };
     if map < has {
@@ -231,7 +242,7 @@ async fn beat(
         cluster.fence.renew(sent);
     }
     let map = cluster.map();
-    let leaves = map.chains_of(cluster.id).any(|c| c.state_of(cluster.id) == Some(MemberState::Leaving));
+    let leaves = map.chains_of(cluster.id).any(|c| c.state_of(cluster.id) == Some(ReplicaState::Leaving));
     Ok(if leaves && map.epoch > has { Beaten::Again } else { Beaten::Known })
 }
 
@@ -244,7 +255,7 @@ async fn run_command(
     call: BrickRequest,
 ) {
     let answer = service.execute(map, call).await;
-    if let Err(error) = cluster.namespace.ask(ClusterRequest::Carried { number, answer }).await {
+    if let Err(error) = cluster.namespace.ask(ClusterRequest::PiggybackedReply { number, answer }).await {
         // The namespace repeats the command.
         tracing::debug!(brick = %cluster.id, %error, "could not report the result of a piggybacked request");
     }

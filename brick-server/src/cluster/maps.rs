@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, TryLockError};
 
 use tokio::sync::{Notify, watch};
 use wire::brick::ChainRef;
+use wire::fingerprint::MapFingerprint;
 use wire::id::{BrickId, ChainId, ClusterId, MapEpoch};
 use wire::map::{Chain, ClusterMap};
-use wire::mark::MapMark;
 
 use super::rules::{self, LocalReplicas};
 
@@ -19,7 +19,7 @@ use super::rules::{self, LocalReplicas};
 struct View {
     map: Arc<ClusterMap>,
     /// The map's fingerprint; `None` before the first map.
-    mark: Option<MapMark>,
+    mark: Option<MapFingerprint>,
     states: LocalReplicas,
 }
 
@@ -62,7 +62,7 @@ impl Maps {
     }
 
     /// The epoch and the fingerprint of the current map.
-    pub(crate) fn has(&self) -> (MapEpoch, Option<MapMark>) {
+    pub(crate) fn has(&self) -> (MapEpoch, Option<MapFingerprint>) {
         let view = self.view();
         (view.map.epoch, view.mark)
     }
@@ -123,7 +123,7 @@ impl Maps {
         }
         let epoch = map.epoch;
         view.states = rules::next_states(&view.states, &map, self.brick);
-        view.mark = Some(MapMark::of(&map));
+        view.mark = Some(MapFingerprint::of(&map));
         view.map = Arc::new(map);
         drop(view);
         tracing::debug!(brick = %self.brick, %epoch, "installed a cluster map");

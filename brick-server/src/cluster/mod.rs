@@ -24,10 +24,10 @@ use bytes::Bytes;
 use store::{ChunkStore, Pressure, StoreError};
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef};
+use wire::fingerprint::MapFingerprint;
 use wire::id::{BootId, BrickId, ClusterId, MapEpoch, SessionId};
-use wire::map::{Chain, ClusterMap, MemberState};
-use wire::mark::MapMark;
-use wire::meta::{BrickRegistration, ClusterRequest, MapMemory};
+use wire::map::{Chain, ClusterMap, ReplicaState};
+use wire::meta::{BrickRegistration, ClusterRequest, SeenMap};
 use wire::net::{CallError, Identity, Net, NetError};
 use wire::status::{FsError, Status};
 
@@ -151,9 +151,9 @@ impl Cluster {
     }
 
     /// The epoch and fingerprint of [`Cluster::newest_map`].
-    fn newest_fingerprint(&self) -> Option<MapMemory> {
+    fn newest_fingerprint(&self) -> Option<SeenMap> {
         let map = self.newest_map()?;
-        Some(MapMemory { epoch: map.epoch, mark: MapMark::of(&map) })
+        Some(SeenMap { epoch: map.epoch, fingerprint: MapFingerprint::of(&map) })
     }
 
     /// Installs a map if it is valid and newer.
@@ -279,7 +279,7 @@ impl Cluster {
     pub fn is_needed(&self) -> bool {
         let map = self.map();
         map.chains_of(self.id).any(|chain| {
-            chain.state_of(self.id) == Some(MemberState::Serving) && chain.serving().count() == 1
+            chain.state_of(self.id) == Some(ReplicaState::Serving) && chain.serving().count() == 1
         })
     }
 
@@ -287,7 +287,7 @@ impl Cluster {
     /// their end.
     pub async fn say_goodbye(&self) {
         self.fence.leave();
-        let farewell = ClusterRequest::Farewell { brick: self.id, boot: self.boot };
+        let farewell = ClusterRequest::BrickStopping { brick: self.id, boot: self.boot };
         if let Err(error) = self.namespace.ask(farewell).await {
             tracing::info!(brick = %self.id, %error, "could not announce the shutdown; the namespace will notice the missing heartbeats");
         }
@@ -321,7 +321,7 @@ impl Cluster {
         let Some(endpoint) = view.map.endpoint_of(to).copied() else {
             return Err(CallError::Status(Status::MapBehind));
         };
-        let is_syncing = view.chain().is_ok_and(|chain| chain.state_of(to) == Some(MemberState::Syncing));
+        let is_syncing = view.chain().is_ok_and(|chain| chain.state_of(to) == Some(ReplicaState::Syncing));
         if is_syncing && self.reachability.is_out(to) {
             return Err(CallError::Status(Status::Busy));
         }

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use wire::fingerprint::MapFingerprint;
 use wire::id::{BrickId, CallSeq, MapEpoch};
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
-use wire::mark::MapMark;
-use wire::meta::{ClusterReply, ClusterRequest, MapMemory, MetaCall, MetaReply, MetaRequest};
+use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, SeenMap};
 use wire::net::{CallError, Endpoint, Net};
 use wire::status::Status;
 
@@ -22,13 +22,13 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A client of the namespace that follows its leader.
 pub struct NamespaceClient {
     net: Net,
-    members: Members,
+    members: NamespaceServers,
 }
 
 impl NamespaceClient {
     /// A client that starts with these namespace servers.
     pub fn new(net: Net, endpoints: Vec<Endpoint>) -> NamespaceClient {
-        NamespaceClient { net, members: Members::new(endpoints) }
+        NamespaceClient { net, members: NamespaceServers::new(endpoints) }
     }
 
     /// Sends a request to the leader. With several servers it searches for the leader until the deadline.
@@ -38,7 +38,7 @@ impl NamespaceClient {
     pub async fn ask(&self, request: ClusterRequest) -> Result<ClusterReply, CallError> {
         // Before it admits a brick, the namespace checks whether that brick's peers are alive.
         let patience = match request {
-            ClusterRequest::ComeUp { .. } => REGISTER_DEADLINE,
+            ClusterRequest::Register { .. } => REGISTER_DEADLINE,
             _ => NAMESPACE_DEADLINE,
         };
         let call = MetaCall {
@@ -50,14 +50,17 @@ impl NamespaceClient {
         let deadline = tokio::time::Instant::now() + patience;
         let mut turns = 0;
         loop {
-            let Some(at) = self.members.to_ask() else { return Err(CallError::Status(Status::Busy)) };
-            let failed = match self.members.ask(&self.net, &call, Bytes::new(), deadline).await {
+            let Some(at) = self.members.target() else { return Err(CallError::Status(Status::Busy)) };
+            let failed = match self.members.request(&self.net, &call, Bytes::new(), deadline).await {
                 Ok((MetaReply::Cluster(reply), _)) => return Ok(reply),
                 Ok(_) => return Err(CallError::Status(Status::Malformed)),
                 Err(failed) => failed,
             };
-            let alone = self.members.count() == 1 && self.members.to_ask() == Some(at);
-            if alone || !Members::is_elsewhere(&failed) || tokio::time::Instant::now() + PAUSE >= deadline {
+            let alone = self.members.count() == 1 && self.members.target() == Some(at);
+            if alone
+                || !NamespaceServers::retry_may_find_leader(&failed)
+                || tokio::time::Instant::now() + PAUSE >= deadline
+            {
                 return Err(failed);
             }
             turns += 1;
@@ -69,8 +72,8 @@ impl NamespaceClient {
 
     /// Refreshes the list of namespace servers, so that the brick finds the next leader.
     pub async fn learn(&self) -> Result<(), CallError> {
-        match self.ask(ClusterRequest::Members).await? {
-            ClusterReply::Members(members) => {
+        match self.ask(ClusterRequest::Servers).await? {
+            ClusterReply::Servers(members) => {
                 self.members.learn(members.into_iter().map(|member| member.endpoint));
                 Ok(())
             }
@@ -90,8 +93,8 @@ impl NamespaceClient {
         let wait_ms = MAP_WAIT_MS;
         let whole = || ClusterRequest::GetMap { after: MapEpoch(0), wait_ms };
         let Some(known) = known else { return map_in(self.ask(whole()).await?) };
-        let saw = MapMemory { epoch: known.epoch, mark: MapMark::of(known) };
-        match self.ask(ClusterRequest::NextMap { brick, saw, wait_ms }).await? {
+        let saw = SeenMap { epoch: known.epoch, fingerprint: MapFingerprint::of(known) };
+        match self.ask(ClusterRequest::NextMap { brick, seen: saw, wait_ms }).await? {
             ClusterReply::MapChanges(changes) => match known.with_changes(&changes) {
                 Some(map) => Ok(map),
                 None => map_in(self.ask(whole()).await?),
@@ -104,7 +107,7 @@ impl NamespaceClient {
 fn map_in(reply: ClusterReply) -> Result<ClusterMap, CallError> {
     match reply {
         ClusterReply::Map(map) => Ok(map),
-        ClusterReply::Behind { .. } => Err(CallError::Status(Status::NamespaceBehind)),
+        ClusterReply::RolledBack { .. } => Err(CallError::Status(Status::NamespaceBehind)),
         _ => Err(CallError::Status(Status::Malformed)),
     }
 }

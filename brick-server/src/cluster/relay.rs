@@ -20,11 +20,11 @@ fn is_relayed(request: &BrickRequest) -> bool {
     matches!(
         request,
         R::Read { .. }
-            | R::Change { .. }
+            | R::Write { .. }
             | R::Commit
             | R::Extents { .. }
             | R::ListFile { .. }
-            | R::LookBack { .. }
+            | R::StaleRead { .. }
             | R::Ping
     )
 }

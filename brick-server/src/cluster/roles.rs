@@ -13,28 +13,28 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Extents { .. }
         | R::List { .. }
         | R::ListFile { .. }
-        | R::LookBack { .. }
+        | R::StaleRead { .. }
         | R::Ping => anybody,
         // A brick sends this as a relay, after it has checked the client's role.
-        R::Change { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
+        R::Write { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
         // The relayed request is checked after it is decoded.
         R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
         R::Forward { .. }
-        | R::Feed { .. }
+        | R::Pipeline { .. }
         | R::Patch { .. }
         | R::Drop { .. }
-        | R::Spent { .. }
-        | R::IsBuried { .. }
+        | R::ReserveVersion { .. }
+        | R::HasTombstone { .. }
         | R::ReadCopy { .. }
-        | R::ReadLeft { .. }
+        | R::ReadDamaged { .. }
         | R::Pieces { .. }
         | R::Digests { .. }
-        | R::Survey { .. }
-        | R::Mend { .. }
-        | R::Settled { .. } => role == Role::Brick,
+        | R::CompareSpans { .. }
+        | R::Handoff { .. }
+        | R::QueryVersions { .. } => role == Role::Brick,
         // The head's copy wins, also if the administrator asks.
-        R::Level { .. } => matches!(role, Role::Brick | Role::Admin),
-        R::Trim { .. } | R::Files { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Reconcile { .. } => matches!(role, Role::Brick | Role::Admin),
+        R::Truncate { .. } | R::Files { .. } => matches!(role, Role::Namespace | Role::Admin),
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }
@@ -56,7 +56,7 @@ fn reads(request: &BrickRequest) -> bool {
             | R::Extents { .. }
             | R::List { .. }
             | R::ListFile { .. }
-            | R::LookBack { .. }
+            | R::StaleRead { .. }
             | R::Ping
     )
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use wire::brick::ChainRef;
 use wire::id::{BrickId, ChainEpoch, ChainId};
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::status::Status;
 
 /// The kind of a request.
@@ -45,7 +45,7 @@ pub type LocalReplicas = BTreeMap<ChainId, LocalReplica>;
 pub fn next_states(old: &LocalReplicas, map: &ClusterMap, me: BrickId) -> LocalReplicas {
     map.chains_of(me)
         .map(|chain| {
-            let serving = chain.state_of(me) == Some(MemberState::Serving);
+            let serving = chain.state_of(me) == Some(ReplicaState::Serving);
             let head = chain.head() == Some(me);
             let alone = serving && chain.serving().count() == 1;
             let before = old.get(&chain.id).filter(|s| s.serving && s.peered);
@@ -71,8 +71,8 @@ pub fn find(map: &ClusterMap, wanted: ChainRef) -> Result<&Chain, Status> {
 }
 
 /// Whether a replica in this state gets every change.
-pub fn takes_changes(state: MemberState) -> bool {
-    matches!(state, MemberState::Serving | MemberState::Leaving | MemberState::Syncing)
+pub fn takes_changes(state: ReplicaState) -> bool {
+    matches!(state, ReplicaState::Serving | ReplicaState::Leaving | ReplicaState::Syncing)
 }
 
 /// Whether `me` may serve this kind of request in `chain`.
@@ -85,7 +85,7 @@ pub fn may(chain: &Chain, replica: Option<&LocalReplica>, me: BrickId, access: A
         Access::Apply if is_head => Err(Status::WrongMember),
         Access::Apply if takes_changes(state) => Ok(()),
         Access::Write if !is_head => Err(Status::WrongMember),
-        Access::Read if state != MemberState::Serving => Err(Status::WrongMember),
+        Access::Read if state != ReplicaState::Serving => Err(Status::WrongMember),
         Access::Write | Access::Read if !peered => Err(Status::Busy),
         Access::Write | Access::Read => Ok(()),
         Access::Apply => Err(Status::WrongMember),
@@ -101,7 +101,7 @@ pub fn is_whole(chain: &Chain) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use wire::id::{ClusterId, MapEpoch};
-    use wire::map::Member;
+    use wire::map::Replica;
 
     use super::*;
 
@@ -109,9 +109,9 @@ mod tests {
     const OTHER: BrickId = BrickId(2);
     const CHAIN: ChainId = ChainId(5);
 
-    fn map(epoch: u64, members: &[(BrickId, MemberState)]) -> ClusterMap {
+    fn map(epoch: u64, members: &[(BrickId, ReplicaState)]) -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId([0; 16]), 2);
-        let members = members.iter().map(|&(brick, state)| Member { brick, state }).collect();
+        let members = members.iter().map(|&(brick, state)| Replica { brick, state }).collect();
         map.chains.insert(CHAIN, Chain { id: CHAIN, epoch: ChainEpoch(epoch), members });
         map
     }
@@ -123,7 +123,7 @@ mod tests {
     /// A brick must peer after a restart or a break, unless it is the only serving replica.
     #[test]
     fn peering_lasts_only_through_unbroken_service() {
-        use MemberState::{Offline, Serving, Syncing};
+        use ReplicaState::{Offline, Serving, Syncing};
         let both = map(3, &[(ME, Serving), (OTHER, Serving)]);
         let fresh = next_states(&LocalReplicas::new(), &both, ME);
         assert!(!peered(&fresh));
@@ -152,7 +152,7 @@ mod tests {
     /// The caller learns what to refresh.
     #[test]
     fn calls_in_another_epoch_are_refused() {
-        let mut map = map(3, &[(ME, MemberState::Serving)]);
+        let mut map = map(3, &[(ME, ReplicaState::Serving)]);
         map.epoch = MapEpoch(9);
         let at = |epoch| ChainRef { id: CHAIN, epoch: ChainEpoch(epoch) };
         assert!(find(&map, at(3)).is_ok());
@@ -165,7 +165,7 @@ mod tests {
     /// Each kind of request is accepted only in the right replica state.
     #[test]
     fn roles_in_a_chain_decide() {
-        use MemberState::{Leaving, Offline, Serving, Syncing};
+        use ReplicaState::{Leaving, Offline, Serving, Syncing};
         let leaves = (BrickId(6), Leaving);
         let map =
             map(3, &[(OTHER, Serving), (ME, Serving), (BrickId(3), Syncing), (BrickId(4), Offline), leaves]);

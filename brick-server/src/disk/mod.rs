@@ -14,7 +14,7 @@ use store::dir::{DirError, IDENTITY_FILE, LockedDir, identify};
 use store::state::incarnations::Incarnations;
 use store::{ChunkStore, Header, StoreError};
 use tokio::time::timeout;
-use wire::brick::{Change, ChunkSummary};
+use wire::brick::{ChunkSummary, WriteOp};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, ChainId, ChunkVersion, Ino};
 use wire::map::ClusterMap;
@@ -79,9 +79,9 @@ impl Disk {
     }
 
     /// The cost of the next step of a change with a payload of `len` bytes, unless that step transfers the payload.
-    pub fn cost_of(&self, key: ChunkKey, change: Change, len: usize) -> Cost {
+    pub fn cost_of(&self, key: ChunkKey, change: WriteOp, len: usize) -> Cost {
         match change {
-            Change::Write { offset } if self.store.is_in_memory(key, offset..offset + len as u32) => {
+            WriteOp::Write { offset } if self.store.is_in_memory(key, offset..offset + len as u32) => {
                 Cost::Memory
             }
             _ => Cost::Small,
@@ -92,7 +92,7 @@ impl Disk {
     pub async fn chunk_before(
         &self,
         key: ChunkKey,
-        change: Change,
+        change: WriteOp,
         len: usize,
     ) -> Result<Option<Header>, Status> {
         let cost = self.cost_of(key, change, len);

@@ -34,7 +34,7 @@ pub async fn files(disk: &Disk, after: Option<ChunkKey>, max: u32) -> Result<Bri
     let max = max.clamp(1, LIST_MAX) as usize;
     let (found, end) = disk.run(move |store| store.list(None, after, max)).await?;
     let keys: Vec<ChunkKey> = found.iter().map(|(key, _)| *key).collect();
-    Ok(BrickReply::Files { lasts: LastChunks::of(&keys), end })
+    Ok(BrickReply::Files { last_chunks: LastChunks::of(&keys), end })
 }
 
 /// Chunks of one file that exist in a chain, in order of index.

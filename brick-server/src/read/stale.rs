@@ -6,7 +6,7 @@
 //!    then. It cannot query the head, so it rejects reads of pending versions.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, ChainRef, LookBack};
+use wire::brick::{BrickReply, ChainRef, StaleRead};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
 use wire::status::Status;
@@ -22,10 +22,10 @@ use crate::mutex::lock;
 ///
 /// # Errors
 /// [`Status::Busy`] if the client must ask another replica, or send a normal read.
-pub async fn read(reads: &Reads, chain: ChainRef, look: LookBack) -> Result<(BrickReply, Bytes), Status> {
+pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(BrickReply, Bytes), Status> {
     let view = reads.cluster.admit_stale(chain)?;
     let answer = match look {
-        LookBack::Read { key, offset, len } => {
+        StaleRead::Read { key, offset, len } => {
             if len > MAX_IO_BYTES {
                 return Err(Status::Malformed);
             }
@@ -35,13 +35,13 @@ pub async fn read(reads: &Reads, chain: ChainRef, look: LookBack) -> Result<(Bri
             let found = reads.disk.run(move |store| store.read(key, offset, len)).await?;
             (BrickReply::Read { version: found.version }, found.data)
         }
-        LookBack::Extents { key } => {
+        StaleRead::Extents { key } => {
             let _lock = reads.disk.lock_shared(key).await?;
             check_confirmed(reads, &view, key)?;
             let (header, extents) = reads.disk.run(move |store| store.extents(key)).await?;
             (BrickReply::Extents { len: header.map_or(0, |h| h.len), extents }, Bytes::new())
         }
-        LookBack::ListFile { ino, from, max } => {
+        StaleRead::ListFile { ino, from, max } => {
             let is_head = view.chain()?.head() == Some(reads.cluster.id);
             if !is_head && !lock(&reads.pending).of_file(chain.id, ino, 1).is_empty() {
                 return Err(Status::Busy);

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, MapEpoch, SessionId};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::Status;
 
 use super::Reads;
@@ -51,7 +51,7 @@ pub async fn answer(
     }
     // After a change of the chain, this brick may no longer be the head.
     reads.cluster.admit_now(chain, Access::Write)?;
-    Ok(BrickReply::Settled { versions })
+    Ok(BrickReply::Versions { versions })
 }
 
 /// Locks a chunk for reading. Returns `None` if it is being written and `wait` is false.
@@ -83,7 +83,7 @@ pub async fn clear_blocked(reads: &Reads, view: &ChainView) -> Result<(), Status
 /// Asks the head to make this copy equal to its own. The caller must hold no chunk lock.
 pub async fn ask_to_reconcile(reads: &Reads, view: &ChainView, key: ChunkKey) -> Result<(), Status> {
     let head = view.chain()?.head().ok_or(Status::Busy)?;
-    let request = BrickRequest::Level { chain: view.chain, key, member: reads.cluster.id };
+    let request = BrickRequest::Reconcile { chain: view.chain, key, replica: reads.cluster.id };
     match reads.cluster.ask(view, head, request, Bytes::new()).await {
         Ok(_) => Ok(()),
         Err(error) => Err(status_of_call(&error)),
@@ -100,9 +100,9 @@ pub async fn resolve(
 ) -> Result<usize, Status> {
     let head = view.chain()?.head().ok_or(Status::Busy)?;
     let keys = pending_here.iter().map(|(key, _)| *key).collect();
-    let request = BrickRequest::Settled { chain: view.chain, keys, wait };
+    let request = BrickRequest::QueryVersions { chain: view.chain, keys, wait };
     let versions = match reads.cluster.ask(view, head, request, Bytes::new()).await {
-        Ok((BrickReply::Settled { versions }, _)) if versions.len() == pending_here.len() => versions,
+        Ok((BrickReply::Versions { versions }, _)) if versions.len() == pending_here.len() => versions,
         Ok(_) => return Err(Status::Busy),
         Err(error) => return Err(status_of_call(&error)),
     };
@@ -169,7 +169,7 @@ async fn sweep(reads: &Reads, chain: ChainId) -> Result<(), Status> {
             return Ok(());
         }
         // A replica that does not serve keeps its pending versions until it does.
-        Some(state) if state != MemberState::Serving => return Ok(()),
+        Some(state) if state != ReplicaState::Serving => return Ok(()),
         Some(_) => {}
     }
     if found.head() == Some(reads.cluster.id) {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BrickId, ChunkVersion, MapEpoch};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::net::CallError;
 use wire::status::Status;
 
@@ -137,10 +137,10 @@ impl Fetch<'_> {
 /// its resync could never finish without this repair.
 fn sources(view: &ChainView, me: BrickId) -> Result<Vec<(BrickId, bool)>, Status> {
     let members = &view.chain()?.members;
-    let alive = |state: MemberState| !matches!(state, MemberState::Offline | MemberState::LastServing);
+    let alive = |state: ReplicaState| !matches!(state, ReplicaState::Offline | ReplicaState::LastServing);
     let others = members.iter().filter(|replica| replica.brick != me && alive(replica.state));
     let mut sources: Vec<_> =
-        others.map(|replica| (replica.brick, replica.state == MemberState::Serving)).collect();
+        others.map(|replica| (replica.brick, replica.state == ReplicaState::Serving)).collect();
     sources.sort_by_key(|(_, serves)| !serves);
     Ok(sources)
 }

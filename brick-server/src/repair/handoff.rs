@@ -59,7 +59,7 @@ async fn offer(
 ) -> Result<u32, Status> {
     let endpoint = map.endpoint_of(replica).ok_or(Status::Busy)?;
     let call =
-        BrickCall { brick: replica, map: map.epoch, request: BrickRequest::Mend { chain, key, offset } };
+        BrickCall { brick: replica, map: map.epoch, request: BrickRequest::Handoff { chain, key, offset } };
     let asked =
         repair.cluster.net.request::<BrickProtocol>(endpoint, &call, bytes, Instant::now() + PEER_DEADLINE);
     tokio::select! {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use store::{ChunkStore, StoreError};
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Span, SpanDigest, Wanted};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Span, SpanDetail, SpanDigest};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainId, MapEpoch};
 use wire::status::Status;
@@ -34,9 +34,9 @@ pub async fn page(
     let mut reconciliation =
         SetReconciliation::new(after, ours, end, |key| lock(&resync.dirty_ranges).was_missed(key));
     while let Some((after, spans)) = reconciliation.question() {
-        let request = BrickRequest::Survey { chain, after, spans, salt: reconciliation.salt() };
+        let request = BrickRequest::CompareSpans { chain, after, spans, salt: reconciliation.salt() };
         let further = match resync.cluster.ask(view, other, request, Bytes::new()).await {
-            Ok((BrickReply::Surveyed { digests, chunks }, _)) => reconciliation.answered(&digests, &chunks),
+            Ok((BrickReply::Spans { digests, chunks }, _)) => reconciliation.answered(&digests, &chunks),
             Ok((BrickReply::Chunks { chunks, .. }, _)) => reconciliation.cut_short(chunks),
             Ok(_) => None,
             Err(error) => return Err(status_of_call(&error)),
@@ -65,7 +65,7 @@ pub async fn answer(
         Ok(held(store, chain, after, &spans)?.map(|held| set_reconciliation::answer(&held, &spans, salt)))
     });
     match answer.await? {
-        Some((digests, chunks)) => Ok(BrickReply::Surveyed { digests, chunks }),
+        Some((digests, chunks)) => Ok(BrickReply::Spans { digests, chunks }),
         None => list(&resync.disk, Some(chain), after, LIST_MAX).await,
     }
 }
@@ -79,7 +79,7 @@ fn held(
 ) -> Result<Option<Vec<ChunkSummary>>, StoreError> {
     let mut held = Vec::new();
     while let Some(span) = spans.get(spans.partition_point(|span| Some(span.last) <= after)) {
-        if span.wanted == Wanted::Nothing {
+        if span.detail == SpanDetail::Nothing {
             after = Some(span.last);
             continue;
         }

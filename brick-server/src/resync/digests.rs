@@ -161,5 +161,5 @@ pub async fn read_left(
     }
     let view = resync.cluster.admit(map, chain, Access::Inspect).await?;
     let (found, lost) = read_for_copy(resync, &view, key, part).await?;
-    Ok((BrickReply::Left { version: found.version, lost }, found.data))
+    Ok((BrickReply::Damaged { version: found.version, lost }, found.data))
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use wire::brick::ChainRef;
 use wire::chunk::ChunkKey;
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::Status;
 
 use super::reconcile::reconcile_all;
@@ -45,7 +45,7 @@ pub async fn run(resync: Arc<Resync>, mut stop: watch::Receiver<bool>) {
 async fn heal(resync: &Resync, key: ChunkKey, note: &Note) -> Result<(), Status> {
     let map = resync.cluster.map();
     let Some(chain) = map.chains.get(&note.chain) else { return Ok(()) };
-    if chain.state_of(resync.cluster.id) != Some(MemberState::Serving) {
+    if chain.state_of(resync.cluster.id) != Some(ReplicaState::Serving) {
         // A resync will compare the whole chain with this replica.
         return Ok(());
     }

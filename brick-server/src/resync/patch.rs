@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ChunkSummary, LostBlock, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChunkVersion, MapEpoch};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::{FsError, Status};
 
 use super::assembly::{Assembly, are_extents_of};
@@ -170,7 +170,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         return Err(Status::Corrupt);
     }
     (resync.forget_replies)(key);
-    if view.chain()?.state_of(resync.cluster.id) == Some(MemberState::Serving) {
+    if view.chain()?.state_of(resync.cluster.id) == Some(ReplicaState::Serving) {
         resync.reads.set_pending(key, chain, version);
     }
     let (to, staged) = copy.assembly.done();

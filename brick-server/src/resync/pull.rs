@@ -66,7 +66,7 @@ async fn fetch(
 ) -> Result<Option<(Bytes, Vec<LostBlock>)>, Status> {
     let (chain, key, Extent { offset, len }) = (view.chain, summary.key, part);
     let request = match in_doubt {
-        true => BrickRequest::ReadLeft { chain, key, offset, len },
+        true => BrickRequest::ReadDamaged { chain, key, offset, len },
         false => BrickRequest::ReadCopy { chain, key, offset, len },
     };
     match resync.cluster.ask(view, from, request, Bytes::new()).await {
@@ -74,7 +74,7 @@ async fn fetch(
         Ok((BrickReply::Read { version }, data)) if version == summary.version => {
             Ok(Some((data, Vec::new())))
         }
-        Ok((BrickReply::Left { version, lost }, data))
+        Ok((BrickReply::Damaged { version, lost }, data))
             if version == summary.version && patch::are_in_order(&lost, offset, data.len()) =>
         {
             Ok(Some((data, lost)))

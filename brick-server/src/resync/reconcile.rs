@@ -5,7 +5,7 @@ use store::{ChunkStore, Header};
 use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, ChunkVersion, MapEpoch};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::Status;
 
 use super::dirty_ranges::Stamp;
@@ -154,7 +154,7 @@ pub async fn reconcile_all(
         match reconcile_durably(resync, view, key, to).await {
             Ok(boot) => members.push((to, boot)),
             Err(status) => {
-                let syncing = view.chain()?.state_of(to) == Some(MemberState::Syncing);
+                let syncing = view.chain()?.state_of(to) == Some(ReplicaState::Syncing);
                 // The missed write is already published.
                 if !syncing || resync.passes.miss(view.chain, to).is_none() {
                     return Err(if let Status::Fs(_) = status { Status::Busy } else { status });

@@ -38,7 +38,7 @@ pub async fn announce(
         return Ok(());
     }
     if let Some(head) = view.chain()?.head().filter(|head| *head != resync.cluster.id) {
-        ask(resync, view, head, BrickRequest::Spent { chain: view.chain, key, version }).await?;
+        ask(resync, view, head, BrickRequest::ReserveVersion { chain: view.chain, key, version }).await?;
     }
     for to in view.others(resync.cluster.id)? {
         drop_there(resync, view, key, to, version).await?;
@@ -114,9 +114,9 @@ pub async fn drop_if_buried(
             drop_there(resync, view, key, replica, version).await.map(|()| true)
         }
         (Some(version), None) => {
-            let request = BrickRequest::IsBuried { chain, key, version };
+            let request = BrickRequest::HasTombstone { chain, key, version };
             match resync.cluster.ask(view, replica, request, Bytes::new()).await {
-                Ok((BrickReply::Buried(true), _)) => {
+                Ok((BrickReply::Tombstone(true), _)) => {
                     drop_here(resync, chain, key, version, Writes::TakenBack).await.map(|()| true)
                 }
                 Ok(_) => Ok(false),
@@ -136,7 +136,7 @@ pub async fn buried(
     version: ChunkVersion,
 ) -> Result<BrickReply, Status> {
     let _lock = lock_soon(resync, map, chain, key).await?;
-    is_buried(resync, key, version).await.map(BrickReply::Buried)
+    is_buried(resync, key, version).await.map(BrickReply::Tombstone)
 }
 
 async fn is_buried(resync: &Resync, key: ChunkKey, version: ChunkVersion) -> Result<bool, Status> {

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use wire::brick::{ChunkSummary, Span, SpanDigest, Wanted};
+use wire::brick::{ChunkSummary, Span, SpanDetail, SpanDigest};
 use wire::chunk::ChunkKey;
 use wire::id::Ino;
 
@@ -86,9 +86,9 @@ impl SetReconciliation {
         is_suspect: impl Fn(ChunkKey) -> bool,
     ) -> SetReconciliation {
         let last = ours.last().filter(|_| !end).map_or(LAST_KEY, |chunk| chunk.key);
-        let all = Open { after, span: Span { last, wanted: Wanted::Chunks }, ours: 0..ours.len() };
+        let all = Open { after, span: Span { last, detail: SpanDetail::Chunks }, ours: 0..ours.len() };
         let suspects: Vec<bool> = ours.iter().map(|chunk| is_suspect(chunk.key)).collect();
-        let run = |run: &[bool]| (run.len(), if run[0] { Wanted::Chunks } else { Wanted::Digest });
+        let run = |run: &[bool]| (run.len(), if run[0] { SpanDetail::Chunks } else { SpanDetail::Digest });
         let open = match ours.is_empty() {
             true => vec![all],
             false => all.split(&ours, suspects.chunk_by(|a, b| a == b).map(run)),
@@ -107,7 +107,7 @@ impl SetReconciliation {
         let (mut spans, mut reached) = (Vec::new(), after);
         for open in &self.open {
             let between = open.after.filter(|_| open.after != reached);
-            spans.extend(between.map(|last| Span { last, wanted: Wanted::Nothing }));
+            spans.extend(between.map(|last| Span { last, detail: SpanDetail::Nothing }));
             spans.push(open.span);
             reached = Some(open.span.last);
         }
@@ -122,7 +122,7 @@ impl SetReconciliation {
     ) -> Option<SetReconciliation> {
         let mut digests = digests.iter();
         for open in std::mem::take(&mut self.open) {
-            if open.span.wanted == Wanted::Chunks {
+            if open.span.detail == SpanDetail::Chunks {
                 let listed = take_up_to(&mut chunks, open.span.last);
                 are_in_order(open.after, listed.iter().map(|chunk| chunk.key)).then_some(())?;
                 self.theirs.extend_from_slice(listed);
@@ -134,10 +134,10 @@ impl SetReconciliation {
             } else if theirs == digest(self.salt, &[]) {
                 // It has none of them, as a new replica.
             } else if ours.len() <= FAN_OUT {
-                self.open.push(Open { span: Span { wanted: Wanted::Chunks, ..open.span }, ..open });
+                self.open.push(Open { span: Span { detail: SpanDetail::Chunks, ..open.span }, ..open });
             } else {
                 let parts =
-                    ours.chunks(ours.len().div_ceil(FAN_OUT)).map(|part| (part.len(), Wanted::Digest));
+                    ours.chunks(ours.len().div_ceil(FAN_OUT)).map(|part| (part.len(), SpanDetail::Digest));
                 self.open.extend(open.split(&self.ours, parts));
             }
         }
@@ -174,12 +174,12 @@ impl SetReconciliation {
 
 impl Open {
     /// In spans with so many of the asker's chunks each, one at least, which are all that it has.
-    fn split(&self, ours: &[ChunkSummary], parts: impl Iterator<Item = (usize, Wanted)>) -> Vec<Open> {
+    fn split(&self, ours: &[ChunkSummary], parts: impl Iterator<Item = (usize, SpanDetail)>) -> Vec<Open> {
         let (mut after, mut from) = (self.after, self.ours.start);
-        let part = |(len, wanted): (usize, Wanted)| {
+        let part = |(len, wanted): (usize, SpanDetail)| {
             let to = from + len;
             let last = if to == self.ours.end { self.span.last } else { ours[to - 1].key };
-            let open = Open { after, span: Span { last, wanted }, ours: from..to };
+            let open = Open { after, span: Span { last, detail: wanted }, ours: from..to };
             (after, from) = (Some(last), to);
             open
         };
@@ -201,10 +201,10 @@ pub fn answer(
     let (mut digests, mut chunks) = (Vec::new(), Vec::new());
     for span in spans {
         let these = take_up_to(&mut held, span.last);
-        match span.wanted {
-            Wanted::Nothing => {}
-            Wanted::Digest => digests.push(digest(salt, these)),
-            Wanted::Chunks => chunks.extend_from_slice(these),
+        match span.detail {
+            SpanDetail::Nothing => {}
+            SpanDetail::Digest => digests.push(digest(salt, these)),
+            SpanDetail::Chunks => chunks.extend_from_slice(these),
         }
     }
     (digests, chunks)

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, SessionId};
@@ -141,7 +141,7 @@ impl Client {
     async fn write_value(&mut self, cell: CellId, value: u64) -> Wrote {
         let words = 2 + self.world().dice.below(5) as usize;
         let payload: Bytes = value.to_le_bytes().repeat(words).into();
-        let wrote = self.change(cell.0, Change::Write { offset: cell.1 }, &payload, value).await;
+        let wrote = self.change(cell.0, WriteOp::Write { offset: cell.1 }, &payload, value).await;
         if let Wrote::Done(acked) = &wrote {
             self.oracle().acked(cell, acked.clone());
         }
@@ -149,14 +149,14 @@ impl Client {
     }
 
     /// Sends a change that puts a value into a cell, again and again until it is done or refused for good.
-    pub async fn change(&mut self, key: ChunkKey, change: Change, payload: &Bytes, value: u64) -> Wrote {
+    pub async fn change(&mut self, key: ChunkKey, change: WriteOp, payload: &Bytes, value: u64) -> Wrote {
         self.seq += 1;
         let writer = WriterId { session: self.session, seq: CallSeq(self.seq) };
         let mut first = true;
         tracing::info!(%key, ?change, value, ?writer, "writes");
         loop {
             if let Some(head) = self.map.chains[&CHAIN].head() {
-                let request = BrickRequest::Change {
+                let request = BrickRequest::Write {
                     chain: self.chain(),
                     key,
                     writer,
@@ -164,7 +164,7 @@ impl Client {
                     change,
                 };
                 match self.call(head, request, payload.clone()).await {
-                    Ok((BrickReply::Changed { members, .. }, _)) => {
+                    Ok((BrickReply::Written { replicas: members, .. }, _)) => {
                         return Wrote::Done(Acked::new(
                             value,
                             Holders::of(&self.map.chains[&CHAIN], &members),
@@ -250,7 +250,7 @@ impl Client {
 
     /// Asks all who hold one of these to commit.
     pub async fn commit_at(&self, held: impl IntoIterator<Item = &Acked>) -> Committed {
-        let holders = held.into_iter().flat_map(|acked| acked.holders.members.iter());
+        let holders = held.into_iter().flat_map(|acked| acked.holders.replicas.iter());
         let mut bricks: Committed = holders.map(|holder| (holder.brick, None)).collect();
         for (brick, outcome) in &mut bricks {
             if let Ok((BrickReply::Committed { boot }, _)) =
@@ -279,7 +279,7 @@ impl Client {
                 match self.judge(&acked, &committed) {
                     Verdict::Durable => self.oracle().committed(cell, &acked),
                     Verdict::Unknown => self.pause().await,
-                    Verdict::Again => match self.write_value(cell, acked.value).await {
+                    Verdict::Replay => match self.write_value(cell, acked.value).await {
                         Wrote::Done(_) => {}
                         Wrote::No => self.pause().await,
                         Wrote::SessionGone => self.renew_session().await,

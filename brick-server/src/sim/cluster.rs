@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tracing::Level;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply};
 use wire::id::{BootId, BrickId, ClusterId, Ino, NodeId, SessionId, StoreId};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::meta::MetaProtocol;
 use wire::net::{
     Authority, BoxFuture, Endpoint, MemoryHub, Net, NetConfig, Peer, Role, Service, Serving, TypedHandler,
@@ -326,7 +326,7 @@ impl Cluster {
     fn unrest(&self) -> Option<String> {
         let map = self.namespace.map();
         let chain = &map.chains[&CHAIN];
-        if let Some(member) = chain.members.iter().find(|m| m.state != MemberState::Serving) {
+        if let Some(member) = chain.members.iter().find(|m| m.state != ReplicaState::Serving) {
             return Some(format!("{member:?} of {chain:?}"));
         }
         let mut copies = Vec::new();

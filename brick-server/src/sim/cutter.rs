@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, Cut, TrimOrder};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Truncation, TruncationOrder, WriteOp};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MIN_CHUNK_BYTES};
 use wire::durability::Verdict;
 use wire::id::Ino;
@@ -41,7 +41,7 @@ impl Cutter {
         let chunk_of = |ino| ChunkKey { ino, index: 0 };
         let clone_of = |from| {
             let (offset, len) = if dice.one_in(2) { (0, MIN_CHUNK_BYTES) } else { (AT, BLOCK_BYTES) };
-            Change::Clone { from, offset, len }
+            WriteOp::Clone { from, offset, len }
         };
         let (mut written, mut expected) = (0u64, [0; 2]);
         while !shared.stop.load(Ordering::Relaxed) {
@@ -52,12 +52,12 @@ impl Cutter {
                 0..=4 => {
                     written += 1;
                     let payload = written.to_le_bytes().repeat(2 + dice.below(5) as usize).into();
-                    if durably(client, key, Change::Write { offset: AT }, payload, written).await {
+                    if durably(client, key, WriteOp::Write { offset: AT }, payload, written).await {
                         expected[file] = written;
                     }
                 }
                 5 | 6 => {
-                    if durably(client, key, Change::Punch { offset: AT, len: BLOCK_BYTES }, Bytes::new(), 0)
+                    if durably(client, key, WriteOp::Punch { offset: AT, len: BLOCK_BYTES }, Bytes::new(), 0)
                         .await
                     {
                         expected[file] = 0;
@@ -107,20 +107,20 @@ impl Cutter {
 
     /// How many chunks a brick has cut, if it answers.
     async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, ino: Ino, size: u64) -> Option<u64> {
-        let order = TrimOrder { term: 1, number: self.orders };
-        let cuts = vec![Cut { ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
-        let request = BrickRequest::Trim { cuts, order };
+        let order = TruncationOrder { term: 1, number: self.orders };
+        let cuts = vec![Truncation { ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
+        let request = BrickRequest::Truncate { truncations: cuts, order };
         let call = BrickCall { brick: brick.id, map: map.epoch, request };
         let deadline = Instant::now() + ATTEMPT;
         match self.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await {
-            Ok((BrickReply::Trimmed(done), _)) => Some(done[0].ok()?.cut_chunks),
+            Ok((BrickReply::Truncated(done), _)) => Some(done[0].ok()?.truncated_chunks),
             _ => None,
         }
     }
 }
 
 /// Makes a change, and sees to it that it is durable. `false`: it was refused for good.
-async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: Bytes, value: u64) -> bool {
+async fn durably(client: &mut Client, key: ChunkKey, change: WriteOp, payload: Bytes, value: u64) -> bool {
     let mut was_taken = false;
     loop {
         match client.change(key, change, &payload, value).await {
@@ -132,7 +132,7 @@ async fn durably(client: &mut Client, key: ChunkKey, change: Change, payload: By
                 match client.judge(&acked, &committed) {
                     Verdict::Durable => return true,
                     Verdict::Unknown => client.pause().await,
-                    Verdict::Again => break,
+                    Verdict::Replay => break,
                 }
             },
             Wrote::No if !was_taken => return false,

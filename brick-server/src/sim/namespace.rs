@@ -9,10 +9,9 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, SessionId};
-use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
+use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
 use wire::meta::{
-    BrickRegistration, ClusterReply, ClusterRequest, MapMemory, MetaCall, MetaProtocol, MetaReply,
-    MetaRequest,
+    BrickRegistration, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest, SeenMap,
 };
 use wire::net::{BoxFuture, Peer, TypedHandler};
 use wire::status::Status;
@@ -68,7 +67,7 @@ impl SimNamespace {
     /// The chain as it begins.
     pub fn found(&self, members: &[BrickId]) {
         self.change(|map| {
-            let members = members.iter().map(|&brick| Member { brick, state: MemberState::Serving });
+            let members = members.iter().map(|&brick| Replica { brick, state: ReplicaState::Serving });
             let chain = Chain { id: CHAIN, epoch: ChainEpoch(1), members: members.collect() };
             map.chains.insert(CHAIN, chain);
         });
@@ -85,7 +84,7 @@ impl SimNamespace {
     pub fn substitute(&self, new: BrickId) {
         if self.state_of(new).is_none() && lock(&self.map).bricks[&new].alive {
             self.law(|chain| {
-                chain.members.push(Member { brick: new, state: MemberState::Waiting });
+                chain.members.push(Replica { brick: new, state: ReplicaState::Waiting });
             });
         }
     }
@@ -99,8 +98,8 @@ impl SimNamespace {
     }
 
     fn leaves(chain: &mut Chain, brick: BrickId) {
-        let serves = |m: &&mut Member| m.brick == brick && m.state == MemberState::Serving;
-        chain.members.iter_mut().filter(serves).for_each(|m| m.state = MemberState::Leaving);
+        let serves = |m: &&mut Replica| m.brick == brick && m.state == ReplicaState::Serving;
+        chain.members.iter_mut().filter(serves).for_each(|m| m.state = ReplicaState::Leaving);
     }
 
     /// A brick is known to have the map in which it is leaving: it goes, or is brought up to date.
@@ -110,12 +109,12 @@ impl SimNamespace {
             if chain.serving().count() >= wanted {
                 chain.members.retain(|m| m.brick != brick);
             }
-            let leaves = |m: &&mut Member| m.brick == brick;
-            chain.members.iter_mut().filter(leaves).for_each(|m| m.state = MemberState::Syncing);
+            let leaves = |m: &&mut Replica| m.brick == brick;
+            chain.members.iter_mut().filter(leaves).for_each(|m| m.state = ReplicaState::Syncing);
         });
     }
 
-    fn state_of(&self, brick: BrickId) -> Option<MemberState> {
+    fn state_of(&self, brick: BrickId) -> Option<ReplicaState> {
         lock(&self.map).chains.get(&CHAIN).and_then(|chain| chain.state_of(brick))
     }
 
@@ -132,7 +131,7 @@ impl SimNamespace {
                 continue;
             }
             let heads = map.chains.get(&CHAIN).is_some_and(|chain| chain.head() == Some(head));
-            if heads && pair.into_iter().all(heard) && self.state_of(member) == Some(MemberState::Serving) {
+            if heads && pair.into_iter().all(heard) && self.state_of(member) == Some(ReplicaState::Serving) {
                 lock(&self.apart).remove(&pair);
                 let out = if self.world.dice.one_in(3) { head } else { member };
                 self.law(|chain| Self::leaves(chain, out));
@@ -148,13 +147,13 @@ impl SimNamespace {
             let served = chain.head().is_some();
             for member in &mut chain.members {
                 member.state = match member.state {
-                    MemberState::Waiting if served => MemberState::Syncing,
-                    MemberState::Syncing | MemberState::Leaving if !served => MemberState::Waiting,
-                    MemberState::LastServing if served => MemberState::Offline,
+                    ReplicaState::Waiting if served => ReplicaState::Syncing,
+                    ReplicaState::Syncing | ReplicaState::Leaving if !served => ReplicaState::Waiting,
+                    ReplicaState::LastServing if served => ReplicaState::Offline,
                     other => other,
                 };
             }
-            chain.members.sort_by_key(|member| member.state != MemberState::Serving);
+            chain.members.sort_by_key(|member| member.state != ReplicaState::Serving);
             chain.epoch.0 += 1;
         });
     }
@@ -163,9 +162,9 @@ impl SimNamespace {
         let others_serve = chain.serving().any(|b| !bricks.contains(&b));
         for member in chain.members.iter_mut().filter(|m| bricks.contains(&m.brick)) {
             member.state = match member.state {
-                MemberState::Serving if !others_serve => MemberState::LastServing,
-                MemberState::LastServing => MemberState::LastServing,
-                _ => MemberState::Offline,
+                ReplicaState::Serving if !others_serve => ReplicaState::LastServing,
+                ReplicaState::LastServing => ReplicaState::LastServing,
+                _ => ReplicaState::Offline,
             };
         }
     }
@@ -173,8 +172,8 @@ impl SimNamespace {
     fn back(chain: &mut Chain, brick: BrickId) {
         for member in chain.members.iter_mut().filter(|m| m.brick == brick) {
             member.state = match member.state {
-                MemberState::LastServing => MemberState::Serving,
-                MemberState::Offline => MemberState::Waiting,
+                ReplicaState::LastServing => ReplicaState::Serving,
+                ReplicaState::Offline => ReplicaState::Waiting,
                 other => other,
             };
         }
@@ -207,18 +206,18 @@ impl SimNamespace {
             Some(before) if !before.alive => self.law(|chain| Self::back(chain, id)),
             Some(before) if before.boot != boot => self.law(|chain| {
                 let another_has_all = chain.serving().any(|b| b != id && stayed.contains(&b));
-                let serving = |m: &&mut Member| m.brick == id && m.state == MemberState::Serving;
+                let serving = |m: &&mut Replica| m.brick == id && m.state == ReplicaState::Serving;
                 if another_has_all {
-                    chain.members.iter_mut().filter(serving).for_each(|m| m.state = MemberState::Waiting);
+                    chain.members.iter_mut().filter(serving).for_each(|m| m.state = ReplicaState::Waiting);
                 }
-                let leaving = |m: &&mut Member| m.brick == id && m.state == MemberState::Leaving;
-                chain.members.iter_mut().filter(leaving).for_each(|m| m.state = MemberState::Waiting);
+                let leaving = |m: &&mut Replica| m.brick == id && m.state == ReplicaState::Leaving;
+                chain.members.iter_mut().filter(leaving).for_each(|m| m.state = ReplicaState::Waiting);
             }),
             Some(_) => {}
         }
         let has_restarted = before_boot.is_some_and(|before| before != boot);
         if has_restarted
-            && lock(&self.map).chains.get(&CHAIN).and_then(|c| c.state_of(id)) == Some(MemberState::Serving)
+            && lock(&self.map).chains.get(&CHAIN).and_then(|c| c.state_of(id)) == Some(ReplicaState::Serving)
         {
             self.world.loss_shows();
         }
@@ -240,7 +239,7 @@ impl SimNamespace {
     async fn answer(&self, request: ClusterRequest) -> Result<ClusterReply, Status> {
         match request {
             ClusterRequest::GetMap { after, wait_ms }
-            | ClusterRequest::NextMap { saw: MapMemory { epoch: after, .. }, wait_ms, .. } => {
+            | ClusterRequest::NextMap { seen: SeenMap { epoch: after, .. }, wait_ms, .. } => {
                 let newer = async {
                     loop {
                         let mut changed = std::pin::pin!(self.changed.notified());
@@ -255,7 +254,7 @@ impl SimNamespace {
                 let _ = timeout(Duration::from_millis(wait_ms.into()), newer).await;
                 Ok(ClusterReply::Map(self.map()))
             }
-            ClusterRequest::ComeUp { brick, .. } => {
+            ClusterRequest::Register { brick, .. } => {
                 // A call of an earlier life that came late.
                 if self.world.life(brick.brick).is_none_or(|life| life.boot != brick.boot) {
                     return Err(Status::Busy);
@@ -273,7 +272,7 @@ impl SimNamespace {
                 if known {
                     lock(&self.heard).insert(brick, Instant::now());
                     let informed = has >= lock(&self.map).epoch;
-                    if informed && self.state_of(brick) == Some(MemberState::Leaving) {
+                    if informed && self.state_of(brick) == Some(ReplicaState::Leaving) {
                         self.left(brick);
                     }
                 }
@@ -283,7 +282,7 @@ impl SimNamespace {
                 let fits = {
                     let map = lock(&self.map);
                     let found = &map.chains[&chain];
-                    found.epoch == epoch && found.state_of(brick) == Some(MemberState::Syncing)
+                    found.epoch == epoch && found.state_of(brick) == Some(ReplicaState::Syncing)
                 };
                 if !fits {
                     return Err(Status::WrongMember);
@@ -291,7 +290,7 @@ impl SimNamespace {
                 let wanted = usize::from(lock(&self.map).replicas);
                 self.law(|chain| {
                     let member = chain.members.iter_mut().find(|m| m.brick == brick);
-                    member.into_iter().for_each(|m| m.state = MemberState::Serving);
+                    member.into_iter().for_each(|m| m.state = ReplicaState::Serving);
                     self.trim(chain, wanted);
                 });
                 Ok(ClusterReply::Map(self.map()))

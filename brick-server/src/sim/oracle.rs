@@ -107,7 +107,7 @@ impl Oracle {
     }
 
     fn is_kept(&self, acked: &Acked) -> bool {
-        acked.committed || acked.holders.members.iter().any(|h| self.world.kept(h.brick, h.boot, acked.at))
+        acked.committed || acked.holders.replicas.iter().any(|h| self.world.kept(h.brick, h.boot, acked.at))
     }
 
     pub fn begin_read(&self, cell: CellId) -> Floor {

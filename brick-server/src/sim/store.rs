@@ -8,7 +8,7 @@ use store::{
     ChunkStore, Header, PIECE_BYTES, PathRewrite, PieceDigest, Prepared, Pressure, ReadBytes, Staged,
     StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
-use wire::brick::{Change, Extent, LostBlock, WriterId};
+use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
@@ -167,7 +167,7 @@ impl ChunkStore for SimStore {
         &self,
         key: ChunkKey,
         base: ChunkVersion,
-        change: Change,
+        change: WriteOp,
         data: &Bytes,
     ) -> Result<Prepared, StoreError> {
         let state = lock(&self.state);
@@ -178,9 +178,9 @@ impl ChunkStore for SimStore {
             return Err(StoreError::Version(version));
         }
         let offset = match change {
-            Change::Write { offset } => offset,
+            WriteOp::Write { offset } => offset,
             // The caller keeps the source locked until it publishes.
-            Change::Clone { from, offset, len } => {
+            WriteOp::Clone { from, offset, len } => {
                 let source = state.live.get(&from);
                 let end =
                     source.map(|c| c.header.len.min(offset + len)).filter(|end| *end > offset).unwrap_or(0);
@@ -189,7 +189,7 @@ impl ChunkStore for SimStore {
                 return Ok(Prepared::new(Edit { key, base, end, blocks }));
             }
             // Of whole blocks.
-            Change::Punch { offset, len } => {
+            WriteOp::Punch { offset, len } => {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
                 return Ok(Prepared::new(Edit { key, base, end: 0, blocks: blocks.collect() }));
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, NodeId};
-use wire::net::{Fate, Identity, Weather};
+use wire::net::{Fate, FaultSchedule, Identity};
 
 use crate::mutex::lock;
 
@@ -287,7 +287,7 @@ impl World {
 /// The weather as a part of the world.
 pub struct Sky(pub Arc<World>);
 
-impl Weather for Sky {
+impl FaultSchedule for Sky {
     fn fate(&self, from: &Identity, to: u64) -> Fate {
         let world = &self.0;
         world.step(to << 8 | u64::from(from.node.0[0]));

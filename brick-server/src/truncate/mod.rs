@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use store::{StoreError, Truncated};
+use store::StoreError;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Cut, MOST_CUTS, TrimOrder, Trimmed};
+use wire::brick::{BrickReply, ChainRef, MAX_TRUNCATIONS, Truncated, Truncation, TruncationOrder};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 use wire::id::{ChunkVersion, Ino, MapEpoch};
 use wire::map::Chain;
@@ -68,16 +68,16 @@ impl Truncations {
 pub async fn trim(
     truncations: &Truncations,
     map: MapEpoch,
-    order: TrimOrder,
-    cuts: &[Cut],
+    order: TruncationOrder,
+    cuts: &[Truncation],
 ) -> Result<BrickReply, Status> {
-    if cuts.len() > MOST_CUTS {
+    if cuts.len() > MAX_TRUNCATIONS {
         return Err(Status::Malformed);
     }
     let done = join_all(cuts.iter().map(|cut| truncate_file(truncations, map, order, *cut))).await;
     match done.iter().filter_map(|cut| cut.err()).find(|status| status.advice() == Advice::Retry) {
         Some(status) => Err(status),
-        None => Ok(BrickReply::Trimmed(done)),
+        None => Ok(BrickReply::Truncated(done)),
     }
 }
 
@@ -85,10 +85,10 @@ pub async fn trim(
 async fn truncate_file(
     truncations: &Truncations,
     map: MapEpoch,
-    order: TrimOrder,
-    cut: Cut,
-) -> Result<Trimmed, Status> {
-    let Cut { ino, chunk_bytes, size } = cut;
+    order: TruncationOrder,
+    cut: Truncation,
+) -> Result<Truncated, Status> {
+    let Truncation { ino, chunk_bytes, size } = cut;
     if !(MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&chunk_bytes) {
         return Err(Status::Malformed);
     }
@@ -126,7 +126,7 @@ async fn truncate_file(
         }
     }
     truncations.disk.commit().await?;
-    let answer = Trimmed { freed_bytes, cut_chunks };
+    let answer = Truncated { freed_bytes, truncated_chunks: cut_chunks };
     lock(&truncations.orders).done(ino, order, answer);
     Ok(answer)
 }
@@ -136,7 +136,7 @@ struct Job<'a> {
     truncations: &'a Truncations,
     map: MapEpoch,
     ino: Ino,
-    order: TrimOrder,
+    order: TruncationOrder,
 }
 
 impl Job<'_> {
@@ -170,7 +170,7 @@ async fn truncate_chunk(job: &Job<'_>, key: ChunkKey, cut: Option<u32>) -> Resul
         Some(len) => shorten(truncations, key, len).await?,
         None => truncations.disk.run(move |store| store.remove(key, ChunkVersion(u64::MAX))).await?,
     };
-    let Some(Truncated { before, freed_blocks }) = shrunk else { return Ok(None) };
+    let Some(store::Truncated { before, freed_blocks }) = shrunk else { return Ok(None) };
     truncations.metrics.trimmed_chunks.add(1);
     let after = if cut.is_some() { truncations.disk.chunk(key).await? } else { None };
     truncations.resync.truncated(key, before, after);
@@ -180,7 +180,11 @@ async fn truncate_chunk(job: &Job<'_>, key: ChunkKey, cut: Option<u32>) -> Resul
     Ok(Some(u64::from(counted) * u64::from(BLOCK_BYTES)))
 }
 
-async fn shorten(truncations: &Truncations, key: ChunkKey, len: u32) -> Result<Option<Truncated>, Status> {
+async fn shorten(
+    truncations: &Truncations,
+    key: ChunkKey,
+    len: u32,
+) -> Result<Option<store::Truncated>, Status> {
     let attempt = || truncations.disk.try_run(move |store| store.truncate(key, len));
     match attempt().await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::brick::{TrimOrder, Trimmed};
+use wire::brick::{Truncated, TruncationOrder};
 use wire::id::Ino;
 use wire::status::Status;
 
@@ -16,9 +16,9 @@ const FEW_ORDERS: usize = 1024;
 /// The last order to trim a file.
 #[derive(Debug)]
 struct Last {
-    order: TrimOrder,
+    order: TruncationOrder,
     came: Instant,
-    answer: Option<Trimmed>,
+    answer: Option<Truncated>,
 }
 
 /// The last order for each file, with its answer.
@@ -33,7 +33,12 @@ impl Orders {
     ///
     /// # Errors
     /// [`Status::Busy`] if a later order has arrived.
-    pub fn came(&mut self, ino: Ino, order: TrimOrder, now: Instant) -> Result<Option<Trimmed>, Status> {
+    pub fn came(
+        &mut self,
+        ino: Ino,
+        order: TruncationOrder,
+        now: Instant,
+    ) -> Result<Option<Truncated>, Status> {
         let is_fresh = |last: &Last| now.saturating_duration_since(last.came) < ORDERS_KEPT;
         if self.last.len() >= self.look_at.max(FEW_ORDERS) {
             self.last.retain(|_, last| is_fresh(last));
@@ -52,14 +57,14 @@ impl Orders {
     }
 
     /// Whether an order is the last one, and not done yet.
-    pub fn is_due(&self, ino: Ino, order: TrimOrder) -> bool {
+    pub fn is_due(&self, ino: Ino, order: TruncationOrder) -> bool {
         self.last
             .get(&ino)
             .is_none_or(|last| last.order < order || (last.order == order && last.answer.is_none()))
     }
 
     /// An order was carried out.
-    pub fn done(&mut self, ino: Ino, order: TrimOrder, answer: Trimmed) {
+    pub fn done(&mut self, ino: Ino, order: TruncationOrder, answer: Truncated) {
         if let Some(last) = self.last.get_mut(&ino).filter(|last| last.order == order) {
             last.answer = Some(answer);
         }
@@ -74,9 +79,9 @@ mod tests {
     #[test]
     fn the_last_order_counts() {
         let (mut orders, start) = (Orders::default(), Instant::now());
-        let order = |term, number| TrimOrder { term, number };
+        let order = |term, number| TruncationOrder { term, number };
         let (one, other) = (Ino(1), Ino(2));
-        let done = Trimmed { freed_bytes: 4096, cut_chunks: 1 };
+        let done = Truncated { freed_bytes: 4096, truncated_chunks: 1 };
         assert_eq!(orders.came(one, order(1, 5), start), Ok(None));
         assert_eq!(
             orders.came(one, order(1, 5), start),

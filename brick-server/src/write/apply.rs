@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
-use wire::brick::{ChainRef, Change, WriterId};
+use wire::brick::{ChainRef, WriteOp, WriterId};
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::ChunkVersion;
 use wire::net::BULK_BYTES;
@@ -21,17 +21,17 @@ use crate::repair::blocks::{Unanswered, repair_blocks};
 const CROWDED_ROUNDS: usize = 4;
 
 /// Rejects a change that no chunk can have with [`Status::Malformed`].
-pub fn check_range(key: ChunkKey, change: &Change, payload: &Bytes) -> Result<(), Status> {
+pub fn check_range(key: ChunkKey, change: &WriteOp, payload: &Bytes) -> Result<(), Status> {
     let fits = match change {
-        Change::Write { offset } => {
+        WriteOp::Write { offset } => {
             !payload.is_empty()
                 && payload.len() <= MAX_IO_BYTES as usize
                 && u64::from(*offset) + payload.len() as u64 <= u64::from(MAX_CHUNK_BYTES)
         }
-        Change::Punch { offset, len } => {
+        WriteOp::Punch { offset, len } => {
             payload.is_empty() && u64::from(*offset) + u64::from(*len) <= u64::from(MAX_CHUNK_BYTES)
         }
-        Change::Clone { from, offset, len } => {
+        WriteOp::Clone { from, offset, len } => {
             payload.is_empty() && *from != key && is_clone_range(*offset, *len)
         }
     };
@@ -45,7 +45,7 @@ pub async fn prepare_with_repair(
     view: &ChainView,
     key: ChunkKey,
     base: ChunkVersion,
-    change: Change,
+    change: WriteOp,
     payload: &Bytes,
 ) -> Result<Prepared, Status> {
     let attempt = || {
@@ -86,7 +86,7 @@ pub struct Publication {
     /// The version that it makes.
     pub to: ChunkVersion,
     /// The change.
-    pub change: Change,
+    pub change: WriteOp,
     /// The bytes that it changes.
     pub bytes: Range<u32>,
 }
@@ -106,9 +106,9 @@ pub async fn publish(
 }
 
 /// The bytes that a change changes.
-pub fn range_of(change: &Change, payload: &Bytes) -> Range<u32> {
+pub fn range_of(change: &WriteOp, payload: &Bytes) -> Range<u32> {
     match *change {
-        Change::Write { offset } => offset..offset + payload.len() as u32,
-        Change::Punch { offset, len } | Change::Clone { offset, len, .. } => offset..offset + len,
+        WriteOp::Write { offset } => offset..offset + payload.len() as u32,
+        WriteOp::Punch { offset, len } | WriteOp::Clone { offset, len, .. } => offset..offset + len,
     }
 }

@@ -5,7 +5,7 @@
 //!    gets the head's copy of the destination (`a_replica_with_another_source_gets_the_copy_of_the_head`).
 
 use bytes::Bytes;
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::chunk::ChunkKey;
 use wire::id::ChainId;
 use wire::status::Status;
@@ -22,15 +22,15 @@ use crate::resync::dirty_ranges::Stamp;
 pub async fn lock_chunks(
     disk: &Disk,
     key: ChunkKey,
-    change: Change,
+    change: WriteOp,
 ) -> Result<(ChunkGuard, Option<ChunkGuard>), Status> {
     match change {
-        Change::Clone { from, .. } if from < key => {
+        WriteOp::Clone { from, .. } if from < key => {
             let source = disk.lock_shared(from).await?;
             Ok((disk.lock(key).await?, Some(source)))
         }
-        Change::Clone { from, .. } => Ok((disk.lock(key).await?, Some(disk.lock_shared(from).await?))),
-        Change::Write { .. } | Change::Punch { .. } => Ok((disk.lock(key).await?, None)),
+        WriteOp::Clone { from, .. } => Ok((disk.lock(key).await?, Some(disk.lock_shared(from).await?))),
+        WriteOp::Write { .. } | WriteOp::Punch { .. } => Ok((disk.lock(key).await?, None)),
     }
 }
 

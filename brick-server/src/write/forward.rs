@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use wire::brick::{BrickReply, BrickRequest, Feed};
+use wire::brick::{BrickReply, BrickRequest, PipelinedPayload};
 use wire::id::{BootId, BrickId, ChunkVersion};
 use wire::net::{CallError, Delivery};
 use wire::status::{FsError, Status};
@@ -33,14 +33,14 @@ pub async fn forward_all(
     cluster: &Cluster,
     view: &ChainView,
     others: &[BrickId],
-    forward: &(impl Fn(Option<Feed>) -> BrickRequest + Sync),
+    forward: &(impl Fn(Option<PipelinedPayload>) -> BrickRequest + Sync),
     fed: Option<&Pipelined>,
     payload: &Bytes,
 ) -> Vec<(BrickId, Ack)> {
     let one = |to: BrickId| async move {
         if let Some(feed) = fed.and_then(|fed| fed.at(to)) {
             match cluster.ask(view, to, forward(Some(feed)), Bytes::new()).await {
-                Ok((BrickReply::NotFed, _)) => {}
+                Ok((BrickReply::PayloadMissing, _)) => {}
                 answer => return (to, ack_of(cluster, view, to, answer)),
             }
         }
@@ -56,10 +56,12 @@ fn ack_of(
     answer: Result<(BrickReply, Bytes), CallError>,
 ) -> Ack {
     match answer {
-        Ok((BrickReply::Changed { members, allocated_delta_bytes, .. }, _)) => match members.first() {
-            Some((_, boot)) => Ack::Done(*boot, allocated_delta_bytes),
-            None => Ack::Unknown,
-        },
+        Ok((BrickReply::Written { replicas: members, allocated_delta_bytes, .. }, _)) => {
+            match members.first() {
+                Some((_, boot)) => Ack::Done(*boot, allocated_delta_bytes),
+                None => Ack::Unknown,
+            }
+        }
         Ok(_) => Ack::Unknown,
         Err(CallError::Status(Status::Behind(version))) => Ack::Behind(version),
         // The replica has a corrupt block that it cannot repair, so it needs the head's copy.

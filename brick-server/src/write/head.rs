@@ -15,7 +15,7 @@
 
 use bytes::Bytes;
 use store::Header;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
 use wire::status::Status;
@@ -44,7 +44,7 @@ pub struct Request<'a> {
     /// The session waits for no request below this number.
     pub answered_below: CallSeq,
     /// The change.
-    pub change: Change,
+    pub change: WriteOp,
     /// The replicas that already have the payload.
     pub fed: Option<&'a Pipelined>,
 }
@@ -94,8 +94,8 @@ fn check_wanted(writes: &Writes, request: &Request<'_>) -> Result<(), Status> {
 }
 
 /// Whether a change would change nothing.
-fn changes_nothing(change: &Change, header: Option<&Header>) -> bool {
-    matches!(*change, Change::Punch { offset, len } if len == 0 || header.is_none_or(|h| offset >= h.len))
+fn changes_nothing(change: &WriteOp, header: Option<&Header>) -> bool {
+    matches!(*change, WriteOp::Punch { offset, len } if len == 0 || header.is_none_or(|h| offset >= h.len))
 }
 
 /// The result of a write.
@@ -156,13 +156,14 @@ async fn carry_out_at(
     let Request { chain, key, writer, change, .. } = request;
     let base = version_of(header.as_ref());
     let to = lock(&writes.resync.tombstones).next_version(base);
-    let forward = |fed| BrickRequest::Forward { chain: view.chain, key, writer, base, to, change, fed };
+    let forward =
+        |fed| BrickRequest::Forward { chain: view.chain, key, writer, base, to, change, pipelined: fed };
     let bytes = payload.len();
     let forwarded = match change {
-        Change::Clone { from, .. } => {
+        WriteOp::Clone { from, .. } => {
             clone::source_stamp(&writes.disk, chain.id, from).await?.ok_or(Status::Malformed)?
         }
-        Change::Write { .. } | Change::Punch { .. } => payload.clone(),
+        WriteOp::Write { .. } | WriteOp::Punch { .. } => payload.clone(),
     };
     let others = view.others(writes.cluster.id)?;
     let (prepared, acks) =
@@ -225,10 +226,10 @@ impl Done {
 }
 
 fn reply(answer: Reply) -> BrickReply {
-    BrickReply::Changed {
+    BrickReply::Written {
         version: answer.version,
         allocated_delta_bytes: answer.allocated_delta_bytes,
-        members: answer.members,
+        replicas: answer.members,
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::Feed;
+use wire::brick::PipelinedPayload;
 
 /// The size limit, in bytes. The oldest payload is evicted beyond it.
 const KEPT_BYTES: usize = 128 << 20;
@@ -31,13 +31,13 @@ struct Kept {
 /// The segments of each payload.
 #[derive(Debug, Default)]
 pub struct Payloads {
-    kept: BTreeMap<Feed, Kept>,
+    kept: BTreeMap<PipelinedPayload, Kept>,
     counted_bytes: usize,
 }
 
 impl Payloads {
     /// Keeps a segment.
-    pub fn put(&mut self, feed: Feed, offset: u32, segment: Bytes, now: Instant) {
+    pub fn put(&mut self, feed: PipelinedPayload, offset: u32, segment: Bytes, now: Instant) {
         let bytes = segment.len().max(LEAST_BYTES);
         let kept =
             self.kept.entry(feed).or_insert(Kept { since: now, segments: BTreeMap::new(), counted_bytes: 0 });
@@ -52,7 +52,7 @@ impl Payloads {
     }
 
     /// Removes a payload. Returns its segments in order if it is complete.
-    pub fn take(&mut self, feed: Feed) -> Option<Vec<Bytes>> {
+    pub fn take(&mut self, feed: PipelinedPayload) -> Option<Vec<Bytes>> {
         let kept = self.kept.remove(&feed)?;
         self.counted_bytes -= kept.counted_bytes;
         let follow =
@@ -75,8 +75,8 @@ mod tests {
 
     use super::*;
 
-    fn feed(number: u64, len: u32) -> Feed {
-        Feed { head: (BrickId(0), BootId(1)), number, len }
+    fn feed(number: u64, len: u32) -> PipelinedPayload {
+        PipelinedPayload { head: (BrickId(0), BootId(1)), number, len }
     }
 
     proptest! {

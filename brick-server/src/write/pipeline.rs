@@ -25,7 +25,7 @@ use futures_util::{Stream, StreamExt, stream};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
-use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Change, Feed};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, PipelinedPayload, WriteOp};
 use wire::chunk::MAX_IO_BYTES;
 use wire::id::{BrickId, SessionId};
 use wire::net::{Arriving, Endpoint};
@@ -91,7 +91,7 @@ impl Windows {
 /// The replicas that have received a whole payload.
 #[derive(Debug)]
 pub struct Pipelined {
-    feed: Feed,
+    feed: PipelinedPayload,
     members: Vec<BrickId>,
     _ahead: OwnedSemaphorePermit,
     _write: Arc<()>,
@@ -99,7 +99,7 @@ pub struct Pipelined {
 
 impl Pipelined {
     /// The payload's id, if this replica has it.
-    pub fn at(&self, replica: BrickId) -> Option<Feed> {
+    pub fn at(&self, replica: BrickId) -> Option<PipelinedPayload> {
         self.members.contains(&replica).then_some(self.feed)
     }
 }
@@ -112,7 +112,7 @@ pub async fn send_ahead(
     call: &BrickCall,
     payload: &mut Arriving,
 ) -> Option<Pipelined> {
-    let BrickRequest::Change { chain, key, writer, change: Change::Write { .. }, .. } = call.request else {
+    let BrickRequest::Write { chain, key, writer, change: WriteOp::Write { .. }, .. } = call.request else {
         return None;
     };
     let len = payload.total_bytes();
@@ -133,7 +133,7 @@ pub async fn send_ahead(
     }
     let ahead = writes.pipeline.ahead.clone().try_acquire_many_owned(len as u32).ok()?;
     let number = writes.pipeline.numbers.fetch_add(1, Ordering::Relaxed);
-    let feed = Feed { head: (writes.cluster.id, writes.cluster.boot), number, len: len as u32 };
+    let feed = PipelinedPayload { head: (writes.cluster.id, writes.cluster.boot), number, len: len as u32 };
     let write = shared(&writes.pipeline.writes, writer.session, || ());
     // One reference is the table's.
     let overlaps = Arc::strong_count(&write) > OVERLAPPING_WRITES;
@@ -166,7 +166,7 @@ async fn pass_all(
     view: &ChainView,
     next: BrickId,
     window: &Semaphore,
-    feed: Feed,
+    feed: PipelinedPayload,
     segments: impl Stream<Item = (u32, Bytes)>,
 ) -> Option<u8> {
     let passed = segments.map(|(offset, segment)| async move {
@@ -188,21 +188,21 @@ async fn pass(
     writes: &Writes,
     view: &ChainView,
     next: BrickId,
-    feed: Feed,
+    feed: PipelinedPayload,
     offset: u32,
     segment: Bytes,
 ) -> Option<u8> {
     if writes.cluster.reachability.is_unsteady(next, view.map.bricks.get(&next)?.boot, Instant::now()) {
         return None;
     }
-    let request = BrickRequest::Feed { chain: view.chain, feed, offset };
+    let request = BrickRequest::Pipeline { chain: view.chain, pipelined: feed, offset };
     let answer = tokio::select! {
         biased;
         () = writes.cluster.reachability.until_out(next) => return None,
         answer = writes.cluster.ask(view, next, request, segment) => answer,
     };
     match answer {
-        Ok((BrickReply::Fed { members }, _)) => Some(members),
+        Ok((BrickReply::Pipelined { replicas: members }, _)) => Some(members),
         other => {
             tracing::debug!(brick = %writes.cluster.id, %next, error = ?other.err(), "could not pipeline a payload to a replica");
             None
@@ -214,7 +214,7 @@ async fn pass(
 pub async fn receive(
     writes: &Writes,
     chain: ChainRef,
-    feed: Feed,
+    feed: PipelinedPayload,
     offset: u32,
     segment: Bytes,
 ) -> Result<BrickReply, Status> {
@@ -231,7 +231,7 @@ pub async fn receive(
         Some(next) => pass(writes, &view, next, feed, offset, segment).await.unwrap_or(0),
         None => 0,
     };
-    Ok(BrickReply::Fed { members: further.saturating_add(1) })
+    Ok(BrickReply::Pipelined { replicas: further.saturating_add(1) })
 }
 
 /// The serving replicas after this one. Syncing and leaving ones may be slow or down.

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickReply, ChainRef, Change, Feed, WriterId};
+use wire::brick::{BrickReply, ChainRef, PipelinedPayload, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{ChunkVersion, MapEpoch};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::Status;
 
 use super::apply::{Publication, check_range, prepare_with_repair, publish, range_of};
@@ -29,9 +29,9 @@ pub struct Request {
     /// Version it makes.
     pub to: ChunkVersion,
     /// The change.
-    pub change: Change,
+    pub change: WriteOp,
     /// The payload, if it was pipelined.
-    pub fed: Option<Feed>,
+    pub fed: Option<PipelinedPayload>,
 }
 
 /// Applies the write if this copy is at `base`. A duplicate gets the same reply.
@@ -48,15 +48,15 @@ pub async fn apply(
     let Request { chain, key, writer, base, to, change, fed } = request;
     let payload = match fed.map(|feed| lock(&writes.payloads).take(feed)) {
         None => payload,
-        Some(None) => return Ok(BrickReply::NotFed),
+        Some(None) => return Ok(BrickReply::PayloadMissing),
         Some(Some(segments)) => {
             writes.metrics.fed_forwards.add(1);
             if let [whole] = &segments[..] { whole.clone() } else { segments.concat().into() }
         }
     };
     let (payload, source) = match change {
-        Change::Clone { from, .. } => (Bytes::new(), Some((from, payload))),
-        Change::Write { .. } | Change::Punch { .. } => (payload, None),
+        WriteOp::Clone { from, .. } => (Bytes::new(), Some((from, payload))),
+        WriteOp::Write { .. } | WriteOp::Punch { .. } => (payload, None),
     };
     check_range(key, &change, &payload)?;
     if to <= base {
@@ -69,16 +69,16 @@ pub async fn apply(
     view.check_session(writer.session)?;
     let header = writes.disk.chunk_before(key, change, payload.len()).await?;
     let version = version_of(header.as_ref());
-    let done = |version, delta_blocks: i32| BrickReply::Changed {
+    let done = |version, delta_blocks: i32| BrickReply::Written {
         version,
         allocated_delta_bytes: i64::from(delta_blocks) * i64::from(wire::chunk::BLOCK_BYTES),
-        members: vec![(writes.cluster.id, writes.cluster.boot)],
+        replicas: vec![(writes.cluster.id, writes.cluster.boot)],
     };
     // A retried clone may have another source than its first attempt, so the head has to compare the copies.
     if let Some(header) = header.filter(|h| source.is_none() && h.version == to && h.writer == Some(writer)) {
         return Ok(done(header.version, header.delta_blocks));
     }
-    let serving = view.chain()?.state_of(writes.cluster.id) == Some(MemberState::Serving);
+    let serving = view.chain()?.state_of(writes.cluster.id) == Some(ReplicaState::Serving);
     let is_buried =
         header.is_none() && lock(&writes.resync.tombstones).over(key, to, Instant::now()).is_some();
     let has_other_source = match source {

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wire::brick::{Change, Extent, LostBlock, WriterId};
+use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
@@ -161,7 +161,7 @@ pub trait ChunkStore: Send + Sync + 'static {
         &self,
         key: ChunkKey,
         base: ChunkVersion,
-        change: Change,
+        change: WriteOp,
         data: &Bytes,
     ) -> Result<Prepared, StoreError>;
 

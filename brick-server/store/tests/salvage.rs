@@ -9,7 +9,7 @@ use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
 use brickyard_store::{ChunkStore, Limits};
 use bytes::Bytes;
-use wire::brick::{Change, WriterId};
+use wire::brick::{WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, ClusterId, Ino, SessionId};
 
@@ -41,7 +41,7 @@ fn flip(dir: &Path, pattern: &[u8]) -> usize {
 
 fn write(store: &FileStore, key: ChunkKey, offset: u32, data: Vec<u8>) {
     let base = store.chunk(key).unwrap().map_or(ChunkVersion(0), |h| h.version);
-    let prepared = store.prepare(key, base, Change::Write { offset }, &Bytes::from(data)).unwrap();
+    let prepared = store.prepare(key, base, WriteOp::Write { offset }, &Bytes::from(data)).unwrap();
     store.publish(prepared, ChainId(1), None, ChunkVersion(base.0 + 1)).unwrap();
 }
 
@@ -50,7 +50,7 @@ fn write_on(stores: &[&FileStore], key: ChunkKey, offset: u32, data: &[u8], sess
     for store in stores {
         let base = store.chunk(key).unwrap().map_or(ChunkVersion(0), |h| h.version);
         let prepared =
-            store.prepare(key, base, Change::Write { offset }, &Bytes::copy_from_slice(data)).unwrap();
+            store.prepare(key, base, WriteOp::Write { offset }, &Bytes::copy_from_slice(data)).unwrap();
         let writer = WriterId { session: SessionId(session), seq: CallSeq(call) };
         store.publish(prepared, ChainId(1), Some(writer), ChunkVersion(base.0 + 1)).unwrap();
         store.commit().unwrap();
@@ -174,7 +174,7 @@ fn owner_table_orders_versions_days_apart() {
         let made = ChunkVersion((1_800_000_000_000 + u64::from(day) * 86_400_000) << 20);
         for ino in (u64::from(day)..=6).step_by(2) {
             let prepared =
-                store.prepare(key(ino, 0), base, Change::Write { offset: 0 }, &vec![day; 99].into());
+                store.prepare(key(ino, 0), base, WriteOp::Write { offset: 0 }, &vec![day; 99].into());
             store.publish(prepared.unwrap(), ChainId(1), None, made).unwrap();
         }
         store.close().unwrap();

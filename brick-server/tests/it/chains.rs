@@ -1,9 +1,12 @@
 //! Chains that work: changes reach all, reads come from any, members come and go.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Change, Cut, Extent, MOST_CUTS, TrimOrder, Trimmed};
+use wire::brick::{
+    BrickReply, BrickRequest, ChainRef, Extent, MAX_TRUNCATIONS, Truncated, Truncation, TruncationOrder,
+    WriteOp,
+};
 use wire::id::{BrickId, CallSeq, ChainEpoch, ChunkVersion, Ino, MapEpoch, SessionId};
-use wire::map::MemberState::{LastServing, Offline, Serving, Syncing};
+use wire::map::ReplicaState::{LastServing, Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::Status;
 
@@ -14,7 +17,7 @@ use crate::support::{CHAIN, Cluster, key, status, until};
 async fn a_change_reaches_all_members() {
     let cluster = Cluster::pair().await;
     let data: Vec<u8> = (0..300_000u32).map(|i| (i / 3) as u8).collect();
-    let (version, delta, members) = cluster.change(key(5, 2), Change::Write { offset: 1000 }, &data).await;
+    let (version, delta, members) = cluster.change(key(5, 2), WriteOp::Write { offset: 1000 }, &data).await;
     assert_eq!(version, ChunkVersion(1));
     assert_eq!(delta, 74 * 4096);
     assert_eq!(members.iter().map(|(b, _)| *b).collect::<Vec<_>>(), [BrickId(0), BrickId(1)]);
@@ -27,7 +30,8 @@ async fn a_change_reaches_all_members() {
         assert_eq!(cluster.read(brick, key(5, 2), 300_990, 50).await, &data[299_990..]);
         assert!(cluster.read(brick, key(5, 3), 0, 50).await.is_empty());
     }
-    let (version, delta, _) = cluster.change(key(5, 2), Change::Punch { offset: 4096, len: 8192 }, &[]).await;
+    let (version, delta, _) =
+        cluster.change(key(5, 2), WriteOp::Punch { offset: 4096, len: 8192 }, &[]).await;
     assert_eq!((version, delta), (ChunkVersion(2), -8192));
     let request = BrickRequest::Extents { chain: cluster.chain(CHAIN), key: key(5, 2) };
     let (reply, _) = cluster.call(1, request, Bytes::new()).await.unwrap();
@@ -43,7 +47,7 @@ async fn a_change_reaches_all_members() {
 async fn a_repeated_change_gets_its_first_answer() {
     let cluster = Cluster::pair().await;
     let writer = cluster.writer();
-    let change = Change::Write { offset: 0 };
+    let change = WriteOp::Write { offset: 0 };
     let first = cluster.try_change(key(1, 0), writer, change, b"one").await.unwrap();
     cluster.write(key(1, 0), 0, b"two").await;
     assert_eq!(cluster.try_change(key(1, 0), writer, change, b"one").await.unwrap(), first);
@@ -109,7 +113,7 @@ async fn a_lost_member_is_waited_for_then_done_without_then_synced() {
     }
     cluster.crash(1).await;
     let writer = cluster.writer();
-    let change = Change::Write { offset: 3 };
+    let change = WriteOp::Write { offset: 3 };
     assert_eq!(status(cluster.try_change(key(1, 0), writer, change, b"alone").await), Status::Busy);
     cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
     let (_, _, members) = cluster.change(key(1, 0), change, b"alone").await;
@@ -162,7 +166,7 @@ async fn a_blocked_session_changes_nothing() {
         map.blocked.insert(SessionId(1), map.epoch);
     });
     // The caller's newer map makes the brick fetch it before it decides.
-    let change = Change::Write { offset: 0 };
+    let change = WriteOp::Write { offset: 0 };
     let refused = cluster.try_change(key(1, 0), cluster.writer(), change, b"after!").await;
     assert_eq!(status(refused), Status::SessionGone);
     let request = BrickRequest::Forward {
@@ -172,7 +176,7 @@ async fn a_blocked_session_changes_nothing() {
         base: ChunkVersion(1),
         to: ChunkVersion(2),
         change,
-        fed: None,
+        pipelined: None,
     };
     let net = cluster.net(Role::Brick);
     let epoch = cluster.namespace.map().epoch;
@@ -201,8 +205,8 @@ async fn misdirected_calls_are_refused() {
     let beyond = MapEpoch(cluster.namespace.map().epoch.0 + 1);
     let unknown = cluster.raw(&net, 0, beyond, read(now.epoch.0), Bytes::new()).await;
     assert_eq!(status(unknown), Status::MapBehind);
-    let change = Change::Write { offset: 0 };
-    let request = BrickRequest::Change {
+    let change = WriteOp::Write { offset: 0 };
+    let request = BrickRequest::Write {
         chain: now,
         key: key(1, 0),
         writer: cluster.writer(),
@@ -213,7 +217,7 @@ async fn misdirected_calls_are_refused() {
     assert_eq!(status(member), Status::WrongMember);
     let empty = cluster.try_change(key(1, 0), cluster.writer(), change, b"").await;
     assert_eq!(status(empty), Status::Malformed);
-    let beyond_end = Change::Write { offset: u32::MAX };
+    let beyond_end = WriteOp::Write { offset: u32::MAX };
     let outside = cluster.try_change(key(1, 0), cluster.writer(), beyond_end, b"x").await;
     assert_eq!(status(outside), Status::Malformed);
     let trim = cluster.trim_of(1, 0);
@@ -225,15 +229,15 @@ async fn misdirected_calls_are_refused() {
         base: ChunkVersion(1),
         to: ChunkVersion(2),
         change,
-        fed: None,
+        pipelined: None,
     };
     assert_eq!(status(cluster.call(1, forward.clone(), Bytes::from_static(b"x")).await), Status::Forbidden);
     // Nor through another brick, and no further than through one.
     let through = async |request: &BrickRequest| {
-        let relay = request.to_be_relayed(BrickId(1)).unwrap();
+        let relay = request.to_relay(BrickId(1)).unwrap();
         cluster.call(0, relay, Bytes::from_static(b"x")).await
     };
-    let twice = BrickRequest::Ping.to_be_relayed(BrickId(1)).unwrap();
+    let twice = BrickRequest::Ping.to_relay(BrickId(1)).unwrap();
     for forbidden in [&forward, &trim, &twice] {
         assert_eq!(status(through(forbidden).await), Status::Forbidden, "{forbidden:?}");
     }
@@ -287,7 +291,7 @@ async fn three_members_hold_the_same() {
     let mut cluster = Cluster::start(3).await;
     cluster.namespace.set_chain(CHAIN, &[(2, Serving), (0, Serving), (1, Serving)]);
     cluster.until_readable(&[0, 1, 2]).await;
-    let (_, _, members) = cluster.change(key(1, 0), Change::Write { offset: 0 }, &[1; 100_000]).await;
+    let (_, _, members) = cluster.change(key(1, 0), WriteOp::Write { offset: 0 }, &[1; 100_000]).await;
     assert_eq!(members.len(), 3);
     cluster.crash(2).await;
     cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving), (2, Offline)]);
@@ -334,7 +338,7 @@ async fn a_trim_waits_for_the_comparison() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_trim_comes_with_its_map() {
     let cluster = Cluster::pair().await;
-    let (change, writer) = (Change::Write { offset: 0 }, cluster.writer());
+    let (change, writer) = (WriteOp::Write { offset: 0 }, cluster.writer());
     cluster.write(key(8, 0), 0, b"data").await;
     let before = cluster.namespace.map().epoch;
     cluster.namespace.change(|map| {
@@ -345,7 +349,7 @@ async fn a_trim_comes_with_its_map() {
     let head = cluster.head(CHAIN);
     cluster.raw(&net, head, epoch, trim, Bytes::new()).await.unwrap();
     // The writer does not know the map that blocks it.
-    let request = BrickRequest::Change {
+    let request = BrickRequest::Write {
         chain: cluster.chain(CHAIN),
         key: key(8, 0),
         writer,
@@ -365,22 +369,23 @@ async fn several_files_are_trimmed_by_one_call() {
         cluster.write(key(ino, 0), 0, &[1; 30_000]).await;
     }
     let (net, epoch) = (cluster.net(Role::Namespace), cluster.namespace.map().epoch);
-    let cut = |ino, chunk_bytes| Cut { ino: Ino(ino), chunk_bytes, size: 0 };
+    let cut = |ino, chunk_bytes| Truncation { ino: Ino(ino), chunk_bytes, size: 0 };
     let ask = async |cuts| {
-        let request = BrickRequest::Trim { cuts, order: TrimOrder { term: 1, number: 1 } };
+        let request =
+            BrickRequest::Truncate { truncations: cuts, order: TruncationOrder { term: 1, number: 1 } };
         let answer = cluster.raw(&net, 0, epoch, request, Bytes::new()).await;
         (answer, cluster.holds(0).await.iter().map(|(chunk, ..)| chunk.key.ino.0).collect::<Vec<_>>())
     };
-    let (answer, left) = ask(vec![cut(1, 4 << 20); MOST_CUTS + 1]).await;
+    let (answer, left) = ask(vec![cut(1, 4 << 20); MAX_TRUNCATIONS + 1]).await;
     assert_eq!((status(answer), left), (Status::Malformed, vec![1, 2, 3, 4]));
     let (answer, left) = ask(vec![cut(1, 4 << 20), cut(2, 7), cut(3, 4 << 20)]).await;
-    let made = Ok(Trimmed { freed_bytes: 32_768, cut_chunks: 1 });
+    let made = Ok(Truncated { freed_bytes: 32_768, truncated_chunks: 1 });
     assert_eq!(
         (answer.unwrap().0, left),
-        (BrickReply::Trimmed(vec![made, Err(Status::Malformed), made]), vec![2, 4])
+        (BrickReply::Truncated(vec![made, Err(Status::Malformed), made]), vec![2, 4])
     );
     let (answer, left) = ask((1..=3).map(|ino| cut(ino, 4 << 20)).collect()).await;
-    assert_eq!((answer.unwrap().0, left), (BrickReply::Trimmed(vec![made; 3]), vec![4]));
+    assert_eq!((answer.unwrap().0, left), (BrickReply::Truncated(vec![made; 3]), vec![4]));
 }
 
 /// Page by page, as the namespace looks for chunks of no use.
@@ -397,7 +402,7 @@ async fn of_each_file_the_last_chunk_is_told() {
         let asked = cluster
             .raw(&net, 1, cluster.namespace.map().epoch, BrickRequest::Files { after, max: 3 }, Bytes::new())
             .await;
-        let Ok((BrickReply::Files { lasts, end }, _)) = asked else { panic!("{asked:?}") };
+        let Ok((BrickReply::Files { last_chunks: lasts, end }, _)) = asked else { panic!("{asked:?}") };
         assert_eq!((lasts.keys().collect::<Vec<_>>(), end), (told.to_vec(), is_all));
     }
 }

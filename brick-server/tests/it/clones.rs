@@ -9,10 +9,10 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use store::dir::LockedDir;
 use store::salvage::salvage;
 use store::{ChunkStore, Limits};
-use wire::brick::{BrickReply, BrickRequest, Change, WriterId};
+use wire::brick::{BrickReply, BrickRequest, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, SessionId};
-use wire::map::MemberState::{Offline, Serving, Syncing};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::Status;
 
@@ -29,8 +29,8 @@ fn content() -> Vec<u8> {
     data
 }
 
-fn whole(from: ChunkKey) -> Change {
-    Change::Clone { from, offset: 0, len: 4 * MIB }
+fn whole(from: ChunkKey) -> WriteOp {
+    WriteOp::Clone { from, offset: 0, len: 4 * MIB }
 }
 
 /// Clones a whole chunk, and returns the change of the allocated bytes.
@@ -82,7 +82,7 @@ async fn clones_share_blocks_on_every_replica() {
 async fn a_clone_replaces_its_range_with_data_and_holes() {
     let cluster = with_a_clone().await;
     cluster.write(key(3, 0), 4096, b"short").await;
-    let range = Change::Clone { from: key(3, 0), offset: 4096, len: 3 * 4096 };
+    let range = WriteOp::Clone { from: key(3, 0), offset: 4096, len: 3 * 4096 };
     assert_eq!(cluster.change(key(2, 0), range, &[]).await.1, -2 * 4096);
     let mut wanted = content();
     wanted[4096..4 * 4096].fill(0);
@@ -116,7 +116,7 @@ async fn a_retry_with_a_newer_source_leaves_equal_replicas() {
         [&source.version.0.to_le_bytes()[..], &source.len.to_le_bytes(), &source.digest.to_le_bytes()];
     let (writer, change) = (cluster.writer(), whole(key(1, 0)));
     let (chain, base, to) = (cluster.chain(CHAIN), ChunkVersion(0), ChunkVersion(1));
-    let first = BrickRequest::Forward { chain, key: key(3, 0), writer, base, to, change, fed: None };
+    let first = BrickRequest::Forward { chain, key: key(3, 0), writer, base, to, change, pipelined: None };
     let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
     cluster.raw(&net, 1, epoch, first, stamp.concat().into()).await.unwrap();
     cluster.write(key(1, 0), 0, b"newer").await;
@@ -128,12 +128,12 @@ async fn a_retry_with_a_newer_source_leaves_equal_replicas() {
 async fn invalid_clones_are_rejected() {
     let cluster = with_a_clone().await;
     cluster.namespace.set_chain(ChainId(2), &[(0, Serving)]);
-    let foreign = BrickRequest::Change {
+    let foreign = BrickRequest::Write {
         chain: cluster.chain(ChainId(2)),
         key: key(5, 0),
         writer: cluster.writer(),
         answered_below: CallSeq(0),
-        change: Change::Write { offset: 0 },
+        change: WriteOp::Write { offset: 0 },
     };
     cluster.call(0, foreign, Bytes::from_static(b"on another chain")).await.unwrap();
     for (from, payload) in [(key(3, 0), &b""[..]), (key(5, 0), b""), (key(1, 0), b"payload")] {
@@ -141,7 +141,7 @@ async fn invalid_clones_are_rejected() {
         assert_eq!(status(sent), Status::Malformed, "from {from}");
     }
     for (offset, len) in [(1, 4096), (0, 100), (0, 0), (64 * MIB, 4096), (4096, u32::MAX - 4095)] {
-        let change = Change::Clone { from: key(1, 0), offset, len };
+        let change = WriteOp::Clone { from: key(1, 0), offset, len };
         let sent = cluster.try_change(key(3, 0), cluster.writer(), change, &[]).await;
         assert_eq!(status(sent), Status::Malformed, "{change:?}");
     }
@@ -270,7 +270,7 @@ async fn run(cluster: &Cluster, bricks: &[u32], model: &mut BTreeMap<u64, Vec<u8
             }
             Op::Punch { offset, len } => {
                 data.iter_mut().skip(offset).take(len).for_each(|byte| *byte = 0);
-                cluster.change(chunk, Change::Punch { offset: offset as u32, len: len as u32 }, &[]).await;
+                cluster.change(chunk, WriteOp::Punch { offset: offset as u32, len: len as u32 }, &[]).await;
             }
             Op::Clone { from, .. } if from == ino => continue,
             Op::Clone { from, offset, len } => {
@@ -281,7 +281,7 @@ async fn run(cluster: &Cluster, bricks: &[u32], model: &mut BTreeMap<u64, Vec<u8
                 for (at, byte) in data.iter_mut().enumerate().skip(offset).take(len) {
                     *byte = source.get(at).copied().unwrap_or(0);
                 }
-                let change = Change::Clone { from: key(from, 0), offset: offset as u32, len: len as u32 };
+                let change = WriteOp::Clone { from: key(from, 0), offset: offset as u32, len: len as u32 };
                 cluster.change(chunk, change, &[]).await;
             }
             Op::Truncate { size } => {
@@ -353,17 +353,17 @@ async fn a_chain_leaves_the_chunks_of_another_alone() {
     for (holder, other_chain) in [(0, ChainId(2)), (1, ChainId(3))] {
         cluster.namespace.set_chain(other_chain, &[(holder, Serving)]);
         let moved = key(10 + u64::from(holder), 0);
-        let write = BrickRequest::Change {
+        let write = BrickRequest::Write {
             chain: cluster.chain(other_chain),
             key: moved,
             writer: cluster.writer(),
             answered_below: CallSeq(0),
-            change: Change::Write { offset: 0 },
+            change: WriteOp::Write { offset: 0 },
         };
         cluster.call(holder, write, Bytes::from_static(b"moved")).await.unwrap();
         let before = (cluster.holds(0).await, cluster.holds(1).await);
         let (chain, map) = (cluster.chain(CHAIN), cluster.namespace.map().epoch);
-        let level = BrickRequest::Level { chain, key: moved, member: BrickId(1) };
+        let level = BrickRequest::Reconcile { chain, key: moved, replica: BrickId(1) };
         cluster.raw(&admin, 0, map, level, Bytes::new()).await.unwrap();
         let late = BrickRequest::Drop { chain, key: moved, version: ChunkVersion(1000) };
         cluster.raw(&brick, holder, map, late, Bytes::new()).await.unwrap();

@@ -6,9 +6,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, Feed};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, PipelinedPayload, WriteOp};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion};
-use wire::map::MemberState::{Offline, Serving};
+use wire::map::ReplicaState::{Offline, Serving};
 use wire::net::{CallError, Endpoint, Net, Role};
 use wire::status::Status;
 
@@ -60,12 +60,12 @@ impl HalfWrite {
             };
             tokio::try_join!(there, copy(&mut from_head, &mut to_client))
         });
-        let request = BrickRequest::Change {
+        let request = BrickRequest::Write {
             chain: cluster.chain(CHAIN),
             key: key(1, 0),
             writer: cluster.writer(),
             answered_below: CallSeq(0),
-            change: Change::Write { offset: 0 },
+            change: WriteOp::Write { offset: 0 },
         };
         let (net, call) =
             (cluster.net(Role::Client), BrickCall { brick: BrickId(0), map: map.epoch, request });
@@ -91,8 +91,8 @@ async fn feed(
     offset: u32,
     segment: Bytes,
 ) -> Result<(BrickReply, Bytes), CallError> {
-    let feed = Feed { head: (BrickId(9), BootId(9)), number, len: MIB };
-    let request = BrickRequest::Feed { chain: cluster.chain(CHAIN), feed, offset };
+    let feed = PipelinedPayload { head: (BrickId(9), BootId(9)), number, len: MIB };
+    let request = BrickRequest::Pipeline { chain: cluster.chain(CHAIN), pipelined: feed, offset };
     cluster.raw(from, 1, cluster.namespace.map().epoch, request, segment).await
 }
 
@@ -111,7 +111,7 @@ async fn half_a_write_is_passed_on_and_changes_nothing() {
             assert_eq!(cluster.read(brick, key(1, 0), 0, MIB).await, "in between");
         }
         let done = slow.finish().await.unwrap();
-        assert!(matches!(done, BrickReply::Changed { version, .. } if version.0 == first.0 + 2), "{done:?}");
+        assert!(matches!(done, BrickReply::Written { version, .. } if version.0 == first.0 + 2), "{done:?}");
         for brick in 0..members {
             assert!(cluster.read(brick, key(1, 0), 0, MIB).await == data());
             assert_eq!(cluster.metrics(brick).fed_forwards, u64::from(brick > 0));

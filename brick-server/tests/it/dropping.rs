@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, timeout};
 use wire::brick::BrickRequest;
 use wire::id::ChunkVersion;
-use wire::map::MemberState::{Offline, Serving};
-use wire::net::{Fate, Identity, MemoryHub, Role, Weather};
+use wire::map::ReplicaState::{Offline, Serving};
+use wire::net::{Fate, FaultSchedule, Identity, MemoryHub, Role};
 use wire::status::Status;
 
 use crate::support::{CHAIN, Cluster, key, status, until};
@@ -16,7 +16,7 @@ use crate::support::{CHAIN, Cluster, key, status, until};
 /// What bricks ask is on its way for so long that their calls to each other cross.
 struct Far;
 
-impl Weather for Far {
+impl FaultSchedule for Far {
     fn fate(&self, from: &Identity, _: u64) -> Fate {
         let way = Duration::from_millis(if from.role == Role::Brick { 300 } else { 0 });
         Fate { arrives_after: Some(way), ..Fate::default() }
@@ -94,7 +94,7 @@ async fn nobody_can_spend_all_versions() {
     let (chain, chunk, version) = (cluster.chain(CHAIN), key(1, 0), ChunkVersion(u64::MAX));
     let (net, map) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
     for all in [
-        BrickRequest::Spent { chain, key: chunk, version },
+        BrickRequest::ReserveVersion { chain, key: chunk, version },
         BrickRequest::Drop { chain, key: chunk, version },
     ] {
         assert_eq!(status(cluster.raw(&net, 0, map, all, Bytes::new()).await), Status::Malformed);

@@ -1,9 +1,9 @@
 //! Disks that rot, fill up or vanish, and a namespace that falls silent.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Change};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, WriteOp};
 use wire::id::{BrickId, ChainEpoch, ChunkVersion};
-use wire::map::MemberState::{Offline, Serving, Syncing};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
 use wire::status::{FsError, Status};
 
@@ -120,7 +120,7 @@ async fn a_full_member_leaves_no_trace() {
         // What is left of the space that the data file has already.
         let mut index = 0;
         let refused = loop {
-            let change = Change::Write { offset: 0 };
+            let change = WriteOp::Write { offset: 0 };
             match cluster.try_change(key(50, index), cluster.writer(), change, &vec![2; 1 << 20]).await {
                 Ok(_) => index += 1,
                 Err(error) => break status(Err::<(), _>(error)),
@@ -153,7 +153,7 @@ async fn a_brick_cut_off_fences_itself() {
         matches!(cluster.try_read(0, key(1, 0), 0, 4).await, Err(wire::net::CallError::Status(Status::Busy)))
     })
     .await;
-    let change = Change::Write { offset: 0 };
+    let change = WriteOp::Write { offset: 0 };
     let refused = cluster.try_change(key(1, 0), cluster.writer(), change, b"late").await;
     assert_eq!(status(refused), Status::Busy);
     cluster.namespace.be_silent(false);
@@ -168,7 +168,7 @@ async fn a_brick_cut_off_says_what_was_to_who_asks_for_that() {
     let (chain, head) = (cluster.chain(CHAIN), cluster.head(CHAIN));
     let look_back = async |chain: ChainRef| {
         let read = BrickRequest::Read { chain, key: key(1, 0), offset: 0, len: 4 };
-        cluster.call(head, read.to_look_back().unwrap(), Bytes::new()).await
+        cluster.call(head, read.to_stale_read().unwrap(), Bytes::new()).await
     };
     assert_eq!(status(look_back(chain).await), Status::Busy, "it is in touch");
     cluster.namespace.be_silent(true);
@@ -261,14 +261,14 @@ async fn a_change_nobody_acknowledged_is_levelled() {
         writer: cluster.writer(),
         base: ChunkVersion(1),
         to: ChunkVersion(2),
-        change: Change::Write { offset: 0 },
-        fed: None,
+        change: WriteOp::Write { offset: 0 },
+        pipelined: None,
     };
     let net = cluster.net(Role::Brick);
     let epoch = cluster.namespace.map().epoch;
     let payload = Bytes::from_static(b"phantom");
     let (reply, _) = cluster.raw(&net, 1, epoch, forward.clone(), payload.clone()).await.unwrap();
-    assert!(matches!(reply, BrickReply::Changed { version: ChunkVersion(2), .. }));
+    assert!(matches!(reply, BrickReply::Written { version: ChunkVersion(2), .. }));
     // Repeated, it is known again.
     assert_eq!(cluster.raw(&net, 1, epoch, forward, payload).await.unwrap().0, reply);
     cluster.write(key(1, 0), 6, b"!").await;
@@ -289,7 +289,7 @@ async fn a_head_with_a_bad_block_keeps_up_with_its_members() {
         assert_eq!(flip(&cluster.dir_of(0), word.as_bytes()), 1);
         let data = vec![n as u8; 200_000];
         let (version, delta, members) =
-            cluster.change(key(n, 0), Change::Write { offset: 1000 }, &data).await;
+            cluster.change(key(n, 0), WriteOp::Write { offset: 1000 }, &data).await;
         assert_eq!((version, delta, members.len()), (ChunkVersion(2), 0, 2));
         expected[1000..201_000].copy_from_slice(&data);
         assert_eq!(cluster.read(0, key(n, 0), 0, 300_000).await, expected);

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest, Change};
+use wire::brick::{BrickCall, BrickProtocol, BrickRequest, WriteOp};
 use wire::id::BrickId;
-use wire::map::MemberState::{Serving as Serves, Syncing};
+use wire::map::ReplicaState::{Serving as Serves, Syncing};
 use wire::net::typed::{Answered, Typed};
 use wire::net::{BoxFuture, Endpoint, Net, Peer, Role, Service, Serving, TypedHandler};
 use wire::status::Status;
@@ -76,7 +76,7 @@ async fn behind_a_link(cluster: &Cluster, delay: Duration, loses_pings: bool) ->
 async fn a_change_that_is_long_on_its_way_is_waited_for() {
     let cluster = &Cluster::pair().await;
     let _link = behind_a_link(cluster, Duration::from_millis(10_500), false).await;
-    cluster.try_change(key(SLOW, 0), cluster.writer(), Change::Write { offset: 0 }, b"some").await.unwrap();
+    cluster.try_change(key(SLOW, 0), cluster.writer(), WriteOp::Write { offset: 0 }, b"some").await.unwrap();
     assert_eq!(cluster.namespace.complaints(), 0);
 }
 

@@ -1,9 +1,9 @@
 //! A brick that has left a chain keeps nothing of it.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, Change};
-use wire::map::MemberState::{LastServing, Offline, Serving, Syncing};
-use wire::map::{ClusterMap, Member};
+use wire::brick::{BrickReply, BrickRequest, WriteOp};
+use wire::map::ReplicaState::{LastServing, Offline, Serving, Syncing};
+use wire::map::{ClusterMap, Replica};
 use wire::net::Role;
 use wire::status::Status;
 
@@ -19,7 +19,7 @@ async fn a_chain_that_left_is_freed() {
     }
     cluster.commit(1).await;
     cluster.namespace.set_chain(CHAIN, &[(0, Serving)]);
-    cluster.change(key(1, 0), Change::Write { offset: 0 }, b"without it").await;
+    cluster.change(key(1, 0), WriteOp::Write { offset: 0 }, b"without it").await;
     until("brick 1 holds nothing", async || cluster.holds(1).await.is_empty()).await;
     assert_eq!(cluster.holds(0).await.len(), 300);
     // Back and away and back, faster than anything is freed.
@@ -54,7 +54,7 @@ async fn an_older_map_is_not_taken_after_a_restart() {
     let mut old = cluster.namespace.map();
     let chain = old.chains.get_mut(&CHAIN).unwrap();
     chain.epoch.0 += 1;
-    chain.members = vec![Member { brick: wire::id::BrickId(0), state: Serving }];
+    chain.members = vec![Replica { brick: wire::id::BrickId(0), state: Serving }];
     for _ in 0..1000 {
         cluster.namespace.change(|_| {});
     }
@@ -135,9 +135,9 @@ async fn what_nobody_can_be_asked_about_is_kept() {
     cluster.namespace.set_chain(other, &[(2, Serving), (1, Serving)]);
     cluster.write(key(1, 0), 0, b"of the first").await;
     until("it is written to the other chain", async || {
-        let (chain, writer, change) = (cluster.chain(other), cluster.writer(), Change::Write { offset: 0 });
+        let (chain, writer, change) = (cluster.chain(other), cluster.writer(), WriteOp::Write { offset: 0 });
         let request =
-            BrickRequest::Change { chain, key: key(2, 0), writer, answered_below: writer.seq, change };
+            BrickRequest::Write { chain, key: key(2, 0), writer, answered_below: writer.seq, change };
         cluster.call(2, request, Bytes::from_static(b"of the other")).await.is_ok()
     })
     .await;
@@ -159,7 +159,7 @@ async fn an_offer_changes_nothing_that_can_be_read() {
     cluster.commit(1).await;
     assert_eq!(flip(&cluster.dir_of(1), b"forgotte"), 2);
     let (net, epoch) = (cluster.net(Role::Brick), cluster.namespace.map().epoch);
-    let mend = |offset| BrickRequest::Mend { chain: cluster.chain(CHAIN), key: key(1, 0), offset };
+    let mend = |offset| BrickRequest::Handoff { chain: cluster.chain(CHAIN), key: key(1, 0), offset };
     let offer =
         async |offset, bytes: Vec<u8>| match cluster.raw(&net, 1, epoch, mend(offset), bytes.into()).await {
             Ok((BrickReply::Verified { corrupt_blocks, .. }, _)) => Ok(corrupt_blocks),

@@ -1,7 +1,7 @@
 //! What a member makes of the calls that bring it up to date, also of those that no head would make.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock, PatchPart, Span, Wanted};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, LostBlock, PatchPart, Span, SpanDetail};
 use wire::id::{BrickId, ChunkVersion};
 use wire::net::{CallError, Role};
 use wire::status::Status;
@@ -110,8 +110,8 @@ async fn ranges_that_make_no_sense_are_refused() {
         assert_eq!(refusal(digests, 0).await, Status::Malformed);
     }
     for inos in [&[][..], &[5], &[7, 6], &[6, 6]] {
-        let spans = inos.iter().map(|ino| Span { last: key(*ino, 0), wanted: Wanted::Chunks }).collect();
-        let survey = BrickRequest::Survey { chain: CHAIN, after: Some(key(5, 0)), spans, salt: [0; 8] };
+        let spans = inos.iter().map(|ino| Span { last: key(*ino, 0), detail: SpanDetail::Chunks }).collect();
+        let survey = BrickRequest::CompareSpans { chain: CHAIN, after: Some(key(5, 0)), spans, salt: [0; 8] };
         assert_eq!(refusal(survey, 0).await, Status::Malformed);
     }
     assert_eq!(cluster.holds(1).await, held);
@@ -123,7 +123,7 @@ async fn an_older_copy_is_made_equal_when_the_administrator_asks() {
     let (cluster, before, now) = written_twice().await;
     assert_eq!(patch(&cluster, vec![part(now, before, 5)], b"first").await, [Ok(())]);
     let (chain, epoch) = (cluster.chain(CHAIN), cluster.namespace.map().epoch);
-    let level = || BrickRequest::Level { chain, key: key(1, 0), member: BrickId(1) };
+    let level = || BrickRequest::Reconcile { chain, key: key(1, 0), replica: BrickId(1) };
     assert_eq!(status(cluster.call(0, level(), Bytes::new()).await), Status::Forbidden);
     let admin = cluster.net(Role::Admin);
     assert_eq!(status(cluster.raw(&admin, 1, epoch, level(), Bytes::new()).await), Status::WrongMember);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::fuzz::Random;
 use wire::id::BrickId;
-use wire::map::MemberState::{Offline, Serving, Syncing};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
 
 use crate::support::{CHAIN, Cluster, key, until};
 
@@ -60,7 +60,7 @@ async fn kills_in_between_lose_nothing_committed() {
                 let bytes: &mut Vec<u8> = model.entry(key).or_default();
                 let end = offset as usize + data.len();
                 if random.one_in(4) {
-                    cluster.change(key, Change::Punch { offset, len: data.len() as u32 }, &[]).await;
+                    cluster.change(key, WriteOp::Punch { offset, len: data.len() as u32 }, &[]).await;
                     let len = bytes.len();
                     bytes[(offset as usize).min(len)..end.min(len)].fill(0);
                 } else {

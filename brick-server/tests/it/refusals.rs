@@ -73,7 +73,7 @@ fn other_directories_are_refused() {
 /// Whatever of a brick's directory is empty, garbage or something else: it opens, or says in one line what to do, and not only what the
 /// system or the index says.
 #[test]
-fn every_refusal_of_a_directory_says_what_to_do() {
+fn every_data_directory_error_gives_advice() {
     const STEPS: [&str; 5] =
         ["brickyard salvage", "restore it from a backup", "restore it", "away", "mounted"];
     let root = tempfile::tempdir().unwrap();
@@ -82,7 +82,7 @@ fn every_refusal_of_a_directory_says_what_to_do() {
     let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
     drop(held.begin_incarnation(wire::id::BootId(5), &store).unwrap());
-    let write = wire::brick::Change::Write { offset: 0 };
+    let write = wire::brick::WriteOp::Write { offset: 0 };
     let prepared =
         store.prepare(key(1, 0), wire::id::ChunkVersion(0), write, &vec![1; 50_000].into()).unwrap();
     store.publish(prepared, wire::id::ChainId(1), None, wire::id::ChunkVersion(1)).unwrap();
@@ -136,7 +136,7 @@ fn a_short_data_file_is_refused() {
     brick_server::format(&dir, CLUSTER, BrickId(3)).unwrap();
     let held = LockedDir::acquire(&dir, CLUSTER, None).unwrap();
     let store = held.open(Limits::default()).unwrap();
-    let change = wire::brick::Change::Write { offset: 0 };
+    let change = wire::brick::WriteOp::Write { offset: 0 };
     let prepared =
         store.prepare(key(1, 0), wire::id::ChunkVersion(0), change, &vec![1; 50_000].into()).unwrap();
     store.publish(prepared, wire::id::ChainId(1), None, wire::id::ChunkVersion(1)).unwrap();

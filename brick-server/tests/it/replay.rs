@@ -2,19 +2,19 @@
 
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use proptest::{prelude::*, sample::subsequence};
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::id::ChunkVersion;
-use wire::map::MemberState::{Offline, Serving, Syncing};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
 
 use crate::support::{CHAIN, Cluster, flip, key};
 
 /// Unstable writes of one chunk, in the order of their acknowledgement.
-type Unstable<'a> = [(Change, &'a [u8])];
+type Unstable<'a> = [(WriteOp, &'a [u8])];
 
 const WRITES: &Unstable = &[
-    (Change::Write { offset: 0 }, b"aaaaaa"),
-    (Change::Write { offset: 4 }, b"bbbb"),
-    (Change::Punch { offset: 5, len: 2 }, b""),
+    (WriteOp::Write { offset: 0 }, b"aaaaaa"),
+    (WriteOp::Write { offset: 4 }, b"bbbb"),
+    (WriteOp::Punch { offset: 5, len: 2 }, b""),
 ];
 
 async fn send(cluster: &Cluster, writes: &Unstable<'_>) {
@@ -75,7 +75,7 @@ async fn a_version_that_was_used_twice_does_not_hide_a_difference() {
     cluster.until_readable(&[0, 1]).await;
     cluster.namespace.set_chain(CHAIN, &[(1, Serving), (0, Serving)]);
     expect(&cluster, b"------N---").await;
-    send(&cluster, &[(Change::Write { offset: 0 }, b"lost"), (Change::Write { offset: 6 }, b"N")]).await;
+    send(&cluster, &[(WriteOp::Write { offset: 0 }, b"lost"), (WriteOp::Write { offset: 6 }, b"N")]).await;
     expect(&cluster, b"lost--N---").await;
 }
 
@@ -137,8 +137,8 @@ fn a_replay_ends_as_if_no_brick_had_crashed() {
                 let data = vec![if is_punch { 0 } else { b'a' + number as u8 }; len];
                 model[offset as usize..][..len].copy_from_slice(&data);
                 let (change, data) = match is_punch {
-                    true => (Change::Punch { offset, len: len as u32 }, Vec::new()),
-                    false => (Change::Write { offset }, data),
+                    true => (WriteOp::Punch { offset, len: len as u32 }, Vec::new()),
+                    false => (WriteOp::Write { offset }, data),
                 };
                 cluster.change(key(1, 0), change, &data).await;
                 unstable.push((change, data));

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wire::brick::{BrickRequest, Change};
+use wire::brick::{BrickRequest, WriteOp};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChunkVersion};
-use wire::map::MemberState::{Offline, Serving, Syncing};
-use wire::net::{Endpoint, Fate, Identity, MemoryHub, Role, Weather};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
+use wire::net::{Endpoint, Fate, FaultSchedule, Identity, MemoryHub, Role};
 
 use crate::support::{CHAIN, Cluster, flip, key, until};
 
@@ -89,7 +89,7 @@ async fn resync_ships_the_bytes_that_were_written() {
             written += len as u64;
         }
     }
-    cluster.change(key(1, 0), Change::Punch { offset: 5000, len: 50 }, &[]).await;
+    cluster.change(key(1, 0), WriteOp::Punch { offset: 5000, len: 50 }, &[]).await;
     let moved = bring_it_back(&mut cluster).await - 50;
     assert!([written, written + 3].contains(&moved), "moved {moved} bytes for {written} that were written");
 }
@@ -284,7 +284,7 @@ async fn zeros_that_were_written_are_no_holes_in_a_copy() {
         for (ino, offset) in [(1, 70_000), (2, 20_000), (3, 120_000)] {
             cluster.write(key(ino, 0), offset, &[0; 30_000]).await;
         }
-        cluster.change(key(4, 0), Change::Punch { offset: 120_000, len: 30_000 }, &[]).await;
+        cluster.change(key(4, 0), WriteOp::Punch { offset: 120_000, len: 30_000 }, &[]).await;
         if forgets {
             make_the_head_forget(&mut cluster).await;
         }
@@ -302,7 +302,7 @@ async fn an_empty_chunk_takes_the_place_of_one_with_bytes() {
     lose_the_member(&mut cluster).await;
     cluster.until_readable(&[0]).await;
     cluster.trim(0, 1, 0).await;
-    cluster.change(key(1, 0), Change::Clone { from: key(2, 0), offset: 0, len: 4096 }, &[]).await;
+    cluster.change(key(1, 0), WriteOp::Clone { from: key(2, 0), offset: 0, len: 4096 }, &[]).await;
     assert_eq!(cluster.holds(0).await[0].0.len, 0);
     bring_it_back(&mut cluster).await;
 }
@@ -336,7 +336,7 @@ struct Link {
     way_ms: AtomicU64,
 }
 
-impl Weather for Link {
+impl FaultSchedule for Link {
     fn fate(&self, from: &Identity, to: u64) -> Fate {
         let is_on_it = from.role == Role::Brick && to == self.member.load(SeqCst);
         self.calls.fetch_add(is_on_it.into(), SeqCst);

@@ -10,14 +10,14 @@ use brick_server::{Config, Running};
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Cut, TrimOrder,
-    WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Truncation, TruncationOrder,
+    WriteOp, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::id::{
     BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, ClusterId, Ino, MapEpoch, NodeId, SessionId,
 };
-use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
+use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
 use wire::meta::{BrickReport, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{
     Authority, BoxFuture, CallError, Endpoint, MemoryHub, Net, NetConfig, Peer, Role, Service, Serving,
@@ -73,9 +73,9 @@ impl FakeNamespace {
     }
 
     /// Sets the members of a chain, giving it a new epoch.
-    pub fn set_chain(&self, id: ChainId, members: &[(u32, MemberState)]) {
+    pub fn set_chain(&self, id: ChainId, members: &[(u32, ReplicaState)]) {
         let members: Vec<_> =
-            members.iter().map(|&(brick, state)| Member { brick: BrickId(brick), state }).collect();
+            members.iter().map(|&(brick, state)| Replica { brick: BrickId(brick), state }).collect();
         self.change(|map| {
             let chain = map.chains.entry(id).or_insert(Chain { id, epoch: ChainEpoch(0), members: vec![] });
             chain.epoch.0 += 1;
@@ -102,7 +102,7 @@ impl FakeNamespace {
             ClusterRequest::GetMap { .. } | ClusterRequest::NextMap { .. } => {
                 Ok(ClusterReply::Map(self.map()))
             }
-            ClusterRequest::ComeUp { brick: r, .. } => {
+            ClusterRequest::Register { brick: r, .. } => {
                 let info = BrickInfo {
                     id: r.brick,
                     store: r.store,
@@ -132,7 +132,7 @@ impl FakeNamespace {
                     self.change(|map| {
                         let chain = map.chains.get_mut(&chain).unwrap();
                         let member = chain.members.iter_mut().find(|m| m.brick == brick).unwrap();
-                        member.state = MemberState::Serving;
+                        member.state = ReplicaState::Serving;
                         chain.members.sort_by_key(|m| m.state);
                         chain.epoch.0 += 1;
                     });
@@ -242,7 +242,7 @@ impl Cluster {
     /// The same where calls fare as this hub has it.
     pub async fn pair_at(hub: MemoryHub) -> Cluster {
         let cluster = Cluster::start_at(hub, 2).await;
-        cluster.namespace.set_chain(CHAIN, &[(0, MemberState::Serving), (1, MemberState::Serving)]);
+        cluster.namespace.set_chain(CHAIN, &[(0, ReplicaState::Serving), (1, ReplicaState::Serving)]);
         cluster.until_readable(&[0, 1]).await;
         cluster
     }
@@ -375,16 +375,11 @@ impl Cluster {
         &self,
         key: ChunkKey,
         writer: WriterId,
-        change: Change,
+        change: WriteOp,
         data: &[u8],
     ) -> Result<BrickReply, CallError> {
-        let request = BrickRequest::Change {
-            chain: self.chain(CHAIN),
-            key,
-            writer,
-            answered_below: CallSeq(0),
-            change,
-        };
+        let request =
+            BrickRequest::Write { chain: self.chain(CHAIN), key, writer, answered_below: CallSeq(0), change };
         let sent = self.call(self.head(CHAIN), request, Bytes::copy_from_slice(data)).await;
         sent.map(|(reply, _)| reply)
     }
@@ -393,14 +388,14 @@ impl Cluster {
     pub async fn change(
         &self,
         key: ChunkKey,
-        change: Change,
+        change: WriteOp,
         data: &[u8],
     ) -> (ChunkVersion, i64, Vec<(BrickId, BootId)>) {
         let writer = self.writer();
         let begun = Instant::now();
         loop {
             match self.try_change(key, writer, change, data).await {
-                Ok(BrickReply::Changed { version, allocated_delta_bytes, members }) => {
+                Ok(BrickReply::Written { version, allocated_delta_bytes, replicas: members }) => {
                     return (version, allocated_delta_bytes, members);
                 }
                 Ok(other) => panic!("{other:?}"),
@@ -411,7 +406,7 @@ impl Cluster {
     }
 
     pub async fn write(&self, key: ChunkKey, offset: u32, data: &[u8]) -> ChunkVersion {
-        self.change(key, Change::Write { offset }, data).await.0
+        self.change(key, WriteOp::Write { offset }, data).await.0
     }
 
     /// Gives a member a write as its head would, which knows nothing of it.
@@ -423,11 +418,11 @@ impl Cluster {
         to: ChunkVersion,
         data: &[u8],
     ) {
-        let (chain, writer, change) = (self.chain(CHAIN), self.writer(), Change::Write { offset: 0 });
-        let request = BrickRequest::Forward { chain, key, writer, base, to, change, fed: None };
+        let (chain, writer, change) = (self.chain(CHAIN), self.writer(), WriteOp::Write { offset: 0 });
+        let request = BrickRequest::Forward { chain, key, writer, base, to, change, pipelined: None };
         let (net, map) = (self.net(Role::Brick), self.namespace.map().epoch);
         let (reply, _) = self.raw(&net, brick, map, request, Bytes::copy_from_slice(data)).await.unwrap();
-        assert!(matches!(reply, BrickReply::Changed { .. }), "{reply:?}");
+        assert!(matches!(reply, BrickReply::Written { .. }), "{reply:?}");
     }
 
     pub async fn try_read(
@@ -465,15 +460,18 @@ impl Cluster {
 
     /// A new order to cut a file.
     pub fn trim_of(&self, ino: u64, size: u64) -> BrickRequest {
-        let order = TrimOrder { term: 1, number: self.calls.fetch_add(1, Ordering::Relaxed) };
-        BrickRequest::Trim { cuts: vec![Cut { ino: Ino(ino), chunk_bytes: 4 << 20, size }], order }
+        let order = TruncationOrder { term: 1, number: self.calls.fetch_add(1, Ordering::Relaxed) };
+        BrickRequest::Truncate {
+            truncations: vec![Truncation { ino: Ino(ino), chunk_bytes: 4 << 20, size }],
+            order,
+        }
     }
 
     pub async fn trim(&self, brick: u32, ino: u64, size: u64) -> u64 {
         let request = self.trim_of(ino, size);
         let (net, map) = (self.net(Role::Namespace), self.namespace.map().epoch);
         match self.raw(&net, brick, map, request, Bytes::new()).await.unwrap().0 {
-            BrickReply::Trimmed(made) => made[0].unwrap().freed_bytes,
+            BrickReply::Truncated(made) => made[0].unwrap().freed_bytes,
             other => panic!("{other:?}"),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use store::Limits;
 use store::salvage::salvage;
-use wire::map::MemberState::Serving;
+use wire::map::ReplicaState::Serving;
 
 use crate::support::{CHAIN, Cluster, key, until};
 

@@ -14,7 +14,9 @@ use tokio::time::Instant;
 use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
-use wire::meta::{BrickRefusal, ClusterReply, ClusterRequest, ClusterStatus, SettingsChange, Stuck};
+use wire::meta::{
+    BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, RepairObstacle, SettingsChange,
+};
 
 use crate::admin::status;
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -176,7 +178,7 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
     if admin.status().await?.map.is_alive(brick) {
         bail!("brick {brick} is alive: it is already admitted");
     }
-    send(&admin, brick, ClusterRequest::TakeBack(brick)).await?;
+    send(&admin, brick, ClusterRequest::ForceAdmit(brick)).await?;
     let text = format!(
         "brick {brick} will be admitted with its current disk at its next registration; data that only its newer \
          state had is lost"
@@ -259,7 +261,7 @@ fn leftovers(status: &ClusterStatus, brick: BrickId) -> Option<u64> {
     if !status.map.is_alive(brick) {
         return Some(0);
     }
-    let report = status.bricks.iter().find(|(id, _)| *id == brick && !status.unheard.contains(id));
+    let report = status.bricks.iter().find(|(id, _)| *id == brick && !status.awaiting_heartbeat.contains(id));
     report.map(|(_, report)| report.chunks)
 }
 
@@ -286,12 +288,14 @@ fn full_text(brick: BrickId, chains: usize, full: &BTreeSet<BrickId>) -> String 
 }
 
 /// The message for a drain whose chains have no target.
-fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
+fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
     let chains: Vec<ChainId> = stuck.iter().map(|(chain, _)| *chain).collect();
     let mut reasons: Vec<String> = Vec::new();
-    let needs = |why: &Stuck| if let Stuck::NoRoom { needed_bytes, .. } = why { *needed_bytes } else { 0 };
+    let needs = |why: &RepairObstacle| {
+        if let RepairObstacle::NoSpace { needed_bytes, .. } = why { *needed_bytes } else { 0 }
+    };
     // Advice for the chain that needs the most space covers the others too.
-    if let Some((_, Stuck::NoRoom { most_bytes, needed_bytes })) =
+    if let Some((_, RepairObstacle::NoSpace { free_bytes: most_bytes, needed_bytes })) =
         stuck.iter().max_by_key(|(_, why)| needs(why))
     {
         reasons.push(format!(
@@ -302,10 +306,10 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, Stuck)]) -> String {
         ));
     }
     for (what, text) in [
-        (Stuck::NoBrick, "every other brick has a replica already, or is draining too; add a brick"),
-        (Stuck::Away, "the bricks with free space are down; start them"),
+        (RepairObstacle::NoBrick, "every other brick has a replica already, or is draining too; add a brick"),
+        (RepairObstacle::BricksDown, "the bricks with free space are down; start them"),
         (
-            Stuck::Unserved,
+            RepairObstacle::Unserved,
             "no brick serves the data to be copied; bring back the bricks that `brickyard status` shows as \
              last-serving",
         ),
@@ -341,7 +345,7 @@ async fn rebalance(options: &RebalanceOptions) -> Result<ExitCode> {
     if options.wait {
         watch(&admin, &options.cluster, |status| {
             let left = || Left { steps: status::unevenness(status).max(1), bytes: None };
-            Ok(status.wishes.rebalancing.then(left))
+            Ok(status.desired.rebalancing.then(left))
         })
         .await?;
         return print_result(&options.cluster, json!({ "even": true }), "every brick has its share");
@@ -385,7 +389,7 @@ fn to_scrub(map: &ClusterMap, named: &[u32]) -> Result<Vec<BrickId>> {
     let named: BTreeSet<BrickId> = named.iter().copied().map(BrickId).collect();
     for brick in &named {
         match map.bricks.get(brick) {
-            None => bail!("{}", rejection(*brick, &BrickRefusal::Unknown)),
+            None => bail!("{}", rejection(*brick, &BrickRejection::Unknown)),
             Some(info) if !info.alive => {
                 bail!(
                     "brick {brick} on {} is not alive, so it cannot be scrubbed: see `brickyard status`",
@@ -464,7 +468,7 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let change = SettingsChange {
         repair_after_ms: options.repair_after.map(|t| t.as_secs() * 1000),
-        syncs_a_brick: options.copies_at_a_time,
+        syncs_per_brick: options.copies_at_a_time,
     };
     if change != SettingsChange::default() {
         match admin.cluster(ClusterRequest::Configure(change)).await? {
@@ -472,14 +476,14 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
             other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
-    let wishes = admin.status().await?.wishes;
+    let wishes = admin.status().await?.desired;
     let text = format!(
         "repair after {} s, {} copies at a time on a brick",
         wishes.repair_after_ms / 1000,
-        wishes.syncs_a_brick
+        wishes.syncs_per_brick
     );
     let value =
-        json!({ "repair_after_ms": wishes.repair_after_ms, "copies_at_a_time": wishes.syncs_a_brick });
+        json!({ "repair_after_ms": wishes.repair_after_ms, "copies_at_a_time": wishes.syncs_per_brick });
     print_result(&options.cluster, value, &text)
 }
 
@@ -496,7 +500,7 @@ fn print_result(cluster: &ClusterOptions, value: serde_json::Value, text: &str) 
 async fn send(admin: &Admin, brick: BrickId, request: ClusterRequest) -> Result<()> {
     match admin.cluster(request).await? {
         ClusterReply::Done => Ok(()),
-        ClusterReply::Refused(why) => bail!("{}", rejection(brick, &why)),
+        ClusterReply::Rejected(why) => bail!("{}", rejection(brick, &why)),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
@@ -513,34 +517,34 @@ pub fn named(chains: &[ChainId]) -> String {
 }
 
 /// The message for a rejected request, with advice.
-fn rejection(brick: BrickId, why: &BrickRefusal) -> String {
+fn rejection(brick: BrickId, why: &BrickRejection) -> String {
     match why {
-        BrickRefusal::Unknown => format!("there is no brick {brick}: see `brickyard brick list`"),
-        BrickRefusal::HoldsChains(chains) => format!(
+        BrickRejection::Unknown => format!("there is no brick {brick}: see `brickyard brick list`"),
+        BrickRejection::HoldsChains(chains) => format!(
             "brick {brick} holds replicas of {}: drain it first with `brickyard brick drain {brick} --wait`, or give \
              --force if it is dead and will not come back",
             named(chains)
         ),
-        BrickRefusal::Alive => {
+        BrickRejection::Alive => {
             format!(
                 "brick {brick} is alive: drain it with `brickyard brick drain {brick} --wait`; --force is for dead \
                  bricks"
             )
         }
-        BrickRefusal::OnlyCopy(chains) => format!(
+        BrickRejection::OnlyCopy(chains) => format!(
             "no other brick has all data of {}: removing brick {brick} would lose it; bring it back, or the brick \
              whose replica is `last-serving`",
             named(chains)
         ),
-        BrickRefusal::TooFewBricks { left, replicas } => {
+        BrickRejection::TooFewBricks { remaining: left, replicas } => {
             format!(
                 "{} would be left for {}: add a brick first",
                 counted(*left, "brick", "bricks"),
                 counted(*replicas, "replica", "replicas")
             )
         }
-        BrickRefusal::Leftovers(Some(chunks)) => leftovers_text(brick, *chunks),
-        BrickRefusal::Leftovers(None) => format!(
+        BrickRejection::HandoffPending(Some(chunks)) => leftovers_text(brick, *chunks),
+        BrickRejection::HandoffPending(None) => format!(
             "brick {brick} has not yet reported whether it has freed all its chunks: `brickyard brick drain {brick} \
              --wait` waits for that"
         ),
@@ -625,24 +629,24 @@ mod tests {
     #[test]
     fn rejections_give_advice() {
         let chains: Vec<ChainId> = (1..20).map(ChainId).collect();
-        let text = rejection(BrickId(7), &BrickRefusal::HoldsChains(chains.clone()));
+        let text = rejection(BrickId(7), &BrickRejection::HoldsChains(chains.clone()));
         assert!(text.contains("brick drain 7") && text.contains("and 11 more"), "{text}");
-        let text = rejection(BrickId(7), &BrickRefusal::OnlyCopy(chains[..1].to_vec()));
+        let text = rejection(BrickId(7), &BrickRejection::OnlyCopy(chains[..1].to_vec()));
         assert!(text.contains("data of chain 1:"), "{text}");
         for (why, expected) in [
             (
-                Stuck::NoRoom { most_bytes: 1 << 30, needed_bytes: 3 << 30 },
+                RepairObstacle::NoSpace { free_bytes: 1 << 30, needed_bytes: 3 << 30 },
                 "3.0 GiB, and the most available is 1.0 GiB",
             ),
-            (Stuck::NoBrick, "add a brick"),
-            (Stuck::Away, "start them"),
-            (Stuck::Unserved, "last-serving"),
+            (RepairObstacle::NoBrick, "add a brick"),
+            (RepairObstacle::BricksDown, "start them"),
+            (RepairObstacle::Unserved, "last-serving"),
         ] {
-            let text = stuck_text(BrickId(7), &[(ChainId(4), why), (ChainId(9), Stuck::NoBrick)]);
+            let text = stuck_text(BrickId(7), &[(ChainId(4), why), (ChainId(9), RepairObstacle::NoBrick)]);
             assert!(text.contains("chains 4, 9 cannot move") && text.contains("drain 7 --undo"), "{text}");
             assert!(text.contains(expected) && text.contains("every other brick has a replica"), "{text}");
         }
-        let text = rejection(BrickId(7), &BrickRefusal::TooFewBricks { left: 1, replicas: 2 });
+        let text = rejection(BrickId(7), &BrickRejection::TooFewBricks { remaining: 1, replicas: 2 });
         assert!(text.contains("1 brick would") && text.contains("add a brick"), "{text}");
     }
 
@@ -706,7 +710,7 @@ mod tests {
     #[test]
     fn full_resync_targets_are_named() {
         use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
-        use wire::map::{BrickInfo, Chain, Member, MemberState};
+        use wire::map::{BrickInfo, Chain, Replica, ReplicaState};
         use wire::meta::BrickReport;
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
         for brick in 0..3 {
@@ -721,8 +725,8 @@ mod tests {
             };
             map.bricks.insert(BrickId(brick), info);
         }
-        let states = [(0, MemberState::Serving), (1, MemberState::Serving), (2, MemberState::Syncing)];
-        let members = states.map(|(brick, state)| Member { brick: BrickId(brick), state }).to_vec();
+        let states = [(0, ReplicaState::Serving), (1, ReplicaState::Serving), (2, ReplicaState::Syncing)];
+        let members = states.map(|(brick, state)| Replica { brick: BrickId(brick), state }).to_vec();
         map.chains.insert(ChainId(4), Chain { id: ChainId(4), epoch: ChainEpoch(1), members });
         let report = |free_bytes| BrickReport { total_bytes: 1 << 40, free_bytes, ..BrickReport::default() };
         let bricks = vec![(BrickId(0), report(0)), (BrickId(2), report(1 << 39))];

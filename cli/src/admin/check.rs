@@ -154,8 +154,8 @@ async fn scan_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
 
 async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     let mut findings = Findings::default();
-    match admin.check(CheckRequest::Survey).await? {
-        CheckReply::Surveyed { inodes, entries, problems, mendable } => {
+    match admin.check(CheckRequest::Scan).await? {
+        CheckReply::Scanned { inodes, entries, problems, repairable: mendable } => {
             findings.inodes = inodes;
             findings.entries = entries;
             findings.mendable = mendable;
@@ -238,7 +238,7 @@ fn empty(files: &BTreeMap<Ino, InodeSummary>, copies: &Copies) -> BTreeMap<Ino, 
         |ino| copies.range(ChunkKey { ino, index: 0 }..).next().is_some_and(|(key, _)| key.ino == ino);
     let is_empty = |file: &&InodeSummary| {
         let written = file.size > 0 && file.allocated_bytes > 0;
-        written && !file.open_for_write && !file.trimming && !has_chunk(file.ino)
+        written && !file.open_for_write && !file.truncating && !has_chunk(file.ino)
     };
     files.values().filter(is_empty).map(|file| (file.ino, file.allocated_bytes)).collect()
 }
@@ -256,7 +256,7 @@ fn check_chunk(
         findings.add_problem(key.ino, format!("leaked: chunk {key} on bricks {} belongs to no file", on()));
         return;
     };
-    if file.trimming {
+    if file.truncating {
         return;
     }
     let chunk_bytes = u64::from(file.layout.chunk_bytes);
@@ -387,7 +387,7 @@ mod tests {
     use super::*;
     use wire::id::{ChainEpoch, ChainId, ChunkVersion, ClusterId};
     use wire::layout::FileLayout;
-    use wire::map::{Chain, Member, MemberState};
+    use wire::map::{Chain, Replica, ReplicaState};
     use wire::meta::FileKind;
 
     fn copy(ino: u64, version: u64, len: u32, digest: u64) -> ChunkSummary {
@@ -410,7 +410,7 @@ mod tests {
             allocated_bytes: 4096,
             layout: FileLayout::default(),
             open_for_write: false,
-            trimming: false,
+            truncating: false,
         }
     }
 
@@ -421,7 +421,7 @@ mod tests {
             file(2),
             file(3),
             InodeSummary { open_for_write: true, ..file(4) },
-            InodeSummary { trimming: true, ..file(5) },
+            InodeSummary { truncating: true, ..file(5) },
             InodeSummary { allocated_bytes: 0, ..file(6) },
             InodeSummary { size: 0, ..file(7) },
         ];
@@ -443,7 +443,7 @@ mod tests {
 
     fn checked(copies: &[(BrickId, ChunkSummary)], size: u64) -> Findings {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
-        let members = [0, 1].map(|b| Member { brick: BrickId(b), state: MemberState::Serving }).to_vec();
+        let members = [0, 1].map(|b| Replica { brick: BrickId(b), state: ReplicaState::Serving }).to_vec();
         map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
         map.add_table(vec![ChainId(1)]);
         let file = InodeSummary { size, ..file(2) };

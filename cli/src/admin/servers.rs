@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use files::units;
 use serde_json::json;
 use wire::id::BrickId;
-use wire::meta::{AdoptRefusal, ClusterReply, ClusterRequest, JournalChange, MemberInfo, MemberRefusal};
+use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, JournalLimits, ServerInfo, ServerRejection};
 
 use crate::admin::status::numbers;
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -119,13 +119,13 @@ pub fn run(command: Command) -> Result<ExitCode> {
             Command::List(options) => list(&options).await?,
             Command::Remove(options) => {
                 let (admin, id) = find(&options).await?;
-                done(admin.cluster(ClusterRequest::RemoveMember { id }).await?)?;
+                done(admin.cluster(ClusterRequest::RemoveServer { id }).await?)?;
                 println!("server {id:016x} is removed; its directory cannot rejoin");
             }
             Command::Lead(options) => {
                 let (admin, id) = find(&options).await?;
-                match admin.cluster(ClusterRequest::Lead { id }).await? {
-                    ClusterReply::MemberRefused(MemberRefusal::TimedOut) => bail!(
+                match admin.cluster(ClusterRequest::TransferLeadership { id }).await? {
+                    ClusterReply::ServerRejected(ServerRejection::TimedOut) => bail!(
                         "server {id:016x} did not take over in time; `brickyard namespace list` shows the current \
                          leader: try again"
                     ),
@@ -146,10 +146,10 @@ async fn adopt(options: &AdoptOptions) -> Result<()> {
             println!("resuming with the bricks' state of map {epoch}; see `brickyard status`");
             Ok(())
         }
-        ClusterReply::AdoptRefused(AdoptRefusal::NotBehind) => {
+        ClusterReply::AdoptRejected(AdoptRejection::NotRolledBack) => {
             bail!("there is nothing to adopt: no running brick has seen a newer state than the namespace")
         }
-        ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(bricks)) => {
+        ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(bricks)) => {
             let bricks = numbers(&bricks);
             bail!(
                 "still waiting for bricks {bricks}, which may have a newer state than the namespace: start them, and \
@@ -167,8 +167,8 @@ async fn members(admin: &Admin) -> Result<QuorumStatus> {
         return Ok(quorum);
     }
     // No server answered. This request either returns the reason, or finds a server that answers now.
-    match admin.cluster(ClusterRequest::Members).await? {
-        ClusterReply::Members(_) => Ok(admin.quorum().await),
+    match admin.cluster(ClusterRequest::Servers).await? {
+        ClusterReply::Servers(_) => Ok(admin.quorum().await),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
@@ -188,32 +188,32 @@ async fn find(options: &ServerOptions) -> Result<(Admin, u64)> {
 fn done(reply: ClusterReply) -> Result<()> {
     match reply {
         ClusterReply::Done => Ok(()),
-        ClusterReply::MemberRefused(rejection) => bail!("{}", rejection_message(&rejection)),
+        ClusterReply::ServerRejected(rejection) => bail!("{}", rejection_message(&rejection)),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     }
 }
 
 /// The message for a rejected change of the membership.
-pub fn rejection_message(rejection: &MemberRefusal) -> String {
+pub fn rejection_message(rejection: &ServerRejection) -> String {
     match rejection {
-        MemberRefusal::Unknown => "no voting server has this ID".to_owned(),
-        MemberRefusal::Leads => {
+        ServerRejection::Unknown => "no voting server has this ID".to_owned(),
+        ServerRejection::IsLeader => {
             "it leads: transfer the leadership first, with `brickyard namespace lead SERVER`".to_owned()
         }
-        MemberRefusal::Contradicts(known) => format!(
+        ServerRejection::Conflicts(known) => format!(
             "server {:016x} is at {} already: remove it first, with `brickyard namespace remove {0:016x}`",
             known.id, known.endpoint
         ),
-        MemberRefusal::Alone => {
+        ServerRejection::Standalone => {
             "this namespace belongs to `brickyard up`: it runs alone and takes no other servers".to_owned()
         }
-        MemberRefusal::TimedOut => {
+        ServerRejection::TimedOut => {
             "other servers did not answer in time, or this one has not caught up yet: try again".to_owned()
         }
-        MemberRefusal::LeavesNoMajority { silent, left } => {
+        ServerRejection::LosesQuorum { unresponsive: silent, remaining: left } => {
             let (does, it, is) =
                 if silent.len() == 1 { ("does", "it", "it is") } else { ("do", "them", "they are") };
-            let remove = |member: &MemberInfo| format!("`brickyard namespace remove {:016x}`", member.id);
+            let remove = |member: &ServerInfo| format!("`brickyard namespace remove {:016x}`", member.id);
             format!(
                 "nothing is removed: of the {} that would be left, {} {does} not answer, and the others are no \
                  majority, so nothing could be read or changed; start {it} again first; if {is} lost for good, remove \
@@ -223,11 +223,11 @@ pub fn rejection_message(rejection: &MemberRefusal) -> String {
                 silent.iter().map(remove).collect::<Vec<_>>().join(", ")
             )
         }
-        MemberRefusal::Away(member) => format!(
+        ServerRejection::Down(member) => format!(
             "nothing is changed: {} does not answer, so it cannot lead: start it again, or check the network",
             quorum::silent(std::slice::from_ref(member))
         ),
-        MemberRefusal::Lags { member, entries } => format!(
+        ServerRejection::Lags { server: member, entries } => format!(
             "nothing is changed: {} is {} behind and cannot lead yet: try again when `brickyard namespace list` shows \
              that it has caught up; if it does not, check its disk, its load and its network",
             quorum::named(member),
@@ -238,7 +238,7 @@ pub fn rejection_message(rejection: &MemberRefusal) -> String {
 
 async fn journal(options: &JournalOptions) -> Result<()> {
     let change =
-        JournalChange { most_entries: options.entries, most_age_s: options.age.map(|age| age.as_secs()) };
+        JournalLimits { max_entries: options.entries, max_age_s: options.age.map(|age| age.as_secs()) };
     let admin = Admin::of(&options.cluster)?;
     let ClusterReply::Journal(journal) = admin.cluster(ClusterRequest::Journal(change)).await? else {
         bail!("unexpected reply from the namespace");
@@ -249,8 +249,8 @@ async fn journal(options: &JournalOptions) -> Result<()> {
             "oldest": journal.first.0,
             "newest": journal.newest().0,
             "kept": kept,
-            "most_entries": journal.most_entries,
-            "most_age_s": journal.most_age_s,
+            "most_entries": journal.max_entries,
+            "most_age_s": journal.max_age_s,
         });
         println!("{value:#}");
         return Ok(());
@@ -258,8 +258,8 @@ async fn journal(options: &JournalOptions) -> Result<()> {
     println!(
         "{kept} entries are kept, up to index {}; at most {} entries, none older than {} s",
         journal.newest(),
-        journal.most_entries,
-        journal.most_age_s
+        journal.max_entries,
+        journal.max_age_s
     );
     Ok(())
 }

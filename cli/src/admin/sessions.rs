@@ -64,9 +64,9 @@ async fn end(EndOptions { session, force, cluster }: EndOptions) -> Result<Strin
     };
     let mount = format!("session {session}, {} mounted on {}", known.host, known.mount);
     ensure!(
-        force || !known.lives,
+        force || !known.is_alive,
         "{mount}, sent a heartbeat {} ago: unmount it there, or add --force if its programs may get errors",
-        units::duration_ms(known.heard_ms)
+        units::duration_ms(known.heartbeat_age_ms)
     );
     match admin.cluster(ClusterRequest::EndSession(SessionId(session))).await? {
         ClusterReply::Done => Ok(match cluster.json {
@@ -93,7 +93,7 @@ pub fn table(sessions: &[SessionStatus]) -> Table {
             session.host.clone(),
             session.mount.clone(),
             class_name(session.class).to_owned(),
-            format!("{} ago", units::duration_ms(session.heard_ms)),
+            format!("{} ago", units::duration_ms(session.heartbeat_age_ms)),
         ]);
     }
     table
@@ -107,8 +107,8 @@ pub fn as_json(sessions: &[SessionStatus]) -> Vec<Value> {
             "host": s.host,
             "mount": s.mount,
             "class": class_name(s.class),
-            "heard_ms": s.heard_ms,
-            "lives": s.lives,
+            "heard_ms": s.heartbeat_age_ms,
+            "lives": s.is_alive,
         })
     };
     sessions.iter().map(one).collect()

@@ -11,8 +11,8 @@ use anyhow::Result;
 use files::units;
 use serde_json::{Value, json};
 use wire::id::{BootId, BrickId, ChainId, MapEpoch};
-use wire::map::{BrickInfo, Chain, MemberState};
-use wire::meta::{Behind, BrickReport, ClusterStatus, Stuck};
+use wire::map::{BrickInfo, Chain, ReplicaState};
+use wire::meta::{BrickReport, ClusterStatus, RepairObstacle, Rollback};
 
 use crate::admin::sessions::{as_json as sessions_as_json, table};
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -40,21 +40,21 @@ fn report_of(status: &ClusterStatus, brick: wire::id::BrickId) -> BrickReport {
     status.bricks.iter().find(|(id, _)| *id == brick).map(|(_, report)| report.clone()).unwrap_or_default()
 }
 
-fn state_name(state: MemberState) -> &'static str {
+fn state_name(state: ReplicaState) -> &'static str {
     match state {
-        MemberState::Serving => "serving",
-        MemberState::Syncing => "syncing",
-        MemberState::Waiting => "waiting",
-        MemberState::LastServing => "last-serving",
-        MemberState::Offline => "offline",
-        MemberState::Leaving => "leaving",
+        ReplicaState::Serving => "serving",
+        ReplicaState::Syncing => "syncing",
+        ReplicaState::Waiting => "waiting",
+        ReplicaState::LastServing => "last-serving",
+        ReplicaState::Offline => "offline",
+        ReplicaState::Leaving => "leaving",
     }
 }
 
 fn brick_state(status: &ClusterStatus, brick: &BrickInfo) -> &'static str {
     match (brick.alive, report_of(status, brick.id).failed.is_some()) {
         (_, true) => "failed",
-        (true, false) if status.unheard.contains(&brick.id) => "awaited",
+        (true, false) if status.awaiting_heartbeat.contains(&brick.id) => "awaited",
         (true, false) => "alive",
         (false, false) if brick.boot == BootId(0) => "new",
         (false, false) => "dead",
@@ -89,14 +89,14 @@ pub fn full_targets<'a>(
 }
 
 /// The chains of a brick that have no replacement for it, with the reasons.
-pub fn stuck_chains(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Stuck)> {
+pub fn stuck_chains(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, RepairObstacle)> {
     let mine = |chain: &ChainId| status.map.chains.get(chain).is_some_and(|c| c.state_of(brick).is_some());
     status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
 }
 
 /// The number of a chain's replicas that serve and are reachable.
 fn copies(status: &ClusterStatus, chain: &Chain) -> usize {
-    let is_reached = |brick: &BrickId| !status.unreached_ms.iter().any(|(unreached, _)| unreached == brick);
+    let is_reached = |brick: &BrickId| !status.unreachable_ms.iter().any(|(unreached, _)| unreached == brick);
     chain.serving().filter(is_reached).count()
 }
 
@@ -108,7 +108,7 @@ fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
 /// The cluster's health: the word for JSON, and the summary for the first line.
 pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let map = &status.map;
-    if let Some(behind) = &status.behind {
+    if let Some(behind) = &status.rollback {
         return ("behind", rollback_as_text(map.epoch, behind));
     }
     if let Some(damage) = &status.damage {
@@ -119,7 +119,7 @@ pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let short = map.chains.values().filter(|c| !is_whole(status, c)).count();
     if all == 0 {
         let up = map.bricks.values().filter(|b| b.alive).count();
-        let text = match status.wishes.birth_bricks {
+        let text = match status.desired.initial_bricks {
             0 => format!(
                 "waiting for bricks on {}; {} registered",
                 counted(map.replicas, "machine", "machines"),
@@ -146,7 +146,7 @@ fn damage_as_text(damage: &str) -> String {
 
 /// The health of a cluster in which no chain is known to lack a replica.
 fn whole(status: &ClusterStatus) -> (&'static str, String) {
-    let (awaited, unhealthy) = (status.unheard.len(), quorum::unhealthy(&status.members));
+    let (awaited, unhealthy) = (status.awaiting_heartbeat.len(), quorum::unhealthy(&status.servers));
     if awaited > 0 {
         let text = format!(
             "waiting to hear from {awaited} of {}: the namespace has just started, or changed its leader; a brick \
@@ -158,7 +158,7 @@ fn whole(status: &ClusterStatus) -> (&'static str, String) {
     if unhealthy > 0 {
         let text = format!(
             "degraded: every chain has all its copies, but {unhealthy} of {} of the namespace {} down or far behind",
-            counted(status.members.len(), "server", "servers"),
+            counted(status.servers.len(), "server", "servers"),
             if unhealthy == 1 { "is" } else { "are" }
         );
         return ("degraded", text);
@@ -174,12 +174,12 @@ pub fn numbers<'a>(bricks: impl IntoIterator<Item = &'a BrickId>) -> String {
 /// Whether a brick was removed: its number was assigned, and is not in the map. Numbers are never reused.
 pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
     // A rolled-back namespace does not know the bricks that were added later.
-    now.behind.is_none() && brick.0 < now.wishes.next_brick && !now.map.bricks.contains_key(&brick)
+    now.rollback.is_none() && brick.0 < now.desired.next_brick && !now.map.bricks.contains_key(&brick)
 }
 
 /// The summary for a rolled-back namespace, with the bricks that it waits for.
-pub fn rollback_as_text(here: MapEpoch, behind: &Behind) -> String {
-    let Behind { newest, by, waits_for } = behind;
+pub fn rollback_as_text(here: MapEpoch, behind: &Rollback) -> String {
+    let Rollback { newest, by, waits_for } = behind;
     let waits = match waits_for.len() {
         0 => "their state is being adopted".to_owned(),
         n => format!(
@@ -224,7 +224,7 @@ pub fn resyncs_as_text(status: &ClusterStatus) -> String {
 
 /// The number of replicas above their bricks' equal share: the remaining work of a rebalance.
 pub fn unevenness(status: &ClusterStatus) -> usize {
-    let keeps = |b: &&BrickInfo| !status.wishes.draining.contains(&b.id);
+    let keeps = |b: &&BrickInfo| !status.desired.draining.contains(&b.id);
     let loads: Vec<usize> =
         status.map.bricks.values().filter(keeps).map(|b| chain_count(status, b.id)).collect();
     let share = loads.iter().sum::<usize>().div_ceil(loads.len().max(1));
@@ -235,14 +235,14 @@ pub fn unevenness(status: &ClusterStatus) -> usize {
 pub fn bricks_as_json(status: &ClusterStatus) -> Value {
     let one = |brick: &BrickInfo| {
         let report = report_of(status, brick.id);
-        let refused = status.refused.iter().filter(|refused| refused.brick == brick.id);
+        let refused = status.rejected.iter().filter(|refused| refused.brick == brick.id);
         let refused: Vec<Value> = refused
             .map(|r| {
                 json!({
-                    "why": note::rejection_name(r.why),
+                    "why": note::rejection_name(r.reason),
                     "host": r.host,
                     "endpoint": r.endpoint.to_string(),
-                    "heard_ms": r.heard_ms,
+                    "heard_ms": r.attempt_age_ms,
                 })
             })
             .collect();
@@ -251,14 +251,14 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
             "host": brick.host,
             "endpoint": brick.endpoint.to_string(),
             "state": brick_state(status, brick),
-            "draining": status.wishes.draining.contains(&brick.id),
+            "draining": status.desired.draining.contains(&brick.id),
             "note": brick_note(status, brick),
             "refused": refused,
             "chains": chain_count(status, brick.id),
             "total_bytes": report.total_bytes,
             "free_bytes": report.free_bytes,
             "disk_bytes": report.disk_bytes,
-            "disk_silent_ms": report.silent_ms,
+            "disk_silent_ms": report.disk_stall_ms,
             "chunks": report.chunks,
             "corrupt_blocks": report.corrupt_blocks,
             "repaired_blocks": report.repaired_blocks,
@@ -328,29 +328,32 @@ fn as_json(status: &ClusterStatus) -> Value {
             })
         })
         .collect();
-    let apart: Vec<Value> =
-        status.apart_ms.iter().map(|([a, b], ms)| json!({ "bricks": [a.0, b.0], "since_ms": ms })).collect();
+    let apart: Vec<Value> = status
+        .partitioned_ms
+        .iter()
+        .map(|([a, b], ms)| json!({ "bricks": [a.0, b.0], "since_ms": ms }))
+        .collect();
     json!({
         "cluster": map.cluster.to_string(),
         "map_epoch": map.epoch.0,
         "replicas": map.replicas,
         "health": health(status).0,
-        "behind": status.behind.as_ref().map(|behind| json!({
+        "behind": status.rollback.as_ref().map(|behind| json!({
             "newest_map": behind.newest.0,
             "brick": behind.by.0,
             "waits_for": behind.waits_for.iter().map(|brick| brick.0).collect::<Vec<_>>(),
         })),
-        "rebalancing": status.wishes.rebalancing,
-        "repair_after_ms": status.wishes.repair_after_ms,
+        "rebalancing": status.desired.rebalancing,
+        "repair_after_ms": status.desired.repair_after_ms,
         "apart": apart,
         "copies_under_way": map.chains.values().map(|c| c.syncing().count()).sum::<usize>(),
         "bricks": bricks_as_json(status),
-        "members": quorum::as_json(&status.members),
+        "members": quorum::as_json(&status.servers),
         "chains": chains,
         "sessions": sessions_as_json(&status.sessions),
         "inodes": status.inodes,
         "orphans": status.orphans,
-        "trims": status.trims,
+        "trims": status.pending_truncations,
     })
 }
 
@@ -379,18 +382,18 @@ fn as_text(status: &ClusterStatus) -> String {
         map.epoch,
         counted(status.inodes, "inode", "inodes"),
         status.orphans,
-        status.trims
+        status.pending_truncations
     );
     text.push_str(&bricks_as_text(status));
-    for note in quorum::notes(&status.members) {
+    for note in quorum::notes(&status.servers) {
         text.push_str(&format!("\n{note}\n"));
     }
-    for (pair, ms) in &status.apart_ms {
+    for (pair, ms) in &status.partitioned_ms {
         text.push_str(&apart_as_text(status, *pair, Duration::from_millis(*ms)));
     }
     let moving = map.chains.values().any(|c| c.syncing().next().is_some());
-    if moving || status.wishes.rebalancing {
-        let why = if status.wishes.rebalancing { "; rebalancing" } else { "" };
+    if moving || status.desired.rebalancing {
+        let why = if status.desired.rebalancing { "; rebalancing" } else { "" };
         text.push_str(&format!("\n{}{why}\n", resyncs_as_text(status)));
     }
     if map.chains.values().any(|c| !is_whole(status, c)) {
@@ -413,8 +416,8 @@ pub(crate) mod tests {
     use std::collections::BTreeSet;
 
     use wire::id::{ChainEpoch, ClusterId};
-    use wire::map::{ClusterMap, Member};
-    use wire::meta::{Away, MemberInfo, Wishes};
+    use wire::map::{ClusterMap, Replica};
+    use wire::meta::{DesiredState, Downtime, ServerInfo};
     use wire::net::Endpoint;
 
     use super::*;
@@ -423,31 +426,31 @@ pub(crate) mod tests {
     pub(crate) fn of(map: ClusterMap) -> ClusterStatus {
         ClusterStatus {
             damage: None,
-            behind: None,
+            rollback: None,
             lost_inodes: Vec::new(),
-            unheard: BTreeSet::new(),
-            members: Vec::new(),
+            awaiting_heartbeat: BTreeSet::new(),
+            servers: Vec::new(),
             map,
             bricks: Vec::new(),
             sessions: Vec::new(),
             inodes: 0,
             orphans: 0,
-            trims: 0,
-            wishes: Wishes::new(0),
-            missed_ms: Vec::new(),
-            held_ms: Vec::new(),
+            pending_truncations: 0,
+            desired: DesiredState::new(0),
+            down_ms: Vec::new(),
+            quarantined_ms: Vec::new(),
             stuck: Vec::new(),
-            apart_ms: Vec::new(),
-            unreached_ms: Vec::new(),
-            refused: Vec::new(),
+            partitioned_ms: Vec::new(),
+            unreachable_ms: Vec::new(),
+            rejected: Vec::new(),
             irreplaceable: Vec::new(),
         }
     }
 
     /// A cluster with one chain, whose two replicas are in these states.
-    fn with(states: [MemberState; 2]) -> ClusterStatus {
+    fn with(states: [ReplicaState; 2]) -> ClusterStatus {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
-        let member = |(brick, state)| Member { brick: BrickId(brick), state };
+        let member = |(brick, state)| Replica { brick: BrickId(brick), state };
         let members = (0..).zip(states).map(member).collect();
         map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
         of(map)
@@ -473,26 +476,26 @@ pub(crate) mod tests {
         let rows = table.lines().take_while(|line| line.starts_with('|'));
         let rows: BTreeSet<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
 
-        let whole = || with([MemberState::Serving, MemberState::Serving]);
+        let whole = || with([ReplicaState::Serving, ReplicaState::Serving]);
         let mut no_chains = whole();
         no_chains.map.chains.clear();
-        let away = MemberInfo {
+        let away = ServerInfo {
             id: 1,
             endpoint: Endpoint::Memory(1),
             votes: true,
             leads: false,
-            has: None,
-            away: Some(Away { ms: 5000, at_least: false }),
+            last_log_index: None,
+            down: Some(Downtime { ms: 5000, at_least: false }),
         };
-        let behind = Behind { newest: MapEpoch(9), by: BrickId(0), waits_for: BTreeSet::new() };
+        let behind = Rollback { newest: MapEpoch(9), by: BrickId(0), waits_for: BTreeSet::new() };
         let all = [
             whole(),
             no_chains,
-            with([MemberState::Serving, MemberState::Waiting]),
-            with([MemberState::LastServing, MemberState::Waiting]),
-            ClusterStatus { unheard: BTreeSet::from([BrickId(0)]), ..whole() },
-            ClusterStatus { members: vec![away; 2], ..whole() },
-            ClusterStatus { behind: Some(behind), ..whole() },
+            with([ReplicaState::Serving, ReplicaState::Waiting]),
+            with([ReplicaState::LastServing, ReplicaState::Waiting]),
+            ClusterStatus { awaiting_heartbeat: BTreeSet::from([BrickId(0)]), ..whole() },
+            ClusterStatus { servers: vec![away; 2], ..whole() },
+            ClusterStatus { rollback: Some(behind), ..whole() },
             ClusterStatus { damage: Some("a table is corrupt".to_owned()), ..whole() },
         ];
         let mut explained = BTreeSet::new();

@@ -30,7 +30,7 @@ pub fn run(cluster: &ClusterOptions) -> Result<ExitCode> {
             bail!("the namespace runs another version, which does not list lock waiters");
         };
         let sessions = admin.status().await?.sessions.into_iter().map(|s| (s.session, s)).collect();
-        let inodes: Vec<Ino> = waiters.iter().map(|waiter| waiter.wish.ino).collect();
+        let inodes: Vec<Ino> = waiters.iter().map(|waiter| waiter.request.ino).collect();
         let paths = admin.paths(&inodes).await?;
         Ok::<_, anyhow::Error>(Stuck { waiters, sessions, paths })
     })?;
@@ -85,7 +85,7 @@ fn text(stuck: &Stuck) -> String {
     let mut table =
         Table::new(&["file", "wanted", ">for", "by", "held by", ">since", ">generation", ">last heartbeat"]);
     for waiter in &stuck.waiters {
-        let LockWaiter { session, wish, waits_ms, by, held_ms } = waiter;
+        let LockWaiter { session, request: wish, waited_ms: waits_ms, blocker: by, held_ms } = waiter;
         let holder = match by {
             None => ["released".to_owned(), String::new(), String::new(), String::new()],
             Some(by) if by.generation.0 == 0 => {
@@ -96,7 +96,7 @@ fn text(stuck: &Stuck) -> String {
                 let heard = stuck
                     .sessions
                     .get(&by.session)
-                    .map_or_else(String::new, |s| units::duration_ms(s.heard_ms));
+                    .map_or_else(String::new, |s| units::duration_ms(s.heartbeat_age_ms));
                 [
                     stuck.who(by.session, by.pid),
                     units::duration_ms(*held_ms),
@@ -120,7 +120,7 @@ fn as_json(stuck: &Stuck) -> Value {
             "session": session.0,
             "host": mount.map(|m| m.host.as_str()),
             "mount": mount.map(|m| m.mount.as_str()),
-            "heard_ms": mount.map(|m| m.heard_ms),
+            "heard_ms": mount.map(|m| m.heartbeat_age_ms),
             "pid": pid,
         })
     };
@@ -128,7 +128,7 @@ fn as_json(stuck: &Stuck) -> Value {
     let waiters: Vec<Value> = stuck
         .waiters
         .iter()
-        .map(|LockWaiter { session, wish, waits_ms, by, held_ms }| {
+        .map(|LockWaiter { session, request: wish, waited_ms: waits_ms, blocker: by, held_ms }| {
             let by = by.map(|by| {
                 json!({
                     "who": process(&by.session, by.pid),
@@ -159,7 +159,7 @@ fn as_json(stuck: &Stuck) -> Value {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use wire::id::{LockGeneration, LockHandle, LockOwner};
-    use wire::meta::{LockHeld, LockWish, SessionClass, Timestamp};
+    use wire::meta::{LockHeld, LockRequest, SessionClass, Timestamp};
 
     use super::*;
 
@@ -167,7 +167,7 @@ mod tests {
     fn waiters_and_holders_are_listed() {
         let (owner, handle, range) = (LockOwner(1), LockHandle(1), LockRange { start: 5, end: u64::MAX });
         let (kind, mode) = (LockKind::Range, LockMode::Exclusive);
-        let wish = LockWish { ino: Ino(9), kind, owner, handle, range, mode, pid: 70 };
+        let wish = LockRequest { ino: Ino(9), kind, owner, handle, range, mode, pid: 70 };
         let (generation, since) = (LockGeneration(17), Timestamp::default());
         let by = LockHeld { session: SessionId(2), owner, handle, range, mode, pid: 80, generation, since };
         let mount = |session, host: &str| SessionStatus {
@@ -176,12 +176,17 @@ mod tests {
             mount: "/mnt".to_owned(),
             since,
             class: SessionClass::Standard,
-            heard_ms: 300,
-            lives: true,
+            heartbeat_age_ms: 300,
+            is_alive: true,
         };
         let before = LockHeld { generation: LockGeneration(0), ..by };
-        let waiter =
-            |by| LockWaiter { session: SessionId(1), wish, waits_ms: 12_345, by, held_ms: 7_200_000 };
+        let waiter = |by| LockWaiter {
+            session: SessionId(1),
+            request: wish,
+            waited_ms: 12_345,
+            blocker: by,
+            held_ms: 7_200_000,
+        };
         let stuck = Stuck {
             waiters: vec![waiter(Some(by)), waiter(Some(before)), waiter(None)],
             sessions: BTreeMap::from([

@@ -11,11 +11,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
 use wire::id::{BrickId, CallSeq, Ino, MapEpoch, NodeId};
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
 use wire::meta::{
     CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, FileKind, FsReply, FsRequest,
-    MAX_PATHS, MemberInfo, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name,
+    MAX_PATHS, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name, ServerInfo,
 };
 use wire::net::{
     CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed, Role,
@@ -67,7 +67,7 @@ pub struct ClusterOptions {
 /// A client for the namespace and the bricks of one cluster.
 pub struct Admin {
     net: Net,
-    namespaces: Members,
+    namespaces: NamespaceServers,
 }
 
 impl Admin {
@@ -138,7 +138,7 @@ impl Admin {
         if namespaces.is_empty() {
             bail!("it has no namespace address: give --join ADDR:PORT");
         }
-        Ok(Admin { net, namespaces: Members::new(namespaces) })
+        Ok(Admin { net, namespaces: NamespaceServers::new(namespaces) })
     }
 
     /// Sends a cluster request to the leader.
@@ -180,7 +180,7 @@ impl Admin {
     /// The request fails, or gets an unexpected reply.
     pub async fn check(&self, request: CheckRequest) -> Result<CheckReply> {
         let reply = self.namespace(MetaRequest::Check(request)).await?;
-        self.finish_check(self.namespaces.to_ask().context("there is no address of the namespace")?, reply)
+        self.finish_check(self.namespaces.target().context("there is no address of the namespace")?, reply)
             .await
     }
 
@@ -268,12 +268,12 @@ impl Admin {
     }
 
     /// One server's list of servers. `None` if it does not answer in time.
-    async fn members_by(&self, by: Endpoint) -> Option<Vec<MemberInfo>> {
-        let request = MetaRequest::Cluster(ClusterRequest::Members);
+    async fn members_by(&self, by: Endpoint) -> Option<Vec<ServerInfo>> {
+        let request = MetaRequest::Cluster(ClusterRequest::Servers);
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
         let deadline = Instant::now() + REACH_LIMIT;
         match self.net.request::<MetaProtocol>(&by, &call, Default::default(), deadline).await {
-            Ok((MetaReply::Cluster(ClusterReply::Members(members)), _)) => Some(members),
+            Ok((MetaReply::Cluster(ClusterReply::Servers(members)), _)) => Some(members),
             _ => None,
         }
     }
@@ -337,10 +337,10 @@ impl Admin {
         let deadline = begun + CALL_DEADLINE;
         let mut answered = None;
         loop {
-            let Some(namespace) = self.namespaces.to_ask() else {
+            let Some(namespace) = self.namespaces.target() else {
                 bail!("there is no address of the namespace");
             };
-            let failed = match self.namespaces.ask(&self.net, &call, Default::default(), deadline).await {
+            let failed = match self.namespaces.request(&self.net, &call, Default::default(), deadline).await {
                 Ok((reply, _)) => return Ok(reply),
                 Err(error @ CallError::Status(Status::Forbidden)) => {
                     return Err(error).context(self.not_permitted());
@@ -360,11 +360,11 @@ impl Admin {
             };
             // Several servers have a leader, or will elect one soon.
             let alone = self.namespaces.count() == 1 && failed.status().is_none();
-            let is_final = !Members::is_elsewhere(&failed)
+            let is_final = !NamespaceServers::retry_may_find_leader(&failed)
                 || begun.elapsed() > RETRY_LIMIT
                 || (alone && !self.may_answer_yet(&namespace, &failed).await);
             let is_answer = failed.status().is_some();
-            let from_leader = is_answer && !Members::is_elsewhere(&failed);
+            let from_leader = is_answer && !NamespaceServers::retry_may_find_leader(&failed);
             let asked_for = match begun.elapsed() {
                 long if long > RETRY_LIMIT => format!(", and was asked for {} s", long.as_secs()),
                 _ => String::new(),

@@ -5,7 +5,7 @@
 
 use files::units;
 use serde_json::{Value, json};
-use wire::meta::{Away, MemberInfo};
+use wire::meta::{Downtime, ServerInfo};
 use wire::net::Endpoint;
 
 use crate::term::show::{Table, counted};
@@ -16,12 +16,12 @@ const FAR_BEHIND: u64 = 10_000;
 /// The answers of the servers that could be reached.
 #[derive(Debug, Default)]
 pub struct QuorumStatus {
-    answers: Vec<(Endpoint, Vec<MemberInfo>)>,
+    answers: Vec<(Endpoint, Vec<ServerInfo>)>,
 }
 
 impl QuorumStatus {
     /// Records a server's answer.
-    pub fn add(&mut self, by: Endpoint, reported: Vec<MemberInfo>) {
+    pub fn add(&mut self, by: Endpoint, reported: Vec<ServerInfo>) {
         self.answers.push((by, reported));
     }
 
@@ -31,37 +31,41 @@ impl QuorumStatus {
     }
 
     /// The servers according to the leader.
-    pub fn by_leader(&self) -> Option<&[MemberInfo]> {
+    pub fn by_leader(&self) -> Option<&[ServerInfo]> {
         self.newest(|own| own.leads)
     }
 
     /// The servers according to the leader, or else to the server with the longest log.
-    pub fn members(&self) -> &[MemberInfo] {
+    pub fn members(&self) -> &[ServerInfo] {
         self.by_leader().or_else(|| self.newest(|_| true)).unwrap_or_default()
     }
 
     /// The answer with the longest log, among the servers whose own entry matches `wanted`.
-    fn newest(&self, wanted: impl Fn(&MemberInfo) -> bool) -> Option<&[MemberInfo]> {
-        let own = |(by, reported): &(Endpoint, Vec<MemberInfo>)| {
-            reported.iter().find(|member| member.endpoint == *by).filter(|own| wanted(own)).map(|own| own.has)
+    fn newest(&self, wanted: impl Fn(&ServerInfo) -> bool) -> Option<&[ServerInfo]> {
+        let own = |(by, reported): &(Endpoint, Vec<ServerInfo>)| {
+            reported
+                .iter()
+                .find(|member| member.endpoint == *by)
+                .filter(|own| wanted(own))
+                .map(|own| own.last_log_index)
         };
         let all = self.answers.iter().filter_map(|answer| Some((own(answer)?, &answer.1)));
         all.max_by_key(|(has, _)| *has).map(|(_, reported)| reported.as_slice())
     }
 
     /// A server's own entry, if it answered.
-    pub fn own_answer(&self, member: &MemberInfo) -> Option<&MemberInfo> {
+    pub fn own_answer(&self, member: &ServerInfo) -> Option<&ServerInfo> {
         let reported = &self.answers.iter().find(|(by, _)| *by == member.endpoint)?.1;
         reported.iter().find(|own| own.id == member.id)
     }
 
     /// The message for a namespace without a leader. `None` if there is a leader, or no server has answered.
     pub fn no_leader_message(&self) -> Option<String> {
-        let members: Vec<&MemberInfo> = self.members().iter().filter(|member| member.votes).collect();
+        let members: Vec<&ServerInfo> = self.members().iter().filter(|member| member.votes).collect();
         if self.by_leader().is_some() || members.is_empty() {
             return None;
         }
-        let silent: Vec<&MemberInfo> =
+        let silent: Vec<&ServerInfo> =
             members.iter().copied().filter(|member| self.own_answer(member).is_none()).collect();
         let (all, needed) = (members.len(), members.len() / 2 + 1);
         let answering = all - silent.len();
@@ -99,7 +103,7 @@ impl QuorumStatus {
         let mut table = Table::new(&["SERVER", "ADDRESS", "STATE", "LOG"]);
         for member in self.members() {
             let own = self.own_answer(member);
-            let state = match (is_led, member.away) {
+            let state = match (is_led, member.down) {
                 (true, Some(away)) => format!("down for {}", downtime(away)),
                 (true, None) if member.leads => "leads".to_owned(),
                 (true, None) if member.votes => "follows".to_owned(),
@@ -107,7 +111,7 @@ impl QuorumStatus {
                 (false, _) if own.is_some() => "answers".to_owned(),
                 (false, _) => "does not answer".to_owned(),
             };
-            let has = if is_led { member.has } else { own.and_then(|own| own.has) };
+            let has = if is_led { member.last_log_index } else { own.and_then(|own| own.last_log_index) };
             let has = has.map_or_else(|| "-".to_owned(), |has| has.to_string());
             table.row([format!("{:016x}", member.id), member.endpoint.to_string(), state, has]);
         }
@@ -128,9 +132,14 @@ impl QuorumStatus {
         if self.by_leader().is_some() {
             return as_json(self.members());
         }
-        let known = |member: &MemberInfo| {
+        let known = |member: &ServerInfo| {
             let own = self.own_answer(member);
-            let now = MemberInfo { leads: false, has: own.and_then(|own| own.has), away: None, ..*member };
+            let now = ServerInfo {
+                leads: false,
+                last_log_index: own.and_then(|own| own.last_log_index),
+                down: None,
+                ..*member
+            };
             one_as_json(&now, own.is_some())
         };
         Value::Array(self.members().iter().map(known).collect())
@@ -138,24 +147,24 @@ impl QuorumStatus {
 }
 
 /// Names a server in a message.
-pub fn named(member: &MemberInfo) -> String {
+pub fn named(member: &ServerInfo) -> String {
     format!("server {:016x} at {}", member.id, member.endpoint)
 }
 
 /// Names several servers.
-fn join<'a>(members: impl Iterator<Item = &'a MemberInfo>) -> String {
+fn join<'a>(members: impl Iterator<Item = &'a ServerInfo>) -> String {
     members.map(named).collect::<Vec<_>>().join(" and ")
 }
 
 /// For how long a server has not answered.
-fn downtime(away: Away) -> String {
+fn downtime(away: Downtime) -> String {
     let time = units::duration(away.ms / 1000);
     if away.at_least { format!("{time} or longer") } else { time }
 }
 
 /// Names servers, each with the time since its last answer.
-pub fn silent(members: &[MemberInfo]) -> String {
-    let one = |member: &MemberInfo| match member.away {
+pub fn silent(members: &[ServerInfo]) -> String {
+    let one = |member: &ServerInfo| match member.down {
         Some(away) => format!("{} (no answer for {})", named(member), downtime(away)),
         None => named(member),
     };
@@ -163,21 +172,22 @@ pub fn silent(members: &[MemberInfo]) -> String {
 }
 
 /// The number of log entries by which a voter lags the leader, if it is far behind.
-pub fn lag(members: &[MemberInfo], member: &MemberInfo) -> Option<u64> {
-    let has = members.iter().find(|member| member.leads)?.has?;
-    Some(has.saturating_sub(member.has.unwrap_or(0))).filter(|lag| member.votes && *lag >= FAR_BEHIND)
+pub fn lag(members: &[ServerInfo], member: &ServerInfo) -> Option<u64> {
+    let has = members.iter().find(|member| member.leads)?.last_log_index?;
+    Some(has.saturating_sub(member.last_log_index.unwrap_or(0)))
+        .filter(|lag| member.votes && *lag >= FAR_BEHIND)
 }
 
 /// The number of servers that are down or far behind, according to the leader.
-pub fn unhealthy(members: &[MemberInfo]) -> usize {
-    members.iter().filter(|member| member.away.is_some() || lag(members, member).is_some()).count()
+pub fn unhealthy(members: &[ServerInfo]) -> usize {
+    members.iter().filter(|member| member.down.is_some() || lag(members, member).is_some()).count()
 }
 
 /// The problems of the servers according to the leader, with advice.
-pub fn notes(members: &[MemberInfo]) -> Vec<String> {
+pub fn notes(members: &[ServerInfo]) -> Vec<String> {
     let mut notes = Vec::new();
     for member in members {
-        if let Some(away) = member.away {
+        if let Some(away) = member.down {
             notes.push(format!(
                 "{} is down for {}: start it again, with its directory, or check the network; if it is lost for good, \
                  run `brickyard namespace remove {:016x}`, then add another server",
@@ -195,7 +205,7 @@ pub fn notes(members: &[MemberInfo]) -> Vec<String> {
         }
     }
     let voters = members.iter().filter(|member| member.votes);
-    let (all, away) = (voters.clone().count(), voters.filter(|member| member.away.is_some()).count());
+    let (all, away) = (voters.clone().count(), voters.filter(|member| member.down.is_some()).count());
     // Only a bare majority is left.
     if away > 0 && all - away <= all / 2 + 1 {
         notes.push(format!(
@@ -207,19 +217,19 @@ pub fn notes(members: &[MemberInfo]) -> Vec<String> {
 }
 
 /// The servers as JSON, according to the leader.
-pub fn as_json(members: &[MemberInfo]) -> Value {
-    Value::Array(members.iter().map(|member| one_as_json(member, member.away.is_none())).collect())
+pub fn as_json(members: &[ServerInfo]) -> Value {
+    Value::Array(members.iter().map(|member| one_as_json(member, member.down.is_none())).collect())
 }
 
-fn one_as_json(member: &MemberInfo, answers: bool) -> Value {
+fn one_as_json(member: &ServerInfo, answers: bool) -> Value {
     json!({
         "member": format!("{:016x}", member.id),
         "endpoint": member.endpoint.to_string(),
         "votes": member.votes,
         "leads": member.leads,
         "answers": answers,
-        "away_ms": member.away.map(|away| away.ms),
-        "has": member.has,
+        "away_ms": member.down.map(|away| away.ms),
+        "has": member.last_log_index,
     })
 }
 
@@ -227,11 +237,18 @@ fn one_as_json(member: &MemberInfo, answers: bool) -> Value {
 mod tests {
     use super::*;
 
-    fn member(id: u64, leads: bool, has: u64) -> MemberInfo {
-        MemberInfo { id, endpoint: Endpoint::Memory(id), votes: true, leads, has: Some(has), away: None }
+    fn member(id: u64, leads: bool, has: u64) -> ServerInfo {
+        ServerInfo {
+            id,
+            endpoint: Endpoint::Memory(id),
+            votes: true,
+            leads,
+            last_log_index: Some(has),
+            down: None,
+        }
     }
 
-    fn quorum(answers: &[(u64, &[MemberInfo])]) -> QuorumStatus {
+    fn quorum(answers: &[(u64, &[ServerInfo])]) -> QuorumStatus {
         let mut quorum = QuorumStatus::default();
         for (by, reported) in answers {
             quorum.add(Endpoint::Memory(*by), reported.to_vec());
@@ -280,22 +297,22 @@ mod tests {
     fn down_and_lagging_servers_get_advice() {
         let mut all = [member(1, true, 50_000), member(2, false, 49_000), member(3, false, 50_000)];
         assert!(notes(&all).is_empty() && unhealthy(&all) == 0);
-        all[2].away = Some(Away { ms: 12_000, at_least: false });
+        all[2].down = Some(Downtime { ms: 12_000, at_least: false });
         let reported = notes(&all);
         assert!(
             reported[0].contains("down for 12 s:") && reported[0].contains("remove 0000000000000003"),
             "{reported:?}"
         );
         assert!(reported[1].contains("with 1 of 3 nothing"), "{reported:?}");
-        all[2].away = Some(Away { ms: 12_000, at_least: true });
-        all[1].has = Some(30_000);
+        all[2].down = Some(Downtime { ms: 12_000, at_least: true });
+        all[1].last_log_index = Some(30_000);
         let reported = notes(&all);
         assert!(reported[0].contains("is 20000 changes behind"), "{reported:?}");
         assert!(reported[1].contains("down for 12 s or longer"), "{reported:?}");
         assert_eq!(unhealthy(&all), 2);
         let five: Vec<_> = (1..=5).map(|id| member(id, id == 1, 5)).collect();
         let mut five = quorum(&[(1, &five)]).members().to_vec();
-        five[4].away = all[2].away;
+        five[4].down = all[2].down;
         assert_eq!(notes(&five).len(), 1, "the quorum survives another failure");
         let text = quorum(&[(1, &all)]).as_text();
         assert!(text.contains("  down for 12 s or longer  "), "{text}");

@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use namespace::config::{MemberConfig, MemberId};
+use namespace::config::{ServerConfig, ServerId};
 use serde::{Deserialize, Serialize};
 use wire::id::{ClusterId, NodeId};
 use wire::net::pki::random_id;
@@ -62,7 +62,7 @@ pub struct Identity {
 
 impl Identity {
     /// The Raft ID of this server.
-    pub fn number(&self) -> Result<MemberId> {
+    pub fn number(&self) -> Result<ServerId> {
         let text = self.member.as_deref().with_context(|| format!("{IDENTITY} has no server ID"))?;
         u64::from_str_radix(text, 16)
             .with_context(|| format!("{IDENTITY} is damaged: {text:?} is not a server ID"))
@@ -109,7 +109,7 @@ pub fn identity_in(dir: &Path) -> Result<Identity> {
 pub fn config(dir: &Path, identity: &Identity, listen: Endpoint) -> namespace::Config {
     let mut config = namespace::Config::new(dir.join(STATE), listen);
     config.replicas = identity.replicas;
-    config.birth_bricks = identity.bricks;
+    config.initial_bricks = identity.bricks;
     config
 }
 
@@ -152,8 +152,8 @@ pub async fn recover(dir: &Path) -> Result<u64> {
     let _lock = dirs::lock(&dir.join("lock"))?;
     ensure!(identity.counted, "{} never received the cluster's state: use another server", dir.display());
     let mut config = config(dir, &identity, Endpoint::Tls(identity.listen));
-    config.member =
-        Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
+    config.server =
+        Some(ServerConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
     let applied = namespace::recover(&config, cluster).await.map_err(open_error)?;
     identity.member = Some(new_server_id()?);
     identity.joined = false;

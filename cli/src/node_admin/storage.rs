@@ -70,7 +70,7 @@ impl Storage for Connection {
         let status = self.runtime.block_on(self.admin.status())?;
         let bricks = status.map.bricks.values();
         Ok(Servers {
-            namespaces: status.members.iter().filter_map(|member| member.endpoint.address()).collect(),
+            namespaces: status.servers.iter().filter_map(|member| member.endpoint.address()).collect(),
             bricks: bricks
                 .filter_map(|brick| {
                     Some(Brick { address: brick.endpoint.address()?, domain: brick.host.clone() })

@@ -26,7 +26,7 @@ use files::units;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 use serde_json::{Value, json};
-use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original};
+use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original_name};
 use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 
 use crate::term::{errors, show};
@@ -239,14 +239,16 @@ impl Selection {
     fn new(path: &Path) -> Result<Self> {
         let path = if path.is_dir() { path.canonicalize()? } else { absolute(path)? };
         let trash = path.ancestors().find(|at| {
-            let is_day = |name: &OsStr| Day::called(name.as_bytes()).is_some();
+            let is_day = |name: &OsStr| Day::from_name(name.as_bytes()).is_some();
             at.file_name().is_some_and(is_day) && at.parent().is_some_and(is_trash)
         });
         let Some((trash, top)) = trash.and_then(|day| Some((day, day.parent()?.parent()?))) else {
             return Ok(Self { path, stored: None });
         };
         let mut was = top.to_owned();
-        was.extend(path.strip_prefix(trash)?.iter().map(|name| OsStr::from_bytes(original(name.as_bytes()))));
+        was.extend(
+            path.strip_prefix(trash)?.iter().map(|name| OsStr::from_bytes(original_name(name.as_bytes()))),
+        );
         Ok(Self { path: was, stored: Some(path) })
     }
 
@@ -267,7 +269,7 @@ impl Selection {
             let subpath: Vec<OsString> = self.path.strip_prefix(top)?.iter().map(OsStr::to_owned).collect();
             for entry in entries {
                 let stored = entry?.path();
-                if let Some(day) = stored.file_name().and_then(|name| Day::called(name.as_bytes())) {
+                if let Some(day) = stored.file_name().and_then(|name| Day::from_name(name.as_bytes())) {
                     let day_dir = DayDir { day, top: top.to_owned(), stored, subpath: subpath.clone() };
                     days.entry(day).or_default().push(day_dir);
                 }
@@ -353,7 +355,7 @@ impl DayDir {
                 Err(error) => return Err(error).with_context(|| stored.display().to_string()),
             };
             let called = entry.file_name();
-            let name = OsStr::from_bytes(original(called.as_bytes()));
+            let name = OsStr::from_bytes(original_name(called.as_bytes()));
             if next.is_some_and(|next| next != name) {
                 continue;
             }

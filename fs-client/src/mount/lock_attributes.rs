@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use wire::id::{Ino, LockGeneration};
-use wire::meta::{LockHeld, LockKind, LockMode, LockPlace, OWN_XATTRS};
+use wire::meta::{LockHeld, LockKind, LockMode, LockPlace, VIRTUAL_XATTR_PREFIX};
 use wire::status::FsError;
 
 use super::json::{Object, fitting};
@@ -24,7 +24,7 @@ const BREAK: &[u8] = b"user.brickyard.lock.break";
 
 /// Whether an attribute is one of the filesystem's own.
 pub(super) fn is_own(attribute: &[u8]) -> bool {
-    attribute.starts_with(OWN_XATTRS)
+    attribute.starts_with(VIRTUAL_XATTR_PREFIX)
 }
 
 /// Its value, for a thread that asks.

@@ -9,7 +9,7 @@ use tokio::sync::Barrier;
 use wire::brick::BrickRequest;
 use wire::chunk::ChunkKey;
 use wire::id::Ino;
-use wire::meta::MAX_KEPT_BYTES;
+use wire::meta::MAX_INLINE_BYTES;
 use wire::status::Status;
 
 use crate::bricks::Fault;
@@ -78,7 +78,7 @@ async fn nobody_sees_a_length_before_the_bytes() {
     let file = client.create_path(b"f", 0o600, to_append()).await.unwrap();
     let first = ChunkKey { ino: file.ino(), index: 0 };
     let is_first =
-        move |request: &BrickRequest| matches!(request, BrickRequest::Change { key, .. } if *key == first);
+        move |request: &BrickRequest| matches!(request, BrickRequest::Write { key, .. } if *key == first);
     cluster.world.fault(move |_, r| is_first(r).then_some(Fault::Slow(Duration::from_millis(2_500))));
     let data = pattern(1, 3 << 20);
     client.write_at(&file, 0, &data).await.unwrap();
@@ -177,11 +177,11 @@ async fn an_append_whose_flush_ends_the_session_is_resumed_or_reported() {
         (0, Fate::Done, Since::Truncated, "a 2\n"),
         (0, Fate::Done, Since::TruncatedAndGrownAndLost, "\0\0\0\0a 2\n"),
         (0, Fate::Lost, Since::Truncated, "a 2\n"),
-        (MAX_KEPT_BYTES, Fate::Done, Since::Nothing, "a 1\na 2\n"),
-        (MAX_KEPT_BYTES, Fate::Lost, Since::Nothing, "a 1\na 2\n"),
-        (MAX_KEPT_BYTES, Fate::Done, Since::Overwritten, "B 1\na 2\n"),
-        (MAX_KEPT_BYTES, Fate::Done, Since::Truncated, "a 2\n"),
-        (MAX_KEPT_BYTES, Fate::Lost, Since::Truncated, "a 2\n"),
+        (MAX_INLINE_BYTES, Fate::Done, Since::Nothing, "a 1\na 2\n"),
+        (MAX_INLINE_BYTES, Fate::Lost, Since::Nothing, "a 1\na 2\n"),
+        (MAX_INLINE_BYTES, Fate::Done, Since::Overwritten, "B 1\na 2\n"),
+        (MAX_INLINE_BYTES, Fate::Done, Since::Truncated, "a 2\n"),
+        (MAX_INLINE_BYTES, Fate::Lost, Since::Truncated, "a 2\n"),
     ] {
         let cluster = Cluster::start().await;
         let (one, other) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
@@ -221,7 +221,7 @@ async fn an_append_whose_flush_ends_the_session_is_resumed_or_reported() {
 /// Another client gives the file the size that an unexecuted flush would have stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_equal_size_does_not_confirm_a_flush() {
-    for (kept_bytes, expected) in [(0, "A 1\n\0\0\0\0"), (MAX_KEPT_BYTES, "a 1\n\0\0\0\0")] {
+    for (kept_bytes, expected) in [(0, "A 1\n\0\0\0\0"), (MAX_INLINE_BYTES, "a 1\n\0\0\0\0")] {
         for fate in [Fate::Refused, Fate::Lost] {
             let cluster = Cluster::start().await;
             let (one, other) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
@@ -249,7 +249,7 @@ async fn an_equal_size_does_not_confirm_a_flush() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_declined_line_overwrites_nothing_in_the_next_session() {
     let cluster = Cluster::start().await;
-    let (one, other) = (cluster.patient_client(MAX_KEPT_BYTES).await, cluster.client().await);
+    let (one, other) = (cluster.patient_client(MAX_INLINE_BYTES).await, cluster.client().await);
     let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
     one.write_at(&file, 0, b"a 1\n").await.unwrap();
     cluster.namespace.inner.lock().unwrap().declines_inline = true;

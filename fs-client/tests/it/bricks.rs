@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, Change, ChunkSummary, Extent, WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Extent, WriteOp, WriterId,
 };
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ChunkVersion, Ino, SessionId};
-use wire::map::{ClusterMap, MemberState};
+use wire::map::{ClusterMap, ReplicaState};
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
 use wire::status::Status;
@@ -84,23 +84,23 @@ pub struct FakeBrick {
 }
 
 /// The offset and length of the bytes that a change covers.
-fn range_of(change: &Change, payload: &[u8]) -> (u32, u32) {
+fn range_of(change: &WriteOp, payload: &[u8]) -> (u32, u32) {
     match *change {
-        Change::Write { offset } => (offset, payload.len() as u32),
-        Change::Punch { offset, len } | Change::Clone { offset, len, .. } => (offset, len),
+        WriteOp::Write { offset } => (offset, payload.len() as u32),
+        WriteOp::Punch { offset, len } | WriteOp::Clone { offset, len, .. } => (offset, len),
     }
 }
 
 impl FakeBrick {
-    fn change(&mut self, (chain, key): (ChainId, ChunkKey), change: &Change, payload: &[u8]) {
+    fn change(&mut self, (chain, key): (ChainId, ChunkKey), change: &WriteOp, payload: &[u8]) {
         let (offset, len) = range_of(change, payload);
         let source = match change {
-            Change::Clone { from, .. } => self.memory.get(from).filter(|c| c.chain == Some(chain)).cloned(),
+            WriteOp::Clone { from, .. } => self.memory.get(from).filter(|c| c.chain == Some(chain)).cloned(),
             _ => None,
         };
         let chunk = self.memory.entry(key).or_default();
         chunk.chain = Some(chain);
-        if let Change::Write { .. } = change {
+        if let WriteOp::Write { .. } = change {
             return chunk.write(offset, payload);
         }
         chunk.punch(offset, len);
@@ -155,7 +155,7 @@ impl World {
     /// The bricks answer every change of one session with "busy".
     pub fn refuse_changes_of(&self, session: SessionId) {
         self.fault(move |_, request| {
-            matches!(request, BrickRequest::Change { writer, .. } if writer.session == session)
+            matches!(request, BrickRequest::Write { writer, .. } if writer.session == session)
                 .then_some(Fault::Refuse(Status::Busy))
         });
     }
@@ -203,7 +203,7 @@ impl World {
         });
     }
 
-    pub fn set_state(&self, brick: BrickId, state: MemberState) {
+    pub fn set_state(&self, brick: BrickId, state: ReplicaState) {
         self.map.send_modify(|map| {
             map.epoch.0 += 1;
             let epoch = map.epoch.0;
@@ -211,7 +211,7 @@ impl World {
                 if let Some(member) = chain.members.iter_mut().find(|m| m.brick == brick) {
                     member.state = state;
                     chain.epoch = ChainEpoch(epoch);
-                    chain.members.sort_by_key(|m| m.state != MemberState::Serving);
+                    chain.members.sort_by_key(|m| m.state != ReplicaState::Serving);
                 }
             }
         });
@@ -279,7 +279,7 @@ impl World {
             if known.epoch != chain.epoch {
                 return Err(Status::ChainChanged(known.epoch));
             }
-            if known.state_of(call.brick) != Some(MemberState::Serving) {
+            if known.state_of(call.brick) != Some(ReplicaState::Serving) {
                 return Err(Status::WrongMember);
             }
             Ok(known.clone())
@@ -295,7 +295,7 @@ impl World {
                 let to = ((offset + len) as usize).min(data.len());
                 Ok((BrickReply::Read { version: ChunkVersion(1) }, Bytes::copy_from_slice(&data[from..to])))
             }
-            BrickRequest::Change { chain, key, change, writer, .. } => {
+            BrickRequest::Write { chain, key, change, writer, .. } => {
                 let chain = check(chain)?;
                 if self.fenced.lock().unwrap().contains(&writer.session) {
                     return Err(Status::SessionGone);
@@ -315,9 +315,12 @@ impl World {
                     members.push((member, BootId(brick.boot)));
                 }
                 self.changes.fetch_add(1, Ordering::Relaxed);
-                self.clones.fetch_add(matches!(change, Change::Clone { .. }).into(), Ordering::Relaxed);
-                let changed =
-                    BrickReply::Changed { version: ChunkVersion(1), allocated_delta_bytes: delta, members };
+                self.clones.fetch_add(matches!(change, WriteOp::Clone { .. }).into(), Ordering::Relaxed);
+                let changed = BrickReply::Written {
+                    version: ChunkVersion(1),
+                    allocated_delta_bytes: delta,
+                    replicas: members,
+                };
                 Ok((changed, Bytes::new()))
             }
             BrickRequest::Commit => {
@@ -372,7 +375,7 @@ impl TypedHandler<BrickProtocol> for BrickService {
             let rule = world.fault.lock().unwrap().clone();
             let fault = rule.and_then(|rule| rule(call.brick, &call.request));
             let run = match &call.request {
-                BrickRequest::Change { key, change, writer, .. } => {
+                BrickRequest::Write { key, change, writer, .. } => {
                     let (from, len) = range_of(change, &payload);
                     Some((*key, from, from + len, *writer))
                 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use brickyard_fs_client::{Client, File};
 use rustix::io::Errno;
-use wire::brick::{BrickRequest, Change};
+use wire::brick::{BrickRequest, WriteOp};
 use wire::id::Ino;
 use wire::meta::FsRequest;
 use wire::status::{FsError, Status};
@@ -160,7 +160,7 @@ async fn a_failed_clone_leaves_the_destination_empty() {
     let pair = Pair::new().await;
     let Pair { cluster, client, from, to, .. } = &pair;
     cluster.world.fault(|_, request| {
-        matches!(request, BrickRequest::Change { key, change: Change::Clone { .. }, .. } if key.index == 1)
+        matches!(request, BrickRequest::Write { key, change: WriteOp::Clone { .. }, .. } if key.index == 1)
             .then_some(Fault::Refuse(Status::Fs(FsError::NoSpace)))
     });
     assert_eq!(client.copy_range(from, 0, to, 0, 1 << 30).await.unwrap_err().errno(), Errno::NOSPC);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use wire::brick::BrickProtocol;
 use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId, StoreId};
-use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
+use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
 use wire::meta::{MetaCall, MetaProtocol, MetaReply};
 use wire::net::typed::{Typed, TypedHandler};
 use wire::net::{Authority, BoxFuture, Endpoint, MemoryHub, Net, NetConfig, Peer, Role, Service, Serving};
@@ -76,7 +76,7 @@ impl Cluster {
                     alive: true,
                 },
             );
-            let member = |brick| Member { brick: BrickId(brick), state: MemberState::Serving };
+            let member = |brick| Replica { brick: BrickId(brick), state: ReplicaState::Serving };
             map.chains.insert(
                 ChainId(number),
                 Chain {

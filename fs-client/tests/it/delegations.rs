@@ -11,7 +11,7 @@ use brickyard_fs_client::{ClientConfig, Error, FallocateMode, MountConfig, Sessi
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, MAX_UNTOLD, Name, NewInode};
+use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, MAX_UNFLUSHED_STEPS, Name, NewInode};
 
 use crate::cluster::{Cluster, pattern, read_write, until};
 use crate::fuse::{Mounted, config, mounted_with};
@@ -158,7 +158,10 @@ async fn who_is_far_ahead_of_the_namespace_waits() {
         }
     });
     let ((), ahead) = tokio::join!(program, until_far_ahead(&m, &made));
-    assert!((MAX_UNTOLD as u64 / 2..=MAX_UNTOLD as u64).contains(&ahead), "it waited after {ahead} files");
+    assert!(
+        (MAX_UNFLUSHED_STEPS as u64 / 2..=MAX_UNFLUSHED_STEPS as u64).contains(&ahead),
+        "it waited after {ahead} files"
+    );
     m.run(|root| File::open(root.join("dir")).unwrap().sync_all().unwrap()).await;
     let dir = m.client.resolve(b"dir", true).await.unwrap().ino;
     assert_eq!(m.cluster.namespace.attr_of(dir).size, before + FILES);
@@ -173,7 +176,7 @@ async fn small_files_are_closed_at_once() {
     cluster.namespace.inner.lock().unwrap().gives_estates = true;
     // As many as the namespace has members.
     cluster.world.map.send_modify(|map| map.replicas = 1);
-    let client = ClientConfig { kept_bytes: MAX_KEPT_BYTES, sharing: Sharing::Shared, ..cluster.config() };
+    let client = ClientConfig { kept_bytes: MAX_INLINE_BYTES, sharing: Sharing::Shared, ..cluster.config() };
     let mount = MountConfig { dir_sync: false, ..config() };
     let Some(m) = mounted_with(cluster, client, mount).await else { return };
     m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;
@@ -264,7 +267,10 @@ async fn who_is_far_ahead_with_attributes_waits() {
         }
     };
     let ((), ahead) = tokio::join!(program, until_far_ahead(&m, &done));
-    assert!((MAX_UNTOLD as u64 / 2..=MAX_UNTOLD as u64).contains(&ahead), "it waited after {ahead} changes");
+    assert!(
+        (MAX_UNFLUSHED_STEPS as u64 / 2..=MAX_UNFLUSHED_STEPS as u64).contains(&ahead),
+        "it waited after {ahead} changes"
+    );
     m.client.sync_all().await.unwrap();
     assert_eq!(m.cluster.namespace.attr_of(ino).mode, 5999 % 512);
     m.client.release(file).await.unwrap();
@@ -399,8 +405,8 @@ async fn a_directory_with_a_change_in_doubt_is_not_taken() {
     mkdir.abort();
     assert!(mkdir.await.unwrap_err().is_cancelled());
     let has_done = |what: fn(&FsRequest) -> bool| namespace.log.lock().unwrap().iter().any(what);
-    let is_taken = || has_done(|request| matches!(request, FsRequest::TakeEstate { .. }));
-    let is_given_up = || has_done(|request| matches!(request, FsRequest::GiveEstate { .. }));
+    let is_taken = || has_done(|request| matches!(request, FsRequest::TakeDelegation { .. }));
+    let is_given_up = || has_done(|request| matches!(request, FsRequest::ReleaseDelegation { .. }));
     until("it is settled", || is_taken() || is_given_up()).await;
     assert!(!is_taken(), "the directory may come yet");
     m.end().await;
@@ -419,7 +425,7 @@ async fn a_directory_is_taken_after_three_changes() {
     })
     .await;
     let log = || m.cluster.namespace.log.lock().unwrap().clone();
-    let is_taking = |request: &FsRequest| matches!(request, FsRequest::TakeEstate { .. });
+    let is_taking = |request: &FsRequest| matches!(request, FsRequest::TakeDelegation { .. });
     until("it is taken", || log().iter().any(is_taking)).await;
     let changes =
         |request: &FsRequest| matches!(request, FsRequest::Create { .. } | FsRequest::Rename { .. });
@@ -493,7 +499,7 @@ async fn mounts_with_dirsync_or_sync_or_of_class_ha_ask_for_each_file() {
         })
         .await;
         let log = m.cluster.namespace.log.lock().unwrap().clone();
-        let has_taken = log.iter().any(|request| matches!(request, FsRequest::TakeEstate { .. }));
+        let has_taken = log.iter().any(|request| matches!(request, FsRequest::TakeDelegation { .. }));
         let asked = log.iter().filter(|request| matches!(request, FsRequest::Create { .. })).count();
         assert_eq!(
             (has_taken, asked == 20),

@@ -8,7 +8,7 @@ use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
 use rustix::io::Errno;
 use wire::brick::BrickRequest;
 use wire::id::BrickId;
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::status::{FsError, Status};
 
 use crate::bricks::Fault;
@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, pattern, read_write, until};
 use crate::holds::is_flush;
 
 fn is_change(request: &BrickRequest) -> bool {
-    matches!(request, BrickRequest::Change { .. })
+    matches!(request, BrickRequest::Write { .. })
 }
 
 /// A full disk comes out of each handle, with its number: out of fsync or close, and out of a write before that.
@@ -93,7 +93,7 @@ async fn what_nobody_can_read_is_not_waited_for() {
     let first = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let second = client.open(first.ino(), read_write()).await.unwrap();
     let is_lost = |request: &BrickRequest| match request {
-        BrickRequest::Change { key, .. } => key.index == 0,
+        BrickRequest::Write { key, .. } => key.index == 0,
         _ => false,
     };
     cluster.world.fault(move |_, r| is_lost(r).then_some(Fault::Refuse(Status::Corrupt)));
@@ -145,7 +145,7 @@ async fn an_end_that_cannot_wait_writes_what_can_be_written() {
     let whole = client.create_path(b"whole", 0o600, read_write()).await.unwrap();
     let away = stuck.ino();
     let is_of =
-        move |request: &BrickRequest| matches!(request, BrickRequest::Change { key, .. } if key.ino == away);
+        move |request: &BrickRequest| matches!(request, BrickRequest::Write { key, .. } if key.ino == away);
     cluster.world.fault(move |_, r| is_of(r).then_some(Fault::Refuse(Status::Busy)));
     let (a, b) = (pattern(1, 100_000), pattern(2, 50_000));
     client.write_at(&stuck, 0, &a).await.unwrap();
@@ -193,7 +193,7 @@ async fn a_long_line_on_a_slow_link_fails_nobody() {
     let (attempt_timeout, deadline) = (Duration::from_millis(700), Duration::from_millis(2_500));
     let config = ClientConfig { attempt_timeout, deadline, ..cluster.config() };
     let client = cluster.client_with(config).await;
-    let is_large = |r: &BrickRequest| matches!(r, BrickRequest::Change { .. } | BrickRequest::Read { .. });
+    let is_large = |r: &BrickRequest| matches!(r, BrickRequest::Write { .. } | BrickRequest::Read { .. });
     cluster.world.fault(move |_, r| is_large(r).then_some(Fault::Slow(attempt_timeout.mul_f64(1.2))));
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let (data, begun) = (pattern(1, 24 << 20), Instant::now());
@@ -213,14 +213,14 @@ async fn writes_in_line_for_a_head_that_hangs_go_to_the_next_one() {
     let cluster = Cluster::start().await;
     let attempt_timeout = Duration::from_secs(6);
     let client = cluster.client_with(ClientConfig { attempt_timeout, ..cluster.config() }).await;
-    let is_change = |request: &BrickRequest| matches!(request, BrickRequest::Change { .. });
+    let is_change = |request: &BrickRequest| matches!(request, BrickRequest::Write { .. });
     let hangs = Fault::Slow(Duration::from_secs(3600));
     cluster.world.fault(move |brick, r| (brick == BrickId(0) && is_change(r)).then_some(hangs));
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let (data, begun) = (pattern(1, 12 << 20), Instant::now());
     client.write_at(&file, 0, &data).await.unwrap();
     until("other heads to have theirs", || cluster.world.changes.load(Ordering::SeqCst) >= 4).await;
-    cluster.world.set_state(BrickId(0), MemberState::Offline);
+    cluster.world.set_state(BrickId(0), ReplicaState::Offline);
     client.fsync(&file).await.unwrap();
     assert!(begun.elapsed() < attempt_timeout.mul_f64(2.5), "{:?}", begun.elapsed());
     assert!(client.read_at(&file, 0, data.len()).await.unwrap() == data);
@@ -233,7 +233,7 @@ async fn writes_in_line_for_a_head_that_hangs_go_to_the_next_one() {
 async fn an_end_waits_for_who_gets_on() {
     let cluster = Cluster::start().await;
     let client = cluster.client_with(ClientConfig { flights: 1, ..cluster.config() }).await;
-    let slow = |request: &BrickRequest| matches!(request, BrickRequest::Change { .. });
+    let slow = |request: &BrickRequest| matches!(request, BrickRequest::Write { .. });
     cluster.world.fault(move |_, r| slow(r).then_some(Fault::Slow(Duration::from_millis(400))));
     let mut files = Vec::new();
     for number in 0..8 {
@@ -304,7 +304,7 @@ async fn a_dead_member_does_not_hold_up_fsync() {
     let world = cluster.world.clone();
     let leave = tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        world.set_state(BrickId(1), MemberState::Offline);
+        world.set_state(BrickId(1), ReplicaState::Offline);
     });
     client.fsync(&file).await.unwrap();
     leave.await.unwrap();
@@ -426,8 +426,8 @@ async fn map_changes_are_followed() {
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let data = pattern(3, 2 << 20);
     for round in 0..5u64 {
-        let state = if round % 2 == 0 { MemberState::Offline } else { MemberState::Serving };
-        if state == MemberState::Serving {
+        let state = if round % 2 == 0 { ReplicaState::Offline } else { ReplicaState::Serving };
+        if state == ReplicaState::Serving {
             // Brought up to date by its chain.
             let mut bricks = cluster.world.bricks.lock().unwrap();
             let mut all = bricks[&BrickId(1)].memory.clone();

@@ -680,7 +680,7 @@ async fn a_small_write_passes_a_full_window() {
     let (large, small) = (create(&client, "large").await, create(&client, "small").await);
     let stuck = large.ino();
     cluster.world.fault(move |_, request| {
-        matches!(request, BrickRequest::Change { key, .. } if key.ino == stuck)
+        matches!(request, BrickRequest::Write { key, .. } if key.ino == stuck)
             .then_some(Fault::Slow(Duration::from_secs(3600)))
     });
     let data = pattern(1, 8 << 20);

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use brickyard_fs_client::{Error, FallocateMode, OpenOptions};
-use wire::meta::{FileFlags, MAX_KEPT_BYTES};
+use wire::meta::{FileFlags, MAX_INLINE_BYTES};
 use wire::status::FsError;
 
 use crate::cluster::{Cluster, FIRST, read_write};
@@ -51,7 +51,7 @@ async fn an_immutable_file_keeps_earlier_writes_and_refuses_later_ones() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_append_only_file_takes_only_appends() {
-    for kept_bytes in [0, MAX_KEPT_BYTES] {
+    for kept_bytes in [0, MAX_INLINE_BYTES] {
         let cluster = Cluster::start().await;
         let (writer, other) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
         let file = create(&writer, "f").await;

@@ -266,7 +266,7 @@ async fn calls_beyond_read_and_write() {
 async fn a_full_disk_reaches_the_program() {
     let Some(m) = mounted().await else { return };
     m.cluster.world.fault(|_, request| {
-        matches!(request, wire::brick::BrickRequest::Change { .. })
+        matches!(request, wire::brick::BrickRequest::Write { .. })
             .then_some(Fault::Refuse(wire::status::Status::Fs(wire::status::FsError::NoSpace)))
     });
     m.run(|dir| {
@@ -584,7 +584,7 @@ impl Program {
 /// No brick takes a change until this is healed.
 fn refuse_changes(cluster: &Cluster) {
     cluster.world.fault(|_, request| match request {
-        BrickRequest::Change { .. } => Some(Fault::Refuse(Status::Busy)),
+        BrickRequest::Write { .. } => Some(Fault::Refuse(Status::Busy)),
         _ => None,
     });
 }

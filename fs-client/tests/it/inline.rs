@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use brickyard_fs_client::{Client, ClientConfig, Error, Sharing};
 use wire::id::{Ino, NodeId};
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
+use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
 use wire::status::Status;
 
 use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
@@ -20,7 +20,7 @@ async fn keeper(cluster: &Cluster, sharing: Sharing) -> Client {
 async fn keeper_with(cluster: &Cluster, sharing: Sharing, flush_age: Duration) -> Client {
     // As many as the namespace has members.
     cluster.world.map.send_modify(|map| map.replicas = 1);
-    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, sharing, flush_age, ..cluster.config() };
+    let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, sharing, flush_age, ..cluster.config() };
     cluster.client_with(config).await
 }
 
@@ -119,7 +119,7 @@ async fn a_file_that_grows_goes_to_bricks() {
         client.write_at(&file, model.len() as u64, &data).await.unwrap();
         model.extend(data);
         client.fsync(&file).await.unwrap();
-        assert_eq!(cluster.namespace.attr_of(ino).kept, model.len() <= MAX_KEPT_BYTES, "{}", model.len());
+        assert_eq!(cluster.namespace.attr_of(ino).kept, model.len() <= MAX_INLINE_BYTES, "{}", model.len());
         client.release(file).await.unwrap();
         assert!(content(&client, ino).await == model, "{len} bytes more");
     }
@@ -133,7 +133,7 @@ async fn a_file_that_grows_goes_to_bricks() {
 async fn two_who_write_to_it_lose_nothing() {
     let cluster = Cluster::start().await;
     let one = keeper(&cluster, Sharing::Shared).await;
-    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+    let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, client: NodeId([6; 16]), ..cluster.config() };
     let other = cluster.client_with(config).await;
     let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
     let ino = file.ino();
@@ -209,7 +209,8 @@ async fn what_is_written_lies_above_content_kept_meanwhile() {
     for notices_first in [false, true] {
         let cluster = Cluster::start().await;
         let one = keeper(&cluster, Sharing::Shared).await;
-        let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, client: NodeId([6; 16]), ..cluster.config() };
+        let config =
+            ClientConfig { kept_bytes: MAX_INLINE_BYTES, client: NodeId([6; 16]), ..cluster.config() };
         let other = cluster.client_with(config).await;
         let small = other.create_path(b"file", 0o644, read_write()).await.unwrap();
         let ino = small.ino();
@@ -281,7 +282,7 @@ async fn a_write_after_an_unanswered_inline_flush_is_kept_or_reported() {
         for other_writes in [false, true] {
             let cluster = Cluster::start().await;
             let (one, other) =
-                (cluster.patient_client(MAX_KEPT_BYTES).await, keeper(&cluster, Sharing::Shared).await);
+                (cluster.patient_client(MAX_INLINE_BYTES).await, keeper(&cluster, Sharing::Shared).await);
             let (file, namespace) = (create(&one, "file").await, &cluster.namespace);
             one.write_at(&file, 0, b"........").await.unwrap();
             one.fsync(&file).await.unwrap();
@@ -316,7 +317,7 @@ async fn a_refused_inline_flush_is_repeated() {
     let cluster = Cluster::start().await;
     let other = keeper(&cluster, Sharing::Shared).await;
     let (flush_age, deadline) = (Duration::from_secs(30), Duration::from_secs(3));
-    let config = ClientConfig { kept_bytes: MAX_KEPT_BYTES, flush_age, deadline, ..cluster.config() };
+    let config = ClientConfig { kept_bytes: MAX_INLINE_BYTES, flush_age, deadline, ..cluster.config() };
     let one = cluster.client_with(config).await;
     let file = one.create_path(b"file", 0o644, read_write()).await.unwrap();
     one.write_at(&file, 0, b"........").await.unwrap();

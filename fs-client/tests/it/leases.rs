@@ -6,7 +6,7 @@ use std::time::Duration;
 use brickyard_fs_client::{ClientConfig, FallocateMode, OpenOptions};
 use tokio::time::timeout;
 use wire::id::{DirCookie, Ino};
-use wire::meta::{AttrChanges, FsRequest, MAX_KEPT_BYTES, SetTime, Timestamp};
+use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, SetTime, Timestamp};
 
 use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
 use crate::holds::{is_acquire, is_flush};
@@ -14,7 +14,7 @@ use crate::operations::{content, create, name, resize, write_synced};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_recalls_the_writer_and_sees_its_buffered_writes() {
-    for (kept_bytes, len) in [(0, 100), (0, 700_000), (MAX_KEPT_BYTES, 100), (MAX_KEPT_BYTES, 1500)] {
+    for (kept_bytes, len) in [(0, 100), (0, 700_000), (MAX_INLINE_BYTES, 100), (MAX_INLINE_BYTES, 1500)] {
         let cluster = Cluster::start().await;
         let (writer, reader) = (cluster.patient_client(kept_bytes).await, cluster.client().await);
         let file = create(&writer, "f").await;

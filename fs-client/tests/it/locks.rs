@@ -113,7 +113,7 @@ async fn who_lost_a_lock_writes_no_more() {
     client.fsync(&held).await.unwrap();
     // Something on its way, and something that is only gathered.
     cluster.world.fault(|_, request| match request {
-        BrickRequest::Change { .. } => Some(Fault::Refuse(Status::Busy)),
+        BrickRequest::Write { .. } => Some(Fault::Refuse(Status::Busy)),
         _ => None,
     });
     for file in [&held, &free] {
@@ -231,7 +231,7 @@ async fn a_broken_lock_waits_for_its_writes() {
     let held = made(&client, "held").await;
     locked(&client, &held, 1).await;
     cluster.world.fault(|_, request| match request {
-        BrickRequest::Change { .. } => Some(Fault::Refuse(Status::Busy)),
+        BrickRequest::Write { .. } => Some(Fault::Refuse(Status::Busy)),
         _ => None,
     });
     client.write_at(&held, 0, &pattern(1, 3 << 20)).await.unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use brickyard_fs_client::{ClientConfig, Error, OpenOptions};
 use rustix::io::Errno;
-use wire::meta::MAX_KEPT_BYTES;
+use wire::meta::MAX_INLINE_BYTES;
 
 use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
 use crate::holds::{is_flush, is_truncation};
@@ -137,7 +137,8 @@ async fn a_flush_or_truncation_whose_reply_is_lost_is_applied_once() {
 /// The flush is executed or not, and no reply arrives before the deadline.
 #[tokio::test(start_paused = true)]
 async fn a_flush_that_times_out_loses_nothing() {
-    for (kept_bytes, is_executed) in [(0, false), (0, true), (MAX_KEPT_BYTES, false), (MAX_KEPT_BYTES, true)]
+    for (kept_bytes, is_executed) in
+        [(0, false), (0, true), (MAX_INLINE_BYTES, false), (MAX_INLINE_BYTES, true)]
     {
         let cluster = Cluster::start().await;
         let client = cluster.patient_client(kept_bytes).await;

@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, Attr, ClusterReply, ClusterRequest, FsRequest, LeaseRequest, MetaCall, MetaProtocol, MetaReply,
-    MetaRequest, Recall, SessionGrant, WriteMode,
+    Access, Attr, ClusterReply, ClusterRequest, FsRequest, LeaseRequest, LockRecall, MetaCall, MetaProtocol,
+    MetaReply, MetaRequest, SessionGrant, WriteMode,
 };
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
@@ -229,7 +229,7 @@ impl FakeNamespace {
     pub fn fs(&self, call: &MetaCall, request: &FsRequest) -> Answer {
         let mut inner = self.inner.lock().unwrap();
         let session = call.session.filter(|s| inner.sessions.contains(s)).ok_or(Status::SessionGone)?;
-        if !request.is_change() {
+        if !request.is_mutation() {
             return match request {
                 FsRequest::Lease(request) => inner.lease(&self.world, (session, call.seq), request),
                 _ => inner.look(session, request),
@@ -264,7 +264,7 @@ impl FakeNamespace {
         let is_refused = match request {
             FsRequest::Lookup { .. } => self.no_names.load(Ordering::SeqCst),
             FsRequest::Mkdir { .. } => self.no_dirs.load(Ordering::SeqCst),
-            FsRequest::FollowOnce { .. } => self.no_steps.load(Ordering::SeqCst),
+            FsRequest::FlushDelegated { .. } => self.no_steps.load(Ordering::SeqCst),
             _ => false,
         };
         if take_one(&self.busy) || is_refused {
@@ -284,7 +284,7 @@ impl FakeNamespace {
         if matches!(request, FsRequest::AwaitLock { .. }) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        if request.is_change() && !is_release(request) && take_one(&self.lose_replies) {
+        if request.is_mutation() && !is_release(request) && take_one(&self.lose_replies) {
             tokio::time::sleep(Duration::from_secs(3600)).await;
         }
         answer
@@ -313,7 +313,7 @@ impl FakeNamespace {
                     *self.told.lock().unwrap() = open.clone();
                 }
                 let map = self.world.map.borrow().epoch;
-                Ok(ClusterReply::Renewed { map, tell_open: take_one(&self.tell_open), has_room: true })
+                Ok(ClusterReply::Renewed { map, send_open_files: take_one(&self.tell_open), has_space: true })
             }
             ClusterRequest::GetMap { after, wait_ms } => {
                 let mut changes = self.world.map.subscribe();
@@ -326,15 +326,18 @@ impl FakeNamespace {
                     };
                     let Some(session) = call.session.filter(is_live) else { break };
                     if let Some(files) = self.questions.lock().unwrap().unsent.remove(&session) {
-                        return Ok(ClusterReply::Wanted { files, estates: Vec::new() });
+                        return Ok(ClusterReply::LeaseRecalls { files, delegations: Vec::new() });
                     }
-                    let recalls: Vec<Recall> = {
+                    let recalls: Vec<LockRecall> = {
                         let inner = self.inner.lock().unwrap();
                         let own = inner.recalls.iter().filter(|(session, _)| call.session == Some(*session));
                         own.map(|(_, recall)| *recall).collect()
                     };
                     if !recalls.is_empty() {
-                        return Ok(ClusterReply::Recalls { map: self.world.map.borrow().clone(), recalls });
+                        return Ok(ClusterReply::LockRecalls {
+                            map: self.world.map.borrow().clone(),
+                            recalls,
+                        });
                     }
                     tokio::select! {
                         _ = timeout_at(until, changes.wait_for(|map| map.epoch > *after)) => break,
@@ -365,7 +368,7 @@ impl TypedHandler<MetaProtocol> for FakeNamespace {
                 _ if call.session.is_some_and(|session| self.is_partitioned(session)) => Err(Status::Busy),
                 MetaRequest::Fs(request) => self.serve(&call, request).await.map(MetaReply::Fs),
                 MetaRequest::Cluster(request) => self.cluster(&call, request).await.map(MetaReply::Cluster),
-                MetaRequest::Check(_) | MetaRequest::LookBack(_) | MetaRequest::Peer => {
+                MetaRequest::Check(_) | MetaRequest::StaleRead(_) | MetaRequest::Peer => {
                     Err(Status::Malformed)
                 }
             };

@@ -4,7 +4,7 @@ use wire::chunk::BLOCK_BYTES;
 use wire::id::{CallSeq, DataVersion, Ino, SessionId};
 use wire::meta::{
     Access, Denial, FLAGS_XATTR, FileFlags, FileKind, FileState, Flush, FsReply, LeaseRequest,
-    MAX_KEPT_BYTES, Storage, WriteMode, Written,
+    MAX_INLINE_BYTES, Storage, WriteMode, Written,
 };
 use wire::status::{FsError, Status};
 
@@ -38,7 +38,7 @@ impl Node {
     fn store(&mut self, world: &World, storage: &Storage) -> Result<(), Status> {
         let attr = &mut self.attr;
         match storage {
-            Storage::Inline(bytes) if bytes.is_empty() || bytes.len() > MAX_KEPT_BYTES => {
+            Storage::Inline(bytes) if bytes.is_empty() || bytes.len() > MAX_INLINE_BYTES => {
                 return Err(FsError::Invalid.into());
             }
             Storage::Inline(bytes) => {
@@ -180,7 +180,7 @@ impl Inner {
         }
         let has_chunks = !node.attr.kept && (node.attr.size > 0 || node.has_dirty_tail);
         if matches!(storage, Some(Storage::Inline(_))) && (declines_inline || has_chunks) {
-            return Ok(FsReply::NotKept(node.attr.clone()));
+            return Ok(FsReply::NotInline(node.attr.clone()));
         }
         storage.iter().try_for_each(|storage| node.store(world, storage))?;
         let attr = &mut node.attr;

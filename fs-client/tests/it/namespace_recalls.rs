@@ -8,8 +8,8 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{
-    Attr, Denial, FLAGS_XATTR, FileLease, FsReply, FsRequest, LeaseRequest, MetaCall, RecalledFor, Recalls,
-    Written,
+    Attr, Denial, FLAGS_XATTR, FileLease, FsReply, FsRequest, LeaseRecalls, LeaseRequest, MetaCall,
+    RecalledFor, Written,
 };
 use wire::status::Status;
 
@@ -26,7 +26,7 @@ type Grants = Vec<(SessionId, DataVersion)>;
 #[derive(Default)]
 pub struct Questions {
     /// The next map poll of each session gets these.
-    pub unsent: HashMap<SessionId, Recalls>,
+    pub unsent: HashMap<SessionId, LeaseRecalls>,
     /// The answers to glimpses, by number.
     pub answers: HashMap<u64, Option<Written>>,
     glimpses: u64,
@@ -84,7 +84,7 @@ impl FakeNamespace {
         }
         let mut reply = self.fs(call, request)?;
         match &mut reply {
-            FsReply::Attr(attr) if !request.is_change() => self.glimpse(session, attr).await?,
+            FsReply::Attr(attr) if !request.is_mutation() => self.glimpse(session, attr).await?,
             FsReply::Entries { entries, .. } => {
                 for attr in entries.iter_mut().filter_map(|entry| entry.attr.as_mut()) {
                     self.glimpse(session, attr).await?;

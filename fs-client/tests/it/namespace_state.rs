@@ -6,9 +6,9 @@ use bytes::Bytes;
 use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
-    Access, Attr, AttrChanges, Deed, DirEntry, FileKind, FileLease, FsReply, FsRequest, LockHeld, LockKind,
-    LockWish, Name, NewInode, Numbers, Page, PageStart, Recall, RenameMode, SetTime, StatFs, Step, Timestamp,
-    XattrMode,
+    Access, Attr, AttrChanges, DelegatedOp, DelegatedStep, DirEntry, FileKind, FileLease, FsReply, FsRequest,
+    LockHeld, LockKind, LockRecall, LockRequest, Name, NewInode, Page, PageStart, RenameMode, ReservedInodes,
+    SetTime, StatFs, Timestamp, XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -48,7 +48,7 @@ pub struct Inner {
     pub locks: Vec<(Ino, LockKind, LockHeld)>,
     next_generation: u64,
     /// Open files that are to give up their locks.
-    pub recalls: BTreeSet<(SessionId, Recall)>,
+    pub recalls: BTreeSet<(SessionId, LockRecall)>,
     /// A file of this size uses up a quota.
     pub quota_bytes: Option<u64>,
     /// Every flush of inline data is answered with `NotKept`.
@@ -100,10 +100,10 @@ impl Inner {
         ino
     }
 
-    fn give_numbers(&mut self, count: u32) -> Numbers {
+    fn give_numbers(&mut self, count: u32) -> ReservedInodes {
         let first = Ino(self.next_ino + 1);
         self.next_ino += u64::from(count);
-        Numbers { first, count }
+        ReservedInodes { first, count }
     }
 
     fn make_as(&mut self, ino: Ino, parent: Ino, kind: FileKind, new: &NewInode) {
@@ -162,16 +162,16 @@ impl Inner {
     }
 
     /// Takes steps in estates: files are made there and closed, and their modes are changed.
-    fn follow(&mut self, world: &World, session: SessionId, steps: &[Step], numbers: u32) -> Answer {
+    fn follow(&mut self, world: &World, session: SessionId, steps: &[DelegatedStep], numbers: u32) -> Answer {
         let (mut layouts, mut failures) = (Vec::new(), Vec::new());
         for (number, step) in (0..).zip(steps) {
-            match &step.deed {
-                Deed::Create { parent, name, ino, .. }
+            match &step.op {
+                DelegatedOp::Create { parent, name, ino, .. }
                     if !self.nodes.contains_key(ino) && self.find(*parent, name).is_ok() =>
                 {
                     failures.push((number, FsError::Exists));
                 }
-                Deed::Create { parent, name, ino, new, is_open } => {
+                DelegatedOp::Create { parent, name, ino, new, is_open } => {
                     if !self.nodes.contains_key(ino) {
                         self.make_as(*ino, *parent, FileKind::File, new);
                         self.enter(*parent, name, *ino);
@@ -181,11 +181,11 @@ impl Inner {
                         layouts.push((*ino, layout_of(*ino)));
                     }
                 }
-                Deed::SetAttr { ino, changes } => {
+                DelegatedOp::SetAttr { ino, changes } => {
                     self.set(*ino, changes, step.at)?;
                 }
-                Deed::Close { ino } => self.release(world, session, *ino),
-                Deed::Write { ino, content, mtime, .. } => {
+                DelegatedOp::Close { ino } => self.release(world, session, *ino),
+                DelegatedOp::Write { ino, data: content, mtime, .. } => {
                     let node = self.node(*ino)?;
                     node.content = Some(content.clone());
                     let attr = &mut node.attr;
@@ -196,7 +196,7 @@ impl Inner {
             }
         }
         let (at, numbers) = (self.now(), self.give_numbers(numbers));
-        Ok(FsReply::Followed { at, numbers, layouts, failures, is_scarce: false })
+        Ok(FsReply::Flushed { at, reserved: numbers, layouts, failures, is_near_quota: false })
     }
 
     fn attr(&mut self, ino: Ino) -> Answer {
@@ -365,7 +365,7 @@ impl Inner {
                 }
                 self.next_generation += 1;
                 let generation = LockGeneration(self.next_generation);
-                let &LockWish { ino, kind, owner, handle, range, mode, pid } = wish;
+                let &LockRequest { ino, kind, owner, handle, range, mode, pid } = wish;
                 self.locks
                     .retain(|(i, k, held)| (*i, *k) != (ino, kind) || !own(held) || held.range != range);
                 let since = Timestamp::default();
@@ -385,34 +385,36 @@ impl Inner {
                 let broken =
                     self.locks.iter().find(|(i, _, held)| i == ino && held.generation == *generation);
                 let (_, _, held) = broken.ok_or(FsError::NoAttribute)?;
-                self.recalls.insert((held.session, Recall { ino: *ino, handle: held.handle }));
+                self.recalls.insert((held.session, LockRecall { ino: *ino, handle: held.handle }));
                 Ok(FsReply::Done)
             }
             FsRequest::DropLocks { ino, handle } => {
-                self.recalls.remove(&(session, Recall { ino: *ino, handle: *handle }));
+                self.recalls.remove(&(session, LockRecall { ino: *ino, handle: *handle }));
                 self.locks
                     .retain(|(i, _, held)| i != ino || (held.session, held.handle) != (session, *handle));
                 Ok(FsReply::Done)
             }
-            FsRequest::TakeEstate { dir, numbers, .. } if self.gives_estates => {
+            FsRequest::TakeDelegation { dir, reserve: numbers, .. } if self.gives_estates => {
                 let attr = self.node(*dir)?.attr.clone();
                 self.estates.insert(*dir);
                 let (at, numbers) = (self.now(), self.give_numbers(*numbers));
-                Ok(FsReply::Estate { attr, at, numbers, only_for: None })
+                Ok(FsReply::Delegation { attr, at, reserved: numbers, only_uid: None })
             }
             // Every directory is everybody's.
-            FsRequest::TakeEstate { dir, .. } => self.attr(*dir),
-            FsRequest::GiveEstate { dir } => {
+            FsRequest::TakeDelegation { dir, .. } => self.attr(*dir),
+            FsRequest::ReleaseDelegation { dir } => {
                 self.estates.remove(dir);
                 Ok(FsReply::Done)
             }
-            FsRequest::FollowOnce { steps, numbers, .. } => self.follow(world, session, steps, *numbers),
+            FsRequest::FlushDelegated { steps, reserve: numbers, .. } => {
+                self.follow(world, session, steps, *numbers)
+            }
             _ => Err(Status::Malformed),
         }
     }
 
     /// Locks here are whole: giving up a part gives up all of it.
-    fn in_the_way(&self, session: SessionId, wish: &LockWish) -> Option<LockHeld> {
+    fn in_the_way(&self, session: SessionId, wish: &LockRequest) -> Option<LockHeld> {
         let alike = self.locks.iter().filter(|(ino, kind, _)| (*ino, *kind) == (wish.ino, wish.kind));
         let mut others =
             alike.map(|(_, _, held)| held).filter(|h| (h.session, h.owner) != (session, wish.owner));
@@ -421,7 +423,7 @@ impl Inner {
 
     pub fn look(&mut self, session: SessionId, request: &FsRequest) -> Answer {
         match request {
-            FsRequest::TestLock(wish) | FsRequest::AwaitLock { wish, .. } => {
+            FsRequest::TestLock(wish) | FsRequest::AwaitLock { lock: wish, .. } => {
                 Ok(FsReply::LockedBy(self.in_the_way(session, wish)))
             }
             FsRequest::MayDropLocks { .. } => Ok(FsReply::Done),
@@ -485,7 +487,7 @@ impl Inner {
                 let locks = of_file.map(|(_, kind, held)| (*kind, *held)).collect();
                 Ok(FsReply::Locks { locks, places: Vec::new() })
             }
-            FsRequest::StatFs | FsRequest::Room { .. } => Ok(FsReply::StatFs(StatFs {
+            FsRequest::StatFs | FsRequest::StatFsAt { .. } => Ok(FsReply::StatFs(StatFs {
                 total_bytes: 1 << 40,
                 free_bytes: 1 << 39,
                 inodes: self.nodes.len() as u64,

@@ -58,7 +58,7 @@ async fn a_replay_does_not_undo_a_truncation() {
     });
     held.until_caught().await;
     cluster.world.fault(|_, request| {
-        matches!(request, BrickRequest::Change { .. }).then_some(Fault::Slow(Duration::from_millis(200)))
+        matches!(request, BrickRequest::Write { .. }).then_some(Fault::Slow(Duration::from_millis(200)))
     });
     let commits = cluster.world.commits.load(Ordering::SeqCst);
     cluster.world.restart_all();
@@ -118,7 +118,7 @@ async fn another_writer_waits_for_a_replay() {
     let mut model = pattern(1, 100_000);
     client.write_at(&file, 0, &model).await.unwrap();
     client.flush(&file).await.unwrap();
-    let is_replay = |request: &BrickRequest| matches!(request, BrickRequest::Change { writer, .. } if writer.session == FIRST);
+    let is_replay = |request: &BrickRequest| matches!(request, BrickRequest::Write { writer, .. } if writer.session == FIRST);
     cluster.world.fault(move |_, r| is_replay(r).then_some(Fault::Slow(Duration::from_secs(1))));
     cluster.world.restart_all();
     until("it to be sent again", || client.metrics().resends > 0).await;

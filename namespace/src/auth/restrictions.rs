@@ -17,10 +17,10 @@ use wire::meta::{
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
 
-use crate::store::records::{Entry, Inode, Place};
+use crate::store::records::{BackLink, Entry, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::acl::Acl;
-use crate::txn::{Do, Fail, load};
+use crate::txn::{TxnError, TxnResult, load};
 
 /// The user and the group that replace root as the owner of a new inode.
 const NOBODY: u32 = 65534;
@@ -42,24 +42,24 @@ pub struct Guard<'a> {
     /// The restrictions of the client's credential.
     pub restrictions: Restrictions,
     /// Whether the client's session has an inode open.
-    pub is_open: &'a dyn Fn(Ino) -> Do<bool>,
+    pub is_open: &'a dyn Fn(Ino) -> TxnResult<bool>,
 }
 
-fn allow(is_allowed: bool) -> Do<()> {
+fn allow(is_allowed: bool) -> TxnResult<()> {
     if is_allowed { Ok(()) } else { Err(Status::Denied.into()) }
 }
 
 /// Rejects an operation that needs root's privileges, with the error that a local filesystem gives.
-fn unprivileged(is_unprivileged: bool) -> Do<()> {
+fn unprivileged(is_unprivileged: bool) -> TxnResult<()> {
     if is_unprivileged { Ok(()) } else { Err(FsError::NotPermitted.into()) }
 }
 
 /// Keeps the items that pass a check.
-fn retain<T>(items: &mut Vec<T>, check: impl Fn(&T) -> Do<()>) -> Do<()> {
+fn retain<T>(items: &mut Vec<T>, check: impl Fn(&T) -> TxnResult<()>) -> TxnResult<()> {
     for item in std::mem::take(items) {
         match check(&item) {
             Ok(()) => items.push(item),
-            Err(Fail::Status(_)) => {}
+            Err(TxnError::Status(_)) => {}
             Err(fail) => return Err(fail),
         }
     }
@@ -72,14 +72,14 @@ fn writes(request: &FsRequest) -> bool {
     match request {
         F::Lock(_) | F::Unlock { .. } | F::DropLocks { .. } => false,
         F::Lease(LeaseRequest::Open { access, .. }) => *access == Access::Write,
-        request => request.is_change(),
+        request => request.is_mutation(),
     }
 }
 
 impl Guard<'_> {
     /// Rejects a request, or adjusts it: replaces root as the owner of a new inode, and drops the forbidden files of a
     /// batch.
-    pub fn admit(&self, request: &mut FsRequest) -> Do<()> {
+    pub fn admit(&self, request: &mut FsRequest) -> TxnResult<()> {
         use FsRequest as F;
         if self.restrictions.read_only && writes(request) {
             return Err(FsError::ReadOnly.into());
@@ -92,14 +92,14 @@ impl Guard<'_> {
             | F::Readlink { ino }
             | F::ListXattr { ino }
             | F::ListLocks { ino }
-            | F::Room { ino }
+            | F::StatFsAt { ino }
             | F::GetQuota(QuotaOf::Dir(ino))
-            | F::ListTrashes { of: Some(ino) } => self.see(*ino),
+            | F::ListTrashes { of: Some(ino) } => self.require_reachable(*ino),
             F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => {
                 self.require(*ino, READ | EXECUTE).map(drop)
             }
             F::List(list) => self.require(list.dir, READ | EXECUTE).map(drop),
-            F::GetContent { ino } => self.require(*ino, READ).map(drop),
+            F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
             F::GetXattr { ino, name } => self.get_xattr(*ino, name),
 
@@ -135,7 +135,7 @@ impl Guard<'_> {
             F::BreakLock { ino, .. } => self.require_owner(*ino),
 
             F::Lease(request) => self.lease(request),
-            F::Lock(lock) | F::TestLock(lock) | F::AwaitLock { wish: lock, .. } => {
+            F::Lock(lock) | F::TestLock(lock) | F::AwaitLock { lock, .. } => {
                 self.require_any(lock.ino, READ | WRITE)
             }
 
@@ -148,36 +148,37 @@ impl Guard<'_> {
             | F::GetQuota(_) => Ok(()),
             F::ListQuotas | F::ListTrashes { of: None } => allow(self.restrictions.dir.is_none()),
             // The namespace sees delegated operations only after they have returned, which is too late to check them.
-            F::TakeEstate { .. } | F::GiveEstate { .. } | F::Follow { .. } | F::FollowOnce { .. } => {
-                allow(false)
-            }
+            F::TakeDelegation { .. }
+            | F::ReleaseDelegation { .. }
+            | F::LegacyFlushDelegated { .. }
+            | F::FlushDelegated { .. } => allow(false),
             // These could remove limits that the administrator has set.
             F::SetQuota { .. } | F::SetTrash { .. } => allow(false),
             F::Open { .. }
             | F::Close { .. }
             | F::CloseAll(_)
             | F::ReportWrite { .. }
-            | F::KeepContent { .. }
-            | F::TakeContent { .. }
-            | F::DropContent { .. }
-            | F::TakeEnd { .. }
-            | F::GiveEnd { .. }
-            | F::GetCuts { .. }
-            | F::NoteHole { .. } => Err(Status::Malformed.into()),
+            | F::StoreInline { .. }
+            | F::BeginInlineMove { .. }
+            | F::EndInlineMove { .. }
+            | F::TakeAppendLease { .. }
+            | F::ReleaseAppendLease { .. }
+            | F::GetTruncations { .. }
+            | F::RecordHole { .. } => Err(Status::Malformed.into()),
         }
     }
 
     /// Removes the files that the client may not open from its list of open files.
-    pub fn admit_opens(&self, opens: &mut Vec<(Ino, Access)>) -> Do<()> {
+    pub fn admit_opens(&self, opens: &mut Vec<(Ino, Access)>) -> TxnResult<()> {
         retain(opens, |(ino, _)| self.require_any(*ino, READ | WRITE | EXECUTE))
     }
 
     /// Rejects an inode that the client cannot reach.
-    pub fn see(&self, ino: Ino) -> Do<()> {
+    pub fn require_reachable(&self, ino: Ino) -> TxnResult<()> {
         self.require(ino, 0).map(drop)
     }
 
-    fn lease(&self, request: &mut LeaseRequest) -> Do<()> {
+    fn lease(&self, request: &mut LeaseRequest) -> TxnResult<()> {
         match request {
             LeaseRequest::Open { ino, access } => self.open(*ino, *access),
             LeaseRequest::Opens { opened, .. } => self.admit_opens(opened),
@@ -192,7 +193,7 @@ impl Guard<'_> {
         }
     }
 
-    fn open(&self, ino: Ino, access: Access) -> Do<()> {
+    fn open(&self, ino: Ino, access: Access) -> TxnResult<()> {
         match access {
             Access::Read => self.require_any(ino, READ),
             Access::Write => self.require_any(ino, WRITE),
@@ -200,7 +201,7 @@ impl Guard<'_> {
         }
     }
 
-    fn lookup(&self, parent: Ino, name: &Name) -> Do<()> {
+    fn lookup(&self, parent: Ino, name: &Name) -> TxnResult<()> {
         if self.top() != parent && self.leads_to_top(parent)? {
             let Some(entry) = self.entry(parent, name)? else { return allow(false) };
             return allow(self.leads_to_top(entry.ino)?);
@@ -208,7 +209,7 @@ impl Guard<'_> {
         self.require(parent, EXECUTE).map(drop)
     }
 
-    fn create(&self, parent: Ino, new: &mut NewInode) -> Do<()> {
+    fn create(&self, parent: Ino, new: &mut NewInode) -> TxnResult<()> {
         let dir = self.require(parent, WRITE | EXECUTE)?;
         if self.restrictions.no_root {
             for id in [&mut new.uid, &mut new.gid].into_iter().filter(|id| **id == 0) {
@@ -222,7 +223,7 @@ impl Guard<'_> {
     }
 
     /// Checks the removal or replacement of an entry. `moves` is set if its inode goes to another directory.
-    fn remove(&self, parent: Ino, name: &Name, moves: bool) -> Do<()> {
+    fn remove(&self, parent: Ino, name: &Name, moves: bool) -> TxnResult<()> {
         let dir = self.require(parent, WRITE | EXECUTE)?;
         let Some(entry) = self.entry(parent, name)? else { return Ok(()) };
         let inode = self.inode(entry.ino)?;
@@ -230,7 +231,7 @@ impl Guard<'_> {
         allow(!(moves && inode.kind == FileKind::Directory) || self.rights(entry.ino, &inode)? & WRITE != 0)
     }
 
-    fn set_attr(&self, ino: Ino, changes: &mut AttrChanges) -> Do<()> {
+    fn set_attr(&self, ino: Ino, changes: &mut AttrChanges) -> TxnResult<()> {
         let inode = self.require(ino, 0)?;
         if !self.restrictions.no_root {
             return Ok(());
@@ -247,13 +248,13 @@ impl Guard<'_> {
         Ok(())
     }
 
-    fn get_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
+    fn get_xattr(&self, ino: Ino, name: &[u8]) -> TxnResult<()> {
         self.require(ino, if name.starts_with(b"user.") { READ } else { 0 })?;
         let is_hidden = self.restrictions.no_root && name.starts_with(b"trusted.");
         if is_hidden { Err(FsError::NoAttribute.into()) } else { Ok(()) }
     }
 
-    fn change_xattr(&self, ino: Ino, name: &[u8]) -> Do<()> {
+    fn change_xattr(&self, ino: Ino, name: &[u8]) -> TxnResult<()> {
         unprivileged(!(self.restrictions.no_root && (name.starts_with(b"trusted.") || name == FLAGS_XATTR)))?;
         // The kernel removes the capabilities of a file on behalf of any user who writes to it.
         if name.starts_with(b"user.") || name == CAPABILITY_XATTR {
@@ -264,19 +265,19 @@ impl Guard<'_> {
     }
 
     /// Checks an operation that only the inode's owner may do.
-    fn require_owner(&self, ino: Ino) -> Do<()> {
+    fn require_owner(&self, ino: Ino) -> TxnResult<()> {
         unprivileged(!self.is_root_owned(&self.require(ino, 0)?))
     }
 
     /// Returns the inode if it is reachable and the client has all of `rights` on it.
-    fn require(&self, ino: Ino, rights: u16) -> Do<Inode> {
+    fn require(&self, ino: Ino, rights: u16) -> TxnResult<Inode> {
         let inode = self.inode(ino)?;
         allow(self.is_reachable(ino, &inode)? || (self.is_open)(ino)?)?;
         allow(self.rights(ino, &inode)? & rights == rights)?;
         Ok(inode)
     }
 
-    fn require_any(&self, ino: Ino, rights: u16) -> Do<()> {
+    fn require_any(&self, ino: Ino, rights: u16) -> TxnResult<()> {
         allow(self.rights(ino, &self.require(ino, 0)?)? & rights != 0)
     }
 
@@ -284,7 +285,7 @@ impl Guard<'_> {
         self.restrictions.no_root && inode.uid == 0
     }
 
-    fn rights(&self, ino: Ino, inode: &Inode) -> Do<u16> {
+    fn rights(&self, ino: Ino, inode: &Inode) -> TxnResult<u16> {
         let rights = if self.is_root_owned(inode) { self.rights_of_others(ino, inode)? } else { 7 };
         // A write would keep the bits that make a program run as root.
         let runs_as_root = inode.kind == FileKind::File
@@ -293,7 +294,7 @@ impl Guard<'_> {
         Ok(if self.restrictions.no_root && runs_as_root { rights & !WRITE } else { rights })
     }
 
-    fn rights_of_others(&self, ino: Ino, inode: &Inode) -> Do<u16> {
+    fn rights_of_others(&self, ino: Ino, inode: &Inode) -> TxnResult<u16> {
         if inode.xattrs > 0
             && let Some(value) = load::<Bytes>(self.state, &keys::xattr(ino, ACL_ACCESS))?
             && let Some(acl) = Acl::decode(&value)?
@@ -309,15 +310,15 @@ impl Guard<'_> {
         self.restrictions.dir.unwrap_or(Ino::ROOT)
     }
 
-    fn is_reachable(&self, ino: Ino, inode: &Inode) -> Do<bool> {
+    fn is_reachable(&self, ino: Ino, inode: &Inode) -> TxnResult<bool> {
         if ino == self.top() || (self.restrictions.dir.is_none() && !self.restrictions.no_root) {
             return Ok(true);
         }
-        let newest = load::<Place>(self.state, &keys::place(ino))?;
+        let newest = load::<BackLink>(self.state, &keys::back_link(ino))?;
         if self.can_enter(newest.map_or(inode.parent, |link| link.parent))? {
             return Ok(true);
         }
-        for (key, _) in self.state.all(&keys::other_places(ino))? {
+        for (key, _) in self.state.all(&keys::other_back_links(ino))? {
             if self.can_enter(Ino(keys::second(&key).unwrap_or_default()))? {
                 return Ok(true);
             }
@@ -326,7 +327,7 @@ impl Guard<'_> {
     }
 
     /// Whether the client may search every directory from the top down to this one.
-    fn can_enter(&self, mut dir: Ino) -> Do<bool> {
+    fn can_enter(&self, mut dir: Ino) -> TxnResult<bool> {
         for _ in 0..MAX_DEPTH {
             let Some(inode) = load::<Inode>(self.state, &keys::inode(dir))? else { break };
             if self.rights(dir, &inode)? & EXECUTE == 0 {
@@ -341,7 +342,7 @@ impl Guard<'_> {
     }
 
     /// Whether an inode is on the path from the root to the top. A mount has to follow that path.
-    fn leads_to_top(&self, ino: Ino) -> Do<bool> {
+    fn leads_to_top(&self, ino: Ino) -> TxnResult<bool> {
         let mut dir = self.top();
         for _ in 0..MAX_DEPTH {
             if dir == ino || dir == Ino::ROOT {
@@ -352,11 +353,11 @@ impl Guard<'_> {
         Ok(dir == ino)
     }
 
-    fn inode(&self, ino: Ino) -> Do<Inode> {
+    fn inode(&self, ino: Ino) -> TxnResult<Inode> {
         Ok(load(self.state, &keys::inode(ino))?.ok_or(FsError::Stale)?)
     }
 
-    fn entry(&self, parent: Ino, name: &Name) -> Do<Option<Entry>> {
+    fn entry(&self, parent: Ino, name: &Name) -> TxnResult<Option<Entry>> {
         Ok(load(self.state, &keys::entry(parent, name))?)
     }
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::BrickId;
-use wire::map::{ClusterMap, MemberState};
-use wire::meta::Wishes;
+use wire::map::{ClusterMap, ReplicaState};
+use wire::meta::DesiredState;
 
 use crate::bricks::Bricks;
 use crate::bricks::chain::plan::{Facts, Space};
@@ -17,14 +17,14 @@ use crate::sync::lock;
 
 /// Whether a brick is a serving or last-serving replica of any chain.
 pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
-    let serves = |state| matches!(state, Some(MemberState::Serving | MemberState::LastServing));
+    let serves = |state| matches!(state, Some(ReplicaState::Serving | ReplicaState::LastServing));
     map.chains_of(brick).any(|chain| serves(chain.state_of(brick)))
 }
 
 /// The unreachable bricks that serve no chain. The leader declares them dead once they have the current map, so the
 /// planner must not resync them.
-pub fn on_their_way(bricks: &Bricks, map: &ClusterMap) -> BTreeSet<BrickId> {
-    let unreachable = lock(&bricks.leader.suspects).unreached(Instant::now());
+pub fn departing_bricks(bricks: &Bricks, map: &ClusterMap) -> BTreeSet<BrickId> {
+    let unreachable = lock(&bricks.leader.suspects).unreachable(Instant::now());
     unreachable.into_iter().map(|((brick, _), _)| brick).filter(|brick| !serves(map, *brick)).collect()
 }
 
@@ -33,7 +33,7 @@ impl Bricks {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub(super) fn map_and_wishes(&self) -> Result<(Arc<ClusterMap>, Wishes), Error> {
+    pub(super) fn map_and_desired_state(&self) -> Result<(Arc<ClusterMap>, DesiredState), Error> {
         desired_state::with_map(&*self.ctx.db, self.ctx.map())
     }
 
@@ -42,26 +42,26 @@ impl Bricks {
     ///
     /// # Errors
     /// If the state cannot be read.
-    pub(super) fn facts(&self, map: &ClusterMap, desired: &Wishes) -> Result<Facts, Error> {
+    pub(super) fn facts(&self, map: &ClusterMap, desired: &DesiredState) -> Result<Facts, Error> {
         let now = Instant::now();
-        let truncating = self.ctx.counters()?.owed.into_keys().collect();
+        let truncating = self.ctx.counters()?.pending.into_keys().collect();
         let heartbeats = lock(&self.leader.heartbeats);
         let space = heartbeats.reports().into_iter().map(|(brick, report)| (brick, Space::of(&report)));
         let limit = Duration::from_millis(desired.repair_after_ms);
-        let down = heartbeats.missed(map).into_iter();
+        let down = heartbeats.down_since(map).into_iter();
         let lost = down.filter(|(_, since)| now.saturating_duration_since(*since) >= limit);
-        let departing = on_their_way(self, map);
-        let informed = heartbeats.informed(map).difference(&departing).copied().collect();
+        let departing = departing_bricks(self, map);
+        let informed = heartbeats.having_map(map).difference(&departing).copied().collect();
         let pairs = lock(&self.leader.partitions).pairs(now);
         let long = pairs.iter().filter(|(_, since)| now.saturating_duration_since(**since) >= limit);
         Ok(Facts {
             space: space.collect(),
             sizes: heartbeats.sizes(map),
             lost: lost.map(|(brick, _)| brick).collect(),
-            owing: truncating,
-            informed,
-            estranged: long.map(|(pair, _)| *pair).collect(),
-            apart: pairs.into_keys().collect(),
+            truncating,
+            having_map: informed,
+            long_partitioned: long.map(|(pair, _)| *pair).collect(),
+            partitioned: pairs.into_keys().collect(),
         })
     }
 }

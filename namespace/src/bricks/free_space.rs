@@ -1,11 +1,11 @@
 //! Computes the free space of the cluster from the reports of the bricks.
 //!
 //! 1. Every replica stores all data of its chain, so the fullest replica limits the chain's free space
-//!    (`a_chain_has_what_its_fullest_member_has`). The total covers the chains that take new files. It covers all
+//!    (`fullest_replica_limits_free_space`). The total covers the chains that take new files. It covers all
 //!    chains if that gives more, because all of them take new files in the end.
-//! 2. A brick that is down, or in no chain, adds no free space (`who_is_away_or_alone_has_no_room`).
+//! 2. A brick that is down, or in no chain, adds no free space (`down_or_unused_brick_adds_no_free_space`).
 //! 3. Space does not count as low while a report is missing, or while all replicas of a chain are down
-//!    (`what_is_not_known_is_not_short`).
+//!    (`unknown_space_is_not_low`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,7 +66,7 @@ const LOW_DIVISOR: u64 = 20;
 const LOW_BYTES: u64 = 1 << 30;
 
 /// The bytes of files to delete so that space is no longer low, or 0 if it is not low.
-pub fn short_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
+pub fn shortfall_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
     let alive = |brick: &BrickId| map.is_alive(*brick);
     let capacities: BTreeMap<BrickId, u64> =
         reports.iter().filter(|(brick, _)| alive(brick)).map(|(brick, r)| (*brick, r.total_bytes)).collect();
@@ -90,7 +90,7 @@ pub fn short_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 
 mod tests {
     use super::*;
     use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Member, MemberState};
+    use wire::map::{BrickInfo, Replica, ReplicaState};
     use wire::net::Endpoint;
 
     /// A map of live bricks, with chains of two replicas.
@@ -110,7 +110,7 @@ mod tests {
         }
         for (n, (a, b)) in chains.iter().enumerate() {
             let id = ChainId(n as u32);
-            let replica = |brick: u32| Member { brick: BrickId(brick), state: MemberState::Serving };
+            let replica = |brick: u32| Replica { brick: BrickId(brick), state: ReplicaState::Serving };
             let chain = Chain { id, epoch: ChainEpoch(1), members: vec![replica(*a), replica(*b)] };
             map.chains.insert(id, chain);
         }
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_has_what_its_fullest_member_has() {
+    fn fullest_replica_limits_free_space() {
         let map = map(3, &[(0, 1), (1, 2), (2, 0)]);
         assert_eq!(
             free_bytes(&map, &reports(&[1000, 1000, 1000])),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn one_brick_without_room_makes_room_not_ample() {
+    fn one_nearly_full_brick_makes_space_not_ample() {
         let mut map = map(3, &[(0, 1), (1, 2), (2, 0)]);
         assert!(is_ample(&map, &reports(&[AMPLE_BYTES; 3])));
         let nearly_full = reports(&[u64::MAX, u64::MAX, AMPLE_BYTES - 1]);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_not_short() {
+    fn unknown_space_is_not_low() {
         let mut map = map(3, &[(0, 1), (1, 2), (2, 0)]);
         let of = |total: u64, free: u64| {
             let report = BrickReport { total_bytes: total, free_bytes: free, ..BrickReport::default() };
@@ -166,19 +166,19 @@ mod tests {
         };
         let reports = |free: u64| of(3200 << 30, free << 30);
         // 4800 GiB for one copy of everything.
-        assert_eq!(short_bytes(&map, &reports(160)), 0, "5 % are left");
-        assert_eq!(short_bytes(&map, &reports(140)), (300 - 210) << 30);
-        assert_eq!(short_bytes(&map, &reports(0)), 300 << 30);
-        assert_eq!(short_bytes(&map, &of(2 << 30, 0)), (768 + 192) << 20, "a quarter of a small cluster");
-        assert_eq!(short_bytes(&map, &reports(0)[..2]), 0, "one brick has not reported");
+        assert_eq!(shortfall_bytes(&map, &reports(160)), 0, "5 % are left");
+        assert_eq!(shortfall_bytes(&map, &reports(140)), (300 - 210) << 30);
+        assert_eq!(shortfall_bytes(&map, &reports(0)), 300 << 30);
+        assert_eq!(shortfall_bytes(&map, &of(2 << 30, 0)), (768 + 192) << 20, "a quarter of a small cluster");
+        assert_eq!(shortfall_bytes(&map, &reports(0)[..2]), 0, "one brick has not reported");
         map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-        assert_eq!(short_bytes(&map, &reports(0)[..2]), 200 << 30, "the two live bricks are full");
+        assert_eq!(shortfall_bytes(&map, &reports(0)[..2]), 200 << 30, "the two live bricks are full");
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        assert_eq!(short_bytes(&map, &reports(0)), 0, "all replicas of a chain are down");
+        assert_eq!(shortfall_bytes(&map, &reports(0)), 0, "all replicas of a chain are down");
     }
 
     #[test]
-    fn who_is_away_or_alone_has_no_room() {
+    fn down_or_unused_brick_adds_no_free_space() {
         let mut map = map(4, &[(0, 1), (1, 2), (2, 0)]);
         assert_eq!(free_bytes(&map, &reports(&[1000, 1000, 1000, 5000])), 1500);
         map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;

@@ -16,7 +16,7 @@ use std::sync::{Arc, MutexGuard};
 use tokio::task::JoinSet;
 
 use crate::bricks::leader::heartbeats::Heartbeats;
-use crate::bricks::leader::rollback::Claims;
+use crate::bricks::leader::rollback::SeenMaps;
 use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::sync::lock;
@@ -38,7 +38,7 @@ impl Bricks {
     }
 
     /// Locks the table of the maps that bricks have seen.
-    pub(crate) fn seen_maps(&self) -> MutexGuard<'_, Claims> {
+    pub(crate) fn seen_maps(&self) -> MutexGuard<'_, SeenMaps> {
         lock(&self.leader.seen_maps)
     }
 
@@ -50,7 +50,7 @@ impl Bricks {
     /// Forgets the maps that bricks have seen, which ends a detected rollback.
     pub(crate) fn reset_seen_maps(&self) {
         let mut seen_maps = self.seen_maps();
-        *seen_maps = Claims::default();
+        *seen_maps = SeenMaps::default();
         self.ctx.set_rolled_back(false);
     }
 

@@ -14,7 +14,7 @@ use wire::map::ClusterMap;
 
 use crate::bricks::Bricks;
 use crate::coherence::leader::opens::Opens;
-use crate::coherence::leader::read_leases::Leases;
+use crate::coherence::leader::read_leases::ReadLeases;
 use crate::coherence::leader::sessions::Sessions;
 use crate::context::Context;
 use crate::error::Error;
@@ -50,7 +50,7 @@ impl Coherence {
     }
 
     /// Locks the table of read leases.
-    pub(crate) fn read_leases(&self) -> MutexGuard<'_, Leases> {
+    pub(crate) fn read_leases(&self) -> MutexGuard<'_, ReadLeases> {
         lock(&self.leader.read_leases)
     }
 

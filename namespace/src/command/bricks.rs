@@ -7,7 +7,8 @@ use wire::id::{BootId, BrickId, ChainEpoch, ChainId, Ino, MapEpoch, StoreId};
 
 /// One change to the replicas of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+#[serde(rename = "Step")]
+pub enum ChainStep {
     /// A brick becomes a replica and is resynced.
     Join {
         /// The chain.
@@ -37,18 +38,21 @@ pub enum Step {
     },
 }
 
-impl Step {
+impl ChainStep {
     /// The chain that changes.
     pub fn chain(&self) -> ChainId {
         match self {
-            Step::Join { chain, .. } | Step::Leave { chain, .. } | Step::Stay { chain, .. } => *chain,
+            ChainStep::Join { chain, .. }
+            | ChainStep::Leave { chain, .. }
+            | ChainStep::Stay { chain, .. } => *chain,
         }
     }
 }
 
 /// Acknowledges that all live bricks have completed their pending truncation of a file that still exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutAck {
+#[serde(rename = "CutAck")]
+pub struct TruncationAck {
     /// The file.
     pub ino: Ino,
     /// The map under which the bricks were asked. Under another map, other bricks may have to truncate too.
@@ -59,7 +63,8 @@ pub struct CutAck {
 
 /// Acknowledges that one brick has completed its pending truncation of a deleted file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TrimAck {
+#[serde(rename = "TrimAck")]
+pub struct PurgeAck {
     /// The file.
     pub ino: Ino,
     /// The brick.
@@ -69,18 +74,21 @@ pub struct TrimAck {
 }
 
 /// For each brick, its disk and the number of the last journal record that is known to be durable there.
-pub type Records = BTreeMap<BrickId, (StoreId, u64)>;
+pub type HighWaterMarks = BTreeMap<BrickId, (StoreId, u64)>;
 
 /// One run of a brick, from its start to its stop.
-pub type Life = (BrickId, BootId);
+pub type Incarnation = (BrickId, BootId);
 
 /// The decision on a partial partition: which of two bricks stops serving in the chains of the head.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Verdict {
+#[serde(rename = "Verdict")]
+pub struct PartitionVerdict {
     /// The head that cannot reach the replica.
     pub head: BrickId,
     /// The unreachable replica.
-    pub member: BrickId,
+    #[serde(rename = "member")]
+    pub replica: BrickId,
     /// The brick that stops serving: the head or the replica.
-    pub out: BrickId,
+    #[serde(rename = "out")]
+    pub demoted: BrickId,
 }

@@ -6,15 +6,15 @@ use wire::id::{BrickId, ChainId, Ino, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::SessionClass;
 
-use crate::store::records::Estates;
+use crate::store::records::DelegationHolders;
 
 /// The changes of a batch that concern the leader state. They are only hints: the replicated state has all of them too.
 #[derive(Debug, Default, Clone)]
 pub struct Effects {
     /// The files with new pending truncations.
-    pub trims: Vec<Ino>,
+    pub truncations: Vec<Ino>,
     /// Whether a wait for a pending truncation may have ended.
-    pub trimmed: bool,
+    pub truncation_progress: bool,
     /// Whether an inode lost its last link.
     pub orphans: bool,
     /// The new map, if it changed.
@@ -34,11 +34,11 @@ pub struct Effects {
     /// The inodes whose attributes or entries changed, each with the session that made the request.
     pub touched: Vec<(Ino, Option<SessionId>)>,
     /// The new table of delegations, if it changed.
-    pub estates: Option<Arc<Estates>>,
+    pub delegations: Option<Arc<DelegationHolders>>,
     /// The delegated directories that other sessions need.
-    pub wanted: Vec<Ino>,
+    pub needed_delegations: Vec<Ino>,
     /// The chains that lost their only complete copy, each with the brick that had it.
-    pub lost: Vec<(ChainId, BrickId)>,
+    pub lost_chains: Vec<(ChainId, BrickId)>,
     /// The message of a store failure. The store has not applied this batch and applies no later one.
     pub failed: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! The repairable inconsistencies that a scan ([`crate::fsck::scan`]) reports.
 //!
-//! 1. The encoding of an inconsistency never changes, because the log stores it (`flaws_are_golden`). New variants go
+//! 1. The encoding of an inconsistency never changes, because the log stores it (`inconsistency_encodings_are_pinned`). New variants go
 //!    at the end.
 
 use std::collections::BTreeMap;
@@ -10,11 +10,12 @@ use wire::id::{BrickId, DirCookie, Ino, JournalIndex, SessionId};
 use wire::meta::{Name, Timestamp};
 
 /// A directory and the name of an entry in it.
-pub type Named = (Ino, Name);
+pub type EntryName = (Ino, Name);
 
 /// An inconsistency as a scan saw it. The state machine verifies it again before the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Flaw {
+#[serde(rename = "Flaw")]
+pub enum Inconsistency {
     /// Not an inconsistency: creates the lost+found directory, identically on all servers.
     LostFound,
     /// The number of this inode is not below the next number to allocate.
@@ -35,7 +36,8 @@ pub enum Flaw {
         /// The record's cookie.
         cookie: DirCookie,
         /// The inode's `ctime` at the scan, if its link count then exceeded the number of its entries.
-        short: Option<Timestamp>,
+        #[serde(rename = "short")]
+        missing_link_at: Option<Timestamp>,
     },
     /// An orphan record of an inode that does not exist.
     Orphan(Ino),
@@ -44,32 +46,36 @@ pub enum Flaw {
     /// An inode has wrong totals of its extended attributes, or inconsistent times.
     Inode(Ino),
     /// A directory has more than one link.
-    Extra {
+    #[serde(rename = "Extra")]
+    ExtraLink {
         /// The directory.
         ino: Ino,
         /// The surplus link.
-        name: Named,
+        name: EntryName,
         /// The link that the directory keeps. `None` for the root.
-        keep: Option<Named>,
+        keep: Option<EntryName>,
     },
     /// An inode's link count, size or parent disagrees with the entries.
-    Names(Count),
+    #[serde(rename = "Names")]
+    LinkCounts(InodeCounts),
     /// A directory is its own ancestor.
     Loop {
         /// The directory.
         ino: Ino,
         /// The directory's link.
-        name: Named,
+        name: EntryName,
     },
     /// The back link of an inode is wrong. It should refer to the inode's newest entry.
-    Place {
+    #[serde(rename = "Place")]
+    BackLink {
         /// The inode.
         ino: Ino,
         /// An entry that refers to the inode.
-        named: Option<Named>,
+        named: Option<EntryName>,
     },
     /// A session's index of locked inodes disagrees with the locks on an inode.
-    Holds {
+    #[serde(rename = "Holds")]
+    LockIndex {
         /// The session.
         session: SessionId,
         /// The inode.
@@ -96,9 +102,11 @@ pub enum Flaw {
         session: SessionId,
     },
     /// A truncation record of a file without writers, or a lease record of an inode that does not exist.
-    Cut(Ino),
+    #[serde(rename = "Cut")]
+    LegacyTruncation(Ino),
     /// A pending truncation that names no brick.
-    Trim(Ino),
+    #[serde(rename = "Trim")]
+    PendingTruncation(Ino),
     /// The change journal has gaps, or entries beyond its end.
     Journal {
         /// The index from which the journal has no gaps.
@@ -116,37 +124,48 @@ pub enum Flaw {
         index: JournalIndex,
     },
     /// The global counters are wrong.
-    Tally(Tally),
+    #[serde(rename = "Tally")]
+    Counters(CounterCorrection),
     /// Back links, or the usage totals of directories and users, are wrong.
     Usage,
     /// An inode disagrees with its record of inline data.
-    Content(Ino),
+    #[serde(rename = "Content")]
+    InlineData(Ino),
 }
 
-impl Flaw {
+impl Inconsistency {
     /// The phase of the repair. Lower phases come first, because the checks of later ones depend on their results.
     pub fn phase(&self) -> u8 {
         match self {
-            Flaw::LostFound | Flaw::NextIno(_) => 0,
-            Flaw::Dir(_) | Flaw::Entry { .. } | Flaw::Listed { .. } => 1,
-            Flaw::Orphan(_) | Flaw::Xattrs(_) | Flaw::Content(_) | Flaw::Inode(_) | Flaw::Extra { .. } => 2,
-            Flaw::Names(_) => 3,
-            Flaw::Loop { .. } => 4,
-            Flaw::Place { .. } | Flaw::Holds { .. } | Flaw::Locks(_) | Flaw::LockGeneration(_) => 5,
-            Flaw::Recalled { .. } | Flaw::Session(_) | Flaw::Writer { .. } => 6,
-            Flaw::Cut(_) | Flaw::Trim(_) | Flaw::Journal { .. } => 7,
-            Flaw::OldChanges(_) | Flaw::Change { .. } => 8,
-            Flaw::Tally(_) => 9,
-            Flaw::Usage => 10,
+            Inconsistency::LostFound | Inconsistency::NextIno(_) => 0,
+            Inconsistency::Dir(_) | Inconsistency::Entry { .. } | Inconsistency::Listed { .. } => 1,
+            Inconsistency::Orphan(_)
+            | Inconsistency::Xattrs(_)
+            | Inconsistency::InlineData(_)
+            | Inconsistency::Inode(_)
+            | Inconsistency::ExtraLink { .. } => 2,
+            Inconsistency::LinkCounts(_) => 3,
+            Inconsistency::Loop { .. } => 4,
+            Inconsistency::BackLink { .. }
+            | Inconsistency::LockIndex { .. }
+            | Inconsistency::Locks(_)
+            | Inconsistency::LockGeneration(_) => 5,
+            Inconsistency::Recalled { .. } | Inconsistency::Session(_) | Inconsistency::Writer { .. } => 6,
+            Inconsistency::LegacyTruncation(_)
+            | Inconsistency::PendingTruncation(_)
+            | Inconsistency::Journal { .. } => 7,
+            Inconsistency::OldChanges(_) | Inconsistency::Change { .. } => 8,
+            Inconsistency::Counters(_) => 9,
+            Inconsistency::Usage => 10,
         }
     }
 
     /// Whether the repair may need [`crate::tree::replicated::lost_found::LOST_FOUND`].
     pub fn needs_lost_found(&self) -> bool {
         match self {
-            Flaw::Dir(lost) => lost.named.is_none() && lost.ino != Ino::ROOT,
-            Flaw::Names(count) => count.names == 0 && count.ino != Ino::ROOT,
-            Flaw::Loop { .. } => true,
+            Inconsistency::Dir(lost) => lost.named.is_none() && lost.ino != Ino::ROOT,
+            Inconsistency::LinkCounts(count) => count.links == 0 && count.ino != Ino::ROOT,
+            Inconsistency::Loop { .. } => true,
             _ => false,
         }
     }
@@ -158,7 +177,7 @@ pub struct LostDir {
     /// The directory's inode number.
     pub ino: Ino,
     /// An entry that refers to the directory.
-    pub named: Option<Named>,
+    pub named: Option<EntryName>,
     /// The number of its entries.
     pub entries: u64,
     /// The number of its subdirectories.
@@ -170,13 +189,15 @@ pub struct LostDir {
 /// The counts of a scan for one inode. They stay valid while its `ctime` is the same, because every change of a link or
 /// an entry advances it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Count {
+#[serde(rename = "Count")]
+pub struct InodeCounts {
     /// The inode.
     pub ino: Ino,
     /// The inode's `ctime` at the scan.
     pub ctime: Timestamp,
     /// The number of entries that refer to the inode.
-    pub names: u32,
+    #[serde(rename = "names")]
+    pub links: u32,
     /// The number of entries in the directory.
     pub entries: u64,
     /// The number of its subdirectories.
@@ -188,24 +209,30 @@ pub struct Count {
 /// The amounts to add to the global counters. Commands change the records and the counters alike, so the amounts stay
 /// valid until the repair.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
-pub struct Tally {
+#[serde(rename = "Tally")]
+pub struct CounterCorrection {
     /// The number of earlier corrections. The state machine ignores this one if it has applied another since.
-    pub seen: u64,
+    #[serde(rename = "seen")]
+    pub earlier_corrections: u64,
     /// The correction to the number of inodes.
     pub inodes: i64,
     /// The correction to the number of orphans.
     pub orphans: i64,
     /// The correction to the number of files with pending truncations.
-    pub trims: i64,
+    #[serde(rename = "trims")]
+    pub truncations: i64,
     /// The correction to the number of pending truncations of each brick.
-    pub owed: BTreeMap<BrickId, i64>,
+    #[serde(rename = "owed")]
+    pub pending: BTreeMap<BrickId, i64>,
 }
 
 /// One action of a repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mended {
+#[serde(rename = "Mended")]
+pub struct RepairAction {
     /// The action in words.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     /// The inode whose path the report shows.
     pub at: Option<Ino>,
 }
@@ -217,48 +244,63 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn flaws_are_golden() {
+    fn inconsistency_encodings_are_pinned() {
         let name = Name::new(&b"ab"[..]).unwrap();
         let named = (Ino(1), name.clone());
         let ctime = Timestamp { secs: 1, nanos: 5 };
         let (ino, session, index) = (Ino(300), SessionId(7), JournalIndex(9));
         let lost =
             LostDir { ino, named: Some(named.clone()), entries: 2, subdirs: 1, next_cookie: DirCookie(18) };
-        let count = Count { ino, ctime, names: 2, entries: 3, subdirs: 4, parent: Ino(5) };
+        let count = InodeCounts { ino, ctime, links: 2, entries: 3, subdirs: 4, parent: Ino(5) };
         let owed = BTreeMap::from([(BrickId(3), -1)]);
         let golden = [
-            (Flaw::LostFound, "00"),
-            (Flaw::NextIno(ino), "01ac02"),
-            (Flaw::Dir(lost), "02ac020101026162020112"),
-            (Flaw::Entry { parent: ino, name }, "03ac02026162"),
-            (Flaw::Listed { parent: ino, cookie: DirCookie(17), short: Some(ctime) }, "04ac0211010205"),
-            (Flaw::Orphan(ino), "05ac02"),
-            (Flaw::Xattrs(ino), "06ac02"),
-            (Flaw::Inode(ino), "07ac02"),
-            (Flaw::Extra { ino, name: named.clone(), keep: Some(named.clone()) }, "08ac02010261620101026162"),
-            (Flaw::Names(count), "09ac02020502030405"),
-            (Flaw::Loop { ino, name: named.clone() }, "0aac0201026162"),
-            (Flaw::Place { ino, named: Some(named) }, "0bac020101026162"),
-            (Flaw::Holds { session, ino }, "0c07ac02"),
-            (Flaw::Locks(ino), "0dac02"),
-            (Flaw::LockGeneration(ino), "0eac02"),
-            (Flaw::Recalled { session, ino }, "0f07ac02"),
-            (Flaw::Session(session), "1007"),
-            (Flaw::Writer { ino, session }, "11ac0207"),
-            (Flaw::Cut(ino), "12ac02"),
-            (Flaw::Trim(ino), "13ac02"),
-            (Flaw::Journal { first: index, next: JournalIndex(10) }, "14090a"),
-            (Flaw::OldChanges(1), "1501"),
-            (Flaw::Change { dir: ino, index }, "16ac0209"),
-            (Flaw::Tally(Tally { seen: 1, inodes: -1, orphans: 1, trims: 0, owed }), "170101020001 0301"),
-            (Flaw::Usage, "18"),
-            (Flaw::Content(ino), "19ac02"),
+            (Inconsistency::LostFound, "00"),
+            (Inconsistency::NextIno(ino), "01ac02"),
+            (Inconsistency::Dir(lost), "02ac020101026162020112"),
+            (Inconsistency::Entry { parent: ino, name }, "03ac02026162"),
+            (
+                Inconsistency::Listed { parent: ino, cookie: DirCookie(17), missing_link_at: Some(ctime) },
+                "04ac0211010205",
+            ),
+            (Inconsistency::Orphan(ino), "05ac02"),
+            (Inconsistency::Xattrs(ino), "06ac02"),
+            (Inconsistency::Inode(ino), "07ac02"),
+            (
+                Inconsistency::ExtraLink { ino, name: named.clone(), keep: Some(named.clone()) },
+                "08ac02010261620101026162",
+            ),
+            (Inconsistency::LinkCounts(count), "09ac02020502030405"),
+            (Inconsistency::Loop { ino, name: named.clone() }, "0aac0201026162"),
+            (Inconsistency::BackLink { ino, named: Some(named) }, "0bac020101026162"),
+            (Inconsistency::LockIndex { session, ino }, "0c07ac02"),
+            (Inconsistency::Locks(ino), "0dac02"),
+            (Inconsistency::LockGeneration(ino), "0eac02"),
+            (Inconsistency::Recalled { session, ino }, "0f07ac02"),
+            (Inconsistency::Session(session), "1007"),
+            (Inconsistency::Writer { ino, session }, "11ac0207"),
+            (Inconsistency::LegacyTruncation(ino), "12ac02"),
+            (Inconsistency::PendingTruncation(ino), "13ac02"),
+            (Inconsistency::Journal { first: index, next: JournalIndex(10) }, "14090a"),
+            (Inconsistency::OldChanges(1), "1501"),
+            (Inconsistency::Change { dir: ino, index }, "16ac0209"),
+            (
+                Inconsistency::Counters(CounterCorrection {
+                    earlier_corrections: 1,
+                    inodes: -1,
+                    orphans: 1,
+                    truncations: 0,
+                    pending: owed,
+                }),
+                "170101020001 0301",
+            ),
+            (Inconsistency::Usage, "18"),
+            (Inconsistency::InlineData(ino), "19ac02"),
         ];
         for (inconsistency, hex) in golden {
             let bytes = postcard::to_allocvec(&inconsistency).unwrap();
             let found: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
             assert_eq!(found, hex.replace(' ', ""), "{inconsistency:?}");
-            assert_eq!(postcard::from_bytes::<Flaw>(&bytes).unwrap(), inconsistency);
+            assert_eq!(postcard::from_bytes::<Inconsistency>(&bytes).unwrap(), inconsistency);
         }
     }
 }

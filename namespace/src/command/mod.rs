@@ -13,18 +13,20 @@ use serde::{Deserialize, Serialize};
 use wire::chunk::ChunkKey;
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, Ino, NodeId, SessionId, StoreId};
-use wire::join::{JoinRefusal, TokenHash};
+use wire::join::{JoinRejection, TokenHash};
 use wire::map::ClusterMap;
 use wire::meta::{
-    BrickRefusal, BrickRegistration, CredentialInfo, FsReply, FsRequest, Journal, JournalChange, Name,
+    BrickRegistration, BrickRejection, CredentialInfo, FsReply, FsRequest, Journal, JournalLimits, Name,
     NewBrick, SessionClass, SettingsChange, Sharing, Timestamp,
 };
 use wire::net::Restrictions;
 use wire::status::Status;
 
-use crate::command::bricks::{CutAck, Life, Records, Step, TrimAck, Verdict};
+use crate::command::bricks::{
+    ChainStep, HighWaterMarks, Incarnation, PartitionVerdict, PurgeAck, TruncationAck,
+};
 use crate::command::effects::Effects;
-use crate::command::inconsistency::{Flaw, Mended};
+use crate::command::inconsistency::{Inconsistency, RepairAction};
 use crate::store::maps::MapV4;
 
 /// The position of a command in the log, starting at 1.
@@ -48,7 +50,8 @@ pub struct Command {
     /// The proposer's time.
     pub at: Timestamp,
     /// The request that caused the command, if a retry must return the first result.
-    pub who: Option<Caller>,
+    #[serde(rename = "who")]
+    pub caller: Option<Caller>,
     /// The operation.
     pub op: Op,
 }
@@ -79,7 +82,8 @@ pub enum Op {
     /// Frees orphans that no session has open.
     Reclaim(Vec<Ino>),
     /// Acknowledges the truncations of deleted files.
-    TrimsDone(Vec<TrimAck>),
+    #[serde(rename = "TrimsDone")]
+    PurgesDone(Vec<PurgeAck>),
     /// Adds bricks, and creates chains of them.
     AddBricks(Vec<BrickRegistration>),
     /// Registers a brick that has started.
@@ -87,7 +91,8 @@ pub enum Op {
         /// The brick's registration.
         brick: BrickRegistration,
         /// The bricks that are known to have run without a restart since before its previous incarnation ended.
-        stayed: BTreeSet<BrickId>,
+        #[serde(rename = "stayed")]
+        survivors: BTreeSet<BrickId>,
     },
     /// Declares a brick dead.
     BrickDead {
@@ -108,7 +113,8 @@ pub enum Op {
     /// Verifies that these chunks are garbage, and records truncations for those that are.
     Collect(Vec<ChunkKey>),
     /// Creates a join token.
-    MakeToken {
+    #[serde(rename = "MakeToken")]
+    CreateToken {
         /// The token.
         token: NewToken,
         /// The time on the clock by which tokens expire.
@@ -154,9 +160,10 @@ pub enum Op {
     /// Changes settings.
     Configure(SettingsChange),
     /// Applies the steps of a plan. Steps that no longer fit their chains are skipped.
-    Move(Vec<Step>),
+    Move(Vec<ChainStep>),
     /// Resolves a partial partition between a head and a live replica: one of them stops serving in the head's chains.
-    CutOff(Verdict),
+    #[serde(rename = "CutOff")]
+    ResolvePartition(PartitionVerdict),
     /// Announces a new disk for a brick.
     ReplaceBrick {
         /// The brick.
@@ -167,28 +174,34 @@ pub enum Op {
         lose_data: bool,
     },
     /// Chooses the chains for new files. Chains that do not exist are ignored.
-    LayOut(BTreeSet<ChainId>),
+    #[serde(rename = "LayOut")]
+    SetLayoutChains(BTreeSet<ChainId>),
     /// Changes the limits of the change journal.
-    Journal(JournalChange),
+    Journal(JournalLimits),
     /// [`Op::Adopt`] as 0.1.0 logged it.
     AdoptV4(Box<MapV4>),
     /// Allows garbage collection to free the chunks of inodes that were lost in a rollback.
     FreeLost,
     /// Records the high-water marks of the bricks' journals.
-    NoteRecords(Records),
+    #[serde(rename = "NoteRecords")]
+    RecordHighWater(HighWaterMarks),
     /// [`Op::TruncationsDone`] as earlier versions logged it, without the freed bytes.
-    CutsDone(Vec<CutAck>),
+    #[serde(rename = "CutsDone")]
+    LegacyTruncationsDone(Vec<TruncationAck>),
     /// Starts a session like [`Op::OpenSession`], which earlier versions logged, but with a class.
     BeginSession(NewSession),
     /// Allows a brick whose disk was rolled back to register with the data that it has.
-    TakeBack(BrickId),
+    #[serde(rename = "TakeBack")]
+    ForceAdmit(BrickId),
     /// Makes a live but unreachable brick leave the chains that other replicas serve.
-    StepBack(BrickId),
+    #[serde(rename = "StepBack")]
+    DemoteBrick(BrickId),
     /// Begins a leader term with this nonce. The nonce changes the map. Inode numbers continue above all that the
     /// previous leader may have allocated in a state that was lost.
-    BeginReign(u64),
+    #[serde(rename = "BeginReign")]
+    BeginTerm(u64),
     /// Verifies an inconsistency, and repairs it if it still exists.
-    Repair(Flaw),
+    Repair(Inconsistency),
     /// Deletes entries from the trash of a directory, children before their parent. Entries that no longer exist are
     /// skipped.
     Discard {
@@ -198,17 +211,19 @@ pub enum Op {
         names: Vec<(Ino, Name)>,
     },
     /// Declares these incarnations dead. The bricks of one command count as having failed at the same moment.
-    BricksDead(Vec<Life>),
+    BricksDead(Vec<Incarnation>),
     /// Acknowledges the truncations of files that still exist, after the rounds on their live bricks have ended.
-    CutsCounted {
+    #[serde(rename = "CutsCounted")]
+    TruncationsDone {
         /// The files whose truncation is complete.
-        acks: Vec<CutAck>,
+        acks: Vec<TruncationAck>,
         /// The bytes freed in one copy of each file, even if some bricks have yet to truncate it.
         freed: Vec<(Ino, u64)>,
     },
     /// Revokes the delegations of an unresponsive session, because other sessions need them. The session keeps
     /// everything else.
-    LoseEstates(SessionId),
+    #[serde(rename = "LoseEstates")]
+    RevokeDelegations(SessionId),
     /// Adopts a map that bricks have seen and this state does not know.
     Adopt(Box<ClusterMap>),
     /// Allows compact chain tables from this position of the log on.
@@ -221,7 +236,8 @@ pub enum Op {
         owner: NodeId,
     },
     /// [`Op::MakeToken`] for clients with restrictions.
-    MakeRestrictedToken {
+    #[serde(rename = "MakeRestrictedToken")]
+    CreateRestrictedToken {
         /// The token.
         token: NewToken,
         /// The restrictions of its credentials.
@@ -230,7 +246,8 @@ pub enum Op {
         now: Timestamp,
     },
     /// Records a credential that was issued, renewed or seen.
-    NoteCredential(CredentialInfo),
+    #[serde(rename = "NoteCredential")]
+    RecordCredential(CredentialInfo),
     /// Revokes the credential of a node, and ends its sessions.
     Revoke(NodeId),
 }
@@ -262,17 +279,19 @@ pub enum Outcome {
     /// The number of files for which truncations were recorded.
     Collected(u64),
     /// The reason why a joining node was rejected, or `None` if it was admitted.
-    Joined(Option<JoinRefusal>),
+    Joined(Option<JoinRejection>),
     /// The number of a new brick.
     Added(BrickId),
     /// The reason why a command about bricks was rejected.
-    Refused(BrickRefusal),
+    #[serde(rename = "Refused")]
+    Rejected(BrickRejection),
     /// The number of replicas that joined or left chains.
     Moved(u64),
     /// The bounds and limits of the change journal.
     Journal(Journal),
     /// The actions of a repair, in order.
-    Mended(Vec<Mended>),
+    #[serde(rename = "Mended")]
+    Repaired(Vec<RepairAction>),
     /// The totals of the entries that were deleted from a trash.
     Discarded {
         /// The number of entries.
@@ -296,7 +315,7 @@ pub struct Applied {
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.who {
+        match self.caller {
             Some(caller) => write!(f, "request {} of session {}", caller.seq.0, caller.session),
             None => f.write_str("an internal command"),
         }

@@ -40,14 +40,14 @@ impl MapCache {
     /// Publishes the map that the state machine has written.
     pub fn set(&self, map: &Arc<ClusterMap>) {
         let mut changes = lock(&self.changes);
-        changes.note(&self.current.send_replace(map.clone()), map);
+        changes.record(&self.current.send_replace(map.clone()), map);
     }
 
     /// Publishes a map that was read from the database, unless the state machine has published a newer one since.
     pub fn set_if_newer(&self, map: &Arc<ClusterMap>) {
         let mut changes = lock(&self.changes);
         if map.epoch > self.current.borrow().epoch {
-            changes.note(&self.current.send_replace(map.clone()), map);
+            changes.record(&self.current.send_replace(map.clone()), map);
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct MapChanges {
 
 impl MapChanges {
     /// Records that `new` has replaced `old`.
-    pub fn note(&mut self, old: &ClusterMap, new: &ClusterMap) {
+    pub fn record(&mut self, old: &ClusterMap, new: &ClusterMap) {
         let Some(change) = MapChange::between(old, new).filter(|_| new.epoch > old.epoch) else {
             *self = MapChanges::default();
             return;

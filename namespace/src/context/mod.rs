@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
 use wire::id::MapEpoch;
 use wire::map::ClusterMap;
-use wire::meta::{ClusterReply, MemberInfo, Timestamp};
+use wire::meta::{ClusterReply, ServerInfo, Timestamp};
 use wire::net::Net;
 use wire::status::Status;
 
@@ -26,7 +26,7 @@ use crate::metrics::Metrics;
 use crate::store::db::Db;
 use crate::store::keys;
 use crate::store::records::Counters;
-use crate::txn::{Do, Fail, load};
+use crate::txn::{TxnError, TxnResult, load};
 
 /// The handles that every request and loop of one server uses.
 pub struct Context {
@@ -100,7 +100,7 @@ impl Context {
     ///
     /// # Errors
     /// [`Status::NotLeader`], with the leader if it is known.
-    pub fn leads(&self) -> Result<(), Status> {
+    pub fn check_leader(&self) -> Result<(), Status> {
         if *self.leading.borrow() {
             return Ok(());
         }
@@ -116,7 +116,7 @@ impl Context {
     /// # Errors
     /// If a rollback was detected, the log rejects the command, or the command fails.
     pub async fn propose(&self, op: Op) -> Answer {
-        if self.is_behind() {
+        if self.is_rolled_back() {
             return Err(Status::NamespaceBehind);
         }
         self.propose_anyway(op).await
@@ -128,7 +128,7 @@ impl Context {
     /// If the log rejects the command, or the command fails.
     pub async fn propose_anyway(&self, op: Op) -> Answer {
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), who: None, op }).await?.answer
+        self.log.propose(Command { at: Timestamp::now(), caller: None, op }).await?.answer
     }
 
     /// Proposes a command for a request of a session.
@@ -136,16 +136,16 @@ impl Context {
     /// # Errors
     /// If a rollback was detected, the log rejects the command, or the command fails.
     pub async fn propose_for(&self, caller: Caller, op: Op) -> Answer {
-        if self.is_behind() {
+        if self.is_rolled_back() {
             return Err(Status::NamespaceBehind);
         }
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), who: Some(caller), op }).await?.answer
+        self.log.propose(Command { at: Timestamp::now(), caller: Some(caller), op }).await?.answer
     }
 
     /// Logs a failure of the store, keeps it for the status, and returns the error for the caller. After a database
     /// error, this server withdraws if the other servers can continue without it.
-    pub fn failed(&self, error: &Error) -> Status {
+    pub fn store_failed(&self, error: &Error) -> Status {
         if matches!(error, Error::Abandoned) {
             return Status::Busy;
         }
@@ -170,18 +170,18 @@ impl Context {
     }
 
     /// Whether a brick has seen a map that the state does not know.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_rolled_back(&self) -> bool {
         self.rolled_back.load(Ordering::SeqCst)
     }
 
     /// Runs a long read on a blocking thread.
-    pub async fn read_aside<T: Send + 'static>(
+    pub async fn read_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         read: impl FnOnce(&Context) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Status> {
         let this = self.clone();
         match tokio::task::spawn_blocking(move || read(&this)).await {
-            Ok(reply) => reply.map_err(|error| self.failed(&error)),
+            Ok(reply) => reply.map_err(|error| self.store_failed(&error)),
             Err(error) => {
                 tracing::error!(%error, "a read of the namespace panicked or was cancelled");
                 Err(Status::Busy)
@@ -204,13 +204,13 @@ impl Context {
     }
 
     /// Proposes an administrator's command about bricks, and converts its outcome to a reply.
-    pub async fn order(&self, op: Op) -> Result<ClusterReply, Status> {
+    pub async fn propose_admin(&self, op: Op) -> Result<ClusterReply, Status> {
         match self.propose(op.clone()).await? {
             Outcome::Added(brick) => {
                 tracing::info!(%brick, "allocated the number of a new brick");
                 Ok(ClusterReply::Added(brick))
             }
-            Outcome::Refused(rejection) => Ok(ClusterReply::Refused(rejection)),
+            Outcome::Rejected(rejection) => Ok(ClusterReply::Rejected(rejection)),
             _ => {
                 tracing::info!(command = ?op, "applied an administrator's command");
                 Ok(ClusterReply::Done)
@@ -226,18 +226,19 @@ impl Context {
     }
 
     /// The namespace servers as this one knows them.
-    pub fn members(&self) -> Vec<MemberInfo> {
+    pub fn servers(&self) -> Vec<ServerInfo> {
         let endpoint = self.config.listen;
-        let standalone =
-            || vec![MemberInfo { id: 0, endpoint, votes: true, leads: true, has: None, away: None }];
+        let standalone = || {
+            vec![ServerInfo { id: 0, endpoint, votes: true, leads: true, last_log_index: None, down: None }]
+        };
         self.log.servers().unwrap_or_else(standalone)
     }
 
     /// Converts the failure of a query to the error for the caller. A failure of the store is also logged.
-    pub fn told<T>(&self, reply: Do<T>) -> Result<T, Status> {
+    pub fn to_status<T>(&self, reply: TxnResult<T>) -> Result<T, Status> {
         reply.map_err(|fail| match fail {
-            Fail::Status(status) => status,
-            Fail::Store(error) => self.failed(&error),
+            TxnError::Status(status) => status,
+            TxnError::Store(error) => self.store_failed(&error),
         })
     }
 }

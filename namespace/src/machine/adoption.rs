@@ -2,16 +2,16 @@
 //!
 //! 1. The adopted state continues above every number that the lost states may have issued: the epochs of the map and of
 //!    chains, and the numbers of inodes, sessions, locks and bricks. A brick therefore never confuses a lost number with a
-//!    new one (`no_lost_number_is_given_again`).
+//!    new one (`adoption_reuses_no_lost_number`).
 //! 2. Bricks keep the chunks of inodes that only the lost states knew, until the administrator frees them
-//!    (`what_lost_names_had_is_kept`).
+//!    (`chunks_of_lost_inodes_are_kept`).
 
 use std::collections::BTreeSet;
 
+use wire::fingerprint::MapFingerprint;
 use wire::id::{ChainEpoch, LockGeneration, MapEpoch, SessionId, StoreId};
-use wire::map::{ClusterMap, LOST_EPOCHS};
-use wire::mark::MapMark;
-use wire::meta::MapMemory;
+use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
+use wire::meta::SeenMap;
 use wire::status::Status;
 
 use crate::bricks::replicated::map_history::knows;
@@ -21,7 +21,7 @@ use crate::command::Outcome;
 use crate::store::records::{Session, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
 pub const LOST_SESSIONS: u64 = 1 << 32;
@@ -30,21 +30,21 @@ pub const LOST_SESSIONS: u64 = 1 << 32;
 pub const LOST_LOCKS: u64 = 1 << 44;
 
 /// Adopts a map that bricks have seen. A map that this state already knows changes nothing.
-pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
+pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     let before = txn.map.clone();
     if newest.cluster != before.cluster || newest.verify().is_err() {
         return Err(Status::Malformed.into());
     }
-    let seen = MapMemory { epoch: newest.epoch, mark: MapMark::of(newest) };
+    let seen = SeenMap { epoch: newest.epoch, fingerprint: MapFingerprint::of(newest) };
     if knows(txn, &before, seen)? {
         return Ok(Outcome::Done);
     }
     let skip = |number: u64, lost: u64| number.checked_add(lost).ok_or(Status::Malformed);
     let mut map = newest.clone();
-    map.epoch = MapEpoch(skip(map.epoch.max(before.epoch).0, LOST_EPOCHS)?);
+    map.epoch = MapEpoch(skip(map.epoch.max(before.epoch).0, ROLLBACK_EPOCH_GAP)?);
     for chain in map.chains.values_mut() {
         let known = before.chains.get(&chain.id).map_or(0, |known| known.epoch.0);
-        chain.epoch = ChainEpoch(skip(chain.epoch.0.max(known), LOST_EPOCHS)?);
+        chain.epoch = ChainEpoch(skip(chain.epoch.0.max(known), ROLLBACK_EPOCH_GAP)?);
     }
     let lost = (txn.counters.next_session, skip(txn.counters.next_session, LOST_SESSIONS)?);
     map.blocked.extend(&before.blocked);
@@ -52,12 +52,12 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
     map.blocked.insert_all(SessionId(lost.0), SessionId(lost.1 - 1), map.epoch);
     txn.counters.next_session = lost.1;
     let next = skip(txn.counters.next_ino.max(newest.inodes_below), LOST_INODES)?;
-    inode_numbers::lose(txn, next)?;
+    inode_numbers::skip_to(txn, next)?;
     map.inodes_below = next + inode_numbers::BLOCK;
     let locks: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
     txn.put(keys::LOCK_GENERATION.to_vec(), &LockGeneration(skip(locks.0, LOST_LOCKS)?))?;
     // The fingerprints belong to a history that the bricks have not followed.
-    for (key, _) in txn.all(keys::MARKS)? {
+    for (key, _) in txn.all(keys::FINGERPRINTS)? {
         txn.delete(key);
     }
     *txn.change_map() = map;
@@ -72,7 +72,7 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> Do<Outcome> {
 }
 
 /// Keeps the desired state of the bricks that still exist, and records the disks that the lost states replaced.
-fn keep_desired_state(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
+fn keep_desired_state(txn: &mut Txn<'_>, before: &ClusterMap) -> TxnResult<()> {
     let map = txn.map.clone();
     let mut desired = desired_state::load(txn)?;
     let above = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
@@ -87,12 +87,12 @@ fn keep_desired_state(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
     // A disk that is in the adopted map has been admitted.
     former.retain(|store| map.bricks.values().all(|brick| brick.store != *store));
     txn.put(keys::FORMER_STORES.to_vec(), &former)?;
-    txn.delete(keys::GIVEN_UP.to_vec());
+    txn.delete(keys::LOSSY_REPLACEMENTS.to_vec());
     Ok(())
 }
 
 /// Ends the sessions that the lost states ended.
-fn end_sessions(txn: &mut Txn<'_>) -> Do<()> {
+fn end_sessions(txn: &mut Txn<'_>) -> TxnResult<()> {
     let map = txn.map.clone();
     for (key, value) in txn.all(b"S")? {
         decode::<Session>(&key, &value)?;

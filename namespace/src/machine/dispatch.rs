@@ -1,12 +1,12 @@
 //! Passes each command to the concept that applies it.
 
 use wire::id::SessionId;
-use wire::meta::{BrickRefusal, FsReply, FsRequest, SessionClass};
+use wire::meta::{BrickRejection, FsReply, FsRequest, SessionClass};
 use wire::status::Status;
 
 use crate::auth::replicated::{credentials, tokens};
 use crate::bricks::replicated::{desired_state, high_water, membership, truncations};
-use crate::coherence::replicated::dedup::Telling;
+use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::{delegations, locks, sessions, write_leases};
 use crate::command::{Caller, NewSession, Op, Outcome};
 use crate::fsck::replicated;
@@ -16,9 +16,9 @@ use crate::store::keys;
 use crate::tree::replicated::{
     dirs, files, flags, inode_numbers, journal, rename, retired, trash, usage, xattrs,
 };
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
-pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> Do<Outcome> {
+pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResult<Outcome> {
     match op {
         Op::Fs(request) => {
             let session = caller.ok_or(Status::Malformed)?.session;
@@ -31,91 +31,95 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> Do<Outc
         }
         Op::BeginSession(new) => sessions::open(txn, new).map(Outcome::Session),
         Op::EndSession { session, clean } => sessions::end(txn, *session, *clean).map(|()| Outcome::Done),
-        Op::LoseEstates(session) => delegations::lose(txn, *session).map(|()| Outcome::Done),
+        Op::RevokeDelegations(session) => delegations::revoke(txn, *session).map(|()| Outcome::Done),
         Op::Reclaim(inos) => {
             for ino in inos {
                 orphans::reclaim(txn, *ino)?;
             }
             Ok(Outcome::Done)
         }
-        Op::CutsDone(acks) => truncations::cuts_done(txn, acks).map(|()| Outcome::Done),
-        Op::CutsCounted { acks, freed } => {
+        Op::LegacyTruncationsDone(acks) => {
+            truncations::complete_truncations(txn, acks).map(|()| Outcome::Done)
+        }
+        Op::TruncationsDone { acks, freed } => {
             for (ino, bytes) in freed {
                 truncations::count_freed(txn, *ino, *bytes)?;
             }
-            truncations::cuts_done(txn, acks).map(|()| Outcome::Done)
+            truncations::complete_truncations(txn, acks).map(|()| Outcome::Done)
         }
-        Op::TrimsDone(acks) => truncations::done(txn, acks).map(|()| Outcome::Done),
+        Op::PurgesDone(acks) => truncations::complete_purges(txn, acks).map(|()| Outcome::Done),
         Op::AddBricks(bricks) => membership::add(txn, bricks).map(|()| Outcome::Done),
-        Op::RegisterBrick { brick, stayed } => {
+        Op::RegisterBrick { brick, survivors: stayed } => {
             membership::register(txn, brick, stayed).map(|()| Outcome::Done)
         }
-        Op::BrickDead { brick, boot } => membership::dead(txn, &[(*brick, *boot)]).map(|()| Outcome::Done),
-        Op::BricksDead(incarnations) => membership::dead(txn, incarnations).map(|()| Outcome::Done),
+        Op::BrickDead { brick, boot } => {
+            membership::declare_dead(txn, &[(*brick, *boot)]).map(|()| Outcome::Done)
+        }
+        Op::BricksDead(incarnations) => membership::declare_dead(txn, incarnations).map(|()| Outcome::Done),
         Op::SyncDone { chain, epoch, brick } => {
             membership::sync_done(txn, *chain, *epoch, *brick).map(|()| Outcome::Done)
         }
-        Op::MakeToken { token, now } => tokens::make(txn, token, *now).map(|()| Outcome::Done),
+        Op::CreateToken { token, now } => tokens::create(txn, token, *now).map(|()| Outcome::Done),
         Op::RedeemToken { hash, role, node, now } => {
             tokens::redeem(txn, *hash, *role, *node, *now).map(Outcome::Joined)
         }
-        Op::ForgetTokens { now } => tokens::forget(txn, *now).map(|()| Outcome::Done),
+        Op::ForgetTokens { now } => tokens::sweep(txn, *now).map(|()| Outcome::Done),
         Op::Collect(chunks) => garbage::collect(txn, chunks).map(Outcome::Collected),
         Op::AddBrick(brick) => desired_state::add(txn, brick).map(Outcome::Added),
         Op::DrainBrick { brick, drain } => desired_state::drain(txn, *brick, *drain).map(brick_outcome),
         Op::RemoveBrick { brick, force } => desired_state::remove(txn, *brick, *force).map(brick_outcome),
         Op::Rebalance { on } => desired_state::rebalance(txn, *on).map(|()| Outcome::Done),
         Op::Configure(change) => desired_state::configure(txn, change).map(|()| Outcome::Done),
-        Op::Move(steps) => desired_state::take_steps(txn, steps).map(Outcome::Moved),
+        Op::Move(steps) => desired_state::apply_steps(txn, steps).map(Outcome::Moved),
         Op::ReplaceBrick { brick, store, lose_data } => {
             membership::replace(txn, *brick, *store, *lose_data).map(brick_outcome)
         }
         Op::Journal(change) => journal::configure(txn, change).map(Outcome::Journal),
-        Op::CutOff(verdict) => {
-            membership::cut_off(txn, *verdict);
+        Op::ResolvePartition(verdict) => {
+            membership::resolve_partition(txn, *verdict);
             Ok(Outcome::Done)
         }
-        Op::StepBack(brick) => {
-            membership::step_back(txn, *brick);
+        Op::DemoteBrick(brick) => {
+            membership::demote(txn, *brick);
             Ok(Outcome::Done)
         }
-        Op::LayOut(chains) => membership::lay_out_by(txn, chains).map(|()| Outcome::Done),
+        Op::SetLayoutChains(chains) => membership::set_layout_chains(txn, chains).map(|()| Outcome::Done),
         Op::AllowCompactTables => txn.put(keys::COMPACT_TABLES.to_vec(), &()).map(|()| Outcome::Done),
         Op::BeginOwnedSession { new, owner } => {
             credentials::open_session(txn, new, *owner).map(Outcome::Session)
         }
-        Op::MakeRestrictedToken { token, restrictions, now } => {
-            tokens::make(txn, token, *now)?;
+        Op::CreateRestrictedToken { token, restrictions, now } => {
+            tokens::create(txn, token, *now)?;
             txn.put(keys::token_restrictions(&token.hash.0), restrictions).map(|()| Outcome::Done)
         }
-        Op::NoteCredential(info) => credentials::note(txn, info).map(|()| Outcome::Done),
+        Op::RecordCredential(info) => credentials::register(txn, info).map(|()| Outcome::Done),
         Op::Revoke(node) => credentials::revoke(txn, *node).map(|()| Outcome::Done),
         Op::AdoptV4(map) => adoption::adopt(txn, &map.as_ref().clone().into()),
-        Op::TakeBack(brick) => high_water::take_back(txn, *brick).map(brick_outcome),
+        Op::ForceAdmit(brick) => high_water::force_admit(txn, *brick).map(brick_outcome),
         Op::Adopt(map) => adoption::adopt(txn, map),
-        Op::NoteRecords(marks) => high_water::note(txn, marks).map(|()| Outcome::Done),
+        Op::RecordHighWater(marks) => high_water::store_marks(txn, marks).map(|()| Outcome::Done),
         Op::FreeLost => {
             inode_numbers::free_lost(txn);
             Ok(Outcome::Done)
         }
-        Op::BeginReign(nonce) => {
-            inode_numbers::skip(txn, *nonce)?;
+        Op::BeginTerm(nonce) => {
+            inode_numbers::begin_term(txn, *nonce)?;
             retired::drop_records(txn)?;
             txn.change_map().reign = *nonce;
             Ok(Outcome::Done)
         }
-        Op::Repair(inconsistency) => replicated::mend(txn, inconsistency),
+        Op::Repair(inconsistency) => replicated::repair(txn, inconsistency),
         Op::Discard { of, names } => trash::discard(txn, *of, names),
     }
 }
 
 /// The outcome of an administrator's command about bricks.
-fn brick_outcome(rejection: Option<BrickRefusal>) -> Outcome {
-    rejection.map_or(Outcome::Done, Outcome::Refused)
+fn brick_outcome(rejection: Option<BrickRejection>) -> Outcome {
+    rejection.map_or(Outcome::Done, Outcome::Rejected)
 }
 
 /// Applies a filesystem mutation.
-fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsReply> {
+fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResult<FsReply> {
     use FsRequest as F;
     flags::check(txn, request)?;
     match request {
@@ -142,21 +146,25 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRe
         F::DropLocks { ino, handle } => locks::drop_handle(txn, session, *ino, *handle),
         F::SetQuota { of, limits } => usage::set(txn, *of, *limits),
         F::SetTrash { ino, rule } => trash::set(txn, *ino, *rule),
-        F::TakeEstate { dir, uid, numbers } => delegations::take(txn, session, *dir, *uid, *numbers),
-        F::GiveEstate { dir } => Ok(delegations::give(txn, session, *dir)),
-        F::Follow { steps, numbers } => delegations::follow(txn, session, None, steps, *numbers),
-        F::FollowOnce { life, first, steps, numbers } => {
-            let flush = Telling::begin(txn, session, *life, *first)?;
-            delegations::follow(txn, session, Some(flush), steps, *numbers)
+        F::TakeDelegation { dir, uid, reserve: numbers } => {
+            delegations::grant(txn, session, *dir, *uid, *numbers)
+        }
+        F::ReleaseDelegation { dir } => Ok(delegations::release(txn, session, *dir)),
+        F::LegacyFlushDelegated { steps, reserve: numbers } => {
+            delegations::apply_flush(txn, session, None, steps, *numbers)
+        }
+        F::FlushDelegated { incarnation: life, first, steps, reserve: numbers } => {
+            let flush = NumberedFlush::begin(txn, session, *life, *first)?;
+            delegations::apply_flush(txn, session, Some(flush), steps, *numbers)
         }
         F::Open { .. }
         | F::Close { .. }
         | F::CloseAll(_)
         | F::ReportWrite { .. }
-        | F::NoteHole { .. }
-        | F::KeepContent { .. }
-        | F::TakeContent { .. }
-        | F::DropContent { .. } => retired::apply(txn, session, request),
+        | F::RecordHole { .. }
+        | F::StoreInline { .. }
+        | F::BeginInlineMove { .. }
+        | F::EndInlineMove { .. } => retired::apply(txn, session, request),
         F::TestLock(_)
         | F::AwaitLock { .. }
         | F::MayDropLocks { .. }
@@ -173,13 +181,13 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsRe
         | F::StatFs
         | F::GetQuota(_)
         | F::ListQuotas
-        | F::GetContent { .. }
-        | F::GetCuts { .. }
+        | F::ReadInline { .. }
+        | F::GetTruncations { .. }
         | F::AwaitRecall { .. }
-        | F::TakeEnd { .. }
-        | F::GiveEnd { .. }
+        | F::TakeAppendLease { .. }
+        | F::ReleaseAppendLease { .. }
         | F::List(_)
         | F::GetInline(_)
-        | F::Room { .. } => Err(Status::Malformed.into()),
+        | F::StatFsAt { .. } => Err(Status::Malformed.into()),
     }
 }

@@ -3,11 +3,11 @@
 //! It is deterministic: it has no clock, no randomness and no I/O other than its store. Two machines that apply the same
 //! log to the same store end up equal byte for byte.
 //!
-//! 1. A command is atomic (`random_verbs_match_the_model`).
+//! 1. A command is atomic (`random_operations_match_the_model`).
 //! 2. A batch and its log index are written atomically, and an acknowledged command survives a crash
-//!    (`random_verbs_match_the_model`, which reopens the store between batches).
+//!    (`random_operations_match_the_model`, which reopens the store between batches).
 //! 3. A request is applied once, however often it arrives. The machine stores the reply until the session acknowledges
-//!    it, and rejects the sequence number afterwards (`random_verbs_match_the_model`, `a_forgotten_call_is_refused`).
+//!    it, and rejects the sequence number afterwards (`random_operations_match_the_model`, `acknowledged_request_is_not_executed_again`).
 //! 4. Entries, listings, link counts and directory sizes always agree: [`crate::fsck::scan`] finds no problem after any
 //!    history of the tests.
 //! 5. An inode number is issued only once (`inode_numbers_are_never_reused`).
@@ -28,15 +28,15 @@ use wire::status::Status;
 use crate::bricks::replicated::{map_history, truncations};
 use crate::coherence::replicated::delegations;
 use crate::command::{Answer, Applied, Command, LogIndex};
-use crate::config::ANSWERS_A_SESSION;
+use crate::config::REPLIES_PER_SESSION;
 use crate::error::Error;
 use crate::machine::dispatch::run;
 use crate::store::maps::{decode_map, encode_map};
-use crate::store::records::{Counters, Estates, Trashes, decode, encode};
+use crate::store::records::{Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
-use crate::tree::replicated::mkfs::{Birth, create};
+use crate::tree::replicated::mkfs::{MkfsOptions, create};
 use crate::tree::replicated::{journal, trash, usage, usage_recount};
-use crate::txn::{Fail, Txn, load};
+use crate::txn::{Txn, TxnError, load};
 
 /// The replies that are stored for one session's retries.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ pub struct Machine<S> {
     journal: Journal,
     map: Arc<ClusterMap>,
     trashes: Arc<Trashes>,
-    delegations: Arc<Estates>,
+    delegations: Arc<DelegationHolders>,
     windows: HashMap<SessionId, ReplyWindow>,
 }
 
@@ -65,13 +65,13 @@ impl<S: Write> Machine<S> {
     pub fn open(
         store: Arc<S>,
         cluster: ClusterId,
-        birth: impl Into<Birth>,
+        birth: impl Into<MkfsOptions>,
         at: Timestamp,
     ) -> Result<Self, Error> {
         if store.get(keys::APPLIED)?.is_none() {
             create(&*store, cluster, birth.into(), at)?;
         }
-        usage_recount::begin(&*store)?;
+        usage_recount::upgrade(&*store)?;
         let missing =
             |key: &[u8]| Error::Corrupt { key: key.escape_ascii().to_string(), detail: "missing".to_owned() };
         let applied = load(&*store, keys::APPLIED)?.ok_or_else(|| missing(keys::APPLIED))?;
@@ -122,14 +122,14 @@ impl<S: Write> Machine<S> {
     /// # Errors
     /// The store fails. The outcome of the batch is then unknown, and the machine must not be used again.
     pub fn apply(&mut self, entries: &[(LogIndex, Command)]) -> Result<Applied, Error> {
-        self.apply_noting(entries, &[])
+        self.apply_with_records(entries, &[])
     }
 
     /// Like [`Machine::apply`], and writes the log's own `records` in the same batch.
     ///
     /// # Errors
     /// See [`Machine::apply`].
-    pub fn apply_noting(
+    pub fn apply_with_records(
         &mut self,
         entries: &[(LogIndex, Command)],
         records: &[Pair],
@@ -146,7 +146,7 @@ impl<S: Write> Machine<S> {
         self.counters = txn.counters.clone();
         self.map = txn.map.clone();
         let trashes_before = std::mem::replace(&mut self.trashes, txn.trashes.clone());
-        let delegations_before = std::mem::replace(&mut self.delegations, txn.estates.clone());
+        let delegations_before = std::mem::replace(&mut self.delegations, txn.delegations.clone());
         let (mut changes, mut effects) = txn.into_changes();
         changes.insert(keys::COUNTERS.to_vec(), Some(encode(&self.counters)?));
         changes.insert(keys::APPLIED.to_vec(), Some(encode(&self.applied)?));
@@ -157,7 +157,7 @@ impl<S: Write> Machine<S> {
             changes.insert(keys::TRASHES.to_vec(), Some(encode(&*self.trashes)?));
         }
         if !Arc::ptr_eq(&self.delegations, &delegations_before) {
-            effects.estates = Some(self.delegations.clone());
+            effects.delegations = Some(self.delegations.clone());
         }
         if effects.map.is_some() {
             changes.insert(keys::MAP.to_vec(), Some(encode_map(&self.map)?));
@@ -169,7 +169,7 @@ impl<S: Write> Machine<S> {
 
     /// Applies one command, unless it is a retry.
     fn apply_one(&mut self, txn: &mut Txn<'_>, command: &Command) -> Result<Answer, Error> {
-        if let Some(caller) = command.who {
+        if let Some(caller) = command.caller {
             if txn.get(&keys::session(caller.session))?.is_none() {
                 return Ok(Err(Status::SessionGone));
             }
@@ -189,34 +189,36 @@ impl<S: Write> Machine<S> {
                 // The network delayed a duplicate. Its caller already has the reply.
                 return Ok(Err(Status::Malformed));
             }
-            if window.answers.len() >= ANSWERS_A_SESSION {
+            if window.answers.len() >= REPLIES_PER_SESSION {
                 return Ok(Err(Status::Busy));
             }
         }
         let savepoint = txn.begin(command.at);
         let before = txn.map.clone();
-        let (session, delegations) = (command.who.map(|caller| caller.session), txn.estates.clone());
-        let done = run(txn, command.who, &command.op)
-            .and_then(|outcome| delegations::guard(txn, &delegations, session, &command.op).map(|()| outcome))
-            .and_then(|outcome| truncations::follow(txn, &before).map(|()| outcome))
-            .and_then(|outcome| usage::follow(txn, &command.op).map(|()| outcome))
-            .and_then(|outcome| usage::tell(txn, &command.op, outcome));
+        let (session, delegations) = (command.caller.map(|caller| caller.session), txn.delegations.clone());
+        let done = run(txn, command.caller, &command.op)
+            .and_then(|outcome| {
+                delegations::reject_conflicts(txn, &delegations, session, &command.op).map(|()| outcome)
+            })
+            .and_then(|outcome| truncations::pass_to_new_replicas(txn, &before).map(|()| outcome))
+            .and_then(|outcome| usage::update(txn, &command.op).map(|()| outcome))
+            .and_then(|outcome| usage::mark_if_full(txn, &command.op, outcome));
         let answer = match done {
             Ok(outcome) => {
-                txn.keep(savepoint, session);
+                txn.commit(savepoint, session);
                 if txn.map.epoch != before.epoch {
-                    map_history::note(txn)?;
+                    map_history::record(txn)?;
                 }
                 Ok(outcome)
             }
-            Err(Fail::Status(status)) => {
+            Err(TxnError::Status(status)) => {
                 txn.revert(savepoint);
                 Err(status)
             }
-            Err(Fail::Store(error)) => return Err(error),
+            Err(TxnError::Store(error)) => return Err(error),
         };
         // `Busy` means that nothing was applied and that a retry may succeed, so it is not stored.
-        if let Some(caller) = command.who
+        if let Some(caller) = command.caller
             && answer != Err(Status::Busy)
         {
             txn.set(keys::answer(caller.session, caller.seq), Some(encode(&answer)?));

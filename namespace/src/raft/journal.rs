@@ -15,10 +15,10 @@
 //!
 //! 1. Opening either recovers every record that was reported durable, or fails. An invalid record ends the journal only
 //!    if neither a later record nor the high-water mark (`DIR.reached`, [`wire::high_water`]) shows that it was durable
-//!    (`a_torn_end_is_cut`, `damage_in_the_middle_is_refused`, `a_journal_that_lost_its_end_is_refused`).
-//! 2. A journal of another cluster, server or format is rejected and left unchanged (`foreign_journals_are_refused`).
+//!    (`torn_last_record_is_truncated`, `damaged_durable_record_is_rejected`, `journal_that_lost_its_end_is_rejected`).
+//! 2. A journal of another cluster, server or format is rejected and left unchanged (`foreign_journals_are_rejected`).
 //! 3. The journal writes nothing after a disk error, because the disk's content is then unknown
-//!    (`after_an_error_nothing_is_durable`).
+//!    (`nothing_is_durable_after_a_failed_flush`).
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -29,12 +29,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::JoinHandle;
 
+use wire::high_water::HighWaterMark;
 use wire::id::ClusterId;
-use wire::reached::Reached;
 
 use crate::disk::Disk;
 use crate::error::{JOURNAL_ADVICE, JournalError};
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 
 const MAGIC: &[u8; 8] = b"BRYDRLOG";
 pub(super) const FORMAT: u32 = 1;
@@ -57,7 +57,7 @@ pub struct Owner {
     /// The cluster.
     pub cluster: ClusterId,
     /// The server's id.
-    pub member: u64,
+    pub server: u64,
 }
 
 /// The location of a record's body.
@@ -75,7 +75,7 @@ pub struct RecordLocation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LostEnd {
     /// Opening fails.
-    Refused,
+    Rejected,
     /// The administrator has chosen to continue with the remaining records.
     Accepted,
 }
@@ -120,7 +120,7 @@ pub struct Journal {
     durable: Arc<AtomicU64>,
     readers: Mutex<HashMap<u64, Arc<File>>>,
     thread: Option<JoinHandle<()>>,
-    _guard: Hold,
+    _guard: DirGuard,
 }
 
 fn file_name(segment: u64) -> String {
@@ -132,7 +132,7 @@ fn header(owner: Owner, segment: u64) -> [u8; HEADER_BYTES] {
     bytes[..8].copy_from_slice(MAGIC);
     bytes[8..12].copy_from_slice(&FORMAT.to_le_bytes());
     bytes[12..28].copy_from_slice(&owner.cluster.0);
-    bytes[28..36].copy_from_slice(&owner.member.to_le_bytes());
+    bytes[28..36].copy_from_slice(&owner.server.to_le_bytes());
     bytes[36..44].copy_from_slice(&segment.to_le_bytes());
     let sum = crc32c::crc32c(&bytes[..44]);
     bytes[44..].copy_from_slice(&sum.to_le_bytes());
@@ -198,7 +198,7 @@ impl Journal {
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        guard: Hold,
+        guard: DirGuard,
         lost_end: LostEnd,
         mut visit: impl FnMut(RecordLocation, u8, &[u8]) -> Result<(), String>,
     ) -> Result<Self, JournalError> {
@@ -211,8 +211,8 @@ impl Journal {
         let mark_file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&mark_path);
         let mark_file = mark_file.map_err(failed(&mark_path))?;
-        let marked = Reached::read(&mark_file, 0).map_err(failed(&mark_path))?.unwrap_or(0);
-        let is_lost = |number: u64| number <= marked && lost_end == LostEnd::Refused;
+        let marked = HighWaterMark::read(&mark_file, 0).map_err(failed(&mark_path))?.unwrap_or(0);
+        let is_lost = |number: u64| number <= marked && lost_end == LostEnd::Rejected;
         let mut segments = Vec::new();
         for entry in fs::read_dir(dir).map_err(failed(dir))? {
             let name = entry.map_err(failed(dir))?.file_name();
@@ -226,7 +226,7 @@ impl Journal {
         let count = segments.len();
         for (at, segment) in segments.into_iter().enumerate() {
             let path = dir.join(file_name(segment));
-            let rejected = |detail: String| JournalError::Refused { path: path.clone(), detail };
+            let rejected = |detail: String| JournalError::Rejected { path: path.clone(), detail };
             let bytes = fs::read(&path).map_err(failed(&path))?;
             let last = at + 1 == count;
             if at > 0 && segment != tail.segment + 1 {
@@ -270,11 +270,11 @@ impl Journal {
             let detail = format!("it ends with record {}, and record {marked} was durable", tail.number - 1);
             if is_lost(tail.number) {
                 let detail = format!("{detail}: it has lost its end; {JOURNAL_ADVICE}");
-                return Err(JournalError::Refused { path: dir.to_owned(), detail });
+                return Err(JournalError::Rejected { path: dir.to_owned(), detail });
             }
             tracing::warn!(path = %dir.display(), "{detail}: continuing with the remaining records");
         }
-        let high_water = Reached::begin(mark_file, 0, tail.number - 1).map_err(failed(&mark_path))?;
+        let high_water = HighWaterMark::create(mark_file, 0, tail.number - 1).map_err(failed(&mark_path))?;
         let durable = Arc::new(AtomicU64::new(tail.number - 1));
         let (queue, work) = mpsc::sync_channel(QUEUE);
         let writer = Writer {
@@ -464,8 +464,8 @@ fn check_header(bytes: &[u8], owner: Owner, segment: u64) -> Result<(), String> 
         return Err("it is the log of another cluster".to_owned());
     }
     let server = u64_at(bytes, 28);
-    if server != owner.member {
-        return Err(format!("it is the log of server {server:016x}, not of {:016x}", owner.member));
+    if server != owner.server {
+        return Err(format!("it is the log of server {server:016x}, not of {:016x}", owner.server));
     }
     if u64_at(bytes, 36) != segment {
         return Err("its name does not match the number in its header".to_owned());
@@ -479,7 +479,7 @@ struct Writer {
     owner: Owner,
     disk: Arc<dyn Disk>,
     durable: Arc<AtomicU64>,
-    high_water: Reached,
+    high_water: HighWaterMark,
     /// The number of the last record that was written, in this round or an earlier one.
     written: u64,
     open: Option<(u64, File)>,
@@ -521,7 +521,7 @@ impl Writer {
             }
             if self.failed.is_none() && self.written > self.durable.load(Ordering::Acquire) {
                 self.durable.store(self.written, Ordering::Release);
-                if let Err(error) = self.high_water.note(self.written) {
+                if let Err(error) = self.high_water.record(self.written) {
                     self.fail(&error);
                 }
             }

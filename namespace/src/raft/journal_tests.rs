@@ -5,18 +5,18 @@ use std::sync::atomic::AtomicBool;
 use super::*;
 use crate::disk::RealDisk;
 
-const OURS: Owner = Owner { cluster: ClusterId([7; 16]), member: 3 };
+const OURS: Owner = Owner { cluster: ClusterId([7; 16]), server: 3 };
 
 type Found = Vec<(u8, Vec<u8>)>;
 
 fn open(dir: &Path, owner: Owner) -> Result<(Journal, Found), JournalError> {
-    open_as(dir, owner, LostEnd::Refused)
+    open_as(dir, owner, LostEnd::Rejected)
 }
 
 fn open_as(dir: &Path, owner: Owner, lost_end: LostEnd) -> Result<(Journal, Found), JournalError> {
     let mut found = Vec::new();
     let journal =
-        Journal::open(dir, owner, Arc::new(RealDisk), Hold::default(), lost_end, |_, kind, body| {
+        Journal::open(dir, owner, Arc::new(RealDisk), DirGuard::default(), lost_end, |_, kind, body| {
             found.push((kind, body.to_vec()));
             Ok(())
         })?;
@@ -54,7 +54,7 @@ fn patch(dir: &Path, segment: u64, at: u64, bytes: &[u8]) {
 
 /// Records are recovered in order across segments, and can be read by their location.
 #[test]
-fn records_are_found_again() {
+fn records_are_recovered_in_order() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     let mut locations = Vec::new();
@@ -78,7 +78,7 @@ fn records_are_found_again() {
 
 /// Invariant 1: a torn last record is truncated, and the journal continues there.
 #[test]
-fn a_torn_end_is_cut() {
+fn torn_last_record_is_truncated() {
     let (_dir, log) = log_dir();
     written(&log, 4);
     let (journal, _) = open(&log, OURS).unwrap();
@@ -98,7 +98,7 @@ fn a_torn_end_is_cut() {
 /// The writes of one flush may reach the disk in any order. A complete record after a torn one is therefore not damage
 /// if neither was reported durable.
 #[test]
-fn a_flush_torn_in_the_middle_is_cut() {
+fn flush_torn_in_the_middle_is_truncated() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     let locations: Vec<_> = (0..5u8).map(|n| journal.push(1, &[n; 100]).unwrap()).collect();
@@ -109,7 +109,7 @@ fn a_flush_torn_in_the_middle_is_cut() {
 
 /// Invariant 1: a damaged record is never truncated if a later one shows that it was durable.
 #[test]
-fn damage_in_the_middle_is_refused() {
+fn damaged_durable_record_is_rejected() {
     let (_dir, log) = log_dir();
     let locations = written(&log, 5);
     patch(&log, 1, locations[1].offset + 50, &[9; 10]);
@@ -121,7 +121,7 @@ fn damage_in_the_middle_is_refused() {
 
 /// Invariant 1: only the high-water mark reveals this damage, because no record follows it.
 #[test]
-fn a_journal_that_lost_its_end_is_refused() {
+fn journal_that_lost_its_end_is_rejected() {
     let (_dir, log) = log_dir();
     let locations = written(&log, 5);
     let file = log.join(file_name(1));
@@ -170,7 +170,7 @@ fn a_journal_that_lost_its_end_is_refused() {
 
 /// A large record is written without a sync. It counts as durable once a later round has flushed it.
 #[test]
-fn what_a_later_flush_covers_is_durable() {
+fn later_flush_makes_earlier_writes_durable() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     for n in 1..=10 {
@@ -191,7 +191,7 @@ fn what_a_later_flush_covers_is_durable() {
 }
 
 #[test]
-fn a_missing_file_is_refused() {
+fn missing_segment_is_rejected() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     for n in 0..3u8 {
@@ -208,12 +208,12 @@ fn a_missing_file_is_refused() {
 
 /// Invariant 2.
 #[test]
-fn foreign_journals_are_refused() {
+fn foreign_journals_are_rejected() {
     let (_dir, log) = log_dir();
     written(&log, 2);
     let other = Owner { cluster: ClusterId([8; 16]), ..OURS };
     assert!(open(&log, other).err().unwrap().to_string().contains("another cluster"));
-    let other = Owner { member: 4, ..OURS };
+    let other = Owner { server: 4, ..OURS };
     assert!(open(&log, other).err().unwrap().to_string().contains("server 0000000000000003"));
     patch(&log, 1, 8, &9u32.to_le_bytes());
     assert!(open(&log, OURS).err().unwrap().to_string().contains("format 9"));
@@ -235,11 +235,12 @@ impl Disk for Failing {
 
 /// Invariant 3: after one failed flush, later syncs fail even though the disk works again.
 #[test]
-fn after_an_error_nothing_is_durable() {
+fn nothing_is_durable_after_a_failed_flush() {
     let (_dir, log) = log_dir();
     let disk = Arc::new(Failing(AtomicBool::new(false)));
     let journal =
-        Journal::open(&log, OURS, disk.clone(), Hold::default(), LostEnd::Refused, |_, _, _| Ok(())).unwrap();
+        Journal::open(&log, OURS, disk.clone(), DirGuard::default(), LostEnd::Rejected, |_, _, _| Ok(()))
+            .unwrap();
     journal.push(1, b"a").unwrap();
     wait(&journal).unwrap();
     disk.0.store(true, Ordering::SeqCst);
@@ -253,7 +254,7 @@ fn after_an_error_nothing_is_durable() {
 
 /// Format 1, byte for byte.
 #[test]
-fn the_layout_is_golden() {
+fn journal_layout_is_golden() {
     let (_dir, log) = log_dir();
     let (journal, _) = open(&log, OURS).unwrap();
     journal.push(5, b"hi").unwrap();

@@ -2,10 +2,10 @@
 //!
 //! 1. Entries, votes and truncations form one stream of records, which become durable in order.
 //! 2. A vote is durable before it is granted, and an entry before it is acknowledged
-//!    (`what_is_acknowledged_is_found_again`).
+//!    (`acknowledged_log_survives_reopening`).
 //! 3. A segment is deleted only after the purge of its entries is durable. Each segment begins with the vote and the
-//!    markers, so it needs no earlier segment (`purged_files_are_not_missed`).
-//! 4. A log with a gap between its entries is rejected (`a_gap_is_refused`).
+//!    markers, so it needs no earlier segment (`log_opens_without_its_purged_files`).
+//! 4. A log with a gap between its entries is rejected (`log_with_a_gap_is_rejected`).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -24,7 +24,7 @@ use super::journal::{Journal, LostEnd, Owner, RecordLocation};
 use super::types::{Entry, LogId, Types, Vote};
 use crate::disk::Disk;
 use crate::error::JournalError;
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 
 /// The size of the entry cache, in bytes of records. Older entries are read from the disk.
 const CACHE_BYTES: usize = 32 << 20;
@@ -146,19 +146,24 @@ impl Store {
     ///
     /// # Errors
     /// The log has another owner or is damaged, or the disk fails.
-    pub fn open(dir: &Path, owner: Owner, disk: Arc<dyn Disk>, guard: Hold) -> Result<Self, JournalError> {
-        Self::open_as(dir, owner, disk, guard, LostEnd::Refused)
+    pub fn open(
+        dir: &Path,
+        owner: Owner,
+        disk: Arc<dyn Disk>,
+        guard: DirGuard,
+    ) -> Result<Self, JournalError> {
+        Self::open_as(dir, owner, disk, guard, LostEnd::Rejected)
     }
 
     /// Opens the log even if it has lost its end.
     ///
     /// # Errors
     /// See [`Store::open`].
-    pub fn open_rest(
+    pub fn open_accepting_loss(
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        guard: Hold,
+        guard: DirGuard,
     ) -> Result<Self, JournalError> {
         Self::open_as(dir, owner, disk, guard, LostEnd::Accepted)
     }
@@ -167,7 +172,7 @@ impl Store {
         dir: &Path,
         owner: Owner,
         disk: Arc<dyn Disk>,
-        guard: Hold,
+        guard: DirGuard,
         lost_end: LostEnd,
     ) -> Result<Self, JournalError> {
         let mut state = State::default();
@@ -180,7 +185,7 @@ impl Store {
         if let (Some((first, _)), Some(purged)) = (state.slots.first_key_value(), state.purged)
             && *first != purged.index + 1
         {
-            return Err(JournalError::Refused {
+            return Err(JournalError::Rejected {
                 path: dir.to_owned(),
                 detail: format!("entries {} to {} of the log are missing", purged.index + 1, first - 1),
             });
@@ -188,7 +193,7 @@ impl Store {
         if let (Some((first, _)), None) = (state.slots.first_key_value(), state.purged)
             && *first != 0
         {
-            return Err(JournalError::Refused {
+            return Err(JournalError::Rejected {
                 path: dir.to_owned(),
                 detail: format!("the log begins with entry {first}"),
             });

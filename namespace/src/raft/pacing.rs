@@ -5,10 +5,10 @@
 //! for a quorum, and to the others in batches some milliseconds later.
 //!
 //! 1. Enough followers for a quorum always get entries at once. If too few respond, all of them do
-//!    (`whoever_is_needed_does_not_wait`).
-//! 2. The leader chooses the fastest followers, and keeps them while they stay fast (`who_becomes_slow_is_replaced`).
+//!    (`followers_needed_for_quorum_are_not_delayed`).
+//! 2. The leader chooses the fastest followers, and keeps them while they stay fast (`slow_follower_is_replaced`).
 //! 3. The commit index that is sent with entries is never ahead of the real one, and at most [`BATCH_INTERVAL`] old
-//!    (`what_is_decided_is_told_in_steps`).
+//!    (`commit_index_is_sent_in_steps`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::types::LogId;
-use crate::config::MemberId;
+use crate::config::ServerId;
 
 /// The least time between two appends to a follower that the quorum does not need.
 pub const BATCH_INTERVAL: Duration = Duration::from_millis(10);
@@ -44,25 +44,25 @@ impl Follower {
 #[derive(Debug, Default)]
 pub struct Pacer {
     /// The voters other than the leader.
-    voters: BTreeSet<MemberId>,
-    followers: BTreeMap<MemberId, Follower>,
-    needed: BTreeSet<MemberId>,
+    voters: BTreeSet<ServerId>,
+    followers: BTreeMap<ServerId, Follower>,
+    needed: BTreeSet<ServerId>,
 }
 
 impl Pacer {
     /// Sets the voters other than the leader.
-    pub fn set_voters(&mut self, voters: BTreeSet<MemberId>) {
+    pub fn set_voters(&mut self, voters: BTreeSet<ServerId>) {
         self.followers.retain(|id, _| voters.contains(id));
         self.voters = voters;
     }
 
     /// Records that an append with entries was sent.
-    pub fn record_send(&mut self, server: MemberId, now: Instant) {
+    pub fn record_send(&mut self, server: ServerId, now: Instant) {
         self.followers.entry(server).or_default().sent_at = Some(now);
     }
 
     /// Records the reply to an append, or its failure.
-    pub fn record_reply(&mut self, server: MemberId, succeeded: bool, now: Instant) {
+    pub fn record_reply(&mut self, server: ServerId, succeeded: bool, now: Instant) {
         let follower = self.followers.entry(server).or_default();
         follower.failed = !succeeded;
         if let Some(sent_at) = follower.sent_at.take() {
@@ -72,16 +72,16 @@ impl Pacer {
     }
 
     /// Whether a follower gets new entries at once: the quorum needs it, or it is a learner that must catch up.
-    pub fn needs(&mut self, server: MemberId, now: Instant) -> bool {
+    pub fn needs(&mut self, server: ServerId, now: Instant) -> bool {
         if !self.voters.contains(&server) {
             return true;
         }
         // The leader is the remaining server of the quorum.
         let wanted = self.voters.len().div_ceil(2);
-        let latencies: BTreeMap<MemberId, Duration> =
+        let latencies: BTreeMap<ServerId, Duration> =
             self.voters.iter().filter_map(|id| self.latency_of(*id, now)).collect();
         self.needed.retain(|id| latencies.contains_key(id));
-        let fastest_other = |needed: &BTreeSet<MemberId>| {
+        let fastest_other = |needed: &BTreeSet<ServerId>| {
             let others = latencies.iter().filter(|(id, _)| !needed.contains(id));
             others.min_by_key(|(_, latency)| **latency).map(|(id, latency)| (*id, *latency))
         };
@@ -100,7 +100,7 @@ impl Pacer {
     }
 
     /// The latency of a follower, if it is responsive.
-    fn latency_of(&self, server: MemberId, now: Instant) -> Option<(MemberId, Duration)> {
+    fn latency_of(&self, server: ServerId, now: Instant) -> Option<(ServerId, Duration)> {
         let follower = self.followers.get(&server).filter(|follower| follower.is_responsive(now))?;
         Some((server, follower.latency?))
     }
@@ -125,16 +125,16 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn exchange(pacer: &mut Pacer, server: MemberId, latency: Duration, now: Instant) {
+    fn exchange(pacer: &mut Pacer, server: ServerId, latency: Duration, now: Instant) {
         pacer.record_send(server, now);
         pacer.record_reply(server, true, now + latency);
     }
 
-    fn needed(pacer: &mut Pacer, now: Instant) -> Vec<MemberId> {
+    fn needed(pacer: &mut Pacer, now: Instant) -> Vec<ServerId> {
         (1..=4).filter(|server| pacer.voters.contains(server) && pacer.needs(*server, now)).collect()
     }
 
-    fn with_voters(voters: &[MemberId]) -> Pacer {
+    fn with_voters(voters: &[ServerId]) -> Pacer {
         let mut pacer = Pacer::default();
         pacer.set_voters(voters.iter().copied().collect());
         pacer
@@ -142,7 +142,7 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn whoever_is_needed_does_not_wait() {
+    fn followers_needed_for_quorum_are_not_delayed() {
         let now = Instant::now();
         let mut pacer = with_voters(&[1, 2, 3, 4]);
         assert_eq!(needed(&mut pacer, now), [1, 2, 3, 4], "no follower has replied yet");
@@ -170,7 +170,7 @@ mod tests {
 
     /// Invariant 3.
     #[test]
-    fn what_is_decided_is_told_in_steps() {
+    fn commit_index_is_sent_in_steps() {
         let (mut committed, begun) = (SentCommit::default(), Instant::now());
         let id = |index| Some(openraft::testing::log_id::<super::super::types::Types>(1, 7, index));
         for (index, after, sent) in [
@@ -185,7 +185,7 @@ mod tests {
 
     /// Invariant 2.
     #[test]
-    fn who_becomes_slow_is_replaced() {
+    fn slow_follower_is_replaced() {
         let (mut pacer, now) = (with_voters(&[1, 2]), Instant::now());
         exchange(&mut pacer, 1, 2 * MS, now);
         exchange(&mut pacer, 2, MS, now);

@@ -1,11 +1,11 @@
 //! The RPCs between namespace servers, over the cluster's ordinary transport.
 //!
-//! 1. An RPC names its target, and another server at the same address rejects it (`a_member_answers_only_for_itself`).
+//! 1. An RPC names its target, and another server at the same address rejects it (`rpc_for_another_server_is_rejected`).
 //! 2. A server installs a snapshot only after it has received all of it. See [`super::snapshot`].
 //! 3. The commit index travels with entries ([`SentCommit`]) or with the next heartbeat. A message of its own would cost
-//!    as much as one with entries, and would delay the next entries (`what_is_decided_is_told_with_what_comes_next`).
+//!    as much as one with entries, and would delay the next entries (`commit_index_waits_for_the_next_entries`).
 //! 4. A server grants no vote for a while after it starts. It may have acknowledged a leader just before the restart,
-//!    and that leader's lease relies on it (`who_has_just_started_votes_for_nobody`).
+//!    and that leader's lease relies on it (`restarted_server_delays_its_vote`).
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,10 +30,10 @@ use wire::status::Status;
 
 use super::pacing::{BATCH_INTERVAL, Pacer, SentCommit};
 use super::quorum_contact::QuorumContact;
-use super::snapshot::{Dir, FileInfo, Incoming, Place, list, part};
-use super::state_machine::{Replica, Snapshot};
-use super::types::{Member, SnapshotMeta, Types, Vote};
-use crate::config::MemberId;
+use super::snapshot::{Dir, FileInfo, Incoming, SnapshotRoot, list, part};
+use super::state_machine::{LogApplier, Snapshot};
+use super::types::{ServerNode, SnapshotMeta, Types, Vote};
+use crate::config::ServerId;
 use crate::sync::lock;
 
 /// The bytes of a snapshot in one message.
@@ -48,7 +48,7 @@ const INSTALL_DEADLINE: Duration = Duration::from_secs(120);
 /// An RPC with its target.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Message {
-    to: MemberId,
+    to: ServerId,
     call: Call,
 }
 
@@ -92,7 +92,7 @@ impl Peers {
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
-    async fn new_client(&mut self, target: MemberId, node: &Member) -> Peer {
+    async fn new_client(&mut self, target: ServerId, node: &ServerNode) -> Peer {
         Peer {
             net: self.net.clone(),
             target,
@@ -106,7 +106,7 @@ impl RaftNetworkFactory<Types> for Peers {
 /// The RPC client for one other server.
 pub struct Peer {
     net: Net,
-    target: MemberId,
+    target: ServerId,
     to: Endpoint,
     pacer: Arc<Mutex<Pacer>>,
     sent_commit: SentCommit,
@@ -215,7 +215,7 @@ fn paced<'s, W: Future<Output = ()> + Send + 's>(
 }
 
 /// Returns when a follower should get new entries: at once if the quorum needs it.
-async fn wait_for_turn(pacer: Arc<Mutex<Pacer>>, server: MemberId) {
+async fn wait_for_turn(pacer: Arc<Mutex<Pacer>>, server: ServerId) {
     let is_needed = lock(&pacer).needs(server, Instant::now());
     if !is_needed {
         tokio::time::sleep(BATCH_INTERVAL).await;
@@ -303,16 +303,16 @@ impl RaftNetworkV2<Types> for Peer {
 }
 
 /// Decodes a message, and checks that it is addressed to server `id`.
-fn decode_for(id: MemberId, payload: &[u8]) -> Result<Call, Status> {
+fn decode_for(id: ServerId, payload: &[u8]) -> Result<Call, Status> {
     let message: Message = postcard::from_bytes(payload).map_err(|_| Status::Malformed)?;
     if message.to == id { Ok(message.call) } else { Err(Status::Forbidden) }
 }
 
 /// Serves the RPCs of other servers.
 pub struct Receiver {
-    raft: openraft::Raft<Types, Replica>,
-    id: MemberId,
-    snapshots: Arc<Place>,
+    raft: openraft::Raft<Types, LogApplier>,
+    id: ServerId,
+    snapshots: Arc<SnapshotRoot>,
     incoming: Mutex<Option<(u64, Arc<Incoming>)>>,
     /// Before this time, the server votes only in a leadership transfer.
     votes_from: Instant,
@@ -322,9 +322,9 @@ pub struct Receiver {
 impl Receiver {
     /// The receiver of a server that has just started. It grants no vote until `abstains` has passed.
     pub fn new(
-        raft: openraft::Raft<Types, Replica>,
-        id: MemberId,
-        snapshots: Arc<Place>,
+        raft: openraft::Raft<Types, LogApplier>,
+        id: ServerId,
+        snapshots: Arc<SnapshotRoot>,
         abstains: Duration,
         quorum_contact: Arc<QuorumContact>,
     ) -> Self {
@@ -416,7 +416,7 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn a_member_answers_only_for_itself() {
+    fn rpc_for_another_server_is_rejected() {
         let message =
             postcard::to_stdvec(&Message { to: 7, call: Call::SnapshotBegin { files: Vec::new() } }).unwrap();
         assert!(matches!(decode_for(7, &message), Ok(Call::SnapshotBegin { .. })));
@@ -426,7 +426,7 @@ mod tests {
 
     /// Invariant 3.
     #[tokio::test]
-    async fn what_is_decided_is_told_with_what_comes_next() {
+    async fn commit_index_waits_for_the_next_entries() {
         let message = |committed: u64, entries: &[u64]| {
             let id = |index| log_id::<Types>(1, 7, index);
             let entries = entries.iter().map(|index| Entry::new_blank(id(*index)));

@@ -17,14 +17,14 @@ fn pinned(name: &str) -> PathBuf {
 }
 
 #[test]
-fn the_records_of_the_raft_log_are_pinned() {
+fn raft_log_records_are_pinned() {
     let mut schema = Schema::default();
     schema.add::<(Entry, Vote, LogId, Membership)>().unwrap();
     schema.assert_pinned(&pinned("raft-log.txt"), &format!("Raft log format {FORMAT}"), Allowed::NewVariants);
 }
 
 #[test]
-fn the_messages_between_namespace_servers_are_pinned() {
+fn raft_messages_are_pinned() {
     let mut schema = Schema::default();
     schema.add::<(Message, Answer)>().unwrap();
     schema.assert_pinned(

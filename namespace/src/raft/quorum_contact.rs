@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::meta::Away;
+use wire::meta::Downtime;
 
 use crate::sync::lock;
 
@@ -29,11 +29,11 @@ impl QuorumContact {
     }
 
     /// How long the server has been partitioned, if it is. Without any contact since the start, that is a lower bound.
-    pub fn partitioned(&self) -> Option<Away> {
+    pub fn partitioned(&self) -> Option<Downtime> {
         let (started, last) = *lock(&self.0);
         let silence = last.unwrap_or(started).elapsed();
         let ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
-        (silence >= PARTITIONED_AFTER).then_some(Away { ms, at_least: last.is_none() })
+        (silence >= PARTITIONED_AFTER).then_some(Downtime { ms, at_least: last.is_none() })
     }
 }
 
@@ -43,15 +43,15 @@ mod tests {
 
     /// An earlier contact that is recorded late does not replace a later one.
     #[tokio::test(start_paused = true)]
-    async fn a_member_is_cut_off_some_seconds_after_it_heard_others_last() {
+    async fn server_without_quorum_contact_is_partitioned() {
         let contact = QuorumContact::default();
         assert_eq!(contact.partitioned(), None);
         tokio::time::advance(Duration::from_secs(6)).await;
-        assert_eq!(contact.partitioned(), Some(Away { ms: 6000, at_least: true }));
+        assert_eq!(contact.partitioned(), Some(Downtime { ms: 6000, at_least: true }));
         contact.record(Duration::from_secs(1));
         contact.record(Duration::from_secs(3));
         assert_eq!(contact.partitioned(), None);
         tokio::time::advance(Duration::from_secs(4)).await;
-        assert_eq!(contact.partitioned(), Some(Away { ms: 5000, at_least: false }));
+        assert_eq!(contact.partitioned(), Some(Downtime { ms: 5000, at_least: false }));
     }
 }

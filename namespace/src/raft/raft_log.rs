@@ -3,14 +3,14 @@
 //! 1. A quorum has every acknowledged command (`no_acknowledged_command_is_lost`).
 //! 2. A read sees every command that any server acknowledged before the read began. The leader confirms its role with
 //!    a quorum, once for all waiting reads, unless its [`Lease`] shows that no other server can lead yet
-//!    (`a_leader_that_is_cut_off_answers_nothing_old`).
+//!    (`partitioned_leader_serves_no_stale_read`).
 //! 3. A server's id is permanent. A server that has lost its directory returns under a new id, because it has forgotten
 //!    its votes and acknowledgements.
 //! 4. Only the founder ever holds the first entry of the log. It purges that entry before another server joins, so a new
-//!    server begins with a snapshot (`members_join_while_commands_go_on`).
+//!    server begins with a snapshot (`servers_catch_up_and_join_under_load`).
 //! 5. No change of the membership loses the quorum: the servers that are needed afterwards have just replied
-//!    (`no_order_gives_up_the_majority`). The target of a leadership transfer replies and has every entry
-//!    (`who_does_not_answer_is_not_made_the_leader`).
+//!    (`server_removal_never_loses_the_quorum`). The target of a leadership transfer replies and has every entry
+//!    (`leadership_is_not_transferred_to_a_dead_server`).
 //! 6. A server knows the time of its last contact with a quorum. Its state is no newer than that, and a partitioned
 //!    server shows it only to clients that ask for a stale read (`requests/stale_reads.rs`).
 
@@ -27,7 +27,7 @@ use openraft::{ChangeMembers, Instant as _, ServerState, SnapshotPolicy};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
-use wire::meta::{Away, MemberInfo, MemberRefusal};
+use wire::meta::{Downtime, ServerInfo, ServerRejection};
 use wire::net::{BoxFuture, Endpoint, Net};
 use wire::status::Status;
 
@@ -35,13 +35,13 @@ use super::log_store::Store;
 use super::pacing::Pacer;
 use super::peers::{Peers, Receiver};
 use super::quorum_contact::QuorumContact;
-use super::snapshot::Place;
-use super::state_machine::Replica;
-use super::types::{Member, Types};
+use super::snapshot::SnapshotRoot;
+use super::state_machine::LogApplier;
+use super::types::{ServerNode, Types};
 use crate::command::Command;
-use crate::config::{MemberConfig, MemberId, Timing};
+use crate::config::{ServerConfig, ServerId, Timing};
 use crate::error::Error;
-use crate::log::{Leadership, Log, Placed};
+use crate::log::{Committed, Leadership, Log};
 use crate::sync::lock;
 
 /// The most reads that are queued for the next barrier. Further callers block.
@@ -60,13 +60,13 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// Why a change of the membership or a leadership transfer was not carried out.
 #[derive(Debug, thiserror::Error)]
-pub enum MemberError {
+pub enum MembershipError {
     /// This server does not lead, or has no quorum.
     #[error("{0}")]
     Status(Status),
     /// The current membership does not allow the change.
     #[error("rejected: {0:?}")]
-    Refused(MemberRefusal),
+    Rejected(ServerRejection),
     /// The change did not complete. It may still take effect later.
     #[error("{0}")]
     Failed(String),
@@ -92,7 +92,7 @@ struct Lease {
 
 impl Lease {
     fn new(timing: &Timing) -> Self {
-        let duration = timing.election_least.min(timing.election_most) * 7 / 8;
+        let duration = timing.election_min.min(timing.election_max) * 7 / 8;
         Self { duration, passed: AtomicU64::new(0), is_surrendered: AtomicBool::new(false) }
     }
 
@@ -110,8 +110,8 @@ type Metrics = openraft::RaftMetrics<Types>;
 
 /// The replicated log on one server.
 pub struct RaftLog {
-    raft: openraft::Raft<Types, Replica>,
-    id: MemberId,
+    raft: openraft::Raft<Types, LogApplier>,
+    id: ServerId,
     receiver: Receiver,
     barrier: mpsc::Sender<Waiting>,
     lease: Arc<Lease>,
@@ -130,7 +130,7 @@ fn majority(voters: usize) -> usize {
 }
 
 /// The index of a follower's last entry. Only the leader knows it.
-fn matched(metrics: &Metrics, id: MemberId) -> Option<u64> {
+fn matched(metrics: &Metrics, id: ServerId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&id)?.as_ref().map(|last| last.index)
 }
 
@@ -142,8 +142,8 @@ fn raft_config(timing: &Timing) -> Result<openraft::Config, Error> {
     let config = openraft::Config {
         cluster_name: "namespace".to_owned(),
         heartbeat_interval: millis(timing.heartbeat),
-        election_timeout_min: millis(timing.election_least),
-        election_timeout_max: millis(timing.election_most),
+        election_timeout_min: millis(timing.election_min),
+        election_timeout_max: millis(timing.election_max),
         enable_pre_vote: Some(true),
         max_payload_entries: 1024,
         replication_lag_threshold: timing.keep_entries.max(1000),
@@ -165,13 +165,13 @@ impl RaftLog {
     /// # Errors
     /// The timing is invalid, or the disk fails.
     pub async fn start(
-        settings: &MemberConfig,
+        settings: &ServerConfig,
         net: Net,
         store: Store,
-        replica: Replica,
-        snapshots: Arc<Place>,
+        replica: LogApplier,
+        snapshots: Arc<SnapshotRoot>,
     ) -> Result<Self, Error> {
-        let MemberConfig { id, endpoint, founder, timing, .. } = settings;
+        let ServerConfig { id, endpoint, founder, timing, .. } = settings;
         let (id, endpoint) = (*id, *endpoint);
         let failed = |error: String| Error::Log(error);
         let config = Arc::new(raft_config(timing)?);
@@ -180,10 +180,10 @@ impl RaftLog {
             .await
             .map_err(|error| failed(error.to_string()))?;
         if *founder && !raft.is_initialized().await.map_err(|error| failed(error.to_string()))? {
-            let servers = BTreeMap::from([(id, Member { endpoint })]);
+            let servers = BTreeMap::from([(id, ServerNode { endpoint })]);
             raft.initialize(servers).await.map_err(|error| failed(error.to_string()))?;
         }
-        let voters: Vec<MemberId> =
+        let voters: Vec<ServerId> =
             raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect();
         if voters == [id] {
             // No other server can lead, so the election timeout need not pass.
@@ -204,11 +204,11 @@ impl RaftLog {
                 (leading_since.clone(), quorum_contact.clone()),
                 pacer,
             )),
-            tokio::spawn(limit_log_size(raft.clone(), store, timing.most_log_bytes)),
+            tokio::spawn(limit_log_size(raft.clone(), store, timing.max_log_bytes)),
             tokio::spawn(stop_on_notice(raft.clone(), leave.clone())),
         ];
         let receiver =
-            Receiver::new(raft.clone(), id, snapshots, timing.election_most, quorum_contact.clone());
+            Receiver::new(raft.clone(), id, snapshots, timing.election_max, quorum_contact.clone());
         Ok(Self {
             raft,
             id,
@@ -224,7 +224,7 @@ impl RaftLog {
     }
 
     /// This server's id.
-    pub fn id(&self) -> MemberId {
+    pub fn id(&self) -> ServerId {
         self.id
     }
 
@@ -237,31 +237,31 @@ impl RaftLog {
     }
 
     /// The servers of the namespace. A server that is being removed is listed until the removal is committed.
-    pub fn members(&self) -> Vec<MemberInfo> {
+    pub fn server_infos(&self) -> Vec<ServerInfo> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let servers = metrics.membership_config.membership();
-        let voters: BTreeSet<MemberId> = servers.voter_ids().collect();
+        let voters: BTreeSet<ServerId> = servers.voter_ids().collect();
         // A leader that has lost its quorum may not have stepped down yet.
         let has_quorum =
             metrics.last_quorum_acked.as_ref().is_some_and(|at| at.elapsed() < RESPONSIVE_WITHIN);
         let leads_itself = metrics.state == ServerState::Leader && (has_quorum || voters.len() == 1);
-        let leads = |id: MemberId| metrics.current_leader == Some(id) && (id != self.id || leads_itself);
-        let state = |(id, endpoint): (MemberId, Endpoint)| MemberInfo {
+        let leads = |id: ServerId| metrics.current_leader == Some(id) && (id != self.id || leads_itself);
+        let state = |(id, endpoint): (ServerId, Endpoint)| ServerInfo {
             id,
             endpoint,
             votes: voters.contains(&id),
             leads: leads(id),
-            has: if id == self.id { metrics.last_log_index } else { matched(&metrics, id) },
-            away: self.downtime(&metrics, id, voters.contains(&id)),
+            last_log_index: if id == self.id { metrics.last_log_index } else { matched(&metrics, id) },
+            down: self.downtime(&metrics, id, voters.contains(&id)),
         };
         let leaving = metrics.committed_membership_config.membership().nodes();
-        let all: BTreeMap<MemberId, Endpoint> =
+        let all: BTreeMap<ServerId, Endpoint> =
             leaving.chain(servers.nodes()).map(|(id, server)| (*id, server.endpoint)).collect();
         all.into_iter().map(state).collect()
     }
 
     /// How long this server has had no contact with a quorum, if it is partitioned. A single voter never is.
-    pub fn cut_off(&self) -> Option<Away> {
+    pub fn partitioned(&self) -> Option<Downtime> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         if metrics.membership_config.membership().voter_ids().eq([self.id]) {
             return None;
@@ -271,14 +271,14 @@ impl RaftLog {
     }
 
     /// The index of the last applied entry, if this server is running and is a voter. A learner may lack earlier entries.
-    pub fn knows_upto(&self) -> Option<u64> {
+    pub fn applied_as_voter(&self) -> Option<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let votes = metrics.membership_config.membership().voter_ids().any(|id| id == self.id);
         metrics.last_applied.filter(|_| votes && metrics.running_state.is_ok()).map(|last| last.index)
     }
 
     /// How long a follower has not replied to this leader, if that is long enough to report.
-    fn downtime(&self, metrics: &Metrics, id: MemberId, votes: bool) -> Option<Away> {
+    fn downtime(&self, metrics: &Metrics, id: ServerId, votes: bool) -> Option<Downtime> {
         if metrics.state != ServerState::Leader || id == self.id {
             return None;
         }
@@ -288,22 +288,22 @@ impl RaftLog {
             // The learner was added a moment ago.
             None => return None,
         };
-        (silence >= RESPONSIVE_WITHIN).then(|| Away { ms: millis(silence), at_least })
+        (silence >= RESPONSIVE_WITHIN).then(|| Downtime { ms: millis(silence), at_least })
     }
 
     /// The servers that reply to a heartbeat sent from now on, with this one. Returns when they are `enough`, or after
     /// [`REPLY_WAIT`].
     async fn responsive(
         &self,
-        enough: impl Fn(&BTreeSet<MemberId>) -> bool,
-    ) -> Result<BTreeSet<MemberId>, MemberError> {
+        enough: impl Fn(&BTreeSet<ServerId>) -> bool,
+    ) -> Result<BTreeSet<ServerId>, MembershipError> {
         let begun = Instant::now();
         let mut metrics = self.raft.metrics();
         loop {
             let responsive = {
                 let metrics = metrics.borrow_watched();
                 let Some(replies) = &metrics.heartbeat else {
-                    return Err(MemberError::Status(self.not_leading()));
+                    return Err(MembershipError::Status(self.not_leading()));
                 };
                 // A reply counts from the time at which its request was sent.
                 let now =
@@ -315,28 +315,28 @@ impl RaftLog {
             }
             match timeout_at(begun + REPLY_WAIT, metrics.changed()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err(MemberError::Status(Status::NotLeader(None))),
+                Ok(Err(_)) => return Err(MembershipError::Status(Status::NotLeader(None))),
                 Err(_) => return Ok(responsive),
             }
         }
     }
 
-    fn write_error(&self, error: RaftError<Types, ClientWriteError<Types>>) -> MemberError {
+    fn write_error(&self, error: RaftError<Types, ClientWriteError<Types>>) -> MembershipError {
         match error {
             RaftError::APIError(
                 ClientWriteError::ForwardToLeader(to) | ClientWriteError::LogEntryDiscarded(to),
-            ) => MemberError::Status(redirect(self.id, &to)),
-            RaftError::APIError(other) => MemberError::Failed(other.to_string()),
+            ) => MembershipError::Status(redirect(self.id, &to)),
+            RaftError::APIError(other) => MembershipError::Failed(other.to_string()),
             RaftError::Fatal(error) => {
                 tracing::debug!(%error, "the log has stopped");
-                MemberError::Status(Status::NotLeader(None))
+                MembershipError::Status(Status::NotLeader(None))
             }
         }
     }
 
     /// Purges the first entries of the log, for invariant 4.
-    async fn purge_first_entries(&self) -> Result<(), MemberError> {
-        let failed = |error: String| MemberError::Failed(error);
+    async fn purge_first_entries(&self) -> Result<(), MembershipError> {
+        let failed = |error: String| MembershipError::Failed(error);
         if self.raft.metrics().borrow_watched().purged.is_some() {
             return Ok(());
         }
@@ -358,23 +358,23 @@ impl RaftLog {
     ///
     /// # Errors
     /// This server does not lead, or loses the leadership or its quorum meanwhile. The caller may retry.
-    pub async fn add(&self, id: MemberId, endpoint: Endpoint) -> Result<(), MemberError> {
-        for known in self.members() {
+    pub async fn add(&self, id: ServerId, endpoint: Endpoint) -> Result<(), MembershipError> {
+        for known in self.server_infos() {
             if (known.id == id) != (known.endpoint == endpoint) {
-                return Err(MemberError::Refused(MemberRefusal::Contradicts(known)));
+                return Err(MembershipError::Rejected(ServerRejection::Conflicts(known)));
             }
         }
         self.purge_first_entries().await?;
-        let added = self.raft.add_learner(id, Member { endpoint }, true).await;
+        let added = self.raft.add_learner(id, ServerNode { endpoint }, true).await;
         added.map_err(|error| self.write_error(error))?;
         // The quorum may grow with the new voter, so that voter must be responsive.
         if !self.responsive(|responsive| responsive.contains(&id)).await?.contains(&id) {
-            return Err(MemberError::Failed(format!("server {id:016x} has stopped responding")));
+            return Err(MembershipError::Failed(format!("server {id:016x} has stopped responding")));
         }
         // For openraft, a learner that lacks thousands of entries has caught up.
         self.catch_up(id)
             .await
-            .map_err(|_| MemberError::Failed(format!("server {id:016x} has not caught up yet")))?;
+            .map_err(|_| MembershipError::Failed(format!("server {id:016x} has not caught up yet")))?;
         let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         self.raft.change_membership(voters, true).await.map(|_| ()).map_err(|error| self.write_error(error))
     }
@@ -383,11 +383,11 @@ impl RaftLog {
     ///
     /// # Errors
     /// There are other servers, or this one does not lead.
-    pub async fn move_to(&self, endpoint: Endpoint) -> Result<(), MemberError> {
-        if let Some(other) = self.members().into_iter().find(|server| server.id != self.id) {
-            return Err(MemberError::Refused(MemberRefusal::Contradicts(other)));
+    pub async fn move_to(&self, endpoint: Endpoint) -> Result<(), MembershipError> {
+        if let Some(other) = self.server_infos().into_iter().find(|server| server.id != self.id) {
+            return Err(MembershipError::Rejected(ServerRejection::Conflicts(other)));
         }
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id, Member { endpoint })]));
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(self.id, ServerNode { endpoint })]));
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| self.write_error(error))
     }
 
@@ -396,13 +396,13 @@ impl RaftLog {
     /// # Errors
     /// The server leads or is the last one, or the remaining servers that reply are not a quorum. See also
     /// [`RaftLog::add`].
-    pub async fn remove(&self, id: MemberId) -> Result<(), MemberError> {
-        let servers = self.members();
+    pub async fn remove(&self, id: ServerId) -> Result<(), MembershipError> {
+        let servers = self.server_infos();
         let Some(server) = servers.iter().find(|server| server.id == id) else {
-            return Err(MemberError::Refused(MemberRefusal::Unknown));
+            return Err(MembershipError::Rejected(ServerRejection::Unknown));
         };
         if server.leads {
-            return Err(MemberError::Refused(MemberRefusal::Leads));
+            return Err(MembershipError::Rejected(ServerRejection::IsLeader));
         }
         let change = if server.votes {
             self.check_quorum_without(id, &servers).await?;
@@ -418,31 +418,35 @@ impl RaftLog {
                     || metrics.committed_membership_config.membership().get_node(&id).is_none()
             };
             let committed = self.raft.wait(None).metrics(is_removed, "the removal is committed").await;
-            committed.map(|_| ()).map_err(|error| MemberError::Failed(error.to_string()))
+            committed.map(|_| ()).map_err(|error| MembershipError::Failed(error.to_string()))
         };
-        let late = |_| MemberError::Failed("the remaining servers have stopped responding".to_owned());
+        let late = |_| MembershipError::Failed("the remaining servers have stopped responding".to_owned());
         timeout(REMOVE_WAIT, removed).await.map_err(late)?
     }
 
     /// Checks that the responsive servers are a quorum both with and without `id`. Joint consensus needs both.
-    async fn check_quorum_without(&self, id: MemberId, servers: &[MemberInfo]) -> Result<(), MemberError> {
-        let voters: BTreeSet<MemberId> = servers.iter().filter(|m| m.votes).map(|m| m.id).collect();
-        let remaining: BTreeSet<MemberId> = voters.iter().copied().filter(|voter| *voter != id).collect();
-        let is_quorum = |responsive: &BTreeSet<MemberId>, of: &BTreeSet<MemberId>| {
+    async fn check_quorum_without(
+        &self,
+        id: ServerId,
+        servers: &[ServerInfo],
+    ) -> Result<(), MembershipError> {
+        let voters: BTreeSet<ServerId> = servers.iter().filter(|m| m.votes).map(|m| m.id).collect();
+        let remaining: BTreeSet<ServerId> = voters.iter().copied().filter(|voter| *voter != id).collect();
+        let is_quorum = |responsive: &BTreeSet<ServerId>, of: &BTreeSet<ServerId>| {
             of.intersection(responsive).count() >= majority(of.len())
         };
         let responsive = self.responsive(|now| is_quorum(now, &voters) && is_quorum(now, &remaining)).await?;
         if !is_quorum(&responsive, &voters) {
-            return Err(MemberError::Status(Status::NoMajority));
+            return Err(MembershipError::Status(Status::NoMajority));
         }
         if is_quorum(&responsive, &remaining) {
             return Ok(());
         }
         let is_unresponsive =
-            |server: &MemberInfo| remaining.contains(&server.id) && !responsive.contains(&server.id);
-        Err(MemberError::Refused(MemberRefusal::LeavesNoMajority {
-            silent: self.members().into_iter().filter(is_unresponsive).collect(),
-            left: u32::try_from(remaining.len()).unwrap_or(u32::MAX),
+            |server: &ServerInfo| remaining.contains(&server.id) && !responsive.contains(&server.id);
+        Err(MembershipError::Rejected(ServerRejection::LosesQuorum {
+            unresponsive: self.server_infos().into_iter().filter(is_unresponsive).collect(),
+            remaining: u32::try_from(remaining.len()).unwrap_or(u32::MAX),
         }))
     }
 
@@ -451,46 +455,46 @@ impl RaftLog {
     /// # Errors
     /// Nothing has changed if this server does not lead or has no quorum, or if `to` is not a voter, does not reply or
     /// lags. If `to` does not take over in time, some server still leads afterwards.
-    pub async fn hand_over(&self, to: MemberId) -> Result<(), MemberError> {
-        let voters: Vec<MemberInfo> = self.members().into_iter().filter(|server| server.votes).collect();
+    pub async fn transfer_leadership(&self, to: ServerId) -> Result<(), MembershipError> {
+        let voters: Vec<ServerInfo> = self.server_infos().into_iter().filter(|server| server.votes).collect();
         let Some(target) = voters.iter().find(|server| server.id == to) else {
-            return Err(MemberError::Refused(MemberRefusal::Unknown));
+            return Err(MembershipError::Rejected(ServerRejection::Unknown));
         };
         if !matches!(*self.leadership.borrow(), Leadership::Leading { .. }) {
-            return Err(MemberError::Status(self.not_leading()));
+            return Err(MembershipError::Status(self.not_leading()));
         }
-        let is_quorum = |responsive: &BTreeSet<MemberId>| {
+        let is_quorum = |responsive: &BTreeSet<ServerId>| {
             voters.iter().filter(|voter| responsive.contains(&voter.id)).count() >= majority(voters.len())
         };
         let responsive = self.responsive(|now| now.contains(&to) && is_quorum(now)).await?;
         if !is_quorum(&responsive) {
-            return Err(MemberError::Status(Status::NoMajority));
+            return Err(MembershipError::Status(Status::NoMajority));
         }
         if !responsive.contains(&to) {
-            let now = self.members().into_iter().find(|server| server.id == to);
-            return Err(MemberError::Refused(MemberRefusal::Away(now.unwrap_or(*target))));
+            let now = self.server_infos().into_iter().find(|server| server.id == to);
+            return Err(MembershipError::Rejected(ServerRejection::Down(now.unwrap_or(*target))));
         }
         self.catch_up(to).await?;
         self.lease.is_surrendered.store(true, Ordering::SeqCst);
         let asked = self.raft.trigger().transfer_leader(to).await;
-        asked.map_err(|error| MemberError::Failed(error.to_string()))?;
+        asked.map_err(|error| MembershipError::Failed(error.to_string()))?;
         let led = |metrics: &Metrics| metrics.current_leader == Some(to);
         let taken = self.raft.wait(Some(Duration::from_secs(5))).metrics(led, "another leader").await;
-        taken.map(|_| ()).map_err(|_| MemberError::Failed(format!("server {to:016x} did not take over")))
+        taken.map(|_| ()).map_err(|_| MembershipError::Failed(format!("server {to:016x} did not take over")))
     }
 
     /// Returns when a follower has every entry that this server has now.
-    async fn catch_up(&self, server: MemberId) -> Result<(), MemberError> {
+    async fn catch_up(&self, server: ServerId) -> Result<(), MembershipError> {
         let upto = self.raft.metrics().borrow_watched().last_log_index;
         let over =
             |metrics: &Metrics| metrics.state != ServerState::Leader || matched(metrics, server) >= upto;
         if self.raft.wait(Some(REPLY_WAIT)).metrics(over, "a follower catches up").await.is_ok() {
             return Ok(());
         }
-        let info = self.members().into_iter().find(|known| known.id == server);
-        let server = info.ok_or(MemberError::Refused(MemberRefusal::Unknown))?;
-        let entries = upto.unwrap_or(0).saturating_sub(server.has.unwrap_or(0));
-        Err(MemberError::Refused(MemberRefusal::Lags { member: server, entries }))
+        let info = self.server_infos().into_iter().find(|known| known.id == server);
+        let server = info.ok_or(MembershipError::Rejected(ServerRejection::Unknown))?;
+        let entries = upto.unwrap_or(0).saturating_sub(server.last_log_index.unwrap_or(0));
+        Err(MembershipError::Rejected(ServerRejection::Lags { server, entries }))
     }
 
     fn not_leading(&self) -> Status {
@@ -516,8 +520,8 @@ impl RaftLog {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn snapshot(&self) -> Result<(), MemberError> {
-        self.raft.trigger().snapshot().await.map_err(|error| MemberError::Failed(error.to_string()))
+    pub async fn snapshot(&self) -> Result<(), MembershipError> {
+        self.raft.trigger().snapshot().await.map_err(|error| MembershipError::Failed(error.to_string()))
     }
 
     /// Stops Raft. The proposals in flight fail with an unknown outcome.
@@ -540,7 +544,7 @@ impl Drop for RaftLog {
 }
 
 /// The status that redirects a caller to the leader.
-fn redirect(id: MemberId, to: &ForwardToLeader<Types>) -> Status {
+fn redirect(id: ServerId, to: &ForwardToLeader<Types>) -> Status {
     if to.leader_id == Some(id) {
         // This server leads, but no quorum has acknowledged it for a while.
         return Status::NoMajority;
@@ -558,7 +562,7 @@ fn record_quorum(quorum_contact: &QuorumContact, metrics: &Metrics) {
 }
 
 /// Compacts the log when it exceeds `max_bytes`. openraft counts only entries, and one may hold many small files.
-async fn limit_log_size(raft: openraft::Raft<Types, Replica>, store: Store, max_bytes: u64) {
+async fn limit_log_size(raft: openraft::Raft<Types, LogApplier>, store: Store, max_bytes: u64) {
     loop {
         tokio::time::sleep(MEASURE_EVERY).await;
         let Some(upto) = store.excess(max_bytes) else { continue };
@@ -576,7 +580,7 @@ async fn limit_log_size(raft: openraft::Raft<Types, Replica>, store: Store, max_
 }
 
 /// Stops Raft when `leave` is notified.
-async fn stop_on_notice(raft: openraft::Raft<Types, Replica>, leave: Arc<Notify>) {
+async fn stop_on_notice(raft: openraft::Raft<Types, LogApplier>, leave: Arc<Notify>) {
     leave.notified().await;
     tracing::error!(
         "this server has stopped because it cannot read its state, and the other servers continue: remove it \
@@ -589,8 +593,8 @@ async fn stop_on_notice(raft: openraft::Raft<Types, Replica>, leave: Arc<Notify>
 
 /// Runs one read barrier for all reads that are waiting, and repeats.
 async fn barriers(
-    raft: openraft::Raft<Types, Replica>,
-    id: MemberId,
+    raft: openraft::Raft<Types, LogApplier>,
+    id: ServerId,
     lease: Arc<Lease>,
     mut waiting: mpsc::Receiver<Waiting>,
 ) {
@@ -620,8 +624,8 @@ async fn barriers(
 
 /// Publishes the leader, records when this server became it, and passes the voters to the pacer.
 async fn track_leadership(
-    raft: openraft::Raft<Types, Replica>,
-    id: MemberId,
+    raft: openraft::Raft<Types, LogApplier>,
+    id: ServerId,
     publish: watch::Sender<Leadership>,
     (leading_since, quorum_contact): (Arc<Mutex<Instant>>, Arc<QuorumContact>),
     pacer: Arc<Mutex<Pacer>>,
@@ -670,21 +674,21 @@ async fn track_leadership(
 }
 
 impl Log for RaftLog {
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Placed, Status>> {
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Committed, Status>> {
         Box::pin(async move {
             match self.raft.client_write(command).await {
                 Ok(written) => {
                     let reply = written.data;
                     let answer = reply.answer.ok_or(Status::Malformed)?;
-                    Ok(Placed { index: reply.index, answer })
+                    Ok(Committed { index: reply.index, answer })
                 }
                 Err(error) => match self.write_error(error) {
-                    MemberError::Status(status) => Err(status),
-                    MemberError::Refused(reason) => {
+                    MembershipError::Status(status) => Err(status),
+                    MembershipError::Rejected(reason) => {
                         tracing::error!(?reason, "the log rejected a command");
                         Err(Status::Busy)
                     }
-                    MemberError::Failed(reason) => {
+                    MembershipError::Failed(reason) => {
                         tracing::error!(reason, "the log rejected a command");
                         Err(Status::Busy)
                     }
@@ -712,14 +716,14 @@ impl Log for RaftLog {
         self.leadership.clone()
     }
 
-    fn servers(&self) -> Option<Vec<MemberInfo>> {
-        Some(self.members())
+    fn servers(&self) -> Option<Vec<ServerInfo>> {
+        Some(self.server_infos())
     }
 
     fn leave_to_others(&self) -> bool {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let voters: BTreeSet<MemberId> = metrics.membership_config.membership().voter_ids().collect();
-        let is_responsive = |id: &MemberId| {
+        let voters: BTreeSet<ServerId> = metrics.membership_config.membership().voter_ids().collect();
+        let is_responsive = |id: &ServerId| {
             let replied = metrics.heartbeat.as_ref().and_then(|replies| replies.get(id)).copied().flatten();
             *id != self.id && replied.is_some_and(|at| at.elapsed() < RESPONSIVE_WITHIN)
         };

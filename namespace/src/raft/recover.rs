@@ -1,7 +1,7 @@
 //! Turns the last surviving server into a cluster of one, after the quorum is permanently lost.
 //!
 //! 1. The server applies every entry that it has, even one that it does not know to be committed. No other server can
-//!    say any more whether that entry was acknowledged (`one_of_three_becomes_a_cluster`).
+//!    say any more whether that entry was acknowledged (`surviving_server_is_recovered_as_a_cluster`).
 //! 2. After a crash, running the recovery again completes it.
 //!
 //! Entries that only the lost servers had are lost. The administrator must ensure that those servers never start again,
@@ -20,13 +20,13 @@ use crate::machine::Machine;
 use crate::metrics::Metrics;
 use crate::raft::journal::{Owner, high_water_path};
 use crate::raft::log_store::Store;
-use crate::raft::snapshot::Place;
-use crate::raft::state_machine::{Beginning, Replica};
+use crate::raft::snapshot::SnapshotRoot;
+use crate::raft::state_machine::{ApplierParts, LogApplier};
 use crate::raft::{LOG_DIR, SNAPSHOTS_DIR};
 use crate::store::db::{Db, Durability};
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 use crate::store::{Write, identity, keys};
-use crate::tree::replicated::mkfs::Birth;
+use crate::tree::replicated::mkfs::MkfsOptions;
 
 /// Turns a stopped server's directory into the initial state for a new founder with a new id. The old log is renamed
 /// and stays in the directory. Returns the number of entries that were applied.
@@ -45,24 +45,26 @@ async fn apply_and_retire_log(config: &Config, cluster: ClusterId) -> Result<u64
         move |source| Error::Io { path, source }
     };
     let dir = &config.dir;
-    let server = config.member.as_ref().ok_or_else(|| Error::NeedsMembers { dir: dir.clone() })?;
+    let server = config.server.as_ref().ok_or_else(|| Error::NeedsRaft { dir: dir.clone() })?;
     identity::claim(dir, cluster)?;
-    let db = Arc::new(Db::open_with(dir, Durability::Log, Hold::default())?);
+    let db = Arc::new(Db::open_with(dir, Durability::Log, DirGuard::default())?);
     let log = dir.join(LOG_DIR);
     let mut applied = 0;
     if log.exists() {
         let snapshots = dir.join(SNAPSHOTS_DIR);
-        let store = Store::open_rest(
+        let store = Store::open_accepting_loss(
             &log,
-            Owner { cluster, member: server.id },
+            Owner { cluster, server: server.id },
             server.disk.clone(),
-            Hold::default(),
+            DirGuard::default(),
         )?;
-        let mut replica = Replica::open(Beginning {
-            machine: Machine::open(db.clone(), cluster, Birth::from(1), Timestamp::now())?,
+        let mut replica = LogApplier::open(ApplierParts {
+            machine: Machine::open(db.clone(), cluster, MkfsOptions::from(1), Timestamp::now())?,
             cluster,
             founder: server.founder,
-            snapshots: Arc::new(Place::open(snapshots.clone(), Hold::default()).map_err(io(&snapshots))?),
+            snapshots: Arc::new(
+                SnapshotRoot::open(snapshots.clone(), DirGuard::default()).map_err(io(&snapshots))?,
+            ),
             metrics: Arc::new(Metrics::default()),
             observe: Box::new(|_| {}),
         })?;

@@ -1,7 +1,7 @@
 //! Snapshots. Each is a directory with a checkpoint of the database, and is sent file by file.
 //!
 //! 1. The receiver installs exactly the bytes that were sent: it compares each file with the hash that the sender
-//!    announced (`a_snapshot_cut_short_is_refused`).
+//!    announced (`incomplete_snapshot_is_rejected`).
 //! 2. A snapshot's directory exists while it is the newest one or is being sent.
 
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 
 /// The most files in a snapshot.
 const MAX_FILES: usize = 100_000;
@@ -22,7 +22,7 @@ const MAX_FILES: usize = 100_000;
 #[derive(Debug)]
 pub struct Dir {
     path: PathBuf,
-    _guard: Hold,
+    _guard: DirGuard,
 }
 
 impl Dir {
@@ -44,18 +44,18 @@ impl Drop for Dir {
 
 /// The directory in which snapshots are built and received. It is emptied at each start.
 #[derive(Debug)]
-pub struct Place {
+pub struct SnapshotRoot {
     dir: PathBuf,
     next: AtomicU64,
-    guard: Hold,
+    guard: DirGuard,
 }
 
-impl Place {
+impl SnapshotRoot {
     /// Creates or empties the directory.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn open(dir: PathBuf, guard: Hold) -> io::Result<Self> {
+    pub fn open(dir: PathBuf, guard: DirGuard) -> io::Result<Self> {
         match fs::remove_dir_all(&dir) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -141,7 +141,7 @@ impl Incoming {
     ///
     /// # Errors
     /// The list is too long or has an invalid name, or the disk fails.
-    pub fn begin(root: &Place, files: Vec<FileInfo>) -> io::Result<Self> {
+    pub fn begin(root: &SnapshotRoot, files: Vec<FileInfo>) -> io::Result<Self> {
         let plain = |name: &str| {
             !name.is_empty() && name.len() < 200 && !name.contains(['/', '\0']) && name != "." && name != ".."
         };
@@ -194,12 +194,12 @@ mod tests {
 
     /// Invariant 1. A name that leads out of the directory is rejected at once.
     #[test]
-    fn a_snapshot_cut_short_is_refused() {
+    fn incomplete_snapshot_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
         fs::create_dir(&from).unwrap();
         fs::write(from.join("state"), [7; 1000]).unwrap();
-        let root = Place::open(dir.path().join("to"), Hold::default()).unwrap();
+        let root = SnapshotRoot::open(dir.path().join("to"), DirGuard::default()).unwrap();
         let files = list(&from).unwrap();
         let whole = Incoming::begin(&root, files.clone()).unwrap();
         let short = Incoming::begin(&root, files.clone()).unwrap();

@@ -1,11 +1,11 @@
 //! Applies the entries of the replicated log to the state machine, and builds and installs snapshots.
 //!
 //! 1. The id of the last applied entry and the membership are written in the same batch as the entry's effects. The
-//!    state therefore always knows exactly which entries it contains (`a_killed_member_takes_up_its_state`).
+//!    state therefore always knows exactly which entries it contains (`killed_server_recovers_its_state`).
 //! 2. Batches may stay in memory until a snapshot flushes them, and the log is compacted only up to a snapshot. The log
 //!    therefore has every batch that a crash can lose.
 //! 3. Only the founder applies the log from its first entry, because only it has the initial state. Every other server
-//!    begins with a snapshot (`a_member_without_a_beginning_applies_nothing`).
+//!    begins with a snapshot (`joining_server_applies_nothing_before_a_snapshot`).
 
 use std::io;
 use std::path::Path;
@@ -21,7 +21,7 @@ use wire::id::ClusterId;
 use wire::meta::Timestamp;
 
 use super::log_store::Store;
-use super::snapshot::{Dir, Place};
+use super::snapshot::{Dir, SnapshotRoot};
 use super::types::{LogId, Membership, Reply, SnapshotMeta, Types};
 use crate::command::effects::Effects;
 use crate::command::{Command, LogIndex};
@@ -33,7 +33,7 @@ use crate::store::db::{Db, peek};
 use crate::store::keys;
 use crate::store::maps::decode_map;
 use crate::store::records::encode;
-use crate::tree::replicated::mkfs::Birth;
+use crate::tree::replicated::mkfs::MkfsOptions;
 use crate::txn::load;
 
 /// A snapshot as `openraft` passes it around.
@@ -45,20 +45,20 @@ fn other(error: impl std::fmt::Display) -> io::Error {
 }
 
 /// One server's copy of the state, as `openraft` drives it.
-pub struct Replica {
+pub struct LogApplier {
     machine: Machine<Db>,
     cluster: ClusterId,
     founder: bool,
     last: Option<LogId>,
     membership: Membership,
-    snapshots: Arc<Place>,
+    snapshots: Arc<SnapshotRoot>,
     newest: Newest,
     metrics: Arc<Metrics>,
     observe: Box<dyn FnMut(Effects) + Send + Sync>,
 }
 
-/// The arguments of [`Replica::open`].
-pub struct Beginning {
+/// The arguments of [`LogApplier::open`].
+pub struct ApplierParts {
     /// The state machine.
     pub machine: Machine<Db>,
     /// The cluster that the state belongs to.
@@ -66,19 +66,19 @@ pub struct Beginning {
     /// Whether the log starts from this state.
     pub founder: bool,
     /// The directory in which snapshots are built.
-    pub snapshots: Arc<Place>,
+    pub snapshots: Arc<SnapshotRoot>,
     /// The server's counters.
     pub metrics: Arc<Metrics>,
     /// Receives the effects of each batch before its callers get their replies.
     pub observe: Box<dyn FnMut(Effects) + Send + Sync>,
 }
 
-impl Replica {
+impl LogApplier {
     /// Reads the last applied entry and the membership from the state.
     ///
     /// # Errors
     /// The disk fails.
-    pub fn open(from: Beginning) -> Result<Self, Error> {
+    pub fn open(from: ApplierParts) -> Result<Self, Error> {
         let position: Option<(Option<LogId>, Membership)> = load(&**from.machine.store(), keys::RAFT)?;
         let (last, membership) = position.unwrap_or_default();
         Ok(Self {
@@ -119,7 +119,7 @@ impl Replica {
         }
         let position = encode(&(self.last, &self.membership)).map_err(other)?;
         let applied =
-            self.machine.apply_noting(&commands, &[(keys::RAFT.to_vec(), position)]).map_err(other)?;
+            self.machine.apply_with_records(&commands, &[(keys::RAFT.to_vec(), position)]).map_err(other)?;
         self.metrics.batch(commands.len(), begun.elapsed());
         (self.observe)(applied.effects);
         let mut answers = applied.answers.into_iter();
@@ -186,7 +186,7 @@ impl Replica {
         let db = self.machine.store().clone();
         db.replace(dir)?;
         // The snapshot has a state, so the parameters for a new filesystem are never used.
-        self.machine = Machine::open(db, self.cluster, Birth::from(1), Timestamp::now())?;
+        self.machine = Machine::open(db, self.cluster, MkfsOptions::from(1), Timestamp::now())?;
         self.last = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         (self.observe)(Effects { map: Some(self.machine.map()), ..Effects::default() });
@@ -212,7 +212,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-impl RaftStateMachine<Types> for Replica {
+impl RaftStateMachine<Types> for LogApplier {
     type SnapshotData = Arc<Dir>;
     type SnapshotBuilder = Builder;
 

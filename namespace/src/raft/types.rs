@@ -4,11 +4,12 @@ use serde::{Deserialize, Serialize};
 use wire::net::Endpoint;
 
 use crate::command::{Answer, Command, LogIndex};
-use crate::config::MemberId;
+use crate::config::ServerId;
 
 /// A server's entry in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+#[serde(rename = "Member")]
+pub struct ServerNode {
     /// The address at which other servers and clients reach it.
     pub endpoint: Endpoint,
 }
@@ -27,8 +28,8 @@ openraft::declare_raft_types!(
     pub Types:
         D = Command,
         R = Reply,
-        NodeId = MemberId,
-        Node = Member,
+        NodeId = ServerId,
+        Node = ServerNode,
 );
 
 /// An entry of the log.
@@ -42,7 +43,7 @@ pub type Membership = openraft::type_config::alias::StoredMembershipOf<Types>;
 /// The last entry and the membership of a snapshot.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 
-impl Default for Member {
+impl Default for ServerNode {
     /// A placeholder that no server listens at.
     fn default() -> Self {
         Self { endpoint: Endpoint::Memory(0) }

@@ -10,7 +10,7 @@ use wire::meta::{
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
 
-use crate::coherence::requests::dispatch::Numbered;
+use crate::coherence::requests::dispatch::RequestHeader;
 use crate::coherence::requests::sessions;
 use crate::command::{NewSession, NewToken, Op};
 use crate::server::namespace::Namespace;
@@ -52,15 +52,15 @@ impl Namespace {
         if let Err(status) = self.auth.admit(peer, &mut call, &mut payload).await {
             return (Err(status), Bytes::new());
         }
-        if let MetaRequest::LookBack(request) = &call.request {
-            return (self.servers.look_back(request).map(MetaReply::Fs), Bytes::new());
+        if let MetaRequest::StaleRead(request) = &call.request {
+            return (self.servers.stale_read(request).map(MetaReply::Fs), Bytes::new());
         }
         if let MetaRequest::Fs(request) = call.request {
             if let Err(status) = self.check_serves_files() {
                 return (Err(status), Bytes::new());
             }
             let caller =
-                Numbered { session: call.session, seq: call.seq, answered_below: call.answered_below };
+                RequestHeader { session: call.session, seq: call.seq, answered_below: call.answered_below };
             let (reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
             return (reply.map(MetaReply::Fs), payload);
         }
@@ -69,25 +69,25 @@ impl Namespace {
 
     /// Checks that this server may serve filesystem requests now.
     fn check_serves_files(&self) -> Result<(), Status> {
-        self.ctx.leads()?;
-        if self.ctx.is_behind() { Err(Status::NamespaceBehind) } else { Ok(()) }
+        self.ctx.check_leader()?;
+        if self.ctx.is_rolled_back() { Err(Status::NamespaceBehind) } else { Ok(()) }
     }
 
     /// Serves every request that is not a filesystem request.
     async fn serve_cluster(self: Arc<Self>, peer: &Arc<Peer>, call: MetaCall) -> Result<MetaReply, Status> {
-        if let MetaRequest::Cluster(ClusterRequest::Members) = call.request {
+        if let MetaRequest::Cluster(ClusterRequest::Servers) = call.request {
             // Every server replies with its own view, which matters most when there is no leader.
-            return Ok(MetaReply::Cluster(ClusterReply::Members(self.ctx.members())));
+            return Ok(MetaReply::Cluster(ClusterReply::Servers(self.ctx.servers())));
         }
-        if let MetaRequest::Cluster(ClusterRequest::Hears { map }) = call.request {
-            return Ok(MetaReply::Cluster(self.servers.hears(map)));
+        if let MetaRequest::Cluster(ClusterRequest::QuorumStatus { map }) = call.request {
+            return Ok(MetaReply::Cluster(self.servers.quorum_status(map)));
         }
-        if let MetaRequest::Check(request @ (CheckRequest::OwnSurvey | CheckRequest::Await(_))) = call.request
+        if let MetaRequest::Check(request @ (CheckRequest::ScanLocal | CheckRequest::Await(_))) = call.request
         {
             return self.fsck.check(request).await.map(MetaReply::Check);
         }
-        self.ctx.leads()?;
-        if self.ctx.is_behind() && !is_served_after_rollback(&call.request) {
+        self.ctx.check_leader()?;
+        if self.ctx.is_rolled_back() && !is_served_after_rollback(&call.request) {
             return Err(Status::NamespaceBehind);
         }
         match call.request {
@@ -95,7 +95,7 @@ impl Namespace {
                 self.cluster(peer, call.session, call.seq, request).await.map(MetaReply::Cluster)
             }
             MetaRequest::Check(request) => self.fsck.check(request).await.map(MetaReply::Check),
-            MetaRequest::Fs(_) | MetaRequest::LookBack(_) | MetaRequest::Peer => Err(Status::Malformed),
+            MetaRequest::Fs(_) | MetaRequest::StaleRead(_) | MetaRequest::Peer => Err(Status::Malformed),
         }
     }
 
@@ -112,9 +112,9 @@ impl Namespace {
             C::Renew { .. }
                 | C::GetMap { .. }
                 | C::NextMap { .. }
-                | C::ComeUp { .. }
+                | C::Register { .. }
                 | C::Heartbeat { .. }
-                | C::Saw { .. }
+                | C::ReportMap { .. }
                 | C::Adopt { .. }
                 | C::Status
         ) {
@@ -127,25 +127,25 @@ impl Namespace {
             C::OpenSession { client, host, mount, sharing, class, attempt } => {
                 let new = NewSession { client, host, mount, sharing, class };
                 sessions::validate(&new)?;
-                self.auth.note_caller(peer, &new.host).await;
+                self.auth.register_caller(peer, &new.host).await;
                 self.coherence.open_session(peer, new, attempt).await
             }
             C::Renew { map, open } => self.coherence.renew(self.coherence.session(session)?, seq, map, open),
             C::CloseSession => self.coherence.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => self.coherence.get_map(session, after, wait_ms).await,
-            C::ComeUp { brick, lives, saw, records } => {
+            C::Register { brick, incarnations: lives, seen: saw, records } => {
                 let host = brick.host.clone();
-                let reply = self.bricks.come_up(brick, &lives, saw, records).await?;
-                self.auth.note_caller(peer, &host).await;
+                let reply = self.bricks.register(brick, &lives, saw, records).await?;
+                self.auth.register_caller(peer, &host).await;
                 Ok(reply)
             }
-            C::NextMap { brick, saw, wait_ms } => self.bricks.next_map(brick, saw, wait_ms).await,
-            C::Saw { map, .. } => self.bricks.tells(*map),
+            C::NextMap { brick, seen: saw, wait_ms } => self.bricks.next_map(brick, saw, wait_ms).await,
+            C::ReportMap { map, .. } => self.bricks.report_map(*map),
             C::Adopt { without } => self.adopt(&without).await,
-            C::FreeLost => self.ctx.order(Op::FreeLost).await,
+            C::FreeLost => self.ctx.propose_admin(Op::FreeLost).await,
             C::EndSession(session) => self.coherence.end_session(session).await,
-            C::TakeBack(brick) => self.ctx.order(Op::TakeBack(brick)).await,
-            C::Heartbeat { brick, boot, map, mark, report } => {
+            C::ForceAdmit(brick) => self.ctx.propose_admin(Op::ForceAdmit(brick)).await,
+            C::Heartbeat { brick, boot, map, fingerprint: mark, report } => {
                 let connection = Arc::downgrade(peer);
                 self.bricks.heartbeat(brick, boot, (map, mark), report, connection).await
             }
@@ -154,31 +154,31 @@ impl Namespace {
             C::LockWaiters => self.coherence.lock_waiters().await,
             C::AddBricks(bricks) => self.bricks.add_bricks(bricks).await,
             C::MakeToken { hash, role, ttl_s, uses } => {
-                self.auth.make_token(NewToken { hash, role, ttl_s, uses }, Restrictions::default()).await
+                self.auth.create_token(NewToken { hash, role, ttl_s, uses }, Restrictions::default()).await
             }
             C::Credentials(request) => self.auth.credentials(peer, request).await,
             C::ReadJournal(after) => self.tree.read_journal(after).await,
-            C::AddBrick(brick) => self.ctx.order(Op::AddBrick(brick)).await,
-            C::Carried { number, answer } => self.bricks.carried(number, answer).await,
-            C::Farewell { brick, boot } => self.bricks.farewell(brick, boot).await,
+            C::AddBrick(brick) => self.ctx.propose_admin(Op::AddBrick(brick)).await,
+            C::PiggybackedReply { number, answer } => self.bricks.piggybacked_reply(number, answer).await,
+            C::BrickStopping { brick, boot } => self.bricks.brick_stopping(brick, boot).await,
             C::ReplaceBrick { brick, store, lose_data } => {
-                self.ctx.order(Op::ReplaceBrick { brick, store, lose_data }).await
+                self.ctx.propose_admin(Op::ReplaceBrick { brick, store, lose_data }).await
             }
             C::Suspect { brick, boot } => Ok(self.bricks.suspect(brick, boot)),
-            C::DrainBrick { brick, drain } => self.ctx.order(Op::DrainBrick { brick, drain }).await,
+            C::DrainBrick { brick, drain } => self.ctx.propose_admin(Op::DrainBrick { brick, drain }).await,
             C::RemoveBrick { brick, force } => self.bricks.remove_brick(brick, force).await,
-            C::Rebalance { on } => self.ctx.order(Op::Rebalance { on }).await,
-            C::Configure(change) => self.ctx.order(Op::Configure(change)).await,
+            C::Rebalance { on } => self.ctx.propose_admin(Op::Rebalance { on }).await,
+            C::Configure(change) => self.ctx.propose_admin(Op::Configure(change)).await,
             C::Journal(change) => self.tree.journal(change).await,
-            C::Members => Ok(ClusterReply::Members(self.ctx.members())),
-            C::Hears { map } => Ok(self.servers.hears(map)),
-            C::AddMember { id, endpoint } => self.servers.add_member(id, endpoint).await,
-            C::RemoveMember { id } => self.servers.remove_member(id).await,
-            C::Lead { id } => self.servers.have_lead(id).await,
+            C::Servers => Ok(ClusterReply::Servers(self.ctx.servers())),
+            C::QuorumStatus { map } => Ok(self.servers.quorum_status(map)),
+            C::AddServer { id, endpoint } => self.servers.add_server(id, endpoint).await,
+            C::RemoveServer { id } => self.servers.remove_server(id).await,
+            C::TransferLeadership { id } => self.servers.transfer_leadership(id).await,
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {
                 let paths = self.tree.paths(inodes).await;
-                self.coherence.until_forgotten(&[]).await;
+                self.coherence.until_recalls_acknowledged(&[]).await;
                 paths
             }
             C::Holdings { brick, boot, bytes } => Ok(self.bricks.holdings(brick, boot, bytes)),

@@ -1,7 +1,7 @@
 //! The loop that checks the deadlines of bricks and sessions at every tick.
 //!
 //! 1. If the process does not run for longer than a tick plus `stall`, it could receive no heartbeat, so the loop extends
-//!    all deadlines. Time that the loop spends on its own work is not a stall (`work_is_not_standing_still`).
+//!    all deadlines. Time that the loop spends on its own work is not a stall (`slow_work_is_not_a_stall`).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -82,7 +82,7 @@ async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetec
             namespace.bricks.heartbeats().extend(late);
             namespace.coherence.sessions().extend(late);
         }
-        if namespace.ctx.is_behind() {
+        if namespace.ctx.is_rolled_back() {
             namespace.adopt_if_due().await;
             continue;
         }
@@ -91,7 +91,7 @@ async fn check_deadlines(namespace: &Arc<Namespace>, detector: &Mutex<StallDetec
         evict_unresponsive(&namespace.coherence, now).await;
         if now.saturating_duration_since(recorded) >= HIGH_WATER_PERIOD {
             recorded = now;
-            namespace.bricks.note_reached().await;
+            namespace.bricks.store_high_water().await;
         }
         evict_for_broken_locks(&namespace.coherence, now).await;
     }
@@ -106,7 +106,7 @@ mod tests {
 
     /// Slow work is not a stall while the beats continue. A real stall counts once, whichever loop runs first after it.
     #[test]
-    fn work_is_not_standing_still() {
+    fn slow_work_is_not_a_stall() {
         let begun = Instant::now();
         let mut detector = StallDetector::new(begun);
         for tenth in 1..=50 {

@@ -29,7 +29,7 @@ use crate::raft::loops::removal;
 use crate::raft::raft_log::RaftLog;
 use crate::server::namespace::Namespace;
 use crate::server::solo::Solo;
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 
 pub use startup::start;
 
@@ -41,7 +41,7 @@ pub struct Running {
     serving: Serving,
     namespace: Arc<Namespace>,
     log_kind: LogKind,
-    dir_guard: Hold,
+    dir_guard: DirGuard,
     stop: watch::Sender<bool>,
     terms: JoinHandle<()>,
 }
@@ -78,7 +78,7 @@ impl Running {
     }
 
     /// Announces that all bricks are about to stop with this process. Those that stop first are not declared dead.
-    pub fn bricks_stop(&self) {
+    pub fn expect_bricks_to_stop(&self) {
         self.namespace.bricks.heartbeats().stop();
     }
 
@@ -93,7 +93,7 @@ impl Running {
     }
 
     /// Returns when this server leads and serves requests, when it knows the leader, or after `limit`.
-    pub async fn settled(&self, limit: Duration) {
+    pub async fn await_leader(&self, limit: Duration) {
         let mut leading = self.namespace.ctx.leading.subscribe();
         let mut leadership = self.namespace.ctx.log.leadership();
         let known = async {
@@ -145,7 +145,7 @@ impl Running {
             Ok(Err(error)) => warn!(%error, "the database could not be flushed; its log has all changes"),
             Err(error) => warn!(%error, "the database could not be closed"),
         }
-        if !self.dir_guard.let_go(STOP_TIMEOUT).await {
+        if !self.dir_guard.wait_for_others(STOP_TIMEOUT).await {
             warn!("the namespace's directory is still in use");
         }
     }
@@ -162,7 +162,7 @@ impl Running {
         }
         drop(self.log_kind);
         drop(self.namespace);
-        if !self.dir_guard.let_go(STOP_TIMEOUT).await {
+        if !self.dir_guard.wait_for_others(STOP_TIMEOUT).await {
             warn!("the namespace's directory is still in use");
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use wire::id::BrickId;
-use wire::meta::{AdoptRefusal, ClusterReply, ClusterRequest, MetaRequest};
+use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, MetaRequest};
 use wire::status::Status;
 
 use crate::command::Op;
@@ -16,15 +16,15 @@ pub fn is_served_after_rollback(request: &MetaRequest) -> bool {
         request,
         MetaRequest::Cluster(
             C::Status
-                | C::ComeUp { .. }
+                | C::Register { .. }
                 | C::Heartbeat { .. }
                 | C::NextMap { .. }
-                | C::Saw { .. }
+                | C::ReportMap { .. }
                 | C::Adopt { .. }
-                | C::Members
-                | C::AddMember { .. }
-                | C::RemoveMember { .. }
-                | C::Lead { .. }
+                | C::Servers
+                | C::AddServer { .. }
+                | C::RemoveServer { .. }
+                | C::TransferLeadership { .. }
                 | C::Authority
         )
     )
@@ -33,18 +33,18 @@ pub fn is_served_after_rollback(request: &MetaRequest) -> bool {
 impl Namespace {
     /// Adopts the newest map that bricks have seen, once all bricks except those in `without` have reported.
     pub(super) async fn adopt(&self, without: &BTreeSet<BrickId>) -> Result<ClusterReply, Status> {
-        let due = self.bricks.seen_maps().due(without).cloned();
+        let due = self.bricks.seen_maps().map_to_adopt(without).cloned();
         let map = match due {
             Ok(map) => map,
             Err(waits_for) if waits_for.is_empty() => {
-                return Ok(ClusterReply::AdoptRefused(AdoptRefusal::NotBehind));
+                return Ok(ClusterReply::AdoptRejected(AdoptRejection::NotRolledBack));
             }
-            Err(waits_for) => return Ok(ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(waits_for))),
+            Err(waits_for) => return Ok(ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(waits_for))),
         };
         let adopted = map.epoch;
         self.ctx.propose_anyway(Op::Adopt(Box::new(map))).await?;
         // The new map gives every brick and session its full time to report.
-        self.reset_leader_state().map_err(|error| self.ctx.failed(&error))?;
+        self.reset_leader_state().map_err(|error| self.ctx.store_failed(&error))?;
         tracing::warn!(
             epoch = adopted.0,
             now = self.ctx.map().epoch.0,
@@ -57,7 +57,7 @@ impl Namespace {
 
     /// Adopts the newest map automatically, once all bricks have reported.
     pub(super) async fn adopt_if_due(&self) {
-        let due = self.bricks.seen_maps().due(&BTreeSet::new()).is_ok();
+        let due = self.bricks.seen_maps().map_to_adopt(&BTreeSet::new()).is_ok();
         if due && let Err(status) = self.adopt(&BTreeSet::new()).await {
             tracing::warn!(%status, "could not adopt the newest map that bricks have seen; trying again");
         }

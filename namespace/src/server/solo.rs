@@ -14,12 +14,12 @@ use crate::command::effects::Effects;
 use crate::command::{Command, LogIndex};
 use crate::config::{BATCH_COMMANDS, QUEUE_COMMANDS};
 use crate::error::Error;
-use crate::log::{Leadership, Log, Placed};
+use crate::log::{Committed, Leadership, Log};
 use crate::machine::Machine;
 use crate::metrics::Metrics;
 use crate::store::Write;
 
-type Waiting = (Command, oneshot::Sender<Result<Placed, Status>>);
+type Waiting = (Command, oneshot::Sender<Result<Committed, Status>>);
 
 /// The log of a single server. Dropping it waits until the queued commands are applied.
 pub struct Solo {
@@ -83,7 +83,7 @@ impl Drop for Solo {
 }
 
 impl Log for Solo {
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Placed, Status>> {
+    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Committed, Status>> {
         Box::pin(async move {
             let queue = self.queue().ok_or(Status::Busy)?;
             let (answer, result) = oneshot::channel();
@@ -128,7 +128,7 @@ fn run<S: Write>(
                 metrics.batch(entries.len(), begun.elapsed());
                 observe(applied.effects);
                 let indexes = entries.iter().map(|(index, _)| *index);
-                indexes.zip(applied.answers).map(|(index, answer)| Ok(Placed { index, answer })).collect()
+                indexes.zip(applied.answers).map(|(index, answer)| Ok(Committed { index, answer })).collect()
             }
             Some(Err(failure)) => {
                 // Only a restart can tell how much of the batch reached the disk.

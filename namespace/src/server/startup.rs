@@ -9,8 +9,8 @@ use wire::meta::{MetaProtocol, Timestamp};
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, Net, Service};
 
-use crate::auth::requests::join::Doorway;
-use crate::config::{Config, TRIM_QUEUE};
+use crate::auth::requests::join::JoinEndpoint;
+use crate::config::{Config, TRUNCATION_QUEUE};
 use crate::context::Context;
 use crate::error::Error;
 use crate::log::Log;
@@ -19,8 +19,8 @@ use crate::metrics::Metrics;
 use crate::raft::journal::Owner;
 use crate::raft::log_store::Store;
 use crate::raft::raft_log::RaftLog;
-use crate::raft::snapshot::Place;
-use crate::raft::state_machine::{Beginning, Replica};
+use crate::raft::snapshot::SnapshotRoot;
+use crate::raft::state_machine::{ApplierParts, LogApplier};
 use crate::raft::{LOG_DIR, SNAPSHOTS_DIR};
 use crate::server::dispatch::Dispatcher;
 use crate::server::namespace::Namespace;
@@ -28,9 +28,9 @@ use crate::server::observer::Observer;
 use crate::server::solo::Solo;
 use crate::server::{LogKind, Running, term};
 use crate::store::db::{Db, Durability, current_dir, peek};
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 use crate::store::{Read, identity, keys};
-use crate::tree::replicated::mkfs::Birth;
+use crate::tree::replicated::mkfs::MkfsOptions;
 
 /// Starts a server on the state of its directory, or on a new filesystem that it creates there. The future is boxed so that
 /// openraft is compiled here, and not in each caller.
@@ -46,11 +46,11 @@ pub fn start(config: Config, net: Net) -> BoxFuture<'static, Result<Running, Err
 async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     let cluster = net.identity().cluster;
     let metrics = Arc::new(Metrics::default());
-    let dir_guard = Hold::default();
+    let dir_guard = DirGuard::default();
     let opened = {
         let config = config.clone();
         let guard = dir_guard.clone();
-        let birth = Birth { replicas: config.replicas, bricks: config.birth_bricks };
+        let birth = MkfsOptions { replicas: config.replicas, initial_bricks: config.initial_bricks };
         tokio::task::spawn_blocking(move || {
             let dir = &config.dir;
             identity::claim(dir, cluster)?;
@@ -62,29 +62,29 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
                      new one, or, if it is the only server, restore its backup"
                 ),
             };
-            if config.member.is_some() && !has_log && has_record(dir, keys::RAFT)? {
+            if config.server.is_some() && !has_log && has_record(dir, keys::RAFT)? {
                 return Err(log_is_missing());
             }
-            let durability = match &config.member {
+            let durability = match &config.server {
                 Some(_) => Durability::Log,
                 // The state may lag behind the log, which only Raft can apply.
-                None if has_log => return Err(Error::NeedsMembers { dir: dir.clone() }),
+                None if has_log => return Err(Error::NeedsRaft { dir: dir.clone() }),
                 None => Durability::Flush,
             };
             let db = Arc::new(Db::open_with(dir, durability, guard.clone())?.with_cache(config.cache_bytes));
             let machine = Machine::open(db.clone(), cluster, birth, Timestamp::now())?;
-            let parts = match &config.member {
+            let parts = match &config.server {
                 Some(server) => {
                     // The log starts from this state, so the state must be durable first.
                     db.flush()?;
-                    let owner = Owner { cluster, member: server.id };
+                    let owner = Owner { cluster, server: server.id };
                     let store = Store::open(&dir.join(LOG_DIR), owner, server.disk.clone(), guard.clone())?;
                     if store.is_new() && Read::get(&*db, keys::RAFT)?.is_some() {
                         return Err(log_is_missing());
                     }
                     let path = dir.join(SNAPSHOTS_DIR);
-                    let snapshots =
-                        Place::open(path.clone(), guard).map_err(|source| Error::Io { path, source })?;
+                    let snapshots = SnapshotRoot::open(path.clone(), guard)
+                        .map_err(|source| Error::Io { path, source })?;
                     Some((server.clone(), store, Arc::new(snapshots)))
                 }
                 None => None,
@@ -96,9 +96,9 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
         opened.await.map_err(|error| Error::Thread(std::io::Error::other(error)))??;
     // From here on, no other process has the directory open or grants leases from it.
     let begun_at = Instant::now();
-    let (truncations, truncation_queue) = mpsc::channel(TRIM_QUEUE);
+    let (truncations, truncation_queue) = mpsc::channel(TRUNCATION_QUEUE);
     let observer = Observer::new(&config, machine.map(), truncations);
-    db.tell(observer.coherence.clone());
+    db.set_observer(observer.coherence.clone());
     info!(dir = %config.dir.display(), %cluster, applied = machine.applied().0, "the namespace is open");
     let observe = {
         let observer = observer.clone();
@@ -110,7 +110,7 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
             (LogKind::Solo(solo.clone()), solo, None)
         }
         Some((server, store, snapshots)) => {
-            let replica = Replica::open(Beginning {
+            let replica = LogApplier::open(ApplierParts {
                 machine,
                 cluster,
                 founder: server.founder,
@@ -138,7 +138,7 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     };
     let handler = Typed::<MetaProtocol, _>::handler(Arc::new(Dispatcher(Arc::downgrade(&namespace))));
     let serving = if namespace.ctx.config.authority.is_some() {
-        let join_handler = Arc::new(Doorway(Arc::downgrade(&namespace.auth)));
+        let join_handler = Arc::new(JoinEndpoint(Arc::downgrade(&namespace.auth)));
         net.serve_and_take_in(&listen, Service::Namespace, handler, join_handler).await?
     } else {
         net.serve(&listen, Service::Namespace, handler).await?

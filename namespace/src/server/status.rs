@@ -10,7 +10,7 @@ use crate::tree::replicated::inode_numbers;
 impl Namespace {
     /// Serves the status request.
     pub(super) fn status(&self) -> Result<ClusterReply, Status> {
-        let status = self.collect().map_err(|error| self.ctx.failed(&error))?;
+        let status = self.collect().map_err(|error| self.ctx.store_failed(&error))?;
         Ok(ClusterReply::Status(Box::new(status)))
     }
 

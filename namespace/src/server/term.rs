@@ -2,7 +2,7 @@
 //! the server loses the leadership.
 //!
 //! 1. A new leader serves no request before it has reset its leader state, and no loop of an earlier term runs by then
-//!    (`a_new_leader_declares_nobody_dead`).
+//!    (`new_leader_declares_no_brick_dead`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
-use wire::meta::LEASE_COUNTED;
+use wire::meta::LEASE_AT_LEADER;
 use wire::status::Status;
 
 use crate::command::Op;
@@ -46,12 +46,12 @@ pub async fn announce(namespace: &Namespace) -> Result<(), Status> {
     let [a, b, c, d, e, f, g, h, ..] = drawn;
     let nonce = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
     if Read::get(&*namespace.ctx.db, keys::COMPACT_TABLES)
-        .map_err(|error| namespace.ctx.failed(&error))?
+        .map_err(|error| namespace.ctx.store_failed(&error))?
         .is_none()
     {
         namespace.ctx.propose_anyway(Op::AllowCompactTables).await?;
     }
-    namespace.ctx.propose_anyway(Op::BeginReign(nonce)).await.map(|_| ())
+    namespace.ctx.propose_anyway(Op::BeginTerm(nonce)).await.map(|_| ())
 }
 
 /// How long a newly elected leader waits for the former leader's read leases. The election timeout has outlasted them, so
@@ -66,11 +66,12 @@ const AFTER_ELECTION: Duration = Duration::from_millis(100);
 /// The disk fails.
 pub async fn await_old_leases(namespace: &Namespace, since: Instant) -> Result<(), Error> {
     // An exclusive mount makes every change itself, so its cache cannot be stale.
-    let shared = Read::get(&*namespace.ctx.db, keys::SOLE)?.is_none() && namespace.ctx.db.any(b"S")?;
+    let shared =
+        Read::get(&*namespace.ctx.db, keys::EXCLUSIVE_SESSION)?.is_none() && namespace.ctx.db.any(b"S")?;
     if shared {
         // A single server leads at once after a restart, without an election timeout.
-        let is_alone = namespace.ctx.members().iter().filter(|server| server.votes).count() < 2;
-        sleep_until(since + if is_alone { LEASE_COUNTED } else { AFTER_ELECTION }).await;
+        let is_alone = namespace.ctx.servers().iter().filter(|server| server.votes).count() < 2;
+        sleep_until(since + if is_alone { LEASE_AT_LEADER } else { AFTER_ELECTION }).await;
     }
     Ok(())
 }
@@ -124,14 +125,15 @@ pub async fn run(namespace: Arc<Namespace>, mut current: Option<(Leadership, Ter
             let ready = async {
                 namespace.ctx.log.read_barrier().await?;
                 announce(&namespace).await?;
-                await_old_leases(&namespace, since).await.map_err(|error| namespace.ctx.failed(&error))
+                await_old_leases(&namespace, since).await.map_err(|error| namespace.ctx.store_failed(&error))
             };
             let ready = tokio::select! {
                 ready = ready => ready,
                 () = stopped(&mut stop) => return,
                 _ = leadership.changed() => continue,
             };
-            let begun = ready.and_then(|()| begin(&namespace).map_err(|error| namespace.ctx.failed(&error)));
+            let begun =
+                ready.and_then(|()| begin(&namespace).map_err(|error| namespace.ctx.store_failed(&error)));
             let Ok(begun) = begun else {
                 sleep(PAUSE).await;
                 continue;

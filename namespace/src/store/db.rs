@@ -1,7 +1,7 @@
 //! RocksDB, tuned for a small and busy store.
 //!
 //! 1. The database is in the directory that the file `CURRENT-DB` names, or else in `db`. One rename of that file
-//!    replaces the database, so a crash leaves either the old one or the new one (`another_state_takes_the_place`).
+//!    replaces the database, so a crash leaves either the old one or the new one (`installed_snapshot_replaces_the_state`).
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -14,16 +14,16 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, Direction, IteratorMode, Options, ReadOptions,
     WriteBatch, WriteOptions,
 };
+use wire::high_water::HighWaterMark;
 use wire::id::Ino;
 use wire::publish::publish;
-use wire::reached::Reached;
 
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
 use crate::error::Error;
-use crate::store::hold::Hold;
+use crate::store::hold::DirGuard;
 use crate::store::recent::Recent;
 use crate::store::resident::{PAGE_RECORDS, Resident};
-use crate::store::{Changes, Read, Visit, Witness, Write, identity, keys};
+use crate::store::{Changes, Read, Visit, Write, WriteObserver, identity, keys};
 use crate::sync::lock;
 
 /// The file that names the database's directory, if that is not [`identity::DB`].
@@ -47,9 +47,9 @@ pub struct Db {
     /// Lock this before `db`.
     recent: Mutex<Recent>,
     /// The high-water mark of the write-ahead log. It exists only with [`Durability::Flush`].
-    high_water: Option<Reached>,
-    observer: OnceLock<Arc<dyn Witness>>,
-    _guard: Hold,
+    high_water: Option<HighWaterMark>,
+    observer: OnceLock<Arc<dyn WriteObserver>>,
+    _guard: DirGuard,
 }
 
 /// RocksDB's table format. It is explicit so that a newer RocksDB keeps writing files that 0.1.0 can read.
@@ -131,14 +131,14 @@ fn recent_of(db: &DB, durability: Durability) -> Result<Recent, Error> {
 
 /// Checks that the database, whose last change is `last`, reaches its high-water mark ([`wire::high_water`]). RocksDB
 /// itself takes a write-ahead log that has lost its end for the result of a crash.
-fn open_high_water(dir: &Path, last: u64) -> Result<Reached, Error> {
+fn open_high_water(dir: &Path, last: u64) -> Result<HighWaterMark, Error> {
     let note = dir.join(HIGH_WATER_FILE);
     let io = |source| Error::Io { path: note.clone(), source };
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&note);
     let file = file.map_err(io)?;
-    match Reached::read(&file, 0).map_err(io)? {
-        Some(had) if had > last => Err(Error::LostEnd { note, last, had }),
-        _ => Reached::begin(file, 0, last).map_err(io),
+    match HighWaterMark::read(&file, 0).map_err(io)? {
+        Some(had) if had > last => Err(Error::LostEnd { mark: note, last, durable: had }),
+        _ => HighWaterMark::create(file, 0, last).map_err(io),
     }
 }
 
@@ -148,14 +148,14 @@ impl Db {
     /// # Errors
     /// Another process has it open, it has lost durable changes, or the disk fails.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        Self::open_with(dir, Durability::Flush, Hold::default())
+        Self::open_with(dir, Durability::Flush, DirGuard::default())
     }
 
     /// Like [`Db::open`], with a choice of what makes batches durable.
     ///
     /// # Errors
     /// See [`Db::open`].
-    pub fn open_with(dir: &Path, durability: Durability, guard: Hold) -> Result<Self, Error> {
+    pub fn open_with(dir: &Path, durability: Durability, guard: DirGuard) -> Result<Self, Error> {
         let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
         let path = current_dir(dir)?;
         // Only the default database may be created. One that the pointer file names must exist.
@@ -180,7 +180,7 @@ impl Db {
     }
 
     /// Sets the observer of all later writes. Only the first call has an effect.
-    pub fn tell(&self, observer: Arc<dyn Witness>) {
+    pub fn set_observer(&self, observer: Arc<dyn WriteObserver>) {
         let _ = self.observer.set(observer);
     }
 
@@ -207,19 +207,19 @@ impl Db {
     }
 
     /// Writes a batch and makes it durable.
-    fn write_flushed(&self, changes: &Changes, high_water: &Reached) -> Result<(), Error> {
+    fn write_flushed(&self, changes: &Changes, high_water: &HighWaterMark) -> Result<(), Error> {
         let (db, mut options) = (self.current(), WriteOptions::default());
         options.set_sync(true);
         db.write_opt(batch_of(changes), &options)?;
-        let recorded = high_water.note(db.latest_sequence_number());
+        let recorded = high_water.record(db.latest_sequence_number());
         recorded.map_err(|source| Error::Io { path: self.dir.join(HIGH_WATER_FILE), source })
     }
 
     /// Runs `read` on a snapshot, so that all its reads see one state.
-    pub fn at_moment<T>(&self, read: impl FnOnce(&Moment<'_>) -> T) -> T {
+    pub fn with_snapshot<T>(&self, read: impl FnOnce(&DbSnapshot<'_>) -> T) -> T {
         let drained = self.drain(&mut lock(&self.recent));
         let db = self.current();
-        read(&Moment { db: &db, snapshot: drained.map(|()| db.snapshot()) })
+        read(&DbSnapshot { db: &db, snapshot: drained.map(|()| db.snapshot()) })
     }
 
     /// Writes all changes to table files, so that the next start has no log to replay.
@@ -383,13 +383,13 @@ impl Write for Db {
 }
 
 /// A snapshot of a [`Db`].
-pub struct Moment<'a> {
+pub struct DbSnapshot<'a> {
     db: &'a DB,
     /// The snapshot, or the error from writing the buffered changes before it.
     snapshot: Result<rocksdb::Snapshot<'a>, rocksdb::Error>,
 }
 
-impl Read for Moment<'_> {
+impl Read for DbSnapshot<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.snapshot.as_ref().map_err(Clone::clone)?.get(key)?)
     }

@@ -9,11 +9,11 @@ const POLL_EVERY: Duration = Duration::from_millis(5);
 /// Every component that writes to a server's directory has a clone as its last field. The code that stops the server can
 /// then wait until all of them have been dropped, with their threads and files.
 #[derive(Debug, Clone, Default)]
-pub struct Hold(Arc<()>);
+pub struct DirGuard(Arc<()>);
 
-impl Hold {
+impl DirGuard {
     /// Waits until all other clones are dropped. Returns whether that happened within `timeout`.
-    pub async fn let_go(self, timeout: Duration) -> bool {
+    pub async fn wait_for_others(self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while Arc::strong_count(&self.0) > 1 {
             if Instant::now() >= deadline {

@@ -1,7 +1,7 @@
 //! The identity file of a namespace directory. It is written first, and read before any other file is touched.
 //!
 //! A directory of another cluster or of a newer format is rejected and left unchanged
-//! (`foreign_directories_are_refused_untouched`).
+//! (`foreign_directories_are_rejected_unchanged`).
 
 use std::fs;
 use std::io::ErrorKind;
@@ -87,7 +87,7 @@ mod tests {
 
     /// The error names what was found, and the directory is unchanged.
     #[test]
-    fn foreign_directories_are_refused_untouched() {
+    fn foreign_directories_are_rejected_unchanged() {
         let ours = ClusterId([1; 16]);
         let cases: [(&str, &str); 4] = [
             (
@@ -110,7 +110,7 @@ mod tests {
 
     /// The first claim initialises the directory, and later ones check its cluster.
     #[test]
-    fn a_directory_is_claimed_once() {
+    fn directory_is_claimed_by_one_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/er");
         claim(&path, ClusterId([1; 16])).unwrap();

@@ -5,7 +5,7 @@ use wire::id::{CallSeq, DirCookie, Ino, JournalIndex, MapEpoch, NodeId, SessionI
 use wire::join::TokenHash;
 use wire::meta::{LockKind, Name};
 
-use crate::store::records::Place;
+use crate::store::records::BackLink;
 
 /// The cluster map.
 pub const MAP: &[u8] = b"Cmap";
@@ -14,21 +14,21 @@ pub const COUNTERS: &[u8] = b"Ccounters";
 /// The latest time at which join tokens were checked for expiry.
 pub const CLOCK: &[u8] = b"Cclock";
 /// The administrator's desired state of the bricks.
-pub const WISHES: &[u8] = b"Cwishes";
+pub const DESIRED_STATE: &[u8] = b"Cwishes";
 /// The disks that have been replaced.
 pub const FORMER_STORES: &[u8] = b"Cformer";
 /// The disks that may replace a brick's disk even though that loses data, by brick.
-pub const GIVEN_UP: &[u8] = b"Cgivenup";
+pub const LOSSY_REPLACEMENTS: &[u8] = b"Cgivenup";
 /// The high-water marks of the bricks' journals.
-pub const RECORDS: &[u8] = b"Crecords";
+pub const HIGH_WATER_MARKS: &[u8] = b"Crecords";
 /// The rolled-back disks that the administrator has admitted with their data, by brick.
-pub const TAKEN_BACK: &[u8] = b"Ctakenback";
+pub const FORCE_ADMITTED: &[u8] = b"Ctakenback";
 /// The inode numbers that lost states may have issued.
 pub const LOST_INODES: &[u8] = b"Clostinodes";
 /// Those of the lost inode numbers that mounts had reserved and not used.
-pub const LOST_AHEAD: &[u8] = b"Clostahead";
+pub const LOST_RESERVED: &[u8] = b"Clostahead";
 /// The session of the exclusive mount, if there is one.
-pub const SOLE: &[u8] = b"Csole";
+pub const EXCLUSIVE_SESSION: &[u8] = b"Csole";
 /// The generation of the last lock that was granted.
 pub const LOCK_GENERATION: &[u8] = b"Cgeneration";
 /// The bounds and limits of the change journal.
@@ -48,18 +48,18 @@ pub const COUNTS_USAGE: &[u8] = b"Cusage";
 /// The trash rules, by directory.
 pub const TRASHES: &[u8] = b"Ctrash";
 /// The last time at which delegations were revoked from a session.
-pub const ESTATES_LOST: &[u8] = b"Cestateslost";
+pub const DELEGATIONS_REVOKED: &[u8] = b"Cestateslost";
 
 /// The prefix of the batches of inode numbers that mounts have reserved.
-pub const AHEAD: &[u8] = b"n";
+pub const RESERVED: &[u8] = b"n";
 /// The prefix of the write leases' holders.
 pub const WRITERS: &[u8] = b"W";
 /// The prefix of the directory delegations.
-pub const ESTATES: &[u8] = b"d";
+pub const DELEGATIONS: &[u8] = b"d";
 /// The prefix of the map fingerprints.
-pub const MARKS: &[u8] = b"M";
+pub const FINGERPRINTS: &[u8] = b"M";
 /// The prefix of the deduplication table for delegated operations.
-pub const TELLERS: &[u8] = b"t";
+pub const DEDUP: &[u8] = b"t";
 /// Prefixes of the records of protocol 1 that nothing reads. They must not be used again.
 pub const RETIRED: [&[u8]; 3] = [b"p", b"q", b"w"];
 /// Exists once any inode has had the immutable or append-only flag.
@@ -105,34 +105,34 @@ pub fn listing(parent: Ino) -> Vec<u8> {
 }
 
 /// `P ino`: the back link of an inode's newest name.
-pub fn place(ino: Ino) -> Vec<u8> {
+pub fn back_link(ino: Ino) -> Vec<u8> {
     numbered(b'P', ino.0, &[])
 }
 
 /// `Y ino parent cookie`: the back link of a name other than the newest.
-pub fn other_place(ino: Ino, place: Place) -> Vec<u8> {
+pub fn other_back_link(ino: Ino, place: BackLink) -> Vec<u8> {
     let mut key = numbered(b'Y', ino.0, &place.parent.0.to_be_bytes());
     key.extend_from_slice(&place.cookie.0.to_be_bytes());
     key
 }
 
 /// `Y ino`: the prefix of all of an inode's back links but the newest.
-pub fn other_places(ino: Ino) -> Vec<u8> {
+pub fn other_back_links(ino: Ino) -> Vec<u8> {
     numbered(b'Y', ino.0, &[])
 }
 
 /// `G dir`: the usage and quota of a directory tree.
-pub fn tree(dir: Ino) -> Vec<u8> {
+pub fn tree_usage(dir: Ino) -> Vec<u8> {
     numbered(b'G', dir.0, &[])
 }
 
 /// `Z uid`: the usage and quota of a user.
-pub fn owned(uid: u32) -> Vec<u8> {
+pub fn user_usage(uid: u32) -> Vec<u8> {
     numbered(b'Z', uid.into(), &[])
 }
 
 /// `Z` with a number that is not a uid: the default quota, for users without their own.
-pub fn each_user() -> Vec<u8> {
+pub fn default_quota() -> Vec<u8> {
     numbered(b'Z', u64::MAX, &[])
 }
 
@@ -142,7 +142,7 @@ pub fn xattr(ino: Ino, name: &[u8]) -> Vec<u8> {
 }
 
 /// `N ino`: the inline data of a small file.
-pub fn content(ino: Ino) -> Vec<u8> {
+pub fn inline_data(ino: Ino) -> Vec<u8> {
     numbered(b'N', ino.0, &[])
 }
 
@@ -162,12 +162,12 @@ pub fn class(session: SessionId) -> Vec<u8> {
 }
 
 /// `d dir`: the session that holds the directory's delegation.
-pub fn estate(dir: Ino) -> Vec<u8> {
+pub fn delegation(dir: Ino) -> Vec<u8> {
     numbered(b'd', dir.0, &[])
 }
 
 /// `e session`: when the session's delegations were last revoked, if ever.
-pub fn lost_estates(session: SessionId) -> Vec<u8> {
+pub fn revoked_delegations(session: SessionId) -> Vec<u8> {
     numbered(b'e', session.0, &[])
 }
 
@@ -246,7 +246,7 @@ pub fn changes(dir: Ino) -> Vec<u8> {
 }
 
 /// `Q ino`: a truncation under protocol 1.
-pub fn cut(ino: Ino) -> Vec<u8> {
+pub fn legacy_truncation(ino: Ino) -> Vec<u8> {
     numbered(b'Q', ino.0, &[])
 }
 
@@ -256,22 +256,22 @@ pub fn file_lease(ino: Ino) -> Vec<u8> {
 }
 
 /// `F ino`: the space that a pending truncation is expected to free.
-pub fn freeing(ino: Ino) -> Vec<u8> {
+pub fn expected_free(ino: Ino) -> Vec<u8> {
     numbered(b'F', ino.0, &[])
 }
 
 /// `T ino`: a pending truncation.
-pub fn trim(ino: Ino) -> Vec<u8> {
+pub fn pending_truncation(ino: Ino) -> Vec<u8> {
     numbered(b'T', ino.0, &[])
 }
 
 /// `n last`: a batch of reserved inode numbers, by its last number.
-pub fn ahead(last: Ino) -> Vec<u8> {
+pub fn reserved(last: Ino) -> Vec<u8> {
     numbered(b'n', last.0, &[])
 }
 
 /// `M epoch`: the fingerprint of a map.
-pub fn mark(epoch: MapEpoch) -> Vec<u8> {
+pub fn fingerprint(epoch: MapEpoch) -> Vec<u8> {
     numbered(b'M', epoch.0, &[])
 }
 
@@ -299,8 +299,8 @@ pub fn owner(session: SessionId) -> Vec<u8> {
 }
 
 /// `t client`: the last delegated operation of a mount that was applied.
-pub fn teller(client: NodeId) -> Vec<u8> {
-    [TELLERS, &client.0].concat()
+pub fn dedup(client: NodeId) -> Vec<u8> {
+    [DEDUP, &client.0].concat()
 }
 
 /// The least key that is greater than all that begin with `prefix`, whose first byte is a tag.
@@ -351,14 +351,14 @@ mod tests {
             text(listed(Ino(0x41), DirCookie(0x42))),
             r"R\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B"
         );
-        assert_eq!(text(place(Ino(0x41))), r"P\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(ahead(Ino(0x41))), r"n\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(back_link(Ino(0x41))), r"P\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(reserved(Ino(0x41))), r"n\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(xattr(Ino(0x41), b"user.a")), r"X\x00\x00\x00\x00\x00\x00\x00Auser.a");
         assert_eq!(text(orphan(Ino(0x41))), r"O\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(session(SessionId(0x41))), r"S\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(class(SessionId(0x41))), r"V\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(estate(Ino(0x41))), r"d\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(lost_estates(SessionId(0x41))), r"e\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(delegation(Ino(0x41))), r"d\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(revoked_delegations(SessionId(0x41))), r"e\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(answered(SessionId(0x41))), r"A\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(
             text(answer(SessionId(0x41), CallSeq(0x42))),
@@ -372,7 +372,7 @@ mod tests {
         assert_eq!(text(token_restrictions(&[0x61; 32])), format!("k{}", "a".repeat(32)));
         assert_eq!(text(credential(NodeId([0x61; 16]))), format!("i{}", "a".repeat(16)));
         assert_eq!(text(owner(SessionId(0x41))), r"c\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(teller(NodeId([0x61; 16]))), format!("t{}", "a".repeat(16)));
+        assert_eq!(text(dedup(NodeId([0x61; 16]))), format!("t{}", "a".repeat(16)));
         assert_eq!(text(locks(Ino(0x41), LockKind::Flock)), r"L\x00\x00\x00\x00\x00\x00\x00A\x00");
         assert_eq!(text(locks(Ino(0x41), LockKind::Range)), r"L\x00\x00\x00\x00\x00\x00\x00A\x01");
         assert_eq!(
@@ -388,20 +388,20 @@ mod tests {
             text(change(Ino(0x41), JournalIndex(0x42))),
             r"E\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B"
         );
-        assert_eq!(text(mark(MapEpoch(0x41))), r"M\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(fingerprint(MapEpoch(0x41))), r"M\x00\x00\x00\x00\x00\x00\x00A");
         assert_eq!(text(file_lease(Ino(0x41))), r"v\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(cut(Ino(0x41))), r"Q\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(freeing(Ino(0x41))), r"F\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(trim(Ino(0x41))), r"T\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(tree(Ino(0x41))), r"G\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(owned(0x41)), r"Z\x00\x00\x00\x00\x00\x00\x00A");
-        assert_eq!(text(each_user()), format!("Z{}", r"\xff".repeat(8)));
-        let place = Place { parent: Ino(0x42), cookie: DirCookie(0x43) };
+        assert_eq!(text(legacy_truncation(Ino(0x41))), r"Q\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(expected_free(Ino(0x41))), r"F\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(pending_truncation(Ino(0x41))), r"T\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(tree_usage(Ino(0x41))), r"G\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(user_usage(0x41)), r"Z\x00\x00\x00\x00\x00\x00\x00A");
+        assert_eq!(text(default_quota()), format!("Z{}", r"\xff".repeat(8)));
+        let place = BackLink { parent: Ino(0x42), cookie: DirCookie(0x43) };
         assert_eq!(
-            text(other_place(Ino(0x41), place)),
+            text(other_back_link(Ino(0x41), place)),
             r"Y\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B\x00\x00\x00\x00\x00\x00\x00C"
         );
-        assert_eq!(third(&other_place(Ino(0x41), place)), Some(0x43));
+        assert_eq!(third(&other_back_link(Ino(0x41), place)), Some(0x43));
     }
 
     /// Byte order is numeric order, and `after` returns the first key beyond a prefix.

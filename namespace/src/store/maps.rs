@@ -139,7 +139,7 @@ fn decode_exact<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String>
 mod tests {
     use super::*;
     use wire::id::{BootId, ChainEpoch, NodeId, StoreId};
-    use wire::map::{Member, MemberState};
+    use wire::map::{Replica, ReplicaState};
     use wire::net::Endpoint;
 
     fn hex(bytes: &[u8]) -> String {
@@ -158,7 +158,7 @@ mod tests {
             alive: true,
         };
         map.bricks.insert(brick.id, brick);
-        let members = vec![Member { brick: BrickId(3), state: MemberState::LastServing }];
+        let members = vec![Replica { brick: BrickId(3), state: ReplicaState::LastServing }];
         map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(5), members });
         map.add_table(vec![ChainId(1)]);
         map

@@ -123,7 +123,7 @@ pub trait Read {
 }
 
 /// Observes which inodes a write changes, in their attributes or their entries.
-pub trait Witness: Send + Sync {
+pub trait WriteObserver: Send + Sync {
     /// Called before a reader can see the write.
     fn changing(&self, inodes: &BTreeSet<Ino>);
 

@@ -5,7 +5,7 @@
 //! would hold one for each command.
 //!
 //! 1. RocksDB receives only whole batches, with all earlier ones. It therefore always holds a state that once existed.
-//! 2. A read returns the same whether a record is in the buffer or in RocksDB (`what_is_read_is_what_was_written`).
+//! 2. A read returns the same whether a record is in the buffer or in RocksDB (`reads_return_what_was_written`).
 
 use std::ops::Bound::{Included, Unbounded};
 

@@ -5,7 +5,7 @@
 //! | 1 | 0.1.0 | the first format |
 //!
 //! 1. The bytes of a format never change (`records_are_golden`). A new layout needs a new format beside the old one.
-//! 2. An unknown format is an error (`unknown_formats_are_refused`).
+//! 2. An unknown format is an error (`unknown_record_formats_are_rejected`).
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ use crate::error::Error;
 pub const FORMAT: u8 = 1;
 
 /// The [`Inode::target`] of a file with inline data.
-pub const KEPT: &[u8] = b"N";
+pub const INLINE_MARKER: &[u8] = b"N";
 
 /// An inode.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,23 +93,25 @@ impl Inode {
             btime: self.btime,
             layout: self.layout,
             xattrs: self.xattrs,
-            kept: self.is_kept(),
+            kept: self.is_inline(),
         }
     }
 
     /// Whether the file's data is inline in the namespace, and not on bricks.
-    pub fn is_kept(&self) -> bool {
+    pub fn is_inline(&self) -> bool {
         self.kind == FileKind::File && !self.target.is_empty()
     }
 }
 
 /// The inline data of a small file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+#[serde(rename = "Content")]
+pub struct InlineRecord {
     /// The first bytes of the file. Zeros follow up to its size.
     pub bytes: Bytes,
     /// The session that is moving the data to bricks.
-    pub taken_by: Option<SessionId>,
+    #[serde(rename = "taken_by")]
+    pub moved_by: Option<SessionId>,
 }
 
 /// A directory entry, stored under its name.
@@ -136,7 +138,8 @@ pub struct Listed {
 
 /// Leads from an inode to one of its directory entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+#[serde(rename = "Place")]
+pub struct BackLink {
     /// The directory.
     pub parent: Ino,
     /// The entry's position in the listing.
@@ -145,7 +148,8 @@ pub struct Place {
 
 /// The usage and quota of a directory tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Tree {
+#[serde(rename = "Tree")]
+pub struct TreeUsage {
     /// The parent directory. The root is its own parent.
     pub parent: Ino,
     /// The usage at any depth, without the directory itself.
@@ -156,7 +160,8 @@ pub struct Tree {
 
 /// The usage and quota of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Owned {
+#[serde(rename = "Owned")]
+pub struct UserUsage {
     /// The usage of the user's inodes, with or without a name.
     pub usage: Usage,
     /// The quota.
@@ -178,26 +183,32 @@ pub struct Session {
 
 /// A truncation of a file's chunks that some bricks have yet to carry out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trim {
+#[serde(rename = "Trim")]
+pub struct PendingTruncation {
     /// The file's chunk size, in bytes.
     pub chunk_bytes: u32,
     /// Those bricks, each with the file size to which it must truncate.
-    pub owed: BTreeMap<BrickId, u64>,
+    #[serde(rename = "owed")]
+    pub pending: BTreeMap<BrickId, u64>,
 }
 
 /// The accounting of a pending truncation. The bricks must report how much it frees, because the size of a sparse file
 /// does not show that.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Freeing {
+#[serde(rename = "Freeing")]
+pub struct ExpectedFree {
     /// The bytes that were already deducted from the file's allocation, because they cannot fit into its new size.
-    pub taken: u64,
+    #[serde(rename = "taken")]
+    pub deducted: u64,
     /// The most bytes that the truncation can free. Any more would come from writes that no client has reported.
-    pub most: u64,
+    #[serde(rename = "most")]
+    pub max: u64,
 }
 
 /// A truncation under protocol 1 while the file was open for writing. Concurrent writes may have been discarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cut {
+#[serde(rename = "Cut")]
+pub struct LegacyTruncation {
     /// The smallest size to which the file was truncated.
     pub size: u64,
     /// The session that truncated it last. That session writes again only after the truncation has completed.
@@ -205,7 +216,8 @@ pub struct Cut {
     /// The `ctime` that this session knows by then.
     pub at: Timestamp,
     /// Any other writer that knows this `ctime` began to write after the truncation had completed.
-    pub over: Option<Timestamp>,
+    #[serde(rename = "over")]
+    pub completed: Option<Timestamp>,
 }
 
 /// A directory's policy for files that lose their last name in it or below it.
@@ -223,17 +235,20 @@ pub struct Trash {
 pub type Trashes = BTreeMap<Ino, Trash>;
 
 /// The holder of each directory delegation.
-pub type Estates = BTreeMap<Ino, SessionId>;
+pub type DelegationHolders = BTreeMap<Ino, SessionId>;
 
 /// A mount's entry in the deduplication table for delegated operations.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Teller {
+#[serde(rename = "Teller")]
+pub struct DedupRecord {
     /// The mount's incarnation.
-    pub life: BootId,
+    #[serde(rename = "life")]
+    pub incarnation: BootId,
     /// The number of the last step that it flushed.
     pub upto: u64,
     /// The rejected steps of its last flush.
-    pub refused: Vec<(u64, FsError)>,
+    #[serde(rename = "refused")]
+    pub rejected: Vec<(u64, FsError)>,
     /// The time of that flush.
     pub at: Timestamp,
 }
@@ -263,9 +278,11 @@ pub struct Counters {
     /// The number of inodes without a name.
     pub orphans: u64,
     /// The number of files with a pending truncation.
-    pub trims: u64,
+    #[serde(rename = "trims")]
+    pub truncations: u64,
     /// The number of pending truncations of each brick.
-    pub owed: BTreeMap<BrickId, u64>,
+    #[serde(rename = "owed")]
+    pub pending: BTreeMap<BrickId, u64>,
 }
 
 /// Encodes a record.
@@ -306,7 +323,7 @@ mod tests {
     use std::collections::BTreeSet;
     use wire::id::{DataVersion, JournalIndex};
     use wire::layout::TableVersion;
-    use wire::meta::{Change, FileLease, FileVersions, Journal, SessionClass, What, Wishes, WriteMode};
+    use wire::meta::{Change, DesiredState, FileLease, FileVersions, Journal, SessionClass, What, WriteMode};
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
@@ -361,30 +378,44 @@ mod tests {
             Listed { name: Name::new(&b"ab"[..]).unwrap(), ino: Ino(7), kind: FileKind::Symlink },
             "010261620702",
         );
-        golden(Place { parent: Ino(300), cookie: DirCookie(17) }, "01ac0211");
+        golden(BackLink { parent: Ino(300), cookie: DirCookie(17) }, "01ac0211");
         let usage = Usage { bytes: 4096, files: 2, dirs: 1 };
         let limits = Limits { bytes: Some(300), files: None };
-        golden(Tree { parent: Ino(300), usage, limits }, "01ac0280200201 01ac0200".replace(' ', "").as_str());
-        golden(Owned { usage, limits }, "018020020101ac0200");
+        golden(
+            TreeUsage { parent: Ino(300), usage, limits },
+            "01ac0280200201 01ac0200".replace(' ', "").as_str(),
+        );
+        golden(UserUsage { usage, limits }, "018020020101ac0200");
         golden(SessionClass::Ha, "0101");
         golden(
             Session { client: NodeId([7; 16]), host: "h".into(), mount: "/m".into(), since: time(1) },
             "01070707070707070707070707070707070168022f6d0205",
         );
-        golden(Trim { chunk_bytes: 1 << 20, owed: BTreeMap::from([(BrickId(3), 9)]) }, "01808040010309");
-        golden(Freeing { taken: 9, most: 300 }, "0109ac02");
         golden(
-            Content { bytes: Bytes::from_static(b"ab"), taken_by: Some(SessionId(300)) },
+            PendingTruncation { chunk_bytes: 1 << 20, pending: BTreeMap::from([(BrickId(3), 9)]) },
+            "01808040010309",
+        );
+        golden(ExpectedFree { deducted: 9, max: 300 }, "0109ac02");
+        golden(
+            InlineRecord { bytes: Bytes::from_static(b"ab"), moved_by: Some(SessionId(300)) },
             "0102616201ac02",
         );
-        golden(Cut { size: 9, by: SessionId(6), at: time(1), over: Some(time(2)) }, "0109060205010405");
+        golden(
+            LegacyTruncation { size: 9, by: SessionId(6), at: time(1), completed: Some(time(2)) },
+            "0109060205010405",
+        );
         let rule = TrashRule::Keep { for_s: 300, min_age_s: 60 };
         golden(
             Trashes::from([(Ino(300), Trash { rule, for_s: 300, home: Ino(9) })]),
             "0101ac0202ac023cac0209",
         );
         golden(
-            Teller { life: BootId(300), upto: 9, refused: vec![(8, FsError::Exists)], at: time(1) },
+            DedupRecord {
+                incarnation: BootId(300),
+                upto: 9,
+                rejected: vec![(8, FsError::Exists)],
+                at: time(1),
+            },
             "01ac02090108010205",
         );
         let versions = FileVersions { data: DataVersion(300), truncations: 2 };
@@ -404,13 +435,13 @@ mod tests {
                 next_session: 3,
                 inodes: 4,
                 orphans: 5,
-                trims: 6,
-                owed: BTreeMap::from([(BrickId(1), 2)]),
+                truncations: 6,
+                pending: BTreeMap::from([(BrickId(1), 2)]),
             },
             "010203040506010102",
         );
         let (first, next) = (JournalIndex(1), JournalIndex(300));
-        golden(Journal { first, next, most_entries: 2, most_age_s: 3 }, "0101ac020203");
+        golden(Journal { first, next, max_entries: 2, max_age_s: 3 }, "0101ac020203");
         golden(Ino(300), "01ac02");
         golden(SessionId(300), "01ac02");
         golden((Ino(300), SessionId(6)), "01ac0206");
@@ -419,13 +450,13 @@ mod tests {
         let change = Change { at: time(1), name, ino: Ino(300), kind: FileKind::File, what };
         golden(change, "010205026162ac02000809026162");
         golden(
-            Wishes {
-                birth_bricks: 6,
+            DesiredState {
+                initial_bricks: 6,
                 next_brick: 300,
                 draining: BTreeSet::from([BrickId(2)]),
                 rebalancing: true,
                 repair_after_ms: 1000,
-                syncs_a_brick: 2,
+                syncs_per_brick: 2,
             },
             "0106ac02010201e80702",
         );
@@ -433,7 +464,7 @@ mod tests {
 
     /// Invariant 2.
     #[test]
-    fn unknown_formats_are_refused() {
+    fn unknown_record_formats_are_rejected() {
         let mut bytes = encode(&Entry { ino: Ino(1), kind: FileKind::File, cookie: DirCookie(1) }).unwrap();
         bytes[0] = 2;
         let error = decode::<Entry>(b"D", &bytes).unwrap_err().to_string();

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use crate::error::Error;
 use crate::store::{Changes, Visit, keys};
 
-const PREFIXES: [&[u8]; 2] = [keys::WRITERS, keys::AHEAD];
+const PREFIXES: [&[u8]; 2] = [keys::WRITERS, keys::RESERVED];
 /// A scan copies this many records at a time.
 pub(super) const PAGE_RECORDS: usize = 16;
 

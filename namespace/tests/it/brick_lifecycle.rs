@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use namespace::bricks::chain::growth::{self, HEADS_A_BRICK, MOST_CHAINS_A_BRICK};
-use namespace::command::bricks::Step;
+use namespace::bricks::chain::growth::{self, HEADS_PER_BRICK, MAX_CHAINS_PER_BRICK};
+use namespace::command::bricks::ChainStep;
 use namespace::command::{Op, Outcome};
 use wire::id::{BootId, BrickId, ChainId, StoreId};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::meta::*;
 use wire::net::{Endpoint, Role};
 use wire::status::Status;
@@ -30,10 +30,10 @@ fn add(world: &mut World, store: u8, host: &str) -> BrickId {
 
 fn register(world: &mut World, id: u32, host: &str) {
     let brick = BrickRegistration { host: host.into(), ..registration(id, 7, Endpoint::Memory(1)) };
-    world.op(Op::RegisterBrick { brick, stayed: BTreeSet::new() }).unwrap();
+    world.op(Op::RegisterBrick { brick, survivors: BTreeSet::new() }).unwrap();
 }
 
-fn desired_state(world: &World) -> Wishes {
+fn desired_state(world: &World) -> DesiredState {
     namespace::bricks::replicated::desired_state::read(&**world.machine.store(), &world.machine.map())
         .unwrap()
 }
@@ -41,7 +41,7 @@ fn desired_state(world: &World) -> Wishes {
 /// A request that arrives after a command is stored, but before its map is published, sees the old map with the new
 /// desired state.
 #[test]
-fn a_brick_that_was_just_added_does_not_pass_for_removed() {
+fn newly_added_brick_is_not_taken_for_removed() {
     let mut world = World::new();
     let published = world.machine.map();
     let brick = add(&mut world, 100, "new");
@@ -63,7 +63,7 @@ fn six_bricks() -> World {
 
 /// A brick id is never given to another brick. Adding the same store again returns the same id.
 #[test]
-fn numbers_of_bricks_are_never_reused() {
+fn brick_ids_are_never_reused() {
     let mut world = World::new();
     assert_eq!(add(&mut world, 10, "a"), BrickId(0));
     assert_eq!(add(&mut world, 11, "b"), BrickId(1));
@@ -74,7 +74,7 @@ fn numbers_of_bricks_are_never_reused() {
     world.reopen();
     assert_eq!(add(&mut world, 12, "d"), BrickId(4));
     let removed = registration(3, 9, Endpoint::Memory(1));
-    let op = Op::RegisterBrick { brick: removed, stayed: BTreeSet::new() };
+    let op = Op::RegisterBrick { brick: removed, survivors: BTreeSet::new() };
     assert_eq!(world.op(op), Err(Status::Forbidden), "the brick was removed");
     world.assert_consistent();
 }
@@ -82,7 +82,7 @@ fn numbers_of_bricks_are_never_reused() {
 /// Bricks join one at a time. The first chains are created once there are two hosts, and each later brick adds chains
 /// for new files.
 #[test]
-fn bricks_that_join_make_chains() {
+fn joining_bricks_create_chains() {
     let mut world = World::new();
     for (store, host) in [(1, "a"), (2, "a"), (3, "b"), (4, "c"), (5, "d"), (6, "e"), (7, "f")] {
         add(&mut world, store, host);
@@ -95,7 +95,7 @@ fn bricks_that_join_make_chains() {
     assert_eq!(initial.tables.len(), 1);
     for chain in initial.chains.values() {
         assert!(chain.state_of(BrickId(2)).is_some() && chain.members.len() == 2, "{chain:?}");
-        assert!(chain.members.iter().all(|m| m.state == MemberState::Serving));
+        assert!(chain.members.iter().all(|m| m.state == ReplicaState::Serving));
     }
     for (id, host) in [(3, "c"), (4, "d"), (5, "e"), (6, "f")] {
         register(&mut world, id, host);
@@ -108,7 +108,10 @@ fn bricks_that_join_make_chains() {
     assert_eq!(grown.current_table().unwrap().len(), grown.chains.len());
     for id in 0..7 {
         let heads = grown.chains.values().filter(|c| c.head() == Some(BrickId(id))).count();
-        assert!(heads >= HEADS_A_BRICK && grown.chains_of(BrickId(id)).count() >= 2 * HEADS_A_BRICK, "{id}");
+        assert!(
+            heads >= HEADS_PER_BRICK && grown.chains_of(BrickId(id)).count() >= 2 * HEADS_PER_BRICK,
+            "{id}"
+        );
     }
     world.assert_consistent();
 }
@@ -116,7 +119,7 @@ fn bricks_that_join_make_chains() {
 /// Invariants 3 and 4 of `bricks::chain::growth`: after each join no more chains are due, and the number of chains
 /// stays bounded.
 #[test]
-fn growth_ends() {
+fn number_of_chains_stays_bounded() {
     let mut world = World::new();
     for id in 0..8 {
         let host = format!("host{}", id / 2);
@@ -136,9 +139,9 @@ fn growth_ends() {
                 let epoch = epoch(&world);
                 world
                     .op(match step {
-                        0 => Op::Move(vec![Step::Join { chain, epoch, brick: to }]),
+                        0 => Op::Move(vec![ChainStep::Join { chain, epoch, brick: to }]),
                         1 => Op::SyncDone { chain, epoch, brick: to },
-                        _ => Op::Move(vec![Step::Leave { chain, epoch, brick }]),
+                        _ => Op::Move(vec![ChainStep::Leave { chain, epoch, brick }]),
                     })
                     .unwrap();
             }
@@ -150,19 +153,19 @@ fn growth_ends() {
         register(&mut world, id, &host);
     }
     let map = world.machine.map();
-    assert!(map.chains.len() <= 8 * MOST_CHAINS_A_BRICK, "{} chains", map.chains.len());
+    assert!(map.chains.len() <= 8 * MAX_CHAINS_PER_BRICK, "{} chains", map.chains.len());
 }
 
 /// A forced removal needs a dead brick whose data has another copy. A normal removal needs an empty brick.
 #[test]
-fn removing_never_loses_the_only_copy() {
+fn brick_removal_never_loses_the_only_copy() {
     let mut world = six_bricks();
     let remove = |world: &mut World, id, force| world.op(Op::RemoveBrick { brick: BrickId(id), force });
-    let rejected = |reason| Ok(Outcome::Refused(reason));
-    assert_eq!(remove(&mut world, 9, true), rejected(BrickRefusal::Unknown));
+    let rejected = |reason| Ok(Outcome::Rejected(reason));
+    assert_eq!(remove(&mut world, 9, true), rejected(BrickRejection::Unknown));
     let chains: Vec<ChainId> = world.machine.map().chains_of(BrickId(0)).map(|c| c.id).collect();
-    assert_eq!(remove(&mut world, 0, false), rejected(BrickRefusal::HoldsChains(chains)));
-    assert_eq!(remove(&mut world, 0, true), rejected(BrickRefusal::Alive));
+    assert_eq!(remove(&mut world, 0, false), rejected(BrickRejection::HoldsChains(chains)));
+    assert_eq!(remove(&mut world, 0, true), rejected(BrickRejection::Alive));
     let dead = |world: &mut World, id| {
         world.op(Op::BrickDead { brick: BrickId(id), boot: BootId(1) }).unwrap();
     };
@@ -178,11 +181,11 @@ fn removing_never_loses_the_only_copy() {
     assert!(!both.is_empty());
     let before = world.machine.map();
     for id in [0, 1] {
-        assert_eq!(remove(&mut world, id, true), rejected(BrickRefusal::OnlyCopy(both.clone())));
+        assert_eq!(remove(&mut world, id, true), rejected(BrickRejection::OnlyCopy(both.clone())));
     }
     assert_eq!(world.machine.map(), before, "a rejected removal changes nothing");
     let back = BrickRegistration { host: "host1".into(), ..registration(1, 2, Endpoint::Memory(1)) };
-    world.op(Op::RegisterBrick { brick: back, stayed: BTreeSet::new() }).unwrap();
+    world.op(Op::RegisterBrick { brick: back, survivors: BTreeSet::new() }).unwrap();
     assert_eq!(remove(&mut world, 0, true), Ok(Outcome::Done));
     let map = world.machine.map();
     map.verify().unwrap();
@@ -195,13 +198,13 @@ fn removing_never_loses_the_only_copy() {
 
 /// A drain is rejected if fewer bricks would remain than a chain has replicas.
 #[test]
-fn a_drain_that_cannot_end_is_refused() {
+fn drain_that_cannot_finish_is_rejected() {
     let mut world = six_bricks();
     for id in 0..4 {
         assert_eq!(world.op(Op::DrainBrick { brick: BrickId(id), drain: true }), Ok(Outcome::Done));
     }
     let last = world.op(Op::DrainBrick { brick: BrickId(4), drain: true });
-    assert_eq!(last, Ok(Outcome::Refused(BrickRefusal::TooFewBricks { left: 1, replicas: 2 })));
+    assert_eq!(last, Ok(Outcome::Rejected(BrickRejection::TooFewBricks { remaining: 1, replicas: 2 })));
     assert_eq!(desired_state(&world).draining, (0..4).map(BrickId).collect());
     assert_eq!(world.op(Op::DrainBrick { brick: BrickId(0), drain: false }), Ok(Outcome::Done));
     assert_eq!(world.op(Op::DrainBrick { brick: BrickId(4), drain: true }), Ok(Outcome::Done));
@@ -212,29 +215,29 @@ fn a_drain_that_cannot_end_is_refused() {
 /// A step is skipped if its epoch is stale or if it would drop a needed replica. The other steps of the command are
 /// applied.
 #[test]
-fn an_old_step_is_left_out() {
+fn stale_or_unsafe_chain_step_is_skipped() {
     let mut world = six_bricks();
     let map = world.machine.map();
     let chain = &map.chains[&ChainId(1)];
     let spare = map.bricks.keys().copied().find(|b| chain.state_of(*b).is_none()).unwrap();
     let head = chain.head().unwrap();
-    let join = Step::Join { chain: chain.id, epoch: chain.epoch, brick: spare };
-    let leave = Step::Leave { chain: chain.id, epoch: chain.epoch, brick: head };
+    let join = ChainStep::Join { chain: chain.id, epoch: chain.epoch, brick: spare };
+    let leave = ChainStep::Leave { chain: chain.id, epoch: chain.epoch, brick: head };
     assert_eq!(world.op(Op::Move(vec![leave])), Ok(Outcome::Moved(0)), "the replica has no replacement yet");
     assert_eq!(world.machine.map(), map);
     assert_eq!(world.op(Op::Move(vec![join, join, leave])), Ok(Outcome::Moved(1)));
     let joined = world.machine.map().chains[&chain.id].clone();
-    assert_eq!(joined.state_of(spare), Some(MemberState::Syncing));
-    let early = Step::Leave { chain: chain.id, epoch: joined.epoch, brick: head };
+    assert_eq!(joined.state_of(spare), Some(ReplicaState::Syncing));
+    let early = ChainStep::Leave { chain: chain.id, epoch: joined.epoch, brick: head };
     assert_eq!(world.op(Op::Move(vec![early])), Ok(Outcome::Moved(0)));
     world.op(Op::SyncDone { chain: chain.id, epoch: joined.epoch, brick: spare }).unwrap();
     let epoch = world.machine.map().chains[&chain.id].epoch;
-    let now = Step::Leave { chain: chain.id, epoch, brick: head };
+    let now = ChainStep::Leave { chain: chain.id, epoch, brick: head };
     assert_eq!(world.op(Op::Move(vec![now])), Ok(Outcome::Moved(0)), "the replica only begins to leave");
     let leaving = world.machine.map().chains[&chain.id].clone();
-    assert_eq!(leaving.state_of(head), Some(MemberState::Leaving));
+    assert_eq!(leaving.state_of(head), Some(ReplicaState::Leaving));
     assert_eq!(world.op(Op::Move(vec![now])), Ok(Outcome::Moved(0)), "the step has a stale epoch");
-    let finish = Step::Leave { chain: chain.id, epoch: leaving.epoch, brick: head };
+    let finish = ChainStep::Leave { chain: chain.id, epoch: leaving.epoch, brick: head };
     assert_eq!(world.op(Op::Move(vec![finish])), Ok(Outcome::Moved(1)));
     let after = world.machine.map();
     assert_eq!(after.chains[&chain.id].members.len(), 2);
@@ -248,7 +251,7 @@ fn is_alive(map: &wire::map::ClusterMap, id: u32) -> bool {
 
 /// The leader notices the closed connection and probes the address, long before the heartbeat timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_ended_is_dead_at_once() {
+async fn brick_whose_process_exits_is_dead_at_once() {
     let mut cluster = Cluster::new(3, |config| config.brick_dead_after = Duration::from_secs(600)).await;
     until("all bricks have sent a heartbeat", async || {
         (cluster.status().await.bricks.len() == 3).then_some(())
@@ -264,7 +267,7 @@ async fn a_process_that_ended_is_dead_at_once() {
 
 /// A closed connection alone does not show that a brick is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_listens_is_not_given_up() {
+async fn listening_brick_is_not_declared_dead() {
     let mut cluster = Cluster::new(2, |config| config.brick_dead_after = Duration::from_secs(600)).await;
     until("all bricks have sent a heartbeat", async || {
         (cluster.status().await.bricks.len() == 2).then_some(())
@@ -280,9 +283,9 @@ async fn a_brick_that_listens_is_not_given_up() {
 /// A brick that announces its shutdown is marked dead at once. The announcement has no effect if it names another
 /// incarnation or comes from a client.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_farewell_is_taken_at_its_word() {
+async fn stopping_brick_is_marked_dead_at_once() {
     let mut cluster = Cluster::new(3, |_| {}).await;
-    let stopping = |boot| ClusterRequest::Farewell { brick: BrickId(1), boot: BootId(boot) };
+    let stopping = |boot| ClusterRequest::BrickStopping { brick: BrickId(1), boot: BootId(boot) };
     cluster.request(stopping(99)).await.unwrap();
     assert!(is_alive(&cluster.map().await, 1));
     cluster.bricks[1].sends_heartbeats.store(false, std::sync::atomic::Ordering::SeqCst);
@@ -299,13 +302,13 @@ async fn a_farewell_is_taken_at_its_word() {
 
 /// A brick is rejected if its fence timeout would let it serve after it has been declared dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_fences_too_late_is_refused() {
+async fn brick_that_fences_too_late_is_rejected() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let heartbeat = |fence_after_ms| ClusterRequest::Heartbeat {
         brick: BrickId(0),
         boot: BootId(1),
         map: wire::id::MapEpoch(0),
-        mark: None,
+        fingerprint: None,
         report: BrickReport { fence_after_ms, ..BrickReport::default() },
     };
     assert_eq!(cluster.request(heartbeat(2000)).await, Err(Status::Forbidden));
@@ -333,7 +336,7 @@ async fn until_drained(cluster: &Cluster, id: u32) {
 /// Every chain keeps its replicas during a drain, which continues after a restart of the namespace. The brick can be
 /// removed once it has handed off all its chunks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_is_drained_and_removed() {
+async fn brick_is_drained_and_removed() {
     let mut cluster = Cluster::new(6, quick).await;
     cluster.bricks[2].chunk_count.store(5, Ordering::SeqCst);
     let drain = ClusterRequest::DrainBrick { brick: BrickId(2), drain: true };
@@ -345,14 +348,14 @@ async fn a_brick_is_drained_and_removed() {
     cluster.restart().await;
     until_drained(&cluster, 2).await;
     let status = cluster.status().await;
-    assert_eq!(status.wishes.draining, [BrickId(2)].into());
+    assert_eq!(status.desired.draining, [BrickId(2)].into());
     assert!(status.map.chains.values().all(|c| c.members.len() == 2));
     let in_chains = |force| cluster.request(ClusterRequest::RemoveBrick { brick: BrickId(3), force });
     let its_chains = status.map.chains_of(BrickId(3)).map(|chain| chain.id).collect();
-    assert_eq!(in_chains(false).await, Ok(ClusterReply::Refused(BrickRefusal::HoldsChains(its_chains))));
-    assert_eq!(in_chains(true).await, Ok(ClusterReply::Refused(BrickRefusal::Alive)));
+    assert_eq!(in_chains(false).await, Ok(ClusterReply::Rejected(BrickRejection::HoldsChains(its_chains))));
+    assert_eq!(in_chains(true).await, Ok(ClusterReply::Rejected(BrickRejection::Alive)));
     let remove = |force| ClusterRequest::RemoveBrick { brick: BrickId(2), force };
-    let rejected = |chunks| Ok(ClusterReply::Refused(BrickRefusal::Leftovers(chunks)));
+    let rejected = |chunks| Ok(ClusterReply::Rejected(BrickRejection::HandoffPending(chunks)));
     for force in [false, true] {
         assert_eq!(cluster.request(remove(force)).await, rejected(Some(5)));
     }
@@ -362,7 +365,7 @@ async fn a_brick_is_drained_and_removed() {
     })
     .await;
     let status = cluster.status().await;
-    assert!(!status.map.bricks.contains_key(&BrickId(2)) && status.wishes.draining.is_empty());
+    assert!(!status.map.bricks.contains_key(&BrickId(2)) && status.desired.draining.is_empty());
     cluster.stop().await;
     let mut again = cluster;
     again.restart_stopped().await;
@@ -372,7 +375,7 @@ async fn a_brick_is_drained_and_removed() {
 
 /// After `repair_after`, the chains of a dead brick get other replicas. If it returns, it is in none of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_stays_away_is_replaced() {
+async fn brick_that_stays_down_is_replaced() {
     let mut cluster = Cluster::new(6, quick).await;
     until("all bricks have sent a heartbeat", async || {
         (cluster.status().await.bricks.len() == 6).then_some(())
@@ -381,9 +384,9 @@ async fn a_brick_that_stays_away_is_replaced() {
     let chain_count = cluster.map().await.chains_of(BrickId(4)).count();
     cluster.kill(4).await;
     until("the brick is dead", async || (!is_alive(&cluster.map().await, 4)).then_some(())).await;
-    let moved = || cluster.running.as_ref().unwrap().metrics().members_moved;
+    let moved = || cluster.running.as_ref().unwrap().metrics().replicas_moved;
     assert_eq!(moved(), 0, "five minutes have not passed");
-    let change = SettingsChange { repair_after_ms: Some(1), syncs_a_brick: Some(64) };
+    let change = SettingsChange { repair_after_ms: Some(1), syncs_per_brick: Some(64) };
     assert_eq!(cluster.request(ClusterRequest::Configure(change)).await, Ok(ClusterReply::Done));
     until("other bricks have replaced the dead one", async || {
         cluster.finish_resyncs().await;
@@ -399,7 +402,9 @@ async fn a_brick_that_stays_away_is_replaced() {
     .await;
     // The leader probes the address, so the brick borrows that of a running one.
     let (brick, lives) = (registration(4, 2, cluster.serving[0].endpoint()), Vec::new());
-    let back = cluster.request(ClusterRequest::ComeUp { brick, lives, saw: None, records: 0 }).await;
+    let back = cluster
+        .request(ClusterRequest::Register { brick, incarnations: lives, seen: None, records: 0 })
+        .await;
     assert!(matches!(back, Ok(ClusterReply::Map(_))));
     assert!(is_alive(&cluster.map().await, 4));
     cluster.stop().await;
@@ -407,16 +412,16 @@ async fn a_brick_that_stays_away_is_replaced() {
 
 /// A rebalance gives a new brick its share of the chains, and then switches itself off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_brick_gets_its_share() {
+async fn rebalance_gives_a_new_brick_its_share() {
     let mut cluster = Cluster::new(6, quick).await;
     let id = cluster.join().await;
     let before = cluster.map().await;
-    assert_eq!(before.chains_of(id).count(), 2 * HEADS_A_BRICK, "the chains for new files");
+    assert_eq!(before.chains_of(id).count(), 2 * HEADS_PER_BRICK, "the chains for new files");
     cluster.request(ClusterRequest::Rebalance { on: true }).await.unwrap();
     until("the rebalance has finished", async || {
         cluster.finish_resyncs().await;
         let status = cluster.status().await;
-        (!status.wishes.rebalancing).then_some(())
+        (!status.desired.rebalancing).then_some(())
     })
     .await;
     let map = cluster.map().await;
@@ -429,7 +434,7 @@ async fn a_new_brick_gets_its_share() {
 /// The map blocks every ended session and no live one, however the sessions ended. The list grows only with the
 /// number of live sessions. Each end gets a new epoch, so later sessions see it.
 #[test]
-fn the_list_of_ended_sessions_stays_short() {
+fn list_of_blocked_sessions_stays_short() {
     let mut world = World::new();
     let live = world.session;
     let mut ended = Vec::new();

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use namespace::bricks::replicated::high_water::{is_taken_back, noted};
-use namespace::command::bricks::{CutAck, Step, TrimAck};
+use namespace::bricks::replicated::high_water::{is_force_admitted, stored_marks};
+use namespace::command::bricks::{ChainStep, PurgeAck, TruncationAck};
 use namespace::command::{Op, Outcome};
 use namespace::store::keys;
-use namespace::store::records::Trim;
+use namespace::store::records::PendingTruncation;
 use namespace::txn::load;
 use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId, Ino, StoreId};
-use wire::map::MemberState;
-use wire::meta::{BrickRefusal, Flush, FsRequest, NewBrick, Written};
+use wire::map::ReplicaState;
+use wire::meta::{BrickRejection, Flush, FsRequest, NewBrick, Written};
 use wire::net::Endpoint;
 use wire::status::Status;
 
@@ -31,28 +31,29 @@ fn dead(world: &mut World, id: u32, boot: u64) {
 fn register(world: &mut World, id: u32, boot: u64, stayed: &[u32]) {
     let brick = registration(id, boot, Endpoint::Memory(1));
     let stayed = stayed.iter().copied().map(BrickId).collect();
-    world.op(Op::RegisterBrick { brick, stayed }).unwrap();
+    world.op(Op::RegisterBrick { brick, survivors: stayed }).unwrap();
 }
 
-fn states(world: &World, id: u32) -> BTreeSet<MemberState> {
+fn states(world: &World, id: u32) -> BTreeSet<ReplicaState> {
     let map = world.machine.map();
     map.verify().unwrap();
     map.chains_of(BrickId(id)).filter_map(|c| c.state_of(BrickId(id))).collect()
 }
 
 fn pending(world: &World, ino: Ino) -> Vec<(u32, u64)> {
-    let record: Option<Trim> = load(&**world.machine.store(), &keys::trim(ino)).unwrap();
-    record.map(|t| t.owed.iter().map(|(b, s)| (b.0, *s)).collect()).unwrap_or_default()
+    let record: Option<PendingTruncation> =
+        load(&**world.machine.store(), &keys::pending_truncation(ino)).unwrap();
+    record.map(|t| t.pending.iter().map(|(b, s)| (b.0, *s)).collect()).unwrap_or_default()
 }
 
 fn ack(world: &mut World, ino: Ino, brick: u32, size: u64) {
-    world.op(Op::TrimsDone(vec![TrimAck { ino, brick: BrickId(brick), size }])).unwrap();
+    world.op(Op::PurgesDone(vec![PurgeAck { ino, brick: BrickId(brick), size }])).unwrap();
 }
 
 /// A brick that joins a chain may be sent chunks that still await truncation, so it inherits the pending truncation.
 /// An acknowledgement under the earlier map does not complete it.
 #[test]
-fn who_joins_owes_what_the_others_owe() {
+fn joining_replica_inherits_pending_truncations() {
     let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 10_000);
     world.set_size(file, 10);
@@ -65,10 +66,10 @@ fn who_joins_owes_what_the_others_owe() {
     let map = world.machine.map();
     let acknowledge = |map, bricks: &[u32]| {
         let bricks = bricks.iter().map(|brick| (BrickId(*brick), 10)).collect();
-        Op::CutsDone(vec![CutAck { ino: file, map, bricks }])
+        Op::LegacyTruncationsDone(vec![TruncationAck { ino: file, map, bricks }])
     };
     let chain = world.attr(file).layout.chain(&map, 0).unwrap();
-    let step = Step::Join { chain, epoch: map.chains[&chain].epoch, brick: BrickId(third) };
+    let step = ChainStep::Join { chain, epoch: map.chains[&chain].epoch, brick: BrickId(third) };
     assert_eq!(world.op(Op::Move(vec![step])), Ok(Outcome::Moved(1)));
     assert_eq!(pending(&world, file).len(), 3, "the third brick gets copies");
     world.op(acknowledge(map.epoch, &two)).unwrap();
@@ -82,7 +83,7 @@ fn who_joins_owes_what_the_others_owe() {
     let now = world.machine.map();
     let live: Vec<u32> = pending(&world, file).into_iter().map(|(b, _)| b).filter(|b| *b != two[0]).collect();
     let bricks = live.iter().map(|brick| (BrickId(*brick), 5)).collect();
-    world.op(Op::CutsDone(vec![CutAck { ino: file, map: now.epoch, bricks }])).unwrap();
+    world.op(Op::LegacyTruncationsDone(vec![TruncationAck { ino: file, map: now.epoch, bricks }])).unwrap();
     assert_eq!(pending(&world, file), [(two[0], 5)]);
     dead(&mut world, live[0], 1);
     assert_eq!(pending(&world, file), [(two[0], 5)]);
@@ -104,15 +105,15 @@ fn write(world: &mut World, ino: Ino, allocated_delta_bytes: u64) {
 /// truncation.
 fn freed(world: &mut World, ino: Ino, bytes: u64, completes: bool) {
     let bricks = pending(world, ino).into_iter().map(|(brick, size)| (BrickId(brick), size)).collect();
-    let ack = CutAck { ino, map: world.machine.map().epoch, bricks };
+    let ack = TruncationAck { ino, map: world.machine.map().epoch, bricks };
     let acks = if completes { vec![ack] } else { Vec::new() };
-    world.op(Op::CutsCounted { acks, freed: vec![(ino, bytes)] }).unwrap();
+    world.op(Op::TruncationsDone { acks, freed: vec![(ino, bytes)] }).unwrap();
 }
 
 /// Truncating a sparse file subtracts the bytes that the bricks freed. Bytes that the new size already excludes are
 /// not subtracted twice. Lost data does not count as a hole.
 #[test]
-fn a_file_counts_what_bricks_have_left_of_it() {
+fn allocated_size_follows_freed_bytes() {
     let mut world = with_bricks(3);
     let file = world.file(ROOT, "f");
     write(&mut world, file, 64 * KIB);
@@ -150,7 +151,7 @@ fn a_file_counts_what_bricks_have_left_of_it() {
 
 /// If the freed bytes may include writes that were never flushed, only the size limits the allocated size.
 #[test]
-fn what_was_not_told_is_not_taken_off() {
+fn unflushed_bytes_are_not_subtracted() {
     let mut world = with_bricks(3);
     let me = world.session;
     let other = world.open_session(2);
@@ -181,7 +182,7 @@ fn what_was_not_told_is_not_taken_off() {
 
 /// Adding the same bricks again changes nothing. New files use the newest chain table.
 #[test]
-fn bricks_make_chains_once() {
+fn adding_bricks_creates_chains_once() {
     let mut world = with_bricks(6);
     let map = world.machine.map();
     assert_eq!(map.bricks.len(), 6);
@@ -207,7 +208,7 @@ fn bricks_make_chains_once() {
 
 /// A brick dies, returns and resyncs, and the epochs grow.
 #[test]
-fn a_brick_goes_and_comes_back() {
+fn dead_brick_returns_and_resyncs() {
     let mut world = with_bricks(3);
     let before = world.machine.map();
     dead(&mut world, 0, 7);
@@ -215,58 +216,60 @@ fn a_brick_goes_and_comes_back() {
     dead(&mut world, 0, 1);
     let map = world.machine.map();
     assert_eq!(map.epoch.0, before.epoch.0 + 1);
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Offline]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Offline]));
     register(&mut world, 0, 2, &[]);
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Syncing]));
     let chains: Vec<_> = world.machine.map().chains_of(BrickId(0)).map(|c| (c.id, c.epoch)).collect();
     for (chain, epoch) in chains {
         assert!(epoch > before.chains[&chain].epoch);
         world.op(Op::SyncDone { chain, epoch, brick: BrickId(0) }).unwrap();
         world.op(Op::SyncDone { chain, epoch, brick: BrickId(0) }).unwrap();
     }
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Serving]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Serving]));
     register(&mut world, 0, 3, &[1, 2]);
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Syncing]));
     world.assert_consistent();
 }
 
 /// A new disk under an old brick id starts empty. If it replaces the last serving replica, the chain continues with
 /// the data of the others. The old disk and another brick's disk are rejected.
 #[test]
-fn a_replaced_disk_is_synced_or_given_up() {
+fn replaced_disk_resyncs_and_old_disk_is_rejected() {
     let mut world = with_bricks(2);
     let mut other = registration(0, 2, Endpoint::Memory(1));
     other.store = StoreId([99; 16]);
-    world.op(Op::RegisterBrick { brick: other.clone(), stayed: BTreeSet::new() }).unwrap();
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
+    world.op(Op::RegisterBrick { brick: other.clone(), survivors: BTreeSet::new() }).unwrap();
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Syncing]));
     dead(&mut world, 1, 1);
-    assert_eq!(states(&world, 1), BTreeSet::from([MemberState::LastServing]));
+    assert_eq!(states(&world, 1), BTreeSet::from([ReplicaState::LastServing]));
     let mut last = registration(1, 2, Endpoint::Memory(1));
     last.store = StoreId([98; 16]);
     // The old disk is the last serving replica, so the administrator must first accept its loss and name the new
     // disk.
-    let register = Op::RegisterBrick { brick: last.clone(), stayed: BTreeSet::new() };
+    let register = Op::RegisterBrick { brick: last.clone(), survivors: BTreeSet::new() };
     let replace = |store: u8, lose_data: bool| {
         let store = StoreId([store; 16]);
         Op::ReplaceBrick { brick: BrickId(1), store, lose_data }
     };
     assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk));
     let rejected = world.op(replace(98, false));
-    assert!(matches!(rejected, Ok(Outcome::Refused(BrickRefusal::OnlyCopy(chains))) if !chains.is_empty()));
+    assert!(
+        matches!(rejected, Ok(Outcome::Rejected(BrickRejection::OnlyCopy(chains))) if !chains.is_empty())
+    );
     world.op(replace(97, true)).unwrap();
     assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk), "the replacement names another disk");
-    assert_eq!(states(&world, 1), BTreeSet::from([MemberState::LastServing]));
+    assert_eq!(states(&world, 1), BTreeSet::from([ReplicaState::LastServing]));
     world.op(replace(98, true)).unwrap();
     let (at, op) = (world.at(), register);
-    let applied = world.batch(vec![namespace::command::Command { at, who: None, op }]);
-    assert!(!applied.effects.lost.is_empty());
+    let applied = world.batch(vec![namespace::command::Command { at, caller: None, op }]);
+    assert!(!applied.effects.lost_chains.is_empty());
     let map = world.machine.map();
     assert!(map.chains.values().all(|c| c.head() == Some(BrickId(0))));
     let rejected = |world: &mut World, id: u32, store: StoreId| {
         let mut brick = registration(id, 9, Endpoint::Memory(1));
         brick.store = store;
         let before = world.machine.map();
-        let answer = world.op(Op::RegisterBrick { brick, stayed: BTreeSet::new() });
+        let answer = world.op(Op::RegisterBrick { brick, survivors: BTreeSet::new() });
         assert_eq!(answer, Err(Status::OtherDisk));
         assert_eq!(world.machine.map(), before);
     };
@@ -287,7 +290,7 @@ fn a_replaced_disk_is_synced_or_given_up() {
 
 /// A truncation is pending on the bricks that may hold the bytes, and each brick acknowledges it separately.
 #[test]
-fn cuts_are_owed_where_bytes_are() {
+fn truncation_is_pending_where_the_bytes_may_be() {
     let mut world = with_bricks(6);
     let small = world.written_file(ROOT, "small", 10);
     world.unlink(ROOT, "small").unwrap();
@@ -317,7 +320,7 @@ fn cuts_are_owed_where_bytes_are() {
 
 /// A brick that missed a truncation performs it before it rejoins a chain, even if the file has grown again.
 #[test]
-fn a_dead_brick_cuts_before_it_is_back() {
+fn dead_brick_truncates_before_it_rejoins() {
     let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 100);
     dead(&mut world, 0, 1);
@@ -326,17 +329,17 @@ fn a_dead_brick_cuts_before_it_is_back() {
     world.set_size(file, 1000);
     assert_eq!(pending(&world, file), [(0, 50)]);
     register(&mut world, 0, 2, &[]);
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Offline]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Offline]));
     assert!(world.machine.map().bricks[&BrickId(0)].alive);
     ack(&mut world, file, 0, 50);
-    assert_eq!(states(&world, 0), BTreeSet::from([MemberState::Syncing]));
+    assert_eq!(states(&world, 0), BTreeSet::from([ReplicaState::Syncing]));
     world.assert_consistent();
 }
 
 /// Bytes that an evicted writer may have left past the end are truncated: at once, or when the last writer releases
 /// its lease.
 #[test]
-fn dead_writers_leave_no_tail() {
+fn evicted_writers_leave_no_tail() {
     let mut world = with_bricks(2);
     let alone = world.written_file(ROOT, "alone", 100);
     let shared = world.written_file(ROOT, "shared", 100);
@@ -361,7 +364,7 @@ fn dead_writers_leave_no_tail() {
 
 /// An unlinked file exists until its writer releases the lease. Then it is freed and its chunks are deleted.
 #[test]
-fn a_writer_keeps_a_removed_file() {
+fn write_lease_keeps_an_unlinked_file() {
     let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 100);
     world.acquire(file);
@@ -384,7 +387,7 @@ fn collect(world: &mut World, ino: Ino, index: u64) -> u64 {
 
 /// Chunks of deleted files, and chunks past the end of a file, are truncated on all bricks, including dead ones.
 #[test]
-fn chunks_of_no_use_are_collected() {
+fn garbage_chunks_are_collected() {
     let mut world = with_bricks(6);
     let deleted = world.written_file(ROOT, "gone", 10);
     world.unlink(ROOT, "gone").unwrap();
@@ -406,7 +409,7 @@ fn chunks_of_no_use_are_collected() {
 /// Collection skips a chunk that has come into use since a brick listed it, one whose truncation is pending, and one
 /// whose inode number was never allocated.
 #[test]
-fn collecting_leaves_what_is_of_use() {
+fn collection_skips_chunks_in_use() {
     let mut world = with_bricks(2);
     let held = world.written_file(ROOT, "held", 10);
     assert_eq!(collect(&mut world, held, 0), 0, "the chunk holds the file's data");
@@ -432,14 +435,14 @@ fn collecting_leaves_what_is_of_use() {
 
 /// A high-water mark only grows, and is recorded only for the disks that the map names.
 #[test]
-fn only_the_right_disk_counts() {
+fn high_water_mark_grows_and_names_the_current_disk() {
     let mut world = with_bricks(2);
     let store = |brick: u32| registration(brick, 1, Endpoint::Memory(1)).store;
     let mut record = |marks: &[(u32, StoreId, u64)]| {
         let marks =
             marks.iter().map(|(brick, store, records)| (BrickId(*brick), (*store, *records))).collect();
-        world.op(Op::NoteRecords(marks)).unwrap();
-        noted(&**world.machine.store())
+        world.op(Op::RecordHighWater(marks)).unwrap();
+        stored_marks(&**world.machine.store())
             .unwrap()
             .into_iter()
             .map(|(brick, of)| (brick.0, of.1))
@@ -452,22 +455,25 @@ fn only_the_right_disk_counts() {
 
 /// Invariant 2 of `bricks::replicated::high_water`.
 #[test]
-fn a_disk_is_taken_back_once() {
+fn force_admit_applies_to_one_disk_once() {
     let mut world = with_bricks(2);
     let store = registration(0, 1, Endpoint::Memory(1)).store;
-    let is_admitted = |world: &World| is_taken_back(&**world.machine.store(), BrickId(0), store).unwrap();
-    let force_admit = |world: &mut World, brick: u32| world.op(Op::TakeBack(BrickId(brick)));
-    world.op(Op::NoteRecords([(BrickId(0), (store, 9))].into())).unwrap();
-    assert_eq!(force_admit(&mut world, 7), Ok(Outcome::Refused(BrickRefusal::Unknown)));
-    assert_eq!(force_admit(&mut world, 0), Ok(Outcome::Refused(BrickRefusal::Alive)));
+    let is_admitted = |world: &World| is_force_admitted(&**world.machine.store(), BrickId(0), store).unwrap();
+    let force_admit = |world: &mut World, brick: u32| world.op(Op::ForceAdmit(BrickId(brick)));
+    world.op(Op::RecordHighWater([(BrickId(0), (store, 9))].into())).unwrap();
+    assert_eq!(force_admit(&mut world, 7), Ok(Outcome::Rejected(BrickRejection::Unknown)));
+    assert_eq!(force_admit(&mut world, 0), Ok(Outcome::Rejected(BrickRejection::Alive)));
     dead(&mut world, 0, 1);
     assert!(!is_admitted(&world));
     assert_eq!(force_admit(&mut world, 0), Ok(Outcome::Done));
     assert!(is_admitted(&world));
-    assert!(!is_taken_back(&**world.machine.store(), BrickId(0), StoreId([77; 16])).unwrap(), "another disk");
+    assert!(
+        !is_force_admitted(&**world.machine.store(), BrickId(0), StoreId([77; 16])).unwrap(),
+        "another disk"
+    );
     register(&mut world, 0, 2, &[]);
     assert!(
-        !is_admitted(&world) && noted(&**world.machine.store()).unwrap().is_empty(),
+        !is_admitted(&world) && stored_marks(&**world.machine.store()).unwrap().is_empty(),
         "the registration resets the mark"
     );
     world.assert_consistent();

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use namespace::{Config, Running, start};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Cut, Trimmed};
+use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, Truncated, Truncation};
 use wire::chunk::{ChunkKey, LastChunks};
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, NodeId, SessionId};
 use wire::map::ClusterMap;
@@ -106,7 +106,7 @@ impl FakeBrick {
 
     async fn serve(&self, request: BrickRequest) -> Result<BrickReply, Status> {
         match request {
-            BrickRequest::Trim { cuts, .. } => {
+            BrickRequest::Truncate { truncations: cuts, .. } => {
                 let number = self.truncate_requests.fetch_add(1, Ordering::SeqCst);
                 self.request_limit
                     .subscribe()
@@ -120,14 +120,14 @@ impl FakeBrick {
                 for truncation in cuts {
                     results.push(self.truncate(truncation).await);
                 }
-                Ok(BrickReply::Trimmed(results))
+                Ok(BrickReply::Truncated(results))
             }
             BrickRequest::Files { after, max, .. } => Ok(self.list(after, max)),
             _ => Err(Status::Malformed),
         }
     }
 
-    async fn truncate(&self, Cut { ino, chunk_bytes, size }: Cut) -> Result<Trimmed, Status> {
+    async fn truncate(&self, Truncation { ino, chunk_bytes, size }: Truncation) -> Result<Truncated, Status> {
         if ino.0 == self.failing_ino.load(Ordering::SeqCst) {
             return Err(Status::Malformed);
         }
@@ -148,7 +148,7 @@ impl FakeBrick {
             *chunks = before;
         }
         let freed_bytes = self.next_freed_bytes.swap(0, Ordering::SeqCst);
-        Ok(Trimmed { freed_bytes, cut_chunks })
+        Ok(Truncated { freed_bytes, truncated_chunks: cut_chunks })
     }
 
     fn list(&self, after: Option<ChunkKey>, max: u32) -> BrickReply {
@@ -157,7 +157,10 @@ impl FakeBrick {
         let max = max.min(2) as usize;
         let chunks = self.chunks.lock().unwrap();
         let rest: Vec<_> = chunks.iter().copied().filter(|key| after.is_none_or(|a| *key > a)).collect();
-        BrickReply::Files { lasts: LastChunks::of(&rest[..max.min(rest.len())]), end: rest.len() <= max }
+        BrickReply::Files {
+            last_chunks: LastChunks::of(&rest[..max.min(rest.len())]),
+            end: rest.len() <= max,
+        }
     }
 }
 
@@ -241,10 +244,10 @@ impl Cluster {
             (registration.store, registration.node, registration.host.clone(), registration.endpoint);
         let new = NewBrick { store, node, host, endpoint };
         assert_eq!(self.request(ClusterRequest::AddBrick(new)).await, Ok(ClusterReply::Added(BrickId(id))));
-        self.request(ClusterRequest::ComeUp {
+        self.request(ClusterRequest::Register {
             brick: registration,
-            lives: Vec::new(),
-            saw: None,
+            incarnations: Vec::new(),
+            seen: None,
             records: 0,
         })
         .await
@@ -285,10 +288,10 @@ impl Cluster {
     pub async fn reboot(&self, id: u32, boot: u64) -> Result<ClusterReply, Status> {
         self.bricks[id as usize].boot.store(boot, Ordering::SeqCst);
         let endpoint = self.serving[id as usize].endpoint();
-        self.request(ClusterRequest::ComeUp {
+        self.request(ClusterRequest::Register {
             brick: registration(id, boot, endpoint),
-            lives: Vec::new(),
-            saw: None,
+            incarnations: Vec::new(),
+            seen: None,
             records: 0,
         })
         .await
@@ -303,7 +306,9 @@ impl Cluster {
     ) -> Result<ClusterReply, Status> {
         let brick = registration(id, boot, self.serving[id as usize].endpoint());
         let lives = history.iter().map(|boot| BootId(*boot)).collect();
-        let answer = self.request(ClusterRequest::ComeUp { brick, lives, saw: None, records: 0 }).await;
+        let answer = self
+            .request(ClusterRequest::Register { brick, incarnations: lives, seen: None, records: 0 })
+            .await;
         if answer.is_ok() {
             self.bricks[id as usize].boot.store(boot, Ordering::SeqCst);
         }
@@ -360,7 +365,7 @@ impl Cluster {
             mount: "/mnt".into(),
             sharing,
             class: SessionClass::Standard,
-            attempt: Attempt::next(),
+            attempt: SessionAttempt::next(),
         };
         let reply = call(&net, self.endpoint(), None, 0, MetaRequest::Cluster(client)).await?;
         let MetaReply::Cluster(ClusterReply::Session(grant)) = reply else { panic!("{reply:?}") };
@@ -414,7 +419,7 @@ async fn send_heartbeats(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
                 brick: BrickId(brick.id),
                 boot: BootId(boot),
                 map: known_epoch,
-                mark: None,
+                fingerprint: None,
                 report: BrickReport {
                     total_bytes: 1000 << 30,
                     free_bytes: brick.free_bytes.load(Ordering::SeqCst),
@@ -426,12 +431,12 @@ async fn send_heartbeats(brick: Arc<FakeBrick>, net: Net, to: Endpoint) {
             // The namespace may be down for a moment.
             let reply = net.request::<MetaProtocol>(&to, &call, Bytes::new(), Instant::now() + LONG).await;
             let reply = match reply {
-                Ok((MetaReply::Cluster(ClusterReply::Errands { map, calls }), _)) => {
+                Ok((MetaReply::Cluster(ClusterReply::Piggybacked { map, requests: calls }), _)) => {
                     for (number, call) in calls {
                         let (brick, net) = (brick.clone(), net.clone());
                         tokio::spawn(async move {
                             let piggybacked =
-                                ClusterRequest::Carried { number, answer: brick.serve(call).await };
+                                ClusterRequest::PiggybackedReply { number, answer: brick.serve(call).await };
                             // The namespace may have stopped.
                             let _ =
                                 crate::cluster::call(&net, to, None, 0, MetaRequest::Cluster(piggybacked))
@@ -497,7 +502,7 @@ impl Client {
 
     pub async fn renew(&self, open: Option<Vec<(Ino, Access)>>) -> Result<bool, Status> {
         match self.cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open }).await? {
-            ClusterReply::Renewed { tell_open, .. } => Ok(tell_open),
+            ClusterReply::Renewed { send_open_files: tell_open, .. } => Ok(tell_open),
             other => panic!("{other:?}"),
         }
     }

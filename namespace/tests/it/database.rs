@@ -1,7 +1,7 @@
 //! Compares the database, which buffers recent writes and relies on the log for durability, with an in-memory store.
 
 use namespace::store::db::{Db, Durability};
-use namespace::store::hold::Hold;
+use namespace::store::hold::DirGuard;
 use namespace::store::{Changes, Read, Write};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
@@ -48,9 +48,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
     #[test]
-    fn what_is_read_is_what_was_written((tag, steps) in steps()) {
+    fn reads_return_what_was_written((tag, steps) in steps()) {
         let dir = tempfile::tempdir()?;
-        let open = || Db::open_with(dir.path(), Durability::Log, Hold::default());
+        let open = || Db::open_with(dir.path(), Durability::Log, DirGuard::default());
         let (mut db, model) = (open()?, MemStore::default());
         // Each batch, with the state before it.
         let mut log = Vec::new();
@@ -61,7 +61,7 @@ proptest! {
                 Step::Get(key) => prop_assert_eq!(db.get(key)?, model.get(key)?),
                 Step::Scan(group) => prop_assert_eq!(db.all(&[tag, *group])?, model.all(&[tag, *group])?),
                 Step::WriteDuringSnapshot(batch) => {
-                    let seen = db.at_moment(|moment| db.write(batch).and_then(|()| moment.all(&[tag])))?;
+                    let seen = db.with_snapshot(|moment| db.write(batch).and_then(|()| moment.all(&[tag])))?;
                     prop_assert_eq!(&seen, &before);
                 }
                 Step::RestoreCheckpoint(batch) => {
@@ -97,9 +97,9 @@ fn read_bytes() -> u64 {
 
 /// Looking up an absent key reads only a few blocks, even among millions of records.
 #[test]
-fn a_large_state_is_not_read_for_each_key() {
+fn absent_key_lookup_reads_few_blocks() {
     let dir = tempfile::tempdir().unwrap();
-    let db = Db::open_with(dir.path(), Durability::Log, Hold::default()).unwrap();
+    let db = Db::open_with(dir.path(), Durability::Log, DirGuard::default()).unwrap();
     // The keys are scattered, so that files overlap and are compacted into a large one.
     let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
     for first in (0..2_000_000).step_by(10_000) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use namespace::coherence::replicated::dedup;
 use namespace::command::Op;
-use namespace::store::records::{Teller, encode};
+use namespace::store::records::{DedupRecord, encode};
 use namespace::store::{Read, keys};
 use namespace::tree::replicated::inode_numbers;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use crate::cluster::{Client, Cluster, LONG};
 use crate::harness::{ROOT, World, empty_flush, flush, name, new, written};
 
 fn take(dir: Ino, numbers: u32) -> FsRequest {
-    FsRequest::TakeEstate { dir, uid: 10, numbers }
+    FsRequest::TakeDelegation { dir, uid: 10, reserve: numbers }
 }
 
 fn at(secs: i64) -> Timestamp {
@@ -27,39 +27,44 @@ fn at(secs: i64) -> Timestamp {
 }
 
 /// Steps that all have the same time.
-fn steps(session: SessionId, ops: &[Deed]) -> Vec<Step> {
-    ops.iter().map(|op| Step { at: at(1000), session, deed: op.clone() }).collect()
+fn steps(session: SessionId, ops: &[DelegatedOp]) -> Vec<DelegatedStep> {
+    ops.iter().map(|op| DelegatedStep { at: at(1000), session, op: op.clone() }).collect()
 }
 
-fn legacy_flush(session: SessionId, ops: &[Deed]) -> FsRequest {
-    FsRequest::Follow { steps: steps(session, ops), numbers: 0 }
+fn legacy_flush(session: SessionId, ops: &[DelegatedOp]) -> FsRequest {
+    FsRequest::LegacyFlushDelegated { steps: steps(session, ops), reserve: 0 }
 }
 
 /// A flush that carries the client's incarnation and the number of its first step.
-fn delegated_flush(session: SessionId, (incarnation, first): (u64, u64), ops: &[Deed]) -> FsRequest {
-    FsRequest::FollowOnce { life: BootId(incarnation), first, steps: steps(session, ops), numbers: 0 }
+fn delegated_flush(session: SessionId, (incarnation, first): (u64, u64), ops: &[DelegatedOp]) -> FsRequest {
+    FsRequest::FlushDelegated {
+        incarnation: BootId(incarnation),
+        first,
+        steps: steps(session, ops),
+        reserve: 0,
+    }
 }
 
 /// The steps that failed, and the layouts of the new files.
 type Flushed = (Vec<(u32, FsError)>, Vec<(Ino, FileLayout)>);
 
-pub fn create(parent: Ino, text: &str, ino: Ino, is_open: bool) -> Deed {
-    Deed::Create { parent, name: name(text), ino, new: new(0o640), is_open }
+pub fn create(parent: Ino, text: &str, ino: Ino, is_open: bool) -> DelegatedOp {
+    DelegatedOp::Create { parent, name: name(text), ino, new: new(0o640), is_open }
 }
 
 impl World {
     /// Takes the delegation of a directory and reserves `count` inode numbers. Returns the first of them.
     pub fn delegate(&mut self, dir: Ino, count: u32) -> Ino {
         match self.fs(take(dir, count)) {
-            Ok(FsReply::Estate { numbers, .. }) if numbers.count == count => numbers.first,
+            Ok(FsReply::Delegation { reserved: numbers, .. }) if numbers.count == count => numbers.first,
             other => panic!("{other:?}"),
         }
     }
 
     /// Flushes without deduplication. Returns the steps that failed, and the files that got a layout.
-    pub fn flush_legacy(&mut self, ops: &[Deed]) -> (Vec<(u32, FsError)>, Vec<Ino>) {
+    pub fn flush_legacy(&mut self, ops: &[DelegatedOp]) -> (Vec<(u32, FsError)>, Vec<Ino>) {
         match self.fs(legacy_flush(self.session, ops)) {
-            Ok(FsReply::Followed { failures, layouts, .. }) => {
+            Ok(FsReply::Flushed { failures, layouts, .. }) => {
                 assert!(layouts.iter().all(|(_, layout)| layout.is_valid()));
                 (failures, layouts.into_iter().map(|(ino, _)| ino).collect())
             }
@@ -68,23 +73,28 @@ impl World {
     }
 
     /// Flushes, in the current session, steps that were done in the session `done_in`.
-    pub fn flush_delegated(&mut self, done_in: SessionId, position: (u64, u64), ops: &[Deed]) -> Flushed {
+    pub fn flush_delegated(
+        &mut self,
+        done_in: SessionId,
+        position: (u64, u64),
+        ops: &[DelegatedOp],
+    ) -> Flushed {
         match self.fs(delegated_flush(done_in, position, ops)) {
-            Ok(FsReply::Followed { failures, layouts, .. }) => (failures, layouts),
+            Ok(FsReply::Flushed { failures, layouts, .. }) => (failures, layouts),
             other => panic!("{other:?}"),
         }
     }
 
     /// Flushes steps after the session has lost its delegations and another session has run `others`. Returns the
     /// indexes of the steps that failed.
-    pub fn flush_late(&mut self, ops: &[Deed], others: impl FnOnce(&mut Self)) -> Vec<u32> {
+    pub fn flush_late(&mut self, ops: &[DelegatedOp], others: impl FnOnce(&mut Self)) -> Vec<u32> {
         let (session, at) = (self.session, at(self.now));
         let other = self.open_session(2);
-        self.op(Op::LoseEstates(session)).unwrap();
+        self.op(Op::RevokeDelegations(session)).unwrap();
         self.as_session(other, others);
-        let steps = ops.iter().map(|op| Step { at, session, deed: op.clone() }).collect();
-        match self.fs(FsRequest::FollowOnce { life: BootId(7), first: 1, steps, numbers: 0 }) {
-            Ok(FsReply::Followed { failures, .. }) => failures.iter().map(|(number, _)| *number).collect(),
+        let steps = ops.iter().map(|op| DelegatedStep { at, session, op: op.clone() }).collect();
+        match self.fs(FsRequest::FlushDelegated { incarnation: BootId(7), first: 1, steps, reserve: 0 }) {
+            Ok(FsReply::Flushed { failures, .. }) => failures.iter().map(|(number, _)| *number).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -98,7 +108,7 @@ impl World {
 
 /// Invariant 1 of `coherence::replicated::delegations`.
 #[test]
-fn an_estate_is_changed_by_its_session_only() {
+fn only_the_holder_changes_a_delegated_directory() {
     let mut world = World::new();
     let other = world.open_session(2);
     let dir = world.mkdir(ROOT, "dir");
@@ -122,13 +132,13 @@ fn an_estate_is_changed_by_its_session_only() {
         "the delegation is durable"
     );
     world.fs(make()).unwrap();
-    world.as_session(other, |world| world.fs(FsRequest::GiveEstate { dir })).unwrap();
+    world.as_session(other, |world| world.fs(FsRequest::ReleaseDelegation { dir })).unwrap();
     assert_eq!(
         world.as_session(other, |world| world.fs(chmod())),
         Err(Status::Busy),
         "only the holder can release a delegation"
     );
-    world.fs(FsRequest::GiveEstate { dir }).unwrap();
+    world.fs(FsRequest::ReleaseDelegation { dir }).unwrap();
     world.as_session(other, |world| world.fs(chmod())).unwrap();
     // A delegation ends with its session, and with its directory.
     world.delegate(dir, 0);
@@ -145,7 +155,7 @@ fn an_estate_is_changed_by_its_session_only() {
 
 /// A directory with a trash, or near a quota, needs the leader for each operation.
 #[test]
-fn not_every_directory_is_taken() {
+fn trash_and_near_quota_prevent_delegation() {
     let mut world = World::new();
     let (kept, limited) = (world.mkdir(ROOT, "kept"), world.mkdir(ROOT, "limited"));
     world.enable_trash(kept);
@@ -160,7 +170,7 @@ fn not_every_directory_is_taken() {
     world.delegate(below, 9);
     // With user quotas, a delegation covers only the user for whom it was requested.
     let only = |world: &mut World| match world.fs(take(below, 0)) {
-        Ok(FsReply::Estate { only_for, .. }) => only_for,
+        Ok(FsReply::Delegation { only_uid: only_for, .. }) => only_for,
         other => panic!("{other:?}"),
     };
     assert_eq!(only(&mut world), None);
@@ -173,14 +183,14 @@ fn not_every_directory_is_taken() {
 /// A flush reports a near quota while all unflushed operations still fit, even if it also changes directories without
 /// a quota.
 #[test]
-fn a_limit_that_comes_near_is_told_in_time() {
+fn flush_reports_a_near_quota_in_time() {
     let mut world = World::new();
     let [limited, free, elsewhere] = ["limited", "free", "elsewhere"].map(|text| world.mkdir(ROOT, text));
     let limit = |world: &mut World, files: usize| {
         let limits = Limits { files: Some(files as u64), ..Limits::NONE };
         world.fs(FsRequest::SetQuota { of: QuotaOf::Dir(limited), limits }).unwrap();
     };
-    limit(&mut world, MAX_UNTOLD + 2);
+    limit(&mut world, MAX_UNFLUSHED_STEPS + 2);
     let first = world.delegate(limited, 10);
     world.delegate(free, 0);
     let mut made = 0;
@@ -191,14 +201,16 @@ fn a_limit_that_comes_near_is_told_in_time() {
         let text = made.to_string();
         let ops = [create(limited, &text, one, false), create(free, &text, other, false)];
         match world.fs(legacy_flush(world.session, &ops)) {
-            Ok(FsReply::Followed { failures, is_scarce, .. }) if failures.is_empty() => is_scarce,
+            Ok(FsReply::Flushed { failures, is_near_quota: is_scarce, .. }) if failures.is_empty() => {
+                is_scarce
+            }
             other => panic!("{other:?}"),
         }
     };
     assert!(!is_near_quota(&mut world));
     assert!(is_near_quota(&mut world), "fewer files are left than a client may leave unflushed");
     // Another client with a delegation may have as many unflushed creates.
-    limit(&mut world, 2 * MAX_UNTOLD);
+    limit(&mut world, 2 * MAX_UNFLUSHED_STEPS);
     assert!(!is_near_quota(&mut world));
     let session = world.open_session(2);
     world.as_session(session, |world| world.delegate(elsewhere, 0));
@@ -208,7 +220,7 @@ fn a_limit_that_comes_near_is_told_in_time() {
 
 /// Invariant 2 of `coherence::replicated::delegations`.
 #[test]
-fn what_was_done_is_told_once() {
+fn delegated_operations_are_applied_once() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let first = world.delegate(dir, 10);
@@ -216,14 +228,29 @@ fn what_was_done_is_told_once() {
     let ops = [
         create(dir, "a", ino(0), true),
         create(dir, "b", ino(1), false),
-        Deed::Mkdir { parent: dir, name: name("d"), ino: ino(2), new: new(0o750) },
+        DelegatedOp::Mkdir { parent: dir, name: name("d"), ino: ino(2), new: new(0o750) },
         create(ino(2), "c", ino(3), false),
-        Deed::Symlink { parent: ino(2), name: name("l"), ino: ino(4), target: "a".into(), new: new(0) },
-        Deed::Rename { parent: dir, name: name("b"), ino: ino(1), new_parent: ino(2), new_name: name("c") },
-        Deed::SetAttr { ino: ino(1), changes: AttrChanges { mode: Some(0o600), ..Default::default() } },
+        DelegatedOp::Symlink {
+            parent: ino(2),
+            name: name("l"),
+            ino: ino(4),
+            target: "a".into(),
+            new: new(0),
+        },
+        DelegatedOp::Rename {
+            parent: dir,
+            name: name("b"),
+            ino: ino(1),
+            new_parent: ino(2),
+            new_name: name("c"),
+        },
+        DelegatedOp::SetAttr {
+            ino: ino(1),
+            changes: AttrChanges { mode: Some(0o600), ..Default::default() },
+        },
         create(dir, "gone", ino(5), false),
-        Deed::Unlink { parent: dir, name: name("gone"), ino: ino(5) },
-        Deed::Close { ino: ino(0) },
+        DelegatedOp::Unlink { parent: dir, name: name("gone"), ino: ino(5) },
+        DelegatedOp::Close { ino: ino(0) },
     ];
     let (failures, layouts) = world.flush_legacy(&ops);
     assert_eq!((failures, layouts), (Vec::new(), vec![ino(0)]));
@@ -247,8 +274,14 @@ fn what_was_done_is_told_once() {
     let (failures, _) = world.flush_legacy(&[
         create(dir, "taken", ino(6), true),
         create(dir, "free", ino(7), false),
-        Deed::Unlink { parent: dir, name: name("taken"), ino: ino(6) },
-        Deed::Rename { parent: dir, name: name("no"), ino: ino(8), new_parent: dir, new_name: name("nor") },
+        DelegatedOp::Unlink { parent: dir, name: name("taken"), ino: ino(6) },
+        DelegatedOp::Rename {
+            parent: dir,
+            name: name("no"),
+            ino: ino(8),
+            new_parent: dir,
+            new_name: name("nor"),
+        },
     ]);
     assert_eq!(failures, [(0, FsError::Exists), (3, FsError::NotFound)]);
     assert_eq!(world.lookup(dir, "taken").unwrap().ino, taken, "the name keeps the other client's file");
@@ -258,20 +291,20 @@ fn what_was_done_is_told_once() {
 
 /// Delegated links, pipes and sockets equal those that direct requests create, even if the flush is repeated.
 #[test]
-fn links_and_pipes_are_as_if_asked_for() {
+fn delegated_links_and_pipes_match_direct_requests() {
     let mut world = World::new();
     let (delegated, direct) = (world.mkdir(ROOT, "told"), world.mkdir(ROOT, "asked"));
     let first = world.delegate(delegated, 4);
     let ino = |n: u64| Ino(first.0 + n);
     let mknod = |text: &str, ino: Ino, kind| {
         let (parent, name, new) = (delegated, name(text), new(0o640));
-        Deed::Mknod { parent, name, ino, new, kind }
+        DelegatedOp::Mknod { parent, name, ino, new, kind }
     };
     let ops = [
         create(delegated, "tmp", ino(0), false),
-        Deed::Link { parent: delegated, name: name("file"), ino: ino(0) },
-        Deed::Link { parent: delegated, name: name("other"), ino: ino(0) },
-        Deed::Unlink { parent: delegated, name: name("tmp"), ino: ino(0) },
+        DelegatedOp::Link { parent: delegated, name: name("file"), ino: ino(0) },
+        DelegatedOp::Link { parent: delegated, name: name("other"), ino: ino(0) },
+        DelegatedOp::Unlink { parent: delegated, name: name("tmp"), ino: ino(0) },
         mknod("pipe", ino(1), FileKind::Fifo),
         mknod("socket", ino(2), FileKind::Socket),
     ];
@@ -311,29 +344,32 @@ fn links_and_pipes_are_as_if_asked_for() {
 
 /// Delegated operations are stored in the log, so their encoding must never change.
 #[test]
-fn deeds_are_golden() {
+fn delegated_operation_encodings_are_pinned() {
     let (parent, ino) = (ROOT, Ino(300));
     let [of, mtime] = [5, 6].map(|nanos| Timestamp { secs: 1, nanos });
-    let golden: [(Deed, &[u8]); 4] = [
-        (Deed::Close { ino }, &[7, 0xac, 2]),
-        (Deed::Link { parent, name: name("a"), ino }, &[8, 1, 1, b'a', 0xac, 2]),
+    let golden: [(DelegatedOp, &[u8]); 4] = [
+        (DelegatedOp::Close { ino }, &[7, 0xac, 2]),
+        (DelegatedOp::Link { parent, name: name("a"), ino }, &[8, 1, 1, b'a', 0xac, 2]),
         (
-            Deed::Mknod { parent, name: name("a"), ino, new: new(0o100), kind: FileKind::Fifo },
+            DelegatedOp::Mknod { parent, name: name("a"), ino, new: new(0o100), kind: FileKind::Fifo },
             &[9, 1, 1, b'a', 0xac, 2, 64, 0, 10, 20, 3],
         ),
-        (Deed::Write { ino, content: "ab".into(), of, mtime }, &[10, 0xac, 2, 2, b'a', b'b', 2, 5, 2, 6]),
+        (
+            DelegatedOp::Write { ino, data: "ab".into(), base_ctime: of, mtime },
+            &[10, 0xac, 2, 2, b'a', b'b', 2, 5, 2, 6],
+        ),
     ];
     for (op, bytes) in golden {
         assert_eq!(postcard::to_stdvec(&op).unwrap(), bytes, "{op:?}");
-        assert_eq!(postcard::from_bytes::<Deed>(bytes).unwrap(), op);
+        assert_eq!(postcard::from_bytes::<DelegatedOp>(bytes).unwrap(), op);
     }
     // The same holds for the command that revokes a session's delegations.
-    assert_eq!(postcard::to_stdvec(&Op::LoseEstates(SessionId(300))).unwrap(), [35, 0xac, 2]);
+    assert_eq!(postcard::to_stdvec(&Op::RevokeDelegations(SessionId(300))).unwrap(), [35, 0xac, 2]);
 }
 
 /// Steps from an ended session do not undo changes that were made since.
 #[test]
-fn what_is_told_late_undoes_nothing() {
+fn late_flush_undoes_no_later_change() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (kept, gone, moved) = (world.file(dir, "kept"), world.file(dir, "gone"), world.file(dir, "moved"));
@@ -345,14 +381,20 @@ fn what_is_told_late_undoes_nothing() {
     }
     let mode = AttrChanges { mode: Some(0o777), ..Default::default() };
     let ops = [
-        Deed::Unlink { parent: dir, name: name("kept"), ino: kept },
-        Deed::SetAttr { ino: kept, changes: mode },
-        Deed::Unlink { parent: dir, name: name("gone"), ino: gone },
-        Deed::Rename { parent: dir, name: name("moved"), ino: moved, new_parent: dir, new_name: name("new") },
+        DelegatedOp::Unlink { parent: dir, name: name("kept"), ino: kept },
+        DelegatedOp::SetAttr { ino: kept, changes: mode },
+        DelegatedOp::Unlink { parent: dir, name: name("gone"), ino: gone },
+        DelegatedOp::Rename {
+            parent: dir,
+            name: name("moved"),
+            ino: moved,
+            new_parent: dir,
+            new_name: name("new"),
+        },
     ];
-    let steps = ops.into_iter().map(|op| Step { at: now, session: before, deed: op }).collect();
-    match world.fs(FsRequest::Follow { steps, numbers: 0 }) {
-        Ok(FsReply::Followed { failures, .. }) => {
+    let steps = ops.into_iter().map(|op| DelegatedStep { at: now, session: before, op }).collect();
+    match world.fs(FsRequest::LegacyFlushDelegated { steps, reserve: 0 }) {
+        Ok(FsReply::Flushed { failures, .. }) => {
             assert_eq!(failures, [0, 3].map(|number| (number, FsError::Stale)));
         }
         other => panic!("{other:?}"),
@@ -365,15 +407,15 @@ fn what_is_told_late_undoes_nothing() {
 /// Invariant 6 of `coherence::replicated::delegations`. If the failed steps were only dropped, the steps after them
 /// would remove the last name of a durable file, or its only copy.
 #[test]
-fn what_cannot_have_its_name_is_set_aside() {
+fn late_step_with_a_taken_name_gets_a_lost_name() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let [f, src, original, log, log_1] =
         ["f", "src", "original", "log", "log.1"].map(|text| world.file(dir, text));
     let out = world.delegate(dir, 2);
     let (copy, long, now) = (Ino(out.0 + 1), "c".repeat(MAX_NAME_BYTES), at(world.now));
-    let unlink = |text, ino| Deed::Unlink { parent: dir, name: name(text), ino };
-    let rename = |from, ino, to| Deed::Rename {
+    let unlink = |text, ino| DelegatedOp::Unlink { parent: dir, name: name(text), ino };
+    let rename = |from, ino, to| DelegatedOp::Rename {
         parent: dir,
         name: name(from),
         ino,
@@ -381,13 +423,13 @@ fn what_cannot_have_its_name_is_set_aside() {
         new_name: name(to),
     };
     let ops = [
-        Deed::Link { parent: dir, name: name("g"), ino: f },
+        DelegatedOp::Link { parent: dir, name: name("g"), ino: f },
         unlink("f", f),
-        Deed::Mkdir { parent: dir, name: name("out"), ino: out, new: new(0o755) },
-        Deed::Link { parent: out, name: name("src"), ino: src },
+        DelegatedOp::Mkdir { parent: dir, name: name("out"), ino: out, new: new(0o755) },
+        DelegatedOp::Link { parent: out, name: name("src"), ino: src },
         unlink("src", src),
         create(dir, &long, copy, true),
-        Deed::Write { ino: copy, content: "hello".into(), of: now, mtime: now.next() },
+        DelegatedOp::Write { ino: copy, data: "hello".into(), base_ctime: now, mtime: now.next() },
         unlink("original", original),
         rename("log.1", log_1, "log.2"),
         rename("log", log, "log.1"),
@@ -408,15 +450,15 @@ fn what_cannot_have_its_name_is_set_aside() {
 /// Invariant 6 of `coherence::replicated::delegations`, after another client has removed the directory, which it saw
 /// as empty.
 #[test]
-fn what_has_lost_its_directory_is_in_lost_and_found() {
+fn late_step_without_a_directory_uses_lost_found() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (sub, ino) = (world.mkdir(dir, "sub"), world.file(dir, "f"));
     let copy = world.delegate(dir, 1);
     let ops = [
         create(sub, "copy", copy, false),
-        Deed::Link { parent: sub, name: name("g"), ino },
-        Deed::Unlink { parent: dir, name: name("f"), ino },
+        DelegatedOp::Link { parent: sub, name: name("g"), ino },
+        DelegatedOp::Unlink { parent: dir, name: name("f"), ino },
     ];
     let failed = world.flush_late(&ops, |world| {
         world.fs(FsRequest::Rmdir { parent: dir, name: name("sub") }).unwrap();
@@ -434,12 +476,12 @@ fn what_has_lost_its_directory_is_in_lost_and_found() {
 /// Invariant 4 of `coherence::replicated::delegations`, for a file whose write lease another client holds, and for
 /// one that it wrote with a slow clock.
 #[test]
-fn what_others_write_is_not_removed_late() {
+fn late_unlink_spares_files_that_others_write() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let files = ["open", "written", "untouched"].map(|text| (text, world.file(dir, text)));
     world.delegate(dir, 0);
-    let ops = files.map(|(text, ino)| Deed::Unlink { parent: dir, name: name(text), ino });
+    let ops = files.map(|(text, ino)| DelegatedOp::Unlink { parent: dir, name: name(text), ino });
     let failed = world.flush_late(&ops, |world| {
         let [(_, leased), (_, changed), _] = files;
         for ino in [leased, changed] {
@@ -454,7 +496,7 @@ fn what_others_write_is_not_removed_late() {
 
 /// Invariant 4 of `coherence::replicated::delegations`.
 #[test]
-fn a_silent_session_loses_only_its_estates() {
+fn unresponsive_session_loses_only_its_delegations() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (kept, gone) = (world.file(dir, "kept"), world.file(dir, "gone"));
@@ -467,15 +509,15 @@ fn a_silent_session_loses_only_its_estates() {
         world.fs(FsRequest::SetAttr { ino: kept, changes }).unwrap();
     };
     let unlink = |world: &mut World, at: Timestamp, files: &[(&str, Ino)]| {
-        let op = |(text, ino): &(&str, Ino)| Deed::Unlink { parent: dir, name: name(text), ino: *ino };
-        let steps = files.iter().map(|file| Step { at, session, deed: op(file) }).collect();
-        match world.fs(FsRequest::Follow { steps, numbers: 0 }) {
-            Ok(FsReply::Followed { failures, .. }) => failures,
+        let op = |(text, ino): &(&str, Ino)| DelegatedOp::Unlink { parent: dir, name: name(text), ino: *ino };
+        let steps = files.iter().map(|file| DelegatedStep { at, session, op: op(file) }).collect();
+        match world.fs(FsRequest::LegacyFlushDelegated { steps, reserve: 0 }) {
+            Ok(FsReply::Flushed { failures, .. }) => failures,
             other => panic!("{other:?}"),
         }
     };
     let before = now(&world);
-    world.op(Op::LoseEstates(session)).unwrap();
+    world.op(Op::RevokeDelegations(session)).unwrap();
     let other = world.open_session(2);
     world.as_session(other, chmod);
     // The client does not know yet that it has lost the delegation.
@@ -488,16 +530,16 @@ fn a_silent_session_loses_only_its_estates() {
     let later = now(&world);
     chmod(&mut world);
     assert!(unlink(&mut world, later, &[("kept", kept)]).is_empty());
-    assert!(has(&world, keys::lost_estates(session)) && has(&world, keys::estate(dir)));
+    assert!(has(&world, keys::revoked_delegations(session)) && has(&world, keys::delegation(dir)));
     world.op(Op::EndSession { session, clean: true }).unwrap();
-    assert!(!has(&world, keys::lost_estates(session)) && !has(&world, keys::estate(dir)));
+    assert!(!has(&world, keys::revoked_delegations(session)) && !has(&world, keys::delegation(dir)));
     world.assert_consistent();
 }
 
 /// Invariant 5 of `coherence::replicated::delegations`. A delegated write also gives the same attributes as a direct
 /// one.
 #[test]
-fn what_was_written_is_told_without_harm() {
+fn delegated_write_overwrites_no_later_change() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let old = world.written_file(dir, "old", 9);
@@ -506,20 +548,25 @@ fn what_was_written_is_told_without_harm() {
     let (before, secs) = (world.session, world.now);
     let moment = |nanos| Timestamp { secs, nanos };
     // Each flush is a few nanoseconds later than the one before.
-    let flush_steps = |world: &mut World, number: u64, ops: &[Deed]| {
+    let flush_steps = |world: &mut World, number: u64, ops: &[DelegatedOp]| {
         let at = moment(10 * number as u32);
-        let steps = ops.iter().map(|op| Step { at, session: before, deed: op.clone() }).collect();
-        match world.fs(FsRequest::FollowOnce { life: BootId(7), first: number, steps, numbers: 0 }) {
-            Ok(FsReply::Followed { failures, .. }) => failures,
+        let steps = ops.iter().map(|op| DelegatedStep { at, session: before, op: op.clone() }).collect();
+        match world.fs(FsRequest::FlushDelegated { incarnation: BootId(7), first: number, steps, reserve: 0 })
+        {
+            Ok(FsReply::Flushed { failures, .. }) => failures,
             other => panic!("{other:?}"),
         }
     };
-    let write =
-        |n: u64| Deed::Write { ino: ino(n), content: "hello".into(), of: moment(10), mtime: moment(11) };
+    let write = |n: u64| DelegatedOp::Write {
+        ino: ino(n),
+        data: "hello".into(),
+        base_ctime: moment(10),
+        mtime: moment(11),
+    };
     let names = ["told", "late", "theirs", "open"];
-    let made: Vec<Deed> = (0..).zip(names).map(|(n, text)| create(dir, text, ino(n), true)).collect();
+    let made: Vec<DelegatedOp> = (0..).zip(names).map(|(n, text)| create(dir, text, ino(n), true)).collect();
     assert!(flush_steps(&mut world, 1, &made).is_empty());
-    assert!(flush_steps(&mut world, 5, &[write(0), Deed::Close { ino: ino(0) }]).is_empty());
+    assert!(flush_steps(&mut world, 5, &[write(0), DelegatedOp::Close { ino: ino(0) }]).is_empty());
     let delegated = world.attr(ino(0));
     assert_eq!((delegated.mtime, delegated.ctime), (moment(11), moment(11)));
     let write_inline = |world: &mut World, ino: Ino| {
@@ -543,15 +590,15 @@ fn what_was_written_is_told_without_harm() {
     let failures = flush_steps(&mut world, 7, &[write(1), write(2), write(3)]);
     assert_eq!(failures, [(1, FsError::Stale), (2, FsError::Stale)]);
     for (n, text) in [(1, "hello"), (2, "their")] {
-        match world.fs(FsRequest::GetContent { ino: ino(n) }) {
-            Ok(FsReply::Content { content, .. }) => assert_eq!(content, text),
+        match world.fs(FsRequest::ReadInline { ino: ino(n) }) {
+            Ok(FsReply::InlineFile { data: content, .. }) => assert_eq!(content, text),
             other => panic!("{other:?}"),
         }
     }
     // A file whose write failed does not replace another file, even after the lease on it is released.
     world.as_session(other, |world| world.release(ino(3)));
     let (new_parent, new_name) = (dir, name("old"));
-    let replace = Deed::Rename { parent: dir, name: name("open"), ino: ino(3), new_parent, new_name };
+    let replace = DelegatedOp::Rename { parent: dir, name: name("open"), ino: ino(3), new_parent, new_name };
     assert_eq!(flush_steps(&mut world, 10, &[replace]), [(0, FsError::Stale)]);
     assert_eq!(world.lookup(dir, "old").unwrap().ino, old);
     world.assert_consistent();
@@ -560,7 +607,7 @@ fn what_was_written_is_told_without_harm() {
 /// Invariant 1 of `coherence::replicated::dedup`: a repeated flush keeps the changes that other clients have made
 /// since.
 #[test]
-fn an_answer_lost_with_the_session_repeats_nothing() {
+fn flush_repeated_in_a_new_session_changes_nothing() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (old, moved) = (world.file(dir, "old"), world.file(dir, "moved"));
@@ -572,11 +619,17 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
         create(dir, "kept", ino(0), true),
         create(dir, "gone", ino(1), true),
         create(dir, "empty", ino(2), false),
-        Deed::Unlink { parent: dir, name: name("old"), ino: old },
-        Deed::Rename { parent: dir, name: name("moved"), ino: moved, new_parent: dir, new_name: name("new") },
+        DelegatedOp::Unlink { parent: dir, name: name("old"), ino: old },
+        DelegatedOp::Rename {
+            parent: dir,
+            name: name("moved"),
+            ino: moved,
+            new_parent: dir,
+            new_name: name("new"),
+        },
         create(dir, "taken", ino(3), true),
         create(dir, "closed", ino(4), true),
-        Deed::Close { ino: ino(4) },
+        DelegatedOp::Close { ino: ino(4) },
     ];
     let before = world.session;
     let answer = world.flush_delegated(before, (7, 1), &ops);
@@ -620,10 +673,10 @@ fn an_answer_lost_with_the_session_repeats_nothing() {
 
 /// The same invariant for random steps, and random changes by another client.
 #[test]
-fn telling_again_changes_no_name() {
+fn repeated_random_flush_changes_no_name() {
     const TEXTS: [&str; 3] = ["a", "b", "c"];
-    let mut campaign = Campaign::of(300);
-    while campaign.goes_on() {
+    let mut campaign = Campaign::new(300);
+    while campaign.next_round() {
         let mut world = World::new();
         let dir = world.mkdir(ROOT, "dir");
         let first = world.delegate(dir, 8);
@@ -632,10 +685,10 @@ fn telling_again_changes_no_name() {
             let (text, new_text) = (*campaign.pick(&TEXTS), *campaign.pick(&TEXTS));
             let ino = Ino(first.0 + campaign.below(number + 1));
             ops.push(match campaign.below(5) {
-                0 => Deed::Unlink { parent: dir, name: name(text), ino },
+                0 => DelegatedOp::Unlink { parent: dir, name: name(text), ino },
                 1 => {
                     let new_name = name(new_text);
-                    Deed::Rename { parent: dir, name: name(text), ino, new_parent: dir, new_name }
+                    DelegatedOp::Rename { parent: dir, name: name(text), ino, new_parent: dir, new_name }
                 }
                 kind => create(dir, text, Ino(first.0 + number), kind == 2),
             });
@@ -666,11 +719,11 @@ fn telling_again_changes_no_name() {
 
 /// Invariant 2 of `coherence::replicated::dedup`.
 #[test]
-fn tellers_are_forgotten() {
+fn deduplication_table_is_bounded() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let first = world.delegate(dir, 2);
-    let known = |world: &World| world.machine.store().all(keys::TELLERS).unwrap().len();
+    let known = |world: &World| world.machine.store().all(keys::DEDUP).unwrap().len();
     world.flush_delegated(world.session, (7, 1), &[create(dir, "a", first, false)]);
     world.op(Op::EndSession { session: world.session, clean: false }).unwrap();
     assert_eq!(known(&world), 1, "an evicted client may return");
@@ -683,24 +736,24 @@ fn tellers_are_forgotten() {
         id[..8].copy_from_slice(&(number as u64).to_be_bytes());
         NodeId(id)
     };
-    for number in 0..dedup::MOST {
-        let at = at((dedup::MOST - number) as i64);
-        let record = Teller { life: BootId(1), upto: 1, refused: Vec::new(), at };
-        world.machine.store().put_raw(&keys::teller(client(number)), Some(encode(&record).unwrap()));
+    for number in 0..dedup::MAX_CLIENTS {
+        let at = at((dedup::MAX_CLIENTS - number) as i64);
+        let record = DedupRecord { incarnation: BootId(1), upto: 1, rejected: Vec::new(), at };
+        world.machine.store().put_raw(&keys::dedup(client(number)), Some(encode(&record).unwrap()));
     }
     world.session = world.open_session(1);
     for step in [1, 2] {
         let ops = [create(dir, &format!("b{step}"), Ino(first.0 + 1), false)];
         world.flush_delegated(world.session, (8, step), &ops);
-        assert_eq!(known(&world), dedup::MOST);
+        assert_eq!(known(&world), dedup::MAX_CLIENTS);
     }
-    let is_known = |number| world.machine.store().get(&keys::teller(client(number))).unwrap().is_some();
-    assert!(!is_known(dedup::MOST - 1) && is_known(dedup::MOST - 2) && is_known(0));
+    let is_known = |number| world.machine.store().get(&keys::dedup(client(number))).unwrap().is_some();
+    assert!(!is_known(dedup::MAX_CLIENTS - 1) && is_known(dedup::MAX_CLIENTS - 2) && is_known(0));
 }
 
 /// Step numbers start at 1 and must not overflow.
 #[test]
-fn steps_of_no_number_are_refused() {
+fn invalid_step_numbers_are_rejected() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let ino = world.delegate(dir, 1);
@@ -713,16 +766,16 @@ fn steps_of_no_number_are_refused() {
 
 /// An invalid time is rejected before any arithmetic on it. A panic would stop all servers at the same log entry.
 #[test]
-fn a_step_of_no_time_is_refused() {
+fn step_with_an_invalid_time_is_rejected() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let ino = world.delegate(dir, 1);
     for nanos in [1_000_000_000, u32::MAX] {
         let op = create(dir, "x", ino, false);
-        let step = Step { at: Timestamp { secs: 1000, nanos }, session: world.session, deed: op };
-        let unlink = Deed::Unlink { parent: ROOT, name: name("dir"), ino: dir };
-        let steps = vec![Step { deed: unlink, ..step.clone() }, step];
-        assert_eq!(world.fs(FsRequest::Follow { steps, numbers: 0 }), Err(Status::Malformed));
+        let step = DelegatedStep { at: Timestamp { secs: 1000, nanos }, session: world.session, op };
+        let unlink = DelegatedOp::Unlink { parent: ROOT, name: name("dir"), ino: dir };
+        let steps = vec![DelegatedStep { op: unlink, ..step.clone() }, step];
+        assert_eq!(world.fs(FsRequest::LegacyFlushDelegated { steps, reserve: 0 }), Err(Status::Malformed));
     }
     assert!(world.lookup(dir, "x").is_err());
     world.assert_consistent();
@@ -730,7 +783,7 @@ fn a_step_of_no_time_is_refused() {
 
 /// Invariant 3 of `coherence::replicated::delegations`.
 #[test]
-fn numbers_given_ahead_are_given_once() {
+fn reserved_inode_numbers_are_allocated_once() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (first, second) = (world.delegate(dir, 100), world.delegate(dir, 100));
@@ -751,7 +804,7 @@ fn numbers_given_ahead_are_given_once() {
     // The unused numbers stay reserved until the session ends cleanly.
     let left = [Ino(first.0 + 1), Ino(second.0 + 99)];
     let is_reserved =
-        |world: &World, ino: Ino| inode_numbers::is_ahead(&**world.machine.store(), ino).unwrap();
+        |world: &World, ino: Ino| inode_numbers::is_reserved(&**world.machine.store(), ino).unwrap();
     assert!(left.iter().all(|ino| is_reserved(&world, *ino)) && !is_reserved(&world, first));
     world.op(Op::EndSession { session: world.session, clean: true }).unwrap();
     assert!(!left.iter().any(|ino| is_reserved(&world, *ino)));
@@ -762,20 +815,20 @@ fn numbers_given_ahead_are_given_once() {
 async fn recalled_delegations(client: &Client) -> Vec<Ino> {
     let after = MapEpoch(u64::MAX);
     match timeout(LONG, client.cluster(ClusterRequest::GetMap { after, wait_ms: 20_000 })).await.unwrap() {
-        Ok(ClusterReply::Wanted { estates, .. }) => estates,
+        Ok(ClusterReply::LeaseRecalls { delegations: estates, .. }) => estates,
         other => panic!("{other:?}"),
     }
 }
 
 /// Invariant 1 of `coherence::requests::delegations`. The last round checks it after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_looks_into_an_estate_sees_all_that_was_done() {
+async fn reader_of_a_delegated_directory_sees_all_changes() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let (one, other) = (cluster.client(1).await, Arc::new(cluster.client(2).await));
     let make = |text: &str| FsRequest::Mkdir { parent: ROOT, name: name(text), new: new(0o755) };
     for (round, text) in ["a", "b", "c"].into_iter().enumerate() {
         let dir = one.attr(make(text)).await.unwrap().ino;
-        let Ok(FsReply::Estate { numbers, .. }) = one.fs(take(dir, 1)).await else {
+        let Ok(FsReply::Delegation { reserved: numbers, .. }) = one.fs(take(dir, 1)).await else {
             panic!("the directory was not delegated")
         };
         if round == 2 {
@@ -796,7 +849,7 @@ async fn who_looks_into_an_estate_sees_all_that_was_done() {
         if round < 2 {
             assert!(!waiting.is_finished(), "the delegation is still held");
         }
-        one.fs(FsRequest::GiveEstate { dir }).await.unwrap();
+        one.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
         match waiting.await.unwrap() {
             Ok(FsReply::Attr(attr)) => assert_eq!((attr.ino, attr.size), (dir, 1)),
             // The client retries after `Busy`.
@@ -809,13 +862,13 @@ async fn who_looks_into_an_estate_sees_all_that_was_done() {
 
 /// An unresponsive client loses its delegations and keeps its session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_machine_loses_its_estates() {
+async fn request_revokes_an_unresponsive_delegation() {
     let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(1)).await;
     let (unresponsive, other) = (cluster.client(1).await, cluster.client(2).await);
     let mkdir = FsRequest::Mkdir { parent: ROOT, name: name("dir"), new: new(0o755) };
     let dir = unresponsive.attr(mkdir).await.unwrap().ino;
-    assert!(matches!(unresponsive.fs(take(dir, 1)).await, Ok(FsReply::Estate { .. })));
+    assert!(matches!(unresponsive.fs(take(dir, 1)).await, Ok(FsReply::Delegation { .. })));
     assert_eq!(other.attr(FsRequest::GetAttr { ino: dir }).await.unwrap().ino, dir);
-    assert_eq!(unresponsive.fs(FsRequest::GiveEstate { dir }).await, Ok(FsReply::Done));
+    assert_eq!(unresponsive.fs(FsRequest::ReleaseDelegation { dir }).await, Ok(FsReply::Done));
     cluster.assert_consistent().await;
 }

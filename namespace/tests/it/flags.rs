@@ -101,7 +101,7 @@ fn compare(flagged: Ino, cases: Vec<(FsRequest, Results)>) {
 }
 
 #[test]
-fn a_file_with_flags_behaves_as_on_ext4() {
+fn file_with_flags_behaves_as_on_ext4() {
     let Tree { dir, file, .. } = tree().1;
     let mut cases = attribute_cases(file);
     cases.extend([
@@ -122,7 +122,7 @@ fn a_file_with_flags_behaves_as_on_ext4() {
 }
 
 #[test]
-fn a_directory_with_flags_behaves_as_on_ext4() {
+fn directory_with_flags_behaves_as_on_ext4() {
     let Tree { dir, file, sub, other } = tree().1;
     let (parent, access) = (dir, Access::Write);
     let mut cases = attribute_cases(dir);
@@ -153,19 +153,19 @@ fn a_directory_with_flags_behaves_as_on_ext4() {
 }
 
 #[test]
-fn an_append_only_file_grows_and_is_not_truncated() {
+fn append_only_file_grows_and_is_not_truncated() {
     let (mut world, Tree { file, .. }) = tree();
     world.fs(set_flags(file, APPEND_ONLY)).unwrap();
     assert_eq!(world.acquire(file).flags, APPEND_ONLY);
     let (written, at) = (written(100, world.at()), world.at());
     assert_eq!(world.flush(file, |empty| Flush { written, ..empty }).attr.size, 100);
-    for then in [truncation(0, at), truncation(200, at), Some(LateChanges { changes: chmod(), at })] {
+    for then in [truncation(0, at), truncation(200, at), Some(DeferredSetAttr { changes: chmod(), at })] {
         assert_eq!(world.try_flush(file, |empty| Flush { then, ..empty }), Err(FsError::NotPermitted.into()));
     }
 }
 
 #[test]
-fn the_flags_attribute_is_validated_and_neither_listed_nor_inherited() {
+fn flags_attribute_is_validated_hidden_and_not_inherited() {
     let (mut world, Tree { dir, other, .. }) = tree();
     let get = |ino| FsRequest::GetXattr { ino, name: FLAGS_XATTR.into() };
     for (ino, listed) in [(dir, vec!["user.a".into()]), (other, Vec::new())] {
@@ -195,15 +195,15 @@ fn flags_are_not_set_while_another_session_holds_the_lease() {
 }
 
 #[test]
-fn a_directory_with_flags_in_it_is_not_delegated() {
+fn directory_that_contains_flags_is_not_delegated() {
     let (mut world, Tree { dir, file, sub, .. }) = tree();
-    let take = FsRequest::TakeEstate { dir, uid: 10, numbers: 0 };
+    let take = FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 };
     for ino in [dir, file, sub] {
         world.fs(set_flags(ino, APPEND_ONLY)).unwrap();
         assert!(matches!(world.fs(take.clone()), Ok(FsReply::Attr(_))), "{ino}");
         world.fs(set_flags(ino, FileFlags::default())).unwrap();
     }
-    assert!(matches!(world.fs(take), Ok(FsReply::Estate { .. })), "all flags are cleared");
+    assert!(matches!(world.fs(take), Ok(FsReply::Delegation { .. })), "all flags are cleared");
 }
 
 #[test]
@@ -216,12 +216,12 @@ fn delegated_operations_obey_the_flags() {
     }
     let (parent, new_parent, mtime) = (dir, dir, world.at());
     let ops = [
-        Deed::Unlink { parent, name: name("f"), ino: file },
-        Deed::Rmdir { parent, name: name("s"), ino: sub },
-        Deed::Rename { parent, name: name("f"), ino: file, new_parent, new_name: name("g") },
-        Deed::Link { parent, name: name("h"), ino: file },
-        Deed::SetAttr { ino: file, changes: chmod() },
-        Deed::Write { ino: empty, content: "x".into(), of: world.attr(empty).ctime, mtime },
+        DelegatedOp::Unlink { parent, name: name("f"), ino: file },
+        DelegatedOp::Rmdir { parent, name: name("s"), ino: sub },
+        DelegatedOp::Rename { parent, name: name("f"), ino: file, new_parent, new_name: name("g") },
+        DelegatedOp::Link { parent, name: name("h"), ino: file },
+        DelegatedOp::SetAttr { ino: file, changes: chmod() },
+        DelegatedOp::Write { ino: empty, data: "x".into(), base_ctime: world.attr(empty).ctime, mtime },
         create(sub, "new", made, false),
     ];
     let before = [file, sub, empty].map(|ino| world.attr(ino));
@@ -231,10 +231,11 @@ fn delegated_operations_obey_the_flags() {
 }
 
 #[test]
-fn late_delegated_operations_leave_an_immutable_directory_alone() {
+fn late_delegated_operations_obey_directory_flags() {
     let (mut world, Tree { dir, file, .. }) = tree();
     let made = world.delegate(dir, 1);
-    let ops = [Deed::Unlink { parent: dir, name: name("f"), ino: file }, create(dir, "new", made, false)];
+    let ops =
+        [DelegatedOp::Unlink { parent: dir, name: name("f"), ino: file }, create(dir, "new", made, false)];
     let failed = world.flush_late(&ops, |world| drop(world.fs(set_flags(dir, IMMUTABLE)).unwrap()));
     assert_eq!((failed, world.attr(dir).size), (vec![0, 1], 2));
     assert_eq!(world.paths(&[made]), [format!("/lost+found/.lost-{}-new", made.0)]);
@@ -267,7 +268,7 @@ fn with_removed_file() -> (World, [Ino; 3]) {
 }
 
 #[test]
-fn expiry_frees_nothing_that_flags_protect() {
+fn trash_expiry_keeps_files_that_flags_protect() {
     let (mut world, [_, day, file]) = with_removed_file();
     let discard = |world: &mut World| match world.op(Op::Discard { of: ROOT, names: vec![(day, name("f"))] })
     {
@@ -284,7 +285,7 @@ fn expiry_frees_nothing_that_flags_protect() {
 }
 
 #[test]
-fn the_trash_adds_no_entry_to_an_immutable_directory() {
+fn trash_adds_no_entry_to_an_immutable_directory() {
     let (mut world, [trash, day, _]) = with_removed_file();
     let remove = |world: &mut World| {
         let ino = world.written_file(ROOT, "g", 9);
@@ -301,7 +302,7 @@ fn the_trash_adds_no_entry_to_an_immutable_directory() {
 }
 
 #[test]
-fn a_trash_is_neither_made_nor_removed_against_the_flags() {
+fn flags_block_creation_and_removal_of_a_trash() {
     let (mut world, Tree { dir, sub, .. }) = tree();
     let removed = world.written_file(sub, "removed", 9);
     world.enable_trash(dir);

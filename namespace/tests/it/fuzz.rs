@@ -20,7 +20,7 @@ use crate::harness::{
 
 /// Valid filesystem requests for inodes that exist.
 fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
-    let lock = LockWish {
+    let lock = LockRequest {
         ino: file,
         handle: LockHandle(1),
         owner: LockOwner(2),
@@ -93,7 +93,7 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
         FsRequest::SetQuota { of: QuotaOf::Dir(dir), limits: Limits { bytes: Some(1 << 40), files: None } },
         FsRequest::GetQuota(QuotaOf::User(10)),
         FsRequest::ListQuotas,
-        FsRequest::Room { ino: file },
+        FsRequest::StatFsAt { ino: file },
     ]
 }
 
@@ -109,7 +109,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
             mount: "/m".into(),
             sharing: Sharing::Shared,
             class: SessionClass::Standard,
-            attempt: Attempt::next(),
+            attempt: SessionAttempt::next(),
         },
         ClusterRequest::Renew { map, open: Some(vec![(Ino(2), Access::Read)]) },
         ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 },
@@ -117,7 +117,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
             brick,
             boot,
             map,
-            mark: None,
+            fingerprint: None,
             report: BrickReport { total_bytes: 1 << 40, free_bytes: 1 << 39, ..BrickReport::default() },
         },
         ClusterRequest::SyncDone { chain: ChainId(1), epoch: ChainEpoch(1), brick },
@@ -138,7 +138,7 @@ fn encoded(session: Option<SessionId>, request: MetaRequest) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mangled_calls_are_answered_or_refused() {
+async fn mangled_requests_are_answered_or_rejected() {
     let mut cluster = Cluster::new(3, |_| {}).await;
     let client: Client = cluster.client(1).await;
     let dir = client
@@ -154,10 +154,10 @@ async fn mangled_calls_are_answered_or_refused() {
         .extend(cluster_requests(&cluster).into_iter().map(|r| encoded(session, MetaRequest::Cluster(r))));
     messages.push(encoded(None, MetaRequest::Check(CheckRequest::Files { after: Ino(0), max: 10 })));
     let nets = [Role::Client, Role::Brick, Role::Admin].map(|role| cluster.net(role, 9));
-    let mut campaign = Campaign::of(3_000);
+    let mut campaign = Campaign::new(3_000);
     let (mut answered, mut waiting) = (0u64, 0u64);
-    while campaign.goes_on() {
-        let header = campaign.spoil(&messages);
+    while campaign.next_round() {
+        let header = campaign.mutate(&messages);
         let net = campaign.pick(&nets);
         let deadline = Instant::now() + Duration::from_millis(200);
         match net.call(&cluster.endpoint(), Service::Namespace, Frame::new(header.clone()), deadline).await {

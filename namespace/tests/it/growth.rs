@@ -12,7 +12,7 @@ use wire::frame::MAX_HEADER_BYTES;
 use wire::id::{BootId, BrickId, ChainId, Ino, NodeId, StoreId};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
-use wire::meta::{BrickRegistration, NewBrick, Wishes};
+use wire::meta::{BrickRegistration, DesiredState, NewBrick};
 use wire::net::Endpoint;
 
 use crate::harness::{ROOT, World};
@@ -53,7 +53,7 @@ impl Growing {
         let before = self.map();
         let outcome = self.world.op(op).unwrap();
         if self.map().epoch > before.epoch {
-            self.changes.note(&before, &self.map());
+            self.changes.record(&before, &self.map());
         }
         outcome
     }
@@ -76,7 +76,7 @@ impl Growing {
 
     fn register(&mut self, index: usize) {
         self.bricks[index].boot.0 -= 1;
-        self.op(Op::RegisterBrick { brick: self.bricks[index].clone(), stayed: BTreeSet::new() });
+        self.op(Op::RegisterBrick { brick: self.bricks[index].clone(), survivors: BTreeSet::new() });
     }
 
     fn die(&mut self, index: usize) {
@@ -104,7 +104,7 @@ impl Growing {
         while self.map().chains_of(lost).next().is_some() {
             let sizes = self.map().chains.keys().map(|chain| (*chain, 1 << 30)).collect();
             let facts = Facts { space: self.space(), sizes, lost: [lost].into(), ..Facts::default() };
-            let steps = plan(&self.map(), &Wishes::new(0), &facts).steps;
+            let steps = plan(&self.map(), &DesiredState::new(0), &facts).steps;
             assert!(!steps.is_empty(), "the chains of brick {lost} are stuck");
             self.op(Op::Move(steps));
             self.finish_resyncs();
@@ -114,7 +114,7 @@ impl Growing {
 
     /// Chooses the table as the leader does, and creates a file.
     fn create(&mut self) {
-        self.op(Op::LayOut(tables::open(&self.map(), &self.space())));
+        self.op(Op::SetLayoutChains(tables::open(&self.map(), &self.space())));
         let map = self.map();
         let used: BTreeSet<BrickId> = (map.current_table().unwrap().iter())
             .flat_map(|chain| map.chains[chain].members.iter().map(|member| member.brick))
@@ -175,7 +175,7 @@ impl Growing {
 }
 
 #[test]
-fn a_cluster_grows_to_a_thousand_bricks() {
+fn cluster_grows_to_a_thousand_bricks() {
     let mut cluster = Growing::new(World::new());
     cluster.grow_to(500);
     let half = bytes(&*cluster.map());
@@ -193,7 +193,7 @@ fn a_cluster_grows_to_a_thousand_bricks() {
 
 /// The log of 0.1.0 has no command that allows compact tables, and existing files depend on the tables that it made.
 #[test]
-fn an_old_cluster_keeps_its_tables_and_grows_on() {
+fn old_cluster_keeps_its_tables_and_grows() {
     let mut cluster = Growing::new(World::new());
     cluster.world.remove(keys::COMPACT_TABLES.to_vec());
     cluster.grow_to(60);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use namespace::coherence::replicated::queries::look;
+use namespace::coherence::replicated::queries::query;
 use namespace::coherence::replicated::write_leases;
 use namespace::command::{Answer, Applied, Caller, Command, LogIndex, Op, Outcome};
 use namespace::fsck::scan::verify;
 use namespace::machine::Machine;
 use namespace::store::Write;
 use namespace::tree::replicated::queries::path;
-use namespace::txn::Fail;
+use namespace::txn::TxnError;
 use wire::id::{BootId, BrickId, CallSeq, ClusterId, DataVersion, Ino, NodeId, SessionId, StoreId};
 use wire::meta::*;
 use wire::net::Endpoint;
@@ -61,8 +61,8 @@ pub fn written(end: u64, mtime: Timestamp) -> Option<Written> {
     Some(Written { end, mtime, allocated_delta_bytes: end as i64 })
 }
 
-pub fn truncation(size: u64, at: Timestamp) -> Option<LateChanges> {
-    Some(LateChanges { changes: AttrChanges { size: Some(size), ..AttrChanges::default() }, at })
+pub fn truncation(size: u64, at: Timestamp) -> Option<DeferredSetAttr> {
+    Some(DeferredSetAttr { changes: AttrChanges { size: Some(size), ..AttrChanges::default() }, at })
 }
 
 pub fn set_flags(ino: Ino, flags: FileFlags) -> FsRequest {
@@ -121,7 +121,7 @@ impl<S: Write> World<S> {
 
     pub fn op(&mut self, op: Op) -> Answer {
         let at = self.at();
-        self.batch(vec![Command { at, who: None, op }]).answers.remove(0)
+        self.batch(vec![Command { at, caller: None, op }]).answers.remove(0)
     }
 
     pub fn open_session(&mut self, client: u8) -> SessionId {
@@ -150,15 +150,15 @@ impl<S: Write> World<S> {
     pub fn command(&mut self, request: FsRequest) -> Command {
         self.seq += 1;
         let who = Caller { session: self.session, seq: CallSeq(self.seq), answered_below: CallSeq(0) };
-        Command { at: self.at(), who: Some(who), op: Op::Fs(request) }
+        Command { at: self.at(), caller: Some(who), op: Op::Fs(request) }
     }
 
     /// Applies a mutation, or answers a query from the store.
     pub fn fs(&mut self, request: FsRequest) -> Result<FsReply, Status> {
-        if !request.is_change() {
-            return look(&**self.machine.store(), &request).map_err(|fail| match fail {
-                Fail::Status(status) => status,
-                Fail::Store(error) => panic!("{error}"),
+        if !request.is_mutation() {
+            return query(&**self.machine.store(), &request).map_err(|fail| match fail {
+                TxnError::Status(status) => status,
+                TxnError::Store(error) => panic!("{error}"),
             });
         }
         let command = self.command(request);

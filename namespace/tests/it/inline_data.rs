@@ -32,8 +32,8 @@ impl World {
     }
 
     fn inline_data(&mut self, ino: Ino) -> Option<Bytes> {
-        match self.fs(FsRequest::GetContent { ino }) {
-            Ok(FsReply::Content { content, .. }) => Some(content),
+        match self.fs(FsRequest::ReadInline { ino }) {
+            Ok(FsReply::InlineFile { data: content, .. }) => Some(content),
             Ok(FsReply::Attr(attr)) if !attr.kept => None,
             other => panic!("{other:?}"),
         }
@@ -41,13 +41,13 @@ impl World {
 }
 
 #[test]
-fn only_who_has_it_alone_brings_it() {
+fn only_an_exclusive_holder_stores_inline_data() {
     let mut world = World::new();
     let ino = world.inline_file();
     let attr = world.attr(ino);
     assert_eq!((attr.kept, attr.size, attr.allocated_bytes), (true, 5, 4096));
     assert_eq!(world.store_as(ino, inline(b"bye")).attr.size, 3);
-    for bytes in [&b""[..], &[1; MAX_KEPT_BYTES + 1]] {
+    for bytes in [&b""[..], &[1; MAX_INLINE_BYTES + 1]] {
         assert_eq!(world.try_store(ino, inline(bytes)), Err(FsError::Invalid.into()));
     }
     assert_eq!(world.inline_data(ino).unwrap(), "bye");
@@ -58,18 +58,18 @@ fn only_who_has_it_alone_brings_it() {
 }
 
 #[test]
-fn a_declined_flush_changes_nothing() {
+fn declined_flush_changes_nothing() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "on bricks", 100);
     let (attr, lease) = (world.acquire(ino).attr, world.lease(ino));
     let (storage, then) = (Some(inline(b"small")), truncation(3, world.at()));
     let reply = world.try_flush(ino, |empty| Flush { storage, then, release: true, ..empty });
-    assert_eq!(reply, Ok(FsReply::NotKept(attr.clone())));
+    assert_eq!(reply, Ok(FsReply::NotInline(attr.clone())));
     assert_eq!((world.attr(ino), world.lease(ino)), (attr, lease));
 }
 
 #[test]
-fn inline_data_that_is_replaced_moves_the_times() {
+fn replacing_inline_data_updates_the_times() {
     let mut world = World::new();
     let ino = world.inline_file();
     let mtime = Some(SetTime::To(Timestamp { secs: 17, nanos: 0 }));
@@ -83,7 +83,7 @@ fn inline_data_that_is_replaced_moves_the_times() {
 }
 
 #[test]
-fn one_session_at_a_time_puts_it_on_bricks() {
+fn one_session_at_a_time_moves_inline_data_to_bricks() {
     let mut world = World::new();
     let ino = world.inline_file();
     let (first, second) = (world.session, world.open_session(2));
@@ -103,7 +103,7 @@ fn one_session_at_a_time_puts_it_on_bricks() {
 
 /// If the file stayed inline, readers would get zeros for everything that the client has written to the bricks.
 #[test]
-fn a_resumed_lease_completes_the_move_to_the_bricks() {
+fn resumed_lease_completes_the_move_to_the_bricks() {
     let mut world = World::new();
     let ino = world.inline_file();
     let lost = world.store_as(ino, Storage::Moving).versions.data;
@@ -117,7 +117,7 @@ fn a_resumed_lease_completes_the_move_to_the_bricks() {
 
 /// Truncating a file to zero, or deleting it, removes its inline data.
 #[test]
-fn content_goes_with_its_file() {
+fn inline_data_is_removed_with_its_file() {
     let mut world = World::new();
     let ino = world.inline_file();
     assert_eq!(world.set_size(ino, 3).size, 3);
@@ -128,13 +128,13 @@ fn content_goes_with_its_file() {
     world.release(ino);
     world.unlink(ROOT, "file").unwrap();
     world.op(Op::Reclaim(vec![ino])).unwrap();
-    assert_eq!(world.err(FsRequest::GetContent { ino }), FsError::Stale);
+    assert_eq!(world.err(FsRequest::ReadInline { ino }), FsError::Stale);
     world.assert_consistent();
 }
 
 /// An evicted holder may have copied the data to the bricks. That copy must not show when the file grows.
 #[test]
-fn what_was_left_on_bricks_does_not_come_back() {
+fn abandoned_copy_on_the_bricks_never_reappears() {
     let mut world = World::new();
     let ino = world.inline_file();
     world.store_as(ino, Storage::Moving);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use namespace::command::{Command, LogIndex, Op, Outcome};
 use namespace::machine::Machine;
 use namespace::store::{Read, keys};
-use namespace::tree::replicated::journal::{TRIM_EVERY, changes};
-use namespace::txn::{Fail, load};
+use namespace::tree::replicated::journal::{TRUNCATE_EVERY, changes};
+use namespace::txn::{TxnError, load};
 use proptest::prelude::*;
 use wire::id::{DirCookie, Ino, JournalIndex};
 use wire::meta::*;
@@ -25,8 +25,8 @@ fn journal(world: &World) -> Journal {
 fn events_after(world: &World, dir: Ino, after: Option<u64>, max: usize) -> Changes {
     match changes(&**world.machine.store(), dir, after.map(JournalIndex), max) {
         Ok(page) => page,
-        Err(Fail::Status(status)) => panic!("{status}"),
-        Err(Fail::Store(error)) => panic!("{error}"),
+        Err(TxnError::Status(status)) => panic!("{status}"),
+        Err(TxnError::Store(error)) => panic!("{error}"),
     }
 }
 
@@ -121,7 +121,7 @@ proptest! {
     /// and in order. A failed command adds no event. Other batch boundaries give the same state. All of this also
     /// holds with a trash.
     #[test]
-    fn the_journal_gives_every_listing(steps in steps(), has_trash in any::<bool>()) {
+    fn replayed_journal_reproduces_every_listing(steps in steps(), has_trash in any::<bool>()) {
         let mut world = World::new();
         if has_trash {
             let rule = TrashRule::Keep { for_s: 1000, min_age_s: 0 };
@@ -191,7 +191,7 @@ proptest! {
 /// The two events of a rename refer to each other. An exchange removes no name, and a rename onto the same file is no
 /// event.
 #[test]
-fn renames_tell_both_sides() {
+fn rename_is_recorded_in_both_directories() {
     let mut world = World::new();
     let (d, e) = (world.mkdir(ROOT, "d"), world.mkdir(ROOT, "e"));
     let (x, y) = (world.file(d, "x"), world.file(e, "y"));
@@ -219,7 +219,7 @@ fn renames_tell_both_sides() {
 
 /// No operation can create the name of the watch file. An entry that already has this name can be renamed.
 #[test]
-fn the_name_of_the_watch_is_not_made() {
+fn name_of_the_watch_file_is_reserved() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let (parent, watch) = (ROOT, name(".brickyard.watch"));
@@ -252,18 +252,19 @@ fn the_name_of_the_watch_is_not_made() {
 /// Events beyond the limit of count or age are dropped in batches, the oldest first. The limits can be changed, and
 /// invalid ones are rejected.
 #[test]
-fn a_journal_is_cut_to_its_limits() {
+fn journal_is_truncated_to_its_limits() {
     let mut world = World::new();
     let dirs = [ROOT, world.mkdir(ROOT, "d")];
     let configure = |world: &mut World, most_entries, most_age_s| {
-        world.op(Op::Journal(JournalChange { most_entries, most_age_s }))
+        world.op(Op::Journal(JournalLimits { max_entries: most_entries, max_age_s: most_age_s }))
     };
-    for (most_entries, most_age_s) in [(Some(TRIM_EVERY - 1), None), (Some(u64::MAX), None), (None, Some(0))]
+    for (most_entries, most_age_s) in
+        [(Some(TRUNCATE_EVERY - 1), None), (Some(u64::MAX), None), (None, Some(0))]
     {
         assert_eq!(configure(&mut world, most_entries, most_age_s), Err(Status::Malformed));
     }
     let made = configure(&mut world, Some(1000), None);
-    assert!(matches!(made, Ok(Outcome::Journal(Journal { most_entries: 1000, .. }))), "{made:?}");
+    assert!(matches!(made, Ok(Outcome::Journal(Journal { max_entries: 1000, .. }))), "{made:?}");
     let mut longest = 0;
     let mut make = |world: &mut World, number: usize| {
         world.file(dirs[number % 2], &number.to_string());
@@ -281,9 +282,9 @@ fn a_journal_is_cut_to_its_limits() {
     for number in 4000..6000 {
         make(&mut world, number);
     }
-    assert!(longest <= 1000 + TRIM_EVERY, "{longest}");
+    assert!(longest <= 1000 + TRUNCATE_EVERY, "{longest}");
     let kept = journal(&world);
-    assert!((300..=300 + TRIM_EVERY).contains(&(kept.next.0 - kept.first.0)), "{kept:?}");
+    assert!((300..=300 + TRUNCATE_EVERY).contains(&(kept.next.0 - kept.first.0)), "{kept:?}");
     let store = world.machine.store();
     assert_eq!(store.all(b"J").unwrap().len() as u64, kept.next.0 - kept.first.0);
     world.assert_consistent();
@@ -296,14 +297,14 @@ fn a_journal_is_cut_to_its_limits() {
 
 /// A read from an index that was dropped, or that was never assigned, reports lost events.
 #[test]
-fn what_is_not_kept_is_lost() {
+fn read_outside_the_journal_reports_lost_events() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "d");
     let all = events_after(&world, ROOT, Some(0), 99);
     assert!(!all.lost && all.changes.len() == 1);
     assert!(events_after(&world, ROOT, Some(2), 99).lost);
-    world.op(Op::Journal(JournalChange { most_entries: Some(TRIM_EVERY), most_age_s: None })).unwrap();
-    for number in 0..3 * TRIM_EVERY {
+    world.op(Op::Journal(JournalLimits { max_entries: Some(TRUNCATE_EVERY), max_age_s: None })).unwrap();
+    for number in 0..3 * TRUNCATE_EVERY {
         world.file(dir, &number.to_string());
     }
     let kept = journal(&world);
@@ -322,7 +323,7 @@ fn what_is_not_kept_is_lost() {
 /// A state from before the journal existed records nothing until a command starts the journal. A read of earlier
 /// events reports them as lost.
 #[test]
-fn a_state_without_a_journal_gets_one() {
+fn state_without_a_journal_gets_one() {
     let mut old = World::new();
     let store = old.machine.store().clone();
     store.put_raw(keys::JOURNAL, None);
@@ -331,8 +332,8 @@ fn a_state_without_a_journal_gets_one() {
     old.assert_consistent();
     assert!(store.all(b"J").unwrap().is_empty() && store.all(b"E").unwrap().is_empty());
     let not_yet = changes(&*store, ROOT, None, 9);
-    assert!(matches!(not_yet, Err(Fail::Status(Status::Busy))));
-    old.op(Op::Journal(JournalChange::default())).unwrap();
+    assert!(matches!(not_yet, Err(TxnError::Status(Status::Busy))));
+    old.op(Op::Journal(JournalLimits::default())).unwrap();
     assert!(events_after(&old, ROOT, Some(0), 99).lost);
     let now = events_after(&old, ROOT, None, 99).until;
     old.file(ROOT, "f");
@@ -343,7 +344,7 @@ fn a_state_without_a_journal_gets_one() {
 
 /// A removed directory returns its last events and reports that it is gone. Watching a file fails.
 #[test]
-fn a_removed_directory_is_gone() {
+fn removed_directory_reports_its_last_events() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "d");
     let before = journal(&world).newest().0;
@@ -360,14 +361,14 @@ fn a_removed_directory_is_gone() {
         assert_eq!((part.gone, part.changes.len()), (false, 1));
     }
     let store = world.machine.store().clone();
-    assert!(matches!(changes(&*store, dir, None, 9), Err(Fail::Status(Status::Fs(FsError::Stale)))));
+    assert!(matches!(changes(&*store, dir, None, 9), Err(TxnError::Status(Status::Fs(FsError::Stale)))));
     let file = world.file(ROOT, "f");
     let rejected = changes(&*store, file, None, 9);
-    assert!(matches!(rejected, Err(Fail::Status(Status::Fs(FsError::NotDirectory)))));
+    assert!(matches!(rejected, Err(TxnError::Status(Status::Fs(FsError::NotDirectory)))));
 }
 
 #[test]
-fn the_whole_journal_is_read_in_pages() {
+fn whole_journal_is_read_in_pages() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     world.file(dir, "file");

@@ -33,7 +33,7 @@ proptest! {
 
     /// A name that exists throughout a listing appears exactly once, while other names change between the pages.
     #[test]
-    fn listings_skip_and_double_nothing(
+    fn listing_returns_each_stable_name_once(
         changes in prop::collection::vec(prop::collection::vec(change(), 0..6), 1..30),
         page in 1u32..5,
     ) {
@@ -92,7 +92,7 @@ proptest! {
 
 /// A loop that renames every file that it lists terminates, and sees each file once.
 #[test]
-fn renaming_what_is_listed_ends() {
+fn renaming_listed_files_terminates() {
     let mut world = World::new();
     for i in 0..50 {
         world.file(ROOT, &format!("f{i}"));

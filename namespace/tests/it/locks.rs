@@ -62,9 +62,9 @@ fn cells(
         .map(|(_, v)| v)
 }
 
-fn lock_request(ino: Ino, locker: Locker, kind: LockKind, range: LockRange, mode: LockMode) -> LockWish {
+fn lock_request(ino: Ino, locker: Locker, kind: LockKind, range: LockRange, mode: LockMode) -> LockRequest {
     let (owner, handle) = (LockOwner(locker.1), LockHandle(locker.2));
-    LockWish { ino, kind, owner, handle, range, mode, pid: 7 }
+    LockRequest { ino, kind, owner, handle, range, mode, pid: 7 }
 }
 
 struct Locks {
@@ -185,7 +185,7 @@ proptest! {
 /// Each grant has a higher generation than all earlier ones, across files. A merged lock has that of its latest
 /// grant.
 #[test]
-fn generations_grow() {
+fn lock_generations_grow() {
     let mut locks = Locks::new();
     let (one, other) = (Locker(0, 1, 1), Locker(1, 1, 1));
     let granted = |reply: Result<FsReply, Status>| match reply.unwrap() {
@@ -222,7 +222,7 @@ fn locks_have_limits() {
     assert_fails(locks.lock(locker, LockKind::Range, backwards, LockMode::Shared), FsError::Invalid);
     let part = LockRange { start: 0, end: 4 };
     assert_fails(locks.lock(locker, LockKind::Flock, part, LockMode::Shared), FsError::Invalid);
-    let max = namespace::config::LOCKS_A_FILE as u64;
+    let max = namespace::config::LOCKS_PER_FILE as u64;
     for n in 0..max {
         let byte = LockRange { start: n * 2, end: n * 2 };
         assert!(matches!(
@@ -246,7 +246,7 @@ fn locks_have_limits() {
 
 /// A grant names a map epoch that blocks the evicted session which held the lock.
 #[test]
-fn a_grant_names_the_map() {
+fn lock_grant_names_the_map_that_blocks_old_holders() {
     let mut locks = Locks::new();
     let (one, other) = (Locker(0, 1, 1), Locker(1, 1, 1));
     let all = LockRange::ALL;
@@ -265,7 +265,7 @@ fn a_grant_names_the_map() {
 /// locks. Until then the handle gets no new lock, nor does its owner through another handle. Other lockers are
 /// unaffected.
 #[test]
-fn a_broken_lock_is_held_until_its_file_gives_it_up() {
+fn broken_lock_is_held_until_its_handle_releases_it() {
     let mut locks = Locks::new();
     let (holder, neighbour, other) = (Locker(0, 1, 1), Locker(0, 2, 2), Locker(1, 1, 1));
     let part = |n: u64| LockRange { start: n * 10, end: n * 10 + 4 };
@@ -290,7 +290,7 @@ fn a_broken_lock_is_held_until_its_file_gives_it_up() {
     locks.world.reopen();
     let recalls =
         |locks: &Locks, n: usize| recalls(&**locks.world.machine.store(), locks.sessions[n]).unwrap();
-    assert_eq!(recalls(&locks, 0), [Recall { ino, handle: LockHandle(1) }]);
+    assert_eq!(recalls(&locks, 0), [LockRecall { ino, handle: LockHandle(1) }]);
     assert_eq!(recalls(&locks, 1), []);
     let blocked_by = |reply: Result<FsReply, Status>| match reply {
         Ok(FsReply::LockedBy(Some(lock))) => (lock.session, lock.handle),

@@ -15,7 +15,7 @@ fn changes() -> AttrChanges {
 
 /// Creating and removing names updates times and link counts as POSIX specifies.
 #[test]
-fn times_and_links_move_together() {
+fn operations_update_times_and_link_counts() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let before = world.attr(dir);
@@ -40,7 +40,7 @@ fn times_and_links_move_together() {
 
 /// A file's path follows renames of the file and of its ancestors. An unlinked file has no path.
 #[test]
-fn paths_lead_to_their_inodes() {
+fn paths_follow_renames_and_links() {
     let mut world = World::new();
     let (a, b) = (world.mkdir(ROOT, "a"), world.mkdir(ROOT, "b"));
     let sub = world.mkdir(a, "sub");
@@ -66,7 +66,7 @@ fn paths_lead_to_their_inodes() {
 
 /// An unnamed file (`O_TMPFILE`) is freed when it is closed, unless the session that has it open links it.
 #[test]
-fn a_file_is_made_without_a_name() {
+fn unnamed_file_is_freed_unless_it_is_linked() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let make = |world: &mut World| world.attr_of(FsRequest::CreateUnnamed { parent: dir, new: new(0o644) });
@@ -107,7 +107,7 @@ fn a_file_is_made_without_a_name() {
 /// A rename leaves a whiteout whether or not the target exists. A rename onto a hard link of the same file leaves
 /// none.
 #[test]
-fn a_rename_may_leave_a_whiteout() {
+fn rename_may_leave_a_whiteout() {
     let mut world = World::new();
     let (file, other) = (world.file(ROOT, "f"), world.file(ROOT, "other"));
     for to in ["new", "other"] {
@@ -127,7 +127,7 @@ fn a_rename_may_leave_a_whiteout() {
 
 /// With `RENAME_NOREPLACE`, a failed rename leaves no whiteout.
 #[test]
-fn a_whiteout_is_left_only_where_nothing_was_replaced() {
+fn failed_rename_leaves_no_whiteout() {
     let mut world = World::new();
     let (file, other) = (world.file(ROOT, "f"), world.file(ROOT, "other"));
     let rejected = world.rename((ROOT, "f"), (ROOT, "other"), RenameMode::NoReplaceWhiteout);
@@ -167,7 +167,7 @@ fn times_grow_strictly() {
 
 /// A set-group-id directory passes its group to all new entries, and the bit to new directories.
 #[test]
-fn set_group_id_directories_pass_it_on() {
+fn set_group_id_is_inherited() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let changes = AttrChanges { mode: Some(0o2775), gid: Some(77), ..changes() };
@@ -183,7 +183,7 @@ fn set_group_id_directories_pass_it_on() {
 }
 
 #[test]
-fn refusals_have_their_reason() {
+fn invalid_operations_fail_with_the_right_errno() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let file = world.file(ROOT, "file");
@@ -225,7 +225,7 @@ fn refusals_have_their_reason() {
 
 /// A removed directory that is still open is empty, and no entry can be added to it.
 #[test]
-fn a_removed_directory_takes_nothing() {
+fn removed_directory_accepts_no_entry() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
@@ -243,7 +243,7 @@ fn a_removed_directory_takes_nothing() {
 
 /// A rename updates a directory's `..` and never moves it into itself. An exchange works across parents.
 #[test]
-fn directories_move_whole() {
+fn directory_rename_updates_its_parent() {
     let mut world = World::new();
     let (a, b) = (world.mkdir(ROOT, "a"), world.mkdir(ROOT, "b"));
     let sub = world.mkdir(a, "sub");
@@ -270,7 +270,7 @@ fn directories_move_whole() {
 }
 
 #[test]
-fn renaming_a_name_over_its_twin_does_nothing() {
+fn rename_onto_a_hard_link_of_itself_does_nothing() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("g") }).unwrap();
@@ -283,14 +283,14 @@ fn renaming_a_name_over_its_twin_does_nothing() {
 }
 
 #[test]
-fn links_are_limited() {
+fn link_count_is_limited() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
     let mut commands = Vec::new();
     for i in 1..MAX_LINKS {
         let link = FsRequest::Link { ino: file, parent: ROOT, name: name(&format!("l{i}")) };
         let mut command = world.command(link);
-        let who = command.who.as_mut().unwrap();
+        let who = command.caller.as_mut().unwrap();
         who.answered_below = who.seq;
         commands.push(command);
     }
@@ -299,19 +299,19 @@ fn links_are_limited() {
     }
     assert_eq!(world.attr(file).nlink, MAX_LINKS);
     let mut one_more = world.command(FsRequest::Link { ino: file, parent: ROOT, name: name("x") });
-    one_more.who.as_mut().unwrap().answered_below = one_more.who.unwrap().seq;
+    one_more.caller.as_mut().unwrap().answered_below = one_more.caller.unwrap().seq;
     assert_eq!(world.batch(vec![one_more]).answers, [Err(FsError::TooManyLinks.into())]);
 }
 
 /// A directory may have more subdirectories than a file may have links.
 #[test]
-fn directories_in_one_have_no_limit() {
+fn subdirectories_may_exceed_the_link_limit() {
     let mut world = World::new();
     let mut commands = Vec::new();
     for i in 0..MAX_LINKS {
         let name = name(&format!("d{i}"));
         let mut command = world.command(FsRequest::Mkdir { parent: ROOT, name, new: new(0o755) });
-        let who = command.who.as_mut().unwrap();
+        let who = command.caller.as_mut().unwrap();
         who.answered_below = who.seq;
         commands.push(command);
     }
@@ -363,7 +363,7 @@ fn extended_attributes_have_limits() {
 /// A new inode inherits its directory's default ACL, masked by the requested mode. The umask applies only without a
 /// default ACL. The access ACL and the mode bits stay in step.
 #[test]
-fn access_lists_are_inherited_and_follow_the_bits() {
+fn acls_are_inherited_and_track_the_mode() {
     const ACCESS: &str = "system.posix_acl_access";
     const DEFAULT: &str = "system.posix_acl_default";
     // owner, user 7, group, mask, other.
@@ -433,7 +433,7 @@ fn access_lists_are_inherited_and_follow_the_bits() {
 
 /// A truncated file's allocated size is at most its size, rounded up to a block.
 #[test]
-fn shrinking_gives_space_back() {
+fn truncation_limits_the_allocated_size() {
     let mut world = World::new();
     let file = world.written_file(ROOT, "f", 100_000);
     assert_eq!(world.attr(file).allocated_bytes, 100_000);
@@ -460,7 +460,7 @@ fn inode_numbers_are_never_reused() {
 
 /// The scan finds each missing or corrupt record: inodes, entries, orphans, sessions, counters and the map.
 #[test]
-fn the_check_finds_damage() {
+fn scan_finds_missing_and_corrupt_records() {
     use namespace::fsck::scan::verify;
     use namespace::store::keys;
     let mut world = World::new();

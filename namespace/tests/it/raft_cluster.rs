@@ -43,7 +43,7 @@ async fn no_acknowledged_command_is_lost() {
 /// A killed leader restarts before another is elected. It may have sent entries that it had not yet stored, so it
 /// must not continue in its old term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_back_at_once_has_to_be_elected() {
+async fn restarted_leader_needs_a_new_election() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     for _ in 0..6 {
@@ -64,7 +64,7 @@ async fn a_leader_that_is_back_at_once_has_to_be_elected() {
 /// Just before its restart, a server may have confirmed a leader's lease. It must not vote until that lease has
 /// expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_just_started_votes_for_nobody() {
+async fn restarted_server_delays_its_vote() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     for server in 0..3 {
         servers.kill(server).await;
@@ -75,12 +75,12 @@ async fn who_has_just_started_votes_for_nobody() {
     }
     servers.leader().await;
     let took = started.elapsed();
-    assert!(took >= Timing::default().election_most, "a leader was elected after {took:?}");
+    assert!(took >= Timing::default().election_max, "a leader was elected after {took:?}");
 }
 
 /// A partitioned leader does not know that it has been replaced. It must not serve a stale read, at once or later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_answers_nothing_old() {
+async fn partitioned_leader_serves_no_stale_read() {
     let servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     for _ in 0..2 {
@@ -118,7 +118,7 @@ async fn a_leader_that_is_cut_off_answers_nothing_old() {
 
 /// One RPC in ten loses its request or its reply. The others are delayed and reordered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_messages_lose_nothing() {
+async fn lost_messages_lose_no_mutation() {
     let servers = RaftCluster::new(3, |_| {}).await;
     servers.links.lost.store(50, Ordering::SeqCst);
     let load = Load::start(&servers, 4).await;
@@ -130,7 +130,7 @@ async fn lost_messages_lose_nothing() {
 
 /// Under load, one server returns after the entries that it needs were purged, and a new server joins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_join_while_commands_go_on() {
+async fn servers_catch_up_and_join_under_load() {
     let short_log = |timing: &mut Timing| {
         timing.snapshot_every = 100;
         timing.keep_entries = 20;
@@ -154,12 +154,12 @@ async fn members_join_while_commands_go_on() {
     let lost = (leader + 1) % 3;
     servers.kill(lost).await;
     std::fs::remove_dir_all(&servers.configs[lost].dir).unwrap();
-    let remove = ClusterRequest::RemoveMember { id: 1 + lost as u64 };
+    let remove = ClusterRequest::RemoveServer { id: 1 + lost as u64 };
     assert_eq!(servers.admin.cluster(remove).await, Ok(ClusterReply::Done));
-    let own = servers.configs[lost].member.as_mut().unwrap();
+    let own = servers.configs[lost].server.as_mut().unwrap();
     (own.id, own.founder) = (77, false);
     servers.start(lost).await;
-    let add = ClusterRequest::AddMember { id: 77, endpoint: Endpoint::Memory(address(lost)) };
+    let add = ClusterRequest::AddServer { id: 77, endpoint: Endpoint::Memory(address(lost)) };
     assert_eq!(servers.admin.cluster(add).await, Ok(ClusterReply::Done));
     load.await_more(50).await;
     let created = load.finish().await;
@@ -169,7 +169,7 @@ async fn members_join_while_commands_go_on() {
 /// A follower's disk fills up, and then the leader's. The other servers continue, and each one catches up once it has
 /// space and is restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_stops_one_member_only() {
+async fn full_disk_stops_only_its_server() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     for leads in [false, true] {
@@ -188,7 +188,7 @@ async fn a_full_disk_stops_one_member_only() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_members_go_on_without_two() {
+async fn five_servers_tolerate_two_failures() {
     let mut servers = RaftCluster::new(5, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     load.await_more(50).await;
@@ -203,7 +203,7 @@ async fn five_members_go_on_without_two() {
 
 /// Without a quorum, requests fail with `NoMajority`. The service resumes when the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_answered() {
+async fn requests_fail_without_a_quorum() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let caller = servers.caller(1).await;
     caller.mkdir("before").await.unwrap();
@@ -218,8 +218,8 @@ async fn without_a_majority_nothing_is_answered() {
         (reply == Some(Status::NoMajority)).then_some(())
     })
     .await;
-    let known = caller.call_once(to, 0, MetaRequest::Cluster(ClusterRequest::Members)).await.unwrap();
-    let MetaReply::Cluster(ClusterReply::Members(known)) = known else { panic!("{known:?}") };
+    let known = caller.call_once(to, 0, MetaRequest::Cluster(ClusterRequest::Servers)).await.unwrap();
+    let MetaReply::Cluster(ClusterReply::Servers(known)) = known else { panic!("{known:?}") };
     assert_eq!(known.len(), 3);
     for other in (0..3).filter(|other| *other != leader) {
         servers.start(other).await;
@@ -231,13 +231,13 @@ async fn without_a_majority_nothing_is_answered() {
 /// A leader without a quorum rejects renewals for longer than the session TTL. It must not expire sessions for that,
 /// then or after the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_outlive_a_leader_without_a_majority() {
+async fn sessions_survive_the_loss_of_the_quorum() {
     const TTL: Duration = Duration::from_secs(6);
     let mut servers = RaftCluster::new(3, |_| {}).await;
     for server in 0..3 {
         servers.kill(server).await;
         // Sessions expire at their TTL, even if they block no other client.
-        (servers.configs[server].session_ttl, servers.configs[server].session_keep) = (TTL, TTL);
+        (servers.configs[server].session_ttl, servers.configs[server].session_retention) = (TTL, TTL);
         servers.start(server).await;
     }
     let caller = servers.caller(1).await;
@@ -260,7 +260,7 @@ async fn sessions_outlive_a_leader_without_a_majority() {
 /// The last of three servers, leader or not, answers only requests that explicitly allow stale data. It stops
 /// answering them when the quorum returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
+async fn server_without_a_quorum_serves_only_stale_reads() {
     for was_leader in [true, false] {
         let mut servers = RaftCluster::new(3, |_| {}).await;
         let caller = servers.caller(1).await;
@@ -274,7 +274,7 @@ async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
             let reply = caller.call_once(to, 0, request).await;
             reply.err().and_then(|error| error.status())
         };
-        let stale_read = || MetaRequest::LookBack(lookup.clone());
+        let stale_read = || MetaRequest::StaleRead(lookup.clone());
         assert_eq!(rejection(stale_read()).await, Some(Status::NotLeader(None)), "the server has a quorum");
         for other in (0..3).filter(|other| *other != survivor) {
             servers.kill(other).await;
@@ -284,9 +284,9 @@ async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
             matches!(reply, Ok(MetaReply::Fs(FsReply::Attr(_)))).then_some(())
         })
         .await;
-        let quorum_status = MetaRequest::Cluster(ClusterRequest::Hears { map: MapEpoch(0) });
+        let quorum_status = MetaRequest::Cluster(ClusterRequest::QuorumStatus { map: MapEpoch(0) });
         let reply = caller.call_once(to, 0, quorum_status).await;
-        let Ok(MetaReply::Cluster(ClusterReply::Hears { cut_off: Some(_), .. })) = reply else {
+        let Ok(MetaReply::Cluster(ClusterReply::QuorumStatus { partitioned: Some(_), .. })) = reply else {
             panic!("{reply:?}")
         };
         assert!(
@@ -294,7 +294,7 @@ async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
             "the server answered a normal read"
         );
         let change = FsRequest::Mkdir { parent: Ino::ROOT, name: name("d"), new: new(0o755) };
-        assert_eq!(rejection(MetaRequest::LookBack(change)).await, Some(Status::Malformed));
+        assert_eq!(rejection(MetaRequest::StaleRead(change)).await, Some(Status::Malformed));
         for other in (0..3).filter(|other| *other != survivor) {
             servers.start(other).await;
         }
@@ -310,7 +310,7 @@ async fn who_is_cut_off_tells_what_it_has_to_who_asks_for_that() {
 /// After two of three servers are lost, recovery turns the third into a cluster of one. It has every acknowledged
 /// mutation, accepts new ones, and can grow again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_becomes_a_cluster() {
+async fn surviving_server_is_recovered_as_a_cluster() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     load.await_more(100).await;
@@ -323,7 +323,7 @@ async fn one_of_three_becomes_a_cluster() {
     let config = &mut servers.configs[1];
     recover(config, CLUSTER).await.unwrap();
     assert_eq!(recover(config, CLUSTER).await.unwrap(), 0, "a second recovery changes nothing");
-    let own = config.member.as_mut().unwrap();
+    let own = config.server.as_mut().unwrap();
     (own.id, own.founder) = (50, true);
     servers.start(1).await;
     let caller = servers.caller(1).await;
@@ -333,16 +333,16 @@ async fn one_of_three_becomes_a_cluster() {
     caller.mkdir("after").await.unwrap();
     created.insert("after".to_owned());
     std::fs::remove_dir_all(&servers.configs[2].dir).unwrap();
-    servers.configs[2].member.as_mut().unwrap().id = 51;
+    servers.configs[2].server.as_mut().unwrap().id = 51;
     servers.start(2).await;
-    let add = ClusterRequest::AddMember { id: 51, endpoint: Endpoint::Memory(address(2)) };
+    let add = ClusterRequest::AddServer { id: 51, endpoint: Endpoint::Memory(address(2)) };
     assert_eq!(servers.admin.cluster(add).await, Ok(ClusterReply::Done));
     servers.stop_and_compare(&created).await;
 }
 
 /// A single server is killed. It recovers every acknowledged mutation, and a retried request gets its first reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_member_takes_up_its_state() {
+async fn killed_server_recovers_its_state() {
     let mut servers = RaftCluster::new(1, |_| {}).await;
     let caller = servers.caller(1).await;
     let mkdir = |text: &str| {
@@ -363,7 +363,7 @@ async fn a_killed_member_takes_up_its_state() {
 /// A request that is retried after its leader died gets its first reply from the new leader, although a new request
 /// would succeed again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_call_has_its_first_answer_from_every_leader() {
+async fn retry_gets_its_first_reply_from_every_leader() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let (caller, other) = (servers.caller(1).await, servers.caller(2).await);
     let mkdir = MetaRequest::Fs(FsRequest::Mkdir { parent: Ino::ROOT, name: name("new"), new: new(0o755) });
@@ -389,7 +389,7 @@ async fn a_repeated_call_has_its_first_answer_from_every_leader() {
 
 /// A server refuses to start on another server's log. A standalone server refuses a directory that has a Raft log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_another_member_is_refused() {
+async fn log_of_another_server_is_rejected() {
     let mut servers = RaftCluster::new(1, |_| {}).await;
     servers.caller(1).await.mkdir("d").await.unwrap();
     servers.running[0].take().unwrap().stop().await;
@@ -398,10 +398,10 @@ async fn a_log_of_another_member_is_refused() {
         Net::new(&credential, servers.hub.clone(), NetConfig::default()).unwrap()
     };
     let mut config = servers.configs[0].clone();
-    config.member.as_mut().unwrap().id = 5;
+    config.server.as_mut().unwrap().id = 5;
     let rejected = start(config, net()).await.err().unwrap().to_string();
     assert!(rejected.contains("the log of server 0000000000000001"), "{rejected}");
-    let standalone = Config { member: None, ..servers.configs[0].clone() };
+    let standalone = Config { server: None, ..servers.configs[0].clone() };
     let rejected = start(standalone, net()).await.err().unwrap().to_string();
     assert!(rejected.contains("belongs to a replicated namespace"), "{rejected}");
     assert!(servers.dir.path().join("0/log").exists());
@@ -409,13 +409,13 @@ async fn a_log_of_another_member_is_refused() {
 
 /// No caller sees an error while the leadership is transferred.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leading_is_handed_over() {
+async fn leadership_is_transferred_under_load() {
     let servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 4).await;
     for _ in 0..3 {
         load.await_more(30).await;
         let next = (servers.leader().await + 1) % 3;
-        let lead = ClusterRequest::Lead { id: 1 + next as u64 };
+        let lead = ClusterRequest::TransferLeadership { id: 1 + next as u64 };
         assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
         until("the chosen server leads", async || servers.running[next].as_ref()?.leads().then_some(()))
             .await;
@@ -426,7 +426,7 @@ async fn leading_is_handed_over() {
 
 /// A new leader has received no heartbeat yet, so it gives bricks and sessions a full timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_declares_nobody_dead() {
+async fn new_leader_declares_no_brick_dead() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let endpoints: Vec<_> = servers.configs.iter().map(|config| config.listen).collect();
     let brick = Arc::new(Caller::new(&servers.authority, &servers.hub, Role::Brick, 9, endpoints));
@@ -440,7 +440,7 @@ async fn a_new_leader_declares_nobody_dead() {
                     brick: BrickId(id),
                     boot: BootId(1),
                     map: MapEpoch(0),
-                    mark: None,
+                    fingerprint: None,
                     report: BrickReport::default(),
                 };
                 assert_eq!(
@@ -492,7 +492,7 @@ async fn a_new_leader_declares_nobody_dead() {
 /// A brick sends a heartbeat while the command that declares it dead is being flushed. A normal reply would let it
 /// serve reads while its chains continue without it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
+async fn heartbeat_is_busy_while_a_brick_death_is_committed() {
     let servers = RaftCluster::new(1, |_| {}).await;
     let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(0)));
     let brick = net(&servers.authority, &servers.hub, Role::Brick, 9);
@@ -500,7 +500,7 @@ async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
     let brick = registration(0, 1, serving.endpoint());
     let (map, report) = (MapEpoch(0), BrickReport::default());
     let heartbeat =
-        ClusterRequest::Heartbeat { brick: brick.brick, boot: brick.boot, map, mark: None, report };
+        ClusterRequest::Heartbeat { brick: brick.brick, boot: brick.boot, map, fingerprint: None, report };
     servers.admin.cluster(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
     servers.admin.cluster(heartbeat.clone()).await.unwrap();
 
@@ -509,9 +509,10 @@ async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
         (servers.running[0].as_ref()?.metrics().bricks_died > 0).then_some(())
     })
     .await;
-    for request in
-        [heartbeat.clone(), ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records: 0 }]
-    {
+    for request in [
+        heartbeat.clone(),
+        ClusterRequest::Register { brick, incarnations: Vec::new(), seen: None, records: 0 },
+    ] {
         let answer =
             servers.admin.call_once(Endpoint::Memory(address(0)), 0, MetaRequest::Cluster(request)).await;
         assert_eq!(answer.unwrap_err().status(), Some(Status::Busy));
@@ -526,7 +527,7 @@ async fn a_brick_whose_death_is_being_written_gets_no_right_to_serve() {
 /// A rolled-back disk is force-admitted under another leader. When the first leader returns, it must not apply the
 /// high-water mark from its earlier term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_back_has_forgotten_how_far_disks_were() {
+async fn reelected_leader_forgets_old_high_water_marks() {
     let servers = RaftCluster::new(3, |_| {}).await;
     let handler = Typed::<BrickProtocol, _>::handler(Arc::new(FakeBrick::new(0)));
     let brick = net(&servers.authority, &servers.hub, Role::Brick, 9);
@@ -534,11 +535,11 @@ async fn a_leader_that_is_back_has_forgotten_how_far_disks_were() {
     let send = async |request| servers.admin.cluster(request).await.unwrap();
     let register = async |boot, records| {
         let brick = registration(0, boot, serving.endpoint());
-        send(ClusterRequest::ComeUp { brick, lives: Vec::new(), saw: None, records }).await
+        send(ClusterRequest::Register { brick, incarnations: Vec::new(), seen: None, records }).await
     };
-    let stopping = |boot| ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(boot) };
+    let stopping = |boot| ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(boot) };
     let lead = async |server: usize| {
-        send(ClusterRequest::Lead { id: RaftCluster::id_of(server) }).await;
+        send(ClusterRequest::TransferLeadership { id: RaftCluster::id_of(server) }).await;
         until("the chosen server leads", async || servers.running[server].as_ref()?.leads().then_some(()))
             .await;
     };
@@ -546,11 +547,11 @@ async fn a_leader_that_is_back_has_forgotten_how_far_disks_were() {
     send(ClusterRequest::AddBricks(vec![registration(0, 1, serving.endpoint())])).await;
     let report = BrickReport { records: 100, ..BrickReport::default() };
     let (brick, boot, map) = (BrickId(0), BootId(1), MapEpoch(0));
-    send(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+    send(ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report }).await;
     send(stopping(1)).await;
 
     lead((first + 1) % 3).await;
-    send(ClusterRequest::TakeBack(BrickId(0))).await;
+    send(ClusterRequest::ForceAdmit(BrickId(0))).await;
     register(2, 60).await;
     send(stopping(2)).await;
     lead(first).await;
@@ -560,7 +561,7 @@ async fn a_leader_that_is_back_has_forgotten_how_far_disks_were() {
 /// A block of the leader's database is corrupt. The leader stops when it reads the block, and the caller gets the
 /// right reply from the next leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_cannot_read_its_state_leaves_it_to_the_others() {
+async fn server_with_a_corrupt_block_stops_leading() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let caller = servers.caller(1).await;
     // The names are many and long, so that the middle one shares no block with the records that a start reads.
@@ -573,7 +574,7 @@ async fn who_cannot_read_its_state_leaves_it_to_the_others() {
     corrupt(&servers.configs[damaged].dir, &names[50].as_bytes()[100..]);
     servers.start(damaged).await;
     servers.await_caught_up(damaged).await;
-    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(damaged) };
+    let lead = ClusterRequest::TransferLeadership { id: RaftCluster::id_of(damaged) };
     assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
     until("the damaged server leads", async || servers.running[damaged].as_ref()?.leads().then_some(()))
         .await;
@@ -606,8 +607,8 @@ fn corrupt(dir: &Path, text: &[u8]) {
 
 /// Every server also purges its log by size, so a few large entries are enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_cut_by_its_bytes() {
-    let servers = RaftCluster::new(3, |timing| timing.most_log_bytes = 1 << 20).await;
+async fn log_is_purged_by_size() {
+    let servers = RaftCluster::new(3, |timing| timing.max_log_bytes = 1 << 20).await;
     let caller = servers.caller(1).await;
     for round in 0..100 {
         let (name, value) = ("user.large".into(), vec![round; 60_000].into());

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use namespace::config::{MemberConfig, Timing};
+use namespace::config::{ServerConfig, Timing};
 use namespace::disk::{Disk, RealDisk};
 use namespace::fsck::scan::verify;
 use namespace::store::Read;
@@ -19,7 +19,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use wire::id::{CallSeq, Ino, NodeId, SessionId};
 use wire::meta::*;
-use wire::net::{Authority, CallError, Endpoint, Fate, Identity, MemoryHub, Net, NetConfig, Role, Weather};
+use wire::net::{
+    Authority, CallError, Endpoint, Fate, FaultSchedule, Identity, MemoryHub, Net, NetConfig, Role,
+};
 use wire::status::Status;
 
 use crate::cluster::until;
@@ -38,7 +40,7 @@ pub(crate) struct Links {
     pub(crate) calls: AtomicU64,
 }
 
-impl Weather for Links {
+impl FaultSchedule for Links {
     fn fate(&self, from: &Identity, to: u64) -> Fate {
         if self.partitioned.lock().unwrap().contains(&(from.node, to)) {
             return Fate { arrives_after: None, ..Fate::default() };
@@ -119,8 +121,8 @@ impl RaftCluster {
             let mut config = Config::new(dir.path().join(server.to_string()), endpoint);
             config.brick_dead_after = Duration::from_secs(3);
             let disk = Arc::new(FaultyDisk::default());
-            let own = MemberConfig::new(1 + server as u64, endpoint, server == 0);
-            config.member = Some(MemberConfig { timing, disk: disk.clone(), ..own });
+            let own = ServerConfig::new(1 + server as u64, endpoint, server == 0);
+            config.server = Some(ServerConfig { timing, disk: disk.clone(), ..own });
             configs.push(config);
             disks.push(disk);
         }
@@ -144,7 +146,7 @@ impl RaftCluster {
     pub(crate) async fn join(&mut self, server: usize) {
         self.start(server).await;
         let request =
-            ClusterRequest::AddMember { id: 1 + server as u64, endpoint: Endpoint::Memory(address(server)) };
+            ClusterRequest::AddServer { id: 1 + server as u64, endpoint: Endpoint::Memory(address(server)) };
         assert_eq!(self.admin.cluster(request).await, Ok(ClusterReply::Done));
     }
 
@@ -168,7 +170,7 @@ impl RaftCluster {
             mount: "/mnt".into(),
             sharing: Sharing::Shared,
             class: SessionClass::Standard,
-            attempt: Attempt::next(),
+            attempt: SessionAttempt::next(),
         };
         let ClusterReply::Session(grant) = caller.cluster(request).await.unwrap() else { panic!() };
         caller.session = Some(grant.session);
@@ -216,22 +218,22 @@ impl RaftCluster {
     }
 
     /// The cluster's servers, as `server` lists them.
-    pub(crate) async fn servers_listed_by(&self, server: usize) -> Vec<MemberInfo> {
-        let request = MetaRequest::Cluster(ClusterRequest::Members);
+    pub(crate) async fn servers_listed_by(&self, server: usize) -> Vec<ServerInfo> {
+        let request = MetaRequest::Cluster(ClusterRequest::Servers);
         match self.admin.call_once(Endpoint::Memory(address(server)), 0, request).await {
-            Ok(MetaReply::Cluster(ClusterReply::Members(servers))) => servers,
+            Ok(MetaReply::Cluster(ClusterReply::Servers(servers))) => servers,
             other => panic!("{other:?}"),
         }
     }
 
     /// How long a server has been down, according to the leader.
-    pub(crate) async fn downtime(&self, server: usize) -> Option<Away> {
+    pub(crate) async fn downtime(&self, server: usize) -> Option<Downtime> {
         let listed = self.servers_listed_by(self.leader().await).await;
-        listed.into_iter().find(|info| info.id == Self::id_of(server))?.away
+        listed.into_iter().find(|info| info.id == Self::id_of(server))?.down
     }
 
     pub(crate) async fn remove(&self, server: usize) -> Result<ClusterReply, Status> {
-        self.admin.cluster(ClusterRequest::RemoveMember { id: Self::id_of(server) }).await
+        self.admin.cluster(ClusterRequest::RemoveServer { id: Self::id_of(server) }).await
     }
 
     /// Stops all servers. Checks that their states are identical and hold exactly the acknowledged names.

@@ -11,24 +11,24 @@ use crate::raft_harness::{LONG, Load, RaftCluster};
 /// The leader reports how long an unresponsive server has been down, even if it never heard from it. The report ends
 /// when the server returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_answer_is_away() {
+async fn unresponsive_server_is_reported_down() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let caller = servers.caller(1).await;
     let leader = servers.leader().await;
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    assert!(servers.servers_listed_by(leader).await.iter().all(|server| server.away.is_none()));
+    assert!(servers.servers_listed_by(leader).await.iter().all(|server| server.down.is_none()));
     servers.kill(dead).await;
     let downtime = until("the server is reported down", async || servers.downtime(dead).await).await;
     assert!(downtime.ms >= 3000 && !downtime.at_least, "{downtime:?}");
     let listed = servers.servers_listed_by(leader).await;
-    let down = listed.iter().filter(|server| server.away.is_some());
+    let down = listed.iter().filter(|server| server.down.is_some());
     assert_eq!(down.map(|server| server.id).collect::<Vec<_>>(), [RaftCluster::id_of(dead)]);
     let Ok(ClusterReply::Status(status)) = servers.admin.cluster(ClusterRequest::Status).await else {
         panic!("no status")
     };
-    assert!(status.members.iter().any(|server| server.away.is_some()), "{:?}", status.members);
+    assert!(status.servers.iter().any(|server| server.down.is_some()), "{:?}", status.servers);
     // The next leader has never heard from the dead server.
-    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(other) };
+    let lead = ClusterRequest::TransferLeadership { id: RaftCluster::id_of(other) };
     assert_eq!(servers.admin.cluster(lead).await, Ok(ClusterReply::Done));
     until("the other server leads", async || servers.running[other].as_ref()?.leads().then_some(())).await;
     let downtime = until("the server is reported down", async || servers.downtime(dead).await).await;
@@ -42,14 +42,17 @@ async fn who_does_not_answer_is_away() {
 /// Removing a healthy server is rejected if the responsive servers would then be no majority. The rejection disturbs
 /// nothing, and a dead server can still be removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_order_gives_up_the_majority() {
+async fn server_removal_never_loses_the_quorum() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let caller = servers.caller(1).await;
     let leader = servers.leader().await;
     let (dead, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
     servers.kill(dead).await;
     match servers.remove(healthy).await {
-        Ok(ClusterReply::MemberRefused(MemberRefusal::LeavesNoMajority { silent, left: 2 })) => {
+        Ok(ClusterReply::ServerRejected(ServerRejection::LosesQuorum {
+            unresponsive: silent,
+            remaining: 2,
+        })) => {
             assert_eq!(silent.iter().map(|server| server.id).collect::<Vec<_>>(), [RaftCluster::id_of(dead)]);
         }
         other => panic!("{other:?}"),
@@ -67,7 +70,7 @@ async fn no_order_gives_up_the_majority() {
 
 /// With two of five servers dead, a healthy server can be removed only after a dead one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_five_without_two_only_the_dead_may_go() {
+async fn with_two_of_five_down_the_dead_are_removed_first() {
     let mut servers = RaftCluster::new(5, |_| {}).await;
     let leader = servers.leader().await;
     let (first, second, healthy) = ((leader + 1) % 5, (leader + 2) % 5, (leader + 3) % 5);
@@ -75,7 +78,10 @@ async fn of_five_without_two_only_the_dead_may_go() {
     servers.kill(second).await;
     for _ in 0..2 {
         match servers.remove(healthy).await {
-            Ok(ClusterReply::MemberRefused(MemberRefusal::LeavesNoMajority { silent, left: 4 })) => {
+            Ok(ClusterReply::ServerRejected(ServerRejection::LosesQuorum {
+                unresponsive: silent,
+                remaining: 4,
+            })) => {
                 assert_eq!(silent.len(), 2, "{silent:?}");
             }
             other => panic!("{other:?}"),
@@ -90,7 +96,7 @@ async fn of_five_without_two_only_the_dead_may_go() {
 
 /// The transfer is rejected, and the leader continues in the same term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_answer_is_not_made_the_leader() {
+async fn leadership_is_not_transferred_to_a_dead_server() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let load = Load::start(&servers, 2).await;
     let leader = servers.leader().await;
@@ -98,9 +104,9 @@ async fn who_does_not_answer_is_not_made_the_leader() {
     let raft = servers.running[leader].as_ref().unwrap().raft().unwrap().clone();
     let before = *raft.leadership().borrow();
     servers.kill(dead).await;
-    let lead = ClusterRequest::Lead { id: RaftCluster::id_of(dead) };
+    let lead = ClusterRequest::TransferLeadership { id: RaftCluster::id_of(dead) };
     match servers.admin.cluster(lead).await {
-        Ok(ClusterReply::MemberRefused(MemberRefusal::Away(server))) => {
+        Ok(ClusterReply::ServerRejected(ServerRejection::Down(server))) => {
             assert_eq!(server.id, RaftCluster::id_of(dead));
         }
         other => panic!("{other:?}"),
@@ -116,7 +122,7 @@ async fn who_does_not_answer_is_not_made_the_leader() {
 /// A removed server learns of its removal from the others, whether it was down or running at the time. The remaining
 /// servers get no such report.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_removed_hears_of_it() {
+async fn removed_server_learns_of_its_removal() {
     let mut servers = RaftCluster::new(4, |_| {}).await;
     let leader = servers.leader().await;
     let (down, live, remaining) = ((leader + 1) % 4, (leader + 2) % 4, (leader + 3) % 4);

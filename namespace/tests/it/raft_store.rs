@@ -9,12 +9,12 @@ use namespace::machine::Machine;
 use namespace::metrics::Metrics;
 use namespace::raft::journal::Owner;
 use namespace::raft::log_store::Store;
-use namespace::raft::snapshot::{self, Incoming, Place};
-use namespace::raft::state_machine::{Beginning, Replica};
+use namespace::raft::snapshot::{self, Incoming, SnapshotRoot};
+use namespace::raft::state_machine::{ApplierParts, LogApplier};
 use namespace::raft::types::{Entry, LogId, Types, Vote};
 use namespace::store::db::{Db, Durability};
-use namespace::store::hold::Hold;
-use namespace::tree::replicated::mkfs::Birth;
+use namespace::store::hold::DirGuard;
+use namespace::tree::replicated::mkfs::MkfsOptions;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -25,20 +25,20 @@ use wire::meta::Timestamp;
 
 use crate::harness::CLUSTER;
 
-const OWNER: Owner = Owner { cluster: CLUSTER, member: 3 };
+const OWNER: Owner = Owner { cluster: CLUSTER, server: 3 };
 
 fn open_store(dir: &Path) -> Store {
-    Store::open(&dir.join("log"), OWNER, Arc::new(RealDisk), Hold::default()).unwrap()
+    Store::open(&dir.join("log"), OWNER, Arc::new(RealDisk), DirGuard::default()).unwrap()
 }
 
-fn open_replica(dir: &Path, founder: bool) -> Replica {
-    let db = Arc::new(Db::open_with(dir, Durability::Log, Hold::default()).unwrap());
-    let machine = Machine::open(db, CLUSTER, Birth::from(2), Timestamp::default()).unwrap();
-    Replica::open(Beginning {
+fn open_replica(dir: &Path, founder: bool) -> LogApplier {
+    let db = Arc::new(Db::open_with(dir, Durability::Log, DirGuard::default()).unwrap());
+    let machine = Machine::open(db, CLUSTER, MkfsOptions::from(2), Timestamp::default()).unwrap();
+    LogApplier::open(ApplierParts {
         machine,
         cluster: CLUSTER,
         founder,
-        snapshots: Arc::new(Place::open(dir.join("snapshots"), Hold::default()).unwrap()),
+        snapshots: Arc::new(SnapshotRoot::open(dir.join("snapshots"), DirGuard::default()).unwrap()),
         metrics: Arc::new(Metrics::default()),
         observe: Box::new(|_| {}),
     })
@@ -47,8 +47,8 @@ fn open_replica(dir: &Path, founder: bool) -> Replica {
 
 struct Builder;
 
-impl StoreBuilder<Types, Store, Replica, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, Store, Replica), openraft::StorageError<Types>> {
+impl StoreBuilder<Types, Store, LogApplier, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, Store, LogApplier), openraft::StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let (store, replica) = (open_store(dir.path()), open_replica(dir.path(), true));
         Ok((dir, store, replica))
@@ -57,13 +57,13 @@ impl StoreBuilder<Types, Store, Replica, tempfile::TempDir> for Builder {
 
 /// Runs openraft's own test suite for storage.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_and_the_state_are_what_raft_needs() {
+async fn storage_passes_the_openraft_suite() {
     Suite::test_all(Builder).await.unwrap();
 }
 
 fn entry(term: u64, index: u64, inos: usize) -> Entry {
     let op = Op::Reclaim(vec![Ino(u64::MAX - index); inos]);
-    Entry::new_normal(log_id::<Types>(term, 3, index), Command { at: Timestamp::default(), who: None, op })
+    Entry::new_normal(log_id::<Types>(term, 3, index), Command { at: Timestamp::default(), caller: None, op })
 }
 
 async fn log_of(store: &mut Store) -> (Vec<LogId>, Option<Vote>, Option<LogId>) {
@@ -74,7 +74,7 @@ async fn log_of(store: &mut Store) -> (Vec<LogId>, Option<Vote>, Option<LogId>) 
 
 /// Entries, the vote, truncations, and the commit and purge positions survive reopening the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_is_found_again() {
+async fn acknowledged_log_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     store.blocking_append((0..10).map(|index| entry(1, index, 1))).await.unwrap();
@@ -96,19 +96,19 @@ async fn what_is_acknowledged_is_found_again() {
 
 /// A log with a missing entry cannot be replayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gap_is_refused() {
+async fn log_with_a_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     store.blocking_append((0..5).chain(6..8).map(|index| entry(1, index, 1))).await.unwrap();
     drop(store);
-    let rejected = Store::open(&dir.path().join("log"), OWNER, Arc::new(RealDisk), Hold::default()).err();
+    let rejected = Store::open(&dir.path().join("log"), OWNER, Arc::new(RealDisk), DirGuard::default()).err();
     let message = rejected.map(|error| error.to_string()).unwrap_or_default();
     assert!(message.contains("entry 6 is out of sequence"), "{message:?}");
 }
 
 /// A purge deletes the files of the purged entries, and the log opens without them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn purged_files_are_not_missed() {
+async fn log_opens_without_its_purged_files() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     store.save_vote(&Vote::new(1, 3)).await.unwrap();
@@ -136,7 +136,7 @@ async fn purged_files_are_not_missed() {
 /// A file's header records the purge position at the file's creation. A later purge deletes earlier files, which must
 /// not look like a gap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_may_begin_with_an_older_mark() {
+async fn file_header_may_have_an_older_purge_position() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = open_store(dir.path());
     for index in 0..9 {
@@ -181,7 +181,7 @@ async fn appends_do_not_wait_for_each_other() {
 
 /// Only the founding server has the initial state. Every other server needs a snapshot first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_without_a_beginning_applies_nothing() {
+async fn joining_server_applies_nothing_before_a_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let mut replica = open_replica(dir.path(), false);
     let entries = futures_util::stream::iter([Ok((entry(1, 0, 1), None))]);
@@ -192,7 +192,7 @@ async fn a_member_without_a_beginning_applies_nothing() {
 
 /// An installed snapshot replaces the state durably. A damaged snapshot changes nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_state_takes_the_place() {
+async fn installed_snapshot_replaces_the_state() {
     let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut leader = open_replica(leader_dir.path(), true);
     let entries = (0..5).map(|index| Ok((entry(1, index, 1), None)));
@@ -200,7 +200,7 @@ async fn another_state_takes_the_place() {
     let mut builder = leader.get_snapshot_builder().await;
     let made = openraft::storage::RaftSnapshotBuilder::build_snapshot(&mut builder).await.unwrap();
     let files = snapshot::list(made.snapshot.path()).unwrap();
-    let place = Place::open(follower_dir.path().join("incoming"), Hold::default()).unwrap();
+    let place = SnapshotRoot::open(follower_dir.path().join("incoming"), DirGuard::default()).unwrap();
     let receive = |corrupt: bool| {
         let incoming = Incoming::begin(&place, files.clone()).unwrap();
         for (number, file) in (0u32..).zip(&files) {

@@ -276,7 +276,7 @@ impl<S: Write> Run<S> {
         let mode = (step.x == 0).then_some(step.b & 0o7777);
         let size = (step.y < 2).then_some(u64::from(step.n % 50_000));
         let changes = AttrChanges { mode, size, ..AttrChanges::default() };
-        let then = (changes != AttrChanges::default()).then_some(LateChanges { changes, at: mtime });
+        let then = (changes != AttrChanges::default()).then_some(DeferredSetAttr { changes, at: mtime });
         let release = step.n & 16 != 0;
         let expected = if held != Some(grant) {
             Expected::Superseded
@@ -301,7 +301,7 @@ impl<S: Write> Run<S> {
         let session = self.sessions[client];
         self.world.op(Op::EndSession { session, clean: step.n & 1 == 0 }).unwrap();
         self.leases.values_mut().for_each(|lease| lease.holders.retain(|holder, _| *holder != session));
-        self.past.retain(|(c, _)| c.who.unwrap().session != session);
+        self.past.retain(|(c, _)| c.caller.unwrap().session != session);
         self.sessions[client] = self.world.open_session(client as u8 + 1);
         assert!(self.sessions[client] > session);
     }
@@ -411,7 +411,7 @@ proptest! {
 
     /// Invariants 1 to 4 of `machine`, on the in-memory store.
     #[test]
-    fn random_verbs_match_the_model(steps in steps(250), batch in 1usize..9) {
+    fn random_operations_match_the_model(steps in steps(250), batch in 1usize..9) {
         history(World::new(), steps, batch, |mut world| {
             world.reopen();
             world
@@ -424,7 +424,7 @@ proptest! {
 
     /// The same on the real database, which is reopened between batches.
     #[test]
-    fn random_verbs_match_the_model_on_disk(steps in steps(200), batch in 1usize..30) {
+    fn random_operations_match_the_model_on_disk(steps in steps(200), batch in 1usize..30) {
         let dir = tempfile::tempdir().unwrap();
         let world = World::over(Arc::new(Db::open(dir.path()).unwrap()));
         history(world, steps, batch, |world| {
@@ -440,7 +440,7 @@ proptest! {
 
 /// Invariant 3 of `machine`: once a session has acknowledged a reply, its request is never executed again.
 #[test]
-fn a_forgotten_call_is_refused() {
+fn acknowledged_request_is_not_executed_again() {
     let mut world = World::new();
     let parent = Ino::ROOT;
     let first = world.command(FsRequest::Mkdir { parent, name: name("a"), new: new(0o755) });
@@ -448,7 +448,7 @@ fn a_forgotten_call_is_refused() {
     assert!(matches!(answer, Ok(Outcome::Fs(FsReply::Attr(_)))));
     world.fs(FsRequest::Rmdir { parent, name: name("a") }).unwrap();
     let mut later = world.command(FsRequest::Mkdir { parent, name: name("b"), new: new(0o755) });
-    later.who.as_mut().unwrap().answered_below = CallSeq(later.who.unwrap().seq.0);
+    later.caller.as_mut().unwrap().answered_below = CallSeq(later.caller.unwrap().seq.0);
     world.batch(vec![later]).answers.remove(0).unwrap();
     world.reopen();
     assert_eq!(world.batch(vec![first]).answers, [Err(Status::Malformed)]);
@@ -458,7 +458,7 @@ fn a_forgotten_call_is_refused() {
 
 /// An ended session cannot change the state, and its stored replies are deleted.
 #[test]
-fn a_dead_session_changes_nothing() {
+fn ended_session_changes_nothing() {
     let mut world = World::new();
     let parent = Ino::ROOT;
     world.mkdir(parent, "a");

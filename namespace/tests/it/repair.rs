@@ -1,6 +1,6 @@
 //! Repairs of deliberately damaged states, while they are in use.
 
-use namespace::command::inconsistency::{Count, Flaw, LostDir};
+use namespace::command::inconsistency::{Inconsistency, InodeCounts, LostDir};
 use namespace::command::{Op, Outcome};
 use namespace::fsck::scan::verify;
 use namespace::store::db::Db;
@@ -25,9 +25,11 @@ impl World {
         self.machine.store()
     }
 
-    pub fn repair_one(&mut self, inconsistency: Flaw) -> Vec<String> {
+    pub fn repair_one(&mut self, inconsistency: Inconsistency) -> Vec<String> {
         match self.op(Op::Repair(inconsistency)) {
-            Ok(Outcome::Mended(repaired)) => repaired.into_iter().map(|repaired| repaired.what).collect(),
+            Ok(Outcome::Repaired(repaired)) => {
+                repaired.into_iter().map(|repaired| repaired.description).collect()
+            }
             Ok(other) => panic!("{other:?}"),
             Err(_) => Vec::new(),
         }
@@ -39,9 +41,11 @@ impl World {
         for _ in 0..MAX_SCANS {
             let report = verify(self.store()).unwrap();
             let mut done = Vec::new();
-            for phase in report.flaws.into_values() {
-                if phase.iter().any(Flaw::needs_lost_found) && lost_found(self.store()).unwrap().is_none() {
-                    done.extend(self.repair_one(Flaw::LostFound));
+            for phase in report.inconsistencies.into_values() {
+                if phase.iter().any(Inconsistency::needs_lost_found)
+                    && lost_found(self.store()).unwrap().is_none()
+                {
+                    done.extend(self.repair_one(Inconsistency::LostFound));
                 }
                 for inconsistency in phase {
                     done.extend(self.repair_one(inconsistency));
@@ -86,12 +90,13 @@ impl World {
         let entry = self.entry(parent, text);
         self.remove(keys::entry(parent, &name(text)));
         self.remove(keys::listed(parent, entry.cookie));
-        self.store().put_raw(&keys::place(entry.ino), None);
+        self.store().put_raw(&keys::back_link(entry.ino), None);
     }
 
     pub fn lock_whole_file(&mut self, ino: Ino) {
         let (kind, mode, range) = (LockKind::Flock, LockMode::Exclusive, LockRange::ALL);
-        let request = LockWish { ino, handle: LockHandle(1), owner: LockOwner(2), kind, mode, range, pid: 3 };
+        let request =
+            LockRequest { ino, handle: LockHandle(1), owner: LockOwner(2), kind, mode, range, pid: 3 };
         assert!(matches!(self.fs(FsRequest::Lock(request)), Ok(FsReply::Locked { .. })));
     }
 }
@@ -123,7 +128,7 @@ fn tree() -> (World, Tree) {
 /// Invariants 1 and 2 of `fsck::replicated`: each kind of damage is found and repaired, and a consistent state needs
 /// no repair.
 #[test]
-fn each_flaw_is_mended() {
+fn each_inconsistency_is_repaired() {
     for (title, damage, problem, repair, then) in [NAMES, INODES, HELD, NUMBERS].into_iter().flatten() {
         let (mut world, tree) = tree();
         world.assert_consistent();
@@ -133,7 +138,7 @@ fn each_flaw_is_mended() {
         let report = verify(world.store()).unwrap();
         let problems = &report.problems;
         assert!(problems.iter().any(|line| line.contains(problem)), "{title}: {problems:?}");
-        assert!(report.mendable() > 0, "{title}");
+        assert!(report.repairable() > 0, "{title}");
         let done = world.repair();
         assert!(done.iter().any(|line| line.contains(repair)), "{title}: {done:?}");
         let left = verify(world.store()).unwrap().problems;
@@ -150,41 +155,46 @@ fn each_flaw_is_mended() {
 
 /// Invariants 1 and 5 of `fsck::replicated`: a count from an outdated scan is not written.
 #[test]
-fn a_flaw_of_the_past_changes_nothing() {
+fn outdated_inconsistency_changes_nothing() {
     let (mut world, tree) = tree();
     let seen = world.inode(tree.file);
-    let count = Count { ino: tree.file, ctime: seen.ctime, names: 2, entries: 0, subdirs: 0, parent: ROOT };
+    let count =
+        InodeCounts { ino: tree.file, ctime: seen.ctime, links: 2, entries: 0, subdirs: 0, parent: ROOT };
     world.unlink(ROOT, "hard").unwrap();
-    assert_eq!(world.repair_one(Flaw::Names(count)), Vec::<String>::new());
+    assert_eq!(world.repair_one(Inconsistency::LinkCounts(count)), Vec::<String>::new());
     assert_eq!(world.attr(tree.file).nlink, 1);
     // The state machine checks every other kind against the current records.
-    let dir = Flaw::Dir(LostDir { ino: tree.dir, ..Default::default() });
+    let dir = Inconsistency::Dir(LostDir { ino: tree.dir, ..Default::default() });
     for inconsistency in [
         dir,
-        Flaw::NextIno(tree.file),
-        Flaw::Entry { parent: tree.dir, name: name("file") },
-        Flaw::Entry { parent: tree.dir, name: name("none") },
-        Flaw::Listed { parent: tree.dir, cookie: DirCookie(16), short: None },
-        Flaw::Orphan(tree.file),
-        Flaw::Xattrs(tree.deep),
-        Flaw::Inode(tree.deep),
-        Flaw::Extra { ino: tree.dir, name: (ROOT, name("dir")), keep: None },
-        Flaw::Extra { ino: tree.dir, name: (ROOT, name("dir")), keep: Some((ROOT, name("dir"))) },
-        Flaw::Loop { ino: tree.sub, name: (tree.dir, name("sub")) },
-        Flaw::Place { ino: tree.deep, named: None },
-        Flaw::Holds { session: world.session, ino: tree.written },
-        Flaw::Locks(tree.written),
-        Flaw::LockGeneration(tree.written),
-        Flaw::Recalled { session: world.session, ino: tree.written },
-        Flaw::Session(world.session),
-        Flaw::Session(SessionId(1 << 40)),
-        Flaw::Writer { ino: tree.written, session: world.session },
-        Flaw::Cut(tree.written),
-        Flaw::Trim(tree.written),
-        Flaw::Journal { first: JournalIndex(1), next: JournalIndex(2) },
-        Flaw::OldChanges(0),
-        Flaw::Change { dir: ROOT, index: JournalIndex(1) },
-        Flaw::Tally(Default::default()),
+        Inconsistency::NextIno(tree.file),
+        Inconsistency::Entry { parent: tree.dir, name: name("file") },
+        Inconsistency::Entry { parent: tree.dir, name: name("none") },
+        Inconsistency::Listed { parent: tree.dir, cookie: DirCookie(16), missing_link_at: None },
+        Inconsistency::Orphan(tree.file),
+        Inconsistency::Xattrs(tree.deep),
+        Inconsistency::Inode(tree.deep),
+        Inconsistency::ExtraLink { ino: tree.dir, name: (ROOT, name("dir")), keep: None },
+        Inconsistency::ExtraLink {
+            ino: tree.dir,
+            name: (ROOT, name("dir")),
+            keep: Some((ROOT, name("dir"))),
+        },
+        Inconsistency::Loop { ino: tree.sub, name: (tree.dir, name("sub")) },
+        Inconsistency::BackLink { ino: tree.deep, named: None },
+        Inconsistency::LockIndex { session: world.session, ino: tree.written },
+        Inconsistency::Locks(tree.written),
+        Inconsistency::LockGeneration(tree.written),
+        Inconsistency::Recalled { session: world.session, ino: tree.written },
+        Inconsistency::Session(world.session),
+        Inconsistency::Session(SessionId(1 << 40)),
+        Inconsistency::Writer { ino: tree.written, session: world.session },
+        Inconsistency::LegacyTruncation(tree.written),
+        Inconsistency::PendingTruncation(tree.written),
+        Inconsistency::Journal { first: JournalIndex(1), next: JournalIndex(2) },
+        Inconsistency::OldChanges(0),
+        Inconsistency::Change { dir: ROOT, index: JournalIndex(1) },
+        Inconsistency::Counters(Default::default()),
     ] {
         let before = world.store().dump();
         assert_eq!(world.repair_one(inconsistency.clone()), Vec::<String>::new(), "{inconsistency:?}");
@@ -197,7 +207,7 @@ fn a_flaw_of_the_past_changes_nothing() {
 /// Invariant 4 of `fsck::replicated`: a repair neither overwrites an unreadable record nor deletes records that it
 /// may refer to.
 #[test]
-fn what_cannot_be_read_is_left_alone() {
+fn unreadable_record_is_left_alone() {
     for key in [
         |tree: &Tree| keys::inode(tree.dir),
         |tree: &Tree| keys::inode(tree.deep),
@@ -219,7 +229,7 @@ fn what_cannot_be_read_is_left_alone() {
 
 /// Only the administrator may scan and repair. The reply describes each repair and gives its path.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_administrator_orders_a_repair() {
+async fn administrator_repairs_through_the_service() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let (kept, lost) = (client.file("kept", 5).await, client.file("lost", 7).await);
@@ -229,7 +239,8 @@ async fn the_administrator_orders_a_repair() {
         let entry: Entry = load(&db, &keys::entry(ROOT, &name("lost"))).unwrap().unwrap();
         let mut inode: Inode = load(&db, &keys::inode(kept)).unwrap().unwrap();
         inode.nlink = 3;
-        let deleted = [keys::entry(ROOT, &name("lost")), keys::listed(ROOT, entry.cookie), keys::place(lost)];
+        let deleted =
+            [keys::entry(ROOT, &name("lost")), keys::listed(ROOT, entry.cookie), keys::back_link(lost)];
         let mut changes: std::collections::BTreeMap<_, _> =
             deleted.into_iter().map(|key| (key, None)).collect();
         changes.insert(keys::inode(kept), Some(encode(&inode).unwrap()));
@@ -239,14 +250,14 @@ async fn the_administrator_orders_a_repair() {
     let to = cluster.endpoint();
     let ask = |request| MetaRequest::Check(request);
     for role in [Role::Client, Role::Brick, Role::Namespace] {
-        for request in [CheckRequest::Repair, CheckRequest::Survey, CheckRequest::OwnSurvey] {
+        for request in [CheckRequest::Repair, CheckRequest::Scan, CheckRequest::ScanLocal] {
             let net = cluster.net(role, 7);
             assert_eq!(call(&net, to, None, 0, ask(request)).await, Err(Status::Forbidden));
         }
     }
-    for request in [CheckRequest::Survey, CheckRequest::OwnSurvey] {
+    for request in [CheckRequest::Scan, CheckRequest::ScanLocal] {
         let scan = call(&cluster.admin, to, None, 0, ask(request)).await;
-        let Ok(MetaReply::Check(CheckReply::Surveyed { problems, mendable, .. })) = scan else {
+        let Ok(MetaReply::Check(CheckReply::Scanned { problems, repairable: mendable, .. })) = scan else {
             panic!("{scan:?}")
         };
         assert!(problems.len() >= 2 && mendable >= 2, "{problems:?}");
@@ -254,7 +265,13 @@ async fn the_administrator_orders_a_repair() {
     let mut reported = Vec::new();
     loop {
         let repaired = call(&cluster.admin, to, None, 0, ask(CheckRequest::Repair)).await;
-        let Ok(MetaReply::Check(CheckReply::Repaired { repairs, untold, more, sole })) = repaired else {
+        let Ok(MetaReply::Check(CheckReply::Repaired {
+            repairs,
+            omitted: untold,
+            more,
+            has_exclusive_mount: sole,
+        })) = repaired
+        else {
             panic!("{repaired:?}")
         };
         assert_eq!((untold, sole, more), (0, false, !repairs.is_empty()));
@@ -262,7 +279,8 @@ async fn the_administrator_orders_a_repair() {
             break;
         }
         let path = |path: bytes::Bytes| String::from_utf8(path.to_vec()).unwrap();
-        reported.extend(repairs.into_iter().filter_map(|repair| Some((repair.what, path(repair.path?)))));
+        reported
+            .extend(repairs.into_iter().filter_map(|repair| Some((repair.description, path(repair.path?)))));
     }
     let is_reported = |what: &str, path: &str| reported.iter().any(|(w, p)| w.contains(what) && p == path);
     assert!(is_reported("is 1, and was 3", "/kept"), "{reported:?}");
@@ -274,14 +292,14 @@ async fn the_administrator_orders_a_repair() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_check_may_take_many_calls() {
+async fn long_check_spans_several_requests() {
     let cluster = Cluster::new(0, |config| config.check_wait = std::time::Duration::ZERO).await;
     let client = cluster.client(1).await;
     let names: Vec<String> = (0..2000).map(|number| number.to_string()).collect();
     futures_util::future::join_all(names.iter().map(|name| client.create(name, Access::Read))).await;
     let ask =
         async |request| call(&cluster.admin, cluster.endpoint(), None, 0, MetaRequest::Check(request)).await;
-    let Ok(MetaReply::Check(CheckReply::Running(number))) = ask(CheckRequest::Survey).await else {
+    let Ok(MetaReply::Check(CheckReply::Running(number))) = ask(CheckRequest::Scan).await else {
         panic!("the check finished within one tick of the timer")
     };
     let reply = loop {
@@ -290,7 +308,7 @@ async fn a_check_may_take_many_calls() {
             reply => break reply,
         }
     };
-    let consistent = CheckReply::Surveyed { inodes: 2001, entries: 2000, problems: Vec::new(), mendable: 0 };
+    let consistent = CheckReply::Scanned { inodes: 2001, entries: 2000, problems: Vec::new(), repairable: 0 };
     assert_eq!(reply, MetaReply::Check(consistent));
     assert_eq!(ask(CheckRequest::Await(number)).await, Err(Status::Malformed));
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use namespace::store::records::{Counters, Cut, Entry, Listed, Owned, Place, Tree as Sums, Trim};
+use namespace::store::records::{
+    BackLink, Counters, Entry, LegacyTruncation, Listed, PendingTruncation, TreeUsage as Sums, UserUsage,
+};
 use namespace::store::{Read, keys};
 use namespace::tree::replicated::inode_numbers;
 use namespace::tree::replicated::lost_found::lost_found;
@@ -161,7 +163,9 @@ pub const NAMES: &[Case] = &[
     ),
     (
         "a wrong back link",
-        |world, tree| world.put_record(keys::place(tree.sub), &Place { parent: ROOT, cookie: DirCookie(90) }),
+        |world, tree| {
+            world.put_record(keys::back_link(tree.sub), &BackLink { parent: ROOT, cookie: DirCookie(90) })
+        },
         "its back link to cookie 90",
         "corrected its back link",
         paths_are_as_before,
@@ -333,7 +337,10 @@ pub const HELD: &[Case] = &[
         "a leftover truncation record",
         |world, tree| {
             let at = Timestamp { secs: 1, nanos: 0 };
-            world.put_record(keys::cut(tree.deep), &Cut { size: 1, by: world.session, at, over: None });
+            world.put_record(
+                keys::legacy_truncation(tree.deep),
+                &LegacyTruncation { size: 1, by: world.session, at, completed: None },
+            );
         },
         "a truncation record of inode",
         "removed a truncation record",
@@ -352,11 +359,14 @@ pub const NUMBERS: &[Case] = &[
     (
         "wrong usage of directories and users",
         |world, tree| {
-            let sum: Sums = load(world.store(), &keys::tree(tree.dir)).unwrap().unwrap();
-            world.put_record(keys::tree(tree.dir), &Sums { usage: Usage { bytes: 7, ..sum.usage }, ..sum });
-            world.remove(keys::tree(tree.sub));
-            world.remove(keys::owned(10));
-            world.put_record(keys::owned(77), &Owned { usage: sum.usage, ..Owned::default() });
+            let sum: Sums = load(world.store(), &keys::tree_usage(tree.dir)).unwrap().unwrap();
+            world.put_record(
+                keys::tree_usage(tree.dir),
+                &Sums { usage: Usage { bytes: 7, ..sum.usage }, ..sum },
+            );
+            world.remove(keys::tree_usage(tree.sub));
+            world.remove(keys::user_usage(10));
+            world.put_record(keys::user_usage(77), &UserUsage { usage: sum.usage, ..UserUsage::default() });
         },
         "its recorded usage is wrong",
         "recounted the usage",
@@ -365,7 +375,7 @@ pub const NUMBERS: &[Case] = &[
     (
         "a missing back link of a hard link",
         |world, tree| {
-            let others = world.store().all(&keys::other_places(tree.file)).unwrap();
+            let others = world.store().all(&keys::other_back_links(tree.file)).unwrap();
             assert_eq!(others.len(), 1);
             world.remove(others[0].0.clone());
         },
@@ -375,7 +385,12 @@ pub const NUMBERS: &[Case] = &[
     ),
     (
         "a truncation that is pending on no brick",
-        |world, _| world.put_record(keys::trim(Ino(5)), &Trim { chunk_bytes: 1, owed: BTreeMap::new() }),
+        |world, _| {
+            world.put_record(
+                keys::pending_truncation(Ino(5)),
+                &PendingTruncation { chunk_bytes: 1, pending: BTreeMap::new() },
+            )
+        },
         "is pending on no brick",
         "a truncation of inode 5",
         nothing,
@@ -384,8 +399,8 @@ pub const NUMBERS: &[Case] = &[
         "wrong counters",
         |world, _| {
             let mut counters: Counters = load(world.store(), keys::COUNTERS).unwrap().unwrap();
-            (counters.inodes, counters.orphans, counters.trims) = (1, 8, 9);
-            counters.owed.insert(BrickId(3), 4);
+            (counters.inodes, counters.orphans, counters.truncations) = (1, 8, 9);
+            counters.pending.insert(BrickId(3), 4);
             world.put_record(keys::COUNTERS.to_vec(), &counters);
         },
         "counted inodes, orphans and truncations",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use namespace::fsck::scan::{verify, verify_in_pages};
-use namespace::store::records::{Counters, Entry, Inode, Place, decode, encode};
+use namespace::store::records::{BackLink, Counters, Entry, Inode, decode, encode};
 use namespace::store::{Read, keys};
 use namespace::txn::load;
 use proptest::prelude::*;
@@ -91,8 +91,8 @@ fn damage(world: &World, (operation, a, b, n): Raw) {
             world.corrupt_inode(ino, |inode| inode.next_cookie = DirCookie(u64::from(n % 20)));
         }
         12 => world.put_record(
-            keys::place(ino),
-            &Place { parent: any_ino(b), cookie: DirCookie(u64::from(n % 40)) },
+            keys::back_link(ino),
+            &BackLink { parent: any_ino(b), cookie: DirCookie(u64::from(n % 40)) },
         ),
         13 => {
             let mut counters: Counters = load(store, keys::COUNTERS).unwrap().unwrap();
@@ -116,7 +116,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn the_size_of_a_page_changes_no_result(steps in raw(60), damages in raw(12), page in 1usize..5) {
+    fn page_size_does_not_change_the_scan(steps in raw(60), damages in raw(12), page in 1usize..5) {
         let world = random_tree(&steps);
         prop_assert_eq!(verify_in_pages(world.store(), page).unwrap().problems, Vec::<String>::new());
         for raw in &damages {
@@ -131,7 +131,7 @@ proptest! {
     /// Invariant 3 of `fsck::replicated`: the repaired state is consistent, and every surviving inode keeps its
     /// attributes and has a name, unless it was unlinked.
     #[test]
-    fn random_damage_is_mended_and_loses_no_file(steps in raw(60), damages in raw(12)) {
+    fn repair_of_random_damage_loses_no_file(steps in raw(60), damages in raw(12)) {
         let mut world = random_tree(&steps);
         world.assert_consistent();
         for raw in &damages {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use namespace::auth::restrictions::Guard;
-use namespace::txn::Fail;
+use namespace::txn::TxnError;
 use wire::id::{DirCookie, Ino};
 use wire::meta::*;
 use wire::net::Restrictions;
@@ -18,8 +18,8 @@ impl World {
     fn admit(&self, restrictions: Restrictions, request: &mut FsRequest) -> Result<(), Status> {
         let guard = Guard { state: self.store(), restrictions, is_open: &|_| Ok(false) };
         guard.admit(request).map_err(|fail| match fail {
-            Fail::Status(status) => status,
-            Fail::Store(error) => panic!("{error}"),
+            TxnError::Status(status) => status,
+            TxnError::Store(error) => panic!("{error}"),
         })
     }
 
@@ -101,20 +101,20 @@ fn set_xattr(ino: Ino, name: &'static [u8]) -> FsRequest {
 }
 
 #[test]
-fn a_read_only_client_changes_nothing() {
+fn read_only_client_changes_nothing() {
     let mut world = World::new();
     let file = world.file(ROOT, "file");
     let read_only = Restrictions { read_only: true, ..Restrictions::default() };
     world.expect(read_only, Ok(()), [lookup(ROOT, "file"), list(ROOT), read(file)]);
     let open = FsRequest::Lease(LeaseRequest::Open { ino: file, access: Access::Write });
-    let delegation = FsRequest::TakeEstate { dir: ROOT, uid: 1, numbers: 1 };
+    let delegation = FsRequest::TakeDelegation { dir: ROOT, uid: 1, reserve: 1 };
     let changes =
         [open, delegation, write(file), mkdir(ROOT), unlink(ROOT, "file"), set_xattr(file, b"user.a")];
     world.expect(read_only, Err(FsError::ReadOnly.into()), changes);
 }
 
 #[test]
-fn a_client_stays_in_its_directory() {
+fn client_stays_in_its_directory() {
     let mut world = World::new();
     let projects = world.mkdir(ROOT, "projects");
     let [own, other] = ["own", "other"].map(|text| world.mkdir(projects, text));
@@ -137,7 +137,7 @@ fn a_client_stays_in_its_directory() {
     world.expect(within, DENIED, [link(outside, own), link(inside, other)]);
     world.expect(within, DENIED, [rename(own, "file", other, "b"), rename(other, "file", own, "b")]);
     let quota = FsRequest::SetQuota { of: QuotaOf::Dir(own), limits: Limits::NONE };
-    world.expect(within, DENIED, [quota, FsRequest::TakeEstate { dir: own, uid: 1, numbers: 1 }]);
+    world.expect(within, DENIED, [quota, FsRequest::TakeDelegation { dir: own, uid: 1, reserve: 1 }]);
     world.expect(within, DENIED, [FsRequest::SetTrash { ino: own, rule: TrashRule::Free }]);
     let mut batch = FsRequest::GetInline(vec![outside, inside]);
     assert_eq!((world.admit(within, &mut batch), batch), (Ok(()), FsRequest::GetInline(vec![inside])));
@@ -156,7 +156,7 @@ fn a_client_stays_in_its_directory() {
 }
 
 #[test]
-fn a_client_without_root_has_the_rights_of_other_users() {
+fn client_without_root_has_the_rights_of_other_users() {
     let mut world = World::new();
     let [secret, public, shared, staff] =
         [("secret", 0o660, 0), ("public", 0o644, 0), ("shared", 0o666, 0), ("staff", 0o640, 50)]
@@ -167,7 +167,7 @@ fn a_client_without_root_has_the_rights_of_other_users() {
     world.expect(
         NO_ROOT,
         DENIED,
-        [read(secret), write(public), write(staff), FsRequest::GetContent { ino: secret }],
+        [read(secret), write(public), write(staff), FsRequest::ReadInline { ino: secret }],
     );
     world.expect(NO_ROOT, DENIED, [mkdir(ROOT), unlink(ROOT, "users"), set_xattr(public, b"user.a")]);
     world.expect(NO_ROOT, DENIED, [FsRequest::SetTrash { ino: users, rule: TrashRule::Free }]);
@@ -195,7 +195,7 @@ fn a_client_without_root_has_the_rights_of_other_users() {
 }
 
 #[test]
-fn a_client_without_root_makes_nothing_of_roots() {
+fn client_without_root_creates_nothing_owned_by_root() {
     let mut world = World::new();
     let tmp = world.roots_dir("tmp", 0o1777);
     let roots = world.roots_file(tmp, "roots", 0o644, 0);

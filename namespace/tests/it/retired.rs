@@ -37,12 +37,12 @@ fn truncate(ino: Ino, size: u64) -> FsRequest {
 }
 
 fn legacy_flush(ino: Ino, end: u64, knew: Timestamp) -> FsRequest {
-    let report = WriteReport { end, mtime: MTIME, allocated_delta_bytes: 4096, knew };
+    let report = LegacyFlush { end, mtime: MTIME, allocated_delta_bytes: 4096, known_ctime: knew };
     FsRequest::ReportWrite { ino, report, then: None, closes: false }
 }
 
 fn store_inline(ino: Ino, content: &'static str, of: Timestamp) -> FsRequest {
-    FsRequest::KeepContent { ino, content: content.into(), of, mtime: MTIME, then: None, closes: true }
+    FsRequest::StoreInline { ino, content: content.into(), of, mtime: MTIME, then: None, closes: true }
 }
 
 fn holders(world: &World, ino: Ino) -> Vec<SessionId> {
@@ -80,7 +80,7 @@ fn opens_and_closes_add_and_remove_writers() {
 }
 
 #[test]
-fn a_report_keeps_an_mtime_that_its_writer_did_not_know() {
+fn flush_keeps_an_mtime_that_its_writer_did_not_know() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     let explicit = Timestamp { secs: 17, nanos: 0 };
@@ -93,15 +93,15 @@ fn a_report_keeps_an_mtime_that_its_writer_did_not_know() {
     assert_eq!((after.size, after.mtime, after.ctime), (10, set.ctime.next(), before.ctime.next()));
     world.fs(open(ino)).unwrap();
     let changes = AttrChanges { mode: Some(0o600), size: Some(3), ..AttrChanges::default() };
-    let then = Some(LateChanges { changes, at: world.at() });
+    let then = Some(DeferredSetAttr { changes, at: world.at() });
     let last =
-        world.attr_of(FsRequest::ReportWrite { ino, report: WriteReport::NOTHING, then, closes: true });
+        world.attr_of(FsRequest::ReportWrite { ino, report: LegacyFlush::NOTHING, then, closes: true });
     assert_eq!((last.mode, last.size, holders(&world, ino)), (0o600, 3, Vec::new()));
     assert_sound_without_lease_records(&world);
 }
 
 #[test]
-fn a_report_that_raced_with_a_truncation_is_refused() {
+fn flush_that_raced_with_a_truncation_is_rejected() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     let (one, two) = (world.session, world.open_session(2));
@@ -113,7 +113,7 @@ fn a_report_that_raced_with_a_truncation_is_refused() {
     assert_eq!(world.attr_of(legacy_flush(ino, 4096, before.ctime)).size, 4096);
     for knew in [before.ctime, truncated.ctime] {
         let reply = world.fs(legacy_flush(ino, 9000, knew));
-        assert_eq!(reply, Ok(FsReply::BeenCut { attr: world.attr(ino), size: 4096 }));
+        assert_eq!(reply, Ok(FsReply::WasTruncated { attr: world.attr(ino), size: 4096 }));
     }
     let known = world.attr(ino);
     assert_eq!(world.attr_of(legacy_flush(ino, 9000, known.ctime)).size, 9000);
@@ -126,12 +126,15 @@ fn a_report_that_raced_with_a_truncation_is_refused() {
     assert_eq!(world.attr_of(legacy_flush(ino, 9001, before.ctime)).size, 9001);
     let own = world.attr_of(truncate(ino, 10));
     assert_eq!(world.attr_of(legacy_flush(ino, 20, own.ctime)).size, 20);
-    assert!(matches!(world.fs(legacy_flush(ino, 30, known.ctime)), Ok(FsReply::BeenCut { size: 10, .. })));
+    assert!(matches!(
+        world.fs(legacy_flush(ino, 30, known.ctime)),
+        Ok(FsReply::WasTruncated { size: 10, .. })
+    ));
     assert_sound_without_lease_records(&world);
 }
 
 #[test]
-fn an_oversized_report_fails_before_it_is_compared_with_a_truncation() {
+fn oversized_flush_fails_before_the_truncation_check() {
     let mut world = World::new();
     let ino = world.attr_of(create_or_open("f")).ino;
     world.fs(legacy_flush(ino, 9000, MTIME)).unwrap();
@@ -141,33 +144,33 @@ fn an_oversized_report_fails_before_it_is_compared_with_a_truncation() {
 }
 
 #[test]
-fn content_is_kept_taken_and_dropped() {
+fn inline_data_is_stored_moved_and_dropped() {
     let mut world = World::new();
     let (one, two) = (world.session, world.open_session(2));
     let made = world.attr_of(create_or_open("f"));
     let ino = made.ino;
     let kept = world.attr_of(store_inline(ino, "hello", made.ctime));
     assert_eq!((kept.kept, kept.size, holders(&world, ino)), (true, 5, Vec::new()));
-    assert_eq!(world.fs(store_inline(ino, "other", made.ctime)), Ok(FsReply::NotKept(kept.clone())));
+    assert_eq!(world.fs(store_inline(ino, "other", made.ctime)), Ok(FsReply::NotInline(kept.clone())));
     let (content, map) = (Bytes::from("hello"), world.machine.map().epoch);
-    let taken = Ok(FsReply::Content { attr: kept.clone(), content, taken_by: Some(one), map });
-    assert_eq!(world.fs(FsRequest::TakeContent { ino }), taken);
+    let taken = Ok(FsReply::InlineFile { attr: kept.clone(), data: content, moved_by: Some(one), map });
+    assert_eq!(world.fs(FsRequest::BeginInlineMove { ino }), taken);
     world.session = two;
-    assert_eq!(world.fs(FsRequest::TakeContent { ino }), taken);
-    assert_eq!(world.fs(store_inline(ino, "other", kept.ctime)), Ok(FsReply::NotKept(kept.clone())));
-    assert!(world.attr_of(FsRequest::DropContent { ino, of: kept.ctime }).kept);
+    assert_eq!(world.fs(FsRequest::BeginInlineMove { ino }), taken);
+    assert_eq!(world.fs(store_inline(ino, "other", kept.ctime)), Ok(FsReply::NotInline(kept.clone())));
+    assert!(world.attr_of(FsRequest::EndInlineMove { ino, of: kept.ctime }).kept);
     world.session = one;
-    assert!(world.attr_of(FsRequest::DropContent { ino, of: made.ctime }).kept);
-    assert!(!world.attr_of(FsRequest::DropContent { ino, of: kept.ctime }).kept);
+    assert!(world.attr_of(FsRequest::EndInlineMove { ino, of: made.ctime }).kept);
+    assert!(!world.attr_of(FsRequest::EndInlineMove { ino, of: kept.ctime }).kept);
     assert_sound_without_lease_records(&world);
 }
 
 #[test]
-fn a_hole_is_validated_and_noted() {
+fn hole_is_validated_and_recorded() {
     let mut world = World::new();
     let made = world.attr_of(create_or_open("f"));
-    let (ino, hole) = (made.ino, |ino, bytes, knew| FsRequest::NoteHole { ino, bytes, knew });
-    assert_eq!(world.fs(hole(ino, 10..20, MTIME)), Ok(FsReply::Noted(world.machine.map().epoch)));
+    let (ino, hole) = (made.ino, |ino, bytes, knew| FsRequest::RecordHole { ino, bytes, known_ctime: knew });
+    assert_eq!(world.fs(hole(ino, 10..20, MTIME)), Ok(FsReply::HoleRecorded(world.machine.map().epoch)));
     assert_eq!(world.attr(ino), made);
     let invalid_time = Timestamp { secs: 0, nanos: 1_000_000_000 };
     for bad in [
@@ -222,10 +225,10 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
     let stored_attr =
         &[7, 0, 0xa4, 3, 1, 10, 20, 0, 9, 0, 2, 5, 2, 5, 2, 5, 2, 5, 0, 0, 0, 0x80, 0x80, 0x80, 2, 0, 0][..];
     let answers = [
-        ([&[12], stored_attr, &[3]].concat(), FsReply::BeenCut { attr: attr.clone(), size: 3 }),
+        ([&[12], stored_attr, &[3]].concat(), FsReply::WasTruncated { attr: attr.clone(), size: 3 }),
         ([&[14], stored_attr].concat(), FsReply::Full(attr.clone())),
-        ([&[17], stored_attr].concat(), FsReply::NotKept(attr)),
-        (vec![23, 0xac, 2], FsReply::Noted(MapEpoch(300))),
+        ([&[17], stored_attr].concat(), FsReply::NotInline(attr)),
+        (vec![23, 0xac, 2], FsReply::HoleRecorded(MapEpoch(300))),
     ];
     let mut world = World::new();
     for (reply, expected) in answers {
@@ -239,7 +242,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
 }
 
 #[test]
-fn a_new_leader_term_drops_the_records_that_nothing_reads() {
+fn new_leader_term_drops_the_records_that_nothing_reads() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "f", 9);
     let records = [b'p', b'q', b'w'].map(|tag| [&[tag][..], &ino.0.to_be_bytes()].concat());
@@ -247,14 +250,14 @@ fn a_new_leader_term_drops_the_records_that_nothing_reads() {
     world.reopen();
     world.assert_consistent();
     let (attr, lease) = (world.attr(ino), world.lease(ino));
-    world.op(Op::BeginReign(1)).unwrap();
+    world.op(Op::BeginTerm(1)).unwrap();
     assert_eq!(records.map(|key| world.store().get(&key).unwrap()), [None, None, None]);
     assert_eq!((world.attr(ino), world.lease(ino)), (attr, lease));
     world.assert_consistent();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_refuses_retired_requests() {
+async fn server_rejects_retired_requests() {
     let cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let ino = client.file("f", 9).await;
@@ -269,12 +272,12 @@ async fn the_server_refuses_retired_requests() {
         truncate(ino, 0),
         legacy_flush(ino, 9000, MTIME),
         store_inline(ino, "a", MTIME),
-        FsRequest::TakeContent { ino },
-        FsRequest::DropContent { ino, of: MTIME },
-        FsRequest::TakeEnd { ino, appended_in: None },
-        FsRequest::GiveEnd { ino, turn: 1 },
-        FsRequest::GetCuts { ino },
-        FsRequest::NoteHole { ino, bytes: 1..2, knew: MTIME },
+        FsRequest::BeginInlineMove { ino },
+        FsRequest::EndInlineMove { ino, of: MTIME },
+        FsRequest::TakeAppendLease { ino, appended_in: None },
+        FsRequest::ReleaseAppendLease { ino, turn: 1 },
+        FsRequest::GetTruncations { ino },
+        FsRequest::RecordHole { ino, bytes: 1..2, known_ctime: MTIME },
     ] {
         assert_eq!(client.fs(request.clone()).await, Err(Status::Malformed), "{request:?}");
     }

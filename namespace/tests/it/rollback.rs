@@ -7,14 +7,14 @@ use std::sync::Arc;
 use namespace::bricks::replicated::map_history::{self, knows};
 use namespace::command::{Op, Outcome};
 use namespace::machine::adoption;
-use namespace::reclaim::replicated::garbage::useless;
+use namespace::reclaim::replicated::garbage::as_garbage;
 use namespace::store::records::Counters;
 use namespace::store::{Write, keys};
 use namespace::tree::replicated::inode_numbers;
 use wire::chunk::ChunkKey;
+use wire::fingerprint::MapFingerprint;
 use wire::id::{BootId, BrickId, Ino, MapEpoch, NodeId, SessionId, StoreId};
-use wire::map::{ClusterMap, LOST_EPOCHS};
-use wire::mark::MapMark;
+use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
 use wire::meta::*;
 use wire::net::{Endpoint, Role};
 use wire::status::Status;
@@ -41,12 +41,12 @@ fn copy(world: &World) -> World {
     World { machine, now: world.now, seq: world.seq, session: world.session }
 }
 
-fn seen_map(world: &World) -> MapMemory {
+fn seen_map(world: &World) -> SeenMap {
     let map = world.machine.map();
-    MapMemory { epoch: map.epoch, mark: MapMark::of(&map) }
+    SeenMap { epoch: map.epoch, fingerprint: MapFingerprint::of(&map) }
 }
 
-fn is_known(world: &World, seen: MapMemory) -> bool {
+fn is_known(world: &World, seen: SeenMap) -> bool {
     knows(&**world.machine.store(), &world.machine.map(), seen).unwrap()
 }
 
@@ -57,7 +57,7 @@ fn counters(world: &World) -> Counters {
 /// Whether the chunks of an inode count as garbage.
 fn is_garbage(world: &World, ino: Ino) -> bool {
     let next = counters(world).next_ino;
-    useless(&**world.machine.store(), next, ChunkKey { ino, index: 0 }).unwrap().is_some()
+    as_garbage(&**world.machine.store(), next, ChunkKey { ino, index: 0 }).unwrap().is_some()
 }
 
 fn dead(world: &mut World, id: u32) {
@@ -78,7 +78,7 @@ fn add(world: &mut World, store: u8) -> BrickId {
 }
 
 #[test]
-fn a_state_that_was_set_back_and_went_on_knows_what_it_does_not() {
+fn rolled_back_state_detects_maps_that_it_lost() {
     let mut world = with_bricks(3);
     let before = seen_map(&world);
     let mut restored = copy(&world);
@@ -107,21 +107,21 @@ fn a_state_that_was_set_back_and_went_on_knows_what_it_does_not() {
 }
 
 #[test]
-fn marks_are_kept_for_long_and_not_for_ever() {
+fn map_history_is_bounded() {
     let mut world = with_bricks(2);
     let first = seen_map(&world);
-    for _ in 0..map_history::MARKS + 10 {
+    for _ in 0..map_history::KEPT_FINGERPRINTS + 10 {
         let session = world.open_session(9);
         world.op(Op::EndSession { session, clean: true }).unwrap();
     }
     let fingerprints =
-        world.machine.store().dump().into_keys().filter(|key| key.starts_with(keys::MARKS)).count();
-    assert_eq!(fingerprints as u64, map_history::MARKS);
+        world.machine.store().dump().into_keys().filter(|key| key.starts_with(keys::FINGERPRINTS)).count();
+    assert_eq!(fingerprints as u64, map_history::KEPT_FINGERPRINTS);
     assert!(is_known(&world, first) && is_known(&world, seen_map(&world)));
 }
 
 #[test]
-fn no_lost_number_is_given_again() {
+fn adoption_reuses_no_lost_number() {
     let mut world = with_bricks(3);
     let open = world.file(ROOT, "open");
     let ended = world.session;
@@ -133,7 +133,7 @@ fn no_lost_number_is_given_again() {
     let joined = add(&mut world, 50);
     let mut other = registration(0, 2, Endpoint::Memory(1));
     other.store = StoreId([99; 16]);
-    world.op(Op::RegisterBrick { brick: other, stayed: BTreeSet::new() }).unwrap();
+    world.op(Op::RegisterBrick { brick: other, survivors: BTreeSet::new() }).unwrap();
     world.op(Op::EndSession { session: ended, clean: true }).unwrap();
     let newest = world.machine.map();
     let (before, map_before) = (counters(&restored), restored.machine.map());
@@ -143,12 +143,12 @@ fn no_lost_number_is_given_again() {
     restored.assert_consistent();
     let (after, map) = (counters(&restored), restored.machine.map());
     map.verify().unwrap();
-    assert!(map.epoch.0 >= newest.epoch.0 + LOST_EPOCHS);
+    assert!(map.epoch.0 >= newest.epoch.0 + ROLLBACK_EPOCH_GAP);
     assert_eq!((&map.bricks, &map.tables, map.current), (&newest.bricks, &newest.tables, newest.current));
     for (id, chain) in &newest.chains {
         assert_eq!(map.chains[id].members, chain.members);
         let known = map_before.chains[id].epoch.max(chain.epoch);
-        assert!(map.chains[id].epoch.0 >= known.0 + LOST_EPOCHS);
+        assert!(map.chains[id].epoch.0 >= known.0 + ROLLBACK_EPOCH_GAP);
     }
     assert_eq!(after.next_ino, newest.inodes_below + inode_numbers::LOST_INODES);
     assert!(map.inodes_below > after.next_ino);
@@ -165,14 +165,14 @@ fn no_lost_number_is_given_again() {
     assert!(restored.file(ROOT, "new").0 >= after.next_ino && open.0 < before.next_ino);
     assert_eq!(add(&mut restored, 60), BrickId(joined.0 + 1));
     let former = registration(0, 3, Endpoint::Memory(1));
-    let rejected = restored.op(Op::RegisterBrick { brick: former, stayed: BTreeSet::new() });
+    let rejected = restored.op(Op::RegisterBrick { brick: former, survivors: BTreeSet::new() });
     assert_eq!(rejected, Err(Status::OtherDisk), "the adopted map names the new disk");
     restored.reopen();
     restored.assert_consistent();
 }
 
 #[test]
-fn what_lost_names_had_is_kept() {
+fn chunks_of_lost_inodes_are_kept() {
     let mut world = with_bricks(2);
     let deleted = world.written_file(ROOT, "gone", 100);
     let mut restored = copy(&world);
@@ -182,11 +182,11 @@ fn what_lost_names_had_is_kept() {
     restored.op(Op::Reclaim(vec![deleted])).unwrap();
     restored.op(Op::Adopt(Box::new(world.machine.map().as_ref().clone()))).unwrap();
     assert!(!is_garbage(&restored, lost), "the chunks may still be needed");
-    let pending = namespace::txn::load::<namespace::store::records::Trim>(
+    let pending = namespace::txn::load::<namespace::store::records::PendingTruncation>(
         &**restored.machine.store(),
-        &keys::trim(deleted),
+        &keys::pending_truncation(deleted),
     );
-    assert_eq!(pending.unwrap().unwrap().owed.len(), 2, "the deletion is pending on all bricks");
+    assert_eq!(pending.unwrap().unwrap().pending.len(), 2, "the deletion is pending on all bricks");
     assert_eq!(restored.op(Op::Collect(vec![ChunkKey { ino: lost, index: 0 }])), Ok(Outcome::Collected(0)));
     restored.op(Op::FreeLost).unwrap();
     assert!(is_garbage(&restored, lost));
@@ -194,7 +194,7 @@ fn what_lost_names_had_is_kept() {
 }
 
 #[test]
-fn what_is_no_map_of_this_cluster_is_not_adopted() {
+fn foreign_or_invalid_map_is_not_adopted() {
     let mut world = with_bricks(2);
     let map = world.machine.map();
     let mut foreign = ClusterMap { epoch: MapEpoch(map.epoch.0 + 1), ..map.as_ref().clone() };
@@ -209,7 +209,7 @@ fn what_is_no_map_of_this_cluster_is_not_adopted() {
 
 /// The service stops serving when a brick reports a newer map. It adopts that map once all live bricks have reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_was_set_back_asks_its_bricks() {
+async fn rolled_back_service_adopts_the_newest_map() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let before = cluster.map().await;
@@ -223,36 +223,39 @@ async fn a_service_that_was_set_back_asks_its_bricks() {
         };
         newest.bricks.insert(BrickId(id), brick);
     }
-    let register = |map: &ClusterMap| ClusterRequest::ComeUp {
+    let register = |map: &ClusterMap| ClusterRequest::Register {
         brick: registration(7, 1, Endpoint::Memory(77)),
-        lives: vec![BootId(1)],
-        saw: Some(MapMemory { epoch: map.epoch, mark: MapMark::of(map) }),
+        incarnations: vec![BootId(1)],
+        seen: Some(SeenMap { epoch: map.epoch, fingerprint: MapFingerprint::of(map) }),
         records: 0,
     };
     assert_eq!(cluster.request(register(&before)).await, Err(Status::Busy), "the brick is unknown");
-    assert_eq!(cluster.request(register(&newest)).await, Ok(ClusterReply::Behind { tell_map: true }));
-    let rollback = cluster.status().await.behind.unwrap();
+    assert_eq!(cluster.request(register(&newest)).await, Ok(ClusterReply::RolledBack { send_map: true }));
+    let rollback = cluster.status().await.rollback.unwrap();
     assert_eq!((rollback.newest, rollback.by), (newest.epoch, BrickId(7)));
     let none = client.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await;
     assert_eq!(none, Err(Status::NamespaceBehind));
     assert_eq!(client.attr(FsRequest::GetAttr { ino: ROOT }).await, Err(Status::NamespaceBehind));
     assert!(client.renew(None).await.is_err());
-    let stopping = ClusterRequest::Farewell { brick: BrickId(0), boot: BootId(1) };
+    let stopping = ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(1) };
     assert_eq!(cluster.request(stopping).await, Err(Status::NamespaceBehind));
     let adopt =
         |without: &[u32]| ClusterRequest::Adopt { without: without.iter().copied().map(BrickId).collect() };
     let rejected = cluster.request(adopt(&[])).await.unwrap();
-    assert!(matches!(rejected, ClusterReply::AdoptRefused(AdoptRefusal::WaitsFor(_))), "{rejected:?}");
+    assert!(matches!(rejected, ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(_))), "{rejected:?}");
     for id in 0..2 {
-        let registration_request = ClusterRequest::ComeUp {
+        let registration_request = ClusterRequest::Register {
             brick: registration(id, 1, Endpoint::Memory(u64::from(id))),
-            lives: Vec::new(),
-            saw: Some(MapMemory { epoch: before.epoch, mark: MapMark::of(&before) }),
+            incarnations: Vec::new(),
+            seen: Some(SeenMap { epoch: before.epoch, fingerprint: MapFingerprint::of(&before) }),
             records: 0,
         };
-        assert_eq!(cluster.request(registration_request).await, Ok(ClusterReply::Behind { tell_map: false }));
+        assert_eq!(
+            cluster.request(registration_request).await,
+            Ok(ClusterReply::RolledBack { send_map: false })
+        );
     }
-    let report = ClusterRequest::Saw { brick: BrickId(7), map: Box::new(newest.clone()) };
+    let report = ClusterRequest::ReportMap { brick: BrickId(7), map: Box::new(newest.clone()) };
     cluster.request(report).await.unwrap();
     crate::cluster::until("the service resumes", async || {
         client.attr(FsRequest::GetAttr { ino: ROOT }).await.ok()
@@ -265,7 +268,10 @@ async fn a_service_that_was_set_back_asks_its_bricks() {
             && now.bricks.contains_key(&BrickId(8))
     );
     assert!(client.renew(None).await.is_ok(), "the session survives");
-    assert_eq!(cluster.request(adopt(&[])).await, Ok(ClusterReply::AdoptRefused(AdoptRefusal::NotBehind)));
+    assert_eq!(
+        cluster.request(adopt(&[])).await,
+        Ok(ClusterReply::AdoptRejected(AdoptRejection::NotRolledBack))
+    );
     let as_client = cluster.net(Role::Client, 3);
     let denied =
         crate::cluster::call(&as_client, cluster.endpoint(), None, 0, MetaRequest::Cluster(adopt(&[])));
@@ -275,31 +281,31 @@ async fn a_service_that_was_set_back_asks_its_bricks() {
 
 /// A running brick's next heartbeat shows that the namespace has a different map for the same epoch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_runs_on_tells_at_once() {
+async fn heartbeat_fingerprint_reveals_a_rollback() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let map = cluster.map().await;
     let heartbeat = |mark| ClusterRequest::Heartbeat {
         brick: BrickId(0),
         boot: BootId(1),
         map: map.epoch,
-        mark: Some(mark),
+        fingerprint: Some(mark),
         report: BrickReport::default(),
     };
-    assert!(cluster.request(heartbeat(MapMark::of(&map))).await.is_ok());
-    assert_eq!(cluster.status().await.behind, None);
-    assert_eq!(cluster.request(heartbeat(MapMark(1))).await, Err(Status::NamespaceBehind));
-    let rollback = cluster.status().await.behind.unwrap();
+    assert!(cluster.request(heartbeat(MapFingerprint::of(&map))).await.is_ok());
+    assert_eq!(cluster.status().await.rollback, None);
+    assert_eq!(cluster.request(heartbeat(MapFingerprint(1))).await, Err(Status::NamespaceBehind));
+    let rollback = cluster.status().await.rollback.unwrap();
     assert_eq!((rollback.newest, rollback.by), (map.epoch, BrickId(0)));
     cluster.stop().await;
 }
 
 fn begin_term(world: &mut World) {
-    assert_eq!(world.op(Op::BeginReign(7)), Ok(Outcome::Done));
+    assert_eq!(world.op(Op::BeginTerm(7)), Ok(Outcome::Done));
 }
 
 /// No brick and no session changed between the backup and the loss, so the map does not reveal the rollback.
 #[test]
-fn a_state_set_back_beneath_one_map_gives_no_number_again() {
+fn undetected_rollback_reuses_no_inode_number() {
     let mut world = with_bricks(2);
     begin_term(&mut world);
     let kept = world.written_file(ROOT, "kept", 100);
@@ -321,7 +327,7 @@ fn a_state_set_back_beneath_one_map_gives_no_number_again() {
 
 /// Since the backup, a client has used inode numbers that it reserved before. It continues with the rest of them.
 #[test]
-fn what_was_made_with_numbers_given_ahead_is_kept() {
+fn chunks_of_reserved_inodes_survive_a_rollback() {
     let mut world = with_bricks(2);
     begin_term(&mut world);
     let dir = world.mkdir(ROOT, "dir");
@@ -363,13 +369,13 @@ fn what_was_made_with_numbers_given_ahead_is_kept() {
 }
 
 #[test]
-fn unused_numbers_are_remembered_for_long_and_not_for_ever() {
+fn list_of_unused_reservations_is_bounded() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    let given: Vec<Ino> = (0..inode_numbers::MOST_UNUSED + 2).map(|_| world.delegate(dir, 1)).collect();
+    let given: Vec<Ino> = (0..inode_numbers::MAX_UNUSED + 2).map(|_| world.delegate(dir, 1)).collect();
     begin_term(&mut world);
     let lost = inode_numbers::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost.len(), inode_numbers::MOST_UNUSED + 1, "one more range for the skipped numbers");
+    assert_eq!(lost.len(), inode_numbers::MAX_UNUSED + 1, "one more range for the skipped numbers");
     assert_eq!(lost[0], (given[2], given[2]));
     world.assert_consistent();
 }
@@ -377,13 +383,13 @@ fn unused_numbers_are_remembered_for_long_and_not_for_ever() {
 /// The backup is made while no server leads. The next leader of the restored state reaches the same epoch as the lost
 /// leader did, but its nonce reveals the rollback.
 #[test]
-fn a_state_set_back_to_before_a_reign_is_told() {
+fn rollback_to_before_a_leader_term_is_detected() {
     let mut world = with_bricks(2);
     let mut restored = copy(&world);
-    world.op(Op::BeginReign(8)).unwrap();
+    world.op(Op::BeginTerm(8)).unwrap();
     let lost = world.file(ROOT, "lost");
     assert!(!is_known(&restored, seen_map(&world)));
-    restored.op(Op::BeginReign(9)).unwrap();
+    restored.op(Op::BeginTerm(9)).unwrap();
     assert_eq!(seen_map(&restored).epoch, seen_map(&world).epoch);
     assert!(!is_known(&restored, seen_map(&world)));
     let early = restored.file(ROOT, "early");
@@ -396,7 +402,7 @@ fn a_state_set_back_to_before_a_reign_is_told() {
 /// The lost state allocated so many inodes that it raised the limit in its map, so the bricks can report the
 /// rollback.
 #[test]
-fn a_state_that_gave_more_than_its_map_allowed_had_another_map() {
+fn raised_inode_limit_reveals_a_rollback() {
     let mut world = with_bricks(2);
     let mut restored = copy(&world);
     let allowed = world.machine.map().inodes_below;
@@ -422,30 +428,30 @@ fn a_state_that_gave_more_than_its_map_allowed_had_another_map() {
 }
 
 #[test]
-fn skips_are_remembered_for_long_and_not_for_ever() {
+fn list_of_skipped_ranges_is_bounded() {
     let mut world = with_bricks(2);
     let first = counters(&world).next_ino;
     let file = |world: &mut World| {
         world.file(ROOT, "file");
         world.unlink(ROOT, "file").unwrap();
     };
-    for _ in 0..inode_numbers::MOST_SKIPS {
+    for _ in 0..inode_numbers::MAX_SKIPS {
         file(&mut world);
         begin_term(&mut world);
         begin_term(&mut world);
     }
     let lost = |world: &World| inode_numbers::lost(&**world.machine.store()).unwrap();
-    assert_eq!(lost(&world).len(), inode_numbers::MOST_SKIPS, "two consecutive skips form one range");
+    assert_eq!(lost(&world).len(), inode_numbers::MAX_SKIPS, "two consecutive skips form one range");
     assert_eq!(lost(&world)[0].0, Ino(first + 1));
     let seen = ClusterMap { epoch: MapEpoch(1 << 40), ..world.machine.map().as_ref().clone() };
     world.op(Op::Adopt(Box::new(seen))).unwrap();
     let kept = lost(&world);
-    for _ in 0..inode_numbers::MOST_SKIPS + 2 {
+    for _ in 0..inode_numbers::MAX_SKIPS + 2 {
         file(&mut world);
         begin_term(&mut world);
     }
     let now = lost(&world);
-    assert_eq!(now.len(), inode_numbers::MOST_SKIPS + 1);
+    assert_eq!(now.len(), inode_numbers::MAX_SKIPS + 1);
     assert_eq!(now.first(), kept.last(), "the range from the adoption is kept");
     world.assert_consistent();
 }

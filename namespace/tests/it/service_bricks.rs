@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use namespace::Config;
 use wire::id::{BootId, BrickId, MapEpoch};
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::*;
 use wire::status::Status;
 
@@ -14,8 +14,8 @@ use crate::cluster::{Cluster, LONG, until};
 /// A brick sends heartbeats but is unreachable. Other replicas take over its chains, then it is marked dead, and it
 /// is admitted again only once it is reachable. A leader that reaches no brick marks none dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_nobody_can_reach_is_set_aside() {
-    let quick = |config: &mut Config| config.ask_every = Duration::from_millis(50);
+async fn unreachable_brick_is_evicted_until_it_is_reachable() {
+    let quick = |config: &mut Config| config.probe_suspects_every = Duration::from_millis(50);
     let cluster = Cluster::new(3, quick).await;
     let first = BrickId(0);
     let suspect = async |brick: BrickId| {
@@ -23,10 +23,10 @@ async fn a_brick_that_nobody_can_reach_is_set_aside() {
         assert_eq!(cluster.request(suspect).await, Ok(ClusterReply::Done));
     };
     let serves =
-        |map: &ClusterMap| map.chains_of(first).any(|c| c.state_of(first) == Some(MemberState::Serving));
+        |map: &ClusterMap| map.chains_of(first).any(|c| c.state_of(first) == Some(ReplicaState::Serving));
     let until_unreachable = async |number: usize| {
         until("the expected number of bricks is unreachable", async || {
-            (cluster.status().await.unreached_ms.len() == number).then_some(())
+            (cluster.status().await.unreachable_ms.len() == number).then_some(())
         })
         .await;
     };
@@ -44,7 +44,7 @@ async fn a_brick_that_nobody_can_reach_is_set_aside() {
         let map = cluster.map().await;
         assert!(map.bricks[&first].alive || !serves(&map));
         for other in [BrickId(1), BrickId(2)] {
-            let leaves = |chain: &Chain| chain.state_of(other) == Some(MemberState::Leaving);
+            let leaves = |chain: &Chain| chain.state_of(other) == Some(ReplicaState::Leaving);
             assert!(map.bricks[&other].alive && !map.chains_of(other).any(leaves), "{map:?}");
         }
         (!map.bricks[&first].alive).then_some(map)
@@ -59,7 +59,7 @@ async fn a_brick_that_nobody_can_reach_is_set_aside() {
 
 /// A brick without heartbeats is marked dead. On its return it performs its pending truncations, and then resyncs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_brick_is_dead_until_it_is_back() {
+async fn unresponsive_brick_is_dead_until_it_registers() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let file = client.file("f", 10_000).await;
@@ -70,23 +70,23 @@ async fn a_silent_brick_is_dead_until_it_is_back() {
     };
     let map = until("the unresponsive brick is dead", dead).await;
     let state = |map: &wire::map::ClusterMap| map.chains.values().next().unwrap().state_of(BrickId(0));
-    assert_eq!(state(&map), Some(MemberState::Offline));
+    assert_eq!(state(&map), Some(ReplicaState::Offline));
     client.set_size(file, 10).await.unwrap();
     cluster.bricks[0].sends_heartbeats.store(true, Ordering::SeqCst);
     cluster.reboot(0, 2).await.unwrap();
-    let syncing = async || (state(&cluster.map().await) == Some(MemberState::Syncing)).then_some(());
+    let syncing = async || (state(&cluster.map().await) == Some(ReplicaState::Syncing)).then_some(());
     until("the brick is syncing", syncing).await;
     assert!(cluster.truncated_by(file, 10).contains(&0));
     let chain = cluster.map().await.chains.values().next().unwrap().clone();
     let done = ClusterRequest::SyncDone { chain: chain.id, epoch: chain.epoch, brick: BrickId(0) };
     let Ok(ClusterReply::Map(map)) = cluster.request(done).await else { panic!("no map") };
-    assert_eq!(state(&map), Some(MemberState::Serving));
+    assert_eq!(state(&map), Some(ReplicaState::Serving));
     cluster.assert_consistent().await;
 }
 
 /// A brick that restarts alone resyncs from the one that kept running. If both restart, both keep serving.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restart_alone_is_told_from_a_restart_of_all() {
+async fn lone_restart_resyncs_and_joint_restart_does_not() {
     let cluster = Cluster::new(2, |_| {}).await;
     let (a, b) = tokio::join!(cluster.reboot(0, 2), cluster.reboot(1, 2));
     assert!(a.is_ok() && b.is_ok());
@@ -98,20 +98,21 @@ async fn a_restart_alone_is_told_from_a_restart_of_all() {
     cluster.reboot(0, 3).await.unwrap();
     let map = cluster.map().await;
     for chain in map.chains.values() {
-        assert_eq!(chain.state_of(BrickId(0)), Some(MemberState::Syncing));
-        assert_eq!(chain.state_of(BrickId(1)), Some(MemberState::Serving));
+        assert_eq!(chain.state_of(BrickId(0)), Some(ReplicaState::Syncing));
+        assert_eq!(chain.state_of(BrickId(1)), Some(ReplicaState::Serving));
     }
     // The leader asks an unknown incarnation to register.
     cluster.bricks[1].sends_heartbeats.store(false, Ordering::SeqCst);
     let boot = wire::id::BootId(9);
     let (brick, map, report) = (BrickId(1), MapEpoch(0), BrickReport::default());
-    let reply = cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+    let reply =
+        cluster.request(ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report }).await;
     assert!(matches!(reply, Ok(ClusterReply::Heartbeat { register: true, .. })));
 }
 
 /// A disk whose history lacks the last incarnation was rolled back. A disk that reports no history is admitted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_does_not_know_the_last_life_is_refused() {
+async fn disk_without_the_last_incarnation_is_rejected() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     assert_eq!(cluster.reboot_with_history(0, 7, &[5, 6, 7]).await, Err(Status::SetBack));
     assert!(cluster.reboot_with_history(0, 2, &[1, 2]).await.is_ok());
@@ -129,11 +130,11 @@ async fn a_disk_that_does_not_know_the_last_life_is_refused() {
 
 /// After a start, the leader awaits a first heartbeat from each brick that the map lists as alive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bricks_are_awaited_until_they_speak() {
+async fn bricks_are_awaited_until_their_first_heartbeat() {
     // With the long grace period, no brick is declared dead during the test.
     let mut cluster = Cluster::new(2, |config| config.brick_grace = LONG * 2).await;
     until("both bricks have sent a heartbeat", async || {
-        cluster.status().await.unheard.is_empty().then_some(())
+        cluster.status().await.awaiting_heartbeat.is_empty().then_some(())
     })
     .await;
     for brick in &cluster.bricks {
@@ -142,10 +143,10 @@ async fn bricks_are_awaited_until_they_speak() {
     cluster.restart().await;
     let status = cluster.status().await;
     assert!(status.map.bricks.values().all(|brick| brick.alive));
-    assert_eq!(status.unheard.iter().map(|brick| brick.0).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(status.awaiting_heartbeat.iter().map(|brick| brick.0).collect::<Vec<_>>(), [0, 1]);
     cluster.bricks[1].sends_heartbeats.store(true, Ordering::SeqCst);
     until("one brick has sent a heartbeat", async || {
-        let awaited = cluster.status().await.unheard;
+        let awaited = cluster.status().await.awaiting_heartbeat;
         (awaited.len() == 1 && awaited.contains(&BrickId(0))).then_some(())
     })
     .await;
@@ -153,7 +154,7 @@ async fn bricks_are_awaited_until_they_speak() {
 
 /// If one brick stays down when the whole cluster restarts, the other one serves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_brick_that_is_missing_after_a_restart_is_not_waited_for() {
+async fn brick_missing_after_a_restart_is_not_awaited() {
     for missing in 0..2 {
         let mut cluster = Cluster::new(2, |config| {
             config.brick_grace = Duration::from_secs(1);
@@ -169,21 +170,22 @@ async fn a_brick_that_is_missing_after_a_restart_is_not_waited_for() {
         cluster.reboot(present, 2).await.unwrap();
         let map = cluster.map().await;
         for chain in map.chains.values() {
-            assert_eq!(chain.state_of(BrickId(present)), Some(MemberState::Serving));
-            assert_eq!(chain.state_of(BrickId(missing)), Some(MemberState::Offline));
+            assert_eq!(chain.state_of(BrickId(present)), Some(ReplicaState::Serving));
+            assert_eq!(chain.state_of(BrickId(missing)), Some(ReplicaState::Offline));
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_disk_is_out_at_once() {
+async fn brick_with_a_failed_disk_is_dead_at_once() {
     let cluster = Cluster::new(2, |config| config.brick_dead_after = LONG).await;
     cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
     let report = BrickReport { failed: Some("reading: bad checksum".to_owned()), ..BrickReport::default() };
     let (brick, boot, map) = (BrickId(0), wire::id::BootId(1), MapEpoch(0));
     for _ in 0..2 {
         let report = report.clone();
-        let reply = cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await;
+        let reply =
+            cluster.request(ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report }).await;
         assert!(matches!(reply, Ok(ClusterReply::Heartbeat { register: false, .. })));
     }
     assert!(!cluster.map().await.bricks[&brick].alive);

@@ -22,7 +22,7 @@ async fn issuing() -> Cluster {
 
 async fn connect(cluster: &Cluster, credential: &Credential, client: NodeId) -> Client {
     let net = Net::new(credential, cluster.hub.clone(), NetConfig::default()).unwrap();
-    let (host, mount, attempt) = ("guest".into(), "/mnt".into(), Attempt::next());
+    let (host, mount, attempt) = ("guest".into(), "/mnt".into(), SessionAttempt::next());
     let (sharing, class) = (Sharing::Shared, SessionClass::Standard);
     let open =
         MetaRequest::Cluster(ClusterRequest::OpenSession { client, host, mount, sharing, class, attempt });
@@ -35,7 +35,7 @@ async fn connect(cluster: &Cluster, credential: &Credential, client: NodeId) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_client_loses_its_session_for_good() {
+async fn revoked_client_loses_its_session_permanently() {
     let mut cluster = issuing().await;
     let (revoked, other) = (cluster.client(1).await, cluster.client(2).await);
     let revoke = |node| ClusterRequest::Credentials(CredentialRequest::Revoke(NodeId([node; 16])));
@@ -55,7 +55,7 @@ async fn a_revoked_client_loses_its_session_for_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewal_keeps_the_holder_and_its_restrictions() {
+async fn renewal_keeps_the_holder_and_its_restrictions() {
     let cluster = issuing().await;
     let credential = cluster.authority.issue_restricted(NodeId([7; 16]), READ_ONLY).unwrap();
     let client = connect(&cluster, &credential, NodeId([7; 16])).await;
@@ -86,7 +86,7 @@ async fn a_renewal_keeps_the_holder_and_its_restrictions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restricted_client_cannot_touch_another_session() {
+async fn restricted_client_cannot_touch_another_session() {
     let cluster = issuing().await;
     let victim = cluster.client(1).await;
     let credential = cluster.authority.issue_restricted(NodeId([7; 16]), READ_ONLY).unwrap();

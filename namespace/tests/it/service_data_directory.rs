@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use namespace::config::MemberConfig;
+use namespace::config::ServerConfig;
 use namespace::{Config, Error, start};
 use wire::id::ClusterId;
 use wire::net::{Authority, Endpoint, MemoryHub, Role};
@@ -13,11 +13,11 @@ use crate::service_helpers::mkdir;
 /// Each file of a data directory is in turn deleted, emptied, filled with garbage and replaced by a directory. The
 /// server must start, or give one line with advice, and not only the error of the OS or the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_refusal_of_a_directory_says_what_to_do() {
+async fn every_data_directory_error_gives_advice() {
     const ADVICE: [&str; 5] =
         ["restore its backup", "add a new one", "use a newer", "stop that one", "remove "];
     let raft = |config: &mut Config| {
-        config.member = Some(MemberConfig::new(7, config.listen, true));
+        config.server = Some(ServerConfig::new(7, config.listen, true));
     };
     let standalone = |_: &mut Config| {};
     let tunes: [&dyn Fn(&mut Config); 2] = [&standalone, &raft];
@@ -76,7 +76,7 @@ fn list(root: &Path, below: &Path, files: &mut Vec<PathBuf>) {
 
 /// Each of the two cases has its own error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_peoples_directories_are_refused() {
+async fn foreign_or_busy_data_directory_is_rejected() {
     let cluster = Cluster::new(0, |_| {}).await;
     let hub = MemoryHub::new();
     let config = Config::new(&cluster.config.dir, Endpoint::Memory(1));

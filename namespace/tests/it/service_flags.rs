@@ -14,7 +14,7 @@ use crate::service_helpers::{CREATORS_GRANT, read};
 /// The delegations that are recalled from a client, after waiting for at most `wait_ms`.
 async fn recalled_delegations(client: &Client, wait_ms: u32) -> Vec<Ino> {
     match client.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms }).await {
-        Ok(ClusterReply::Wanted { estates, .. }) => estates,
+        Ok(ClusterReply::LeaseRecalls { delegations: estates, .. }) => estates,
         Ok(ClusterReply::Map(_)) => Vec::new(),
         other => panic!("{other:?}"),
     }
@@ -55,21 +55,21 @@ async fn setting_flags_evicts_an_unresponsive_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_delegation_is_recalled_for_flags_and_then_refused() {
+async fn delegation_is_recalled_for_flags_and_then_denied() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [holder, admin] = cluster.clients().await;
     let ino = holder.file("f", 9).await;
     let dirs = [holder.mkdir(ROOT, "older").await, holder.mkdir(ROOT, "newest").await];
-    let take = |dir| FsRequest::TakeEstate { dir, uid: 10, numbers: 0 };
+    let take = |dir| FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 };
     for parent in dirs {
         holder.fs(FsRequest::Link { ino, parent, name: name("link") }).await.unwrap();
-        assert!(matches!(holder.fs(take(parent)).await, Ok(FsReply::Estate { .. })));
+        assert!(matches!(holder.fs(take(parent)).await, Ok(FsReply::Delegation { .. })));
     }
     let setting = admin.spawn(set_flags(ino, APPEND_ONLY));
     assert_eq!(recalled_delegations(&holder, 20_000).await, dirs);
     for dir in dirs {
         assert!(!setting.is_finished());
-        holder.fs(FsRequest::GiveEstate { dir }).await.unwrap();
+        holder.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
     }
     assert_eq!(setting.await.unwrap(), Ok(FsReply::Done));
     for dir in dirs {
@@ -79,22 +79,22 @@ async fn a_delegation_is_recalled_for_flags_and_then_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_that_sets_flags_has_its_own_delegation_recalled() {
+async fn setting_flags_recalls_the_callers_own_delegation() {
     let cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let dir = client.mkdir(ROOT, "dir").await;
     for ino in [client.mkdir(dir, "sub").await, dir] {
-        let taken = client.fs(FsRequest::TakeEstate { dir, uid: 10, numbers: 0 }).await;
-        assert!(matches!(taken, Ok(FsReply::Estate { .. })), "{taken:?}");
+        let taken = client.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 }).await;
+        assert!(matches!(taken, Ok(FsReply::Delegation { .. })), "{taken:?}");
         assert_eq!(client.fs(set_flags(ino, IMMUTABLE)).await, Ok(FsReply::Done));
         assert_eq!(recalled_delegations(&client, 5_000).await, [dir]);
-        client.fs(FsRequest::GiveEstate { dir }).await.unwrap();
+        client.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
         client.fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into() }).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_day_keeps_its_immutable_files() {
+async fn expired_day_keeps_its_immutable_files() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let rule = TrashRule::Keep { for_s: 3600, min_age_s: 0 };

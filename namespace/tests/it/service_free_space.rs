@@ -13,7 +13,7 @@ use crate::service_helpers::mkdir;
 /// `statfs` reports the bricks' space divided by the number of replicas. The paged list of files has what a check
 /// needs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn space_and_files_are_told() {
+async fn statfs_and_file_pages_are_reported() {
     let cluster = Cluster::new(4, |_| {}).await;
     let client = cluster.client(1).await;
     let stats = async || match client.fs(FsRequest::StatFs).await {
@@ -44,12 +44,12 @@ async fn space_and_files_are_told() {
 
 /// A new leader must not report zero free space because the bricks have not sent it a heartbeat yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn room_is_known_whoever_leads() {
+async fn new_leader_reports_the_real_free_space() {
     let mut cluster = Cluster::new(4, |_| {}).await;
     let client = cluster.client(1).await;
     for _ in 0..3 {
         cluster.restart().await;
-        let answered = async || match client.fs(FsRequest::Room { ino: Ino::ROOT }).await {
+        let answered = async || match client.fs(FsRequest::StatFsAt { ino: Ino::ROOT }).await {
             Ok(FsReply::StatFs(stats)) => Some(stats),
             _ => None,
         };
@@ -66,7 +66,10 @@ async fn await_planner_pass(cluster: &Cluster) {
         // The leader records the report of an unknown brick only if it has a failure.
         let report =
             BrickReport { failed: Some("reading: bad checksum".to_owned()), ..BrickReport::default() };
-        cluster.request(ClusterRequest::Heartbeat { brick, boot, map, mark: None, report }).await.unwrap();
+        cluster
+            .request(ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report })
+            .await
+            .unwrap();
         until("a pass begins", async || {
             cluster.status().await.bricks.iter().all(|(of, _)| *of != brick).then_some(())
         })
@@ -77,7 +80,7 @@ async fn await_planner_pass(cluster: &Cluster) {
 /// A brick that the map lists as dead may be about to register. After a start, the table for new files stays until
 /// that brick has reported its free space or the grace period has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_table_for_new_files_waits_for_dead_bricks_after_a_start() {
+async fn table_for_new_files_awaits_dead_bricks_at_start() {
     let mut cluster = Cluster::new(4, |config| {
         config.plan_every = Duration::from_millis(20);
         config.brick_grace = Duration::from_secs(600);
@@ -89,7 +92,7 @@ async fn the_table_for_new_files_waits_for_dead_bricks_after_a_start() {
         map.current_table().unwrap().iter().any(|chain| map.chains[chain].state_of(full).is_some())
     };
     cluster.bricks[3].sends_heartbeats.store(false, Ordering::SeqCst);
-    cluster.request(ClusterRequest::Farewell { brick: down, boot: BootId(1) }).await.unwrap();
+    cluster.request(ClusterRequest::BrickStopping { brick: down, boot: BootId(1) }).await.unwrap();
     let before = cluster.map().await;
     assert!(!before.bricks[&down].alive && takes_new_files(&before));
     cluster.stop().await;
@@ -111,7 +114,7 @@ async fn the_table_for_new_files_waits_for_dead_bricks_after_a_start() {
     .await;
     // After the grace period, only live bricks count.
     cluster.bricks[3].sends_heartbeats.store(false, Ordering::SeqCst);
-    cluster.request(ClusterRequest::Farewell { brick: down, boot: BootId(2) }).await.unwrap();
+    cluster.request(ClusterRequest::BrickStopping { brick: down, boot: BootId(2) }).await.unwrap();
     cluster.stop().await;
     cluster.bricks[0].free_bytes.store(500 << 30, Ordering::SeqCst);
     cluster.config.brick_grace = Duration::from_secs(1);

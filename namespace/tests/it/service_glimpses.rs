@@ -16,7 +16,7 @@ impl Client {
     /// The numbers of the next glimpses. No lease may be recalled meanwhile.
     async fn until_glimpsed(&self) -> Vec<u64> {
         until("a glimpse arrives", async || {
-            let Recalls { leases, glimpses } = self.recalls(1000).await;
+            let LeaseRecalls { leases, glimpses } = self.recalls(1000).await;
             assert_eq!(leases, []);
             (!glimpses.is_empty()).then(|| glimpses.into_iter().map(|(number, _)| number).collect())
         })
@@ -87,7 +87,7 @@ async fn stat_shows_writes_that_were_flushed_while_it_waited() {
 
 /// A holder that always takes longer than the leader's interval between glimpses must not block `stat` forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_counts_after_its_question_was_repeated() {
+async fn late_answer_counts_after_a_repeated_glimpse() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -112,7 +112,7 @@ async fn stat_stops_waiting_for_a_session_that_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_counts_the_writes_to_a_hard_linked_file_once() {
+async fn listing_counts_writes_to_a_hard_linked_file_once() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -122,7 +122,7 @@ async fn a_listing_counts_the_writes_to_a_hard_linked_file_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_earlier_unflushed_write_does_not_hide_a_later_shared_write() {
+async fn earlier_unflushed_write_hides_no_later_shared_write() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [early, late, other] = cluster.clients().await;
     let ino = early.file("f", 100).await;
@@ -137,19 +137,19 @@ async fn an_earlier_unflushed_write_does_not_hide_a_later_shared_write() {
 
 /// Recalls, glimpses, cluster maps and broken locks reach a client through the same long poll.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn questions_about_files_do_not_hold_up_a_new_map() {
+async fn glimpses_do_not_delay_a_new_map() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
     assert_eq!(other.fs(FsRequest::GetAttr { ino }).await, Err(Status::Busy), "the writer has not polled");
     let poll = async |after| writer.cluster(ClusterRequest::GetMap { after, wait_ms: 0 }).await.unwrap();
     let ClusterReply::Map(map) = poll(MapEpoch(0)).await else { panic!("the map is newer") };
-    assert!(matches!(poll(map.epoch).await, ClusterReply::Wanted { .. }));
+    assert!(matches!(poll(map.epoch).await, ClusterReply::LeaseRecalls { .. }));
 }
 
 /// A session that does not release a broken lock in time is evicted, so glimpses must not starve that recall.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn questions_about_files_take_turns_with_broken_locks() {
+async fn glimpses_alternate_with_lock_recalls() {
     let cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_secs(600)).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -160,8 +160,8 @@ async fn questions_about_files_take_turns_with_broken_locks() {
         .cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 20_000 })
         .await
     {
-        Ok(ClusterReply::Recalls { .. }) => "locks",
-        Ok(ClusterReply::Wanted { .. }) => "files",
+        Ok(ClusterReply::LockRecalls { .. }) => "locks",
+        Ok(ClusterReply::LeaseRecalls { .. }) => "files",
         other => panic!("{other:?}"),
     };
     assert_eq!(poll().await, "locks");

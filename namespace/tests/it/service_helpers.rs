@@ -103,10 +103,10 @@ impl Client {
     }
 
     /// The recalls and glimpses for this session. Waits at most `wait_ms` for one.
-    pub async fn recalls(&self, wait_ms: u32) -> Recalls {
+    pub async fn recalls(&self, wait_ms: u32) -> LeaseRecalls {
         match self.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms }).await {
-            Ok(ClusterReply::Wanted { files, .. }) => files,
-            Ok(ClusterReply::Map(_)) => Recalls::default(),
+            Ok(ClusterReply::LeaseRecalls { files, .. }) => files,
+            Ok(ClusterReply::Map(_)) => LeaseRecalls::default(),
             other => panic!("{other:?}"),
         }
     }

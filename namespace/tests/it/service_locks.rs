@@ -11,8 +11,8 @@ use wire::timing::RELEASED_WITHIN;
 
 use crate::cluster::{Client, Cluster, LONG, until};
 
-pub fn whole_file(ino: Ino) -> LockWish {
-    LockWish {
+pub fn whole_file(ino: Ino) -> LockRequest {
+    LockRequest {
         ino,
         kind: LockKind::Flock,
         owner: LockOwner(1),
@@ -26,14 +26,14 @@ pub fn whole_file(ino: Ino) -> LockWish {
 /// An unresponsive client keeps its session and locks until another client needs one of them. Then only that session
 /// is evicted, and the other client gets the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_session_ends_when_it_is_in_the_way() {
+async fn unresponsive_session_is_evicted_only_on_conflict() {
     let cluster = Cluster::new(2, |config| config.session_ttl = Duration::from_secs(2)).await;
     let (unresponsive, bystander, other) =
         (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
     let until_unresponsive = async |session| {
         until("the session is unresponsive", async || {
             let sessions = cluster.status().await.sessions;
-            sessions.iter().find(|s| s.session == session).filter(|s| s.heard_ms > 2200).map(drop)
+            sessions.iter().find(|s| s.session == session).filter(|s| s.heartbeat_age_ms > 2200).map(drop)
         })
         .await;
     };
@@ -49,7 +49,7 @@ async fn a_silent_session_ends_when_it_is_in_the_way() {
     let held = other.fs(FsRequest::Lock(lock)).await.unwrap();
     assert_eq!(held, FsReply::LockedBy(Some(locks[0].1)), "the holder has just renewed its session");
     // A waiter gets the lock when the holder's TTL expires.
-    let waiting = FsRequest::AwaitLock { wish: lock, wait_ms: 20_000 };
+    let waiting = FsRequest::AwaitLock { lock, wait_ms: 20_000 };
     other.renew(None).await.unwrap();
     assert_eq!(other.fs(waiting).await, Ok(FsReply::LockedBy(None)));
     assert!(matches!(other.fs(FsRequest::Lock(lock)).await, Ok(FsReply::Locked { .. })));
@@ -68,7 +68,7 @@ async fn a_silent_session_ends_when_it_is_in_the_way() {
 /// The holder has closed a descriptor that may be the last one. A conflicting request waits a limited time for the
 /// lock's release. It does not wait if another client is queued for the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_may_be_closed_is_waited_for() {
+async fn lock_request_waits_briefly_after_a_close() {
     let cluster = Cluster::new(0, |_| {}).await;
     let (holder, other, waiter) = (cluster.client(1).await, cluster.client(2).await, cluster.client(3).await);
     let lock = whole_file(holder.file("f", 0).await);
@@ -87,13 +87,13 @@ async fn a_file_that_may_be_closed_is_waited_for() {
     }
     tokio::select! {
         () = until("the lock is denied at once", async || (time_until_denied().await < RELEASED_WITHIN).then_some(())) => {}
-        _ = async { loop { waiter.fs(FsRequest::AwaitLock { wish: lock, wait_ms: 20_000 }).await.unwrap(); } } => {}
+        _ = async { loop { waiter.fs(FsRequest::AwaitLock { lock: lock, wait_ms: 20_000 }).await.unwrap(); } } => {}
     }
 }
 
 /// The leader recalls a broken lock at once, and evicts a holder that does not release it in time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn broken_locks_are_told_and_enforced() {
+async fn broken_lock_is_recalled_and_enforced() {
     let mut cluster = Cluster::new(0, |config| config.recall_grace = Duration::from_millis(700)).await;
     let (holder, other) = (Arc::new(cluster.client(1).await), Arc::new(cluster.client(2).await));
     let ino = holder.file("f", 100).await;
@@ -114,10 +114,10 @@ async fn broken_locks_are_told_and_enforced() {
         let other = other.clone();
         tokio::spawn(async move { other.fs(FsRequest::BreakLock { ino, generation }).await })
     };
-    let Ok(ClusterReply::Recalls { recalls, .. }) = timeout(LONG, waiting).await.unwrap().unwrap() else {
+    let Ok(ClusterReply::LockRecalls { recalls, .. }) = timeout(LONG, waiting).await.unwrap().unwrap() else {
         panic!("the lock was not recalled")
     };
-    assert_eq!(recalls, [Recall { ino, handle: LockHandle(5) }]);
+    assert_eq!(recalls, [LockRecall { ino, handle: LockHandle(5) }]);
     holder.fs(FsRequest::DropLocks { ino, handle: LockHandle(5) }).await.unwrap();
     assert_eq!(breaking.await.unwrap(), Ok(FsReply::Done));
     assert_eq!(holder.renew(None).await, Ok(false), "a holder that releases the lock keeps its session");
@@ -129,7 +129,7 @@ async fn broken_locks_are_told_and_enforced() {
     };
     until("the lock is recalled", async || {
         let reply = other.cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 }).await;
-        matches!(reply, Ok(ClusterReply::Recalls { .. })).then_some(())
+        matches!(reply, Ok(ClusterReply::LockRecalls { .. })).then_some(())
     })
     .await;
     cluster.restart().await;

@@ -26,7 +26,10 @@ async fn unlinked_files_live_while_open() {
     two.fs(close(kept, Access::Read)).await.unwrap();
     until_freed(&one, kept).await;
     until("the chunks are deleted", async || (cluster.truncated_by(kept, 0).len() == 2).then_some(())).await;
-    until("no truncation is pending", async || (cluster.status().await.trims == 0).then_some(())).await;
+    until("no truncation is pending", async || {
+        (cluster.status().await.pending_truncations == 0).then_some(())
+    })
+    .await;
     assert_eq!(two.fs(open(kept, Access::Read)).await, Err(FsError::Stale.into()));
     // The end of a session closes its files.
     let held = two.create("held", Access::Read).await;
@@ -39,7 +42,7 @@ async fn unlinked_files_live_while_open() {
 
 /// A close arrives late, after its retry was answered and the file was opened again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_close_frees_no_file() {
+async fn late_close_frees_no_file() {
     let cluster = Cluster::new(0, |_| {}).await;
     let one = cluster.client(1).await;
     let (ino, other) = (one.create("kept", Access::Read).await, one.file("other", 0).await);
@@ -82,7 +85,7 @@ async fn open_files_survive_a_restart() {
 /// After a restart, unlinked files wait for every session's list of open files, but an unresponsive session is
 /// evicted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_files_do_not_wait_for_the_silent() {
+async fn unlinked_files_do_not_wait_for_dead_sessions() {
     let mut cluster = Cluster::new(0, |config| {
         config.session_ttl = Duration::from_millis(500);
         config.sweep = Duration::from_millis(100);
@@ -101,7 +104,11 @@ async fn removed_files_do_not_wait_for_the_silent() {
     assert_eq!(other.renew(Some(vec![])).await, Ok(false));
     until("the session is unresponsive", async || {
         let sessions = cluster.status().await.sessions;
-        sessions.iter().find(|s| s.session == unresponsive.session).filter(|s| s.heard_ms > 700).map(drop)
+        sessions
+            .iter()
+            .find(|s| s.session == unresponsive.session)
+            .filter(|s| s.heartbeat_age_ms > 700)
+            .map(drop)
     })
     .await;
     assert_eq!(unresponsive.renew(None).await, Ok(true));
@@ -109,7 +116,7 @@ async fn removed_files_do_not_wait_for_the_silent() {
 
 /// A lease outlives `close`, so the leader has to recall it before it frees the file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unlinked_file_is_recalled_from_its_holder_and_freed() {
+async fn unlinked_file_is_recalled_from_its_holder_and_freed() {
     let cluster = Cluster::new(2, |_| {}).await;
     let (holder, other) = (cluster.client(1).await, cluster.client(2).await);
     let ino = holder.file("f", 100).await;
@@ -125,7 +132,7 @@ async fn an_unlinked_file_is_recalled_from_its_holder_and_freed() {
 
 /// Only the write lease keeps a created file until its client reports the open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reported_open_outlives_the_creators_lease() {
+async fn reported_open_outlives_the_creators_lease() {
     let cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let named = client.create("named", Access::Write).await;
@@ -148,7 +155,7 @@ async fn a_reported_open_outlives_the_creators_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_open_does_not_keep_the_file() {
+async fn rejected_open_does_not_keep_the_file() {
     let cluster = Cluster::new(0, |_| {}).await;
     let (runner, writer) = (cluster.client(1).await, cluster.client(2).await);
     let (rejected, read) = (runner.file("rejected", 9).await, runner.file("read", 9).await);

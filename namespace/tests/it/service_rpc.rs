@@ -17,7 +17,7 @@ use crate::service_helpers::mkdir;
 /// Invariant 1 of the crate: the data directory holds a mutation by the time it is acknowledged. Concurrent requests
 /// share a flush.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_survive_a_crash() {
+async fn acknowledged_mutations_survive_a_crash() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = Arc::new(cluster.client(1).await);
     let mut calls = tokio::task::JoinSet::new();
@@ -39,7 +39,7 @@ async fn answers_survive_a_crash() {
 
 /// Duplicates of a request get the same reply, even while the first is still in progress.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_is_carried_out_once() {
+async fn duplicate_request_is_executed_once() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = Arc::new(cluster.client(1).await);
     let mut calls = tokio::task::JoinSet::new();
@@ -55,7 +55,7 @@ async fn a_call_is_carried_out_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roles_keep_to_their_calls() {
+async fn each_role_is_limited_to_its_requests() {
     let cluster = Cluster::new(0, |_| {}).await;
     let get_attr = || MetaRequest::Fs(FsRequest::GetAttr { ino: Ino::ROOT });
     let (brick, client) = (cluster.net(Role::Brick, 1), cluster.net(Role::Client, 2));

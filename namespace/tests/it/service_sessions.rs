@@ -12,9 +12,9 @@ use crate::service_helpers::{exists, mkdir};
 /// An attempt to open a session arrives after the client's next attempt has succeeded, and must not end that session.
 /// An attempt from another incarnation does end it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_opening_ends_no_session() {
+async fn late_open_attempt_ends_no_session() {
     let cluster = Cluster::new(0, |_| {}).await;
-    let late = Attempt::next();
+    let late = SessionAttempt::next();
     let one = cluster.client(1).await;
     let open = |attempt| ClusterRequest::OpenSession {
         client: wire::id::NodeId([1; 16]),
@@ -26,18 +26,18 @@ async fn a_late_opening_ends_no_session() {
     };
     assert_eq!(one.cluster(open(late)).await, Err(Status::Busy));
     assert_eq!(one.renew(None).await, Ok(false));
-    one.cluster(open(Attempt { life: BootId(!late.life.0), number: 0 })).await.unwrap();
+    one.cluster(open(SessionAttempt { incarnation: BootId(!late.incarnation.0), number: 0 })).await.unwrap();
     assert_eq!(one.renew(None).await, Err(Status::SessionGone));
 }
 
 /// Other clients can mount a cluster once its sole mount is unresponsive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_mount_keeps_nobody_out() {
+async fn unresponsive_sole_session_blocks_no_mount() {
     let cluster = Cluster::new(0, |config| config.session_ttl = Duration::from_secs(2)).await;
     let sole = cluster.try_client(1, Sharing::Sole).await.unwrap();
     assert_eq!(cluster.try_client(2, Sharing::Shared).await.map(|c| c.session), Err(Status::NotAlone));
     until("the session is unresponsive", async || {
-        cluster.status().await.sessions.first().filter(|s| s.heard_ms > 2200).map(drop)
+        cluster.status().await.sessions.first().filter(|s| s.heartbeat_age_ms > 2200).map(drop)
     })
     .await;
     let other = cluster.client(2).await;
@@ -48,10 +48,10 @@ async fn a_silent_mount_keeps_nobody_out() {
 /// A session that stays unresponsive for `session_keep` is evicted. The map blocks it, and its files are truncated to
 /// their flushed sizes and released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_session_expires() {
+async fn unresponsive_session_expires() {
     let cluster = Cluster::new(2, |config| {
         config.session_ttl = Duration::from_millis(500);
-        config.session_keep = Duration::from_secs(1);
+        config.session_retention = Duration::from_secs(1);
     })
     .await;
     let unresponsive = cluster.client(1).await;
@@ -75,7 +75,7 @@ async fn a_silent_session_expires() {
 
 /// A client that opens a new session under the same node id ends its earlier one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_session_ends_the_earlier_one() {
+async fn new_session_ends_the_earlier_one() {
     let cluster = Cluster::new(0, |_| {}).await;
     let (first, other) = (cluster.client(1).await, cluster.client(2).await);
     let second = cluster.client(1).await;

@@ -8,7 +8,7 @@ use namespace::start;
 use tokio::time::timeout;
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, Ino};
-use wire::map::MemberState;
+use wire::map::ReplicaState;
 use wire::meta::*;
 use wire::net::Role;
 
@@ -18,7 +18,7 @@ use crate::service_helpers::{open, until_freed};
 
 /// A truncation and the next grant are answered when the live bricks have truncated their chunks. `stat` does not wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_is_answered_when_it_is_done() {
+async fn truncation_is_answered_after_the_bricks_finish() {
     let cluster = Cluster::new(2, |_| {}).await;
     let (client, next) = (Arc::new(cluster.client(1).await), Arc::new(cluster.client(2).await));
     let file = client.file("f", 10_000).await;
@@ -52,13 +52,13 @@ async fn a_cut_is_answered_when_it_is_done() {
     let truncated = timeout(LONG, client.set_size(file, 5)).await.unwrap();
     assert_eq!(truncated.unwrap().size, 5);
     assert!(!cluster.map().await.bricks[&BrickId(1)].alive);
-    assert_eq!(cluster.status().await.trims, 1);
+    assert_eq!(cluster.status().await.pending_truncations, 1);
     cluster.assert_consistent().await;
 }
 
 /// A request that waits for a truncation fails at once when the service stops, and does not delay the stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_that_waits_does_not_hold_up_a_stop() {
+async fn waiting_truncation_does_not_delay_a_stop() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let client = Arc::new(cluster.client(1).await);
     let file = client.file("f", 10_000).await;
@@ -79,7 +79,7 @@ async fn a_cut_that_waits_does_not_hold_up_a_stop() {
 /// A brick that has not truncated yet copies a chunk back to one that has, as a head does when it reconciles
 /// replicas. The leader truncates there again before it replies, whether the first brick finishes or is marked dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_given_back_is_cut_again() {
+async fn chunk_that_was_copied_back_is_truncated_again() {
     for marked_dead in [false, true] {
         let cluster = Cluster::new(2, |_| {}).await;
         let client = Arc::new(cluster.client(1).await);
@@ -111,7 +111,7 @@ async fn what_was_given_back_is_cut_again() {
 
 /// The reply to the truncation of a sparse file has the new allocated size, which depends on what the bricks freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_is_answered_with_what_is_left() {
+async fn truncation_returns_the_new_allocated_size() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let file = client.file("f", 10 << 20).await;
@@ -126,7 +126,7 @@ async fn a_cut_is_answered_with_what_is_left() {
 
 /// A client keeps writing past the new size. The leader replies after a few rounds, and later writes stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_writer_behind_a_cut_does_not_hold_it_up() {
+async fn writer_past_the_new_size_does_not_block_truncation() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let file = client.file("f", 10 << 20).await;
@@ -144,7 +144,7 @@ async fn a_writer_behind_a_cut_does_not_hold_it_up() {
 /// connections. It piggybacks truncations and deletions on its heartbeat replies. Truncation also works once the
 /// bricks are reachable again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_namespace_that_is_let_out_nowhere_cuts_files() {
+async fn truncation_works_without_outgoing_connections() {
     let cluster = Cluster::new(3, |_| {}).await;
     let client = cluster.client(1).await;
     let (file, deleted) = (client.file("f", 10 << 20).await, client.file("gone", 10 << 20).await);
@@ -176,7 +176,7 @@ async fn a_namespace_that_is_let_out_nowhere_cuts_files() {
 
 /// After a start, the leader finds garbage chunks on some bricks and truncates them on all. Chunks in use stay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chunks_of_no_use_are_cut() {
+async fn garbage_chunks_are_truncated_on_all_bricks() {
     let mut cluster = Cluster::new(3, |_| {}).await;
     let client = cluster.client(1).await;
     let (deleted, kept) = (client.file("gone", 100).await, client.file("kept", 100).await);
@@ -200,7 +200,10 @@ async fn chunks_of_no_use_are_cut() {
         cluster.bricks[1..].iter().all(left).then_some(())
     })
     .await;
-    until("all bricks have finished", async || (cluster.status().await.trims == 0).then_some(())).await;
+    until("all bricks have finished", async || {
+        (cluster.status().await.pending_truncations == 0).then_some(())
+    })
+    .await;
     assert_eq!((cluster.truncated_by(deleted, 0).len(), cluster.truncated_by(kept, 100).len()), (3, 3));
     // The metric is updated after the command.
     until("the collected files are counted", async || {
@@ -220,7 +223,7 @@ async fn chunks_of_no_use_are_cut() {
 
 /// One request frees several deleted files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_cannot_be_freed_keeps_no_other() {
+async fn file_that_cannot_be_freed_blocks_no_other() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     cluster.bricks[1].may_truncate.send_replace(false);
@@ -241,7 +244,7 @@ async fn a_file_that_cannot_be_freed_keeps_no_other() {
 
 /// Marks brick 1 dead, and truncates `count` files to 10 bytes while it holds their second chunks.
 async fn missed_truncations(count: usize) -> (Cluster, Client, Vec<Ino>) {
-    let cluster = Cluster::new(2, |config| config.freeing_patience = Duration::from_secs(1)).await;
+    let cluster = Cluster::new(2, |config| config.throttle_timeout = Duration::from_secs(1)).await;
     let client = cluster.client(1).await;
     let mut files = Vec::new();
     for number in 0..count {
@@ -263,13 +266,13 @@ async fn restart_brick(cluster: &Cluster) {
 
 async fn until_pending(cluster: &Cluster, files: u64) {
     until("all other truncations have finished", async || {
-        (cluster.status().await.trims == files).then_some(())
+        (cluster.status().await.pending_truncations == files).then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missed_cuts_are_made_together() {
+async fn missed_truncations_are_batched() {
     let (cluster, _client, _) = missed_truncations(100).await;
     restart_brick(&cluster).await;
     until_pending(&cluster, 0).await;
@@ -280,7 +283,7 @@ async fn missed_cuts_are_made_together() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missed_cut_that_fails_keeps_no_other() {
+async fn failing_missed_truncation_blocks_no_other() {
     let (cluster, client, files) = missed_truncations(5).await;
     cluster.bricks[1].busy_ino.store(files[2].0, Ordering::SeqCst);
     restart_brick(&cluster).await;
@@ -296,7 +299,7 @@ async fn a_missed_cut_that_fails_keeps_no_other() {
 
 /// While the backlog is stalled, a client can still truncate the last file in it, and a new file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_waits_behind_missed_cuts() {
+async fn truncation_does_not_wait_behind_the_backlog() {
     let (cluster, client, files) = missed_truncations(200).await;
     cluster.bricks[1].request_limit.send_replace(0);
     restart_brick(&cluster).await;
@@ -304,13 +307,13 @@ async fn nobody_waits_behind_missed_cuts() {
         assert_eq!(client.set_size(file, 5).await.unwrap().size, 5);
         assert_eq!(cluster.truncated_by(file, 5).len(), 2);
     }
-    assert!(cluster.status().await.trims > 100);
+    assert!(cluster.status().await.pending_truncations > 100);
     cluster.bricks[1].request_limit.send_replace(u64::MAX);
     until_pending(&cluster, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_files_wait_a_while_for_a_brick_that_comes_back() {
+async fn freeing_waits_briefly_for_a_returning_brick() {
     let (cluster, client, files) = missed_truncations(1).await;
     let removed = client.file("removed", 100).await;
     cluster.bricks[1].failing_ino.store(files[0].0, Ordering::SeqCst);
@@ -331,7 +334,7 @@ async fn removed_files_wait_a_while_for_a_brick_that_comes_back() {
 
 /// Every round finds chunks, and one of the files is deleted during the third of four rounds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rounds_begin_anew_when_their_cuts_change() {
+async fn rounds_restart_when_their_truncations_change() {
     let (cluster, client, files) = missed_truncations(2).await;
     let returning = &cluster.bricks[1];
     returning.rewrites_chunks.store(true, Ordering::SeqCst);
@@ -355,7 +358,7 @@ async fn rounds_begin_anew_when_their_cuts_change() {
 async fn until_one_is_syncing(cluster: &Cluster) {
     until("a replica is syncing", async || {
         let mut replicas = cluster.map().await.chains.into_values().flat_map(|chain| chain.members);
-        replicas.find(|replica| replica.state == MemberState::Syncing)
+        replicas.find(|replica| replica.state == ReplicaState::Syncing)
     })
     .await;
 }
@@ -379,13 +382,13 @@ async fn assert_resync_during_truncations(cluster: &Cluster, event: impl Future<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steady_cuts_keep_no_brick_from_coming_back() {
+async fn steady_truncations_do_not_block_a_rejoin() {
     let (cluster, ..) = missed_truncations(0).await;
     assert_resync_during_truncations(&cluster, restart_brick(&cluster)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steady_cuts_keep_no_chain_from_moving() {
+async fn steady_truncations_do_not_block_a_drain() {
     let cluster = Cluster::new(3, |_| {}).await;
     let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
     assert_resync_during_truncations(&cluster, async { drop(cluster.request(drain).await.unwrap()) }).await;
@@ -426,7 +429,7 @@ async fn during_steady_removals(cluster: &Cluster, test: impl Future<Output = ()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn steady_removals_keep_no_chain_from_moving() {
+async fn steady_removals_do_not_block_a_drain() {
     let cluster = Cluster::new(3, |config| config.brick_grace = Duration::from_secs(1)).await;
     let drain = async {
         cluster.request(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true }).await.unwrap();
@@ -436,7 +439,7 @@ async fn steady_removals_keep_no_chain_from_moving() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_file_is_freed_among_steady_removals() {
+async fn old_file_is_freed_during_steady_removals() {
     let cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let old = client.file("old", 100).await;
@@ -451,8 +454,8 @@ async fn an_old_file_is_freed_among_steady_removals() {
 
 /// The limit is lifted once the slow peer is marked dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_brick_frees_far_ahead_of_its_fellow() {
-    let cluster = Cluster::new(2, |config| config.freeing_patience = 10 * LONG).await;
+async fn no_brick_frees_far_ahead_of_its_peer() {
+    let cluster = Cluster::new(2, |config| config.throttle_timeout = 10 * LONG).await;
     cluster.bricks[1].may_truncate.send_replace(false);
     let freed = || cluster.bricks[0].truncations.lock().unwrap().len();
     let many_wait = async || {

@@ -18,19 +18,19 @@ use crate::service_helpers::{CREATORS_GRANT, close, mkdir, open, read};
 
 impl Client {
     /// Sends a request and asks for read leases on the reply.
-    async fn leased(&self, request: FsRequest) -> (FsReply, Option<Leased>) {
+    async fn leased(&self, request: FsRequest) -> (FsReply, Option<ReadLeaseGrant>) {
         let (session, seq, request) = (Some(self.session), CallSeq(self.next()), MetaRequest::Fs(request));
         let call = MetaCall { session, seq, answered_below: CallSeq(0), request };
-        let lease_request = Keeper::default().to_payload();
+        let lease_request = ReadLeaseRequest::default().to_payload();
         match self.net.request::<MetaProtocol>(&self.to, &call, lease_request, Instant::now() + LONG).await {
-            Ok((MetaReply::Fs(reply), payload)) => (reply, Leased::of_payload(&payload).unwrap()),
+            Ok((MetaReply::Fs(reply), payload)) => (reply, ReadLeaseGrant::of_payload(&payload).unwrap()),
             other => panic!("{other:?}"),
         }
     }
 
     /// The inodes whose read leases are recalled from this session.
     async fn recalled_inodes(&self) -> Vec<Ino> {
-        match self.fs(FsRequest::AwaitRecall { reign: 0, done: 0, wait_ms: 0 }).await {
+        match self.fs(FsRequest::AwaitRecall { leader_nonce: 0, acknowledged: 0, wait_ms: 0 }).await {
             Ok(FsReply::Recalled { inodes, .. }) => inodes,
             other => panic!("{other:?}"),
         }
@@ -38,7 +38,7 @@ impl Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_waits_for_the_writer() {
+async fn reader_waits_for_the_writer() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, reader] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -57,7 +57,7 @@ async fn a_reader_waits_for_the_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_waits_for_a_resumed_grant() {
+async fn reader_waits_for_a_resumed_grant() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, reader] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -70,7 +70,7 @@ async fn a_reader_waits_for_a_resumed_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_for_inline_data_waits_for_the_writer() {
+async fn request_for_inline_data_waits_for_the_writer() {
     let cluster = Cluster::new(0, |config| config.replicas = 1).await;
     let [writer, reader] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -82,13 +82,15 @@ async fn a_request_for_inline_data_waits_for_the_writer() {
         })
     };
     file_state(writer.fs(store("old", false)).await);
-    let mut reading = reader.spawn(FsRequest::GetContent { ino });
+    let mut reading = reader.spawn(FsRequest::ReadInline { ino });
     tokio::select! {
         reason = writer.until_recalled(ino, CREATORS_GRANT) => assert_eq!(reason, RecalledFor::Reader),
         early = &mut reading => panic!("{early:?}"),
     }
     file_state(writer.fs(store("new", true)).await);
-    assert!(matches!(reading.await.unwrap(), Ok(FsReply::Content { content, .. }) if content == "new"));
+    assert!(
+        matches!(reading.await.unwrap(), Ok(FsReply::InlineFile { data: content, .. }) if content == "new")
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -97,7 +99,7 @@ async fn inline_data_needs_as_many_servers_as_replicas() {
     let client = cluster.client(1).await;
     let ino = client.create("f", Access::Write).await;
     let inline = Flush { storage: Some(Storage::Inline("a".into())), ..empty_flush(ino, CREATORS_GRANT) };
-    assert!(matches!(client.fs(flush(inline)).await, Ok(FsReply::NotKept(attr)) if attr.size == 0));
+    assert!(matches!(client.fs(flush(inline)).await, Ok(FsReply::NotInline(attr)) if attr.size == 0));
 }
 
 /// Each appender finds the size that the one before it left. A writer that releases and asks again goes last.
@@ -124,7 +126,7 @@ async fn waiting_writers_are_served_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_truncation_and_a_change_of_mtime_come_after_the_holders_writes() {
+async fn truncation_and_mtime_change_follow_the_holders_writes() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
@@ -192,7 +194,7 @@ async fn only_a_writer_evicts_an_unresponsive_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_executed_file_is_not_written() {
+async fn executed_file_is_not_written() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, runner] = cluster.clients().await;
     let ino = writer.create("program", Access::Write).await;
@@ -208,7 +210,7 @@ async fn an_executed_file_is_not_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_resumes_its_lease_while_an_execution_waits() {
+async fn holder_resumes_its_lease_while_an_execution_waits() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, runner] = cluster.clients().await;
     let ino = writer.create("program", Access::Write).await;
@@ -220,7 +222,7 @@ async fn a_holder_resumes_its_lease_while_an_execution_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_leader_learns_of_running_programs_before_it_grants() {
+async fn new_leader_learns_of_running_programs_before_it_grants() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let [writer, runner] = cluster.clients().await;
     let ino = writer.file("program", 300).await;
@@ -236,7 +238,7 @@ async fn a_new_leader_learns_of_running_programs_before_it_grants() {
 
 /// The client has no handle to close after such an open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_execution_that_did_not_start_blocks_no_writer() {
+async fn execution_that_did_not_start_blocks_no_writer() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, runner] = cluster.clients().await;
     let ino = writer.create("program", Access::Write).await;
@@ -246,7 +248,7 @@ async fn an_execution_that_did_not_start_blocks_no_writer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_recalls_read_leases() {
+async fn grant_recalls_read_leases() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, reader] = cluster.clients().await;
     let (ino, held) = (writer.file("f", 9).await, writer.create("held", Access::Write).await);
@@ -264,16 +266,17 @@ async fn a_grant_recalls_read_leases() {
 
 /// The creator gets its lease back in a new session without an `Acquire`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeated_delegated_create_recalls_read_leases() {
+async fn repeated_delegated_create_recalls_read_leases() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [creator, reader] = cluster.clients().await;
     let dir = creator.mkdir(ROOT, "dir").await;
-    let taken = creator.fs(FsRequest::TakeEstate { dir, uid: 10, numbers: 1 }).await;
-    let Ok(FsReply::Estate { numbers: Numbers { first: ino, .. }, at, .. }) = taken else {
+    let taken = creator.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 1 }).await;
+    let Ok(FsReply::Delegation { reserved: ReservedInodes { first: ino, .. }, at, .. }) = taken else {
         panic!("{taken:?}")
     };
-    let steps = vec![Step { at, session: creator.session, deed: create(dir, "f", ino, true) }];
-    let flush_steps = FsRequest::FollowOnce { life: wire::id::BootId(7), first: 1, steps, numbers: 0 };
+    let steps = vec![DelegatedStep { at, session: creator.session, op: create(dir, "f", ino, true) }];
+    let flush_steps =
+        FsRequest::FlushDelegated { incarnation: wire::id::BootId(7), first: 1, steps, reserve: 0 };
     creator.fs(flush_steps.clone()).await.unwrap();
     let returned = cluster.client(1).await;
     assert!(reader.leased(FsRequest::GetAttr { ino }).await.1.is_some());
@@ -282,7 +285,7 @@ async fn a_repeated_delegated_create_recalls_read_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_for_writing_says_whether_the_quota_is_used_up() {
+async fn open_for_writing_says_whether_the_quota_is_used_up() {
     let cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     let ino = client.file("f", 8192).await;
@@ -294,7 +297,7 @@ async fn an_open_for_writing_says_whether_the_quota_is_used_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_lease_outlives_its_leader() {
+async fn write_lease_outlives_its_leader() {
     let mut servers = RaftCluster::new(3, |_| {}).await;
     let (holder, other) = (servers.caller(1).await, servers.caller(2).await);
     let mknod =
@@ -309,7 +312,7 @@ async fn a_write_lease_outlives_its_leader() {
             .await
             .unwrap();
         let reply = holder.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 500 }).await;
-        let ClusterReply::Wanted { files, .. } = reply.unwrap() else { return None };
+        let ClusterReply::LeaseRecalls { files, .. } = reply.unwrap() else { return None };
         (files.leases == [(ino, grant, RecalledFor::Writer)]).then_some(())
     })
     .await;
@@ -322,13 +325,13 @@ async fn a_write_lease_outlives_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_leases_only_quiet_entries() {
+async fn listing_leases_only_entries_without_a_holder() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, reader] = cluster.clients().await;
     let quiet = writer.file("quiet", 5).await;
     writer.create("written", Access::Write).await;
     let dir = writer.attr(mkdir("delegated")).await.unwrap().ino;
-    writer.fs(FsRequest::TakeEstate { dir, uid: 10, numbers: 0 }).await.unwrap();
+    writer.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 }).await.unwrap();
     let list = async |start, max| match reader
         .leased(FsRequest::List(List { dir: ROOT, start, max, with_attrs: true }))
         .await

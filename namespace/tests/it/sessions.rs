@@ -9,7 +9,7 @@ use crate::harness::World;
 /// A sole mount lets its kernel cache everything, so it excludes every other session, whichever opens first. A
 /// restart of the same client replaces its earlier session.
 #[test]
-fn a_sole_session_is_alone() {
+fn sole_session_excludes_all_others() {
     let mut world = World::new();
     let shared = world.session;
     assert_eq!(world.try_session(2, Sharing::Sole), Err(Status::NotAlone));

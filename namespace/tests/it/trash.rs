@@ -11,7 +11,7 @@ use proptest::prelude::*;
 use std::sync::atomic::Ordering;
 use wire::id::{DirCookie, Ino};
 use wire::join::TokenHash;
-use wire::meta::trash::{Day, original};
+use wire::meta::trash::{Day, original_name};
 use wire::meta::*;
 use wire::net::Role;
 use wire::status::{FsError, Status};
@@ -52,7 +52,7 @@ impl World {
 /// An unlinked or replaced file keeps its inode, and its path below the day's directory in the trash. Pipes and
 /// directories are freed as usual.
 #[test]
-fn what_loses_its_last_name_is_kept() {
+fn file_that_loses_its_last_name_goes_to_the_trash() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");
@@ -102,7 +102,7 @@ fn what_loses_its_last_name_is_kept() {
 
 /// The rule of the nearest ancestor applies, even after that directory is moved.
 #[test]
-fn the_nearest_directory_says_what_is_kept() {
+fn nearest_ancestor_decides_the_trash_rule() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (scratch, home) = (world.mkdir(dir, "scratch"), world.mkdir(dir, "home"));
@@ -139,7 +139,7 @@ fn the_nearest_directory_says_what_is_kept() {
 
 /// Files younger than the minimum age are freed, and so are empty files that are open for writing.
 #[test]
-fn what_is_passing_is_freed() {
+fn short_lived_files_bypass_the_trash() {
     let mut world = World::new();
     world.set_trash(ROOT, TrashRule::Keep { for_s: 9, min_age_s: 60 }).unwrap();
     let (young, old) = (world.written_file(ROOT, "young", 5), world.written_file(ROOT, "old", 5));
@@ -171,7 +171,7 @@ fn what_is_passing_is_freed() {
 /// A directory in the trash has the permissions of its original. If these have changed, the trash gets a second
 /// directory.
 #[test]
-fn what_was_private_stays_private() {
+fn trash_preserves_directory_permissions() {
     let mut world = World::new();
     let top = world.mkdir(ROOT, "top");
     let dir = world.mkdir(top, "dir");
@@ -260,7 +260,7 @@ fn names_and_paths_of_any_length_are_kept() {
 
 /// Only the state machine creates or renames `.trash`. A user's existing directory of that name is left as it is.
 #[test]
-fn nobody_takes_the_place_of_a_trash() {
+fn users_cannot_create_or_replace_the_trash() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let other = world.mkdir(dir, ".trash");
@@ -288,7 +288,7 @@ fn nobody_takes_the_place_of_a_trash() {
 
 /// A disabled trash is removed once it is empty. A rule is removed with its directory.
 #[test]
-fn a_trash_ends() {
+fn disabled_trash_is_removed_when_empty() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     world.enable_trash(dir);
@@ -316,7 +316,7 @@ fn a_trash_ends() {
 
 /// A discard skips entries that were moved out of the trash meanwhile, and entries that were never in it.
 #[test]
-fn only_what_is_in_the_trash_is_discarded() {
+fn only_entries_in_the_trash_are_discarded() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");
@@ -351,7 +351,7 @@ fn only_what_is_in_the_trash_is_discarded() {
 
 /// An unlink succeeds even if the trash cannot take the file.
 #[test]
-fn what_cannot_be_kept_is_freed() {
+fn file_that_the_trash_cannot_take_is_freed() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     world.enable_trash(dir);
@@ -369,7 +369,7 @@ fn what_cannot_be_kept_is_freed() {
     world.remove(keys::entry(dir, &name(".trash")));
     // A directory without a back link is named after its inode number.
     world.rename((dir, "lost"), (sub, "lost"), RenameMode::Replace).unwrap();
-    world.remove(keys::place(sub));
+    world.remove(keys::back_link(sub));
     world.unlink(sub, "lost").unwrap();
     assert_eq!(world.path(lost), format!("/dir/.trash/1970-01-01/#{sub}/lost"));
 }
@@ -400,7 +400,7 @@ proptest! {
     /// No sequence of changes to names and directory permissions loses a file. A file without its last name is in the
     /// trash under its old path, in directories with the old permissions.
     #[test]
-    fn what_is_removed_is_found_where_it_was(steps in prop::collection::vec(step(), 1..80)) {
+    fn trash_records_the_path_of_every_removed_file(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
         let top = world.mkdir(ROOT, "top");
         world.enable_trash(top);
@@ -455,7 +455,7 @@ proptest! {
                     continue;
                 }
                 let (dir, was) = was.as_ref().unwrap();
-                let parts = stored.split('/').skip(4).map(|part| String::from_utf8_lossy(original(part.as_bytes())));
+                let parts = stored.split('/').skip(4).map(|part| String::from_utf8_lossy(original_name(part.as_bytes())));
                 let decoded = parts.fold("/top".to_owned(), |path, part| format!("{path}/{part}"));
                 prop_assert_eq!(&decoded, was);
                 // Compare the ancestors in the trash with the original ones.
@@ -480,8 +480,8 @@ fn inode(world: &World, ino: Ino) -> Inode {
 }
 
 fn parent_of(world: &World, ino: Ino) -> Ino {
-    let place: namespace::store::records::Place =
-        namespace::txn::load(&**world.machine.store(), &keys::place(ino)).unwrap().unwrap();
+    let place: namespace::store::records::BackLink =
+        namespace::txn::load(&**world.machine.store(), &keys::back_link(ino)).unwrap().unwrap();
     place.parent
 }
 
@@ -523,7 +523,7 @@ fn keep_for(for_s: u32) -> TrashRule {
 
 /// A day's directory expires after the retention time of its rule, and not earlier, however many files it has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_day_ends_when_its_time_is_over() {
+async fn trash_day_expires_after_its_retention() {
     let mut cluster = Cluster::new(2, |_| {}).await;
     let client = cluster.client(1).await;
     let (soon, late) = (client.mkdir(Ino::ROOT, "soon").await, client.mkdir(Ino::ROOT, "late").await);
@@ -551,7 +551,7 @@ async fn a_day_ends_when_its_time_is_over() {
 /// The leader's clock was once far ahead, and the state has recorded that time. Files that are removed now still stay
 /// for their retention time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_was_ahead_takes_nothing() {
+async fn clock_that_was_ahead_expires_nothing_early() {
     let mut cluster = Cluster::new(2, |config| config.clock_offset_s = 100 * DAY_S).await;
     let token = ClusterRequest::MakeToken { hash: TokenHash([7; 32]), role: Role::Brick, ttl_s: 60, uses: 1 };
     cluster.request(token).await.unwrap();
@@ -583,7 +583,7 @@ async fn a_clock_that_was_ahead_takes_nothing() {
 
 /// When space is short, the oldest day of all trashes is discarded first, and only as much as is needed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_cluster_takes_from_the_trash() {
+async fn full_cluster_discards_the_oldest_trash() {
     let cluster = Cluster::new(2, |config| config.brick_grace = std::time::Duration::from_millis(100)).await;
     let client = cluster.client(1).await;
     let today = Day::of(Timestamp::now().secs);

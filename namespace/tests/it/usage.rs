@@ -49,7 +49,7 @@ impl World {
 
 /// Usage follows creates, writes, renames and unlinks, at every depth.
 #[test]
-fn sums_follow_everything() {
+fn usage_follows_every_operation() {
     let mut world = World::new();
     let (a, b) = (world.mkdir(ROOT, "a"), world.mkdir(ROOT, "b"));
     let sub = world.mkdir(a, "sub");
@@ -80,7 +80,7 @@ fn sums_follow_everything() {
 
 /// Invariant 2 of `tree::replicated::usage`.
 #[test]
-fn what_has_several_names_counts_once() {
+fn hard_linked_file_counts_once() {
     let mut world = World::new();
     let (a, b, c) = (world.mkdir(ROOT, "a"), world.mkdir(ROOT, "b"), world.mkdir(ROOT, "c"));
     let file = world.written_file(a, "one", 2 * BLOCK);
@@ -104,7 +104,7 @@ fn what_has_several_names_counts_once() {
 
 /// Invariant 3 of `tree::replicated::usage`, for directories.
 #[test]
-fn a_limit_stops_what_makes_more() {
+fn directory_quota_stops_growth() {
     let mut world = World::new();
     let (home, other) = (world.mkdir(ROOT, "home"), world.mkdir(ROOT, "other"));
     let ann = world.mkdir(home, "ann");
@@ -153,7 +153,7 @@ fn a_limit_stops_what_makes_more() {
 
 /// Invariant 3 of `tree::replicated::usage`, for users.
 #[test]
-fn users_have_limits() {
+fn user_quota_stops_growth() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let user = QuotaOf::User(10);
@@ -182,7 +182,7 @@ fn users_have_limits() {
 }
 
 #[test]
-fn a_holder_learns_that_the_owners_quota_is_used_up() {
+fn holder_learns_that_the_owners_quota_is_used_up() {
     let mut world = World::new();
     let file = world.file(ROOT, "file");
     world.limit(QuotaOf::User(10), Some(2 * BLOCK), None);
@@ -197,7 +197,7 @@ fn a_holder_learns_that_the_owners_quota_is_used_up() {
 
 /// Opening a state from before usage accounting counts its usage.
 #[test]
-fn older_states_are_counted() {
+fn usage_of_an_older_state_is_counted_on_open() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let file = world.written_file(dir, "file", BLOCK);

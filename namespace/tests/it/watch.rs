@@ -15,7 +15,7 @@ use crate::harness::{name, new};
 use crate::raft_harness::{Caller, Load, RaftCluster};
 
 fn watch_request(dir: Ino, after: Option<JournalIndex>, wait_ms: u32) -> FsRequest {
-    FsRequest::Watch { dir, after, most: 1000, wait_ms }
+    FsRequest::Watch { dir, after, max: 1000, wait_ms }
 }
 
 async fn watch(client: &Client, dir: Ino, after: Option<JournalIndex>, wait_ms: u32) -> Changes {
@@ -32,7 +32,7 @@ fn mkdir(parent: Ino, text: &str) -> FsRequest {
 /// A waiting watcher gets the first change in its directory at once, and no change in another one. A timeout returns
 /// the journal's current position. Removing the directory ends the wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_is_told_at_once() {
+async fn watcher_gets_a_change_at_once() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let (ours, theirs) = (cluster.client(1).await, cluster.client(2).await);
     let dir = ours.attr(mkdir(Ino::ROOT, "d")).await.unwrap().ino;
@@ -66,7 +66,7 @@ async fn who_waits_is_told_at_once() {
 /// A stopping service ends all waits. After the restart, a watcher gets the changes that it missed. The administrator
 /// can set the journal's limits.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wait_goes_on_after_a_restart() {
+async fn watch_resumes_after_a_restart() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     client.attr(mkdir(Ino::ROOT, "a")).await.unwrap();
@@ -81,21 +81,21 @@ async fn a_wait_goes_on_after_a_restart() {
     let events = watch(&again, Ino::ROOT, Some(after), 30_000).await;
     assert_eq!(events.changes.iter().map(|(index, _)| index.0).collect::<Vec<_>>(), [after.0 + 1]);
     let Ok(ClusterReply::Journal(shown)) =
-        cluster.request(ClusterRequest::Journal(JournalChange::default())).await
+        cluster.request(ClusterRequest::Journal(JournalLimits::default())).await
     else {
         panic!()
     };
-    let change = JournalChange { most_entries: Some(500), most_age_s: Some(60) };
+    let change = JournalLimits { max_entries: Some(500), max_age_s: Some(60) };
     let Ok(ClusterReply::Journal(set)) = cluster.request(ClusterRequest::Journal(change)).await else {
         panic!()
     };
-    assert_eq!(set, Journal { most_entries: 500, most_age_s: 60, ..shown });
+    assert_eq!(set, Journal { max_entries: 500, max_age_s: 60, ..shown });
     cluster.stop().await;
 }
 
 /// A data directory from before the journal existed gets one at the next start. Earlier events are reported as lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_directory_gets_a_journal() {
+async fn old_data_directory_gets_a_journal() {
     let mut cluster = Cluster::new(0, |_| {}).await;
     let client = cluster.client(1).await;
     cluster.stop().await;
@@ -139,7 +139,7 @@ async fn collect_events(caller: Caller, mut after: JournalIndex, last: &str) -> 
 /// The leader is killed repeatedly under load. The watcher gets every acknowledged change once and in order. All
 /// servers end with identical journals, including one that was filled from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_are_told_once_over_leaders() {
+async fn watcher_sees_each_change_once_across_leaders() {
     let short_log = |timing: &mut namespace::config::Timing| {
         timing.snapshot_every = 100;
         timing.keep_entries = 20;

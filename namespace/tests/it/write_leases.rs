@@ -16,7 +16,7 @@ use crate::harness::{
 const EXPLICIT_MTIME: Timestamp = Timestamp { secs: 17, nanos: 0 };
 
 #[test]
-fn a_late_flush_changes_nothing() {
+fn late_flush_changes_nothing() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "f", 4096);
     let (one, two) = (world.session, world.open_session(2));
@@ -38,7 +38,7 @@ fn a_late_flush_changes_nothing() {
 
 /// A write and another client's truncation are ordered by the lease, so neither undoes the other.
 #[test]
-fn a_truncation_comes_before_or_after_another_clients_writes() {
+fn truncation_is_ordered_with_another_clients_writes() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     let other = world.open_session(2);
@@ -55,7 +55,7 @@ fn a_truncation_comes_before_or_after_another_clients_writes() {
 }
 
 #[test]
-fn shared_holders_extend_a_file_and_do_not_truncate_it() {
+fn shared_holders_extend_but_do_not_truncate() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     let (one, two) = (world.session, world.open_session(2));
@@ -75,7 +75,7 @@ fn shared_holders_extend_a_file_and_do_not_truncate_it() {
 }
 
 #[test]
-fn an_evicted_holder_resumes_unless_another_client_had_the_lease() {
+fn evicted_holder_resumes_unless_superseded() {
     let mut world = World::new();
     let ino = world.written_file(ROOT, "journal", 300);
     let lost = world.acquire(ino).versions.data;
@@ -97,7 +97,7 @@ fn an_evicted_holder_resumes_unless_another_client_had_the_lease() {
 }
 
 #[test]
-fn a_file_of_zeros_takes_another_layout() {
+fn file_of_zeros_takes_another_layout() {
     let mut world = World::new();
     world.op(Op::AddBricks((0..4).map(|id| registration(id, 1, Endpoint::Memory(1))).collect())).unwrap();
     let source = world.written_file(ROOT, "source", 9000);
@@ -126,7 +126,7 @@ fn a_file_of_zeros_takes_another_layout() {
 }
 
 #[test]
-fn only_regular_files_have_leases_and_batches_are_limited() {
+fn only_files_have_leases_and_batches_are_limited() {
     let mut world = World::new();
     assert_eq!(world.err(acquire(ROOT, Shared, None)), FsError::IsDirectory);
     assert_eq!(world.err(acquire(Ino(999), Shared, None)), FsError::Stale);
@@ -163,7 +163,7 @@ fn every_flushed_write_moves_the_times_forward() {
 
 /// `cp -p` writes and then sets the attributes.
 #[test]
-fn a_flush_applies_attribute_changes_after_its_writes() {
+fn flush_applies_attribute_changes_after_its_writes() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     world.acquire(ino);
@@ -171,7 +171,7 @@ fn a_flush_applies_attribute_changes_after_its_writes() {
     let (wrote, at) =
         (Timestamp { secs: world.now - 40, nanos: 7 }, Timestamp { secs: world.now - 30, nanos: 8 });
     let apply = |world: &mut World, written, changes| {
-        world.try_flush(ino, |empty| Flush { written, then: Some(LateChanges { changes, at }), ..empty })
+        world.try_flush(ino, |empty| Flush { written, then: Some(DeferredSetAttr { changes, at }), ..empty })
     };
     let none = AttrChanges::default();
     let (mtime, atime) = (Some(SetTime::To(EXPLICIT_MTIME)), Some(SetTime::Now));
@@ -195,7 +195,7 @@ fn a_flush_applies_attribute_changes_after_its_writes() {
 
 /// The deduplication table knows the create in incarnation 7, and does not know it in incarnation 8.
 #[test]
-fn a_repeated_delegated_create_takes_no_lease_from_another_client() {
+fn repeated_delegated_create_takes_no_other_lease() {
     for incarnation in [7, 8] {
         let mut world = World::new();
         let dir = world.mkdir(ROOT, "dir");

@@ -328,7 +328,7 @@ impl BrickSet {
             for (brick, why) in unusable {
                 let report = BrickReport { failed: Some(why), ..BrickReport::default() };
                 let (boot, map) = (BootId(0), MapEpoch(0));
-                let request = ClusterRequest::Heartbeat { brick, boot, map, mark: None, report };
+                let request = ClusterRequest::Heartbeat { brick, boot, map, fingerprint: None, report };
                 if let Err(error) = admin.cluster(request).await {
                     tracing::debug!(
                         %brick, "cannot report why the brick is not served: {}", errors::one_line(&error)

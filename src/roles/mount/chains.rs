@@ -155,7 +155,7 @@ fn lacking(map: &ClusterMap) -> String {
 #[cfg(test)]
 mod tests {
     use wire::id::{BootId, ChainEpoch, ChainId, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Member, MemberState};
+    use wire::map::{BrickInfo, Replica, ReplicaState};
     use wire::net::{Delivery, Endpoint};
 
     use super::*;
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn last_serving_brick_is_pinged() {
         let (mut map, id, brick) = (ClusterMap::new(ClusterId([0; 16]), 1), ChainId(1), BrickId(2));
-        let members = vec![Member { brick, state: MemberState::LastServing }];
+        let members = vec![Replica { brick, state: ReplicaState::LastServing }];
         map.chains.insert(id, Chain { id, epoch: ChainEpoch(1), members });
         let (store, node, endpoint) = (StoreId([0; 16]), NodeId([0; 16]), Endpoint::Memory(1));
         let host = "far".to_owned();

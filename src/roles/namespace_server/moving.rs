@@ -14,7 +14,7 @@ use cli::dirs::namespace_dir::{
 use cli::process::lifecycle;
 use cli::roles::namespace::MoveOptions;
 use cli::{dirs, println};
-use namespace::config::MemberConfig;
+use namespace::config::ServerConfig;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig};
 
 use super::LEADER_WAIT;
@@ -32,8 +32,8 @@ pub fn run(options: &MoveOptions) -> Result<ExitCode> {
     let server = dirs::with_advice(Credential::load(&dir.join("server.cred")), KIND.advice)?;
     // The server listens only in memory, so that no client reaches it meanwhile.
     let mut config = config(dir, &identity, Endpoint::Memory(0));
-    config.member =
-        Some(MemberConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
+    config.server =
+        Some(ServerConfig::new(identity.number()?, Endpoint::Tls(identity.listen), !identity.joined));
     lifecycle::run(async {
         let net = Net::new(&server, MemoryHub::new(), NetConfig::default())?;
         let running = namespace::start(config, net).await.map_err(open_error)?;
@@ -56,12 +56,12 @@ pub fn run(options: &MoveOptions) -> Result<ExitCode> {
 
 async fn change_membership(running: &namespace::Running, listen: SocketAddr) -> Result<()> {
     let raft = running.raft().context("the server has no Raft log")?;
-    if raft.members().len() > 1 {
+    if raft.server_infos().len() > 1 {
         bail!(
             "this server is one of several: remove it with `brickyard namespace remove`, and add an empty directory at the \
              new address"
         );
     }
-    running.settled(LEADER_WAIT).await;
+    running.await_leader(LEADER_WAIT).await;
     Ok(raft.move_to(Endpoint::Tls(listen)).await?)
 }

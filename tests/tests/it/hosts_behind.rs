@@ -265,7 +265,7 @@ fn a_member_that_missed_moves_is_recovered() -> Result<()> {
 
 /// The same where a mount makes files with numbers that it was given before, as the member that is left knows.
 #[test]
-fn what_was_made_with_numbers_given_ahead_is_kept() -> Result<()> {
+fn chunks_of_reserved_inodes_survive_a_rollback() -> Result<()> {
     const MADE: u64 = 20;
     let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
     cluster.allow_log("");

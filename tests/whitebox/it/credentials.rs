@@ -10,7 +10,7 @@ use brickyard_tests::{Cluster, Options, Run, seed};
 use fs_client::{Client, ClientConfig, Error, OpenOptions};
 use rustix::io::Errno;
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickProtocol, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickCall, BrickProtocol, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{CallSeq, Ino, NodeId, SessionId};
 use wire::meta::Attr;
@@ -105,8 +105,8 @@ fn read(chain: ChainRef, key: ChunkKey) -> BrickRequest {
 
 fn punch(chain: ChainRef, key: ChunkKey) -> BrickRequest {
     let (writer, change) =
-        (WriterId { session: SessionId(1 << 40), seq: CallSeq(1) }, Change::Punch { offset: 0, len: 4096 });
-    BrickRequest::Change { chain, key, writer, answered_below: CallSeq(0), change }
+        (WriterId { session: SessionId(1 << 40), seq: CallSeq(1) }, WriteOp::Punch { offset: 0, len: 4096 });
+    BrickRequest::Write { chain, key, writer, answered_below: CallSeq(0), change }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

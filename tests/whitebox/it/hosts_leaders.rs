@@ -37,7 +37,7 @@ use brickyard_tests::watch::Watch;
 use brickyard_tests::{HostCluster, Run, Shape, figure, still, wait};
 use namespace::store::Read;
 use namespace::store::db::{Db, Durability};
-use namespace::store::hold::Hold;
+use namespace::store::hold::DirGuard;
 use rustix::process::Signal;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -411,7 +411,7 @@ fn members_are_alike(mut cluster: HostCluster) -> Result<()> {
         let copy = cluster.workshop().path().join(format!("copy-of-{name}"));
         Run::new("cp").arg("-a").arg(cluster.workshop().path().join(name)).arg(&copy).ok()?;
         Run::new(binary()?).args(["namespace", "recover", "--others-are-lost", "--dir"]).arg(&copy).ok()?;
-        let db = Db::open_with(&copy.join("state"), Durability::Log, Hold::default())?;
+        let db = Db::open_with(&copy.join("state"), Durability::Log, DirGuard::default())?;
         let mut state = State::new();
         db.scan(&[], &[0xff; 16], &mut |key, value| {
             state.insert(key.to_vec(), value.to_vec());

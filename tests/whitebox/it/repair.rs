@@ -97,8 +97,8 @@ fn a_damaged_namespace_is_mended_while_it_is_in_use() -> Result<()> {
             let entry = entry(db, tree, lost)?;
             changes.insert(keys::entry(tree, &name(lost)?), None);
             changes.insert(keys::listed(tree, entry.cookie), None);
-            ensure!(db.get(&keys::place(entry.ino))?.is_some(), "no place of {lost}");
-            changes.insert(keys::place(entry.ino), None);
+            ensure!(db.get(&keys::back_link(entry.ino))?.is_some(), "no place of {lost}");
+            changes.insert(keys::back_link(entry.ino), None);
         }
         Ok(())
     })?;

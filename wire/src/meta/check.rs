@@ -24,7 +24,8 @@ pub struct InodeSummary {
     /// Whether a client has it open for writing. Chunks past `size` are then expected.
     pub open_for_write: bool,
     /// Whether it has a pending truncation or removal. Leftover chunks are then expected.
-    pub trimming: bool,
+    #[serde(rename = "trimming")]
+    pub truncating: bool,
 }
 
 /// The requests of a check.
@@ -41,9 +42,11 @@ pub enum CheckRequest {
         max: u32,
     },
     /// As `Namespace`, and also counts the repairable inconsistencies. -> `Scanned`
-    Survey,
+    #[serde(rename = "Survey")]
+    Scan,
     /// As `Scan`, on the receiving server's own state, even if it is not the leader. -> `Scanned`
-    OwnSurvey,
+    #[serde(rename = "OwnSurvey")]
+    ScanLocal,
     /// Scans again and repairs the repairable inconsistencies, in order of priority. -> `Repaired`
     Repair,
     /// Continues to wait for a request that was answered with [`CheckReply::Running`]. Only the server that gave the
@@ -71,7 +74,8 @@ pub enum CheckReply {
         end: bool,
     },
     /// As `Problems`, with the number of possible repairs.
-    Surveyed {
+    #[serde(rename = "Surveyed")]
+    Scanned {
         /// The number of inodes checked.
         inodes: u64,
         /// The number of directory entries checked.
@@ -79,18 +83,21 @@ pub enum CheckReply {
         /// Descriptions of at most 1,000 inconsistencies.
         problems: Vec<String>,
         /// The number of inconsistencies that [`CheckRequest::Repair`] can repair.
-        mendable: u64,
+        #[serde(rename = "mendable")]
+        repairable: u64,
     },
     /// The result of a repair.
     Repaired {
         /// The first [`MAX_REPAIRS`] repairs, in order.
         repairs: Vec<Repair>,
         /// The number of repairs that the list omits.
-        untold: u64,
+        #[serde(rename = "untold")]
+        omitted: u64,
         /// Whether more may remain. The caller should then repeat the request.
         more: bool,
         /// Whether the cluster has an exclusive mount. Its kernel may keep showing the cached, unrepaired state.
-        sole: bool,
+        #[serde(rename = "sole")]
+        has_exclusive_mount: bool,
     },
     /// The operation outlasts one request. The server abandons it unless the caller sends [`CheckRequest::Await`] with
     /// this number.
@@ -104,7 +111,8 @@ pub const MAX_REPAIRS: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// A description for the administrator.
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     /// The affected path from the root of the filesystem, if it is known.
     pub path: Option<Bytes>,
 }
@@ -118,8 +126,8 @@ mod tests {
         let requests = [
             (CheckRequest::Namespace, "00"),
             (CheckRequest::Files { after: Ino(300), max: 7 }, "01ac0207"),
-            (CheckRequest::Survey, "02"),
-            (CheckRequest::OwnSurvey, "03"),
+            (CheckRequest::Scan, "02"),
+            (CheckRequest::ScanLocal, "03"),
             (CheckRequest::Repair, "04"),
         ];
         for (request, hex) in requests {
@@ -128,13 +136,18 @@ mod tests {
             assert_eq!(postcard::from_bytes(&bytes), Ok(request));
         }
         let problems = vec!["ab".to_owned()];
-        let repair = Repair { what: "ab".to_owned(), path: Some(Bytes::from_static(b"/a")) };
+        let repair = Repair { description: "ab".to_owned(), path: Some(Bytes::from_static(b"/a")) };
         let replies = [
             (CheckReply::Problems { inodes: 1, entries: 2, problems: problems.clone() }, "0001020102 6162"),
             (CheckReply::Inodes { inodes: Vec::new(), end: true }, "010001"),
-            (CheckReply::Surveyed { inodes: 1, entries: 2, problems, mendable: 300 }, "02010201026162ac02"),
+            (CheckReply::Scanned { inodes: 1, entries: 2, problems, repairable: 300 }, "02010201026162ac02"),
             (
-                CheckReply::Repaired { repairs: vec![repair], untold: 3, more: true, sole: false },
+                CheckReply::Repaired {
+                    repairs: vec![repair],
+                    omitted: 3,
+                    more: true,
+                    has_exclusive_mount: false,
+                },
                 "0301026162 01022f61 030100",
             ),
         ];

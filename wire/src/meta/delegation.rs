@@ -8,29 +8,32 @@ use crate::id::{Ino, SessionId};
 use crate::meta::{AttrChanges, FileKind, MAX_NAME_BYTES, Name, NewInode, Timestamp};
 
 /// The most steps in one flush.
-pub const MAX_STEPS: usize = 1024;
+pub const MAX_FLUSH_STEPS: usize = 1024;
 /// The most unflushed steps of a client. It can create this many inodes before the namespace checks quotas.
-pub const MAX_UNTOLD: usize = 4096;
+pub const MAX_UNFLUSHED_STEPS: usize = 4096;
 /// The most inode numbers that one request reserves.
-pub const MAX_NUMBERS: u32 = 8192;
+pub const MAX_RESERVED_INODES: u32 = 8192;
 /// A directory with more entries is not delegated, because the holder has to read them all.
-pub const MAX_ESTATE_NAMES: u64 = 4096;
+pub const MAX_DELEGATED_ENTRIES: u64 = 4096;
 
 /// A delegated operation, with the time and the session in which the client applied it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Step {
+#[serde(rename = "Step")]
+pub struct DelegatedStep {
     /// The time, by the client's estimate of the namespace's clock.
     pub at: Timestamp,
     /// The session. A step that is flushed in a later session never undoes what other clients have done since.
     pub session: SessionId,
     /// The operation.
-    pub deed: Deed,
+    #[serde(rename = "deed")]
+    pub op: DelegatedOp,
 }
 
 /// An operation that a client applied under a delegation. Each names its inode, so the namespace can recognise one that
 /// it has already applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Deed {
+#[serde(rename = "Deed")]
+pub enum DelegatedOp {
     /// Created a regular file.
     Create {
         /// The directory.
@@ -138,47 +141,53 @@ pub enum Deed {
         /// The file. No other client has looked it up.
         ino: Ino,
         /// The data: 1 to [`crate::meta::MAX_INLINE_BYTES`] bytes.
-        content: Bytes,
+        #[serde(rename = "content")]
+        data: Bytes,
         /// The file's `ctime` before the write. In a later session, the step applies only if the file still has it.
-        of: Timestamp,
+        #[serde(rename = "of")]
+        base_ctime: Timestamp,
         /// The time of the last write, which is later than `base_ctime`. It becomes the file's `mtime` and `ctime`.
         mtime: Timestamp,
     },
 }
 
-impl Deed {
+impl DelegatedOp {
     /// An approximate upper bound of its encoded size, in bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn max_encoded_bytes(&self) -> usize {
         const FIXED_BYTES: usize = 100;
         FIXED_BYTES
             + match self {
-                Deed::Create { name, .. }
-                | Deed::Mkdir { name, .. }
-                | Deed::Unlink { name, .. }
-                | Deed::Rmdir { name, .. }
-                | Deed::Link { name, .. }
-                | Deed::Mknod { name, .. } => name.as_bytes().len(),
-                Deed::Symlink { name, target, .. } => name.as_bytes().len() + target.len(),
-                Deed::Rename { name, new_name, .. } => name.as_bytes().len() + new_name.as_bytes().len(),
-                Deed::Write { content, .. } => content.len(),
-                Deed::SetAttr { .. } | Deed::Close { .. } => 0,
+                DelegatedOp::Create { name, .. }
+                | DelegatedOp::Mkdir { name, .. }
+                | DelegatedOp::Unlink { name, .. }
+                | DelegatedOp::Rmdir { name, .. }
+                | DelegatedOp::Link { name, .. }
+                | DelegatedOp::Mknod { name, .. } => name.as_bytes().len(),
+                DelegatedOp::Symlink { name, target, .. } => name.as_bytes().len() + target.len(),
+                DelegatedOp::Rename { name, new_name, .. } => {
+                    name.as_bytes().len() + new_name.as_bytes().len()
+                }
+                DelegatedOp::Write { data: content, .. } => content.len(),
+                DelegatedOp::SetAttr { .. } | DelegatedOp::Close { .. } => 0,
             }
     }
 
     /// The fallback for an operation that adds an entry, arrives in a later session and is rejected. It adds the entry
     /// as `.lost-INODE-NAME`, shortened to the maximum length of a name. The inode keeps its other links.
-    pub fn set_aside(&self) -> Option<Deed> {
+    pub fn with_lost_name(&self) -> Option<DelegatedOp> {
         let mut op = match self.clone() {
-            Deed::Rename { ino, new_parent: parent, new_name: name, .. } => Deed::Link { parent, name, ino },
-            Deed::Create { parent, name, ino, new, .. } => {
-                Deed::Create { parent, name, ino, new, is_open: false }
+            DelegatedOp::Rename { ino, new_parent: parent, new_name: name, .. } => {
+                DelegatedOp::Link { parent, name, ino }
+            }
+            DelegatedOp::Create { parent, name, ino, new, .. } => {
+                DelegatedOp::Create { parent, name, ino, new, is_open: false }
             }
             op => op,
         };
-        let (Deed::Create { name, ino, .. }
-        | Deed::Mkdir { name, ino, .. }
-        | Deed::Symlink { name, ino, .. }
-        | Deed::Link { name, ino, .. }) = &mut op
+        let (DelegatedOp::Create { name, ino, .. }
+        | DelegatedOp::Mkdir { name, ino, .. }
+        | DelegatedOp::Symlink { name, ino, .. }
+        | DelegatedOp::Link { name, ino, .. }) = &mut op
         else {
             return None;
         };
@@ -191,15 +200,17 @@ impl Deed {
     /// The directories that it changes, and then its inode.
     pub fn inodes(&self) -> impl Iterator<Item = Ino> + use<> {
         let (ino, parents) = match self {
-            Deed::Create { parent, ino, .. }
-            | Deed::Mkdir { parent, ino, .. }
-            | Deed::Symlink { parent, ino, .. }
-            | Deed::Unlink { parent, ino, .. }
-            | Deed::Rmdir { parent, ino, .. }
-            | Deed::Link { parent, ino, .. }
-            | Deed::Mknod { parent, ino, .. } => (*ino, [Some(*parent), None]),
-            Deed::Rename { parent, ino, new_parent, .. } => (*ino, [Some(*parent), Some(*new_parent)]),
-            Deed::SetAttr { ino, .. } | Deed::Close { ino } | Deed::Write { ino, .. } => (*ino, [None, None]),
+            DelegatedOp::Create { parent, ino, .. }
+            | DelegatedOp::Mkdir { parent, ino, .. }
+            | DelegatedOp::Symlink { parent, ino, .. }
+            | DelegatedOp::Unlink { parent, ino, .. }
+            | DelegatedOp::Rmdir { parent, ino, .. }
+            | DelegatedOp::Link { parent, ino, .. }
+            | DelegatedOp::Mknod { parent, ino, .. } => (*ino, [Some(*parent), None]),
+            DelegatedOp::Rename { parent, ino, new_parent, .. } => (*ino, [Some(*parent), Some(*new_parent)]),
+            DelegatedOp::SetAttr { ino, .. }
+            | DelegatedOp::Close { ino }
+            | DelegatedOp::Write { ino, .. } => (*ino, [None, None]),
         };
         parents.into_iter().flatten().chain([ino])
     }
@@ -215,14 +226,14 @@ mod tests {
     /// The namespace's log stores these requests.
     #[test]
     fn encoding_is_stable() {
-        let step = Step {
+        let step = DelegatedStep {
             at: Timestamp { secs: 1, nanos: 5 },
             session: SessionId(6),
-            deed: Deed::Close { ino: Ino(300) },
+            op: DelegatedOp::Close { ino: Ino(300) },
         };
         let steps = vec![step];
-        let earlier = FsRequest::Follow { steps: steps.clone(), numbers: 9 };
-        let now = FsRequest::FollowOnce { life: BootId(300), first: 7, steps, numbers: 9 };
+        let earlier = FsRequest::LegacyFlushDelegated { steps: steps.clone(), reserve: 9 };
+        let now = FsRequest::FlushDelegated { incarnation: BootId(300), first: 7, steps, reserve: 9 };
         let golden: [(FsRequest, &[u8]); 2] = [
             (earlier, &[47, 1, 2, 5, 6, 7, 0xac, 2, 9]),
             (now, &[48, 0xac, 2, 7, 1, 2, 5, 6, 7, 0xac, 2, 9]),

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
 use crate::layout::FileLayout;
-use crate::meta::{Access, Attr, FileFlags, LateChanges, Timestamp};
+use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Timestamp};
 
 /// Most files in one [`LeaseRequest::Opens`], [`LeaseRequest::Release`] or [`LeaseRequest::Glimpsed`].
 pub const MAX_LEASE_BATCH: usize = 1024;
@@ -178,7 +178,7 @@ pub struct Flush {
     /// Writes since the last flush. They need not be durable yet.
     pub written: Option<Written>,
     /// Attribute changes after those writes. A new size needs the exclusive lease.
-    pub then: Option<LateChanges>,
+    pub then: Option<DeferredSetAttr>,
     /// The client releases the lease. The bricks have committed all its writes.
     pub release: bool,
 }
@@ -238,7 +238,7 @@ impl LeaseRequest {
     }
 
     /// Whether it goes through the log.
-    pub fn is_change(&self) -> bool {
+    pub fn is_mutation(&self) -> bool {
         matches!(self, Self::Acquire { .. } | Self::Flush(_) | Self::Release(_))
     }
 }
@@ -254,14 +254,15 @@ pub enum RecalledFor {
 
 /// The leader's requests to a holder of write leases. The leader repeats them every second until the holder answers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Recalls {
+#[serde(rename = "Recalls")]
+pub struct LeaseRecalls {
     /// Grants to release.
     pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
     /// Files whose unflushed size and mtime another client's `stat` waits for, each with the id of the glimpse.
     pub glimpses: Vec<(u64, Ino)>,
 }
 
-impl Recalls {
+impl LeaseRecalls {
     /// Whether there are no recalls and no glimpses.
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty() && self.glimpses.is_empty()

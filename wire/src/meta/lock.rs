@@ -51,7 +51,8 @@ impl LockRange {
 
 /// A request for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LockWish {
+#[serde(rename = "LockWish")]
+pub struct LockRequest {
     /// The file.
     pub ino: Ino,
     /// The kind of lock.
@@ -106,18 +107,22 @@ pub struct LockWaiter {
     /// The waiter's session.
     pub session: SessionId,
     /// The requested lock.
-    pub wish: LockWish,
+    #[serde(rename = "wish")]
+    pub request: LockRequest,
     /// How long it has waited at the current leader, in milliseconds.
-    pub waits_ms: u64,
+    #[serde(rename = "waits_ms")]
+    pub waited_ms: u64,
     /// The conflicting lock. Generation 0 stands for the request of an earlier waiter, which is not granted yet.
-    pub by: Option<LockHeld>,
+    #[serde(rename = "by")]
+    pub blocker: Option<LockHeld>,
     /// How long the conflicting lock has been held, in milliseconds by the leader's clock.
     pub held_ms: u64,
 }
 
 /// An open file that must release all its locks, because one of them was broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Recall {
+#[serde(rename = "Recall")]
+pub struct LockRecall {
     /// The file.
     pub ino: Ino,
     /// The open file.

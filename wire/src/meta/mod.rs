@@ -30,28 +30,34 @@ use crate::net::Protocol;
 pub use attr::{Attr, FileKind, SetTime, Timestamp};
 pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
-    AdoptRefusal, Attempt, AuthorityText, Away, Behind, BrickRefusal, BrickRegistration, BrickReport,
-    ClusterReply, ClusterRequest, ClusterStatus, MAX_PATHS, MapMemory, MemberInfo, MemberRefusal, NewBrick,
-    RefusedBrick, SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, Stuck, Wishes, is_full,
+    AdoptRejection, AuthorityText, BrickRegistration, BrickRejection, BrickReport, ClusterReply,
+    ClusterRequest, ClusterStatus, DesiredState, Downtime, MAX_PATHS, NewBrick, RejectedBrick,
+    RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass,
+    SessionGrant, SessionStatus, SettingsChange, Sharing, is_full,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
-pub use delegation::{Deed, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Step};
+pub use delegation::{
+    DelegatedOp, DelegatedStep, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS, MAX_RESERVED_INODES,
+    MAX_UNFLUSHED_STEPS,
+};
 pub use file_lease::{
-    Denial, FileLease, FileState, FileVersions, Flush, LeaseRequest, MAX_LEASE_BATCH, RecalledFor, Recalls,
-    Storage, WriteMode, Written,
+    Denial, FileLease, FileState, FileVersions, Flush, LeaseRecalls, LeaseRequest, MAX_LEASE_BATCH,
+    RecalledFor, Storage, WriteMode, Written,
 };
 pub use flags::{FLAGS_XATTR, FileFlags};
 pub use fs::{
-    Access, AttrChanges, DirEntry, FsReply, FsRequest, LateChanges, NewInode, Numbers, RenameMode, StatFs,
-    WriteReport, XattrMode,
+    Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, LegacyFlush, NewInode, RenameMode,
+    ReservedInodes, StatFs, XattrMode,
 };
 pub use listing::{InlineData, List, MAX_INLINE_BATCH, Page, PageStart};
-pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockWaiter, LockWish, Recall};
+pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
-pub use read_lease::{Beside, Keeper, LEASE, LEASE_COUNTED, LEASE_RESUMABLE, Leased};
+pub use read_lease::{
+    LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, ReadLeaseGrant, ReadLeaseRequest,
+};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};
 pub use usage::{Limits, Quota, QuotaOf, Usage};
-pub use watch::{Change, Changes, Journal, JournalChange, JournalPage, WATCH_NAME, What};
+pub use watch::{Change, Changes, Journal, JournalLimits, JournalPage, WATCH_NAME, What};
 
 /// Longest target of a symbolic link, in bytes.
 pub const MAX_SYMLINK_BYTES: usize = 4095;
@@ -64,13 +70,13 @@ pub const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 /// The extended attribute that holds a directory's default access control list, which new entries inherit.
 pub const ACL_DEFAULT: &[u8] = b"system.posix_acl_default";
 /// The prefix of virtual extended attributes. They are not stored: reading one queries, and setting one is a command.
-pub const OWN_XATTRS: &[u8] = b"user.brickyard.";
+pub const VIRTUAL_XATTR_PREFIX: &[u8] = b"user.brickyard.";
 /// The most hard links to a file.
 pub const MAX_LINKS: u32 = 65000;
 /// The most quotas in one reply.
 pub const MAX_QUOTAS: usize = 10_000;
 /// The most inline data of one file, in bytes.
-pub const MAX_KEPT_BYTES: usize = 4096;
+pub const MAX_INLINE_BYTES: usize = 4096;
 /// The most directory entries in one reply.
 pub const MAX_DIR_ENTRIES: u32 = 1024;
 
@@ -101,7 +107,8 @@ pub enum MetaRequest {
     /// Reads a server's state as of its last contact with the others. A client sends it when it finds no leader. The
     /// request must [allow stale reads](FsRequest::allows_stale_read). -> `Fs`, or
     /// [`NotLeader`](crate::status::Status::NotLeader) if the server has contact with the others
-    LookBack(FsRequest),
+    #[serde(rename = "LookBack")]
+    StaleRead(FsRequest),
 }
 
 /// The replies to [`MetaRequest`].
@@ -129,7 +136,7 @@ impl Protocol for MetaProtocol {
     fn operation(call: &MetaCall) -> &'static str {
         match &call.request {
             MetaRequest::Fs(FsRequest::Lease(request)) => request.into(),
-            MetaRequest::Fs(request) | MetaRequest::LookBack(request) => request.into(),
+            MetaRequest::Fs(request) | MetaRequest::StaleRead(request) => request.into(),
             MetaRequest::Cluster(request) => request.into(),
             MetaRequest::Check(_) => "check",
             MetaRequest::Peer => "peer",

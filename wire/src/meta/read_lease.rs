@@ -26,38 +26,44 @@ use crate::status::Status;
 /// How long a client may use its cache, counted from when it sent the last request that granted or renewed the lease.
 pub const LEASE: Duration = Duration::from_millis(300);
 /// How long the leader honours a lease, counted from its reply. The margin allows clock rates to differ by a tenth.
-pub const LEASE_COUNTED: Duration = Duration::from_millis(330);
+pub const LEASE_AT_LEADER: Duration = Duration::from_millis(330);
 /// How long after their expiry a client can resume its leases. The leader keeps sending it recalls meanwhile, but does
 /// not wait for them.
 pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 
 /// The payload of a request whose reply the client wants to cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Keeper {
+#[serde(rename = "Keeper")]
+pub struct ReadLeaseRequest {
     /// The client's count of cache invalidations when it sent the request. `released` covers only leases that it had
     /// requested by then, because this request may arrive late or twice, after newer grants.
-    pub asked: u64,
+    #[serde(rename = "asked")]
+    pub invalidations: u64,
     /// The inodes that the request may change. The client neither uses nor fills their cache entries until it has the
     /// reply.
-    pub given_back: Vec<Ino>,
+    #[serde(rename = "given_back")]
+    pub released: Vec<Ino>,
 }
 
 /// The payload of a reply that grants read leases on the inodes that it describes.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Leased {
+#[serde(rename = "Leased")]
+pub struct ReadLeaseGrant {
     /// The leader nonce, and a counter that rises when the client's leases start again after an expiry. Leases of
     /// another generation have expired whatever the client's clock says, because that clock stops during a suspend.
-    pub row: (u64, u64),
+    #[serde(rename = "row")]
+    pub generation: (u64, u64),
     /// The attributes of the released inodes after the mutation, and of the inode that it created.
     pub inodes: Vec<Attr>,
     /// The released directories that only this request has changed since. The client's cached entries in them are still
     /// valid, apart from its own change.
-    pub undisturbed: Vec<Ino>,
+    #[serde(rename = "undisturbed")]
+    pub unchanged_dirs: Vec<Ino>,
     /// The versions of the regular files that are leased. No other session holds their write leases.
     pub versions: Vec<(Ino, FileVersions)>,
 }
 
-impl Leased {
+impl ReadLeaseGrant {
     /// The versions of a regular file that is leased.
     pub fn versions_of(&self, ino: Ino) -> Option<FileVersions> {
         self.versions.iter().find(|(leased, _)| *leased == ino).map(|(_, versions)| *versions)
@@ -65,7 +71,7 @@ impl Leased {
 }
 
 /// A lease message that travels in the payload of a request or reply.
-pub trait Beside: Serialize + DeserializeOwned {
+pub trait LeasePayload: Serialize + DeserializeOwned {
     /// Encodes the message.
     fn to_payload(&self) -> Bytes {
         // An empty payload is always correct. It only disables caching.
@@ -84,8 +90,8 @@ pub trait Beside: Serialize + DeserializeOwned {
     }
 }
 
-impl Beside for Keeper {}
-impl Beside for Leased {}
+impl LeasePayload for ReadLeaseRequest {}
+impl LeasePayload for ReadLeaseGrant {}
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
@@ -94,10 +100,13 @@ mod tests {
 
     #[test]
     fn lease_payloads_round_trip() {
-        assert!(!Leased::default().to_payload().is_empty(), "an empty grant must differ from no grant");
-        let request = Keeper { asked: 3, given_back: vec![Ino(1), Ino(1 << 40)] };
-        assert_eq!(Keeper::of_payload(&request.to_payload()).unwrap(), Some(request));
-        assert_eq!(Keeper::of_payload(&[]).unwrap(), None);
-        assert_eq!(Keeper::of_payload(&[9, 9]), Err(Status::Malformed));
+        assert!(
+            !ReadLeaseGrant::default().to_payload().is_empty(),
+            "an empty grant must differ from no grant"
+        );
+        let request = ReadLeaseRequest { invalidations: 3, released: vec![Ino(1), Ino(1 << 40)] };
+        assert_eq!(ReadLeaseRequest::of_payload(&request.to_payload()).unwrap(), Some(request));
+        assert_eq!(ReadLeaseRequest::of_payload(&[]).unwrap(), None);
+        assert_eq!(ReadLeaseRequest::of_payload(&[9, 9]), Err(Status::Malformed));
     }
 }

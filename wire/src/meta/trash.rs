@@ -114,7 +114,7 @@ fn without_number(name: &[u8]) -> Option<&[u8]> {
 }
 
 /// The name in the trash of the `number`th file called `name`, counted from 1. `None` if it would be too long.
-pub fn numbered(name: &Name, number: u32) -> Option<Name> {
+pub fn numbered_name(name: &Name, number: u32) -> Option<Name> {
     let is_plain = without_number(name.as_bytes()).is_none();
     if number == 1 && is_plain {
         return Some(name.clone());
@@ -125,7 +125,7 @@ pub fn numbered(name: &Name, number: u32) -> Option<Name> {
 }
 
 /// The original name of an entry in the trash.
-pub fn original(name: &[u8]) -> &[u8] {
+pub fn original_name(name: &[u8]) -> &[u8] {
     without_number(name).unwrap_or(name)
 }
 
@@ -140,8 +140,8 @@ impl Day {
     }
 
     /// Parses the name of a day's directory in the trash.
-    pub fn called(name: &[u8]) -> Option<Self> {
-        std::str::from_utf8(original(name)).ok()?.parse().ok()
+    pub fn from_name(name: &[u8]) -> Option<Self> {
+        std::str::from_utf8(original_name(name)).ok()?.parse().ok()
     }
 
     /// The end of the day, in seconds since 1970.
@@ -240,7 +240,7 @@ mod tests {
         ] {
             let day = Day::of(secs);
             assert_eq!((day.to_string(), text.parse()), (text.to_owned(), Ok(day)));
-            assert_eq!(Day::called(format!("{text}.~17~").as_bytes()), Some(day));
+            assert_eq!(Day::from_name(format!("{text}.~17~").as_bytes()), Some(day));
             assert!(day.end_s() > secs && Day::of(day.end_s() - 1) == day);
         }
         for wrong in
@@ -254,8 +254,8 @@ mod tests {
         #[test]
         fn original_name_is_recoverable(text in "[a.~1-3]{1,9}", number in 1u32..30) {
             prop_assume!(!matches!(&text[..], "." | ".."));
-            let in_trash = numbered(&name(text.as_bytes()), number).unwrap();
-            prop_assert_eq!(original(in_trash.as_bytes()), text.as_bytes());
+            let in_trash = numbered_name(&name(text.as_bytes()), number).unwrap();
+            prop_assert_eq!(original_name(in_trash.as_bytes()), text.as_bytes());
             prop_assert!(number > 1 || in_trash.as_bytes() == text.as_bytes() || text.ends_with('~'));
         }
 
@@ -270,8 +270,8 @@ mod tests {
     #[test]
     fn only_the_first_of_a_long_name_fits() {
         let long = name(&[b'x'; 252]);
-        assert_eq!((numbered(&long, 1), numbered(&long, 2)), (Some(long.clone()), None));
+        assert_eq!((numbered_name(&long, 1), numbered_name(&long, 2)), (Some(long.clone()), None));
         let odd = name(&[&[b'x'; 250][..], b".~2~"].concat());
-        assert_eq!((numbered(&odd, 1), numbered(&odd, 2)), (Some(odd.clone()), None));
+        assert_eq!((numbered_name(&odd, 1), numbered_name(&odd, 2)), (Some(odd.clone()), None));
     }
 }

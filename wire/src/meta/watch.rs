@@ -97,9 +97,11 @@ pub struct Journal {
     /// The index of the next entry.
     pub next: JournalIndex,
     /// The most entries to retain. The oldest are dropped first.
-    pub most_entries: u64,
+    #[serde(rename = "most_entries")]
+    pub max_entries: u64,
     /// The age at which entries are dropped, in seconds.
-    pub most_age_s: u64,
+    #[serde(rename = "most_age_s")]
+    pub max_age_s: u64,
 }
 
 impl Journal {
@@ -109,18 +111,21 @@ impl Journal {
     }
 
     /// Whether the journal retains all entries after this index.
-    pub fn reaches(&self, after: JournalIndex) -> bool {
+    pub fn covers(&self, after: JournalIndex) -> bool {
         after.0.saturating_add(1) >= self.first.0 && after < self.next
     }
 }
 
 /// New limits for the change journal. `None` leaves a limit unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct JournalChange {
+#[serde(rename = "JournalChange")]
+pub struct JournalLimits {
     /// See [`Journal::max_entries`].
-    pub most_entries: Option<u64>,
+    #[serde(rename = "most_entries")]
+    pub max_entries: Option<u64>,
     /// See [`Journal::max_age_s`].
-    pub most_age_s: Option<u64>,
+    #[serde(rename = "most_age_s")]
+    pub max_age_s: Option<u64>,
 }
 
 #[cfg(test)]
@@ -170,15 +175,15 @@ mod tests {
             golden(&change(what), &bytes);
         }
         let (first, next) = (JournalIndex(1), JournalIndex(300));
-        golden(&Journal { first, next, most_entries: 2, most_age_s: 3 }, &[1, 0xac, 2, 2, 3]);
-        let request = FsRequest::Watch { dir: Ino(9), after: Some(JournalIndex(7)), most: 2, wait_ms: 300 };
+        golden(&Journal { first, next, max_entries: 2, max_age_s: 3 }, &[1, 0xac, 2, 2, 3]);
+        let request = FsRequest::Watch { dir: Ino(9), after: Some(JournalIndex(7)), max: 2, wait_ms: 300 };
         golden(&request, &[29, 9, 1, 7, 2, 0xac, 2]);
         let changes = vec![(JournalIndex(8), change(What::Unlink))];
         let page = Changes { changes, until: JournalIndex(9), lost: false, gone: true };
         golden(&FsReply::Changes(page), &[11, 1, 8, 2, 5, 2, b'a', b'b', 0xac, 2, 0, 5, 9, 0, 1]);
-        let limits = JournalChange { most_entries: Some(2), most_age_s: None };
+        let limits = JournalLimits { max_entries: Some(2), max_age_s: None };
         golden(&ClusterRequest::Journal(limits), &[26, 1, 2, 0]);
-        let journal = Journal { first, next, most_entries: 2, most_age_s: 3 };
+        let journal = Journal { first, next, max_entries: 2, max_age_s: 3 };
         golden(&ClusterReply::Journal(journal), &[13, 1, 0xac, 2, 2, 3]);
     }
 
@@ -188,17 +193,17 @@ mod tests {
         let journal = |first, next| Journal {
             first: JournalIndex(first),
             next: JournalIndex(next),
-            most_entries: 1,
-            most_age_s: 1,
+            max_entries: 1,
+            max_age_s: 1,
         };
         let covered = |first, next| {
-            (0..7).filter(|after| journal(first, next).reaches(JournalIndex(*after))).collect::<Vec<_>>()
+            (0..7).filter(|after| journal(first, next).covers(JournalIndex(*after))).collect::<Vec<_>>()
         };
         assert_eq!(covered(1, 1), [0]);
         assert_eq!(covered(1, 4), [0, 1, 2, 3]);
         assert_eq!(covered(3, 5), [2, 3, 4]);
         assert_eq!(covered(5, 5), [4]);
         assert_eq!(journal(2, 2).newest(), JournalIndex(1));
-        assert!(!journal(1, u64::MAX).reaches(JournalIndex(u64::MAX)));
+        assert!(!journal(1, u64::MAX).covers(JournalIndex(u64::MAX)));
     }
 }

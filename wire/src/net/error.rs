@@ -2,7 +2,7 @@
 
 use crate::endpoint::Endpoint;
 use crate::frame::FrameError;
-use crate::handshake::Refusal;
+use crate::handshake::HandshakeRejection;
 use crate::id::ClusterId;
 use crate::net::pki::CredentialError;
 
@@ -33,7 +33,7 @@ pub enum NetError {
         /// The peer.
         to: Endpoint,
         /// Its reason.
-        refusal: Refusal,
+        refusal: HandshakeRejection,
         /// The reason as a text that names both sides.
         explanation: String,
     },

@@ -2,7 +2,7 @@
 //!
 //! 1. The client sends the secret only after it has verified the server's certificate against the authority's
 //!    fingerprint in the token (`foreign_token_error_names_both_clusters`).
-//! 2. A retry with the same key and token after a lost reply is the same request (`a_lost_answer_costs_no_second_use`
+//! 2. A retry with the same key and token after a lost reply is the same request (`retry_does_not_use_a_token_twice`
 //!    in the namespace's tests).
 
 use std::io;
@@ -19,8 +19,8 @@ use crate::endpoint::Endpoint;
 use crate::handshake::Role;
 use crate::id::ClusterId;
 use crate::join::{
-    JoinAnswer, JoinMessageError, JoinRefusal, JoinRequest, MAX_HOST_BYTES, MAX_JOIN_BYTES, Replaced, Token,
-    decode, encode,
+    JoinAnswer, JoinMessageError, JoinRejection, JoinRequest, MAX_HOST_BYTES, MAX_JOIN_BYTES, Replaced,
+    Token, decode, encode,
 };
 use crate::net::BoxFuture;
 use crate::net::crypto::{BadCertificate, Failure, JoinTrust, peer_holder};
@@ -33,7 +33,7 @@ use crate::net::tls::tls_failure;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles join requests on the server.
-pub trait Joiner: Send + Sync + 'static {
+pub trait JoinHandler: Send + Sync + 'static {
     /// Handles one request. It runs to completion even if the caller disconnects. `from` is the caller's address, for
     /// the log. The request's secret must not be logged.
     fn join(self: Arc<Self>, request: JoinRequest, from: String) -> BoxFuture<'static, JoinAnswer>;
@@ -44,7 +44,7 @@ pub trait Joiner: Send + Sync + 'static {
 pub enum JoinError {
     /// The namespace rejected the request.
     #[error("{0}")]
-    Refused(JoinRefusal),
+    Refused(JoinRejection),
     /// The server belongs to another cluster than the token.
     #[error(
         "the join token is for cluster {token}, and {to} belongs to {}",
@@ -93,7 +93,7 @@ pub enum JoinError {
 impl JoinError {
     /// Whether a retry, at another server or later, may succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self, JoinError::Unreachable { .. } | JoinError::Refused(JoinRefusal::Busy))
+        matches!(self, JoinError::Unreachable { .. } | JoinError::Refused(JoinRejection::Busy))
     }
 }
 
@@ -201,7 +201,7 @@ async fn request_credential(
         }
         Ok(JoinAnswer::Refused(refusal)) => Err(JoinError::Refused(refusal)),
         Err(JoinMessageError::OtherVersion { theirs }) => {
-            Err(JoinError::Refused(JoinRefusal::OtherVersion { theirs }))
+            Err(JoinError::Refused(JoinRejection::OtherVersion { theirs }))
         }
         Err(error) => Err(malformed(error)),
     }

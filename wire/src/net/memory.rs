@@ -32,7 +32,7 @@ pub struct Fate {
 }
 
 /// Decides the delays and faults of a hub's calls.
-pub trait Weather: Send + Sync + 'static {
+pub trait FaultSchedule: Send + Sync + 'static {
     /// The fate of a call from `from` to the service with the number `to`.
     fn fate(&self, from: &Identity, to: u64) -> Fate;
 }
@@ -41,7 +41,7 @@ pub trait Weather: Send + Sync + 'static {
 #[derive(Clone, Default)]
 pub struct MemoryHub {
     listeners: Arc<Mutex<BTreeMap<u64, Arc<ServingShared>>>>,
-    faults: Option<Arc<dyn Weather>>,
+    faults: Option<Arc<dyn FaultSchedule>>,
 }
 
 impl std::fmt::Debug for MemoryHub {
@@ -57,7 +57,7 @@ impl MemoryHub {
     }
 
     /// An empty hub whose calls are lost, delayed or interrupted according to a fault schedule.
-    pub fn with_weather(faults: Arc<dyn Weather>) -> MemoryHub {
+    pub fn with_weather(faults: Arc<dyn FaultSchedule>) -> MemoryHub {
         MemoryHub { faults: Some(faults), ..MemoryHub::default() }
     }
 
@@ -99,7 +99,7 @@ pub(crate) struct MemoryLink {
     slots: Arc<Semaphore>,
     in_flight: AtomicUsize,
     /// The caller, the service's number and the hub's fault schedule, if it has one.
-    faults: Option<(Identity, u64, Arc<dyn Weather>)>,
+    faults: Option<(Identity, u64, Arc<dyn FaultSchedule>)>,
 }
 
 impl MemoryLink {

@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 pub use crate::endpoint::Endpoint;
 use crate::frame::Frame;
-pub use crate::handshake::{Identity, Refusal, Role, Service};
+pub use crate::handshake::{HandshakeRejection, Identity, Role, Service};
 
 mod arriving;
 mod config;
@@ -57,12 +57,16 @@ pub use config::NetConfig;
 pub use counters::{Counter, Counters};
 pub use error::{Delivery, NetError, Whose};
 pub use holder::{Holder, Restrictions};
-pub use joining::{JoinError, Joiner, join, join_in_place_of};
-pub use memory::{Fate, MemoryHub, Weather};
+pub use joining::{JoinError, JoinHandler, join, join_in_place_of};
+pub use memory::{Fate, FaultSchedule, MemoryHub};
 pub use pki::{Authority, Credential, CredentialError, JoinKey};
 pub use probe::Probed;
 pub use serving::{Drained, Serving, check_listen};
 pub use typed::{CallError, Protocol, TypedHandler};
+
+// Programs that were written against 0.2.0 use these names.
+#[doc(hidden)]
+pub use self::{FaultSchedule as Weather, HandshakeRejection as Refusal, JoinHandler as Joiner};
 
 use crypto::Crypto;
 use pool::{Lane, Pool};
@@ -248,7 +252,7 @@ impl Net {
         listen: &Endpoint,
         service: Service,
         handler: Arc<dyn Handler>,
-        joiner: Arc<dyn Joiner>,
+        joiner: Arc<dyn JoinHandler>,
     ) -> Result<Serving, NetError> {
         serving::serve(self.inner.context.clone(), listen, service, handler, Some(joiner)).await
     }

@@ -25,7 +25,7 @@ use crate::handshake::{Answer, HandshakeServer, Identity, Service};
 use crate::net::config::NetConfig;
 use crate::net::counters::Counters;
 use crate::net::error::NetError;
-use crate::net::{Arriving, Context, CutShort, Handler, Holder, Joiner, Peer, quic_server, tls_server};
+use crate::net::{Arriving, Context, CutShort, Handler, Holder, JoinHandler, Peer, quic_server, tls_server};
 
 /// The time limit for each step of closing a connection gracefully.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(crate) struct ServingShared {
     context: Arc<Context>,
     handshake: HandshakeServer,
     handler: Arc<dyn Handler>,
-    joiner: Option<Arc<dyn Joiner>>,
+    joiner: Option<Arc<dyn JoinHandler>>,
     phase: watch::Sender<Phase>,
     active: AtomicUsize,
     idle: Notify,
@@ -76,7 +76,7 @@ impl ServingShared {
     }
 
     /// The handler of join requests, if the service accepts them.
-    pub(crate) fn joiner(&self) -> Option<Arc<dyn Joiner>> {
+    pub(crate) fn joiner(&self) -> Option<Arc<dyn JoinHandler>> {
         self.joiner.clone()
     }
 
@@ -319,7 +319,7 @@ pub(crate) async fn serve(
     listen: &Endpoint,
     service: Service,
     handler: Arc<dyn Handler>,
-    joiner: Option<Arc<dyn Joiner>>,
+    joiner: Option<Arc<dyn JoinHandler>>,
 ) -> Result<Serving, NetError> {
     let shared = Arc::new(ServingShared {
         handshake: HandshakeServer {

@@ -164,7 +164,7 @@ async fn read_payload<R: AsyncRead + Unpin>(
     if length == 0 {
         return Ok(Bytes::new());
     }
-    let mut payload = Buffer::any(length);
+    let mut payload = Buffer::unzeroed(length);
     fill(reader, &mut payload, alive).await?;
     Ok(Bytes::from_owner(payload))
 }

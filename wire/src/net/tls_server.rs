@@ -18,7 +18,7 @@ use tracing::{debug, error, warn};
 use crate::frame::{Frame, FrameKind};
 use crate::handshake::Answer;
 use crate::join::{
-    JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRefusal, JoinRequest, MAX_JOIN_BYTES, decode, encode,
+    JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRejection, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
 use crate::net::crypto::{ALPN_JOIN, peer_holder};
 use crate::net::records::{ByRecord, Secrets, take_over};
@@ -31,7 +31,7 @@ use crate::net::stream::{
 };
 use crate::net::tcp::tune;
 use crate::net::tls::Halves;
-use crate::net::{Arriving, CUT_THROUGH_BYTES, Joiner, Peer};
+use crate::net::{Arriving, CUT_THROUGH_BYTES, JoinHandler, Peer};
 
 /// The length of the kernel's queue of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
@@ -105,7 +105,7 @@ async fn accept(shared: Arc<ServingShared>, listener: TcpListener) {
 #[derive(Clone)]
 struct Acceptor {
     certified: Arc<ServerConfig>,
-    joiners: Option<(Arc<ServerConfig>, Arc<dyn Joiner>)>,
+    joiners: Option<(Arc<ServerConfig>, Arc<dyn JoinHandler>)>,
     joining: Arc<Semaphore>,
 }
 
@@ -164,7 +164,7 @@ impl Acceptor {
 /// Reads one join request and answers it.
 async fn serve_join(
     stream: &mut HandshakeStream,
-    joiner: Arc<dyn Joiner>,
+    joiner: Arc<dyn JoinHandler>,
     from: SocketAddr,
 ) -> io::Result<()> {
     let message = read_message_up_to(stream, MAX_JOIN_BYTES).await?;
@@ -172,12 +172,12 @@ async fn serve_join(
         // A separate task completes the request, so the token's use is recorded even if the caller disconnects.
         Ok(request) => tokio::spawn(joiner.join(request, from.to_string())).await.unwrap_or_else(|error| {
             error!(%error, "could not answer a join request");
-            JoinAnswer::Refused(JoinRefusal::Busy)
+            JoinAnswer::Refused(JoinRejection::Busy)
         }),
         Err(JoinMessageError::OtherVersion { .. }) => {
-            JoinAnswer::Refused(JoinRefusal::OtherVersion { theirs: JOIN_VERSION })
+            JoinAnswer::Refused(JoinRejection::OtherVersion { theirs: JOIN_VERSION })
         }
-        Err(JoinMessageError::Malformed) => JoinAnswer::Refused(JoinRefusal::Malformed),
+        Err(JoinMessageError::Malformed) => JoinAnswer::Refused(JoinRejection::Malformed),
         Err(error @ JoinMessageError::NotBrickyard) => return Err(io::Error::other(error)),
     };
     write_message(stream, &encode(&answer).map_err(io::Error::other)?).await?;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use wire::frame::Frame;
 use wire::handshake::PROTOCOL_VERSION;
 use wire::id::NodeId;
-use wire::net::{Delivery, Endpoint, Net, NetConfig, NetError, Refusal, Role, Service, Whose};
+use wire::net::{Delivery, Endpoint, HandshakeRejection, Net, NetConfig, NetError, Role, Service, Whose};
 
 use crate::support::*;
 
@@ -60,7 +60,7 @@ async fn version_mismatch_error_names_both_versions() {
             let other = pair.cluster.net_with(Role::Client, config);
             let error = rejected(&other, &pair.to, Service::Brick).await;
             let NetError::Refused { refusal, .. } = &error else { panic!("{error:?}") };
-            assert_eq!(*refusal, Refusal::OtherVersion { theirs: PROTOCOL_VERSION });
+            assert_eq!(*refusal, HandshakeRejection::OtherVersion { theirs: PROTOCOL_VERSION });
             assert_eq!(
                 error.to_string(),
                 format!(
@@ -89,7 +89,9 @@ async fn wrong_services_and_roles_are_rejected() {
         );
         let agent = pair.cluster.net(Role::Agent);
         let error = rejected(&agent, &pair.to, Service::Brick).await;
-        let NetError::Refused { refusal: Refusal::Forbidden, .. } = error else { panic!("{error:?}") };
+        let NetError::Refused { refusal: HandshakeRejection::Forbidden, .. } = error else {
+            panic!("{error:?}")
+        };
         let impostor = pair.client.serve(&listen, Service::Brick, pair.watched.clone()).await.unwrap();
         let error = rejected(&pair.client, &impostor.endpoint(), Service::Brick).await;
         assert!(matches!(error, NetError::Impostor { role: Role::Client, .. }), "{error:?}");

@@ -1,6 +1,6 @@
 //! Fuzzes the decoders: arbitrary bytes are either decoded or rejected.
 
-use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Change, WriterId};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::fuzz::Campaign;
 use wire::handshake::{Answer, Hello, Identity};
@@ -24,13 +24,13 @@ fn mangled_messages_are_decoded_or_rejected() {
     let chain = ChainRef { id: ChainId(3), epoch: ChainEpoch(300) };
     let key = ChunkKey { ino: Ino(70_000), index: 5 };
     let writer = WriterId { session: SessionId(9), seq: CallSeq(1 << 40) };
-    let change = Change::Write { offset: 4096 };
+    let change = WriteOp::Write { offset: 4096 };
     let requests = [
         BrickRequest::Read { chain, key, offset: 1, len: 1 << 20 },
-        BrickRequest::Change { chain, key, writer, answered_below: CallSeq(7), change },
+        BrickRequest::Write { chain, key, writer, answered_below: CallSeq(7), change },
         BrickRequest::Commit,
-        BrickRequest::Settled { chain, keys: vec![key; 3], wait: true },
-        BrickRequest::Ping.to_be_relayed(BrickId(4)).unwrap(),
+        BrickRequest::QueryVersions { chain, keys: vec![key; 3], wait: true },
+        BrickRequest::Ping.to_relay(BrickId(4)).unwrap(),
     ];
     let calls = requests.map(|request| BrickCall { brick: BrickId(1), map: MapEpoch(5), request });
     let mut messages: Vec<Vec<u8>> = calls.iter().map(|call| postcard::to_stdvec(call).unwrap()).collect();
@@ -40,9 +40,9 @@ fn mangled_messages_are_decoded_or_rejected() {
     let caller = Identity { cluster: ClusterId([1; 16]), node: NodeId([2; 16]), role: Role::Client };
     let hello = Hello { version: VERSION, service: Service::Brick, caller }.encode();
     messages.push(hello);
-    let mut campaign = Campaign::of(200_000);
-    while campaign.goes_on() {
-        let bytes = campaign.spoil(&messages);
+    let mut campaign = Campaign::new(200_000);
+    while campaign.next_round() {
+        let bytes = campaign.mutate(&messages);
         round_trip::<BrickCall>(&bytes);
         round_trip::<Result<BrickReply, Status>>(&bytes);
         round_trip::<Result<MetaReply, Status>>(&bytes);

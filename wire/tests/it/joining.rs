@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use wire::id::ClusterId;
-use wire::join::{JoinAnswer, JoinRefusal, JoinRequest, Secret, Token};
+use wire::join::{JoinAnswer, JoinRejection, JoinRequest, Secret, Token};
 use wire::net::{
-    Authority, BoxFuture, Credential, JoinError, JoinKey, Joiner, MemoryHub, Net, NetConfig, NetError, Role,
-    Service, Serving, join,
+    Authority, BoxFuture, Credential, JoinError, JoinHandler, JoinKey, MemoryHub, Net, NetConfig, NetError,
+    Role, Service, Serving, join,
 };
 
 use crate::support::*;
@@ -25,15 +25,15 @@ struct Issuer {
     requests: Mutex<Vec<JoinRequest>>,
 }
 
-impl Joiner for Issuer {
+impl JoinHandler for Issuer {
     fn join(self: Arc<Self>, request: JoinRequest, _from: String) -> BoxFuture<'static, JoinAnswer> {
         self.requests.lock().unwrap().push(request.clone());
         let answer = if request.secret != self.secret {
-            JoinAnswer::Refused(JoinRefusal::Unknown)
+            JoinAnswer::Refused(JoinRejection::Unknown)
         } else if request.role != self.role {
-            JoinAnswer::Refused(JoinRefusal::OtherRole { theirs: self.role })
+            JoinAnswer::Refused(JoinRejection::OtherRole { theirs: self.role })
         } else if self.uses.fetch_add(1, Ordering::SeqCst) > 0 {
-            JoinAnswer::Refused(JoinRefusal::UsedUp)
+            JoinAnswer::Refused(JoinRejection::UsedUp)
         } else {
             JoinAnswer::Granted {
                 certificate: self.authority.certify(request.role, &request.key).unwrap(),
@@ -128,11 +128,11 @@ async fn rejections_reach_the_caller() {
         other => panic!("{other:?}"),
     };
     let wrong = Token { secret: Secret([9; 16]), ..server.token };
-    assert_eq!(refusal(server.join(&wrong, Role::Brick, &key).await), JoinRefusal::Unknown);
+    assert_eq!(refusal(server.join(&wrong, Role::Brick, &key).await), JoinRejection::Unknown);
     let role = refusal(server.join(&server.token, Role::Client, &key).await);
-    assert_eq!(role, JoinRefusal::OtherRole { theirs: Role::Brick });
+    assert_eq!(role, JoinRejection::OtherRole { theirs: Role::Brick });
     server.join(&server.token, Role::Brick, &key).await.unwrap();
-    assert_eq!(refusal(server.join(&server.token, Role::Brick, &key).await), JoinRefusal::UsedUp);
+    assert_eq!(refusal(server.join(&server.token, Role::Brick, &key).await), JoinRejection::UsedUp);
 }
 
 /// The client detects the mismatch before it sends the secret.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::CallSeq;
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, Endpoint, Peer, Protocol, Role, TypedHandler};
@@ -50,11 +50,11 @@ async fn unresponsive_server_is_suspected_at_once() {
             let handler = Typed::<MetaProtocol, _>::handler(Arc::new(server));
             serving.push(namespace.serve(&at, MetaProtocol::SERVICE, handler).await.unwrap());
         }
-        let servers = Members::new(vec![OLD, NEW]);
-        let request = MetaRequest::Cluster(ClusterRequest::Members);
+        let servers = NamespaceServers::new(vec![OLD, NEW]);
+        let request = MetaRequest::Cluster(ClusterRequest::Servers);
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-        while let Err(error) = servers.ask(&brick, &call, Bytes::new(), Instant::now() + timeout).await {
-            assert!(Members::is_elsewhere(&error), "{error}");
+        while let Err(error) = servers.request(&brick, &call, Bytes::new(), Instant::now() + timeout).await {
+            assert!(NamespaceServers::retry_may_find_leader(&error), "{error}");
             assert!(elected.elapsed() < Duration::from_millis(300), "{:?} late", elected.elapsed());
         }
         assert!(elected.elapsed() < Duration::from_millis(300), "answered {:?} late", elected.elapsed());

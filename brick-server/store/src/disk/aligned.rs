@@ -22,7 +22,7 @@ impl Aligned {
 
     /// `len` bytes of unspecified content.
     pub fn any(len: usize) -> Aligned {
-        Aligned::within(Buffer::any(len + BLOCK))
+        Aligned::within(Buffer::unzeroed(len + BLOCK))
     }
 
     /// `len` zeros.

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use std::time::Duration;
-use wire::brick::{Change, Extent, LostBlock, WriterId};
+use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, Ino};
 
@@ -87,7 +87,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         &self,
         key: ChunkKey,
         base: ChunkVersion,
-        change: Change,
+        change: WriteOp,
         data: &Bytes,
     ) -> Result<Prepared, StoreError> {
         self.check()?;

@@ -120,7 +120,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 Appended::Done { seq, bytes } => {
                     add(&self.counters.journal_bytes, bytes);
                     self.records.store(seq, Ordering::Release);
-                    if let Some(Err(error)) = self.reached.get().map(|reached| reached.note(seq)) {
+                    if let Some(Err(error)) = self.reached.get().map(|reached| reached.record(seq)) {
                         return Err(self.fail(format!("recording the journal's high-water mark: {error}")));
                     }
                     break seq;

@@ -26,8 +26,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use wire::chunk::ChunkKey;
+use wire::high_water::HighWaterMark;
 use wire::id::ChunkVersion;
-use wire::reached::Reached;
 
 use crate::blocks::reservation::SharedBlocks;
 use crate::counters::{Counters, add};
@@ -113,7 +113,7 @@ pub struct Engine<D, I> {
     /// The last journal record's sequence number, readable without waiting for a commit.
     records: AtomicU64,
     /// The file that records that number as the durable high-water mark.
-    reached: OnceLock<Reached>,
+    reached: OnceLock<HighWaterMark>,
     /// The number of bricks that share the filesystem's free space, for usage reports.
     sharers: Arc<AtomicU64>,
 }
@@ -179,7 +179,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     /// Makes every later commit update this durable high-water mark.
-    pub fn record_high_water_mark(&self, reached: Reached) {
+    pub fn record_high_water_mark(&self, reached: HighWaterMark) {
         // It is set once after opening.
         let _ = self.reached.set(reached);
     }

@@ -1,7 +1,7 @@
 //! The first step of a write: it fills fresh blocks, which are not visible yet.
 
 use bytes::Bytes;
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::ChunkVersion;
 
@@ -45,7 +45,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         &self,
         key: ChunkKey,
         base: ChunkVersion,
-        change: Change,
+        change: WriteOp,
         data: &Bytes,
     ) -> Result<Prepared, StoreError> {
         let header = self.header_of(key)?;
@@ -54,18 +54,18 @@ impl<D: Disk, I: Index> Engine<D, I> {
             return Err(StoreError::Version(version));
         }
         let prepared = match change {
-            Change::Write { offset } => PreparedChange::Edit(self.prepare_write(key, base, offset, data)?),
-            Change::Punch { offset, len } => {
+            WriteOp::Write { offset } => PreparedChange::Edit(self.prepare_write(key, base, offset, data)?),
+            WriteOp::Punch { offset, len } => {
                 let end = header.map_or(0, |h| h.len);
                 let from = offset.min(end);
                 let to = offset.saturating_add(len).min(end);
                 PreparedChange::Edit(self.prepare_punch(key, base, from, to)?)
             }
-            Change::Clone { from, offset, len } if from != key && is_clone_range(offset, len) => {
+            WriteOp::Clone { from, offset, len } if from != key && is_clone_range(offset, len) => {
                 let blocks = offset / BLOCK_U32..(offset + len) / BLOCK_U32;
                 PreparedChange::Clone(PreparedClone { from, key, base, blocks })
             }
-            Change::Clone { .. } => return Err(StoreError::Range),
+            WriteOp::Clone { .. } => return Err(StoreError::Range),
         };
         Ok(Prepared::new(prepared))
     }

@@ -7,7 +7,7 @@
 //! 1. An incarnation is durable before the brick announces it (`incarnation_survives_a_crash`).
 //! 2. The list keeps the last [`RETAINED`] incarnations, and as many older ones that the namespace admitted
 //!    (`admitted_incarnations_are_kept_longer`).
-//! 3. The list restarts empty if it is missing or unreadable, or if the journal has lost its end ([`wire::reached`]).
+//! 3. The list restarts empty if it is missing or unreadable, or if the journal has lost its end ([`wire::high_water`]).
 //!    The disk then counts as rolled back until the administrator admits it (`damaged_file_restarts_the_list`,
 //!    `truncated_journal_restarts_the_list`).
 //! 4. Formatting writes an empty list, so a rollback to before the first start is detected too
@@ -18,8 +18,8 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
+use wire::high_water::HighWaterMark;
 use wire::id::BootId;
-use wire::reached::Reached;
 
 /// The file in a brick's directory.
 pub const INCARNATIONS_FILE: &str = "lives";
@@ -102,7 +102,7 @@ impl Incarnations {
             .open(dir.join(INCARNATIONS_FILE))?;
         let mut this = Incarnations { file, number: 0, incarnations: Vec::new() };
         this.write_both()?;
-        Reached::begin(this.file.try_clone()?, HIGH_WATER_MARK_AT, 0)?;
+        HighWaterMark::create(this.file.try_clone()?, HIGH_WATER_MARK_AT, 0)?;
         this.file.sync_all()
     }
 
@@ -111,7 +111,7 @@ impl Incarnations {
     ///
     /// # Errors
     /// Any I/O error. The earlier incarnations stay intact.
-    pub fn begin(dir: &Path, boot: BootId, records: u64) -> io::Result<(Incarnations, Reached)> {
+    pub fn begin(dir: &Path, boot: BootId, records: u64) -> io::Result<(Incarnations, HighWaterMark)> {
         let path = dir.join(INCARNATIONS_FILE);
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
@@ -121,7 +121,7 @@ impl Incarnations {
             file.read_exact_at(&mut bytes, slot * SLOT_BYTES as u64).map(|()| decode(&bytes)).ok().flatten()
         };
         let found = [read(0), read(1)].into_iter().flatten().max_by_key(|(number, _)| *number);
-        let reached = Reached::read(&file, HIGH_WATER_MARK_AT)?;
+        let reached = HighWaterMark::read(&file, HIGH_WATER_MARK_AT)?;
         let lost_end = reached.filter(|reached| *reached > records);
         if let Some(reached) = lost_end {
             tracing::error!(dir = %dir.display(), ends = records, had = reached,
@@ -146,7 +146,7 @@ impl Incarnations {
         } else {
             this.write()?;
         }
-        let reached = Reached::begin(this.file.try_clone()?, HIGH_WATER_MARK_AT, records)?;
+        let reached = HighWaterMark::create(this.file.try_clone()?, HIGH_WATER_MARK_AT, records)?;
         this.file.sync_all()?;
         File::open(dir)?.sync_all()?;
         Ok((this, reached))
@@ -296,10 +296,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Incarnations::create(dir.path()).unwrap();
         let (_, reached) = Incarnations::begin(dir.path(), BootId(1), 5).unwrap();
-        reached.note(9).unwrap();
+        reached.record(9).unwrap();
         let (second, reached) = Incarnations::begin(dir.path(), BootId(2), 9).unwrap();
         assert_eq!(boots(&second), [1, 2]);
-        reached.note(12).unwrap();
+        reached.record(12).unwrap();
         let (third, _) = Incarnations::begin(dir.path(), BootId(3), 11).unwrap();
         assert_eq!(boots(&third), [3]);
         // The earlier incarnations stay forgotten after another restart.

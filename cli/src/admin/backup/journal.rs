@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
 use wire::meta::{
-    Change, ClusterReply, ClusterRequest, FileKind, JournalChange, LEASE_COUNTED, MAX_PATHS, What,
+    Change, ClusterReply, ClusterRequest, FileKind, JournalLimits, LEASE_AT_LEADER, MAX_PATHS, What,
 };
 
 use crate::connect::connection::{self, Admin, ClusterOptions};
@@ -67,7 +67,7 @@ impl Journal for ClusterJournal {
     }
 
     fn newest(&self) -> Result<u64> {
-        match self.ask(ClusterRequest::Journal(JournalChange::default()))? {
+        match self.ask(ClusterRequest::Journal(JournalLimits::default()))? {
             ClusterReply::Journal(journal) => Ok(journal.newest().0),
             other => bail!("unexpected reply from the namespace: {other:?}"),
         }
@@ -76,12 +76,12 @@ impl Journal for ClusterJournal {
     /// The journal has a change as soon as it is committed. A mount can answer from its cache until its read lease is
     /// recalled or expires.
     fn wait_until_visible(&self) {
-        std::thread::sleep(LEASE_COUNTED);
+        std::thread::sleep(LEASE_AT_LEADER);
     }
 
     fn read(&self, after: u64) -> Result<Option<Vec<Event>>> {
         match self.ask(ClusterRequest::ReadJournal(JournalIndex(after)))? {
-            ClusterReply::JournalPage(page) if page.journal.reaches(JournalIndex(after)) => {
+            ClusterReply::JournalPage(page) if page.journal.covers(JournalIndex(after)) => {
                 Ok(Some(page.entries.iter().map(|(directory, change)| event(*directory, change)).collect()))
             }
             ClusterReply::JournalPage(_) => Ok(None),

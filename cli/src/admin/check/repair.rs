@@ -51,7 +51,8 @@ pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Repairs> {
 async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
     let mut is_sole = false;
     for _ in 0..CALLS {
-        let CheckReply::Repaired { repairs, untold, more, sole } = admin.check(CheckRequest::Repair).await?
+        let CheckReply::Repaired { repairs, omitted: untold, more, has_exclusive_mount: sole } =
+            admin.check(CheckRequest::Repair).await?
         else {
             bail!("unexpected reply from the namespace")
         };
@@ -60,8 +61,8 @@ async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {
             let path = repair.path.map(|path| show::path(&path));
             let place = path.map(|path| if path.is_empty() { "/".to_owned() } else { path });
             match place {
-                Some(place) => format!("namespace: {}: {place}", repair.what),
-                None => format!("namespace: {}", repair.what),
+                Some(place) => format!("namespace: {}: {place}", repair.description),
+                None => format!("namespace: {}", repair.description),
             }
         }));
         if untold > 0 {
@@ -87,7 +88,7 @@ async fn copy(admin: &Admin, map: &ClusterMap, outdated: &OutdatedReplica, repai
         if !matches!(verified, BrickReply::Verified { corrupt_blocks: 0, .. }) {
             bail!("its copy has bad blocks");
         }
-        let level = BrickRequest::Level { chain: outdated.chain(), key, member };
+        let level = BrickRequest::Reconcile { chain: outdated.chain(), key, replica: member };
         admin.brick(map, head, level).await
     };
     match done.await {

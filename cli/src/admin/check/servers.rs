@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail};
-use wire::meta::{CheckReply, CheckRequest, ClusterReply, ClusterRequest, MemberInfo};
+use wire::meta::{CheckReply, CheckRequest, ClusterReply, ClusterRequest, ServerInfo};
 
 use super::findings::{Findings, Problem};
 use crate::connect::connection::Admin;
@@ -13,13 +13,13 @@ use crate::term::errors;
 
 /// Compares the other servers' findings with the leader's.
 pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Findings) -> Result<()> {
-    let members = match admin.cluster(ClusterRequest::Members).await? {
-        ClusterReply::Members(members) => members,
+    let members = match admin.cluster(ClusterRequest::Servers).await? {
+        ClusterReply::Servers(members) => members,
         other => bail!("unexpected reply from the namespace: {other:?}"),
     };
     for member in members.iter().filter(|member| !member.leads && members.len() > 1) {
-        match admin.check_of(member.endpoint, CheckRequest::OwnSurvey).await {
-            Ok(CheckReply::Surveyed { problems, .. }) => {
+        match admin.check_of(member.endpoint, CheckRequest::ScanLocal).await {
+            Ok(CheckReply::Scanned { problems, .. }) => {
                 record_difference(member, leader, &problems, findings)
             }
             Ok(other) => bail!("unexpected reply from the namespace: {other:?}"),
@@ -37,7 +37,7 @@ pub(super) async fn compare(admin: &Admin, leader: &[String], findings: &mut Fin
     Ok(())
 }
 
-fn record_difference(member: &MemberInfo, leader: &[String], own: &[String], findings: &mut Findings) {
+fn record_difference(member: &ServerInfo, leader: &[String], own: &[String], findings: &mut Findings) {
     let (theirs, ours): (BTreeSet<String>, BTreeSet<String>) =
         (leader.iter().map(gist).collect(), own.iter().map(gist).collect());
     if theirs == ours {
@@ -73,13 +73,13 @@ mod tests {
     /// Changed counts are not a difference.
     #[test]
     fn server_with_another_state_is_named() {
-        let member = MemberInfo {
+        let member = ServerInfo {
             id: 0xab,
             endpoint: Endpoint::Memory(1),
             votes: true,
             leads: false,
-            has: None,
-            away: None,
+            last_log_index: None,
+            down: None,
         };
         let leader =
             ["directory 7: size 9, 2 entries".to_owned(), "counted inodes (4), found (5)".to_owned()];

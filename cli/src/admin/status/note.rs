@@ -6,8 +6,8 @@ use files::units;
 use namespace::bricks::chain::plan::Space;
 use namespace::bricks::chain::tables;
 use wire::id::{BootId, BrickId, ChainId};
-use wire::map::{BrickInfo, Chain, ClusterMap, MemberState};
-use wire::meta::{ClusterStatus, RefusedBrick, Stuck};
+use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
+use wire::meta::{ClusterStatus, RejectedBrick, RepairObstacle};
 use wire::status::Status;
 
 use super::{chain_count, report_of, stuck_chains, sync_of};
@@ -27,7 +27,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     let ms_of = |list: &[(BrickId, u64)]| list.iter().find(|(b, _)| *b == brick.id).map(|(_, ms)| *ms);
     let report = report_of(status, brick.id);
     let mut notes = Vec::new();
-    if status.wishes.draining.contains(&brick.id) {
+    if status.desired.draining.contains(&brick.id) {
         notes.push(match chain_count(status, brick.id) {
             0 if brick.alive && report.chunks > 0 => {
                 format!("draining, {} left to free", counted(report.chunks, "chunk", "chunks"))
@@ -50,18 +50,19 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     } else if brick.alive && report.is_full() {
         notes.push(format!("its disk is full, {} left: free some space", units::size(report.free_bytes)));
     } else if brick.alive
-        && tables::is_short(&Space::of(&report))
+        && tables::is_low_on_space(&Space::of(&report))
         && status.map.chains_of(brick.id).any(|chain| !takes_new_files(&status.map, chain.id))
     {
         notes.push("low on space: new files go to other chains".to_owned());
     }
-    if report.failed.is_none() && brick.alive && report.silent_ms >= SILENT_MS {
+    if report.failed.is_none() && brick.alive && report.disk_stall_ms >= SILENT_MS {
         notes.push(format!(
             "its disk has not answered for {} s: check it and its cable",
-            report.silent_ms / 1000
+            report.disk_stall_ms / 1000
         ));
     }
-    if let Some(ms) = ms_of(&status.unreached_ms).filter(|_| !status.unheard.contains(&brick.id)) {
+    if let Some(ms) = ms_of(&status.unreachable_ms).filter(|_| !status.awaiting_heartbeat.contains(&brick.id))
+    {
         notes.push(format!(
             "cannot be reached at {} for {} s, though it sends heartbeats: check its firewall and the MTU of its link",
             brick.endpoint,
@@ -71,10 +72,10 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     if report.lost_blocks > 0 {
         notes.push(format!("{} cannot be read", counted(report.lost_blocks, "block", "blocks")));
     }
-    if let Some(held) = ms_of(&status.held_ms) {
+    if let Some(held) = ms_of(&status.quarantined_ms) {
         notes.push(format!("keeps dying, kept out for {} s", held.div_ceil(1000)));
     }
-    if status.unheard.contains(&brick.id) {
+    if status.awaiting_heartbeat.contains(&brick.id) {
         notes.push(
             "no heartbeat since the namespace started or changed its leader; start it if it is not running"
                 .to_owned(),
@@ -82,7 +83,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     }
     if !brick.alive
         && brick.boot != BootId(0)
-        && let Some(missed) = ms_of(&status.missed_ms)
+        && let Some(missed) = ms_of(&status.down_ms)
     {
         notes.extend(down_notes(status, brick.id, Duration::from_millis(missed)));
     }
@@ -93,7 +94,7 @@ pub fn brick_note(status: &ClusterStatus, brick: &BrickInfo) -> String {
     if brick.alive && report.scrub_total_bytes > 0 {
         notes.push(format!("scrubbing, {} %", percent(report.scrub_done_bytes, report.scrub_total_bytes)));
     }
-    notes.extend(status.refused.iter().filter(|refused| refused.brick == brick.id).map(rejection_note));
+    notes.extend(status.rejected.iter().filter(|refused| refused.brick == brick.id).map(rejection_note));
     notes.join("; ")
 }
 
@@ -104,16 +105,16 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
         // A draining brick already has the note "drained".
         let text =
             "no data is missing without it: start it again, or take it out with `brickyard brick remove";
-        let draining = status.wishes.draining.contains(&brick);
+        let draining = status.desired.draining.contains(&brick);
         return if draining { Vec::new() } else { vec![format!("{text} {brick}`")] };
     }
-    let last = |chain: &&Chain| chain.state_of(brick) == Some(MemberState::LastServing);
+    let last = |chain: &&Chain| chain.state_of(brick) == Some(ReplicaState::LastServing);
     let waiting: Vec<&Chain> = status.map.chains_of(brick).filter(last).collect();
     let (only, one_of): (Vec<&Chain>, Vec<&Chain>) = waiting.iter().partition(|c| c.with_all().count() == 1);
     let [only, one_of] = [only, one_of].map(|of| of.iter().map(|chain| chain.id).collect::<Vec<ChainId>>());
     let is_waited_for = |chain: &ChainId| only.contains(chain) || one_of.contains(chain);
     let mine = status.irreplaceable.iter().filter(|(of, chain, _)| *of == brick && !is_waited_for(chain));
-    let stuck: Vec<Stuck> = mine.map(|(_, _, why)| *why).collect();
+    let stuck: Vec<RepairObstacle> = mine.map(|(_, _, why)| *why).collect();
     let mut notes = Vec::new();
     if !only.is_empty() {
         notes.push(format!("no other brick has all data of {}: bring it back", named(&only)));
@@ -132,7 +133,7 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
     if free > 0 {
         let where_ =
             if free < chains { format!(" in {}", counted(free, "chain", "chains")) } else { String::new() };
-        let limit = Duration::from_millis(status.wishes.repair_after_ms);
+        let limit = Duration::from_millis(status.desired.repair_after_ms);
         notes.push(match limit.checked_sub(missed).filter(|left| !left.is_zero()) {
             Some(left) => format!("replaced{where_} in {} s", left.as_millis().div_ceil(1000)),
             None => format!("being replaced{where_}"),
@@ -142,18 +143,20 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
 }
 
 /// The reason why a dead brick has no replacement, with advice.
-fn stuck_advice(why: Stuck) -> String {
+fn stuck_advice(why: RepairObstacle) -> String {
     match why {
-        Stuck::NoBrick => {
+        RepairObstacle::NoBrick => {
             "every other brick has a replica already, is draining or is down; bring it back, or add a brick"
                 .to_owned()
         }
-        Stuck::NoRoom { needed_bytes, .. } => format!(
+        RepairObstacle::NoSpace { needed_bytes, .. } => format!(
             "no other brick has free space for about {}; bring it back, free some space, or add a brick",
             units::size(needed_bytes)
         ),
-        Stuck::Away => "the bricks with free space are down; start them, or bring this one back".to_owned(),
-        Stuck::Unserved => {
+        RepairObstacle::BricksDown => {
+            "the bricks with free space are down; start them, or bring this one back".to_owned()
+        }
+        RepairObstacle::Unserved => {
             "no brick serves the data to be copied; bring back the bricks that are `last-serving`".to_owned()
         }
     }
@@ -164,10 +167,10 @@ fn stall_reason(status: &ClusterStatus, brick: BrickId) -> String {
     let stuck = stuck_chains(status, brick);
     let why = match stuck.first() {
         None => return String::new(),
-        Some((_, Stuck::Unserved)) => "no brick serves",
-        Some((_, Stuck::NoBrick)) => "there is no other brick for",
-        Some((_, Stuck::NoRoom { .. })) => "no other brick has free space for",
-        Some((_, Stuck::Away)) => "no brick with free space is up for",
+        Some((_, RepairObstacle::Unserved)) => "no brick serves",
+        Some((_, RepairObstacle::NoBrick)) => "there is no other brick for",
+        Some((_, RepairObstacle::NoSpace { .. })) => "no other brick has free space for",
+        Some((_, RepairObstacle::BricksDown)) => "no brick with free space is up for",
     };
     format!(": {why} {}", stuck.len())
 }
@@ -185,8 +188,8 @@ pub fn rejection_name(why: Status) -> &'static str {
 }
 
 /// The note for a rejected registration, with advice.
-fn rejection_note(refused: &RefusedBrick) -> String {
-    let RefusedBrick { brick, why, host, endpoint, .. } = refused;
+fn rejection_note(refused: &RejectedBrick) -> String {
+    let RejectedBrick { brick, reason: why, host, endpoint, .. } = refused;
     let (who, why) = match why {
         Status::Rival => (
             "a second process",

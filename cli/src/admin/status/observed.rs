@@ -18,9 +18,9 @@ const STATUS_LIMIT: Duration = Duration::from_secs(4);
 
 fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
     let (report, state) = (report_of(status, info.id), brick_state(status, info));
-    let is_unreached = state == "alive" && status.unreached_ms.iter().any(|(id, _)| *id == info.id);
+    let is_unreached = state == "alive" && status.unreachable_ms.iter().any(|(id, _)| *id == info.id);
     let is_unused = info.boot == BootId(0)
-        || (status.wishes.draining.contains(&info.id) && chain_count(status, info.id) == 0);
+        || (status.desired.draining.contains(&info.id) && chain_count(status, info.id) == 0);
     Brick {
         id: info.id.0,
         host: info.host.clone(),
@@ -37,14 +37,14 @@ fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
 }
 
 fn with_leader(status: &ClusterStatus) -> Storage {
-    let server = |member: &wire::meta::MemberInfo| {
+    let server = |member: &wire::meta::ServerInfo| {
         let (state, is_well) = match member {
-            _ if member.away.is_some() => ("down", false),
-            _ if quorum::lag(&status.members, member).is_some() => ("far behind", false),
+            _ if member.down.is_some() => ("down", false),
+            _ if quorum::lag(&status.servers, member).is_some() => ("far behind", false),
             _ if member.leads => ("leader", true),
             _ => (if member.votes { "follower" } else { "joining" }, true),
         };
-        Server { address: member.endpoint.to_string(), state, is_well, log: member.has }
+        Server { address: member.endpoint.to_string(), state, is_well, log: member.last_log_index }
     };
     let chain = |chain: &wire::map::Chain| Chain {
         id: chain.id.0,
@@ -61,7 +61,7 @@ fn with_leader(status: &ClusterStatus) -> Storage {
         mounts: status.sessions.len(),
     };
     let outage = ["behind", "damaged"].contains(&word).then_some(summary);
-    Storage { servers: status.members.iter().map(server).collect(), data: Some(data), outage }
+    Storage { servers: status.servers.iter().map(server).collect(), data: Some(data), outage }
 }
 
 fn without_leader(quorum: &QuorumStatus, error: String) -> Storage {
@@ -72,7 +72,7 @@ fn without_leader(quorum: &QuorumStatus, error: String) -> Storage {
             address: member.endpoint.to_string(),
             state,
             is_well: own.is_some(),
-            log: own.and_then(|own| own.has),
+            log: own.and_then(|own| own.last_log_index),
         }
     };
     let servers: Vec<Server> = quorum.members().iter().map(server).collect();

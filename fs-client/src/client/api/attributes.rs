@@ -213,7 +213,7 @@ impl Client {
     }
 
     pub(super) async fn room(&self, ino: Ino) -> Result<StatFs, Error> {
-        match self.namespace().fs(FsRequest::Room { ino }).await? {
+        match self.namespace().fs(FsRequest::StatFsAt { ino }).await? {
             FsReply::StatFs(space) => Ok(space),
             _ => Err(Error::unexpected("the namespace", "space")),
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::chunk::ChunkKey;
 use wire::durability::Verdict;
 use wire::id::Ino;
@@ -38,7 +38,7 @@ pub(super) struct Span {
 }
 
 /// The requests of one step, by the index of the destination's chunk.
-type Changes = BTreeMap<u64, Change>;
+type Changes = BTreeMap<u64, WriteOp>;
 
 impl Client {
     /// Whether the bricks of a destination with this layout have the source's blocks.
@@ -163,7 +163,7 @@ impl Client {
         let changes = (0..).zip(pieces).filter(|(nth, _)| existing.contains(nth)).map(|(nth, piece)| {
             (
                 span.to / chunk_bytes + nth,
-                Change::Clone { from: piece.key(source), offset: piece.offset, len: piece.len },
+                WriteOp::Clone { from: piece.key(source), offset: piece.offset, len: piece.len },
             )
         });
         Ok(changes.collect())
@@ -184,7 +184,7 @@ impl Client {
                 all.insert(index, changed.holders);
             }
             let bricks =
-                all.values().flat_map(|holders| holders.members.iter()).map(|holder| holder.brick).collect();
+                all.values().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
             let commits = self.rpc().commit(bricks, retry.deadline()).await;
             left.retain(|index, _| {
                 all.get(index).is_none_or(|holders| commits.judge(holders) != Verdict::Durable)

@@ -33,7 +33,7 @@ impl Client {
         let wait_there = if place.is_some() { wait } else { Duration::ZERO };
         let wait_ms = u32::try_from(wait_there.as_millis()).unwrap_or(u32::MAX);
         let FsReply::Changes(told) =
-            self.namespace().fs(FsRequest::Watch { dir, after, most: MOST, wait_ms }).await?
+            self.namespace().fs(FsRequest::Watch { dir, after, max: MOST, wait_ms }).await?
         else {
             return Err(Error::unexpected("the namespace", "changes"));
         };

@@ -116,7 +116,7 @@ impl Files {
         rounds.retain(|(_, round)| !round.holders.is_empty());
         let holders = || rounds.iter().flat_map(|(_, round)| &round.holders);
         let bricks =
-            holders().flat_map(|holders| holders.members.iter()).map(|holder| holder.brick).collect();
+            holders().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
         let commits = self.rpc.commit(bricks, deadline).await;
         for (inode, round) in &rounds {
             self.update(inode, |state| state.writeback.committed(round, |holders| commits.judge(holders)));
@@ -129,7 +129,7 @@ impl Files {
             Some((brick, error)) if is_any(Verdict::Unknown) => {
                 Round::InDoubt(format!("brick {brick}: {error}"), None)
             }
-            _ if is_sent && !is_any(Verdict::Again) && !is_any(Verdict::Unknown) => Round::Durable,
+            _ if is_sent && !is_any(Verdict::Replay) && !is_any(Verdict::Unknown) => Round::Durable,
             _ => Round::Again,
         }
     }
@@ -214,6 +214,6 @@ impl Files {
 fn have_changed(holders: &Holders, map: &ClusterMap) -> bool {
     let boot = |brick| map.bricks.get(&brick).map(|info| info.boot).filter(|boot| boot.0 != 0);
     let has_restarted =
-        holders.members.iter().any(|holder| boot(holder.brick).is_some_and(|boot| boot != holder.boot));
+        holders.replicas.iter().any(|holder| boot(holder.brick).is_some_and(|boot| boot != holder.boot));
     has_restarted || map.epoch_of(holders.chain) != Some(holders.epoch)
 }

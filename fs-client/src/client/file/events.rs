@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
-use wire::meta::{Access, Recall, Recalls};
+use wire::meta::{Access, LeaseRecalls, LockRecall};
 use wire::net::BoxFuture;
 
 use super::Files;
@@ -40,14 +40,14 @@ impl Listener for Files {
         self.namespace.notices.open_files()
     }
 
-    fn recalled(self: Arc<Self>, files: Recalls, dirs: &[Ino]) {
+    fn recalled(self: Arc<Self>, files: LeaseRecalls, dirs: &[Ino]) {
         if !dirs.is_empty() {
             self.namespace.want_delegations(dirs);
         }
         self.answer(files);
     }
 
-    fn locks_broken(self: Arc<Self>, recalls: Vec<Recall>) {
+    fn locks_broken(self: Arc<Self>, recalls: Vec<LockRecall>) {
         self.release_broken(recalls);
     }
 }

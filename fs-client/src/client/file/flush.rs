@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::MutexGuard;
 use wire::layout::FileLayout;
 use wire::meta::{
-    Attr, AttrChanges, Flush, FsReply, FsRequest, LateChanges, LeaseRequest, SetTime, Storage, Timestamp,
+    Attr, AttrChanges, DeferredSetAttr, Flush, FsReply, FsRequest, LeaseRequest, SetTime, Storage, Timestamp,
 };
 
 use super::Files;
@@ -176,7 +176,7 @@ impl Files {
         let reply =
             self.namespace.fs_in(grant.session, FsRequest::Lease(LeaseRequest::Flush(Box::new(flush)))).await;
         in_flight.is_answered =
-            matches!(reply, Ok(FsReply::File(_) | FsReply::NotKept(_)) | Err(Error::Fs(_)));
+            matches!(reply, Ok(FsReply::File(_) | FsReply::NotInline(_)) | Err(Error::Fs(_)));
         self.update(inode, |state| match reply {
             Ok(FsReply::File(file)) => {
                 if is_inline {
@@ -188,7 +188,7 @@ impl Files {
                 state.store(*file, false);
                 Ok(true)
             }
-            Ok(FsReply::NotKept(_)) => {
+            Ok(FsReply::NotInline(_)) => {
                 state.is_inline_declined = true;
                 Ok(false)
             }
@@ -212,10 +212,10 @@ impl Files {
 }
 
 /// The deferred attribute changes, and then those of the running operation.
-fn changes_after(flushing: &Flushing, then: Option<AttrChanges>) -> Option<LateChanges> {
+fn changes_after(flushing: &Flushing, then: Option<AttrChanges>) -> Option<DeferredSetAttr> {
     let Some(then) = then else { return flushing.deferred };
     let older = flushing
         .deferred
-        .unwrap_or(LateChanges { changes: AttrChanges::default(), at: Timestamp::default() });
-    Some(LateChanges { changes: joined(&older.changes, &then), at: Timestamp::now().max(older.at) })
+        .unwrap_or(DeferredSetAttr { changes: AttrChanges::default(), at: Timestamp::default() });
+    Some(DeferredSetAttr { changes: joined(&older.changes, &then), at: Timestamp::now().max(older.at) })
 }

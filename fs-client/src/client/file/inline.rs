@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::durability::Verdict;
-use wire::meta::{MAX_KEPT_BYTES, Storage};
+use wire::meta::{MAX_INLINE_BYTES, Storage};
 
 use super::Files;
 use super::flush::Extra;
@@ -101,7 +101,7 @@ impl Files {
         };
         let Some(grant) = grant else { return Ok(false) };
         // An earlier attempt may have left a longer copy.
-        let (len, rest) = (data.len() as u64, MAX_KEPT_BYTES.saturating_sub(data.len()) as u64);
+        let (len, rest) = (data.len() as u64, MAX_INLINE_BYTES.saturating_sub(data.len()) as u64);
         let parts = [(0, Content::Data(data)), (len, Content::Zeros(rest))];
         let mut retry = self.rpc.retry();
         loop {
@@ -113,7 +113,7 @@ impl Files {
                 }
             }
             let bricks: BTreeSet<_> =
-                all.iter().flat_map(|holders| holders.members.iter()).map(|holder| holder.brick).collect();
+                all.iter().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
             let commits = self.rpc.commit(bricks, retry.deadline()).await;
             if all.iter().all(|holders| commits.judge(holders) == Verdict::Durable) {
                 return Ok(true);

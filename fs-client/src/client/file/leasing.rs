@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use wire::id::{DataVersion, Ino, SessionId};
-use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRequest, RecalledFor, Recalls, WriteMode};
+use wire::meta::{Attr, FileState, FsReply, FsRequest, LeaseRecalls, LeaseRequest, RecalledFor, WriteMode};
 use wire::status::{FsError, Status};
 
 use super::Files;
@@ -183,7 +183,7 @@ impl Files {
     }
 
     /// Answers the leader's questions in the background.
-    pub(super) fn answer(self: Arc<Self>, Recalls { leases, glimpses }: Recalls) {
+    pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses }: LeaseRecalls) {
         for (ino, grant, by) in leases {
             if !locked(&self.recalls).insert((ino, grant)) {
                 continue;

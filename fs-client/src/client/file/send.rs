@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
-use wire::brick::Change;
+use wire::brick::WriteOp;
 use wire::id::SessionId;
 use wire::layout::FileLayout;
 use wire::net::BULK_BYTES;
@@ -165,8 +165,8 @@ impl Files {
         add(&metrics.flights, 1);
         add(&metrics.flight_bytes, content.len());
         let change = match content {
-            Content::Data(bytes) => (Change::Write { offset: piece.offset }, bytes),
-            Content::Zeros(_) => (Change::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
+            Content::Data(bytes) => (WriteOp::Write { offset: piece.offset }, bytes),
+            Content::Zeros(_) => (WriteOp::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
         };
         // Without a slot by the deadline, the request fails at once.
         let slots = if change.1.len() < BULK_BYTES { &self.small_flight_slots } else { &self.flight_slots };

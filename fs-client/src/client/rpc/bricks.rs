@@ -16,13 +16,13 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Change, ChunkSummary, Extent, WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, WriteOp, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
 use wire::layout::{FileLayout, Piece};
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
 use wire::net::{Delivery, NetError};
 use wire::status::{Advice, Status};
@@ -74,7 +74,7 @@ impl Commits {
 
 /// Whether somebody is away who may have what the others can't read, and come back.
 fn may_come_back(chain: &Chain) -> bool {
-    chain.members.iter().any(|m| matches!(m.state, MemberState::Offline | MemberState::LastServing))
+    chain.members.iter().any(|m| matches!(m.state, ReplicaState::Offline | ReplicaState::LastServing))
 }
 
 fn chain_of<'a>(map: &'a ClusterMap, layout: &FileLayout, index: u64) -> Option<&'a Chain> {
@@ -127,7 +127,7 @@ impl Rpc {
         };
         add(&self.metrics.brick_calls, 1);
         let _counted = Counted::new(self.loads.of(asked));
-        let request = if through.is_some() { request.to_be_relayed(brick)? } else { request };
+        let request = if through.is_some() { request.to_relay(brick)? } else { request };
         let call = BrickCall { brick: asked, map: map.epoch, request };
         let life = |brick: BrickId| map.bricks.get(&brick).map(|info| info.boot);
         let ended = |brick: BrickId, detail: &str| {
@@ -228,7 +228,7 @@ impl Rpc {
             }
             if self.is_leaderless()
                 && let Some(chain) = chain_of(&map, layout, key.index)
-                && let Some(back) = request(ChainRef { id: chain.id, epoch: chain.epoch }).to_look_back()
+                && let Some(back) = request(ChainRef { id: chain.id, epoch: chain.epoch }).to_stale_read()
             {
                 let attempt = retry.attempt(self.config.attempt_timeout);
                 if let Some(answer) = self.ask_what_was(&map, chain, back, attempt).await {
@@ -329,7 +329,7 @@ impl Rpc {
         &self,
         (session, is_wanted): (SessionId, impl Fn() -> bool),
         (layout, key): (&FileLayout, ChunkKey),
-        (change, payload): (Change, Bytes),
+        (change, payload): (WriteOp, Bytes),
         deadline: Instant,
     ) -> Result<Changed, Error> {
         let number = self.loads.number();
@@ -338,10 +338,12 @@ impl Rpc {
                 return Err(Error::SessionOver);
             }
             let writer = WriterId { session, seq: CallSeq(number.seq) };
-            Ok(BrickRequest::Change { chain, key, writer, answered_below: number.answered_below(), change })
+            Ok(BrickRequest::Write { chain, key, writer, answered_below: number.answered_below(), change })
         };
         match self.ask_head(layout, key, request, payload, deadline).await? {
-            (chain, BrickReply::Changed { allocated_delta_bytes, members, .. }) if !members.is_empty() => {
+            (chain, BrickReply::Written { allocated_delta_bytes, replicas: members, .. })
+                if !members.is_empty() =>
+            {
                 Ok(Changed { holders: Holders::of(&chain, &members), allocated_delta_bytes })
             }
             _ => Err(Error::unexpected("a brick", "the replicas that have the write")),

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use wire::id::{CallSeq, MapEpoch};
 use wire::map::ClusterMap;
 use wire::meta::{
-    Access, Away, ClusterReply, ClusterRequest, FileState, FsReply, FsRequest, LeaseRequest, MetaCall,
+    Access, ClusterReply, ClusterRequest, Downtime, FileState, FsReply, FsRequest, LeaseRequest, MetaCall,
     MetaProtocol, MetaReply, MetaRequest,
 };
 use wire::net::{CallError, Endpoint};
@@ -52,7 +52,7 @@ pub(crate) struct Leaderless(Mutex<Option<Endpoint>>);
 #[derive(Debug)]
 struct Left {
     member: Endpoint,
-    away: Away,
+    away: Downtime,
     /// The last entry of the log.
     has: u64,
     map: Option<Box<ClusterMap>>,
@@ -82,7 +82,7 @@ pub(crate) fn reads_file(request: &FsRequest) -> bool {
 /// The reply to such a request, made from a stale read. Its versions are older than any that the client knows.
 fn as_file(reply: FsReply) -> FsReply {
     let (attr, inline) = match reply {
-        FsReply::Content { attr, content, .. } => (attr, Some(content)),
+        FsReply::InlineFile { attr, data: content, .. } => (attr, Some(content)),
         FsReply::Attr(attr) => (attr, None),
         other => return other,
     };
@@ -110,12 +110,17 @@ impl Rpc {
     fn hears(&self, member: Endpoint, map: MapEpoch) -> impl Future<Output = Said> + Send + 'static {
         let net = self.net.clone();
         async move {
-            let call = call(MetaRequest::Cluster(ClusterRequest::Hears { map }));
+            let call = call(MetaRequest::Cluster(ClusterRequest::QuorumStatus { map }));
             let until = Instant::now() + PATIENCE;
             match net.request::<MetaProtocol>(&member, &call, Bytes::new(), until).await {
-                Ok((MetaReply::Cluster(ClusterReply::Hears { cut_off: Some(away), has, map }), _)) => {
-                    has.map_or(Said::Nothing, |has| Said::Left(Left { member, away, has, map }))
-                }
+                Ok((
+                    MetaReply::Cluster(ClusterReply::QuorumStatus {
+                        partitioned: Some(away),
+                        applied: has,
+                        map,
+                    }),
+                    _,
+                )) => has.map_or(Said::Nothing, |has| Said::Left(Left { member, away, has, map })),
                 Ok(_) | Err(CallError::Status(_)) => Said::Led,
                 Err(_) => Said::Nothing,
             }
@@ -143,8 +148,8 @@ impl Rpc {
         match request {
             F::Lock(_) | F::TestLock(_) if self.is_leaderless() => Err(FsError::NoLocks.into()),
             F::Lease(_) | F::Unlock { .. } | F::DropLocks { .. } | F::SetAttr { .. } => Ok(()),
-            F::FollowOnce { .. } | F::GiveEstate { .. } => Ok(()),
-            request if request.is_change() => self.may_change(),
+            F::FlushDelegated { .. } | F::ReleaseDelegation { .. } => Ok(()),
+            request if request.is_mutation() => self.may_change(),
             _ => Ok(()),
         }
     }
@@ -158,13 +163,13 @@ impl Rpc {
         let member = (*locked(&self.leaderless.0))?;
         let wants_file = reads_file(request);
         let request = match request.inode() {
-            Some(ino) if wants_file => FsRequest::GetContent { ino },
-            _ if request.looks_back() => request.clone(),
+            Some(ino) if wants_file => FsRequest::ReadInline { ino },
+            _ if request.allows_stale_read() => request.clone(),
             _ => return None,
         };
         add(&self.metrics.meta_calls, 1);
         let until = deadline.min(Instant::now() + self.config.attempt_timeout);
-        let call = call(MetaRequest::LookBack(request));
+        let call = call(MetaRequest::StaleRead(request));
         match self.net.request::<MetaProtocol>(&member, &call, Bytes::new(), until).await {
             Ok((MetaReply::Fs(reply), _)) => Some(Ok(if wants_file { as_file(reply) } else { reply })),
             Ok(_) => Some(Err(Error::unexpected("the namespace", "a filesystem reply"))),
@@ -216,7 +221,7 @@ impl Rpc {
             let resolve = resolve.clone();
             tokio::select! {
                 found = tokio::task::spawn_blocking(move || resolve()) => match found {
-                    Ok(found) if !found.is_empty() => self.members.replace_given(found),
+                    Ok(found) if !found.is_empty() => self.members.replace_configured(found),
                     found => tracing::debug!(?found, "no host name of a namespace server resolves"),
                 },
                 () = self.stopped() => return,

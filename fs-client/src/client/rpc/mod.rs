@@ -20,9 +20,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use wire::id::{Ino, SessionId};
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
-use wire::meta::{Access, Recall, Recalls};
+use wire::meta::{Access, LeaseRecalls, LockRecall};
 use wire::net::Net;
 
 pub(crate) use bricks::Changed;
@@ -54,9 +54,9 @@ pub(crate) trait Listener: Send + Sync {
     /// The files to report to a new leader.
     fn open_files(&self) -> Vec<(Ino, Access)>;
     /// Other clients wait for write leases or directory delegations.
-    fn recalled(self: Arc<Self>, files: Recalls, dirs: &[Ino]);
+    fn recalled(self: Arc<Self>, files: LeaseRecalls, dirs: &[Ino]);
     /// Somebody has broken these locks.
-    fn locks_broken(self: Arc<Self>, recalls: Vec<Recall>);
+    fn locks_broken(self: Arc<Self>, recalls: Vec<LockRecall>);
 }
 
 /// A client's connection to the cluster.
@@ -68,7 +68,7 @@ pub(crate) struct Rpc {
     pub(crate) operations: Operations,
     net: Net,
     /// The addresses of the namespace servers.
-    members: Members,
+    members: NamespaceServers,
     /// How many namespace servers vote. One server can have several addresses.
     voters: AtomicUsize,
     /// The last renewal said that no brick is close to full.
@@ -87,7 +87,7 @@ pub(crate) struct Rpc {
 impl Rpc {
     /// Opens a session. [`Rpc::start`] keeps it alive.
     pub(crate) async fn connect(config: ClientConfig, net: Net) -> Result<Arc<Rpc>, Error> {
-        let (members, metrics) = (Members::new(config.namespaces.clone()), Metrics::default());
+        let (members, metrics) = (NamespaceServers::new(config.namespaces.clone()), Metrics::default());
         let grant =
             session::open((&config, &metrics), (&members, &net), Instant::now() + config.deadline).await?;
         let rpc = Rpc {
@@ -192,6 +192,6 @@ impl Rpc {
     /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than data has replicas.
     pub(crate) fn inline_limit(&self) -> u64 {
         let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().replicas);
-        if has_copies { self.config.kept_bytes.min(wire::meta::MAX_KEPT_BYTES) as u64 } else { 0 }
+        if has_copies { self.config.kept_bytes.min(wire::meta::MAX_INLINE_BYTES) as u64 } else { 0 }
     }
 }

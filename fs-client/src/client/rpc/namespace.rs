@@ -31,7 +31,7 @@ pub(crate) struct Answer {
 
 /// Opens and closes are numbered too, so that a late close does not undo a later open.
 fn is_numbered(request: &FsRequest) -> bool {
-    request.is_change()
+    request.is_mutation()
         || matches!(request, FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Opens { .. }))
 }
 
@@ -92,7 +92,7 @@ impl Rpc {
         let number = is_numbered(request).then(|| self.session.take_number());
         let seq = CallSeq(number.as_ref().map_or(0, |number| number.1));
         // The namespace keeps only the answers to changes.
-        let _awaited = number.filter(|_| request.is_change());
+        let _awaited = number.filter(|_| request.is_mutation());
         let mut call = MetaCall {
             session: None,
             seq,

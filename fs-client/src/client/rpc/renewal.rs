@@ -33,7 +33,7 @@ impl Rpc {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(MetaReply, Bytes), CallError> {
-        let reply = self.members.ask(&self.net, call, payload, deadline).await;
+        let reply = self.members.request(&self.net, call, payload, deadline).await;
         if matches!(reply, Err(CallError::Status(Status::Revoked))) {
             self.session.revoke();
         }
@@ -128,11 +128,11 @@ impl Rpc {
         match reply {
             Ok(ClusterReply::Map(map)) => self.session.absorb_map(map),
             Ok(ClusterReply::MapChanges(_)) => {}
-            Ok(ClusterReply::Recalls { map, recalls }) => {
+            Ok(ClusterReply::LockRecalls { map, recalls }) => {
                 self.session.absorb_map(map);
                 self.listener()?.locks_broken(recalls);
             }
-            Ok(ClusterReply::Wanted { files, estates }) => {
+            Ok(ClusterReply::LeaseRecalls { files, delegations: estates }) => {
                 self.listener()?.recalled(files, &estates);
                 return Some(true);
             }
@@ -191,8 +191,8 @@ impl Rpc {
     pub(super) async fn learn_members(&self) {
         // Renewals come after this.
         let deadline = Instant::now() + self.renewal_limit();
-        match self.cluster_once(ClusterRequest::Members, deadline).await {
-            Ok(ClusterReply::Members(members)) => {
+        match self.cluster_once(ClusterRequest::Servers, deadline).await {
+            Ok(ClusterReply::Servers(members)) => {
                 self.voters.store(members.iter().filter(|member| member.votes).count(), Ordering::Relaxed);
                 self.members.learn(members.into_iter().map(|member| member.endpoint));
             }
@@ -238,7 +238,11 @@ impl Rpc {
                 request: MetaRequest::Cluster(ClusterRequest::Renew { map, open }),
             };
             match self.meta_once(&call, deadline).await {
-                Ok(MetaReply::Cluster(ClusterReply::Renewed { map: now, tell_open, has_room })) => {
+                Ok(MetaReply::Cluster(ClusterReply::Renewed {
+                    map: now,
+                    send_open_files: tell_open,
+                    has_space: has_room,
+                })) => {
                     map = now;
                     self.has_room.store(has_room, Ordering::Relaxed);
                     if warned {

@@ -12,9 +12,11 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{CallSeq, SessionId};
-use wire::leader::Members;
+use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
-use wire::meta::{Attempt, ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, SessionGrant};
+use wire::meta::{
+    ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, SessionAttempt, SessionGrant,
+};
 use wire::net::Net;
 use wire::status::Advice;
 
@@ -216,7 +218,7 @@ fn ttl_of(grant: &SessionGrant) -> Duration {
 /// Opens a session; tries until `deadline` unless something has to be mended. Also when it was asked for.
 pub(super) async fn open(
     (config, metrics): (&ClientConfig, &Metrics),
-    (members, net): (&Members, &Net),
+    (members, net): (&NamespaceServers, &Net),
     deadline: Instant,
 ) -> Result<(SessionGrant, RequestTime), Error> {
     let call = || MetaCall {
@@ -229,7 +231,7 @@ pub(super) async fn open(
             mount: config.mount.clone(),
             sharing: config.sharing,
             class: config.class,
-            attempt: Attempt::next(),
+            attempt: SessionAttempt::next(),
         }),
     };
     let mut retry = Retry::until(metrics, deadline);
@@ -240,7 +242,7 @@ pub(super) async fn open(
         add(&metrics.meta_calls, 1);
         let attempt = retry.attempt(config.attempt_timeout);
         let asked = RequestTime::now();
-        match members.ask(net, &call(), Bytes::new(), attempt).await {
+        match members.request(net, &call(), Bytes::new(), attempt).await {
             Ok((MetaReply::Cluster(ClusterReply::Session(grant)), _)) => {
                 add(&metrics.sessions, 1);
                 tracing::info!(session = %grant.session, map = %grant.map.epoch, "opened a session");

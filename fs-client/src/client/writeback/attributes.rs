@@ -1,6 +1,6 @@
 //! Unflushed attributes: the size, mtime and space of writes that the namespace has not stored yet.
 
-use wire::meta::{Attr, AttrChanges, LateChanges, SetTime, Timestamp, Written};
+use wire::meta::{Attr, AttrChanges, DeferredSetAttr, SetTime, Timestamp, Written};
 
 /// The writes to a file up to some moment. An operation that waits for them does not wait for later ones.
 #[derive(Debug, Clone, Copy, Default)]
@@ -14,7 +14,7 @@ pub(crate) struct Barrier {
 /// Attribute changes that go with the next flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Deferred {
-    late: LateChanges,
+    late: DeferredSetAttr,
     /// They come after this write.
     after: u64,
 }
@@ -24,7 +24,7 @@ struct Deferred {
 pub(crate) struct Flushing {
     pub(super) write: u64,
     pub(crate) written: Option<Written>,
-    pub(crate) deferred: Option<LateChanges>,
+    pub(crate) deferred: Option<DeferredSetAttr>,
 }
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ impl Unflushed {
         let newer =
             AttrChanges { atime: changes.atime.map(fixed), mtime: changes.mtime.map(fixed), ..*changes };
         let changes = self.deferred.map_or(newer, |older| joined(&older.late.changes, &newer));
-        self.deferred = Some(Deferred { late: LateChanges { changes, at }, after: self.all.write });
+        self.deferred = Some(Deferred { late: DeferredSetAttr { changes, at }, after: self.all.write });
     }
 
     pub(super) fn drop_deferred(&mut self) {
@@ -117,7 +117,7 @@ impl Unflushed {
     /// Adds everything that is unflushed to stored attributes.
     pub(super) fn apply_to(&self, attr: &mut Attr) {
         self.written().inspect(|written| written.apply_to(attr));
-        let Some(Deferred { late: LateChanges { changes, at }, .. }) = self.deferred else { return };
+        let Some(Deferred { late: DeferredSetAttr { changes, at }, .. }) = self.deferred else { return };
         let set = |time, old| if let Some(SetTime::To(time)) = time { time } else { old };
         attr.mode = changes.mode.unwrap_or(attr.mode);
         attr.uid = changes.uid.unwrap_or(attr.uid);

@@ -337,7 +337,7 @@ impl Writeback {
             Stage::Acknowledged { holders, ack } if *ack <= round.ack && round.holders.contains(holders) => {
                 match judge(holders) {
                     Verdict::Durable => (end > size).then_some(Stage::Durable),
-                    Verdict::Again => Some(Stage::Unsent { is_replay: true }),
+                    Verdict::Replay => Some(Stage::Unsent { is_replay: true }),
                     Verdict::Unknown => Some(stage),
                 }
             }

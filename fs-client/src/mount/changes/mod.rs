@@ -7,7 +7,7 @@
 //! 2. A reader waits without keeping any other request waiting; a signal ends it (`a_blocked_reader_ends_at_a_signal`), and so
 //!    does the end of the mount (`a_mount_ends_in_spite_of_watchers`).
 //! 3. Of a directory in which a file of that name was made before there was this one, the file is shown
-//!    (`the_name_of_the_watch_is_not_made` makes sure that there are no new ones).
+//!    (`name_of_the_watch_file_is_reserved` makes sure that there are no new ones).
 
 mod handle;
 mod text;

@@ -662,9 +662,9 @@ mod tests {
     fn mangled_requests_are_understood_or_refused() {
         let numbers = || sent().n64(&[1, 2, 3, 4, 5, 6, 7]).bytes(b"name\0other\0data");
         let messages: Vec<Vec<u8>> = (0..60).map(|opcode| numbers().with_head(opcode)).collect();
-        let mut campaign = wire::fuzz::Campaign::of(200_000);
-        while campaign.goes_on() {
-            let bytes = campaign.spoil(&messages);
+        let mut campaign = wire::fuzz::Campaign::new(200_000);
+        while campaign.next_round() {
+            let bytes = campaign.mutate(&messages);
             match Request::parse(&bytes, InitFlags::all()) {
                 Ok(request) => assert_eq!(request.unique.to_ne_bytes(), bytes[8..16]),
                 Err(Malformed::Body { unique, .. }) => assert_eq!(unique.to_ne_bytes(), bytes[8..16]),

@@ -30,7 +30,7 @@ pub async fn run(auth: Arc<Auth>, mut stop: Stop) {
                 Err(status) => warn!(%status, "could not record the expiry of a join token; trying again"),
             },
             Err(error) => {
-                auth.ctx.failed(&error);
+                auth.ctx.store_failed(&error);
             }
         }
     }
@@ -40,7 +40,7 @@ pub async fn run(auth: Arc<Auth>, mut stop: Stop) {
 fn needs_sweep(auth: &Auth, last_sweep: Timestamp, now: Timestamp) -> Result<bool, Error> {
     for (key, value) in auth.ctx.db.all(b"K")? {
         let token: TokenRecord = decode(&key, &value)?;
-        let delete_at_s = token.expires.secs.saturating_add(crate::config::TOKEN_KEPT_S);
+        let delete_at_s = token.expires.secs.saturating_add(crate::config::TOKEN_RETENTION_S);
         if (token.expires > last_sweep && token.expires <= now) || delete_at_s <= now.secs {
             return Ok(true);
         }

@@ -14,10 +14,10 @@ use crate::command::NewSession;
 use crate::error::Error;
 use crate::store::records::decode;
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Registers a credential. For a known credential it records only a later expiry, and the host if that was unknown.
-pub fn note(txn: &mut Txn<'_>, info: &CredentialInfo) -> Do<()> {
+pub fn register(txn: &mut Txn<'_>, info: &CredentialInfo) -> TxnResult<()> {
     let key = keys::credential(info.node);
     let mut record = txn.load(&key)?.unwrap_or_else(|| info.clone());
     record.expires_s = record.expires_s.max(info.expires_s);
@@ -42,7 +42,7 @@ pub fn list(state: &dyn Read, after: Option<NodeId>) -> Result<Vec<CredentialInf
 }
 
 /// Opens a session that ends when its owner's credential is revoked.
-pub fn open_session(txn: &mut Txn<'_>, new: &NewSession, owner: NodeId) -> Do<SessionId> {
+pub fn open_session(txn: &mut Txn<'_>, new: &NewSession, owner: NodeId) -> TxnResult<SessionId> {
     if txn.map.revoked.contains(&owner) {
         return Err(Status::Revoked.into());
     }
@@ -52,7 +52,7 @@ pub fn open_session(txn: &mut Txn<'_>, new: &NewSession, owner: NodeId) -> Do<Se
 }
 
 /// Revokes a node's credential, which need not be in the register, and ends its sessions.
-pub fn revoke(txn: &mut Txn<'_>, node: NodeId) -> Do<()> {
+pub fn revoke(txn: &mut Txn<'_>, node: NodeId) -> TxnResult<()> {
     if txn.map.revoked.contains(&node) {
         return Ok(());
     }

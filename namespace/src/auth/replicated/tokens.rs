@@ -3,25 +3,25 @@
 //! The state stores only a hash of the token's secret. Expiry is compared with the latest time that the state has seen,
 //! so a clock that steps back revives no token.
 //!
-//! 1. A token is redeemed at most as often as it allows, and never after it expires (`tokens_are_used_up`,
-//!    `an_expired_token_stays_expired`).
+//! 1. A token is redeemed at most as often as it allows, and never after it expires (`token_is_limited_to_its_role_and_uses`,
+//!    `expired_token_stays_expired`).
 //! 2. Until a token expires, the same node can redeem it again at no cost, because the first reply may have been lost
-//!    (`a_lost_answer_costs_no_second_use`).
+//!    (`retry_does_not_use_a_token_twice`).
 
 use wire::handshake::Role;
 use wire::id::NodeId;
-use wire::join::{JoinRefusal, TokenHash};
+use wire::join::{JoinRejection, TokenHash};
 use wire::meta::Timestamp;
 use wire::status::Status;
 
 use crate::command::NewToken;
-use crate::config::{TOKEN_KEPT_S, TOKENS};
+use crate::config::{TOKEN_RETENTION_S, TOKENS};
 use crate::store::records::{TokenRecord, decode};
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Advances the replicated clock to `now`, unless it is later already, and returns its time.
-fn advance_clock(txn: &mut Txn<'_>, now: Timestamp) -> Do<Timestamp> {
+fn advance_clock(txn: &mut Txn<'_>, now: Timestamp) -> TxnResult<Timestamp> {
     let seen: Option<Timestamp> = txn.load(keys::CLOCK)?;
     match seen {
         Some(seen) if seen >= now => Ok(seen),
@@ -37,9 +37,9 @@ fn add_seconds(time: Timestamp, seconds: i64) -> Timestamp {
 }
 
 /// Creates a token.
-pub fn make(txn: &mut Txn<'_>, token: &NewToken, now: Timestamp) -> Do<()> {
+pub fn create(txn: &mut Txn<'_>, token: &NewToken, now: Timestamp) -> TxnResult<()> {
     let now = advance_clock(txn, now)?;
-    forget(txn, now)?;
+    sweep(txn, now)?;
     if token.uses == 0 || token.role == Role::Admin {
         return Err(Status::Malformed.into());
     }
@@ -62,21 +62,21 @@ pub fn redeem(
     role: Role,
     node: NodeId,
     now: Timestamp,
-) -> Do<Option<JoinRefusal>> {
+) -> TxnResult<Option<JoinRejection>> {
     let now = advance_clock(txn, now)?;
     let key = keys::token(hash);
-    let Some(mut token) = txn.load::<TokenRecord>(&key)? else { return Ok(Some(JoinRefusal::Unknown)) };
+    let Some(mut token) = txn.load::<TokenRecord>(&key)? else { return Ok(Some(JoinRejection::Unknown)) };
     if token.role != role {
-        return Ok(Some(JoinRefusal::OtherRole { theirs: token.role }));
+        return Ok(Some(JoinRejection::OtherRole { theirs: token.role }));
     }
     if now >= token.expires {
-        return Ok(Some(JoinRefusal::Expired));
+        return Ok(Some(JoinRejection::Expired));
     }
     if token.redeemed.contains(&node) {
         return Ok(None);
     }
     if token.uses_left == 0 {
-        return Ok(Some(JoinRefusal::UsedUp));
+        return Ok(Some(JoinRejection::UsedUp));
     }
     token.uses_left -= 1;
     token.redeemed.push(node);
@@ -85,11 +85,11 @@ pub fn redeem(
 }
 
 /// Advances the replicated clock, and deletes the tokens that expired long ago.
-pub fn forget(txn: &mut Txn<'_>, now: Timestamp) -> Do<()> {
+pub fn sweep(txn: &mut Txn<'_>, now: Timestamp) -> TxnResult<()> {
     let now = advance_clock(txn, now)?;
     for (key, value) in txn.all(b"K")? {
         let token: TokenRecord = decode(&key, &value)?;
-        if now >= add_seconds(token.expires, TOKEN_KEPT_S) {
+        if now >= add_seconds(token.expires, TOKEN_RETENTION_S) {
             txn.delete(keys::token_restrictions(&key[1..]));
             txn.delete(key);
         }

@@ -1,7 +1,9 @@
 //! The access check of every request: revocation, then the caller's role, then the restrictions of its credential.
 
 use wire::id::{Ino, NodeId, SessionId};
-use wire::meta::{Beside, ClusterRequest, CredentialRequest, Keeper, MetaCall, MetaRequest, Sharing};
+use wire::meta::{
+    ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, ReadLeaseRequest, Sharing,
+};
 use wire::net::{Peer, Role};
 use wire::status::Status;
 
@@ -9,26 +11,26 @@ use crate::auth::Auth;
 use crate::auth::restrictions::Guard;
 use crate::coherence::requests::delegations;
 use crate::store::{Read, keys};
-use crate::txn::{Do, load};
+use crate::txn::{TxnResult, load};
 
 /// Whether a role may send a request. The client's kernel checks the owners and modes of files.
 fn role_allows(role: Role, request: &MetaRequest) -> bool {
     use ClusterRequest as C;
     let client = matches!(role, Role::Client | Role::Admin);
     match request {
-        MetaRequest::Fs(_) | MetaRequest::LookBack(_) => client,
+        MetaRequest::Fs(_) | MetaRequest::StaleRead(_) => client,
         MetaRequest::Check(_) => role == Role::Admin,
         MetaRequest::Peer => false,
         MetaRequest::Cluster(C::OpenSession { .. } | C::Renew { .. } | C::CloseSession) => client,
         MetaRequest::Cluster(
-            C::ComeUp { .. }
+            C::Register { .. }
             | C::NextMap { .. }
-            | C::Saw { .. }
+            | C::ReportMap { .. }
             | C::Heartbeat { .. }
-            | C::Carried { .. }
+            | C::PiggybackedReply { .. }
             | C::SyncDone { .. }
             | C::AddBrick(_)
-            | C::Farewell { .. }
+            | C::BrickStopping { .. }
             | C::Paths(_)
             | C::Unreachable { .. }
             | C::Holdings { .. }
@@ -46,17 +48,17 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Configure(_)
             | C::Adopt { .. }
             | C::FreeLost
-            | C::TakeBack(_)
+            | C::ForceAdmit(_)
             | C::EndSession(_)
-            | C::RemoveMember { .. }
-            | C::Lead { .. }
+            | C::RemoveServer { .. }
+            | C::TransferLeadership { .. }
             | C::ReadJournal(_)
             | C::Journal(_),
         ) => role == Role::Admin,
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
-        MetaRequest::Cluster(C::AddMember { .. }) => matches!(role, Role::Namespace | Role::Admin),
-        MetaRequest::Cluster(C::Members | C::Hears { .. }) => true,
+        MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
+        MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. }) => true,
         MetaRequest::Cluster(C::Authority) => role == Role::Namespace,
         MetaRequest::Cluster(C::GetMap { .. } | C::Status | C::LockWaiters) => true,
     }
@@ -83,12 +85,12 @@ impl Auth {
         let session = call.session;
         match &mut call.request {
             // Every server answers these two, and neither uses the session.
-            MetaRequest::Cluster(C::Members | C::Hears { .. }) => Ok(()),
-            MetaRequest::LookBack(request) => self.guard(peer, None, |guard| guard.admit(request)),
+            MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. }) => Ok(()),
+            MetaRequest::StaleRead(request) => self.guard(peer, None, |guard| guard.admit(request)),
             MetaRequest::Fs(request) => {
                 self.check_session_owner(peer, session)?;
                 // Another client's delegation may hide a change of mode or name.
-                self.coherence.until_everybodys(session, &delegations::concerned(request)).await?;
+                self.coherence.recall_delegations(session, &delegations::affected_inodes(request)).await?;
                 self.guard(peer, session, |guard| guard.admit(request))?;
                 if !self.may_cache(peer, session, payload)? {
                     *payload = &[];
@@ -126,18 +128,18 @@ impl Auth {
 
     /// Session numbers are easy to guess, so a restricted client may use only the sessions that it has opened.
     fn check_session_owner(&self, peer: &Peer, session: Option<SessionId>) -> Result<(), Status> {
-        self.ctx.leads()?;
+        self.ctx.check_leader()?;
         let Some(session) = session else { return Ok(()) };
         let owner: Option<NodeId> =
-            load(&*self.ctx.db, &keys::owner(session)).map_err(|error| self.ctx.failed(&error))?;
+            load(&*self.ctx.db, &keys::owner(session)).map_err(|error| self.ctx.store_failed(&error))?;
         if owner == Some(peer.identity.node) { Ok(()) } else { Err(Status::SessionGone) }
     }
 
     /// Whether the reply may grant read leases. Under a read lease, a client opens a file without a request. The reply
     /// also shows the attributes of the inodes that the client releases.
     fn may_cache(&self, peer: &Peer, session: Option<SessionId>, payload: &[u8]) -> Result<bool, Status> {
-        let released = Keeper::of_payload(payload)?.unwrap_or_default().given_back;
-        let is_visible = |ino: &Ino| self.guard(peer, session, |guard| guard.see(*ino)).is_ok();
+        let released = ReadLeaseRequest::of_payload(payload)?.unwrap_or_default().released;
+        let is_visible = |ino: &Ino| self.guard(peer, session, |guard| guard.require_reachable(*ino)).is_ok();
         Ok(!peer.restrictions.no_root && released.iter().all(is_visible))
     }
 
@@ -145,14 +147,14 @@ impl Auth {
         &self,
         peer: &Peer,
         session: Option<SessionId>,
-        check: impl FnOnce(&Guard<'_>) -> Do<()>,
+        check: impl FnOnce(&Guard<'_>) -> TxnResult<()>,
     ) -> Result<(), Status> {
         let is_open = |ino| {
             let Some(session) = session else { return Ok(false) };
             let is_open = self.coherence.opens().has_open(session, ino);
             Ok(is_open || self.ctx.db.get(&keys::writer(ino, session))?.is_some())
         };
-        self.ctx.told(check(&Guard {
+        self.ctx.to_status(check(&Guard {
             state: &*self.ctx.db,
             restrictions: peer.restrictions,
             is_open: &is_open,

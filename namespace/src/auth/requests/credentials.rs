@@ -23,20 +23,20 @@ impl Auth {
             CredentialRequest::List { after } => {
                 self.ctx.log.read_barrier().await?;
                 // `brickyard init` issues these two before there is a register.
-                self.note_caller(peer, "").await;
+                self.register_caller(peer, "").await;
                 self.register_if_unknown(self.ctx.net.holder(), "").await;
                 let page =
-                    credentials::list(&*self.ctx.db, after).map_err(|error| self.ctx.failed(&error))?;
+                    credentials::list(&*self.ctx.db, after).map_err(|error| self.ctx.store_failed(&error))?;
                 Ok(ClusterReply::Credentials(page))
             }
             CredentialRequest::Revoke(node) if node == peer.identity.node => Err(Status::Malformed),
-            CredentialRequest::Revoke(node) => self.ctx.order(Op::Revoke(node)).await,
+            CredentialRequest::Revoke(node) => self.ctx.propose_admin(Op::Revoke(node)).await,
             CredentialRequest::Renew(key) => {
                 let holder = (peer.identity.role, peer.identity.node);
                 self.issue(holder, peer.restrictions, &key, "").await.map(ClusterReply::Certificate)
             }
             CredentialRequest::MakeToken { hash, ttl_s, uses, restrictions } => {
-                self.make_token(NewToken { hash, role: Role::Client, ttl_s, uses }, restrictions).await
+                self.create_token(NewToken { hash, role: Role::Client, ttl_s, uses }, restrictions).await
             }
         }
     }
@@ -54,12 +54,12 @@ impl Auth {
             tracing::error!(%error, "could not sign a certificate");
             Status::Malformed
         })?;
-        self.ctx.propose(Op::NoteCredential(info(holder, host))).await?;
+        self.ctx.propose(Op::RecordCredential(info(holder, host))).await?;
         Ok(certificate)
     }
 
     /// Registers the caller's credential if it is unknown: 0.1.0 or a holder of the authority's key has issued it.
-    pub(crate) async fn note_caller(&self, peer: &Peer, host: &str) {
+    pub(crate) async fn register_caller(&self, peer: &Peer, host: &str) {
         let Peer { identity, restrictions, expires_s, .. } = *peer;
         self.register_if_unknown(Holder { identity, restrictions, expires_s }, host).await;
     }
@@ -72,8 +72,8 @@ impl Auth {
         let known = load::<CredentialInfo>(&*self.ctx.db, &keys::credential(holder.identity.node));
         let registered = match known {
             Ok(Some(known)) if host.is_empty() || !known.host.is_empty() => return,
-            Ok(_) => self.ctx.propose(Op::NoteCredential(info(holder, host))).await.map(drop),
-            Err(error) => Err(self.ctx.failed(&error)),
+            Ok(_) => self.ctx.propose(Op::RecordCredential(info(holder, host))).await.map(drop),
+            Err(error) => Err(self.ctx.store_failed(&error)),
         };
         if let Err(status) = registered {
             tracing::debug!(%status, "could not register a credential; trying again at its next use");

@@ -4,15 +4,15 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use wire::handshake::Role;
-use wire::join::{JoinAnswer, JoinRefusal, JoinRequest, PublicKey, Replaced, TokenHash};
+use wire::join::{JoinAnswer, JoinRejection, JoinRequest, PublicKey, Replaced, TokenHash};
 use wire::meta::{ClusterReply, Timestamp};
-use wire::net::{BoxFuture, Joiner, Restrictions};
+use wire::net::{BoxFuture, JoinHandler, Restrictions};
 use wire::status::Status;
 
 use crate::auth::Auth;
-use crate::bricks::chain::is_only_with_all;
+use crate::bricks::chain::has_only_complete_copy;
 use crate::command::{NewToken, Op, Outcome};
-use crate::config::{TOKEN_TTL_MOST_S, TOKEN_USES_MOST};
+use crate::config::{MAX_TOKEN_TTL_S, MAX_TOKEN_USES};
 use crate::store::{Read, keys};
 use crate::sync::lock;
 use crate::txn::load;
@@ -24,22 +24,22 @@ impl Auth {
     }
 
     /// Creates a join token.
-    pub(crate) async fn make_token(
+    pub(crate) async fn create_token(
         &self,
         token: NewToken,
         restrictions: Restrictions,
     ) -> Result<ClusterReply, Status> {
         let NewToken { role, ttl_s, uses, .. } = token;
         if role == Role::Admin
-            || !(1..=TOKEN_TTL_MOST_S).contains(&ttl_s)
-            || !(1..=TOKEN_USES_MOST).contains(&uses)
+            || !(1..=MAX_TOKEN_TTL_S).contains(&ttl_s)
+            || !(1..=MAX_TOKEN_USES).contains(&uses)
         {
             return Err(Status::Malformed);
         }
         let now = self.steady_now();
         let op = match restrictions.any() {
-            true => Op::MakeRestrictedToken { token, restrictions, now },
-            false => Op::MakeToken { token, now },
+            true => Op::CreateRestrictedToken { token, restrictions, now },
+            false => Op::CreateToken { token, now },
         };
         self.ctx.propose(op).await?;
         tracing::info!(%role, ttl_s, uses, ?restrictions, "created a join token");
@@ -62,15 +62,15 @@ impl Auth {
     }
 
     /// The reason why a brick cannot be replaced, if there is one. The replacement itself checks this again.
-    fn replacement_obstacle(&self, replaced: Replaced) -> Option<JoinRefusal> {
+    fn replacement_obstacle(&self, replaced: Replaced) -> Option<JoinRejection> {
         let (map, brick) = (self.ctx.map(), replaced.brick);
         match map.bricks.get(&brick) {
-            None => Some(JoinRefusal::NoBrick(brick)),
-            Some(known) if known.alive => Some(JoinRefusal::LivingBrick(brick)),
+            None => Some(JoinRejection::NoBrick(brick)),
+            Some(known) if known.alive => Some(JoinRejection::LivingBrick(brick)),
             Some(_) if replaced.lose_data => None,
             Some(_) => {
-                let is_only = map.chains.values().any(|chain| is_only_with_all(chain, brick));
-                is_only.then_some(JoinRefusal::OnlyCopy(brick))
+                let is_only = map.chains.values().any(|chain| has_only_complete_copy(chain, brick));
+                is_only.then_some(JoinRejection::OnlyCopy(brick))
             }
         }
     }
@@ -83,25 +83,25 @@ impl Auth {
         replaces: Option<Replaced>,
     ) -> JoinAnswer {
         let rejected = JoinAnswer::Refused;
-        let Some(authority) = &self.ctx.config.authority else { return rejected(JoinRefusal::Busy) };
+        let Some(authority) = &self.ctx.config.authority else { return rejected(JoinRejection::Busy) };
         if role == Role::Admin || !key.is_well_formed() {
-            return rejected(JoinRefusal::Malformed);
+            return rejected(JoinRejection::Malformed);
         }
         // Only the leader is sure to know every token. The node tries another server.
-        if self.ctx.leads().is_err() || self.ctx.log.read_barrier().await.is_err() {
-            return rejected(JoinRefusal::Busy);
+        if self.ctx.check_leader().is_err() || self.ctx.log.read_barrier().await.is_err() {
+            return rejected(JoinRejection::Busy);
         }
         // An unknown token is rejected without a proposal, so that guessing tokens causes no disk flush.
         match self.ctx.db.get(&keys::token(hash)) {
             Ok(Some(_)) => {}
-            Ok(None) => return rejected(JoinRefusal::Unknown),
+            Ok(None) => return rejected(JoinRejection::Unknown),
             Err(error) => {
-                self.ctx.failed(&error);
-                return rejected(JoinRefusal::Busy);
+                self.ctx.store_failed(&error);
+                return rejected(JoinRejection::Busy);
             }
         }
         if let Some(replaced) = replaces {
-            self.bricks.until_heard_of(replaced.brick).await;
+            self.bricks.until_liveness_known(replaced.brick).await;
             if let Some(rejection) = self.replacement_obstacle(replaced) {
                 return rejected(rejection);
             }
@@ -110,35 +110,35 @@ impl Auth {
         let restrictions = match load(&*self.ctx.db, &keys::token_restrictions(&hash.0)) {
             Ok(restrictions) => restrictions.unwrap_or_default(),
             Err(error) => {
-                self.ctx.failed(&error);
-                return rejected(JoinRefusal::Busy);
+                self.ctx.store_failed(&error);
+                return rejected(JoinRejection::Busy);
             }
         };
         let redeem = Op::RedeemToken { hash, role, node: key.node(), now: self.steady_now() };
         match self.ctx.propose(redeem).await {
             Ok(Outcome::Joined(None)) => {}
             Ok(Outcome::Joined(Some(rejection))) => return rejected(rejection),
-            Ok(_) | Err(_) => return rejected(JoinRefusal::Busy),
+            Ok(_) | Err(_) => return rejected(JoinRejection::Busy),
         }
         match self.issue((role, key.node()), restrictions, key, host).await {
             Ok(certificate) => {
                 JoinAnswer::Granted { certificate, authority: authority.certificate_pem().to_owned() }
             }
-            Err(_) => rejected(JoinRefusal::Busy),
+            Err(_) => rejected(JoinRejection::Busy),
         }
     }
 }
 
 /// Receives join requests from the transport. The reference is weak, so that it does not keep the service alive.
-pub struct Doorway(pub Weak<Auth>);
+pub struct JoinEndpoint(pub Weak<Auth>);
 
-impl Joiner for Doorway {
+impl JoinHandler for JoinEndpoint {
     fn join(self: Arc<Self>, request: JoinRequest, from: String) -> BoxFuture<'static, JoinAnswer> {
         let auth = self.0.upgrade();
         Box::pin(async move {
             match auth {
                 Some(auth) => auth.admit_node(request, &from).await,
-                None => JoinAnswer::Refused(JoinRefusal::Busy),
+                None => JoinAnswer::Refused(JoinRejection::Busy),
             }
         })
     }

@@ -4,27 +4,27 @@
 //! spread over many more bricks. Chains are never deleted, because the layouts of files refer to them. New chains are
 //! empty and cost nothing. [`super::tables`] chooses the chains for new files.
 //!
-//! 1. No chain is created before there are enough bricks for all copies (`a_cluster_is_born_when_there_are_enough`).
+//! 1. No chain is created before there are enough bricks for all copies (`first_chains_wait_for_enough_bricks`).
 //! 2. The replicas of a new chain are on different hosts if there are enough. Each brick is a head about equally often,
 //!    and shares its chains with as many others as possible. This spreads the load, and the repair of a lost brick
 //!    (`new_chains_are_sound`).
-//! 3. After the due chains are created, none is due (`growth_ends`).
+//! 3. After the due chains are created, none is due (`number_of_chains_stays_bounded`).
 //! 4. Growth stops at [`MAX_CHAINS_PER_BRICK`] chains for each brick. Bricks that join later get their share through
-//!    moved replicas ([`super::plan`], `growth_ends`).
+//!    moved replicas ([`super::plan`], `number_of_chains_stays_bounded`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::BrickId;
 use wire::map::ClusterMap;
-use wire::meta::Wishes;
+use wire::meta::DesiredState;
 
 /// The number of chains of which each brick is the head in a new cluster.
-pub const HEADS_A_BRICK: usize = 4;
+pub const HEADS_PER_BRICK: usize = 4;
 /// No more chains are created once there are this many for each brick.
-pub const MOST_CHAINS_A_BRICK: usize = 4 * HEADS_A_BRICK;
+pub const MAX_CHAINS_PER_BRICK: usize = 4 * HEADS_PER_BRICK;
 
 /// The chains to create, each as its replicas with the head first.
-pub fn due(map: &ClusterMap, desired: &Wishes) -> Vec<Vec<BrickId>> {
+pub fn due(map: &ClusterMap, desired: &DesiredState) -> Vec<Vec<BrickId>> {
     let usable: Vec<_> = map
         .bricks
         .values()
@@ -33,11 +33,11 @@ pub fn due(map: &ClusterMap, desired: &Wishes) -> Vec<Vec<BrickId>> {
         .collect();
     // A new cluster waits for the configured number of bricks, or else for as many hosts as it has copies.
     let can_start = !map.chains.is_empty()
-        || if desired.birth_bricks == 0 {
+        || if desired.initial_bricks == 0 {
             let hosts: BTreeSet<&str> = usable.iter().map(|(_, host)| *host).collect();
             hosts.len() >= usize::from(map.replicas)
         } else {
-            usable.len() >= desired.birth_bricks as usize
+            usable.len() >= desired.initial_bricks as usize
         };
     if can_start { of(map, &usable) } else { Vec::new() }
 }
@@ -59,7 +59,7 @@ pub fn of(map: &ClusterMap, bricks: &[(BrickId, &str)]) -> Vec<Vec<BrickId>> {
 fn initial(bricks: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
     let mut matcher = Matcher::new(bricks);
     let order = matcher.order.clone();
-    (0..HEADS_A_BRICK).flat_map(|_| order.clone()).map(|head| matcher.group(head, replicas)).collect()
+    (0..HEADS_PER_BRICK).flat_map(|_| order.clone()).map(|head| matcher.group(head, replicas)).collect()
 }
 
 /// The chains for the bricks that are in none. Each gets as many as a brick of a new cluster.
@@ -72,8 +72,8 @@ fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) 
     let mut groups = Vec::new();
     let newcomers: Vec<_> = usable.iter().filter(|(brick, _)| !matcher.chains.contains_key(brick)).collect();
     for (brick, _) in newcomers {
-        for nth in 0..HEADS_A_BRICK * replicas {
-            if map.chains.len() + groups.len() >= MOST_CHAINS_A_BRICK * usable.len() {
+        for nth in 0..HEADS_PER_BRICK * replicas {
+            if map.chains.len() + groups.len() >= MAX_CHAINS_PER_BRICK * usable.len() {
                 return groups;
             }
             let mut group = matcher.group(*brick, replicas);
@@ -181,19 +181,19 @@ mod tests {
                 prop_assert_eq!(distinct_hosts.len(), replicas.min(sizes.len()));
             }
             for (brick, _) in &bricks {
-                prop_assert_eq!(chains.iter().filter(|chain| chain[0] == *brick).count(), HEADS_A_BRICK);
+                prop_assert_eq!(chains.iter().filter(|chain| chain[0] == *brick).count(), HEADS_PER_BRICK);
             }
         }
 
         /// With hosts of equal size, all bricks are in about the same number of chains.
         #[test]
-        fn even_machines_share_evenly(host_count in 1usize..12, per_host in 1usize..5, replicas in 1usize..4) {
+        fn equal_hosts_share_chains_evenly(host_count in 1usize..12, per_host in 1usize..5, replicas in 1usize..4) {
             prop_assume!(host_count >= replicas);
             let bricks = named(host_count, |_| per_host);
             let chains = initial_chains(&bricks, replicas);
             for (brick, _) in &bricks {
                 let count = chains.iter().filter(|chain| chain.contains(brick)).count();
-                let fair = HEADS_A_BRICK * replicas;
+                let fair = HEADS_PER_BRICK * replicas;
                 prop_assert!(count.abs_diff(fair) <= replicas, "{} is in {}, not {}", brick, count, fair);
             }
         }

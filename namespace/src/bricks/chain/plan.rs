@@ -10,30 +10,30 @@
 //! 2. When faults stop, the steps end. Every chain then has its copies, on different hosts if enough have space
 //!    (`histories_keep_every_copy`).
 //! 3. Even loads stay unchanged, and no move makes loads less even (`rebalancing_evens_loads_with_few_moves`).
-//!    Rebalancing does not wait for a brick that is down (`who_is_away_is_not_waited_for`). A chain's load is its size
-//!    plus a small constant, so that empty chains are spread too (`rebalancing_evens_what_bricks_hold`).
+//!    Rebalancing does not wait for a brick that is down (`rebalancing_does_not_wait_for_a_down_brick`). A chain's load is its size
+//!    plus a small constant, so that empty chains are spread too (`rebalancing_evens_stored_bytes`).
 //! 4. A brick takes part in at most [`DesiredState::syncs_per_brick`] moves at a time
-//!    (`moves_are_made_a_few_at_a_time`).
+//!    (`concurrent_moves_per_brick_are_limited`).
 //! 5. A brick with pending truncations joins no chain, because it would truncate the data that it receives
-//!    (`who_owes_cuts_does_not_join`).
+//!    (`brick_with_pending_truncations_does_not_join`).
 //! 6. A chain that lacks a replica gets one, waits for its turn, or is reported as stuck
-//!    (`a_chain_that_finds_nobody_says_why`).
+//!    (`stuck_chain_reports_its_obstacle`).
 //! 7. A syncing replica on a full brick is replaced if another brick has space
-//!    (`who_is_full_is_replaced_before_it_serves`).
+//!    (`full_syncing_replica_is_replaced`).
 //! 8. A brick does not join a chain whose head cannot reach it. A replica that stays unreachable from its head is
-//!    replaced (`who_is_cut_off_for_long_is_replaced`).
+//!    replaced (`long_partitioned_replica_is_replaced`).
 //! 9. Free space is not reserved twice, because two resyncs that together fill a brick would both stall
-//!    (`room_is_not_promised_twice`).
+//!    (`free_space_is_not_reserved_twice`).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BootId, BrickId, ChainId};
-use wire::map::{Chain, ClusterMap, MemberState};
-use wire::meta::{BrickReport, Stuck, Wishes, is_full};
+use wire::map::{Chain, ClusterMap, ReplicaState};
+use wire::meta::{BrickReport, DesiredState, RepairObstacle, is_full};
 
 use crate::bricks::chain;
-use crate::command::bricks::Step;
+use crate::command::bricks::ChainStep;
 
 /// The weight of the largest brick. Other weights are proportional to size. The scale is coarse, so that small changes
 /// of size move no replica.
@@ -77,13 +77,13 @@ pub struct Facts {
     /// The bricks that have been dead for so long that their replicas are replaced.
     pub lost: BTreeSet<BrickId>,
     /// The bricks with pending truncations.
-    pub owing: BTreeSet<BrickId>,
+    pub truncating: BTreeSet<BrickId>,
     /// The live bricks that have this map or a later one.
-    pub informed: BTreeSet<BrickId>,
+    pub having_map: BTreeSet<BrickId>,
     /// The partitioned pairs of bricks, with the lower number first.
-    pub apart: BTreeSet<[BrickId; 2]>,
+    pub partitioned: BTreeSet<[BrickId; 2]>,
     /// The pairs that have been partitioned for as long as a brick may be down.
-    pub estranged: BTreeSet<[BrickId; 2]>,
+    pub long_partitioned: BTreeSet<[BrickId; 2]>,
 }
 
 /// Two bricks in ascending order.
@@ -95,38 +95,43 @@ pub fn pair(a: BrickId, b: BrickId) -> [BrickId; 2] {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// At most one step for each chain.
-    pub steps: Vec<Step>,
+    pub steps: Vec<ChainStep>,
     /// The chains that lack a replica and cannot get one, each with the reason.
-    pub stuck: Vec<(ChainId, Stuck)>,
+    pub stuck: Vec<(ChainId, RepairObstacle)>,
     /// Whether no move is in progress and none would make the loads more even.
     pub even: bool,
 }
 
 /// Applies a step to a copy of its chain, if the step still fits. Returns whether it did.
-pub fn take(
+pub fn apply_step(
     map: &ClusterMap,
     chain: &mut Chain,
-    desired: &Wishes,
+    desired: &DesiredState,
     truncating: &BTreeSet<BrickId>,
-    step: &Step,
+    step: &ChainStep,
 ) -> bool {
     match *step {
-        Step::Join { epoch, brick, .. } => {
+        ChainStep::Join { epoch, brick, .. } => {
             let alive = chain.members.iter().filter(|m| is_up(m.state)).count();
             epoch == chain.epoch
                 && map.is_alive(brick)
                 && !desired.draining.contains(&brick)
                 && !truncating.contains(&brick)
                 && alive <= usize::from(map.replicas.max(1))
-                && chain::joined(chain, brick)
+                && chain::join(chain, brick)
         }
-        Step::Leave { epoch, brick, .. } => epoch == chain.epoch && chain::left(chain, brick, map.replicas),
-        Step::Stay { epoch, brick, .. } => epoch == chain.epoch && chain::fell_behind(chain, brick),
+        ChainStep::Leave { epoch, brick, .. } => {
+            epoch == chain.epoch && chain::leave(chain, brick, map.replicas)
+        }
+        ChainStep::Stay { epoch, brick, .. } => epoch == chain.epoch && chain::cancel_leave(chain, brick),
     }
 }
 
-fn is_up(state: MemberState) -> bool {
-    matches!(state, MemberState::Serving | MemberState::Syncing | MemberState::Waiting | MemberState::Leaving)
+fn is_up(state: ReplicaState) -> bool {
+    matches!(
+        state,
+        ReplicaState::Serving | ReplicaState::Syncing | ReplicaState::Waiting | ReplicaState::Leaving
+    )
 }
 
 /// A brick's load divided by its weight, as a fraction.
@@ -145,7 +150,7 @@ impl RelativeLoad {
 /// The working state of one plan.
 struct Planner<'a> {
     map: &'a ClusterMap,
-    desired: &'a Wishes,
+    desired: &'a DesiredState,
     facts: &'a Facts,
     replicas: usize,
     weight: BTreeMap<BrickId, u64>,
@@ -159,11 +164,11 @@ struct Planner<'a> {
     syncs: BTreeMap<BrickId, u32>,
     /// The bytes reserved on each brick for its resyncs, as if they had copied nothing yet.
     reserved: BTreeMap<BrickId, u64>,
-    steps: BTreeMap<ChainId, Step>,
+    steps: BTreeMap<ChainId, ChainStep>,
 }
 
 /// Plans the next steps.
-pub fn plan(map: &ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
+pub fn plan(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Plan {
     let mut planner = Planner::new(map, desired, facts);
     let stuck = planner.replace();
     planner.spread();
@@ -178,19 +183,19 @@ pub fn plan(map: &ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
 }
 
 /// The chains that lack a replica and cannot get one.
-pub fn stuck(map: &ClusterMap, desired: &Wishes, facts: &Facts) -> Vec<(ChainId, Stuck)> {
+pub fn stuck(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Vec<(ChainId, RepairObstacle)> {
     Planner::new(map, desired, facts).replace()
 }
 
 impl<'a> Planner<'a> {
     /// Plans the replacement of replicas. Returns the chains that cannot get one.
-    fn replace(&mut self) -> Vec<(ChainId, Stuck)> {
+    fn replace(&mut self) -> Vec<(ChainId, RepairObstacle)> {
         self.leave();
         self.fill();
         self.stuck()
     }
 
-    fn new(map: &'a ClusterMap, desired: &'a Wishes, facts: &'a Facts) -> Self {
+    fn new(map: &'a ClusterMap, desired: &'a DesiredState, facts: &'a Facts) -> Self {
         let largest = facts.space.values().map(|s| s.total_bytes).max().unwrap_or(0).max(1);
         let weigh = |brick: &BrickId| {
             let Some(space) = facts.space.get(brick) else { return MAX_WEIGHT };
@@ -249,15 +254,16 @@ impl<'a> Planner<'a> {
 
     /// Whether the brick is syncing in the chain and has long been partitioned from the head.
     fn is_long_partitioned(&self, chain: &Chain, brick: BrickId) -> bool {
-        let is_syncing = chain.state_of(brick) == Some(MemberState::Syncing);
-        is_syncing && chain.head().is_some_and(|head| self.facts.estranged.contains(&pair(head, brick)))
+        let is_syncing = chain.state_of(brick) == Some(ReplicaState::Syncing);
+        is_syncing
+            && chain.head().is_some_and(|head| self.facts.long_partitioned.contains(&pair(head, brick)))
     }
 
     /// Whether the brick is syncing in the chain but is full, and a replacement is available or has joined already.
     fn is_too_full(&self, chain: &Chain, brick: BrickId) -> bool {
         let others = chain.members.iter().filter(|m| m.brick != brick && is_up(m.state)).count();
         let is_candidate = |other: BrickId| self.is_up(other) && self.could_join(other, chain);
-        chain.state_of(brick) == Some(MemberState::Syncing)
+        chain.state_of(brick) == Some(ReplicaState::Syncing)
             && self.facts.space.get(&brick).is_some_and(Space::is_full)
             && (others >= self.replicas || self.map.bricks.keys().any(|other| is_candidate(*other)))
     }
@@ -335,7 +341,7 @@ impl<'a> Planner<'a> {
         let planned = self.planned_replicas(chain);
         let leaves = |brick: BrickId| {
             let found = self.map.chains.get(&chain);
-            found.and_then(|c| c.state_of(brick)) == Some(MemberState::Leaving)
+            found.and_then(|c| c.state_of(brick)) == Some(ReplicaState::Leaving)
         };
         // `max_by` returns the last of equal elements.
         planned.iter().rev().copied().max_by(|a, b| {
@@ -350,8 +356,8 @@ impl<'a> Planner<'a> {
             let serving = chain.serving().count();
             for replica in &chain.members {
                 let brick = replica.brick;
-                if replica.state == MemberState::Leaving {
-                    if self.facts.informed.contains(&brick) {
+                if replica.state == ReplicaState::Leaving {
+                    if self.facts.having_map.contains(&brick) {
                         self.finish_leaving(chain, brick);
                         break;
                     }
@@ -359,15 +365,16 @@ impl<'a> Planner<'a> {
                 }
                 // A syncing replica will soon be a copy. It leaves only if enough replicas serve, or if it is unwanted
                 // and replacements are planned.
-                let is_catching_up = is_up(replica.state) && replica.state != MemberState::Serving;
+                let is_catching_up = is_up(replica.state) && replica.state != ReplicaState::Serving;
                 let has_replacements =
                     !self.stays(chain, brick) && self.planned_replicas(chain.id).len() >= self.replicas;
                 let wait = is_catching_up && serving < self.replicas && !has_replacements;
                 if self.planned_replicas(chain.id).contains(&brick) || wait {
                     continue;
                 }
-                if chain::left(&mut chain.clone(), brick, self.map.replicas) {
-                    self.steps.insert(chain.id, Step::Leave { chain: chain.id, epoch: chain.epoch, brick });
+                if chain::leave(&mut chain.clone(), brick, self.map.replicas) {
+                    self.steps
+                        .insert(chain.id, ChainStep::Leave { chain: chain.id, epoch: chain.epoch, brick });
                     break;
                 }
             }
@@ -378,10 +385,10 @@ impl<'a> Planner<'a> {
     fn finish_leaving(&mut self, chain: &Chain, brick: BrickId) {
         let (id, epoch) = (chain.id, chain.epoch);
         let wanted = self.planned_replicas(id).contains(&brick);
-        let step = if !wanted && chain::left(&mut chain.clone(), brick, self.map.replicas) {
-            Step::Leave { chain: id, epoch, brick }
+        let step = if !wanted && chain::leave(&mut chain.clone(), brick, self.map.replicas) {
+            ChainStep::Leave { chain: id, epoch, brick }
         } else {
-            Step::Stay { chain: id, epoch, brick }
+            ChainStep::Stay { chain: id, epoch, brick }
         };
         self.steps.insert(id, step);
     }
@@ -423,7 +430,7 @@ impl<'a> Planner<'a> {
     fn could_join(&self, brick: BrickId, chain: &Chain) -> bool {
         self.keeps(brick)
             && chain.state_of(brick).is_none()
-            && chain.head().is_none_or(|head| !self.facts.apart.contains(&pair(head, brick)))
+            && chain.head().is_none_or(|head| !self.facts.partitioned.contains(&pair(head, brick)))
             && self.has_space(brick, chain)
     }
 
@@ -434,12 +441,12 @@ impl<'a> Planner<'a> {
 
     /// Whether the brick can join the chain now.
     fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
-        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_a_brick;
+        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_per_brick;
         let needed = self.size_of(chain).saturating_add(self.reserved_of(brick));
         self.is_up(brick)
             && self.could_join(brick, chain)
             && self.facts.space.get(&brick).is_some_and(|space| Self::usable_bytes(space) >= needed)
-            && !self.facts.owing.contains(&brick)
+            && !self.facts.truncating.contains(&brick)
             && !busy(brick)
             && !chain.head().is_none_or(busy)
     }
@@ -447,7 +454,7 @@ impl<'a> Planner<'a> {
     fn join(&mut self, chain: &Chain, brick: BrickId) {
         self.add_to(chain.id, brick);
         self.begin_sync(chain, brick);
-        self.steps.insert(chain.id, Step::Join { chain: chain.id, epoch: chain.epoch, brick });
+        self.steps.insert(chain.id, ChainStep::Join { chain: chain.id, epoch: chain.epoch, brick });
     }
 
     /// The best brick to join `members` in the chain. It is on another host if such a brick can join now or later.
@@ -479,25 +486,25 @@ impl<'a> Planner<'a> {
     }
 
     /// Why a chain that lacks a replica cannot get one, or `None` if it only waits for its turn.
-    fn why_stuck(&self, chain: &Chain) -> Option<Stuck> {
+    fn why_stuck(&self, chain: &Chain) -> Option<RepairObstacle> {
         if chain.head().is_none() {
-            return Some(Stuck::Unserved);
+            return Some(RepairObstacle::Unserved);
         }
         let others =
             || self.map.bricks.keys().copied().filter(|b| self.keeps(*b) && chain.state_of(*b).is_none());
         if others().next().is_none() {
-            return Some(Stuck::NoBrick);
+            return Some(RepairObstacle::NoBrick);
         }
         if !others().any(|b| self.has_space(b, chain)) {
             let most_bytes = others().filter_map(|b| self.facts.space.get(&b)).map(Self::usable_bytes).max();
             let needed_bytes = self.size_of(chain);
-            return Some(Stuck::NoRoom { most_bytes: most_bytes.unwrap_or(0), needed_bytes });
+            return Some(RepairObstacle::NoSpace { free_bytes: most_bytes.unwrap_or(0), needed_bytes });
         }
-        (!others().any(|b| self.is_up(b) && self.has_space(b, chain))).then_some(Stuck::Away)
+        (!others().any(|b| self.is_up(b) && self.has_space(b, chain))).then_some(RepairObstacle::BricksDown)
     }
 
     /// The chains that lack a replica and cannot get one.
-    fn stuck(&self) -> Vec<(ChainId, Stuck)> {
+    fn stuck(&self) -> Vec<(ChainId, RepairObstacle)> {
         let lacks =
             |c: &&Chain| self.planned_replicas(c.id).len() < self.replicas && !self.steps.contains_key(&c.id);
         let lacking = self.map.chains.values().filter(lacks);
@@ -509,7 +516,7 @@ impl<'a> Planner<'a> {
         self.is_open(chain)
             && chain.members.len() == self.replicas
             && self.planned_replicas(chain.id).len() == self.replicas
-            && chain.members.iter().all(|m| m.state == MemberState::Serving)
+            && chain.members.iter().all(|m| m.state == ReplicaState::Serving)
     }
 
     /// Separates replicas that share a host, if another host is available.

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, NodeId, StoreId};
-use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
-use wire::meta::{Stuck, Wishes};
+use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
+use wire::meta::{DesiredState, RepairObstacle};
 use wire::net::Endpoint;
 
 use super::growth;
 use super::plan::*;
-use crate::command::bricks::Step;
+use crate::command::bricks::ChainStep;
 
 const GIB: u64 = 1 << 30;
 
@@ -39,7 +39,7 @@ pub fn bricks(hosts: &[u32], replicas: u8) -> ClusterMap {
 pub fn add_chain(map: &mut ClusterMap, members: &[u32]) -> ChainId {
     let id = ChainId(map.chains.len() as u32 + 1);
     let members =
-        members.iter().map(|b| Member { brick: BrickId(*b), state: MemberState::Serving }).collect();
+        members.iter().map(|b| Replica { brick: BrickId(*b), state: ReplicaState::Serving }).collect();
     map.chains.insert(id, Chain { id, epoch: ChainEpoch(1), members });
     id
 }
@@ -47,7 +47,7 @@ pub fn add_chain(map: &mut ClusterMap, members: &[u32]) -> ChainId {
 /// A new cluster with its initial chains.
 pub fn cluster(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = bricks(hosts, replicas);
-    for group in growth::due(&map, &Wishes::new(1)) {
+    for group in growth::due(&map, &DesiredState::new(1)) {
         add_chain(&mut map, &group.iter().map(|b| b.0).collect::<Vec<_>>());
     }
     map
@@ -56,19 +56,23 @@ pub fn cluster(hosts: &[u32], replicas: u8) -> ClusterMap {
 pub fn facts(map: &ClusterMap) -> Facts {
     let space = Space { total_bytes: 100 * GIB, free_bytes: 90 * GIB, disk_bytes: 0 };
     let informed = map.bricks.keys().copied().collect();
-    Facts { space: map.bricks.keys().map(|b| (*b, space)).collect(), informed, ..Facts::default() }
+    Facts {
+        space: map.bricks.keys().map(|b| (*b, space)).collect(),
+        having_map: informed,
+        ..Facts::default()
+    }
 }
 
-fn desired() -> Wishes {
-    Wishes::new(0)
+fn desired() -> DesiredState {
+    DesiredState::new(0)
 }
 
 /// Applies the steps of one plan, and finishes one resync in each chain.
-fn settle_once(map: &mut ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
+fn settle_once(map: &mut ClusterMap, desired: &DesiredState, facts: &Facts) -> Plan {
     let planned = plan(map, desired, facts);
     for step in &planned.steps {
         let mut chain = map.chains[&step.chain()].clone();
-        assert!(take(map, &mut chain, desired, &facts.owing, step), "{step:?} of {chain:?}");
+        assert!(apply_step(map, &mut chain, desired, &facts.truncating, step), "{step:?} of {chain:?}");
         map.chains.insert(chain.id, chain);
     }
     map.verify().unwrap();
@@ -84,14 +88,14 @@ fn settle_once(map: &mut ClusterMap, desired: &Wishes, facts: &Facts) -> Plan {
 }
 
 /// Applies plans until one is empty. Returns the number of joins.
-fn settle(map: &mut ClusterMap, desired: &Wishes, facts: &Facts) -> usize {
+fn settle(map: &mut ClusterMap, desired: &DesiredState, facts: &Facts) -> usize {
     let mut joins = 0;
     for _ in 0..1000 {
         let planned = settle_once(map, desired, facts);
         if planned.steps.is_empty() {
             return joins;
         }
-        joins += planned.steps.iter().filter(|s| matches!(s, Step::Join { .. })).count();
+        joins += planned.steps.iter().filter(|s| matches!(s, ChainStep::Join { .. })).count();
     }
     panic!("the plans do not converge: {map:?}");
 }
@@ -105,7 +109,7 @@ fn loads(map: &ClusterMap) -> Vec<usize> {
 }
 
 #[test]
-fn what_is_well_stays() {
+fn healthy_cluster_gets_no_steps() {
     for (hosts, replicas) in [(&[0, 0, 0, 0, 0, 0][..], 2), (&[0, 1, 2, 3, 4, 5], 3), (&[0, 0, 1, 1], 2)] {
         let map = cluster(hosts, replicas);
         assert_eq!(plan(&map, &desired(), &facts(&map)).steps, []);
@@ -114,7 +118,7 @@ fn what_is_well_stays() {
 
 /// The replacement joins first, on a separate host. The draining brick leaves after the resync, and the plans end.
 #[test]
-fn a_drained_brick_is_substituted_first() {
+fn replacement_joins_before_a_draining_brick_leaves() {
     let mut map = bricks(&[0, 1, 0, 2], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut desired = desired();
@@ -122,17 +126,17 @@ fn a_drained_brick_is_substituted_first() {
     let facts = facts(&map);
     let first = settle_once(&mut map, &desired, &facts);
     // Brick 2 is on the host of brick 0, which stays.
-    assert_eq!(first.steps, [Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]);
+    assert_eq!(first.steps, [ChainStep::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]);
     assert_eq!(members(&map, chain), [0, 1, 3].into());
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &desired, &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
+    assert_eq!(plan(&map, &desired, &facts).steps, [ChainStep::Leave { chain, epoch, brick: BrickId(1) }]);
     assert_eq!(settle(&mut map, &desired, &facts), 0);
     assert_eq!(members(&map, chain), [0, 3].into());
 }
 
 /// The draining brick stays until its replacement has resynced.
 #[test]
-fn who_is_drained_serves_until_the_other_does() {
+fn draining_brick_serves_until_its_replacement_does() {
     let mut map = bricks(&[0, 1, 2], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut desired = desired();
@@ -140,46 +144,46 @@ fn who_is_drained_serves_until_the_other_does() {
     let facts = facts(&map);
     let step = plan(&map, &desired, &facts).steps[0];
     let mut joined = map.chains[&chain].clone();
-    assert!(take(&map, &mut joined, &desired, &facts.owing, &step));
+    assert!(apply_step(&map, &mut joined, &desired, &facts.truncating, &step));
     map.chains.insert(chain, joined);
     assert_eq!(plan(&map, &desired, &facts).steps, []);
     // Draining bricks also stay if there are no others.
     desired.draining.extend([BrickId(1), BrickId(2)]);
     let planned = plan(&map, &desired, &facts).steps;
-    assert!(planned.iter().all(|s| matches!(s, Step::Leave { brick: BrickId(2), .. })), "{planned:?}");
+    assert!(planned.iter().all(|s| matches!(s, ChainStep::Leave { brick: BrickId(2), .. })), "{planned:?}");
 }
 
 /// The planner waits for a partitioned replica as for a dead one. It then picks a replacement that the head can reach.
 #[test]
-fn who_is_cut_off_for_long_is_replaced() {
+fn long_partitioned_replica_is_replaced() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut facts = facts(&map);
     let [head, replica, unreachable] = [0, 1, 2].map(BrickId);
-    assert!(super::cut_off(map.chains.get_mut(&chain).unwrap(), head, replica, replica));
-    facts.apart = [pair(head, replica), pair(unreachable, head)].into();
-    facts.informed.remove(&replica);
+    assert!(super::resolve_partition(map.chains.get_mut(&chain).unwrap(), head, replica, replica));
+    facts.partitioned = [pair(head, replica), pair(unreachable, head)].into();
+    facts.having_map.remove(&replica);
     assert_eq!(plan(&map, &desired(), &facts).steps, [], "the replica may not have the map yet");
-    facts.informed.insert(replica);
+    facts.having_map.insert(replica);
     let epoch = map.chains[&chain].epoch;
-    let stay = Step::Stay { chain, epoch, brick: replica };
+    let stay = ChainStep::Stay { chain, epoch, brick: replica };
     assert_eq!(plan(&map, &desired(), &facts).steps, [stay]);
-    assert!(take(&map, &mut map.chains[&chain].clone(), &desired(), &facts.owing, &stay));
-    assert!(super::fell_behind(map.chains.get_mut(&chain).unwrap(), replica));
+    assert!(apply_step(&map, &mut map.chains[&chain].clone(), &desired(), &facts.truncating, &stay));
+    assert!(super::cancel_leave(map.chains.get_mut(&chain).unwrap(), replica));
     assert_eq!(plan(&map, &desired(), &facts).steps, [], "the partition may heal");
-    facts.estranged = facts.apart.clone();
+    facts.long_partitioned = facts.partitioned.clone();
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(3) }]);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [ChainStep::Join { chain, epoch, brick: BrickId(3) }]);
 }
 
 /// The planner waits for a dead brick until it counts as lost. The dead brick leaves once its replacement serves.
 #[test]
-fn a_lost_brick_is_replaced_and_then_leaves() {
+fn lost_brick_is_replaced_and_then_leaves() {
     let mut map = cluster(&[0, 1, 2, 3, 4, 5], 2);
     let mut facts = facts(&map);
     map.bricks.get_mut(&BrickId(0)).unwrap().alive = false;
     for chain in map.chains.values_mut() {
-        super::gone(chain, &[BrickId(0)]);
+        super::died(chain, &[BrickId(0)]);
     }
     assert_eq!(plan(&map, &desired(), &facts).steps, []);
     facts.lost.insert(BrickId(0));
@@ -191,7 +195,7 @@ fn a_lost_brick_is_replaced_and_then_leaves() {
 
 /// No other brick has the data of a chain whose last-serving replica is down.
 #[test]
-fn a_chain_without_a_head_is_left_alone() {
+fn chain_without_a_head_gets_no_steps() {
     let mut map = bricks(&[0, 1, 2], 2);
     add_chain(&mut map, &[0, 1]);
     let mut facts = facts(&map);
@@ -199,7 +203,7 @@ fn a_chain_without_a_head_is_left_alone() {
         map.bricks.get_mut(&BrickId(id)).unwrap().alive = false;
         facts.lost.insert(BrickId(id));
         for chain in map.chains.values_mut() {
-            super::gone(chain, &[BrickId(id)]);
+            super::died(chain, &[BrickId(id)]);
         }
     }
     let mut desired = desired();
@@ -210,16 +214,16 @@ fn a_chain_without_a_head_is_left_alone() {
 
 /// Invariant 4.
 #[test]
-fn moves_are_made_a_few_at_a_time() {
+fn concurrent_moves_per_brick_are_limited() {
     let mut map = cluster(&[0, 1, 2, 3, 4, 5, 6, 7], 2);
     let mut desired = desired();
     desired.draining.insert(BrickId(0));
     let facts = facts(&map);
     for limit in [1, 2, 3] {
-        desired.syncs_a_brick = limit;
+        desired.syncs_per_brick = limit;
         let mut syncs = vec![0; 8];
         for step in plan(&map, &desired, &facts).steps {
-            let Step::Join { chain, brick, .. } = step else { panic!("{step:?}") };
+            let ChainStep::Join { chain, brick, .. } = step else { panic!("{step:?}") };
             syncs[brick.0 as usize] += 1;
             syncs[map.chains[&chain].head().unwrap().0 as usize] += 1;
         }
@@ -231,26 +235,26 @@ fn moves_are_made_a_few_at_a_time() {
 
 /// Invariant 5, both in the plan and when the step is applied.
 #[test]
-fn who_owes_cuts_does_not_join() {
+fn brick_with_pending_truncations_does_not_join() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut desired = desired();
     desired.draining.insert(BrickId(0));
     let mut facts = facts(&map);
     let owing = BTreeSet::from([BrickId(2)]);
-    let step = Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(2) };
-    assert!(!take(&map, &mut map.chains[&chain].clone(), &desired, &owing, &step));
-    assert!(take(&map, &mut map.chains[&chain].clone(), &desired, &BTreeSet::new(), &step));
-    facts.owing = owing;
+    let step = ChainStep::Join { chain, epoch: ChainEpoch(1), brick: BrickId(2) };
+    assert!(!apply_step(&map, &mut map.chains[&chain].clone(), &desired, &owing, &step));
+    assert!(apply_step(&map, &mut map.chains[&chain].clone(), &desired, &BTreeSet::new(), &step));
+    facts.truncating = owing;
     assert_eq!(
         plan(&map, &desired, &facts).steps,
-        [Step::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]
+        [ChainStep::Join { chain, epoch: ChainEpoch(1), brick: BrickId(3) }]
     );
 }
 
 /// Two copies on one host are separated as soon as another host has a brick that is not full.
 #[test]
-fn copies_in_one_machine_are_separated() {
+fn copies_on_one_host_are_separated() {
     let mut map = bricks(&[0, 0], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let alone = facts(&map);
@@ -267,12 +271,12 @@ fn copies_in_one_machine_are_separated() {
 /// A copy on the same host is better than none. The planner still waits for another host that is only temporarily
 /// unavailable.
 #[test]
-fn a_crowded_machine_is_the_last_resort() {
+fn shared_host_is_the_last_resort() {
     let mut map = bricks(&[0, 0, 1], 2);
     let chain = add_chain(&mut map, &[0, 2]);
     let mut facts = facts(&map);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-    super::gone(map.chains.get_mut(&chain).unwrap(), &[BrickId(2)]);
+    super::died(map.chains.get_mut(&chain).unwrap(), &[BrickId(2)]);
     facts.lost.insert(BrickId(2));
     map.bricks.insert(BrickId(3), BrickInfo { alive: false, ..brick(3, 2) });
     assert_eq!(plan(&map, &desired(), &facts).steps, [], "brick 3 may return");
@@ -283,36 +287,36 @@ fn a_crowded_machine_is_the_last_resort() {
 
 /// Invariant 6, with no other brick, none with space, and none alive. A suitable brick then joins.
 #[test]
-fn a_chain_that_finds_nobody_says_why() {
+fn stuck_chain_reports_its_obstacle() {
     let mut map = bricks(&[0, 1], 2);
     let chain = add_chain(&mut map, &[0, 1]);
     let mut desired = desired();
     assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [], "the chain is complete");
     desired.draining.insert(BrickId(1));
-    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, Stuck::NoBrick)]);
+    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, RepairObstacle::NoBrick)]);
     map.bricks.insert(BrickId(2), brick(2, 2));
     let mut full = facts(&map);
     full.space.insert(BrickId(2), Space { total_bytes: 100 * GIB, free_bytes: 14 * GIB, disk_bytes: 0 });
     let planned = plan(&map, &desired, &full);
     let (most_bytes, needed_bytes) = (9 * GIB, 10 * GIB);
-    assert_eq!(planned.stuck, [(chain, Stuck::NoRoom { most_bytes, needed_bytes })]);
+    assert_eq!(planned.stuck, [(chain, RepairObstacle::NoSpace { free_bytes: most_bytes, needed_bytes })]);
     assert_eq!(planned.steps, []);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
-    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, Stuck::Away)]);
+    assert_eq!(plan(&map, &desired, &facts(&map)).stuck, [(chain, RepairObstacle::BricksDown)]);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = true;
     let facts = facts(&map);
     let planned = settle_once(&mut map, &desired, &facts);
     assert_eq!((planned.steps.len(), planned.stuck), (1, vec![]));
     assert_eq!(plan(&map, &desired, &facts).stuck, [], "the draining brick is about to leave");
     for id in [0, 1, 2] {
-        super::gone(map.chains.get_mut(&chain).unwrap(), &[BrickId(id)]);
+        super::died(map.chains.get_mut(&chain).unwrap(), &[BrickId(id)]);
     }
     assert_eq!(plan(&map, &desired, &facts).stuck, [], "the remaining replicas may return");
 }
 
 /// Invariant 9, within one plan and across plans. The other chain waits, and joins once there is space.
 #[test]
-fn room_is_not_promised_twice() {
+fn free_space_is_not_reserved_twice() {
     let mut map = bricks(&[0, 1, 2, 3], 2);
     let chains = [add_chain(&mut map, &[0, 2]), add_chain(&mut map, &[1, 2])];
     for id in [0, 1] {
@@ -320,14 +324,14 @@ fn room_is_not_promised_twice() {
     }
     let mut desired = desired();
     desired.draining.insert(BrickId(2));
-    desired.syncs_a_brick = 2;
+    desired.syncs_per_brick = 2;
     let mut facts = facts(&map);
     facts.sizes = chains.map(|chain| (chain, 50 * GIB)).into();
     let free = |gib| Space { total_bytes: 200 * GIB, free_bytes: gib * GIB, disk_bytes: 0 };
     facts.space.insert(BrickId(3), free(80));
     let planned = plan(&map, &desired, &facts);
-    let [Step::Join { chain, brick: BrickId(3), .. }] = planned.steps[..] else { panic!("{planned:?}") };
-    assert!(super::joined(map.chains.get_mut(&chain).unwrap(), BrickId(3)));
+    let [ChainStep::Join { chain, brick: BrickId(3), .. }] = planned.steps[..] else { panic!("{planned:?}") };
+    assert!(super::join(map.chains.get_mut(&chain).unwrap(), BrickId(3)));
     assert_eq!(plan(&map, &desired, &facts).steps, []);
     facts.space.insert(BrickId(3), free(110));
     assert_eq!(plan(&map, &desired, &facts).steps.len(), 1);
@@ -380,15 +384,15 @@ proptest! {
 /// A new brick gets part of the existing data, and not only the empty chains that were created for it. Loads that are
 /// even in bytes stay, even if the numbers of chains differ.
 #[test]
-fn rebalancing_evens_what_bricks_hold() {
+fn rebalancing_evens_stored_bytes() {
     let mut map = cluster(&[0, 1, 2], 2);
     let old: Vec<_> = map.chains.keys().copied().collect();
     map.bricks.insert(BrickId(3), brick(3, 3));
     // The new brick gets as many empty chains as a brick of a new cluster.
-    for group in growth::due(&map, &Wishes::new(1)) {
+    for group in growth::due(&map, &DesiredState::new(1)) {
         add_chain(&mut map, &group.iter().map(|b| b.0).collect::<Vec<_>>());
     }
-    assert_eq!(loads(&map)[3], 2 * growth::HEADS_A_BRICK);
+    assert_eq!(loads(&map)[3], 2 * growth::HEADS_PER_BRICK);
     let mut facts = facts(&map);
     for chain in map.chains.keys() {
         facts.sizes.insert(*chain, if old.contains(chain) { 10 * GIB } else { 0 });
@@ -407,7 +411,7 @@ fn rebalancing_evens_what_bricks_hold() {
 
 /// Rebalancing ends although a brick that would get a share has never registered, or is down.
 #[test]
-fn who_is_away_is_not_waited_for() {
+fn rebalancing_does_not_wait_for_a_down_brick() {
     let mut map = cluster(&[0, 1, 2], 2);
     map.bricks.insert(BrickId(3), BrickInfo { alive: false, boot: BootId(0), ..brick(3, 3) });
     let mut desired = desired();
@@ -424,15 +428,15 @@ fn who_is_away_is_not_waited_for() {
 
 /// Invariant 7.
 #[test]
-fn who_is_full_is_replaced_before_it_serves() {
+fn full_syncing_replica_is_replaced() {
     let mut map = bricks(&[0, 1, 2], 2);
     let chain = add_chain(&mut map, &[0, 1]);
-    map.chains.get_mut(&chain).unwrap().members[1].state = MemberState::Syncing;
+    map.chains.get_mut(&chain).unwrap().members[1].state = ReplicaState::Syncing;
     let mut facts = facts(&map);
     let full = Space { total_bytes: 100 * GIB, free_bytes: GIB / 2, disk_bytes: 0 };
     facts.space.insert(BrickId(1), full);
     let epoch = map.chains[&chain].epoch;
-    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Join { chain, epoch, brick: BrickId(2) }]);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [ChainStep::Join { chain, epoch, brick: BrickId(2) }]);
     facts.space.insert(BrickId(2), full);
     assert_eq!(plan(&map, &desired(), &facts).steps, [], "no other brick has space");
     // A small disk counts as full by its free bytes, so the replica would have to move again at once.
@@ -441,26 +445,33 @@ fn who_is_full_is_replaced_before_it_serves() {
     assert_eq!(plan(&map, &desired(), &facts).steps, [], "no replica joins a small full disk");
     facts.space.insert(BrickId(2), Space { free_bytes: 50 * GIB, ..full });
     let join = plan(&map, &desired(), &facts).steps[0];
-    assert!(take(&map, map.chains.clone().get_mut(&chain).unwrap(), &desired(), &facts.owing, &join));
-    assert!(super::joined(map.chains.get_mut(&chain).unwrap(), BrickId(2)));
+    assert!(apply_step(
+        &map,
+        map.chains.clone().get_mut(&chain).unwrap(),
+        &desired(),
+        &facts.truncating,
+        &join
+    ));
+    assert!(super::join(map.chains.get_mut(&chain).unwrap(), BrickId(2)));
     let epoch = map.chains[&chain].epoch;
     // A replacement is syncing, so the chain need not wait for the full brick.
-    assert_eq!(plan(&map, &desired(), &facts).steps, [Step::Leave { chain, epoch, brick: BrickId(1) }]);
+    assert_eq!(plan(&map, &desired(), &facts).steps, [ChainStep::Leave { chain, epoch, brick: BrickId(1) }]);
 }
 
 /// Invariant 1 of [`growth`]: the first chains need the configured number of bricks, or else as many hosts as there are
 /// copies.
 #[test]
-fn a_cluster_is_born_when_there_are_enough() {
+fn first_chains_wait_for_enough_bricks() {
     let mut map = bricks(&[0, 0, 0], 2);
-    let chains = |map: &ClusterMap, initial_bricks| growth::due(map, &Wishes::new(initial_bricks)).len();
+    let chains =
+        |map: &ClusterMap, initial_bricks| growth::due(map, &DesiredState::new(initial_bricks)).len();
     assert_eq!(chains(&map, 0), 0, "all bricks are on one host");
-    assert_eq!(chains(&map, 3), 3 * growth::HEADS_A_BRICK);
+    assert_eq!(chains(&map, 3), 3 * growth::HEADS_PER_BRICK);
     assert_eq!(chains(&map, 4), 0);
     map.bricks.get_mut(&BrickId(2)).unwrap().host = "another".into();
-    assert_eq!(chains(&map, 0), 3 * growth::HEADS_A_BRICK);
+    assert_eq!(chains(&map, 0), 3 * growth::HEADS_PER_BRICK);
     map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-    assert_eq!(chains(&map, 0), 2 * growth::HEADS_A_BRICK);
+    assert_eq!(chains(&map, 0), 2 * growth::HEADS_PER_BRICK);
     map.bricks.get_mut(&BrickId(2)).unwrap().alive = false;
     assert_eq!(chains(&map, 1), 0, "one brick cannot hold two copies");
 }

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wire::fuzz::Random;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId};
-use wire::map::{ClusterMap, MemberState};
-use wire::meta::Wishes;
+use wire::map::{ClusterMap, ReplicaState};
+use wire::meta::DesiredState;
 
-use super::plan::{Facts, plan, take};
+use super::plan::{Facts, apply_step, plan};
 use super::plan_tests::{cluster, facts};
 use super::*;
 
@@ -19,7 +19,7 @@ struct World {
     /// True after the faults have stopped.
     is_healing: bool,
     map: ClusterMap,
-    desired: Wishes,
+    desired: DesiredState,
     facts: Facts,
     /// The last acknowledged write of each chain.
     written: BTreeMap<ChainId, u64>,
@@ -43,7 +43,7 @@ impl World {
             map.chains.keys().map(|chain| (*chain, (rng.index(8) as u64).saturating_sub(4) << 30)).collect();
         let written = map.chains.keys().map(|c| (*c, 0)).collect();
         let held = map.chains.values().flat_map(|c| c.members.iter().map(|m| ((m.brick, c.id), 0))).collect();
-        Self { rng, is_healing: false, map, desired: Wishes::new(0), facts, written, held, late: None }
+        Self { rng, is_healing: false, map, desired: DesiredState::new(0), facts, written, held, late: None }
     }
 
     fn any_brick(&mut self) -> BrickId {
@@ -69,7 +69,7 @@ impl World {
         for brick in bricks {
             self.map.bricks.get_mut(brick).unwrap().alive = false;
         }
-        self.each_chain(|chain| gone(chain, bricks));
+        self.each_chain(|chain| died(chain, bricks));
     }
 
     /// Some bricks lose power, or all do.
@@ -85,7 +85,7 @@ impl World {
         info.alive = true;
         info.boot = BootId(info.boot.0 + 1);
         self.facts.lost.remove(&brick);
-        self.each_chain(|chain| back(chain, brick));
+        self.each_chain(|chain| returned(chain, brick));
     }
 
     /// Replaces the brick's disk with an empty one.
@@ -163,13 +163,13 @@ impl World {
     fn plan(&mut self) -> usize {
         let alive: Vec<_> = self.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
         let slow = if self.is_healing { 0 } else { 3 };
-        self.facts.informed = alive.into_iter().filter(|_| self.rng.index(10) >= slow).collect();
+        self.facts.having_map = alive.into_iter().filter(|_| self.rng.index(10) >= slow).collect();
         let planned = plan(&self.map, &self.desired, &self.facts);
         for step in &planned.steps {
             let mut chain = self.map.chains[&step.chain()].clone();
             let up_to_date = chain.serving().count();
             assert!(
-                take(&self.map, &mut chain, &self.desired, &self.facts.owing, step),
+                apply_step(&self.map, &mut chain, &self.desired, &self.facts.truncating, step),
                 "{step:?} {chain:?}"
             );
             let wanted = usize::from(self.map.replicas);
@@ -222,14 +222,14 @@ impl World {
         let (brick, of_head) = (self.any_brick(), self.rng.index(3) == 0);
         self.each_chain(|chain| {
             let Some(head) = chain.head() else { return false };
-            cut_off(chain, head, brick, if of_head { head } else { brick })
+            resolve_partition(chain, head, brick, if of_head { head } else { brick })
         });
     }
 
     /// Makes a brick unreachable from everywhere.
     fn step_back(&mut self) {
         let brick = self.any_brick();
-        self.each_chain(|chain| steps_back(chain, brick));
+        self.each_chain(|chain| demote(chain, brick));
     }
 
     fn check(&self) {
@@ -275,7 +275,7 @@ impl World {
         let usable = self.map.bricks.values().filter(keeps).count();
         let hosts: BTreeSet<_> = self.map.bricks.values().filter(keeps).map(|b| b.host.clone()).collect();
         for chain in self.map.chains.values() {
-            assert!(chain.members.iter().all(|m| m.state == MemberState::Serving), "{chain:?}");
+            assert!(chain.members.iter().all(|m| m.state == ReplicaState::Serving), "{chain:?}");
             assert_eq!(chain.members.len(), wanted, "{chain:?}");
             if usable < wanted {
                 continue;

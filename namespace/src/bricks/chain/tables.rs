@@ -16,18 +16,18 @@
 //! (`small_disks_are_used_before_full_ones`).
 //!
 //! 1. A chain with a full replica gets no new files while another chain has space (`full_bricks_get_no_new_files`).
-//! 2. If no chain has space, all take new files, so that the remaining space is used (`what_is_left_is_used`).
-//! 3. Small changes create no table, and an earlier table is reused (`tables_are_used_again`).
+//! 2. If no chain has space, all take new files, so that the remaining space is used (`all_chains_open_when_none_has_space`).
+//! 3. Small changes create no table, and an earlier table is reused (`earlier_tables_are_reused`).
 //! 4. A table lists its chains while all listed tables together are small. Every later table is compact, so the map
-//!    stays linear in the bricks (`a_cluster_grows_to_a_thousand_bricks`).
+//!    stays linear in the bricks (`cluster_grows_to_a_thousand_bricks`).
 //! 5. Once the tables have used up their share of the map, the largest one without a full chain is used
-//!    (`tables_are_few`). New chains always get a table.
+//!    (`number_of_tables_is_bounded`). New chains always get a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, ChainId};
 use wire::layout::TableVersion;
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 
 use crate::bricks::chain::plan::Space;
 
@@ -70,7 +70,7 @@ pub enum Choice {
 }
 
 /// Whether a brick has too little space for its closed chains to reopen while other chains have more.
-pub fn is_short(space: &Space) -> bool {
+pub fn is_low_on_space(space: &Space) -> bool {
     !has_space(space, MIN_FREE_BYTES, false)
 }
 
@@ -87,7 +87,7 @@ pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<Chai
     let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
     let with_space = |min_free_bytes, open: &BTreeSet<ChainId>| -> BTreeSet<ChainId> {
         let all_have_space = |chain: &&Chain| {
-            let holds = chain.members.iter().filter(|m| m.state != MemberState::Offline);
+            let holds = chain.members.iter().filter(|m| m.state != ReplicaState::Offline);
             let mut known = holds.filter_map(|replica| space.get(&replica.brick));
             known.all(|space| has_space(space, min_free_bytes, open.contains(&chain.id)))
         };
@@ -153,14 +153,14 @@ fn may_list(map: &ClusterMap, chains: &BTreeSet<ChainId>, max_entries: usize) ->
 /// computed order of a compact table does so only over many.
 pub fn make(map: &mut ClusterMap, chains: &BTreeSet<ChainId>, forms: Forms) {
     if forms == Forms::Listed || may_list(map, chains, LISTED_ENTRIES) {
-        map.add_table(deal(map, chains));
+        map.add_table(interleave(map, chains));
     } else {
         map.add_compact_table(chains);
     }
 }
 
 /// Orders these chains for a table: every head's first chain precedes any head's second.
-pub fn deal(map: &ClusterMap, chains: &BTreeSet<ChainId>) -> Vec<ChainId> {
+pub fn interleave(map: &ClusterMap, chains: &BTreeSet<ChainId>) -> Vec<ChainId> {
     let mut count: BTreeMap<Option<BrickId>, usize> = BTreeMap::new();
     let mut order: Vec<(usize, ChainId)> = chains
         .iter()
@@ -212,7 +212,7 @@ mod tests {
     fn new_cluster(hosts: &[u32]) -> ClusterMap {
         let mut map = cluster(hosts, 2);
         let all = map.chains.keys().copied().collect();
-        let table = deal(&map, &all);
+        let table = interleave(&map, &all);
         assert_eq!(table.len(), map.chains.len());
         map.add_table(table);
         map
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(bricks_of_table(&map), [0, 2, 3].into());
         // An offline replica does not close its chain.
         for chain in map.chains.values_mut() {
-            crate::bricks::chain::gone(chain, &[BrickId(1)]);
+            crate::bricks::chain::died(chain, &[BrickId(1)]);
         }
         assert!(update(&mut map, &[3000, 99, 3000, 3000]));
         assert_eq!(bricks_of_table(&map), [0, 1, 2, 3].into());
@@ -245,7 +245,10 @@ mod tests {
         for (mib, closes, opens) in [(320, 80, 90), (16_384, 2048, 2560), (131_072, 4096, 8192)] {
             let stays_open = |free| has_space(&disk(mib, free), MIN_FREE_BYTES, true);
             assert!(stays_open(closes) && !stays_open(closes - 1), "{mib} MiB");
-            assert!(is_short(&disk(mib, opens - 1)) && !is_short(&disk(mib, opens)), "{mib} MiB");
+            assert!(
+                is_low_on_space(&disk(mib, opens - 1)) && !is_low_on_space(&disk(mib, opens)),
+                "{mib} MiB"
+            );
         }
     }
 
@@ -254,7 +257,7 @@ mod tests {
         let mut map = new_cluster(&[0, 1, 2, 3]);
         let disk = |gib: u64| Space { total_bytes: 8 << 30, free_bytes: gib << 30, disk_bytes: 0 };
         let space = map.bricks.keys().copied().zip([0, 1, 1, 1].map(disk)).collect();
-        let table = deal(&map, &open(&map, &space));
+        let table = interleave(&map, &open(&map, &space));
         map.add_table(table);
         assert_eq!(bricks_of_table(&map), [1, 2, 3].into());
         let space = map.bricks.keys().copied().zip([0, 1, 2, 2].map(disk)).collect();
@@ -266,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_used() {
+    fn all_chains_open_when_none_has_space() {
         let mut map = new_cluster(&[0, 1, 2]);
         assert!(update(&mut map, &[80, 3000, 3000]));
         assert!(update(&mut map, &[80, 80, 3000]), "one brick with space makes no chain");
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_used_again() {
+    fn earlier_tables_are_reused() {
         let mut map = new_cluster(&[0, 1, 2, 3]);
         let first = map.current;
         assert!(update(&mut map, &[99, 3000, 3000, 3000]));
@@ -290,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn compact_tables_follow_the_room_and_are_used_again() {
+    fn compact_tables_follow_free_space_and_are_reused() {
         let mut map = new_cluster(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
         let made = [0, 1].map(|_| {
             for free in (0..512).map(full_by_bits) {
@@ -304,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_few() {
+    fn number_of_tables_is_bounded() {
         let mut map = new_cluster(&[0, 1, 2, 3, 4, 5, 6, 7, 8]);
         for free in (0..512).map(full_by_bits) {
             update_with(Forms::Listed, &mut map, &free);

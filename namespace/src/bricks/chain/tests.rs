@@ -5,19 +5,19 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use wire::id::{BrickId, ChainEpoch, ChainId};
-use wire::map::{Chain, Member, MemberState};
+use wire::map::{Chain, Replica, ReplicaState};
 
 use super::*;
 
-fn chain(states: &[MemberState]) -> Chain {
+fn chain(states: &[ReplicaState]) -> Chain {
     Chain {
         id: ChainId(1),
         epoch: ChainEpoch(1),
-        members: (0..).zip(states).map(|(i, s)| Member { brick: BrickId(i), state: *s }).collect(),
+        members: (0..).zip(states).map(|(i, s)| Replica { brick: BrickId(i), state: *s }).collect(),
     }
 }
 
-fn states(chain: &Chain) -> Vec<(u32, MemberState)> {
+fn states(chain: &Chain) -> Vec<(u32, ReplicaState)> {
     chain.members.iter().map(|m| (m.brick.0, m.state)).collect()
 }
 
@@ -57,8 +57,8 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     /// Invariants 1 and 3: the states are valid, and the epoch grows with every change.
     #[test]
-    fn any_history_is_lawful(events in prop::collection::vec(event(), 1..60)) {
-        let mut chain = chain(&[MemberState::Serving; 3]);
+    fn every_history_keeps_chain_states_valid(events in prop::collection::vec(event(), 1..60)) {
+        let mut chain = chain(&[ReplicaState::Serving; 3]);
         let mut up = [true; 3];
         for event in events {
             let before = chain.clone();
@@ -67,17 +67,17 @@ proptest! {
                 prop_assert!(chain.epoch > before.epoch);
             }
             let serving = chain.serving().count();
-            let last = chain.members.iter().filter(|m| m.state == MemberState::LastServing).count();
+            let last = chain.members.iter().filter(|m| m.state == ReplicaState::LastServing).count();
             prop_assert!(last == 0 || serving == 0, "{:?}", states(&chain));
-            prop_assert!(chain.members.iter().take(serving).all(|m| m.state == MemberState::Serving));
+            prop_assert!(chain.members.iter().take(serving).all(|m| m.state == ReplicaState::Serving));
             prop_assert!(chain.syncing().chain(chain.leaving()).next().is_none() || serving > 0);
             for replica in &chain.members {
                 let says_up = matches!(
                     replica.state,
-                    MemberState::Serving
-                        | MemberState::Leaving
-                        | MemberState::Syncing
-                        | MemberState::Waiting
+                    ReplicaState::Serving
+                        | ReplicaState::Leaving
+                        | ReplicaState::Syncing
+                        | ReplicaState::Waiting
                 );
                 prop_assert_eq!(says_up, up[replica.brick.0 as usize], "{:?} after {:?}", states(&chain), event);
             }
@@ -87,8 +87,8 @@ proptest! {
     /// A replica that stops serving, and was not the last one, serves again in the same incarnation no earlier than
     /// three epochs later. Clients rely on this (`wire::durability`).
     #[test]
-    fn to_leave_and_serve_again_takes_three_epochs(events in prop::collection::vec(event(), 1..80)) {
-        let mut chain = chain(&[MemberState::Serving; 3]);
+    fn serving_again_takes_three_epochs(events in prop::collection::vec(event(), 1..80)) {
+        let mut chain = chain(&[ReplicaState::Serving; 3]);
         let mut up = [true; 3];
         let mut served = [(ChainEpoch(1), true); 3];
         for event in events {
@@ -100,12 +100,12 @@ proptest! {
                     _ => true,
                 };
                 match chain.state_of(BrickId(brick)) {
-                    Some(MemberState::Serving) => {
+                    Some(ReplicaState::Serving) => {
                         let gap = chain.epoch.0 - last.0;
                         prop_assert!(gap <= 1 || gap >= 3 || !*same_incarnation, "{brick}: {:?}", states(&chain));
                         (*last, *same_incarnation) = (chain.epoch, true);
                     }
-                    Some(MemberState::LastServing) => *last = chain.epoch,
+                    Some(ReplicaState::LastServing) => *last = chain.epoch,
                     _ => {}
                 }
             }
@@ -115,8 +115,8 @@ proptest! {
     /// Invariants 2 and 4: a serving replica has every write, on its disk or in memory, unless the only disk with that
     /// write was replaced.
     #[test]
-    fn only_those_who_hold_everything_serve(events in prop::collection::vec(event(), 1..80)) {
-        let mut chain = chain(&[MemberState::Serving; 3]);
+    fn only_complete_replicas_serve(events in prop::collection::vec(event(), 1..80)) {
+        let mut chain = chain(&[ReplicaState::Serving; 3]);
         let mut up = [true; 3];
         // The number of the last write on each brick's disk. Writes are committed at once here, as after `fsync`.
         let mut held = [0u32; 3];
@@ -129,7 +129,7 @@ proptest! {
                         held[brick.0 as usize] = written;
                     }
                 }
-                Event::Synced(brick) if chain.state_of(BrickId(brick)) == Some(MemberState::Syncing) => {
+                Event::Synced(brick) if chain.state_of(BrickId(brick)) == Some(ReplicaState::Syncing) => {
                     held[brick as usize] = written;
                 }
                 Event::Replaced(brick) => held[brick as usize] = 0,
@@ -151,15 +151,15 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
     match *event {
         Event::Died(brick) => {
             up[brick as usize] = false;
-            gone(chain, &[BrickId(brick)]);
+            died(chain, &[BrickId(brick)]);
         }
         Event::DiedTogether(below) => {
             up[..below as usize].fill(false);
-            gone(chain, &(0..below).map(BrickId).collect::<Vec<_>>());
+            died(chain, &(0..below).map(BrickId).collect::<Vec<_>>());
         }
         Event::Returned(brick) if !up[brick as usize] => {
             up[brick as usize] = true;
-            back(chain, BrickId(brick));
+            returned(chain, BrickId(brick));
         }
         Event::Restarted(brick) if up[brick as usize] => {
             let survivors: BTreeSet<BrickId> =
@@ -181,7 +181,7 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
             let done = sync_done(chain, epoch, BrickId(brick));
             assert_eq!(
                 done.is_ok(),
-                matches!(was, Some(MemberState::Syncing | MemberState::Serving)),
+                matches!(was, Some(ReplicaState::Syncing | ReplicaState::Serving)),
                 "{was:?}"
             );
         }
@@ -189,12 +189,12 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
             let (head, demoted) = (chain.head().unwrap(), BrickId(brick));
             let replica = if demoted == head { chain.serving().nth(1).unwrap_or(head) } else { demoted };
             let alone = chain.serving().count() == 1;
-            let serves = chain.state_of(replica) == Some(MemberState::Serving);
-            assert_eq!(cut_off(chain, head, replica, demoted), serves && !alone);
+            let serves = chain.state_of(replica) == Some(ReplicaState::Serving);
+            assert_eq!(resolve_partition(chain, head, replica, demoted), serves && !alone);
         }
         Event::GotMap(brick) => {
             let was = chain.state_of(BrickId(brick));
-            assert_eq!(fell_behind(chain, BrickId(brick)), was == Some(MemberState::Leaving));
+            assert_eq!(cancel_leave(chain, BrickId(brick)), was == Some(ReplicaState::Leaving));
         }
         _ => {}
     }
@@ -203,23 +203,23 @@ fn step(chain: &mut Chain, up: &mut [bool; 3], event: &Event) -> bool {
 
 /// Invariant 6: a serving replica is first leaving, and a separate step removes or resyncs it.
 #[test]
-fn who_serves_leaves_in_two_steps() {
-    use MemberState::*;
+fn serving_replica_leaves_in_two_steps() {
+    use ReplicaState::*;
     let [zero, one, two] = [0, 1, 2].map(BrickId);
     let mut surplus = chain(&[Serving, Serving, Serving]);
-    assert!(left(&mut surplus, zero, 2));
+    assert!(leave(&mut surplus, zero, 2));
     assert_eq!(states(&surplus), [(1, Serving), (2, Serving), (0, Leaving)]);
     assert_eq!(surplus.epoch, ChainEpoch(2));
-    assert!(!left(&mut surplus, one, 2), "the chain needs two copies");
-    assert!(left(&mut surplus, zero, 2));
+    assert!(!leave(&mut surplus, one, 2), "the chain needs two copies");
+    assert!(leave(&mut surplus, zero, 2));
     assert_eq!(states(&surplus), [(1, Serving), (2, Serving)]);
     let mut partitioned = chain(&[Serving, Serving]);
-    assert!(!cut_off(&mut partitioned, one, zero, zero), "that brick is not the head");
-    assert!(!cut_off(&mut partitioned, zero, one, two), "the demoted brick is not in the pair");
-    assert!(cut_off(&mut partitioned, zero, one, zero));
+    assert!(!resolve_partition(&mut partitioned, one, zero, zero), "that brick is not the head");
+    assert!(!resolve_partition(&mut partitioned, zero, one, two), "the demoted brick is not in the pair");
+    assert!(resolve_partition(&mut partitioned, zero, one, zero));
     assert_eq!(states(&partitioned), [(1, Serving), (0, Leaving)]);
-    assert!(!cut_off(&mut partitioned, one, zero, one), "no other replica serves");
-    assert!(!left(&mut partitioned, zero, 2), "the chain needs this copy");
+    assert!(!resolve_partition(&mut partitioned, one, zero, one), "no other replica serves");
+    assert!(!leave(&mut partitioned, zero, 2), "the chain needs this copy");
     let mut restarts = partitioned.clone();
     restarted(&mut restarts, zero, &BTreeSet::new());
     assert_eq!(
@@ -228,25 +228,25 @@ fn who_serves_leaves_in_two_steps() {
         "the new incarnation has the map, and lost the writes in memory"
     );
     let mut alone = partitioned.clone();
-    gone(&mut alone, &[one]);
+    died(&mut alone, &[one]);
     assert_eq!(states(&alone), [(1, LastServing), (0, Waiting)]);
-    assert!(fell_behind(&mut partitioned, zero));
+    assert!(cancel_leave(&mut partitioned, zero));
     assert_eq!(states(&partitioned), [(1, Serving), (0, Syncing)]);
-    assert!(!fell_behind(&mut partitioned, zero));
+    assert!(!cancel_leave(&mut partitioned, zero));
 }
 
 /// The chain waits for its last-serving replica.
 #[test]
-fn the_last_to_serve_comes_back_serving() {
-    use MemberState::*;
+fn last_serving_replica_returns_serving() {
+    use ReplicaState::*;
     let mut chain = chain(&[Serving, Serving]);
-    assert!(gone(&mut chain, &[BrickId(0)]));
+    assert!(died(&mut chain, &[BrickId(0)]));
     assert_eq!(states(&chain), [(1, Serving), (0, Offline)]);
-    assert!(gone(&mut chain, &[BrickId(1)]));
+    assert!(died(&mut chain, &[BrickId(1)]));
     assert_eq!(states(&chain), [(1, LastServing), (0, Offline)]);
-    assert!(back(&mut chain, BrickId(0)));
+    assert!(returned(&mut chain, BrickId(0)));
     assert_eq!(states(&chain), [(1, LastServing), (0, Waiting)]);
-    assert!(back(&mut chain, BrickId(1)));
+    assert!(returned(&mut chain, BrickId(1)));
     assert_eq!(states(&chain), [(1, Serving), (0, Syncing)]);
     assert_eq!(sync_done(&mut chain, ChainEpoch(1), BrickId(0)), Err(NotSynced::OtherEpoch));
     let epoch = chain.epoch;
@@ -257,28 +257,28 @@ fn the_last_to_serve_comes_back_serving() {
 
 /// Each of them has a complete copy, so the first to return serves without waiting for the others.
 #[test]
-fn of_those_who_went_together_one_is_enough() {
-    use MemberState::*;
+fn first_last_serving_replica_to_return_serves() {
+    use ReplicaState::*;
     let [zero, one, two] = [0, 1, 2].map(BrickId);
     let mut chain = chain(&[Serving, Serving, Serving]);
-    gone(&mut chain, &[two]);
-    assert!(gone(&mut chain, &[zero, one]));
+    died(&mut chain, &[two]);
+    assert!(died(&mut chain, &[zero, one]));
     assert_eq!(states(&chain), [(0, LastServing), (1, LastServing), (2, Offline)]);
-    assert!(!is_only_with_all(&chain, zero) && !is_only_with_all(&chain, two));
+    assert!(!has_only_complete_copy(&chain, zero) && !has_only_complete_copy(&chain, two));
     let mut replaces = chain.clone();
     assert_eq!(replaced(&mut replaces, zero), Replaced::Harmless);
     assert_eq!(states(&replaces), [(0, Waiting), (1, LastServing), (2, Offline)]);
-    assert!(is_only_with_all(&replaces, one));
-    assert!(back(&mut chain, two) && back(&mut chain, one));
+    assert!(has_only_complete_copy(&replaces, one));
+    assert!(returned(&mut chain, two) && returned(&mut chain, one));
     assert_eq!(states(&chain), [(1, Serving), (0, Offline), (2, Syncing)]);
-    assert!(back(&mut chain, zero));
+    assert!(returned(&mut chain, zero));
     assert_eq!(states(&chain), [(1, Serving), (0, Syncing), (2, Syncing)]);
 }
 
 /// A survivor resyncs a brick that restarts. If all bricks restart, all keep serving.
 #[test]
-fn a_restart_alone_and_a_restart_of_all() {
-    use MemberState::*;
+fn restarted_replica_resyncs_only_from_a_survivor() {
+    use ReplicaState::*;
     let mut alone = chain(&[Serving, Serving]);
     restarted(&mut alone, BrickId(0), &BTreeSet::from([BrickId(1)]));
     assert_eq!(states(&alone), [(1, Serving), (0, Syncing)]);
@@ -292,22 +292,22 @@ fn a_restart_alone_and_a_restart_of_all() {
 /// After the only complete copy is replaced, a replica with part of the data continues, at once or when it returns.
 /// Without such a replica, the empty disk continues.
 #[test]
-fn a_chain_that_was_given_up_goes_on() {
-    use MemberState::*;
+fn chain_continues_after_losing_its_complete_copy() {
+    use ReplicaState::*;
     let [zero, one] = [BrickId(0), BrickId(1)];
     let mut live = chain(&[Serving, Serving]);
-    gone(&mut live, &[zero]);
-    gone(&mut live, &[one]);
-    back(&mut live, zero);
+    died(&mut live, &[zero]);
+    died(&mut live, &[one]);
+    returned(&mut live, zero);
     assert_eq!(states(&live), [(1, LastServing), (0, Waiting)]);
     assert_eq!(replaced(&mut live, one), Replaced::Lost);
     assert_eq!(states(&live), [(0, Serving), (1, Syncing)]);
     let mut down = chain(&[Serving, Serving]);
-    gone(&mut down, &[zero]);
+    died(&mut down, &[zero]);
     assert_eq!(replaced(&mut down, one), Replaced::Lost);
     assert_eq!(states(&down), [(1, Waiting), (0, LastServing)]);
     let mut both = down.clone();
-    back(&mut down, zero);
+    returned(&mut down, zero);
     assert_eq!(states(&down), [(0, Serving), (1, Syncing)]);
     assert_eq!(replaced(&mut both, zero), Replaced::Lost);
     assert_eq!(states(&both), [(1, Serving), (0, Syncing)]);

@@ -1,18 +1,18 @@
 //! The last heartbeat of each brick, and the conclusions that the leader draws from it.
 //!
 //! 1. A brick expires `dead_after` after its last heartbeat, or at the end of the grace period if it has sent none
-//!    (`bricks_are_dead_after_their_time`).
+//!    (`brick_expires_at_its_deadline`).
 //! 2. The restart of one brick is distinguished from a restart of all. Another replica is a survivor only if it sent a
 //!    heartbeat after the registration arrived, and its incarnation began before the restarted brick's previous one
-//!    ended (`a_restart_of_all_is_told_apart`).
+//!    ended (`restart_of_all_bricks_has_no_survivors`).
 //! 3. The leader probes a brick before its deadline only if the connection of its last heartbeat has closed. A firewall
-//!    that refuses new connections to a live brick does not close that one (`who_hung_up_is_looked_for`).
+//!    that refuses new connections to a live brick does not close that one (`closed_connection_marks_a_brick_for_probing`).
 //! 4. A brick that keeps dying is quarantined for longer each time, unless it is a last-serving replica
-//!    (`who_keeps_dying_is_kept_out`).
+//!    (`flapping_brick_is_quarantined`).
 //! 5. An incarnation gets no right to serve from the moment it is found dead, even before the map shows that. It would
-//!    otherwise answer reads while its chains continue without it (`who_is_found_dead_stays_so_until_it_registers`).
+//!    otherwise answer reads while its chains continue without it (`brick_stays_condemned_until_it_registers`).
 //! 6. A leader without a quorum accepts no heartbeat, so no deadline expires in that time
-//!    (`who_could_not_be_heard_gets_time`).
+//!    (`reprieve_extends_deadlines`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, ChainId, MapEpoch};
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::BrickReport;
 use wire::net::Peer;
 
@@ -40,9 +40,9 @@ pub const DEATHS_RESET_AFTER: Duration = Duration::from_secs(600);
 struct BrickRecord {
     deadline: Option<Instant>,
     /// The time and the incarnation of the last heartbeat.
-    heard: Option<(Instant, BootId)>,
+    last_heartbeat: Option<(Instant, BootId)>,
     /// The epoch of the brick's map at that heartbeat.
-    has: MapEpoch,
+    map_epoch: MapEpoch,
     /// When the incarnation in the map registered, if it did so in this leader term.
     registered: Option<Instant>,
     report: Option<BrickReport>,
@@ -51,11 +51,11 @@ struct BrickRecord {
     /// The connection of the last heartbeat.
     connection: Option<Weak<Peer>>,
     /// When this leader first saw the brick dead in the map.
-    missed: Option<Instant>,
+    down_since: Option<Instant>,
     /// The number of deaths since the count last restarted.
     deaths: u32,
     /// The time of the last death.
-    died: Option<Instant>,
+    last_death: Option<Instant>,
     /// The incarnation that was found dead since the last registration.
     condemned: Option<BootId>,
 }
@@ -79,7 +79,7 @@ impl Heartbeats {
     }
 
     /// Records a heartbeat of the incarnation that the map names.
-    pub fn heard(
+    pub fn record_heartbeat(
         &mut self,
         brick: BrickId,
         boot: BootId,
@@ -88,35 +88,37 @@ impl Heartbeats {
         now: Instant,
     ) {
         let record = self.record.entry(brick).or_default();
-        record.heard = Some((now, boot));
-        record.has = map_epoch;
+        record.last_heartbeat = Some((now, boot));
+        record.map_epoch = map_epoch;
         record.report = Some(report);
         record.deadline = Some(now + self.dead_after);
     }
 
     /// Whether this incarnation has sent a heartbeat within `dead_after`.
-    pub fn is_heard(&self, brick: BrickId, boot: BootId, now: Instant) -> bool {
-        let last = self.record.get(&brick).and_then(|record| record.heard);
+    pub fn has_recent_heartbeat(&self, brick: BrickId, boot: BootId, now: Instant) -> bool {
+        let last = self.record.get(&brick).and_then(|record| record.last_heartbeat);
         last.is_some_and(|(at, of)| of == boot && now.saturating_duration_since(at) < self.dead_after)
     }
 
     /// Whether this incarnation has sent a heartbeat after `then`.
-    pub fn is_heard_after(&self, brick: BrickId, boot: BootId, then: Instant) -> bool {
-        let last = self.record.get(&brick).and_then(|record| record.heard);
+    pub fn has_heartbeat_after(&self, brick: BrickId, boot: BootId, then: Instant) -> bool {
+        let last = self.record.get(&brick).and_then(|record| record.last_heartbeat);
         last.is_some_and(|(at, of)| of == boot && at > then)
     }
 
     /// The live bricks whose current incarnation has reported this map or a newer one.
-    pub fn informed(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
+    pub fn having_map(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
         let has_map = |brick: BrickId, boot: BootId| {
             let record = self.record.get(&brick);
-            record.is_some_and(|s| s.heard.is_some_and(|(_, of)| of == boot) && s.has >= map.epoch)
+            record.is_some_and(|s| {
+                s.last_heartbeat.is_some_and(|(_, of)| of == boot) && s.map_epoch >= map.epoch
+            })
         };
         map.bricks.values().filter(|b| b.alive && has_map(b.id, b.boot)).map(|b| b.id).collect()
     }
 
     /// Records the bytes that a brick holds of each chain.
-    pub fn holds(&mut self, brick: BrickId, bytes: Vec<(ChainId, u64)>) {
+    pub fn record_holdings(&mut self, brick: BrickId, bytes: Vec<(ChainId, u64)>) {
         self.record.entry(brick).or_default().holdings = Some(bytes.into_iter().collect());
     }
 
@@ -130,7 +132,7 @@ impl Heartbeats {
     }
 
     /// Records the report of a brick that has failed. It does not count as a heartbeat.
-    pub fn failed(&mut self, brick: BrickId, report: BrickReport) {
+    pub fn record_failure(&mut self, brick: BrickId, report: BrickReport) {
         self.record.entry(brick).or_default().report = Some(report);
     }
 
@@ -140,12 +142,12 @@ impl Heartbeats {
     }
 
     /// Records the connection of a brick's last heartbeat.
-    pub fn came_over(&mut self, brick: BrickId, connection: Weak<Peer>) {
+    pub fn record_connection(&mut self, brick: BrickId, connection: Weak<Peer>) {
         self.record.entry(brick).or_default().connection = Some(connection);
     }
 
     /// The live bricks whose heartbeat connection has closed. Their processes may have ended.
-    pub fn hung_up(&self, map: &ClusterMap) -> Vec<(BrickId, BootId)> {
+    pub fn disconnected(&self, map: &ClusterMap) -> Vec<(BrickId, BootId)> {
         if self.stopping {
             return Vec::new();
         }
@@ -157,31 +159,32 @@ impl Heartbeats {
 
     /// Counts a death: the brick missed its deadline, or restarted unexpectedly. Two calls within [`SAME_DEATH_WINDOW`]
     /// count once, because the leader may see both the restart and the expiry, or a repeated registration.
-    pub fn died(&mut self, brick: BrickId, now: Instant) {
+    pub fn record_death(&mut self, brick: BrickId, now: Instant) {
         let record = self.record.entry(brick).or_default();
-        if record.died.is_some_and(|last| now.saturating_duration_since(last) < SAME_DEATH_WINDOW) {
+        if record.last_death.is_some_and(|last| now.saturating_duration_since(last) < SAME_DEATH_WINDOW) {
             return;
         }
-        if record.died.is_none_or(|last| now.saturating_duration_since(last) >= DEATHS_RESET_AFTER) {
+        if record.last_death.is_none_or(|last| now.saturating_duration_since(last) >= DEATHS_RESET_AFTER) {
             record.deaths = 0;
         }
         record.deaths = record.deaths.saturating_add(1);
-        record.died = Some(now);
+        record.last_death = Some(now);
     }
 
     /// The remaining time of the brick's quarantine, if it has one.
-    pub fn held(&self, map: &ClusterMap, brick: BrickId, now: Instant) -> Option<Duration> {
+    pub fn quarantine_left(&self, map: &ClusterMap, brick: BrickId, now: Instant) -> Option<Duration> {
         let record = self.record.get(&brick)?;
         let excess = record.deaths.checked_sub(TOLERATED_DEATHS + 1)?;
         let quarantine = FIRST_QUARANTINE.saturating_mul(1 << excess.min(16)).min(MAX_QUARANTINE);
-        let left = (record.died? + quarantine).checked_duration_since(now).filter(|left| !left.is_zero())?;
-        let waited_for = map.chains_of(brick).any(|c| c.state_of(brick) == Some(MemberState::LastServing));
+        let left =
+            (record.last_death? + quarantine).checked_duration_since(now).filter(|left| !left.is_zero())?;
+        let waited_for = map.chains_of(brick).any(|c| c.state_of(brick) == Some(ReplicaState::LastServing));
         (!waited_for).then_some(left)
     }
 
     /// The bricks that are dead in the map, each with the time when this leader first saw that.
-    pub fn missed(&self, map: &ClusterMap) -> Vec<(BrickId, Instant)> {
-        let since = |brick: BrickId| self.record.get(&brick).and_then(|s| s.missed).map(|at| (brick, at));
+    pub fn down_since(&self, map: &ClusterMap) -> Vec<(BrickId, Instant)> {
+        let since = |brick: BrickId| self.record.get(&brick).and_then(|s| s.down_since).map(|at| (brick, at));
         map.bricks.values().filter(|b| !b.alive).filter_map(|b| since(b.id)).collect()
     }
 
@@ -191,7 +194,7 @@ impl Heartbeats {
     }
 
     /// Records the arrival of a registration. Returns when this incarnation's registration first arrived.
-    pub fn arrived(&mut self, brick: BrickId, boot: BootId, now: Instant) -> Instant {
+    pub fn begin_registration(&mut self, brick: BrickId, boot: BootId, now: Instant) -> Instant {
         let pending = self.pending.entry(brick).or_insert((boot, now));
         if pending.0 != boot {
             *pending = (boot, now);
@@ -206,32 +209,32 @@ impl Heartbeats {
 
     /// Renews the deadline of a brick whose registration is in progress. The brick is alive, although the map may not
     /// name its incarnation yet.
-    pub fn waits(&mut self, brick: BrickId, now: Instant) {
+    pub fn renew_deadline(&mut self, brick: BrickId, now: Instant) {
         self.record.entry(brick).or_default().deadline = Some(now + self.dead_after);
     }
 
     /// Records that a brick's registration was applied.
-    pub fn registered(&mut self, brick: BrickId, boot: BootId, now: Instant) {
+    pub fn finish_registration(&mut self, brick: BrickId, boot: BootId, now: Instant) {
         if self.is_pending(brick, boot) {
             self.pending.remove(&brick);
             let record = self.record.entry(brick).or_default();
             record.registered = Some(now);
             record.condemned = None;
-            record.heard = Some((now, boot));
+            record.last_heartbeat = Some((now, boot));
             record.deadline = Some(now + self.dead_after);
         }
     }
 
     /// The serving peers of `brick` that are known to have kept running while it restarted (invariant 2). Returns
     /// `None` while a peer's heartbeat is still awaited.
-    pub fn stayed(&self, map: &ClusterMap, brick: BrickId, arrived: Instant) -> Option<BTreeSet<BrickId>> {
+    pub fn survivors(&self, map: &ClusterMap, brick: BrickId, arrived: Instant) -> Option<BTreeSet<BrickId>> {
         let mut survivors = BTreeSet::new();
         let info = map.bricks.get(&brick)?;
         let previous_heartbeat =
-            self.record.get(&brick).and_then(|s| s.heard).filter(|(_, b)| *b == info.boot);
+            self.record.get(&brick).and_then(|s| s.last_heartbeat).filter(|(_, b)| *b == info.boot);
         let peers: BTreeSet<BrickId> = map
             .chains_of(brick)
-            .filter(|c| c.state_of(brick) == Some(MemberState::Serving))
+            .filter(|c| c.state_of(brick) == Some(ReplicaState::Serving))
             .flat_map(|c| c.serving())
             .filter(|b| *b != brick)
             .collect();
@@ -241,7 +244,7 @@ impl Heartbeats {
                 continue;
             }
             let record = self.record.get(&peer);
-            match record.and_then(|s| s.heard) {
+            match record.and_then(|s| s.last_heartbeat) {
                 Some((at, boot)) if at > arrived && boot == known.boot => {}
                 _ => return None,
             }
@@ -259,7 +262,7 @@ impl Heartbeats {
     }
 
     /// The incarnations in the map whose deadline has passed. A brick without a deadline gets the grace period.
-    pub fn dead(&mut self, map: &ClusterMap, now: Instant) -> Vec<(BrickId, BootId)> {
+    pub fn expired(&mut self, map: &ClusterMap, now: Instant) -> Vec<(BrickId, BootId)> {
         let mut expired = Vec::new();
         if self.stopping {
             return expired;
@@ -267,11 +270,11 @@ impl Heartbeats {
         for info in map.bricks.values() {
             let record = self.record.entry(info.id).or_default();
             if !info.alive {
-                record.missed.get_or_insert(now);
+                record.down_since.get_or_insert(now);
                 record.deadline = None;
                 continue;
             }
-            record.missed = None;
+            record.down_since = None;
             let deadline = *record.deadline.get_or_insert(now + self.grace);
             // The map shows a registration before `finish_registration` replaces the previous incarnation's deadline.
             let arrival = self.pending.get(&info.id).filter(|(boot, _)| *boot == info.boot);
@@ -284,7 +287,7 @@ impl Heartbeats {
 
     /// The live bricks that have missed several heartbeats and are in the last quarter of their time. They may have
     /// failed together with a brick that expires now.
-    pub fn nearly_dead(&self, map: &ClusterMap, now: Instant) -> BTreeSet<BrickId> {
+    pub fn nearly_expired(&self, map: &ClusterMap, now: Instant) -> BTreeSet<BrickId> {
         let soon = now + self.dead_after / 4;
         let is_near =
             |brick| self.record.get(&brick).and_then(|record| record.deadline).is_some_and(|at| at <= soon);
@@ -313,20 +316,20 @@ impl Heartbeats {
     pub fn extend(&mut self, by: Duration) {
         for record in self.record.values_mut() {
             record.deadline = record.deadline.map(|d| d + by);
-            record.missed = record.missed.map(|since| since + by);
+            record.down_since = record.down_since.map(|since| since + by);
         }
     }
 
     /// The live bricks whose current incarnation has sent no heartbeat in this leader term.
-    pub fn unheard(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
+    pub fn awaiting_heartbeat(&self, map: &ClusterMap) -> BTreeSet<BrickId> {
         let has_reported =
-            |id, boot| self.record.get(&id).and_then(|s| s.heard).is_some_and(|(_, b)| b == boot);
+            |id, boot| self.record.get(&id).and_then(|s| s.last_heartbeat).is_some_and(|(_, b)| b == boot);
         map.bricks.values().filter(|b| b.alive && !has_reported(b.id, b.boot)).map(|b| b.id).collect()
     }
 
     /// Whether the current incarnation of every live brick has sent a heartbeat in this leader term.
-    pub fn all_heard(&self, map: &ClusterMap) -> bool {
-        self.unheard(map).is_empty()
+    pub fn all_reported(&self, map: &ClusterMap) -> bool {
+        self.awaiting_heartbeat(map).is_empty()
     }
 
     /// The number of chunks in a brick's last report, if this incarnation has sent a heartbeat.
@@ -334,7 +337,7 @@ impl Heartbeats {
         let record = self
             .record
             .get(&brick)
-            .filter(|record| record.heard.is_some_and(|(_, incarnation)| incarnation == boot))?;
+            .filter(|record| record.last_heartbeat.is_some_and(|(_, incarnation)| incarnation == boot))?;
         record.report.as_ref().map(|report| report.chunks)
     }
 
@@ -349,7 +352,7 @@ impl Heartbeats {
 mod tests {
     use super::*;
     use wire::id::{ChainEpoch, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Member};
+    use wire::map::{BrickInfo, Replica};
     use wire::net::Endpoint;
 
     const DEAD: Duration = Duration::from_millis(2500);
@@ -369,7 +372,7 @@ mod tests {
             };
             map.bricks.insert(BrickId(id), brick);
         }
-        let members = (0..2).map(|b| Member { brick: BrickId(b), state: MemberState::Serving }).collect();
+        let members = (0..2).map(|b| Replica { brick: BrickId(b), state: ReplicaState::Serving }).collect();
         map.chains.insert(ChainId(1), Chain { id: ChainId(1), epoch: ChainEpoch(1), members });
         map
     }
@@ -379,10 +382,16 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_told_is_not_taken_for_empty() {
+    fn chunk_count_is_unknown_before_a_heartbeat() {
         let mut heartbeats = Heartbeats::new(DEAD, GRACE);
         assert_eq!(heartbeats.chunks(BrickId(0), BootId(1)), None);
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), Instant::now());
+        heartbeats.record_heartbeat(
+            BrickId(0),
+            BootId(1),
+            MapEpoch(1),
+            BrickReport::default(),
+            Instant::now(),
+        );
         assert_eq!(
             [1, 2].map(|incarnation| heartbeats.chunks(BrickId(0), BootId(incarnation))),
             [Some(0), None]
@@ -390,114 +399,135 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_missed_while_all_stop() {
+    fn no_brick_expires_during_shutdown() {
         let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        heartbeats.came_over(BrickId(0), Weak::new());
-        assert_eq!(heartbeats.hung_up(&map), [(BrickId(0), BootId(1))]);
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.record_connection(BrickId(0), Weak::new());
+        assert_eq!(heartbeats.disconnected(&map), [(BrickId(0), BootId(1))]);
         heartbeats.stop();
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1));
-        assert!(heartbeats.hung_up(&map).is_empty());
-        assert!(heartbeats.dead(&map, start + GRACE * 2).is_empty());
+        heartbeats.record_heartbeat(
+            BrickId(0),
+            BootId(1),
+            MapEpoch(1),
+            BrickReport::default(),
+            start + ms(1),
+        );
+        assert!(heartbeats.disconnected(&map).is_empty());
+        assert!(heartbeats.expired(&map, start + GRACE * 2).is_empty());
     }
 
     /// The brick registers again before any check has seen it dead in the map.
     #[test]
-    fn a_registration_does_not_inherit_an_expired_deadline() {
+    fn registration_does_not_inherit_an_expired_deadline() {
         for boot in [BootId(1), BootId(2)] {
             let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
             let (brick, now) = (BrickId(0), start + DEAD);
-            heartbeats.heard(brick, BootId(1), MapEpoch(1), BrickReport::default(), start);
-            assert_eq!(heartbeats.dead(&map, now), [(brick, BootId(1))]);
-            heartbeats.arrived(brick, boot, now);
+            heartbeats.record_heartbeat(brick, BootId(1), MapEpoch(1), BrickReport::default(), start);
+            assert_eq!(heartbeats.expired(&map, now), [(brick, BootId(1))]);
+            heartbeats.begin_registration(brick, boot, now);
             map.bricks.get_mut(&brick).unwrap().boot = boot;
-            assert_eq!(heartbeats.dead(&map, now + ms(1)), []);
-            assert!(heartbeats.dead(&map, now + DEAD).contains(&(brick, boot)));
+            assert_eq!(heartbeats.expired(&map, now + ms(1)), []);
+            assert!(heartbeats.expired(&map, now + DEAD).contains(&(brick, boot)));
         }
     }
 
     /// Invariant 1.
     #[test]
-    fn bricks_are_dead_after_their_time() {
+    fn brick_expires_at_its_deadline() {
         let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert!(heartbeats.dead(&map, start).is_empty());
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(4000));
-        assert!(heartbeats.dead(&map, start + ms(4999)).is_empty());
-        assert_eq!(heartbeats.dead(&map, start + ms(5000)), [(BrickId(1), BootId(1))]);
-        assert_eq!(heartbeats.nearly_dead(&map, start + ms(5800)), BTreeSet::from([BrickId(1)]));
-        assert_eq!(heartbeats.nearly_dead(&map, start + ms(5900)), BTreeSet::from([BrickId(0), BrickId(1)]));
+        assert!(heartbeats.expired(&map, start).is_empty());
+        heartbeats.record_heartbeat(
+            BrickId(0),
+            BootId(1),
+            MapEpoch(1),
+            BrickReport::default(),
+            start + ms(4000),
+        );
+        assert!(heartbeats.expired(&map, start + ms(4999)).is_empty());
+        assert_eq!(heartbeats.expired(&map, start + ms(5000)), [(BrickId(1), BootId(1))]);
+        assert_eq!(heartbeats.nearly_expired(&map, start + ms(5800)), BTreeSet::from([BrickId(1)]));
+        assert_eq!(
+            heartbeats.nearly_expired(&map, start + ms(5900)),
+            BTreeSet::from([BrickId(0), BrickId(1)])
+        );
         heartbeats.extend(ms(1000));
-        assert!(heartbeats.dead(&map, start + ms(5999)).is_empty());
-        assert_eq!(heartbeats.dead(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
-        assert_eq!(heartbeats.dead(&map, start + ms(7500)).len(), 2);
+        assert!(heartbeats.expired(&map, start + ms(5999)).is_empty());
+        assert_eq!(heartbeats.expired(&map, start + ms(7499)), [(BrickId(1), BootId(1))]);
+        assert_eq!(heartbeats.expired(&map, start + ms(7500)).len(), 2);
     }
 
     /// Invariant 5. A brick that has returned also does not expire by its previous deadline.
     #[test]
-    fn who_is_found_dead_stays_so_until_it_registers() {
+    fn brick_stays_condemned_until_it_registers() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (brick, boot, now) = (BrickId(0), BootId(1), start + DEAD);
-        heartbeats.heard(brick, boot, MapEpoch(1), BrickReport::default(), start);
-        assert_eq!(heartbeats.dead(&map, now), [(brick, boot)]);
+        heartbeats.record_heartbeat(brick, boot, MapEpoch(1), BrickReport::default(), start);
+        assert_eq!(heartbeats.expired(&map, now), [(brick, boot)]);
         heartbeats.condemn(brick, boot);
-        heartbeats.arrived(brick, boot, now);
+        heartbeats.begin_registration(brick, boot, now);
         for alive in [false, true] {
             map.bricks.get_mut(&brick).unwrap().alive = alive;
-            assert!(heartbeats.dead(&map, now).is_empty());
+            assert!(heartbeats.expired(&map, now).is_empty());
             assert!(heartbeats.is_condemned(brick, boot) && !heartbeats.is_condemned(brick, BootId(2)));
         }
-        heartbeats.registered(brick, boot, now);
+        heartbeats.finish_registration(brick, boot, now);
         assert!(!heartbeats.is_condemned(brick, boot));
     }
 
     /// Invariant 6. The reprieve shortens no deadline.
     #[test]
-    fn who_could_not_be_heard_gets_time() {
+    fn reprieve_extends_deadlines() {
         let (mut heartbeats, map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        heartbeats.heard(BrickId(1), BootId(1), MapEpoch(1), BrickReport::default(), start + ms(1000));
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.record_heartbeat(
+            BrickId(1),
+            BootId(1),
+            MapEpoch(1),
+            BrickReport::default(),
+            start + ms(1000),
+        );
         heartbeats.reprieve(start + ms(2000));
-        assert!(heartbeats.dead(&map, start + ms(3249)).is_empty());
-        assert_eq!(heartbeats.dead(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
+        assert!(heartbeats.expired(&map, start + ms(3249)).is_empty());
+        assert_eq!(heartbeats.expired(&map, start + ms(3250)), [(BrickId(0), BootId(1))]);
     }
 
     /// The leader awaits a heartbeat from the current incarnation of each live brick.
     #[test]
-    fn who_has_not_spoken_is_awaited() {
+    fn live_brick_without_a_heartbeat_is_awaited() {
         let (mut heartbeats, mut map, now) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert_eq!(heartbeats.unheard(&map), BTreeSet::from([BrickId(0), BrickId(1)]));
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), now);
-        heartbeats.heard(BrickId(1), BootId(7), MapEpoch(1), BrickReport::default(), now);
-        assert_eq!(heartbeats.unheard(&map), BTreeSet::from([BrickId(1)]));
+        assert_eq!(heartbeats.awaiting_heartbeat(&map), BTreeSet::from([BrickId(0), BrickId(1)]));
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), now);
+        heartbeats.record_heartbeat(BrickId(1), BootId(7), MapEpoch(1), BrickReport::default(), now);
+        assert_eq!(heartbeats.awaiting_heartbeat(&map), BTreeSet::from([BrickId(1)]));
         map.bricks.values_mut().for_each(|brick| brick.alive = false);
-        assert!(heartbeats.unheard(&map).is_empty(), "dead bricks are not awaited");
+        assert!(heartbeats.awaiting_heartbeat(&map).is_empty(), "dead bricks are not awaited");
     }
 
     /// Only a heartbeat of the incarnation in the map counts.
     #[test]
-    fn the_informed_have_the_map() {
+    fn heartbeat_shows_which_map_a_brick_has() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         map.epoch = MapEpoch(7);
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(6), BrickReport::default(), start);
-        heartbeats.heard(BrickId(1), BootId(1), MapEpoch(7), BrickReport::default(), start);
-        assert_eq!(heartbeats.informed(&map), BTreeSet::from([BrickId(1)]));
-        assert!(!heartbeats.is_heard_after(BrickId(1), BootId(1), start));
-        assert!(heartbeats.is_heard_after(BrickId(1), BootId(1), start - ms(1)));
-        assert!(!heartbeats.is_heard_after(BrickId(1), BootId(2), start - ms(1)));
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(6), BrickReport::default(), start);
+        heartbeats.record_heartbeat(BrickId(1), BootId(1), MapEpoch(7), BrickReport::default(), start);
+        assert_eq!(heartbeats.having_map(&map), BTreeSet::from([BrickId(1)]));
+        assert!(!heartbeats.has_heartbeat_after(BrickId(1), BootId(1), start));
+        assert!(heartbeats.has_heartbeat_after(BrickId(1), BootId(1), start - ms(1)));
+        assert!(!heartbeats.has_heartbeat_after(BrickId(1), BootId(2), start - ms(1)));
         map.bricks.get_mut(&BrickId(1)).unwrap().boot = BootId(2);
-        assert!(heartbeats.informed(&map).is_empty());
+        assert!(heartbeats.having_map(&map).is_empty());
     }
 
     /// The head's report counts, even for a chain of which it holds nothing.
     #[test]
-    fn heads_say_how_large_chains_are() {
+    fn chain_size_comes_from_its_head() {
         let (mut heartbeats, mut map) = (Heartbeats::new(DEAD, GRACE), map());
         assert!(heartbeats.sizes(&map).is_empty());
-        heartbeats.holds(BrickId(1), vec![(ChainId(1), 7)]);
+        heartbeats.record_holdings(BrickId(1), vec![(ChainId(1), 7)]);
         assert!(heartbeats.sizes(&map).is_empty(), "this brick is not the head");
-        heartbeats.holds(BrickId(0), vec![(ChainId(1), 8), (ChainId(9), 1)]);
+        heartbeats.record_holdings(BrickId(0), vec![(ChainId(1), 8), (ChainId(9), 1)]);
         assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 8)]));
-        heartbeats.holds(BrickId(0), vec![]);
+        heartbeats.record_holdings(BrickId(0), vec![]);
         assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 0)]));
         map.chains.get_mut(&ChainId(1)).unwrap().members.swap(0, 1);
         assert_eq!(heartbeats.sizes(&map), BTreeMap::from([(ChainId(1), 7)]));
@@ -505,9 +535,9 @@ mod tests {
 
     /// Invariant 3.
     #[test]
-    fn who_hung_up_is_looked_for() {
+    fn closed_connection_marks_a_brick_for_probing() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
-        assert!(heartbeats.hung_up(&map).is_empty(), "no connection is recorded yet");
+        assert!(heartbeats.disconnected(&map).is_empty(), "no connection is recorded yet");
         let authority = wire::net::Authority::create(ClusterId([1; 16])).unwrap();
         let credential = authority.issue(wire::net::Role::Brick, NodeId([1; 16])).unwrap();
         let identity = credential.identity();
@@ -518,91 +548,91 @@ mod tests {
             address: "a".into(),
             connection: 1,
         });
-        heartbeats.heard(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
-        heartbeats.came_over(BrickId(0), std::sync::Arc::downgrade(&peer));
-        assert!(heartbeats.hung_up(&map).is_empty());
+        heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
+        heartbeats.record_connection(BrickId(0), std::sync::Arc::downgrade(&peer));
+        assert!(heartbeats.disconnected(&map).is_empty());
         drop(peer);
-        assert_eq!(heartbeats.hung_up(&map), [(BrickId(0), BootId(1))]);
+        assert_eq!(heartbeats.disconnected(&map), [(BrickId(0), BootId(1))]);
         map.bricks.get_mut(&BrickId(0)).unwrap().alive = false;
-        assert!(heartbeats.hung_up(&map).is_empty());
+        assert!(heartbeats.disconnected(&map).is_empty());
     }
 
     /// Invariant 4.
     #[test]
-    fn who_keeps_dying_is_kept_out() {
+    fn flapping_brick_is_quarantined() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (a, mut now) = (BrickId(0), start);
         let mut dies = |heartbeats: &mut Heartbeats| {
             now += Duration::from_secs(4);
-            heartbeats.died(a, now);
+            heartbeats.record_death(a, now);
             // The same death is recorded twice.
-            heartbeats.died(a, now + Duration::from_secs(2));
+            heartbeats.record_death(a, now + Duration::from_secs(2));
             now
         };
         for _ in 0..TOLERATED_DEATHS {
             let now = dies(&mut heartbeats);
-            assert_eq!(heartbeats.held(&map, a, now), None);
+            assert_eq!(heartbeats.quarantine_left(&map, a, now), None);
         }
         let now = dies(&mut heartbeats);
-        assert_eq!(heartbeats.held(&map, a, now), Some(FIRST_QUARANTINE));
-        assert_eq!(heartbeats.held(&map, a, now + FIRST_QUARANTINE), None);
+        assert_eq!(heartbeats.quarantine_left(&map, a, now), Some(FIRST_QUARANTINE));
+        assert_eq!(heartbeats.quarantine_left(&map, a, now + FIRST_QUARANTINE), None);
         let now = dies(&mut heartbeats);
-        assert_eq!(heartbeats.held(&map, a, now), Some(2 * FIRST_QUARANTINE));
+        assert_eq!(heartbeats.quarantine_left(&map, a, now), Some(2 * FIRST_QUARANTINE));
         for _ in 0..100 {
             dies(&mut heartbeats);
         }
         let now = dies(&mut heartbeats);
-        assert_eq!(heartbeats.held(&map, a, now), Some(MAX_QUARANTINE));
-        assert_eq!(heartbeats.held(&map, BrickId(1), now), None, "other bricks are not affected");
+        assert_eq!(heartbeats.quarantine_left(&map, a, now), Some(MAX_QUARANTINE));
+        assert_eq!(heartbeats.quarantine_left(&map, BrickId(1), now), None, "other bricks are not affected");
         let chain = map.chains.get_mut(&ChainId(1)).unwrap();
-        chain.members[0].state = MemberState::LastServing;
-        assert_eq!(heartbeats.held(&map, a, now), None, "the chain depends on this brick");
+        chain.members[0].state = ReplicaState::LastServing;
+        assert_eq!(heartbeats.quarantine_left(&map, a, now), None, "the chain depends on this brick");
         restore_chain(&mut map);
-        heartbeats.died(a, now + DEATHS_RESET_AFTER);
-        assert_eq!(heartbeats.held(&map, a, now + DEATHS_RESET_AFTER), None);
+        heartbeats.record_death(a, now + DEATHS_RESET_AFTER);
+        assert_eq!(heartbeats.quarantine_left(&map, a, now + DEATHS_RESET_AFTER), None);
     }
 
     fn restore_chain(map: &mut ClusterMap) {
-        map.chains.get_mut(&ChainId(1)).unwrap().members[0].state = MemberState::Serving;
+        map.chains.get_mut(&ChainId(1)).unwrap().members[0].state = ReplicaState::Serving;
     }
 
     #[test]
-    fn the_missed_are_missed_since_they_were_seen_dead() {
+    fn downtime_starts_when_the_map_shows_the_death() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        heartbeats.dead(&map, start);
-        heartbeats.dead(&map, start + ms(500));
-        assert_eq!(heartbeats.missed(&map), [(BrickId(1), start)]);
+        heartbeats.expired(&map, start);
+        heartbeats.expired(&map, start + ms(500));
+        assert_eq!(heartbeats.down_since(&map), [(BrickId(1), start)]);
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = true;
-        heartbeats.dead(&map, start + ms(600));
+        heartbeats.expired(&map, start + ms(600));
         map.bricks.get_mut(&BrickId(1)).unwrap().alive = false;
-        heartbeats.dead(&map, start + ms(700));
-        assert_eq!(heartbeats.missed(&map), [(BrickId(1), start + ms(700))]);
+        heartbeats.expired(&map, start + ms(700));
+        assert_eq!(heartbeats.down_since(&map), [(BrickId(1), start + ms(700))]);
     }
 
     /// Invariant 2.
     #[test]
-    fn a_restart_of_all_is_told_apart() {
+    fn restart_of_all_bricks_has_no_survivors() {
         let (mut heartbeats, mut map, start) = (Heartbeats::new(DEAD, GRACE), map(), Instant::now());
         let (a, b) = (BrickId(0), BrickId(1));
         let report = BrickReport::default();
         // Brick a restarts alone: b then sends a heartbeat in its old incarnation.
-        heartbeats.heard(b, BootId(1), MapEpoch(1), report.clone(), start);
-        let arrived = heartbeats.arrived(a, BootId(2), start + ms(100));
-        assert_eq!(heartbeats.stayed(&map, a, arrived), None);
-        heartbeats.heard(b, BootId(1), MapEpoch(1), report, start + ms(500));
-        assert_eq!(heartbeats.stayed(&map, a, arrived), Some(BTreeSet::from([b])));
+        heartbeats.record_heartbeat(b, BootId(1), MapEpoch(1), report.clone(), start);
+        let arrived = heartbeats.begin_registration(a, BootId(2), start + ms(100));
+        assert_eq!(heartbeats.survivors(&map, a, arrived), None);
+        heartbeats.record_heartbeat(b, BootId(1), MapEpoch(1), report, start + ms(500));
+        assert_eq!(heartbeats.survivors(&map, a, arrived), Some(BTreeSet::from([b])));
         // Both restart: each finds the other's registration, in either order.
-        let arrived_b = heartbeats.arrived(b, BootId(2), start + ms(600));
-        assert_eq!(heartbeats.stayed(&map, a, arrived), Some(BTreeSet::new()));
-        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        let arrived_b = heartbeats.begin_registration(b, BootId(2), start + ms(600));
+        assert_eq!(heartbeats.survivors(&map, a, arrived), Some(BTreeSet::new()));
+        assert_eq!(heartbeats.survivors(&map, b, arrived_b), Some(BTreeSet::new()));
         // Brick a finishes its registration before b's is examined. Its new incarnation began after b's last heartbeat,
         // so it is no survivor.
         map.bricks.get_mut(&a).unwrap().boot = BootId(2);
-        heartbeats.registered(a, BootId(2), start + ms(700));
-        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        heartbeats.finish_registration(a, BootId(2), start + ms(700));
+        assert_eq!(heartbeats.survivors(&map, b, arrived_b), Some(BTreeSet::new()));
         // A dead brick is no survivor either.
         map.bricks.get_mut(&a).unwrap().alive = false;
-        assert_eq!(heartbeats.stayed(&map, b, arrived_b), Some(BTreeSet::new()));
+        assert_eq!(heartbeats.survivors(&map, b, arrived_b), Some(BTreeSet::new()));
     }
 }

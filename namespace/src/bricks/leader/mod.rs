@@ -17,12 +17,12 @@ use tokio::sync::{Notify, RwLock, mpsc, watch};
 use wire::id::{BrickId, Ino};
 
 use crate::bricks::leader::heartbeats::Heartbeats;
-use crate::bricks::leader::high_water::Reached;
-use crate::bricks::leader::partitions::Apart;
-use crate::bricks::leader::piggyback::Errands;
-use crate::bricks::leader::rejections::Refusals;
-use crate::bricks::leader::rollback::Claims;
-use crate::bricks::leader::suspects::Doubts;
+use crate::bricks::leader::high_water::ReportedMarks;
+use crate::bricks::leader::partitions::Partitions;
+use crate::bricks::leader::piggyback::PiggybackQueue;
+use crate::bricks::leader::rejections::Rejections;
+use crate::bricks::leader::rollback::SeenMaps;
+use crate::bricks::leader::suspects::Suspects;
 use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::sync::lock;
@@ -34,19 +34,19 @@ pub struct State {
     /// Counts heartbeats, registrations and new maps. A request that waits for a brick checks again at each increment.
     pub(super) heartbeat_events: watch::Sender<u64>,
     /// The pairs of live bricks that cannot reach each other.
-    pub(super) partitions: Mutex<Apart>,
+    pub(super) partitions: Mutex<Partitions>,
     /// The live bricks that were reported unreachable.
-    pub(super) suspects: Mutex<Doubts>,
+    pub(super) suspects: Mutex<Suspects>,
     /// Wakes the loop that probes suspects.
     pub(super) new_suspect: Notify,
     /// The requests that travel in heartbeat replies.
-    pub(super) piggyback: Mutex<Errands>,
+    pub(super) piggyback: Mutex<PiggybackQueue>,
     /// Recently rejected registrations, for the status.
-    pub(super) rejections: Mutex<Refusals>,
+    pub(super) rejections: Mutex<Rejections>,
     /// The maps that bricks have seen, which reveal a rollback of the namespace.
-    pub(super) seen_maps: Mutex<Claims>,
+    pub(super) seen_maps: Mutex<SeenMaps>,
     /// The high-water marks that bricks have reported.
-    pub(super) high_water: Mutex<Reached>,
+    pub(super) high_water: Mutex<ReportedMarks>,
     /// Wakes the planner when a leaving replica reports the newest map.
     pub(super) replica_informed: Notify,
     /// The files with pending truncations, for [`crate::reclaim`].
@@ -86,16 +86,16 @@ impl State {
             self.truncation_progress.send_modify(|n| *n += 1);
             self.heartbeat_events.send_modify(|n| *n += 1);
         }
-        if effects.trimmed {
+        if effects.truncation_progress {
             self.truncation_progress.send_modify(|n| *n += 1);
         }
-        for ino in &effects.trims {
+        for ino in &effects.truncations {
             // A full queue loses nothing, because the sweep reads the records.
             if self.truncation_queue.try_send(*ino).is_err() {
                 break;
             }
         }
-        for (chain, brick) in &effects.lost {
+        for (chain, brick) in &effects.lost_chains {
             tracing::error!(
                 %chain, %brick,
                 "a brick's disk was replaced while it had the only complete copy of this chain; data that only \
@@ -105,12 +105,12 @@ impl State {
     }
 
     pub(super) fn reset(&self, config: &Config, first_number: u64) {
-        *lock(&self.partitions) = Apart::default();
-        *lock(&self.suspects) = Doubts::default();
-        *lock(&self.piggyback) = Errands::after(first_number);
-        *lock(&self.rejections) = Refusals::default();
+        *lock(&self.partitions) = Partitions::default();
+        *lock(&self.suspects) = Suspects::default();
+        *lock(&self.piggyback) = PiggybackQueue::after(first_number);
+        *lock(&self.rejections) = Rejections::default();
         // Another leader may have admitted a disk below the mark that it reported in this server's previous term.
-        *lock(&self.high_water) = Reached::default();
+        *lock(&self.high_water) = ReportedMarks::default();
         *lock(&self.heartbeats) = Heartbeats::new(config.brick_dead_after, config.brick_grace);
     }
 }

@@ -6,11 +6,11 @@
 //!    └──────── the caller stops waiting ────┴──────────────────────────────> forgotten
 //! ```
 //!
-//! 1. Each request is sent once and answered once (`errands_are_run_once`).
+//! 1. Each request is sent once and answered once (`piggybacked_request_is_sent_and_answered_once`).
 //! 2. After a brick has run a piggybacked request, the leader piggybacks the next ones without delay until it reaches
-//!    the brick again (`errands_are_run_once`).
+//!    the brick again (`piggybacked_request_is_sent_and_answered_once`).
 //! 3. The leader does not warn of a brick that was unreachable only because it was stopping
-//!    (`only_who_lives_on_unreached_is_told_of`).
+//!    (`only_a_running_unreachable_brick_is_reported`).
 
 use std::collections::BTreeMap;
 
@@ -25,32 +25,32 @@ const MAX_PER_HEARTBEAT: usize = 64;
 const HEARTBEATS_BEFORE_WARNING: u64 = 3;
 
 /// A brick's result of a request.
-pub type Answer = Result<BrickReply, Status>;
+pub type BrickResult = Result<BrickReply, Status>;
 
 struct Pending {
     brick: BrickId,
     /// The request, until it is sent.
     request: Option<BrickRequest>,
-    reply_to: oneshot::Sender<Answer>,
+    reply_to: oneshot::Sender<BrickResult>,
 }
 
 /// The piggybacked requests that await their results.
 #[derive(Default)]
-pub struct Errands {
+pub struct PiggybackQueue {
     last: u64,
     waiting: BTreeMap<u64, Pending>,
     /// The bricks that only piggybacked requests reach, each with its incarnation and its number of heartbeats since.
     piggyback_only: BTreeMap<BrickId, (BootId, u64)>,
 }
 
-impl Errands {
+impl PiggybackQueue {
     /// An empty queue whose requests get numbers above `last`.
     pub fn after(last: u64) -> Self {
         Self { last, ..Self::default() }
     }
 
     /// Queues a request for a brick. The receiver fails if this server loses the leadership.
-    pub fn leave(&mut self, brick: BrickId, request: BrickRequest) -> oneshot::Receiver<Answer> {
+    pub fn push(&mut self, brick: BrickId, request: BrickRequest) -> oneshot::Receiver<BrickResult> {
         // Drops the requests whose callers have stopped waiting.
         self.waiting.retain(|_, pending| !pending.reply_to.is_closed());
         let (reply_to, answer) = oneshot::channel();
@@ -73,18 +73,18 @@ impl Errands {
 
     /// Passes a result to its caller. Returns the brick if the caller was still waiting and the brick is not known to
     /// be unreachable. Such a brick may be unreachable, or only slow.
-    pub fn carried(&mut self, number: u64, answer: Answer) -> Option<BrickId> {
+    pub fn complete(&mut self, number: u64, answer: BrickResult) -> Option<BrickId> {
         let Pending { brick, reply_to, .. } = self.waiting.remove(&number)?;
-        (reply_to.send(answer).is_ok() && !self.is_only_so(brick)).then_some(brick)
+        (reply_to.send(answer).is_ok() && !self.is_piggyback_only(brick)).then_some(brick)
     }
 
     /// Records that a brick which runs piggybacked requests did not answer at its address.
-    pub fn not_reached(&mut self, brick: BrickId, boot: BootId) {
+    pub fn mark_unreachable(&mut self, brick: BrickId, boot: BootId) {
         self.piggyback_only.entry(brick).or_insert((boot, 0));
     }
 
     /// Counts a heartbeat. Returns true once, when it is certain that the brick keeps running and is unreachable.
-    pub fn heard(&mut self, brick: BrickId, boot: BootId) -> bool {
+    pub fn count_heartbeat(&mut self, brick: BrickId, boot: BootId) -> bool {
         match self.piggyback_only.get_mut(&brick) {
             Some((unreachable, heartbeats)) if *unreachable == boot => {
                 *heartbeats += 1;
@@ -99,12 +99,12 @@ impl Errands {
     }
 
     /// Records that a brick has answered at its address. Returns whether it was unreachable before.
-    pub fn reached(&mut self, brick: BrickId) -> bool {
+    pub fn mark_reachable(&mut self, brick: BrickId) -> bool {
         self.piggyback_only.remove(&brick).is_some()
     }
 
     /// Whether only piggybacked requests are known to reach the brick.
-    pub fn is_only_so(&self, brick: BrickId) -> bool {
+    pub fn is_piggyback_only(&self, brick: BrickId) -> bool {
         self.piggyback_only.contains_key(&brick)
     }
 }
@@ -119,55 +119,62 @@ mod tests {
 
     /// Invariant 3.
     #[test]
-    fn only_who_lives_on_unreached_is_told_of() {
-        let mut queue = Errands::default();
-        queue.not_reached(A, BootId(1));
-        queue.not_reached(B, BootId(1));
-        assert_eq!([1; 5].map(|boot| queue.heard(A, BootId(boot))), [false, false, true, false, false]);
-        assert_eq!([1, 2, 2, 2, 2].map(|boot| queue.heard(B, BootId(boot))), [false; 5]);
-        assert!(queue.is_only_so(A) && !queue.is_only_so(B));
-        queue.not_reached(A, BootId(1));
-        assert_eq!([1; 5].map(|boot| queue.heard(A, BootId(boot))), [false; 5], "the leader warns once");
+    fn only_a_running_unreachable_brick_is_reported() {
+        let mut queue = PiggybackQueue::default();
+        queue.mark_unreachable(A, BootId(1));
+        queue.mark_unreachable(B, BootId(1));
+        assert_eq!(
+            [1; 5].map(|boot| queue.count_heartbeat(A, BootId(boot))),
+            [false, false, true, false, false]
+        );
+        assert_eq!([1, 2, 2, 2, 2].map(|boot| queue.count_heartbeat(B, BootId(boot))), [false; 5]);
+        assert!(queue.is_piggyback_only(A) && !queue.is_piggyback_only(B));
+        queue.mark_unreachable(A, BootId(1));
+        assert_eq!(
+            [1; 5].map(|boot| queue.count_heartbeat(A, BootId(boot))),
+            [false; 5],
+            "the leader warns once"
+        );
     }
 
     #[test]
-    fn an_answer_to_an_earlier_leader_counts_for_nothing() {
-        let mut earlier = Errands::default();
-        let _asked = earlier.leave(A, BrickRequest::Ping);
+    fn result_for_an_earlier_leader_is_ignored() {
+        let mut earlier = PiggybackQueue::default();
+        let _asked = earlier.push(A, BrickRequest::Ping);
         let number = earlier.take(A)[0].0;
-        let mut queue = Errands::after(number);
-        let mut answer = queue.leave(A, BrickRequest::Commit);
-        assert_eq!(queue.carried(number, Ok(BrickReply::Done)), None);
+        let mut queue = PiggybackQueue::after(number);
+        let mut answer = queue.push(A, BrickRequest::Commit);
+        assert_eq!(queue.complete(number, Ok(BrickReply::Done)), None);
         assert!(answer.try_recv().is_err());
     }
 
     /// Invariants 1 and 2.
     #[test]
-    fn errands_are_run_once() {
-        let mut queue = Errands::default();
-        let mut first = queue.leave(A, BrickRequest::Ping);
-        let abandoned = queue.leave(A, BrickRequest::Commit);
-        let mut other = queue.leave(B, BrickRequest::Ping);
+    fn piggybacked_request_is_sent_and_answered_once() {
+        let mut queue = PiggybackQueue::default();
+        let mut first = queue.push(A, BrickRequest::Ping);
+        let abandoned = queue.push(A, BrickRequest::Commit);
+        let mut other = queue.push(B, BrickRequest::Ping);
         drop(abandoned);
         assert_eq!(queue.take(A), [(1, BrickRequest::Ping)]);
-        assert!(queue.take(A).is_empty() && !queue.is_only_so(A));
-        assert_eq!(queue.carried(1, Ok(BrickReply::Done)), Some(A));
-        assert_eq!(queue.carried(1, Err(Status::Busy)), None);
-        assert!(!queue.is_only_so(A), "the brick may only have been slow");
-        queue.not_reached(A, BootId(1));
+        assert!(queue.take(A).is_empty() && !queue.is_piggyback_only(A));
+        assert_eq!(queue.complete(1, Ok(BrickReply::Done)), Some(A));
+        assert_eq!(queue.complete(1, Err(Status::Busy)), None);
+        assert!(!queue.is_piggyback_only(A), "the brick may only have been slow");
+        queue.mark_unreachable(A, BootId(1));
         assert_eq!(first.try_recv().unwrap(), Ok(BrickReply::Done));
-        assert!(queue.is_only_so(A) && !queue.is_only_so(B));
-        assert!(queue.reached(A) && !queue.reached(A) && !queue.is_only_so(A));
+        assert!(queue.is_piggyback_only(A) && !queue.is_piggyback_only(B));
+        assert!(queue.mark_reachable(A) && !queue.mark_reachable(A) && !queue.is_piggyback_only(A));
         assert!(other.try_recv().is_err());
-        let late = queue.leave(A, BrickRequest::Ping);
+        let late = queue.push(A, BrickRequest::Ping);
         assert_eq!(queue.take(A).len(), 1);
         drop(late);
-        assert_eq!(queue.carried(4, Ok(BrickReply::Done)), None, "the brick has answered at its address");
-        assert!(!queue.is_only_so(A));
+        assert_eq!(queue.complete(4, Ok(BrickReply::Done)), None, "the brick has answered at its address");
+        assert!(!queue.is_piggyback_only(A));
         for _ in 0..MAX_PER_HEARTBEAT {
-            drop(queue.leave(B, BrickRequest::Ping));
+            drop(queue.push(B, BrickRequest::Ping));
         }
-        let many: Vec<_> = (0..=MAX_PER_HEARTBEAT).map(|_| queue.leave(B, BrickRequest::Ping)).collect();
+        let many: Vec<_> = (0..=MAX_PER_HEARTBEAT).map(|_| queue.push(B, BrickRequest::Ping)).collect();
         assert_eq!(
             (queue.take(B).len(), queue.take(B).len(), many.len()),
             (MAX_PER_HEARTBEAT, 2, MAX_PER_HEARTBEAT + 1)

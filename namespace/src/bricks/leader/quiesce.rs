@@ -1,10 +1,10 @@
 //! A quiesce: a short pause in which the leader truncates and frees no file. A brick may enter a chain only while it
 //! has no pending truncation, and under a steady stream of truncations that never happens without a pause.
 //!
-//! 1. Bricks rejoin and replicas move despite steady truncations (`steady_cuts_keep_no_brick_from_coming_back`,
-//!    `steady_cuts_keep_no_chain_from_moving`).
+//! 1. Bricks rejoin and replicas move despite steady truncations (`steady_truncations_do_not_block_a_rejoin`,
+//!    `steady_truncations_do_not_block_a_drain`).
 //! 2. A quiesce waits at most a second, and the next one begins only after ten times its duration. A brick that cannot
-//!    truncate therefore does not block clients (`a_missed_cut_that_fails_keeps_no_other`).
+//!    truncate therefore does not block clients (`failing_missed_truncation_blocks_no_other`).
 //! 3. Correctness does not depend on a quiesce, because the state machine checks the pending truncations itself.
 
 use std::collections::BTreeSet;
@@ -14,24 +14,24 @@ use tokio::time::{Instant, timeout_at};
 use wire::id::BrickId;
 
 use crate::bricks::Bricks;
-use crate::config::{QUIESCE_LONGEST, QUIESCE_REST};
+use crate::config::{MAX_QUIESCE, QUIESCE_PAUSE_FACTOR};
 use crate::error::Error;
 
 /// A quiesce is too short for a brick with more pending truncations than this.
-pub const FEW_CUTS: u64 = 1024;
+pub const MAX_QUIESCE_TRUNCATIONS: u64 = 1024;
 
 /// The quiesce lasts until this guard is dropped.
-pub type Lull<'a> = RwLockWriteGuard<'a, ()>;
+pub type QuiesceGuard<'a> = RwLockWriteGuard<'a, ()>;
 
 /// Begins each quiesce, and enforces the pause before the next.
 #[derive(Debug, Default)]
-pub struct Lulls {
+pub struct Quiescer {
     not_before: Option<Instant>,
 }
 
-impl Lulls {
+impl Quiescer {
     /// Whether the pause after the last quiesce has passed.
-    pub fn is_rested(&self) -> bool {
+    pub fn may_begin(&self) -> bool {
         self.not_before.is_none_or(|then| then <= Instant::now())
     }
 
@@ -43,13 +43,13 @@ impl Lulls {
         &mut self,
         bricks: &'a Bricks,
         blocked: &BTreeSet<BrickId>,
-    ) -> Result<Lull<'a>, Error> {
+    ) -> Result<QuiesceGuard<'a>, Error> {
         let guard = bricks.leader.quiesce.write().await;
         let (begun, mut progress) = (Instant::now(), bricks.leader.truncation_progress.subscribe());
-        while bricks.ctx.counters()?.owed.keys().any(|brick| blocked.contains(brick))
-            && matches!(timeout_at(begun + QUIESCE_LONGEST, progress.changed()).await, Ok(Ok(())))
+        while bricks.ctx.counters()?.pending.keys().any(|brick| blocked.contains(brick))
+            && matches!(timeout_at(begun + MAX_QUIESCE, progress.changed()).await, Ok(Ok(())))
         {}
-        self.not_before = Some(Instant::now() + begun.elapsed() * QUIESCE_REST);
+        self.not_before = Some(Instant::now() + begun.elapsed() * QUIESCE_PAUSE_FACTOR);
         Ok(guard)
     }
 }

@@ -1,17 +1,17 @@
 //! The recently rejected registrations, for the status. The brick itself learns only that it was rejected.
 //!
 //! 1. A rejected brick keeps retrying, and its entry expires soon after it stops. The entry lasts longer if the
-//!    rejection makes the brick exit (`who_stops_trying_is_forgotten`).
+//!    rejection makes the brick exit (`rejection_expires_without_retries`).
 //! 2. An entry is deleted when the leader admits the brick, or another incarnation at its address
-//!    (`who_is_let_in_is_not_told_of`).
-//! 3. The table keeps the newest [`MAX_PER_BRICK`] entries for each brick number (`the_newest_are_remembered`).
+//!    (`admission_clears_the_rejection`).
+//! 3. The table keeps the newest [`MAX_PER_BRICK`] entries for each brick number (`only_the_newest_rejections_are_kept`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId};
-use wire::meta::{BrickRegistration, RefusedBrick};
+use wire::meta::{BrickRegistration, RejectedBrick};
 use wire::net::Endpoint;
 use wire::status::Status;
 
@@ -25,7 +25,7 @@ pub const MAX_PER_BRICK: usize = 4;
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Rejection {
     boot: BootId,
-    why: Status,
+    reason: Status,
     host: String,
     endpoint: Endpoint,
     last: Instant,
@@ -33,56 +33,56 @@ struct Rejection {
 
 impl Rejection {
     fn is_expired(&self, now: Instant) -> bool {
-        let ttl = if self.why == Status::OtherDisk { FINAL_TTL } else { RETRYING_TTL };
+        let ttl = if self.reason == Status::OtherDisk { FINAL_TTL } else { RETRYING_TTL };
         now.saturating_duration_since(self.last) >= ttl
     }
 }
 
 /// The recent rejections of each brick number.
 #[derive(Debug, Default)]
-pub struct Refusals {
+pub struct Rejections {
     by_brick: BTreeMap<BrickId, Vec<Rejection>>,
 }
 
 /// Whether the status rejects a brick for its disk or its address, so that a short wait does not help.
-pub fn is_refusal(status: Status) -> bool {
+pub fn is_rejection(status: Status) -> bool {
     matches!(
         status,
         Status::Rival | Status::OtherDisk | Status::SetBack | Status::OnlyDisk | Status::Unreached
     )
 }
 
-impl Refusals {
+impl Rejections {
     /// Records a rejection. Returns whether it is new.
-    pub fn refused(&mut self, brick: &BrickRegistration, why: Status, now: Instant) -> bool {
+    pub fn record(&mut self, brick: &BrickRegistration, why: Status, now: Instant) -> bool {
         let (boot, host, endpoint) = (brick.boot, brick.host.clone(), brick.endpoint);
         let list = self.by_brick.entry(brick.brick).or_default();
         list.retain(|entry| !entry.is_expired(now));
-        let known = list.iter().any(|entry| entry.boot == boot && entry.why == why);
+        let known = list.iter().any(|entry| entry.boot == boot && entry.reason == why);
         // An address has only one brick, so only its last entry is kept.
         list.retain(|entry| entry.boot != boot && entry.endpoint != endpoint);
-        list.push(Rejection { boot, why, host, endpoint, last: now });
+        list.push(Rejection { boot, reason: why, host, endpoint, last: now });
         let excess = list.len().saturating_sub(MAX_PER_BRICK);
         list.drain(..excess);
         !known
     }
 
     /// Deletes the entries of an admitted brick's incarnation and address.
-    pub fn let_in(&mut self, brick: &BrickRegistration) {
+    pub fn clear(&mut self, brick: &BrickRegistration) {
         if let Some(list) = self.by_brick.get_mut(&brick.brick) {
             list.retain(|entry| entry.boot != brick.boot && entry.endpoint != brick.endpoint);
         }
     }
 
     /// The recent rejections, ordered by brick number.
-    pub fn lately(&self, now: Instant) -> Vec<RefusedBrick> {
+    pub fn recent(&self, now: Instant) -> Vec<RejectedBrick> {
         let all = self.by_brick.iter().flat_map(|(brick, list)| list.iter().map(|entry| (*brick, entry)));
-        let describe = |(brick, entry): (BrickId, &Rejection)| RefusedBrick {
+        let describe = |(brick, entry): (BrickId, &Rejection)| RejectedBrick {
             brick,
-            why: entry.why,
+            reason: entry.reason,
             host: entry.host.clone(),
             endpoint: entry.endpoint,
-            heard_ms: u64::try_from(now.saturating_duration_since(entry.last).as_millis())
+            attempt_age_ms: u64::try_from(now.saturating_duration_since(entry.last).as_millis())
                 .unwrap_or(u64::MAX),
         };
         all.filter(|(_, entry)| !entry.is_expired(now)).map(describe).collect()
@@ -106,48 +106,48 @@ mod tests {
         }
     }
 
-    fn listed(rejections: &Refusals, now: Instant) -> Vec<(String, Status)> {
-        rejections.lately(now).into_iter().map(|entry| (entry.host, entry.why)).collect()
+    fn listed(rejections: &Rejections, now: Instant) -> Vec<(String, Status)> {
+        rejections.recent(now).into_iter().map(|entry| (entry.host, entry.reason)).collect()
     }
 
     #[test]
-    fn who_stops_trying_is_forgotten() {
-        let (mut rejections, start) = (Refusals::default(), Instant::now());
+    fn rejection_expires_without_retries() {
+        let (mut rejections, start) = (Rejections::default(), Instant::now());
         let at = |s: u64| start + Duration::from_secs(s);
-        assert!(rejections.refused(&brick(1, 1), Status::SetBack, at(0)));
-        assert!(rejections.refused(&brick(2, 2), Status::OtherDisk, at(0)));
-        assert!(!rejections.refused(&brick(1, 1), Status::SetBack, at(9)), "the rejection is not new");
-        assert_eq!(rejections.lately(at(18))[1].heard_ms, 9000);
+        assert!(rejections.record(&brick(1, 1), Status::SetBack, at(0)));
+        assert!(rejections.record(&brick(2, 2), Status::OtherDisk, at(0)));
+        assert!(!rejections.record(&brick(1, 1), Status::SetBack, at(9)), "the rejection is not new");
+        assert_eq!(rejections.recent(at(18))[1].attempt_age_ms, 9000);
         let both = [("host2".to_owned(), Status::OtherDisk), ("host1".to_owned(), Status::SetBack)];
         assert_eq!(listed(&rejections, at(18)), both);
         assert_eq!(listed(&rejections, at(19)), both[..1]);
         assert_eq!(listed(&rejections, at(600)), []);
         assert!(
-            rejections.refused(&brick(1, 1), Status::SetBack, at(601)),
+            rejections.record(&brick(1, 1), Status::SetBack, at(601)),
             "the brick has resumed its attempts"
         );
     }
 
     #[test]
-    fn who_is_let_in_is_not_told_of() {
-        let (mut rejections, now) = (Refusals::default(), Instant::now());
-        rejections.refused(&brick(1, 1), Status::Rival, now);
-        rejections.refused(&brick(2, 2), Status::SetBack, now);
-        rejections.let_in(&brick(1, 7));
+    fn admission_clears_the_rejection() {
+        let (mut rejections, now) = (Rejections::default(), Instant::now());
+        rejections.record(&brick(1, 1), Status::Rival, now);
+        rejections.record(&brick(2, 2), Status::SetBack, now);
+        rejections.clear(&brick(1, 7));
         assert_eq!(
             listed(&rejections, now),
             [("host2".to_owned(), Status::SetBack)],
             "the first was admitted"
         );
-        rejections.let_in(&brick(9, 2));
+        rejections.clear(&brick(9, 2));
         assert_eq!(listed(&rejections, now), [], "another incarnation has the second one's address");
     }
 
     #[test]
-    fn the_newest_are_remembered() {
-        let (mut rejections, now) = (Refusals::default(), Instant::now());
+    fn only_the_newest_rejections_are_kept() {
+        let (mut rejections, now) = (Rejections::default(), Instant::now());
         for n in 0..100 {
-            rejections.refused(&brick(n.into(), n), Status::Rival, now);
+            rejections.record(&brick(n.into(), n), Status::Rival, now);
         }
         let hosts: Vec<String> = listed(&rejections, now).into_iter().map(|(host, _)| host).collect();
         assert_eq!(hosts, ["host96", "host97", "host98", "host99"]);

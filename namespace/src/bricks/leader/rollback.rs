@@ -8,9 +8,9 @@
 //! ```
 //!
 //! 1. The state counts as rolled back from the first report of an unknown map until a map is adopted
-//!    (`one_brick_that_saw_more_is_enough`).
+//!    (`one_unknown_map_proves_a_rollback`).
 //! 2. The leader adopts a map only when no brick can have seen a newer one: every brick that is alive in the newest map
-//!    has reported (`those_that_live_by_the_newest_map_are_waited_for`). A brick that is dead in that map knows no
+//!    has reported (`adoption_waits_for_live_bricks_of_the_newest_map`). A brick that is dead in that map knows no
 //!    later map which all of those lack, because one of them had to learn it before the cluster could continue without
 //!    them.
 //!
@@ -20,30 +20,30 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, MapEpoch, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::meta::Behind;
+use wire::meta::Rollback;
 
 /// The reports of the bricks on the maps that they have seen.
 #[derive(Debug, Default)]
-pub struct Claims {
+pub struct SeenMaps {
     /// The bricks that have reported, each with its disk if the report named it.
-    said: BTreeMap<BrickId, Option<StoreId>>,
+    reported: BTreeMap<BrickId, Option<StoreId>>,
     /// The epoch of the newest unknown map, and the brick that reported it.
     newest: Option<(MapEpoch, BrickId)>,
     /// The newest unknown map that a brick has sent.
-    told: Option<ClusterMap>,
+    received: Option<ClusterMap>,
 }
 
-impl Claims {
+impl SeenMaps {
     /// Records the epoch of the last map that a brick has seen, if any, and whether the state knows that map. Returns
     /// whether it is the newest unknown map so far.
-    pub fn says(
+    pub fn record(
         &mut self,
         brick: BrickId,
         store: Option<StoreId>,
         seen: Option<MapEpoch>,
         is_known: bool,
     ) -> bool {
-        let reported = self.said.entry(brick).or_insert(store);
+        let reported = self.reported.entry(brick).or_insert(store);
         // A report without a disk comes from the disk that was admitted.
         *reported = store.or(*reported);
         let Some(epoch) = seen.filter(|_| !is_known) else { return false };
@@ -55,7 +55,7 @@ impl Claims {
     }
 
     fn has(&self, epoch: MapEpoch) -> bool {
-        self.told.as_ref().is_some_and(|map| map.epoch == epoch)
+        self.received.as_ref().is_some_and(|map| map.epoch == epoch)
     }
 
     /// Whether a brick that has seen this map should send it.
@@ -64,40 +64,40 @@ impl Claims {
     }
 
     /// Keeps the map that a brick has sent, unless the leader did not ask for it.
-    pub fn tells(&mut self, map: ClusterMap) {
+    pub fn receive(&mut self, map: ClusterMap) {
         if self.wants(map.epoch) {
-            self.told = Some(map);
+            self.received = Some(map);
         }
     }
 
     /// Whether a brick has reported an unknown map.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_rolled_back(&self) -> bool {
         self.newest.is_some()
     }
 
     /// The details of the rollback, if there is one.
-    pub fn behind(&self) -> Option<Behind> {
+    pub fn rollback(&self) -> Option<Rollback> {
         let (newest, by) = self.newest?;
-        let live = self.told.iter().flat_map(|map| map.bricks.values()).filter(|brick| brick.alive);
+        let live = self.received.iter().flat_map(|map| map.bricks.values()).filter(|brick| brick.alive);
         // A replacement disk cannot report for the disk that was lost.
         let has_reported = |brick: &BrickInfo| {
-            self.said.get(&brick.id).is_some_and(|store| store.is_none_or(|store| store == brick.store))
+            self.reported.get(&brick.id).is_some_and(|store| store.is_none_or(|store| store == brick.store))
         };
         let mut waits_for: BTreeSet<BrickId> =
             live.filter(|brick| !has_reported(brick)).map(|brick| brick.id).collect();
         if !self.has(newest) {
             waits_for.insert(by);
         }
-        Some(Behind { newest, by, waits_for })
+        Some(Rollback { newest, by, waits_for })
     }
 
     /// The map to adopt, if the leader awaits no bricks except those in `without`.
     ///
     /// # Errors
     /// The awaited bricks. The set is empty if there is no rollback.
-    pub fn due(&self, without: &BTreeSet<BrickId>) -> Result<&ClusterMap, BTreeSet<BrickId>> {
-        let Some(rollback) = self.behind() else { return Err(BTreeSet::new()) };
-        match &self.told {
+    pub fn map_to_adopt(&self, without: &BTreeSet<BrickId>) -> Result<&ClusterMap, BTreeSet<BrickId>> {
+        let Some(rollback) = self.rollback() else { return Err(BTreeSet::new()) };
+        match &self.received {
             Some(map) if rollback.waits_for.is_subset(without) => Ok(map),
             // Without a map there is nothing to adopt, even if `without` has all awaited bricks.
             _ => Err(rollback.waits_for),
@@ -139,55 +139,55 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn one_brick_that_saw_more_is_enough() {
-        let mut maps = Claims::default();
-        assert!(!maps.says(BrickId(0), None, at(9), true) && !maps.says(BrickId(1), None, None, true));
-        assert!(!maps.is_behind() && maps.behind().is_none());
-        assert_eq!(maps.due(&set(&[])), Err(set(&[])), "there is nothing to adopt");
-        assert!(maps.says(BrickId(2), None, at(12), false), "the first report is new");
-        assert!(!maps.says(BrickId(2), None, at(12), false), "the second is not");
-        maps.says(BrickId(0), None, at(10), true);
+    fn one_unknown_map_proves_a_rollback() {
+        let mut maps = SeenMaps::default();
+        assert!(!maps.record(BrickId(0), None, at(9), true) && !maps.record(BrickId(1), None, None, true));
+        assert!(!maps.is_rolled_back() && maps.rollback().is_none());
+        assert_eq!(maps.map_to_adopt(&set(&[])), Err(set(&[])), "there is nothing to adopt");
+        assert!(maps.record(BrickId(2), None, at(12), false), "the first report is new");
+        assert!(!maps.record(BrickId(2), None, at(12), false), "the second is not");
+        maps.record(BrickId(0), None, at(10), true);
         assert_eq!(
-            maps.behind().unwrap(),
-            Behind { newest: MapEpoch(12), by: BrickId(2), waits_for: set(&[2]) }
+            maps.rollback().unwrap(),
+            Rollback { newest: MapEpoch(12), by: BrickId(2), waits_for: set(&[2]) }
         );
-        assert_eq!(maps.due(&set(&[2])), Err(set(&[2])), "no brick has sent the map yet");
+        assert_eq!(maps.map_to_adopt(&set(&[2])), Err(set(&[2])), "no brick has sent the map yet");
     }
 
     /// Invariant 2.
     #[test]
-    fn those_that_live_by_the_newest_map_are_waited_for() {
-        let mut maps = Claims::default();
-        maps.says(BrickId(0), None, at(5), true);
-        maps.says(BrickId(2), None, at(12), false);
+    fn adoption_waits_for_live_bricks_of_the_newest_map() {
+        let mut maps = SeenMaps::default();
+        maps.record(BrickId(0), None, at(5), true);
+        maps.record(BrickId(2), None, at(12), false);
         assert!(maps.wants(MapEpoch(12)) && !maps.wants(MapEpoch(5)));
-        maps.tells(map(11, &[(2, true)]));
+        maps.receive(map(11, &[(2, true)]));
         assert!(maps.wants(MapEpoch(12)), "the leader did not ask for that map");
-        maps.tells(map(12, &[(0, true), (1, false), (2, true), (3, true), (4, true)]));
+        maps.receive(map(12, &[(0, true), (1, false), (2, true), (3, true), (4, true)]));
         assert!(!maps.wants(MapEpoch(12)));
-        assert_eq!(maps.behind().unwrap().waits_for, set(&[3, 4]), "0 and 2 have reported, 1 was dead");
-        assert_eq!(maps.due(&set(&[])), Err(set(&[3, 4])));
-        assert_eq!(maps.due(&set(&[3])), Err(set(&[3, 4])));
-        assert_eq!(maps.due(&set(&[3, 4, 7])).unwrap().epoch, MapEpoch(12));
+        assert_eq!(maps.rollback().unwrap().waits_for, set(&[3, 4]), "0 and 2 have reported, 1 was dead");
+        assert_eq!(maps.map_to_adopt(&set(&[])), Err(set(&[3, 4])));
+        assert_eq!(maps.map_to_adopt(&set(&[3])), Err(set(&[3, 4])));
+        assert_eq!(maps.map_to_adopt(&set(&[3, 4, 7])).unwrap().epoch, MapEpoch(12));
         // Brick 3 has seen a newer map, in which brick 4 is dead.
-        assert!(maps.says(BrickId(3), None, at(15), false));
+        assert!(maps.record(BrickId(3), None, at(15), false));
         assert_eq!(
-            maps.behind().unwrap(),
-            Behind { newest: MapEpoch(15), by: BrickId(3), waits_for: set(&[3, 4]) }
+            maps.rollback().unwrap(),
+            Rollback { newest: MapEpoch(15), by: BrickId(3), waits_for: set(&[3, 4]) }
         );
         assert_eq!(
-            maps.due(&set(&[3, 4])).unwrap().epoch,
+            maps.map_to_adopt(&set(&[3, 4])).unwrap().epoch,
             MapEpoch(12),
             "brick 3 is lost before it sends its map"
         );
-        maps.tells(map(15, &[(0, false), (2, true), (3, true), (4, false)]));
-        assert_eq!(maps.due(&set(&[])).unwrap().epoch, MapEpoch(15));
+        maps.receive(map(15, &[(0, false), (2, true), (3, true), (4, false)]));
+        assert_eq!(maps.map_to_adopt(&set(&[])).unwrap().epoch, MapEpoch(15));
         // A report from another disk does not count.
-        maps.says(BrickId(2), Some(StoreId([9; 16])), None, true);
-        assert_eq!(maps.behind().unwrap().waits_for, set(&[2]));
-        maps.says(BrickId(2), Some(StoreId([1; 16])), at(15), false);
+        maps.record(BrickId(2), Some(StoreId([9; 16])), None, true);
+        assert_eq!(maps.rollback().unwrap().waits_for, set(&[2]));
+        maps.record(BrickId(2), Some(StoreId([1; 16])), at(15), false);
         // An older map changes nothing.
-        maps.says(BrickId(4), None, at(14), false);
-        assert_eq!(maps.due(&set(&[])).unwrap().epoch, MapEpoch(15));
+        maps.record(BrickId(4), None, at(14), false);
+        assert_eq!(maps.map_to_adopt(&set(&[])).unwrap().epoch, MapEpoch(15));
     }
 }

@@ -11,9 +11,9 @@
 //! ```
 //!
 //! 1. A report alone is not enough, because the reporter's own network may be broken
-//!    (`it_takes_two_to_find_a_brick_out_of_reach`).
+//!    (`unreachable_needs_a_report_and_failed_probes`).
 //! 2. The leader probes a silent brick until it answers, even without further reports
-//!    (`who_is_silent_is_asked_until_it_answers`).
+//!    (`silent_suspect_is_probed_until_it_answers`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use wire::id::{BootId, BrickId};
 use wire::map::ClusterMap;
 
-use crate::command::bricks::Life;
+use crate::command::bricks::Incarnation;
 
 /// The lifetime of a report. A reporter repeats it once a second.
 pub const REPORT_TTL: Duration = Duration::from_secs(5);
@@ -38,11 +38,11 @@ struct Suspicion {
 
 /// The suspicion against each suspect.
 #[derive(Debug, Default)]
-pub struct Doubts(BTreeMap<BrickId, Suspicion>);
+pub struct Suspects(BTreeMap<BrickId, Suspicion>);
 
-impl Doubts {
+impl Suspects {
     /// Records a report that a brick is unreachable.
-    pub fn told(&mut self, (brick, boot): Life, now: Instant) {
+    pub fn report(&mut self, (brick, boot): Incarnation, now: Instant) {
         let suspicion = self.0.entry(brick).or_insert(Suspicion { boot, reported: now, silent_since: None });
         if suspicion.boot != boot {
             *suspicion = Suspicion { boot, reported: now, silent_since: None };
@@ -51,7 +51,7 @@ impl Doubts {
     }
 
     /// Drops the suspicions that have ended, and returns the bricks to probe.
-    pub fn doubted(&mut self, map: &ClusterMap, now: Instant) -> Vec<Life> {
+    pub fn to_probe(&mut self, map: &ClusterMap, now: Instant) -> Vec<Incarnation> {
         self.0.retain(|brick, suspicion| {
             let is_alive =
                 map.bricks.get(brick).is_some_and(|info| info.alive && info.boot == suspicion.boot);
@@ -62,14 +62,14 @@ impl Doubts {
     }
 
     /// Records the result of a probe that started at `begun`.
-    pub fn asked(&mut self, (brick, boot): Life, begun: Instant, answered: bool) {
+    pub fn record_probe(&mut self, (brick, boot): Incarnation, begun: Instant, answered: bool) {
         if let Some(suspicion) = self.0.get_mut(&brick).filter(|suspicion| suspicion.boot == boot) {
             suspicion.silent_since = if answered { None } else { suspicion.silent_since.or(Some(begun)) };
         }
     }
 
     /// The unreachable bricks, each with the start of its silence.
-    pub fn unreached(&self, now: Instant) -> Vec<(Life, Instant)> {
+    pub fn unreachable(&self, now: Instant) -> Vec<(Incarnation, Instant)> {
         let since = |suspicion: &Suspicion| {
             suspicion.silent_since.filter(|since| now.saturating_duration_since(*since) >= UNREACHABLE_AFTER)
         };
@@ -88,7 +88,7 @@ mod tests {
 
     use super::*;
 
-    const A: Life = (BrickId(1), BootId(7));
+    const A: Incarnation = (BrickId(1), BootId(7));
 
     fn map(alive: bool) -> ClusterMap {
         let mut map = ClusterMap::new(ClusterId([1; 16]), 2);
@@ -107,48 +107,49 @@ mod tests {
 
     /// Invariant 1.
     #[test]
-    fn it_takes_two_to_find_a_brick_out_of_reach() {
-        let (mut suspects, start, map) = (Doubts::default(), Instant::now(), map(true));
+    fn unreachable_needs_a_report_and_failed_probes() {
+        let (mut suspects, start, map) = (Suspects::default(), Instant::now(), map(true));
         let at = |ms| start + Duration::from_millis(ms);
-        suspects.asked(A, at(0), false);
+        suspects.record_probe(A, at(0), false);
         assert!(
-            suspects.unreached(at(9000)).is_empty() && suspects.doubted(&map, at(0)).is_empty(),
+            suspects.unreachable(at(9000)).is_empty() && suspects.to_probe(&map, at(0)).is_empty(),
             "there was no report"
         );
-        suspects.told(A, at(0));
-        assert_eq!(suspects.doubted(&map, at(0)), [A]);
-        suspects.asked(A, at(0), true);
-        assert!(suspects.unreached(at(3000)).is_empty(), "the brick answers the leader");
-        assert_eq!(suspects.doubted(&map, at(4999)), [A]);
-        assert!(suspects.doubted(&map, at(5000)).is_empty(), "the report has expired");
-        suspects.told(A, at(6000));
-        suspects.asked(A, at(6000), false);
-        assert!(suspects.unreached(at(7999)).is_empty());
-        assert_eq!(suspects.unreached(at(8000)), [(A, at(6000))]);
+        suspects.report(A, at(0));
+        assert_eq!(suspects.to_probe(&map, at(0)), [A]);
+        suspects.record_probe(A, at(0), true);
+        assert!(suspects.unreachable(at(3000)).is_empty(), "the brick answers the leader");
+        assert_eq!(suspects.to_probe(&map, at(4999)), [A]);
+        assert!(suspects.to_probe(&map, at(5000)).is_empty(), "the report has expired");
+        suspects.report(A, at(6000));
+        suspects.record_probe(A, at(6000), false);
+        assert!(suspects.unreachable(at(7999)).is_empty());
+        assert_eq!(suspects.unreachable(at(8000)), [(A, at(6000))]);
     }
 
     /// Invariant 2.
     #[test]
-    fn who_is_silent_is_asked_until_it_answers() {
-        let (mut suspects, start) = (Doubts::default(), Instant::now());
+    fn silent_suspect_is_probed_until_it_answers() {
+        let (mut suspects, start) = (Suspects::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        suspects.told(A, at(0));
-        suspects.asked(A, at(0), false);
-        suspects.asked(A, at(1000), false);
-        assert_eq!(suspects.doubted(&map(true), at(60_000)), [A]);
-        assert_eq!(suspects.unreached(at(60_000)), [(A, at(0))]);
-        suspects.asked(A, at(60_000), true);
+        suspects.report(A, at(0));
+        suspects.record_probe(A, at(0), false);
+        suspects.record_probe(A, at(1000), false);
+        assert_eq!(suspects.to_probe(&map(true), at(60_000)), [A]);
+        assert_eq!(suspects.unreachable(at(60_000)), [(A, at(0))]);
+        suspects.record_probe(A, at(60_000), true);
         assert!(
-            suspects.unreached(at(60_000)).is_empty() && suspects.doubted(&map(true), at(60_000)).is_empty()
+            suspects.unreachable(at(60_000)).is_empty()
+                && suspects.to_probe(&map(true), at(60_000)).is_empty()
         );
         // A suspicion applies to one incarnation, and ends with its death.
-        suspects.told(A, at(70_000));
-        suspects.asked(A, at(70_000), false);
-        suspects.asked((A.0, BootId(8)), at(71_000), true);
-        assert_eq!(suspects.unreached(at(72_000)), [(A, at(70_000))]);
-        suspects.told((A.0, BootId(8)), at(72_000));
-        assert!(suspects.unreached(at(80_000)).is_empty());
-        suspects.told(A, at(80_000));
-        assert!(suspects.doubted(&map(false), at(80_000)).is_empty());
+        suspects.report(A, at(70_000));
+        suspects.record_probe(A, at(70_000), false);
+        suspects.record_probe((A.0, BootId(8)), at(71_000), true);
+        assert_eq!(suspects.unreachable(at(72_000)), [(A, at(70_000))]);
+        suspects.report((A.0, BootId(8)), at(72_000));
+        assert!(suspects.unreachable(at(80_000)).is_empty());
+        suspects.report(A, at(80_000));
+        assert!(suspects.to_probe(&map(false), at(80_000)).is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! Declares bricks dead, and resolves partial partitions. [`crate::server::liveness`] runs both at every tick.
 //!
 //! 1. When a brick's connection ends, the leader probes its address at once. A refused connection proves that the process
-//!    has ended (`a_process_that_ended_is_dead_at_once`).
+//!    has ended (`brick_whose_process_exits_is_dead_at_once`).
 //! 2. One command declares bricks dead that fail together, as in a power cut. A chain that loses all replicas then waits for
 //!    any of them, and not for the last one (`whoever_is_back_first_serves`). The leader therefore declares no brick dead
 //!    while all remaining replicas of one of its chains are close to their deadlines.
@@ -17,18 +17,18 @@ use wire::map::ClusterMap;
 use wire::net::Probed;
 
 use crate::bricks::Bricks;
-use crate::bricks::chain::would_cut_off;
+use crate::bricks::chain::would_resolve_partition;
 use crate::command::Op;
-use crate::command::bricks::{Life, Verdict};
+use crate::command::bricks::{Incarnation, PartitionVerdict};
 use crate::sync::lock;
 
 /// The leader notices processes that end together within this time.
 const SAME_FAILURE_WINDOW: Duration = Duration::from_millis(50);
 
 /// The bricks whose connection has closed and whose address refuses a probe.
-async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
+async fn ended(bricks: &Bricks) -> BTreeSet<Incarnation> {
     let map = bricks.ctx.map();
-    let disconnected = lock(&bricks.leader.heartbeats).hung_up(&map);
+    let disconnected = lock(&bricks.leader.heartbeats).disconnected(&map);
     let mut probes = JoinSet::new();
     for (brick, boot) in disconnected {
         let Some(to) = map.endpoint_of(brick).copied() else { continue };
@@ -40,7 +40,7 @@ async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
         bricks.ctx.metrics.probed();
         let Ok((brick, boot, Probed::Refused)) = probed else { continue };
         // The brick may have sent a heartbeat during the probe.
-        if lock(&bricks.leader.heartbeats).hung_up(&bricks.ctx.map()).contains(&(brick, boot)) {
+        if lock(&bricks.leader.heartbeats).disconnected(&bricks.ctx.map()).contains(&(brick, boot)) {
             ended.insert((brick, boot));
         }
     }
@@ -48,11 +48,11 @@ async fn ended(bricks: &Bricks) -> BTreeSet<Life> {
 }
 
 /// Declares these incarnations dead.
-pub(super) async fn give_up(bricks: &Bricks, incarnations: &[Life]) {
-    bricks.note_reached().await;
+pub(super) async fn propose_dead(bricks: &Bricks, incarnations: &[Incarnation]) {
+    bricks.store_high_water().await;
     for (brick, _) in incarnations {
         bricks.ctx.metrics.brick_died();
-        lock(&bricks.leader.heartbeats).died(*brick, Instant::now());
+        lock(&bricks.leader.heartbeats).record_death(*brick, Instant::now());
     }
     if let Err(status) = bricks.ctx.propose(Op::BricksDead(incarnations.to_vec())).await {
         warn!(?incarnations, %status, "could not declare bricks dead; retrying");
@@ -65,7 +65,7 @@ pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
         sleep(SAME_FAILURE_WINDOW).await;
         ended.extend(self::ended(bricks).await);
     }
-    let any_overdue = !lock(&bricks.leader.heartbeats).nearly_dead(&bricks.ctx.map(), now).is_empty();
+    let any_overdue = !lock(&bricks.leader.heartbeats).nearly_expired(&bricks.ctx.map(), now).is_empty();
     if any_overdue && bricks.ctx.log.read_lease().await.is_err() {
         // This server is the one that is partitioned.
         lock(&bricks.leader.heartbeats).reprieve(Instant::now());
@@ -75,8 +75,8 @@ pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
     let mut dead = ended.clone();
     {
         let mut heartbeats = lock(&bricks.leader.heartbeats);
-        dead.extend(heartbeats.dead(&map, now));
-        if dead.is_empty() || should_defer(&map, &dead, &heartbeats.nearly_dead(&map, now)) {
+        dead.extend(heartbeats.expired(&map, now));
+        if dead.is_empty() || should_defer(&map, &dead, &heartbeats.nearly_expired(&map, now)) {
             return;
         }
         dead.iter().for_each(|(brick, boot)| heartbeats.condemn(*brick, *boot));
@@ -88,11 +88,11 @@ pub(crate) async fn declare_dead(bricks: &Bricks, now: Instant) {
             warn!(brick = %incarnation.0, "a brick missed its heartbeat deadline and is declared dead");
         }
     }
-    give_up(bricks, &Vec::from_iter(dead)).await;
+    propose_dead(bricks, &Vec::from_iter(dead)).await;
 }
 
 /// Whether declaring `dead` would leave a chain with only serving replicas that are about to expire (invariant 2).
-fn should_defer(map: &ClusterMap, dead: &BTreeSet<Life>, nearly_expired: &BTreeSet<BrickId>) -> bool {
+fn should_defer(map: &ClusterMap, dead: &BTreeSet<Incarnation>, nearly_expired: &BTreeSet<BrickId>) -> bool {
     let is_dead = |brick: &BrickId| dead.iter().any(|(of, _)| of == brick);
     map.chains.values().any(|chain| {
         let (dead, remaining): (Vec<_>, Vec<_>) = chain.serving().partition(is_dead);
@@ -107,17 +107,17 @@ pub(crate) async fn resolve_partitions(bricks: &Bricks, now: Instant) {
     let verdicts = {
         let heartbeats = lock(&bricks.leader.heartbeats);
         lock(&bricks.leader.partitions)
-            .judge(now, |(brick, boot), then| heartbeats.is_heard_after(brick, boot, then))
+            .verdicts(now, |(brick, boot), then| heartbeats.has_heartbeat_after(brick, boot, then))
     };
     let map = bricks.ctx.map();
     for verdict in verdicts {
-        let Verdict { head, member: replica, out: demoted } = verdict;
-        let applies = map.chains.values().any(|c| would_cut_off(c, head, replica, demoted));
+        let PartitionVerdict { head, replica, demoted } = verdict;
+        let applies = map.chains.values().any(|c| would_resolve_partition(c, head, replica, demoted));
         if !applies {
             continue;
         }
         warn!(%head, %replica, %demoted, "two bricks cannot reach each other; one stops serving their chains and resyncs later");
-        if let Err(status) = bricks.ctx.propose(Op::CutOff(verdict)).await {
+        if let Err(status) = bricks.ctx.propose(Op::ResolvePartition(verdict)).await {
             warn!(%head, %replica, %status, "could not separate two bricks that cannot reach each other; retrying");
         }
     }

@@ -12,14 +12,14 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 use wire::id::BrickId;
 use wire::map::ClusterMap;
-use wire::meta::Wishes;
+use wire::meta::DesiredState;
 
 use crate::bricks::Bricks;
 use crate::bricks::chain::plan::{Facts, Plan, plan};
 use crate::bricks::chain::tables::{self, Choice, Forms};
-use crate::bricks::leader::quiesce::{FEW_CUTS, Lulls};
-use crate::bricks::replicated::membership::is_coming_back;
-use crate::command::bricks::Step;
+use crate::bricks::leader::quiesce::{MAX_QUIESCE_TRUNCATIONS, Quiescer};
+use crate::bricks::replicated::membership::is_rejoining;
+use crate::command::bricks::ChainStep;
 use crate::command::{Op, Outcome};
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
@@ -30,14 +30,14 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
     let grace_end = Instant::now() + bricks.ctx.config.brick_grace;
     let mut ticks = interval(bricks.ctx.config.plan_every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut quiescer = Lulls::default();
+    let mut quiescer = Quiescer::default();
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
             _ = ticks.tick() => {}
             () = bricks.leader.replica_informed.notified() => {}
         }
-        if bricks.ctx.is_behind() {
+        if bricks.ctx.is_rolled_back() {
             continue;
         }
         let in_grace = Instant::now() < grace_end;
@@ -46,18 +46,22 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
         match passed.and_then(|()| blocked_by_truncations(&bricks, in_grace, u64::MAX)) {
             Ok(blocked) => drop(bricks.leader.blocked_bricks.send_replace(blocked)),
             Err(error) => {
-                bricks.ctx.failed(&error);
+                bricks.ctx.store_failed(&error);
             }
         }
     }
 }
 
 /// Plans once and proposes the steps.
-async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Lulls) -> Result<(), Error> {
-    let is_due = quiescer.is_rested() && !bricks.leader.blocked_bricks.borrow().is_empty();
-    let blocked = if is_due { blocked_by_truncations(bricks, in_grace, FEW_CUTS)? } else { BTreeSet::new() };
+async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Quiescer) -> Result<(), Error> {
+    let is_due = quiescer.may_begin() && !bricks.leader.blocked_bricks.borrow().is_empty();
+    let blocked = if is_due {
+        blocked_by_truncations(bricks, in_grace, MAX_QUIESCE_TRUNCATIONS)?
+    } else {
+        BTreeSet::new()
+    };
     let _quiesce = if blocked.is_empty() { None } else { Some(quiescer.begin(bricks, &blocked).await?) };
-    let (map, desired) = bricks.map_and_wishes()?;
+    let (map, desired) = bricks.map_and_desired_state()?;
     lock(&bricks.leader.heartbeats).forget_removed(&map);
     let facts = bricks.facts(&map, &desired)?;
     update_layout(bricks, &map, &facts, in_grace).await;
@@ -68,9 +72,9 @@ async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Lulls) -> Result<(
     if !planned.steps.is_empty() {
         for step in &planned.steps {
             match step {
-                Step::Join { chain, brick, .. } => info!(%chain, %brick, "a brick is joining a chain"),
-                Step::Leave { chain, brick, .. } => info!(%chain, %brick, "a brick is leaving a chain"),
-                Step::Stay { chain, brick, .. } => {
+                ChainStep::Join { chain, brick, .. } => info!(%chain, %brick, "a brick is joining a chain"),
+                ChainStep::Leave { chain, brick, .. } => info!(%chain, %brick, "a brick is leaving a chain"),
+                ChainStep::Stay { chain, brick, .. } => {
                     info!(%chain, %brick, "a brick fell behind in a chain and will resync")
                 }
             }
@@ -90,9 +94,9 @@ async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Lulls) -> Result<(
 }
 
 /// Plans, but rebalances only after the heads of all chains have reported their sizes.
-fn plan_with_known_sizes(map: &ClusterMap, desired: Wishes, facts: &Facts) -> Plan {
+fn plan_with_known_sizes(map: &ClusterMap, desired: DesiredState, facts: &Facts) -> Plan {
     let known = map.chains.values().all(|c| c.head().is_none() || facts.sizes.contains_key(&c.id));
-    plan(map, &Wishes { rebalancing: desired.rebalancing && known, ..desired }, facts)
+    plan(map, &DesiredState { rebalancing: desired.rebalancing && known, ..desired }, facts)
 }
 
 /// The live bricks that only their pending truncations, at most `max_pending`, keep from rejoining or joining a chain.
@@ -101,8 +105,8 @@ fn blocked_by_truncations(
     in_grace: bool,
     max_pending: u64,
 ) -> Result<BTreeSet<BrickId>, Error> {
-    let (map, desired) = bricks.map_and_wishes()?;
-    let pending = bricks.ctx.counters()?.owed.into_iter();
+    let (map, desired) = bricks.map_and_desired_state()?;
+    let pending = bricks.ctx.counters()?.pending.into_iter();
     let mut blocked: BTreeSet<BrickId> = pending
         .filter(|(brick, count)| *count <= max_pending && map.is_alive(*brick))
         .map(|(brick, _)| brick)
@@ -110,16 +114,16 @@ fn blocked_by_truncations(
     let mut steps = Vec::new();
     if !blocked.is_empty() && !in_grace {
         let mut facts = bricks.facts(&map, &desired)?;
-        facts.owing.retain(|brick| !blocked.contains(brick));
+        facts.truncating.retain(|brick| !blocked.contains(brick));
         steps = plan_with_known_sizes(&map, desired, &facts).steps;
     }
-    let joins = |one| steps.iter().any(|step| matches!(step, Step::Join { brick, .. } if *brick == one));
-    blocked.retain(|brick| is_coming_back(&map, *brick) || joins(*brick));
+    let joins = |one| steps.iter().any(|step| matches!(step, ChainStep::Join { brick, .. } if *brick == one));
+    blocked.retain(|brick| is_rejoining(&map, *brick) || joins(*brick));
     Ok(blocked)
 }
 
 /// Directs new files to the chains with free space, once all live bricks have reported. During the grace period any
-/// brick may be alive, so all must have reported (`the_table_for_new_files_waits_for_dead_bricks_after_a_start`).
+/// brick may be alive, so all must have reported (`table_for_new_files_awaits_dead_bricks_at_start`).
 async fn update_layout(bricks: &Bricks, map: &ClusterMap, facts: &Facts, in_grace: bool) {
     if map.bricks.values().any(|brick| (brick.alive || in_grace) && !facts.space.contains_key(&brick.id)) {
         return;
@@ -133,7 +137,7 @@ async fn update_layout(bricks: &Bricks, map: &ClusterMap, facts: &Facts, in_grac
         of = map.chains.len(),
         "changing the chains for new files because of free space"
     );
-    if let Err(status) = bricks.ctx.propose(Op::LayOut(open)).await {
+    if let Err(status) = bricks.ctx.propose(Op::SetLayoutChains(open)).await {
         warn!(%status, "could not change the chains for new files; retrying");
     }
 }

@@ -17,11 +17,11 @@ use wire::id::BrickId;
 use wire::map::ClusterMap;
 
 use crate::bricks::Bricks;
-use crate::bricks::chain::would_step_back;
+use crate::bricks::chain::would_demote;
 use crate::bricks::facts::serves;
-use crate::bricks::loops::failure_detector::give_up;
+use crate::bricks::loops::failure_detector::propose_dead;
 use crate::command::Op;
-use crate::command::bricks::Life;
+use crate::command::bricks::Incarnation;
 use crate::context::stop::{Stop, stopped};
 use crate::sync::lock;
 
@@ -37,7 +37,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
         };
         let wait = async {
             if has_suspects {
-                sleep(bricks.ctx.config.ask_every).await;
+                sleep(bricks.ctx.config.probe_suspects_every).await;
             } else {
                 bricks.leader.new_suspect.notified().await;
             }
@@ -52,7 +52,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
 /// Probes all suspects, and demotes the unreachable ones. Returns whether there was any suspect.
 async fn round(bricks: &Arc<Bricks>) -> bool {
     let map = bricks.ctx.map();
-    let suspects = lock(&bricks.leader.suspects).doubted(&map, Instant::now());
+    let suspects = lock(&bricks.leader.suspects).to_probe(&map, Instant::now());
     if suspects.is_empty() {
         return false;
     }
@@ -65,10 +65,12 @@ async fn round(bricks: &Arc<Bricks>) -> bool {
     while let Some(done) = probes.join_next().await {
         // A probe that panicked has no result.
         let Ok((incarnation, begun, answers)) = done else { continue };
-        lock(&bricks.leader.suspects).asked(incarnation, begun, answers);
+        lock(&bricks.leader.suspects).record_probe(incarnation, begun, answers);
     }
-    let unreachable = lock(&bricks.leader.suspects).unreached(Instant::now());
-    if !unreachable.is_empty() && !bricks.ctx.is_behind() && reaches_another(bricks, &map, &unreachable).await
+    let unreachable = lock(&bricks.leader.suspects).unreachable(Instant::now());
+    if !unreachable.is_empty()
+        && !bricks.ctx.is_rolled_back()
+        && reaches_another(bricks, &map, &unreachable).await
     {
         let mut steps = JoinSet::new();
         for (incarnation, _) in unreachable {
@@ -85,7 +87,11 @@ async fn round(bricks: &Arc<Bricks>) -> bool {
 }
 
 /// Whether the leader reaches any brick outside `unreachable` (invariant 3).
-async fn reaches_another(bricks: &Arc<Bricks>, map: &ClusterMap, unreachable: &[(Life, Instant)]) -> bool {
+async fn reaches_another(
+    bricks: &Arc<Bricks>,
+    map: &ClusterMap,
+    unreachable: &[(Incarnation, Instant)],
+) -> bool {
     let is_other = |brick: &BrickId| !unreachable.iter().any(|((of, _), _)| of == brick);
     let others = map.bricks.values().filter(|info| info.alive && is_other(&info.id));
     let mut probes = JoinSet::new();
@@ -102,10 +108,10 @@ async fn reaches_another(bricks: &Arc<Bricks>, map: &ClusterMap, unreachable: &[
 }
 
 /// Takes an unreachable brick out of service (invariants 1 and 2).
-async fn demote(bricks: &Bricks, (brick, boot): Life) {
-    if bricks.ctx.map().chains.values().any(|chain| would_step_back(chain, brick)) {
+async fn demote(bricks: &Bricks, (brick, boot): Incarnation) {
+    if bricks.ctx.map().chains.values().any(|chain| would_demote(chain, brick)) {
         warn!(%brick, "a brick sends heartbeats but is unreachable at its address; other replicas take over its chains");
-        if let Err(status) = bricks.ctx.propose(Op::StepBack(brick)).await {
+        if let Err(status) = bricks.ctx.propose(Op::DemoteBrick(brick)).await {
             warn!(%brick, %status, "could not move the chains of an unreachable brick to other replicas; retrying");
             return;
         }
@@ -116,7 +122,7 @@ async fn demote(bricks: &Bricks, (brick, boot): Life) {
     // The brick must learn that it is leaving. Its heartbeat confirms that it has the new map.
     let deadline = Instant::now() + bricks.ctx.config.brick_dead_after;
     let mut events = bricks.leader.heartbeat_events.subscribe();
-    while !lock(&bricks.leader.heartbeats).informed(&bricks.ctx.map()).contains(&brick) {
+    while !lock(&bricks.leader.heartbeats).having_map(&bricks.ctx.map()).contains(&brick) {
         match timeout_at(deadline, events.changed()).await {
             Ok(Ok(())) => {}
             _ => return,
@@ -124,6 +130,6 @@ async fn demote(bricks: &Bricks, (brick, boot): Life) {
     }
     if !serves(&bricks.ctx.map(), brick) {
         warn!(%brick, "a brick is unreachable at its address and is kept out until it is reachable");
-        give_up(bricks, &[(brick, boot)]).await;
+        propose_dead(bricks, &[(brick, boot)]).await;
     }
 }

@@ -1,39 +1,39 @@
 //! The desired state of the bricks, as the administrator has set it, and the commands that move toward it.
 //!
-//! 1. A brick number is never reused, even after the brick is removed (`numbers_of_bricks_are_never_reused`).
-//! 2. A brick is removed only if that loses no data (`removing_never_loses_the_only_copy`).
+//! 1. A brick number is never reused, even after the brick is removed (`brick_ids_are_never_reused`).
+//! 2. A brick is removed only if that loses no data (`brick_removal_never_loses_the_only_copy`).
 //! 3. The state machine checks each step again when it applies it, against the chain's epoch and the rules of [`chain`]
-//!    (`an_old_step_is_left_out`).
+//!    (`stale_or_unsafe_chain_step_is_skipped`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use wire::id::{BootId, BrickId, ChainId, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::meta::{BrickRefusal, NewBrick, SettingsChange, Wishes};
+use wire::meta::{BrickRejection, DesiredState, NewBrick, SettingsChange};
 use wire::status::Status;
 
 use crate::bricks::chain::{self, plan};
 use crate::bricks::replicated::{membership, truncations};
-use crate::command::bricks::Step;
+use crate::command::bricks::ChainStep;
 use crate::error::Error;
 use crate::store::maps::{decode_epoch, decode_map};
 use crate::store::{Read, keys};
-use crate::txn::{self, Do, Txn};
+use crate::txn::{self, Txn, TxnResult};
 
 /// The upper bound of the setting for concurrent resyncs on one brick.
-pub const MAX_SYNCS_A_BRICK: u32 = 64;
+pub const MAX_SYNCS_PER_BRICK: u32 = 64;
 
 /// Reads the desired state. A state without that record gets the defaults.
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn read(state: &dyn Read, map: &ClusterMap) -> Result<Wishes, Error> {
-    if let Some(desired) = txn::load(state, keys::WISHES)? {
+pub fn read(state: &dyn Read, map: &ClusterMap) -> Result<DesiredState, Error> {
+    if let Some(desired) = txn::load(state, keys::DESIRED_STATE)? {
         return Ok(desired);
     }
     let next_brick = map.bricks.keys().next_back().map_or(0, |last| last.0.saturating_add(1));
-    Ok(Wishes { next_brick, ..Wishes::new(0) })
+    Ok(DesiredState { next_brick, ..DesiredState::new(0) })
 }
 
 /// Reads the desired state and the map of the same moment, which is `known` or a newer one. A command is stored before
@@ -41,7 +41,10 @@ pub fn read(state: &dyn Read, map: &ClusterMap) -> Result<Wishes, Error> {
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn with_map(state: &dyn Read, mut known: Arc<ClusterMap>) -> Result<(Arc<ClusterMap>, Wishes), Error> {
+pub fn with_map(
+    state: &dyn Read,
+    mut known: Arc<ClusterMap>,
+) -> Result<(Arc<ClusterMap>, DesiredState), Error> {
     loop {
         let desired = read(state, &known)?;
         match state.get(keys::MAP)? {
@@ -54,17 +57,17 @@ pub fn with_map(state: &dyn Read, mut known: Arc<ClusterMap>) -> Result<(Arc<Clu
 }
 
 /// Like [`read`], within a command.
-pub fn load(txn: &Txn<'_>) -> Do<Wishes> {
+pub fn load(txn: &Txn<'_>) -> TxnResult<DesiredState> {
     Ok(read(txn, &txn.map)?)
 }
 
 /// Writes the desired state.
-pub fn store(txn: &mut Txn<'_>, desired: &Wishes) -> Do<()> {
-    txn.put(keys::WISHES.to_vec(), desired)
+pub fn store(txn: &mut Txn<'_>, desired: &DesiredState) -> TxnResult<()> {
+    txn.put(keys::DESIRED_STATE.to_vec(), desired)
 }
 
 /// Allocates a brick's number. The brick counts as dead until it registers.
-pub fn add(txn: &mut Txn<'_>, new: &NewBrick) -> Do<BrickId> {
+pub fn add(txn: &mut Txn<'_>, new: &NewBrick) -> TxnResult<BrickId> {
     let has_store_id = new.store != StoreId([0; 16]);
     if let Some(known) = txn.map.bricks.values().find(|b| has_store_id && b.store == new.store) {
         return Ok(known.id);
@@ -87,9 +90,9 @@ pub fn add(txn: &mut Txn<'_>, new: &NewBrick) -> Do<BrickId> {
 }
 
 /// Starts or cancels the drain of a brick.
-pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> Do<Option<BrickRefusal>> {
+pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> TxnResult<Option<BrickRejection>> {
     if !txn.map.bricks.contains_key(&brick) {
-        return Ok(Some(BrickRefusal::Unknown));
+        return Ok(Some(BrickRejection::Unknown));
     }
     let mut desired = load(txn)?;
     if drain {
@@ -98,7 +101,7 @@ pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> Do<Option<BrickR
         let holds = txn.map.chains_of(brick).next().is_some();
         if holds && left < usize::from(txn.map.replicas) {
             let left = u32::try_from(left).unwrap_or(u32::MAX);
-            return Ok(Some(BrickRefusal::TooFewBricks { left, replicas: txn.map.replicas }));
+            return Ok(Some(BrickRejection::TooFewBricks { remaining: left, replicas: txn.map.replicas }));
         }
         desired.draining.insert(brick);
     } else {
@@ -109,29 +112,29 @@ pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> Do<Option<BrickR
 }
 
 /// Removes a brick from the map.
-pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> Do<Option<BrickRefusal>> {
-    let Some(info) = txn.map.bricks.get(&brick) else { return Ok(Some(BrickRefusal::Unknown)) };
+pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Option<BrickRejection>> {
+    let Some(info) = txn.map.bricks.get(&brick) else { return Ok(Some(BrickRejection::Unknown)) };
     let alive = info.alive;
     let chains: Vec<ChainId> = txn.map.chains_of(brick).map(|c| c.id).collect();
     if !chains.is_empty() {
         if !force {
-            return Ok(Some(BrickRefusal::HoldsChains(chains)));
+            return Ok(Some(BrickRejection::HoldsChains(chains)));
         }
         if alive {
-            return Ok(Some(BrickRefusal::Alive));
+            return Ok(Some(BrickRejection::Alive));
         }
         // A dead brick is never a head, so a chain with a head has another complete copy.
         let only: Vec<ChainId> =
             txn.map.chains_of(brick).filter(|c| c.head().is_none()).map(|c| c.id).collect();
         if !only.is_empty() {
-            return Ok(Some(BrickRefusal::OnlyCopy(only)));
+            return Ok(Some(BrickRejection::OnlyCopy(only)));
         }
         for chain in txn.change_map().chains.values_mut() {
-            chain::expelled(chain, brick);
+            chain::expel(chain, brick);
         }
     }
     truncations::forget_brick(txn, brick)?;
-    membership::give_up(txn, brick, None)?;
+    membership::set_accepted_loss(txn, brick, None)?;
     txn.change_map().bricks.remove(&brick);
     let mut desired = load(txn)?;
     desired.draining.remove(&brick);
@@ -140,7 +143,7 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> Do<Option<Brick
 }
 
 /// Starts or stops rebalancing. A start also creates chains for the bricks that are in none.
-pub fn rebalance(txn: &mut Txn<'_>, on: bool) -> Do<()> {
+pub fn rebalance(txn: &mut Txn<'_>, on: bool) -> TxnResult<()> {
     if on {
         membership::grow(txn)?;
     }
@@ -150,13 +153,13 @@ pub fn rebalance(txn: &mut Txn<'_>, on: bool) -> Do<()> {
 }
 
 /// Changes settings.
-pub fn configure(txn: &mut Txn<'_>, change: &SettingsChange) -> Do<()> {
+pub fn configure(txn: &mut Txn<'_>, change: &SettingsChange) -> TxnResult<()> {
     let mut desired = load(txn)?;
-    if let Some(syncs) = change.syncs_a_brick {
-        if !(1..=MAX_SYNCS_A_BRICK).contains(&syncs) {
+    if let Some(syncs) = change.syncs_per_brick {
+        if !(1..=MAX_SYNCS_PER_BRICK).contains(&syncs) {
             return Err(Status::Malformed.into());
         }
-        desired.syncs_a_brick = syncs;
+        desired.syncs_per_brick = syncs;
     }
     desired.repair_after_ms = change.repair_after_ms.unwrap_or(desired.repair_after_ms);
     store(txn, &desired)
@@ -164,14 +167,14 @@ pub fn configure(txn: &mut Txn<'_>, change: &SettingsChange) -> Do<()> {
 
 /// Applies the steps of a plan. Returns how many replicas joined or left, not counting those that only began to leave.
 /// Steps that no longer fit are skipped, and the next plan replaces them.
-pub fn take_steps(txn: &mut Txn<'_>, steps: &[Step]) -> Do<u64> {
+pub fn apply_steps(txn: &mut Txn<'_>, steps: &[ChainStep]) -> TxnResult<u64> {
     let desired = load(txn)?;
-    let truncating: BTreeSet<BrickId> = txn.counters.owed.keys().copied().collect();
+    let truncating: BTreeSet<BrickId> = txn.counters.pending.keys().copied().collect();
     let mut moved = 0;
     for step in steps {
         let Some(mut chain) = txn.map.chains.get(&step.chain()).cloned() else { continue };
         let before = chain.members.len();
-        if plan::take(&txn.map, &mut chain, &desired, &truncating, step) {
+        if plan::apply_step(&txn.map, &mut chain, &desired, &truncating, step) {
             moved += u64::from(chain.members.len() != before);
             txn.change_map().chains.insert(chain.id, chain);
         }

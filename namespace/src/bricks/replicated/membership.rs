@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, StoreId};
-use wire::map::{BrickInfo, Chain, ClusterMap, Member, MemberState};
-use wire::meta::{BrickRefusal, BrickRegistration};
+use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
+use wire::meta::{BrickRegistration, BrickRejection};
 use wire::status::Status;
 
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::chain::{self, NotSynced, Replaced, growth};
 use crate::bricks::replicated::{desired_state, high_water, truncations};
-use crate::command::bricks::{Life, Verdict};
+use crate::command::bricks::{Incarnation, PartitionVerdict};
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 fn info(brick: &BrickRegistration) -> BrickInfo {
     BrickInfo {
@@ -28,7 +28,7 @@ fn info(brick: &BrickRegistration) -> BrickInfo {
 }
 
 /// Adds bricks and creates chains of them. Existing chains and tables stay.
-pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> Do<()> {
+pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> TxnResult<()> {
     let mut desired = desired_state::load(txn)?;
     // An allocated number that is not in the map belongs to a removed brick.
     let is_new =
@@ -49,16 +49,16 @@ pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> Do<()> {
 }
 
 /// Creates the chains that are due on the live bricks, and adds them to the table for new files.
-pub fn grow(txn: &mut Txn<'_>) -> Do<()> {
+pub fn grow(txn: &mut Txn<'_>) -> TxnResult<()> {
     let due = growth::due(&txn.map, &desired_state::load(txn)?);
     make_chains(txn, due)
 }
 
-fn forms(txn: &Txn<'_>) -> Do<Forms> {
+fn forms(txn: &Txn<'_>) -> TxnResult<Forms> {
     Ok(if txn.get(keys::COMPACT_TABLES)?.is_some() { Forms::Both } else { Forms::Listed })
 }
 
-fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
+fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> TxnResult<()> {
     if groups.is_empty() {
         return Ok(());
     }
@@ -67,11 +67,11 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
     let mut table: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
     for group in groups {
         let id = ChainId(map.chains.keys().next_back().map_or(1, |last| last.0 + 1));
-        let members = group.iter().map(|b| Member { brick: *b, state: MemberState::Serving }).collect();
+        let members = group.iter().map(|b| Replica { brick: *b, state: ReplicaState::Serving }).collect();
         let mut chain = Chain { id, epoch: ChainEpoch(1), members };
         let is_down = |brick: &BrickId| !map.is_alive(*brick);
         let down: Vec<BrickId> = group.into_iter().filter(is_down).collect();
-        chain::gone(&mut chain, &down);
+        chain::died(&mut chain, &down);
         map.chains.insert(id, chain);
         table.insert(id);
     }
@@ -80,7 +80,7 @@ fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> Do<()> {
 }
 
 /// Directs new files to these chains.
-pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> Do<()> {
+pub fn set_layout_chains(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> TxnResult<()> {
     let forms = forms(txn)?;
     let open = chains.iter().copied().filter(|chain| txn.map.chains.contains_key(chain)).collect();
     match tables::choose(&txn.map, &open, forms) {
@@ -92,7 +92,11 @@ pub fn lay_out_by(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> Do<()> {
 }
 
 /// Applies the registration of a brick.
-pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, survivors: &BTreeSet<BrickId>) -> Do<()> {
+pub fn register(
+    txn: &mut Txn<'_>,
+    brick: &BrickRegistration,
+    survivors: &BTreeSet<BrickId>,
+) -> TxnResult<()> {
     let id = brick.brick;
     let Some(before) = txn.map.bricks.get(&id).cloned() else {
         // The brick may be about to be added. If its number is allocated already, it was removed.
@@ -104,15 +108,15 @@ pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, survivors: &BTreeS
     }
     let is_new_disk = before.store != StoreId([0; 16]) && before.store != brick.store;
     if is_new_disk {
-        may_take_the_place(txn, &txn.map, brick)?;
+        check_replacement(txn, &txn.map, brick)?;
     }
     txn.change_map().bricks.insert(id, info(brick));
-    high_water::let_in(txn, id)?;
+    high_water::consume_force_admit(txn, id)?;
     if is_new_disk {
         let mut former: BTreeSet<StoreId> = txn.load(keys::FORMER_STORES)?.unwrap_or_default();
         former.insert(before.store);
         txn.put(keys::FORMER_STORES.to_vec(), &former)?;
-        give_up(txn, id, None)?;
+        set_accepted_loss(txn, id, None)?;
         truncations::forget_brick(txn, id)?;
         let mut lost = Vec::new();
         for chain in txn.change_map().chains.values_mut() {
@@ -120,7 +124,7 @@ pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, survivors: &BTreeS
                 lost.push((chain.id, id));
             }
         }
-        txn.effects.lost.extend(lost);
+        txn.effects.lost_chains.extend(lost);
     } else if !before.alive {
         admit(txn, id)?;
     } else if before.boot != brick.boot && before.boot != BootId(0) {
@@ -134,13 +138,13 @@ pub fn register(txn: &mut Txn<'_>, brick: &BrickRegistration, survivors: &BTreeS
 /// Checks that a disk may replace the brick's current one. A former disk would serve outdated data, and another brick's
 /// disk would serve the wrong data. A disk that has the only complete copy of a chain is replaced only if the
 /// administrator has accepted the loss.
-pub fn may_take_the_place(state: &dyn Read, map: &ClusterMap, brick: &BrickRegistration) -> Do<()> {
+pub fn check_replacement(state: &dyn Read, map: &ClusterMap, brick: &BrickRegistration) -> TxnResult<()> {
     let former: BTreeSet<StoreId> = load(state, keys::FORMER_STORES)?.unwrap_or_default();
     let is_in_use = map.bricks.values().any(|b| b.id != brick.brick && b.store == brick.store);
     if is_in_use || former.contains(&brick.store) {
         return Err(Status::OtherDisk.into());
     }
-    let accepted: AcceptedLosses = load(state, keys::GIVEN_UP)?.unwrap_or_default();
+    let accepted: AcceptedLosses = load(state, keys::LOSSY_REPLACEMENTS)?.unwrap_or_default();
     let may_lose = accepted.get(&brick.brick) == Some(&brick.store);
     if may_lose || sole_copies(map, brick.brick).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
 }
@@ -150,7 +154,11 @@ type AcceptedLosses = BTreeMap<BrickId, StoreId>;
 
 /// The chains of which only this brick has a complete copy.
 fn sole_copies(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
-    map.chains.values().filter(|chain| chain::is_only_with_all(chain, brick)).map(|chain| chain.id).collect()
+    map.chains
+        .values()
+        .filter(|chain| chain::has_only_complete_copy(chain, brick))
+        .map(|chain| chain.id)
+        .collect()
 }
 
 /// Announces a new disk for a brick. Only the permission to lose data is stored, because the registration checks again
@@ -160,51 +168,51 @@ pub fn replace(
     brick: BrickId,
     store: StoreId,
     lose_data: bool,
-) -> Do<Option<BrickRefusal>> {
+) -> TxnResult<Option<BrickRejection>> {
     if !txn.map.bricks.contains_key(&brick) {
-        return Ok(Some(BrickRefusal::Unknown));
+        return Ok(Some(BrickRejection::Unknown));
     }
     let only = sole_copies(&txn.map, brick);
     if !lose_data && !only.is_empty() {
-        return Ok(Some(BrickRefusal::OnlyCopy(only)));
+        return Ok(Some(BrickRejection::OnlyCopy(only)));
     }
-    give_up(txn, brick, lose_data.then_some(store))?;
+    set_accepted_loss(txn, brick, lose_data.then_some(store))?;
     Ok(None)
 }
 
 /// Stores the new disk for which the brick may lose data, or with `None` deletes that permission.
-pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> Do<()> {
-    let before: AcceptedLosses = txn.load(keys::GIVEN_UP)?.unwrap_or_default();
+pub fn set_accepted_loss(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> TxnResult<()> {
+    let before: AcceptedLosses = txn.load(keys::LOSSY_REPLACEMENTS)?.unwrap_or_default();
     let mut after = before.clone();
     match store {
         Some(store) => after.insert(brick, store),
         None => after.remove(&brick),
     };
-    if after == before { Ok(()) } else { txn.put(keys::GIVEN_UP.to_vec(), &after) }
+    if after == before { Ok(()) } else { txn.put(keys::LOSSY_REPLACEMENTS.to_vec(), &after) }
 }
 
 /// Readmits a live brick to its chains if it has no pending truncation.
-pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
-    if is_coming_back(&txn.map, brick) && !txn.counters.owed.contains_key(&brick) {
+pub fn admit(txn: &mut Txn<'_>, brick: BrickId) -> TxnResult<()> {
+    if is_rejoining(&txn.map, brick) && !txn.counters.pending.contains_key(&brick) {
         for chain in txn.change_map().chains.values_mut() {
-            chain::back(chain, brick);
+            chain::returned(chain, brick);
         }
     }
     Ok(())
 }
 
 /// Whether a brick is alive but not yet readmitted to its chains.
-pub fn is_coming_back(map: &ClusterMap, brick: BrickId) -> bool {
+pub fn is_rejoining(map: &ClusterMap, brick: BrickId) -> bool {
     map.is_alive(brick)
         && map
             .chains_of(brick)
-            .any(|c| matches!(c.state_of(brick), Some(MemberState::Offline | MemberState::LastServing)))
+            .any(|c| matches!(c.state_of(brick), Some(ReplicaState::Offline | ReplicaState::LastServing)))
 }
 
 /// Declares bricks dead. An incarnation that the map does not name is ignored.
-pub fn dead(txn: &mut Txn<'_>, incarnations: &[Life]) -> Do<()> {
+pub fn declare_dead(txn: &mut Txn<'_>, incarnations: &[Incarnation]) -> TxnResult<()> {
     let is_known =
-        |(brick, boot): &&Life| txn.map.bricks.get(brick).is_some_and(|b| b.alive && b.boot == *boot);
+        |(brick, boot): &&Incarnation| txn.map.bricks.get(brick).is_some_and(|b| b.alive && b.boot == *boot);
     let dead: Vec<BrickId> = incarnations.iter().filter(is_known).map(|(brick, _)| *brick).collect();
     if dead.is_empty() {
         return Ok(());
@@ -216,21 +224,23 @@ pub fn dead(txn: &mut Txn<'_>, incarnations: &[Life]) -> Do<()> {
         }
     }
     for chain in map.chains.values_mut() {
-        chain::gone(chain, &dead);
+        chain::died(chain, &dead);
     }
     // Requests stop waiting for the truncations of a dead brick.
-    txn.effects.trimmed = true;
+    txn.effects.truncation_progress = true;
     Ok(())
 }
 
 /// Makes one brick of a partitioned pair begin to leave the chains of the head.
-pub fn cut_off(txn: &mut Txn<'_>, verdict: Verdict) {
-    change_chains(txn, |chain| chain::cut_off(chain, verdict.head, verdict.member, verdict.out));
+pub fn resolve_partition(txn: &mut Txn<'_>, verdict: PartitionVerdict) {
+    change_chains(txn, |chain| {
+        chain::resolve_partition(chain, verdict.head, verdict.replica, verdict.demoted)
+    });
 }
 
 /// Makes a live but unreachable brick begin to leave the chains that other replicas serve.
-pub fn step_back(txn: &mut Txn<'_>, brick: BrickId) {
-    change_chains(txn, |chain| chain::steps_back(chain, brick));
+pub fn demote(txn: &mut Txn<'_>, brick: BrickId) {
+    change_chains(txn, |chain| chain::demote(chain, brick));
 }
 
 /// Applies `change` to every chain. The map changes only if a chain does.
@@ -246,7 +256,7 @@ fn change_chains(txn: &mut Txn<'_>, mut change: impl FnMut(&mut Chain) -> bool) 
 }
 
 /// Records that a replica has finished its resync.
-pub fn sync_done(txn: &mut Txn<'_>, chain: ChainId, epoch: ChainEpoch, brick: BrickId) -> Do<()> {
+pub fn sync_done(txn: &mut Txn<'_>, chain: ChainId, epoch: ChainEpoch, brick: BrickId) -> TxnResult<()> {
     let mut after = txn.map.chains.get(&chain).ok_or(Status::WrongMember)?.clone();
     match chain::sync_done(&mut after, epoch, brick) {
         Ok(false) => Ok(()),

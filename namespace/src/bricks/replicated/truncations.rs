@@ -8,22 +8,22 @@
 //!
 //! Only the bricks know how many bytes a sparse file occupies after a truncation. They report the bytes that they have
 //! freed, and the file's allocated bytes drop by no more than that. A file that has lost all its data therefore still
-//! shows that it had some (`a_file_counts_what_bricks_have_left_of_it`). If a client may have written data that it
+//! shows that it had some (`allocated_size_follows_freed_bytes`). If a client may have written data that it
 //! never reported, only the size determines the allocated bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, ChainId, Ino};
 use wire::layout::FileLayout;
-use wire::map::{Chain, ClusterMap, MemberState};
+use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::FileKind;
 
 use crate::bricks::replicated::membership;
-use crate::command::bricks::{CutAck, TrimAck};
+use crate::command::bricks::{PurgeAck, TruncationAck};
 use crate::error::Error;
-use crate::store::records::{Freeing, Inode, Trim};
+use crate::store::records::{ExpectedFree, Inode, PendingTruncation};
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The bricks that may have obsolete chunks of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,24 +42,24 @@ fn bricks_of(map: &ClusterMap, layout: &FileLayout, targets: Targets) -> BTreeSe
 }
 
 /// Records a truncation of the file to `size`, if it may have chunks.
-pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Targets) -> Do<()> {
+pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Targets) -> TxnResult<()> {
     if inode.kind != FileKind::File || !inode.written {
         return Ok(());
     }
     let bricks = bricks_of(&txn.map, &inode.layout, targets);
-    owe(txn, ino, inode.layout.chunk_bytes, size, bricks)
+    add_pending(txn, ino, inode.layout.chunk_bytes, size, bricks)
 }
 
 /// Adds a pending truncation of the file to `size` for each of these bricks.
-pub(crate) fn owe(
+pub(crate) fn add_pending(
     txn: &mut Txn<'_>,
     ino: Ino,
     chunk_bytes: u32,
     size: u64,
     bricks: BTreeSet<BrickId>,
-) -> Do<()> {
-    let before: Option<Trim> = txn.load(&keys::trim(ino))?;
-    let mut pending = before.as_ref().map(|t| t.owed.clone()).unwrap_or_default();
+) -> TxnResult<()> {
+    let before: Option<PendingTruncation> = txn.load(&keys::pending_truncation(ino))?;
+    let mut pending = before.as_ref().map(|t| t.pending.clone()).unwrap_or_default();
     // An earlier pending truncation stays, with the smaller size: all of that brick's data beyond it is obsolete.
     for pending_size in pending.values_mut() {
         *pending_size = (*pending_size).min(size);
@@ -67,8 +67,8 @@ pub(crate) fn owe(
     for brick in bricks {
         pending.entry(brick).or_insert(size);
     }
-    store(txn, ino, before, Trim { chunk_bytes, owed: pending })?;
-    txn.effects.trims.push(ino);
+    store(txn, ino, before, PendingTruncation { chunk_bytes, pending })?;
+    txn.effects.truncations.push(ino);
     Ok(())
 }
 
@@ -76,25 +76,29 @@ pub(crate) fn owe(
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn is_under_way(state: &dyn Read, map: &ClusterMap, ino: Ino) -> Result<bool, Error> {
-    let Some(truncation) = load::<Trim>(state, &keys::trim(ino))? else { return Ok(false) };
-    Ok(truncation.owed.keys().any(|brick| map.is_alive(*brick)))
+pub fn is_pending(state: &dyn Read, map: &ClusterMap, ino: Ino) -> Result<bool, Error> {
+    let Some(truncation) = load::<PendingTruncation>(state, &keys::pending_truncation(ino))? else {
+        return Ok(false);
+    };
+    Ok(truncation.pending.keys().any(|brick| map.is_alive(*brick)))
 }
 
 /// Applies the acknowledgements for deleted files. One whose size differs from the pending size has no effect.
-pub fn done(txn: &mut Txn<'_>, acks: &[TrimAck]) -> Do<()> {
+pub fn complete_purges(txn: &mut Txn<'_>, acks: &[PurgeAck]) -> TxnResult<()> {
     let mut completed = BTreeSet::new();
     for ack in acks {
-        let Some(before) = txn.load::<Trim>(&keys::trim(ack.ino))? else { continue };
-        if before.owed.get(&ack.brick) != Some(&ack.size) {
+        let Some(before) = txn.load::<PendingTruncation>(&keys::pending_truncation(ack.ino))? else {
+            continue;
+        };
+        if before.pending.get(&ack.brick) != Some(&ack.size) {
             continue;
         }
         let mut after = before.clone();
-        after.owed.remove(&ack.brick);
+        after.pending.remove(&ack.brick);
         store(txn, ack.ino, Some(before), after)?;
         completed.insert(ack.brick);
     }
-    txn.effects.trimmed = true;
+    txn.effects.truncation_progress = true;
     for brick in completed {
         membership::admit(txn, brick)?;
     }
@@ -103,21 +107,23 @@ pub fn done(txn: &mut Txn<'_>, acks: &[TrimAck]) -> Do<()> {
 
 /// Applies the acknowledgements for existing files. One from another map has no effect, because a new replica may have
 /// the truncated data and copy it back.
-pub fn cuts_done(txn: &mut Txn<'_>, acks: &[CutAck]) -> Do<()> {
+pub fn complete_truncations(txn: &mut Txn<'_>, acks: &[TruncationAck]) -> TxnResult<()> {
     let epoch = txn.map.epoch;
     let mut completed = BTreeSet::new();
     for ack in acks.iter().filter(|ack| ack.map == epoch) {
-        let Some(before) = txn.load::<Trim>(&keys::trim(ack.ino))? else { continue };
+        let Some(before) = txn.load::<PendingTruncation>(&keys::pending_truncation(ack.ino))? else {
+            continue;
+        };
         let mut after = before.clone();
         for (brick, size) in &ack.bricks {
-            if after.owed.get(brick) == Some(size) {
-                after.owed.remove(brick);
+            if after.pending.get(brick) == Some(size) {
+                after.pending.remove(brick);
                 completed.insert(*brick);
             }
         }
         store(txn, ack.ino, Some(before), after)?;
     }
-    txn.effects.trimmed = true;
+    txn.effects.truncation_progress = true;
     for brick in completed {
         membership::admit(txn, brick)?;
     }
@@ -125,18 +131,19 @@ pub fn cuts_done(txn: &mut Txn<'_>, acks: &[CutAck]) -> Do<()> {
 }
 
 /// Notes that the bricks will report the bytes freed by the truncation that was just recorded.
-pub fn expect_freed(txn: &mut Txn<'_>, ino: Ino, added: Freeing) -> Do<()> {
-    if !is_under_way(txn, &txn.map, ino)? {
+pub fn expect_freed(txn: &mut Txn<'_>, ino: Ino, added: ExpectedFree) -> TxnResult<()> {
+    if !is_pending(txn, &txn.map, ino)? {
         return Ok(());
     }
-    let before: Freeing = txn.load(&keys::freeing(ino))?.unwrap_or_default();
-    let (taken, most) = (before.taken.saturating_add(added.taken), before.most.saturating_add(added.most));
-    txn.put(keys::freeing(ino), &Freeing { taken, most })
+    let before: ExpectedFree = txn.load(&keys::expected_free(ino))?.unwrap_or_default();
+    let (taken, most) =
+        (before.deducted.saturating_add(added.deducted), before.max.saturating_add(added.max));
+    txn.put(keys::expected_free(ino), &ExpectedFree { deducted: taken, max: most })
 }
 
 /// Makes further reports of freed bytes leave the file's allocated bytes unchanged.
-pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
-    let key = keys::freeing(ino);
+pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
+    let key = keys::expected_free(ino);
     if txn.get(&key)?.is_some() {
         txn.delete(key);
     }
@@ -144,15 +151,20 @@ pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
 }
 
 /// Applies a report that the bricks have freed this many bytes in one copy of a file.
-pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> Do<()> {
-    let Some(Freeing { taken, most }) = txn.load(&keys::freeing(ino))? else { return Ok(()) };
+pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> TxnResult<()> {
+    let Some(ExpectedFree { deducted: taken, max: most }) = txn.load(&keys::expected_free(ino))? else {
+        return Ok(());
+    };
     if bytes > most {
         return expect_nothing(txn, ino);
     }
-    txn.put(keys::freeing(ino), &Freeing { taken: taken.saturating_sub(bytes), most: most - bytes })?;
+    txn.put(
+        keys::expected_free(ino),
+        &ExpectedFree { deducted: taken.saturating_sub(bytes), max: most - bytes },
+    )?;
     if bytes > taken
         && let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))?
-        && !inode.is_kept()
+        && !inode.is_inline()
     {
         inode.allocated_bytes = inode.allocated_bytes.saturating_sub(bytes - taken);
         txn.put_inode(ino, &inode)?;
@@ -162,15 +174,16 @@ pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> Do<()> {
 
 /// The replicas that take part in a chain and receive its head's data.
 fn active_replicas(chain: &Chain) -> BTreeSet<BrickId> {
-    let is_up = |state| matches!(state, MemberState::Serving | MemberState::Syncing | MemberState::Leaving);
+    let is_up =
+        |state| matches!(state, ReplicaState::Serving | ReplicaState::Syncing | ReplicaState::Leaving);
     chain.members.iter().filter(|replica| is_up(replica.state)).map(|replica| replica.brick).collect()
 }
 
 /// Passes pending truncations on to the replicas that became active since `before`, because they receive copies from
 /// replicas that have not truncated yet. No client has a reply to these truncations, so no new data lies in the
 /// truncated ranges.
-pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
-    if txn.map.epoch == before.epoch || txn.counters.owed.is_empty() {
+pub fn pass_to_new_replicas(txn: &mut Txn<'_>, before: &ClusterMap) -> TxnResult<()> {
+    if txn.map.epoch == before.epoch || txn.counters.pending.is_empty() {
         return Ok(());
     }
     let mut joined: Vec<(ChainId, BTreeSet<BrickId>, BTreeSet<BrickId>)> = Vec::new();
@@ -179,7 +192,7 @@ pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
         let previous = active_replicas(old);
         let new: BTreeSet<BrickId> = active_replicas(chain).difference(&previous).copied().collect();
         let truncating: BTreeSet<BrickId> =
-            previous.into_iter().filter(|brick| txn.counters.owed.contains_key(brick)).collect();
+            previous.into_iter().filter(|brick| txn.counters.pending.contains_key(brick)).collect();
         if !new.is_empty() && !truncating.is_empty() {
             joined.push((chain.id, truncating, new));
         }
@@ -188,15 +201,15 @@ pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
         return Ok(());
     }
     for (key, value) in txn.all(b"T")? {
-        let truncation: Trim = crate::store::records::decode(&key, &value)?;
+        let truncation: PendingTruncation = crate::store::records::decode(&key, &value)?;
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
         // Copied chunks cannot bring a deleted file back.
         let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
         let Some(table) = txn.map.table(inode.layout.table).map(<[_]>::to_vec) else { continue };
         for (_, truncating, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
-            let least = truncating.iter().filter_map(|brick| truncation.owed.get(brick)).min();
+            let least = truncating.iter().filter_map(|brick| truncation.pending.get(brick)).min();
             if let Some(size) = least {
-                owe(txn, ino, truncation.chunk_bytes, *size, new.clone())?;
+                add_pending(txn, ino, truncation.chunk_bytes, *size, new.clone())?;
             }
         }
     }
@@ -204,18 +217,18 @@ pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) -> Do<()> {
 }
 
 /// Deletes the pending truncations of a brick whose disk was replaced or removed.
-pub fn forget_brick(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
+pub fn forget_brick(txn: &mut Txn<'_>, brick: BrickId) -> TxnResult<()> {
     for (key, value) in txn.all(b"T")? {
-        let before: Trim = crate::store::records::decode(&key, &value)?;
+        let before: PendingTruncation = crate::store::records::decode(&key, &value)?;
         if let Some(ino) = keys::first(&key)
-            && before.owed.contains_key(&brick)
+            && before.pending.contains_key(&brick)
         {
             let mut after = before.clone();
-            after.owed.remove(&brick);
+            after.pending.remove(&brick);
             store(txn, Ino(ino), Some(before), after)?;
         }
     }
-    txn.effects.trimmed = true;
+    txn.effects.truncation_progress = true;
     Ok(())
 }
 
@@ -223,14 +236,14 @@ pub fn forget_brick(txn: &mut Txn<'_>, brick: BrickId) -> Do<()> {
 /// at the truncated size, all bricks must truncate it, because data beyond that size is obsolete everywhere. If it has
 /// grown, the truncation is dropped. It was pending only on bricks outside the file's chains, and those have been or
 /// will be resynced.
-pub fn renew(txn: &mut Txn<'_>) -> Do<()> {
+pub fn renew(txn: &mut Txn<'_>) -> TxnResult<()> {
     let all: BTreeSet<BrickId> = txn.map.bricks.keys().copied().collect();
     for (key, value) in txn.all(b"T")? {
-        let before: Trim = crate::store::records::decode(&key, &value)?;
+        let before: PendingTruncation = crate::store::records::decode(&key, &value)?;
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
-        let least = before.owed.values().min().copied().unwrap_or_default();
+        let least = before.pending.values().min().copied().unwrap_or_default();
         let chunk_bytes = before.chunk_bytes;
-        store(txn, ino, Some(before), Trim { chunk_bytes, owed: BTreeMap::new() })?;
+        store(txn, ino, Some(before), PendingTruncation { chunk_bytes, pending: BTreeMap::new() })?;
         let size = match txn.load::<Inode>(&keys::inode(ino))? {
             None => 0,
             Some(inode) if inode.dirty_tail || inode.size > least || txn.any(&keys::writers(ino))? => {
@@ -239,38 +252,43 @@ pub fn renew(txn: &mut Txn<'_>) -> Do<()> {
             Some(inode) => inode.size,
         };
         if !all.is_empty() {
-            owe(txn, ino, chunk_bytes, size, all.clone())?;
+            add_pending(txn, ino, chunk_bytes, size, all.clone())?;
         }
     }
-    txn.effects.trimmed = true;
+    txn.effects.truncation_progress = true;
     Ok(())
 }
 
 /// Writes a pending truncation, or deletes it if it names no brick, and updates the counters.
-fn store(txn: &mut Txn<'_>, ino: Ino, before: Option<Trim>, after: Trim) -> Do<()> {
+fn store(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    before: Option<PendingTruncation>,
+    after: PendingTruncation,
+) -> TxnResult<()> {
     let empty = BTreeMap::new();
-    let old = before.as_ref().map_or(&empty, |t| &t.owed);
-    for brick in old.keys().filter(|b| !after.owed.contains_key(b)) {
-        if let Some(count) = txn.counters.owed.get_mut(brick) {
+    let old = before.as_ref().map_or(&empty, |t| &t.pending);
+    for brick in old.keys().filter(|b| !after.pending.contains_key(b)) {
+        if let Some(count) = txn.counters.pending.get_mut(brick) {
             *count = count.saturating_sub(1);
             if *count == 0 {
-                txn.counters.owed.remove(brick);
+                txn.counters.pending.remove(brick);
             }
         }
     }
-    for brick in after.owed.keys().filter(|b| !old.contains_key(b)) {
-        *txn.counters.owed.entry(*brick).or_default() += 1;
+    for brick in after.pending.keys().filter(|b| !old.contains_key(b)) {
+        *txn.counters.pending.entry(*brick).or_default() += 1;
     }
-    if !after.owed.keys().any(|brick| txn.map.is_alive(*brick)) {
+    if !after.pending.keys().any(|brick| txn.map.is_alive(*brick)) {
         expect_nothing(txn, ino)?;
     }
-    match (before.is_some(), after.owed.is_empty()) {
-        (false, false) => txn.counters.trims += 1,
-        (true, true) => txn.counters.trims = txn.counters.trims.saturating_sub(1),
+    match (before.is_some(), after.pending.is_empty()) {
+        (false, false) => txn.counters.truncations += 1,
+        (true, true) => txn.counters.truncations = txn.counters.truncations.saturating_sub(1),
         _ => {}
     }
-    let key = keys::trim(ino);
-    if after.owed.is_empty() {
+    let key = keys::pending_truncation(ino);
+    if after.pending.is_empty() {
         if before.is_some() {
             txn.delete(key);
         }

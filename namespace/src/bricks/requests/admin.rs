@@ -1,7 +1,7 @@
 //! The administrator's requests to add and remove bricks.
 
 use wire::id::{BootId, BrickId, ChainId};
-use wire::meta::{BrickRefusal, BrickRegistration, ClusterReply};
+use wire::meta::{BrickRegistration, BrickRejection, ClusterReply};
 use wire::status::Status;
 
 use crate::bricks::Bricks;
@@ -26,14 +26,14 @@ impl Bricks {
             let rejection = match (chains.is_empty(), lock(&self.leader.heartbeats).chunks(brick, info.boot))
             {
                 (true, Some(0)) => None,
-                (true, chunks) => Some(BrickRefusal::Leftovers(chunks)),
-                (false, _) if force => Some(BrickRefusal::Alive),
-                (false, _) => Some(BrickRefusal::HoldsChains(chains)),
+                (true, chunks) => Some(BrickRejection::HandoffPending(chunks)),
+                (false, _) if force => Some(BrickRejection::Alive),
+                (false, _) => Some(BrickRejection::HoldsChains(chains)),
             };
             if let Some(rejection) = rejection {
-                return Ok(ClusterReply::Refused(rejection));
+                return Ok(ClusterReply::Rejected(rejection));
             }
         }
-        self.ctx.order(Op::RemoveBrick { brick, force }).await
+        self.ctx.propose_admin(Op::RemoveBrick { brick, force }).await
     }
 }

@@ -13,12 +13,12 @@ use crate::sync::lock;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns when all live bricks have sent a heartbeat, or the grace period has passed.
-pub(crate) async fn all_up(bricks: &Bricks) {
+pub(crate) async fn until_all_reported(bricks: &Bricks) {
     let grace = Instant::now() + bricks.ctx.config.brick_grace;
     let mut events = bricks.leader.heartbeat_events.subscribe();
     loop {
         events.borrow_and_update();
-        if lock(&bricks.leader.heartbeats).all_heard(&bricks.ctx.map()) {
+        if lock(&bricks.leader.heartbeats).all_reported(&bricks.ctx.map()) {
             return;
         }
         match timeout_at(grace, events.changed()).await {
@@ -31,18 +31,18 @@ pub(crate) async fn all_up(bricks: &Bricks) {
 impl Bricks {
     /// Returns when the leader knows whether a brick is alive. After a start, the map lists it as alive until it sends
     /// a heartbeat or expires.
-    pub(crate) async fn until_heard_of(&self, brick: BrickId) {
+    pub(crate) async fn until_liveness_known(&self, brick: BrickId) {
         let until = Instant::now() + self.ctx.config.brick_grace + self.ctx.config.brick_dead_after;
         let mut events = self.leader.heartbeat_events.subscribe();
         while Instant::now() < until
-            && lock(&self.leader.heartbeats).unheard(&self.ctx.map()).contains(&brick)
+            && lock(&self.leader.heartbeats).awaiting_heartbeat(&self.ctx.map()).contains(&brick)
             && !matches!(timeout(POLL_INTERVAL, events.changed()).await, Ok(Err(_)))
         {}
     }
 
     /// Returns when all live bricks have reported their free space. A new leader has no reports, and would tell
     /// programs that the disks are full.
-    pub(crate) async fn until_room_is_known(&self) {
+    pub(crate) async fn until_free_space_known(&self) {
         let until = Instant::now() + self.ctx.config.brick_dead_after;
         let mut events = self.leader.heartbeat_events.subscribe();
         loop {

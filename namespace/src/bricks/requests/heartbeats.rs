@@ -4,15 +4,15 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wire::fingerprint::MapFingerprint;
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, MapEpoch};
-use wire::map::{Chain, MemberState};
-use wire::mark::MapMark;
-use wire::meta::{BrickReport, ClusterReply, MapMemory};
+use wire::map::{Chain, ReplicaState};
+use wire::meta::{BrickReport, ClusterReply, SeenMap};
 use wire::net::Peer;
 use wire::status::Status;
 
 use crate::bricks::Bricks;
-use crate::bricks::replicated::high_water::noted;
+use crate::bricks::replicated::high_water::stored_marks;
 use crate::command::Op;
 use crate::sync::lock;
 
@@ -22,15 +22,17 @@ impl Bricks {
         &self,
         brick: BrickId,
         boot: BootId,
-        (map_epoch, mark): (MapEpoch, Option<MapMark>),
+        (map_epoch, mark): (MapEpoch, Option<MapFingerprint>),
         report: BrickReport,
         connection: Weak<Peer>,
     ) -> Result<ClusterReply, Status> {
         let map = self.ctx.map();
         // An incarnation without a map reports its last map when it registers.
         let is_rolled_back = match mark {
-            Some(mark) => self.heard_of(brick, None, Some(MapMemory { epoch: map_epoch, mark }))?.is_some(),
-            None => self.ctx.is_behind(),
+            Some(mark) => self
+                .check_seen_map(brick, None, Some(SeenMap { epoch: map_epoch, fingerprint: mark }))?
+                .is_some(),
+            None => self.ctx.is_rolled_back(),
         };
         if is_rolled_back {
             return Err(Status::NamespaceBehind);
@@ -45,7 +47,7 @@ impl Bricks {
         }
         let known = map.bricks.get(&brick).filter(|b| b.alive && b.boot == boot).map(|b| b.store);
         if let Some(store) = known {
-            lock(&self.leader.high_water).says(brick, store, report.records);
+            lock(&self.leader.high_water).record(brick, store, report.records);
         }
         let known = known.is_some();
         if let Some(why) = &report.failed {
@@ -56,7 +58,7 @@ impl Bricks {
             }
             // A failure report from another directory must not replace the report of the live brick with that number.
             if known || !self.ctx.map().is_alive(brick) {
-                lock(&self.leader.heartbeats).failed(brick, report);
+                lock(&self.leader.heartbeats).record_failure(brick, report);
             }
             return Ok(ClusterReply::Heartbeat { map: self.ctx.map().epoch, register: false });
         }
@@ -66,40 +68,40 @@ impl Bricks {
                 // The brick registers again when the map shows it as dead.
                 return Err(Status::Busy);
             }
-            heartbeats.heard(brick, boot, map_epoch, report, Instant::now());
-            heartbeats.came_over(brick, connection);
+            heartbeats.record_heartbeat(brick, boot, map_epoch, report, Instant::now());
+            heartbeats.record_connection(brick, connection);
             drop(heartbeats);
             self.leader.heartbeat_events.send_modify(|n| *n += 1);
             if map_epoch >= map.epoch
-                && map.chains_of(brick).any(|c| c.state_of(brick) == Some(MemberState::Leaving))
+                && map.chains_of(brick).any(|c| c.state_of(brick) == Some(ReplicaState::Leaving))
             {
                 self.leader.replica_informed.notify_one();
             }
-            return Ok(self.beaten(brick, boot, map.epoch));
+            return Ok(self.heartbeat_reply(brick, boot, map.epoch));
         }
         Ok(ClusterReply::Heartbeat { map: map.epoch, register: true })
     }
 
     /// Handles the clean shutdown of a brick.
-    pub(crate) async fn farewell(&self, brick: BrickId, boot: BootId) -> Result<ClusterReply, Status> {
-        self.note_reached().await;
+    pub(crate) async fn brick_stopping(&self, brick: BrickId, boot: BootId) -> Result<ClusterReply, Status> {
+        self.store_high_water().await;
         self.ctx.propose(Op::BrickDead { brick, boot }).await?;
         tracing::info!(%brick, "a brick has shut down");
         Ok(ClusterReply::Done)
     }
 
     /// Stores the high-water marks that have advanced.
-    pub(crate) async fn note_reached(&self) {
-        let stored = match noted(&*self.ctx.db) {
+    pub(crate) async fn store_high_water(&self) {
+        let stored = match stored_marks(&*self.ctx.db) {
             Ok(stored) => stored,
             Err(error) => {
-                self.ctx.failed(&error);
+                self.ctx.store_failed(&error);
                 return;
             }
         };
-        let unstored = lock(&self.leader.high_water).news(&self.ctx.map(), &stored);
+        let unstored = lock(&self.leader.high_water).unstored(&self.ctx.map(), &stored);
         if !unstored.is_empty()
-            && let Err(status) = self.ctx.propose(Op::NoteRecords(unstored)).await
+            && let Err(status) = self.ctx.propose(Op::RecordHighWater(unstored)).await
         {
             tracing::debug!(%status, "could not store the high-water marks of bricks; retrying");
         }
@@ -108,7 +110,7 @@ impl Bricks {
     /// Records the bytes that a brick holds of each chain.
     pub(crate) fn holdings(&self, brick: BrickId, boot: BootId, bytes: Vec<(ChainId, u64)>) -> ClusterReply {
         if self.ctx.map().bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot) {
-            lock(&self.leader.heartbeats).holds(brick, bytes);
+            lock(&self.leader.heartbeats).record_holdings(brick, bytes);
         }
         ClusterReply::Done
     }
@@ -121,7 +123,7 @@ impl Bricks {
         brick: BrickId,
     ) -> Result<ClusterReply, Status> {
         if let Some(head) = self.ctx.map().chains.get(&chain).and_then(Chain::head) {
-            lock(&self.leader.partitions).reached(head, brick);
+            lock(&self.leader.partitions).clear(head, brick);
         }
         self.ctx.propose(Op::SyncDone { chain, epoch, brick }).await?;
         tracing::info!(%chain, %brick, "a replica has finished its resync");

@@ -3,7 +3,7 @@
 //!
 //! 1. A request may run twice, once on each path, so it must be idempotent.
 //! 2. The leader uses a brick's address again as soon as it is reachable, and does not wait for an earlier attempt to
-//!    end (`a_namespace_that_is_let_out_nowhere_cuts_files`).
+//!    end (`truncation_works_without_outgoing_connections`).
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use wire::net::CallError;
 use wire::status::{Advice, Status};
 
 use crate::bricks::Bricks;
-use crate::bricks::leader::piggyback::Answer;
+use crate::bricks::leader::piggyback::BrickResult;
 use crate::sync::lock;
 
 /// The leader also piggybacks a request that has no reply after this time.
@@ -32,7 +32,7 @@ impl Bricks {
     ///
     /// # Errors
     /// The last error of the brick or the network, if it is permanent or `deadline` has come.
-    pub(crate) async fn ask_brick(
+    pub(crate) async fn request_brick(
         &self,
         brick: &BrickInfo,
         map: MapEpoch,
@@ -40,11 +40,11 @@ impl Bricks {
         deadline: Instant,
     ) -> Result<BrickReply, CallError> {
         let piggybacked = async {
-            if !lock(&self.leader.piggyback).is_only_so(brick.id) {
+            if !lock(&self.leader.piggyback).is_piggyback_only(brick.id) {
                 sleep(PIGGYBACK_AFTER).await;
             }
             loop {
-                let answer = lock(&self.leader.piggyback).leave(brick.id, request.clone());
+                let answer = lock(&self.leader.piggyback).push(brick.id, request.clone());
                 match answer.await {
                     Ok(Ok(reply)) => break reply,
                     Ok(Err(status)) if status.advice() != Advice::GiveUp => sleep(RETRY_PAUSE).await,
@@ -56,9 +56,9 @@ impl Bricks {
         };
         let suspicion = async {
             sleep(SUSPECT_AFTER).await;
-            if !lock(&self.leader.piggyback).is_only_so(brick.id) {
+            if !lock(&self.leader.piggyback).is_piggyback_only(brick.id) {
                 // A program may be waiting for this brick, as it does for one that its client cannot reach.
-                self.doubt((brick.id, brick.boot));
+                self.add_suspect((brick.id, brick.boot));
             }
             std::future::pending().await
         };
@@ -81,7 +81,9 @@ impl Bricks {
         loop {
             let result =
                 self.ctx.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await;
-            if !matches!(result, Err(CallError::Net(_))) && lock(&self.leader.piggyback).reached(brick.id) {
+            if !matches!(result, Err(CallError::Net(_)))
+                && lock(&self.leader.piggyback).mark_reachable(brick.id)
+            {
                 tracing::info!(brick = %brick.id, "a brick answers at its address again");
             }
             match result {
@@ -99,9 +101,9 @@ impl Bricks {
     }
 
     /// The reply to a live brick's heartbeat, with its piggybacked requests.
-    pub(super) fn beaten(&self, brick: BrickId, boot: BootId, map: MapEpoch) -> ClusterReply {
+    pub(super) fn heartbeat_reply(&self, brick: BrickId, boot: BootId, map: MapEpoch) -> ClusterReply {
         let mut queue = lock(&self.leader.piggyback);
-        if queue.heard(brick, boot) {
+        if queue.count_heartbeat(brick, boot) {
             tracing::warn!(
                 %brick,
                 "a brick sends heartbeats but is unreachable from this server; requests travel in heartbeat \
@@ -110,14 +112,18 @@ impl Bricks {
         }
         match queue.take(brick) {
             calls if calls.is_empty() => ClusterReply::Heartbeat { map, register: false },
-            calls => ClusterReply::Errands { map, calls },
+            calls => ClusterReply::Piggybacked { map, requests: calls },
         }
     }
 
     /// Handles the result of a piggybacked request. The brick does not wait for this reply, so there is time to probe
     /// its address.
-    pub(crate) async fn carried(&self, number: u64, answer: Answer) -> Result<ClusterReply, Status> {
-        let Some(brick) = lock(&self.leader.piggyback).carried(number, answer) else {
+    pub(crate) async fn piggybacked_reply(
+        &self,
+        number: u64,
+        answer: BrickResult,
+    ) -> Result<ClusterReply, Status> {
+        let Some(brick) = lock(&self.leader.piggyback).complete(number, answer) else {
             return Ok(ClusterReply::Done);
         };
         let Some((endpoint, boot)) = self.ctx.map().bricks.get(&brick).map(|info| (info.endpoint, info.boot))
@@ -125,7 +131,7 @@ impl Bricks {
             return Ok(ClusterReply::Done);
         };
         if !self.reaches(brick, &endpoint).await {
-            lock(&self.leader.piggyback).not_reached(brick, boot);
+            lock(&self.leader.piggyback).mark_unreachable(brick, boot);
         }
         Ok(ClusterReply::Done)
     }

@@ -11,7 +11,7 @@ use wire::ping::ping;
 use wire::status::Status;
 
 use crate::bricks::Bricks;
-use crate::command::bricks::Life;
+use crate::command::bricks::Incarnation;
 use crate::sync::lock;
 
 /// The timeout for probing each brick of a partitioned pair. The reporting brick waits for its reply meanwhile.
@@ -21,10 +21,12 @@ impl Bricks {
     /// Whether a brick answers at an address and accepts new connections there. Clients would wait in vain for a
     /// replica that does not.
     pub(crate) async fn reaches(&self, brick: BrickId, endpoint: &Endpoint) -> bool {
-        let deadline = Instant::now() + self.ctx.config.call_back;
+        let deadline = Instant::now() + self.ctx.config.callback_timeout;
         // An open connection may pass a firewall that blocks new ones. Datagram transports have no connection to probe.
         let can_probe = matches!(endpoint, Endpoint::Tls(_) | Endpoint::Memory(_));
-        if can_probe && self.ctx.net.probe(endpoint, self.ctx.config.call_back).await != Probed::Listens {
+        if can_probe
+            && self.ctx.net.probe(endpoint, self.ctx.config.callback_timeout).await != Probed::Listens
+        {
             return false;
         }
         self.ctx.net.try_again(endpoint, BrickProtocol::SERVICE);
@@ -37,28 +39,28 @@ impl Bricks {
     pub(crate) fn suspect(&self, brick: BrickId, boot: BootId) -> ClusterReply {
         if self.ctx.map().bricks.get(&brick).is_some_and(|b| b.alive && b.boot == boot) {
             self.ctx.liveness_check.notify_one();
-            self.doubt((brick, boot));
+            self.add_suspect((brick, boot));
         }
         ClusterReply::Done
     }
 
     /// Makes a brick a suspect, so that the leader probes it.
-    pub(super) fn doubt(&self, brick: Life) {
-        lock(&self.leader.suspects).told(brick, Instant::now());
+    pub(super) fn add_suspect(&self, brick: Incarnation) {
+        lock(&self.leader.suspects).report(brick, Instant::now());
         self.leader.new_suspect.notify_one();
     }
 
     /// Handles a head's report that it cannot reach a replica. The report is ignored unless both incarnations send
     /// heartbeats: a silent one will soon be dead, or has restarted without the head's map showing it.
-    pub(crate) async fn unreachable(&self, by: Life, brick: Life) -> ClusterReply {
+    pub(crate) async fn unreachable(&self, by: Incarnation, brick: Incarnation) -> ClusterReply {
         let both_alive = {
             let (heartbeats, now) = (lock(&self.leader.heartbeats), Instant::now());
-            [by, brick].into_iter().all(|(id, boot)| heartbeats.is_heard(id, boot, now))
+            [by, brick].into_iter().all(|(id, boot)| heartbeats.has_recent_heartbeat(id, boot, now))
         };
         if both_alive {
-            self.doubt(brick);
+            self.add_suspect(brick);
             let is_head_at_fault = !self.answers_soon(by.0).await && self.answers_soon(brick.0).await;
-            if lock(&self.leader.partitions).told(by, brick, is_head_at_fault, Instant::now()) {
+            if lock(&self.leader.partitions).report(by, brick, is_head_at_fault, Instant::now()) {
                 tracing::info!(by = %by.0, brick = %brick.0, "a brick reports that it cannot reach another brick");
             }
         }

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use tokio::time::{Instant, timeout_at};
 use wire::id::{BootId, BrickId};
-use wire::meta::{BrickRegistration, ClusterReply, MapMemory};
+use wire::meta::{BrickRegistration, ClusterReply, SeenMap};
 use wire::status::Status;
 
 use crate::bricks::Bricks;
-use crate::bricks::leader::rejections::is_refusal;
-use crate::bricks::replicated::high_water::{is_taken_back, noted};
-use crate::bricks::replicated::membership::may_take_the_place;
+use crate::bricks::leader::rejections::is_rejection;
+use crate::bricks::replicated::high_water::{is_force_admitted, stored_marks};
+use crate::bricks::replicated::membership::check_replacement;
 use crate::command::Op;
 use crate::sync::lock;
 
@@ -25,9 +25,9 @@ impl Bricks {
         let done = self.try_admit(brick.clone(), incarnations, records).await;
         let mut rejections = lock(&self.leader.rejections);
         match done {
-            Ok(_) => rejections.let_in(&brick),
-            Err(reason) if is_refusal(reason) => {
-                if rejections.refused(&brick, reason, Instant::now()) {
+            Ok(_) => rejections.clear(&brick),
+            Err(reason) if is_rejection(reason) => {
+                if rejections.record(&brick, reason, Instant::now()) {
                     let known = self.ctx.map().bricks.get(&brick.brick).map(|b| b.endpoint.to_string());
                     tracing::warn!(
                         brick = %brick.brick, here = known, there = %brick.endpoint, host = brick.host,
@@ -50,26 +50,27 @@ impl Bricks {
         records: u64,
     ) -> Result<ClusterReply, Status> {
         let (id, boot) = (brick.brick, brick.boot);
-        let (map, desired) = self.map_and_wishes().map_err(|error| self.ctx.failed(&error))?;
+        let (map, desired) = self.map_and_desired_state().map_err(|error| self.ctx.store_failed(&error))?;
         let Some(known) = map.bricks.get(&id) else {
             // The brick was removed, or may be about to be added.
             return Err(if id.0 < desired.next_brick { Status::Forbidden } else { Status::Busy });
         };
         if known.store != brick.store {
-            self.ctx.told(may_take_the_place(&*self.ctx.db, &map, &brick))?;
+            self.ctx.to_status(check_replacement(&*self.ctx.db, &map, &brick))?;
         }
-        let stored = noted(&*self.ctx.db).map_err(|error| self.ctx.failed(&error))?;
+        let stored = stored_marks(&*self.ctx.db).map_err(|error| self.ctx.store_failed(&error))?;
         let lacks_incarnation =
             known.boot != BootId(0) && !incarnations.is_empty() && !incarnations.contains(&known.boot);
         let is_rolled_back = known.store == brick.store
             && (lacks_incarnation
-                || lock(&self.leader.high_water).is_set_back(&stored, id, brick.store, records));
+                || lock(&self.leader.high_water).is_rolled_back(&stored, id, brick.store, records));
         let is_forced = is_rolled_back
-            && is_taken_back(&*self.ctx.db, id, brick.store).map_err(|error| self.ctx.failed(&error))?;
+            && is_force_admitted(&*self.ctx.db, id, brick.store)
+                .map_err(|error| self.ctx.store_failed(&error))?;
         {
             let mut heartbeats = lock(&self.leader.heartbeats);
             let runs_elsewhere = known.alive && known.boot != boot && known.endpoint != brick.endpoint;
-            if runs_elsewhere && heartbeats.is_heard(id, known.boot, Instant::now()) {
+            if runs_elsewhere && heartbeats.has_recent_heartbeat(id, known.boot, Instant::now()) {
                 return Err(Status::Rival);
             }
             if is_rolled_back && !is_forced {
@@ -77,9 +78,9 @@ impl Bricks {
             }
             let has_restarted = known.alive && known.boot != boot && known.boot != BootId(0);
             if has_restarted && !heartbeats.is_pending(id, boot) {
-                heartbeats.died(id, Instant::now());
+                heartbeats.record_death(id, Instant::now());
             }
-            if let Some(left) = heartbeats.held(&map, id, Instant::now()) {
+            if let Some(left) = heartbeats.quarantine_left(&map, id, Instant::now()) {
                 tracing::debug!(brick = %id, left_ms = left.as_millis() as u64, "a brick that keeps dying is quarantined");
                 return Err(Status::Busy);
             }
@@ -98,13 +99,13 @@ impl Bricks {
                 if heartbeats.is_condemned(id, boot) {
                     return Err(Status::Busy);
                 }
-                heartbeats.waits(id, Instant::now());
+                heartbeats.renew_deadline(id, Instant::now());
             }
-            heartbeats.arrived(id, boot, Instant::now())
+            heartbeats.begin_registration(id, boot, Instant::now())
         };
         self.leader.heartbeat_events.send_modify(|n| *n += 1);
         let registered = match self.await_survivors(&brick, arrived).await {
-            Ok(stayed) => self.ctx.propose(Op::RegisterBrick { brick, stayed }).await,
+            Ok(stayed) => self.ctx.propose(Op::RegisterBrick { brick, survivors: stayed }).await,
             Err(status) => Err(status),
         };
         if registered.is_err() {
@@ -112,7 +113,7 @@ impl Bricks {
             // count.
             return registered.map(|_| ClusterReply::Done);
         }
-        lock(&self.leader.heartbeats).registered(id, boot, Instant::now());
+        lock(&self.leader.heartbeats).finish_registration(id, boot, Instant::now());
         self.leader.heartbeat_events.send_modify(|n| *n += 1);
         tracing::info!(brick = %id, boot = %boot, "a brick has registered");
         Ok(self.ctx.map_reply())
@@ -143,12 +144,12 @@ impl Bricks {
             }
             {
                 let mut heartbeats = lock(&self.leader.heartbeats);
-                if let Some(stayed) = heartbeats.stayed(&map, brick.brick, arrived) {
+                if let Some(stayed) = heartbeats.survivors(&map, brick.brick, arrived) {
                     return Ok(stayed);
                 }
                 // If this brick expired while it waits for a peer that really is dead, the chain would wait for that
                 // peer.
-                heartbeats.waits(brick.brick, now);
+                heartbeats.renew_deadline(brick.brick, now);
             }
             let pause = (now + self.ctx.config.brick_dead_after / 4).min(deadline);
             tokio::select! {
@@ -159,14 +160,14 @@ impl Bricks {
     }
 
     /// Handles the registration of a brick.
-    pub(crate) async fn come_up(
+    pub(crate) async fn register(
         &self,
         brick: BrickRegistration,
         incarnations: &[BootId],
-        seen: Option<MapMemory>,
+        seen: Option<SeenMap>,
         records: u64,
     ) -> Result<ClusterReply, Status> {
-        match self.heard_of(brick.brick, Some(brick.store), seen)? {
+        match self.check_seen_map(brick.brick, Some(brick.store), seen)? {
             Some(reply) => Ok(reply),
             None => self.register_brick(brick, incarnations, records).await,
         }

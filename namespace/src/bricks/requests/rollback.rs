@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{BrickId, MapEpoch, StoreId};
 use wire::map::ClusterMap;
-use wire::meta::{ClusterReply, MapMemory};
+use wire::meta::{ClusterReply, SeenMap};
 use wire::status::Status;
 
 use crate::bricks::Bricks;
@@ -16,18 +16,18 @@ use crate::sync::lock;
 
 impl Bricks {
     /// Checks the last map that a brick has seen. Returns the reply for the brick if the state is rolled back.
-    pub(super) fn heard_of(
+    pub(super) fn check_seen_map(
         &self,
         brick: BrickId,
         store: Option<StoreId>,
-        seen: Option<MapMemory>,
+        seen: Option<SeenMap>,
     ) -> Result<Option<ClusterReply>, Status> {
         let map = self.ctx.map();
         let known = seen.map_or(Ok(true), |seen| map_history::knows(&*self.ctx.db, &map, seen));
-        let known = known.map_err(|error| self.ctx.failed(&error))?;
+        let known = known.map_err(|error| self.ctx.store_failed(&error))?;
         Ok(self.record_seen_map(brick, store, seen.map(|seen| seen.epoch), known).then(|| {
             let tell_map = seen.is_some_and(|seen| lock(&self.leader.seen_maps).wants(seen.epoch));
-            ClusterReply::Behind { tell_map }
+            ClusterReply::RolledBack { send_map: tell_map }
         }))
     }
 
@@ -40,8 +40,8 @@ impl Bricks {
         known: bool,
     ) -> bool {
         let mut seen_maps = lock(&self.leader.seen_maps);
-        let is_newest = seen_maps.says(brick, store, seen, known);
-        self.ctx.set_rolled_back(seen_maps.is_behind());
+        let is_newest = seen_maps.record(brick, store, seen, known);
+        self.ctx.set_rolled_back(seen_maps.is_rolled_back());
         if is_newest {
             tracing::error!(
                 %brick, seen = seen.map_or(0, |epoch| epoch.0), here = self.ctx.map().epoch.0,
@@ -49,17 +49,17 @@ impl Bricks {
                  no changes until the bricks have reported their maps"
             );
         }
-        seen_maps.is_behind()
+        seen_maps.is_rolled_back()
     }
 
     /// Waits up to `wait_ms` for a map newer than the brick's, and returns the changes.
     pub(crate) async fn next_map(
         &self,
         brick: BrickId,
-        seen: MapMemory,
+        seen: SeenMap,
         wait_ms: u32,
     ) -> Result<ClusterReply, Status> {
-        if let Some(reply) = self.heard_of(brick, None, Some(seen))? {
+        if let Some(reply) = self.check_seen_map(brick, None, Some(seen))? {
             return Ok(reply);
         }
         let wait = Duration::from_millis(u64::from(wait_ms.min(MAP_WAIT_MS)));
@@ -72,12 +72,16 @@ impl Bricks {
     }
 
     /// Handles the unknown map that a brick sends after a rollback.
-    pub(crate) fn tells(&self, map: ClusterMap) -> Result<ClusterReply, Status> {
+    pub(crate) fn report_map(&self, map: ClusterMap) -> Result<ClusterReply, Status> {
         if map.cluster != self.ctx.map().cluster || map.verify().is_err() {
             return Err(Status::Malformed);
         }
         let mut seen_maps = lock(&self.leader.seen_maps);
-        seen_maps.tells(map);
-        Ok(if seen_maps.is_behind() { ClusterReply::Behind { tell_map: false } } else { ClusterReply::Done })
+        seen_maps.receive(map);
+        Ok(if seen_maps.is_rolled_back() {
+            ClusterReply::RolledBack { send_map: false }
+        } else {
+            ClusterReply::Done
+        })
     }
 }

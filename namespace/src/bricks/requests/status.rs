@@ -7,7 +7,7 @@ use wire::id::{BrickId, Ino};
 use wire::meta::{ClusterStatus, SessionStatus};
 
 use crate::bricks::Bricks;
-use crate::bricks::chain::absence::hindrances;
+use crate::bricks::chain::absence::repair_obstacles;
 use crate::bricks::chain::plan::plan;
 use crate::error::Error;
 use crate::store::records::Counters;
@@ -21,42 +21,48 @@ impl Bricks {
         sessions: Vec<SessionStatus>,
         lost_inodes: Vec<(Ino, Ino)>,
     ) -> Result<ClusterStatus, Error> {
-        let ((map, desired), now) = (self.map_and_wishes()?, Instant::now());
+        let ((map, desired), now) = (self.map_and_desired_state()?, Instant::now());
         let facts = self.facts(&map, &desired)?;
         let stuck = plan(&map, &desired, &facts).stuck;
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let heartbeats = lock(&self.leader.heartbeats);
         let partitions = lock(&self.leader.partitions).pairs(now);
-        let down = heartbeats.missed(&map);
-        let irreplaceable = hindrances(&map, &desired, &facts, &down);
-        let quarantine = |brick: &BrickId| heartbeats.held(&map, *brick, now).map(|left| (*brick, ms(left)));
+        let down = heartbeats.down_since(&map);
+        let irreplaceable = repair_obstacles(&map, &desired, &facts, &down);
+        let quarantine =
+            |brick: &BrickId| heartbeats.quarantine_left(&map, *brick, now).map(|left| (*brick, ms(left)));
         Ok(ClusterStatus {
             map: map.as_ref().clone(),
             bricks: heartbeats.reports(),
-            wishes: desired,
+            desired,
             stuck,
             irreplaceable,
-            missed_ms: down.into_iter().map(|(b, at)| (b, ms(now.saturating_duration_since(at)))).collect(),
-            apart_ms: partitions
+            down_ms: down.into_iter().map(|(b, at)| (b, ms(now.saturating_duration_since(at)))).collect(),
+            partitioned_ms: partitions
                 .into_iter()
                 .map(|(pair, at)| (pair, ms(now.saturating_duration_since(at))))
                 .collect(),
-            unreached_ms: lock(&self.leader.suspects)
-                .unreached(now)
+            unreachable_ms: lock(&self.leader.suspects)
+                .unreachable(now)
                 .into_iter()
                 .map(|((brick, _), at)| (brick, ms(now.saturating_duration_since(at))))
                 .collect(),
-            held_ms: map.bricks.values().filter(|b| !b.alive).filter_map(|b| quarantine(&b.id)).collect(),
-            refused: lock(&self.leader.rejections).lately(now),
-            behind: lock(&self.leader.seen_maps).behind(),
+            quarantined_ms: map
+                .bricks
+                .values()
+                .filter(|b| !b.alive)
+                .filter_map(|b| quarantine(&b.id))
+                .collect(),
+            rejected: lock(&self.leader.rejections).recent(now),
+            rollback: lock(&self.leader.seen_maps).rollback(),
             lost_inodes,
-            unheard: heartbeats.unheard(&map),
-            members: self.ctx.members(),
+            awaiting_heartbeat: heartbeats.awaiting_heartbeat(&map),
+            servers: self.ctx.servers(),
             damage: self.ctx.store_failure.get().cloned(),
             sessions,
             inodes: counters.inodes,
             orphans: counters.orphans,
-            trims: counters.trims,
+            pending_truncations: counters.truncations,
         })
     }
 }

@@ -6,11 +6,11 @@ use wire::status::Status;
 
 use crate::bricks::Bricks;
 use crate::bricks::replicated::truncations;
-use crate::config::ASK_FOR_CUT;
+use crate::config::REQUEUE_TRUNCATION_EVERY;
 
 impl Bricks {
     /// Returns when no quiesce is in progress, so that files may be truncated and freed.
-    pub(crate) async fn after_lull(&self) {
+    pub(crate) async fn after_quiesce(&self) {
         drop(self.leader.quiesce.read().await);
     }
 
@@ -19,8 +19,8 @@ impl Bricks {
     ///
     /// # Errors
     /// [`Status::Busy`] at the timeout or when the server stops. The client may repeat the request.
-    pub(crate) async fn wait_for_trims(&self, ino: Ino) -> Result<(), Status> {
-        let deadline = Instant::now() + self.ctx.config.trim_wait;
+    pub(crate) async fn wait_for_truncations(&self, ino: Ino) -> Result<(), Status> {
+        let deadline = Instant::now() + self.ctx.config.truncation_wait;
         let mut progress = self.leader.truncation_progress.subscribe();
         let mut next_enqueue = Instant::now();
         loop {
@@ -30,7 +30,7 @@ impl Bricks {
             }
             // The file may be in the backlog of a rejoining brick, or a new map may put it there.
             if Instant::now() >= next_enqueue && self.leader.truncation_queue.try_send(ino).is_ok() {
-                next_enqueue = Instant::now() + ASK_FOR_CUT;
+                next_enqueue = Instant::now() + REQUEUE_TRUNCATION_EVERY;
             }
             tokio::select! {
                 changed = timeout_at(deadline, progress.changed()) => match changed {
@@ -44,7 +44,7 @@ impl Bricks {
 
     /// Whether a live brick has a pending truncation of the file.
     fn is_truncating(&self, ino: Ino) -> Result<bool, Status> {
-        truncations::is_under_way(&*self.ctx.db, &self.ctx.map(), ino)
-            .map_err(|error| self.ctx.failed(&error))
+        truncations::is_pending(&*self.ctx.db, &self.ctx.map(), ino)
+            .map_err(|error| self.ctx.store_failed(&error))
     }
 }

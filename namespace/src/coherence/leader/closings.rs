@@ -32,12 +32,12 @@ pub struct Closings {
 
 impl Closings {
     /// Records the close of a descriptor that may be the file's last.
-    pub fn told(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
+    pub fn descriptor_closed(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
         self.insert((session, handle), Closing { is_closed: false, deadline: now + RELEASED_WITHIN }, now);
     }
 
     /// Records the close of the last descriptor. The locks are released as soon as that is durable.
-    pub fn closed(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
+    pub fn last_descriptor_closed(&mut self, session: SessionId, handle: LockHandle, now: Instant) {
         self.insert((session, handle), Closing { is_closed: true, deadline: now + DROPPED_WITHIN }, now);
     }
 
@@ -54,7 +54,7 @@ impl Closings {
     /// The time until which a request that has waited from `since` should wait for the release of all `locks`. `None`
     /// if there are no locks, or one is known to be held. A series of closes delays a request no longer than one close
     /// does.
-    pub fn may_end<'a>(
+    pub fn wait_deadline<'a>(
         &self,
         locks: impl Iterator<Item = &'a LockHeld>,
         since: Instant,
@@ -90,33 +90,33 @@ mod tests {
     }
 
     #[test]
-    fn locks_are_waited_for_while_all_may_end() {
+    fn request_waits_only_if_all_conflicts_are_closing() {
         let (mut closings, start) = (Closings::default(), Instant::now());
         let (locks, later, expired) =
             ([held(1), held(2)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
-        closings.told(SessionId(1), LockHandle(1), start);
-        closings.told(SessionId(2), LockHandle(2), start);
-        assert_eq!(closings.may_end([].iter(), start, start), None);
+        closings.descriptor_closed(SessionId(1), LockHandle(1), start);
+        closings.descriptor_closed(SessionId(2), LockHandle(2), start);
+        assert_eq!(closings.wait_deadline([].iter(), start, start), None);
         assert_eq!(
-            closings.may_end(locks.iter(), start, start),
+            closings.wait_deadline(locks.iter(), start, start),
             None,
             "the second session closed a different file"
         );
-        closings.told(SessionId(2), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), later, later), Some(expired));
-        assert_eq!(closings.may_end(locks.iter(), expired, expired), None);
-        closings.told(SessionId(3), LockHandle(1), expired);
+        closings.descriptor_closed(SessionId(2), LockHandle(1), later);
+        assert_eq!(closings.wait_deadline(locks.iter(), later, later), Some(expired));
+        assert_eq!(closings.wait_deadline(locks.iter(), expired, expired), None);
+        closings.descriptor_closed(SessionId(3), LockHandle(1), expired);
         assert_eq!(closings.files.len(), 2, "expired entries are dropped");
     }
 
     /// On a slow disk, the locks of a closed file must not count as held.
     #[test]
-    fn only_what_is_closed_for_certain_is_waited_for_longer() {
+    fn last_close_extends_the_wait() {
         let (mut closings, start) = (Closings::default(), Instant::now());
         let (locks, later, expired) = ([held(1)], start + RELEASED_WITHIN / 2, start + RELEASED_WITHIN);
-        closings.told(SessionId(1), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), start, expired), None);
-        closings.closed(SessionId(1), LockHandle(1), later);
-        assert_eq!(closings.may_end(locks.iter(), start, expired), Some(start + DROPPED_WITHIN));
+        closings.descriptor_closed(SessionId(1), LockHandle(1), later);
+        assert_eq!(closings.wait_deadline(locks.iter(), start, expired), None);
+        closings.last_descriptor_closed(SessionId(1), LockHandle(1), later);
+        assert_eq!(closings.wait_deadline(locks.iter(), start, expired), Some(start + DROPPED_WITHIN));
     }
 }

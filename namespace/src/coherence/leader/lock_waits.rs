@@ -1,9 +1,9 @@
 //! The queue of requests that wait for locks. It does no I/O: the caller passes in the held locks and the time.
 //!
 //! 1. Earlier waiters come first. A lock is not reported as free if an earlier waiter can take a conflicting one now
-//!    (`the_line_is_kept`).
-//! 2. A waiter that repeats its request in time keeps its position (`who_asks_again_waits_on`).
-//! 3. A deadlock is found when the last waiter of the cycle begins to wait (`circles_are_found`).
+//!    (`earlier_waiters_come_first`).
+//! 2. A waiter that repeats its request in time keeps its position (`repeated_request_keeps_its_position`).
+//! 3. A deadlock is found when the last waiter of the cycle begins to wait (`deadlocks_are_detected`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, LockGeneration};
-use wire::meta::{LockHeld, LockKind, LockRange, LockWish, Timestamp};
+use wire::meta::{LockHeld, LockKind, LockRange, LockRequest, Timestamp};
 
-use crate::coherence::replicated::locks::{Holder, in_the_way};
+use crate::coherence::replicated::locks::{Holder, conflicts};
 
 #[derive(Debug)]
 struct Wait {
     since: Instant,
     holder: Holder,
-    request: LockWish,
+    request: LockRequest,
     changed: Arc<Notify>,
 }
 
@@ -53,7 +53,7 @@ pub struct LockWaits {
 
 impl LockWaits {
     /// Adds a waiter. Returns its number in the queue, and the signal that wakes it after a change.
-    pub fn begin(&mut self, holder: Holder, request: LockWish, now: Instant) -> (u64, Arc<Notify>) {
+    pub fn begin(&mut self, holder: Holder, request: LockRequest, now: Instant) -> (u64, Arc<Notify>) {
         let changed = Arc::new(Notify::new());
         let mut wait = Wait { since: now, holder, request, changed: changed.clone() };
         let paused = self.paused.remove(&key_of(&wait));
@@ -80,45 +80,45 @@ impl LockWaits {
             self.paused.retain(|_, paused| at.saturating_duration_since(paused.at) <= RETRY_WITHIN);
             self.paused.insert(key_of(&wait), Paused { number, since: wait.since, at });
         }
-        self.changed(wait.request.ino);
+        self.wake(wait.request.ino);
     }
 
     /// Cancels a wait. Its pending requests find no blocker, and return.
-    pub fn withdraw(&mut self, holder: Holder, request: &LockWish) {
-        self.changed(request.ino);
+    pub fn withdraw(&mut self, holder: Holder, request: &LockRequest) {
+        self.wake(request.ino);
         self.waits.retain(|_, wait| (wait.holder, &wait.request) != (holder, request));
     }
 
     /// The number, owner, request and start of each wait, oldest first.
-    pub fn all(&self) -> Vec<(u64, Holder, LockWish, Instant)> {
+    pub fn all(&self) -> Vec<(u64, Holder, LockRequest, Instant)> {
         self.waits.iter().map(|(number, wait)| (*number, wait.holder, wait.request, wait.since)).collect()
     }
 
     /// Whether any waiter wants a range that overlaps this request.
-    pub fn has_line(&self, request: &LockWish) -> bool {
-        let is_same_file = |other: &LockWish| (other.ino, other.kind) == (request.ino, request.kind);
+    pub fn has_waiters(&self, request: &LockRequest) -> bool {
+        let is_same_file = |other: &LockRequest| (other.ino, other.kind) == (request.ino, request.kind);
         self.waits
             .values()
             .any(|wait| is_same_file(&wait.request) && wait.request.range.overlaps(request.range))
     }
 
     /// Wakes the waiters for the locks of a file.
-    pub fn changed(&self, ino: Ino) {
+    pub fn wake(&self, ino: Ino) {
         // `notify_one` stores a permit for a request that is about to wait.
         self.waits.values().filter(|wait| wait.request.ino == ino).for_each(|wait| wait.changed.notify_one());
     }
 
     /// The lock that blocks a waiter: one of `held`, or one that an earlier waiter is about to take.
-    pub fn in_the_way(&self, number: u64, held: &[LockHeld]) -> Option<LockHeld> {
+    pub fn blocker(&self, number: u64, held: &[LockHeld]) -> Option<LockHeld> {
         let own = self.waits.get(&number)?;
         let mut held = held.to_vec();
         for wait in self.waits.range(..number).map(|(_, wait)| wait) {
             let is_same_file = (wait.request.ino, wait.request.kind) == (own.request.ino, own.request.kind);
-            if is_same_file && in_the_way(&held, wait.holder, &wait.request).next().is_none() {
+            if is_same_file && conflicts(&held, wait.holder, &wait.request).next().is_none() {
                 held.push(as_if_held(wait));
             }
         }
-        in_the_way(&held, own.holder, &own.request).next().copied()
+        conflicts(&held, own.holder, &own.request).next().copied()
     }
 
     /// Whether waiting for `request` would close a cycle of waiters. `held` returns the locks of a request's file and
@@ -126,11 +126,11 @@ impl LockWaits {
     ///
     /// # Errors
     /// Those of `held`.
-    pub fn would_wait_for_ever<E>(
+    pub fn would_deadlock<E>(
         &self,
         holder: Holder,
-        request: &LockWish,
-        held: impl Fn(&LockWish) -> Result<Vec<LockHeld>, E>,
+        request: &LockRequest,
+        held: impl Fn(&LockRequest) -> Result<Vec<LockHeld>, E>,
     ) -> Result<bool, E> {
         if request.kind != LockKind::Range {
             return Ok(false);
@@ -153,12 +153,12 @@ impl LockWaits {
     }
 }
 
-fn conflicting_holders(held: &[LockHeld], holder: Holder, request: &LockWish) -> Vec<Holder> {
-    in_the_way(held, holder, request).map(|lock| (lock.session, lock.owner)).collect()
+fn conflicting_holders(held: &[LockHeld], holder: Holder, request: &LockRequest) -> Vec<Holder> {
+    conflicts(held, holder, request).map(|lock| (lock.session, lock.owner)).collect()
 }
 
 fn as_if_held(wait: &Wait) -> LockHeld {
-    let LockWish { owner, handle, range, mode, pid, .. } = wait.request;
+    let LockRequest { owner, handle, range, mode, pid, .. } = wait.request;
     let (session, generation, since) = (wait.holder.0, LockGeneration(0), Timestamp::default());
     LockHeld { session, owner, handle, range, mode, pid, generation, since }
 }
@@ -177,8 +177,8 @@ mod tests {
         (SessionId(1), LockOwner(owner))
     }
 
-    fn request(ino: u64, owner: u64, mode: LockMode) -> LockWish {
-        LockWish {
+    fn request(ino: u64, owner: u64, mode: LockMode) -> LockRequest {
+        LockRequest {
             ino: Ino(ino),
             kind: LockKind::Range,
             owner: LockOwner(owner),
@@ -199,21 +199,22 @@ mod tests {
     }
 
     #[test]
-    fn who_gave_up_closes_no_circle() {
+    fn withdrawn_wait_causes_no_deadlock() {
         let mut waits = LockWaits::default();
         // Each owner holds the file with its own number, and wants the other file.
         let (first, second) = (request(2, 1, LockMode::Exclusive), request(1, 2, LockMode::Exclusive));
-        let holds = |request: &LockWish| Ok::<_, Infallible>(vec![held(request.ino.0, LockMode::Exclusive)]);
+        let holds =
+            |request: &LockRequest| Ok::<_, Infallible>(vec![held(request.ino.0, LockMode::Exclusive)]);
         waits.begin(holder(1), first, Instant::now());
         waits.withdraw(holder(2), &second);
-        assert_eq!(waits.would_wait_for_ever(holder(2), &second, holds), Ok(true));
+        assert_eq!(waits.would_deadlock(holder(2), &second, holds), Ok(true));
         waits.withdraw(holder(1), &first);
-        assert_eq!(waits.would_wait_for_ever(holder(2), &second, holds), Ok(false));
+        assert_eq!(waits.would_deadlock(holder(2), &second, holds), Ok(false));
     }
 
     /// Readers do not overtake a writer that can take the lock. Readers ahead of the writer all proceed at once.
     #[test]
-    fn the_line_is_kept() {
+    fn earlier_waiters_come_first() {
         use LockMode::{Exclusive, Shared};
         let (mut waits, now) = (LockWaits::default(), Instant::now());
         let mut enqueue = |owner, mode| waits.begin(holder(owner), request(1, owner, mode), now).0;
@@ -221,12 +222,12 @@ mod tests {
             (enqueue(1, Shared), enqueue(2, Shared), enqueue(3, Exclusive), enqueue(4, Shared));
         let other_file = waits.begin(holder(5), request(2, 5, Exclusive), now).0;
         let free = |waits: &LockWaits, held: &[LockHeld]| {
-            [a, b, writer, c, other_file].map(|number| waits.in_the_way(number, held).is_none())
+            [a, b, writer, c, other_file].map(|number| waits.blocker(number, held).is_none())
         };
         let exclusive = [held(9, Exclusive)];
         assert_eq!(free(&waits, &exclusive), [false, false, false, false, false]);
         // The other file has no locks.
-        assert!(waits.in_the_way(other_file, &[]).is_none());
+        assert!(waits.blocker(other_file, &[]).is_none());
         assert_eq!(free(&waits, &[])[..4], [true, true, false, true]);
         // While a reader holds the lock, the writer cannot take it, so the readers behind the writer proceed too.
         assert_eq!(free(&waits, &[held(9, Shared)])[..4], [true, true, false, true]);
@@ -234,24 +235,24 @@ mod tests {
         waits.end(b, None);
         assert_eq!(free(&waits, &[])[..4], [true, true, true, false]);
         waits.end(writer, None);
-        assert!(waits.in_the_way(c, &[]).is_none());
+        assert!(waits.blocker(c, &[]).is_none());
     }
 
     /// Only the waiter that closes the cycle gets the error.
     #[test]
-    fn circles_are_found() {
+    fn deadlocks_are_detected() {
         use LockMode::Exclusive;
         for length in 1..5u64 {
             let mut waits = LockWaits::default();
             // Owner n holds file n, and waits for the next one's.
-            let of = |request: &LockWish| Ok::<_, Infallible>(vec![held(request.ino.0, Exclusive)]);
+            let of = |request: &LockRequest| Ok::<_, Infallible>(vec![held(request.ino.0, Exclusive)]);
             for owner in 0..length {
                 let next = (owner + 1) % length;
                 let wanted = request(next, owner, Exclusive);
-                let is_deadlock = waits.would_wait_for_ever(holder(owner), &wanted, of).unwrap();
+                let is_deadlock = waits.would_deadlock(holder(owner), &wanted, of).unwrap();
                 assert_eq!(is_deadlock, length > 1 && owner + 1 == length, "{owner} of {length}");
-                let flock = LockWish { kind: LockKind::Flock, ..wanted };
-                assert!(!waits.would_wait_for_ever(holder(owner), &flock, of).unwrap());
+                let flock = LockRequest { kind: LockKind::Flock, ..wanted };
+                assert!(!waits.would_deadlock(holder(owner), &flock, of).unwrap());
                 waits.begin(holder(owner), wanted, Instant::now());
             }
         }
@@ -259,7 +260,7 @@ mod tests {
 
     /// A waiter that returns late, or whose wait has ended without a timeout, goes to the end of the queue.
     #[test]
-    fn who_asks_again_waits_on() {
+    fn repeated_request_keeps_its_position() {
         let (mut waits, start) = (LockWaits::default(), Instant::now());
         let wanted = |owner| request(1, owner, LockMode::Exclusive);
         let first = waits.begin(holder(1), wanted(1), start).0;

@@ -19,19 +19,19 @@ use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 
 use crate::coherence::leader::closings::Closings;
-use crate::coherence::leader::delegations::Estates;
+use crate::coherence::leader::delegations::DelegationTable;
 use crate::coherence::leader::lock_waits::LockWaits;
 use crate::coherence::leader::opens::Opens;
-use crate::coherence::leader::read_leases::Leases;
-use crate::coherence::leader::recall_notifiers::Bells;
+use crate::coherence::leader::read_leases::ReadLeases;
+use crate::coherence::leader::recall_notifiers::RecallNotifiers;
 use crate::coherence::leader::sessions::Sessions;
-use crate::coherence::leader::write_leases::FileLeases;
+use crate::coherence::leader::write_leases::WriteLeases;
 use crate::coherence::replicated;
 use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::Context;
 use crate::error::Error;
-use crate::store::{Read, Witness, keys};
+use crate::store::{Read, WriteObserver, keys};
 use crate::sync::lock;
 
 /// After the state machine has rejected another session's change to a delegated directory, an unresponsive holder can
@@ -53,18 +53,18 @@ pub struct State {
     /// Counts the batches that released locks. A request that waits for a release checks again at each increment.
     pub(super) locks_released: watch::Sender<u64>,
     /// The inodes that each session may cache.
-    pub(super) read_leases: Mutex<Leases>,
+    pub(super) read_leases: Mutex<ReadLeases>,
     /// Counts acknowledged recalls of read leases. A blocked reply checks its leases again at each increment.
     pub(super) recalls_acknowledged: watch::Sender<u64>,
     /// The queues for write leases, and the undelivered recalls and glimpses.
-    pub(super) write_leases: Mutex<FileLeases>,
+    pub(super) write_leases: Mutex<WriteLeases>,
     /// The holder of each delegation, and the undelivered recalls.
-    pub(super) delegations: Mutex<Estates>,
+    pub(super) delegations: Mutex<DelegationTable>,
     /// Counts ended sessions, changes of delegations and write leases, and reports of open files. A request that waits
     /// for another session checks again at each increment.
     pub(super) releases: watch::Sender<u64>,
     /// Wakes a session's long poll when it has a recall or a glimpse.
-    pub(super) recall_notifiers: Bells,
+    pub(super) recall_notifiers: RecallNotifiers,
 }
 
 impl State {
@@ -82,7 +82,7 @@ impl State {
             write_leases: Mutex::default(),
             delegations: Mutex::default(),
             releases: watch::Sender::new(0),
-            recall_notifiers: Bells::default(),
+            recall_notifiers: RecallNotifiers::default(),
         }
     }
 
@@ -93,13 +93,13 @@ impl State {
         }
         for &session in &effects.ended {
             lock(&self.sessions).ended(session);
-            lock(&self.opens).end(session);
+            lock(&self.opens).end_session(session);
             lock(&self.write_leases).ended(session);
         }
-        if let Some(holders) = &effects.estates {
-            lock(&self.delegations).set(holders.clone());
+        if let Some(holders) = &effects.delegations {
+            lock(&self.delegations).set_holders(holders.clone());
         }
-        if !effects.ended.is_empty() || effects.estates.is_some() || effects.released {
+        if !effects.ended.is_empty() || effects.delegations.is_some() || effects.released {
             self.releases.send_modify(|n| *n += 1);
         }
     }
@@ -110,28 +110,28 @@ impl State {
             self.locks_released.send_modify(|n| *n += 1);
         }
         for &ino in &effects.unlocked {
-            lock(&self.lock_waits).changed(ino);
+            lock(&self.lock_waits).wake(ino);
         }
         for &session in &effects.recalled {
             lock(&self.broken_locks).entry(session).or_insert(now);
-            self.recall_notifiers.ring(session);
+            self.recall_notifiers.notify(session);
         }
-        if !effects.wanted.is_empty() {
+        if !effects.needed_delegations.is_empty() {
             // The rejected client repeats its request.
-            let holders = lock(&self.delegations).ask(None, &effects.wanted);
+            let holders = lock(&self.delegations).recall(None, &effects.needed_delegations);
             for holder in holders {
-                lock(&self.sessions).need_estates(holder, now + REVOCATION_WINDOW);
-                self.recall_notifiers.ring(holder);
+                lock(&self.sessions).request_revocation(holder, now + REVOCATION_WINDOW);
+                self.recall_notifiers.notify(holder);
             }
         }
-        lock(&self.read_leases).touched(&effects.touched);
+        lock(&self.read_leases).record_authors(&effects.touched);
     }
 
     pub(super) fn reset(&self, ctx: &Context, map: &ClusterMap, first_number: u64) -> Result<(), Error> {
         let mut sessions = Sessions::new(ctx.config.session_ttls(), map.epoch);
         for (key, _) in ctx.db.all(b"S")? {
             let session = SessionId(keys::first(&key).unwrap_or_default());
-            sessions.known(session, replicated::sessions::class(&*ctx.db, session)?, Instant::now());
+            sessions.restore(session, replicated::sessions::class(&*ctx.db, session)?, Instant::now());
         }
         let mut broken_locks = BTreeMap::new();
         for (key, _) in ctx.db.all(b"B")? {
@@ -139,20 +139,20 @@ impl State {
         }
         *lock(&self.broken_locks) = broken_locks;
         *lock(&self.sessions) = sessions;
-        *lock(&self.write_leases) = FileLeases::after(first_number);
-        lock(&self.read_leases).begin(map.reign);
-        lock(&self.delegations).set(Arc::new(replicated::delegations::read(&*ctx.db)?));
+        *lock(&self.write_leases) = WriteLeases::new(first_number);
+        lock(&self.read_leases).begin_term(map.reign);
+        lock(&self.delegations).set_holders(Arc::new(replicated::delegations::read(&*ctx.db)?));
         *lock(&self.opens) = Opens::default();
         Ok(())
     }
 }
 
-impl Witness for State {
+impl WriteObserver for State {
     fn changing(&self, inodes: &BTreeSet<Ino>) {
-        lock(&self.read_leases).changing(inodes, Instant::now());
+        lock(&self.read_leases).begin_change(inodes, Instant::now());
     }
 
     fn changed(&self, inodes: &BTreeSet<Ino>) {
-        lock(&self.read_leases).changed(inodes);
+        lock(&self.read_leases).end_change(inodes);
     }
 }

@@ -3,8 +3,8 @@
 //! 1. An open inode is not freed. If an open races with the freeing, the second of them sees the first
 //!    (`opening_and_freeing_exclude_each_other`).
 //! 2. A file that `create` finds or creates counts as open before it can be freed
-//!    (`orphans_wait_for_creates_under_way`).
-//! 3. A close that arrives after a later open has no effect (`a_late_close_frees_no_file`).
+//!    (`orphans_wait_for_pending_creates`).
+//! 3. A close that arrives after a later open has no effect (`late_close_frees_no_file`).
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -13,7 +13,7 @@ use wire::meta::Access;
 
 /// A `create` in progress, which will open the file that it finds or creates.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Creating(u64);
+pub struct PendingCreate(u64);
 
 /// The open files of all sessions.
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ impl Opens {
     }
 
     /// Closes all files of a session.
-    pub fn end(&mut self, session: SessionId) {
+    pub fn end_session(&mut self, session: SessionId) {
         for key in self.by_session.remove(&session).unwrap_or_default().into_keys() {
             self.release(session, key);
         }
@@ -121,20 +121,20 @@ impl Opens {
     }
 
     /// Records the start of a `create`. Pass the result to [`Opens::end_create`].
-    pub fn creating(&mut self) -> Creating {
+    pub fn begin_create(&mut self) -> PendingCreate {
         let number = self.next_create;
         self.next_create += 1;
         self.creating.insert(number);
-        Creating(number)
+        PendingCreate(number)
     }
 
     /// Records the end of a `create`. The file that it opened must be recorded first.
-    pub fn created(&mut self, create: &Creating) {
+    pub fn end_create(&mut self, create: &PendingCreate) {
         self.creating.remove(&create.0);
     }
 
     /// Returns those `orphans` that no session has open. They cannot be opened until [`Opens::end_free`].
-    pub fn free(&mut self, orphans: &[Ino]) -> Vec<Ino> {
+    pub fn begin_free(&mut self, orphans: &[Ino]) -> Vec<Ino> {
         let oldest = self.creating.first().copied().unwrap_or(u64::MAX);
         let mut free = Vec::new();
         for ino in orphans {
@@ -148,7 +148,7 @@ impl Opens {
     }
 
     /// Ends the attempt to free these inodes, whether or not it has succeeded.
-    pub fn freed(&mut self, inos: &[Ino]) {
+    pub fn end_free(&mut self, inos: &[Ino]) {
         for ino in inos {
             self.freeing.remove(ino);
             self.seen.remove(ino);
@@ -174,39 +174,39 @@ mod tests {
                 && opens.open(A, CALL, X, Access::Read)
                 && opens.open(B, CALL, X, Access::Read)
         );
-        assert!(opens.free(&[X]).is_empty());
+        assert!(opens.begin_free(&[X]).is_empty());
         opens.close(A, CALL, X, Access::Read);
         opens.close(A, CALL, X, Access::Read);
-        assert!(opens.free(&[X]).is_empty());
-        opens.end(B);
-        assert_eq!(opens.free(&[X]), [X]);
+        assert!(opens.begin_free(&[X]).is_empty());
+        opens.end_session(B);
+        assert_eq!(opens.begin_free(&[X]), [X]);
         assert!(!opens.open(A, CALL, X, Access::Read));
-        assert!(opens.free(&[X]).is_empty());
-        opens.freed(&[X]);
+        assert!(opens.begin_free(&[X]).is_empty());
+        opens.end_free(&[X]);
         assert!(opens.open(A, CALL, X, Access::Read));
     }
 
     #[test]
-    fn a_pending_open_counts_until_it_ends() {
+    fn pending_open_counts_until_it_ends() {
         let mut opens = Opens::default();
         assert!(opens.begin_pending(A, X, Access::Execute) && opens.begin_pending(B, X, Access::Write));
         assert_eq!(opens.executors(X), [A]);
         opens.end_pending(A, X, Access::Execute);
-        assert!(opens.executors(X).is_empty() && opens.free(&[X]).is_empty());
+        assert!(opens.executors(X).is_empty() && opens.begin_free(&[X]).is_empty());
         opens.end_pending(B, X, Access::Write);
-        assert_eq!(opens.free(&[X]), [X]);
+        assert_eq!(opens.begin_free(&[X]), [X]);
         assert!(!opens.begin_pending(A, X, Access::Read));
     }
 
     /// Invariant 2.
     #[test]
-    fn orphans_wait_for_creates_under_way() {
+    fn orphans_wait_for_pending_creates() {
         let mut opens = Opens::default();
-        let early = opens.creating();
-        assert!(opens.free(&[X]).is_empty());
-        let late = opens.creating();
-        opens.created(&early);
-        assert_eq!(opens.free(&[X]), [X]);
-        opens.created(&late);
+        let early = opens.begin_create();
+        assert!(opens.begin_free(&[X]).is_empty());
+        let late = opens.begin_create();
+        opens.end_create(&early);
+        assert_eq!(opens.begin_free(&[X]), [X]);
+        opens.end_create(&late);
     }
 }

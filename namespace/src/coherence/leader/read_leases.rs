@@ -2,15 +2,15 @@
 //! passes in mutations and the time.
 //!
 //! 1. No reply shows a change of an inode while a session may still use its cached copy
-//!    (`nobody_hears_of_a_change_that_somebody_does_not_know`).
-//! 2. A read that began before or during a change of the inode gets no lease (`what_was_read_earlier_gives_no_lease`).
+//!    (`mutation_waits_for_recalls`).
+//! 2. A read that began before or during a change of the inode gets no lease (`read_before_a_change_gets_no_lease`).
 //! 3. The leader waits for an unresponsive session until its leases expire, and then grants it none for a while
-//!    (`who_does_not_answer_is_waited_for_until_its_leases_are_over`).
+//!    (`unresponsive_holder_is_awaited_until_expiry`).
 //! 4. A session releases an inode with the request that changes it, so the leader does not wait for that session
-//!    (`who_changes_it_has_given_it_back`). A late request releases no newer lease
-//!    (`a_late_request_gives_back_nothing_newer`).
+//!    (`mutation_releases_its_own_lease`). A late request releases no newer lease
+//!    (`late_request_releases_no_newer_lease`).
 //! 5. That session learns whether its change was the only one since the release. In doubt, it was not
-//!    (`names_outlast_only_changes_of_ones_own`).
+//!    (`cached_entries_survive_only_own_changes`).
 //! 6. A session can resume leases that have lapsed, once it has acknowledged every recall since
 //!    (`lapsed_leases_are_resumed_after_their_recalls`). No reply waits for it meanwhile.
 //!
@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
-use wire::meta::{LEASE_COUNTED, LEASE_RESUMABLE};
+use wire::meta::{LEASE_AT_LEADER, LEASE_RESUMABLE};
 
 /// Inodes map to buckets by their number. A change of one inode counts as a change of all in its bucket.
 const BUCKETS: usize = 1 << 16;
@@ -120,7 +120,7 @@ struct OwnChange {
 
 /// The read leases of all sessions.
 #[derive(Debug)]
-pub struct Leases {
+pub struct ReadLeases {
     leader_nonce: u64,
     /// The number of the last change. It rises before and after each batch is written.
     changes: u64,
@@ -149,7 +149,7 @@ fn remove_holder(by_inode: &mut HashMap<Ino, BTreeSet<SessionId>>, ino: Ino, ses
     }
 }
 
-impl Default for Leases {
+impl Default for ReadLeases {
     fn default() -> Self {
         Self {
             leader_nonce: 0,
@@ -166,13 +166,13 @@ impl Default for Leases {
     }
 }
 
-impl Leases {
+impl ReadLeases {
     fn bucket(&mut self, ino: Ino) -> &mut ChangeBucket {
         &mut self.buckets[ino.0 as usize % BUCKETS]
     }
 
     /// Starts a leader term. All earlier leases have expired.
-    pub fn begin(&mut self, leader_nonce: u64) {
+    pub fn begin_term(&mut self, leader_nonce: u64) {
         // The buckets stay, because they count the changes that are being written.
         self.leader_nonce = leader_nonce;
         self.holders.clear();
@@ -188,7 +188,7 @@ impl Leases {
     }
 
     /// Recalls the leases on inodes that a batch is about to write. No request can read the change yet.
-    pub fn changing(&mut self, inodes: &BTreeSet<Ino>, now: Instant) {
+    pub fn begin_change(&mut self, inodes: &BTreeSet<Ino>, now: Instant) {
         self.changes += 1;
         for &ino in inodes {
             self.bucket(ino).writing += 1;
@@ -208,7 +208,7 @@ impl Leases {
     }
 
     /// Records that the batch is written.
-    pub fn changed(&mut self, inodes: &BTreeSet<Ino>) {
+    pub fn end_change(&mut self, inodes: &BTreeSet<Ino>) {
         self.changes += 1;
         let changes = self.changes;
         for &ino in inodes {
@@ -230,12 +230,12 @@ impl Leases {
     }
 
     /// The number of the last change. Call this before reading an inode that is to be leased.
-    pub fn now(&self) -> u64 {
+    pub fn change_number(&self) -> u64 {
         self.changes
     }
 
     /// Records which session has changed each inode. `None` is the namespace itself.
-    pub fn touched(&mut self, inodes: &[(Ino, Option<SessionId>)]) {
+    pub fn record_authors(&mut self, inodes: &[(Ino, Option<SessionId>)]) {
         if self.own_changes.is_empty() {
             return;
         }
@@ -250,7 +250,7 @@ impl Leases {
     }
 
     /// Whether a session gets leases on the inodes that it creates.
-    pub fn has_room(&self, session: SessionId) -> bool {
+    pub fn can_lease_created(&self, session: SessionId) -> bool {
         self.holders.get(&session).is_none_or(|holder| holder.inodes.len() < MAX_LEASES_FOR_CREATED)
     }
 
@@ -264,7 +264,7 @@ impl Leases {
 
     /// Grants leases on all `inodes` or on none. They were read after change `read`, for a request with this count of
     /// `invalidations`. Returns the [generation](wire::meta::ReadLeaseGrant::generation) of the leases.
-    pub fn give(
+    pub fn grant(
         &mut self,
         (session, invalidations): (SessionId, u64),
         inodes: &[Ino],
@@ -297,7 +297,7 @@ impl Leases {
             holder.generation = generations;
         }
         let generation = (leader_nonce, holder.generation);
-        holder.until = now + LEASE_COUNTED;
+        holder.until = now + LEASE_AT_LEADER;
         for ino in inodes {
             let number = holder.inodes.entry(*ino).or_default();
             *number = invalidations.max(*number);
@@ -312,7 +312,7 @@ impl Leases {
     pub fn renew(&mut self, session: SessionId, now: Instant) -> Option<(u64, u64)> {
         let holder = self.holders.get(&session)?;
         let has_any = !holder.is_expired(now) && !holder.inodes.is_empty();
-        if has_any { self.give((session, 0), &[], self.changes, now) } else { None }
+        if has_any { self.grant((session, 0), &[], self.changes, now) } else { None }
     }
 
     fn holder(&mut self, session: SessionId, now: Instant) -> &mut Holder {
@@ -348,7 +348,12 @@ impl Leases {
     }
 
     /// Starts a session's mutation of `inodes`, and releases the leases that it had requested by `invalidations`.
-    pub fn give_back(&mut self, (session, invalidations): (SessionId, u64), inodes: &[Ino], now: Instant) {
+    pub fn begin_mutation(
+        &mut self,
+        (session, invalidations): (SessionId, u64),
+        inodes: &[Ino],
+        now: Instant,
+    ) {
         for ino in inodes {
             let mut had_lease = false;
             if let Some(holder) = self.holders.get_mut(&session)
@@ -367,7 +372,7 @@ impl Leases {
     }
 
     /// Records that the mutation is applied or rejected. The session can lease the inodes again.
-    pub fn answered(&mut self, session: SessionId, inodes: &[Ino]) {
+    pub fn mutation_applied(&mut self, session: SessionId, inodes: &[Ino]) {
         for ino in inodes {
             let own = self.own_changes.get_mut(ino).and_then(|sessions| sessions.get_mut(&session));
             // A new leader term may have dropped the entry.
@@ -376,13 +381,13 @@ impl Leases {
     }
 
     /// Whether the session's mutation is the only change of the inode since the session released it.
-    pub fn is_undisturbed(&self, session: SessionId, ino: Ino) -> bool {
+    pub fn has_only_own_change(&self, session: SessionId, ino: Ino) -> bool {
         let own = self.own_changes.get(&ino).and_then(|sessions| sessions.get(&session));
         own.is_some_and(|own| own.requests == 0 && own.writes == 1 && own.is_applied && !own.disturbed)
     }
 
     /// Forgets a mutation when its reply is complete.
-    pub fn told(&mut self, session: SessionId, inodes: &[Ino]) {
+    pub fn end_mutation(&mut self, session: SessionId, inodes: &[Ino]) {
         for ino in inodes {
             let Some(sessions) = self.own_changes.get_mut(ino) else { continue };
             sessions.retain(|other, own| *other != session || own.requests > 0);
@@ -393,7 +398,7 @@ impl Leases {
     }
 
     /// Acknowledges the recalls up to `number` of the leader with this nonce. Returns whether any was pending.
-    pub fn forgotten(&mut self, session: SessionId, leader_nonce: u64, number: u64) -> bool {
+    pub fn acknowledge(&mut self, session: SessionId, leader_nonce: u64, number: u64) -> bool {
         let Some(holder) = self.holders.get_mut(&session).filter(|_| leader_nonce == self.leader_nonce)
         else {
             return false;
@@ -404,7 +409,7 @@ impl Leases {
     }
 
     /// A session's pending recalls: the leader nonce, their highest number, their inodes, and the signal for more.
-    pub fn recalled(&mut self, session: SessionId, now: Instant) -> (u64, u64, Vec<Ino>, Arc<Notify>) {
+    pub fn pending_recalls(&mut self, session: SessionId, now: Instant) -> (u64, u64, Vec<Ino>, Arc<Notify>) {
         let leader_nonce = self.leader_nonce;
         let holder = self.holder(session, now);
         let number = holder.recalls.last_key_value().map_or(0, |(number, _)| *number);
@@ -413,7 +418,7 @@ impl Leases {
     }
 
     /// The number of the last change that a reply about these inodes may show. An empty list stands for all inodes.
-    pub fn shown(&mut self, about: &[Ino]) -> u64 {
+    pub fn last_change(&mut self, about: &[Ino]) -> u64 {
         let all = self.changes;
         let of = |bucket: &ChangeBucket| if bucket.writing > 0 { all } else { bucket.changed };
         about.iter().map(|ino| of(self.bucket(*ino))).max().unwrap_or(all)
@@ -421,7 +426,7 @@ impl Leases {
 
     /// The next time at which a lease lapses whose recall, up to change `number`, is unacknowledged. `None` if there is
     /// no such lease.
-    pub fn known_until(&self, number: u64, now: Instant) -> Option<Instant> {
+    pub fn recall_deadline(&self, number: u64, now: Instant) -> Option<Instant> {
         if self.recalls_expire.is_none_or(|until| until <= now) {
             return None;
         }
@@ -441,173 +446,177 @@ mod tests {
     const B: SessionId = SessionId(2);
     const DIR: Ino = Ino(7);
 
-    fn change(leases: &mut Leases, ino: Ino, now: Instant) -> u64 {
-        leases.changing(&BTreeSet::from([ino]), now);
-        leases.changed(&BTreeSet::from([ino]));
-        leases.now()
+    fn change(leases: &mut ReadLeases, ino: Ino, now: Instant) -> u64 {
+        leases.begin_change(&BTreeSet::from([ino]), now);
+        leases.end_change(&BTreeSet::from([ino]));
+        leases.change_number()
     }
 
-    fn leased(to: &[SessionId], now: Instant) -> Leases {
-        let mut leases = Leases::default();
-        leases.begin(5);
+    fn leased(to: &[SessionId], now: Instant) -> ReadLeases {
+        let mut leases = ReadLeases::default();
+        leases.begin_term(5);
         for session in to {
-            let read = leases.now();
-            assert!(leases.give((*session, 1), &[DIR], read, now).is_some());
+            let read = leases.change_number();
+            assert!(leases.grant((*session, 1), &[DIR], read, now).is_some());
         }
         leases
     }
 
     /// Invariant 1.
     #[test]
-    fn nobody_hears_of_a_change_that_somebody_does_not_know() {
+    fn mutation_waits_for_recalls() {
         let now = Instant::now();
         let mut leases = leased(&[A, B], now);
         let other = change(&mut leases, Ino(8), now);
-        assert_eq!(leases.known_until(other, now), None, "that inode was not leased");
+        assert_eq!(leases.recall_deadline(other, now), None, "that inode was not leased");
         let changed = change(&mut leases, DIR, now);
-        assert_eq!(leases.known_until(other, now), None, "earlier changes do not wait");
-        assert!(leases.known_until(changed, now).is_some());
-        assert_eq!(leases.shown(&[Ino(8)]), other, "a reply about another inode does not show the change");
-        assert_eq!((leases.shown(&[Ino(8), DIR]), leases.shown(&[])), (changed, changed));
+        assert_eq!(leases.recall_deadline(other, now), None, "earlier changes do not wait");
+        assert!(leases.recall_deadline(changed, now).is_some());
+        assert_eq!(
+            leases.last_change(&[Ino(8)]),
+            other,
+            "a reply about another inode does not show the change"
+        );
+        assert_eq!((leases.last_change(&[Ino(8), DIR]), leases.last_change(&[])), (changed, changed));
         for session in [A, B] {
-            assert!(leases.known_until(changed, now).is_some(), "{session} has not acknowledged");
-            let (leader_nonce, number, dirs, _) = leases.recalled(session, now);
+            assert!(leases.recall_deadline(changed, now).is_some(), "{session} has not acknowledged");
+            let (leader_nonce, number, dirs, _) = leases.pending_recalls(session, now);
             assert_eq!((leader_nonce, &dirs[..]), (5, &[DIR][..]));
-            assert!(!leases.forgotten(session, 4, number), "the acknowledgement is for another leader");
+            assert!(!leases.acknowledge(session, 4, number), "the acknowledgement is for another leader");
             assert!(
-                leases.forgotten(session, leader_nonce, number)
-                    && !leases.forgotten(session, leader_nonce, number)
+                leases.acknowledge(session, leader_nonce, number)
+                    && !leases.acknowledge(session, leader_nonce, number)
             );
         }
-        assert_eq!(leases.known_until(changed, now), None);
-        let read = leases.now();
-        assert_eq!(leases.give((A, 1), &[DIR], read, now), None, "the inode was just recalled");
-        assert!(leases.give((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
+        assert_eq!(leases.recall_deadline(changed, now), None);
+        let read = leases.change_number();
+        assert_eq!(leases.grant((A, 1), &[DIR], read, now), None, "the inode was just recalled");
+        assert!(leases.grant((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
     }
 
     #[test]
-    fn a_contended_inode_is_not_leased_for_longer() {
+    fn lease_pause_grows_with_contention() {
         let mut now = Instant::now();
         let mut leases = leased(&[A], now);
         for pause in [MIN_PAUSE, MIN_PAUSE * 4, MIN_PAUSE * 16, MAX_PAUSE, MAX_PAUSE] {
             let read = change(&mut leases, DIR, now);
-            let (leader_nonce, number, ..) = leases.recalled(A, now);
-            leases.forgotten(A, leader_nonce, number);
+            let (leader_nonce, number, ..) = leases.pending_recalls(A, now);
+            leases.acknowledge(A, leader_nonce, number);
             now += pause;
-            assert_eq!(leases.give((A, 1), &[DIR], read, now - Duration::from_millis(1)), None);
-            assert!(leases.give((A, 1), &[DIR], read, now).is_some());
+            assert_eq!(leases.grant((A, 1), &[DIR], read, now - Duration::from_millis(1)), None);
+            assert!(leases.grant((A, 1), &[DIR], read, now).is_some());
         }
     }
 
     /// Invariant 2.
     #[test]
-    fn what_was_read_earlier_gives_no_lease() {
+    fn read_before_a_change_gets_no_lease() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
         let dirs = BTreeSet::from([DIR]);
-        let before = leases.now();
-        leases.changing(&dirs, now);
-        let meanwhile = leases.now();
+        let before = leases.change_number();
+        leases.begin_change(&dirs, now);
+        let meanwhile = leases.change_number();
         for read in [before, meanwhile] {
-            assert_eq!(leases.give((A, 1), &[DIR], read, now), None);
+            assert_eq!(leases.grant((A, 1), &[DIR], read, now), None);
         }
-        leases.changed(&dirs);
+        leases.end_change(&dirs);
         for read in [before, meanwhile] {
-            assert_eq!(leases.give((A, 1), &[DIR], read, now), None);
+            assert_eq!(leases.grant((A, 1), &[DIR], read, now), None);
         }
-        let after = leases.now();
-        assert!(leases.give((A, 1), &[DIR], after, now).is_some());
+        let after = leases.change_number();
+        assert!(leases.grant((A, 1), &[DIR], after, now).is_some());
     }
 
     /// The database shows a change a moment before the table learns that it is written.
     #[test]
-    fn a_change_that_is_being_written_may_follow_any_read() {
-        let (mut leases, inodes) = (Leases::default(), BTreeSet::from([DIR]));
-        leases.changing(&inodes, Instant::now());
-        let read = leases.now();
+    fn change_in_progress_invalidates_every_read() {
+        let (mut leases, inodes) = (ReadLeases::default(), BTreeSet::from([DIR]));
+        leases.begin_change(&inodes, Instant::now());
+        let read = leases.change_number();
         assert!(leases.may_have_changed(DIR, read) && !leases.may_have_changed(Ino(8), read));
-        leases.changed(&inodes);
-        assert!(leases.may_have_changed(DIR, read) && !leases.may_have_changed(DIR, leases.now()));
+        leases.end_change(&inodes);
+        assert!(leases.may_have_changed(DIR, read) && !leases.may_have_changed(DIR, leases.change_number()));
     }
 
     /// Invariant 3.
     #[test]
-    fn who_does_not_answer_is_waited_for_until_its_leases_are_over() {
+    fn unresponsive_holder_is_awaited_until_expiry() {
         let now = Instant::now();
         let mut leases = leased(&[A], now);
         let changed = change(&mut leases, DIR, now);
-        let until = leases.known_until(changed, now).unwrap();
-        assert_eq!(until, now + LEASE_COUNTED);
-        let read = leases.now();
+        let until = leases.recall_deadline(changed, now).unwrap();
+        assert_eq!(until, now + LEASE_AT_LEADER);
+        let read = leases.change_number();
         let late = until - Duration::from_millis(1);
-        assert_eq!(leases.give((A, 1), &[Ino(9)], read, late), None, "that would extend the recalled lease");
-        assert!(leases.known_until(changed, late).is_some());
-        assert_eq!(leases.known_until(changed, until), None);
-        assert_eq!(leases.give((A, 1), &[Ino(9)], read, until), None, "the session has missed a recall");
-        assert!(leases.recalled(A, until).2.is_empty(), "expired leases need no recall");
-        assert!(leases.give((A, 1), &[Ino(9)], read, until + UNRESPONSIVE_PAUSE).is_some());
+        assert_eq!(leases.grant((A, 1), &[Ino(9)], read, late), None, "that would extend the recalled lease");
+        assert!(leases.recall_deadline(changed, late).is_some());
+        assert_eq!(leases.recall_deadline(changed, until), None);
+        assert_eq!(leases.grant((A, 1), &[Ino(9)], read, until), None, "the session has missed a recall");
+        assert!(leases.pending_recalls(A, until).2.is_empty(), "expired leases need no recall");
+        assert!(leases.grant((A, 1), &[Ino(9)], read, until + UNRESPONSIVE_PAUSE).is_some());
     }
 
     #[test]
-    fn none_are_given_before_another_one_leads() {
+    fn no_lease_is_granted_during_leadership_transfer() {
         let now = Instant::now();
         let mut leases = leased(&[A], now);
-        let read = leases.now();
+        let read = leases.change_number();
         leases.pause(now + MAX_PAUSE);
-        assert_eq!(leases.give((A, 1), &[DIR], read, now), None);
-        assert!(leases.give((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
+        assert_eq!(leases.grant((A, 1), &[DIR], read, now), None);
+        assert!(leases.grant((A, 1), &[DIR], read, now + MAX_PAUSE).is_some());
     }
 
     /// Invariant 4.
     #[test]
-    fn who_changes_it_has_given_it_back() {
+    fn mutation_releases_its_own_lease() {
         let now = Instant::now();
         let mut leases = leased(&[A, B], now);
-        leases.give_back((A, 2), &[DIR], now);
-        let read = leases.now();
-        assert_eq!(leases.give((A, 2), &[DIR], read, now), None, "the session would not cache the inode");
+        leases.begin_mutation((A, 2), &[DIR], now);
+        let read = leases.change_number();
+        assert_eq!(leases.grant((A, 2), &[DIR], read, now), None, "the session would not cache the inode");
         let changed = change(&mut leases, DIR, now);
-        leases.answered(A, &[DIR]);
-        assert!(leases.recalled(A, now).2.is_empty(), "a released lease needs no recall");
-        let (leader_nonce, number, dirs, _) = leases.recalled(B, now);
+        leases.mutation_applied(A, &[DIR]);
+        assert!(leases.pending_recalls(A, now).2.is_empty(), "a released lease needs no recall");
+        let (leader_nonce, number, dirs, _) = leases.pending_recalls(B, now);
         assert_eq!(dirs, [DIR]);
-        leases.forgotten(B, leader_nonce, number);
-        assert_eq!(leases.known_until(changed, now), None);
+        leases.acknowledge(B, leader_nonce, number);
+        assert_eq!(leases.recall_deadline(changed, now), None);
     }
 
     /// Invariant 4.
     #[test]
-    fn a_late_request_gives_back_nothing_newer() {
+    fn late_request_releases_no_newer_lease() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
-        let read = leases.now();
-        assert!(leases.give((A, 7), &[DIR], read, now).is_some());
+        let read = leases.change_number();
+        assert!(leases.grant((A, 7), &[DIR], read, now).is_some());
         // An earlier request that is answered later does not make the lease older.
-        assert!(leases.give((A, 5), &[DIR], read, now).is_some());
-        leases.give_back((A, 6), &[DIR], now);
+        assert!(leases.grant((A, 5), &[DIR], read, now).is_some());
+        leases.begin_mutation((A, 6), &[DIR], now);
         let changed = change(&mut leases, DIR, now);
-        assert!(leases.known_until(changed, now).is_some(), "the session still uses the newer lease");
-        assert_eq!(leases.recalled(A, now).2, [DIR]);
+        assert!(leases.recall_deadline(changed, now).is_some(), "the session still uses the newer lease");
+        assert_eq!(leases.pending_recalls(A, now).2, [DIR]);
     }
 
     /// Invariant 5.
     #[test]
-    fn names_outlast_only_changes_of_ones_own() {
+    fn cached_entries_survive_only_own_changes() {
         let now = Instant::now();
         // Applies one batch with commands of these sessions.
-        let batch = |leases: &mut Leases, authors: &[Option<SessionId>]| {
+        let batch = |leases: &mut ReadLeases, authors: &[Option<SessionId>]| {
             change(leases, DIR, now);
-            leases.touched(&authors.iter().map(|authors| (DIR, *authors)).collect::<Vec<_>>());
+            leases.record_authors(&authors.iter().map(|authors| (DIR, *authors)).collect::<Vec<_>>());
         };
         // Whether A's change counts as the only one, if these batches are applied during its request.
         let is_only_change = |holders: &[SessionId], batches: &[&[Option<SessionId>]]| {
             let mut leases = leased(holders, now);
-            leases.give_back((A, 2), &[DIR], now);
+            leases.begin_mutation((A, 2), &[DIR], now);
             batches.iter().for_each(|authors| batch(&mut leases, authors));
-            assert!(!leases.is_undisturbed(A, DIR), "the request is still in progress");
-            leases.answered(A, &[DIR]);
-            let is_only_change = leases.is_undisturbed(A, DIR);
-            leases.told(A, &[DIR]);
+            assert!(!leases.has_only_own_change(A, DIR), "the request is still in progress");
+            leases.mutation_applied(A, &[DIR]);
+            let is_only_change = leases.has_only_own_change(A, DIR);
+            leases.end_mutation(A, &[DIR]);
             assert!(leases.own_changes.is_empty());
             is_only_change
         };
@@ -619,37 +628,37 @@ mod tests {
         assert!(!is_only_change(&[A], &[&[]]), "the change was not A's");
         // A later change counts as soon as its write begins.
         let mut leases = leased(&[A], now);
-        leases.give_back((A, 2), &[DIR], now);
+        leases.begin_mutation((A, 2), &[DIR], now);
         batch(&mut leases, &[Some(A)]);
-        leases.answered(A, &[DIR]);
-        assert!(leases.is_undisturbed(A, DIR));
-        leases.changing(&BTreeSet::from([DIR]), now);
-        assert!(!leases.is_undisturbed(A, DIR));
+        leases.mutation_applied(A, &[DIR]);
+        assert!(leases.has_only_own_change(A, DIR));
+        leases.begin_change(&BTreeSet::from([DIR]), now);
+        assert!(!leases.has_only_own_change(A, DIR));
         // The order of two requests of the same session is unknown.
         let mut leases = leased(&[A], now);
-        leases.give_back((A, 2), &[DIR], now);
-        leases.give_back((A, 2), &[DIR], now);
+        leases.begin_mutation((A, 2), &[DIR], now);
+        leases.begin_mutation((A, 2), &[DIR], now);
         batch(&mut leases, &[Some(A)]);
         for _ in 0..2 {
-            leases.answered(A, &[DIR]);
-            assert!(!leases.is_undisturbed(A, DIR));
+            leases.mutation_applied(A, &[DIR]);
+            assert!(!leases.has_only_own_change(A, DIR));
         }
     }
 
     /// Old leases must not keep a session from leasing the inodes that it uses now.
     #[test]
-    fn who_knows_too_much_begins_anew() {
+    fn session_at_the_lease_limit_starts_over() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
-        let read = leases.now();
+        let read = leases.change_number();
         let all: Vec<Ino> = (0..MAX_LEASES as u64).map(Ino).collect();
-        let first = leases.give((A, 1), &all, read, now);
-        assert!(first.is_some() && !leases.has_room(A));
-        let later = now + LEASE_COUNTED / 2;
-        assert_eq!(leases.give((A, 1), &[Ino(1 << 20)], read, later), None);
-        assert_eq!((leases.give((A, 1), &[Ino(1)], read, later), leases.renew(A, later)), (None, None));
-        let again = leases.give((A, 1), &[Ino(1 << 20)], read, now + LEASE_COUNTED);
-        assert!(again.is_some() && again != first && leases.has_room(A));
+        let first = leases.grant((A, 1), &all, read, now);
+        assert!(first.is_some() && !leases.can_lease_created(A));
+        let later = now + LEASE_AT_LEADER / 2;
+        assert_eq!(leases.grant((A, 1), &[Ino(1 << 20)], read, later), None);
+        assert_eq!((leases.grant((A, 1), &[Ino(1)], read, later), leases.renew(A, later)), (None, None));
+        let again = leases.grant((A, 1), &[Ino(1 << 20)], read, now + LEASE_AT_LEADER);
+        assert!(again.is_some() && again != first && leases.can_lease_created(A));
     }
 
     /// Invariant 6.
@@ -657,34 +666,38 @@ mod tests {
     fn lapsed_leases_are_resumed_after_their_recalls() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
-        let first = leases.give((A, 1), &[DIR, Ino(8)], leases.now(), now);
-        let lapsed = now + LEASE_COUNTED + MAX_PAUSE;
+        let first = leases.grant((A, 1), &[DIR, Ino(8)], leases.change_number(), now);
+        let lapsed = now + LEASE_AT_LEADER + MAX_PAUSE;
         let changed = change(&mut leases, DIR, lapsed);
-        assert_eq!(leases.known_until(changed, lapsed), None, "no reply waits for a lapsed lease");
+        assert_eq!(leases.recall_deadline(changed, lapsed), None, "no reply waits for a lapsed lease");
         assert_eq!(leases.renew(A, lapsed), None);
-        assert_eq!(leases.give((A, 1), &[Ino(9)], changed, lapsed), None, "that would resume the others too");
-        let (leader_nonce, number, inodes, _) = leases.recalled(A, lapsed);
+        assert_eq!(
+            leases.grant((A, 1), &[Ino(9)], changed, lapsed),
+            None,
+            "that would resume the others too"
+        );
+        let (leader_nonce, number, inodes, _) = leases.pending_recalls(A, lapsed);
         assert_eq!(inodes, [DIR]);
-        leases.forgotten(A, leader_nonce, number);
+        leases.acknowledge(A, leader_nonce, number);
         assert!(first.is_some() && leases.renew(A, lapsed) == first);
         let changed = change(&mut leases, Ino(8), lapsed);
-        assert_eq!(leases.known_until(changed, lapsed), Some(lapsed + LEASE_COUNTED));
+        assert_eq!(leases.recall_deadline(changed, lapsed), Some(lapsed + LEASE_AT_LEADER));
     }
 
     /// The client cannot rely on its own clock to notice the expiry, because that clock may have stopped.
     #[test]
-    fn leases_that_begin_anew_are_told_apart() {
+    fn leases_after_expiry_get_a_new_generation() {
         let now = Instant::now();
         let mut leases = leased(&[], now);
-        let read = leases.now();
-        let first = leases.give((A, 1), &[DIR], read, now);
-        assert_eq!(leases.give((A, 1), &[Ino(8)], read, now + LEASE_COUNTED / 2), first);
-        assert_eq!(leases.renew(A, now + LEASE_COUNTED), first, "a renewal keeps the generation");
-        let over = now + LEASE_COUNTED * 2 + LEASE_RESUMABLE;
+        let read = leases.change_number();
+        let first = leases.grant((A, 1), &[DIR], read, now);
+        assert_eq!(leases.grant((A, 1), &[Ino(8)], read, now + LEASE_AT_LEADER / 2), first);
+        assert_eq!(leases.renew(A, now + LEASE_AT_LEADER), first, "a renewal keeps the generation");
+        let over = now + LEASE_AT_LEADER * 2 + LEASE_RESUMABLE;
         assert_eq!(leases.renew(A, over), None, "the leases have expired");
-        let other = leases.give((A, 1), &[Ino(9)], read, over);
+        let other = leases.grant((A, 1), &[Ino(9)], read, over);
         assert!(other.is_some() && other != first);
-        leases.begin(6);
-        assert_ne!(leases.give((A, 1), &[Ino(9)], read, now), other);
+        leases.begin_term(6);
+        assert_ne!(leases.grant((A, 1), &[Ino(9)], read, now), other);
     }
 }

@@ -1,5 +1,5 @@
 //! Wakes the long poll of a session that has a recall or a glimpse, and not those of all sessions
-//! (`only_who_is_asked_is_woken`).
+//! (`only_the_notified_session_is_woken`).
 
 use tokio::sync::watch;
 use wire::id::SessionId;
@@ -9,26 +9,26 @@ const CHANNELS: usize = 256;
 
 /// The channels that wake the long polls, indexed by session number.
 #[derive(Debug)]
-pub struct Bells([watch::Sender<u64>; CHANNELS]);
+pub struct RecallNotifiers([watch::Sender<u64>; CHANNELS]);
 
-impl Default for Bells {
+impl Default for RecallNotifiers {
     fn default() -> Self {
         Self(std::array::from_fn(|_| watch::Sender::new(0)))
     }
 }
 
-impl Bells {
+impl RecallNotifiers {
     fn channel(&self, session: SessionId) -> &watch::Sender<u64> {
         &self.0[session.0 as usize % CHANNELS]
     }
 
     /// A receiver that changes at each notification of the session.
-    pub fn hear(&self, session: SessionId) -> watch::Receiver<u64> {
+    pub fn subscribe(&self, session: SessionId) -> watch::Receiver<u64> {
         self.channel(session).subscribe()
     }
 
     /// Wakes the session's long poll.
-    pub fn ring(&self, session: SessionId) {
+    pub fn notify(&self, session: SessionId) {
         self.channel(session).send_modify(|n| *n += 1);
     }
 }
@@ -38,10 +38,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_is_asked_is_woken() {
-        let notifiers = Bells::default();
-        let [one, other] = [1, 2].map(|number| notifiers.hear(SessionId(number)));
-        notifiers.ring(SessionId(1));
+    fn only_the_notified_session_is_woken() {
+        let notifiers = RecallNotifiers::default();
+        let [one, other] = [1, 2].map(|number| notifiers.subscribe(SessionId(number)));
+        notifiers.notify(SessionId(1));
         assert_eq!((one.has_changed().ok(), other.has_changed().ok()), (Some(true), Some(false)));
     }
 }

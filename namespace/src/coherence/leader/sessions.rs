@@ -2,13 +2,13 @@
 //!
 //! 1. An unresponsive session is evicted only while another client waits for something that it holds. After a long
 //!    silence it is evicted anyway, so that the open files of dead clients are freed
-//!    (`sessions_are_given_up_for_somebody`).
+//!    (`unresponsive_session_is_evicted_on_demand`).
 //! 2. An unresponsive session that blocks others only by its delegations loses only these
-//!    (`who_is_silent_loses_its_estates_first`).
+//!    (`unresponsive_session_loses_delegations_first`).
 //! 3. Time in which the leader could accept no renewal makes no session unresponsive
-//!    (`sessions_outlive_a_leader_without_a_majority`).
+//!    (`sessions_survive_the_loss_of_the_quorum`).
 //! 4. An attempt to open a session that reaches this leader after a later attempt ends no session
-//!    (`a_late_opening_ends_no_session`).
+//!    (`late_open_attempt_ends_no_session`).
 //! 5. A list of open files that was made for an earlier leader term does not count as the session's report
 //!    (`open_files_survive_a_restart`).
 
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::{MapEpoch, NodeId, SessionId};
-use wire::meta::{Attempt, SessionClass};
+use wire::meta::{SessionAttempt, SessionClass};
 
 use crate::config::Ttls;
 
@@ -45,13 +45,13 @@ impl LiveSession {
 
 /// The last renewal of a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Heard {
+pub struct LastRenewal {
     /// The session.
     pub session: SessionId,
     /// The time since the renewal.
-    pub ago: Duration,
+    pub age: Duration,
     /// Whether that time is less than the session's time to live.
-    pub lives: bool,
+    pub is_alive: bool,
 }
 
 /// The sessions that have not ended.
@@ -62,7 +62,7 @@ pub struct Sessions {
     since: MapEpoch,
     live: HashMap<SessionId, LiveSession>,
     /// The latest attempt of each client to open a session, and its time of arrival.
-    attempts: HashMap<NodeId, (Attempt, Instant)>,
+    attempts: HashMap<NodeId, (SessionAttempt, Instant)>,
 }
 
 impl Sessions {
@@ -72,10 +72,11 @@ impl Sessions {
     }
 
     /// Records an attempt to open a session. Returns false if a later attempt of the same process has arrived.
-    pub fn is_latest(&mut self, client: NodeId, attempt: Attempt, now: Instant) -> bool {
+    pub fn is_latest(&mut self, client: NodeId, attempt: SessionAttempt, now: Instant) -> bool {
         self.attempts.retain(|_, (_, arrived)| now < *arrived + ATTEMPT_RETENTION);
-        let is_later =
-            |(known, _): &(Attempt, Instant)| known.life == attempt.life && known.number > attempt.number;
+        let is_later = |(known, _): &(SessionAttempt, Instant)| {
+            known.incarnation == attempt.incarnation && known.number > attempt.number
+        };
         let is_latest = !self.attempts.get(&client).is_some_and(is_later);
         if is_latest {
             self.attempts.insert(client, (attempt, now));
@@ -84,7 +85,7 @@ impl Sessions {
     }
 
     /// Adds a session that began before this leader term. It gets a full time to live, and must report its open files.
-    pub fn known(&mut self, session: SessionId, class: SessionClass, now: Instant) {
+    pub fn restore(&mut self, session: SessionId, class: SessionClass, now: Instant) {
         self.live.insert(session, LiveSession::new(class, now, false));
     }
 
@@ -99,7 +100,7 @@ impl Sessions {
     }
 
     /// Whether a session has begun and not ended.
-    pub fn lives(&self, session: SessionId) -> bool {
+    pub fn exists(&self, session: SessionId) -> bool {
         self.live.contains_key(&session)
     }
 
@@ -113,32 +114,32 @@ impl Sessions {
     }
 
     /// Whether all sessions have reported their open files.
-    pub fn all_told(&self) -> bool {
+    pub fn have_all_reported_opens(&self) -> bool {
         self.live.values().all(|live| live.has_reported_opens)
     }
 
     /// Whether all responsive sessions have reported their open files.
-    pub fn have_responsive_told(&self, now: Instant) -> bool {
+    pub fn have_responsive_reported_opens(&self, now: Instant) -> bool {
         self.live.values().all(|live| live.has_reported_opens || self.is_past_ttl(live, now))
     }
 
     /// Marks a session for eviction if it is unresponsive before `until`.
-    pub fn need(&mut self, session: SessionId, until: Instant) {
+    pub fn request_eviction(&mut self, session: SessionId, until: Instant) {
         if let Some(live) = self.live.get_mut(&session) {
             live.evict_until = live.evict_until.max(Some(until));
         }
     }
 
     /// Marks a session for the loss of its delegations if it is unresponsive before `until`.
-    pub fn need_estates(&mut self, session: SessionId, until: Instant) {
+    pub fn request_revocation(&mut self, session: SessionId, until: Instant) {
         if let Some(live) = self.live.get_mut(&session) {
             live.revoke_until = live.revoke_until.max(Some(until));
         }
     }
 
     /// Returns the unresponsive sessions that are marked for the loss of their delegations, and clears their marks.
-    pub fn losing_estates(&mut self, now: Instant) -> Vec<SessionId> {
-        let mut revoked = self.silent(now);
+    pub fn take_revocations(&mut self, now: Instant) -> Vec<SessionId> {
+        let mut revoked = self.unresponsive(now);
         revoked.retain(|session| {
             let needed = self.live.get_mut(session).and_then(|live| live.revoke_until.take());
             needed.is_some_and(|until| until >= now)
@@ -147,19 +148,19 @@ impl Sessions {
     }
 
     /// Like [`Sessions::request_eviction`], for every session that has not reported its open files.
-    pub fn need_untold(&mut self, until: Instant) {
+    pub fn request_eviction_of_unreported(&mut self, until: Instant) {
         for live in self.live.values_mut().filter(|live| !live.has_reported_opens) {
             live.evict_until = live.evict_until.max(Some(until));
         }
     }
 
     /// Whether a session has not been renewed for its time to live.
-    pub fn is_silent(&self, session: SessionId, now: Instant) -> bool {
+    pub fn is_unresponsive(&self, session: SessionId, now: Instant) -> bool {
         self.live.get(&session).is_some_and(|live| self.is_past_ttl(live, now))
     }
 
     /// All sessions that have not been renewed for their time to live.
-    pub fn silent(&self, now: Instant) -> Vec<SessionId> {
+    pub fn unresponsive(&self, now: Instant) -> Vec<SessionId> {
         self.live
             .iter()
             .filter(|(_, live)| self.is_past_ttl(live, now))
@@ -172,7 +173,7 @@ impl Sessions {
     }
 
     /// The sessions to evict: the unresponsive ones that are marked, or have not been renewed for `max_silence`.
-    pub fn expired(&self, now: Instant, max_silence: Duration) -> Vec<SessionId> {
+    pub fn due_for_eviction(&self, now: Instant, max_silence: Duration) -> Vec<SessionId> {
         let is_due = |live: &LiveSession| {
             let is_marked = live.evict_until.is_some_and(|until| until >= now);
             let is_abandoned = now.saturating_duration_since(live.renewed) >= max_silence;
@@ -182,7 +183,7 @@ impl Sessions {
     }
 
     /// Whether any session has not been renewed for half of its time to live.
-    pub fn is_any_missed(&self, now: Instant) -> bool {
+    pub fn is_any_overdue(&self, now: Instant) -> bool {
         self.live.values().any(|live| self.is_past_ttl(live, now + self.ttls.of(live.class) / 2))
     }
 
@@ -202,11 +203,11 @@ impl Sessions {
     }
 
     /// The last renewal of each session.
-    pub fn heard(&self, now: Instant) -> Vec<Heard> {
-        let one = |(session, live): (&SessionId, &LiveSession)| Heard {
+    pub fn last_renewals(&self, now: Instant) -> Vec<LastRenewal> {
+        let one = |(session, live): (&SessionId, &LiveSession)| LastRenewal {
             session: *session,
-            ago: now.saturating_duration_since(live.renewed),
-            lives: !self.is_past_ttl(live, now),
+            age: now.saturating_duration_since(live.renewed),
+            is_alive: !self.is_past_ttl(live, now),
         };
         self.live.iter().map(one).collect()
     }
@@ -234,80 +235,90 @@ mod tests {
         let later = start + Duration::from_secs(10);
         let soon = |at: Instant| at + Duration::from_secs(60);
         for session in 1..4 {
-            sessions.need(SessionId(session), soon(start));
+            sessions.request_eviction(SessionId(session), soon(start));
         }
         assert_eq!(sessions.renew(SessionId(2), later, None), Some(false));
-        assert!(sessions.expired(later, MAX_SILENCE).is_empty());
-        let mut renewals = sessions.heard(start + TTL);
+        assert!(sessions.due_for_eviction(later, MAX_SILENCE).is_empty());
+        let mut renewals = sessions.last_renewals(start + TTL);
         renewals.sort_by_key(|renewal| renewal.session);
-        let ago = |renewal: &Heard| (renewal.ago.as_secs(), renewal.lives);
+        let ago = |renewal: &LastRenewal| (renewal.age.as_secs(), renewal.is_alive);
         assert_eq!(renewals.iter().map(ago).collect::<Vec<_>>(), [(12, false), (2, true)]);
         sessions.began(SessionId(3), SessionClass::Ha, later);
-        sessions.need(SessionId(3), soon(start));
-        assert_eq!(sessions.expired(start + TTL, MAX_SILENCE), [SessionId(1)]);
+        sessions.request_eviction(SessionId(3), soon(start));
+        assert_eq!(sessions.due_for_eviction(start + TTL, MAX_SILENCE), [SessionId(1)]);
         assert_eq!(
-            sessions.expired(later + Duration::from_secs(5), MAX_SILENCE).len(),
+            sessions.due_for_eviction(later + Duration::from_secs(5), MAX_SILENCE).len(),
             2,
             "the HA class has a shorter time to live"
         );
         sessions.ended(SessionId(3));
         sessions.extend(Duration::from_secs(1));
-        assert!(sessions.expired(start + TTL, MAX_SILENCE).is_empty());
+        assert!(sessions.due_for_eviction(start + TTL, MAX_SILENCE).is_empty());
         sessions.ended(SessionId(1));
         assert_eq!(sessions.renew(SessionId(1), later, None), None);
     }
 
     /// After a restart, the leader asks a session for its open files until it reports them.
     #[test]
-    fn known_sessions_are_asked() {
+    fn restored_session_must_report_open_files() {
         let start = Instant::now();
         let mut sessions = no_sessions();
-        sessions.known(SessionId(1), STANDARD, start);
-        assert!(!sessions.all_told());
+        sessions.restore(SessionId(1), STANDARD, start);
+        assert!(!sessions.have_all_reported_opens());
         assert_eq!(sessions.renew(SessionId(1), start, None), Some(true));
         assert_eq!(sessions.renew(SessionId(1), start, Some(MapEpoch(1))), Some(false));
-        assert!(sessions.all_told());
+        assert!(sessions.have_all_reported_opens());
     }
 
     /// Invariant 1.
     #[test]
-    fn sessions_are_given_up_for_somebody() {
+    fn unresponsive_session_is_evicted_on_demand() {
         let start = Instant::now();
         let mut sessions = no_sessions();
         sessions.began(SessionId(1), STANDARD, start);
         let late = start + TTL * 2;
         let second = Duration::from_secs(1);
-        assert!(sessions.is_silent(SessionId(1), late) && !sessions.is_silent(SessionId(1), start + second));
-        assert_eq!(sessions.silent(late), [SessionId(1)]);
-        assert!(sessions.expired(late, MAX_SILENCE).is_empty());
-        sessions.need(SessionId(1), late + second);
-        assert_eq!(sessions.expired(late, MAX_SILENCE), [SessionId(1)]);
+        assert!(
+            sessions.is_unresponsive(SessionId(1), late)
+                && !sessions.is_unresponsive(SessionId(1), start + second)
+        );
+        assert_eq!(sessions.unresponsive(late), [SessionId(1)]);
+        assert!(sessions.due_for_eviction(late, MAX_SILENCE).is_empty());
+        sessions.request_eviction(SessionId(1), late + second);
+        assert_eq!(sessions.due_for_eviction(late, MAX_SILENCE), [SessionId(1)]);
         // The waiting client has left.
-        assert!(sessions.expired(late + second * 2, MAX_SILENCE).is_empty());
-        sessions.need(SessionId(1), late + second);
+        assert!(sessions.due_for_eviction(late + second * 2, MAX_SILENCE).is_empty());
+        sessions.request_eviction(SessionId(1), late + second);
         assert_eq!(sessions.renew(SessionId(1), late, None), Some(false));
-        assert!(sessions.expired(late, MAX_SILENCE).is_empty() && !sessions.is_silent(SessionId(1), late));
-        assert_eq!(sessions.expired(late + MAX_SILENCE, MAX_SILENCE), [SessionId(1)]);
-        sessions.known(SessionId(2), STANDARD, start);
-        sessions.need_untold(late);
-        assert_eq!(sessions.expired(late, MAX_SILENCE), [SessionId(2)], "its open files are unknown");
+        assert!(
+            sessions.due_for_eviction(late, MAX_SILENCE).is_empty()
+                && !sessions.is_unresponsive(SessionId(1), late)
+        );
+        assert_eq!(sessions.due_for_eviction(late + MAX_SILENCE, MAX_SILENCE), [SessionId(1)]);
+        sessions.restore(SessionId(2), STANDARD, start);
+        sessions.request_eviction_of_unreported(late);
+        assert_eq!(
+            sessions.due_for_eviction(late, MAX_SILENCE),
+            [SessionId(2)],
+            "its open files are unknown"
+        );
     }
 
     /// Invariant 2.
     #[test]
-    fn who_is_silent_loses_its_estates_first() {
+    fn unresponsive_session_loses_delegations_first() {
         let start = Instant::now();
         let mut sessions = no_sessions();
         sessions.began(SessionId(1), STANDARD, start);
         let (late, second) = (start + TTL * 2, Duration::from_secs(1));
-        assert!(sessions.losing_estates(late).is_empty(), "no client waits for the delegations");
-        sessions.need_estates(SessionId(1), late);
-        assert!(sessions.losing_estates(start + second).is_empty(), "the session is responsive");
-        assert!(sessions.expired(late, MAX_SILENCE).is_empty());
-        assert_eq!(sessions.losing_estates(late), [SessionId(1)]);
-        assert!(sessions.losing_estates(late).is_empty(), "the mark is cleared");
-        sessions.need_estates(SessionId(1), late);
-        assert!(sessions.losing_estates(late + second).is_empty(), "the mark has expired");
-        assert!(sessions.lives(SessionId(1)));
+        assert!(sessions.take_revocations(late).is_empty(), "no client waits for the delegations");
+        sessions.request_revocation(SessionId(1), late);
+        assert!(sessions.take_revocations(start + second).is_empty(), "the session is responsive");
+        assert!(sessions.due_for_eviction(late, MAX_SILENCE).is_empty());
+        assert_eq!(sessions.take_revocations(late), [SessionId(1)]);
+        assert!(sessions.take_revocations(late).is_empty(), "the mark is cleared");
+        sessions.request_revocation(SessionId(1), late);
+        assert!(sessions.take_revocations(late + second).is_empty(), "the mark has expired");
+        assert!(sessions.exists(SessionId(1)));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, oneshot};
 use wire::id::{DataVersion, Ino, SessionId};
-use wire::meta::{MAX_LEASE_BATCH, RecalledFor, Recalls, Written};
+use wire::meta::{LeaseRecalls, MAX_LEASE_BATCH, RecalledFor, Written};
 
 /// The recalls and glimpses that the leader has yet to deliver to one session.
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ struct Outbox {
 
 /// The queue of each file, the outbox of each session, and the unanswered glimpses.
 #[derive(Debug, Default)]
-pub struct FileLeases {
+pub struct WriteLeases {
     queues: HashMap<Ino, Weak<Mutex<()>>>,
     outboxes: HashMap<SessionId, Outbox>,
     /// The number of the last glimpse.
@@ -29,9 +29,9 @@ pub struct FileLeases {
     awaited: HashMap<u64, (SessionId, oneshot::Sender<Option<Written>>)>,
 }
 
-impl FileLeases {
+impl WriteLeases {
     /// The state of a new leader. No earlier leader has numbered a glimpse above `first`.
-    pub fn after(first: u64) -> Self {
+    pub fn new(first: u64) -> Self {
         Self { glimpses: first, ..Self::default() }
     }
 
@@ -95,12 +95,12 @@ impl FileLeases {
     }
 
     /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each.
-    pub fn take(&mut self, session: SessionId) -> Recalls {
-        let Some(outbox) = self.outboxes.get_mut(&session) else { return Recalls::default() };
+    pub fn take(&mut self, session: SessionId) -> LeaseRecalls {
+        let Some(outbox) = self.outboxes.get_mut(&session) else { return LeaseRecalls::default() };
         let leases = std::iter::from_fn(|| outbox.leases.pop_first()).take(MAX_LEASE_BATCH);
         let leases = leases.map(|(ino, (grant, reason))| (ino, grant, reason)).collect();
         let glimpses = std::iter::from_fn(|| outbox.glimpses.pop_first()).take(MAX_LEASE_BATCH).collect();
-        Recalls { leases, glimpses }
+        LeaseRecalls { leases, glimpses }
     }
 
     /// Forgets a session. Requests that wait for its answer to a glimpse stop waiting.
@@ -118,8 +118,8 @@ mod tests {
     const FILE: Ino = Ino(7);
 
     #[test]
-    fn a_holder_is_asked_once_for_its_newest_grant() {
-        let mut leases = FileLeases::default();
+    fn holder_gets_one_recall_for_its_newest_grant() {
+        let mut leases = WriteLeases::default();
         leases.recall(A, FILE, DataVersion(4), RecalledFor::Writer);
         leases.recall(A, FILE, DataVersion(4), RecalledFor::Reader);
         leases.recall(A, FILE, DataVersion(3), RecalledFor::Writer);
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn only_the_holder_answers_a_glimpse_of_this_leader() {
-        let mut leases = FileLeases::after(10);
+        let mut leases = WriteLeases::new(10);
         let (number, mut answer) = leases.new_glimpse(A);
         leases.send_glimpse(number, FILE);
         assert_eq!(leases.take(A).glimpses, [(11, FILE)]);
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn queues_exist_only_while_requests_wait() {
-        let mut leases = FileLeases::default();
+        let mut leases = WriteLeases::default();
         let first = leases.queue(FILE);
         (100..10_000).for_each(|ino| drop(leases.queue(Ino(ino))));
         assert!(Arc::ptr_eq(&first, &leases.queue(FILE)));

@@ -29,7 +29,7 @@ pub(crate) async fn evict_for_broken_locks(coherence: &Coherence, now: Instant) 
             }
             Ok(_) => {}
             Err(error) => {
-                coherence.ctx.failed(&error);
+                coherence.ctx.store_failed(&error);
                 continue;
             }
         }
@@ -49,21 +49,22 @@ async fn end(coherence: &Coherence, session: SessionId) {
 /// Revokes the delegations of unresponsive sessions, or evicts the sessions, as [`crate::coherence::leader::sessions`]
 /// decides.
 pub(crate) async fn evict_unresponsive(coherence: &Coherence, now: Instant) {
-    let is_any_overdue = lock(&coherence.leader.sessions).is_any_missed(now);
+    let is_any_overdue = lock(&coherence.leader.sessions).is_any_overdue(now);
     if is_any_overdue && coherence.ctx.log.read_lease().await.is_err() {
         // This server has lost its quorum and accepts no renewals, so the sessions are not at fault.
         lock(&coherence.leader.sessions).reprieve(Instant::now());
         return;
     }
-    let revoked = lock(&coherence.leader.sessions).losing_estates(now);
+    let revoked = lock(&coherence.leader.sessions).take_revocations(now);
     for session in revoked {
         info!(%session, "revoking the delegations of a session that was not renewed in time");
-        if let Err(status) = coherence.ctx.propose(Op::LoseEstates(session)).await {
+        if let Err(status) = coherence.ctx.propose(Op::RevokeDelegations(session)).await {
             // The waiting request marks the session again.
             warn!(%session, %status, "could not revoke the delegations of a session");
         }
     }
-    let expired = lock(&coherence.leader.sessions).expired(now, coherence.ctx.config.session_keep);
+    let expired =
+        lock(&coherence.leader.sessions).due_for_eviction(now, coherence.ctx.config.session_retention);
     for session in expired {
         info!(%session, "evicting a session that was not renewed in time");
         coherence.ctx.metrics.session_expired();

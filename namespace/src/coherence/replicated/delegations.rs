@@ -3,16 +3,16 @@
 //!
 //! A step is *late* if its session has ended or lost its delegations between the step and its flush.
 //!
-//! 1. Only the holder changes a delegated directory or its entries (`an_estate_is_changed_by_its_session_only`).
+//! 1. Only the holder changes a delegated directory or its entries (`only_the_holder_changes_a_delegated_directory`).
 //! 2. The holder flushes its steps later and in order. Each step is applied atomically and at most once, in whatever
-//!    session it is flushed (`what_was_done_is_told_once`; [`crate::coherence::replicated::dedup`]).
-//! 3. An inode number that a client has reserved is allocated to no other inode (`numbers_given_ahead_are_given_once`).
+//!    session it is flushed (`delegated_operations_are_applied_once`; [`crate::coherence::replicated::dedup`]).
+//! 3. An inode number that a client has reserved is allocated to no other inode (`reserved_inode_numbers_are_allocated_once`).
 //! 4. An unresponsive session can lose its delegations and keep everything else. Its late steps undo nothing that other
-//!    clients have done since (`a_silent_session_loses_only_its_estates`).
+//!    clients have done since (`unresponsive_session_loses_only_its_delegations`).
 //! 5. A delegated write to a small file replaces no data that other clients have written or are about to write. If the
-//!    write is lost, the file replaces no other file (`what_was_written_is_told_without_harm`).
+//!    write is lost, the file replaces no other file (`delegated_write_overwrites_no_later_change`).
 //! 6. A late step that cannot create its entry creates one with another name, because the program may have deleted the
-//!    source of a copy (`what_cannot_have_its_name_is_set_aside`).
+//!    source of a copy (`late_step_with_a_taken_name_gets_a_lost_name`).
 //!
 //! Inodes that the holder creates need no record of their own, because no other client can have looked them up.
 
@@ -23,21 +23,21 @@ use bytes::Bytes;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{
-    Deed, FileKind, FsReply, MAX_ESTATE_NAMES, MAX_NUMBERS, MAX_STEPS, MAX_UNTOLD, Name, RenameMode, Step,
-    Timestamp,
+    DelegatedOp, DelegatedStep, FileKind, FsReply, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS,
+    MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS, Name, RenameMode, Timestamp,
 };
 use wire::status::{FsError, Status};
 
-use crate::coherence::replicated::dedup::Telling;
+use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::write_leases;
 use crate::command::Op;
 use crate::error::Error;
-use crate::store::records::{Estates, Inode, decode};
+use crate::store::records::{DelegationHolders, Inode, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::{self, forget_delegation};
-use crate::tree::replicated::inline_data::{self, Brought};
+use crate::tree::replicated::inline_data::{self, InlineWrite};
 use crate::tree::replicated::{files, flags, inode_numbers, lost_found, rename, trash, usage};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The most delegations of all sessions together.
 const MAX_DELEGATIONS: usize = 4096;
@@ -48,9 +48,9 @@ const SECOND_NS: u32 = 1_000_000_000;
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn read(state: &(impl Read + ?Sized)) -> Result<Estates, Error> {
-    let mut delegations = Estates::new();
-    for (key, holder) in state.all(keys::ESTATES)? {
+pub fn read(state: &(impl Read + ?Sized)) -> Result<DelegationHolders, Error> {
+    let mut delegations = DelegationHolders::new();
+    for (key, holder) in state.all(keys::DELEGATIONS)? {
         let dir = keys::first(&key).map(Ino).ok_or_else(|| Error::Corrupt {
             key: key.escape_ascii().to_string(),
             detail: "the key has no inode number".to_owned(),
@@ -61,72 +61,77 @@ pub fn read(state: &(impl Read + ?Sized)) -> Result<Estates, Error> {
 }
 
 /// The most inodes that the holders of delegations, including this session, can create without a flush.
-fn max_unflushed_inodes(delegations: &Estates, session: SessionId) -> u64 {
+fn max_unflushed_inodes(delegations: &DelegationHolders, session: SessionId) -> u64 {
     let others: BTreeSet<_> = delegations.values().filter(|holder| **holder != session).collect();
-    (others.len() as u64 + 1) * MAX_UNTOLD as u64
+    (others.len() as u64 + 1) * MAX_UNFLUSHED_STEPS as u64
 }
 
 /// Delegates a directory to a session, or replies with only its attributes. A directory is not delegated if the
 /// namespace may add entries to it, as for a trash, or if a quota is nearly used up.
-pub fn take(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> Do<FsReply> {
+pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> TxnResult<FsReply> {
     let inode = txn.live_dir(dir)?;
-    let holder = txn.estates.get(&dir).copied();
-    let unflushed = max_unflushed_inodes(&txn.estates, session);
+    let holder = txn.delegations.get(&dir).copied();
+    let unflushed = max_unflushed_inodes(&txn.delegations, session);
     let is_denied = holder.is_some_and(|holder| holder != session)
-        || (holder.is_none() && txn.estates.len() >= MAX_DELEGATIONS)
-        || inode.size > MAX_ESTATE_NAMES
+        || (holder.is_none() && txn.delegations.len() >= MAX_DELEGATIONS)
+        || inode.size > MAX_DELEGATED_ENTRIES
         || txn.trashes.contains_key(&dir)
         || trash::is_in_trash(txn, dir)?
         || flags::any_in(txn, dir)?
-        || usage::is_scarce(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unflushed)?;
+        || usage::is_near_quota(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unflushed)?;
     if is_denied {
         return Ok(FsReply::Attr(inode.attr(dir)));
     }
-    Arc::make_mut(&mut txn.estates).insert(dir, session);
-    txn.put(keys::estate(dir), &session)?;
+    Arc::make_mut(&mut txn.delegations).insert(dir, session);
+    txn.put(keys::delegation(dir), &session)?;
     // Writing the inode recalls the read leases on it.
     txn.put_inode(dir, &inode)?;
-    Ok(FsReply::Estate {
+    Ok(FsReply::Delegation {
         attr: inode.attr(dir),
         at: txn.at,
-        numbers: inode_numbers::give_ahead(txn, session, reserve.min(MAX_NUMBERS))?,
-        only_for: usage::limits_users(txn)?.then_some(uid),
+        reserved: inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?,
+        only_uid: usage::has_user_quotas(txn)?.then_some(uid),
     })
 }
 
 /// Releases a delegation, if the session holds it.
-pub fn give(txn: &mut Txn<'_>, session: SessionId, dir: Ino) -> FsReply {
-    if txn.estates.get(&dir) == Some(&session) {
+pub fn release(txn: &mut Txn<'_>, session: SessionId, dir: Ino) -> FsReply {
+    if txn.delegations.get(&dir) == Some(&session) {
         forget_delegation(txn, dir);
     }
     FsReply::Done
 }
 
 /// Removes all delegations of a session, and records the time.
-pub fn end(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
-    let held = txn.estates.iter().filter(|(_, holder)| **holder == session);
+pub fn end(txn: &mut Txn<'_>, session: SessionId) -> TxnResult<()> {
+    let held = txn.delegations.iter().filter(|(_, holder)| **holder == session);
     let dirs: Vec<Ino> = held.map(|(dir, _)| *dir).collect();
     if dirs.is_empty() {
         return Ok(());
     }
     dirs.into_iter().for_each(|dir| forget_delegation(txn, dir));
     let now = txn.at;
-    txn.put(keys::ESTATES_LOST.to_vec(), &now)
+    txn.put(keys::DELEGATIONS_REVOKED.to_vec(), &now)
 }
 
 /// Revokes all delegations of an unresponsive session. The steps that it has not flushed become late.
-pub fn lose(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
-    if txn.estates.values().any(|holder| *holder == session) {
+pub fn revoke(txn: &mut Txn<'_>, session: SessionId) -> TxnResult<()> {
+    if txn.delegations.values().any(|holder| *holder == session) {
         end(txn, session)?;
         let now = txn.at;
-        txn.put(keys::lost_estates(session), &now)?;
+        txn.put(keys::revoked_delegations(session), &now)?;
     }
     Ok(())
 }
 
 /// Rejects a command that has changed a directory delegated to another session, and has that delegation recalled.
 /// `before` has the holders before the command, because removing a directory also removes its delegation.
-pub fn guard(txn: &mut Txn<'_>, before: &Estates, caller: Option<SessionId>, op: &Op) -> Do<()> {
+pub fn reject_conflicts(
+    txn: &mut Txn<'_>,
+    before: &DelegationHolders,
+    caller: Option<SessionId>,
+    op: &Op,
+) -> TxnResult<()> {
     if before.is_empty() || !matches!(op, Op::Fs(_) | Op::Discard { .. }) {
         return Ok(());
     }
@@ -135,24 +140,24 @@ pub fn guard(txn: &mut Txn<'_>, before: &Estates, caller: Option<SessionId>, op:
     if foreign.is_empty() {
         return Ok(());
     }
-    txn.wanted.extend(foreign);
+    txn.needed_delegations.extend(foreign);
     Err(Status::Busy.into())
 }
 
 /// Applies the steps of a flush. `flush` numbers them for deduplication, and is `None` for a legacy request.
-pub fn follow(
+pub fn apply_flush(
     txn: &mut Txn<'_>,
     session: SessionId,
-    flush: Option<Telling>,
-    steps: &[Step],
+    flush: Option<NumberedFlush>,
+    steps: &[DelegatedStep],
     reserve: u32,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     // Every server applies the log, so a command must not hold values that would overflow.
-    if steps.len() > MAX_STEPS || steps.iter().any(|step| step.at.nanos >= SECOND_NS) {
+    if steps.len() > MAX_FLUSH_STEPS || steps.iter().any(|step| step.at.nanos >= SECOND_NS) {
         return Err(Status::Malformed.into());
     }
     let now = txn.at;
-    let lost: Option<Timestamp> = txn.load(&keys::lost_estates(session))?;
+    let lost: Option<Timestamp> = txn.load(&keys::revoked_delegations(session))?;
     let (mut layouts, mut failures) = (Vec::new(), Vec::new());
     let (mut parents, mut users) = (BTreeSet::new(), BTreeSet::new());
     let mut used = BTreeSet::new();
@@ -160,11 +165,11 @@ pub fn follow(
         // The client has already shown this time to programs. It is the client's estimate of the leader's clock.
         txn.at = step.at;
         let is_late = step.session != session || lost.is_some_and(|lost| step.at <= lost);
-        let done = match flush.as_ref().and_then(|flush| flush.answer(number)) {
+        let done = match flush.as_ref().and_then(|flush| flush.earlier_result(number)) {
             None => {
                 let done = txn.step(|txn| apply_step(txn, session, step, is_late))?;
-                match (&done, &step.deed) {
-                    (Err(_), Deed::Write { ino, .. }) => mark_write_lost(txn, *ino, now)?,
+                match (&done, &step.op) {
+                    (Err(_), DelegatedOp::Write { ino, .. }) => mark_write_lost(txn, *ino, now)?,
                     (Err(Status::Fs(_)), _) if is_late => apply_with_lost_name(txn, session, step)?,
                     _ => {}
                 }
@@ -178,10 +183,10 @@ pub fn follow(
             Err(Status::Fs(error)) => failures.push((number, error)),
             Err(status) => return Err(status.into()),
         }
-        if let Deed::Create { parent, ino, new, .. }
-        | Deed::Mkdir { parent, ino, new, .. }
-        | Deed::Symlink { parent, ino, new, .. }
-        | Deed::Mknod { parent, ino, new, .. } = &step.deed
+        if let DelegatedOp::Create { parent, ino, new, .. }
+        | DelegatedOp::Mkdir { parent, ino, new, .. }
+        | DelegatedOp::Symlink { parent, ino, new, .. }
+        | DelegatedOp::Mknod { parent, ino, new, .. } = &step.op
         {
             parents.insert(*parent);
             users.insert(new.uid);
@@ -194,15 +199,15 @@ pub fn follow(
         flush.end(txn, steps.len(), &failures)?;
     }
     // The usage totals include the inodes of these steps only after the command.
-    let unflushed = max_unflushed_inodes(&txn.estates, session) + steps.len() as u64;
-    let is_near_quota = usage::is_scarce(txn, &parents, &users, unflushed)?;
-    inode_numbers::use_up(txn, session, used)?;
-    let reserved = inode_numbers::give_ahead(txn, session, reserve.min(MAX_NUMBERS))?;
-    Ok(FsReply::Followed { at: now, numbers: reserved, layouts, failures, is_scarce: is_near_quota })
+    let unflushed = max_unflushed_inodes(&txn.delegations, session) + steps.len() as u64;
+    let is_near_quota = usage::is_near_quota(txn, &parents, &users, unflushed)?;
+    inode_numbers::mark_used(txn, session, used)?;
+    let reserved = inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?;
+    Ok(FsReply::Flushed { at: now, reserved, layouts, failures, is_near_quota })
 }
 
 /// Whether another client has changed an inode since the step at time `at`.
-fn changed_since(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> Do<bool> {
+fn changed_since(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> TxnResult<bool> {
     /// The step itself, and other steps of the same moment, leave a ctime that is slightly later than `at`.
     const TOLERANCE_NS: u32 = 1_000_000;
     let Timestamp { secs, nanos } = at;
@@ -219,18 +224,18 @@ fn changed_since(txn: &Txn<'_>, at: Timestamp, ino: Ino) -> Do<bool> {
 fn apply_step(
     txn: &mut Txn<'_>,
     session: SessionId,
-    step: &Step,
+    step: &DelegatedStep,
     is_late: bool,
-) -> Do<Option<(Ino, FileLayout)>> {
-    let check_unchanged = |txn: &Txn<'_>, ino: Ino| -> Do<()> {
+) -> TxnResult<Option<(Ino, FileLayout)>> {
+    let check_unchanged = |txn: &Txn<'_>, ino: Ino| -> TxnResult<()> {
         let is_theirs =
             is_late && (changed_since(txn, step.at, ino)? || inline_data::others_write(txn, session, ino)?);
         if is_theirs { Err(FsError::Stale.into()) } else { Ok(()) }
     };
-    flags::check_delegated(txn, &step.deed)?;
-    match &step.deed {
-        Deed::Create { parent, name, ino, new, is_open } => {
-            if inode_numbers::give_this(txn, *ino)? {
+    flags::check_delegated(txn, &step.op)?;
+    match &step.op {
+        DelegatedOp::Create { parent, name, ino, new, is_open } => {
+            if inode_numbers::use_reserved(txn, *ino)? {
                 dirs::make(txn, *parent, name, new, FileKind::File, |_| {})?;
             }
             if !is_open {
@@ -240,29 +245,29 @@ fn apply_step(
             write_leases::grant_to_creator(txn, session, *ino, &mut inode)?;
             return Ok(Some((*ino, inode.layout)));
         }
-        Deed::Mkdir { parent, name, ino, new } => {
-            if inode_numbers::give_this(txn, *ino)? {
+        DelegatedOp::Mkdir { parent, name, ino, new } => {
+            if inode_numbers::use_reserved(txn, *ino)? {
                 dirs::make(txn, *parent, name, new, FileKind::Directory, |_| {})?;
             }
         }
-        Deed::Symlink { parent, name, ino, target, new } => {
-            if inode_numbers::give_this(txn, *ino)? {
+        DelegatedOp::Symlink { parent, name, ino, target, new } => {
+            if inode_numbers::use_reserved(txn, *ino)? {
                 dirs::symlink(txn, *parent, name, target, new)?;
             }
         }
-        Deed::Unlink { parent, name, ino } => {
+        DelegatedOp::Unlink { parent, name, ino } => {
             if entry_refers_to(txn, *parent, name, *ino)? {
                 check_unchanged(txn, *ino)?;
                 dirs::unlink(txn, *parent, name)?;
             }
         }
-        Deed::Rmdir { parent, name, ino } => {
+        DelegatedOp::Rmdir { parent, name, ino } => {
             if entry_refers_to(txn, *parent, name, *ino)? {
                 check_unchanged(txn, *ino)?;
                 dirs::rmdir(txn, *parent, name)?;
             }
         }
-        Deed::Rename { parent, name, ino, new_parent, new_name } => {
+        DelegatedOp::Rename { parent, name, ino, new_parent, new_name } => {
             if entry_refers_to(txn, *parent, name, *ino)? {
                 check_unchanged(txn, *ino)?;
                 if let Some(replaced) = txn.entry(*new_parent, new_name)? {
@@ -273,7 +278,7 @@ fn apply_step(
                 return Err(FsError::NotFound.into());
             }
         }
-        Deed::SetAttr { ino, changes } => {
+        DelegatedOp::SetAttr { ino, changes } => {
             if changes.size.is_some() {
                 return Err(Status::Malformed.into());
             }
@@ -282,21 +287,21 @@ fn apply_step(
                 files::set_attr(txn, session, *ino, changes)?;
             }
         }
-        Deed::Close { ino } => {
+        DelegatedOp::Close { ino } => {
             files::close_for_write(txn, session, *ino)?;
         }
-        Deed::Link { parent, name, ino } => {
+        DelegatedOp::Link { parent, name, ino } => {
             if !entry_refers_to(txn, *parent, name, *ino)? {
                 check_unchanged(txn, *ino)?;
                 dirs::link(txn, session, *ino, *parent, name)?;
             }
         }
-        Deed::Mknod { parent, name, ino, new, kind } => {
-            if inode_numbers::give_this(txn, *ino)? {
+        DelegatedOp::Mknod { parent, name, ino, new, kind } => {
+            if inode_numbers::use_reserved(txn, *ino)? {
                 dirs::mknod(txn, *parent, name, new, *kind, 0)?;
             }
         }
-        Deed::Write { ino, content: data, of: base_ctime, mtime } => {
+        DelegatedOp::Write { ino, data, base_ctime, mtime } => {
             // The comparison has no tolerance, because a writer with a slow clock barely advances the ctime.
             if is_late && txn.inode(*ino)?.ctime != *base_ctime {
                 return Err(FsError::Stale.into());
@@ -309,20 +314,20 @@ fn apply_step(
 
 /// Applies a rejected step under another name, see [`DelegatedOp::with_lost_name`]. The entry goes into the same
 /// directory, or into `/lost+found` if another client has removed the directory or made it immutable.
-fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<()> {
-    let Some(mut op) = step.deed.set_aside() else { return Ok(()) };
+fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &DelegatedStep) -> TxnResult<()> {
+    let Some(mut op) = step.op.with_lost_name() else { return Ok(()) };
     let done = txn.step(|txn| {
-        if let Deed::Create { parent, .. }
-        | Deed::Mkdir { parent, .. }
-        | Deed::Symlink { parent, .. }
-        | Deed::Link { parent, .. } = &mut op
+        if let DelegatedOp::Create { parent, .. }
+        | DelegatedOp::Mkdir { parent, .. }
+        | DelegatedOp::Symlink { parent, .. }
+        | DelegatedOp::Link { parent, .. } = &mut op
             && (txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
-                || flags::of_number(txn, *parent)?.immutable)
+                || flags::of_ino(txn, *parent)?.immutable)
         {
             lost_found::make_lost_found(txn)?;
             *parent = lost_found::lost_found(txn)?.ok_or(FsError::NotFound)?;
         }
-        apply_step(txn, session, &Step { deed: op, ..*step }, false)
+        apply_step(txn, session, &DelegatedStep { op, ..*step }, false)
     })?;
     match done {
         // Another client has removed the inode, or it is a directory, which keeps its present name.
@@ -332,13 +337,13 @@ fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> D
 }
 
 /// Stores a delegated write as inline data, unless another session writes to the file.
-fn write(txn: &mut Txn<'_>, session: SessionId, ino: Ino, bytes: &Bytes, mtime: Timestamp) -> Do<()> {
+fn write(txn: &mut Txn<'_>, session: SessionId, ino: Ino, bytes: &Bytes, mtime: Timestamp) -> TxnResult<()> {
     if mtime.nanos >= SECOND_NS {
         return Err(FsError::Invalid.into());
     }
     let base_ctime = txn.inode(ino)?.ctime;
-    let write = Brought { bytes, of: base_ctime, mtime, then: None, closes: false };
-    match inline_data::keep(txn, session, ino, &write)? {
+    let write = InlineWrite { bytes, base_ctime, mtime, then: None, closes: false };
+    match inline_data::store(txn, session, ino, &write)? {
         FsReply::Attr(_) => Ok(()),
         _ => Err(FsError::Stale.into()),
     }
@@ -346,12 +351,12 @@ fn write(txn: &mut Txn<'_>, session: SessionId, ino: Ino, bytes: &Bytes, mtime: 
 
 /// Marks a file whose delegated write is lost as changed by another client. Later steps on the file are then rejected
 /// too: a rename would replace another file with one that lacks its data.
-fn mark_write_lost(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
+fn mark_write_lost(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> TxnResult<()> {
     // File flags reject those later steps anyway.
     if let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))?
         && !flags::of(txn, ino, &inode)?.any()
     {
-        files::changed(&mut inode, now);
+        files::touch_ctime(&mut inode, now);
         txn.put_inode(ino, &inode)?;
     }
     Ok(())
@@ -359,9 +364,13 @@ fn mark_write_lost(txn: &mut Txn<'_>, ino: Ino, now: Timestamp) -> Do<()> {
 
 /// Handles a step that an earlier session has already flushed. It repeats only the grant or release of the write lease,
 /// which belongs to the session. Returns the layout of a file that the step creates and leaves open.
-fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<(Ino, FileLayout)>> {
-    match &step.deed {
-        Deed::Create { parent, ino, is_open: true, .. } => {
+fn resume_step(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    step: &DelegatedStep,
+) -> TxnResult<Option<(Ino, FileLayout)>> {
+    match &step.op {
+        DelegatedOp::Create { parent, ino, is_open: true, .. } => {
             if let Some(mut inode) = txn.load::<Inode>(&keys::inode(*ino))? {
                 write_leases::grant_to_creator(txn, session, *ino, &mut inode)?;
                 return Ok(Some((*ino, inode.layout)));
@@ -372,7 +381,7 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
             let template = dir.map(|dir| dir.layout).unwrap_or_default();
             Ok(Some((*ino, dirs::layout_of(txn, *ino, template))))
         }
-        Deed::Close { ino } => {
+        DelegatedOp::Close { ino } => {
             files::close_for_write(txn, session, *ino)?;
             Ok(None)
         }
@@ -380,6 +389,6 @@ fn resume_step(txn: &mut Txn<'_>, session: SessionId, step: &Step) -> Do<Option<
     }
 }
 
-fn entry_refers_to(txn: &Txn<'_>, parent: Ino, name: &Name, ino: Ino) -> Do<bool> {
+fn entry_refers_to(txn: &Txn<'_>, parent: Ino, name: &Name, ino: Ino) -> TxnResult<bool> {
     Ok(txn.entry(parent, name)?.is_some_and(|entry| entry.ino == ino))
 }

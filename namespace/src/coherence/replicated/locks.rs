@@ -10,24 +10,24 @@
 //!    (`locks_match_the_model`).
 //! 2. A new lock atomically replaces its owner's locks on the same bytes. For `flock`, the old lock is released first,
 //!    as on Linux, so that two readers that both upgrade do not deadlock (`locks_match_the_model`).
-//! 3. A later grant has a higher generation, across all files (`generations_grow`).
-//! 4. A grant names the map that blocks the former holders of the lock (`a_grant_names_the_map`).
+//! 3. A later grant has a higher generation, across all files (`lock_generations_grow`).
+//! 4. A grant names the map that blocks the former holders of the lock (`lock_grant_names_the_map_that_blocks_old_holders`).
 //! 5. The end of a session releases its locks (`locks_match_the_model`). [`crate::fsck::scan`] checks this too.
 //! 6. An open file with a broken lock gets no more locks. It keeps its locks until it releases them all or its session
 //!    ends, so no other client takes over while it can still write
-//!    (`a_broken_lock_is_held_until_its_file_gives_it_up`).
+//!    (`broken_lock_is_held_until_its_handle_releases_it`).
 
 use std::collections::BTreeSet;
 
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
-use wire::meta::{FsReply, LockHeld, LockKind, LockPlace, LockRange, LockWish, Recall};
+use wire::meta::{FsReply, LockHeld, LockKind, LockPlace, LockRange, LockRecall, LockRequest};
 use wire::status::{FsError, Status};
 
-use crate::config::LOCKS_A_FILE;
+use crate::config::LOCKS_PER_FILE;
 use crate::error::Error;
 use crate::store::records::{Session, decode};
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 const KINDS: [LockKind; 2] = [LockKind::Flock, LockKind::Range];
 
@@ -47,10 +47,10 @@ pub fn held(state: &(impl Read + ?Sized), ino: Ino, kind: LockKind) -> Result<Ve
 }
 
 /// The locks of other owners that conflict with a request.
-pub fn in_the_way<'a>(
+pub fn conflicts<'a>(
     held: &'a [LockHeld],
     owner_id: Holder,
-    request: &LockWish,
+    request: &LockRequest,
 ) -> impl Iterator<Item = &'a LockHeld> {
     let (range, mode) = (request.range, request.mode);
     held.iter().filter(move |lock| {
@@ -105,7 +105,13 @@ fn coalesce(held: &mut Vec<LockHeld>, owner_id: Holder) {
 }
 
 /// Writes the locks of one kind on a file, and updates the records of their sessions. `before` has the old locks.
-fn put(txn: &mut Txn<'_>, ino: Ino, kind: LockKind, held: Vec<LockHeld>, before: &[LockHeld]) -> Do<()> {
+fn put(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    kind: LockKind,
+    held: Vec<LockHeld>,
+    before: &[LockHeld],
+) -> TxnResult<()> {
     let other =
         self::held(txn, ino, if kind == LockKind::Flock { LockKind::Range } else { LockKind::Flock })?;
     for lock in before {
@@ -143,13 +149,13 @@ fn put(txn: &mut Txn<'_>, ino: Ino, kind: LockKind, held: Vec<LockHeld>, before:
 ///
 /// # Errors
 /// [`FsError::Invalid`].
-pub fn check(request: &LockWish) -> Result<(), FsError> {
+pub fn check(request: &LockRequest) -> Result<(), FsError> {
     let whole = request.kind == LockKind::Range || request.range == LockRange::ALL;
     if whole && request.range.start <= request.range.end { Ok(()) } else { Err(FsError::Invalid) }
 }
 
 /// Takes a lock.
-pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockWish) -> Do<FsReply> {
+pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockRequest) -> TxnResult<FsReply> {
     check(request)?;
     txn.inode(request.ino)?;
     let owner_id = (session, request.owner);
@@ -169,7 +175,7 @@ pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockWish) -> Do<FsR
     }
     let mut after = before.clone();
     let released = request.kind == LockKind::Flock && remove_range(&mut after, owner_id, LockRange::ALL);
-    let other = in_the_way(&after, owner_id, request).next().copied();
+    let other = conflicts(&after, owner_id, request).next().copied();
     if let Some(other) = other {
         if released {
             put(txn, request.ino, request.kind, after, &before)?;
@@ -184,10 +190,10 @@ pub fn lock(txn: &mut Txn<'_>, session: SessionId, request: &LockWish) -> Do<FsR
     let last: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
     let generation = LockGeneration(last.0 + 1);
     txn.put(keys::LOCK_GENERATION.to_vec(), &generation)?;
-    let &LockWish { owner, handle, range, mode, pid, .. } = request;
+    let &LockRequest { owner, handle, range, mode, pid, .. } = request;
     after.push(LockHeld { session, owner, handle, range, mode, pid, generation, since: txn.at });
     coalesce(&mut after, owner_id);
-    if after.len() > LOCKS_A_FILE {
+    if after.len() > LOCKS_PER_FILE {
         return Err(FsError::NoLocks.into());
     }
     put(txn, request.ino, request.kind, after, &before)?;
@@ -201,14 +207,14 @@ pub fn unlock(
     ino: Ino,
     kind: LockKind,
     range: LockRange,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     if range.start > range.end {
         return Err(FsError::Invalid.into());
     }
     let before = held(txn, ino, kind)?;
     let mut after = before.clone();
     if remove_range(&mut after, owner_id, range) {
-        if after.len() > LOCKS_A_FILE {
+        if after.len() > LOCKS_PER_FILE {
             // Unlocking the middle of a lock splits it in two.
             return Err(FsError::NoLocks.into());
         }
@@ -219,7 +225,7 @@ pub fn unlock(
 }
 
 /// Releases the locks on a file that match a predicate.
-fn release_matching(txn: &mut Txn<'_>, ino: Ino, matches: impl Fn(&LockHeld) -> bool) -> Do<()> {
+fn release_matching(txn: &mut Txn<'_>, ino: Ino, matches: impl Fn(&LockHeld) -> bool) -> TxnResult<()> {
     for kind in KINDS {
         let before = held(txn, ino, kind)?;
         let after: Vec<LockHeld> = before.iter().filter(|lock| !matches(lock)).copied().collect();
@@ -232,13 +238,18 @@ fn release_matching(txn: &mut Txn<'_>, ino: Ino, matches: impl Fn(&LockHeld) -> 
 }
 
 /// Releases all locks that were taken through an open file.
-pub fn drop_handle(txn: &mut Txn<'_>, session: SessionId, ino: Ino, handle: LockHandle) -> Do<FsReply> {
+pub fn drop_handle(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    handle: LockHandle,
+) -> TxnResult<FsReply> {
     release_matching(txn, ino, |lock| lock.session == session && lock.handle == handle)?;
     Ok(FsReply::Done)
 }
 
 /// Releases all locks of a session.
-pub fn drop_session(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
+pub fn drop_session(txn: &mut Txn<'_>, session: SessionId) -> TxnResult<()> {
     for (key, _) in txn.all(&keys::held_by(session))? {
         let ino = keys::second(&key).map(Ino).ok_or(Status::Malformed)?;
         release_matching(txn, ino, |lock| lock.session == session)?;
@@ -247,12 +258,12 @@ pub fn drop_session(txn: &mut Txn<'_>, session: SessionId) -> Do<()> {
 }
 
 /// Releases all locks on an inode that is being freed.
-pub fn drop_inode(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
+pub fn drop_inode(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     release_matching(txn, ino, |_| true)
 }
 
 /// Breaks the lock with this generation. Its open file must release all its locks on the inode.
-pub fn break_lock(txn: &mut Txn<'_>, ino: Ino, generation: LockGeneration) -> Do<FsReply> {
+pub fn break_lock(txn: &mut Txn<'_>, ino: Ino, generation: LockGeneration) -> TxnResult<FsReply> {
     txn.inode(ino)?;
     let broken = all_held(txn, ino)?.into_iter().find(|(_, lock)| lock.generation == generation);
     let Some((_, LockHeld { session, handle, .. })) = broken else {
@@ -276,12 +287,12 @@ fn recalled(state: &(impl Read + ?Sized), session: SessionId, ino: Ino) -> Resul
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn recalls(state: &(impl Read + ?Sized), session: SessionId) -> Result<Vec<Recall>, Error> {
+pub fn recalls(state: &(impl Read + ?Sized), session: SessionId) -> Result<Vec<LockRecall>, Error> {
     let mut recalls = Vec::new();
     for (key, value) in state.all(&keys::recalled_of(session))? {
         let ino = Ino(keys::second(&key).unwrap_or_default());
         let handles: Vec<LockHandle> = decode(&key, &value)?;
-        recalls.extend(handles.into_iter().map(|handle| Recall { ino, handle }));
+        recalls.extend(handles.into_iter().map(|handle| LockRecall { ino, handle }));
     }
     Ok(recalls)
 }
@@ -299,7 +310,7 @@ pub fn all_held(state: &(impl Read + ?Sized), ino: Ino) -> Result<Vec<(LockKind,
 }
 
 /// All locks on an inode, with the host and mount point of each session that holds one.
-pub fn list(state: &dyn Read, ino: Ino) -> Do<FsReply> {
+pub fn list(state: &dyn Read, ino: Ino) -> TxnResult<FsReply> {
     let locks = all_held(state, ino)?;
     let sessions: BTreeSet<SessionId> = locks.iter().map(|(_, lock)| lock.session).collect();
     let mut places = Vec::new();

@@ -11,11 +11,11 @@ use crate::error::Error;
 use crate::store::records::{Inode, Session, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::{files, inline_data, inode_numbers};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// Opens a session, and evicts the earlier one of the same client. The session of an exclusive mount cannot coexist
 /// with any other.
-pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> Do<SessionId> {
+pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> TxnResult<SessionId> {
     let NewSession { client, host, mount, sharing, class } = new;
     let mut earlier = None;
     let mut others = false;
@@ -27,7 +27,7 @@ pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> Do<SessionId> {
             others = true;
         }
     }
-    let sole = txn.load::<SessionId>(keys::SOLE)?;
+    let sole = txn.load::<SessionId>(keys::EXCLUSIVE_SESSION)?;
     if others && (*sharing == Sharing::Sole || sole.is_some_and(|sole| earlier != Some(sole))) {
         return Err(Status::NotAlone.into());
     }
@@ -42,7 +42,7 @@ pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> Do<SessionId> {
         txn.put(keys::class(session), class)?;
     }
     if *sharing == Sharing::Sole {
-        txn.put(keys::SOLE.to_vec(), &session)?;
+        txn.put(keys::EXCLUSIVE_SESSION.to_vec(), &session)?;
     }
     txn.effects.begun.push((session, *class));
     Ok(session)
@@ -58,7 +58,7 @@ pub fn class(state: &(impl Read + ?Sized), session: SessionId) -> Result<Session
 
 /// Ends a session and blocks it. Unless the end is `clean`, the client may have written more than it has flushed, and
 /// may still be writing. The files that it was writing are therefore truncated to their known sizes.
-pub fn end(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
+pub fn end(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> TxnResult<()> {
     let Some(record) = txn.load::<Session>(&keys::session(session))? else { return Ok(()) };
     if clean {
         dedup::forget(txn, record.client);
@@ -67,7 +67,7 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
 }
 
 /// Releases the leftovers of a session that has no record, as an eviction does. Returns whether there were any.
-pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
+pub fn release_leftovers(txn: &mut Txn<'_>, session: SessionId) -> TxnResult<bool> {
     // A session number that is not allocated yet must not be blocked, or its future session could do nothing.
     if txn.get(&keys::session(session))?.is_some() || session.0 >= txn.counters.next_session {
         return Ok(false);
@@ -76,7 +76,7 @@ pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
         || txn.any(&keys::answers(session))?
         || txn.any(&keys::held_by(session))?
         || txn.any(&keys::recalled_of(session))?
-        || txn.estates.values().any(|holder| *holder == session)
+        || txn.delegations.values().any(|holder| *holder == session)
         || !written_by(txn, session)?.is_empty();
     if !has_any {
         return Ok(false);
@@ -92,19 +92,19 @@ pub fn bury(txn: &mut Txn<'_>, session: SessionId) -> Do<bool> {
     Ok(true)
 }
 
-fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
+fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> TxnResult<()> {
     txn.delete(keys::session(session));
     txn.delete(keys::class(session));
     txn.delete(keys::owner(session));
-    txn.delete(keys::lost_estates(session));
-    if txn.load::<SessionId>(keys::SOLE)? == Some(session) {
-        txn.delete(keys::SOLE.to_vec());
+    txn.delete(keys::revoked_delegations(session));
+    if txn.load::<SessionId>(keys::EXCLUSIVE_SESSION)? == Some(session) {
+        txn.delete(keys::EXCLUSIVE_SESSION.to_vec());
     }
     txn.effects.ended.push(session);
     locks::drop_session(txn, session)?;
     delegations::end(txn, session)?;
     if clean {
-        inode_numbers::take_back(txn, session)?;
+        inode_numbers::drop_reservations(txn, session)?;
     }
     for ino in written_by(txn, session)? {
         if clean {
@@ -113,16 +113,16 @@ fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> Do<()> {
         }
         txn.delete(keys::writer(ino, session));
         let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
-        if inode.is_kept() {
-            inline_data::let_go(txn, session, ino)?;
+        if inode.is_inline() {
+            inline_data::abandon_move(txn, session, ino)?;
             continue;
         }
         if txn.any(&keys::writers(ino))? {
             inode.dirty_tail = true;
             txn.put_inode(ino, &inode)?;
         } else {
-            txn.delete(keys::cut(ino));
-            files::cut_tail(txn, ino, &mut inode, Targets::AllBricks)?;
+            txn.delete(keys::legacy_truncation(ino));
+            files::truncate_tail(txn, ino, &mut inode, Targets::AllBricks)?;
         }
     }
     // A cleanly ended session is blocked too. It has no requests in flight, and this keeps the ranges few.

@@ -3,24 +3,24 @@
 //! A `W ino session` record makes a session a holder, and shows that the bricks may have bytes past the size. The `v
 //! ino` record has the versions and the grants. A file whose only holder was its creator has no such record.
 //!
-//! 1. A flush or release under a grant that the session does not hold changes nothing (`a_late_flush_changes_nothing`).
-//! 2. Every grant writes the inode, so the leader recalls the read leases on it (`a_grant_recalls_read_leases`).
+//! 1. A flush or release under a grant that the session does not hold changes nothing (`late_flush_changes_nothing`).
+//! 2. Every grant writes the inode, so the leader recalls the read leases on it (`grant_recalls_read_leases`).
 
 use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
 use wire::meta::{
-    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, MAX_LEASE_BATCH, Storage, Timestamp,
-    WriteMode, WriteReport, Written,
+    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, LegacyFlush, MAX_LEASE_BATCH, Storage,
+    Timestamp, WriteMode, Written,
 };
 use wire::status::{FsError, Status};
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
-use crate::store::records::{Content, Inode};
+use crate::store::records::{InlineRecord, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{self, is_unleased, regular};
 use crate::tree::replicated::flags;
-use crate::tree::replicated::inline_data::{self, Brought};
-use crate::txn::{Do, Txn, load};
+use crate::tree::replicated::inline_data::{self, InlineWrite};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The write lease of a file.
 ///
@@ -36,7 +36,7 @@ pub fn get(state: &dyn Read, ino: Ino) -> Result<FileLease, Error> {
 }
 
 /// Grants the lease for a delegated create, unless the create is repeated and the file has had another grant since.
-pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
+pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
     if !is_unleased(txn, ino)? {
         return Ok(());
     }
@@ -45,15 +45,16 @@ pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: 
 }
 
 /// The state of a regular file, as a session sees it. `state` must not change meanwhile.
-pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -> Do<FileState> {
+pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -> TxnResult<FileState> {
     let (inode, lease) = (regular(state, ino)?, get(state, ino)?);
-    let content: Option<Content> = if inode.is_kept() { load(state, &keys::content(ino))? } else { None };
+    let content: Option<InlineRecord> =
+        if inode.is_inline() { load(state, &keys::inline_data(ino))? } else { None };
     Ok(FileState {
         attr: inode.attr(ino),
         versions: lease.versions,
         mode: lease.mode,
         others_write: !lease.others(Some(session)).is_empty(),
-        inline: inode.is_kept().then(|| content.map(|content| content.bytes).unwrap_or_default()),
+        inline: inode.is_inline().then(|| content.map(|content| content.bytes).unwrap_or_default()),
         flags: flags::of(state, ino, &inode)?,
         is_full: false,
         map,
@@ -62,11 +63,11 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
 
 /// The mode that a client gets: only one holder can move inline data to the bricks.
 pub fn mode_for(inode: &Inode, wanted: WriteMode) -> WriteMode {
-    if inode.is_kept() { WriteMode::Exclusive } else { wanted }
+    if inode.is_inline() { WriteMode::Exclusive } else { wanted }
 }
 
 /// Applies a request from the log.
-pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &LeaseRequest) -> Do<FsReply> {
+pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &LeaseRequest) -> TxnResult<FsReply> {
     match request {
         LeaseRequest::Acquire { ino, mode, resume } => acquire(txn, session, *ino, *mode, *resume),
         LeaseRequest::Flush(parts) => flush(txn, session, parts),
@@ -82,7 +83,7 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &LeaseRequest) -> D
     }
 }
 
-fn reply(txn: &Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
+fn reply(txn: &Txn<'_>, session: SessionId, ino: Ino) -> TxnResult<FsReply> {
     Ok(FsReply::File(Box::new(describe(txn, session, ino, txn.map.epoch)?)))
 }
 
@@ -92,7 +93,7 @@ fn acquire(
     ino: Ino,
     mode: WriteMode,
     resume: Option<DataVersion>,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     let (mut inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
     match lease.grant(session, mode_for(&inode, mode), resume) {
         Ok(_) => {}
@@ -108,7 +109,7 @@ fn acquire(
     reply(txn, session, ino)
 }
 
-fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
+fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsReply> {
     let Flush { ino, grant, ref storage, written, ref then, release } = *flush;
     let (inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
     if !lease.holds(session, grant) {
@@ -119,9 +120,9 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
         return Err(Status::Malformed.into());
     }
     if matches!(storage, Some(Storage::Inline(_)))
-        && !inline_data::may_keep(txn, session, ino, &inode, inode.ctime)?
+        && !inline_data::may_store(txn, session, ino, &inode, inode.ctime)?
     {
-        return Ok(FsReply::NotKept(inode.attr(ino)));
+        return Ok(FsReply::NotInline(inode.attr(ino)));
     }
     if truncates {
         lease.versions.truncations += 1;
@@ -130,18 +131,19 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
     match storage {
         Some(Storage::Inline(bytes)) => {
             let mtime = written.map_or(txn.at, |written| written.mtime);
-            let write = Brought { bytes, of: inode.ctime, mtime, then: then.as_ref(), closes: release };
-            inline_data::keep(txn, session, ino, &write)?;
+            let write =
+                InlineWrite { bytes, base_ctime: inode.ctime, mtime, then: then.as_ref(), closes: release };
+            inline_data::store(txn, session, ino, &write)?;
             return reply(txn, session, ino);
         }
-        Some(Storage::Moving) => drop(inline_data::take(txn, session, ino)?),
+        Some(Storage::Moving) => drop(inline_data::begin_move(txn, session, ino)?),
         Some(Storage::Moved) => {
             // The client may have begun the move in an earlier session, under the grant that it has resumed.
-            inline_data::take(txn, session, ino)?;
-            inline_data::put_on_bricks(txn, session, ino, inode.ctime)?;
+            inline_data::begin_move(txn, session, ino)?;
+            inline_data::end_move(txn, session, ino, inode.ctime)?;
         }
         Some(Storage::Layout(layout)) => {
-            if inode.is_kept() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
+            if inode.is_inline() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
                 return Err(FsError::Invalid.into());
             }
             if inode.size > 0 {
@@ -153,13 +155,13 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> Do<FsReply> {
         }
         None => {}
     }
-    let report = written.map_or(WriteReport::NOTHING, |written| to_legacy_flush(written, inode.ctime));
-    files::report(txn, session, ino, &report, then.as_ref(), release)?;
+    let report = written.map_or(LegacyFlush::NOTHING, |written| to_legacy_flush(written, inode.ctime));
+    files::apply_flush(txn, session, ino, &report, then.as_ref(), release)?;
     reply(txn, session, ino)
 }
 
 /// A change of the mtime recalls the lease, so a holder's writes came after every such change up to `ctime`.
-fn to_legacy_flush(written: Written, ctime: Timestamp) -> WriteReport {
+fn to_legacy_flush(written: Written, ctime: Timestamp) -> LegacyFlush {
     let Written { end, mtime, allocated_delta_bytes } = written;
-    WriteReport { end, mtime, allocated_delta_bytes, knew: ctime }
+    LegacyFlush { end, mtime, allocated_delta_bytes, known_ctime: ctime }
 }

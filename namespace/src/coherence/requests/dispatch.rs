@@ -9,7 +9,7 @@ use crate::command::Caller;
 
 /// The session and the sequence number of a request. Unlike a [`Caller`], it may have no session.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Numbered {
+pub(crate) struct RequestHeader {
     pub(crate) session: Option<SessionId>,
     pub(crate) seq: CallSeq,
     pub(crate) answered_below: CallSeq,
@@ -17,8 +17,8 @@ pub(crate) struct Numbered {
 
 impl Coherence {
     /// Handles a request about files. The caller deals with read leases and delegations.
-    pub(super) async fn fs(&self, header: Numbered, request: FsRequest) -> Result<FsReply, Status> {
-        let Numbered { session, seq, answered_below } = header;
+    pub(super) async fn fs(&self, header: RequestHeader, request: FsRequest) -> Result<FsReply, Status> {
+        let RequestHeader { session, seq, answered_below } = header;
         if request.is_retired() {
             return Err(Status::Malformed);
         }
@@ -26,24 +26,22 @@ impl Coherence {
             let session = self.session(session)?;
             return self.lease_request(Caller { session, seq, answered_below }, request).await;
         }
-        if request.is_change() {
+        if request.is_mutation() {
             let session = self.session(session)?;
-            return self.change(Caller { session, seq, answered_below }, request).await;
+            return self.mutate(Caller { session, seq, answered_below }, request).await;
         }
         // Tools may query without a session. A session that the request names must exist.
         let session = session.map(|s| self.session(Some(s))).transpose()?;
         match request {
             FsRequest::TestLock(lock) => self.test_lock(session.ok_or(Status::Malformed)?, &lock).await,
-            FsRequest::AwaitLock { wish: lock, wait_ms } => {
+            FsRequest::AwaitLock { lock, wait_ms } => {
                 self.await_lock(session.ok_or(Status::Malformed)?, lock, wait_ms).await
             }
             FsRequest::MayDropLocks { handle } => {
                 Ok(self.may_drop_locks(session.ok_or(Status::Malformed)?, handle))
             }
-            FsRequest::Watch { dir, after, most: max, wait_ms } => {
-                self.tree.watch(dir, after, max, wait_ms).await
-            }
-            _ => self.look_at(session, &request).await,
+            FsRequest::Watch { dir, after, max, wait_ms } => self.tree.watch(dir, after, max, wait_ms).await,
+            _ => self.query_with_glimpses(session, &request).await,
         }
     }
 }

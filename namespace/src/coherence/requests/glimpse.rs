@@ -12,7 +12,7 @@ use wire::id::{Ino, SessionId};
 use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp, WriteMode, Written};
 use wire::status::{FsError, Status};
 
-use super::write_leases::{ASK_AGAIN, PATIENCE};
+use super::write_leases::{RECALL_TIMEOUT, RESEND_AFTER};
 use crate::coherence::Coherence;
 use crate::sync::lock;
 
@@ -31,17 +31,17 @@ fn files_in(reply: &mut FsReply) -> Vec<&mut Attr> {
 
 impl Coherence {
     /// Answers a request that changes nothing. Attributes include the unflushed writes of other sessions.
-    pub(super) async fn look_at(
+    pub(super) async fn query_with_glimpses(
         &self,
         session: Option<SessionId>,
         request: &FsRequest,
     ) -> Result<FsReply, Status> {
-        if let FsRequest::GetContent { ino } = request {
+        if let FsRequest::ReadInline { ino } = request {
             self.recall_writers(session, *ino).await?;
-            return self.look(request).await;
+            return self.query(request).await;
         }
-        let read = lock(&self.leader.read_leases).now();
-        let mut reply = self.look(request).await?;
+        let read = lock(&self.leader.read_leases).change_number();
+        let mut reply = self.query(request).await?;
         self.glimpse(session, files_in(&mut reply), read).await?;
         Ok(reply)
     }
@@ -90,7 +90,7 @@ impl Coherence {
         &self,
         mut glimpses: BTreeSet<(SessionId, Ino)>,
     ) -> Result<HashMap<Ino, Vec<Written>>, Status> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RECALL_TIMEOUT;
         let can_answer = |holder| self.session(Some(holder)).is_ok() && !self.is_unresponsive(holder);
         glimpses.retain(|(holder, _)| can_answer(*holder));
         let ask = |(holder, ino)| (holder, ino, lock(&self.leader.write_leases).new_glimpse(holder));
@@ -102,9 +102,9 @@ impl Coherence {
             }
             for (holder, ino, (number, _)) in &unanswered {
                 lock(&self.leader.write_leases).send_glimpse(*number, *ino);
-                self.leader.recall_notifiers.ring(*holder);
+                self.leader.recall_notifiers.notify(*holder);
             }
-            let ask_again = Instant::now() + ASK_AGAIN;
+            let ask_again = Instant::now() + RESEND_AFTER;
             for (holder, ino, (number, mut answer)) in std::mem::take(&mut unanswered) {
                 match timeout_at(ask_again, &mut answer).await {
                     Ok(Ok(written)) => answers.entry(ino).or_default().extend(written),

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, LockGeneration, LockHandle, SessionId};
-use wire::meta::{ClusterReply, FsReply, LockHeld, LockWaiter, LockWish, Timestamp};
+use wire::meta::{ClusterReply, FsReply, LockHeld, LockRequest, LockWaiter, Timestamp};
 use wire::status::{FsError, Status};
 
 use crate::coherence::Coherence;
-use crate::coherence::replicated::locks::{self, Holder, in_the_way};
+use crate::coherence::replicated::locks::{self, Holder, conflicts};
 use crate::config::LOCK_WAIT_MS;
 use crate::sync::lock;
 
@@ -29,7 +29,7 @@ struct Waiting<'a> {
 }
 
 impl<'a> Waiting<'a> {
-    fn begin(coherence: &'a Coherence, holder: Holder, request: LockWish) -> Self {
+    fn begin(coherence: &'a Coherence, holder: Holder, request: LockRequest) -> Self {
         let (number, changed) = lock(&coherence.leader.lock_waits).begin(holder, request, Instant::now());
         Self { coherence, number, changed, timed_out: None }
     }
@@ -47,22 +47,25 @@ fn age_ms(then: Timestamp, now: Timestamp) -> u64 {
 }
 
 impl Coherence {
-    fn held(&self, request: &LockWish) -> Result<Vec<LockHeld>, Status> {
-        locks::held(&*self.ctx.db, request.ino, request.kind).map_err(|error| self.ctx.failed(&error))
+    fn held(&self, request: &LockRequest) -> Result<Vec<LockHeld>, Status> {
+        locks::held(&*self.ctx.db, request.ino, request.kind).map_err(|error| self.ctx.store_failed(&error))
     }
 
     /// Records the close of a descriptor of an open file that has locks.
     pub(super) fn may_drop_locks(&self, session: SessionId, handle: LockHandle) -> FsReply {
-        lock(&self.leader.closings).told(session, handle, Instant::now());
+        lock(&self.leader.closings).descriptor_closed(session, handle, Instant::now());
         FsReply::Done
     }
 
     /// Gets rid of conflicting locks that are stale: evicts unresponsive holders, and waits for files that are closing.
-    pub(super) async fn clear_the_way(&self, session: SessionId, request: &LockWish) -> Result<(), Status> {
-        let holders: BTreeSet<SessionId> =
-            in_the_way(&self.held(request)?, (session, request.owner), request)
-                .map(|lock| lock.session)
-                .collect();
+    pub(super) async fn clear_stale_conflicts(
+        &self,
+        session: SessionId,
+        request: &LockRequest,
+    ) -> Result<(), Status> {
+        let holders: BTreeSet<SessionId> = conflicts(&self.held(request)?, (session, request.owner), request)
+            .map(|lock| lock.session)
+            .collect();
         if holders.is_empty() {
             return Ok(());
         }
@@ -72,14 +75,14 @@ impl Coherence {
 
     /// Does not wait if the lock has waiters, which this request would overtake. Ignores the session's own files,
     /// because its client knows whether they are closed.
-    async fn wait_for_closings(&self, session: SessionId, request: &LockWish) -> Result<(), Status> {
+    async fn wait_for_closings(&self, session: SessionId, request: &LockRequest) -> Result<(), Status> {
         let (mut unlocked, since) = (self.leader.locks_released.subscribe(), Instant::now());
-        while !lock(&self.leader.lock_waits).has_line(request) {
+        while !lock(&self.leader.lock_waits).has_waiters(request) {
             unlocked.borrow_and_update();
             let (held, now) = (self.held(request)?, Instant::now());
             let others =
-                in_the_way(&held, (session, request.owner), request).filter(|lock| lock.session != session);
-            let Some(until) = lock(&self.leader.closings).may_end(others, since, now) else { break };
+                conflicts(&held, (session, request.owner), request).filter(|lock| lock.session != session);
+            let Some(until) = lock(&self.leader.closings).wait_deadline(others, since, now) else { break };
             // After a timeout the loop checks again, because the last close may have been reported meanwhile.
             if matches!(timeout_at(until, unlocked.changed()).await, Ok(Err(_))) {
                 break;
@@ -91,19 +94,23 @@ impl Coherence {
     /// Evicts those `holders` that are unresponsive.
     async fn evict_unresponsive_holders(&self, mut holders: BTreeSet<SessionId>) {
         let now = Instant::now();
-        holders.retain(|holder| lock(&self.leader.sessions).is_silent(*holder, now));
+        holders.retain(|holder| lock(&self.leader.sessions).is_unresponsive(*holder, now));
         if !holders.is_empty() {
-            self.end_silent(|other| holders.contains(&other)).await;
+            self.await_eviction(|other| holders.contains(&other)).await;
         }
     }
 
     /// Replies with a conflicting lock, if there is one.
-    pub(super) async fn test_lock(&self, session: SessionId, request: &LockWish) -> Result<FsReply, Status> {
+    pub(super) async fn test_lock(
+        &self,
+        session: SessionId,
+        request: &LockRequest,
+    ) -> Result<FsReply, Status> {
         locks::check(request)?;
         self.ctx.log.read_barrier().await?;
-        self.clear_the_way(session, request).await?;
+        self.clear_stale_conflicts(session, request).await?;
         let held = self.held(request)?;
-        let other = in_the_way(&held, (session, request.owner), request).next();
+        let other = conflicts(&held, (session, request.owner), request).next();
         Ok(FsReply::LockedBy(other.copied()))
     }
 
@@ -111,13 +118,17 @@ impl Coherence {
     ///
     /// # Errors
     /// [`Status::Busy`] if that takes too long. The client repeats its request.
-    pub(super) async fn until_given_up(&self, ino: Ino, generation: LockGeneration) -> Result<(), Status> {
+    pub(super) async fn until_lock_released(
+        &self,
+        ino: Ino,
+        generation: LockGeneration,
+    ) -> Result<(), Status> {
         let until =
             Instant::now() + self.ctx.config.recall_grace + Duration::from_millis(u64::from(LOCK_WAIT_MS));
         let mut unlocked = self.leader.locks_released.subscribe();
         loop {
             unlocked.borrow_and_update();
-            let held = locks::all_held(&*self.ctx.db, ino).map_err(|error| self.ctx.failed(&error))?;
+            let held = locks::all_held(&*self.ctx.db, ino).map_err(|error| self.ctx.store_failed(&error))?;
             if !held.iter().any(|(_, lock)| lock.generation == generation) {
                 return Ok(());
             }
@@ -139,10 +150,10 @@ impl Coherence {
         let mut waiters = Vec::new();
         let waits = lock(&self.leader.lock_waits).all();
         for (number, (session, _), request, since) in waits {
-            let blocker = lock(&self.leader.lock_waits).in_the_way(number, &self.held(&request)?);
+            let blocker = lock(&self.leader.lock_waits).blocker(number, &self.held(&request)?);
             let held_ms = blocker.map_or(0, |blocker| age_ms(blocker.since, wall_now));
             let waited_ms = ms(now.saturating_duration_since(since));
-            waiters.push(LockWaiter { session, wish: request, waits_ms: waited_ms, by: blocker, held_ms });
+            waiters.push(LockWaiter { session, request, waited_ms, blocker, held_ms });
         }
         Ok(ClusterReply::LockWaiters(waiters))
     }
@@ -151,7 +162,7 @@ impl Coherence {
     pub(super) async fn await_lock(
         &self,
         session: SessionId,
-        request: LockWish,
+        request: LockRequest,
         wait_ms: u32,
     ) -> Result<FsReply, Status> {
         locks::check(&request)?;
@@ -168,20 +179,20 @@ impl Coherence {
             let held = self.held(&request)?;
             let other = {
                 let waits = lock(&self.leader.lock_waits);
-                let Some(other) = waits.in_the_way(waiting.number, &held) else {
+                let Some(other) = waits.blocker(waiting.number, &held) else {
                     return Ok(FsReply::LockedBy(None));
                 };
-                let read = |request: &LockWish| locks::held(&*self.ctx.db, request.ino, request.kind);
+                let read = |request: &LockRequest| locks::held(&*self.ctx.db, request.ino, request.kind);
                 if waits
-                    .would_wait_for_ever(holder, &request, read)
-                    .map_err(|error| self.ctx.failed(&error))?
+                    .would_deadlock(holder, &request, read)
+                    .map_err(|error| self.ctx.store_failed(&error))?
                 {
                     return Err(FsError::Deadlock.into());
                 }
                 other
             };
             // The mark lasts until the client has repeated its request.
-            lock(&self.leader.sessions).need(other.session, until + RETRY_GRACE);
+            lock(&self.leader.sessions).request_eviction(other.session, until + RETRY_GRACE);
             let changed = tokio::select! {
                 changed = timeout_at(until, waiting.changed.notified()) => changed.is_ok(),
                 () = self.ctx.stopped() => return Err(Status::Busy),

@@ -23,24 +23,24 @@ impl Coherence {
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(MAP_WAIT_MS)));
         let mut map = self.ctx.maps.subscribe();
         // A request without a session gets no recalls, and never polls this receiver.
-        let mut recalled = self.leader.recall_notifiers.hear(session.unwrap_or(SessionId(0)));
+        let mut recalled = self.leader.recall_notifiers.subscribe(session.unwrap_or(SessionId(0)));
         loop {
             recalled.borrow_and_update();
             let recalls = session.map(|session| recalls(&*self.ctx.db, session)).transpose();
-            let recalls = recalls.map_err(|error| self.ctx.failed(&error))?.unwrap_or_default();
+            let recalls = recalls.map_err(|error| self.ctx.store_failed(&error))?.unwrap_or_default();
             // `LeaseRecalls` carries no map and no locks, and other clients can cause glimpses without a pause.
             if let Some(session) = session
                 && self.ctx.map().epoch <= after
                 && (recalls.is_empty() || !lock(&self.leader.write_leases).is_turn_of_locks(session))
             {
                 let files = lock(&self.leader.write_leases).take(session);
-                let delegations = lock(&self.leader.delegations).wanted(session);
+                let delegations = lock(&self.leader.delegations).take_recalls(session);
                 if !files.is_empty() || !delegations.is_empty() {
-                    return Ok(ClusterReply::Wanted { files, estates: delegations });
+                    return Ok(ClusterReply::LeaseRecalls { files, delegations });
                 }
             }
             if !recalls.is_empty() {
-                return Ok(ClusterReply::Recalls { map: self.ctx.map().as_ref().clone(), recalls });
+                return Ok(ClusterReply::LockRecalls { map: self.ctx.map().as_ref().clone(), recalls });
             }
             // After a timeout or at shutdown, the reply has the current map.
             tokio::select! {

@@ -4,35 +4,35 @@ use tokio::time::Instant;
 use wire::meta::{Access, FLAGS_XATTR, FsReply, FsRequest};
 use wire::status::Status;
 
-use super::write_leases::PATIENCE;
+use super::write_leases::RECALL_TIMEOUT;
 use crate::coherence::Coherence;
-use crate::coherence::leader::opens::Creating;
+use crate::coherence::leader::opens::PendingCreate;
 use crate::command::{Caller, Op, Outcome};
 use crate::sync::lock;
 
 /// A `create` in progress. It ends when this is dropped.
-struct CreateGuard<'a>(&'a Coherence, Creating);
+struct CreateGuard<'a>(&'a Coherence, PendingCreate);
 
 impl<'a> CreateGuard<'a> {
     fn new(coherence: &'a Coherence) -> Self {
-        Self(coherence, lock(&coherence.leader.opens).creating())
+        Self(coherence, lock(&coherence.leader.opens).begin_create())
     }
 }
 
 impl Drop for CreateGuard<'_> {
     fn drop(&mut self) {
-        lock(&self.0.leader.opens).created(&self.1);
+        lock(&self.0.leader.opens).end_create(&self.1);
     }
 }
 
 impl Coherence {
     /// Handles a mutation.
-    pub(super) async fn change(&self, caller: Caller, request: FsRequest) -> Result<FsReply, Status> {
+    pub(super) async fn mutate(&self, caller: Caller, request: FsRequest) -> Result<FsReply, Status> {
         let session = self.session(Some(caller.session))?;
         match request {
             FsRequest::Create { access: Access::Read, .. } => {
                 let _creating = CreateGuard::new(self);
-                let reply = self.done(caller, request).await?;
+                let reply = self.propose(caller, request).await?;
                 // Only a retry can find the file freed: it was unlinked after the first reply.
                 self.record_open(
                     session,
@@ -45,39 +45,39 @@ impl Coherence {
             FsRequest::SetAttr { ino, ref changes } if changes.mtime.is_some() => {
                 // A later flush of earlier writes would replace this mtime.
                 self.recall_writers(Some(session), ino).await?;
-                self.done(caller, request).await
+                self.propose(caller, request).await
             }
             FsRequest::SetXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
                 // A holder learns the flags with its grant, so not even an unresponsive one may keep its lease.
                 let _turn = self.exclude_writers(session, ino).await?;
-                self.done(caller, request).await
+                self.propose(caller, request).await
             }
             FsRequest::RemoveXattr { ino, ref name } if name == FLAGS_XATTR => {
-                let _turn = self.enter_queue(ino, Instant::now() + PATIENCE).await?;
+                let _turn = self.enter_queue(ino, Instant::now() + RECALL_TIMEOUT).await?;
                 self.recall_writers(Some(session), ino).await?;
-                self.done(caller, request).await
+                self.propose(caller, request).await
             }
             FsRequest::Lock(wanted) => {
-                self.clear_the_way(session, &wanted).await?;
-                self.done(caller, FsRequest::Lock(wanted)).await
+                self.clear_stale_conflicts(session, &wanted).await?;
+                self.propose(caller, FsRequest::Lock(wanted)).await
             }
             FsRequest::DropLocks { handle, .. } => {
-                lock(&self.leader.closings).closed(session, handle, Instant::now());
-                let reply = self.done(caller, request).await;
+                lock(&self.leader.closings).last_descriptor_closed(session, handle, Instant::now());
+                let reply = self.propose(caller, request).await;
                 lock(&self.leader.closings).forget(session, handle);
                 reply
             }
             FsRequest::BreakLock { ino, generation } => {
-                let reply = self.done(caller, request).await?;
-                self.until_given_up(ino, generation).await?;
+                let reply = self.propose(caller, request).await?;
+                self.until_lock_released(ino, generation).await?;
                 Ok(reply)
             }
-            _ => self.done(caller, request).await,
+            _ => self.propose(caller, request).await,
         }
     }
 
     /// Proposes a request unchanged, and returns its reply.
-    pub(super) async fn done(&self, caller: Caller, request: FsRequest) -> Result<FsReply, Status> {
+    pub(super) async fn propose(&self, caller: Caller, request: FsRequest) -> Result<FsReply, Status> {
         match self.ctx.propose_for(caller, Op::Fs(request)).await? {
             Outcome::Fs(reply) => Ok(reply),
             _ => Err(Status::Malformed),

@@ -7,11 +7,11 @@ use wire::status::{FsError, Status};
 use wire::timing::RELEASED_WITHIN;
 
 use crate::coherence::Coherence;
-use crate::coherence::requests::write_leases::PATIENCE;
+use crate::coherence::requests::write_leases::RECALL_TIMEOUT;
 use crate::store::{Read, keys};
 use crate::sync::lock;
 use crate::tree::replicated::{files, usage};
-use crate::txn::Fail;
+use crate::txn::TxnError;
 
 /// An open that may still fail. It ends when this is dropped.
 struct PendingOpen<'a> {
@@ -41,17 +41,18 @@ impl Coherence {
         let _pending = PendingOpen { coherence: self, session, ino, access };
         match access {
             Access::Read => {}
-            Access::Write => self.refuse_if_executed(session, ino).await?,
+            Access::Write => self.reject_if_executed(session, ino).await?,
             Access::Execute => {
                 // A writer that found no executor before this open has its grant by the time it leaves the queue.
-                drop(self.enter_queue(ino, Instant::now() + PATIENCE).await?);
+                drop(self.enter_queue(ino, Instant::now() + RECALL_TIMEOUT).await?);
                 self.recall_writers(Some(session), ino).await?;
             }
         }
         let mut file = self.describe(session, ino)?;
         if access == Access::Write {
-            file.is_full =
-                self.ctx.told(usage::is_full(&*self.ctx.db, ino, file.attr.uid).map_err(Fail::Store))?;
+            file.is_full = self
+                .ctx
+                .to_status(usage::is_full(&*self.ctx.db, ino, file.attr.uid).map_err(TxnError::Store))?;
         }
         self.record_open(session, seq, ino, access)?;
         Ok(FsReply::File(Box::new(file)))
@@ -69,10 +70,10 @@ impl Coherence {
             return Err(FsError::Stale.into());
         }
         // The session may have ended while the request waited.
-        self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end(session))
+        self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end_session(session))
     }
 
-    pub(super) fn note_opens(
+    pub(super) fn record_opens(
         &self,
         session: SessionId,
         seq: CallSeq,
@@ -99,8 +100,8 @@ impl Coherence {
 
     /// Invariant 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the rejection
     /// waits for that.
-    pub(super) async fn refuse_if_executed(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
-        if self.ctx.told(files::regular(&*self.ctx.db, ino))?.mode & 0o111 != 0 {
+    pub(super) async fn reject_if_executed(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
+        if self.ctx.to_status(files::regular(&*self.ctx.db, ino))?.mode & 0o111 != 0 {
             self.until_opens_are_known().await?;
         }
         let until = Instant::now() + RELEASED_WITHIN;
@@ -119,8 +120,8 @@ impl Coherence {
 
     /// A new leader learns of open files from the next renewal of each session.
     async fn until_opens_are_known(&self) -> Result<(), Status> {
-        let (until, mut changes) = (Instant::now() + PATIENCE, self.leader.releases.subscribe());
-        while !lock(&self.leader.sessions).have_responsive_told(Instant::now()) {
+        let (until, mut changes) = (Instant::now() + RECALL_TIMEOUT, self.leader.releases.subscribe());
+        while !lock(&self.leader.sessions).have_responsive_reported_opens(Instant::now()) {
             self.until_something_is_released(&mut changes, until).await?;
         }
         Ok(())
@@ -128,7 +129,7 @@ impl Coherence {
 
     /// Wakes the loop that frees orphans, if the inode is one.
     fn reclaim_if_orphan(&self, ino: Ino) -> Result<(), Status> {
-        if self.ctx.db.get(&keys::orphan(ino)).map_err(|error| self.ctx.failed(&error))?.is_some() {
+        if self.ctx.db.get(&keys::orphan(ino)).map_err(|error| self.ctx.store_failed(&error))?.is_some() {
             self.tree.notify_orphans();
         }
         Ok(())

@@ -9,12 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
-use wire::meta::{Attr, Beside, FileKind, FileVersions, FsReply, FsRequest, Keeper, LeaseRequest, Leased};
+use wire::meta::{
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, ReadLeaseGrant,
+    ReadLeaseRequest,
+};
 use wire::status::Status;
 
 use crate::coherence::Coherence;
 use crate::coherence::requests::delegations;
-use crate::coherence::requests::dispatch::Numbered;
+use crate::coherence::requests::dispatch::RequestHeader;
 use crate::sync::lock;
 
 /// The longest time for which a request waits for recalls.
@@ -31,16 +34,16 @@ struct Mutation<'a> {
 }
 
 impl<'a> Mutation<'a> {
-    fn new(coherence: &'a Coherence, session: SessionId, lease_request: &'a Keeper) -> Self {
-        let (invalidations, inodes) = (lease_request.asked, &lease_request.given_back);
-        lock(&coherence.leader.read_leases).give_back((session, invalidations), inodes, Instant::now());
+    fn new(coherence: &'a Coherence, session: SessionId, lease_request: &'a ReadLeaseRequest) -> Self {
+        let (invalidations, inodes) = (lease_request.invalidations, &lease_request.released);
+        lock(&coherence.leader.read_leases).begin_mutation((session, invalidations), inodes, Instant::now());
         Self { coherence, session, inodes, is_applied: false }
     }
 
     /// Records that the mutation is applied or rejected.
     fn applied(&mut self) {
         if !std::mem::replace(&mut self.is_applied, true) {
-            lock(&self.coherence.leader.read_leases).answered(self.session, self.inodes);
+            lock(&self.coherence.leader.read_leases).mutation_applied(self.session, self.inodes);
         }
     }
 }
@@ -48,14 +51,14 @@ impl<'a> Mutation<'a> {
 impl Drop for Mutation<'_> {
     fn drop(&mut self) {
         self.applied();
-        lock(&self.coherence.leader.read_leases).told(self.session, self.inodes);
+        lock(&self.coherence.leader.read_leases).end_mutation(self.session, self.inodes);
     }
 }
 
 /// Decodes the lease request in a payload. A client that caches nothing sends none.
-fn decode_lease_request(payload: &[u8]) -> Result<Option<Keeper>, Status> {
-    let request = Keeper::of_payload(payload)?;
-    let too_many = request.as_ref().is_some_and(|request| request.given_back.len() > MAX_RELEASED);
+fn decode_lease_request(payload: &[u8]) -> Result<Option<ReadLeaseRequest>, Status> {
+    let request = ReadLeaseRequest::of_payload(payload)?;
+    let too_many = request.as_ref().is_some_and(|request| request.released.len() > MAX_RELEASED);
     if too_many { Err(Status::Malformed) } else { Ok(request) }
 }
 
@@ -63,7 +66,7 @@ impl Coherence {
     /// Handles a request about files. Returns the reply, and the payload with its lease grant.
     pub(crate) async fn fs_under_lease(
         &self,
-        header: Numbered,
+        header: RequestHeader,
         request: FsRequest,
         payload: &[u8],
     ) -> (Result<FsReply, Status>, Bytes) {
@@ -71,7 +74,7 @@ impl Coherence {
             Ok(lease_request) => lease_request,
             Err(status) => return (Err(status), Bytes::new()),
         };
-        if let FsRequest::AwaitRecall { reign: leader_nonce, done: acknowledged, wait_ms } = request {
+        if let FsRequest::AwaitRecall { leader_nonce, acknowledged, wait_ms } = request {
             let session = match self.session(header.session) {
                 Ok(session) => session,
                 Err(status) => return (Err(status), Bytes::new()),
@@ -90,11 +93,11 @@ impl Coherence {
             // These show the client no change that it does not know.
             return (self.fs(header, request).await, Bytes::new());
         }
-        let concerned = delegations::concerned(&request);
-        if let Err(status) = self.until_everybodys(header.session, &concerned).await {
+        let concerned = delegations::affected_inodes(&request);
+        if let Err(status) = self.recall_delegations(header.session, &concerned).await {
             return (Err(status), Bytes::new());
         }
-        let is_query = !request.is_change();
+        let is_query = !request.is_mutation();
         let lookup = matches!(request, FsRequest::Lookup { .. } | FsRequest::LookupParent { .. })
             .then(|| request.clone());
         let mut about = match &request {
@@ -110,7 +113,7 @@ impl Coherence {
         };
         // The inode that a lookup finds may be a delegated directory too.
         if let (Some(lookup), Ok(FsReply::Attr(attr))) = (lookup, &reply) {
-            match self.until_everybodys(header.session, &[attr.ino]).await {
+            match self.recall_delegations(header.session, &[attr.ino]).await {
                 Ok(false) => {}
                 Ok(true) => (reply, grant) = (self.fs(header, lookup).await, None),
                 Err(status) => return (Err(status), Bytes::new()),
@@ -121,34 +124,34 @@ impl Coherence {
             return (Err(status), Bytes::new());
         }
         match &reply {
-            Ok(FsReply::Estate { attr, .. }) => self.recall_read_leases(attr.ino),
+            Ok(FsReply::Delegation { attr, .. }) => self.recall_read_leases(attr.ino),
             Ok(FsReply::Attr(attr)) if !about.is_empty() => about.push(attr.ino),
             _ => {}
         }
-        self.until_forgotten(&about).await;
+        self.until_recalls_acknowledged(&about).await;
         (reply, grant.map(|grant| grant.to_payload()).unwrap_or_default())
     }
 
     /// Extends the leases of a session, if it has any.
-    async fn renew_leases(&self, session: SessionId) -> Option<Leased> {
+    async fn renew_leases(&self, session: SessionId) -> Option<ReadLeaseGrant> {
         let generation = lock(&self.leader.read_leases).renew(session, Instant::now())?;
         self.still_leads().await.ok()?;
-        Some(Leased { row: generation, ..Leased::default() })
+        Some(ReadLeaseGrant { generation, ..ReadLeaseGrant::default() })
     }
 
     async fn still_leads(&self) -> Result<(), Status> {
         self.ctx.log.read_lease().await?;
-        self.ctx.leads()
+        self.ctx.check_leader()
     }
 
     async fn fs_with_grant(
         &self,
-        header: Numbered,
+        header: RequestHeader,
         session: SessionId,
-        lease_request: &Keeper,
+        lease_request: &ReadLeaseRequest,
         request: FsRequest,
-    ) -> (Result<FsReply, Status>, Option<Leased>) {
-        if request.is_change() {
+    ) -> (Result<FsReply, Status>, Option<ReadLeaseGrant>) {
+        if request.is_mutation() {
             let mut mutation = Mutation::new(self, session, lease_request);
             let reply = self.fs(header, request).await;
             mutation.applied();
@@ -162,7 +165,7 @@ impl Coherence {
             FsRequest::Lookup { parent, .. } => vec![*parent],
             FsRequest::GetAttr { .. } => Vec::new(),
             FsRequest::List(list) => {
-                return match self.list_under_lease((session, lease_request.asked), list).await {
+                return match self.list_under_lease((session, lease_request.invalidations), list).await {
                     Ok((page, grant)) => (Ok(FsReply::Page(page)), grant),
                     Err(status) => (Err(status), None),
                 };
@@ -170,13 +173,13 @@ impl Coherence {
             FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             _ => return (self.fs(header, request).await, None),
         };
-        let read = lock(&self.leader.read_leases).now();
+        let read = lock(&self.leader.read_leases).change_number();
         let reply = self.fs(header, request).await;
         let grant = reply.as_ref().ok().and_then(FsReply::attr).and_then(|attr| {
             let versions = self.versions_if_leasable(session, attr)?.into_iter().collect();
             inodes.push(attr.ino);
-            let generation = self.grant_leases((session, lease_request.asked), &inodes, read)?;
-            Some(Leased { row: generation, versions, ..Leased::default() })
+            let generation = self.grant_leases((session, lease_request.invalidations), &inodes, read)?;
+            Some(ReadLeaseGrant { generation, versions, ..ReadLeaseGrant::default() })
         });
         (reply, grant)
     }
@@ -200,38 +203,38 @@ impl Coherence {
     fn grant_leases(&self, requester: (SessionId, u64), inodes: &[Ino], read: u64) -> Option<(u64, u64)> {
         // The lock is held during the grant, so that a later delegation recalls these leases.
         let delegations = lock(&self.leader.delegations);
-        if !delegations.are_free(requester.0, inodes) {
+        if !delegations.none_held_by_others(requester.0, inodes) {
             return None;
         }
         // A session needs no lease on its own delegated directories, and no recall when it changes them.
         let others: Vec<Ino> =
-            inodes.iter().copied().filter(|ino| !delegations.is_of(requester.0, *ino)).collect();
-        lock(&self.leader.read_leases).give(requester, &others, read, Instant::now())
+            inodes.iter().copied().filter(|ino| !delegations.is_held_by(requester.0, *ino)).collect();
+        lock(&self.leader.read_leases).grant(requester, &others, read, Instant::now())
     }
 
     /// Recalls all read leases on a directory that has just been delegated.
     fn recall_read_leases(&self, dir: Ino) {
         let dir = BTreeSet::from([dir]);
         let mut leases = lock(&self.leader.read_leases);
-        leases.changing(&dir, Instant::now());
-        leases.changed(&dir);
+        leases.begin_change(&dir, Instant::now());
+        leases.end_change(&dir);
     }
 
     /// Leases the inodes that a session has just changed or created, and returns their current attributes.
     fn lease_changed(
         &self,
         session: SessionId,
-        lease_request: &Keeper,
+        lease_request: &ReadLeaseRequest,
         created: Option<Ino>,
-    ) -> Option<Leased> {
+    ) -> Option<ReadLeaseGrant> {
         // These leases are newer than the release, so a duplicate of the request does not release them.
-        let invalidations = lease_request.asked.saturating_add(1);
-        let can_lease_created = lock(&self.leader.read_leases).has_room(session);
+        let invalidations = lease_request.invalidations.saturating_add(1);
+        let can_lease_created = lock(&self.leader.read_leases).can_lease_created(session);
         let created =
-            created.filter(|created| can_lease_created && !lease_request.given_back.contains(created));
-        let mut grant: Option<Leased> = None;
-        for ino in lease_request.given_back.iter().copied().chain(created) {
-            let read = lock(&self.leader.read_leases).now();
+            created.filter(|created| can_lease_created && !lease_request.released.contains(created));
+        let mut grant: Option<ReadLeaseGrant> = None;
+        for ino in lease_request.released.iter().copied().chain(created) {
+            let read = lock(&self.leader.read_leases).change_number();
             // An inode that is deleted or contended gets no lease. The client looks it up when it needs it.
             let Ok(FsReply::Attr(attr)) = self.tree.get_attr(ino) else { continue };
             // An inode without a link is about to be freed.
@@ -240,11 +243,11 @@ impl Coherence {
             };
             if let Some(generation) = self.grant_leases((session, invalidations), &[ino], read) {
                 let grant = grant.get_or_insert_default();
-                grant.row = generation;
+                grant.generation = generation;
                 grant.inodes.push(attr);
                 grant.versions.extend(versions);
-                if lock(&self.leader.read_leases).is_undisturbed(session, ino) {
-                    grant.undisturbed.push(ino);
+                if lock(&self.leader.read_leases).has_only_own_change(session, ino) {
+                    grant.unchanged_dirs.push(ino);
                 }
             }
         }
@@ -253,11 +256,11 @@ impl Coherence {
 
     /// Waits for the recalls of all changes that a reply about these inodes may show. An empty list stands for all
     /// inodes.
-    pub(crate) async fn until_forgotten(&self, about: &[Ino]) {
+    pub(crate) async fn until_recalls_acknowledged(&self, about: &[Ino]) {
         let change = {
             let mut leases = lock(&self.leader.read_leases);
-            let change = leases.shown(about);
-            if leases.known_until(change, Instant::now()).is_none() {
+            let change = leases.last_change(about);
+            if leases.recall_deadline(change, Instant::now()).is_none() {
                 return;
             }
             change
@@ -266,7 +269,7 @@ impl Coherence {
         let mut acknowledged = self.leader.recalls_acknowledged.subscribe();
         loop {
             acknowledged.borrow_and_update();
-            let until = lock(&self.leader.read_leases).known_until(change, Instant::now());
+            let until = lock(&self.leader.read_leases).recall_deadline(change, Instant::now());
             let Some(until) = until else { return };
             // A timeout means that the holder's leases have lapsed.
             let _ = timeout_at(until, acknowledged.changed()).await;
@@ -282,17 +285,17 @@ impl Coherence {
         wait_ms: u32,
     ) -> Result<FsReply, Status> {
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(MAX_WAIT_MS)));
-        if lock(&self.leader.read_leases).forgotten(session, leader_nonce, acknowledged) {
+        if lock(&self.leader.read_leases).acknowledge(session, leader_nonce, acknowledged) {
             self.leader.recalls_acknowledged.send_modify(|n| *n += 1);
         }
         let mut leading = self.ctx.leading.subscribe();
         loop {
             let (leader_nonce, number, inodes, more) =
-                lock(&self.leader.read_leases).recalled(session, Instant::now());
+                lock(&self.leader.read_leases).pending_recalls(session, Instant::now());
             // The session may have ended during the wait. The client then has a new one.
             self.session(Some(session))?;
             if !inodes.is_empty() || Instant::now() >= until {
-                return Ok(FsReply::Recalled { reign: leader_nonce, number, inodes });
+                return Ok(FsReply::Recalled { leader_nonce, number, inodes });
             }
             tokio::select! {
                 // After a timeout, the next round replies with no inodes.

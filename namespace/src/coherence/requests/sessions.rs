@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use wire::id::{CallSeq, Ino, MapEpoch, SessionId};
-use wire::meta::{Access, Attempt, ClusterReply, SessionClass, SessionGrant, SessionStatus};
+use wire::meta::{Access, ClusterReply, SessionAttempt, SessionClass, SessionGrant, SessionStatus};
 use wire::net::Peer;
 use wire::status::Status;
 
 use crate::bricks::free_space;
 use crate::coherence::Coherence;
-use crate::coherence::leader::sessions::Heard;
+use crate::coherence::leader::sessions::LastRenewal;
 use crate::coherence::replicated::sessions::class;
 use crate::command::{NewSession, Op, Outcome};
 use crate::error::Error;
@@ -36,7 +36,7 @@ impl Coherence {
         &self,
         peer: &Peer,
         new: NewSession,
-        attempt: Attempt,
+        attempt: SessionAttempt,
     ) -> Result<ClusterReply, Status> {
         let (ttl, renew) = match new.class {
             SessionClass::Standard => (self.ctx.config.session_ttl, self.ctx.config.session_renew),
@@ -49,7 +49,7 @@ impl Coherence {
             self.ctx.propose(Op::BeginOwnedSession { new: new.clone(), owner: peer.identity.node }).await
         };
         let mut begun = begin().await;
-        if begun == Err(Status::NotAlone) && self.end_silent(|_| true).await {
+        if begun == Err(Status::NotAlone) && self.await_eviction(|_| true).await {
             begun = begin().await;
         }
         let Outcome::Session(session) = begun? else { return Err(Status::Malformed) };
@@ -79,7 +79,7 @@ impl Coherence {
         }
         let renewed = lock(&self.leader.sessions).renew(session, Instant::now(), reported_at);
         let Some(send_open_files) = renewed else {
-            lock(&self.leader.opens).end(session);
+            lock(&self.leader.opens).end_session(session);
             return Err(Status::SessionGone);
         };
         if reported_at.is_some() {
@@ -89,21 +89,22 @@ impl Coherence {
         let (map, reports) = (self.ctx.map(), self.bricks.heartbeats().reports());
         Ok(ClusterReply::Renewed {
             map: map.epoch,
-            tell_open: send_open_files,
-            has_room: free_space::is_ample(&map, &reports),
+            send_open_files,
+            has_space: free_space::is_ample(&map, &reports),
         })
     }
 
     /// Has the unresponsive sessions that match evicted, and waits for that. Returns whether there were any. The
     /// liveness loop does the eviction, because only it knows whether this process has stalled.
-    pub(super) async fn end_silent(&self, matches: impl Fn(SessionId) -> bool) -> bool {
+    pub(super) async fn await_eviction(&self, matches: impl Fn(SessionId) -> bool) -> bool {
         let (now, mut releases) = (Instant::now(), self.leader.releases.subscribe());
         let unresponsive: Vec<SessionId> = {
             let mut sessions = lock(&self.leader.sessions);
-            let unresponsive = sessions.silent(now).into_iter().filter(|session| matches(*session)).collect();
+            let unresponsive =
+                sessions.unresponsive(now).into_iter().filter(|session| matches(*session)).collect();
             for session in &unresponsive {
                 let session: &SessionId = session;
-                sessions.need(*session, now + EVICTION_WAIT);
+                sessions.request_eviction(*session, now + EVICTION_WAIT);
             }
             unresponsive
         };
@@ -112,7 +113,7 @@ impl Coherence {
         }
         self.ctx.liveness_check.notify_one();
         let is_resolved =
-            |session: &SessionId| !lock(&self.leader.sessions).is_silent(*session, Instant::now());
+            |session: &SessionId| !lock(&self.leader.sessions).is_unresponsive(*session, Instant::now());
         while !unresponsive.iter().all(is_resolved) {
             match timeout_at(now + EVICTION_WAIT, releases.changed()).await {
                 Ok(Ok(())) => {}
@@ -141,14 +142,14 @@ impl Coherence {
     /// The request has no session, or the session has ended.
     pub(crate) fn session(&self, session: Option<SessionId>) -> Result<SessionId, Status> {
         let session = session.ok_or(Status::Malformed)?;
-        if lock(&self.leader.sessions).lives(session) { Ok(session) } else { Err(Status::SessionGone) }
+        if lock(&self.leader.sessions).exists(session) { Ok(session) } else { Err(Status::SessionGone) }
     }
 
     /// The status of each session, in the order of their numbers.
     pub(crate) fn session_statuses(&self) -> Result<Vec<SessionStatus>, Error> {
-        let renewals = lock(&self.leader.sessions).heard(Instant::now());
+        let renewals = lock(&self.leader.sessions).last_renewals(Instant::now());
         let mut sessions = Vec::with_capacity(renewals.len());
-        for Heard { session, ago: age, lives: is_alive } in renewals {
+        for LastRenewal { session, age, is_alive } in renewals {
             let Some(record) = load::<Session>(&*self.ctx.db, &keys::session(session))? else { continue };
             sessions.push(SessionStatus {
                 session,
@@ -156,8 +157,8 @@ impl Coherence {
                 mount: record.mount,
                 since: record.since,
                 class: class(&*self.ctx.db, session)?,
-                heard_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-                lives: is_alive,
+                heartbeat_age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+                is_alive,
             });
         }
         sessions.sort_by_key(|s| s.session);

@@ -1,10 +1,10 @@
 //! Requests about write leases: the leader recalls conflicting grants, and then reads or proposes.
 //!
 //! 1. A reader gets its reply after every grant that existed at its request is released, or its holder is unresponsive
-//!    (`a_reader_waits_for_the_writer`).
+//!    (`reader_waits_for_the_writer`).
 //! 2. Only a writer evicts an unresponsive holder (`only_a_writer_evicts_an_unresponsive_holder`). A client that sets
 //!    file flags counts as a writer (`setting_flags_evicts_an_unresponsive_holder`).
-//! 3. A file that another session executes gets no write lease (`an_executed_file_is_not_written`).
+//! 3. A file that another session executes gets no write lease (`executed_file_is_not_written`).
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ use crate::sync::lock;
 use crate::tree::replicated::files;
 
 /// How long a request waits for other sessions before its client has to repeat it. It is less than a client's timeout.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const RECALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A recall or glimpse that is unanswered for this long is sent again, because it may have been lost.
-pub(super) const ASK_AGAIN: Duration = Duration::from_secs(1);
+pub(super) const RESEND_AFTER: Duration = Duration::from_secs(1);
 
 type Grants = Vec<(SessionId, DataVersion)>;
 
@@ -39,7 +39,9 @@ impl Coherence {
         let session = caller.session;
         match request {
             LeaseRequest::Open { ino, access } => self.open(session, caller.seq, ino, access).await,
-            LeaseRequest::Opens { opened, closed } => self.note_opens(session, caller.seq, &opened, &closed),
+            LeaseRequest::Opens { opened, closed } => {
+                self.record_opens(session, caller.seq, &opened, &closed)
+            }
             LeaseRequest::Read { ino } => {
                 self.recall_writers(Some(session), ino).await?;
                 self.ctx.metrics.read();
@@ -58,18 +60,20 @@ impl Coherence {
 
     /// The write lease of a file, as stored.
     pub(super) fn file_lease(&self, ino: Ino) -> Result<FileLease, Status> {
-        write_leases::get(&*self.ctx.db, ino).map_err(|error| self.ctx.failed(&error))
+        write_leases::get(&*self.ctx.db, ino).map_err(|error| self.ctx.store_failed(&error))
     }
 
     pub(super) fn describe(&self, session: SessionId, ino: Ino) -> Result<FileState, Status> {
         // The map is read last, so it blocks every holder that the state shows as evicted.
-        let file =
-            self.ctx.db.at_moment(|state| write_leases::describe(state, session, ino, self.ctx.map().epoch));
-        Ok(FileState { map: self.ctx.map().epoch, ..self.ctx.told(file)? })
+        let file = self
+            .ctx
+            .db
+            .with_snapshot(|state| write_leases::describe(state, session, ino, self.ctx.map().epoch));
+        Ok(FileState { map: self.ctx.map().epoch, ..self.ctx.to_status(file)? })
     }
 
     pub(super) fn is_unresponsive(&self, session: SessionId) -> bool {
-        lock(&self.leader.sessions).is_silent(session, Instant::now())
+        lock(&self.leader.sessions).is_unresponsive(session, Instant::now())
     }
 
     /// Waits for the turn of this request among those that need a file without other writers.
@@ -93,7 +97,7 @@ impl Coherence {
             grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
             grants
         };
-        self.recall(ino, RecalledFor::Reader, Instant::now() + PATIENCE, remaining).await
+        self.recall(ino, RecalledFor::Reader, Instant::now() + RECALL_TIMEOUT, remaining).await
     }
 
     /// Returns when no other session holds the write lease. Later writers wait until the guard is dropped.
@@ -102,7 +106,7 @@ impl Coherence {
         session: SessionId,
         ino: Ino,
     ) -> Result<OwnedMutexGuard<()>, Status> {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RECALL_TIMEOUT;
         let turn = self.enter_queue(ino, until).await?;
         self.recall(ino, RecalledFor::Writer, until, |lease| lease.others(Some(session))).await?;
         Ok(turn)
@@ -124,9 +128,9 @@ impl Coherence {
             if grants.is_empty() {
                 return Ok(());
             }
-            if now >= recalled_at + ASK_AGAIN || grants.iter().any(|grant| !recalled.contains(grant)) {
+            if now >= recalled_at + RESEND_AFTER || grants.iter().any(|grant| !recalled.contains(grant)) {
                 for (holder, grant) in &grants {
-                    self.ask_to_release(ino, (*holder, *grant), reason);
+                    self.send_recall(ino, (*holder, *grant), reason);
                 }
                 (recalled, recalled_at) = (grants, now);
             }
@@ -135,17 +139,17 @@ impl Coherence {
     }
 
     /// Sends one recall. A recall for a writer also marks the holder for eviction if it is unresponsive (invariant 2).
-    pub(crate) fn ask_to_release(
+    pub(crate) fn send_recall(
         &self,
         ino: Ino,
         (holder, grant): (SessionId, DataVersion),
         reason: RecalledFor,
     ) {
         if reason == RecalledFor::Writer {
-            lock(&self.leader.sessions).need(holder, Instant::now() + ASK_AGAIN * 2);
+            lock(&self.leader.sessions).request_eviction(holder, Instant::now() + RESEND_AFTER * 2);
         }
         lock(&self.leader.write_leases).recall(holder, ino, grant, reason);
-        self.leader.recall_notifiers.ring(holder);
+        self.leader.recall_notifiers.notify(holder);
     }
 
     /// Returns when a session may have released something, or it is time to repeat the recalls.
@@ -158,10 +162,10 @@ impl Coherence {
         until: Instant,
     ) -> Result<(), Status> {
         tokio::select! {
-            _ = timeout_at(until.min(Instant::now() + ASK_AGAIN), changes.changed()) => {}
+            _ = timeout_at(until.min(Instant::now() + RESEND_AFTER), changes.changed()) => {}
             () = self.ctx.stopped() => return Err(Status::Busy),
         }
-        if Instant::now() < until { self.ctx.leads() } else { Err(Status::Busy) }
+        if Instant::now() < until { self.ctx.check_leader() } else { Err(Status::Busy) }
     }
 
     async fn acquire(
@@ -171,15 +175,15 @@ impl Coherence {
         mode: WriteMode,
         resume: Option<DataVersion>,
     ) -> Result<FsReply, Status> {
-        let (session, until) = (caller.session, Instant::now() + PATIENCE);
+        let (session, until) = (caller.session, Instant::now() + RECALL_TIMEOUT);
         // The requests in the queue wait for a holder, so a holder must not wait for them.
         let is_holder = self.file_lease(ino)?.grants.contains_key(&session);
         let _turn = if is_holder { None } else { Some(self.enter_queue(ino, until).await?) };
         // An execution waits for the holder, which may have to resume its lease before it can release it.
         if !(is_holder && resume.is_some()) {
-            self.refuse_if_executed(session, ino).await?;
+            self.reject_if_executed(session, ino).await?;
         }
-        let granted = write_leases::mode_for(&self.ctx.told(files::regular(&*self.ctx.db, ino))?, mode);
+        let granted = write_leases::mode_for(&self.ctx.to_status(files::regular(&*self.ctx.db, ino))?, mode);
         let conflicts = |lease: &FileLease| match lease.clone().grant(session, granted, resume) {
             Err(Denial::Conflict(grants)) => grants,
             Ok(_) | Err(Denial::Superseded) => Grants::new(),
@@ -187,27 +191,27 @@ impl Coherence {
         self.recall(ino, RecalledFor::Writer, until, conflicts).await?;
         let reply = self.change_lease(caller, LeaseRequest::Acquire { ino, mode, resume }).await?;
         // A pending truncation would remove the new holder's writes.
-        self.bricks.wait_for_trims(ino).await?;
+        self.bricks.wait_for_truncations(ino).await?;
         Ok(reply)
     }
 
     async fn flush(&self, caller: Caller, flush: Box<Flush>) -> Result<FsReply, Status> {
         let ino = flush.ino;
-        let has_copies = self.ctx.members().len() >= usize::from(self.ctx.map().replicas);
+        let has_copies = self.ctx.servers().len() >= usize::from(self.ctx.map().replicas);
         if matches!(flush.storage, Some(Storage::Inline(_))) && !has_copies {
-            return Ok(FsReply::NotKept(self.describe(caller.session, ino)?.attr));
+            return Ok(FsReply::NotInline(self.describe(caller.session, ino)?.attr));
         }
         let truncates = flush.then.is_some_and(|then| then.changes.size.is_some());
         if !truncates && !matches!(flush.storage, Some(Storage::Layout(_))) {
             return self.change_lease(caller, LeaseRequest::Flush(flush)).await;
         }
         if truncates {
-            self.bricks.after_lull().await;
+            self.bricks.after_quiesce().await;
         }
         // A larger size must not bring back bytes that an earlier truncation has yet to remove.
-        self.bricks.wait_for_trims(ino).await?;
+        self.bricks.wait_for_truncations(ino).await?;
         let mut reply = self.change_lease(caller, LeaseRequest::Flush(flush)).await?;
-        self.bricks.wait_for_trims(ino).await?;
+        self.bricks.wait_for_truncations(ino).await?;
         // The bricks have now reported how much of a sparse file is left.
         if let FsReply::File(file) = &mut reply
             && let Ok(FsReply::Attr(now)) = self.tree.get_attr(ino)
@@ -219,6 +223,6 @@ impl Coherence {
     }
 
     async fn change_lease(&self, caller: Caller, request: LeaseRequest) -> Result<FsReply, Status> {
-        self.done(caller, FsRequest::Lease(request)).await
+        self.propose(caller, FsRequest::Lease(request)).await
     }
 }

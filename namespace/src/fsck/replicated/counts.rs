@@ -6,19 +6,19 @@ use wire::id::Ino;
 use wire::meta::{FileKind, What};
 
 use super::{Repairs, link_into_lost_found, remove_entry, report, report_without_path, unmark_orphan};
-use crate::command::inconsistency::{Count, Named};
+use crate::command::inconsistency::{EntryName, InodeCounts};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::{inline_data, journal};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The most ancestors that the search for a cycle follows.
 const MAX_DEPTH: usize = 1 << 16;
 
 /// The number of an inode's extended attributes, and the length of the list of their names.
-pub fn xattr_sums(txn: &Txn<'_>, ino: Ino) -> Do<(u32, u32)> {
+pub fn xattr_sums(txn: &Txn<'_>, ino: Ino) -> TxnResult<(u32, u32)> {
     let prefix = keys::xattr(ino, &[]);
     let mut sums = (0u32, 0u32);
     txn.scan(&prefix, &keys::after(&prefix), &mut |key, _| {
@@ -30,7 +30,7 @@ pub fn xattr_sums(txn: &Txn<'_>, ino: Ino) -> Do<(u32, u32)> {
 }
 
 /// Deletes the orphan record of an inode that does not exist.
-pub fn orphan(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn orphan(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     if txn.get(&keys::inode(ino))?.is_none() && unmark_orphan(txn, ino)? {
         report_without_path(
             repairs,
@@ -41,7 +41,7 @@ pub fn orphan(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
 }
 
 /// Deletes the extended attributes of an inode that does not exist.
-pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     if txn.get(&keys::inode(ino))?.is_some() || txn.any(&keys::names(ino))? {
         return Ok(());
     }
@@ -59,18 +59,18 @@ pub fn xattrs(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
 }
 
 /// Clears the inline marker of a file whose inline data is missing, or deletes inline data that no file has.
-pub fn inline_data(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn inline_data(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let inode = txn.load::<Inode>(&keys::inode(ino))?;
-    let is_there = txn.get(&keys::content(ino))?.is_some();
+    let is_there = txn.get(&keys::inline_data(ino))?.is_some();
     match inode {
-        Some(mut inode) if inode.is_kept() && !is_there => {
-            inline_data::forget(txn, ino, &mut inode);
-            changed(&mut inode, txn.at);
+        Some(mut inode) if inode.is_inline() && !is_there => {
+            inline_data::delete(txn, ino, &mut inode);
+            touch_ctime(&mut inode, txn.at);
             txn.put_inode(ino, &inode)?;
             report(repairs, ino, "the file's inline data is lost, and it reads as zeros".to_owned());
         }
-        inode if is_there && !inode.as_ref().is_some_and(Inode::is_kept) => {
-            txn.delete(keys::content(ino));
+        inode if is_there && !inode.as_ref().is_some_and(Inode::is_inline) => {
+            txn.delete(keys::inline_data(ino));
             report_without_path(repairs, format!("removed stray inline data of inode {ino}"));
         }
         _ => {}
@@ -79,7 +79,7 @@ pub fn inline_data(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()>
 }
 
 /// Corrects an inode's count of extended attributes, its times, and a directory's next cookie.
-pub fn inode(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn inode(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     let before = inode.clone();
     (inode.xattrs, inode.xattr_list_bytes) = xattr_sums(txn, ino)?;
@@ -109,12 +109,12 @@ pub fn inode(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
     if inode == before {
         return Ok(());
     }
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(ino, &inode)
 }
 
 /// Writes the scan's counts of names and entries to the inode, unless the inode has changed since the scan.
-pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> {
+pub fn names(txn: &mut Txn<'_>, count: &InodeCounts, repairs: &mut Repairs) -> TxnResult<()> {
     let ino = count.ino;
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     if inode.ctime != count.ctime {
@@ -122,11 +122,11 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> 
     }
     let (is_dir, is_root) = (inode.kind == FileKind::Directory, ino == Ino::ROOT);
     let is_marked = txn.get(&keys::orphan(ino))?.is_some();
-    if count.names == 0 && !is_root && is_marked && inode.nlink == 0 && count.entries == 0 {
+    if count.links == 0 && !is_root && is_marked && inode.nlink == 0 && count.entries == 0 {
         // This is a valid orphan, which is still open or about to be freed.
         if is_dir && inode.size != 0 {
             inode.size = 0;
-            changed(&mut inode, txn.at);
+            touch_ctime(&mut inode, txn.at);
             txn.put_inode(ino, &inode)?;
             report_without_path(repairs, format!("set the size of directory {ino}, which was removed, to 0"));
         }
@@ -137,9 +137,9 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> 
         inode.nlink = count.subdirs.saturating_add(2);
         inode.size = count.entries;
     } else {
-        inode.nlink = count.names;
+        inode.nlink = count.links;
     }
-    if count.names == 0 && !is_root {
+    if count.links == 0 && !is_root {
         link_into_lost_found(txn, ino, &mut inode, repairs)?;
         return txn.put_inode(ino, &inode);
     }
@@ -173,7 +173,7 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> 
     if inode == before {
         return Ok(());
     }
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(ino, &inode)
 }
 
@@ -181,10 +181,10 @@ pub fn names(txn: &mut Txn<'_>, count: &Count, repairs: &mut Repairs) -> Do<()> 
 pub fn extra(
     txn: &mut Txn<'_>,
     ino: Ino,
-    extra: &Named,
-    kept: Option<&Named>,
+    extra: &EntryName,
+    kept: Option<&EntryName>,
     repairs: &mut Repairs,
-) -> Do<()> {
+) -> TxnResult<()> {
     let (parent, name) = extra;
     let Some(entry) = txn.entry(*parent, name)?.filter(|entry| entry.ino == ino) else { return Ok(()) };
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
@@ -197,21 +197,26 @@ pub fn extra(
     }
     let Some(mut dir) = txn.load::<Inode>(&keys::inode(*parent))? else { return Ok(()) };
     remove_entry(txn, *parent, &mut dir, name, &entry)?;
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     if *parent == ino {
         inode = dir;
     } else {
         txn.put_inode(*parent, &dir)?;
-        changed(&mut inode, txn.at);
+        touch_ctime(&mut inode, txn.at);
     }
     txn.put_inode(ino, &inode)?;
-    journal::note(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
+    journal::record(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
     report(repairs, ino, format!("directory {ino} had several names: removed {parent}/{name}"));
     Ok(())
 }
 
 /// Breaks a cycle: moves a directory that is its own ancestor to `lost+found`.
-pub fn cycle(txn: &mut Txn<'_>, ino: Ino, (parent, name): &Named, repairs: &mut Repairs) -> Do<()> {
+pub fn cycle(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    (parent, name): &EntryName,
+    repairs: &mut Repairs,
+) -> TxnResult<()> {
     let Some(entry) = txn.entry(*parent, name)?.filter(|entry| entry.ino == ino) else { return Ok(()) };
     let mut at = *parent;
     let mut depth = 0;
@@ -225,9 +230,9 @@ pub fn cycle(txn: &mut Txn<'_>, ino: Ino, (parent, name): &Named, repairs: &mut 
     }
     let Some(mut dir) = txn.load::<Inode>(&keys::inode(*parent))? else { return Ok(()) };
     remove_entry(txn, *parent, &mut dir, name, &entry)?;
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(*parent, &dir)?;
-    journal::note(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
+    journal::record(txn, *parent, name, (ino, FileKind::Directory), What::Rmdir)?;
     // The directory may be its own parent, so it is read only after the parent was written.
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     report(repairs, ino, format!("directory {ino} was its own ancestor as {parent}/{name}, and unreachable"));

@@ -10,16 +10,16 @@ use super::counts::xattr_sums;
 use super::{
     MAX_COOKIE, Repairs, ensure_free_cookie, link_into_lost_found, remove_entry, report, unmark_orphan,
 };
-use crate::command::inconsistency::{LostDir, Named};
-use crate::store::records::{Entry, Inode, Listed, Place};
+use crate::command::inconsistency::{EntryName, LostDir};
+use crate::store::records::{BackLink, Entry, Inode, Listed};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::{inode_numbers, journal};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Repairs an entry whose inode is missing, or whose file type or cookie is wrong.
-pub fn entry(txn: &mut Txn<'_>, parent: Ino, name: &Name, repairs: &mut Repairs) -> Do<()> {
+pub fn entry(txn: &mut Txn<'_>, parent: Ino, name: &Name, repairs: &mut Repairs) -> TxnResult<()> {
     let Some(entry) = txn.entry(parent, name)? else { return Ok(()) };
     let Some(dir) = txn.load::<Inode>(&keys::inode(parent))? else { return Ok(()) };
     if dir.kind != FileKind::Directory {
@@ -47,16 +47,16 @@ fn remove(
     name: &Name,
     entry: &Entry,
     repairs: &mut Repairs,
-) -> Do<()> {
+) -> TxnResult<()> {
     let ino = entry.ino;
     remove_entry(txn, parent, &mut dir, name, entry)?;
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     if entry.kind == FileKind::File {
         // Bricks keep the file's chunks until the administrator frees them.
-        inode_numbers::keep(txn, ino, ino)?;
+        inode_numbers::mark_lost(txn, ino, ino)?;
     }
-    journal::note(txn, parent, name, (ino, entry.kind), What::Unlink)?;
+    journal::record(txn, parent, name, (ino, entry.kind), What::Unlink)?;
     report(
         repairs,
         parent,
@@ -73,7 +73,7 @@ fn relist(
     mut after: Entry,
     before: Entry,
     repairs: &mut Repairs,
-) -> Do<()> {
+) -> TxnResult<()> {
     let listed = |entry: &Entry| Listed { name: name.clone(), ino: entry.ino, kind: entry.kind };
     let there: Option<Listed> = txn.load(&keys::listed(parent, before.cookie))?;
     let was_given = (FIRST_COOKIE..dir.next_cookie).contains(&before.cookie);
@@ -101,15 +101,15 @@ fn relist(
     }
     txn.put(keys::entry(parent, name), &after)?;
     txn.put(keys::listed(parent, after.cookie), &listed(&after))?;
-    let link: Option<Place> = txn.load(&keys::place(after.ino))?;
-    let (old, new) = (Place { parent, cookie: before.cookie }, Place { parent, cookie: after.cookie });
+    let link: Option<BackLink> = txn.load(&keys::back_link(after.ino))?;
+    let (old, new) = (BackLink { parent, cookie: before.cookie }, BackLink { parent, cookie: after.cookie });
     if link.is_none_or(|link| link == old) {
-        txn.put(keys::place(after.ino), &new)?;
+        txn.put(keys::back_link(after.ino), &new)?;
     } else if old != new {
-        txn.delete(keys::other_place(after.ino, old));
-        txn.put(keys::other_place(after.ino, new), &())?;
+        txn.delete(keys::other_back_link(after.ino, old));
+        txn.put(keys::other_back_link(after.ino, new), &())?;
     }
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     if after.kind == before.kind {
         report(repairs, after.ino, format!("{parent}/{name} was restored in the listing"));
@@ -131,7 +131,7 @@ pub fn listed(
     cookie: DirCookie,
     short: Option<Timestamp>,
     repairs: &mut Repairs,
-) -> Do<()> {
+) -> TxnResult<()> {
     let Some(listed) = txn.load::<Listed>(&keys::listed(parent, cookie))? else { return Ok(()) };
     let name = &listed.name;
     let dir = txn.load::<Inode>(&keys::inode(parent))?.filter(|dir| dir.kind == FileKind::Directory);
@@ -144,15 +144,15 @@ pub fn listed(
         && is_named_here(txn, (parent, cookie), listed.ino, &inode, short)?
     {
         let entry = Entry { ino: listed.ino, kind: inode.kind, cookie };
-        crate::tree::replicated::dirs::put_name(txn, parent, name, entry)?;
+        crate::tree::replicated::dirs::put_entry(txn, parent, name, entry)?;
         // The directory's counts still include the entry, or a later phase corrects them.
         dir.next_cookie = dir.next_cookie.max(DirCookie(cookie.0 + 1));
-        modified(&mut dir, txn.at);
+        touch_mtime(&mut dir, txn.at);
         txn.put_inode(parent, &dir)?;
-        changed(&mut inode, txn.at);
+        touch_ctime(&mut inode, txn.at);
         txn.put_inode(listed.ino, &inode)?;
         let what = if inode.kind == FileKind::Directory { What::Mkdir } else { What::Link };
-        journal::note(txn, parent, name, (listed.ino, inode.kind), what)?;
+        journal::record(txn, parent, name, (listed.ino, inode.kind), what)?;
         report(
             repairs,
             listed.ino,
@@ -162,7 +162,7 @@ pub fn listed(
     }
     txn.delete(keys::listed(parent, cookie));
     if let Some(mut dir) = dir {
-        modified(&mut dir, txn.at);
+        touch_mtime(&mut dir, txn.at);
         txn.put_inode(parent, &dir)?;
     }
     report(repairs, parent, format!("removed {parent}/{name} from the listing: it has no matching entry"));
@@ -176,13 +176,13 @@ fn is_named_here(
     ino: Ino,
     inode: &Inode,
     short: Option<Timestamp>,
-) -> Do<bool> {
+) -> TxnResult<bool> {
     let is_sane = (FIRST_COOKIE.0..MAX_COOKIE).contains(&cookie.0);
     if !is_sane || ino == Ino::ROOT || txn.get(&keys::orphan(ino))?.is_some() {
         return Ok(false);
     }
-    let link: Option<Place> = txn.load(&keys::place(ino))?;
-    if link == Some(Place { parent, cookie }) {
+    let link: Option<BackLink> = txn.load(&keys::back_link(ino))?;
+    if link == Some(BackLink { parent, cookie }) {
         return Ok(true);
     }
     Ok(match inode.kind {
@@ -192,8 +192,13 @@ fn is_named_here(
 }
 
 /// Repairs the back link of an inode's newest name.
-pub fn back_link(txn: &mut Txn<'_>, ino: Ino, named: Option<&Named>, repairs: &mut Repairs) -> Do<()> {
-    let Some(link) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
+pub fn back_link(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    named: Option<&EntryName>,
+    repairs: &mut Repairs,
+) -> TxnResult<()> {
+    let Some(link) = txn.load::<BackLink>(&keys::back_link(ino))? else { return Ok(()) };
     let is_there =
         txn.load::<Listed>(&keys::listed(link.parent, link.cookie))?.is_some_and(|listed| listed.ino == ino);
     if is_there && txn.load::<Inode>(&keys::inode(ino))?.is_some() {
@@ -204,15 +209,15 @@ pub fn back_link(txn: &mut Txn<'_>, ino: Ino, named: Option<&Named>, repairs: &m
         None => None,
     };
     match entry.filter(|(_, entry)| entry.ino == ino) {
-        Some((parent, entry)) => txn.put(keys::place(ino), &Place { parent, cookie: entry.cookie })?,
-        None => txn.delete(keys::place(ino)),
+        Some((parent, entry)) => txn.put(keys::back_link(ino), &BackLink { parent, cookie: entry.cookie })?,
+        None => txn.delete(keys::back_link(ino)),
     }
     report(repairs, ino, format!("inode {ino}: corrected its back link"));
     Ok(())
 }
 
 /// Recreates a directory whose inode is missing, but that still has entries or a name.
-pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) -> Do<()> {
+pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) -> TxnResult<()> {
     let ino = lost.ino;
     if txn.get(&keys::inode(ino))?.is_some() || ino.0 >= txn.counters.next_ino {
         return Ok(());

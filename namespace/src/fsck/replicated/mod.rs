@@ -2,15 +2,15 @@
 //!
 //! 1. A repair depends on the current state, and never on the scan's. An inconsistency only names the records to
 //!    examine. If it carries a count that a command cannot redo, it also carries proof that the count still holds
-//!    (`a_flaw_of_the_past_changes_nothing`).
+//!    (`outdated_inconsistency_changes_nothing`).
 //! 2. One command repairs an inconsistency completely or not at all, in the same way on every server
-//!    (`each_flaw_is_mended`).
+//!    (`each_inconsistency_is_repaired`).
 //! 3. A repair deletes no inode, and changes no file's data, size, layout, owner or mode. It links an inode without a
-//!    name into [`LOST_FOUND`], and leaves ambiguous cases unchanged (`random_damage_is_mended_and_loses_no_file`).
+//!    name into [`LOST_FOUND`], and leaves ambiguous cases unchanged (`repair_of_random_damage_loses_no_file`).
 //! 4. A repair never overwrites an unreadable record, and changes nothing that depends on one
-//!    (`what_cannot_be_read_is_left_alone`).
+//!    (`unreadable_record_is_left_alone`).
 //! 5. Every change of an inode's names or entries strictly increases its `ctime`, in a repair as in any other command
-//!    (`a_flaw_of_the_past_changes_nothing`).
+//!    (`outdated_inconsistency_changes_nothing`).
 
 mod counts;
 mod entries;
@@ -22,14 +22,14 @@ use wire::meta::{FileKind, Name, What};
 use wire::status::{FsError, Status};
 
 use crate::command::Outcome;
-use crate::command::inconsistency::{Flaw, Mended};
+use crate::command::inconsistency::{Inconsistency, RepairAction};
 use crate::error::Error;
 use crate::store::records::{Entry, Inode, Listed};
 use crate::store::{Read, keys};
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::lost_found::{LOST_FOUND, lost_found, make_lost_found};
 use crate::tree::replicated::{dirs, journal};
-use crate::txn::{Do, Fail, Txn};
+use crate::txn::{Txn, TxnError, TxnResult};
 
 /// No cookie from this value on was ever issued. The kernel's cookies have 63 bits.
 pub const MAX_COOKIE: u64 = 1 << 62;
@@ -39,23 +39,23 @@ pub const MAX_AHEAD: u64 = 1 << 44;
 const NAMES_TRIED: u32 = 16;
 
 /// The repairs that the current command has made.
-type Repairs = Vec<Mended>;
+type Repairs = Vec<RepairAction>;
 
 /// Records a repair that is reported with the path of inode `at`.
 fn report(repairs: &mut Repairs, at: Ino, description: String) {
-    repairs.push(Mended { what: description, at: Some(at) });
+    repairs.push(RepairAction { description, at: Some(at) });
 }
 
 /// Records a repair that concerns no path.
 fn report_without_path(repairs: &mut Repairs, description: String) {
-    repairs.push(Mended { what: description, at: None });
+    repairs.push(RepairAction { description, at: None });
 }
 
 /// Repairs an inconsistency if it still exists. It is not an error if there is nothing to repair.
-pub fn mend(txn: &mut Txn<'_>, inconsistency: &Flaw) -> Do<Outcome> {
+pub fn repair(txn: &mut Txn<'_>, inconsistency: &Inconsistency) -> TxnResult<Outcome> {
     let mut repairs = Repairs::new();
     let result = match inconsistency {
-        Flaw::LostFound => make_lost_found(txn).map(|made| {
+        Inconsistency::LostFound => make_lost_found(txn).map(|made| {
             if let Some(ino) = made {
                 report(
                     &mut repairs,
@@ -64,44 +64,51 @@ pub fn mend(txn: &mut Txn<'_>, inconsistency: &Flaw) -> Do<Outcome> {
                 );
             }
         }),
-        Flaw::NextIno(ino) => numbers::next_ino(txn, *ino, &mut repairs),
-        Flaw::Dir(lost) => entries::recreate_dir(txn, lost, &mut repairs),
-        Flaw::Entry { parent, name } => entries::entry(txn, *parent, name, &mut repairs),
-        Flaw::Listed { parent, cookie, short } => {
+        Inconsistency::NextIno(ino) => numbers::next_ino(txn, *ino, &mut repairs),
+        Inconsistency::Dir(lost) => entries::recreate_dir(txn, lost, &mut repairs),
+        Inconsistency::Entry { parent, name } => entries::entry(txn, *parent, name, &mut repairs),
+        Inconsistency::Listed { parent, cookie, missing_link_at: short } => {
             entries::listed(txn, *parent, *cookie, *short, &mut repairs)
         }
-        Flaw::Place { ino, named } => entries::back_link(txn, *ino, named.as_ref(), &mut repairs),
-        Flaw::Orphan(ino) => counts::orphan(txn, *ino, &mut repairs),
-        Flaw::Content(ino) => counts::inline_data(txn, *ino, &mut repairs),
-        Flaw::Xattrs(ino) => counts::xattrs(txn, *ino, &mut repairs),
-        Flaw::Inode(ino) => counts::inode(txn, *ino, &mut repairs),
-        Flaw::Extra { ino, name, keep } => counts::extra(txn, *ino, name, keep.as_ref(), &mut repairs),
-        Flaw::Names(count) => counts::names(txn, count, &mut repairs),
-        Flaw::Loop { ino, name } => counts::cycle(txn, *ino, name, &mut repairs),
-        Flaw::Holds { session, ino } => sessions::holds(txn, *session, *ino, &mut repairs),
-        Flaw::Locks(ino) => sessions::locks(txn, *ino, &mut repairs),
-        Flaw::LockGeneration(ino) => sessions::generation(txn, *ino, &mut repairs),
-        Flaw::Recalled { session, ino } => sessions::recalled(txn, *session, *ino, &mut repairs),
-        Flaw::Session(session) => sessions::session(txn, *session, &mut repairs),
-        Flaw::Writer { ino, session } => sessions::writer(txn, *ino, *session, &mut repairs),
-        Flaw::Cut(ino) => sessions::stale_file_records(txn, *ino, &mut repairs),
-        Flaw::Trim(ino) => numbers::truncation(txn, *ino, &mut repairs),
-        Flaw::Journal { first, next } => numbers::journal(txn, *first, *next, &mut repairs),
-        Flaw::OldChanges(_) => numbers::old_changes(txn, &mut repairs),
-        Flaw::Change { dir, index } => numbers::change(txn, *dir, *index, &mut repairs),
-        Flaw::Tally(tally) => numbers::tally(txn, tally, &mut repairs),
-        Flaw::Usage => numbers::usage(txn, &mut repairs),
+        Inconsistency::BackLink { ino, named } => entries::back_link(txn, *ino, named.as_ref(), &mut repairs),
+        Inconsistency::Orphan(ino) => counts::orphan(txn, *ino, &mut repairs),
+        Inconsistency::InlineData(ino) => counts::inline_data(txn, *ino, &mut repairs),
+        Inconsistency::Xattrs(ino) => counts::xattrs(txn, *ino, &mut repairs),
+        Inconsistency::Inode(ino) => counts::inode(txn, *ino, &mut repairs),
+        Inconsistency::ExtraLink { ino, name, keep } => {
+            counts::extra(txn, *ino, name, keep.as_ref(), &mut repairs)
+        }
+        Inconsistency::LinkCounts(count) => counts::names(txn, count, &mut repairs),
+        Inconsistency::Loop { ino, name } => counts::cycle(txn, *ino, name, &mut repairs),
+        Inconsistency::LockIndex { session, ino } => sessions::holds(txn, *session, *ino, &mut repairs),
+        Inconsistency::Locks(ino) => sessions::locks(txn, *ino, &mut repairs),
+        Inconsistency::LockGeneration(ino) => sessions::generation(txn, *ino, &mut repairs),
+        Inconsistency::Recalled { session, ino } => sessions::recalled(txn, *session, *ino, &mut repairs),
+        Inconsistency::Session(session) => sessions::session(txn, *session, &mut repairs),
+        Inconsistency::Writer { ino, session } => sessions::writer(txn, *ino, *session, &mut repairs),
+        Inconsistency::LegacyTruncation(ino) => sessions::stale_file_records(txn, *ino, &mut repairs),
+        Inconsistency::PendingTruncation(ino) => numbers::truncation(txn, *ino, &mut repairs),
+        Inconsistency::Journal { first, next } => numbers::journal(txn, *first, *next, &mut repairs),
+        Inconsistency::OldChanges(_) => numbers::old_changes(txn, &mut repairs),
+        Inconsistency::Change { dir, index } => numbers::change(txn, *dir, *index, &mut repairs),
+        Inconsistency::Counters(tally) => numbers::tally(txn, tally, &mut repairs),
+        Inconsistency::Usage => numbers::usage(txn, &mut repairs),
     };
     match result {
-        Ok(()) => Ok(Outcome::Mended(repairs)),
+        Ok(()) => Ok(Outcome::Repaired(repairs)),
         // The scan reports an unreadable record. Here it fails only this command, and not the state machine.
-        Err(Fail::Store(Error::Corrupt { .. })) => Err(Status::Malformed.into()),
+        Err(TxnError::Store(Error::Corrupt { .. })) => Err(Status::Malformed.into()),
         Err(fail) => Err(fail),
     }
 }
 
 /// Links an inode without a name into [`LOST_FOUND`]. The caller sets a directory's counts, and writes the inode.
-fn link_into_lost_found(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, repairs: &mut Repairs) -> Do<()> {
+fn link_into_lost_found(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    inode: &mut Inode,
+    repairs: &mut Repairs,
+) -> TxnResult<()> {
     let parent = lost_found(txn)?.ok_or(FsError::NotFound)?;
     let mut dir = txn.live_dir(parent)?;
     let mut name = None;
@@ -127,11 +134,11 @@ fn link_into_lost_found(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, repairs:
     };
     unmark_orphan(txn, ino)?;
     ensure_free_cookie(txn, parent, &mut dir)?;
-    dirs::add_name(txn, parent, &mut dir, &name, ino, inode.kind)?;
-    modified(&mut dir, txn.at);
+    dirs::add_entry(txn, parent, &mut dir, &name, ino, inode.kind)?;
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
-    changed(inode, txn.at);
-    journal::note(txn, parent, &name, (ino, inode.kind), what)?;
+    touch_ctime(inode, txn.at);
+    journal::record(txn, parent, &name, (ino, inode.kind), what)?;
     report(
         repairs,
         ino,
@@ -141,7 +148,7 @@ fn link_into_lost_found(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, repairs:
 }
 
 /// Deletes an inode's orphan record, so that the inode is not freed. Returns whether it had one.
-fn unmark_orphan(txn: &mut Txn<'_>, ino: Ino) -> Do<bool> {
+fn unmark_orphan(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<bool> {
     if txn.get(&keys::orphan(ino))?.is_none() {
         return Ok(false);
     }
@@ -151,7 +158,7 @@ fn unmark_orphan(txn: &mut Txn<'_>, ino: Ino) -> Do<bool> {
 }
 
 /// Advances a directory's next cookie to an unused one.
-fn ensure_free_cookie(txn: &Txn<'_>, parent: Ino, dir: &mut Inode) -> Do<()> {
+fn ensure_free_cookie(txn: &Txn<'_>, parent: Ino, dir: &mut Inode) -> TxnResult<()> {
     dir.next_cookie = dir.next_cookie.max(crate::tree::replicated::dirs::FIRST_COOKIE);
     while dir.next_cookie.0 < MAX_COOKIE && txn.get(&keys::listed(parent, dir.next_cookie))?.is_some() {
         dir.next_cookie = DirCookie(dir.next_cookie.0 + 1);
@@ -160,7 +167,13 @@ fn ensure_free_cookie(txn: &Txn<'_>, parent: Ino, dir: &mut Inode) -> Do<()> {
 }
 
 /// Removes an entry, and its listing record if that has the same name. The caller writes the directory.
-fn remove_entry(txn: &mut Txn<'_>, parent: Ino, dir: &mut Inode, name: &Name, entry: &Entry) -> Do<()> {
+fn remove_entry(
+    txn: &mut Txn<'_>,
+    parent: Ino,
+    dir: &mut Inode,
+    name: &Name,
+    entry: &Entry,
+) -> TxnResult<()> {
     txn.delete(keys::entry(parent, name));
     let listed: Option<Listed> = txn.load(&keys::listed(parent, entry.cookie))?;
     if listed.is_some_and(|listed| listed.name == *name) {
@@ -170,5 +183,5 @@ fn remove_entry(txn: &mut Txn<'_>, parent: Ino, dir: &mut Inode, name: &Name, en
     if entry.kind == FileKind::Directory && dir.nlink > 2 {
         dir.nlink -= 1;
     }
-    dirs::leave_place(txn, parent, entry)
+    dirs::remove_back_link(txn, parent, entry)
 }

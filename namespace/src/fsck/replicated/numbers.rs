@@ -6,32 +6,32 @@ use wire::id::{Ino, JournalIndex};
 use wire::status::FsError;
 
 use super::{MAX_AHEAD, Repairs, report_without_path};
-use crate::command::inconsistency::Tally;
-use crate::config::JOURNAL_ENTRIES_MOST;
-use crate::store::records::{Trim, decode};
+use crate::command::inconsistency::CounterCorrection;
+use crate::config::MAX_JOURNAL_ENTRIES;
+use crate::store::records::{PendingTruncation, decode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::journal::{TRIM_MOST, has_begun};
+use crate::tree::replicated::journal::{MAX_TRUNCATED, has_begun};
 use crate::tree::replicated::{inode_numbers, usage_recount};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Moves the next inode number beyond `ino`. Bricks keep the chunks of the skipped numbers, as they do for the numbers
 /// that a lost state issued.
-pub fn next_ino(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn next_ino(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let next = txn.counters.next_ino;
-    if inode_numbers::allow_given(txn) {
+    if inode_numbers::repair_map_limit(txn) {
         report_without_path(repairs, format!("the map now allows the issued inode numbers up to {next}"));
     }
     if ino.0 < next || ino.0 - next > MAX_AHEAD {
         return Ok(());
     }
-    inode_numbers::pass(txn, ino)?;
+    inode_numbers::skip_past(txn, ino)?;
     report_without_path(repairs, format!("the next inode number is {}, and was {next}", ino.0 + 1));
     Ok(())
 }
 
 /// Rebuilds the back links, and recounts the usage of all directories and users. That takes about a second for a million
 /// files, during which no other command is applied.
-pub fn usage(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
+pub fn usage(txn: &mut Txn<'_>, repairs: &mut Repairs) -> TxnResult<()> {
     let differences = usage_recount::differences(txn)?;
     if !differences.is_empty() {
         let number = differences.len();
@@ -47,11 +47,11 @@ pub fn usage(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
 }
 
 /// Deletes a truncation record that is pending on no brick.
-pub fn truncation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
-    let key = keys::trim(ino);
-    if txn.load::<Trim>(&key)?.is_some_and(|truncation| truncation.owed.is_empty()) {
+pub fn truncation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
+    let key = keys::pending_truncation(ino);
+    if txn.load::<PendingTruncation>(&key)?.is_some_and(|truncation| truncation.pending.is_empty()) {
         txn.delete(key);
-        txn.counters.trims = txn.counters.trims.saturating_sub(1);
+        txn.counters.truncations = txn.counters.truncations.saturating_sub(1);
         report_without_path(
             repairs,
             format!("removed a truncation of inode {ino} that was pending on no brick"),
@@ -61,9 +61,14 @@ pub fn truncation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> 
 }
 
 /// Moves the start of the change journal beyond its gaps. Watchers learn that earlier events are lost.
-pub fn journal(txn: &mut Txn<'_>, first: JournalIndex, next: JournalIndex, repairs: &mut Repairs) -> Do<()> {
+pub fn journal(
+    txn: &mut Txn<'_>,
+    first: JournalIndex,
+    next: JournalIndex,
+    repairs: &mut Repairs,
+) -> TxnResult<()> {
     let before = txn.journal;
-    if !has_begun(&before) || next.0.saturating_sub(before.next.0) > JOURNAL_ENTRIES_MOST {
+    if !has_begun(&before) || next.0.saturating_sub(before.next.0) > MAX_JOURNAL_ENTRIES {
         return Ok(());
     }
     // The entries that were appended since the scan have no gaps.
@@ -82,13 +87,13 @@ pub fn journal(txn: &mut Txn<'_>, first: JournalIndex, next: JournalIndex, repai
 }
 
 /// Deletes a limited number of entries that precede the start of the change journal.
-pub fn old_changes(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
+pub fn old_changes(txn: &mut Txn<'_>, repairs: &mut Repairs) -> TxnResult<()> {
     let mut old = Vec::new();
     txn.scan(&keys::journal(JournalIndex(0)), &keys::journal(txn.journal.first), &mut |key, value| {
         let index = JournalIndex(keys::first(key).unwrap_or_default());
         // An unreadable entry names no directory. The scan finds the directory's record of it separately.
         old.push((index, decode::<Ino>(key, value).ok()));
-        Ok(if old.len() < TRIM_MOST { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        Ok(if old.len() < MAX_TRUNCATED { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     if !old.is_empty() {
         report_without_path(
@@ -106,7 +111,7 @@ pub fn old_changes(txn: &mut Txn<'_>, repairs: &mut Repairs) -> Do<()> {
 }
 
 /// Deletes a directory's change event that the change journal does not list.
-pub fn change(txn: &mut Txn<'_>, dir: Ino, index: JournalIndex, repairs: &mut Repairs) -> Do<()> {
+pub fn change(txn: &mut Txn<'_>, dir: Ino, index: JournalIndex, repairs: &mut Repairs) -> TxnResult<()> {
     let of: Option<Ino> = txn.load(&keys::journal(index))?;
     let is_kept = (txn.journal.first..txn.journal.next).contains(&index);
     let key = keys::change(dir, index);
@@ -121,21 +126,21 @@ pub fn change(txn: &mut Txn<'_>, dir: Ino, index: JournalIndex, repairs: &mut Re
 }
 
 /// Corrects the object counts, unless another repair has done so since the scan.
-pub fn tally(txn: &mut Txn<'_>, tally: &Tally, repairs: &mut Repairs) -> Do<()> {
+pub fn tally(txn: &mut Txn<'_>, tally: &CounterCorrection, repairs: &mut Repairs) -> TxnResult<()> {
     let seen: u64 = txn.load(keys::TALLIES)?.unwrap_or_default();
-    if seen != tally.seen {
+    if seen != tally.earlier_corrections {
         return Ok(());
     }
     let correct = |counted: u64, by: i64| counted.checked_add_signed(by).ok_or(FsError::Invalid);
     let mut counters = txn.counters.clone();
     counters.inodes = correct(counters.inodes, tally.inodes)?;
     counters.orphans = correct(counters.orphans, tally.orphans)?;
-    counters.trims = correct(counters.trims, tally.trims)?;
-    for (brick, by) in &tally.owed {
-        let count = correct(counters.owed.get(brick).copied().unwrap_or_default(), *by)?;
-        counters.owed.insert(*brick, count);
+    counters.truncations = correct(counters.truncations, tally.truncations)?;
+    for (brick, by) in &tally.pending {
+        let count = correct(counters.pending.get(brick).copied().unwrap_or_default(), *by)?;
+        counters.pending.insert(*brick, count);
     }
-    counters.owed.retain(|_, count| *count > 0);
+    counters.pending.retain(|_, count| *count > 0);
     if counters == txn.counters {
         return Ok(());
     }

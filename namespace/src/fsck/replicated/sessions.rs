@@ -7,10 +7,10 @@ use super::{MAX_AHEAD, Repairs, report, report_without_path};
 use crate::coherence::replicated::{locks, sessions};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Makes a session's index of locked inodes agree with the locks on `ino`.
-pub fn holds(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn holds(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let key = keys::holds(session, ino);
     let any = locks::all_held(txn, ino)?.iter().any(|(_, lock)| lock.session == session);
     let is_known = txn.get(&key)?.is_some();
@@ -25,7 +25,7 @@ pub fn holds(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut Repa
 }
 
 /// Deletes the locks of an inode that does not exist, and empty lock records.
-pub fn locks(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn locks(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     if txn.get(&keys::inode(ino))?.is_none() {
         let any = txn.any(&keys::all_locks(ino))?;
         locks::drop_inode(txn, ino)?;
@@ -44,7 +44,7 @@ pub fn locks(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
 }
 
 /// Advances the last issued lock generation to that of the newest lock on `ino`.
-pub fn generation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn generation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let given: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
     let last = locks::all_held(txn, ino)?.iter().map(|(_, lock)| lock.generation).max().unwrap_or_default();
     if last > given && last.0 - given.0 <= MAX_AHEAD {
@@ -55,7 +55,7 @@ pub fn generation(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> 
 }
 
 /// Drops the lock recalls of open files that hold no lock.
-pub fn recalled(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut Repairs) -> Do<()> {
+pub fn recalled(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
     let key = keys::recalled(session, ino);
     let Some(before) = txn.load::<Vec<LockHandle>>(&key)? else { return Ok(()) };
     let held = locks::all_held(txn, ino)?;
@@ -78,8 +78,8 @@ pub fn recalled(txn: &mut Txn<'_>, session: SessionId, ino: Ino, repairs: &mut R
 }
 
 /// Releases the state of a session that has ended. It is fenced first, like any other, because its client may still run.
-pub fn session(txn: &mut Txn<'_>, session: SessionId, repairs: &mut Repairs) -> Do<()> {
-    if sessions::bury(txn, session)? {
+pub fn session(txn: &mut Txn<'_>, session: SessionId, repairs: &mut Repairs) -> TxnResult<()> {
+    if sessions::release_leftovers(txn, session)? {
         report_without_path(
             repairs,
             format!(
@@ -91,7 +91,7 @@ pub fn session(txn: &mut Txn<'_>, session: SessionId, repairs: &mut Repairs) -> 
 }
 
 /// Deletes a write lease on an inode that is not a regular file.
-pub fn writer(txn: &mut Txn<'_>, ino: Ino, session: SessionId, repairs: &mut Repairs) -> Do<()> {
+pub fn writer(txn: &mut Txn<'_>, ino: Ino, session: SessionId, repairs: &mut Repairs) -> TxnResult<()> {
     let inode = txn.load::<Inode>(&keys::inode(ino))?;
     let key = keys::writer(ino, session);
     if inode.is_none_or(|inode| inode.kind != FileKind::File) && txn.get(&key)?.is_some() {
@@ -106,8 +106,8 @@ pub fn writer(txn: &mut Txn<'_>, ino: Ino, session: SessionId, repairs: &mut Rep
 }
 
 /// Deletes a truncation record of a file without writers, and the lease record of an inode that does not exist.
-pub fn stale_file_records(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> Do<()> {
-    let key = keys::cut(ino);
+pub fn stale_file_records(txn: &mut Txn<'_>, ino: Ino, repairs: &mut Repairs) -> TxnResult<()> {
+    let key = keys::legacy_truncation(ino);
     if txn.get(&key)?.is_some() && !txn.any(&keys::writers(ino))? {
         txn.delete(key);
         report(repairs, ino, format!("removed a truncation record of inode {ino}, which has no writer"));

@@ -13,13 +13,13 @@ use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
 use crate::fsck::scan::{Report, verify};
-use crate::store::records::{Inode, Trim, decode};
+use crate::store::records::{Inode, PendingTruncation, decode};
 use crate::store::{Read, keys};
 
 impl Fsck {
     /// Serves one check request.
     pub(crate) async fn check(self: &Arc<Self>, request: CheckRequest) -> Result<CheckReply, Status> {
-        if !matches!(request, CheckRequest::OwnSurvey | CheckRequest::Await(_)) {
+        if !matches!(request, CheckRequest::ScanLocal | CheckRequest::Await(_)) {
             self.ctx.log.read_barrier().await?;
         }
         let this = self.clone();
@@ -31,12 +31,12 @@ impl Fsck {
                 })
                 .await
             }
-            CheckRequest::Survey | CheckRequest::OwnSurvey => {
+            CheckRequest::Scan | CheckRequest::ScanLocal => {
                 self.start_check(|last_poll| async move {
                     let report = this.scan(last_poll).await?;
-                    let mendable = report.mendable();
+                    let mendable = report.repairable();
                     let Report { inodes, entries, problems, .. } = report;
-                    Ok(CheckReply::Surveyed { inodes, entries, problems, mendable })
+                    Ok(CheckReply::Scanned { inodes, entries, problems, repairable: mendable })
                 })
                 .await
             }
@@ -45,7 +45,9 @@ impl Fsck {
             }
             CheckRequest::Await(number) => self.await_check(number).await,
             CheckRequest::Files { after, max } => {
-                self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| files(moment, after, max))).await
+                self.ctx
+                    .read_blocking(move |ctx| ctx.db.with_snapshot(|moment| files(moment, after, max)))
+                    .await
             }
         }
     }
@@ -53,9 +55,9 @@ impl Fsck {
     /// Verifies a snapshot of this server's state.
     pub(super) async fn scan(self: &Arc<Self>, last_poll: LastPoll) -> Result<Report, Status> {
         self.ctx
-            .read_aside(move |ctx| {
+            .read_blocking(move |ctx| {
                 let is_wanted = || last_poll.is_recent() && !*ctx.stopping.borrow();
-                ctx.db.at_moment(|moment| verify(&WhileWanted { state: moment, is_wanted: &is_wanted }))
+                ctx.db.with_snapshot(|moment| verify(&WhileWanted { state: moment, is_wanted: &is_wanted }))
             })
             .await
     }
@@ -83,10 +85,10 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
             kind: inode.kind,
             size: inode.size,
             // Inline data takes no space on bricks.
-            allocated_bytes: if inode.is_kept() { 0 } else { inode.allocated_bytes },
+            allocated_bytes: if inode.is_inline() { 0 } else { inode.allocated_bytes },
             layout: inode.layout,
             open_for_write: inode.dirty_tail || state.any(&keys::writers(ino))?,
-            trimming: state.get(&keys::trim(ino))?.is_some(),
+            truncating: state.get(&keys::pending_truncation(ino))?.is_some(),
         });
         if inodes.len() == max {
             last = Some(ino);
@@ -95,12 +97,13 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
     })?;
     // If a full page is the last one, the next page is empty.
     let end = last.is_none();
-    let until = last.map_or_else(|| keys::after(b"T"), |ino| keys::trim(Ino(ino.0.saturating_add(1))));
+    let until =
+        last.map_or_else(|| keys::after(b"T"), |ino| keys::pending_truncation(Ino(ino.0.saturating_add(1))));
     let mut deleted = Vec::new();
-    state.scan(&keys::trim(first), &until, &mut |key, value| {
+    state.scan(&keys::pending_truncation(first), &until, &mut |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         if state.get(&keys::inode(ino))?.is_none() {
-            let truncation: Trim = decode(key, value)?;
+            let truncation: PendingTruncation = decode(key, value)?;
             let layout = FileLayout { chunk_bytes: truncation.chunk_bytes, ..FileLayout::default() };
             deleted.push(InodeSummary {
                 ino,
@@ -109,7 +112,7 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
                 allocated_bytes: 0,
                 layout,
                 open_for_write: false,
-                trimming: true,
+                truncating: true,
             });
         }
         Ok(ControlFlow::Continue(()))

@@ -3,7 +3,7 @@
 //! A check reads a whole snapshot, so its duration grows with the namespace. It therefore runs as a task. A request
 //! waits for the task for a while and then returns the task's number, with which the client polls.
 //!
-//! 1. A check ends when its client stops polling, or when the server stops (`an_abandoned_check_ends`).
+//! 1. A check ends when its client stops polling, or when the server stops (`abandoned_check_ends`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -107,7 +107,7 @@ mod tests {
     use crate::store::db::Db;
 
     #[test]
-    fn an_abandoned_check_ends() {
+    fn abandoned_check_ends() {
         let dir = tempfile::tempdir().unwrap();
         let db = Arc::new(Db::open(dir.path()).unwrap());
         crate::tree::replicated::mkfs::create(&*db, ClusterId([1; 16]), 2.into(), Timestamp::now()).unwrap();

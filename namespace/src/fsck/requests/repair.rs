@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream};
 use wire::meta::{CheckReply, MAX_REPAIRS, Repair};
 use wire::status::Status;
 
-use crate::command::inconsistency::{Flaw, Mended};
+use crate::command::inconsistency::{Inconsistency, RepairAction};
 use crate::command::{Op, Outcome};
 use crate::config::REPAIRS_AT_ONCE;
 use crate::error::Error;
@@ -27,34 +27,41 @@ impl Fsck {
     pub(super) async fn repair(self: &Arc<Self>, last_poll: LastPoll) -> Result<CheckReply, Status> {
         let report = self.scan(last_poll).await?;
         let mut repaired = Vec::new();
-        for inconsistencies in report.flaws.into_values() {
+        for inconsistencies in report.inconsistencies.into_values() {
             self.repair_phase(inconsistencies, &mut repaired).await?;
             if !repaired.is_empty() {
                 break;
             }
         }
-        for Mended { what, .. } in &repaired {
+        for RepairAction { description: what, .. } in &repaired {
             tracing::info!(what, "repaired the namespace at the administrator's request");
         }
-        let sole = self.ctx.db.get(keys::SOLE).map_err(|error| self.ctx.failed(&error))?.is_some();
+        let sole = self
+            .ctx
+            .db
+            .get(keys::EXCLUSIVE_SESSION)
+            .map_err(|error| self.ctx.store_failed(&error))?
+            .is_some();
         let more = !repaired.is_empty();
         let untold = repaired.len().saturating_sub(MAX_REPAIRS) as u64;
         repaired.truncate(MAX_REPAIRS);
-        let repairs =
-            self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| with_paths(moment, repaired))).await?;
-        Ok(CheckReply::Repaired { repairs, untold, more, sole })
+        let repairs = self
+            .ctx
+            .read_blocking(move |ctx| ctx.db.with_snapshot(|moment| with_paths(moment, repaired)))
+            .await?;
+        Ok(CheckReply::Repaired { repairs, omitted: untold, more, has_exclusive_mount: sole })
     }
 
     /// Repairs the inconsistencies of one phase.
     async fn repair_phase(
         &self,
-        inconsistencies: BTreeSet<Flaw>,
-        repaired: &mut Vec<Mended>,
+        inconsistencies: BTreeSet<Inconsistency>,
+        repaired: &mut Vec<RepairAction>,
     ) -> Result<(), Status> {
-        if inconsistencies.iter().any(Flaw::needs_lost_found)
-            && lost_found(&*self.ctx.db).map_err(|error| self.ctx.failed(&error))?.is_none()
+        if inconsistencies.iter().any(Inconsistency::needs_lost_found)
+            && lost_found(&*self.ctx.db).map_err(|error| self.ctx.store_failed(&error))?.is_none()
         {
-            repaired.extend(self.repair_one(Flaw::LostFound).await?);
+            repaired.extend(self.repair_one(Inconsistency::LostFound).await?);
         }
         let mut under_way = stream::iter(inconsistencies)
             .map(|inconsistency| self.repair_one(inconsistency))
@@ -66,9 +73,9 @@ impl Fsck {
     }
 
     /// Proposes one repair, and returns what it did.
-    async fn repair_one(&self, inconsistency: Flaw) -> Result<Vec<Mended>, Status> {
+    async fn repair_one(&self, inconsistency: Inconsistency) -> Result<Vec<RepairAction>, Status> {
         match self.ctx.propose(Op::Repair(inconsistency.clone())).await {
-            Ok(Outcome::Mended(repaired)) => Ok(repaired),
+            Ok(Outcome::Repaired(repaired)) => Ok(repaired),
             Ok(_) => Ok(Vec::new()),
             // The command changed nothing, and the other repairs can still succeed.
             Err(status @ (Status::Fs(_) | Status::Malformed)) => {
@@ -81,16 +88,16 @@ impl Fsck {
 }
 
 /// Adds the current path of its inode to each repair.
-fn with_paths(state: &dyn Read, repaired: Vec<Mended>) -> Result<Vec<Repair>, Error> {
+fn with_paths(state: &dyn Read, repaired: Vec<RepairAction>) -> Result<Vec<Repair>, Error> {
     let mut dirs = BTreeMap::new();
     let mut repairs = Vec::with_capacity(repaired.len());
-    for Mended { what, at } in repaired {
+    for RepairAction { description: what, at } in repaired {
         let path = match at {
             // An inode has no path if a record on the way is unreadable.
             Some(ino) => queries::path(state, ino, &mut dirs).ok().flatten(),
             None => None,
         };
-        repairs.push(Repair { what, path: path.map(Bytes::from) });
+        repairs.push(Repair { description: what, path: path.map(Bytes::from) });
     }
     Ok(repairs)
 }

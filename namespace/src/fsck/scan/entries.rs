@@ -9,9 +9,9 @@ use wire::meta::{FileKind, Name};
 use super::names::Names;
 use super::sums::Sums;
 use super::{Found, Report, each, find, ino_of, inode, record};
-use crate::command::inconsistency::{Flaw, LostDir};
+use crate::command::inconsistency::{Inconsistency, LostDir};
 use crate::error::Error;
-use crate::store::records::{Entry, Inode, Listed, Place};
+use crate::store::records::{BackLink, Entry, Inode, Listed};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
 
@@ -55,7 +55,7 @@ pub(super) fn check<'a>(
     })?;
     scan.sums.end_directory(state)?;
     for missing in scan.missing.into_values() {
-        scan.report.add_inconsistency(Flaw::Dir(missing));
+        scan.report.add_inconsistency(Inconsistency::Dir(missing));
     }
     Ok(scan.names)
 }
@@ -82,7 +82,7 @@ impl Scan<'_, '_> {
             self.names.is_incomplete = true;
             return Ok(());
         };
-        let inconsistency = || Flaw::Entry { parent, name: name.clone() };
+        let inconsistency = || Inconsistency::Entry { parent, name: name.clone() };
         let Entry { ino, kind, cookie } = entry;
         self.names.highest = self.names.highest.max(ino);
 
@@ -130,9 +130,9 @@ impl Scan<'_, '_> {
             (format!("{}: is missing from the listing", path()), inconsistency())
         });
 
-        let back_link = Place { parent, cookie };
-        let is_newest = find(state, &keys::place(ino))?.readable() == Some(back_link);
-        if !(agrees && (is_newest || state.get(&keys::other_place(ino, back_link))?.is_some())) {
+        let back_link = BackLink { parent, cookie };
+        let is_newest = find(state, &keys::back_link(ino))?.readable() == Some(back_link);
+        if !(agrees && (is_newest || state.get(&keys::other_back_link(ino, back_link))?.is_some())) {
             self.names.without_back_link.entry(ino).or_default().push((parent, name));
             self.sums.wrong_back_links(ino);
         }

@@ -13,9 +13,9 @@ use super::names::{Names, named_in, other_back_link};
 use super::sums::Sums;
 use super::tree::{Climber, has_extra_names};
 use super::{Found, Report, each, find, ino_of, inode, record};
-use crate::command::inconsistency::{Count, Flaw, Named};
+use crate::command::inconsistency::{EntryName, Inconsistency, InodeCounts};
 use crate::error::Error;
-use crate::store::records::{Content, Entry, Inode, Listed, Place, Tree, decode};
+use crate::store::records::{BackLink, Entry, InlineRecord, Inode, Listed, TreeUsage, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::FIRST_COOKIE;
 
@@ -40,9 +40,9 @@ struct Facts {
     subdirs: u32,
     xattrs: u32,
     xattr_list_bytes: u32,
-    back_link: Option<Place>,
+    back_link: Option<BackLink>,
     has_other_back_links: bool,
-    tree: Option<Tree>,
+    tree: Option<TreeUsage>,
 }
 
 impl Node {
@@ -188,7 +188,11 @@ impl<'a> Page<'a> {
                 .readable()
                 .filter(|_| !self.names.is_incomplete)
                 .filter(lacks_a_name);
-            report.add_inconsistency(Flaw::Listed { parent, cookie, short: short.map(|inode| inode.ctime) });
+            report.add_inconsistency(Inconsistency::Listed {
+                parent,
+                cookie,
+                missing_link_at: short.map(|inode| inode.ctime),
+            });
             Ok(())
         })
     }
@@ -203,7 +207,7 @@ impl<'a> Page<'a> {
                     found.xattr_list_bytes.saturating_add(keys::rest(key).len() as u32 + 1);
             } else if !self.exists(ino) && reported.replace(ino) != Some(ino) {
                 report.add_problem(format!("extended attributes of inode {ino}, which does not exist"));
-                report.add_inconsistency(Flaw::Xattrs(ino));
+                report.add_inconsistency(Inconsistency::Xattrs(ino));
             }
             Ok(())
         })
@@ -213,11 +217,14 @@ impl<'a> Page<'a> {
         let bounds = self.bounds.clone();
         bounds.each(self.state, b"N", |key, value| {
             let ino = ino_of(key);
-            record::<Content>(report, key, value);
-            match self.nodes.get_mut(&ino).filter(|node| node.inode.is_kept()) {
+            record::<InlineRecord>(report, key, value);
+            match self.nodes.get_mut(&ino).filter(|node| node.inode.is_inline()) {
                 Some(node) => node.found.has_inline_data = true,
                 None => report.check_repairable(self.unreadable.contains(&ino), || {
-                    (format!("stray inline data: inode {ino} is not an inline file"), Flaw::Content(ino))
+                    (
+                        format!("stray inline data: inode {ino} is not an inline file"),
+                        Inconsistency::InlineData(ino),
+                    )
                 }),
             }
             Ok(())
@@ -225,7 +232,7 @@ impl<'a> Page<'a> {
         bounds.each(self.state, b"O", |key, _| {
             let ino = ino_of(key);
             report.check_repairable(self.exists(ino), || {
-                (format!("orphan {ino} does not exist"), Flaw::Orphan(ino))
+                (format!("orphan {ino} does not exist"), Inconsistency::Orphan(ino))
             });
             if let Some(found) = self.facts(ino) {
                 found.is_orphan = true;
@@ -239,7 +246,7 @@ impl<'a> Page<'a> {
         let bounds = self.bounds.clone();
         bounds.each(self.state, b"P", |key, value| {
             let ino = ino_of(key);
-            let Some(back_link) = record::<Place>(report, key, value) else { return Ok(()) };
+            let Some(back_link) = record::<BackLink>(report, key, value) else { return Ok(()) };
             if let Some(found) = self.facts(ino) {
                 found.back_link = Some(back_link);
             }
@@ -251,11 +258,14 @@ impl<'a> Page<'a> {
                 },
             };
             if !is_there || !self.exists(ino) {
-                let Place { parent, cookie } = back_link;
+                let BackLink { parent, cookie } = back_link;
                 report.add_problem(format!(
                     "inode {ino}: its back link to cookie {cookie} of directory {parent} is stale"
                 ));
-                report.add_inconsistency(Flaw::Place { ino, named: self.names.of(ino)?.into_iter().next() });
+                report.add_inconsistency(Inconsistency::BackLink {
+                    ino,
+                    named: self.names.of(ino)?.into_iter().next(),
+                });
             }
             Ok(())
         })?;
@@ -271,7 +281,7 @@ impl<'a> Page<'a> {
             Ok(())
         })?;
         bounds.each(self.state, b"G", |key, value| {
-            let tree = record::<Tree>(report, key, value);
+            let tree = record::<TreeUsage>(report, key, value);
             match self.facts(ino_of(key)) {
                 Some(found) => found.tree = tree,
                 None => sums.miscounted(ino_of(key)),
@@ -285,27 +295,27 @@ impl<'a> Page<'a> {
 fn check_fields(ino: Ino, node: &Node, report: &mut Report) {
     let Node { inode, found } = node;
     report.check_repairable(inode.mtime_set.is_some() || inode.mtime <= inode.ctime, || {
-        (format!("inode {ino}: mtime is later than ctime"), Flaw::Inode(ino))
+        (format!("inode {ino}: mtime is later than ctime"), Inconsistency::Inode(ino))
     });
     report.check_repairable(!node.is_dir() || inode.next_cookie >= FIRST_COOKIE, || {
         let next = inode.next_cookie;
-        (format!("directory {ino}: its next cookie {next} is invalid"), Flaw::Inode(ino))
+        (format!("directory {ino}: its next cookie {next} is invalid"), Inconsistency::Inode(ino))
     });
     report.check_repairable(
         (found.xattrs, found.xattr_list_bytes) == (inode.xattrs, inode.xattr_list_bytes),
         || {
             (
                 format!("inode {ino}: counts {} extended attributes, has {}", inode.xattrs, found.xattrs),
-                Flaw::Inode(ino),
+                Inconsistency::Inode(ino),
             )
         },
     );
-    report.check_repairable(found.has_inline_data || !inode.is_kept(), || {
-        (format!("the inline data of inode {ino} is missing"), Flaw::Content(ino))
+    report.check_repairable(found.has_inline_data || !inode.is_inline(), || {
+        (format!("the inline data of inode {ino} is missing"), Inconsistency::InlineData(ino))
     });
 }
 
-fn check_links(ino: Ino, node: &Node, own: &[Named], is_incomplete: bool, report: &mut Report) {
+fn check_links(ino: Ino, node: &Node, own: &[EntryName], is_incomplete: bool, report: &mut Report) {
     let Inode { nlink, size, parent, ctime, .. } = node.inode;
     let Facts { is_orphan, entries, subdirs, .. } = node.found;
     let (names, named_in, is_root) = (own.len() as u32, named_in(own), ino == Ino::ROOT);
@@ -331,10 +341,10 @@ fn check_links(ino: Ino, node: &Node, own: &[Named], is_incomplete: bool, report
     }
     // The extra names of a directory must be removed first.
     if !is_consistent && !is_incomplete && !has_extra_names(ino, &node.inode, own) {
-        report.add_inconsistency(Flaw::Names(Count {
+        report.add_inconsistency(Inconsistency::LinkCounts(InodeCounts {
             ino,
             ctime,
-            names,
+            links: names,
             entries,
             subdirs,
             parent: named_in,
@@ -343,7 +353,7 @@ fn check_links(ino: Ino, node: &Node, own: &[Named], is_incomplete: bool, report
 }
 
 /// Checks an inode's usage records. The scan of the entries has already compared the sums of non-empty directories.
-fn check_usage(ino: Ino, node: &Node, own: &[Named], sums: &mut Sums) {
+fn check_usage(ino: Ino, node: &Node, own: &[EntryName], sums: &mut Sums) {
     let Facts { back_link, tree, entries, .. } = node.found;
     sums.add_inode(&node.inode);
     if back_link.is_none() && !own.is_empty() {

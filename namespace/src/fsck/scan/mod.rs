@@ -2,12 +2,12 @@
 //! orphans, extended attributes, writers, counters and the map.
 //!
 //! 1. The scan describes each problem in words. It adds a [`Flaw`] if [`crate::fsck::replicated`] may repair the
-//!    problem, and never adds one without a problem (`each_flaw_is_mended`).
+//!    problem, and never adds one without a problem (`each_inconsistency_is_repaired`).
 //! 2. An unreadable record is a problem of its own. Nothing that depends on it is reported or repaired
-//!    (`what_cannot_be_read_is_left_alone`).
+//!    (`unreadable_record_is_left_alone`).
 //! 3. Two servers with the same state report the same problems in the same order.
 //! 4. The scan's memory grows with the damage and with the number of users, but not with the number of files. `entries`
-//!    reads the entries one by one, and `inodes` reads the inodes in pages (`the_size_of_a_page_changes_no_result`).
+//!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`).
 
 mod entries;
 mod inodes;
@@ -23,8 +23,8 @@ use std::ops::ControlFlow;
 use serde::de::DeserializeOwned;
 use wire::id::Ino;
 
-use crate::command::inconsistency::Flaw;
-use crate::config::{CHECK_FLAWS, CHECK_PAGE, CHECK_PROBLEMS};
+use crate::command::inconsistency::Inconsistency;
+use crate::config::{CHECK_INCONSISTENCIES, CHECK_PAGE, CHECK_PROBLEMS};
 use crate::error::Error;
 use crate::store::records::{Inode, decode};
 use crate::store::{Read, keys};
@@ -38,8 +38,8 @@ pub struct Report {
     pub entries: u64,
     /// The descriptions of at most [`CHECK_PROBLEMS`] problems.
     pub problems: Vec<String>,
-    /// The repairable inconsistencies by [`Flaw::phase`], at most [`CHECK_INCONSISTENCIES`] in each phase.
-    pub flaws: BTreeMap<u8, BTreeSet<Flaw>>,
+    /// The repairable inconsistencies by [`Inconsistency::phase`], at most [`CHECK_INCONSISTENCIES`] in each phase.
+    pub inconsistencies: BTreeMap<u8, BTreeSet<Inconsistency>>,
 }
 
 impl Report {
@@ -51,9 +51,9 @@ impl Report {
     }
 
     /// Adds an inconsistency for the repair.
-    fn add_inconsistency(&mut self, inconsistency: Flaw) {
-        let flaws = self.flaws.entry(inconsistency.phase()).or_default();
-        if flaws.len() < CHECK_FLAWS {
+    fn add_inconsistency(&mut self, inconsistency: Inconsistency) {
+        let flaws = self.inconsistencies.entry(inconsistency.phase()).or_default();
+        if flaws.len() < CHECK_INCONSISTENCIES {
             flaws.insert(inconsistency);
         }
     }
@@ -66,7 +66,7 @@ impl Report {
     }
 
     /// Reports a problem and its repairable inconsistency unless `holds`.
-    fn check_repairable(&mut self, holds: bool, problem: impl FnOnce() -> (String, Flaw)) {
+    fn check_repairable(&mut self, holds: bool, problem: impl FnOnce() -> (String, Inconsistency)) {
         if !holds {
             let (problem, inconsistency) = problem();
             self.add_problem(problem);
@@ -75,8 +75,8 @@ impl Report {
     }
 
     /// The number of repairable inconsistencies.
-    pub fn mendable(&self) -> u64 {
-        self.flaws.values().map(|flaws| flaws.len() as u64).sum()
+    pub fn repairable(&self) -> u64 {
+        self.inconsistencies.values().map(|flaws| flaws.len() as u64).sum()
     }
 }
 

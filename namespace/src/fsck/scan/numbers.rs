@@ -7,14 +7,14 @@ use wire::meta::Change;
 
 use super::inodes::Totals;
 use super::{Report, each, record};
-use crate::command::inconsistency::{Flaw, Tally};
-use crate::config::JOURNAL_ENTRIES_MOST;
+use crate::command::inconsistency::{CounterCorrection, Inconsistency};
+use crate::config::MAX_JOURNAL_ENTRIES;
 use crate::error::Error;
 use crate::fsck::replicated::MAX_AHEAD;
 use crate::store::maps::decode_map;
-use crate::store::records::{Counters, Trim, decode};
+use crate::store::records::{Counters, PendingTruncation, decode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::journal::{self, TRIM_MOST, has_begun};
+use crate::tree::replicated::journal::{self, MAX_TRUNCATED, has_begun};
 
 /// The correction that turns `counted` into `found`.
 fn correction(found: u64, counted: u64) -> i64 {
@@ -34,16 +34,19 @@ pub(super) fn counters(
     let mut is_known = true;
     each(state, b"T", |key, value| {
         truncations += 1;
-        let Some(truncation) = record::<Trim>(report, key, value) else {
+        let Some(truncation) = record::<PendingTruncation>(report, key, value) else {
             is_known = false;
             return Ok(());
         };
-        for brick in truncation.owed.keys() {
+        for brick in truncation.pending.keys() {
             *pending.entry(*brick).or_default() += 1;
         }
-        report.check_repairable(!truncation.owed.is_empty(), || {
+        report.check_repairable(!truncation.pending.is_empty(), || {
             let ino = Ino(keys::first(key).unwrap_or_default());
-            (format!("truncation {}: is pending on no brick", key.escape_ascii()), Flaw::Trim(ino))
+            (
+                format!("truncation {}: is pending on no brick", key.escape_ascii()),
+                Inconsistency::PendingTruncation(ino),
+            )
         });
         Ok(())
     })?;
@@ -53,14 +56,14 @@ pub(super) fn counters(
         return Ok(None);
     };
     let Totals { orphans, highest } = *totals;
-    let counted = (counters.inodes, counters.orphans, counters.trims);
+    let counted = (counters.inodes, counters.orphans, counters.truncations);
     let found = (report.inodes, orphans, truncations);
-    let is_right = counted == found && counters.owed == pending;
+    let is_right = counted == found && counters.pending == pending;
     report.check(counted == found, || {
         format!("counted inodes, orphans and truncations {counted:?}, found {found:?}")
     });
-    report.check(counters.owed == pending, || {
-        format!("counted pending truncations {:?}, found {pending:?}", counters.owed)
+    report.check(counters.pending == pending, || {
+        format!("counted pending truncations {:?}, found {pending:?}", counters.pending)
     });
     let seen = match state.get(keys::TALLIES)? {
         Some(value) => record::<u64>(report, keys::TALLIES, &value),
@@ -70,20 +73,21 @@ pub(super) fn counters(
         && is_known
         && let Some(seen) = seen
     {
-        let bricks = pending.keys().chain(counters.owed.keys()).copied();
+        let bricks = pending.keys().chain(counters.pending.keys()).copied();
         let of = |map: &BTreeMap<BrickId, u64>, brick| map.get(&brick).copied().unwrap_or_default();
-        let pending = bricks.map(|brick| (brick, correction(of(&pending, brick), of(&counters.owed, brick))));
-        report.add_inconsistency(Flaw::Tally(Tally {
-            seen,
+        let pending =
+            bricks.map(|brick| (brick, correction(of(&pending, brick), of(&counters.pending, brick))));
+        report.add_inconsistency(Inconsistency::Counters(CounterCorrection {
+            earlier_corrections: seen,
             inodes: correction(found.0, counted.0),
             orphans: correction(found.1, counted.1),
-            trims: correction(found.2, counted.2),
-            owed: pending.filter(|(_, by)| *by != 0).collect(),
+            truncations: correction(found.2, counted.2),
+            pending: pending.filter(|(_, by)| *by != 0).collect(),
         }));
     }
     report.check(highest.0 < counters.next_ino, || format!("inode {highest} is ahead of its counter"));
     let mut reserved = Ino::default();
-    each(state, keys::AHEAD, |key, value| {
+    each(state, keys::RESERVED, |key, value| {
         if record::<(Ino, SessionId)>(report, key, value).is_some() {
             reserved = reserved.max(Ino(keys::first(key).unwrap_or_default()));
         }
@@ -94,9 +98,9 @@ pub(super) fn counters(
     });
     let ahead = highest.max(highest_named).max(reserved);
     if ahead.0 >= counters.next_ino && ahead.0 - counters.next_ino <= MAX_AHEAD {
-        report.add_inconsistency(Flaw::NextIno(ahead));
+        report.add_inconsistency(Inconsistency::NextIno(ahead));
     } else if highest.0 >= counters.next_ino && highest.0 - counters.next_ino <= MAX_AHEAD {
-        report.add_inconsistency(Flaw::NextIno(highest));
+        report.add_inconsistency(Inconsistency::NextIno(highest));
     }
     Ok(Some(counters.next_ino))
 }
@@ -113,7 +117,7 @@ pub(super) fn map(state: &dyn Read, report: &mut Report, next_ino: Option<u64>) 
                         "inode numbers are issued up to {given}, but the map allows them below {}",
                         map.inodes_below
                     ),
-                    Flaw::NextIno(Ino(given.saturating_sub(1))),
+                    Inconsistency::NextIno(Ino(given.saturating_sub(1))),
                 )
             });
             if let Err(problem) = map.verify() {
@@ -177,14 +181,14 @@ pub(super) fn changes(state: &dyn Read, report: &mut Report) -> Result<(), Error
         return Ok(());
     }
     let end = next.max(journal.next);
-    if (whole > journal.first || end != journal.next) && end.0 - journal.next.0 <= JOURNAL_ENTRIES_MOST {
-        report.add_inconsistency(Flaw::Journal { first: whole.min(end), next: end });
+    if (whole > journal.first || end != journal.next) && end.0 - journal.next.0 <= MAX_JOURNAL_ENTRIES {
+        report.add_inconsistency(Inconsistency::Journal { first: whole.min(end), next: end });
     }
-    for order in 0..u32::try_from(old.div_ceil(TRIM_MOST)).unwrap_or(u32::MAX) {
-        report.add_inconsistency(Flaw::OldChanges(order));
+    for order in 0..u32::try_from(old.div_ceil(MAX_TRUNCATED)).unwrap_or(u32::MAX) {
+        report.add_inconsistency(Inconsistency::OldChanges(order));
     }
     for (dir, index) in strays {
-        report.add_inconsistency(Flaw::Change { dir, index });
+        report.add_inconsistency(Inconsistency::Change { dir, index });
     }
     Ok(())
 }

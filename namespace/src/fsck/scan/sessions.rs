@@ -7,7 +7,7 @@ use wire::meta::{FileKind, FileLease, LockHeld};
 
 use super::{Found, Report, each, inode, record};
 use crate::coherence::replicated::locks::all_held;
-use crate::command::inconsistency::Flaw;
+use crate::command::inconsistency::Inconsistency;
 use crate::error::Error;
 use crate::store::{Read, keys};
 
@@ -23,7 +23,7 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
         report.check_repairable(known.contains(&session), || {
             (
                 format!("inode {ino} is open for writing in session {session}, which has ended"),
-                Flaw::Session(session),
+                Inconsistency::Session(session),
             )
         });
         let is_file = match inode(state, ino)? {
@@ -31,7 +31,10 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
             found => found.exists(),
         };
         report.check_repairable(is_file, || {
-            (format!("inode {ino} is open for writing but is not a file"), Flaw::Writer { ino, session })
+            (
+                format!("inode {ino} is open for writing but is not a file"),
+                Inconsistency::Writer { ino, session },
+            )
         });
         Ok(())
     })?;
@@ -39,7 +42,10 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
         let ino = Ino(keys::first(key).unwrap_or_default());
         let is_written = state.any(&keys::writers(ino))?;
         report.check_repairable(is_written, || {
-            (format!("a truncation record of inode {ino}, which has no writer"), Flaw::Cut(ino))
+            (
+                format!("a truncation record of inode {ino}, which has no writer"),
+                Inconsistency::LegacyTruncation(ino),
+            )
         });
         Ok(())
     })?;
@@ -47,7 +53,10 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
         let ino = Ino(keys::first(key).unwrap_or_default());
         record::<FileLease>(report, key, value);
         report.check_repairable(inode(state, ino)?.exists(), || {
-            (format!("a lease record of inode {ino}, which does not exist"), Flaw::Cut(ino))
+            (
+                format!("a lease record of inode {ino}, which does not exist"),
+                Inconsistency::LegacyTruncation(ino),
+            )
         });
         Ok(())
     })?;
@@ -55,7 +64,10 @@ pub(super) fn sessions(state: &dyn Read, report: &mut Report) -> Result<(), Erro
         each(state, tag, |key, _| {
             let session = SessionId(keys::first(key).unwrap_or_default());
             report.check_repairable(known.contains(&session), || {
-                (format!("stored replies of session {session}, which has ended"), Flaw::Session(session))
+                (
+                    format!("stored replies of session {session}, which has ended"),
+                    Inconsistency::Session(session),
+                )
             });
             Ok(())
         })?;
@@ -76,10 +88,10 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
             return Ok(());
         };
         report.check_repairable(inode(state, ino)?.exists(), || {
-            (format!("locks on inode {ino}, which does not exist"), Flaw::Locks(ino))
+            (format!("locks on inode {ino}, which does not exist"), Inconsistency::Locks(ino))
         });
         report.check_repairable(!held.is_empty(), || {
-            (format!("an empty lock record of inode {ino}"), Flaw::Locks(ino))
+            (format!("an empty lock record of inode {ino}"), Inconsistency::Locks(ino))
         });
         for (at, lock) in held.iter().enumerate() {
             holds.insert((lock.session, ino));
@@ -99,13 +111,13 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         report.check_repairable(has, || {
             (
                 format!("the lock index of session {session} lists inode {ino}, on which it holds no lock"),
-                Flaw::Holds { session, ino },
+                Inconsistency::LockIndex { session, ino },
             )
         });
         report.check_repairable(state.get(&keys::session(session))?.is_some(), || {
             (
                 format!("session {session}, which has ended, holds locks on inode {ino}"),
-                Flaw::Session(session),
+                Inconsistency::Session(session),
             )
         });
         Ok(())
@@ -122,7 +134,7 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         report.check_repairable(!recalled.is_empty() && recalled.iter().all(|handle| holds(*handle)), || {
             (
                 format!("session {session} has a recall of locks on inode {ino} that it does not hold"),
-                Flaw::Recalled { session, ino },
+                Inconsistency::Recalled { session, ino },
             )
         });
         Ok(())
@@ -131,14 +143,14 @@ pub(super) fn locks(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         report.add_problem(format!(
             "the lock index of session {session} lacks inode {ino}, on which it holds locks"
         ));
-        report.add_inconsistency(Flaw::Holds { session, ino });
+        report.add_inconsistency(Inconsistency::LockIndex { session, ino });
     }
     let given: LockGeneration = match state.get(keys::LOCK_GENERATION)? {
         Some(value) => record(report, keys::LOCK_GENERATION, &value).unwrap_or_default(),
         None => LockGeneration::default(),
     };
     report.check_repairable(last.0 <= given, || {
-        (format!("lock generation {} is ahead of its counter", last.0), Flaw::LockGeneration(last.1))
+        (format!("lock generation {} is ahead of its counter", last.0), Inconsistency::LockGeneration(last.1))
     });
     Ok(())
 }

@@ -9,10 +9,10 @@ use wire::id::Ino;
 use wire::meta::{FileKind, Limits, Usage};
 
 use super::{Report, each, find, record};
-use crate::command::inconsistency::Flaw;
+use crate::command::inconsistency::Inconsistency;
 use crate::config::CHECK_PROBLEMS;
 use crate::error::Error;
-use crate::store::records::{Inode, Owned, Tree};
+use crate::store::records::{Inode, TreeUsage, UserUsage};
 use crate::store::{Read, keys};
 
 /// The running sums, and the problems of the finished ones.
@@ -36,7 +36,7 @@ fn add(sum: &mut Usage, more: Usage) {
 }
 
 fn recorded(state: &dyn Read, dir: Ino) -> Result<Usage, Error> {
-    Ok(find::<Tree>(state, &keys::tree(dir))?.readable().unwrap_or_default().usage)
+    Ok(find::<TreeUsage>(state, &keys::tree_usage(dir))?.readable().unwrap_or_default().usage)
 }
 
 impl Sums {
@@ -97,7 +97,7 @@ impl Sums {
         each(state, b"Z", |key, value| {
             let uid = keys::first(key).unwrap_or_default();
             let counted = self.users.remove(&uid);
-            let Some(owned) = record::<Owned>(report, key, value) else { return Ok(()) };
+            let Some(owned) = record::<UserUsage>(report, key, value) else { return Ok(()) };
             // A user who owns nothing has a record only for limits.
             if owned.usage != counted.unwrap_or_default()
                 || (counted.is_none() && owned.limits == Limits::NONE)
@@ -110,7 +110,7 @@ impl Sums {
         let users = users.map(|uid| format!("user {uid}: the recorded usage is wrong"));
         for problem in self.problems.into_iter().chain(users) {
             report.add_problem(problem);
-            report.add_inconsistency(Flaw::Usage);
+            report.add_inconsistency(Inconsistency::Usage);
         }
         Ok(())
     }

@@ -7,16 +7,16 @@ use wire::meta::FileKind;
 
 use super::names::{Names, named_in};
 use super::{Found, Report, find, inode};
-use crate::command::inconsistency::{Flaw, Named};
+use crate::command::inconsistency::{EntryName, Inconsistency};
 use crate::error::Error;
 use crate::store::keys;
-use crate::store::records::{Entry, Inode, Place};
+use crate::store::records::{BackLink, Entry, Inode};
 
 /// The most directories in the cache of [`Climber`].
 const MAX_CACHED: usize = 1 << 18;
 
 /// Whether a directory has more names than it may.
-pub(super) fn has_extra_names(ino: Ino, inode: &Inode, names: &[Named]) -> bool {
+pub(super) fn has_extra_names(ino: Ino, inode: &Inode, names: &[EntryName]) -> bool {
     inode.kind == FileKind::Directory && names.len() > usize::from(ino != Ino::ROOT)
 }
 
@@ -63,7 +63,7 @@ impl<'a> Climber<'a> {
         let has_extra =
             inode(self.names.state, ino)?.readable().is_some_and(|dir| has_extra_names(ino, &dir, &names));
         if let Some(name) = names.into_iter().next().filter(|_| !self.names.is_incomplete && !has_extra) {
-            report.add_inconsistency(Flaw::Loop { ino, name });
+            report.add_inconsistency(Inconsistency::Loop { ino, name });
         }
         Ok(())
     }
@@ -73,25 +73,34 @@ impl<'a> Climber<'a> {
         &self,
         ino: Ino,
         dir: &Inode,
-        names: &[Named],
+        names: &[EntryName],
         report: &mut Report,
     ) -> Result<(), Error> {
         let keep = if ino == Ino::ROOT { None } else { self.best_name(ino, dir, names)? };
         for name in names.iter().filter(|name| Some(*name) != keep) {
-            report.add_inconsistency(Flaw::Extra { ino, name: name.clone(), keep: keep.cloned() });
+            report.add_inconsistency(Inconsistency::ExtraLink {
+                ino,
+                name: name.clone(),
+                keep: keep.cloned(),
+            });
         }
         Ok(())
     }
 
     /// Prefers a name that leads to the root, then the newest one, then one in the directory's recorded parent.
-    fn best_name<'n>(&self, ino: Ino, dir: &Inode, names: &'n [Named]) -> Result<Option<&'n Named>, Error> {
+    fn best_name<'n>(
+        &self,
+        ino: Ino,
+        dir: &Inode,
+        names: &'n [EntryName],
+    ) -> Result<Option<&'n EntryName>, Error> {
         let state = self.names.state;
-        let newest: Option<Place> = find(state, &keys::place(ino))?.readable();
+        let newest: Option<BackLink> = find(state, &keys::back_link(ino))?.readable();
         let mut ranked = Vec::new();
         for named @ (parent, name) in names {
             let entry: Option<Entry> = find(state, &keys::entry(*parent, name))?.readable();
             let is_newest =
-                entry.is_some_and(|entry| newest == Some(Place { parent: *parent, cookie: entry.cookie }));
+                entry.is_some_and(|entry| newest == Some(BackLink { parent: *parent, cookie: entry.cookie }));
             ranked.push(((self.leads_up(*parent, ino)?, is_newest, dir.parent == *parent), named));
         }
         // The first of equals wins.

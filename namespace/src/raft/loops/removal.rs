@@ -2,7 +2,7 @@
 //! removed server receives no entries, not even the one that removes it.
 //!
 //! 1. The server believes only a leader that a quorum has just confirmed and that no longer lists it
-//!    (`who_was_removed_hears_of_it`). A leader has every committed entry, including the one that added this server.
+//!    (`removed_server_learns_of_its_removal`). A leader has every committed entry, including the one that added this server.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -12,10 +12,10 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use wire::id::CallSeq;
-use wire::meta::{ClusterReply, ClusterRequest, MemberInfo, MetaCall, MetaProtocol, MetaReply, MetaRequest};
+use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest, ServerInfo};
 use wire::net::{Endpoint, Net};
 
-use crate::config::MemberId;
+use crate::config::ServerId;
 use crate::raft::Servers;
 
 /// The pause between two polls.
@@ -28,8 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 pub async fn wait(servers: &Servers) {
     let Some(raft) = &servers.raft else { return pending().await };
     loop {
-        let others = raft.members().into_iter().filter(|server| server.id != raft.id());
-        let leads = *servers.ctx.leading.borrow() && raft.cut_off().is_none();
+        let others = raft.server_infos().into_iter().filter(|server| server.id != raft.id());
+        let leads = *servers.ctx.leading.borrow() && raft.partitioned().is_none();
         if !leads
             && is_removed(&servers.ctx.net, raft.id(), others.map(|server| server.endpoint).collect()).await
         {
@@ -39,7 +39,7 @@ pub async fn wait(servers: &Servers) {
     }
 }
 
-async fn is_removed(net: &Net, own: MemberId, others: Vec<Endpoint>) -> bool {
+async fn is_removed(net: &Net, own: ServerId, others: Vec<Endpoint>) -> bool {
     let first = server_lists(net, &others).await;
     let leaders = first.iter().flat_map(|(_, listed)| listed).filter(|server| server.leads);
     let more: Vec<Endpoint> =
@@ -51,7 +51,7 @@ async fn is_removed(net: &Net, own: MemberId, others: Vec<Endpoint>) -> bool {
         if leads
             && lacks(&listed, own)
             && let Some(ClusterReply::Status(status)) = ask(net, by, ClusterRequest::Status).await
-            && lacks(&status.members, own)
+            && lacks(&status.servers, own)
         {
             return true;
         }
@@ -59,20 +59,20 @@ async fn is_removed(net: &Net, own: MemberId, others: Vec<Endpoint>) -> bool {
     false
 }
 
-fn lacks(listed: &[MemberInfo], own: MemberId) -> bool {
+fn lacks(listed: &[ServerInfo], own: ServerId) -> bool {
     !listed.iter().any(|server| server.id == own)
 }
 
 /// The list of servers according to each of `asked` that replies.
-async fn server_lists(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<MemberInfo>)> {
+async fn server_lists(net: &Net, asked: &[Endpoint]) -> Vec<(Endpoint, Vec<ServerInfo>)> {
     let mut calls = JoinSet::new();
     let mut once = BTreeSet::new();
     for by in asked.iter().copied().filter(|by| once.insert(by.to_string())) {
         let net = net.clone();
-        calls.spawn(async move { (by, ask(&net, by, ClusterRequest::Members).await) });
+        calls.spawn(async move { (by, ask(&net, by, ClusterRequest::Servers).await) });
     }
     let list_of = |(by, reply)| match reply {
-        Some(ClusterReply::Members(listed)) => Some((by, listed)),
+        Some(ClusterReply::Servers(listed)) => Some((by, listed)),
         _ => None,
     };
     calls.join_all().await.into_iter().filter_map(list_of).collect()

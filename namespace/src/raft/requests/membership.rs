@@ -4,40 +4,46 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use wire::meta::{ClusterReply, LEASE_COUNTED, MemberRefusal};
+use wire::meta::{ClusterReply, LEASE_AT_LEADER, ServerRejection};
 use wire::net::{Endpoint, Role};
 use wire::status::Status;
 
-use crate::config::MemberId;
+use crate::config::ServerId;
 use crate::raft::Servers;
-use crate::raft::raft_log::MemberError;
+use crate::raft::raft_log::MembershipError;
 
 /// Longer than a leadership transfer can take, even one that appears to have failed.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Servers {
     /// Adds a server.
-    pub(crate) async fn add_member(&self, id: MemberId, endpoint: Endpoint) -> Result<ClusterReply, Status> {
-        let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
+    pub(crate) async fn add_server(&self, id: ServerId, endpoint: Endpoint) -> Result<ClusterReply, Status> {
+        let Some(raft) = &self.raft else {
+            return Ok(ClusterReply::ServerRejected(ServerRejection::Standalone));
+        };
         reply("add", id, raft.add(id, endpoint).await)
     }
 
     /// Removes a server.
-    pub(crate) async fn remove_member(&self, id: MemberId) -> Result<ClusterReply, Status> {
-        let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
+    pub(crate) async fn remove_server(&self, id: ServerId) -> Result<ClusterReply, Status> {
+        let Some(raft) = &self.raft else {
+            return Ok(ClusterReply::ServerRejected(ServerRejection::Standalone));
+        };
         reply("remove", id, raft.remove(id).await)
     }
 
     /// Transfers the leadership to a server.
-    pub(crate) async fn have_lead(&self, id: MemberId) -> Result<ClusterReply, Status> {
-        let Some(raft) = &self.raft else { return Ok(ClusterReply::MemberRefused(MemberRefusal::Alone)) };
-        if raft.members().iter().any(|server| server.id == id && server.leads) {
+    pub(crate) async fn transfer_leadership(&self, id: ServerId) -> Result<ClusterReply, Status> {
+        let Some(raft) = &self.raft else {
+            return Ok(ClusterReply::ServerRejected(ServerRejection::Standalone));
+        };
+        if raft.server_infos().iter().any(|server| server.id == id && server.leads) {
             return reply("lead", id, Ok(()));
         }
         // The next leader relies on this one's read leases having expired.
         self.coherence.read_leases().pause(Instant::now() + TRANSFER_TIMEOUT);
-        sleep(LEASE_COUNTED).await;
-        reply("lead", id, raft.hand_over(id).await)
+        sleep(LEASE_AT_LEADER).await;
+        reply("lead", id, raft.transfer_leadership(id).await)
     }
 
     /// Serves an RPC of another server.
@@ -49,22 +55,22 @@ impl Servers {
     }
 }
 
-fn reply(change: &str, id: MemberId, done: Result<(), MemberError>) -> Result<ClusterReply, Status> {
+fn reply(change: &str, id: ServerId, done: Result<(), MembershipError>) -> Result<ClusterReply, Status> {
     match done {
         Ok(()) => {
             tracing::info!(change, server = format!("{id:016x}"), "changed the namespace's servers");
             Ok(ClusterReply::Done)
         }
-        Err(MemberError::Status(status)) => Err(status),
-        Err(MemberError::Refused(reason)) => Ok(ClusterReply::MemberRefused(reason)),
-        Err(MemberError::Failed(error)) => {
+        Err(MembershipError::Status(status)) => Err(status),
+        Err(MembershipError::Rejected(reason)) => Ok(ClusterReply::ServerRejected(reason)),
+        Err(MembershipError::Failed(error)) => {
             tracing::warn!(
                 change,
                 server = format!("{id:016x}"),
                 error,
                 "could not change the namespace's servers"
             );
-            Ok(ClusterReply::MemberRefused(MemberRefusal::TimedOut))
+            Ok(ClusterReply::ServerRejected(ServerRejection::TimedOut))
         }
     }
 }

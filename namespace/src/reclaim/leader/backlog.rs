@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 
-use wire::brick::MOST_CUTS;
+use wire::brick::MAX_TRUNCATIONS;
 use wire::id::{BrickId, Ino};
 
-use crate::config::TRIM_QUEUE;
+use crate::config::TRUNCATION_QUEUE;
 
 /// The files that wait for a batch.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ pub struct Backlog {
 impl Backlog {
     /// Whether the backlog accepts no more files.
     pub fn is_full(&self) -> bool {
-        self.len >= TRIM_QUEUE
+        self.len >= TRUNCATION_QUEUE
     }
 
     /// Adds a file, unless the backlog is full.
@@ -40,7 +40,7 @@ impl Backlog {
         let later = self.files.range::<Vec<_>, _>((Excluded(&self.last_turn), Unbounded));
         self.last_turn = later.chain(&self.files).next()?.0.clone();
         let all = self.files.get_mut(&self.last_turn)?;
-        let batch: Vec<Ino> = std::iter::from_fn(|| all.pop_first()).take(MOST_CUTS).collect();
+        let batch: Vec<Ino> = std::iter::from_fn(|| all.pop_first()).take(MAX_TRUNCATIONS).collect();
         if all.is_empty() {
             self.files.remove(&self.last_turn);
         }
@@ -58,13 +58,13 @@ mod tests {
         let (mut backlog, one, both) = (Backlog::default(), vec![BrickId(1)], vec![BrickId(1), BrickId(2)]);
         backlog.add(Ino(0), both.clone());
         backlog.add(Ino(0), both.clone());
-        for number in 1..=2 * TRIM_QUEUE as u64 {
+        for number in 1..=2 * TRUNCATION_QUEUE as u64 {
             backlog.add(Ino(number), one.clone());
         }
         let turns: Vec<_> =
             std::iter::from_fn(|| backlog.take()).map(|(by, files)| (by, files.len())).collect();
-        assert_eq!(turns[..3], [(one.clone(), MOST_CUTS), (both, 1), (one, MOST_CUTS)]);
-        assert_eq!(turns.iter().map(|(_, files)| files).sum::<usize>(), TRIM_QUEUE);
+        assert_eq!(turns[..3], [(one.clone(), MAX_TRUNCATIONS), (both, 1), (one, MAX_TRUNCATIONS)]);
+        assert_eq!(turns.iter().map(|(_, files)| files).sum::<usize>(), TRUNCATION_QUEUE);
         assert!(!backlog.is_full());
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! 1. A chunk is garbage only if the brick still has it after the state showed it to be obsolete, and the state machine
 //!    checks it again. A file that is created, opened or truncated meanwhile is not affected
-//!    (`collecting_leaves_what_is_of_use`).
+//!    (`collection_skips_chunks_in_use`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,13 +22,13 @@ use wire::chunk::ChunkKey;
 use wire::id::{BootId, BrickId};
 use wire::map::ClusterMap;
 
-use crate::bricks::requests::first_heartbeats::all_up;
+use crate::bricks::requests::first_heartbeats::until_all_reported;
 use crate::command::{Op, Outcome};
 use crate::config::{COLLECT_CHUNKS, COLLECT_PAGE};
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
 use crate::reclaim::Reclaim;
-use crate::reclaim::replicated::garbage::useless;
+use crate::reclaim::replicated::garbage::as_garbage;
 use crate::store::keys;
 use crate::store::records::Counters;
 use crate::txn::load;
@@ -44,7 +44,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
     let mut map = reclaim.ctx.maps.subscribe();
     tokio::select! {
         () = stopped(&mut stop) => return,
-        () = all_up(&reclaim.bricks) => {}
+        () = until_all_reported(&reclaim.bricks) => {}
     }
     let mut pause = reclaim.ctx.config.sweep;
     let mut incarnations = incarnations(&map.borrow_and_update());
@@ -87,7 +87,7 @@ async fn new_incarnation(
 
 /// Searches all live bricks once.
 async fn pass(reclaim: &Arc<Reclaim>) {
-    if reclaim.ctx.is_behind() {
+    if reclaim.ctx.is_rolled_back() {
         return;
     }
     let mut files = 0;
@@ -96,7 +96,7 @@ async fn pass(reclaim: &Arc<Reclaim>) {
         match collect_brick(reclaim, brick.id).await {
             Ok(count) => files += count,
             Err(error) => {
-                reclaim.ctx.failed(&error);
+                reclaim.ctx.store_failed(&error);
             }
         }
     }
@@ -137,7 +137,7 @@ async fn list(reclaim: &Reclaim, brick: BrickId, after: Option<ChunkKey>) -> Opt
     let call = BrickCall { brick, map: map.epoch, request };
     let deadline = Instant::now() + reclaim.ctx.config.list_timeout;
     match reclaim.ctx.net.request::<BrickProtocol>(&to, &call, Bytes::new(), deadline).await {
-        Ok((BrickReply::Files { lasts, end }, _)) => {
+        Ok((BrickReply::Files { last_chunks: lasts, end }, _)) => {
             Some(Page { chunks: lasts.keys().take(COLLECT_PAGE as usize).collect(), end })
         }
         Ok(_) => None,
@@ -152,11 +152,11 @@ async fn list(reclaim: &Reclaim, brick: BrickId, after: Option<ChunkKey>) -> Opt
 async fn find_garbage(reclaim: &Arc<Reclaim>, chunks: Vec<ChunkKey>) -> Result<Vec<ChunkKey>, Error> {
     let reclaim = reclaim.clone();
     let task = tokio::task::spawn_blocking(move || {
-        reclaim.ctx.db.at_moment(|state| {
+        reclaim.ctx.db.with_snapshot(|state| {
             let Some(counters) = load::<Counters>(state, keys::COUNTERS)? else { return Ok(Vec::new()) };
             let mut found = Vec::new();
             for chunk in chunks {
-                found.extend(useless(state, counters.next_ino, chunk)?.map(|_| chunk));
+                found.extend(as_garbage(state, counters.next_ino, chunk)?.map(|_| chunk));
             }
             Ok(found)
         })

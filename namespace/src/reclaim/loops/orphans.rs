@@ -1,7 +1,7 @@
 //! Frees the orphans that no session has open. The loop runs after an unlink and every `sweep`.
 //!
 //! After a start it waits until every session has reported its open files or was evicted
-//! (`removed_files_do_not_wait_for_the_silent`). An inode that has just lost its last link is left for the next pass,
+//! (`unlinked_files_do_not_wait_for_dead_sessions`). An inode that has just lost its last link is left for the next pass,
 //! because a client may have looked it up and be about to open it.
 
 use std::ops::ControlFlow;
@@ -13,7 +13,7 @@ use tracing::warn;
 use wire::id::Ino;
 use wire::meta::{RecalledFor, Timestamp};
 
-use crate::bricks::leader::throttle::Pace;
+use crate::bricks::leader::throttle::Throttle;
 use crate::coherence::replicated::write_leases;
 use crate::command::Op;
 use crate::config::RECLAIM_INODES;
@@ -33,27 +33,27 @@ const MANY_DEFERRED: usize = 64;
 
 /// Runs until the leader term ends.
 pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
-    let (mut throttle, mut pause) = (Pace::default(), MIN_AGE);
+    let (mut throttle, mut pause) = (Throttle::default(), MIN_AGE);
     loop {
         tokio::select! {
             () = stopped(&mut stop) => return,
             () = reclaim.tree.new_orphans() => sleep(pause).await,
             () = sleep(reclaim.ctx.config.sweep) => {}
         }
-        if reclaim.ctx.is_behind() {
+        if reclaim.ctx.is_rolled_back() {
             continue;
         }
         match waits_for_sessions(&reclaim) {
             Ok(false) => {}
             Ok(true) => continue,
             Err(error) => {
-                reclaim.ctx.failed(&error);
+                reclaim.ctx.store_failed(&error);
                 continue;
             }
         }
         match pass(&reclaim, &mut throttle, &mut stop).await {
             Ok(deferred) => pause = if deferred < MANY_DEFERRED { MIN_AGE } else { BUSY_PAUSE },
-            Err(error) => drop(reclaim.ctx.failed(&error)),
+            Err(error) => drop(reclaim.ctx.store_failed(&error)),
         }
     }
 }
@@ -61,19 +61,19 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
 /// Whether a session has not reported its open files yet. If there are orphans, this also marks such sessions as
 /// blocking, so that unresponsive ones are evicted.
 fn waits_for_sessions(reclaim: &Reclaim) -> Result<bool, Error> {
-    if reclaim.coherence.sessions().all_told() {
+    if reclaim.coherence.sessions().have_all_reported_opens() {
         return Ok(false);
     }
     if reclaim.ctx.counters()?.orphans > 0 {
         let until = Instant::now() + reclaim.ctx.config.sweep * 2;
-        reclaim.coherence.sessions().need_untold(until);
+        reclaim.coherence.sessions().request_eviction_of_unreported(until);
     }
     Ok(true)
 }
 
 /// Examines all orphans once. The pass skips files that are created meanwhile, or a steady stream of them would starve
-/// older ones (`an_old_file_is_freed_among_steady_removals`). Returns how many orphans were too young or had a writer.
-async fn pass(reclaim: &Reclaim, throttle: &mut Pace, stop: &mut Stop) -> Result<usize, Error> {
+/// older ones (`old_file_is_freed_during_steady_removals`). Returns how many orphans were too young or had a writer.
+async fn pass(reclaim: &Reclaim, throttle: &mut Throttle, stop: &mut Stop) -> Result<usize, Error> {
     let mut deferred = 0;
     let (mut from, end) = (Ino(0), Ino(reclaim.ctx.counters()?.next_ino));
     loop {
@@ -94,13 +94,13 @@ async fn pass(reclaim: &Reclaim, throttle: &mut Pace, stop: &mut Stop) -> Result
                 deferred += 1;
                 holders
                     .into_iter()
-                    .for_each(|grant| reclaim.coherence.ask_to_release(ino, grant, RecalledFor::Reader));
+                    .for_each(|grant| reclaim.coherence.send_recall(ino, grant, RecalledFor::Reader));
             }
         }
-        let free = reclaim.coherence.opens().free(&without_writer);
+        let free = reclaim.coherence.opens().begin_free(&without_writer);
         if !free.is_empty() {
             let freed = reclaim.ctx.propose(Op::Reclaim(free.clone())).await;
-            reclaim.coherence.opens().freed(&free);
+            reclaim.coherence.opens().end_free(&free);
             match freed {
                 Ok(_) => reclaim.ctx.metrics.reclaim(free.len() as u64),
                 Err(status) => warn!(%status, "could not free removed files; retrying"),

@@ -4,10 +4,10 @@
 //! tree does not delay other requests.
 //!
 //! 1. A file stays in a trash for the retention time of its directory, and less than a day longer
-//!    (`a_day_ends_when_its_time_is_over`). The system clock decides, but a clock that has jumped ahead expires nothing
-//!    ([`WallClock`]; `a_clock_that_was_ahead_takes_nothing`).
+//!    (`trash_day_expires_after_its_retention`). The system clock decides, but a clock that has jumped ahead expires nothing
+//!    ([`WallClock`]; `clock_that_was_ahead_expires_nothing_early`).
 //! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
-//!    (`a_full_cluster_takes_from_the_trash`).
+//!    (`full_cluster_discards_the_oldest_trash`).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             () = stopped(&mut stop) => return,
             () = sleep(reclaim.ctx.config.sweep) => {}
         }
-        if reclaim.ctx.is_behind() {
+        if reclaim.ctx.is_rolled_back() {
             continue;
         }
         let done = tokio::select! {
@@ -53,7 +53,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             done = pass(&reclaim, &mut clock, &mut last_early_free) => done,
         };
         if let Err(error) = done {
-            reclaim.ctx.failed(&error);
+            reclaim.ctx.store_failed(&error);
         }
     }
 }
@@ -66,8 +66,8 @@ fn uptime() -> Duration {
 /// The time up to which days have expired, in seconds since 1970. It does not use the clock of tokens, which stays
 /// ahead once the system clock has been ahead.
 fn expiry_time_s(clock: &mut WallClock, wall: Timestamp) -> i64 {
-    let was_suspect = clock.is_doubted();
-    if clock.is_right(wall, uptime()) {
+    let was_suspect = clock.is_suspect();
+    if clock.is_trusted(wall, uptime()) {
         return wall.secs;
     }
     if !was_suspect {
@@ -112,7 +112,7 @@ async fn pass(
     if is_settling(reclaim, *last_early_free)? {
         return Ok(());
     }
-    let short = free_space::short_bytes(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
+    let short = free_space::shortfall_bytes(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
     if short == 0 || left.is_empty() {
         return Ok(());
     }
@@ -135,7 +135,7 @@ async fn pass(
 fn is_settling(reclaim: &Reclaim, since: Option<Instant>) -> Result<bool, Error> {
     let Some(passed) = since.map(|since| since.elapsed()) else { return Ok(false) };
     let counters = reclaim.ctx.counters()?;
-    Ok(passed < MIN_SETTLE || (passed < MAX_SETTLE && counters.orphans + counters.trims > 0))
+    Ok(passed < MIN_SETTLE || (passed < MAX_SETTLE && counters.orphans + counters.truncations > 0))
 }
 
 /// Removes the empty trashes that no longer receive files.
@@ -160,7 +160,7 @@ fn day_dirs(reclaim: &Reclaim, trashes: &Trashes) -> Result<Vec<DayDir>, Error> 
         let listing = keys::listing(trash.home);
         reclaim.ctx.db.scan(&listing, &keys::after(&listing), &mut |key, value| {
             let Listed { name, ino, kind } = decode(key, value)?;
-            if let Some(day) = Day::called(name.as_bytes()).filter(|_| kind == FileKind::Directory) {
+            if let Some(day) = Day::from_name(name.as_bytes()).filter(|_| kind == FileKind::Directory) {
                 let expires_s = day.end_s().saturating_add(i64::from(trash.for_s));
                 day_dirs.push(DayDir { day, of: *of, home: trash.home, name, ino, expires_s });
             }

@@ -10,11 +10,11 @@
 //! rounds stop at a limit, because more would only delete that client's writes.
 //!
 //! 1. A truncation is complete after rounds on all live bricks on which it is pending, with one map throughout the last
-//!    round (`what_was_given_back_is_cut_again`). A brick that becomes a replica meanwhile must truncate too (see
+//!    round (`chunk_that_was_copied_back_is_truncated_again`). A brick that becomes a replica meanwhile must truncate too (see
 //!    [`crate::bricks::replicated::truncations`]).
 //! 2. Files whose truncations the same bricks have missed share their rounds and requests
-//!    (`missed_cuts_are_made_together`), but not their failures (`a_missed_cut_that_fails_keeps_no_other`).
-//! 3. The count of rounds restarts when the pending truncations change (`rounds_begin_anew_when_their_cuts_change`).
+//!    (`missed_truncations_are_batched`), but not their failures (`failing_missed_truncation_blocks_no_other`).
+//! 3. The count of rounds restarts when the pending truncations change (`rounds_restart_when_their_truncations_change`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -22,17 +22,17 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use tracing::debug;
-use wire::brick::{BrickReply, BrickRequest, Cut, TrimOrder, Trimmed};
+use wire::brick::{BrickReply, BrickRequest, Truncated, Truncation, TruncationOrder};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 use wire::status::Status;
 
-use crate::command::bricks::CutAck;
+use crate::command::bricks::TruncationAck;
 use crate::error::Error;
 use crate::log::Leadership;
 use crate::reclaim::Reclaim;
 use crate::store::keys;
-use crate::store::records::Trim;
+use crate::store::records::PendingTruncation;
 use crate::txn::load;
 
 /// The most rounds for one file. Each round finds the data that was copied back during the previous one.
@@ -42,11 +42,11 @@ const MAX_ROUNDS: u32 = 4;
 #[derive(Debug)]
 pub enum Rounds {
     /// No live brick has a pending truncation, or all have completed theirs.
-    Settled(Option<CutAck>),
+    Complete(Option<TruncationAck>),
     /// A brick did not answer, so the truncation is retried later.
     Later,
     /// The truncation is pending on other bricks than those of its batch.
-    Anew,
+    Regroup,
 }
 
 /// The live bricks among `pending`, if none of them serves any chain.
@@ -64,30 +64,35 @@ struct Found {
 }
 
 /// A file with the outcome of its rounds and the bytes freed in one copy, or with the error of reading its state.
-pub type FileCut = (Ino, Result<(Rounds, u64), Error>);
+pub type FileOutcome = (Ino, Result<(Rounds, u64), Error>);
 
 /// The pending truncation of one file on each live brick.
-type Pending = BTreeMap<BrickId, Cut>;
+type Pending = BTreeMap<BrickId, Truncation>;
 
 /// Truncates a file on all live bricks on which that is pending.
-pub async fn cut(reclaim: &Reclaim, ino: Ino) -> Vec<FileCut> {
+pub async fn truncate(reclaim: &Reclaim, ino: Ino) -> Vec<FileOutcome> {
     run_rounds(reclaim, vec![ino], None).await
 }
 
 /// Truncates files that were [`missed_by`] these bricks. The files must fit in [one
 /// request](wire::brick::MAX_TRUNCATIONS).
-pub async fn cut_missed(reclaim: &Reclaim, files: Vec<Ino>, bricks: &[BrickId]) -> Vec<FileCut> {
+pub async fn truncate_missed(reclaim: &Reclaim, files: Vec<Ino>, bricks: &[BrickId]) -> Vec<FileOutcome> {
     let all = run_rounds(reclaim, files, Some(bricks)).await;
     // A brick may reject a whole request because of one file, so the failed files are retried singly. No freed bytes
     // are lost by that, because those of a brick that does not serve do not count.
     let (failed, mut finished): (Vec<_>, Vec<_>) =
         all.into_iter().partition(|(_, result)| matches!(result, Ok((Rounds::Later, _))));
-    finished
-        .extend(join_all(failed.into_iter().map(|(ino, _)| cut(reclaim, ino))).await.into_iter().flatten());
+    finished.extend(
+        join_all(failed.into_iter().map(|(ino, _)| truncate(reclaim, ino))).await.into_iter().flatten(),
+    );
     finished
 }
 
-async fn run_rounds(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[BrickId]>) -> Vec<FileCut> {
+async fn run_rounds(
+    reclaim: &Reclaim,
+    mut files: Vec<Ino>,
+    missed_by: Option<&[BrickId]>,
+) -> Vec<FileOutcome> {
     let mut maps = reclaim.ctx.maps.subscribe();
     let (mut rounds, mut previous, mut finished) = (0, BTreeMap::new(), Vec::new());
     // Only the first complete round counts. Later ones find data that was copied back or written since.
@@ -97,9 +102,9 @@ async fn run_rounds(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[
         let mut pending = BTreeMap::new();
         for ino in files.drain(..) {
             match pending_of(reclaim, &map, ino) {
-                Ok(truncations) if truncations.is_empty() => finished.push((ino, Ok(Rounds::Settled(None)))),
+                Ok(truncations) if truncations.is_empty() => finished.push((ino, Ok(Rounds::Complete(None)))),
                 Ok(truncations) if missed_by.is_some_and(|bricks| truncations.keys().ne(bricks)) => {
-                    finished.push((ino, Ok(Rounds::Anew)));
+                    finished.push((ino, Ok(Rounds::Regroup)));
                 }
                 Ok(truncations) => drop(pending.insert(ino, truncations)),
                 Err(error) => finished.push((ino, Err(error))),
@@ -130,7 +135,10 @@ async fn run_rounds(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[
                     }
                     let bricks =
                         truncations.into_iter().map(|(brick, truncation)| (brick, truncation.size)).collect();
-                    finished.push((ino, Ok(Rounds::Settled(Some(CutAck { ino, map: map.epoch, bricks })))));
+                    finished.push((
+                        ino,
+                        Ok(Rounds::Complete(Some(TruncationAck { ino, map: map.epoch, bricks }))),
+                    ));
                 }
             }
         }
@@ -140,31 +148,33 @@ async fn run_rounds(reclaim: &Reclaim, mut files: Vec<Ino>, missed_by: Option<&[
 }
 
 fn pending_of(reclaim: &Reclaim, map: &ClusterMap, ino: Ino) -> Result<Pending, Error> {
-    let Some(Trim { owed, chunk_bytes, .. }) = load::<Trim>(&*reclaim.ctx.db, &keys::trim(ino))? else {
+    let Some(PendingTruncation { pending: owed, chunk_bytes, .. }) =
+        load::<PendingTruncation>(&*reclaim.ctx.db, &keys::pending_truncation(ino))?
+    else {
         return Ok(Pending::new());
     };
     let live = owed.into_iter().filter(|(brick, _)| map.is_alive(*brick));
-    Ok(live.map(|(brick, size)| (brick, Cut { ino, chunk_bytes, size })).collect())
+    Ok(live.map(|(brick, size)| (brick, Truncation { ino, chunk_bytes, size })).collect())
 }
 
 /// Sends truncations to a brick. Returns the result of each, or `None` if it failed.
-pub async fn ask(
+pub async fn send(
     reclaim: &Reclaim,
     brick: &BrickInfo,
     map: MapEpoch,
-    truncations: &[Cut],
-    order: TrimOrder,
+    truncations: &[Truncation],
+    order: TruncationOrder,
     deadline: Instant,
-) -> Vec<Option<Trimmed>> {
-    let request = BrickRequest::Trim { cuts: truncations.to_vec(), order };
-    let result = match reclaim.bricks.ask_brick(brick, map, request, deadline).await {
-        Ok(BrickReply::Trimmed(result)) if result.len() == truncations.len() => result,
+) -> Vec<Option<Truncated>> {
+    let request = BrickRequest::Truncate { truncations: truncations.to_vec(), order };
+    let result = match reclaim.bricks.request_brick(brick, map, request, deadline).await {
+        Ok(BrickReply::Truncated(result)) if result.len() == truncations.len() => result,
         answer => {
             debug!(brick = %brick.id, ?truncations, ?answer, "a brick could not truncate files yet");
             return vec![None; truncations.len()];
         }
     };
-    let log_failure = |(truncation, result): (&Cut, Result<Trimmed, Status>)| {
+    let log_failure = |(truncation, result): (&Truncation, Result<Truncated, Status>)| {
         result.inspect_err(
             |status| debug!(ino = %truncation.ino, brick = %brick.id, %status, "a brick could not truncate a file"),
         )
@@ -179,16 +189,16 @@ async fn round(
     map: &ClusterMap,
     pending: &BTreeMap<Ino, Pending>,
 ) -> BTreeMap<Ino, Found> {
-    let deadline = Instant::now() + reclaim.ctx.config.trim_timeout;
-    let order = reclaim.next_trim();
-    let mut calls: BTreeMap<BrickId, Vec<Cut>> = BTreeMap::new();
+    let deadline = Instant::now() + reclaim.ctx.config.truncation_timeout;
+    let order = reclaim.next_order();
+    let mut calls: BTreeMap<BrickId, Vec<Truncation>> = BTreeMap::new();
     for (brick, truncation) in pending.values().flatten() {
         calls.entry(*brick).or_default().push(*truncation);
     }
     // The round waits for all replies, so that no brick gets the next request while it still works on this one.
     let answers = join_all(calls.iter().map(|(brick, truncations)| async move {
         match map.bricks.get(brick) {
-            Some(info) => ask(reclaim, info, map.epoch, truncations, order, deadline).await,
+            Some(info) => send(reclaim, info, map.epoch, truncations, order, deadline).await,
             None => vec![None; truncations.len()],
         }
     }))
@@ -196,7 +206,7 @@ async fn round(
     let mut all = BTreeMap::new();
     for (truncation, answer) in calls.values().flatten().zip(answers.into_iter().flatten()) {
         let found = all.entry(truncation.ino).or_insert(Found { chunks: Some(0), freed_bytes: 0 });
-        found.chunks = found.chunks.zip(answer).map(|(sum, more)| sum + more.cut_chunks);
+        found.chunks = found.chunks.zip(answer).map(|(sum, more)| sum + more.truncated_chunks);
         found.freed_bytes = found.freed_bytes.saturating_add(answer.map_or(0, |result| result.freed_bytes));
     }
     all
@@ -204,12 +214,12 @@ async fn round(
 
 impl Reclaim {
     /// Allocates the next truncation order.
-    pub(super) fn next_trim(&self) -> TrimOrder {
+    pub(super) fn next_order(&self) -> TruncationOrder {
         let term = match *self.ctx.log.leadership().borrow() {
             Leadership::Leading { term } => term,
             // This server has just lost the leadership. Term 0 supersedes no other order.
             Leadership::Following { .. } => 0,
         };
-        TrimOrder { term, number: self.last_order.fetch_add(1, Ordering::Relaxed) + 1 }
+        TruncationOrder { term, number: self.last_order.fetch_add(1, Ordering::Relaxed) + 1 }
     }
 }

@@ -4,7 +4,7 @@
 //! Each brick purges deleted files independently, several in one request. If another replica copies a chunk back, that
 //! chunk is garbage and is collected later. An existing file is truncated in rounds (see [`truncation_rounds`]). It has
 //! its own rounds, so that it waits for no other file, unless only rejoining bricks have missed it and no request waits
-//! for it. That backlog runs in batches beside the other work (`nobody_waits_behind_missed_cuts`).
+//! for it. That backlog runs in batches beside the other work (`truncation_does_not_wait_behind_the_backlog`).
 //!
 //! The same truncation is never in flight twice on one brick, and a brick has at most [`TRIMS_A_BRICK`] purges in
 //! flight. At most [`CUT_FILES`] existing files and [`CUT_BATCHES`] batches are in flight.
@@ -16,31 +16,33 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
-use wire::brick::{Cut, MOST_CUTS};
+use wire::brick::{MAX_TRUNCATIONS, Truncation};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 
 use crate::command::Op;
-use crate::command::bricks::{CutAck, TrimAck};
-use crate::config::{CUT_BATCHES, CUT_FILES, TRIM_ACKS, TRIM_QUEUE, TRIMS_A_BRICK};
+use crate::command::bricks::{PurgeAck, TruncationAck};
+use crate::config::{
+    TRUNCATING_FILES, TRUNCATION_ACKS, TRUNCATION_BATCHES, TRUNCATION_QUEUE, TRUNCATIONS_PER_BRICK,
+};
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
 use crate::reclaim::Reclaim;
 use crate::reclaim::leader::backlog::Backlog;
-use crate::reclaim::loops::truncation_rounds::{self, FileCut, Rounds};
-use crate::store::records::{Inode, Trim, decode};
+use crate::reclaim::loops::truncation_rounds::{self, FileOutcome, Rounds};
+use crate::store::records::{Inode, PendingTruncation, decode};
 use crate::store::{Read, keys};
 use crate::txn::load;
 
 /// A purge that was sent to a brick, and whether it succeeded.
 struct Attempt {
-    ack: TrimAck,
+    ack: PurgeAck,
     done: bool,
 }
 
 struct Truncator {
     reclaim: Arc<Reclaim>,
-    waiting: BTreeMap<BrickId, VecDeque<Cut>>,
+    waiting: BTreeMap<BrickId, VecDeque<Truncation>>,
     /// The purges that are waiting or in flight.
     known: HashSet<(Ino, BrickId)>,
     running: BTreeMap<BrickId, usize>,
@@ -49,10 +51,10 @@ struct Truncator {
     files: VecDeque<Ino>,
     /// The existing files that are waiting or in flight.
     active: HashMap<Ino, Recheck>,
-    rounds_in_flight: JoinSet<Vec<FileCut>>,
+    rounds_in_flight: JoinSet<Vec<FileOutcome>>,
     /// A file of the backlog becomes active only when its batch begins.
     backlog: Backlog,
-    batches: JoinSet<Vec<FileCut>>,
+    batches: JoinSet<Vec<FileOutcome>>,
 }
 
 /// Why a file is examined.
@@ -96,7 +98,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             Some(ino) = queue.recv() => truncator.enqueue_file(ino, Cause::Requested),
             Some(attempt) = truncator.purges.join_next() => {
                 let mut all = vec![attempt];
-                while all.len() < TRIM_ACKS / MOST_CUTS {
+                while all.len() < TRUNCATION_ACKS / MAX_TRUNCATIONS {
                     match truncator.purges.try_join_next() {
                         Some(attempt) => all.push(attempt),
                         None => break,
@@ -106,7 +108,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             }
             Some(outcome) = truncator.rounds_in_flight.join_next() => {
                 let mut all = vec![outcome];
-                while all.len() < TRIM_ACKS {
+                while all.len() < TRUNCATION_ACKS {
                     match truncator.rounds_in_flight.try_join_next() {
                         Some(outcome) => all.push(outcome),
                         None => break,
@@ -123,7 +125,7 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
             }
         };
         if let Err(error) = outcome {
-            truncator.reclaim.ctx.failed(&error);
+            truncator.reclaim.ctx.store_failed(&error);
         }
         truncator.start();
     }
@@ -138,13 +140,13 @@ async fn purge(
     reclaim: Arc<Reclaim>,
     brick: BrickInfo,
     map: MapEpoch,
-    truncations: Vec<Cut>,
+    truncations: Vec<Truncation>,
 ) -> Vec<Attempt> {
-    let deadline = Instant::now() + reclaim.ctx.config.trim_timeout;
+    let deadline = Instant::now() + reclaim.ctx.config.truncation_timeout;
     let result =
-        truncation_rounds::ask(&reclaim, &brick, map, &truncations, reclaim.next_trim(), deadline).await;
-    let attempt = |(Cut { ino, size, .. }, result): (Cut, Option<_>)| Attempt {
-        ack: TrimAck { ino, brick: brick.id, size },
+        truncation_rounds::send(&reclaim, &brick, map, &truncations, reclaim.next_order(), deadline).await;
+    let attempt = |(Truncation { ino, size, .. }, result): (Truncation, Option<_>)| Attempt {
+        ack: PurgeAck { ino, brick: brick.id, size },
         done: result.is_some(),
     };
     truncations.into_iter().zip(result).map(attempt).collect()
@@ -153,34 +155,42 @@ async fn purge(
 impl Truncator {
     /// Queues the pending truncations of one file.
     fn enqueue_file(&mut self, ino: Ino, cause: Cause) -> Result<(), Error> {
-        if let Some(truncation) = load::<Trim>(&*self.reclaim.ctx.db, &keys::trim(ino))? {
+        if let Some(truncation) =
+            load::<PendingTruncation>(&*self.reclaim.ctx.db, &keys::pending_truncation(ino))?
+        {
             let map = self.reclaim.ctx.map();
             self.queue(&map, ino, &truncation, cause)?;
         }
         Ok(())
     }
 
-    fn queue(&mut self, map: &ClusterMap, ino: Ino, truncation: &Trim, cause: Cause) -> Result<(), Error> {
+    fn queue(
+        &mut self,
+        map: &ClusterMap,
+        ino: Ino,
+        truncation: &PendingTruncation,
+        cause: Cause,
+    ) -> Result<(), Error> {
         let alive = |brick: &BrickId| map.is_alive(*brick);
-        if !truncation.owed.keys().any(alive) {
+        if !truncation.pending.keys().any(alive) {
             return Ok(());
         }
         if load::<Inode>(&*self.reclaim.ctx.db, &keys::inode(ino))?.is_some() {
             if let Some(recheck) = self.active.get_mut(&ino) {
                 *recheck = Recheck::Yes;
             } else if cause == Cause::Leftover
-                && let Some(bricks) = truncation_rounds::missed_by(map, truncation.owed.keys().copied())
+                && let Some(bricks) = truncation_rounds::missed_by(map, truncation.pending.keys().copied())
             {
                 self.backlog.add(ino, bricks);
-            } else if self.active.len() < TRIM_QUEUE {
+            } else if self.active.len() < TRUNCATION_QUEUE {
                 self.active.insert(ino, Recheck::No);
                 self.files.push_back(ino);
             }
             return Ok(());
         }
-        for (brick, size) in &truncation.owed {
-            if alive(brick) && self.known.len() < TRIM_QUEUE && self.known.insert((ino, *brick)) {
-                let truncation = Cut { ino, chunk_bytes: truncation.chunk_bytes, size: *size };
+        for (brick, size) in &truncation.pending {
+            if alive(brick) && self.known.len() < TRUNCATION_QUEUE && self.known.insert((ino, *brick)) {
+                let truncation = Truncation { ino, chunk_bytes: truncation.chunk_bytes, size: *size };
                 self.waiting.entry(*brick).or_default().push_back(truncation);
             }
         }
@@ -190,7 +200,7 @@ impl Truncator {
     /// Queues all pending truncations, until the queues are full.
     fn sweep(&mut self) -> Result<(), Error> {
         let reclaim = self.reclaim.clone();
-        if reclaim.ctx.counters()?.trims == 0 {
+        if reclaim.ctx.counters()?.truncations == 0 {
             return Ok(());
         }
         let map = reclaim.ctx.map();
@@ -198,14 +208,14 @@ impl Truncator {
             if let Some(ino) = keys::first(key) {
                 self.queue(&map, Ino(ino), &decode(key, value)?, Cause::Leftover)?;
             }
-            let has_capacity = self.known.len() < TRIM_QUEUE && !self.backlog.is_full();
+            let has_capacity = self.known.len() < TRUNCATION_QUEUE && !self.backlog.is_full();
             Ok(if has_capacity { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
         })
     }
 
     /// Starts queued work, up to the limits on concurrency.
     fn start(&mut self) {
-        if self.reclaim.ctx.is_behind() {
+        if self.reclaim.ctx.is_rolled_back() {
             // These truncations may be complete or belong to other bricks. The adoption of a map records them again.
             self.backlog = Backlog::default();
             for ino in self.files.drain(..) {
@@ -218,21 +228,22 @@ impl Truncator {
             }
             return;
         }
-        while self.rounds_in_flight.len() < CUT_FILES
+        while self.rounds_in_flight.len() < TRUNCATING_FILES
             && let Some(ino) = self.files.pop_front()
         {
             let reclaim = self.reclaim.clone();
             // The rounds cover every truncation that was recorded before they begin.
             self.active.insert(ino, Recheck::No);
-            self.rounds_in_flight.spawn(async move { truncation_rounds::cut(&reclaim, ino).await });
+            self.rounds_in_flight.spawn(async move { truncation_rounds::truncate(&reclaim, ino).await });
         }
-        while self.batches.len() < CUT_BATCHES
+        while self.batches.len() < TRUNCATION_BATCHES
             && let Some((bricks, mut files)) = self.backlog.take()
         {
             let reclaim = self.reclaim.clone();
             files.retain(|ino| !self.active.contains_key(ino));
             self.active.extend(files.iter().map(|ino| (*ino, Recheck::No)));
-            self.batches.spawn(async move { truncation_rounds::cut_missed(&reclaim, files, &bricks).await });
+            self.batches
+                .spawn(async move { truncation_rounds::truncate_missed(&reclaim, files, &bricks).await });
         }
         let map = self.reclaim.ctx.map();
         for (brick, truncations) in &mut self.waiting {
@@ -244,8 +255,8 @@ impl Truncator {
                 }
                 continue;
             };
-            while *running < TRIMS_A_BRICK && !truncations.is_empty() {
-                let many = truncations.len().min(MOST_CUTS).min(TRIMS_A_BRICK - *running);
+            while *running < TRUNCATIONS_PER_BRICK && !truncations.is_empty() {
+                let many = truncations.len().min(MAX_TRUNCATIONS).min(TRUNCATIONS_PER_BRICK - *running);
                 *running += many;
                 let truncations = truncations.drain(..many).collect();
                 self.purges.spawn(purge(self.reclaim.clone(), info.clone(), map.epoch, truncations));
@@ -256,9 +267,9 @@ impl Truncator {
     /// Proposes the results of rounds. A file that failed waits for the next sweep.
     async fn record_rounds(
         &mut self,
-        all: Vec<Result<Vec<FileCut>, tokio::task::JoinError>>,
+        all: Vec<Result<Vec<FileOutcome>, tokio::task::JoinError>>,
     ) -> Result<(), Error> {
-        let mut acks: Vec<CutAck> = Vec::new();
+        let mut acks: Vec<TruncationAck> = Vec::new();
         let mut freed: Vec<(Ino, u64)> = Vec::new();
         let mut recheck = Vec::new();
         for error in all.iter().filter_map(|outcomes| outcomes.as_ref().err()) {
@@ -274,22 +285,22 @@ impl Truncator {
                 Ok((rounds, bytes)) => {
                     freed.extend((bytes > 0).then_some((ino, bytes)));
                     match rounds {
-                        Rounds::Settled(ack) => acks.extend(ack),
-                        Rounds::Later => self.reclaim.ctx.metrics.trim_failed(),
-                        Rounds::Anew => recheck.push((ino, Cause::Leftover)),
+                        Rounds::Complete(ack) => acks.extend(ack),
+                        Rounds::Later => self.reclaim.ctx.metrics.truncation_failed(),
+                        Rounds::Regroup => recheck.push((ino, Cause::Leftover)),
                     }
                 }
                 // The other files are still recorded. This one waits for the next sweep.
                 Err(error) => {
-                    self.reclaim.ctx.failed(&error);
+                    self.reclaim.ctx.store_failed(&error);
                 }
             }
         }
         if !acks.is_empty() || !freed.is_empty() {
             let count = acks.iter().map(|ack| ack.bricks.len() as u64).sum();
             recheck.extend(acks.iter().map(|ack| (ack.ino, Cause::Leftover)));
-            match self.reclaim.ctx.propose(Op::CutsCounted { acks, freed }).await {
-                Ok(_) => self.reclaim.ctx.metrics.trimmed(count),
+            match self.reclaim.ctx.propose(Op::TruncationsDone { acks, freed }).await {
+                Ok(_) => self.reclaim.ctx.metrics.truncated(count),
                 Err(status) => {
                     warn!(%status, "could not record completed truncations; they will be repeated")
                 }
@@ -316,14 +327,14 @@ impl Truncator {
                 acks.push(attempt.ack);
             } else {
                 self.known.remove(&(attempt.ack.ino, attempt.ack.brick));
-                self.reclaim.ctx.metrics.trim_failed();
+                self.reclaim.ctx.metrics.truncation_failed();
             }
         }
         if acks.is_empty() {
             return Ok(());
         }
-        match self.reclaim.ctx.propose(Op::TrimsDone(acks.clone())).await {
-            Ok(_) => self.reclaim.ctx.metrics.trimmed(acks.len() as u64),
+        match self.reclaim.ctx.propose(Op::PurgesDone(acks.clone())).await {
+            Ok(_) => self.reclaim.ctx.metrics.truncated(acks.len() as u64),
             Err(status) => warn!(%status, "could not record completed truncations; they will be repeated"),
         }
         for ack in &acks {

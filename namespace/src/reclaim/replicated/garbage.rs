@@ -7,16 +7,16 @@ use wire::id::BrickId;
 use wire::layout::FileLayout;
 use wire::meta::FileKind;
 
-use crate::bricks::replicated::truncations::owe;
+use crate::bricks::replicated::truncations::add_pending;
 use crate::error::Error;
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers;
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The truncation that removes a garbage chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Useless {
+pub struct Garbage {
     /// The file's chunk size in bytes.
     pub chunk_bytes: u32,
     /// The size to which the file is truncated.
@@ -34,31 +34,34 @@ pub struct Useless {
 ///
 /// # Errors
 /// If the state cannot be read.
-pub fn useless(state: &dyn Read, next_ino: u64, chunk: ChunkKey) -> Result<Option<Useless>, Error> {
+pub fn as_garbage(state: &dyn Read, next_ino: u64, chunk: ChunkKey) -> Result<Option<Garbage>, Error> {
     let ino = chunk.ino;
-    if ino.0 >= next_ino || state.get(&keys::trim(ino))?.is_some() || state.any(&keys::writers(ino))? {
+    if ino.0 >= next_ino
+        || state.get(&keys::pending_truncation(ino))?.is_some()
+        || state.any(&keys::writers(ino))?
+    {
         return Ok(None);
     }
     let Some(inode) = load::<Inode>(state, &keys::inode(ino))? else {
-        if inode_numbers::is_lost(state, ino)? || inode_numbers::is_ahead(state, ino)? {
+        if inode_numbers::is_lost(state, ino)? || inode_numbers::is_reserved(state, ino)? {
             return Ok(None);
         }
-        return Ok(Some(Useless { chunk_bytes: FileLayout::default().chunk_bytes, size: 0 }));
+        return Ok(Some(Garbage { chunk_bytes: FileLayout::default().chunk_bytes, size: 0 }));
     };
     let chunk_bytes = inode.layout.chunk_bytes;
     let start = chunk.index.saturating_mul(u64::from(chunk_bytes));
     let beyond = inode.kind == FileKind::File && !inode.dirty_tail && start >= inode.size;
-    Ok(beyond.then_some(Useless { chunk_bytes, size: inode.size }))
+    Ok(beyond.then_some(Garbage { chunk_bytes, size: inode.size }))
 }
 
 /// Records a truncation on all bricks for each file with a garbage chunk among `chunks`. Returns the number of files.
-pub fn collect(txn: &mut Txn<'_>, chunks: &[ChunkKey]) -> Do<u64> {
+pub fn collect(txn: &mut Txn<'_>, chunks: &[ChunkKey]) -> TxnResult<u64> {
     let mut files = 0;
     for chunk in chunks {
-        let Some(found) = useless(txn, txn.counters.next_ino, *chunk)? else { continue };
+        let Some(found) = as_garbage(txn, txn.counters.next_ino, *chunk)? else { continue };
         let all: BTreeSet<BrickId> = txn.map.bricks.keys().copied().collect();
         if !all.is_empty() {
-            owe(txn, chunk.ino, found.chunk_bytes, found.size, all)?;
+            add_pending(txn, chunk.ino, found.chunk_bytes, found.size, all)?;
             files += 1;
         }
     }

@@ -7,11 +7,11 @@ use crate::bricks::replicated::truncations::{Targets, record};
 use crate::coherence::replicated::locks;
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// Frees an orphan, unless a session has it open for writing. Only the leader knows the readers, and it does not
 /// propose an orphan that has one.
-pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
+pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     if txn.get(&keys::orphan(ino))?.is_none() || txn.any(&keys::writers(ino))? {
         return Ok(());
     }
@@ -23,15 +23,15 @@ pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
             txn.delete(key);
         }
     }
-    if inode.is_kept() {
-        txn.delete(keys::content(ino));
+    if inode.is_inline() {
+        txn.delete(keys::inline_data(ino));
     }
     if inode.kind == FileKind::File {
         txn.delete(keys::file_lease(ino));
     }
     locks::drop_inode(txn, ino)?;
     txn.delete(keys::inode(ino));
-    txn.delete(keys::cut(ino));
+    txn.delete(keys::legacy_truncation(ino));
     txn.counters.inodes = txn.counters.inodes.saturating_sub(1);
     record(txn, ino, &inode, 0, Targets::Range(0, inode.size))
 }

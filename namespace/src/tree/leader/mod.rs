@@ -29,7 +29,7 @@ impl State {
     /// Applies the effects of a batch.
     pub fn observe(&self, effects: &Effects) {
         if !effects.changed.is_empty() {
-            lock(&self.watches).changed(&effects.changed);
+            lock(&self.watches).wake(&effects.changed);
         }
         if effects.orphans {
             self.orphans.notify_one();

@@ -1,8 +1,8 @@
 //! The requests that wait for a change of a directory.
 //!
 //! 1. A request that registers before it reads the journal is woken by every later change
-//!    (`a_change_wakes_who_waits_for_it`).
-//! 2. The number of waiters is limited. Further requests poll (`there_is_room_for_so_many`).
+//!    (`change_wakes_the_waiters_of_its_directory`).
+//! 2. The number of waiters is limited. Further requests poll (`number_of_waiters_is_limited`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Watches {
     }
 
     /// Wakes the waiters of these directories.
-    pub fn changed(&self, dirs: &[Ino]) {
+    pub fn wake(&self, dirs: &[Ino]) {
         if self.waiting.is_empty() {
             return;
         }
@@ -82,22 +82,22 @@ mod tests {
 
     /// Several changes wake a waiter once, even if they happen before it polls.
     #[test]
-    fn a_change_wakes_who_waits_for_it() {
+    fn change_wakes_the_waiters_of_its_directory() {
         let mut watches = Watches::new(9);
         let (first, a) = watches.begin(Ino(1)).unwrap();
         let (_, b) = watches.begin(Ino(1)).unwrap();
         let (_, c) = watches.begin(Ino(2)).unwrap();
-        watches.changed(&[Ino(1), Ino(3), Ino(1)]);
+        watches.wake(&[Ino(1), Ino(3), Ino(1)]);
         assert_eq!([&a, &b, &c].map(|one| is_woken(one)), [true, true, false]);
         assert!(!is_woken(&a));
         watches.end(Ino(1), first);
-        watches.changed(&[Ino(1), Ino(2)]);
+        watches.wake(&[Ino(1), Ino(2)]);
         assert_eq!([&a, &b, &c].map(|one| is_woken(one)), [false, true, true]);
     }
 
     /// Removing a waiter twice frees only one slot.
     #[test]
-    fn there_is_room_for_so_many() {
+    fn number_of_waiters_is_limited() {
         let mut watches = Watches::new(2);
         let (first, _) = watches.begin(Ino(1)).unwrap();
         let (second, _) = watches.begin(Ino(2)).unwrap();

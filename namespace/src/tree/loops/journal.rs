@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use tracing::{info, warn};
-use wire::meta::JournalChange;
+use wire::meta::JournalLimits;
 
 use crate::command::Op;
 use crate::context::stop::{Stop, stopped};
@@ -19,7 +19,7 @@ pub async fn run(tree: Arc<Tree>, mut stop: Stop) {
     loop {
         match journal::read(&*tree.ctx.db) {
             Ok(known) if journal::has_begun(&known) => return,
-            Ok(_) => match tree.ctx.propose(Op::Journal(JournalChange::default())).await {
+            Ok(_) => match tree.ctx.propose(Op::Journal(JournalLimits::default())).await {
                 Ok(_) => {
                     info!("started the change journal; it does not contain earlier changes");
                     return;
@@ -27,7 +27,7 @@ pub async fn run(tree: Arc<Tree>, mut stop: Stop) {
                 Err(status) => warn!(%status, "could not start the change journal; trying again"),
             },
             Err(error) => {
-                tree.ctx.failed(&error);
+                tree.ctx.store_failed(&error);
             }
         }
         tokio::select! {

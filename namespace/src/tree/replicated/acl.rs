@@ -2,8 +2,8 @@
 //! the default ACL.
 //!
 //! 1. The permission bits for the owner, the group class and others always match the access ACL
-//!    (`bits_and_list_agree`). An access ACL that the bits express fully is not stored.
-//! 2. A new inode has no more rights than its creator requested (`heirs_get_no_more_than_was_asked_for`).
+//!    (`mode_matches_the_access_acl`). An access ACL that the bits express fully is not stored.
+//! 2. A new inode has no more rights than its creator requested (`inherited_acl_is_limited_by_the_mode`).
 
 use bytes::Bytes;
 use wire::id::Ino;
@@ -12,9 +12,9 @@ use wire::status::FsError;
 
 use crate::store::keys;
 use crate::store::records::Inode;
-use crate::tree::replicated::files::changed;
+use crate::tree::replicated::files::touch_ctime;
 use crate::tree::replicated::{journal, xattrs};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The version of the attributes' format. The kernel has no other.
 const VERSION: u32 = 2;
@@ -133,7 +133,7 @@ impl Acl {
     }
 
     /// Whether the permission bits express the whole ACL.
-    pub fn is_bits(&self) -> bool {
+    pub fn is_minimal(&self) -> bool {
         self.mask.is_none()
     }
 
@@ -152,7 +152,7 @@ impl Acl {
     }
 }
 
-fn load(txn: &Txn<'_>, ino: Ino, inode: &Inode, name: &[u8]) -> Do<Option<Acl>> {
+fn load(txn: &Txn<'_>, ino: Ino, inode: &Inode, name: &[u8]) -> TxnResult<Option<Acl>> {
     if inode.xattrs == 0 {
         return Ok(None);
     }
@@ -160,7 +160,7 @@ fn load(txn: &Txn<'_>, ino: Ino, inode: &Inode, name: &[u8]) -> Do<Option<Acl>> 
     Ok(value.map(|value| Acl::decode(&value)).transpose()?.flatten())
 }
 
-fn store(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], acl: &Acl) -> Do<()> {
+fn store(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], acl: &Acl) -> TxnResult<()> {
     xattrs::put(txn, ino, inode, name, &acl.encode())
 }
 
@@ -170,7 +170,7 @@ pub fn is_acl(name: &[u8]) -> bool {
 }
 
 /// Sets an ACL. An empty value removes it.
-pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> Do<FsReply> {
+pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> TxnResult<FsReply> {
     let mut inode = txn.inode(ino)?;
     if inode.kind == FileKind::Symlink {
         return Err(FsError::NotSupported.into());
@@ -181,18 +181,18 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, name: &[u8], value: &[u8]) -> Do<FsReply
         (Some(acl), false) => inode.mode = inode.mode & 0o7000 | acl.mode(),
         _ => {}
     }
-    changed(&mut inode, txn.at);
-    match acl.filter(|acl| name == ACL_DEFAULT || !acl.is_bits()) {
+    touch_ctime(&mut inode, txn.at);
+    match acl.filter(|acl| name == ACL_DEFAULT || !acl.is_minimal()) {
         Some(acl) => store(txn, ino, &mut inode, name, &acl)?,
-        None => drop(xattrs::take(txn, ino, &mut inode, name)?),
+        None => drop(xattrs::delete(txn, ino, &mut inode, name)?),
     }
     txn.put_inode(ino, &inode)?;
-    journal::note_inode(txn, ino, inode.kind, What::SetXattr)?;
+    journal::record_inode(txn, ino, inode.kind, What::SetXattr)?;
     Ok(FsReply::Done)
 }
 
 /// Updates the access ACL to match the inode's permission bits. The caller writes the inode.
-pub fn follow_mode(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> Do<()> {
+pub fn apply_mode(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
     if let Some(mut acl) = load(txn, ino, inode, ACL_ACCESS)? {
         acl.set_mode(inode.mode);
         store(txn, ino, inode, ACL_ACCESS, &acl)?;
@@ -201,12 +201,12 @@ pub fn follow_mode(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> Do<()> {
 }
 
 /// The permission bits, the access ACL and the default ACL of a new inode in a directory.
-pub fn heritage(
+pub fn inherit(
     txn: &Txn<'_>,
     (parent, dir): (Ino, &Inode),
     new: &NewInode,
     kind: FileKind,
-) -> Do<(u16, [Option<Acl>; 2])> {
+) -> TxnResult<(u16, [Option<Acl>; 2])> {
     let mode = new.mode & 0o7777;
     if kind == FileKind::Symlink {
         return Ok((mode, [None, None]));
@@ -217,11 +217,16 @@ pub fn heritage(
     let access = default.inherited(mode);
     let mode = mode & 0o7000 | access.mode();
     let child_default = (kind == FileKind::Directory).then_some(default);
-    Ok((mode, [Some(access).filter(|acl| !acl.is_bits()), child_default]))
+    Ok((mode, [Some(access).filter(|acl| !acl.is_minimal()), child_default]))
 }
 
 /// Stores the access ACL and the default ACL of a new inode. The caller writes the inode.
-pub fn bequeath(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, acls: [Option<Acl>; 2]) -> Do<()> {
+pub fn store_inherited(
+    txn: &mut Txn<'_>,
+    ino: Ino,
+    inode: &mut Inode,
+    acls: [Option<Acl>; 2],
+) -> TxnResult<()> {
     for (name, acl) in [ACL_ACCESS, ACL_DEFAULT].into_iter().zip(acls) {
         if let Some(acl) = acl {
             store(txn, ino, inode, name, &acl)?;
@@ -251,12 +256,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lists_survive_their_attribute(acl in any_acl()) {
+        fn acls_round_trip(acl in any_acl()) {
             prop_assert_eq!(Acl::decode(&acl.encode()).unwrap(), Some(acl));
         }
 
         #[test]
-        fn bits_and_list_agree(mut acl in any_acl(), mode in 0..0o1000u16) {
+        fn mode_matches_the_access_acl(mut acl in any_acl(), mode in 0..0o1000u16) {
             let (group, named) = (acl.group, (acl.users.clone(), acl.groups.clone()));
             acl.set_mode(mode);
             prop_assert_eq!(acl.mode(), mode);
@@ -265,7 +270,7 @@ mod tests {
         }
 
         #[test]
-        fn heirs_get_no_more_than_was_asked_for(acl in any_acl(), mode in 0..0o1000u16) {
+        fn inherited_acl_is_limited_by_the_mode(acl in any_acl(), mode in 0..0o1000u16) {
             let child = acl.inherited(mode);
             prop_assert_eq!(child.mode() & !mode, 0);
             prop_assert_eq!(child.mode() & !acl.mode(), 0);
@@ -274,7 +279,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_are_too_strange(mut bytes in proptest::collection::vec(any::<u8>(), 0..60), version in any::<bool>()) {
+        fn decoding_arbitrary_bytes_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..60), version in any::<bool>()) {
             if version && bytes.len() >= 4 {
                 bytes[..4].copy_from_slice(&VERSION.to_le_bytes());
             }
@@ -286,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_lists_are_refused() {
+    fn malformed_acls_are_rejected() {
         let good =
             Acl { owner: 7, users: vec![(5, 6)], group: 5, groups: vec![(9, 4)], mask: Some(6), other: 0 };
         let value = good.encode();

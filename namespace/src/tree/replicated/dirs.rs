@@ -9,11 +9,11 @@ use wire::layout::FileLayout;
 use wire::meta::{FileKind, FsReply, MAX_LINKS, MAX_SYMLINK_BYTES, Name, NewInode, What};
 use wire::status::FsError;
 
-use crate::store::records::{Entry, Inode, Listed, Place, encode};
+use crate::store::records::{BackLink, Entry, Inode, Listed, encode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::{acl, inode_numbers, journal, trash};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The first cookie of a directory. Clients use the lower ones, for `.` and `..`.
 pub const FIRST_COOKIE: DirCookie = DirCookie(16);
@@ -22,50 +22,56 @@ pub const FIRST_COOKIE: DirCookie = DirCookie(16);
 pub const MAX_DIR_LINKS: u32 = u32::MAX;
 
 /// Adds an entry at the end of a directory's listing. The caller writes `dir`.
-pub fn add_name(
+pub fn add_entry(
     txn: &mut Txn<'_>,
     parent: Ino,
     dir: &mut Inode,
     name: &Name,
     ino: Ino,
     kind: FileKind,
-) -> Do<()> {
+) -> TxnResult<()> {
     let cookie = dir.next_cookie;
     dir.next_cookie = DirCookie(cookie.0 + 1);
     dir.size += 1;
-    put_name(txn, parent, name, Entry { ino, kind, cookie })
+    put_entry(txn, parent, name, Entry { ino, kind, cookie })
 }
 
 /// Writes an entry, its position in the listing, and the back link of its inode.
-pub fn put_name(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: Entry) -> Do<()> {
+pub fn put_entry(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: Entry) -> TxnResult<()> {
     txn.put(keys::entry(parent, name), &entry)?;
     let listed = Listed { name: name.clone(), ino: entry.ino, kind: entry.kind };
     txn.put(keys::listed(parent, entry.cookie), &listed)?;
-    add_back_link(txn, entry.ino, Place { parent, cookie: entry.cookie })
+    add_back_link(txn, entry.ino, BackLink { parent, cookie: entry.cookie })
 }
 
 /// Records a back link as the inode's newest.
-fn add_back_link(txn: &mut Txn<'_>, ino: Ino, link: Place) -> Do<()> {
-    let key = keys::place(ino);
-    if let Some(older) = txn.load::<Place>(&key)?.filter(|older| *older != link) {
-        txn.put(keys::other_place(ino, older), &())?;
+fn add_back_link(txn: &mut Txn<'_>, ino: Ino, link: BackLink) -> TxnResult<()> {
+    let key = keys::back_link(ino);
+    if let Some(older) = txn.load::<BackLink>(&key)?.filter(|older| *older != link) {
+        txn.put(keys::other_back_link(ino, older), &())?;
     }
     txn.put(key, &link)
 }
 
 /// Removes an entry. The caller writes `dir`.
-pub fn remove_name(txn: &mut Txn<'_>, parent: Ino, dir: &mut Inode, name: &Name, entry: &Entry) -> Do<()> {
+pub fn remove_entry(
+    txn: &mut Txn<'_>,
+    parent: Ino,
+    dir: &mut Inode,
+    name: &Name,
+    entry: &Entry,
+) -> TxnResult<()> {
     txn.delete(keys::entry(parent, name));
     txn.delete(keys::listed(parent, entry.cookie));
     dir.size = dir.size.saturating_sub(1);
-    leave_place(txn, parent, entry)
+    remove_back_link(txn, parent, entry)
 }
 
 /// Removes the back link of an entry. If it was the inode's newest, another back link becomes the newest.
-pub fn leave_place(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> Do<()> {
-    let (ino, link) = (entry.ino, Place { parent, cookie: entry.cookie });
-    let key = keys::place(ino);
-    let is_newest = txn.load::<Place>(&key)? == Some(link);
+pub fn remove_back_link(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> TxnResult<()> {
+    let (ino, link) = (entry.ino, BackLink { parent, cookie: entry.cookie });
+    let key = keys::back_link(ino);
+    let is_newest = txn.load::<BackLink>(&key)? == Some(link);
     if entry.kind == FileKind::Directory || txn.load::<Inode>(&keys::inode(ino))?.is_none_or(|i| i.nlink < 2)
     {
         // The inode had no other entry.
@@ -75,12 +81,12 @@ pub fn leave_place(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> Do<()> {
         return Ok(());
     }
     if !is_newest {
-        txn.delete(keys::other_place(ino, link));
+        txn.delete(keys::other_back_link(ino, link));
         return Ok(());
     }
     match older_back_link(txn, ino)? {
         Some(other) => {
-            txn.delete(keys::other_place(ino, other));
+            txn.delete(keys::other_back_link(ino, other));
             txn.put(key, &other)
         }
         None => {
@@ -91,12 +97,12 @@ pub fn leave_place(txn: &mut Txn<'_>, parent: Ino, entry: &Entry) -> Do<()> {
 }
 
 /// One of an inode's back links other than the newest.
-fn older_back_link(txn: &Txn<'_>, ino: Ino) -> Do<Option<Place>> {
-    let prefix = keys::other_places(ino);
+fn older_back_link(txn: &Txn<'_>, ino: Ino) -> TxnResult<Option<BackLink>> {
+    let prefix = keys::other_back_links(ino);
     let mut found = None;
     txn.scan(&prefix, &keys::after(&prefix), &mut |key, _| {
         if let (Some(parent), Some(cookie)) = (keys::second(key), keys::third(key)) {
-            found = Some(Place { parent: Ino(parent), cookie: DirCookie(cookie) });
+            found = Some(BackLink { parent: Ino(parent), cookie: DirCookie(cookie) });
         }
         Ok(ControlFlow::Break(()))
     })?;
@@ -110,18 +116,18 @@ pub fn layout_of(txn: &Txn<'_>, ino: Ino, template: FileLayout) -> FileLayout {
 }
 
 /// Builds an inode that inherits its group, layout and ACLs from a directory. The caller writes it, and adds its entry.
-pub fn fresh(
+pub fn new_inode(
     txn: &mut Txn<'_>,
     (parent, dir): (Ino, &Inode),
     new: &NewInode,
     kind: FileKind,
     finish: impl FnOnce(&mut Inode),
-) -> Do<(Ino, Inode)> {
+) -> TxnResult<(Ino, Inode)> {
     let is_dir = kind == FileKind::Directory;
-    let ino = inode_numbers::give(txn);
+    let ino = inode_numbers::allocate(txn);
     txn.counters.inodes += 1;
     let group_inherits = dir.mode & 0o2000 != 0;
-    let (mode, acls) = acl::heritage(txn, (parent, dir), new, kind)?;
+    let (mode, acls) = acl::inherit(txn, (parent, dir), new, kind)?;
     let layout = if kind == FileKind::File { layout_of(txn, ino, dir.layout) } else { dir.layout };
     let mut inode = Inode {
         kind,
@@ -147,7 +153,7 @@ pub fn fresh(
         target: Bytes::new(),
     };
     finish(&mut inode);
-    acl::bequeath(txn, ino, &mut inode, acls)?;
+    acl::store_inherited(txn, ino, &mut inode, acls)?;
     Ok((ino, inode))
 }
 
@@ -159,7 +165,7 @@ pub fn make(
     new: &NewInode,
     kind: FileKind,
     finish: impl FnOnce(&mut Inode),
-) -> Do<(Ino, Inode)> {
+) -> TxnResult<(Ino, Inode)> {
     let mut dir = txn.live_dir(parent)?;
     if txn.entry(parent, name)?.is_some() {
         return Err(FsError::Exists.into());
@@ -172,9 +178,9 @@ pub fn make(
         }
         dir.nlink += 1;
     }
-    let (ino, inode) = fresh(txn, (parent, &dir), new, kind, finish)?;
-    add_name(txn, parent, &mut dir, name, ino, kind)?;
-    modified(&mut dir, txn.at);
+    let (ino, inode) = new_inode(txn, (parent, &dir), new, kind, finish)?;
+    add_entry(txn, parent, &mut dir, name, ino, kind)?;
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     txn.put_inode(ino, &inode)?;
     let what = match kind {
@@ -183,7 +189,7 @@ pub fn make(
         FileKind::Symlink => What::Symlink,
         _ => What::Mknod,
     };
-    journal::note(txn, parent, name, (ino, kind), what)?;
+    journal::record(txn, parent, name, (ino, kind), what)?;
     Ok((ino, inode))
 }
 
@@ -192,7 +198,7 @@ const NEVER_NAMED: bool = true;
 
 /// Marks an inode as an orphan, which is freed when no session has it open. If it is `never_named`, it can be linked
 /// until then.
-pub fn orphaned(txn: &mut Txn<'_>, ino: Ino, never_named: bool) -> Do<()> {
+pub fn mark_orphan(txn: &mut Txn<'_>, ino: Ino, never_named: bool) -> TxnResult<()> {
     if never_named {
         txn.put(keys::orphan(ino), &NEVER_NAMED)?;
     } else {
@@ -204,7 +210,7 @@ pub fn orphaned(txn: &mut Txn<'_>, ino: Ino, never_named: bool) -> Do<()> {
 }
 
 /// `mkdir`.
-pub fn mkdir(txn: &mut Txn<'_>, parent: Ino, name: &Name, new: &NewInode) -> Do<FsReply> {
+pub fn mkdir(txn: &mut Txn<'_>, parent: Ino, name: &Name, new: &NewInode) -> TxnResult<FsReply> {
     let (ino, inode) = make(txn, parent, name, new, FileKind::Directory, |_| {})?;
     Ok(FsReply::Attr(inode.attr(ino)))
 }
@@ -217,7 +223,7 @@ pub fn mknod(
     new: &NewInode,
     kind: FileKind,
     rdev: u32,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     let rdev = match kind {
         FileKind::Directory | FileKind::Symlink => return Err(FsError::Invalid.into()),
         FileKind::CharDevice | FileKind::BlockDevice => rdev,
@@ -228,7 +234,13 @@ pub fn mknod(
 }
 
 /// `symlink`.
-pub fn symlink(txn: &mut Txn<'_>, parent: Ino, name: &Name, target: &Bytes, new: &NewInode) -> Do<FsReply> {
+pub fn symlink(
+    txn: &mut Txn<'_>,
+    parent: Ino,
+    name: &Name,
+    target: &Bytes,
+    new: &NewInode,
+) -> TxnResult<FsReply> {
     if target.is_empty() {
         return Err(FsError::NotFound.into());
     }
@@ -247,7 +259,7 @@ pub fn symlink(txn: &mut Txn<'_>, parent: Ino, name: &Name, target: &Bytes, new:
 }
 
 /// `link`. A session can link an `O_TMPFILE` file that it writes. A file that has lost its last link cannot be linked.
-pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: &Name) -> Do<FsReply> {
+pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: &Name) -> TxnResult<FsReply> {
     let mut dir = txn.live_dir(parent)?;
     if txn.entry(parent, name)?.is_some() {
         return Err(FsError::Exists.into());
@@ -270,17 +282,17 @@ pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: 
         return Err(FsError::TooManyLinks.into());
     }
     inode.nlink += 1;
-    changed(&mut inode, txn.at);
-    add_name(txn, parent, &mut dir, name, ino, inode.kind)?;
-    modified(&mut dir, txn.at);
+    touch_ctime(&mut inode, txn.at);
+    add_entry(txn, parent, &mut dir, name, ino, inode.kind)?;
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     txn.put_inode(ino, &inode)?;
-    journal::note(txn, parent, name, (ino, inode.kind), What::Link)?;
+    journal::record(txn, parent, name, (ino, inode.kind), What::Link)?;
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
 /// Removes one link of an inode. After the last link, the inode is an orphan.
-pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
+pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     let mut inode = txn.inode(ino)?;
     inode.nlink = match inode.kind {
         FileKind::Directory => {
@@ -292,32 +304,32 @@ pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
         }
         _ => inode.nlink.saturating_sub(1),
     };
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     if inode.nlink == 0 {
-        orphaned(txn, ino, false)?;
+        mark_orphan(txn, ino, false)?;
     }
     txn.put_inode(ino, &inode)
 }
 
 /// `unlink`. A file that loses its last link may move to a trash.
-pub fn unlink(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> Do<FsReply> {
+pub fn unlink(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> TxnResult<FsReply> {
     let mut dir = txn.dir(parent)?;
     let entry = txn.entry(parent, name)?.ok_or(FsError::NotFound)?;
     if entry.kind == FileKind::Directory {
         return Err(FsError::IsDirectory.into());
     }
-    remove_name(txn, parent, &mut dir, name, &entry)?;
-    modified(&mut dir, txn.at);
+    remove_entry(txn, parent, &mut dir, name, &entry)?;
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
-    if !trash::keep(txn, (parent, name), entry)? {
+    if !trash::move_to_trash(txn, (parent, name), entry)? {
         drop_link(txn, entry.ino)?;
-        journal::note(txn, parent, name, (entry.ino, entry.kind), What::Unlink)?;
+        journal::record(txn, parent, name, (entry.ino, entry.kind), What::Unlink)?;
     }
     Ok(FsReply::Done)
 }
 
 /// `rmdir`.
-pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> Do<FsReply> {
+pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> TxnResult<FsReply> {
     let mut dir = txn.dir(parent)?;
     let entry = txn.entry(parent, name)?.ok_or(FsError::NotFound)?;
     if entry.kind != FileKind::Directory {
@@ -326,19 +338,19 @@ pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> Do<FsReply> {
     if txn.inode(entry.ino)?.size > 0 {
         return Err(FsError::NotEmpty.into());
     }
-    remove_name(txn, parent, &mut dir, name, &entry)?;
+    remove_entry(txn, parent, &mut dir, name, &entry)?;
     dir.nlink = dir.nlink.saturating_sub(1);
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     drop_link(txn, entry.ino)?;
-    journal::note(txn, parent, name, (entry.ino, entry.kind), What::Rmdir)?;
+    journal::record(txn, parent, name, (entry.ino, entry.kind), What::Rmdir)?;
     Ok(FsReply::Done)
 }
 
 /// Removes the delegation of a directory, if it has one.
 pub fn forget_delegation(txn: &mut Txn<'_>, dir: Ino) {
-    if txn.estates.contains_key(&dir) {
-        Arc::make_mut(&mut txn.estates).remove(&dir);
-        txn.delete(keys::estate(dir));
+    if txn.delegations.contains_key(&dir) {
+        Arc::make_mut(&mut txn.delegations).remove(&dir);
+        txn.delete(keys::delegation(dir));
     }
 }

@@ -3,34 +3,39 @@
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, FileKind, FsReply, LateChanges, Name, NewInode, SetTime, Timestamp, What,
-    WriteReport,
+    Access, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode, SetTime, Timestamp,
+    What,
 };
 use wire::status::FsError;
 
 use crate::bricks::replicated::truncations::{self, Targets};
-use crate::store::records::{Freeing, Inode};
+use crate::store::records::{ExpectedFree, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::{acl, dirs, inline_data, journal, retired};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// Advances the ctime to `at`, and by at least one tick.
-pub fn changed(inode: &mut Inode, at: Timestamp) {
+pub fn touch_ctime(inode: &mut Inode, at: Timestamp) {
     inode.ctime = at.max(inode.ctime.next());
 }
 
 /// Advances the ctime and sets the mtime to it. The mtime thus grows strictly too, unless a program has set it.
-pub fn modified(inode: &mut Inode, at: Timestamp) {
-    changed(inode, at);
+pub fn touch_mtime(inode: &mut Inode, at: Timestamp) {
+    touch_ctime(inode, at);
     inode.mtime = inode.ctime;
     inode.mtime_set = None;
 }
 
 /// `setattr`.
-pub fn set_attr(txn: &mut Txn<'_>, session: SessionId, ino: Ino, changes: &AttrChanges) -> Do<FsReply> {
+pub fn set_attr(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    changes: &AttrChanges,
+) -> TxnResult<FsReply> {
     let mut inode = txn.inode(ino)?;
     let at = txn.at;
-    changed(&mut inode, at);
+    touch_ctime(&mut inode, at);
     set_attr_at(txn, session, ino, inode, changes, at)
 }
 
@@ -42,14 +47,14 @@ fn set_attr_at(
     mut inode: Inode,
     changes: &AttrChanges,
     at: Timestamp,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     if let Some(size) = changes.size {
-        retired::note_truncation(txn, session, ino, &inode, size)?;
+        retired::record_truncation(txn, session, ino, &inode, size)?;
         resize(txn, session, ino, &mut inode, size)?;
     }
     if let Some(mode) = changes.mode {
         inode.mode = mode & 0o7777;
-        acl::follow_mode(txn, ino, &mut inode)?;
+        acl::apply_mode(txn, ino, &mut inode)?;
     }
     inode.uid = changes.uid.unwrap_or(inode.uid);
     inode.gid = changes.gid.unwrap_or(inode.gid);
@@ -71,7 +76,7 @@ fn set_attr_at(
     }
     txn.put_inode(ino, &inode)?;
     let what = if changes.size.is_some() { What::Truncate } else { What::SetAttr };
-    journal::note_inode(txn, ino, inode.kind, what)?;
+    journal::record_inode(txn, ino, inode.kind, what)?;
     Ok(FsReply::Attr(inode.attr(ino)))
 }
 
@@ -81,7 +86,7 @@ pub fn valid(time: Timestamp) -> Result<Timestamp, FsError> {
 }
 
 /// Changes the size. A smaller size records a pending truncation for the bricks.
-fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, size: u64) -> Do<()> {
+fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, size: u64) -> TxnResult<()> {
     match inode.kind {
         FileKind::File => {}
         FileKind::Directory => return Err(FsError::IsDirectory.into()),
@@ -90,7 +95,7 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     if size > MAX_FILE_BYTES {
         return Err(FsError::TooLarge.into());
     }
-    if inode.is_kept() {
+    if inode.is_inline() {
         inline_data::resize(txn, ino, inode, size)?;
     } else if size < inode.size {
         let targets = if inode.dirty_tail || txn.any(&keys::writers(ino))? {
@@ -107,7 +112,7 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
             truncations::expect_nothing(txn, ino)?;
         } else {
             let most = inode.size.next_multiple_of(block) - size / block * block;
-            truncations::expect_freed(txn, ino, Freeing { taken, most })?;
+            truncations::expect_freed(txn, ino, ExpectedFree { deducted: taken, max: most })?;
         }
     }
     inode.size = size;
@@ -125,7 +130,7 @@ pub fn create(
     new: &NewInode,
     exclusive: bool,
     access: Access,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     if let Some(entry) = txn.entry(parent, name)? {
         match entry.kind {
             _ if exclusive => return Err(FsError::Exists.into()),
@@ -147,19 +152,25 @@ pub fn create(
 }
 
 /// `open` with `O_TMPFILE`. The file has no entry, and is freed at its close unless it has been linked.
-pub fn create_unnamed(txn: &mut Txn<'_>, session: SessionId, parent: Ino, new: &NewInode) -> Do<FsReply> {
+pub fn create_unnamed(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    parent: Ino,
+    new: &NewInode,
+) -> TxnResult<FsReply> {
     let dir = txn.live_dir(parent)?;
-    let (ino, mut inode) = dirs::fresh(txn, (parent, &dir), new, FileKind::File, |inode| inode.nlink = 0)?;
+    let (ino, mut inode) =
+        dirs::new_inode(txn, (parent, &dir), new, FileKind::File, |inode| inode.nlink = 0)?;
     txn.put_inode(ino, &inode)?;
-    dirs::orphaned(txn, ino, true)?;
+    dirs::mark_orphan(txn, ino, true)?;
     add_writer(txn, session, ino, &mut inode)?;
     Ok(FsReply::Created { attr: inode.attr(ino), new: true })
 }
 
 /// Makes a session a holder of the write lease.
-pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> Do<()> {
+pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
     txn.put(keys::writer(ino, session), &())?;
-    if !inode.written && !inode.is_kept() {
+    if !inode.written && !inode.is_inline() {
         inode.written = true;
         txn.put_inode(ino, inode)?;
     }
@@ -167,7 +178,7 @@ pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut I
 }
 
 /// Releases the write lease of a session that has flushed all its writes.
-pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<FsReply> {
+pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> TxnResult<FsReply> {
     let key = keys::writer(ino, session);
     if txn.get(&key)?.is_none() {
         return Ok(FsReply::Done);
@@ -177,13 +188,13 @@ pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<Fs
     if txn.get(&keys::orphan(ino))?.is_some() {
         txn.effects.orphans = true;
     }
-    if txn.get(&keys::cut(ino))?.is_some() && !txn.any(&keys::writers(ino))? {
-        txn.delete(keys::cut(ino));
+    if txn.get(&keys::legacy_truncation(ino))?.is_some() && !txn.any(&keys::writers(ino))? {
+        txn.delete(keys::legacy_truncation(ino));
     }
     match txn.load::<Inode>(&keys::inode(ino))? {
-        Some(inode) if inode.is_kept() => inline_data::let_go(txn, session, ino)?,
+        Some(inode) if inode.is_inline() => inline_data::abandon_move(txn, session, ino)?,
         Some(mut inode) if inode.dirty_tail && !txn.any(&keys::writers(ino))? => {
-            cut_tail(txn, ino, &mut inode, Targets::AllBricks)?;
+            truncate_tail(txn, ino, &mut inode, Targets::AllBricks)?;
         }
         _ => {}
     }
@@ -191,7 +202,7 @@ pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> Do<Fs
 }
 
 /// Truncates the bytes that evicted writers may have left past the size.
-pub fn cut_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets) -> Do<()> {
+pub fn truncate_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets) -> TxnResult<()> {
     truncations::expect_nothing(txn, ino)?;
     truncations::record(txn, ino, inode, inode.size, targets)?;
     if inode.dirty_tail {
@@ -204,14 +215,14 @@ pub fn cut_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets
 /// Applies an attribute flush, which can only increase the size. The writes invalidate other clients' caches, so the
 /// ctime advances. The mtime does too, unless a program has set it after the writes. `then` is a `setattr` that
 /// followed the writes.
-pub fn report(
+pub fn apply_flush(
     txn: &mut Txn<'_>,
     session: SessionId,
     ino: Ino,
-    report: &WriteReport,
-    then: Option<&LateChanges>,
+    report: &LegacyFlush,
+    then: Option<&DeferredSetAttr>,
     closes: bool,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     let mut inode = txn.inode(ino)?;
     if inode.kind != FileKind::File {
         return Err(FsError::Invalid.into());
@@ -220,15 +231,16 @@ pub fn report(
         return Err(FsError::TooLarge.into());
     }
     let before = inode.clone();
-    let is_written = *report != WriteReport { knew: report.knew, ..WriteReport::NOTHING };
+    let is_written = *report != LegacyFlush { known_ctime: report.known_ctime, ..LegacyFlush::NOTHING };
     inode.size = inode.size.max(report.end);
     inode.allocated_bytes = inode.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
-    inode.written |= !inode.is_kept();
+    inode.written |= !inode.is_inline();
     // The writer's clock may be ahead of the leader's, but no write is in the future.
     let written_at = report.mtime.min(txn.at);
     // A writer that knew the explicit mtime wrote after it was set, even if its clock is slow. The maximum of
     // `known_ctime` means unknown.
-    let writer_knew = |set: Timestamp| is_written && (set..WriteReport::NOTHING.knew).contains(&report.knew);
+    let writer_knew =
+        |set: Timestamp| is_written && (set..LegacyFlush::NOTHING.known_ctime).contains(&report.known_ctime);
     match inode.mtime_set {
         Some(set) if written_at > set || writer_knew(set) => {
             inode.mtime = written_at.max(set.next());
@@ -244,13 +256,13 @@ pub fn report(
         // The ctime is the time of the write, which programs have already seen. The flush is not a change itself.
         inode.ctime = after_late_steps(txn, written_at)?.max(inode.ctime.next());
         txn.put_inode(ino, &inode)?;
-        journal::note_inode(txn, ino, inode.kind, What::Write)?;
+        journal::record_inode(txn, ino, inode.kind, What::Write)?;
     }
     if let Some(late) = then {
         // As for the writes, the time cannot be in the future.
         let at = late.at.min(txn.at);
         if inode == before {
-            changed(&mut inode, at);
+            touch_ctime(&mut inode, at);
         } else {
             // The writes and the `setattr` count as one change, at the later of their times.
             inode.ctime = inode.ctime.max(at);
@@ -267,19 +279,19 @@ pub fn report(
 }
 
 /// The ctime for a write at time `at` by the writer's clock. However slow that clock is, the result is no earlier than
-/// any late delegated step (`what_others_write_is_not_removed_late`).
-pub fn after_late_steps(txn: &Txn<'_>, at: Timestamp) -> Do<Timestamp> {
-    let lost: Option<Timestamp> = txn.load(keys::ESTATES_LOST)?;
+/// any late delegated step (`late_unlink_spares_files_that_others_write`).
+pub fn after_late_steps(txn: &Txn<'_>, at: Timestamp) -> TxnResult<Timestamp> {
+    let lost: Option<Timestamp> = txn.load(keys::DELEGATIONS_REVOKED)?;
     Ok(lost.filter(|lost| (at..=txn.at).contains(lost)).unwrap_or(at))
 }
 
 /// Whether a file has had no grant but that to its creator.
-pub fn is_unleased(txn: &Txn<'_>, ino: Ino) -> Do<bool> {
+pub fn is_unleased(txn: &Txn<'_>, ino: Ino) -> TxnResult<bool> {
     Ok(txn.get(&keys::file_lease(ino))?.is_none())
 }
 
 /// The inode of a regular file.
-pub fn regular(state: &dyn Read, ino: Ino) -> Do<Inode> {
+pub fn regular(state: &dyn Read, ino: Ino) -> TxnResult<Inode> {
     let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
     match inode.kind {
         FileKind::File => Ok(inode),

@@ -5,36 +5,37 @@
 //!
 //! 1. Every other session's grant carries the present flags (`flags_are_not_set_while_another_session_holds_the_lease`).
 //! 2. Delegated operations and the trash obey the flags too (`delegated_operations_obey_the_flags`,
-//!    `expiry_frees_nothing_that_flags_protect`).
+//!    `trash_expiry_keeps_files_that_flags_protect`).
 
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    AttrChanges, Deed, FLAGS_XATTR, FileFlags, FileKind, FsRequest, LeaseRequest, Name, RenameMode, SetTime,
+    AttrChanges, DelegatedOp, FLAGS_XATTR, FileFlags, FileKind, FsRequest, LeaseRequest, Name, RenameMode,
+    SetTime,
 };
 use wire::status::{FsError, Status};
 
 use crate::error::Error;
-use crate::store::records::{Entry, Inode, Place, decode};
+use crate::store::records::{BackLink, Entry, Inode, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inline_data;
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The flags of an inode.
 ///
 /// # Errors
 /// The state cannot be read.
 pub fn of(state: &dyn Read, ino: Ino, inode: &Inode) -> Result<FileFlags, Error> {
-    if inode.xattrs == 0 { Ok(FileFlags::default()) } else { of_number(state, ino) }
+    if inode.xattrs == 0 { Ok(FileFlags::default()) } else { of_ino(state, ino) }
 }
 
 /// The flags of an inode that the caller has not read. A missing inode has none.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn of_number(state: &dyn Read, ino: Ino) -> Result<FileFlags, Error> {
+pub fn of_ino(state: &dyn Read, ino: Ino) -> Result<FileFlags, Error> {
     let value: Option<Bytes> = load(state, &keys::xattr(ino, FLAGS_XATTR))?;
     Ok(value.and_then(|value| FileFlags::decode(&value)).unwrap_or_default())
 }
@@ -44,16 +45,22 @@ pub fn of_number(state: &dyn Read, ino: Ino) -> Result<FileFlags, Error> {
 /// # Errors
 /// The state cannot be read.
 pub fn protect_entry(state: &dyn Read, dir: Ino, ino: Ino) -> Result<bool, Error> {
-    Ok(of_number(state, dir)?.any() || of_number(state, ino)?.any())
+    Ok(of_ino(state, dir)?.any() || of_ino(state, ino)?.any())
 }
 
 /// Whether any inode has ever had flags. Other clusters skip the checks of requests.
-fn are_in_use(txn: &Txn<'_>) -> Do<bool> {
+fn are_in_use(txn: &Txn<'_>) -> TxnResult<bool> {
     Ok(txn.get(keys::FLAGS_USED)?.is_some())
 }
 
 /// Checks new flags, and recalls the delegations under which a client could change the inode without a request.
-pub fn before_set(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, value: &[u8]) -> Do<()> {
+pub fn before_set(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    inode: &Inode,
+    value: &[u8],
+) -> TxnResult<()> {
     if FileFlags::decode(value).is_none() || !matches!(inode.kind, FileKind::File | FileKind::Directory) {
         return Err(FsError::NotSupported.into());
     }
@@ -62,12 +69,12 @@ pub fn before_set(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode
         return Err(Status::Busy.into());
     }
     txn.put(keys::FLAGS_USED.to_vec(), &())?;
-    let newest = txn.load::<Place>(&keys::place(ino))?.map(|link| link.parent);
-    let others = txn.all(&keys::other_places(ino))?;
+    let newest = txn.load::<BackLink>(&keys::back_link(ino))?.map(|link| link.parent);
+    let others = txn.all(&keys::other_back_links(ino))?;
     let parents = others.iter().filter_map(|(key, _)| keys::second(key).map(Ino)).chain(newest);
     for dir in parents.chain([ino]) {
-        match txn.estates.get(&dir).copied() {
-            Some(holder) if holder == session => txn.wanted.push(dir),
+        match txn.delegations.get(&dir).copied() {
+            Some(holder) if holder == session => txn.needed_delegations.push(dir),
             // A command that writes another session's delegated directory is rejected until that session has released
             // it.
             Some(_) => txn.put_inode(dir, &txn.inode(dir)?)?,
@@ -78,7 +85,7 @@ pub fn before_set(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode
 }
 
 /// Whether a directory or one of its entries has flags. Such a directory is not delegated.
-pub fn any_in(txn: &Txn<'_>, dir: Ino) -> Do<bool> {
+pub fn any_in(txn: &Txn<'_>, dir: Ino) -> TxnResult<bool> {
     if !are_in_use(txn)? {
         return Ok(false);
     }
@@ -88,7 +95,7 @@ pub fn any_in(txn: &Txn<'_>, dir: Ino) -> Do<bool> {
         Ok(ControlFlow::Continue(()))
     })?;
     for ino in inodes {
-        if of_number(txn, ino)?.any() {
+        if of_ino(txn, ino)?.any() {
             return Ok(true);
         }
     }
@@ -96,18 +103,18 @@ pub fn any_in(txn: &Txn<'_>, dir: Ino) -> Do<bool> {
 }
 
 /// Rejects a request that the flags forbid.
-pub fn check(txn: &Txn<'_>, request: &FsRequest) -> Do<()> {
+pub fn check(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<()> {
     if are_in_use(txn)? && forbid_request(txn, request)? { Err(FsError::NotPermitted.into()) } else { Ok(()) }
 }
 
 /// Rejects a delegated operation that the flags forbid. They may have been set after the client applied it.
-pub fn check_delegated(txn: &Txn<'_>, op: &Deed) -> Do<()> {
+pub fn check_delegated(txn: &Txn<'_>, op: &DelegatedOp) -> TxnResult<()> {
     if are_in_use(txn)? && forbid_delegated(txn, op)? { Err(FsError::NotPermitted.into()) } else { Ok(()) }
 }
 
-fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> Do<bool> {
+fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<bool> {
     use FsRequest as F;
-    let flags = |ino: &Ino| of_number(txn, *ino);
+    let flags = |ino: &Ino| of_ino(txn, *ino);
     Ok(match request {
         F::Create { parent, name, .. }
         | F::Mkdir { parent, name, .. }
@@ -136,41 +143,41 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> Do<bool> {
     })
 }
 
-fn forbid_delegated(txn: &Txn<'_>, op: &Deed) -> Do<bool> {
+fn forbid_delegated(txn: &Txn<'_>, op: &DelegatedOp) -> TxnResult<bool> {
     // An operation on an entry that now names another inode changes nothing.
-    let names = |dir: &Ino, name: &Name, ino: &Ino| -> Do<bool> {
+    let names = |dir: &Ino, name: &Name, ino: &Ino| -> TxnResult<bool> {
         Ok(txn.entry(*dir, name)?.is_some_and(|entry| entry.ino == *ino))
     };
     Ok(match op {
-        Deed::Create { parent, name, .. }
-        | Deed::Mkdir { parent, name, .. }
-        | Deed::Mknod { parent, name, .. }
-        | Deed::Symlink { parent, name, .. } => forbid_adding(txn, *parent, name)?,
-        Deed::Link { parent, name, ino } => forbid_linking(txn, *ino, *parent, name)?,
-        Deed::Unlink { parent, name, ino } | Deed::Rmdir { parent, name, ino } => {
+        DelegatedOp::Create { parent, name, .. }
+        | DelegatedOp::Mkdir { parent, name, .. }
+        | DelegatedOp::Mknod { parent, name, .. }
+        | DelegatedOp::Symlink { parent, name, .. } => forbid_adding(txn, *parent, name)?,
+        DelegatedOp::Link { parent, name, ino } => forbid_linking(txn, *ino, *parent, name)?,
+        DelegatedOp::Unlink { parent, name, ino } | DelegatedOp::Rmdir { parent, name, ino } => {
             names(parent, name, ino)? && protect_entry(txn, *parent, *ino)?
         }
-        Deed::Rename { parent, name, ino, new_parent, new_name } => {
+        DelegatedOp::Rename { parent, name, ino, new_parent, new_name } => {
             names(parent, name, ino)?
                 && forbid_renaming(txn, (*parent, name), (*new_parent, new_name), RenameMode::Replace)?
         }
-        Deed::SetAttr { ino, changes } => forbid_changes(of_number(txn, *ino)?, changes),
-        Deed::Write { ino, .. } => of_number(txn, *ino)?.any(),
-        Deed::Close { .. } => false,
+        DelegatedOp::SetAttr { ino, changes } => forbid_changes(of_ino(txn, *ino)?, changes),
+        DelegatedOp::Write { ino, .. } => of_ino(txn, *ino)?.any(),
+        DelegatedOp::Close { .. } => false,
     })
 }
 
 /// An existing name gets its usual error, or is opened.
-fn forbid_adding(txn: &Txn<'_>, dir: Ino, name: &Name) -> Do<bool> {
-    Ok(of_number(txn, dir)?.immutable && txn.entry(dir, name)?.is_none())
+fn forbid_adding(txn: &Txn<'_>, dir: Ino, name: &Name) -> TxnResult<bool> {
+    Ok(of_ino(txn, dir)?.immutable && txn.entry(dir, name)?.is_none())
 }
 
-fn forbid_linking(txn: &Txn<'_>, ino: Ino, dir: Ino, name: &Name) -> Do<bool> {
-    Ok((of_number(txn, ino)?.any() || of_number(txn, dir)?.immutable) && txn.entry(dir, name)?.is_none())
+fn forbid_linking(txn: &Txn<'_>, ino: Ino, dir: Ino, name: &Name) -> TxnResult<bool> {
+    Ok((of_ino(txn, ino)?.any() || of_ino(txn, dir)?.immutable) && txn.entry(dir, name)?.is_none())
 }
 
 /// A rename that fails because of its names, or that changes nothing, gets its usual result.
-fn forbid_renaming(txn: &Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Do<bool> {
+fn forbid_renaming(txn: &Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> TxnResult<bool> {
     let Some(source) = txn.entry(from.0, from.1)? else { return Ok(false) };
     let protects_target = match (txn.entry(to.0, to.1)?, mode) {
         (None, RenameMode::Exchange) | (Some(_), RenameMode::NoReplace | RenameMode::NoReplaceWhiteout) => {
@@ -178,7 +185,7 @@ fn forbid_renaming(txn: &Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: Re
         }
         (Some(target), _) if target.ino == source.ino => return Ok(false),
         (Some(target), _) => protect_entry(txn, to.0, target.ino)?,
-        (None, _) => of_number(txn, to.0)?.immutable,
+        (None, _) => of_ino(txn, to.0)?.immutable,
     };
     Ok(protects_target || protect_entry(txn, from.0, source.ino)?)
 }

@@ -1,14 +1,14 @@
 //! The change journal: the change events of every directory, written atomically with the changes themselves.
 //!
 //! 1. An entry is written in the batch of its change or not at all. It gets the next index, which is the same on every
-//!    server (`the_journal_gives_every_listing`, and the invariants of `Machine`).
+//!    server (`replayed_journal_reproduces_every_listing`, and the invariants of `Machine`).
 //! 2. A directory's listing at one index, and the entries after that index, give every later listing
-//!    (`the_journal_gives_every_listing`).
+//!    (`replayed_journal_reproduces_every_listing`).
 //! 3. The journal exceeds its limits by at most a few hundred entries. A reader of dropped entries learns that they are
-//!    lost (`a_journal_is_cut_to_its_limits`, `what_is_not_kept_is_lost`).
-//! 4. A rejected change has no entry (`the_journal_gives_every_listing`).
+//!    lost (`journal_is_truncated_to_its_limits`, `read_outside_the_journal_reports_lost_events`).
+//! 4. A rejected change has no entry (`replayed_journal_reproduces_every_listing`).
 //! 5. A state without a journal gets one by a command. Otherwise, servers that were upgraded at different positions of
-//!    the log would have different journals (`a_state_without_a_journal_gets_one`).
+//!    the log would have different journals (`state_without_a_journal_gets_one`).
 //!
 //! The journal has its own indexes, and does not use those of the Raft log. The log restarts when `recover` rebuilds a
 //! cluster from one server, and journal indexes must never go back.
@@ -16,27 +16,27 @@
 use std::ops::ControlFlow;
 
 use wire::id::{Ino, JournalIndex};
-use wire::meta::{Change, Changes, FileKind, Journal, JournalChange, JournalPage, Name, WATCH_NAME, What};
+use wire::meta::{Change, Changes, FileKind, Journal, JournalLimits, JournalPage, Name, WATCH_NAME, What};
 use wire::status::{FsError, Status};
 
-use crate::config::{JOURNAL_AGE_S, JOURNAL_ENTRIES, JOURNAL_ENTRIES_MOST};
+use crate::config::{JOURNAL_AGE_S, JOURNAL_ENTRIES, MAX_JOURNAL_ENTRIES};
 use crate::error::Error;
-use crate::store::records::{Inode, Listed, Place, decode};
+use crate::store::records::{BackLink, Inode, Listed, decode};
 use crate::store::{Read, keys};
-use crate::txn::{Do, Txn, load};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The journal is truncated to its limits once in this many entries.
-pub const TRIM_EVERY: u64 = 256;
+pub const TRUNCATE_EVERY: u64 = 256;
 /// The most entries that one truncation drops. It exceeds [`TRUNCATE_EVERY`], so that a lowered limit is reached.
-pub const TRIM_MOST: usize = 1024;
+pub const MAX_TRUNCATED: usize = 1024;
 
 /// The journal of a new filesystem.
 pub fn empty() -> Journal {
     Journal {
         first: JournalIndex(1),
         next: JournalIndex(1),
-        most_entries: JOURNAL_ENTRIES,
-        most_age_s: JOURNAL_AGE_S,
+        max_entries: JOURNAL_ENTRIES,
+        max_age_s: JOURNAL_AGE_S,
     }
 }
 
@@ -64,7 +64,13 @@ pub fn check_name(name: &Name) -> Result<(), FsError> {
 }
 
 /// Records a change of a directory entry.
-pub fn note(txn: &mut Txn<'_>, dir: Ino, name: &Name, (ino, kind): (Ino, FileKind), what: What) -> Do<()> {
+pub fn record(
+    txn: &mut Txn<'_>,
+    dir: Ino,
+    name: &Name,
+    (ino, kind): (Ino, FileKind),
+    what: What,
+) -> TxnResult<()> {
     if !has_begun(&txn.journal) {
         return Ok(());
     }
@@ -74,22 +80,22 @@ pub fn note(txn: &mut Txn<'_>, dir: Ino, name: &Name, (ino, kind): (Ino, FileKin
     txn.put(keys::change(dir, index), &change)?;
     txn.put(keys::journal(index), &dir)?;
     txn.effects.changed.push(dir);
-    if index.0.is_multiple_of(TRIM_EVERY) { truncate(txn) } else { Ok(()) }
+    if index.0.is_multiple_of(TRUNCATE_EVERY) { truncate(txn) } else { Ok(()) }
 }
 
 /// Records a change of an inode under its newest entry. An inode without entries gets no event.
-pub fn note_inode(txn: &mut Txn<'_>, ino: Ino, kind: FileKind, what: What) -> Do<()> {
-    let Some(link) = txn.load::<Place>(&keys::place(ino))? else { return Ok(()) };
+pub fn record_inode(txn: &mut Txn<'_>, ino: Ino, kind: FileKind, what: What) -> TxnResult<()> {
+    let Some(link) = txn.load::<BackLink>(&keys::back_link(ino))? else { return Ok(()) };
     let listed: Option<Listed> = txn.load(&keys::listed(link.parent, link.cookie))?;
     match listed {
-        Some(listed) => note(txn, link.parent, &listed.name, (ino, kind), what),
+        Some(listed) => record(txn, link.parent, &listed.name, (ino, kind), what),
         None => Ok(()),
     }
 }
 
 /// Drops the entries beyond the limits, oldest first.
-fn truncate(txn: &mut Txn<'_>) -> Do<()> {
-    let Journal { first, next, most_entries: max_entries, most_age_s: max_age_s } = txn.journal;
+fn truncate(txn: &mut Txn<'_>) -> TxnResult<()> {
+    let Journal { first, next, max_entries, max_age_s } = txn.journal;
     let oldest_index = next.0.saturating_sub(max_entries);
     let age_s = i64::try_from(max_age_s).unwrap_or(i64::MAX);
     let oldest_s = txn.at.secs.saturating_sub(age_s);
@@ -105,7 +111,7 @@ fn truncate(txn: &mut Txn<'_>) -> Do<()> {
             }
         }
         dropped.push((index, dir));
-        let more = dropped.len() < TRIM_MOST;
+        let more = dropped.len() < MAX_TRUNCATED;
         Ok(if more { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
     for (index, dir) in dropped {
@@ -117,14 +123,14 @@ fn truncate(txn: &mut Txn<'_>) -> Do<()> {
 }
 
 /// Changes the limits. A journal that has not begun begins here.
-pub fn configure(txn: &mut Txn<'_>, change: &JournalChange) -> Do<Journal> {
+pub fn configure(txn: &mut Txn<'_>, change: &JournalLimits) -> TxnResult<Journal> {
     let journal = &mut txn.journal;
     if !has_begun(journal) {
         (journal.first, journal.next) = (AFTER_UNKNOWN, AFTER_UNKNOWN);
     }
-    journal.most_entries = change.most_entries.unwrap_or(journal.most_entries);
-    journal.most_age_s = change.most_age_s.unwrap_or(journal.most_age_s);
-    if !(TRIM_EVERY..=JOURNAL_ENTRIES_MOST).contains(&journal.most_entries) || journal.most_age_s == 0 {
+    journal.max_entries = change.max_entries.unwrap_or(journal.max_entries);
+    journal.max_age_s = change.max_age_s.unwrap_or(journal.max_age_s);
+    if !(TRUNCATE_EVERY..=MAX_JOURNAL_ENTRIES).contains(&journal.max_entries) || journal.max_age_s == 0 {
         return Err(Status::Malformed.into());
     }
     truncate(txn)?;
@@ -135,7 +141,7 @@ pub fn configure(txn: &mut Txn<'_>, change: &JournalChange) -> Do<Journal> {
 ///
 /// # Errors
 /// The inode is not a directory, or the state cannot be read. [`Status::Busy`] until the journal has begun.
-pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, max: usize) -> Do<Changes> {
+pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, max: usize) -> TxnResult<Changes> {
     let journal = read(state)?;
     if !has_begun(&journal) {
         return Err(Status::Busy.into());
@@ -150,7 +156,7 @@ pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, max: usi
     };
     let mut reply = Changes { changes: Vec::new(), until: newest, lost: false, gone };
     let Some(after) = after else { return Ok(reply) };
-    if !journal.reaches(after) {
+    if !journal.covers(after) {
         reply.lost = true;
         return Ok(reply);
     }
@@ -178,7 +184,7 @@ pub fn changes(state: &dyn Read, dir: Ino, after: Option<JournalIndex>, max: usi
 /// The state cannot be read.
 pub fn page(state: &dyn Read, after: JournalIndex, max: usize) -> Result<JournalPage, Error> {
     let mut page = JournalPage { journal: read(state)?, entries: Vec::new() };
-    if !page.journal.reaches(after) {
+    if !page.journal.covers(after) {
         return Ok(page);
     }
     for index in (after.0 + 1..page.journal.next.0).take(max).map(JournalIndex) {

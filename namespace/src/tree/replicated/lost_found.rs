@@ -8,13 +8,13 @@ use crate::error::Error;
 use crate::store::records::Entry;
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs;
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The name of the directory, in the root.
 pub const LOST_FOUND: &[u8] = b"lost+found";
 
 /// [`LOST_FOUND`] as a [`Name`].
-fn lost_found_name() -> Do<Name> {
+fn lost_found_name() -> TxnResult<Name> {
     Ok(Name::new(LOST_FOUND).map_err(|_| Status::Malformed)?)
 }
 
@@ -29,7 +29,7 @@ pub fn lost_found(state: &dyn Read) -> Result<Option<Ino>, Error> {
 }
 
 /// Creates the directory, accessible only to root. Returns `None` if its name is taken.
-pub fn make_lost_found(txn: &mut Txn<'_>) -> Do<Option<Ino>> {
+pub fn make_lost_found(txn: &mut Txn<'_>) -> TxnResult<Option<Ino>> {
     let name = lost_found_name()?;
     if txn.entry(Ino::ROOT, &name)?.is_some() {
         return Ok(None);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use wire::id::{ClusterId, Ino};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
-use wire::meta::{FileKind, Timestamp, Wishes};
+use wire::meta::{DesiredState, FileKind, Timestamp};
 
 use crate::command::LogIndex;
 use crate::error::Error;
@@ -18,17 +18,17 @@ use crate::tree::replicated::{inode_numbers, journal};
 
 /// The settings of a new filesystem.
 #[derive(Debug, Clone, Copy)]
-pub struct Birth {
+pub struct MkfsOptions {
     /// The number of replicas of each chunk.
     pub replicas: u8,
     /// See [`DesiredState::initial_bricks`].
-    pub bricks: u32,
+    pub initial_bricks: u32,
 }
 
-impl From<u8> for Birth {
+impl From<u8> for MkfsOptions {
     /// The settings for a filesystem that forms its chains as soon as it has enough bricks for `replicas`.
     fn from(replicas: u8) -> Self {
-        Self { replicas, bricks: 0 }
+        Self { replicas, initial_bricks: 0 }
     }
 }
 
@@ -36,7 +36,7 @@ impl From<u8> for Birth {
 pub(crate) fn create(
     store: &impl Write,
     cluster: ClusterId,
-    options: Birth,
+    options: MkfsOptions,
     at: Timestamp,
 ) -> Result<(), Error> {
     let root = Inode {
@@ -67,8 +67,8 @@ pub(crate) fn create(
         next_session: 1,
         inodes: 1,
         orphans: 0,
-        trims: 0,
-        owed: BTreeMap::new(),
+        truncations: 0,
+        pending: BTreeMap::new(),
     };
     let map = ClusterMap {
         inodes_below: counters.next_ino + inode_numbers::BLOCK,
@@ -79,7 +79,7 @@ pub(crate) fn create(
         (keys::COUNTERS.to_vec(), Some(encode(&counters)?)),
         (keys::MAP.to_vec(), Some(encode_map(&map)?)),
         (keys::JOURNAL.to_vec(), Some(encode(&journal::empty())?)),
-        (keys::WISHES.to_vec(), Some(encode(&Wishes::new(options.bricks))?)),
+        (keys::DESIRED_STATE.to_vec(), Some(encode(&DesiredState::new(options.initial_bricks))?)),
         (keys::COMPACT_TABLES.to_vec(), Some(encode(&())?)),
         (keys::APPLIED.to_vec(), Some(encode(&LogIndex(0))?)),
     ]))

@@ -1,8 +1,8 @@
 //! Queries of the tree: requests that change nothing.
 //!
 //! 1. A listing shows each entry that exists throughout it exactly once, whatever else is added or removed
-//!    (`listings_skip_and_double_nothing`).
-//! 2. The path of an inode leads to that inode, through its newest entry (`paths_lead_to_their_inodes`).
+//!    (`listing_returns_each_stable_name_once`).
+//! 2. The path of an inode leads to that inode, through its newest entry (`paths_follow_renames_and_links`).
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,18 +16,18 @@ use wire::meta::{
 use wire::status::{FsError, Status};
 
 use crate::error::Error;
-use crate::store::records::{Entry, Inode, Listed, Place, decode};
+use crate::store::records::{BackLink, Entry, Inode, Listed, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::xattrs::check_name;
 use crate::tree::replicated::{inline_data, trash, usage};
-use crate::txn::{Do, load};
+use crate::txn::{TxnResult, load};
 
 /// The most directories in a path.
 const MAX_DEPTH: usize = 8192;
 
 /// Answers a query of the tree, except `statfs`, which also needs the bricks' reports. For listings and paths, `state` must
 /// not change meanwhile.
-pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
+pub fn query(state: &dyn Read, request: &FsRequest) -> TxnResult<FsReply> {
     match request {
         FsRequest::Lookup { parent, name } => lookup(state, *parent, name),
         FsRequest::LookupParent { ino } => lookup_parent(state, *ino),
@@ -41,22 +41,22 @@ pub fn look(state: &dyn Read, request: &FsRequest) -> Do<FsReply> {
 
         FsRequest::GetQuota(of) => Ok(FsReply::Quotas(vec![usage::get(state, *of)?])),
         FsRequest::ListQuotas => list_quotas(state),
-        FsRequest::GetContent { ino } => inline_data::get(state, *ino),
+        FsRequest::ReadInline { ino } => inline_data::get(state, *ino),
         FsRequest::ListTrashes { of } => trash::list(state, *of),
         _ => Err(Status::Malformed.into()),
     }
 }
 
-fn inode(state: &dyn Read, ino: Ino) -> Do<Inode> {
+fn inode(state: &dyn Read, ino: Ino) -> TxnResult<Inode> {
     load(state, &keys::inode(ino))?.ok_or_else(|| FsError::Stale.into())
 }
 
-fn dir(state: &dyn Read, ino: Ino) -> Do<Inode> {
+fn dir(state: &dyn Read, ino: Ino) -> TxnResult<Inode> {
     let inode = inode(state, ino)?;
     if inode.kind == FileKind::Directory { Ok(inode) } else { Err(FsError::NotDirectory.into()) }
 }
 
-fn lookup(state: &dyn Read, parent: Ino, name: &Name) -> Do<FsReply> {
+fn lookup(state: &dyn Read, parent: Ino, name: &Name) -> TxnResult<FsReply> {
     let Some(entry) = load::<Entry>(state, &keys::entry(parent, name))? else {
         dir(state, parent)?;
         return Err(FsError::NotFound.into());
@@ -66,12 +66,12 @@ fn lookup(state: &dyn Read, parent: Ino, name: &Name) -> Do<FsReply> {
     Ok(FsReply::Attr(inode.attr(entry.ino)))
 }
 
-fn lookup_parent(state: &dyn Read, ino: Ino) -> Do<FsReply> {
+fn lookup_parent(state: &dyn Read, ino: Ino) -> TxnResult<FsReply> {
     let parent = dir(state, ino)?.parent;
     Ok(FsReply::Attr(inode(state, parent)?.attr(parent)))
 }
 
-fn readlink(state: &dyn Read, ino: Ino) -> Do<FsReply> {
+fn readlink(state: &dyn Read, ino: Ino) -> TxnResult<FsReply> {
     let inode = inode(state, ino)?;
     match inode.kind {
         FileKind::Symlink => Ok(FsReply::Target(inode.target)),
@@ -80,7 +80,7 @@ fn readlink(state: &dyn Read, ino: Ino) -> Do<FsReply> {
 }
 
 /// A part of a listing. `state` must not change meanwhile.
-fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) -> Do<FsReply> {
+fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) -> TxnResult<FsReply> {
     dir(state, ino)?;
     let (mut entries, end) = entries_after(state, ino, after, max)?;
     if attrs {
@@ -92,7 +92,7 @@ fn readdir(state: &dyn Read, ino: Ino, after: DirCookie, max: u32, attrs: bool) 
 }
 
 /// A page of a listing, without the attributes of its entries. `state` must not change meanwhile.
-fn page(state: &dyn Read, list: &List) -> Do<FsReply> {
+fn page(state: &dyn Read, list: &List) -> TxnResult<FsReply> {
     let inode = dir(state, list.dir)?;
     let after = match &list.start {
         PageStart::After(cookie) => *cookie,
@@ -107,7 +107,7 @@ fn page(state: &dyn Read, list: &List) -> Do<FsReply> {
 }
 
 /// Up to `max` entries of a directory, and whether they are the last ones.
-fn entries_after(state: &dyn Read, ino: Ino, after: DirCookie, max: u32) -> Do<(Vec<DirEntry>, bool)> {
+fn entries_after(state: &dyn Read, ino: Ino, after: DirCookie, max: u32) -> TxnResult<(Vec<DirEntry>, bool)> {
     let max = max.clamp(1, MAX_DIR_ENTRIES) as usize;
     let mut entries: Vec<DirEntry> = Vec::new();
     let mut end = true;
@@ -146,7 +146,7 @@ pub fn path(
         if let Some(known) = dirs.get(&at) {
             break known.clone();
         }
-        let Some(link) = load::<Place>(state, &keys::place(at))? else { break None };
+        let Some(link) = load::<BackLink>(state, &keys::back_link(at))? else { break None };
         let listed = load::<Listed>(state, &keys::listed(link.parent, link.cookie))?;
         let Some(listed) = listed.filter(|listed| listed.ino == at) else { break None };
         below.push((at, listed.name.as_bytes().to_vec()));
@@ -167,7 +167,7 @@ pub fn path(
     Ok(found)
 }
 
-fn get_xattr(state: &dyn Read, ino: Ino, name: &[u8]) -> Do<FsReply> {
+fn get_xattr(state: &dyn Read, ino: Ino, name: &[u8]) -> TxnResult<FsReply> {
     check_name(name)?;
     match load::<Bytes>(state, &keys::xattr(ino, name))? {
         Some(value) => Ok(FsReply::Value(value)),
@@ -179,7 +179,7 @@ fn get_xattr(state: &dyn Read, ino: Ino, name: &[u8]) -> Do<FsReply> {
 }
 
 /// All quotas, with the paths of their directories. `state` must not change meanwhile.
-fn list_quotas(state: &dyn Read) -> Do<FsReply> {
+fn list_quotas(state: &dyn Read) -> TxnResult<FsReply> {
     let mut quotas = usage::list(state, MAX_QUOTAS)?;
     let mut dirs = BTreeMap::new();
     for quota in &mut quotas {
@@ -190,7 +190,7 @@ fn list_quotas(state: &dyn Read) -> Do<FsReply> {
     Ok(FsReply::Quotas(quotas))
 }
 
-fn list_xattr(state: &dyn Read, ino: Ino) -> Do<FsReply> {
+fn list_xattr(state: &dyn Read, ino: Ino) -> TxnResult<FsReply> {
     if inode(state, ino)?.xattrs == 0 {
         return Ok(FsReply::Names(Vec::new()));
     }

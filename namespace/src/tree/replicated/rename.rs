@@ -10,20 +10,25 @@ use wire::status::FsError;
 
 use crate::store::records::{Entry, Inode};
 use crate::tree::replicated::dirs::{
-    self, MAX_DIR_LINKS, add_name, drop_link, leave_place, put_name, remove_name,
+    self, MAX_DIR_LINKS, add_entry, drop_link, put_entry, remove_back_link, remove_entry,
 };
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::{journal, trash};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// `rename`.
-pub fn rename(txn: &mut Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Do<FsReply> {
+pub fn rename(
+    txn: &mut Txn<'_>,
+    from: (Ino, &Name),
+    to: (Ino, &Name),
+    mode: RenameMode,
+) -> TxnResult<FsReply> {
     txn.dir(from.0)?;
     txn.live_dir(to.0)?;
     let source = txn.entry(from.0, from.1)?.ok_or(FsError::NotFound)?;
     journal::check_name(to.1)?;
     trash::check_name(txn, to.0, to.1)?;
-    if trash::is_home(txn, source.ino, from.0) {
+    if trash::is_trash_dir(txn, source.ino, from.0) {
         return Err(FsError::NotPermitted.into());
     }
     let target = txn.entry(to.0, to.1)?;
@@ -52,19 +57,19 @@ pub fn rename(txn: &mut Txn<'_>, from: (Ino, &Name), to: (Ino, &Name), mode: Ren
 }
 
 /// Records the change event for the old name of a renamed inode.
-pub fn note_from(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
+pub fn record_from(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> TxnResult<()> {
     let what = What::RenameFrom { dir: to.0, name: to.1.clone() };
-    journal::note(txn, from.0, from.1, (source.ino, source.kind), what)
+    journal::record(txn, from.0, from.1, (source.ino, source.kind), what)
 }
 
 /// Records the change event for the new name of a renamed inode.
-pub fn note_to(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
+pub fn record_to(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> TxnResult<()> {
     let what = What::RenameTo { dir: from.0, name: from.1.clone() };
-    journal::note(txn, to.0, to.1, (source.ino, source.kind), what)
+    journal::record(txn, to.0, to.1, (source.ino, source.kind), what)
 }
 
 /// Whether `dir` is `top` or below it.
-fn is_within(txn: &Txn<'_>, mut dir: Ino, top: Ino) -> Do<bool> {
+fn is_within(txn: &Txn<'_>, mut dir: Ino, top: Ino) -> TxnResult<bool> {
     while dir != top {
         if dir == Ino::ROOT {
             return Ok(false);
@@ -75,23 +80,29 @@ fn is_within(txn: &Txn<'_>, mut dir: Ino, top: Ino) -> Do<bool> {
 }
 
 /// Updates the times of the source and target directories, and writes them. `to_dir` is `None` if they are the same.
-fn write_dirs(txn: &mut Txn<'_>, from: Ino, mut from_dir: Inode, to: Ino, to_dir: Option<Inode>) -> Do<()> {
-    modified(&mut from_dir, txn.at);
+fn write_dirs(
+    txn: &mut Txn<'_>,
+    from: Ino,
+    mut from_dir: Inode,
+    to: Ino,
+    to_dir: Option<Inode>,
+) -> TxnResult<()> {
+    touch_mtime(&mut from_dir, txn.at);
     txn.put_inode(from, &from_dir)?;
     if let Some(mut to_dir) = to_dir {
-        modified(&mut to_dir, txn.at);
+        touch_mtime(&mut to_dir, txn.at);
         txn.put_inode(to, &to_dir)?;
     }
     Ok(())
 }
 
 /// Advances the ctime of the moved inode, and sets the parent of a directory.
-fn update_moved_inode(txn: &mut Txn<'_>, ino: Ino, parent: Ino) -> Do<()> {
+fn update_moved_inode(txn: &mut Txn<'_>, ino: Ino, parent: Ino) -> TxnResult<()> {
     let mut inode = txn.inode(ino)?;
     if inode.kind == FileKind::Directory {
         inode.parent = parent;
     }
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(ino, &inode)
 }
 
@@ -106,11 +117,11 @@ fn move_link(from_dir: &mut Inode, to_dir: &mut Inode) -> Result<(), FsError> {
 }
 
 /// Renames to a name that does not exist.
-fn move_to_new_name(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> Do<()> {
+fn move_to_new_name(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name)) -> TxnResult<()> {
     let mut from_dir = txn.dir(from.0)?;
-    remove_name(txn, from.0, &mut from_dir, from.1, &source)?;
+    remove_entry(txn, from.0, &mut from_dir, from.1, &source)?;
     if from.0 == to.0 {
-        put_name(txn, to.0, to.1, source)?;
+        put_entry(txn, to.0, to.1, source)?;
         from_dir.size += 1;
         write_dirs(txn, from.0, from_dir, to.0, None)?;
     } else {
@@ -118,16 +129,22 @@ fn move_to_new_name(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (I
         if source.kind == FileKind::Directory {
             move_link(&mut from_dir, &mut to_dir)?;
         }
-        add_name(txn, to.0, &mut to_dir, to.1, source.ino, source.kind)?;
+        add_entry(txn, to.0, &mut to_dir, to.1, source.ino, source.kind)?;
         write_dirs(txn, from.0, from_dir, to.0, Some(to_dir))?;
     }
-    note_from(txn, from, source, to)?;
-    note_to(txn, from, source, to)?;
+    record_from(txn, from, source, to)?;
+    record_to(txn, from, source, to)?;
     update_moved_inode(txn, source.ino, to.0)
 }
 
 /// Renames over the entry of another inode.
-fn replace(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name), target: Entry) -> Do<()> {
+fn replace(
+    txn: &mut Txn<'_>,
+    from: (Ino, &Name),
+    source: Entry,
+    to: (Ino, &Name),
+    target: Entry,
+) -> TxnResult<()> {
     let source_is_dir = source.kind == FileKind::Directory;
     match (source_is_dir, target.kind == FileKind::Directory) {
         (true, false) => return Err(FsError::NotDirectory.into()),
@@ -136,32 +153,38 @@ fn replace(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name
         _ => {}
     }
     let mut from_dir = txn.dir(from.0)?;
-    remove_name(txn, from.0, &mut from_dir, from.1, &source)?;
+    remove_entry(txn, from.0, &mut from_dir, from.1, &source)?;
     if source_is_dir {
         // The moved directory takes over the replaced directory's link in `to`, so only `from` loses a link.
         from_dir.nlink = from_dir.nlink.saturating_sub(1);
     }
-    leave_place(txn, to.0, &target)?;
-    put_name(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
+    remove_back_link(txn, to.0, &target)?;
+    put_entry(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
     let to_dir = if from.0 == to.0 { None } else { Some(txn.dir(to.0)?) };
     write_dirs(txn, from.0, from_dir, to.0, to_dir)?;
-    if !trash::keep(txn, to, target)? {
+    if !trash::move_to_trash(txn, to, target)? {
         drop_link(txn, target.ino)?;
     }
-    note_from(txn, from, source, to)?;
-    note_to(txn, from, source, to)?;
+    record_from(txn, from, source, to)?;
+    record_to(txn, from, source, to)?;
     update_moved_inode(txn, source.ino, to.0)
 }
 
 /// Swaps the inodes of two entries.
-fn exchange(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Name), target: Entry) -> Do<()> {
+fn exchange(
+    txn: &mut Txn<'_>,
+    from: (Ino, &Name),
+    source: Entry,
+    to: (Ino, &Name),
+    target: Entry,
+) -> TxnResult<()> {
     if target.kind == FileKind::Directory && is_within(txn, from.0, target.ino)? {
         return Err(FsError::Invalid.into());
     }
-    leave_place(txn, from.0, &source)?;
-    leave_place(txn, to.0, &target)?;
-    put_name(txn, from.0, from.1, Entry { cookie: source.cookie, ..target })?;
-    put_name(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
+    remove_back_link(txn, from.0, &source)?;
+    remove_back_link(txn, to.0, &target)?;
+    put_entry(txn, from.0, from.1, Entry { cookie: source.cookie, ..target })?;
+    put_entry(txn, to.0, to.1, Entry { cookie: target.cookie, ..source })?;
     let mut from_dir = txn.dir(from.0)?;
     let to_dir = if from.0 == to.0 {
         None
@@ -175,8 +198,8 @@ fn exchange(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino, &Nam
         Some(to_dir)
     };
     write_dirs(txn, from.0, from_dir, to.0, to_dir)?;
-    note_to(txn, from, source, to)?;
-    note_to(txn, to, target, from)?;
+    record_to(txn, from, source, to)?;
+    record_to(txn, to, target, from)?;
     update_moved_inode(txn, source.ino, to.0)?;
     update_moved_inode(txn, target.ino, from.0)
 }

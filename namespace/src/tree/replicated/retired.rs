@@ -7,18 +7,18 @@ use std::ops::Range;
 
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{Ino, SessionId};
-use wire::meta::{Access, FileKind, FsReply, FsRequest, Timestamp, WriteReport};
+use wire::meta::{Access, FileKind, FsReply, FsRequest, LegacyFlush, Timestamp};
 use wire::status::{FsError, Status};
 
 use crate::bricks::replicated::truncations;
-use crate::store::records::{Cut, Inode};
+use crate::store::records::{Inode, LegacyTruncation};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files;
-use crate::tree::replicated::inline_data::{self, Brought};
-use crate::txn::{Do, Txn};
+use crate::tree::replicated::inline_data::{self, InlineWrite};
+use crate::txn::{Txn, TxnResult};
 
 /// Applies a retired command.
-pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<FsReply> {
+pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResult<FsReply> {
     use FsRequest as F;
     match request {
         F::Open { ino, .. } => {
@@ -35,15 +35,20 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<F
         }
         F::ReportWrite { ino, report, then, closes } => match reject_flush(txn, session, *ino, report)? {
             Some(rejection) => Ok(rejection),
-            None => files::report(txn, session, *ino, report, then.as_ref(), *closes),
+            None => files::apply_flush(txn, session, *ino, report, then.as_ref(), *closes),
         },
-        F::KeepContent { ino, content, of, mtime, then, closes } => {
+        F::StoreInline { ino, content, of, mtime, then, closes } => {
             let (of, mtime, then, closes) = (*of, *mtime, then.as_ref(), *closes);
-            inline_data::keep(txn, session, *ino, &Brought { bytes: content, of, mtime, then, closes })
+            inline_data::store(
+                txn,
+                session,
+                *ino,
+                &InlineWrite { bytes: content, base_ctime: of, mtime, then, closes },
+            )
         }
-        F::TakeContent { ino } => inline_data::take(txn, session, *ino),
-        F::DropContent { ino, of } => inline_data::put_on_bricks(txn, session, *ino, *of),
-        F::NoteHole { ino, bytes, knew } => answer_hole(txn, *ino, bytes, *knew),
+        F::BeginInlineMove { ino } => inline_data::begin_move(txn, session, *ino),
+        F::EndInlineMove { ino, of } => inline_data::end_move(txn, session, *ino, *of),
+        F::RecordHole { ino, bytes, known_ctime: knew } => answer_hole(txn, *ino, bytes, *knew),
         _ => Err(Status::Malformed.into()),
     }
 }
@@ -51,27 +56,36 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> Do<F
 /// Whether a retired command is answered with [`FsReply::Full`] once a quota of its file is used up.
 pub fn reports_quota(request: &FsRequest) -> bool {
     use FsRequest as F;
-    matches!(request, F::ReportWrite { .. } | F::KeepContent { .. } | F::Open { access: Access::Write, .. })
+    matches!(request, F::ReportWrite { .. } | F::StoreInline { .. } | F::Open { access: Access::Write, .. })
 }
 
 /// The command stores only its reply.
-fn answer_hole(txn: &Txn<'_>, ino: Ino, bytes: &Range<u64>, knew: Timestamp) -> Do<FsReply> {
+fn answer_hole(txn: &Txn<'_>, ino: Ino, bytes: &Range<u64>, knew: Timestamp) -> TxnResult<FsReply> {
     if txn.inode(ino)?.kind != FileKind::File || bytes.is_empty() || bytes.end > MAX_FILE_BYTES {
         return Err(FsError::Invalid.into());
     }
     files::valid(knew)?;
-    Ok(FsReply::Noted(txn.map.epoch))
+    Ok(FsReply::HoleRecorded(txn.map.epoch))
 }
 
 /// Records a truncation that was made without a lease, for [`reject_flush`].
-pub fn note_truncation(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &Inode, size: u64) -> Do<()> {
-    if size >= inode.size || inode.is_kept() || !files::is_unleased(txn, ino)? {
+pub fn record_truncation(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    ino: Ino,
+    inode: &Inode,
+    size: u64,
+) -> TxnResult<()> {
+    if size >= inode.size || inode.is_inline() || !files::is_unleased(txn, ino)? {
         return Ok(());
     }
-    let before = txn.load::<Cut>(&keys::cut(ino))?;
+    let before = txn.load::<LegacyTruncation>(&keys::legacy_truncation(ino))?;
     if before.is_some() || txn.any(&keys::writers(ino))? {
         let size = before.map_or(size, |cut| cut.size.min(size));
-        txn.put(keys::cut(ino), &Cut { size, by: session, at: inode.ctime, over: None })?;
+        txn.put(
+            keys::legacy_truncation(ino),
+            &LegacyTruncation { size, by: session, at: inode.ctime, completed: None },
+        )?;
     }
     Ok(())
 }
@@ -81,27 +95,27 @@ fn reject_flush(
     txn: &mut Txn<'_>,
     session: SessionId,
     ino: Ino,
-    report: &WriteReport,
-) -> Do<Option<FsReply>> {
-    let Some(cut) = txn.load::<Cut>(&keys::cut(ino))? else { return Ok(None) };
+    report: &LegacyFlush,
+) -> TxnResult<Option<FsReply>> {
+    let Some(cut) = txn.load::<LegacyTruncation>(&keys::legacy_truncation(ino))? else { return Ok(None) };
     if report.end > MAX_FILE_BYTES {
         return Err(FsError::TooLarge.into());
     }
-    let knew = |since: Timestamp| report.knew >= since;
-    if report.end <= cut.size || cut.over.is_some_and(knew) || (cut.by == session && knew(cut.at)) {
+    let knew = |since: Timestamp| report.known_ctime >= since;
+    if report.end <= cut.size || cut.completed.is_some_and(knew) || (cut.by == session && knew(cut.at)) {
         return Ok(None);
     }
     let mut inode = txn.inode(ino)?;
-    if cut.over.is_none() && !truncations::is_under_way(txn, &txn.map, ino)? {
-        files::changed(&mut inode, txn.at);
+    if cut.completed.is_none() && !truncations::is_pending(txn, &txn.map, ino)? {
+        files::touch_ctime(&mut inode, txn.at);
         txn.put_inode(ino, &inode)?;
-        txn.put(keys::cut(ino), &Cut { over: Some(inode.ctime), ..cut })?;
+        txn.put(keys::legacy_truncation(ino), &LegacyTruncation { completed: Some(inode.ctime), ..cut })?;
     }
-    Ok(Some(FsReply::BeenCut { attr: inode.attr(ino), size: cut.size }))
+    Ok(Some(FsReply::WasTruncated { attr: inode.attr(ino), size: cut.size }))
 }
 
 /// Deletes the records that nothing reads any more. Every leader term begins with this.
-pub fn drop_records(txn: &mut Txn<'_>) -> Do<()> {
+pub fn drop_records(txn: &mut Txn<'_>) -> TxnResult<()> {
     for prefix in keys::RETIRED {
         for (key, _) in txn.all(prefix)? {
             txn.delete(key);

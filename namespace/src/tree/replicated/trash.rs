@@ -6,13 +6,13 @@
 //!
 //! 1. The trash gives no user more access. Each directory in it has the owner, group, mode and ACLs of its original,
 //!    and a day's directory has those of `DIR`. If the original has changed since, a second directory with a numeric
-//!    suffix is created (`what_was_private_stays_private`).
+//!    suffix is created (`trash_preserves_directory_permissions`).
 //! 2. A removal never fails because of the trash. A file that cannot be moved there is freed
-//!    (`what_cannot_be_kept_is_freed`).
+//!    (`file_that_the_trash_cannot_take_is_freed`).
 //! 3. A file's path in the trash gives its original path, even if other files have had the same name
-//!    (`what_is_removed_is_found_where_it_was`).
+//!    (`trash_records_the_path_of_every_removed_file`).
 //! 4. Only the state machine creates, renames or replaces `DIR/.trash`, so no user can substitute another directory
-//!    (`nobody_takes_the_place_of_a_trash`). A file that is removed from the trash is freed.
+//!    (`users_cannot_create_or_replace_the_trash`). A file that is removed from the trash is freed.
 //! 5. If no directory has a rule, a removal reads no extra record, because the rules are in memory.
 //!
 //! This module does not decide when files expire. [`crate::reclaim`] knows the time and the free space, and proposes
@@ -22,20 +22,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use wire::id::Ino;
-use wire::meta::trash::{Day, numbered};
+use wire::meta::trash::{Day, numbered_name};
 use wire::meta::{FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, TrashRule, TrashSetting, What};
 use wire::status::{FsError, Status};
 
 use crate::command::Outcome;
 use crate::config::{TRASH_DEPTH, TRASHES};
 use crate::error::Error;
-use crate::store::records::{Entry, Inode, Listed, Place, Trash, Trashes, decode};
+use crate::store::records::{BackLink, Entry, Inode, Listed, Trash, Trashes, decode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::dirs::{FIRST_COOKIE, MAX_DIR_LINKS, add_name, drop_link, remove_name};
-use crate::tree::replicated::files::{changed, modified};
+use crate::tree::replicated::dirs::{FIRST_COOKIE, MAX_DIR_LINKS, add_entry, drop_link, remove_entry};
+use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::queries::path;
 use crate::tree::replicated::{flags, inode_numbers, journal, rename, xattrs};
-use crate::txn::{Do, Fail, Txn, load};
+use crate::txn::{Txn, TxnError, TxnResult, load};
 
 /// The permission bits of `.trash`. The directories of the days control access.
 const TRASH_DIR_MODE: u16 = 0o755;
@@ -53,7 +53,7 @@ pub fn read(state: &(impl Read + ?Sized)) -> Result<Trashes, Error> {
 }
 
 /// Lists the directories that have a rule of their own, or only the directory `of`.
-pub fn list(state: &dyn Read, of: Option<Ino>) -> Do<FsReply> {
+pub fn list(state: &dyn Read, of: Option<Ino>) -> TxnResult<FsReply> {
     let mut dirs = BTreeMap::new();
     let mut settings = Vec::new();
     for (dir, Trash { rule, .. }) in read(state)? {
@@ -66,7 +66,7 @@ pub fn list(state: &dyn Read, of: Option<Ino>) -> Do<FsReply> {
 }
 
 /// Whether a directory is the `.trash` of its parent.
-pub fn is_home(txn: &Txn<'_>, ino: Ino, parent: Ino) -> bool {
+pub fn is_trash_dir(txn: &Txn<'_>, ino: Ino, parent: Ino) -> bool {
     txn.trashes.get(&parent).is_some_and(|trash| trash.home == ino)
 }
 
@@ -79,7 +79,7 @@ pub fn check_name(txn: &Txn<'_>, parent: Ino, name: &Name) -> Result<(), FsError
 
 /// Drops the rule of a removed directory. If the directory was a `.trash`, its parent no longer has one.
 pub fn forget(txn: &mut Txn<'_>, ino: Ino, parent: Ino) {
-    let is_home = is_home(txn, ino, parent);
+    let is_home = is_trash_dir(txn, ino, parent);
     if !is_home && !txn.trashes.contains_key(&ino) {
         return;
     }
@@ -107,9 +107,9 @@ enum TrashDir {
 }
 
 /// Looks up a directory's `.trash`. An existing directory of that name is adopted if only root can have written to it.
-fn home(txn: &Txn<'_>, dir: Ino) -> Do<TrashDir> {
+fn home(txn: &Txn<'_>, dir: Ino) -> TxnResult<TrashDir> {
     let Some(entry) = txn.entry(dir, &trash_name()?)? else { return Ok(TrashDir::Missing) };
-    if is_home(txn, entry.ino, dir) {
+    if is_trash_dir(txn, entry.ino, dir) {
         return Ok(TrashDir::Exists(entry.ino));
     }
     let inode = txn.inode(entry.ino)?;
@@ -120,7 +120,7 @@ fn home(txn: &Txn<'_>, dir: Ino) -> Do<TrashDir> {
     Ok(if is_usable { TrashDir::Exists(entry.ino) } else { TrashDir::NameTaken })
 }
 
-fn trash_name() -> Do<Name> {
+fn trash_name() -> TxnResult<Name> {
     Ok(Name::new(TRASH_NAME).map_err(|_| Status::Malformed)?)
 }
 
@@ -130,7 +130,7 @@ fn trash_dir_template(dir: &Inode) -> Inode {
 }
 
 /// Sets the rule for files that lose their last link in a directory or below it.
-pub fn set(txn: &mut Txn<'_>, ino: Ino, rule: TrashRule) -> Do<FsReply> {
+pub fn set(txn: &mut Txn<'_>, ino: Ino, rule: TrashRule) -> TxnResult<FsReply> {
     txn.live_dir(ino)?;
     if is_in_trash(txn, ino)? {
         return Err(FsError::Invalid.into());
@@ -161,14 +161,14 @@ pub fn set(txn: &mut Txn<'_>, ino: Ino, rule: TrashRule) -> Do<FsReply> {
     trashes_mut(txn).insert(ino, trash);
     remove_if_unused(txn, ino)?;
     let mut dir = txn.dir(ino)?;
-    changed(&mut dir, txn.at);
+    touch_ctime(&mut dir, txn.at);
     txn.put_inode(ino, &dir)?;
-    journal::note_inode(txn, ino, FileKind::Directory, What::SetXattr)?;
+    journal::record_inode(txn, ino, FileKind::Directory, What::SetXattr)?;
     Ok(FsReply::Done)
 }
 
 /// Removes a `.trash` and its record, if it is empty and the rule no longer moves files there.
-fn remove_if_unused(txn: &mut Txn<'_>, of: Ino) -> Do<()> {
+fn remove_if_unused(txn: &mut Txn<'_>, of: Ino) -> TxnResult<()> {
     let Some(Trash { rule, home, .. }) = txn.trashes.get(&of).copied() else { return Ok(()) };
     if matches!(rule, TrashRule::Keep { .. }) {
         return Ok(());
@@ -189,26 +189,26 @@ fn remove_if_unused(txn: &mut Txn<'_>, of: Ino) -> Do<()> {
 }
 
 /// Removes an entry, bypassing the trash. A directory must be empty.
-fn free(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: &Entry) -> Do<()> {
+fn free(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: &Entry) -> TxnResult<()> {
     let mut dir = txn.dir(parent)?;
-    remove_name(txn, parent, &mut dir, name, entry)?;
+    remove_entry(txn, parent, &mut dir, name, entry)?;
     let what = if entry.kind == FileKind::Directory {
         dir.nlink = dir.nlink.saturating_sub(1);
         What::Rmdir
     } else {
         What::Unlink
     };
-    modified(&mut dir, txn.at);
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
     drop_link(txn, entry.ino)?;
-    journal::note(txn, parent, name, (entry.ino, entry.kind), what)
+    journal::record(txn, parent, name, (entry.ino, entry.kind), what)
 }
 
 /// Whether a directory is a `.trash` or below one.
-pub fn is_in_trash(txn: &Txn<'_>, mut at: Ino) -> Do<bool> {
+pub fn is_in_trash(txn: &Txn<'_>, mut at: Ino) -> TxnResult<bool> {
     while at != Ino::ROOT {
         let parent = txn.dir(at)?.parent;
-        if is_home(txn, at, parent) {
+        if is_trash_dir(txn, at, parent) {
             return Ok(true);
         }
         at = parent;
@@ -217,7 +217,7 @@ pub fn is_in_trash(txn: &Txn<'_>, mut at: Ino) -> Do<bool> {
 }
 
 /// The extended attributes of an inode that control access.
-fn access_xattrs(txn: &Txn<'_>, ino: Ino, inode: &Inode) -> Do<Vec<(Vec<u8>, Bytes)>> {
+fn access_xattrs(txn: &Txn<'_>, ino: Ino, inode: &Inode) -> TxnResult<Vec<(Vec<u8>, Bytes)>> {
     let mut access_xattrs = Vec::new();
     if inode.xattrs > 0 {
         for prefix in ACCESS_XATTR_PREFIXES {
@@ -236,15 +236,15 @@ fn have_same_access(
     txn: &Txn<'_>,
     (one, of_one): (Ino, &Inode),
     (other, of_other): (Ino, &Inode),
-) -> Do<bool> {
+) -> TxnResult<bool> {
     let access = |inode: &Inode| (inode.uid, inode.gid, inode.mode);
     Ok(access(of_one) == access(of_other)
         && access_xattrs(txn, one, of_one)? == access_xattrs(txn, other, of_other)?)
 }
 
 /// Creates an empty directory with the owner, mode and access attributes of `model`.
-fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode)) -> Do<Ino> {
-    let ino = inode_numbers::give(txn);
+fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode)) -> TxnResult<Ino> {
+    let ino = inode_numbers::allocate(txn);
     txn.counters.inodes += 1;
     let mut inode = Inode {
         nlink: 2,
@@ -266,31 +266,31 @@ fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode
     }
     txn.put_inode(ino, &inode)?;
     link_into(txn, parent, name, (ino, FileKind::Directory))?;
-    journal::note(txn, parent, name, (ino, FileKind::Directory), What::Mkdir)?;
+    journal::record(txn, parent, name, (ino, FileKind::Directory), What::Mkdir)?;
     Ok(ino)
 }
 
 /// Adds an entry to a directory, and writes the directory.
-fn link_into(txn: &mut Txn<'_>, parent: Ino, name: &Name, (ino, kind): (Ino, FileKind)) -> Do<()> {
+fn link_into(txn: &mut Txn<'_>, parent: Ino, name: &Name, (ino, kind): (Ino, FileKind)) -> TxnResult<()> {
     let mut dir = txn.dir(parent)?;
     if kind == FileKind::Directory {
         dir.nlink += 1;
     }
-    add_name(txn, parent, &mut dir, name, ino, kind)?;
-    modified(&mut dir, txn.at);
+    add_entry(txn, parent, &mut dir, name, ino, kind)?;
+    touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)
 }
 
 /// Moves an inode to the trash if it has just lost its last entry and a rule applies. Its link count must still include
 /// that entry. Returns whether it was moved.
-pub fn keep(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry) -> Do<bool> {
+pub fn move_to_trash(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<bool> {
     if txn.trashes.is_empty() || !matches!(entry.kind, FileKind::File | FileKind::Symlink) {
         return Ok(false);
     }
     match plan(txn, from, entry) {
         Ok(Some(plan)) => carry_out(txn, from, entry, &plan).map(|()| true),
         // Damage in the directories above must not fail the removal. `check` reports it.
-        Ok(None) | Err(Fail::Status(_) | Fail::Store(Error::Corrupt { .. })) => Ok(false),
+        Ok(None) | Err(TxnError::Status(_) | TxnError::Store(Error::Corrupt { .. })) => Ok(false),
         Err(fail) => Err(fail),
     }
 }
@@ -305,7 +305,7 @@ struct Plan {
 }
 
 /// Decides whether an inode moves to the trash, and where.
-fn plan(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> Do<Option<Plan>> {
+fn plan(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Option<Plan>> {
     let Some(mut components) = path_components(txn, from.0, entry)? else { return Ok(None) };
     let Some(slot) = find_slot(txn, &components, from.1)? else { return Ok(None) };
     let Some(of) = components.first().map(|component| component.dir.clone()) else { return Ok(None) };
@@ -314,7 +314,7 @@ fn plan(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> Do<Option<Plan>> {
 }
 
 /// Creates the missing directories, and adds the inode's entry in the trash.
-fn carry_out(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry, plan: &Plan) -> Do<()> {
+fn carry_out(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry, plan: &Plan) -> TxnResult<()> {
     let Plan { of: (of, dir), missing, slot } = plan;
     let home = match slot.home {
         Some(home) => home,
@@ -330,11 +330,11 @@ fn carry_out(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry, plan: &Plan) -
     }
     link_into(txn, at, &slot.name, (entry.ino, entry.kind))?;
     let mut inode = txn.inode(entry.ino)?;
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(entry.ino, &inode)?;
     let to = (at, &slot.name);
-    rename::note_from(txn, from, entry, to)?;
-    rename::note_to(txn, from, entry, to)
+    rename::record_from(txn, from, entry, to)?;
+    rename::record_to(txn, from, entry, to)
 }
 
 /// A directory on the original path of a file.
@@ -346,7 +346,7 @@ struct Component {
 
 /// The directories from the one with the trash rule down to `parent`. The first is named after the day. `None` if no
 /// rule applies, or the inode does not go to the trash.
-fn path_components(txn: &Txn<'_>, parent: Ino, entry: Entry) -> Do<Option<Vec<Component>>> {
+fn path_components(txn: &Txn<'_>, parent: Ino, entry: Entry) -> TxnResult<Option<Vec<Component>>> {
     let inode = txn.inode(entry.ino)?;
     if inode.nlink != 1 {
         return Ok(None);
@@ -360,7 +360,7 @@ fn path_components(txn: &Txn<'_>, parent: Ino, entry: Entry) -> Do<Option<Vec<Co
     while dirs.len() <= TRASH_DEPTH {
         let dir = txn.dir(at)?;
         let up = dir.parent;
-        if is_home(txn, at, up) {
+        if is_trash_dir(txn, at, up) {
             return Ok(None);
         }
         dirs.push((at, dir));
@@ -379,7 +379,7 @@ fn path_components(txn: &Txn<'_>, parent: Ino, entry: Entry) -> Do<Option<Vec<Co
 }
 
 /// Turns directories in bottom-up order into named components in top-down order.
-fn name_components(txn: &Txn<'_>, dirs: Vec<(Ino, Inode)>) -> Do<Vec<Component>> {
+fn name_components(txn: &Txn<'_>, dirs: Vec<(Ino, Inode)>) -> TxnResult<Vec<Component>> {
     let day = Day::of(txn.at.secs).to_string();
     let mut name = Name::new(day.into_bytes()).map_err(|_| Status::Malformed)?;
     let mut components = Vec::with_capacity(dirs.len());
@@ -393,8 +393,8 @@ fn name_components(txn: &Txn<'_>, dirs: Vec<(Ino, Inode)>) -> Do<Vec<Component>>
 }
 
 /// The name of a directory, or `#INODE` if the name is unknown.
-fn name_of(txn: &Txn<'_>, ino: Ino) -> Do<Name> {
-    if let Some(link) = txn.load::<Place>(&keys::place(ino))?
+fn name_of(txn: &Txn<'_>, ino: Ino) -> TxnResult<Name> {
+    if let Some(link) = txn.load::<BackLink>(&keys::back_link(ino))?
         && let Some(listed) = txn.load::<Listed>(&keys::listed(link.parent, link.cookie))?
         && listed.ino == ino
     {
@@ -415,27 +415,28 @@ struct Slot {
 }
 
 /// Finds a free name in the trash, below directories that match the originals or can be created.
-fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> Do<Option<Slot>> {
+fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<Option<Slot>> {
     let Some((first, rest)) = components.split_first() else { return Ok(None) };
     let home = match home(txn, first.dir.0)? {
         TrashDir::Exists(home) => home,
         TrashDir::Missing if !can_add_subdir(txn, first.dir.0, &first.dir.1)? => return Ok(None),
         TrashDir::Missing => {
-            let missing = components.iter().filter_map(|component| numbered(&component.name, 1)).collect();
-            return Ok(numbered(name, 1).map(|name| Slot { home: None, at: None, missing, name }));
+            let missing =
+                components.iter().filter_map(|component| numbered_name(&component.name, 1)).collect();
+            return Ok(numbered_name(name, 1).map(|name| Slot { home: None, at: None, missing, name }));
         }
         TrashDir::NameTaken => return Ok(None),
     };
     // If the path does not fit into the day's directory, the day gets another directory with a suffix.
     find_suffix(|number| {
-        let Some(day) = numbered(&first.name, number) else { return Ok(None) };
+        let Some(day) = numbered_name(&first.name, number) else { return Ok(None) };
         let Some(day) = match_component(txn, home, day, first)? else { return Ok(None) };
         let mut slot = Slot { home: Some(home), at: None, missing: Vec::new(), name: name.clone() };
         slot.descend(day);
         for component in rest {
             let found = match slot.at.filter(|_| slot.missing.is_empty()) {
-                None => numbered(&component.name, 1).map(Found::Free),
-                Some(at) => find_suffix(|number| match numbered(&component.name, number) {
+                None => numbered_name(&component.name, 1).map(Found::Free),
+                Some(at) => find_suffix(|number| match numbered_name(&component.name, number) {
                     Some(name) => match_component(txn, at, name, component),
                     None => Ok(None),
                 })?,
@@ -444,9 +445,9 @@ fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> Do<Option<
             slot.descend(found);
         }
         let name = match slot.at.filter(|_| slot.missing.is_empty()) {
-            None => numbered(name, 1),
+            None => numbered_name(name, 1),
             Some(at) => find_suffix(|number| {
-                let Some(name) = numbered(name, number) else { return Ok(None) };
+                let Some(name) = numbered_name(name, number) else { return Ok(None) };
                 Ok(txn.entry(at, &name)?.is_none().then_some(name))
             })?,
         };
@@ -471,7 +472,12 @@ impl Slot {
 }
 
 /// Checks whether a name in the trash can serve for a component: it is free, or is a directory with the same access.
-fn match_component(txn: &Txn<'_>, parent: Ino, name: Name, component: &Component) -> Do<Option<Found>> {
+fn match_component(
+    txn: &Txn<'_>,
+    parent: Ino,
+    name: Name,
+    component: &Component,
+) -> TxnResult<Option<Found>> {
     let Some(entry) = txn.entry(parent, &name)? else {
         return Ok(can_add_subdir(txn, parent, &txn.dir(parent)?)?.then_some(Found::Free(name)));
     };
@@ -487,13 +493,13 @@ fn match_component(txn: &Txn<'_>, parent: Ino, name: Name, component: &Component
 }
 
 /// Whether a directory can get another subdirectory.
-fn can_add_subdir(txn: &Txn<'_>, ino: Ino, dir: &Inode) -> Do<bool> {
+fn can_add_subdir(txn: &Txn<'_>, ino: Ino, dir: &Inode) -> TxnResult<bool> {
     Ok(dir.nlink < MAX_DIR_LINKS && !flags::of(txn, ino, dir)?.immutable)
 }
 
 /// Returns the result of `probe` for suffix 1, or for a suffix whose predecessor has none. An exponential search keeps
 /// the probes few, however many suffixes are taken.
-fn find_suffix<T>(mut probe: impl FnMut(u32) -> Do<Option<T>>) -> Do<Option<T>> {
+fn find_suffix<T>(mut probe: impl FnMut(u32) -> TxnResult<Option<T>>) -> TxnResult<Option<T>> {
     let (mut taken, mut number) = (0, 1);
     let mut found = loop {
         if let Some(found) = probe(number)? {
@@ -516,15 +522,15 @@ fn find_suffix<T>(mut probe: impl FnMut(u32) -> Do<Option<T>>) -> Do<Option<T>> 
 
 /// Permanently removes entries from the trash of directory `of`. It skips entries that have left the trash, directories
 /// that are not empty, and entries that file flags protect.
-pub fn discard(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> Do<Outcome> {
+pub fn discard(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> TxnResult<Outcome> {
     match discard_all(txn, of, names) {
         // A corrupt record must not stop the state machine, because the command would be retried forever.
-        Err(Fail::Store(Error::Corrupt { .. })) => Err(Status::Malformed.into()),
+        Err(TxnError::Store(Error::Corrupt { .. })) => Err(Status::Malformed.into()),
         done => done,
     }
 }
 
-fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> Do<Outcome> {
+fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> TxnResult<Outcome> {
     let (mut removed, mut bytes) = (0, 0u64);
     let home = txn.trashes.get(&of).map_or(Ino(0), |trash| trash.home);
     let mut within = BTreeSet::from([home]);
@@ -549,7 +555,7 @@ fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> Do<Outcome>
 }
 
 /// Whether a directory is in `known` or below one that is. If so, the directories in between are added to `known`.
-fn is_within(txn: &Txn<'_>, from: Ino, known: &mut BTreeSet<Ino>) -> Do<bool> {
+fn is_within(txn: &Txn<'_>, from: Ino, known: &mut BTreeSet<Ino>) -> TxnResult<bool> {
     let (mut at, mut visited) = (from, Vec::new());
     while !known.contains(&at) {
         let Some(inode) = txn.load::<Inode>(&keys::inode(at))? else { return Ok(false) };

@@ -1,11 +1,11 @@
 //! The usage totals of directory trees and of users, and their quotas.
 //!
 //! 1. After every command, the totals equal a recount. They are derived from the inodes and back links that the command
-//!    has changed, so no operation can forget to update them (`random_verbs_match_the_model`, whose checks recount).
+//!    has changed, so no operation can forget to update them (`random_operations_match_the_model`, whose checks recount).
 //! 2. A file with several links counts once, in the directory of its newest remaining link
-//!    (`what_has_several_names_counts_once`).
+//!    (`hard_linked_file_counts_once`).
 //! 3. A quota rejects operations that increase usage. It never rejects a decrease, a move within the same quota, or the
-//!    flush of data that the bricks already have (`a_limit_stops_what_makes_more`).
+//!    flush of data that the bricks already have (`directory_quota_stops_growth`).
 //!
 //! The client keeps a file from growing past a quota. [`wire::meta::FileState::is_full`] tells it when.
 
@@ -16,13 +16,13 @@ use wire::id::Ino;
 use wire::meta::{FileKind, FsReply, FsRequest, Limits, Quota, QuotaOf, Usage};
 use wire::status::{FsError, Status};
 
-use crate::command::inconsistency::Flaw;
+use crate::command::inconsistency::Inconsistency;
 use crate::command::{Op, Outcome};
 use crate::error::Error;
-use crate::store::records::{Inode, Owned, Place, Tree, decode};
+use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::retired;
-use crate::txn::{Do, Fail, Former, Txn, load};
+use crate::txn::{PriorRecords, Txn, TxnError, TxnResult, load};
 
 /// The most directories that a walk to the root visits. A longer path is a directory cycle, which `check` finds.
 pub(super) const MAX_DEPTH: usize = 1 << 16;
@@ -44,7 +44,7 @@ impl Delta {
         Delta { bytes: signed(usage.bytes), files: signed(usage.files), dirs: signed(usage.dirs) }
     }
 
-    pub(super) fn and(self, other: Delta) -> Delta {
+    pub(super) fn plus(self, other: Delta) -> Delta {
         Delta {
             bytes: self.bytes.saturating_add(other.bytes),
             files: self.files.saturating_add(other.files),
@@ -52,7 +52,7 @@ impl Delta {
         }
     }
 
-    pub(super) fn change(self, usage: &mut Usage) {
+    pub(super) fn apply_to(self, usage: &mut Usage) {
         usage.bytes = usage.bytes.saturating_add_signed(self.bytes);
         usage.files = usage.files.saturating_add_signed(self.files);
         usage.dirs = usage.dirs.saturating_add_signed(self.dirs);
@@ -70,7 +70,7 @@ pub(super) struct Counted {
 }
 
 impl Counted {
-    pub(super) fn of(inode: &Inode, link: Option<Place>) -> Self {
+    pub(super) fn of(inode: &Inode, link: Option<BackLink>) -> Self {
         Self {
             is_dir: inode.kind == FileKind::Directory,
             uid: inode.uid,
@@ -92,8 +92,8 @@ struct TotalsBefore {
 }
 
 /// Updates the totals for the current command, and rejects the command if it exceeds a quota.
-pub fn follow(txn: &mut Txn<'_>, op: &Op) -> Do<()> {
-    if matches!(op, Op::Repair(Flaw::Usage)) {
+pub fn update(txn: &mut Txn<'_>, op: &Op) -> TxnResult<()> {
+    if matches!(op, Op::Repair(Inconsistency::Usage)) {
         // That repair recounts the totals itself.
         return Ok(());
     }
@@ -102,7 +102,7 @@ pub fn follow(txn: &mut Txn<'_>, op: &Op) -> Do<()> {
             enforce_limits(txn, &totals_before)
         }
         // A corrupt record fails only this command, as in the other steps of a repair.
-        (Err(Fail::Store(Error::Corrupt { .. })), Op::Repair(_)) => Err(Status::Malformed.into()),
+        (Err(TxnError::Store(Error::Corrupt { .. })), Op::Repair(_)) => Err(Status::Malformed.into()),
         (counted, _) => counted.map(drop),
     }
 }
@@ -112,19 +112,19 @@ fn is_subject_to_quota(request: &FsRequest) -> bool {
     match request {
         FsRequest::Lease(_)
         | FsRequest::ReportWrite { .. }
-        | FsRequest::KeepContent { .. }
-        | FsRequest::DropContent { .. }
+        | FsRequest::StoreInline { .. }
+        | FsRequest::EndInlineMove { .. }
         | FsRequest::Unlink { .. }
         | FsRequest::Rmdir { .. }
         // The client has already reported these operations to programs as successful.
-        | FsRequest::Follow { .. }
-        | FsRequest::FollowOnce { .. } => false,
+        | FsRequest::LegacyFlushDelegated { .. }
+        | FsRequest::FlushDelegated { .. } => false,
         FsRequest::Rename { parent, new_parent, .. } => parent != new_parent,
         _ => true,
     }
 }
 
-fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
+fn apply_deltas(txn: &mut Txn<'_>) -> TxnResult<TotalsBefore> {
     let mut totals_before = TotalsBefore::default();
     let mut users: BTreeMap<u32, Delta> = BTreeMap::new();
     let mut trees: BTreeMap<Ino, Delta> = BTreeMap::new();
@@ -139,7 +139,7 @@ fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
             let Some(counted) = counted else { continue };
             let delta = Delta::of(&counted.usage(), sign);
             let sum = users.entry(counted.uid).or_default();
-            *sum = sum.and(delta);
+            *sum = sum.plus(delta);
         }
         let is_dir = before.or(now).is_some_and(|counted| counted.is_dir);
         match (before.and_then(|was| was.parent), now.and_then(|is| is.parent)) {
@@ -150,7 +150,7 @@ fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
                 continue;
             }
             (None, Some(parent)) if is_dir => {
-                txn.put(keys::tree(ino), &Tree { parent, ..Tree::default() })?;
+                txn.put(keys::tree_usage(ino), &TreeUsage { parent, ..TreeUsage::default() })?;
             }
             (Some(_), None) if is_dir => removed.push(ino),
             _ => {}
@@ -160,7 +160,7 @@ fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
                 && let Some(parent) = counted.parent
             {
                 let sum = trees.entry(parent).or_default();
-                *sum = sum.and(Delta::of(&counted.usage(), sign));
+                *sum = sum.plus(Delta::of(&counted.usage(), sign));
             }
         }
     }
@@ -180,10 +180,10 @@ fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
     }
     for (uid, delta) in users {
         if delta != Delta::default() {
-            let key = keys::owned(uid);
-            let mut user: Owned = txn.load(&key)?.unwrap_or_default();
+            let key = keys::user_usage(uid);
+            let mut user: UserUsage = txn.load(&key)?.unwrap_or_default();
             totals_before.users.insert(uid, user.usage);
-            delta.change(&mut user.usage);
+            delta.apply_to(&mut user.usage);
             store_user(txn, key, &user)?;
         }
     }
@@ -192,18 +192,18 @@ fn apply_deltas(txn: &mut Txn<'_>) -> Do<TotalsBefore> {
 
 fn now(state: &dyn Read, ino: Ino) -> Result<Option<Counted>, Error> {
     let Some(inode) = load::<Inode>(state, &keys::inode(ino))? else { return Ok(None) };
-    Ok(Some(Counted::of(&inode, load(state, &keys::place(ino))?)))
+    Ok(Some(Counted::of(&inode, load(state, &keys::back_link(ino))?)))
 }
 
-fn before(ino: Ino, former: &Former) -> Result<Option<Counted>, Error> {
+fn before(ino: Ino, former: &PriorRecords) -> Result<Option<Counted>, Error> {
     let Some(inode) = &former.inode else { return Ok(None) };
-    let link = former.place.as_ref().map(|value| decode(&keys::place(ino), value)).transpose()?;
+    let link = former.back_link.as_ref().map(|value| decode(&keys::back_link(ino), value)).transpose()?;
     Ok(Some(Counted::of(&decode(&keys::inode(ino), inode)?, link)))
 }
 
 /// A user without usage and without a quota has no record.
-fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &Owned) -> Do<()> {
-    if *user == Owned::default() {
+fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &UserUsage) -> TxnResult<()> {
+    if *user == UserUsage::default() {
         txn.delete(key);
         Ok(())
     } else {
@@ -212,19 +212,19 @@ fn store_user(txn: &mut Txn<'_>, key: Vec<u8>, user: &Owned) -> Do<()> {
 }
 
 /// Adds to the totals of a directory and of all its ancestors.
-fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, totals_before: &mut TotalsBefore) -> Do<()> {
+fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, totals_before: &mut TotalsBefore) -> TxnResult<()> {
     if delta == Delta::default() {
         return Ok(());
     }
     let mut at = from;
     for _ in 0..MAX_DEPTH {
-        let key = keys::tree(at);
+        let key = keys::tree_usage(at);
         // The next `check` recounts a missing record.
-        let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
+        let Some(mut tree) = txn.load::<TreeUsage>(&key)? else { return Ok(()) };
         if tree.limits != Limits::NONE {
             totals_before.trees.entry(at).or_insert(tree.usage);
         }
-        delta.change(&mut tree.usage);
+        delta.apply_to(&mut tree.usage);
         txn.put(key, &tree)?;
         if at == Ino::ROOT || tree.parent == DETACHED {
             break;
@@ -235,30 +235,30 @@ fn add(txn: &mut Txn<'_>, from: Ino, delta: Delta, totals_before: &mut TotalsBef
 }
 
 /// The usage of a directory's contents, plus the directory itself.
-fn usage_with_self(tree: &Tree) -> Usage {
+fn usage_with_self(tree: &TreeUsage) -> Usage {
     Usage { dirs: tree.usage.dirs.saturating_add(1), ..tree.usage }
 }
 
-fn detach(txn: &mut Txn<'_>, ino: Ino, totals_before: &mut TotalsBefore) -> Do<()> {
-    let key = keys::tree(ino);
-    let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
+fn detach(txn: &mut Txn<'_>, ino: Ino, totals_before: &mut TotalsBefore) -> TxnResult<()> {
+    let key = keys::tree_usage(ino);
+    let Some(mut tree) = txn.load::<TreeUsage>(&key)? else { return Ok(()) };
     let parent = std::mem::replace(&mut tree.parent, DETACHED);
     txn.put(key, &tree)?;
     add(txn, parent, Delta::of(&usage_with_self(&tree), -1), totals_before)
 }
 
-fn attach(txn: &mut Txn<'_>, ino: Ino, parent: Ino, totals_before: &mut TotalsBefore) -> Do<()> {
-    let key = keys::tree(ino);
-    let Some(mut tree) = txn.load::<Tree>(&key)? else { return Ok(()) };
+fn attach(txn: &mut Txn<'_>, ino: Ino, parent: Ino, totals_before: &mut TotalsBefore) -> TxnResult<()> {
+    let key = keys::tree_usage(ino);
+    let Some(mut tree) = txn.load::<TreeUsage>(&key)? else { return Ok(()) };
     tree.parent = parent;
     txn.put(key, &tree)?;
     add(txn, parent, Delta::of(&usage_with_self(&tree), 1), totals_before)
 }
 
 /// Deletes the totals of a removed directory, which was empty.
-fn forget(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
-    let key = keys::tree(ino);
-    if txn.load::<Tree>(&key)?.is_some_and(|tree| tree.limits != Limits::NONE) {
+fn forget(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
+    let key = keys::tree_usage(ino);
+    if txn.load::<TreeUsage>(&key)?.is_some_and(|tree| tree.limits != Limits::NONE) {
         set_limited(txn, ino, false)?;
     }
     txn.delete(key);
@@ -266,7 +266,7 @@ fn forget(txn: &mut Txn<'_>, ino: Ino) -> Do<()> {
 }
 
 /// Updates the index of the directories that have quotas.
-fn set_limited(txn: &mut Txn<'_>, ino: Ino, has_limits: bool) -> Do<()> {
+fn set_limited(txn: &mut Txn<'_>, ino: Ino, has_limits: bool) -> TxnResult<()> {
     let mut limited: BTreeSet<Ino> = txn.load(keys::LIMITED)?.unwrap_or_default();
     let changed = if has_limits { limited.insert(ino) } else { limited.remove(&ino) };
     if changed { txn.put(keys::LIMITED.to_vec(), &limited) } else { Ok(()) }
@@ -280,15 +280,15 @@ fn exceeds_limit(before: &Usage, now: &Usage, limits: &Limits) -> bool {
     (more_files && (too_many || limits.is_reached(now))) || (now.bytes > before.bytes && too_large)
 }
 
-fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> Do<()> {
+fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> TxnResult<()> {
     for (ino, before) in &totals_before.trees {
-        let tree: Option<Tree> = txn.load(&keys::tree(*ino))?;
+        let tree: Option<TreeUsage> = txn.load(&keys::tree_usage(*ino))?;
         if tree.is_some_and(|tree| exceeds_limit(before, &tree.usage, &tree.limits)) {
             return Err(FsError::QuotaExceeded.into());
         }
     }
     for (uid, before) in &totals_before.users {
-        let user: Owned = txn.load(&keys::owned(*uid))?.unwrap_or_default();
+        let user: UserUsage = txn.load(&keys::user_usage(*uid))?.unwrap_or_default();
         let grows = user.usage.inodes() > before.inodes() || user.usage.bytes > before.bytes;
         if grows && exceeds_limit(before, &user.usage, &limits_of(txn, *uid, &user)?) {
             return Err(FsError::QuotaExceeded.into());
@@ -298,14 +298,14 @@ fn enforce_limits(txn: &Txn<'_>, totals_before: &TotalsBefore) -> Do<()> {
 }
 
 /// A user's own limits, or else the default limits for each user. Root has none.
-fn limits_of(state: &dyn Read, uid: u32, user: &Owned) -> Result<Limits, Error> {
+fn limits_of(state: &dyn Read, uid: u32, user: &UserUsage) -> Result<Limits, Error> {
     if uid == 0 {
         return Ok(Limits::NONE);
     }
     if user.limits != Limits::NONE {
         return Ok(user.limits);
     }
-    Ok(load::<Owned>(state, &keys::each_user())?.unwrap_or_default().limits)
+    Ok(load::<UserUsage>(state, &keys::default_quota())?.unwrap_or_default().limits)
 }
 
 /// Whether one of the quotas that apply to a file is used up.
@@ -313,7 +313,7 @@ fn limits_of(state: &dyn Read, uid: u32, user: &Owned) -> Result<Limits, Error> 
 /// # Errors
 /// The state cannot be read.
 pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
-    let user: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
+    let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
     if limits_of(state, uid, &user)?.is_reached(&user.usage) {
         return Ok(true);
     }
@@ -324,7 +324,7 @@ pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
 
 /// Whether a quota of these users or directories is so nearly used up that every create has to be checked. Clients can
 /// create `unflushed` more inodes before the namespace sees them.
-pub fn is_scarce(
+pub fn is_near_quota(
     state: &dyn Read,
     dirs: &BTreeSet<Ino>,
     users: &BTreeSet<u32>,
@@ -336,7 +336,7 @@ pub fn is_scarce(
     };
     let mut is_near_quota = false;
     for uid in users {
-        let user: Owned = load(state, &keys::owned(*uid))?.unwrap_or_default();
+        let user: UserUsage = load(state, &keys::user_usage(*uid))?.unwrap_or_default();
         is_near_quota |= is_near(&limits_of(state, *uid, &user)?, &user.usage);
     }
     for dir in dirs {
@@ -346,29 +346,29 @@ pub fn is_scarce(
 }
 
 /// Whether any quota for users is set.
-pub fn limits_users(state: &dyn Read) -> Result<bool, Error> {
+pub fn has_user_quotas(state: &dyn Read) -> Result<bool, Error> {
     let mut any = false;
     state.scan(b"Z", &keys::after(b"Z"), &mut |key, value| {
-        any = decode::<Owned>(key, value)?.limits != Limits::NONE;
+        any = decode::<UserUsage>(key, value)?.limits != Limits::NONE;
         Ok(if any { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
     Ok(any)
 }
 
 /// Visits the totals of each directory with a quota, from the inode itself up to the root.
-fn limits_above(state: &dyn Read, ino: Ino, visit: &mut dyn FnMut(&Tree)) -> Result<(), Error> {
+fn limits_above(state: &dyn Read, ino: Ino, visit: &mut dyn FnMut(&TreeUsage)) -> Result<(), Error> {
     if load::<BTreeSet<Ino>>(state, keys::LIMITED)?.is_none_or(|limited| limited.is_empty()) {
         return Ok(());
     }
-    let mut at = match state.get(&keys::tree(ino))? {
+    let mut at = match state.get(&keys::tree_usage(ino))? {
         Some(_) => ino,
-        None => match load::<Place>(state, &keys::place(ino))? {
+        None => match load::<BackLink>(state, &keys::back_link(ino))? {
             Some(link) => link.parent,
             None => return Ok(()),
         },
     };
     for _ in 0..MAX_DEPTH {
-        let Some(tree) = load::<Tree>(state, &keys::tree(at))? else { break };
+        let Some(tree) = load::<TreeUsage>(state, &keys::tree_usage(at))? else { break };
         if tree.limits != Limits::NONE {
             visit(&tree);
         }
@@ -381,7 +381,7 @@ fn limits_above(state: &dyn Read, ino: Ino, visit: &mut dyn FnMut(&Tree)) -> Res
 }
 
 /// Marks the reply to a writer if a quota of its file is used up.
-pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
+pub fn mark_if_full(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> TxnResult<Outcome> {
     Ok(match (op, outcome) {
         (_, Outcome::Fs(FsReply::File(mut file))) => {
             file.is_full = is_full(txn, file.attr.ino, file.attr.uid)?;
@@ -397,21 +397,21 @@ pub fn tell(txn: &Txn<'_>, op: &Op, outcome: Outcome) -> Do<Outcome> {
 }
 
 /// Sets a quota.
-pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> Do<FsReply> {
+pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> TxnResult<FsReply> {
     match of {
         QuotaOf::Dir(ino) => {
             txn.live_dir(ino)?;
-            let key = keys::tree(ino);
-            let tree: Tree = txn.load(&key)?.ok_or(FsError::Stale)?;
-            txn.put(key, &Tree { limits, ..tree })?;
+            let key = keys::tree_usage(ino);
+            let tree: TreeUsage = txn.load(&key)?.ok_or(FsError::Stale)?;
+            txn.put(key, &TreeUsage { limits, ..tree })?;
             set_limited(txn, ino, limits != Limits::NONE)?;
         }
         // Root has no quota, so that it can always free space.
         QuotaOf::User(0) => return Err(FsError::Invalid.into()),
         QuotaOf::User(_) | QuotaOf::EachUser => {
             let key = key_of(of);
-            let user: Owned = txn.load(&key)?.unwrap_or_default();
-            store_user(txn, key, &Owned { limits, ..user })?;
+            let user: UserUsage = txn.load(&key)?.unwrap_or_default();
+            store_user(txn, key, &UserUsage { limits, ..user })?;
         }
     }
     Ok(FsReply::Done)
@@ -419,17 +419,17 @@ pub fn set(txn: &mut Txn<'_>, of: QuotaOf, limits: Limits) -> Do<FsReply> {
 
 fn key_of(of: QuotaOf) -> Vec<u8> {
     match of {
-        QuotaOf::Dir(ino) => keys::tree(ino),
-        QuotaOf::User(uid) => keys::owned(uid),
-        QuotaOf::EachUser => keys::each_user(),
+        QuotaOf::Dir(ino) => keys::tree_usage(ino),
+        QuotaOf::User(uid) => keys::user_usage(uid),
+        QuotaOf::EachUser => keys::default_quota(),
     }
 }
 
 /// The usage and limits of a directory or user. A user without limits of their own has the default limits.
-pub fn get(state: &dyn Read, of: QuotaOf) -> Do<Quota> {
+pub fn get(state: &dyn Read, of: QuotaOf) -> TxnResult<Quota> {
     let (usage, limits) = match of {
         QuotaOf::Dir(ino) => {
-            let tree: Option<Tree> = load(state, &keys::tree(ino))?;
+            let tree: Option<TreeUsage> = load(state, &keys::tree_usage(ino))?;
             let Some(tree) = tree else {
                 let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
                 // A directory that is removed but still open has no totals.
@@ -439,11 +439,11 @@ pub fn get(state: &dyn Read, of: QuotaOf) -> Do<Quota> {
             (tree.usage, tree.limits)
         }
         QuotaOf::User(uid) => {
-            let user: Owned = load(state, &keys::owned(uid))?.unwrap_or_default();
+            let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
             (user.usage, limits_of(state, uid, &user)?)
         }
         QuotaOf::EachUser => {
-            let user: Owned = load(state, &keys::each_user())?.unwrap_or_default();
+            let user: UserUsage = load(state, &keys::default_quota())?.unwrap_or_default();
             (user.usage, user.limits)
         }
     };
@@ -451,7 +451,7 @@ pub fn get(state: &dyn Read, of: QuotaOf) -> Do<Quota> {
 }
 
 /// At most `max` quotas: first the directories with limits, then the users with usage or limits.
-pub fn list(state: &dyn Read, max: usize) -> Do<Vec<Quota>> {
+pub fn list(state: &dyn Read, max: usize) -> TxnResult<Vec<Quota>> {
     let mut quotas = Vec::new();
     let limited: BTreeSet<Ino> = load(state, keys::LIMITED)?.unwrap_or_default();
     for ino in limited.into_iter().take(max) {
@@ -461,7 +461,7 @@ pub fn list(state: &dyn Read, max: usize) -> Do<Vec<Quota>> {
         if quotas.len() >= max {
             return Ok(ControlFlow::Break(()));
         }
-        let user: Owned = decode(key, value)?;
+        let user: UserUsage = decode(key, value)?;
         let of = match keys::first(key).map(u32::try_from) {
             Some(Ok(uid)) => QuotaOf::User(uid),
             _ => QuotaOf::EachUser,
@@ -476,7 +476,7 @@ pub fn list(state: &dyn Read, max: usize) -> Do<Vec<Quota>> {
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn room(state: &dyn Read, ino: Ino) -> Result<Option<(u64, u64)>, Error> {
+pub fn tightest_byte_quota(state: &dyn Read, ino: Ino) -> Result<Option<(u64, u64)>, Error> {
     let mut least: Option<(u64, u64)> = None;
     limits_above(state, ino, &mut |tree| {
         if let Some(max) = tree.limits.bytes {

@@ -7,7 +7,7 @@ use wire::id::Ino;
 use wire::meta::{Limits, Usage};
 
 use crate::error::Error;
-use crate::store::records::{Entry, Owned, Place, Tree, decode, encode};
+use crate::store::records::{BackLink, Entry, TreeUsage, UserUsage, decode, encode};
 use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::usage::{Counted, Delta, MAX_DEPTH};
 use crate::txn::load;
@@ -16,7 +16,7 @@ use crate::txn::load;
 ///
 /// # Errors
 /// The state cannot be read or written.
-pub fn begin(store: &impl Write) -> Result<(), Error> {
+pub fn upgrade(store: &impl Write) -> Result<(), Error> {
     if store.get(keys::COUNTS_USAGE)?.is_some() {
         return Ok(());
     }
@@ -29,9 +29,9 @@ pub fn begin(store: &impl Write) -> Result<(), Error> {
 struct Node {
     counted: Counted,
     /// Its stored newest back link.
-    stored: Option<Place>,
+    stored: Option<BackLink>,
     /// The back link that should be stored, which leads to an existing entry.
-    actual: Option<Place>,
+    actual: Option<BackLink>,
 }
 
 /// The changes that make the back links and the totals match the inodes and entries.
@@ -45,32 +45,32 @@ pub fn differences(state: &dyn Read) -> Result<Changes, Error> {
     for (ino, node) in &nodes {
         if node.stored != node.actual {
             let link = node.actual.as_ref().map(encode).transpose()?;
-            changes.insert(keys::place(*ino), link);
+            changes.insert(keys::back_link(*ino), link);
         }
     }
     compare(state, b"Y", others, &mut changes, |_, value| Ok(value == encode(&())?))?;
     let trees = tree_totals(&nodes);
     let mut users: BTreeMap<u32, Usage> = BTreeMap::new();
     for node in nodes.values() {
-        Delta::of(&node.counted.usage(), 1).change(users.entry(node.counted.uid).or_default());
+        Delta::of(&node.counted.usage(), 1).apply_to(users.entry(node.counted.uid).or_default());
     }
     // Limits cannot be recounted, so they stay as they are.
     let mut expected = BTreeMap::new();
     for (ino, (parent, usage)) in &trees {
-        let key = keys::tree(*ino);
-        let limits = load::<Tree>(state, &key)?.unwrap_or_default().limits;
-        expected.insert(key, encode(&Tree { parent: *parent, usage: *usage, limits })?);
+        let key = keys::tree_usage(*ino);
+        let limits = load::<TreeUsage>(state, &key)?.unwrap_or_default().limits;
+        expected.insert(key, encode(&TreeUsage { parent: *parent, usage: *usage, limits })?);
     }
     compare(state, b"G", expected, &mut changes, |_, _| Ok(true))?;
     let mut expected = BTreeMap::new();
     for (uid, usage) in &users {
-        let key = keys::owned(*uid);
-        let limits = load::<Owned>(state, &key)?.unwrap_or_default().limits;
-        expected.insert(key, encode(&Owned { usage: *usage, limits })?);
+        let key = keys::user_usage(*uid);
+        let limits = load::<UserUsage>(state, &key)?.unwrap_or_default().limits;
+        expected.insert(key, encode(&UserUsage { usage: *usage, limits })?);
     }
     compare(state, b"Z", expected, &mut changes, |key, value| {
         // A user without usage keeps a record that has limits.
-        let owned: Owned = decode(key, value)?;
+        let owned: UserUsage = decode(key, value)?;
         Ok(owned.usage != Usage::default() || owned.limits == Limits::NONE)
     })?;
     Ok(changes)
@@ -126,7 +126,7 @@ fn resolve_back_links(
     let mut others = BTreeSet::new();
     state.scan(b"D", &keys::after(b"D"), &mut |key, value| {
         let entry: Entry = decode(key, value)?;
-        let link = Place { parent: Ino(keys::first(key).unwrap_or_default()), cookie: entry.cookie };
+        let link = BackLink { parent: Ino(keys::first(key).unwrap_or_default()), cookie: entry.cookie };
         if let Some(node) = nodes.get_mut(&entry.ino) {
             if node.stored == Some(link) {
                 node.actual = Some(link);
@@ -138,11 +138,11 @@ fn resolve_back_links(
     })?;
     let mut records = BTreeMap::new();
     for (ino, parent, cookie) in others {
-        let link = Place { parent, cookie };
+        let link = BackLink { parent, cookie };
         match nodes.get_mut(&ino) {
             Some(node) if node.actual.is_none() => node.actual = Some(link),
             _ => {
-                records.insert(keys::other_place(ino, link), encode(&())?);
+                records.insert(keys::other_back_link(ino, link), encode(&())?);
             }
         }
     }
@@ -159,7 +159,7 @@ fn tree_totals(nodes: &HashMap<Ino, Node>) -> BTreeMap<Ino, (Ino, Usage)> {
     for (ino, node) in nodes {
         if let Some(parent) = node.counted.parent {
             let sum = direct.entry(parent).or_default();
-            *sum = sum.and(Delta::of(&node.counted.usage(), 1));
+            *sum = sum.plus(Delta::of(&node.counted.usage(), 1));
         }
         if node.counted.is_dir
             && let Some(parent) = node.counted.parent.or((*ino == Ino::ROOT).then_some(Ino::ROOT))
@@ -171,7 +171,7 @@ fn tree_totals(nodes: &HashMap<Ino, Node>) -> BTreeMap<Ino, (Ino, Usage)> {
         let mut at = dir;
         for _ in 0..MAX_DEPTH {
             let Some((parent, usage)) = trees.get_mut(&at) else { break };
-            delta.change(usage);
+            delta.apply_to(usage);
             if at == Ino::ROOT {
                 break;
             }

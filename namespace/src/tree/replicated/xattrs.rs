@@ -2,15 +2,15 @@
 
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    FLAGS_XATTR, FsReply, MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES, OWN_XATTRS, What, XattrMode,
+    FLAGS_XATTR, FsReply, MAX_XATTR_LIST_BYTES, MAX_XATTR_VALUE_BYTES, VIRTUAL_XATTR_PREFIX, What, XattrMode,
 };
 use wire::status::FsError;
 
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
-use crate::tree::replicated::files::changed;
+use crate::tree::replicated::files::touch_ctime;
 use crate::tree::replicated::{acl, flags, journal};
-use crate::txn::{Do, Txn};
+use crate::txn::{Txn, TxnResult};
 
 /// The longest name, as on Linux.
 const MAX_XATTR_NAME_BYTES: usize = 255;
@@ -37,9 +37,9 @@ pub fn set(
     name: &[u8],
     value: &[u8],
     mode: XattrMode,
-) -> Do<FsReply> {
+) -> TxnResult<FsReply> {
     check_name(name)?;
-    if name.starts_with(OWN_XATTRS) {
+    if name.starts_with(VIRTUAL_XATTR_PREFIX) {
         return Err(FsError::NotPermitted.into());
     }
     if acl::is_acl(name) {
@@ -55,30 +55,30 @@ pub fn set(
         _ => {}
     }
     put(txn, ino, &mut inode, name, value)?;
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(ino, &inode)?;
-    journal::note_inode(txn, ino, inode.kind, What::SetXattr)?;
+    journal::record_inode(txn, ino, inode.kind, What::SetXattr)?;
     Ok(FsReply::Done)
 }
 
 /// Removes an attribute.
-pub fn remove(txn: &mut Txn<'_>, ino: Ino, name: &[u8]) -> Do<FsReply> {
+pub fn remove(txn: &mut Txn<'_>, ino: Ino, name: &[u8]) -> TxnResult<FsReply> {
     check_name(name)?;
     if acl::is_acl(name) {
         return acl::set(txn, ino, name, &[]);
     }
     let mut inode = txn.inode(ino)?;
-    if !take(txn, ino, &mut inode, name)? {
+    if !delete(txn, ino, &mut inode, name)? {
         return Err(FsError::NoAttribute.into());
     }
-    changed(&mut inode, txn.at);
+    touch_ctime(&mut inode, txn.at);
     txn.put_inode(ino, &inode)?;
-    journal::note_inode(txn, ino, inode.kind, What::SetXattr)?;
+    journal::record_inode(txn, ino, inode.kind, What::SetXattr)?;
     Ok(FsReply::Done)
 }
 
 /// Writes an attribute. The caller writes the inode.
-pub fn put(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], value: &[u8]) -> Do<()> {
+pub fn put(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], value: &[u8]) -> TxnResult<()> {
     if value.len() > MAX_XATTR_VALUE_BYTES {
         return Err(FsError::AttributeTooLarge.into());
     }
@@ -95,7 +95,7 @@ pub fn put(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], value: &
 }
 
 /// Deletes an attribute, and returns whether it existed. The caller writes the inode.
-pub fn take(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8]) -> Do<bool> {
+pub fn delete(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8]) -> TxnResult<bool> {
     let key = keys::xattr(ino, name);
     if txn.get(&key)?.is_none() {
         return Ok(false);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use wire::id::{Ino, JournalIndex};
-use wire::meta::{Changes, ClusterReply, FsReply, JournalChange};
+use wire::meta::{Changes, ClusterReply, FsReply, JournalLimits};
 use wire::status::Status;
 
 use crate::command::{Op, Outcome};
-use crate::config::{JOURNAL_PAGE, WATCH_ENTRIES, WATCH_LOOK_MS, WATCH_WAIT_MS};
+use crate::config::{JOURNAL_PAGE, WATCH_ENTRIES, WATCH_POLL_MS, WATCH_WAIT_MS};
 use crate::context::Context;
 use crate::sync::lock;
 use crate::tree::Tree;
@@ -35,7 +35,7 @@ impl<'a> Waiting<'a> {
         match &self.registration {
             // After a timeout, the caller replies with what it finds.
             Some((_, changed)) => drop(timeout_at(until, changed.notified()).await),
-            None => sleep_until(until.min(Instant::now() + Duration::from_millis(WATCH_LOOK_MS))).await,
+            None => sleep_until(until.min(Instant::now() + Duration::from_millis(WATCH_POLL_MS))).await,
         }
     }
 }
@@ -50,7 +50,7 @@ impl Drop for Waiting<'_> {
 
 impl Tree {
     fn changes(&self, dir: Ino, after: Option<JournalIndex>, max: usize) -> Result<Changes, Status> {
-        self.ctx.told(self.ctx.db.at_moment(|moment| journal::changes(moment, dir, after, max)))
+        self.ctx.to_status(self.ctx.db.with_snapshot(|moment| journal::changes(moment, dir, after, max)))
     }
 
     /// Replies with the changes of a directory when there are some, or `wait_ms` has passed.
@@ -71,7 +71,7 @@ impl Tree {
             let found = self.changes(dir, after, max)?;
             let is_news = !found.changes.is_empty() || found.lost || found.gone || after.is_none();
             if is_news || Instant::now() >= until {
-                self.ctx.metrics.told_changes(found.changes.len() as u64);
+                self.ctx.metrics.sent_events(found.changes.len() as u64);
                 return Ok(FsReply::Changes(found));
             }
             tokio::select! {
@@ -82,10 +82,10 @@ impl Tree {
     }
 
     /// Changes the limits of the change journal, if any are given. Replies with its range and limits.
-    pub(crate) async fn journal(&self, change: JournalChange) -> Result<ClusterReply, Status> {
-        if change == JournalChange::default() {
+    pub(crate) async fn journal(&self, change: JournalLimits) -> Result<ClusterReply, Status> {
+        if change == JournalLimits::default() {
             self.ctx.log.read_barrier().await?;
-            let journal = journal::read(&*self.ctx.db).map_err(|error| self.ctx.failed(&error))?;
+            let journal = journal::read(&*self.ctx.db).map_err(|error| self.ctx.store_failed(&error))?;
             return Ok(ClusterReply::Journal(journal));
         }
         match self.ctx.propose(Op::Journal(change)).await? {
@@ -100,7 +100,8 @@ impl Tree {
     /// A page of the whole change journal.
     pub(crate) async fn read_journal(&self, after: JournalIndex) -> Result<ClusterReply, Status> {
         self.ctx.log.read_barrier().await?;
-        let read = move |ctx: &Context| ctx.db.at_moment(|moment| journal::page(moment, after, JOURNAL_PAGE));
-        self.ctx.read_aside(read).await.map(ClusterReply::JournalPage)
+        let read =
+            move |ctx: &Context| ctx.db.with_snapshot(|moment| journal::page(moment, after, JOURNAL_PAGE));
+        self.ctx.read_blocking(read).await.map(ClusterReply::JournalPage)
     }
 }

@@ -12,19 +12,19 @@ use crate::config::PATHS_BYTES;
 use crate::error::Error;
 use crate::store::Read;
 use crate::tree::Tree;
-use crate::tree::replicated::queries::{self, look};
+use crate::tree::replicated::queries::{self, query};
 use crate::tree::replicated::usage;
 
 impl Tree {
     /// The paths of inodes.
     pub(crate) async fn paths(&self, mut inodes: Vec<Ino>) -> Result<ClusterReply, Status> {
         inodes.truncate(MAX_PATHS);
-        self.ctx.read_aside(move |ctx| ctx.db.at_moment(|moment| paths(moment, &inodes))).await
+        self.ctx.read_blocking(move |ctx| ctx.db.with_snapshot(|moment| paths(moment, &inodes))).await
     }
 
     /// The attributes of an inode.
     pub(crate) fn get_attr(&self, ino: Ino) -> Result<FsReply, Status> {
-        self.ctx.told(look(&*self.ctx.db, &FsRequest::GetAttr { ino }))
+        self.ctx.to_status(query(&*self.ctx.db, &FsRequest::GetAttr { ino }))
     }
 
     /// The total and free space of the filesystem, reduced by the tightest directory quota above the inode.
@@ -37,7 +37,7 @@ impl Tree {
             known.map(|(_, report)| of(report)).fold(0u64, u64::saturating_add) / replicas
         };
         let (total, free) = (sum(|r| r.total_bytes), free_space::free_bytes(&map, &reports));
-        let (total_bytes, free_bytes) = match usage::room(&*self.ctx.db, ino)? {
+        let (total_bytes, free_bytes) = match usage::tightest_byte_quota(&*self.ctx.db, ino)? {
             Some((limit, left)) => (total.min(limit), free.min(left)),
             None => (total, free),
         };

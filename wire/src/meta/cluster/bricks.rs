@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::fingerprint::MapFingerprint;
 use crate::id::{BootId, BrickId, ChainId, MapEpoch, NodeId, StoreId};
-use crate::mark::MapMark;
 use crate::net::Endpoint;
 
 /// The identity and address with which a brick registers.
@@ -35,7 +35,8 @@ pub struct BrickReport {
     /// The size of its disk, or of its share of a shared disk, or 0 if unknown. Other programs may use part of it.
     pub disk_bytes: u64,
     /// How long its disk has had a request outstanding without completing any, in milliseconds.
-    pub silent_ms: u32,
+    #[serde(rename = "silent_ms")]
+    pub disk_stall_ms: u32,
     /// The number of its chunks.
     pub chunks: u64,
     /// Corrupt blocks found since it started.
@@ -98,19 +99,23 @@ pub struct NewBrick {
 
 /// Identifies the newest map that a brick has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MapMemory {
+#[serde(rename = "MapMemory")]
+pub struct SeenMap {
     /// Its epoch.
     pub epoch: MapEpoch,
     /// Its fingerprint, which distinguishes it from another map with the same epoch.
-    pub mark: MapMark,
+    #[serde(rename = "mark")]
+    pub fingerprint: MapFingerprint,
 }
 
 /// The administrator's settings and orders for the bricks, which the map does not hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wishes {
+#[serde(rename = "Wishes")]
+pub struct DesiredState {
     /// How many bricks of a new cluster must register before the namespace forms chains. 0 means one for each replica,
     /// on different hosts.
-    pub birth_bricks: u32,
+    #[serde(rename = "birth_bricks")]
+    pub initial_bricks: u32,
     /// The id of the next brick. Ids are never reused.
     pub next_brick: u32,
     /// The bricks to drain.
@@ -120,19 +125,20 @@ pub struct Wishes {
     /// How long a brick may be dead before its chains get other replicas, in milliseconds.
     pub repair_after_ms: u64,
     /// The most new replicas that one brick helps to fill at a time. Resyncs of chains that it was in do not count.
-    pub syncs_a_brick: u32,
+    #[serde(rename = "syncs_a_brick")]
+    pub syncs_per_brick: u32,
 }
 
-impl Wishes {
+impl DesiredState {
     /// The defaults: repair after 5 minutes, and two new replicas at a time for each brick.
     pub fn new(birth_bricks: u32) -> Self {
         Self {
-            birth_bricks,
+            initial_bricks: birth_bricks,
             next_brick: 0,
             draining: BTreeSet::new(),
             rebalancing: false,
             repair_after_ms: 300_000,
-            syncs_a_brick: 2,
+            syncs_per_brick: 2,
         }
     }
 }
@@ -143,12 +149,14 @@ pub struct SettingsChange {
     /// See [`DesiredState::repair_after_ms`].
     pub repair_after_ms: Option<u64>,
     /// See [`DesiredState::syncs_per_brick`]. The range is 1 to 64.
-    pub syncs_a_brick: Option<u32>,
+    #[serde(rename = "syncs_a_brick")]
+    pub syncs_per_brick: Option<u32>,
 }
 
 /// Why the namespace rejected a command about a brick. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BrickRefusal {
+#[serde(rename = "BrickRefusal")]
+pub enum BrickRejection {
     /// No brick has this id.
     Unknown,
     /// The brick is a replica of these chains.
@@ -160,20 +168,24 @@ pub enum BrickRefusal {
     /// Fewer bricks would remain than a chain has replicas.
     TooFewBricks {
         /// The number of bricks that would remain.
-        left: u32,
+        #[serde(rename = "left")]
+        remaining: u32,
         /// The replication factor.
         replicas: u8,
     },
     /// The brick is alive, and has yet to hand off this many chunks of chains that it has left. `None` if it has not
     /// reported the number yet.
-    Leftovers(Option<u64>),
+    #[serde(rename = "Leftovers")]
+    HandoffPending(Option<u64>),
 }
 
 /// Why the namespace did not adopt the bricks' newest map. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AdoptRefusal {
+#[serde(rename = "AdoptRefusal")]
+pub enum AdoptRejection {
     /// No brick has reported a newer map than the namespace has.
-    NotBehind,
+    #[serde(rename = "NotBehind")]
+    NotRolledBack,
     /// These bricks may have seen a newer map.
     WaitsFor(BTreeSet<BrickId>),
 }

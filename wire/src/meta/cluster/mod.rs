@@ -8,11 +8,11 @@ mod sessions;
 mod status;
 
 pub use bricks::{
-    AdoptRefusal, BrickRefusal, BrickRegistration, BrickReport, MapMemory, NewBrick, SettingsChange, Wishes,
-    is_full,
+    AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, NewBrick, SeenMap,
+    SettingsChange, is_full,
 };
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
-pub use servers::{AuthorityText, Away, MemberInfo, MemberRefusal};
-pub use sessions::{Attempt, SessionClass, SessionGrant, Sharing};
-pub use status::{Behind, ClusterStatus, RefusedBrick, SessionStatus, Stuck};
+pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};
+pub use sessions::{SessionAttempt, SessionClass, SessionGrant, Sharing};
+pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus};

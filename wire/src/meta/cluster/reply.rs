@@ -7,8 +7,8 @@ use crate::brick::BrickRequest;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::map::{ClusterMap, MapChange};
 use crate::meta::{
-    AdoptRefusal, AuthorityText, Away, BrickRefusal, ClusterStatus, CredentialInfo, Journal, JournalPage,
-    LockWaiter, MemberInfo, MemberRefusal, Recall, Recalls, SessionGrant,
+    AdoptRejection, AuthorityText, BrickRejection, ClusterStatus, CredentialInfo, Downtime, Journal,
+    JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection, SessionGrant,
 };
 
 /// The replies to [`ClusterRequest`](super::ClusterRequest).
@@ -23,9 +23,11 @@ pub enum ClusterReply {
         /// The newest map epoch.
         map: MapEpoch,
         /// The namespace has restarted and does not know the session's open files. The next renewal must list them.
-        tell_open: bool,
+        #[serde(rename = "tell_open")]
+        send_open_files: bool,
         /// No brick that takes new files is close to full, so a `close` need not wait to report `ENOSPC`.
-        has_room: bool,
+        #[serde(rename = "has_room")]
+        has_space: bool,
     },
     /// The map.
     Map(ClusterMap),
@@ -43,11 +45,14 @@ pub enum ClusterReply {
     /// The id of the new brick.
     Added(BrickId),
     /// A command about a brick was rejected.
-    Refused(BrickRefusal),
+    #[serde(rename = "Refused")]
+    Rejected(BrickRejection),
     /// The namespace servers.
-    Members(Vec<MemberInfo>),
+    #[serde(rename = "Members")]
+    Servers(Vec<ServerInfo>),
     /// A command about a namespace server was rejected.
-    MemberRefused(MemberRefusal),
+    #[serde(rename = "MemberRefused")]
+    ServerRejected(ServerRejection),
     /// The certificate and key of the cluster's certificate authority.
     Authority(AuthorityText),
     /// The absolute paths of the first requested inodes: as many as fit in a reply, and at least one. `None` if the
@@ -56,44 +61,55 @@ pub enum ClusterReply {
     /// The range and the limits of the change journal.
     Journal(Journal),
     /// The namespace was rolled back, and does not admit the brick yet.
-    Behind {
+    #[serde(rename = "Behind")]
+    RolledBack {
         /// The brick has seen a newer map than the namespace knows, and must send it.
-        tell_map: bool,
+        #[serde(rename = "tell_map")]
+        send_map: bool,
     },
     /// The namespace adopted the bricks' newest map, which has this epoch.
     Adopted(MapEpoch),
     /// The namespace did not adopt a map.
-    AdoptRefused(AdoptRefusal),
+    #[serde(rename = "AdoptRefused")]
+    AdoptRejected(AdoptRejection),
     /// The map, for a session that must release locks.
-    Recalls {
+    #[serde(rename = "Recalls")]
+    LockRecalls {
         /// The map.
         map: ClusterMap,
         /// The open files whose locks are recalled. Each poll returns them until the locks are released.
-        recalls: Vec<Recall>,
+        recalls: Vec<LockRecall>,
     },
     /// The blocked lock requests, oldest first.
     LockWaiters(Vec<LockWaiter>),
     /// The heartbeat was accepted, and the namespace has requests for a brick that it cannot connect to. The brick
     /// answers each with [`PiggybackedReply`](super::ClusterRequest::PiggybackedReply).
-    Errands {
+    #[serde(rename = "Errands")]
+    Piggybacked {
         /// The newest map epoch.
         map: MapEpoch,
         /// The requests, each with its number.
-        calls: Vec<(u64, BrickRequest)>,
+        #[serde(rename = "calls")]
+        requests: Vec<(u64, BrickRequest)>,
     },
     /// Other clients wait for leases or delegations that the session holds.
-    Wanted {
+    #[serde(rename = "Wanted")]
+    LeaseRecalls {
         /// The recalled write leases, and the glimpses.
-        files: Recalls,
+        files: LeaseRecalls,
         /// The recalled delegations, see [`FsRequest::TakeDelegation`](crate::meta::FsRequest::TakeDelegation).
-        estates: Vec<Ino>,
+        #[serde(rename = "estates")]
+        delegations: Vec<Ino>,
     },
     /// Whether a namespace server has contact with a quorum.
-    Hears {
+    #[serde(rename = "Hears")]
+    QuorumStatus {
         /// How long it has had contact with neither a quorum nor a leader. `None` if it has contact, or just lost it.
-        cut_off: Option<Away>,
+        #[serde(rename = "cut_off")]
+        partitioned: Option<Downtime>,
         /// The index of its last applied log entry. `None` if it cannot serve stale reads.
-        has: Option<u64>,
+        #[serde(rename = "has")]
+        applied: Option<u64>,
         /// Its map, if it is partitioned and the map is newer than the caller's.
         map: Option<Box<ClusterMap>>,
     },

@@ -5,16 +5,16 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::brick::BrickReply;
+use crate::fingerprint::MapFingerprint;
 use crate::handshake::Role;
 use crate::id::{
     BootId, BrickId, ChainEpoch, ChainId, Ino, JournalIndex, MapEpoch, NodeId, SessionId, StoreId,
 };
 use crate::join::TokenHash;
 use crate::map::ClusterMap;
-use crate::mark::MapMark;
 use crate::meta::{
-    Access, Attempt, BrickRegistration, BrickReport, CredentialRequest, JournalChange, MapMemory, NewBrick,
-    SessionClass, SettingsChange, Sharing,
+    Access, BrickRegistration, BrickReport, CredentialRequest, JournalLimits, NewBrick, SeenMap,
+    SessionAttempt, SessionClass, SettingsChange, Sharing,
 };
 use crate::net::Endpoint;
 use crate::status::Status;
@@ -39,7 +39,7 @@ pub enum ClusterRequest {
         /// The session's class.
         class: SessionClass,
         /// The namespace rejects an attempt that arrives after a later one, because it would end the session in use.
-        attempt: Attempt,
+        attempt: SessionAttempt,
     },
     /// Keeps the caller's session alive. -> `Renewed`
     Renew {
@@ -62,13 +62,17 @@ pub enum ClusterRequest {
     },
     /// Registers a brick that has started. The history from its disk lets the namespace detect a rollback of either
     /// side. -> `Map` or `RolledBack`
-    ComeUp {
+    #[serde(rename = "ComeUp")]
+    #[strum(serialize = "come_up")]
+    Register {
         /// The brick's identity and address.
         brick: BrickRegistration,
         /// Its incarnations, with the current one last. It is empty if the disk has no record of them.
-        lives: Vec<BootId>,
+        #[serde(rename = "lives")]
+        incarnations: Vec<BootId>,
         /// The newest map of any incarnation, if the disk has a record of it.
-        saw: Option<MapMemory>,
+        #[serde(rename = "saw")]
+        seen: Option<SeenMap>,
         /// See [`BrickReport::records`].
         records: u64,
     },
@@ -81,7 +85,8 @@ pub enum ClusterRequest {
         /// The epoch of its map, or 0 if this incarnation has no map yet.
         map: MapEpoch,
         /// The fingerprint of that map, if it has one.
-        mark: Option<MapMark>,
+        #[serde(rename = "mark")]
+        fingerprint: Option<MapFingerprint>,
         /// Its state.
         report: BrickReport,
     },
@@ -114,7 +119,9 @@ pub enum ClusterRequest {
     AddBrick(NewBrick),
     /// Announces a brick's clean shutdown. It has stopped serving, and its acknowledged writes are durable or about to
     /// be. -> `Done`
-    Farewell {
+    #[serde(rename = "Farewell")]
+    #[strum(serialize = "farewell")]
+    BrickStopping {
         /// The brick.
         brick: BrickId,
         /// Its incarnation.
@@ -149,21 +156,29 @@ pub enum ClusterRequest {
     /// Changes settings. -> `Done`
     Configure(SettingsChange),
     /// Lists the namespace servers, as the receiver knows them. -> `Servers`
-    Members,
+    #[serde(rename = "Members")]
+    #[strum(serialize = "members")]
+    Servers,
     /// Adds a running server that waits to join. -> `Done` once it votes, or `ServerRejected`
-    AddMember {
+    #[serde(rename = "AddMember")]
+    #[strum(serialize = "add_member")]
+    AddServer {
         /// The id that the server has chosen.
         id: u64,
         /// Its address.
         endpoint: Endpoint,
     },
     /// Removes a server permanently. -> `Done` or `ServerRejected`
-    RemoveMember {
+    #[serde(rename = "RemoveMember")]
+    #[strum(serialize = "remove_member")]
+    RemoveServer {
         /// The server.
         id: u64,
     },
     /// Makes another server the leader. -> `Done` or `ServerRejected`
-    Lead {
+    #[serde(rename = "Lead")]
+    #[strum(serialize = "lead")]
+    TransferLeadership {
         /// The new leader.
         id: u64,
     },
@@ -198,20 +213,23 @@ pub enum ClusterRequest {
         lose_data: bool,
     },
     /// Changes the limits of the change journal, and reads its state. -> `Journal`
-    Journal(JournalChange),
+    Journal(JournalLimits),
     /// A brick's long poll for the map that follows its own. It returns the current map after `wait_ms`.
     /// -> `Map`, `MapChanges` or `RolledBack`
     NextMap {
         /// The brick.
         brick: BrickId,
         /// The newest map that it has seen.
-        saw: MapMemory,
+        #[serde(rename = "saw")]
+        seen: SeenMap,
         /// The timeout, in milliseconds. The namespace caps it at 30,000.
         wait_ms: u32,
     },
     /// Sends a brick's newest map after a `RolledBack` reply asked for it. -> `RolledBack`, or `Done` if the map is not
     /// new to the namespace
-    Saw {
+    #[serde(rename = "Saw")]
+    #[strum(serialize = "saw")]
+    ReportMap {
         /// The brick.
         brick: BrickId,
         /// The map.
@@ -228,18 +246,24 @@ pub enum ClusterRequest {
     /// Lists the blocked lock requests. -> `LockWaiters`
     LockWaiters,
     /// Admits a rolled-back brick with its current data at its next registration. -> `Done` or `Rejected`
-    TakeBack(BrickId),
+    #[serde(rename = "TakeBack")]
+    #[strum(serialize = "take_back")]
+    ForceAdmit(BrickId),
     /// Evicts a client by ending its session. -> `Done`
     EndSession(SessionId),
     /// A brick's reply to a request in [`Piggybacked`](super::ClusterReply::Piggybacked). -> `Done`
-    Carried {
+    #[serde(rename = "Carried")]
+    #[strum(serialize = "carried")]
+    PiggybackedReply {
         /// The number of the request.
         number: u64,
         /// The reply.
         answer: Result<BrickReply, Status>,
     },
     /// Asks whether the receiving server is the leader or has contact with one. -> `QuorumStatus`
-    Hears {
+    #[serde(rename = "Hears")]
+    #[strum(serialize = "hears")]
+    QuorumStatus {
         /// The epoch of the caller's newest map.
         map: MapEpoch,
     },
@@ -256,7 +280,7 @@ mod tests {
 
     #[test]
     fn rollback_requests_have_stable_encodings() {
-        let saw = MapMemory { epoch: MapEpoch(300), mark: MapMark(7) };
+        let saw = SeenMap { epoch: MapEpoch(300), fingerprint: MapFingerprint(7) };
         let brick = BrickRegistration {
             brick: BrickId(3),
             store: StoreId([1; 16]),
@@ -265,7 +289,8 @@ mod tests {
             host: "h".into(),
             endpoint: Endpoint::Memory(7),
         };
-        let register = ClusterRequest::ComeUp { brick, lives: vec![BootId(9)], saw: Some(saw), records: 5 };
+        let register =
+            ClusterRequest::Register { brick, incarnations: vec![BootId(9)], seen: Some(saw), records: 5 };
         let map = Box::new(ClusterMap::new(ClusterId([1; 16]), 2));
         let golden: [(ClusterRequest, String); 5] = [
             (
@@ -273,9 +298,9 @@ mod tests {
                 format!("0403{}09{}0168020701090 1ac020705", "01".repeat(16), "02".repeat(16))
                     .replace(' ', ""),
             ),
-            (ClusterRequest::NextMap { brick: BrickId(3), saw, wait_ms: 5 }, "1b03ac020705".to_owned()),
+            (ClusterRequest::NextMap { brick: BrickId(3), seen: saw, wait_ms: 5 }, "1b03ac020705".to_owned()),
             (
-                ClusterRequest::Saw { brick: BrickId(3), map },
+                ClusterRequest::ReportMap { brick: BrickId(3), map },
                 format!("1c03{}0102000000 000000000000", "01".repeat(16)).replace(' ', ""),
             ),
             (ClusterRequest::Adopt { without: BTreeSet::from([BrickId(5)]) }, "1d0105".to_owned()),

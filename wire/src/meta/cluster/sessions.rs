@@ -32,19 +32,21 @@ pub enum SessionClass {
 
 /// Orders a process's attempts to open a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attempt {
+#[serde(rename = "Attempt")]
+pub struct SessionAttempt {
     /// A random id of the process.
-    pub life: BootId,
+    #[serde(rename = "life")]
+    pub incarnation: BootId,
     /// Increases with each attempt of that process.
     pub number: u64,
 }
 
-impl Attempt {
+impl SessionAttempt {
     /// The next attempt of this process.
-    pub fn next() -> Attempt {
+    pub fn next() -> SessionAttempt {
         static INCARNATION: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(()));
         static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
-        Attempt { life: BootId(*INCARNATION), number: ATTEMPTS.fetch_add(1, Ordering::Relaxed) }
+        SessionAttempt { incarnation: BootId(*INCARNATION), number: ATTEMPTS.fetch_add(1, Ordering::Relaxed) }
     }
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BrickId, ChainId, Ino, MapEpoch, SessionId};
 use crate::map::ClusterMap;
-use crate::meta::{BrickReport, MemberInfo, SessionClass, Timestamp, Wishes};
+use crate::meta::{BrickReport, DesiredState, ServerInfo, SessionClass, Timestamp};
 use crate::net::Endpoint;
 use crate::status::Status;
 
@@ -24,33 +24,43 @@ pub struct ClusterStatus {
     /// The number of inodes without a link, which are still open or wait to be freed.
     pub orphans: u64,
     /// The number of files with a pending truncation or removal on some brick.
-    pub trims: u64,
+    #[serde(rename = "trims")]
+    pub pending_truncations: u64,
     /// The administrator's settings and orders for the bricks.
-    pub wishes: Wishes,
+    #[serde(rename = "wishes")]
+    pub desired: DesiredState,
     /// Bricks that send no heartbeats, and how long this leader has missed them, in milliseconds.
-    pub missed_ms: Vec<(BrickId, u64)>,
+    #[serde(rename = "missed_ms")]
+    pub down_ms: Vec<(BrickId, u64)>,
     /// Bricks that are kept out because they fail repeatedly, and the remaining time, in milliseconds.
-    pub held_ms: Vec<(BrickId, u64)>,
+    #[serde(rename = "held_ms")]
+    pub quarantined_ms: Vec<(BrickId, u64)>,
     /// Chains that lack a permanent replica and currently have no candidate for one.
-    pub stuck: Vec<(ChainId, Stuck)>,
+    pub stuck: Vec<(ChainId, RepairObstacle)>,
     /// Pairs of live bricks that cannot reach each other, lower id first, and for how long, in milliseconds.
-    pub apart_ms: Vec<([BrickId; 2], u64)>,
+    #[serde(rename = "apart_ms")]
+    pub partitioned_ms: Vec<([BrickId; 2], u64)>,
     /// Live bricks that neither the leader nor other bricks can reach, and for how long, in milliseconds.
-    pub unreached_ms: Vec<(BrickId, u64)>,
+    #[serde(rename = "unreached_ms")]
+    pub unreachable_ms: Vec<(BrickId, u64)>,
     /// Recently rejected registrations.
-    pub refused: Vec<RefusedBrick>,
+    #[serde(rename = "refused")]
+    pub rejected: Vec<RejectedBrick>,
     /// Dead bricks, each with a chain that would find no replacement if the brick were evicted now.
-    pub irreplaceable: Vec<(BrickId, ChainId, Stuck)>,
+    pub irreplaceable: Vec<(BrickId, ChainId, RepairObstacle)>,
     /// Set while the namespace is rolled back. It serves nothing meanwhile.
-    pub behind: Option<Behind>,
+    #[serde(rename = "behind")]
+    pub rollback: Option<Rollback>,
     /// Inclusive ranges of inode numbers that a state lost in a rollback may have assigned. The bricks keep their chunks
     /// of unknown inodes in these ranges.
     pub lost_inodes: Vec<(Ino, Ino)>,
     /// Bricks that the map lists as alive, but whose current incarnation has sent this leader no heartbeat yet. This
     /// happens just after a start or an election.
-    pub unheard: BTreeSet<BrickId>,
+    #[serde(rename = "unheard")]
+    pub awaiting_heartbeat: BTreeSet<BrickId>,
     /// The namespace servers, as the leader sees them.
-    pub members: Vec<MemberInfo>,
+    #[serde(rename = "members")]
+    pub servers: Vec<ServerInfo>,
     /// The first error of this server's state store since the server started.
     pub damage: Option<String>,
 }
@@ -69,14 +79,17 @@ pub struct SessionStatus {
     /// Its class.
     pub class: SessionClass,
     /// The time since its last heartbeat, in milliseconds.
-    pub heard_ms: u64,
+    #[serde(rename = "heard_ms")]
+    pub heartbeat_age_ms: u64,
     /// Whether that heartbeat is recent enough for its class to keep its locks and leases.
-    pub lives: bool,
+    #[serde(rename = "lives")]
+    pub is_alive: bool,
 }
 
 /// A detected rollback: bricks have seen a newer state than the namespace has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Behind {
+#[serde(rename = "Behind")]
+pub struct Rollback {
     /// The epoch of the newest map that a brick has seen.
     pub newest: MapEpoch,
     /// The brick that has seen it.
@@ -87,34 +100,41 @@ pub struct Behind {
 
 /// A process whose registration as a brick was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RefusedBrick {
+#[serde(rename = "RefusedBrick")]
+pub struct RejectedBrick {
     /// The brick id that it claims.
     pub brick: BrickId,
     /// One of [`Status::Rival`], [`Status::OtherDisk`], [`Status::SetBack`], [`Status::OnlyDisk`] and
     /// [`Status::Unreached`].
-    pub why: Status,
+    #[serde(rename = "why")]
+    pub reason: Status,
     /// The name of its host.
     pub host: String,
     /// Its advertised address.
     pub endpoint: Endpoint,
     /// The time since its last attempt, in milliseconds.
-    pub heard_ms: u64,
+    #[serde(rename = "heard_ms")]
+    pub attempt_age_ms: u64,
 }
 
 /// Why a chain gets no new replica. The namespace keeps trying, so the obstacle clears as soon as its cause does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Stuck {
+#[serde(rename = "Stuck")]
+pub enum RepairObstacle {
     /// No replica serves the chain, so there is no source to copy from.
     Unserved,
     /// Every other brick is already a replica, is draining, or is lost.
     NoBrick,
     /// There are candidates, but none has enough free space.
-    NoRoom {
+    #[serde(rename = "NoRoom")]
+    NoSpace {
         /// The most free space of any candidate, in bytes.
-        most_bytes: u64,
+        #[serde(rename = "most_bytes")]
+        free_bytes: u64,
         /// The space that the replica needs, in bytes.
         needed_bytes: u64,
     },
     /// The candidates with enough free space are down.
-    Away,
+    #[serde(rename = "Away")]
+    BricksDown,
 }

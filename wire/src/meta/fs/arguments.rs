@@ -74,7 +74,8 @@ pub struct AttrChanges {
 
 /// A `setattr` that the client flushes together with the writes before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LateChanges {
+#[serde(rename = "LateChanges")]
+pub struct DeferredSetAttr {
     /// The changes.
     pub changes: AttrChanges,
     /// The time of the `setattr`. It becomes the `ctime`.
@@ -83,7 +84,8 @@ pub struct LateChanges {
 
 /// The attribute flush of protocol 1, see [`FsRequest::is_retired`](super::FsRequest::is_retired).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WriteReport {
+#[serde(rename = "WriteReport")]
+pub struct LegacyFlush {
     /// The size becomes at least this.
     pub end: u64,
     /// The time of the last write.
@@ -91,15 +93,16 @@ pub struct WriteReport {
     /// The change in the bytes allocated for one replica.
     pub allocated_delta_bytes: i64,
     /// The file's `ctime` as the client knew it when it sent the first of these writes to the bricks.
-    pub knew: Timestamp,
+    #[serde(rename = "knew")]
+    pub known_ctime: Timestamp,
 }
 
-impl WriteReport {
+impl LegacyFlush {
     /// A flush without writes.
-    pub const NOTHING: WriteReport = WriteReport {
+    pub const NOTHING: LegacyFlush = LegacyFlush {
         end: 0,
         mtime: Timestamp { secs: i64::MIN, nanos: 0 },
         allocated_delta_bytes: 0,
-        knew: Timestamp { secs: i64::MAX, nanos: 0 },
+        known_ctime: Timestamp { secs: i64::MAX, nanos: 0 },
     };
 }

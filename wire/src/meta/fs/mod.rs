@@ -4,6 +4,6 @@ mod arguments;
 mod reply;
 mod request;
 
-pub use arguments::{Access, AttrChanges, LateChanges, NewInode, RenameMode, WriteReport, XattrMode};
-pub use reply::{DirEntry, FsReply, Numbers, StatFs};
+pub use arguments::{Access, AttrChanges, DeferredSetAttr, LegacyFlush, NewInode, RenameMode, XattrMode};
+pub use reply::{DirEntry, FsReply, ReservedInodes, StatFs};
 pub use request::FsRequest;

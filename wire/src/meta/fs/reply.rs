@@ -40,7 +40,8 @@ pub struct StatFs {
 
 /// Consecutive inode numbers that are reserved for a client. It must use them in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Numbers {
+#[serde(rename = "Numbers")]
+pub struct ReservedInodes {
     /// The first number.
     pub first: Ino,
     /// How many numbers there are.
@@ -97,7 +98,8 @@ pub enum FsReply {
     Changes(Changes),
     /// The answer to a retired request.
     #[allow(missing_docs)]
-    BeenCut { attr: Attr, size: u64 },
+    #[serde(rename = "BeenCut")]
+    WasTruncated { attr: Attr, size: u64 },
     /// The directories that have a trash rule.
     Trashes(Vec<TrashSetting>),
     /// The answer to a retired request.
@@ -105,22 +107,27 @@ pub enum FsReply {
     /// Usage and limits.
     Quotas(Vec<Quota>),
     /// A file with inline data.
-    Content {
+    #[serde(rename = "Content")]
+    InlineFile {
         /// Attributes.
         attr: Attr,
         /// The start of the file. Zeros follow up to its size.
-        content: Bytes,
+        #[serde(rename = "content")]
+        data: Bytes,
         /// The session that is moving the data to the bricks.
-        taken_by: Option<SessionId>,
+        #[serde(rename = "taken_by")]
+        moved_by: Option<SessionId>,
         /// This map blocks every evicted session that began such a move earlier.
         map: MapEpoch,
     },
     /// The namespace declined to store the data inline, and did nothing. These are the current attributes.
-    NotKept(Attr),
+    #[serde(rename = "NotKept")]
+    NotInline(Attr),
     /// Read leases that the session must drop.
     Recalled {
         /// The leader nonce. Each leader numbers its recalls separately.
-        reign: u64,
+        #[serde(rename = "reign")]
+        leader_nonce: u64,
         /// The number with which the client acknowledges this recall.
         number: u64,
         /// The recalled inodes. The recall of a directory includes its entries.
@@ -129,22 +136,27 @@ pub enum FsReply {
     /// The state of a regular file.
     File(Box<FileState>),
     /// The session now holds the delegation.
-    Estate {
+    #[serde(rename = "Estate")]
+    Delegation {
         /// The directory's attributes.
         attr: Attr,
         /// The namespace's clock.
         at: Timestamp,
         /// The inode numbers that are reserved for the client.
-        numbers: Numbers,
+        #[serde(rename = "numbers")]
+        reserved: ReservedInodes,
         /// Set if user quotas exist. Only this user may then create entries without a request to the namespace.
-        only_for: Option<u32>,
+        #[serde(rename = "only_for")]
+        only_uid: Option<u32>,
     },
     /// The namespace has processed the flushed operations.
-    Followed {
+    #[serde(rename = "Followed")]
+    Flushed {
         /// The namespace's clock.
         at: Timestamp,
         /// The inode numbers that are reserved for the client.
-        numbers: Numbers,
+        #[serde(rename = "numbers")]
+        reserved: ReservedInodes,
         /// The layouts of the created files that are still open.
         layouts: Vec<(Ino, FileLayout)>,
         /// The steps that failed, by their position in the request. The session had ended meanwhile, and other clients
@@ -152,12 +164,14 @@ pub enum FsReply {
         failures: Vec<(u32, FsError)>,
         /// A user or directory in this flush is close to a quota. The client must release its delegations, so that the
         /// namespace checks each further operation.
-        is_scarce: bool,
+        #[serde(rename = "is_scarce")]
+        is_near_quota: bool,
     },
     /// The session no longer holds the grant in the request. Nothing was done.
     Superseded,
     /// The answer to a retired request.
-    Noted(MapEpoch),
+    #[serde(rename = "Noted")]
+    HoleRecorded(MapEpoch),
     /// A page of a listing, with read leases.
     Page(Box<Page>),
     /// The inline data of several files.

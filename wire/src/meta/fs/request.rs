@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, SessionId};
 use crate::meta::{
-    Access, AttrChanges, FileKind, LateChanges, LeaseRequest, Limits, List, LockKind, LockRange, LockWish,
-    Name, NewInode, QuotaOf, RenameMode, Step, Timestamp, TrashRule, WriteReport, XattrMode,
+    Access, AttrChanges, DeferredSetAttr, DelegatedStep, FileKind, LeaseRequest, LegacyFlush, Limits, List,
+    LockKind, LockRange, LockRequest, Name, NewInode, QuotaOf, RenameMode, Timestamp, TrashRule, XattrMode,
 };
 
 /// The operations on directory entries and inodes. The namespace does not check owners and modes. The client's kernel
@@ -180,10 +180,10 @@ pub enum FsRequest {
     Close { ino: Ino, access: Access },
     /// Retired.
     #[allow(missing_docs)]
-    ReportWrite { ino: Ino, report: WriteReport, then: Option<LateChanges>, closes: bool },
+    ReportWrite { ino: Ino, report: LegacyFlush, then: Option<DeferredSetAttr>, closes: bool },
     /// Takes a lock unless another owner's lock conflicts. It replaces the owner's own locks in that range. A `flock`
     /// releases the owner's old lock first, so a conflict leaves the owner with none. -> `Locked` or `LockedBy`
-    Lock(LockWish),
+    Lock(LockRequest),
     /// Releases an owner's locks in a range. -> `Done`
     Unlock {
         /// The file.
@@ -203,13 +203,14 @@ pub enum FsRequest {
         handle: LockHandle,
     },
     /// Finds a lock that conflicts with this one. -> `LockedBy`
-    TestLock(LockWish),
+    TestLock(LockRequest),
     /// Waits until the lock is free or the timeout expires. `Lock` may then succeed, unless another owner is faster.
     /// Fails with [`Deadlock`](crate::status::FsError::Deadlock) if the holder is waiting for the requester.
     /// -> `LockedBy`
     AwaitLock {
         /// The lock.
-        wish: LockWish,
+        #[serde(rename = "wish")]
+        lock: LockRequest,
         /// The timeout in milliseconds, at most 30,000. With 0, the owner leaves the wait queue.
         wait_ms: u32,
     },
@@ -233,7 +234,8 @@ pub enum FsRequest {
         /// The last index that the caller has seen, in any directory. `None` returns the journal's current end at once.
         after: Option<JournalIndex>,
         /// The most events to return. The namespace may return fewer.
-        most: u32,
+        #[serde(rename = "most")]
+        max: u32,
         /// How long to wait for the first event, in milliseconds, at most 30,000.
         wait_ms: u32,
     },
@@ -272,37 +274,49 @@ pub enum FsRequest {
     /// [`crate::meta::MAX_QUOTAS`] entries
     ListQuotas,
     /// As `StatFs`, for one inode. If a directory above it has a quota, the limit is the size. -> `StatFs`
-    Room {
+    #[serde(rename = "Room")]
+    #[strum(serialize = "room")]
+    StatFsAt {
         /// The inode.
         ino: Ino,
     },
     /// Retired.
     #[allow(missing_docs)]
-    KeepContent {
+    #[serde(rename = "KeepContent")]
+    #[strum(serialize = "keep_content")]
+    StoreInline {
         ino: Ino,
         content: Bytes,
         of: Timestamp,
         mtime: Timestamp,
-        then: Option<LateChanges>,
+        then: Option<DeferredSetAttr>,
         closes: bool,
     },
     /// Reads a file's inline data. -> `InlineFile`, or `Attr` if the data is on the bricks
-    GetContent {
+    #[serde(rename = "GetContent")]
+    #[strum(serialize = "get_content")]
+    ReadInline {
         /// The file.
         ino: Ino,
     },
     /// Retired.
     #[allow(missing_docs)]
-    TakeContent { ino: Ino },
+    #[serde(rename = "TakeContent")]
+    #[strum(serialize = "take_content")]
+    BeginInlineMove { ino: Ino },
     /// Retired.
     #[allow(missing_docs)]
-    DropContent { ino: Ino, of: Timestamp },
+    #[serde(rename = "DropContent")]
+    #[strum(serialize = "drop_content")]
+    EndInlineMove { ino: Ino, of: Timestamp },
     /// Long poll for recalls of this session's read leases. -> `Recalled`
     AwaitRecall {
         /// The leader nonce of the last reply, or 0 before the first recall.
-        reign: u64,
+        #[serde(rename = "reign")]
+        leader_nonce: u64,
         /// The client has dropped everything that was recalled up to this number.
-        done: u64,
+        #[serde(rename = "done")]
+        acknowledged: u64,
         /// The timeout in milliseconds, at most 5,000.
         wait_ms: u32,
     },
@@ -310,43 +324,59 @@ pub enum FsRequest {
     CloseAll(Vec<(Ino, Access)>),
     /// Retired.
     #[allow(missing_docs)]
-    TakeEnd { ino: Ino, appended_in: Option<SessionId> },
+    #[serde(rename = "TakeEnd")]
+    #[strum(serialize = "take_end")]
+    TakeAppendLease { ino: Ino, appended_in: Option<SessionId> },
     /// Retired.
     #[allow(missing_docs)]
-    GiveEnd { ino: Ino, turn: u64 },
+    #[serde(rename = "GiveEnd")]
+    #[strum(serialize = "give_end")]
+    ReleaseAppendLease { ino: Ino, turn: u64 },
     /// Requests the write delegation of a directory. Until its release, no other session reads or changes the directory
     /// or anything that is created in it. -> `Delegation`, or `Attr` if the namespace declines
-    TakeEstate {
+    #[serde(rename = "TakeEstate")]
+    #[strum(serialize = "take_estate")]
+    TakeDelegation {
         /// The directory.
         dir: Ino,
         /// The user who is about to create an entry.
         uid: u32,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        numbers: u32,
+        #[serde(rename = "numbers")]
+        reserve: u32,
     },
     /// Releases a delegation. The client has flushed all its operations. -> `Done`
-    GiveEstate {
+    #[serde(rename = "GiveEstate")]
+    #[strum(serialize = "give_estate")]
+    ReleaseDelegation {
         /// The directory.
         dir: Ino,
     },
     /// As `FlushDelegated`, without sequence numbers. Earlier versions sent this form. -> `Flushed`
-    Follow {
+    #[serde(rename = "Follow")]
+    #[strum(serialize = "follow")]
+    LegacyFlushDelegated {
         /// The operations, in order.
-        steps: Vec<Step>,
+        steps: Vec<DelegatedStep>,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        numbers: u32,
+        #[serde(rename = "numbers")]
+        reserve: u32,
     },
     /// Flushes the operations that the client has applied under its delegations. The namespace skips the steps that it
     /// has already applied, in any session. -> `Flushed`
-    FollowOnce {
+    #[serde(rename = "FollowOnce")]
+    #[strum(serialize = "follow_once")]
+    FlushDelegated {
         /// The client's incarnation. Each incarnation numbers its steps from 1.
-        life: BootId,
+        #[serde(rename = "life")]
+        incarnation: BootId,
         /// The sequence number of the first step.
         first: u64,
         /// The operations in order, at most [`crate::meta::MAX_FLUSH_STEPS`].
-        steps: Vec<Step>,
+        steps: Vec<DelegatedStep>,
         /// How many inode numbers to reserve, at most [`crate::meta::MAX_RESERVED_INODES`].
-        numbers: u32,
+        #[serde(rename = "numbers")]
+        reserve: u32,
     },
     /// Reports the close of a descriptor, possibly the last one, of an open file that has locks. For the next
     /// [`RELEASED_WITHIN`](crate::timing::RELEASED_WITHIN), a conflicting request waits to see whether the locks are
@@ -357,10 +387,19 @@ pub enum FsRequest {
     },
     /// Retired.
     #[allow(missing_docs)]
-    GetCuts { ino: Ino },
+    #[serde(rename = "GetCuts")]
+    #[strum(serialize = "get_cuts")]
+    GetTruncations { ino: Ino },
     /// Retired.
     #[allow(missing_docs)]
-    NoteHole { ino: Ino, bytes: Range<u64>, knew: Timestamp },
+    #[serde(rename = "NoteHole")]
+    #[strum(serialize = "note_hole")]
+    RecordHole {
+        ino: Ino,
+        bytes: Range<u64>,
+        #[serde(rename = "knew")]
+        known_ctime: Timestamp,
+    },
     /// Opens, write leases and attribute flushes.
     Lease(LeaseRequest),
     /// A listing for a client that caches it. -> `Page`
@@ -378,14 +417,17 @@ impl FsRequest {
             SetAttr { changes, .. } => changes.size.is_some(),
             Create { exclusive, access, .. } => *access == Access::Write && !exclusive,
             Open { .. } | Close { .. } | CloseAll(_) | ReportWrite { .. } => true,
-            KeepContent { .. } | TakeContent { .. } | DropContent { .. } => true,
-            TakeEnd { .. } | GiveEnd { .. } | GetCuts { .. } | NoteHole { .. } => true,
+            StoreInline { .. } | BeginInlineMove { .. } | EndInlineMove { .. } => true,
+            TakeAppendLease { .. }
+            | ReleaseAppendLease { .. }
+            | GetTruncations { .. }
+            | RecordHole { .. } => true,
             _ => false,
         }
     }
 
     /// Whether the request only reads the replicated state, so that a partitioned server can answer it.
-    pub fn looks_back(&self) -> bool {
+    pub fn allows_stale_read(&self) -> bool {
         use FsRequest::*;
         matches!(
             self,
@@ -397,10 +439,10 @@ impl FsRequest {
                 | GetXattr { .. }
                 | ListXattr { .. }
                 | StatFs
-                | Room { .. }
+                | StatFsAt { .. }
                 | GetQuota(_)
                 | ListQuotas
-                | GetContent { .. }
+                | ReadInline { .. }
                 | ListTrashes { .. }
                 | List(_)
                 | GetInline(_)
@@ -410,7 +452,7 @@ impl FsRequest {
     /// Whether the request changes the replicated state. It then goes through the log and is applied exactly once.
     /// An open for reading is no mutation: only the leader's memory records it, and the client reports it again to
     /// a new leader.
-    pub fn is_change(&self) -> bool {
+    pub fn is_mutation(&self) -> bool {
         use FsRequest::*;
         match self {
             Lookup { .. }
@@ -428,17 +470,17 @@ impl FsRequest {
             | Watch { .. }
             | GetQuota(_)
             | ListQuotas
-            | Room { .. }
-            | GetContent { .. }
-            | GetCuts { .. }
+            | StatFsAt { .. }
+            | ReadInline { .. }
+            | GetTruncations { .. }
             | ListTrashes { .. }
             | AwaitRecall { .. }
             | List(_)
             | GetInline(_)
-            | TakeEnd { .. }
-            | GiveEnd { .. } => false,
+            | TakeAppendLease { .. }
+            | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
-            Lease(request) => request.is_change(),
+            Lease(request) => request.is_mutation(),
             CloseAll(closes) => closes.iter().any(|(_, access)| *access == Access::Write),
             SetAttr { .. }
             | Create { .. }
@@ -458,14 +500,14 @@ impl FsRequest {
             | BreakLock { .. }
             | CreateUnnamed { .. }
             | SetQuota { .. }
-            | KeepContent { .. }
-            | TakeContent { .. }
-            | DropContent { .. }
-            | NoteHole { .. }
-            | TakeEstate { .. }
-            | GiveEstate { .. }
-            | Follow { .. }
-            | FollowOnce { .. }
+            | StoreInline { .. }
+            | BeginInlineMove { .. }
+            | EndInlineMove { .. }
+            | RecordHole { .. }
+            | TakeDelegation { .. }
+            | ReleaseDelegation { .. }
+            | LegacyFlushDelegated { .. }
+            | FlushDelegated { .. }
             | SetTrash { .. } => true,
         }
     }
@@ -508,10 +550,10 @@ impl FsRequest {
             | DropLocks { ino, .. }
             | ListLocks { ino }
             | BreakLock { ino, .. }
-            | Room { ino }
-            | GetContent { ino } => Some(*ino),
+            | StatFsAt { ino }
+            | ReadInline { ino } => Some(*ino),
             Lease(request) => request.inode(),
-            Lock(lock) | TestLock(lock) | Self::AwaitLock { wish: lock, .. } => Some(lock.ino),
+            Lock(lock) | TestLock(lock) | Self::AwaitLock { lock, .. } => Some(lock.ino),
             Watch { dir, .. } => Some(*dir),
             List(list) => Some(list.dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),

@@ -66,7 +66,7 @@ impl Content {
 impl<R: AsyncRead + Unpin> Opener<R> {
     /// `first` is plaintext that precedes all records.
     pub(super) fn new(socket: R, keys: Keys, update_requested: Arc<AtomicBool>, first: &[u8]) -> Self {
-        let mut buffer = Buffer::any(BUFFER_BYTES.max(first.len()));
+        let mut buffer = Buffer::unzeroed(BUFFER_BYTES.max(first.len()));
         buffer[..first.len()].copy_from_slice(first);
         Opener { socket, keys, update_requested, buffer, plain: 0..first.len(), sealed: 0..0, end: None }
     }
@@ -127,7 +127,7 @@ impl<R: AsyncRead + Unpin> Opener<R> {
     /// Reads more bytes from the socket. The buffer holds less than one record.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.buffer.is_empty() {
-            self.buffer = Buffer::any(BUFFER_BYTES);
+            self.buffer = Buffer::unzeroed(BUFFER_BYTES);
         }
         if self.sealed.start > 0 {
             self.buffer.copy_within(self.sealed.clone(), 0);

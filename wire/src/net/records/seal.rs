@@ -35,7 +35,7 @@ impl<W: AsyncWrite + Unpin> Sealer<W> {
     pub(crate) async fn write(&mut self, parts: &[&[u8]], on_progress: impl Fn()) -> io::Result<()> {
         let mut parts = parts.iter().copied().filter(|part| !part.is_empty());
         let mut part = parts.next().unwrap_or_default();
-        let mut buffer = Buffer::any(BUFFER_BYTES);
+        let mut buffer = Buffer::unzeroed(BUFFER_BYTES);
         while !part.is_empty() {
             let mut end = 0;
             if self.update_requested.swap(false, Ordering::Relaxed)

@@ -90,7 +90,7 @@ fn some_size(rng: &mut Campaign) -> usize {
 }
 
 async fn write_in_parts(sealer: &mut Sealer<impl AsyncWrite + Unpin>, mut rest: &[u8]) {
-    let mut rng = Campaign::of(0);
+    let mut rng = Campaign::new(0);
     while !rest.is_empty() {
         let mut parts: Vec<&[u8]> = vec![&[]];
         for _ in 0..=rng.below(4) {
@@ -119,7 +119,7 @@ async fn read_in_parts(
 /// Both ends send 3 MB at the same time, and close.
 async fn exchange((mut opener, mut sealer): Halves, other: End) -> Halves {
     let (sent, (mut reader, mut writer)) = (bytes(3_000_000), split(other.stream));
-    let (mut rng, mut other_rng) = (Campaign::of(0), Campaign::of(0));
+    let (mut rng, mut other_rng) = (Campaign::new(0), Campaign::new(0));
     let ((), (), ours, theirs) = tokio::join!(
         write_in_parts(&mut sealer, &sent),
         async {
@@ -242,9 +242,9 @@ async fn mangled_records_give_no_wrong_byte() {
     let twice = [first, first, second, rest].concat();
     let messages =
         [wire.clone(), twice, [second, first, rest].concat(), [first, rest].concat(), first.to_vec()];
-    let (mut campaign, mut given) = (Campaign::of(5_000), messages.iter().cloned());
-    while campaign.goes_on() {
-        let mangled = given.next().unwrap_or_else(|| campaign.spoil(&messages));
+    let (mut campaign, mut given) = (Campaign::new(5_000), messages.iter().cloned());
+    while campaign.next_round() {
+        let mangled = given.next().unwrap_or_else(|| campaign.mutate(&messages));
         let mut opener = opener(&mangled);
         let (received, end) = read_in_parts(&mut opener, &mut campaign).await;
         assert!(sent.starts_with(&received));

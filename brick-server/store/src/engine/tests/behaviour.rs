@@ -134,7 +134,7 @@ fn prepared_changes_leave_nothing_behind() {
     let machine = machine();
     let store = open(&machine);
     write(&store, key(0), 0, &[1; 5000]).unwrap();
-    let change = Change::Write { offset: 10 };
+    let change = WriteOp::Write { offset: 10 };
     let data = Bytes::from(vec![2; 9000]);
     let (a, b) = (
         store.prepare(key(0), ChunkVersion(1), change, &data).unwrap(),

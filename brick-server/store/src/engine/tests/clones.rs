@@ -15,7 +15,7 @@ fn clones_share_blocks_until_written() {
     let used = store.taken_blocks();
     for n in 1..4 {
         let header =
-            apply(&store, key(n), Change::Clone { from: key(0), offset: 0, len: 4 << 20 }, &[]).unwrap();
+            apply(&store, key(n), WriteOp::Clone { from: key(0), offset: 0, len: 4 << 20 }, &[]).unwrap();
         assert_eq!((header.blocks, header.delta_blocks), (used as u32, used as i32));
     }
     store.commit().unwrap();
@@ -51,7 +51,7 @@ fn a_clone_replaces_only_its_range() {
     let mut wanted = vec![7; 100 * BLOCK];
     write(&store, key(1), 0, &wanted).unwrap();
     let clone =
-        |from, offset, len| apply(&store, key(1), Change::Clone { from: key(from), offset, len }, &[]);
+        |from, offset, len| apply(&store, key(1), WriteOp::Clone { from: key(from), offset, len }, &[]);
     assert_eq!(clone(0, 10 * BLOCK_BYTES, 30 * BLOCK_BYTES).unwrap().delta_blocks, -19);
     wanted[10 * BLOCK..40 * BLOCK].fill(0);
     wanted[10 * BLOCK..20 * BLOCK + 5].fill(1);

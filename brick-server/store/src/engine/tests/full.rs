@@ -25,7 +25,7 @@ fn full_disk_rejects_only_new_data() {
         assert_eq!(content(&store, ChunkKey { ino: Ino(1), index }).unwrap().unwrap().1, piece);
     }
     let first = ChunkKey { ino: Ino(1), index: 0 };
-    apply(&store, first, Change::Punch { offset: 100, len: 5000 }, &[]).unwrap();
+    apply(&store, first, WriteOp::Punch { offset: 100, len: 5000 }, &[]).unwrap();
     assert!(store.truncate(first, 50_001).unwrap().is_some());
     store.remove(ChunkKey { ino: Ino(1), index: 1 }, ChunkVersion(9)).unwrap().unwrap();
     // The old blocks become free only with the commit.

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use wire::brick::{Change, Extent, WriterId};
+use wire::brick::{Extent, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::fuzz::Random;
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
@@ -69,14 +69,14 @@ fn writer(n: u64) -> WriterId {
     WriterId { session: SessionId(1), seq: CallSeq(n) }
 }
 
-fn apply(store: &TestStore, key: ChunkKey, change: Change, data: &[u8]) -> Result<Header, StoreError> {
+fn apply(store: &TestStore, key: ChunkKey, change: WriteOp, data: &[u8]) -> Result<Header, StoreError> {
     let base = store.chunk(key)?.map_or(ChunkVersion(0), |h| h.version);
     let prepared = store.prepare(key, base, change, &Bytes::copy_from_slice(data))?;
     store.publish(prepared, CHAIN, Some(writer(base.0)), ChunkVersion(base.0 + 1))
 }
 
 fn write(store: &TestStore, key: ChunkKey, offset: u32, data: &[u8]) -> Result<Header, StoreError> {
-    apply(store, key, Change::Write { offset }, data)
+    apply(store, key, WriteOp::Write { offset }, data)
 }
 
 /// The whole content of a chunk.
@@ -119,7 +119,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
             if version == 0 {
                 return Ok(());
             }
-            apply(store, key, Change::Punch { offset: offset as u32, len: len as u32 }, &[])?;
+            apply(store, key, WriteOp::Punch { offset: offset as u32, len: len as u32 }, &[])?;
             let len_now = bytes.len();
             bytes[offset.min(len_now)..(offset + len).min(len_now)].fill(0);
             model.insert(key, (version + 1, bytes));
@@ -146,7 +146,7 @@ fn step(store: &TestStore, model: &mut Model, random: &mut Random, size: u64) ->
                 (random.below(blocks), 1 + random.below(blocks))
             };
             let (offset, len) = (first as usize * BLOCK, count as usize * BLOCK);
-            apply(store, key, Change::Clone { from, offset: offset as u32, len: len as u32 }, &[])?;
+            apply(store, key, WriteOp::Clone { from, offset: offset as u32, len: len as u32 }, &[])?;
             if source.len() > offset {
                 bytes.resize(bytes.len().max(source.len().min(offset + len)), 0);
             }

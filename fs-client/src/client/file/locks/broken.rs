@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use wire::id::SessionId;
-use wire::meta::{FsRequest, Recall};
+use wire::meta::{FsRequest, LockRecall};
 
 use super::AGAIN;
 use crate::client::file::{File, Files};
@@ -16,14 +16,14 @@ use crate::error::Error;
 
 impl Files {
     /// Open files are to give up their locks, since somebody broke one.
-    pub(in crate::client::file) fn release_broken(self: &Arc<Self>, recalls: Vec<Recall>) {
+    pub(in crate::client::file) fn release_broken(self: &Arc<Self>, recalls: Vec<LockRecall>) {
         let session = self.rpc.session.id();
         for recall in recalls.into_iter().filter(|recall| self.locks.begin_recall(*recall)) {
             self.rpc.runtime.spawn(self.clone().give_up_broken(recall, session));
         }
     }
 
-    async fn give_up_broken(self: Arc<Self>, recall: Recall, session: SessionId) {
+    async fn give_up_broken(self: Arc<Self>, recall: LockRecall, session: SessionId) {
         let file = self.locks.file_of(recall);
         if let Some(file) = &file {
             self.locks.note_lost(file);
@@ -39,8 +39,8 @@ impl Files {
         self.locks.end_recall(recall);
     }
 
-    async fn give_up(self: &Arc<Self>, recall: Recall, file: Option<&Arc<File>>) -> Result<(), Error> {
-        let Recall { ino, handle } = recall;
+    async fn give_up(self: &Arc<Self>, recall: LockRecall, file: Option<&Arc<File>>) -> Result<(), Error> {
+        let LockRecall { ino, handle } = recall;
         // Nothing that was begun through it goes on beyond this: what follows looks whether it is lost.
         let _alone = match file {
             Some(file) => Some(file.inode.order.write().await),

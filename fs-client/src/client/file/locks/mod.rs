@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
-use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockRange, LockWish};
+use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockRange, LockRequest};
 
 pub use table::Lock;
 pub(crate) use table::Locks;
@@ -70,8 +70,8 @@ impl Files {
     /// Asks for a lock, or about one, until what is in the way is no lock of a file that was closed here (rule 6).
     async fn ask_past_closed(
         &self,
-        verb: fn(LockWish) -> FsRequest,
-        wish: LockWish,
+        verb: fn(LockRequest) -> FsRequest,
+        wish: LockRequest,
     ) -> Result<FsReply, Error> {
         let begun = Instant::now();
         loop {
@@ -157,10 +157,10 @@ impl Files {
     }
 
     /// Says that a lock is waited for no more: who waits for this owner next would be told of a deadlock.
-    async fn leave_line(&self, wish: LockWish) {
+    async fn leave_line(&self, wish: LockRequest) {
         let told = self
             .namespace
-            .fs_until(FsRequest::AwaitLock { wish, wait_ms: 0 }, Instant::now() + LEAVE_WITHIN)
+            .fs_until(FsRequest::AwaitLock { lock: wish, wait_ms: 0 }, Instant::now() + LEAVE_WITHIN)
             .await;
         if let Err(error) = told {
             tracing::debug!(inode = %wish.ino, %error, "could not cancel a wait for a lock; it will time out");
@@ -168,10 +168,10 @@ impl Files {
     }
 
     /// Returns when a lock may be free.
-    async fn wait_for_lock(&self, wish: LockWish) -> Result<(), Error> {
+    async fn wait_for_lock(&self, wish: LockRequest) -> Result<(), Error> {
         loop {
             crate::stuck::waiting_for(|| "another holder to release the lock".to_owned());
-            match self.namespace.fs(FsRequest::AwaitLock { wish, wait_ms: WAIT_MS }).await {
+            match self.namespace.fs(FsRequest::AwaitLock { lock: wish, wait_ms: WAIT_MS }).await {
                 Ok(FsReply::LockedBy(None)) => return Ok(()),
                 Ok(FsReply::LockedBy(Some(_))) => {}
                 Ok(_) => return Err(Error::unexpected("the namespace", "a lock")),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use tokio::time::Instant;
 use wire::id::{Ino, LockHandle, LockOwner};
-use wire::meta::{LockKind, LockMode, LockRange, LockWish, Recall};
+use wire::meta::{LockKind, LockMode, LockRange, LockRecall, LockRequest};
 use wire::timing::RELEASED_WITHIN;
 
 use crate::client::file::File;
@@ -29,9 +29,9 @@ pub struct Lock {
 }
 
 impl Lock {
-    pub(super) fn wish(&self, file: &File) -> LockWish {
+    pub(super) fn wish(&self, file: &File) -> LockRequest {
         let Lock { kind, owner, range, mode, pid } = *self;
-        LockWish { ino: file.ino(), kind, owner, handle: file.handle, range, mode, pid }
+        LockRequest { ino: file.ino(), kind, owner, handle: file.handle, range, mode, pid }
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Locks {
     /// Who lost some, as long as it is open.
     lost: Mutex<HashMap<Ino, Vec<Lost>>>,
     /// Broken ones that are being given up.
-    recalls: Mutex<HashSet<Recall>>,
+    recalls: Mutex<HashSet<LockRecall>>,
 }
 
 impl Locks {
@@ -153,17 +153,17 @@ impl Locks {
     }
 
     /// The open file that a broken lock was taken through, if it is still open.
-    pub(crate) fn file_of(&self, recall: Recall) -> Option<Arc<File>> {
+    pub(crate) fn file_of(&self, recall: LockRecall) -> Option<Arc<File>> {
         let taken = locked(&self.taken);
         taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
     }
 
     /// Whether a broken lock is not being given up already.
-    pub(crate) fn begin_recall(&self, recall: Recall) -> bool {
+    pub(crate) fn begin_recall(&self, recall: LockRecall) -> bool {
         locked(&self.recalls).insert(recall)
     }
 
-    pub(crate) fn end_recall(&self, recall: Recall) {
+    pub(crate) fn end_recall(&self, recall: LockRecall) {
         locked(&self.recalls).remove(&recall);
     }
 

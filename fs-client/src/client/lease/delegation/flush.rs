@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 use wire::id::Ino;
-use wire::meta::{Deed, FsReply, FsRequest, MAX_STEPS, Step};
+use wire::meta::{DelegatedOp, DelegatedStep, FsReply, FsRequest, MAX_FLUSH_STEPS};
 
 use super::{Namespace, SeenLosses};
 use crate::client::rpc::RequestTime;
@@ -20,8 +20,8 @@ const GATHER: Duration = Duration::from_millis(10);
 const MOST_BYTES: usize = 256 << 10;
 
 /// Whether a file can lose its last link or its write lease by this operation.
-fn may_free_a_file(deed: &Deed) -> bool {
-    matches!(deed, Deed::Unlink { .. } | Deed::Rename { .. } | Deed::Close { .. })
+fn may_free_a_file(deed: &DelegatedOp) -> bool {
+    matches!(deed, DelegatedOp::Unlink { .. } | DelegatedOp::Rename { .. } | DelegatedOp::Close { .. })
 }
 
 impl Namespace {
@@ -96,12 +96,12 @@ impl Namespace {
             let mut state = locked(&self.delegations.state);
             state.is_urgent = false;
             let mut bytes = 0;
-            let fits = |step: &&Step| {
-                bytes += step.deed.bytes();
+            let fits = |step: &&DelegatedStep| {
+                bytes += step.op.max_encoded_bytes();
                 bytes <= MOST_BYTES
             };
-            let count = state.steps.iter().take(MAX_STEPS).take_while(fits).count();
-            let steps: Vec<Step> = state.steps.drain(..count).collect();
+            let count = state.steps.iter().take(MAX_FLUSH_STEPS).take_while(fits).count();
+            let steps: Vec<DelegatedStep> = state.steps.drain(..count).collect();
             state.telling = count;
             let upto = state.taken - state.steps.len() as u64;
             let are_left = !state.steps.is_empty();
@@ -112,10 +112,15 @@ impl Namespace {
         }
         let (life, first) = (self.delegations.life, upto + 1 - steps.len() as u64);
         let answer = loop {
-            let request = FsRequest::FollowOnce { life, first, steps: steps.clone(), numbers };
+            let request = FsRequest::FlushDelegated {
+                incarnation: life,
+                first,
+                steps: steps.clone(),
+                reserve: numbers,
+            };
             let (asked, until) = (RequestTime::now(), self.rpc.deadline());
             let sent = async {
-                if steps.iter().any(|step| may_free_a_file(&step.deed)) {
+                if steps.iter().any(|step| may_free_a_file(&step.op)) {
                     self.send_opens().await?;
                 }
                 self.ask_fs(request, until).await
@@ -132,7 +137,7 @@ impl Namespace {
             }
         };
         match answer {
-            Ok(FsReply::Followed { at, numbers, layouts, failures, is_scarce }) => {
+            Ok(FsReply::Flushed { at, reserved: numbers, layouts, failures, is_near_quota: is_scarce }) => {
                 {
                     let mut state = locked(&self.delegations.state);
                     state.hear_clock(at);
@@ -161,7 +166,8 @@ impl Namespace {
         let mut state = locked(&self.delegations.state);
         state.telling = 0;
         state.last_of.retain(|_, last| *last > upto);
-        let more = state.is_urgent || are_left || state.steps.len() >= MAX_STEPS || self.rpc.is_stopping();
+        let more =
+            state.is_urgent || are_left || state.steps.len() >= MAX_FLUSH_STEPS || self.rpc.is_stopping();
         drop(state);
         self.delegations.told.send_replace(upto);
         if !more {
@@ -172,18 +178,18 @@ impl Namespace {
     }
 
     /// Something that a program was told is done is not: others were there, after the session was over.
-    fn could_not(&self, step: Option<&Step>, error: &Error) {
-        self.delegations.losses.note(step.iter().flat_map(|step| step.deed.inodes()));
-        if let Some(Step { deed: Deed::Write { ino, content, .. }, .. }) = step {
+    fn could_not(&self, step: Option<&DelegatedStep>, error: &Error) {
+        self.delegations.losses.note(step.iter().flat_map(|step| step.op.inodes()));
+        if let Some(DelegatedStep { op: DelegatedOp::Write { ino, data: content, .. }, .. }) = step {
             return self.could_not_write(*ino, content.len(), error);
         }
         tracing::error!(
-            step = ?step.map(|step| &step.deed), %error,
+            step = ?step.map(|step| &step.op), %error,
             "a metadata operation is lost: this machine made it while disconnected, and another client has changed \
              the directory since; look for .lost-INODE-NAME there, or in /lost+found"
         );
         add(&self.rpc.metrics.lost_pieces, 1);
-        if let Some(Step { deed: Deed::Create { ino, .. }, .. }) = step
+        if let Some(DelegatedStep { op: DelegatedOp::Create { ino, .. }, .. }) = step
             && let Some(observer) = self.observer()
         {
             observer.not_stored(*ino);

@@ -88,10 +88,10 @@ impl Namespace {
         // The grant recalls this client's own read lease.
         let cached = self.last_listing(dir);
         let request = match purpose {
-            Purpose::Changes(uid) => FsRequest::TakeEstate { dir, uid, numbers },
-            Purpose::Removal => FsRequest::TakeEstate { dir, uid: 0, numbers: 0 },
+            Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },
+            Purpose::Removal => FsRequest::TakeDelegation { dir, uid: 0, reserve: 0 },
         };
-        let Ok(FsReply::Estate { attr, at, numbers, only_for }) =
+        let Ok(FsReply::Delegation { attr, at, reserved: numbers, only_uid: only_for }) =
             self.ask_fs(request, self.rpc.deadline()).await
         else {
             return None;
@@ -141,7 +141,7 @@ impl Namespace {
         self.until_told(taken).await;
         while self.rpc.session.id() == session && !self.rpc.is_stopping() {
             let until = self.rpc.deadline();
-            match self.ask_fs(FsRequest::GiveEstate { dir }, until).await {
+            match self.ask_fs(FsRequest::ReleaseDelegation { dir }, until).await {
                 Ok(_) => break,
                 Err(error) => tracing::debug!(%dir, %error, "could not release a directory delegation yet"),
             }

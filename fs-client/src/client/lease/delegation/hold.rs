@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::Ino;
-use wire::map::LOST_EPOCHS;
+use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
 
 use super::super::guards;
@@ -298,7 +298,7 @@ impl Namespace {
         }
         let begun = Instant::now();
         let (calling, upto) = self.enter_call(request);
-        let only_reads = request.looks_back() || reads_file(request);
+        let only_reads = request.allows_stale_read() || reads_file(request);
         while upto > *self.delegations.told.borrow() {
             if only_reads && self.rpc.is_leaderless() {
                 return Ok(None);
@@ -343,7 +343,7 @@ impl Namespace {
             // By its new name others may find it.
             left.extend(state.trees.root_of(*ino));
         }
-        let changes = inode.filter(|_| request.is_change());
+        let changes = inode.filter(|_| request.is_mutation());
         if let Some(ino) = changes.filter(|ino| state.trees.is_dir(*ino)) {
             left.extend(state.trees.root_of(ino));
         }
@@ -402,7 +402,7 @@ impl Namespace {
                 () = self.rpc.stopped() => return,
             }
             let before = std::mem::replace(&mut epoch, maps.borrow_and_update().epoch);
-            if epoch.0.saturating_sub(before.0) >= LOST_EPOCHS {
+            if epoch.0.saturating_sub(before.0) >= ROLLBACK_EPOCH_GAP {
                 // The namespace was set back: it may take what is ours for everybody's, and knows nothing of names that were told since.
                 self.give_all_delegations();
                 locked(&self.delegations.state).numbers.clear();

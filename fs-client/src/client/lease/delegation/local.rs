@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
-    Attr, AttrChanges, Deed, FileKind, LEASE, MAX_SYMLINK_BYTES, MAX_UNTOLD, Name, NewInode, RenameMode,
-    SetTime, Timestamp,
+    Attr, AttrChanges, DelegatedOp, FileKind, LEASE, MAX_SYMLINK_BYTES, MAX_UNFLUSHED_STEPS, Name, NewInode,
+    RenameMode, SetTime, Timestamp,
 };
 use wire::status::FsError;
 
@@ -50,7 +50,7 @@ impl Namespace {
         let done = work(&mut state, when);
         let has_stepped = state.operations != before;
         if let Some(step) = state.steps.back().filter(|_| has_stepped) {
-            self.leases.take_back(step.deed.inodes());
+            self.leases.take_back(step.op.inodes());
         }
         drop(state);
         if has_stepped {
@@ -101,7 +101,7 @@ impl Namespace {
         }
         let upto = {
             let state = locked(&self.delegations.state);
-            if state.untold() < MAX_UNTOLD {
+            if state.untold() < MAX_UNFLUSHED_STEPS {
                 return;
             }
             state.taken - (state.untold() / 2) as u64
@@ -113,7 +113,7 @@ impl Namespace {
 
     /// Whether something can be done at once.
     fn has_few_steps(&self) -> bool {
-        self.untold_steps() < MAX_UNTOLD
+        self.untold_steps() < MAX_UNFLUSHED_STEPS
     }
 
     /// Creates a file together with its write lease. `open` runs before any other thread can find the file.
@@ -132,7 +132,7 @@ impl Namespace {
             state.use_number();
             state.step(
                 when,
-                Deed::Create { parent, name: name.clone(), ino, new: new.clone(), is_open: true },
+                DelegatedOp::Create { parent, name: name.clone(), ino, new: new.clone(), is_open: true },
             );
             Some(Ok(open(attr, state.session)))
         })
@@ -145,7 +145,7 @@ impl Namespace {
             let made = state.trees.make((parent, name), (ino, FileKind::Directory), new, 0, when)?;
             if made.is_ok() {
                 state.use_number();
-                state.step(when, Deed::Mkdir { parent, name: name.clone(), ino, new: new.clone() });
+                state.step(when, DelegatedOp::Mkdir { parent, name: name.clone(), ino, new: new.clone() });
             }
             Some(made.map_err(Error::from))
         })
@@ -169,8 +169,8 @@ impl Namespace {
                 state.use_number();
                 let (name, new) = (name.clone(), new.clone());
                 let deed = match kind {
-                    FileKind::File => Deed::Create { parent, name, ino, new, is_open: false },
-                    _ => Deed::Mknod { parent, name, ino, new, kind },
+                    FileKind::File => DelegatedOp::Create { parent, name, ino, new, is_open: false },
+                    _ => DelegatedOp::Mknod { parent, name, ino, new, kind },
                 };
                 state.step(when, deed);
             }
@@ -183,7 +183,7 @@ impl Namespace {
         self.change_in_delegation(parent, |state, when| {
             let linked = state.trees.link(ino, (parent, name), when)?;
             if linked.is_ok() {
-                state.step(when, Deed::Link { parent, name: name.clone(), ino });
+                state.step(when, DelegatedOp::Link { parent, name: name.clone(), ino });
             }
             Some(linked.map_err(Error::from))
         })
@@ -207,7 +207,7 @@ impl Namespace {
             if made.is_ok() {
                 state.use_number();
                 let (name, target) = (name.clone(), target.clone());
-                state.step(when, Deed::Symlink { parent, name, ino, target, new: new.clone() });
+                state.step(when, DelegatedOp::Symlink { parent, name, ino, target, new: new.clone() });
             }
             Some(made.map_err(Error::from))
         })
@@ -217,7 +217,7 @@ impl Namespace {
     pub(crate) fn unlink_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
         self.change_in_delegation(parent, |state, when| match state.trees.unlink(parent, name, when)? {
             Ok(ino) => {
-                state.step(when, Deed::Unlink { parent, name: name.clone(), ino });
+                state.step(when, DelegatedOp::Unlink { parent, name: name.clone(), ino });
                 self.leases.forget_these(&[ino]);
                 Some(Ok(()))
             }
@@ -229,7 +229,7 @@ impl Namespace {
     pub(crate) fn rmdir_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
         self.change_in_delegation(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
             Ok(ino) => {
-                state.step(when, Deed::Rmdir { parent, name: name.clone(), ino });
+                state.step(when, DelegatedOp::Rmdir { parent, name: name.clone(), ino });
                 // The namespace ends the delegation of a directory that it removes.
                 state.roots.remove(&ino);
                 Some(Ok(()))
@@ -257,7 +257,7 @@ impl Namespace {
             match state.trees.rename((parent, name), (new_parent, new_name), when)? {
                 Ok(ino) => {
                     let (name, new_name) = (name.clone(), new_name.clone());
-                    state.step(when, Deed::Rename { parent, name, ino, new_parent, new_name });
+                    state.step(when, DelegatedOp::Rename { parent, name, ino, new_parent, new_name });
                     self.leases.forget_these(&[ino]);
                     if let Some(replaced) = replaced {
                         // It may have other names, by which it is asked for after this step.
@@ -281,7 +281,7 @@ impl Namespace {
     ) -> Option<Attr> {
         self.change_in_delegation(ino, |state, when| {
             let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
-            if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNTOLD {
+            if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNFLUSHED_STEPS {
                 return None;
             }
             let merged = state.merge_with_last(ino, changes);
@@ -290,9 +290,9 @@ impl Namespace {
             if let Some(changes) = merged {
                 state.steps.pop_back();
                 // With this time the namespace arrives at the same ctime in one step.
-                state.step((attr.ctime, number), Deed::SetAttr { ino, changes });
+                state.step((attr.ctime, number), DelegatedOp::SetAttr { ino, changes });
             } else {
-                state.step(when, Deed::SetAttr { ino, changes: *changes });
+                state.step(when, DelegatedOp::SetAttr { ino, changes: *changes });
             }
             then(&attr);
             Some(attr)
@@ -308,11 +308,11 @@ impl Namespace {
     ) {
         self.in_delegation(ino, |state, (at, step)| {
             offer(&mut |content, mtime| {
-                if state.untold() >= MAX_UNTOLD || mtime > at {
+                if state.untold() >= MAX_UNFLUSHED_STEPS || mtime > at {
                     return None;
                 }
                 let (of, attr) = state.trees.write(ino, content.len() as u64, (mtime, step))?;
-                state.step((at, step), Deed::Write { ino, content, of, mtime });
+                state.step((at, step), DelegatedOp::Write { ino, data: content, base_ctime: of, mtime });
                 Some(attr)
             });
             Some(())
@@ -337,20 +337,20 @@ impl Namespace {
         let Some(last) = state.last_of.get(&ino).copied() else {
             drop(state);
             let closed = self.in_delegation(ino, |state, when| {
-                state.step(when, Deed::Close { ino });
+                state.step(when, DelegatedOp::Close { ino });
                 Some(())
             });
             return closed.is_some();
         };
         let first = state.taken + 1 - state.steps.len() as u64;
         let step = last.checked_sub(first).and_then(|place| state.steps.get_mut(place as usize));
-        if let Some(Deed::Create { is_open, .. }) = step.map(|step| &mut step.deed) {
+        if let Some(DelegatedOp::Create { is_open, .. }) = step.map(|step| &mut step.op) {
             // It never was open, as far as anybody knows.
             *is_open = false;
         } else {
             // It comes after them, whosever the directory is by now.
             let when = (state.last_at, state.taken + 1);
-            state.step(when, Deed::Close { ino });
+            state.step(when, DelegatedOp::Close { ino });
         }
         drop(state);
         self.delegations.untold.notify_one();
@@ -393,7 +393,7 @@ impl State {
     /// The changes of the last queued step together with `newer` ones, if one step can make both.
     fn merge_with_last(&self, ino: Ino, newer: &AttrChanges) -> Option<AttrChanges> {
         let last = self.steps.back().filter(|step| step.session == self.session)?;
-        let Deed::SetAttr { ino: same, changes: older } = last.deed else { return None };
+        let DelegatedOp::SetAttr { ino: same, changes: older } = last.op else { return None };
         let needs_its_time =
             [older.atime, older.mtime, newer.atime, newer.mtime].contains(&Some(SetTime::Now));
         (same == ino && !needs_its_time).then(|| AttrChanges {
@@ -410,7 +410,7 @@ impl State {
     fn next_number_for(&self, parent: Ino, uid: u32) -> Option<Ino> {
         let root = self.roots.get(&self.trees.root_of(parent)?)?;
         // Programs that come at the same moment have all found that there was room for one more step.
-        let is_asked = root.only_for.is_some_and(|only| only != uid) || self.untold() >= MAX_UNTOLD;
+        let is_asked = root.only_for.is_some_and(|only| only != uid) || self.untold() >= MAX_UNFLUSHED_STEPS;
         if is_asked { None } else { self.next_number() }
     }
 }

@@ -9,12 +9,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use wire::id::Ino;
-use wire::meta::MAX_UNTOLD;
+use wire::meta::MAX_UNFLUSHED_STEPS;
 
 use crate::locked;
 
 /// At least so many of the last losses are remembered with their inodes, and at most twice as many.
-const REMEMBERED: u64 = 4 * MAX_UNTOLD as u64;
+const REMEMBERED: u64 = 4 * MAX_UNFLUSHED_STEPS as u64;
 
 /// How many steps had been lost when a handle was opened, or synced last.
 #[derive(Debug)]

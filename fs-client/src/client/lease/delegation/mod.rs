@@ -34,7 +34,10 @@ use std::time::SystemTime;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{BootId, Ino, SessionId};
-use wire::meta::{Deed, DirEntry, FsReply, FsRequest, MAX_NUMBERS, Numbers, SessionClass, Step, Timestamp};
+use wire::meta::{
+    DelegatedOp, DelegatedStep, DirEntry, FsReply, FsRequest, MAX_RESERVED_INODES, ReservedInodes,
+    SessionClass, Timestamp,
+};
 
 use super::Namespace;
 use crate::error::Error;
@@ -53,7 +56,7 @@ struct State {
     trees: Trees,
     roots: HashMap<Ino, Root>,
     /// What the namespace is yet to be told, in order.
-    steps: VecDeque<Step>,
+    steps: VecDeque<DelegatedStep>,
     /// How many more it is being told at this moment.
     telling: usize,
     /// How many steps there were in all.
@@ -65,7 +68,7 @@ struct State {
     /// Somebody waits for them.
     is_urgent: bool,
     /// For new inodes.
-    numbers: VecDeque<Numbers>,
+    numbers: VecDeque<ReservedInodes>,
     /// In which reign they were given (`ClusterMap::reign`): in the next one others take their place.
     numbers_of: u64,
     /// What the namespace's clock said, and when that was heard.
@@ -151,13 +154,13 @@ impl State {
     }
 
     /// Notes what was done.
-    fn step(&mut self, (at, number): When, deed: Deed) {
+    fn step(&mut self, (at, number): When, deed: DelegatedOp) {
         self.taken = number;
         self.operations += 1;
         for ino in deed.inodes() {
             self.last_of.insert(ino, number);
         }
-        self.steps.push_back(Step { at, session: self.session, deed });
+        self.steps.push_back(DelegatedStep { at, session: self.session, op: deed });
     }
 
     /// How many steps the namespace may not know of.
@@ -180,7 +183,7 @@ impl State {
     }
 
     /// Takes numbers that were `asked` for in a reign, unless another one has begun by `now`.
-    fn add_numbers(&mut self, numbers: Numbers, asked: u64, now: u64) {
+    fn add_numbers(&mut self, numbers: ReservedInodes, asked: u64, now: u64) {
         if numbers.count == 0 || asked != now {
             return;
         }
@@ -200,7 +203,7 @@ impl State {
     /// How many numbers are to be asked for.
     fn wanted_numbers(&self, reign: u64) -> u32 {
         let left: u32 = self.numbers.iter().map(|numbers| numbers.count).sum();
-        if left < MAX_NUMBERS / 2 || self.numbers_of != reign { MAX_NUMBERS } else { 0 }
+        if left < MAX_RESERVED_INODES / 2 || self.numbers_of != reign { MAX_RESERVED_INODES } else { 0 }
     }
 }
 
@@ -319,13 +322,13 @@ mod tests {
     /// Those that are left are used until there are others, which were asked for in the reign that has begun.
     #[test]
     fn numbers_of_another_reign_are_replaced() {
-        let batch = |first| Numbers { first: Ino(first), count: MAX_NUMBERS };
+        let batch = |first| ReservedInodes { first: Ino(first), count: MAX_RESERVED_INODES };
         let mut state = State::default();
         state.add_numbers(batch(10), 1, 1);
         state.use_number();
         assert_eq!((state.next_number(), state.wanted_numbers(1)), (Some(Ino(11)), 0));
         assert!(state.has_old_numbers(2) && !state.has_old_numbers(1));
-        assert_eq!(state.wanted_numbers(2), MAX_NUMBERS);
+        assert_eq!(state.wanted_numbers(2), MAX_RESERVED_INODES);
         state.add_numbers(batch(50_000), 1, 2);
         assert_eq!(state.next_number(), Some(Ino(11)), "nobody knows in which one these were given");
         state.add_numbers(batch(90_000), 2, 2);

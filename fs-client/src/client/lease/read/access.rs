@@ -8,7 +8,8 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{CallSeq, Ino, SessionId};
 use wire::meta::{
-    Attr, Beside, FileVersions, FsReply, FsRequest, LEASE, Leased, MetaCall, MetaReply, MetaRequest, Name,
+    Attr, FileVersions, FsReply, FsRequest, LEASE, LeasePayload, MetaCall, MetaReply, MetaRequest, Name,
+    ReadLeaseGrant,
 };
 use wire::status::FsError;
 
@@ -29,7 +30,7 @@ fn await_recall(session: SessionId, (reign, done): (u64, u64), wait_ms: u32) -> 
         session: Some(session),
         seq: CallSeq(0),
         answered_below: CallSeq(0),
-        request: MetaRequest::Fs(FsRequest::AwaitRecall { reign, done, wait_ms }),
+        request: MetaRequest::Fs(FsRequest::AwaitRecall { leader_nonce: reign, acknowledged: done, wait_ms }),
     }
 }
 
@@ -124,9 +125,9 @@ impl Namespace {
         // After a failure the leases lapse, and the next lookup goes to the namespace.
         if let Ok((MetaReply::Fs(FsReply::Recalled { .. }), beside)) =
             self.rpc.meta_with_payload(&call, Bytes::new(), asked_at + LEASE).await
-            && let Ok(Some(leased)) = Leased::of_payload(&beside)
+            && let Ok(Some(leased)) = ReadLeaseGrant::of_payload(&beside)
         {
-            locked(&self.leases.state).extend(leased.row, asked_at, Instant::now());
+            locked(&self.leases.state).extend(leased.generation, asked_at, Instant::now());
         }
     }
 
@@ -150,7 +151,7 @@ impl Namespace {
                 answer = self.rpc.meta_once(&call, Instant::now() + limit) => answer,
                 () = self.rpc.stopped() => return,
             };
-            if let Ok(MetaReply::Fs(FsReply::Recalled { reign, number, inodes })) = answer {
+            if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes })) = answer {
                 self.leases.forget_these(&inodes);
                 (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
                 continue;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, Leased, List, Name, Page, PageStart,
+    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, List, Name, Page, PageStart, ReadLeaseGrant,
     Timestamp,
 };
 
@@ -83,7 +83,7 @@ pub(super) struct Position {
 
 impl State {
     /// Caches what a page grants leases on. `asked` is [`State::forgets`] at the request.
-    pub(super) fn keep_page(&mut self, page: &Page, leased: &Leased, asked: u64) {
+    pub(super) fn keep_page(&mut self, page: &Page, leased: &ReadLeaseGrant, asked: u64) {
         let (dir, mut next) = (page.dir.ino, None);
         let mut versions = leased.versions.iter().rev();
         for attr in page.entries.iter().rev().filter_map(|entry| entry.attr.as_ref()) {

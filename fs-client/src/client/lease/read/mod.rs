@@ -28,8 +28,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{
-    Attr, Beside, FileKind, FileVersions, FsReply, FsRequest, Keeper, LEASE, LEASE_RESUMABLE, LeaseRequest,
-    Leased, Name, TRASH_NAME, Timestamp,
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LEASE, LEASE_RESUMABLE, LeasePayload, LeaseRequest,
+    Name, ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME, Timestamp,
 };
 
 use crate::client::rpc::slept;
@@ -101,7 +101,7 @@ struct XattrAsked {
 struct State {
     /// Nothing is known from then on.
     until: Instant,
-    /// Which leases they are: see [`Leased::row`].
+    /// Which leases they are: see [`ReadLeaseGrant::row`].
     row: (u64, u64),
     /// How long the machine had slept when the last of them was given: its clock stood still then.
     slept: Duration,
@@ -383,17 +383,17 @@ impl Leases {
 impl Asking<'_> {
     /// What goes with the request.
     pub(super) fn payload(&self) -> Bytes {
-        Keeper { asked: self.asked, given_back: self.changes.clone() }.to_payload()
+        ReadLeaseRequest { invalidations: self.asked, released: self.changes.clone() }.to_payload()
     }
 
     /// It was answered, perhaps with a refusal.
     pub(super) fn answered(mut self, request: &FsRequest, reply: Option<&FsReply>, beside: &[u8]) {
         self.is_over = true;
-        let leased = Leased::of_payload(beside).unwrap_or_default();
+        let leased = ReadLeaseGrant::of_payload(beside).unwrap_or_default();
         let now = Instant::now();
         let mut state = locked(&self.leases.state);
         if let Some(leased) = leased {
-            if state.extend(leased.row, self.at, now) {
+            if state.extend(leased.generation, self.at, now) {
                 self.keep(&mut state, request, reply, &leased);
             }
             self.leases.given.notify_one();
@@ -401,7 +401,7 @@ impl Asking<'_> {
         self.end_changes(&mut state);
     }
 
-    fn keep(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &Leased) {
+    fn keep(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &ReadLeaseGrant) {
         if self.changes.is_empty() {
             return self.keep_answer(state, request, reply, leased);
         }
@@ -415,7 +415,7 @@ impl Asking<'_> {
             }
         }
         let mut before: HashMap<Ino, Names> = HashMap::new();
-        for dir in &leased.undisturbed {
+        for dir in &leased.unchanged_dirs {
             if self.changes.contains(dir) && state.may_keep(*dir, self.asked, 1) {
                 before.insert(*dir, state.before.remove(dir).unwrap_or_default());
             }
@@ -426,7 +426,13 @@ impl Asking<'_> {
         }
     }
 
-    fn keep_answer(&self, state: &mut State, request: &FsRequest, reply: Option<&FsReply>, leased: &Leased) {
+    fn keep_answer(
+        &self,
+        state: &mut State,
+        request: &FsRequest,
+        reply: Option<&FsReply>,
+        leased: &ReadLeaseGrant,
+    ) {
         if let Some(FsReply::Page(page)) = reply {
             return state.keep_page(page, leased, self.asked);
         }

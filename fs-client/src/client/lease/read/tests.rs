@@ -31,7 +31,11 @@ fn leases() -> Leases {
 }
 
 fn tell(asking: Asking<'_>, size: u64) {
-    asking.answered(&lookup(), Some(&FsReply::Attr(attr(DIR, size))), &Leased::default().to_payload());
+    asking.answered(
+        &lookup(),
+        Some(&FsReply::Attr(attr(DIR, size))),
+        &ReadLeaseGrant::default().to_payload(),
+    );
 }
 
 fn known(leases: &Leases) -> Option<u64> {
@@ -52,7 +56,7 @@ async fn nothing_outlives_the_lease() {
     assert_eq!(known(&leases), None);
     // The same row says that the namespace has recalled every change in between.
     let reply = FsReply::Attr(attr(Ino(8), 0));
-    late.answered(&FsRequest::GetAttr { ino: Ino(8) }, Some(&reply), &Leased::default().to_payload());
+    late.answered(&FsRequest::GetAttr { ino: Ino(8) }, Some(&reply), &ReadLeaseGrant::default().to_payload());
     assert!(leases.get(Ino(8)).is_some());
     assert_eq!(known(&leases), Some(1));
     // An answer that took too long is not kept by the time of another one.
@@ -60,12 +64,12 @@ async fn nothing_outlives_the_lease() {
     tokio::time::advance(LEASE).await;
     let again = FsRequest::GetAttr { ino: DIR };
     let asking = leases.ask(&again).unwrap();
-    asking.answered(&again, Some(&FsReply::Attr(attr(DIR, 2))), &Leased::default().to_payload());
+    asking.answered(&again, Some(&FsReply::Attr(attr(DIR, 2))), &ReadLeaseGrant::default().to_payload());
     tell(slow, 1);
     assert_eq!(leases.get(DIR).unwrap().size, 2);
     // Where leases began anew all that was known is over, though this clock does not say so.
     let other = leases.ask(&FsRequest::GetAttr { ino: Ino(8) }).unwrap();
-    let leased = Leased { row: (0, 1), ..Leased::default() };
+    let leased = ReadLeaseGrant { generation: (0, 1), ..ReadLeaseGrant::default() };
     let reply = FsReply::Attr(attr(Ino(8), 0));
     other.answered(&FsRequest::GetAttr { ino: Ino(8) }, Some(&reply), &leased.to_payload());
     assert!(leases.get(Ino(8)).is_some() && leases.get(DIR).is_none());
@@ -108,7 +112,7 @@ async fn a_change_from_here_is_seen_here() {
     let late = leases.ask(&lookup()).unwrap();
     tell(meanwhile, 1);
     assert_eq!(known(&leases), None);
-    let leased = Leased { inodes: vec![attr(DIR, 0), attr(Ino(99), 0)], ..Leased::default() };
+    let leased = ReadLeaseGrant { inodes: vec![attr(DIR, 0), attr(Ino(99), 0)], ..ReadLeaseGrant::default() };
     change.answered(&remove(), Some(&FsReply::Done), &leased.to_payload());
     assert_eq!(leases.get(DIR).unwrap().size, 0, "as it is after the change");
     assert!(leases.get(Ino(99)).is_none(), "of that nobody has spoken");
@@ -133,8 +137,11 @@ async fn names_are_known_on_after_a_change_from_here() {
         |dir: Ino, text: &str| leases.look_up(dir, &named(text)).map(|found| found.map(|attr| attr.ino.0));
     let file = |ino| Attr { kind: FileKind::File, ..blank_attr(Ino(ino)) };
     let tell = |request: &FsRequest, reply: FsReply, inodes: &[Attr], undisturbed: &[Ino]| {
-        let leased =
-            Leased { inodes: inodes.to_vec(), undisturbed: undisturbed.to_vec(), ..Leased::default() };
+        let leased = ReadLeaseGrant {
+            inodes: inodes.to_vec(),
+            unchanged_dirs: undisturbed.to_vec(),
+            ..ReadLeaseGrant::default()
+        };
         leases.ask(request).unwrap().answered(request, Some(&reply), &leased.to_payload());
     };
     let new = || NewInode { mode: 0o644, umask: 0, uid: 0, gid: 0 };
@@ -160,8 +167,11 @@ async fn names_are_known_on_after_a_change_from_here() {
     for (ino, text) in [(10, "a"), (11, "b")] {
         let asking = leases.ask(&make(text)).unwrap();
         assert_eq!((look(DIR, "a"), look(DIR, "c")), (None, None), "while it is changed");
-        let leased =
-            Leased { inodes: vec![attr(DIR, 1), file(ino)], undisturbed: vec![DIR], ..Leased::default() };
+        let leased = ReadLeaseGrant {
+            inodes: vec![attr(DIR, 1), file(ino)],
+            unchanged_dirs: vec![DIR],
+            ..ReadLeaseGrant::default()
+        };
         asking.answered(&make(text), Some(&FsReply::Attr(file(ino))), &leased.to_payload());
     }
     assert_eq!(
@@ -203,7 +213,8 @@ async fn names_are_known_on_after_a_change_from_here() {
     // What is recalled while it is changed is not known after it.
     let asking = leases.ask(&make("g")).unwrap();
     leases.forget_these(&[DIR]);
-    let leased = Leased { inodes: vec![attr(DIR, 2)], undisturbed: vec![DIR], ..Leased::default() };
+    let leased =
+        ReadLeaseGrant { inodes: vec![attr(DIR, 2)], unchanged_dirs: vec![DIR], ..ReadLeaseGrant::default() };
     asking.answered(&make("g"), Some(&FsReply::Attr(file(14))), &leased.to_payload());
     assert_eq!((look(DIR, "g"), look(DIR, "h")), (None, None));
 }

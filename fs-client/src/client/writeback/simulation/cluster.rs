@@ -90,8 +90,8 @@ impl Cluster {
     pub(super) fn write(&mut self, piece: &Piece) -> Holders {
         let (at, bytes) = piece.content.within(piece.offset, &(0..u64::MAX));
         self.memory.push((at as usize, bytes.to_vec()));
-        let members = Arc::new([Holder { brick: BrickId(1), boot: self.boot, served: true }]);
-        Holders { chain: ChainId(1), epoch: ChainEpoch(1), members }
+        let members = Arc::new([Holder { brick: BrickId(1), boot: self.boot, was_serving: true }]);
+        Holders { chain: ChainId(1), epoch: ChainEpoch(1), replicas: members }
     }
 
     pub(super) fn commit(&mut self) {

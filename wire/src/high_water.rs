@@ -36,12 +36,12 @@ fn decode(mark: &[u8; MARK_BYTES]) -> Option<u64> {
 
 /// The high-water mark of an open journal. It occupies one whole block of a file.
 #[derive(Debug)]
-pub struct Reached {
+pub struct HighWaterMark {
     file: File,
     at: u64,
 }
 
-impl Reached {
+impl HighWaterMark {
     /// Reads the mark in the block at byte offset `at`. Returns `None` if the mark is missing or damaged.
     ///
     /// # Errors
@@ -59,18 +59,18 @@ impl Reached {
     ///
     /// # Errors
     /// The write fails.
-    pub fn begin(file: File, at: u64, records: u64) -> io::Result<Reached> {
+    pub fn create(file: File, at: u64, records: u64) -> io::Result<HighWaterMark> {
         let mut block = encode(records).to_vec();
         block.resize(BLOCK_BYTES, 0);
         file.write_all_at(&block, at)?;
-        Ok(Reached { file, at })
+        Ok(HighWaterMark { file, at })
     }
 
     /// Records that the journal is on stable storage up to this record. The write stays within one sector.
     ///
     /// # Errors
     /// The write fails.
-    pub fn note(&self, records: u64) -> io::Result<()> {
+    pub fn record(&self, records: u64) -> io::Result<()> {
         self.file.write_all_at(&encode(records), self.at)
     }
 }
@@ -85,13 +85,16 @@ mod tests {
     #[test]
     fn read_returns_the_last_intact_mark() {
         let file = tempfile::tempfile().unwrap();
-        assert_eq!(Reached::read(&file, AT).unwrap(), None);
-        let mark = Reached::begin(file.try_clone().unwrap(), AT, 7).unwrap();
-        assert_eq!((Reached::read(&file, AT).unwrap(), file.metadata().unwrap().len()), (Some(7), 12_288));
-        mark.note(0x0102_0304_0506_0708).unwrap();
-        assert_eq!(Reached::read(&file, AT).unwrap(), Some(0x0102_0304_0506_0708));
+        assert_eq!(HighWaterMark::read(&file, AT).unwrap(), None);
+        let mark = HighWaterMark::create(file.try_clone().unwrap(), AT, 7).unwrap();
+        assert_eq!(
+            (HighWaterMark::read(&file, AT).unwrap(), file.metadata().unwrap().len()),
+            (Some(7), 12_288)
+        );
+        mark.record(0x0102_0304_0506_0708).unwrap();
+        assert_eq!(HighWaterMark::read(&file, AT).unwrap(), Some(0x0102_0304_0506_0708));
         file.write_all_at(&[0], AT + 9).unwrap();
-        assert_eq!(Reached::read(&file, AT).unwrap(), None, "a damaged mark counts as none");
+        assert_eq!(HighWaterMark::read(&file, AT).unwrap(), None, "a damaged mark counts as none");
     }
 
     #[test]

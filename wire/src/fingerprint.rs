@@ -29,17 +29,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainId, TableVersion};
-use crate::map::{BrickInfo, Chain, ClusterMap, MemberState};
+use crate::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct MapMark(pub u64);
+#[serde(rename = "MapMark")]
+pub struct MapFingerprint(pub u64);
 
-impl MapMark {
+impl MapFingerprint {
     /// Computes the fingerprint of a map.
-    pub fn of(map: &ClusterMap) -> MapMark {
+    pub fn of(map: &ClusterMap) -> MapFingerprint {
         let hash = blake3::derive_key("brickyard 2026-11 mark of a cluster map", &hash_input(map));
-        MapMark(u64::from_le_bytes(std::array::from_fn(|at| hash[at])))
+        MapFingerprint(u64::from_le_bytes(std::array::from_fn(|at| hash[at])))
     }
 }
 
@@ -178,12 +179,12 @@ impl HashInput {
         for member in members {
             self.number(member.brick.0.into());
             self.number(match member.state {
-                MemberState::Serving => 0,
-                MemberState::Syncing => 1,
-                MemberState::Waiting => 2,
-                MemberState::LastServing => 3,
-                MemberState::Offline => 4,
-                MemberState::Leaving => 5,
+                ReplicaState::Serving => 0,
+                ReplicaState::Syncing => 1,
+                ReplicaState::Waiting => 2,
+                ReplicaState::LastServing => 3,
+                ReplicaState::Offline => 4,
+                ReplicaState::Leaving => 5,
             });
         }
     }
@@ -193,7 +194,7 @@ impl HashInput {
 mod tests {
     use super::*;
     use crate::id::{BootId, BrickId, ChainEpoch, ClusterId, MapEpoch, NodeId, SessionId, StoreId};
-    use crate::map::Member;
+    use crate::map::Replica;
 
     /// A map that uses every field of 0.1.0.
     fn map() -> ClusterMap {
@@ -217,10 +218,10 @@ mod tests {
             };
             map.bricks.insert(info.id, info);
         }
-        use MemberState as S;
+        use ReplicaState as S;
         let states = [S::Serving, S::Leaving, S::Syncing, S::Waiting, S::Offline, S::LastServing];
         for (chain, states) in [(1, &states[..4]), (200, &states[4..])] {
-            let member = |(brick, state): (u32, &MemberState)| Member {
+            let member = |(brick, state): (u32, &ReplicaState)| Replica {
                 brick: BrickId(brick % 3 * 100),
                 state: *state,
             };
@@ -243,9 +244,12 @@ mod tests {
     /// Invariant 1: existing clusters have stored such values.
     #[test]
     fn fingerprints_are_golden() {
-        assert_eq!(MapMark::of(&ClusterMap::new(ClusterId([1; 16]), 2)), MapMark(0x210e_54d4_3059_e05d));
-        assert_eq!(MapMark::of(&map()), MapMark(0x96a1_699a_151c_6140));
-        assert_eq!(MapMark::of(&newer()), MapMark(0x4a7d_e157_386c_baf9));
+        assert_eq!(
+            MapFingerprint::of(&ClusterMap::new(ClusterId([1; 16]), 2)),
+            MapFingerprint(0x210e_54d4_3059_e05d)
+        );
+        assert_eq!(MapFingerprint::of(&map()), MapFingerprint(0x96a1_699a_151c_6140));
+        assert_eq!(MapFingerprint::of(&newer()), MapFingerprint(0x4a7d_e157_386c_baf9));
     }
 
     /// Invariant 2. This test must change with the encoding of maps. The fingerprints must not.
