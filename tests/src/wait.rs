@@ -6,21 +6,30 @@ use anyhow::{Result, bail};
 
 use crate::still;
 
-/// How often a condition is looked at.
+/// The longest pause between two polls of a cheap condition.
 const STEP: Duration = Duration::from_millis(20);
+/// The longest pause between two polls of a condition that runs a program.
+const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+
+/// The first pauses are short, because most commands end within milliseconds. A condition that runs a program gets at
+/// most a third of a core, because the tests beside it need the rest.
+fn pause(waited: Duration, poll_took: Duration) -> Duration {
+    (waited / 8).clamp(Duration::from_millis(1), STEP).max(poll_took * 2).min(LONGEST_PAUSE)
+}
 
 /// Waits until `condition` gives a value, at most `limit`, without the time in which the machine stood still; the error says `what` did not
 /// happen.
 pub fn until<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let start = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(value) = condition()? {
             return Ok(value);
         }
         if start.elapsed() >= limit && still::waited(start) >= limit {
             bail!("{what}: did not happen within {} s", limit.as_secs_f32());
         }
-        std::thread::sleep(STEP);
+        std::thread::sleep(pause(start.elapsed(), polled.elapsed()));
     }
 }
 
