@@ -1,6 +1,6 @@
 //! End-to-end tests: a real cluster, a real mount, faults.
 //!
-//! This crate owns the harness ([`Cluster`] on one machine, [`HostCluster`] on several, [`Place`], [`Run`]) and what the stories in `tests/it`
+//! This crate owns the harness ([`Cluster`] on one machine, [`HostCluster`] on several, [`TestDir`], [`Run`]) and what the stories in `tests/it`
 //! need to judge a filesystem from outside: seeded content ([`seed`]), a model of what a crash may
 //! leave ([`promise`]), trees that somebody else wrote ([`sources`]). It knows the product only
 //! by its command line, its exit codes, its status report and the mount: no other crate of the
@@ -36,7 +36,6 @@ pub mod metrics;
 mod netlink;
 pub mod netns;
 pub mod page;
-pub mod place;
 pub mod promise;
 pub mod register;
 pub mod rot;
@@ -48,6 +47,7 @@ pub mod stall;
 pub mod status;
 pub mod still;
 pub mod suites;
+pub mod test_dir;
 pub mod thrash;
 pub mod tree;
 pub mod uncached;
@@ -57,5 +57,5 @@ pub mod workload;
 
 pub use cluster::{Cluster, Options};
 pub use hosts::{HostCluster, Shape};
-pub use place::Place;
 pub use run::Run;
+pub use test_dir::TestDir;

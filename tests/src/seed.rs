@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
 
-use crate::place::setting;
+use crate::test_dir::setting;
 
 /// A small, fast generator (SplitMix64): good enough to choose operations and fill files.
 #[derive(Clone, Debug)]

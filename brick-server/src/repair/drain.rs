@@ -7,7 +7,7 @@
 //! 1. A chunk is freed only under a map in which its chain exists without this brick. No newer map is installed
 //!    meanwhile, because the brick could rejoin and list the chunk as its copy (`a_chain_that_left_is_freed`).
 //! 2. That map is [saved](crate::cluster::saved_map) first. A rolled-back namespace therefore cannot make a brick free
-//!    the only copy (`hosts_behind`).
+//!    the only copy (`hosts_rollback`).
 //! 3. A chunk is freed only after its [`handoff`]. If that fails, the chunks of other chains are still freed
 //!    (`what_nobody_can_be_asked_about_is_kept`).
 

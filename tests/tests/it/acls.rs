@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::run::{NOBODY, need};
 use brickyard_tests::seed::{self, Rng};
-use brickyard_tests::{Place, Run};
+use brickyard_tests::{Run, TestDir};
 
 /// Lines of the random script.
 const STEPS: usize = 150;
@@ -57,7 +57,7 @@ fn orders(rng: &mut Rng) -> String {
 #[test]
 fn lists_are_those_of_a_local_filesystem() -> Result<()> {
     tools()?;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let local = Workshop::new()?;
     let seed = seed::of_this_run()?;
     let mut rng = Rng::new(seed);
@@ -88,7 +88,7 @@ fn lists_are_those_of_a_local_filesystem() -> Result<()> {
 #[test]
 fn lists_decide_who_may_what() -> Result<()> {
     tools()?;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let dir = place.join("shared");
     std::fs::create_dir(&dir)?;
     std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o700))?;

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
-use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::workload::{Stopped, Worker};
 use brickyard_tests::{Cluster, Options, status, wait};
 use rustix::fs::OFlags;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::{Place, Run, run};
+use brickyard_tests::{Run, TestDir, run};
 
 const WRITERS: usize = 4;
 const TRANSACTIONS: usize = 60;
@@ -16,7 +16,7 @@ fn sqlite(db: &Path, script: &str) -> Result<String> {
 
 /// Several processes write one database at the same time; every transaction is there, and
 /// `PRAGMA integrity_check` is content, before and after a restart of everything.
-fn several_writers(mut place: Place, journal: &str) -> Result<()> {
+fn several_writers(mut place: TestDir, journal: &str) -> Result<()> {
     run::need(&[("sqlite3", "sqlite3")])?;
     let db = place.join("data.db");
     sqlite(
@@ -63,17 +63,17 @@ fn several_writers(mut place: Place, journal: &str) -> Result<()> {
 /// With the rollback journal: byte-range locks, truncation and fsync in their classic use.
 #[test]
 fn sqlite_with_a_rollback_journal() -> Result<()> {
-    several_writers(Place::new()?, "DELETE")
+    several_writers(TestDir::new()?, "DELETE")
 }
 
 /// With the write-ahead log: a shared mapping between processes as well.
 #[test]
 fn sqlite_with_a_write_ahead_log() -> Result<()> {
-    several_writers(Place::new()?, "WAL")
+    several_writers(TestDir::new()?, "WAL")
 }
 
 /// The same beside other mounts, where the kernel drops its pages when a file has another time or length than before.
 #[test]
 fn sqlite_with_a_write_ahead_log_on_a_shared_mount() -> Result<()> {
-    several_writers(Place::shared()?, "WAL")
+    several_writers(TestDir::shared()?, "WAL")
 }

@@ -7,13 +7,13 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{Place, Run, seed};
+use brickyard_tests::{Run, TestDir, seed};
 use rustix::fs::{OFlags, Timespec, Timestamps};
 
 /// `dd conv=fsync`, sequential, with an odd block size and with O_DIRECT: read back cold, equal.
 #[test]
 fn dd_with_fsync_is_read_back_equal() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let here = brickyard_tests::cluster::Workshop::new()?;
     let source = here.path().join("source");
     std::fs::write(&source, seed::bytes(1, 0, 48 * 1024 * 1024 + 12_345))?;
@@ -53,7 +53,7 @@ fn dd_with_fsync_is_read_back_equal() -> Result<()> {
 /// through such a handle is read through it.
 #[test]
 fn open_files_outlive_their_names() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let (one, two) = (place.join("one"), place.join("two"));
     let big = seed::bytes(2, 0, 3 << 20);
     std::fs::write(&one, &big)?;
@@ -106,7 +106,7 @@ fn open_files_outlive_their_names() -> Result<()> {
 /// Whether writes go to the end is said anew for open files by `fcntl`.
 #[test]
 fn appending_begins_and_ends_while_a_file_is_open() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("file");
     let file = File::options().read(true).append(true).create(true).open(&path)?;
     (&file).write_all(b"hello")?;
@@ -123,7 +123,7 @@ fn appending_begins_and_ends_while_a_file_is_open() -> Result<()> {
 /// What is appended past the kernel's pages comes in parts of 1 MiB, side by side, and is in order all the same.
 #[test]
 fn a_large_direct_append_is_in_order() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("log");
     let mut file = File::options().append(true).create(true).open(&path)?;
     // Of a file that is opened so only asynchronous writes come side by side.
@@ -147,7 +147,7 @@ fn a_large_direct_append_is_in_order() -> Result<()> {
 fn appends_are_atomic() -> Result<()> {
     const WRITERS: usize = 4;
     const LINES: usize = 500;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let path = place.join("log");
     std::thread::scope(|scope| -> Result<()> {
         let threads: Vec<_> = (0..WRITERS)
@@ -191,7 +191,7 @@ fn appends_are_atomic() -> Result<()> {
 /// A file cut and grown again holds zeros beyond the cut, never its old bytes.
 #[test]
 fn truncate_forgets_what_it_cut() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let sizes: &[u64] =
         &[0, 1, 4095, 4096, 4097, 65_536, 1_048_575, 1_048_577, 3_000_000, 4_194_304, 5_000_000];
     let full = seed::bytes(3, 0, 6_000_000);
@@ -220,7 +220,7 @@ fn truncate_forgets_what_it_cut() -> Result<()> {
 /// Times: set and read in nanoseconds, kept over a restart, moved by what must move them only.
 #[test]
 fn times_are_exact_to_the_nanosecond() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let path = place.join("file");
     std::fs::write(&path, "x")?;
     for (seconds, nanos) in [(1_234_567_890, 123_456_789), (-1, 1), (4_102_444_800, 999_999_999), (0, 0)] {
@@ -259,7 +259,7 @@ fn times_are_exact_to_the_nanosecond() -> Result<()> {
 /// closed, when everything is told, and over a restart: `tar` and `make` find nothing changed behind their backs.
 #[test]
 fn times_do_not_move_after_close() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let seen = |path: &std::path::Path| -> Result<_> {
         let meta = std::fs::metadata(path)?;
         let times = [(meta.mtime(), meta.mtime_nsec()), (meta.ctime(), meta.ctime_nsec())];
@@ -297,7 +297,7 @@ fn times_do_not_move_after_close() -> Result<()> {
 #[test]
 fn statfs_tells_the_space() -> Result<()> {
     const WRITTEN: u64 = 64 << 20;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let before = rustix::fs::statvfs(place.path())?;
     ensure!(before.f_namemax == 255, "names of {} bytes", before.f_namemax);
     ensure!(before.f_frsize >= 512 && before.f_blocks >= before.f_bfree && before.f_bfree >= before.f_bavail);
@@ -326,7 +326,7 @@ fn statfs_tells_the_space() -> Result<()> {
 /// Permissions hold for users without rights, as the kernel checks them.
 #[test]
 fn permissions_hold() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("secret");
     std::fs::write(&path, "secret")?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600))?;

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::fleet::{Account, Fleet, LIMIT, Node, SHORT_TIMEOUTS, WORK};
-use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::wait;
 use rustix::process::Signal;
 

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
-use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::space::Space;
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::{HostCluster, Run, Shape, run, uncached, wait};
 
 use crate::hosts_coherence::{ensure_bytes, open, punch, write_model};

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::{HostCluster, Run, Shape, metrics, wait};
 use rustix::fs::{FallocateFlags, fallocate};
 

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use brickyard_tests::history::Call;
 use brickyard_tests::kernel::own_files;
-use brickyard_tests::place::setting;
 use brickyard_tests::register::{self, Access};
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::{HostCluster, Shape, wait};
 
 use crate::hosts_coherence::open;

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
-use brickyard_tests::place::setting;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::{HostCluster, Shape};
 use rustix::fs::{FallocateFlags, copy_file_range, fallocate};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::kernel::Handle;
-use brickyard_tests::{Place, Run};
+use brickyard_tests::{Run, TestDir};
 
 /// An overlay, until it is dropped.
 struct Overlay(PathBuf);
@@ -32,7 +32,7 @@ impl Drop for Overlay {
 /// Containers write to such an upper layer: what is changed, removed and renamed lies on the mount, and is there in the next overlay.
 #[test]
 fn an_upper_layer_lies_on_the_mount() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let local = brickyard_tests::cluster::Workshop::new()?;
     let (lower, merged) = (local.dir("lower")?, local.dir("merged")?);
     let (upper, work) = (place.join("upper"), place.join("work"));
@@ -77,7 +77,7 @@ fn an_upper_layer_lies_on_the_mount() -> Result<()> {
 /// and to none when it is gone.
 #[test]
 fn files_are_found_by_their_handles() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let dir = place.join("a/b");
     fs::create_dir_all(&dir)?;
     let file = dir.join("file");

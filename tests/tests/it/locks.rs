@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::{RangeLock, ofd_lock, range_lock_holder, try_range_lock};
-use brickyard_tests::{Place, Run, wait};
+use brickyard_tests::{Run, TestDir, wait};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
@@ -52,7 +52,7 @@ pub(crate) fn attempt(kind: &str, path: &Path, more: &[&str]) -> Result<String> 
 /// `flock` excludes between processes; it ends with the holder, also one that is killed.
 #[test]
 fn flock_excludes_between_processes() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("lock");
     flock_excludes(&path, &path)?;
     place.finish()
@@ -97,7 +97,7 @@ pub(crate) fn flock_excludes(here: &Path, there: &Path) -> Result<()> {
 /// holder, split and join.
 #[test]
 fn byte_ranges_exclude_between_processes() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("ranges");
     ranges_exclude(&path, &path)?;
     place.finish()
@@ -137,7 +137,7 @@ pub(crate) fn ranges_exclude(here: &Path, there: &Path) -> Result<()> {
 /// `close` returns before the mount hears of it; who asks next finds the lock gone all the same (xfstests generic/478).
 #[test]
 fn a_lock_of_a_closed_file_is_in_nobodys_way() -> Result<()> {
-    let place = Place::shared()?;
+    let place = TestDir::shared()?;
     let path = place.join("file");
     closing_unlocks_at_once(&path, &path)?;
     place.finish()
@@ -172,7 +172,7 @@ pub(crate) fn closing_unlocks_at_once(here: &Path, there: &Path) -> Result<()> {
 /// A child that has inherited an open file does not hold its parent's ranges, and is told so at once (LTP's fcntl22: it waited for ever).
 #[test]
 fn processes_that_share_an_open_file_exclude_each_other() -> Result<()> {
-    let place = Place::shared()?;
+    let place = TestDir::shared()?;
     let file = File::create(place.join("file"))?;
     // Two owners through one open file, as after `fork`: the file itself, and this process.
     ofd_lock(&file, RangeLock::Write, 0, 10)?;

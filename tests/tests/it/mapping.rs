@@ -6,14 +6,14 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::Mapping;
-use brickyard_tests::{Place, seed};
+use brickyard_tests::{TestDir, seed};
 
 const LENGTH: usize = 3 * (1 << 20) + 4096;
 
 /// A shared mapping sees writes and writes are seen by reads; msync makes stores durable.
 #[test]
 fn a_shared_mapping_and_the_file_are_one() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let path = place.join("mapped");
     let mut expected = seed::bytes(9, 0, LENGTH);
     std::fs::write(&path, &expected)?;
@@ -42,7 +42,7 @@ fn a_shared_mapping_and_the_file_are_one() -> Result<()> {
 /// The kernel writes pages by any handle that may write. Where that one appends they go to their place all the same.
 #[test]
 fn a_mapping_of_a_file_that_is_appended_to() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("mapped");
     let mut expected = seed::bytes(11, 0, 8192);
     std::fs::write(&path, &expected)?;
@@ -66,7 +66,7 @@ fn a_mapping_of_a_file_that_is_appended_to() -> Result<()> {
 /// What a listing says of a file is as new as the kernel takes it for. (By an older size it would forget what was stored beyond that.)
 #[test]
 fn a_listing_takes_nothing_out_of_a_mapping() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let dir = place.join("dir");
     std::fs::create_dir(&dir)?;
     // Long names, so that the listing comes in many parts.
@@ -98,7 +98,7 @@ fn a_listing_takes_nothing_out_of_a_mapping() -> Result<()> {
 /// So they are where the file is open past the kernel's pages, as virtual machines and databases have it.
 #[test]
 fn a_mapping_of_a_directly_opened_file() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("mapped");
     let mut expected = seed::bytes(10, 0, LENGTH);
     std::fs::write(&path, &expected)?;

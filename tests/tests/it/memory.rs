@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::resident_kib;
-use brickyard_tests::place::setting;
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::{Cluster, Options, figure, seed};
 
 /// Far above the buffers of all roles, and below the size of the file.

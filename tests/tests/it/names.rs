@@ -8,14 +8,14 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::Place;
+use brickyard_tests::TestDir;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 /// Names of 255 bytes and of any bytes but `/` and NUL are kept exactly; 256 bytes are refused.
 #[test]
 fn names_are_bytes() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let long = "n".repeat(255);
     let mut all: Vec<u8> = (1..=255).filter(|byte| *byte != b'/').collect();
     all.truncate(250);
@@ -68,7 +68,7 @@ fn names_are_bytes() -> Result<()> {
 #[test]
 fn a_changing_directory_is_listed_right() -> Result<()> {
     const STABLE: usize = 10_000;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let dir = place.make_dir("big")?;
     in_parallel(STABLE, |number| {
         File::create(dir.join(format!("stable-{number}")))?;
@@ -142,7 +142,7 @@ fn check_listing(dir: &std::path::Path, stable: usize) -> Result<()> {
 /// rename: over files and empty directories, with no-replace and exchange, never into itself.
 #[test]
 fn rename_keeps_its_promises() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let path = |name: &str| place.join(name);
     let (a, b) = (path("a"), path("b"));
     std::fs::write(&a, "a")?;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Result, ensure};
 use brickyard_tests::run::{NOBODY, need};
-use brickyard_tests::{HostCluster, Place, Run, Shape};
+use brickyard_tests::{HostCluster, Run, Shape, TestDir};
 use rustix::fs::{FallocateFlags, OFlags, Uid, XattrFlags, fallocate, getxattr, setxattr};
 use rustix::io::Errno;
 
@@ -30,7 +30,7 @@ fn file(path: &Path, mode: u32) -> Result<()> {
 
 #[test]
 fn who_changes_the_content_takes_them_away() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     for order in [
         "dd if=/dev/zero of=\"$1\" bs=4096 count=1 conv=notrunc oflag=direct status=none",
         "dd if=/dev/zero of=\"$1\" bs=4096 count=1 conv=notrunc status=none",
@@ -58,7 +58,7 @@ fn who_changes_the_content_takes_them_away() -> Result<()> {
 
 #[test]
 fn who_changes_a_program_takes_its_capabilities_away() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("program");
     std::fs::write(&path, [1; 8192])?;
     setxattr(&path, "user.other", b"stays", XattrFlags::empty())?;
@@ -107,7 +107,7 @@ fn privileges_from_another_machine_go_too() -> Result<()> {
 #[test]
 fn trusted_attributes_are_shown_to_root_only() -> Result<()> {
     need(&[("getfattr", "attr")])?;
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("file");
     std::fs::write(&path, b"x")?;
     for name in ["trusted.secret", "user.open"] {
@@ -129,7 +129,7 @@ fn trusted_attributes_are_shown_to_root_only() -> Result<()> {
 #[test]
 fn who_is_not_in_the_group_takes_its_bit_away_with_a_list() -> Result<()> {
     need(&[("setfacl", "acl")])?;
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let path = place.join("file");
     file(&path, 0o2755)?;
     Run::new("setfacl").args(["-m", "u:1001:rwx"]).arg(&path).ok()?;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::{Place, Run, figure, seed, still};
+use brickyard_tests::{Run, TestDir, figure, seed, still};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, getxattr, seek};
 use rustix::io::Errno;
 
@@ -63,7 +63,7 @@ fn check_islands(file: &File) -> Result<()> {
 /// `--sparse=always` keep them, onto the mount and within it; nothing else changes.
 #[test]
 fn holes_survive_cp() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let here = brickyard_tests::cluster::Workshop::new()?;
     make_islands(&here.path().join("local"))?;
     make_islands(&place.join("made"))?;
@@ -118,7 +118,7 @@ fn holes_survive_cp() -> Result<()> {
 #[test]
 fn long_holes_are_passed_over() -> Result<()> {
     const TIB: u64 = 1 << 40;
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     // Where the test itself is proved, the local filesystem may not have such files.
     let greatest = if place.is_local() { 15 * TIB } else { i64::MAX as u64 };
     for size in [TIB, greatest] {
@@ -151,7 +151,7 @@ fn used(path: &Path) -> Result<u64> {
 }
 
 /// What a directory has in all, where a mount tells it.
-fn usage(place: &Place) -> Result<String> {
+fn usage(place: &TestDir) -> Result<String> {
     if place.is_local() {
         return Ok(String::new());
     }
@@ -164,7 +164,7 @@ fn usage(place: &Place) -> Result<String> {
 /// of it lay there. It was counted as more each time, and `check` took a hole for a loss.
 #[test]
 fn a_cut_gives_back_what_was_there() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let (path, hole) = (place.join("cut"), place.join("hole"));
     let bytes = seed::bytes(7, 0, MIB as usize);
     let file = File::options().write(true).create_new(true).open(&path)?;
@@ -196,7 +196,7 @@ fn a_cut_gives_back_what_was_there() -> Result<()> {
 /// allocation grows the file and changes no byte.
 #[test]
 fn fallocate_does_what_it_says() -> Result<()> {
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let full = seed::bytes(6, 0, 8 * MIB as usize);
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     let zero = FallocateFlags::ZERO_RANGE;
@@ -242,7 +242,7 @@ fn fallocate_does_what_it_says() -> Result<()> {
 /// What `docs/semantics.md` lists as refused is refused with the words programs fall back on, and changes nothing.
 #[test]
 fn what_is_not_there_is_refused() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     if place.is_local() {
         return place.finish();
     }

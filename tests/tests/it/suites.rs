@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::place::setting;
-use brickyard_tests::{HostCluster, Place, Shape, suites};
+use brickyard_tests::test_dir::setting;
+use brickyard_tests::{HostCluster, Shape, TestDir, suites};
 
 /// At least so many of a hundred tests that were not skipped must pass, whatever is documented.
 const MIN_PERCENT: u32 = 95;
@@ -19,7 +19,7 @@ const OF_THE_SECOND: [&str; 7] =
 /// pass.
 #[test]
 fn pjdfstest_fails_only_where_documented() -> Result<()> {
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let report = brickyard_tests::cluster::Workshop::new()?;
     let verdict = suites::pjdfstest(place.path(), &report.path().join("report"), &[])?;
     let failed = verdict.failures.len() as u32;
@@ -77,7 +77,7 @@ fn pjdfstest_passes_on_two_machines() -> Result<()> {
 fn fsx_finds_no_wrong_byte() -> Result<()> {
     let operations = setting("BRICKYARD_FSX_OPS", 20_000)?;
     let seed = setting("BRICKYARD_SEED", 42)?;
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     suites::fsx(place.path(), operations, seed).context("fsx")?;
     place.finish()
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{Place, Run, run, sources, tree};
+use brickyard_tests::{Run, TestDir, run, sources, tree};
 
 const LONG: Duration = Duration::from_secs(400);
 
@@ -14,7 +14,7 @@ const LONG: Duration = Duration::from_secs(400);
 #[test]
 fn a_tree_of_thousands_of_files_arrives_whole() -> Result<()> {
     run::need(&[("tar", "tar"), ("diff", "diffutils")])?;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let source = sources::big_tree()?;
     let copy = place.make_dir("include")?;
     let line = format!("tar -C '{}' -cf - . | tar -C '{}' -xpf -", source.display(), copy.display());
@@ -41,7 +41,7 @@ fn a_tree_of_thousands_of_files_arrives_whole() -> Result<()> {
 #[test]
 fn git_works_on_the_mount() -> Result<()> {
     run::need(&[("git", "git")])?;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let source = sources::rocksdb()?.join("util");
     ensure!(sources::count_files(&source) > 50, "too small a tree");
     let first = place.make_dir("first")?;
@@ -94,7 +94,7 @@ fn git_works_on_the_mount() -> Result<()> {
 #[test]
 fn a_c_library_is_built_and_tested_on_the_mount() -> Result<()> {
     run::need(&[("gcc", "gcc"), ("make", "make")])?;
-    let place = Place::new()?;
+    let place = TestDir::new()?;
     let dir = place.join("lz4");
     Run::new("cp").arg("-r").arg(sources::lz4()?).arg(&dir).ok()?;
     let make = |args: &[&str]| Run::new("make").arg("-C").arg(&dir).args(args).limit(LONG).ok();
@@ -115,7 +115,7 @@ fn a_c_library_is_built_and_tested_on_the_mount() -> Result<()> {
 #[test]
 fn rsync_keeps_everything() -> Result<()> {
     run::need(&[("rsync", "rsync"), ("setfattr", "attr")])?;
-    let mut place = Place::new()?;
+    let mut place = TestDir::new()?;
     let here = brickyard_tests::cluster::Workshop::new()?;
     let source = here.dir("source")?;
     make_zoo(&source)?;

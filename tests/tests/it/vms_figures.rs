@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use brickyard_tests::figure;
 use brickyard_tests::fleet::{Fleet, Node};
 use brickyard_tests::guests::{BLANK, SMALL};
-use brickyard_tests::place::setting;
+use brickyard_tests::test_dir::setting;
 
 const ROUNDS: usize = 3;
 

@@ -278,7 +278,7 @@ fn chunks_of_reserved_inodes_survive_a_rollback() -> Result<()> {
     // It is given each number when it asks for it.
     cluster.start_mount_with(",dirsync")?;
     // Another one leads from now on: nobody else begins to when this one is stopped.
-    let other = crate::hosts_members::address(&cluster.members[0]);
+    let other = crate::hosts_quorum::address(&cluster.members[0]);
     cluster.admin(&["namespace", "lead", &other])?.ok()?;
     let here = cluster.add_mount()?.join("dir");
     std::fs::create_dir(&here)?;

@@ -9,12 +9,12 @@ use crate::cluster::{Cluster, Options};
 
 /// A directory to test, and what stands behind it.
 #[derive(Debug)]
-pub struct Place {
+pub struct TestDir {
     dir: PathBuf,
     cluster: Option<Cluster>,
 }
 
-impl Place {
+impl TestDir {
     /// A directory on the mount of a new cluster, or below `BRICKYARD_TEST_DIR` if that is set.
     pub fn new() -> Result<Self> {
         Self::with(Options::default())
