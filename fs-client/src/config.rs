@@ -46,7 +46,7 @@ pub struct ClientConfig {
     /// The namespace is told together, this often, of files that were closed and of which there is nothing else to tell. Default 0: at once.
     pub closes_every: Duration,
     /// Longest content that the namespace is asked to keep, in bytes; 0: none, and never more than
-    /// [`MAX_KEPT_BYTES`](wire::meta::MAX_KEPT_BYTES). It is asked if it has as many members as there are copies of data. Default 4096.
+    /// [`MAX_INLINE_BYTES`](wire::meta::MAX_INLINE_BYTES). It is asked if it has as many members as there are copies of data. Default 4096.
     pub kept_bytes: usize,
     /// Bytes read ahead for one handle at most: of some chunks, so that its chains of bricks share the work. Default 32 MiB.
     pub readahead_handle_bytes: u64,

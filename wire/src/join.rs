@@ -240,8 +240,8 @@ pub enum JoinRejection {
     LivingBrick(BrickId),
     /// The brick to replace has the only complete replica of some chains.
     #[error(
-        "--replace {0}: nobody else has all data of some chains of brick {0}: bring the old disk back (`brickyard salvage` gets files off \
-         it), or add --lose-data to give that data up"
+        "--replace {0}: no other brick has all data of some chains of brick {0}: bring the old disk back (`brickyard salvage` gets files off \
+         it), or add --lose-data to discard that data"
     )]
     OnlyCopy(BrickId),
 }

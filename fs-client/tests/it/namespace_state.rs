@@ -51,7 +51,7 @@ pub struct Inner {
     pub recalls: BTreeSet<(SessionId, LockRecall)>,
     /// A file of this size uses up a quota.
     pub quota_bytes: Option<u64>,
-    /// Every flush of inline data is answered with `NotKept`.
+    /// Every flush of inline data is answered with `NotInline`.
     pub declines_inline: bool,
     /// The map that grants of locks name.
     pub lock_map: Option<MapEpoch>,

@@ -235,7 +235,7 @@ pub enum Op {
         /// The holder.
         owner: NodeId,
     },
-    /// [`Op::MakeToken`] for clients with restrictions.
+    /// [`Op::CreateToken`] for clients with restrictions.
     #[serde(rename = "MakeRestrictedToken")]
     CreateRestrictedToken {
         /// The token.

@@ -45,7 +45,7 @@ async fn unresponsive_sole_session_blocks_no_mount() {
     other.fs(mkdir("a")).await.unwrap();
 }
 
-/// A session that stays unresponsive for `session_keep` is evicted. The map blocks it, and its files are truncated to
+/// A session that stays unresponsive for `session_retention` is evicted. The map blocks it, and its files are truncated to
 /// their flushed sizes and released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_session_expires() {

@@ -4,7 +4,7 @@
 //!
 //! 1. Orphans are freed at half the brick's rate, and in the end not at all until the brick has joined
 //!    (`steady_removals_do_not_block_a_drain`).
-//! 2. The throttle waits [a limited time](crate::Config::freeing_patience) for a brick that makes no progress, and is
+//! 2. The throttle waits [a limited time](crate::Config::throttle_timeout) for a brick that makes no progress, and is
 //!    then off for ten times as long (`freeing_waits_briefly_for_a_returning_brick`).
 //! 3. The replicas of a chain therefore never differ by many files (`no_brick_frees_far_ahead_of_its_peer`). They
 //!    reconcile such differences when they compare their copies, which delays writes and truncations.

@@ -15,7 +15,7 @@
 //!    (`lapsed_leases_are_resumed_after_their_recalls`). No reply waits for it meanwhile.
 //!
 //! Only the leader's memory holds the table. A new leader waits until its predecessor's leases have expired
-//! ([`crate::server::term::outlast`]).
+//! ([`crate::server::term::await_old_leases`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Cross-checks all records of one snapshot: entries, inodes, listings, back links, link counts, directory sizes,
 //! orphans, extended attributes, writers, counters and the map.
 //!
-//! 1. The scan describes each problem in words. It adds a [`Flaw`] if [`crate::fsck::replicated`] may repair the
+//! 1. The scan describes each problem in words. It adds an [`Inconsistency`] if [`crate::fsck::replicated`] may repair the
 //!    problem, and never adds one without a problem (`each_inconsistency_is_repaired`).
 //! 2. An unreadable record is a problem of its own. Nothing that depends on it is reported or repaired
 //!    (`unreadable_record_is_left_alone`).

@@ -3,7 +3,7 @@
 //!
 //! 1. All files of a batch are pending on the same bricks, and a batch fits in one request. The sets of bricks take
 //!    turns, so that none waits for the whole backlog of another (`bricks_take_turns`).
-//! 2. The backlog holds at most [`TRIM_QUEUE`] files. The replicated state has all of them.
+//! 2. The backlog holds at most [`TRUNCATION_QUEUE`] files. The replicated state has all of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};

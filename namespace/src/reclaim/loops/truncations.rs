@@ -6,8 +6,8 @@
 //! its own rounds, so that it waits for no other file, unless only rejoining bricks have missed it and no request waits
 //! for it. That backlog runs in batches beside the other work (`truncation_does_not_wait_behind_the_backlog`).
 //!
-//! The same truncation is never in flight twice on one brick, and a brick has at most [`TRIMS_A_BRICK`] purges in
-//! flight. At most [`CUT_FILES`] existing files and [`CUT_BATCHES`] batches are in flight.
+//! The same truncation is never in flight twice on one brick, and a brick has at most [`TRUNCATIONS_PER_BRICK`] purges in
+//! flight. At most [`TRUNCATING_FILES`] existing files and [`TRUNCATION_BATCHES`] batches are in flight.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;

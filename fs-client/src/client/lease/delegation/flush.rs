@@ -88,7 +88,7 @@ impl Namespace {
         }
     }
 
-    /// Tells of those that there are, at most [`MAX_STEPS`]; whether more wait that somebody waits for. Without any it only asks for new numbers, where
+    /// Tells of those that there are, at most [`MAX_FLUSH_STEPS`]; whether more wait that somebody waits for. Without any it only asks for new numbers, where
     /// those that are left are of another reign.
     async fn tell_steps(self: &Arc<Self>) -> bool {
         let reign = self.rpc.map().reign;

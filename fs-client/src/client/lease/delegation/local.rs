@@ -94,7 +94,7 @@ impl Namespace {
         }
     }
 
-    /// Returns when the namespace hears this mount, and there are fewer than [`MAX_UNTOLD`] steps that it does not know of.
+    /// Returns when the namespace hears this mount, and there are fewer than [`MAX_UNFLUSHED_STEPS`] steps that it does not know of.
     pub(crate) async fn until_fewer_steps(&self) {
         if self.delegations.has_any.load(Ordering::Relaxed) {
             self.until_heard().await;

@@ -101,7 +101,7 @@ struct XattrAsked {
 struct State {
     /// Nothing is known from then on.
     until: Instant,
-    /// Which leases they are: see [`ReadLeaseGrant::row`].
+    /// Which leases they are: see [`ReadLeaseGrant::generation`].
     row: (u64, u64),
     /// How long the machine had slept when the last of them was given: its clock stood still then.
     slept: Duration,
