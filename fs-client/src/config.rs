@@ -1,4 +1,4 @@
-//! Every knob of the client and of the mount.
+//! The settings of the client and of the mount.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,53 +7,56 @@ use wire::id::NodeId;
 pub use wire::meta::{SessionClass, Sharing};
 use wire::net::Endpoint;
 
-/// Knobs of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
+/// The settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// The client's own name, the same after a restart: its earlier session ends when it
-    /// opens a new one.
+    /// The client's id, which stays the same across restarts. Opening a session ends the earlier session with this id.
     pub client: NodeId,
-    /// The machine, for people.
+    /// The host name, for display.
     pub host: String,
-    /// Where it is mounted, for people.
+    /// The mount point, for display.
     pub mount: String,
-    /// Members of the namespace, at least one; tried in turn.
+    /// The namespace servers, at least one. The client tries them in turn.
     pub namespaces: Vec<Endpoint>,
-    /// Who else changes the files. Default [`Sharing::Shared`].
+    /// Whether other clients may change the files. Default [`Sharing::Shared`].
     pub sharing: Sharing,
-    /// How soon it may lose what it has to others, when it is not heard. Default [`SessionClass::Standard`].
+    /// How soon the namespace may evict the session when it is unresponsive. Default [`SessionClass::Standard`].
     pub class: SessionClass,
-    /// How long an operation is tried through failures before it ends in an I/O error. Before its first attempt, waiting in line behind
-    /// transfers that get through does not count.
-    /// Default 60 s.
+    /// How long the client retries an operation before it fails with an I/O error. Time that the first attempt spends
+    /// queued behind transfers that make progress does not count. Default 60 s.
     pub deadline: Duration,
-    /// How long one attempt may take; three times that where it moves a MiB. Default 10 s.
+    /// The timeout of one attempt. It triples for an attempt that moves a MiB. Default 10 s.
     pub attempt_timeout: Duration,
-    /// Bytes written and not yet acknowledged by the bricks, gathered and in flight, of all
-    /// files; writers wait beyond. At least 2 MiB. Default 64 MiB.
+    /// The limit on buffered and in-flight bytes that the bricks have not acknowledged, over all files. Writers block
+    /// beyond it. At least 2 MiB. Default 64 MiB.
     pub window_bytes: usize,
-    /// The same for one file. At least 2 MiB. Default 32 MiB.
+    /// The same limit for one file. At least 2 MiB. Default 32 MiB.
     pub file_window_bytes: usize,
-    /// Bytes acknowledged and kept until they are durable, of all files. Beyond it the bricks
-    /// are told to commit, beyond twice as much writers wait. Default 64 MiB.
+    /// The limit on acknowledged bytes that are not durable yet, over all files. Beyond it the client asks the bricks
+    /// to commit. Beyond twice the limit, writers block. Default 64 MiB.
     pub uncommitted_bytes: usize,
-    /// Writes of at least 64 KiB under way to bricks at the same time. As many smaller ones may be. Default 64.
+    /// The limit on in-flight writes of at least 64 KiB. Smaller writes have a separate limit of the same size. Default
+    /// 64.
     pub flights: usize,
-    /// Gathered data is sent when it is this old. Default 1 s.
+    /// The age at which buffered data is sent. Default 1 s.
     pub flush_age: Duration,
-    /// Acknowledged data is made durable when it is this old, asked or not. Default 5 s.
+    /// The age at which acknowledged data is made durable, even without `fsync`. Default 5 s.
     pub commit_age: Duration,
-    /// The namespace is told together, this often, of files that were closed and of which there is nothing else to tell. Default 0: at once.
+    /// The interval at which the client reports, in one batch, closed files that have nothing to flush. Default 0: at
+    /// once.
     pub closes_every: Duration,
-    /// Longest content that the namespace is asked to keep, in bytes; 0: none, and never more than
-    /// [`MAX_INLINE_BYTES`](wire::meta::MAX_INLINE_BYTES). It is asked if it has as many members as there are copies of data. Default 4096.
+    /// The size limit of inline data, in bytes. 0 disables inline data, and
+    /// [`MAX_INLINE_BYTES`](wire::meta::MAX_INLINE_BYTES) caps the value. The client stores data inline only if the
+    /// namespace has at least as many servers as a chain has replicas. Default 4096.
     pub kept_bytes: usize,
-    /// Bytes read ahead for one handle at most: of some chunks, so that its chains of bricks share the work. Default 32 MiB.
+    /// The read-ahead limit of one handle, in bytes. It spans several chunks, so that their chains share the work.
+    /// Default 32 MiB.
     pub readahead_handle_bytes: u64,
-    /// Bytes read ahead for all handles at most. Default 64 MiB.
+    /// The read-ahead limit of all handles together, in bytes. Default 64 MiB.
     pub readahead_bytes: usize,
-    /// Large files that a mount reads past the kernel's cache at a time; 0: none. Each may take up to 80 MiB of memory more. The kernel does
-    /// not learn by a read of such a file that another machine has changed it, which mappings and asynchronous reads depend on. Default 0.
+    /// How many large files a mount may read at a time without the kernel's page cache. 0 disables this. Each file may
+    /// take up to 80 MiB of extra memory. Such a read does not show the kernel that another machine has changed the
+    /// file, which mappings and asynchronous reads depend on. Default 0.
     pub streams: u16,
 }
 
@@ -83,51 +86,52 @@ impl ClientConfig {
         }
     }
 
-    /// The same behind a mount, where no program waits for its last close to be told.
+    /// The defaults for a mount, where no program waits until its last close has reached the namespace.
     pub fn for_mount(client: NodeId, namespaces: Vec<Endpoint>) -> Self {
         Self { closes_every: Duration::from_millis(20), ..Self::new(client, namespaces) }
     }
 }
 
-/// Knobs of a [`Mount`](crate::Mount).
+/// The settings of a [`Mount`](crate::Mount).
 #[derive(Debug, Clone)]
 pub struct MountConfig {
-    /// What `/proc/mounts`, `df` and `findmnt` say is mounted. Default `brickyard`.
+    /// The source that `/proc/mounts`, `df` and `findmnt` show. Default `brickyard`.
     pub source: String,
-    /// The directory of the filesystem that is mounted. Default `/`: all of it.
+    /// The directory of the filesystem to mount. Default `/`.
     pub root: PathBuf,
-    /// Other users than the mounting one may use it. Default true; needs root.
+    /// Whether users other than the mounting one have access. It needs root. Default true.
     pub allow_other: bool,
     /// Nothing can be changed through the mount. Default false.
     pub read_only: bool,
-    /// Reading a file does not change when it was last read. Default false.
+    /// Reading a file does not update its access time. Default false.
     pub no_atime: bool,
-    /// The same of directories alone. Default false.
+    /// Reading a directory does not update its access time. Default false.
     pub no_dir_atime: bool,
     /// Set-user-ID programs on the mount have no effect. Default false.
     pub no_suid: bool,
-    /// Device files on the mount are not devices. Default false.
+    /// Device files on the mount cannot be opened as devices. Default false.
     pub no_dev: bool,
     /// Programs on the mount can't be run. Default false.
     pub no_exec: bool,
-    /// What is written is durable when the call returns, as if every file were opened with `O_SYNC`. Default false.
+    /// A write is durable when it returns, as if every file were opened with `O_SYNC`. Default false.
     pub sync: bool,
-    /// The same of names. They are also with `sync`, for [`SessionClass::Ha`] and for [`Sharing::Sole`]. Else names are changed without waiting for
-    /// the namespace where no other machine looks, and one that dies may take with it what was done in its last moments, unless it was followed by
-    /// `fsync`. Default false.
+    /// A metadata operation is durable when it returns. `sync`, [`SessionClass::Ha`] and [`Sharing::Sole`] imply this.
+    /// Otherwise the mount takes delegations of directories that no other machine uses, and changes them without
+    /// waiting for the namespace. A machine that crashes may then lose its last operations, unless `fsync` followed
+    /// them. Default false.
     pub dir_sync: bool,
-    /// Symbolic links on the mount are not followed. Default false; Linux before 5.10 follows them all the same.
+    /// Symbolic links on the mount are not followed. Linux before 5.10 ignores this. Default false.
     pub no_symlink_follow: bool,
     /// A directory with entries may be mounted over. Default false.
     pub allow_non_empty: bool,
-    /// Threads that take requests from the kernel. Default one a core, 1 to 16.
+    /// The number of threads that read the kernel's requests. Default one per core, from 1 to 16.
     pub threads: usize,
-    /// Requests of the kernel's own (read-ahead, closing) under way. Default 128.
+    /// The limit on the kernel's background requests (read-ahead, release) in flight. Default 128.
     pub max_background: u16,
-    /// What the kernel reads ahead of a sequential reader, in KiB. Default 4096.
+    /// The kernel's read-ahead for a sequential reader, in KiB. Default 4096.
     pub kernel_readahead_kib: u32,
-    /// How long [`Mount::stop`](crate::Mount::stop) waits for data to be flushed, and then
-    /// for the kernel to let go, before it aborts the connection. Default 10 s each.
+    /// How long [`Mount::stop`](crate::Mount::stop) waits for the flush, and then for the kernel to release the mount,
+    /// before it aborts the connection. Default 10 s each.
     pub stop_timeout: Duration,
 }
 

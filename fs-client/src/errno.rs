@@ -1,4 +1,4 @@
-//! The one place where an errno is born.
+//! Maps errors to error numbers.
 
 use rustix::io::Errno;
 use wire::status::{FsError, Status};
@@ -6,7 +6,7 @@ use wire::status::{FsError, Status};
 use crate::error::{Error, MountProblem};
 
 impl Error {
-    /// The number a program sees.
+    /// The error number that a program sees.
     pub fn errno(&self) -> Errno {
         match self {
             Error::Fs(rule) => of_rule(*rule),
@@ -40,9 +40,9 @@ impl Error {
         }
     }
 
-    /// The same where a name was looked up and nobody could say what it stands for. By `EIO` the kernel takes a name that it knows for gone, and
-    /// takes away what is mounted there and below. It does so by all numbers but this one and, since Linux 6.5, `EINTR`; for that many programs would
-    /// ask again, for ever.
+    /// The error number for a failed lookup. After `EIO` the kernel drops its cached entry, and detaches the mounts at
+    /// and below it. It does so for every number but the one used here and, since Linux 6.5, `EINTR`. Many programs
+    /// would retry `EINTR` for ever.
     pub(crate) fn errno_of_name(&self) -> Errno {
         match self.errno() {
             Errno::IO => Errno::NOMEM,
@@ -80,7 +80,7 @@ fn of_rule(rule: FsError) -> Errno {
 mod tests {
     use super::*;
 
-    /// A full disk keeps its number, and what nobody can mend is an I/O error.
+    /// A full disk keeps its error number, and an unrecoverable error is `EIO`.
     #[test]
     fn numbers_programs_rely_on() {
         assert_eq!(Error::Fs(FsError::NoSpace).errno(), Errno::NOSPC);
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(Error::NoData.errno(), Errno::NXIO);
     }
 
-    /// Names are gone only where the namespace says so.
+    /// A lookup drops the kernel's entry only if the namespace says that it does not exist.
     #[test]
     fn a_name_that_nobody_knows_is_not_gone() {
         assert_eq!(Error::Fs(FsError::NotFound).errno_of_name(), Errno::NOENT);

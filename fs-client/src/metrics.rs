@@ -1,10 +1,10 @@
-//! What the client has done: plain numbers that anyone may read at any time.
+//! The client's counters. Any thread may read them at any time.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! metrics {
     ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// Counters since the client was made. All only grow but those that end in `_now`.
+        /// Counters since the client started. Those that end in `_now` are gauges, and the others only grow.
         #[derive(Debug, Default)]
         pub struct Metrics {
             $($(#[doc = $doc])* pub $name: AtomicU64,)*
@@ -17,7 +17,7 @@ macro_rules! metrics {
         }
 
         impl Metrics {
-            /// All numbers, each as it is when it is read.
+            /// Reads all counters. The result is not atomic across counters.
             pub fn snapshot(&self) -> Snapshot {
                 Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
@@ -87,7 +87,7 @@ metrics! {
 }
 
 impl Metrics {
-    /// Counts a piece of so many bytes that was written and is given up.
+    /// Counts a write of `bytes` bytes that was discarded.
     pub(crate) fn lost(&self, bytes: u64) {
         add(&self.lost_pieces, 1);
         add(&self.lost_bytes, bytes);

@@ -1,8 +1,7 @@
-//! Operations under way, so that a hanging one can be asked why.
+//! Tracks running operations, so that the client can report why one hangs.
 //!
-//! Each operation of the library runs inside [`Operations::run`]. What it waits for is noted by
-//! the retry loops through [`waiting_for`]; operations that never wait pay for one entry in
-//! a map.
+//! Each operation of the library runs inside [`Operations::run`]. The retry loops record the cause of a wait through
+//! [`waiting_for`]. An operation that never waits costs one entry in a map.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -14,7 +13,7 @@ use wire::id::Ino;
 
 use crate::locked;
 
-/// What the log says of an operation that has not noted what it waits for.
+/// The log's text for an operation that has recorded no cause.
 const UNANSWERED: &str =
     "a first reply, or an earlier operation; `brickyard status` shows which servers are down";
 
@@ -25,13 +24,13 @@ tokio::task_local! {
 /// An operation that has run for long.
 #[derive(Debug, Clone)]
 pub struct Stuck {
-    /// Which call.
+    /// The name of the operation.
     pub what: &'static str,
-    /// On which inode.
+    /// Its inode.
     pub ino: Ino,
-    /// For how long, in milliseconds.
+    /// Its running time, in milliseconds.
     pub since_ms: u64,
-    /// What it waits for; empty if for an answer it has no reason to worry about yet.
+    /// The cause of the wait. It is empty while the operation waits for a reply and no attempt has failed.
     pub waiting_for: String,
 }
 
@@ -44,7 +43,7 @@ struct Operation {
     logged: AtomicBool,
 }
 
-/// The operations under way.
+/// The running operations.
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
     next: AtomicU64,
@@ -110,7 +109,7 @@ impl Operations {
     }
 }
 
-/// Work for a task of its own that is a part of the operation which runs now: what it waits for, that one does.
+/// Wraps work that another task does for the current operation, so that its waits are recorded for that operation.
 pub(crate) fn part_of_operation<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     let current = CURRENT.try_with(Arc::clone).ok();
     async move {
@@ -121,8 +120,8 @@ pub(crate) fn part_of_operation<T>(work: impl Future<Output = T>) -> impl Future
     }
 }
 
-/// Notes what the operation that runs now waits for.
+/// Records why the current operation waits.
 pub(crate) fn waiting_for(what: impl FnOnce() -> String) {
-    // Work outside any operation (renewing the session) has nobody to tell.
+    // Work outside any operation, such as a session renewal, records nothing.
     let _ = CURRENT.try_with(|operation| *locked(&operation.waiting_for) = what());
 }

@@ -24,24 +24,24 @@ use crate::sim::namespace::CHAIN;
 use crate::sim::oracle::{Acked, CellId, Oracle, SHARED};
 use crate::sim::world::World;
 
-/// Chunks there are.
+/// The number of chunks.
 pub const CHUNKS: u64 = 3;
-/// Clients there are.
+/// The number of clients.
 pub const CLIENTS: u32 = 3;
-/// Longest wait for one answer, as the client library has it.
+/// The timeout of one attempt, as in the client library.
 pub const ATTEMPT: Duration = Duration::from_secs(12);
 
-/// Where a client's cell lies: two in a block, then the next piece of 64 KiB.
+/// The position of a client's cell: two cells share a block, and the next two are in the next 64 KiB.
 pub fn cell_of(client: u32, chunk: u64) -> CellId {
     (ChunkKey { ino: Ino(chunk + 1), index: 0 }, (client / 2) * 65_536 + (client % 2) * 1000)
 }
 
-/// The cell of all.
+/// The cell that all clients write.
 fn shared_cell(chunk: u64) -> CellId {
     (ChunkKey { ino: Ino(chunk + 1), index: 0 }, SHARED)
 }
 
-/// What the clients share.
+/// The state that the clients share.
 pub struct Shared {
     pub world: Arc<World>,
     pub oracle: Oracle,
@@ -64,12 +64,12 @@ pub struct Client {
 
 pub enum Wrote {
     Done(Acked),
-    /// Refused for good.
+    /// Rejected permanently.
     No,
     SessionGone,
 }
 
-/// What a read has found, and where.
+/// The value that a read returned, and its source.
 #[derive(Debug)]
 pub struct Seen {
     pub value: u64,
@@ -78,7 +78,7 @@ pub struct Seen {
     from: BrickId,
 }
 
-/// In which life each brick has committed, if it has.
+/// For each brick, the incarnation in which it committed, if it did.
 type Committed = BTreeMap<BrickId, Option<BootId>>;
 
 impl Client {
@@ -90,7 +90,7 @@ impl Client {
         &self.shared.oracle
     }
 
-    /// Has a map of at least this epoch, or at least has asked.
+    /// Requests a newer map, and waits up to `wait_ms` for it.
     async fn refresh(&mut self, wait_ms: u32) {
         let request = ClusterRequest::GetMap { after: self.map.epoch, wait_ms };
         let call = MetaCall {
@@ -108,7 +108,7 @@ impl Client {
         }
     }
 
-    /// Stands still now and then, if the work is such.
+    /// Stalls at random, if the workload has stalls.
     pub async fn nap(&self) {
         if self.shared.naps && self.world().dice.one_in(2) {
             sleep(self.world().dice.ms(1000, 25_000)).await;
@@ -148,7 +148,7 @@ impl Client {
         wrote
     }
 
-    /// Sends a change that puts a value into a cell, again and again until it is done or refused for good.
+    /// Sends a write that puts a value into a cell, and retries until it succeeds or is rejected permanently.
     pub async fn change(&mut self, key: ChunkKey, change: WriteOp, payload: &Bytes, value: u64) -> Wrote {
         self.seq += 1;
         let writer = WriterId { session: self.session, seq: CallSeq(self.seq) };
@@ -200,7 +200,7 @@ impl Client {
         self.session = SessionId(self.shared.sessions.fetch_add(1, Ordering::Relaxed) + 1);
     }
 
-    /// A new session looks first what became of the old one's last write.
+    /// A new session first checks the outcome of the old session's last write.
     async fn recover(&mut self, cell: CellId, value: u64) {
         self.renew_session().await;
         if self.read(cell).await < value {
@@ -217,7 +217,7 @@ impl Client {
         }
     }
 
-    /// Reads a cell, and has the oracle look at it.
+    /// Reads a cell, and checks the value with the oracle.
     async fn read(&mut self, cell: CellId) -> u64 {
         let floor = self.oracle().begin_read(cell);
         let Seen { value, version, chain, from } = self.look(cell).await;
@@ -226,7 +226,7 @@ impl Client {
         value
     }
 
-    /// Reads a cell from some member, again and again until one answers.
+    /// Reads a cell from any replica, and retries until one replies.
     pub async fn look(&mut self, cell: CellId) -> Seen {
         loop {
             let serving: Vec<BrickId> = self.map.chains[&CHAIN].serving().collect();
@@ -248,7 +248,7 @@ impl Client {
         }
     }
 
-    /// Asks all who hold one of these to commit.
+    /// Sends a commit to every brick that holds one of these writes.
     pub async fn commit_at(&self, held: impl IntoIterator<Item = &Acked>) -> Committed {
         let holders = held.into_iter().flat_map(|acked| acked.holders.replicas.iter());
         let mut bricks: Committed = holders.map(|holder| (holder.brick, None)).collect();

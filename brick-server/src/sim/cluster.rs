@@ -1,4 +1,4 @@
-//! One run: bricks that come and go, the faults, and the end.
+//! One run of the simulation: it starts and kills bricks, injects faults, and checks the final state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,42 +38,43 @@ use crate::sim::store::{Disk, SimStore};
 use crate::sim::world::{Process, Sky, World};
 
 const CLUSTER: ClusterId = ClusterId([9; 16]);
-/// Longest time, in the simulation, until all is at rest once nothing fails any more.
+/// The simulated time within which the cluster must converge after the last fault.
 const REST_AFTER: Duration = Duration::from_secs(300);
 
-/// What clients do, and in which weather.
+/// The clients' workload, and its fault schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// They share chunks ([`crate::sim::clients`]), and one misfortune follows the other.
+    /// The clients share chunks ([`crate::sim::clients`]), and faults follow each other closely.
     Cells,
-    /// Each cuts a file ([`crate::sim::cutter`]). Many calls come late, and there is time for them to do harm: another epoch would end that.
+    /// Each client truncates a file ([`crate::sim::cutter`]). Many requests arrive late. Faults are rarer, because a
+    /// new epoch would make late requests harmless.
     Cuts,
-    /// As `Cells`, but clients stand still with what is not durable, while bricks come and go.
+    /// Like `Cells`, but clients stall with unstable writes while bricks restart.
     CellsWithNaps,
-    /// As `Cuts`, in the same way.
+    /// Like `Cuts`, with the same stalls.
     CutsWithNaps,
 }
 
-/// What a run is to be.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
     pub seed: u64,
     pub work: Work,
-    /// Members of the chain.
+    /// The number of replicas in the chain.
     pub members: u32,
-    /// Bricks there are.
+    /// The number of bricks.
     pub bricks: u32,
-    /// Steps before the weather turns fair.
+    /// The number of steps before the faults stop.
     pub steps: u64,
 }
 
-/// What a run was.
+/// The result of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Done {
     pub steps: u64,
     pub trace: u64,
     pub crashes: u64,
-    /// Changes whose bytes came ahead of them, at the bricks that live in the end.
+    /// The number of writes with a pipelined payload, on the bricks that are alive at the end.
     pub fed: u64,
     pub lasted: Duration,
     pub epoch: u64,
@@ -83,7 +84,7 @@ fn node(brick: u32) -> NodeId {
     NodeId([brick as u8; 16])
 }
 
-/// A brick's process while it lives.
+/// A running brick process.
 struct Running {
     brick: Arc<Brick>,
     store: Arc<SimStore>,
@@ -93,7 +94,7 @@ struct Running {
     _stop: watch::Sender<bool>,
 }
 
-/// Answers for a brick while its process is not frozen.
+/// Serves a brick's requests while its process is not frozen.
 struct Door {
     server: RwLock<Option<Arc<Server>>>,
     process: Arc<Process>,
@@ -218,8 +219,8 @@ impl Cluster {
         if let Endpoint::Memory(address) = life.serving.endpoint() {
             self.world.no_address(address);
         }
-        // Whoever still has its address finds nobody; it is let go of in the end, so that what
-        // ran there ends in its own order.
+        // Requests to the old address find no listener. The server is dropped only at the end of the run, so that its
+        // tasks end in their own order.
         self.graves.push(life.serving);
         let disk = life.store.crash(&self.world);
         lock(&self.disks).insert(number, disk);
@@ -240,7 +241,7 @@ impl Cluster {
         }
     }
 
-    /// One fault, and what ends it, later.
+    /// Injects one fault, and schedules its end.
     async fn misfortune(&mut self, plan: &Plan, ends: &mut Vec<(Instant, End)>) {
         let world = self.world.clone();
         let dice = &world.dice;
@@ -254,7 +255,7 @@ impl Cluster {
                 ends.push((now + dice.ms(0, 6000), End::Start(number)));
             }
             5 => {
-                // Before they are missed, or after.
+                // The fault ends before or after the namespace detects it.
                 let longest = if dice.below(2) == 0 { 3000 } else { 12_000 };
                 for number in 0..plan.bricks {
                     self.crash(number);
@@ -322,7 +323,7 @@ impl Cluster {
         }
     }
 
-    /// Why it is not at rest yet.
+    /// The reason why the cluster has not converged yet, if any.
     fn unrest(&self) -> Option<String> {
         let map = self.namespace.map();
         let chain = &map.chains[&CHAIN];
@@ -361,7 +362,7 @@ enum End {
 /// One run.
 ///
 /// # Panics
-/// If anything is wrong.
+/// If an invariant is violated.
 pub fn run(plan: Plan) -> Done {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     match runtime {
@@ -446,7 +447,7 @@ async fn story(plan: Plan) -> Done {
     let mut ends = Vec::new();
     while world.steps() < plan.steps {
         sleep(world.dice.ms(20, calm_ms)).await;
-        // A client that panicked has found something.
+        // A client panics when it finds a violation.
         while let Some(done) = clients.try_join_next() {
             done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         }

@@ -26,10 +26,11 @@ pub struct Cutter {
     pub files: [Ino; 2],
     /// A file of another writer.
     pub foreign: Ino,
-    /// Two, so that one's later calls say nothing of the other's earlier ones. Their sessions are never blocked.
+    /// Two clients, so that the later requests of one imply nothing about the earlier ones of the other. Their sessions
+    /// are never blocked.
     pub clients: [Client; 2],
     pub namespace: Arc<SimNamespace>,
-    /// The namespace's.
+    /// The namespace's network endpoint.
     pub net: Net,
     pub orders: u64,
 }
@@ -88,7 +89,8 @@ impl Cutter {
         }
     }
 
-    /// As the namespace does: in rounds, until all living bricks have found nothing by one map, in which somebody serves.
+    /// Truncates in rounds, as the namespace does. It ends when no live brick has anything left to truncate, under one
+    /// map that has a serving replica.
     async fn cut(&mut self, ino: Ino, size: u64) {
         tracing::info!(%ino, size, "cuts");
         loop {
@@ -105,7 +107,7 @@ impl Cutter {
         }
     }
 
-    /// How many chunks a brick has cut, if it answers.
+    /// Sends a truncation, and returns the number of truncated chunks if the brick replies.
     async fn ask(&self, map: &ClusterMap, brick: &BrickInfo, ino: Ino, size: u64) -> Option<u64> {
         let order = TruncationOrder { term: 1, number: self.orders };
         let cuts = vec![Truncation { ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
@@ -119,7 +121,7 @@ impl Cutter {
     }
 }
 
-/// Makes a change, and sees to it that it is durable. `false`: it was refused for good.
+/// Writes and makes the write durable. Returns `false` if it was rejected permanently.
 async fn durably(client: &mut Client, key: ChunkKey, change: WriteOp, payload: Bytes, value: u64) -> bool {
     let mut was_taken = false;
     loop {

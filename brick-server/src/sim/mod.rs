@@ -2,25 +2,24 @@
 //! disk, threads and sockets) in one thread under paused time, with every delay, loss, crash
 //! and map change drawn from one seed.
 //!
-//! Two phases: first faults, and nothing wrong may ever be seen; then the weather turns fair,
-//! and everything must come to rest: all members serve, equal, with what was last written.
+//! A run has two phases. In the first, faults occur, and no read may return wrong data. In the second, the faults stop
+//! and the cluster must converge: all replicas serve, are equal, and hold the last writes.
 //!
-//! What is looked at, with the invariants of the crate:
+//! The checks, with the numbers of the crate's invariants:
 //!
-//! 1. What was committed is read for ever; what was acknowledged is read as long as one member
-//!    lives on that had it and served without a break (1 and 3 of the crate).
+//! 1. A committed write is always readable. An acknowledged write is readable while one replica that had it has kept
+//!    running and serving (1 and 3 of the crate).
 //! 2. A value that was read is not followed by an older one, unless a brick lost its memory.
-//! 3. Members never show different bytes for one version, and are equal in the end (2).
-//! 4. What a blocked session had under way is either seen by whoever came after it at once, or
-//!    never (4).
-//! 5. What was refused for good (no space) is never seen.
-//! 6. What was cut or punched stays away, and takes nothing that was written after it.
+//! 3. Replicas never return different bytes for one version, and are equal at the end (2).
+//! 4. The next session sees an in-flight write of a blocked session either at once or never (4).
+//! 5. A write that was rejected permanently (no space) is never seen.
+//! 6. Truncated or punched data never returns, and a truncation or punch removes no later write.
 //!
 //! `BRICKYARD_SEED=n` runs one seed, `BRICKYARD_SIM_STEPS=n` as many steps as wanted; `./dev
 //! simulate` sets them. A step is a message sent or a piece of work of a store.
 //!
-//! The suite's seeds are always the same. Whoever changes anything between two members runs a
-//! hundred million steps once: some of what was found shows once in ten million.
+//! The suite's seeds are fixed. After a change to the protocol between replicas, run a hundred million steps once: some
+//! bugs appear once in ten million steps.
 
 mod clients;
 mod cluster;
@@ -32,7 +31,7 @@ mod world;
 
 use cluster::{Plan, Work};
 
-/// Steps of each test, unless told otherwise: some four seconds. Those that cut files make twice as many.
+/// The default number of steps of each test, about four seconds. Tests that truncate run twice as many.
 const STEPS: u64 = 2_500_000;
 /// Steps of one run.
 const STEPS_A_RUN: u64 = 20_000;
@@ -64,7 +63,7 @@ fn simulate(name: &str, work: Work, members: u32, first_seed: u64) {
             break;
         }
     }
-    // In memory a request comes at once, so the head of a pair has nothing to send ahead.
+    // In memory a request arrives whole, so the head of a chain of two pipelines nothing.
     assert!(fed > 0 || members == 2 || wanted < STEPS || runs == 1, "no write went along the chain");
     eprintln!("{name}: {steps} steps in {runs} runs, {:.1} s", begun.elapsed().as_secs_f64());
 }
@@ -93,13 +92,13 @@ fn more_threes_survive_everything() {
     simulate("more threes", Work::Cells, 3, 300_001);
 }
 
-/// Chains of two whose files are cut.
+/// Chains of two, with truncations.
 #[test]
 fn cut_pairs_survive_everything() {
     simulate("cut pairs", Work::Cuts, 2, 400_001);
 }
 
-/// Chains of three whose files are cut.
+/// Chains of three, with truncations.
 #[test]
 fn cut_threes_survive_everything() {
     simulate("cut threes", Work::Cuts, 3, 500_001);
@@ -117,13 +116,13 @@ fn threes_with_naps_survive_everything() {
     simulate("threes with naps", Work::CellsWithNaps, 3, 700_001);
 }
 
-/// Chains of two whose files are cut, with clients that replay late.
+/// Chains of two, with truncations and with clients that replay late.
 #[test]
 fn cut_pairs_with_naps_survive_everything() {
     simulate("cut pairs with naps", Work::CutsWithNaps, 2, 800_001);
 }
 
-/// Chains of three whose files are cut, with clients that replay late.
+/// Chains of three, with truncations and with clients that replay late.
 #[test]
 fn cut_threes_with_naps_survive_everything() {
     simulate("cut threes with naps", Work::CutsWithNaps, 3, 900_001);

@@ -1,5 +1,5 @@
-//! The namespace of a simulation: one member, always there (messages to it are lost all the
-//! same), with the law of chains as the namespace has it.
+//! The simulated namespace: one server that never fails, though messages to it get lost. It follows the real
+//! namespace's rules for chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ use wire::status::Status;
 use crate::mutex::lock;
 use crate::sim::world::World;
 
-/// A brick not heard for so long is dead.
+/// A brick without a heartbeat for this long is dead.
 const DEAD_AFTER: Duration = Duration::from_millis(2500);
 /// The one chain.
 pub const CHAIN: ChainId = ChainId(1);
@@ -29,7 +29,7 @@ pub struct SimNamespace {
     map: Mutex<ClusterMap>,
     changed: Notify,
     heard: Mutex<BTreeMap<BrickId, Instant>>,
-    /// Who can't reach whom, told when first.
+    /// The reported partitions between a head and a replica, with the time of the first report.
     apart: Mutex<BTreeMap<[(BrickId, BootId); 2], Instant>>,
 }
 
@@ -64,7 +64,7 @@ impl SimNamespace {
         tracing::info!(epoch = %map.epoch, chain = ?map.chains.get(&CHAIN), "map");
     }
 
-    /// The chain as it begins.
+    /// Creates the chain.
     pub fn found(&self, members: &[BrickId]) {
         self.change(|map| {
             let members = members.iter().map(|&brick| Replica { brick, state: ReplicaState::Serving });
@@ -80,7 +80,7 @@ impl SimNamespace {
         lock(&self.map).epoch
     }
 
-    /// Puts a living brick that is no member in the place of one: it is synced first.
+    /// Adds a live brick to the chain, to replace a replica after its resync.
     pub fn substitute(&self, new: BrickId) {
         if self.state_of(new).is_none() && lock(&self.map).bricks[&new].alive {
             self.law(|chain| {
@@ -89,7 +89,7 @@ impl SimNamespace {
         }
     }
 
-    /// Some member that nobody needs begins to leave, if there is one more than `wanted`.
+    /// Makes a random serving replica leave, if more than `wanted` serve.
     fn trim(&self, chain: &mut Chain, wanted: usize) {
         let serving: Vec<BrickId> = chain.serving().collect();
         if serving.len() > wanted {
@@ -102,7 +102,7 @@ impl SimNamespace {
         chain.members.iter_mut().filter(serves).for_each(|m| m.state = ReplicaState::Leaving);
     }
 
-    /// A brick is known to have the map in which it is leaving: it goes, or is brought up to date.
+    /// A brick has the map in which it is leaving. It leaves the chain, or resyncs if the chain still needs it.
     fn left(&self, brick: BrickId) {
         let wanted = usize::from(lock(&self.map).replicas);
         self.law(|chain| {
@@ -118,7 +118,7 @@ impl SimNamespace {
         lock(&self.map).chains.get(&CHAIN).and_then(|chain| chain.state_of(brick))
     }
 
-    /// Where a head can't reach a member though both are heard, one of them begins to leave.
+    /// If a head cannot reach a replica and both send heartbeats, one of them begins to leave.
     fn part(&self) {
         let told: Vec<_> = lock(&self.apart).iter().map(|(pair, first)| (*pair, *first)).collect();
         for (pair, first) in told {
@@ -139,7 +139,7 @@ impl SimNamespace {
         }
     }
 
-    /// Edits the chain, then does what follows; see the namespace's law.
+    /// Edits the chain, and then derives the replicas' states by the namespace's rules.
     fn law(&self, edit: impl FnOnce(&mut Chain)) {
         self.change(|map| {
             let Some(chain) = map.chains.get_mut(&CHAIN) else { return };
@@ -224,7 +224,7 @@ impl SimNamespace {
         ClusterReply::Map(self.map())
     }
 
-    /// Who lived on while this brick restarted.
+    /// The bricks that kept running while this brick restarted.
     fn stayed(&self, id: BrickId) -> BTreeSet<BrickId> {
         let Some(ended) = self.world.life(id).and_then(|life| life.last_end) else { return BTreeSet::new() };
         let map = lock(&self.map);
@@ -250,12 +250,12 @@ impl SimNamespace {
                         changed.await;
                     }
                 };
-                // Whatever it is when time is over.
+                // After a timeout the reply has the current map.
                 let _ = timeout(Duration::from_millis(wait_ms.into()), newer).await;
                 Ok(ClusterReply::Map(self.map()))
             }
             ClusterRequest::Register { brick, .. } => {
-                // A call of an earlier life that came late.
+                // A late request of an earlier incarnation.
                 if self.world.life(brick.brick).is_none_or(|life| life.boot != brick.boot) {
                     return Err(Status::Busy);
                 }
@@ -307,7 +307,8 @@ impl SimNamespace {
         self.change(|map| map.replicas = replicas);
     }
 
-    /// Declares dead who was not heard for too long, with those that are about to be if the chain would be left to them. For ever.
+    /// Declares bricks dead whose heartbeats are overdue. It includes those that are about to expire, if only they
+    /// would be left to serve the chain. Never returns.
     pub async fn watch(self: Arc<Self>) {
         loop {
             tokio::time::sleep(Duration::from_millis(100)).await;

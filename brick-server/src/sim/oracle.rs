@@ -1,4 +1,4 @@
-//! Who may see what: every cell of a chunk is written by one client with growing numbers, or by all in turn.
+//! Decides which values a read may return. Each cell is written with growing numbers, by one client or by all in turn.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,9 +11,9 @@ use wire::id::BrickId;
 use crate::mutex::lock;
 use crate::sim::world::World;
 
-/// A cell: its chunk and its place there.
+/// A cell: its chunk and its offset.
 pub type CellId = (ChunkKey, u32);
-/// Place of the cell in every chunk that all write.
+/// The offset of the cell that all clients write, in every chunk.
 pub const SHARED: u32 = 2000;
 
 #[derive(Debug, Clone)]
@@ -33,24 +33,24 @@ impl Acked {
 #[derive(Debug, Default)]
 struct Cell {
     invoked: u64,
-    /// Not known to be committed, and the last that is.
+    /// The writes that are not known to be committed, and the last committed one.
     acked: Vec<Acked>,
     forbidden: BTreeMap<u64, &'static str>,
     /// The last value seen, and how many crashes there had been.
     seen: Option<(u64, u64)>,
-    /// What each version showed under each head, since the last crash. A head may renumber a copy to level a member that is
-    /// being brought up to date; a successor that does not know gives that number once more.
+    /// The value of each version under each head, since the last crash. A head may renumber a copy to reconcile a
+    /// syncing replica, and a successor that does not know this reuses the number.
     versions: BTreeMap<(u64, u64), u64>,
     versions_of: u64,
 }
 
-/// See the module's head.
+/// The history of all cells.
 pub struct Oracle {
     world: Arc<World>,
     cells: Mutex<BTreeMap<CellId, Cell>>,
 }
 
-/// What a read must not fall behind, as it was when it began.
+/// The lower bound for a read, taken when the read began.
 pub struct Floor {
     guaranteed: Vec<Acked>,
     seen: Option<(u64, u64)>,
@@ -88,12 +88,12 @@ impl Oracle {
         tracing::info!(?cell, value, why, "forbidden");
         self.with(cell, |cell| {
             cell.forbidden.insert(value, why);
-            // What was lost before may not be written again.
+            // An earlier write of this value that was lost may not be replayed.
             cell.acked.retain(|acked| acked.value != value);
         });
     }
 
-    /// What is not known to be committed.
+    /// The writes that are not known to be committed.
     pub fn uncommitted(&self, cell: CellId) -> Vec<Acked> {
         self.with(cell, |cell| cell.acked.iter().filter(|a| !a.committed).cloned().collect())
     }
@@ -156,7 +156,7 @@ impl Oracle {
     }
 
     /// # Panics
-    /// If a cell is not at rest with the last value written.
+    /// If a cell does not hold its last written value.
     pub fn at_rest(&self, read: impl Fn(CellId) -> u64) {
         for (id, cell) in lock(&self.cells).iter() {
             let value = read(*id);

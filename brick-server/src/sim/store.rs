@@ -1,4 +1,4 @@
-//! A store in memory that forgets in a crash what was not committed, wholly or in part.
+//! An in-memory store. A crash loses some or all of its uncommitted writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -25,21 +25,21 @@ pub struct Chunk {
     pub blocks: BTreeMap<u32, Block>,
 }
 
-/// What is on a disk.
+/// The content of a disk.
 pub type Disk = BTreeMap<ChunkKey, Chunk>;
 
 #[derive(Debug, Default)]
 struct State {
     committed: Disk,
     live: Disk,
-    /// What was published since the last commit, in order.
+    /// The writes published since the last commit, in order.
     log: Vec<(ChunkKey, Option<Chunk>)>,
     failure: Option<String>,
     full: bool,
     stuffed: bool,
 }
 
-/// See the module's head. One life of a disk.
+/// The store of one incarnation of a brick.
 #[derive(Debug)]
 pub struct SimStore {
     state: Mutex<State>,
@@ -82,13 +82,12 @@ impl State {
 }
 
 impl SimStore {
-    /// What a disk holds, in a new life.
+    /// Opens a disk for a new incarnation.
     pub fn open(disk: Disk) -> SimStore {
         SimStore { state: Mutex::new(State { live: disk.clone(), committed: disk, ..State::default() }) }
     }
 
-    /// The power fails: what was committed stays, of the rest what was first, as far as the
-    /// dice say.
+    /// Simulates a power failure. Committed writes survive, and so does a random prefix of the others.
     pub fn crash(&self, world: &World) -> Disk {
         let mut state = lock(&self.state);
         state.failure = Some("crashed".to_owned());
@@ -112,7 +111,7 @@ impl SimStore {
         (state.full, state.stuffed) = (full, false);
     }
 
-    /// Full to the last byte: nothing can be committed either.
+    /// Fills the disk completely, so that commits fail too.
     pub fn stuff(&self) {
         let mut state = lock(&self.state);
         (state.full, state.stuffed) = (true, true);
@@ -159,7 +158,7 @@ impl ChunkStore for SimStore {
         offset: u32,
         len: u32,
     ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError> {
-        // No block of this disk rots.
+        // This disk never corrupts a block.
         self.read(key, offset, len).map(|found| (found, Vec::new()))
     }
 
@@ -188,7 +187,7 @@ impl ChunkStore for SimStore {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(share).collect();
                 return Ok(Prepared::new(Edit { key, base, end, blocks }));
             }
-            // Of whole blocks.
+            // Only whole blocks are punched.
             WriteOp::Punch { offset, len } => {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
                 return Ok(Prepared::new(Edit { key, base, end: 0, blocks: blocks.collect() }));
@@ -331,7 +330,7 @@ impl ChunkStore for SimStore {
         Ok(Some(Truncated { before, freed_blocks: before.blocks }))
     }
 
-    /// At a block.
+    /// Truncates at a block boundary.
     fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
         let mut state = lock(&self.state);
         state.check()?;

@@ -1,4 +1,4 @@
-//! What everybody in a simulation shares: the dice, the weather, and who lives.
+//! The shared state of a simulation: the seeded RNG, the fault schedule, and the running processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +22,7 @@ impl Dice {
         Dice(Mutex::new(Random(seed)))
     }
 
-    /// Below `n`.
+    /// A random number below `n`.
     pub fn below(&self, n: u64) -> u64 {
         lock(&self.0).below(n)
     }
@@ -42,17 +42,17 @@ pub struct Life {
     pub boot: BootId,
     pub born: Instant,
     pub alive: bool,
-    /// When the life before this one ended.
+    /// When the previous incarnation ended.
     pub last_end: Option<Instant>,
 }
 
-/// A process that may stand still, as under SIGSTOP, or end, as under SIGKILL.
+/// A process that can stall, as under SIGSTOP, or die, as under SIGKILL.
 #[derive(Debug, Default)]
 pub struct Process {
     frozen: AtomicBool,
     dead: AtomicBool,
     next: AtomicU64,
-    /// Of all work in it, in the order it began.
+    /// The wakers of the process's tasks, in the order in which they began.
     wakers: Mutex<BTreeMap<u64, Waker>>,
 }
 
@@ -72,8 +72,8 @@ impl Process {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Lets `work` go on only while the process lives and is not frozen. Work of a dead process
-    /// ends in a panic that nobody hears of but the transport, which takes it for a lost call.
+    /// Polls `work` only while the process is alive and not frozen. The work of a dead process ends in a silent panic,
+    /// which the transport treats as a lost request.
     pub async fn subject<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let _gone = Gone(&self, number);
@@ -107,26 +107,26 @@ impl Drop for Gone<'_> {
     }
 }
 
-/// See the module's head.
+/// The shared state of one run.
 #[derive(Debug)]
 pub struct World {
     pub dice: Dice,
-    /// One call in so many comes late.
+    /// One request in this many arrives late.
     late_one_in: u64,
     steps: AtomicU64,
-    /// Of everything that happened, to compare two runs.
+    /// A hash of all events, to compare two runs.
     trace: AtomicU64,
     fair: AtomicBool,
     cut: Mutex<BTreeSet<NodeId>>,
-    /// Those that only can't reach each other.
+    /// The pairs of nodes that are partitioned only from each other.
     parted: Mutex<BTreeSet<[NodeId; 2]>>,
-    /// Bricks whose disks take long for everything.
+    /// The bricks whose disks are slow.
     slow: Mutex<BTreeSet<BrickId>>,
     addresses: Mutex<BTreeMap<u64, NodeId>>,
     lives: Mutex<BTreeMap<BrickId, Life>>,
-    /// Who serves in the chain, and since when.
+    /// The serving replicas, with the time at which each began to serve.
     serving: Mutex<BTreeMap<BrickId, Instant>>,
-    /// The heads there were, and since which epoch of the chain.
+    /// The past heads, each with the chain epoch at which it began.
     heads: Mutex<Vec<(u64, Option<BrickId>)>>,
     /// How often a brick lost its memory, or served again without it.
     pub crashes: AtomicU64,
@@ -155,7 +155,7 @@ impl World {
         self.steps.load(Ordering::Relaxed)
     }
 
-    /// Something happened.
+    /// Records an event.
     pub fn step(&self, what: u64) {
         self.steps.fetch_add(1, Ordering::Relaxed);
         self.note(what);
@@ -187,7 +187,7 @@ impl World {
         };
     }
 
-    /// Two can't reach each other, though others can reach both; or only the first can't reach the second.
+    /// Partitions two nodes that others can still reach. Without `both_ways`, only `a` cannot reach `b`.
     pub fn part(&self, a: NodeId, b: NodeId, both_ways: bool) {
         let mut all = lock(&self.parted);
         all.insert([a, b]);
@@ -213,7 +213,7 @@ impl World {
         lock(&self.addresses).insert(number, node);
     }
 
-    /// Nobody answers there any more.
+    /// Marks an address as having no listener.
     pub fn no_address(&self, number: u64) {
         lock(&self.addresses).remove(&number);
     }
@@ -237,7 +237,7 @@ impl World {
         self.crashes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A brick that lost its memory serves what it is left with: what was lost is seen to be.
+    /// Records that a brick serves again after it lost its memory, which makes the loss visible.
     pub fn loss_shows(&self) {
         self.crashes.fetch_add(1, Ordering::Relaxed);
     }
@@ -246,7 +246,7 @@ impl World {
         lock(&self.lives).get(&brick).copied()
     }
 
-    /// The map says who serves now, the head first, and since which epoch of the chain.
+    /// Records the serving replicas of a chain epoch, the head first.
     pub fn serving(&self, epoch: u64, now: &[BrickId]) {
         let (mut heads, head) = (lock(&self.heads), now.first().copied());
         if heads.last().is_none_or(|(_, last)| *last != head) {
@@ -259,12 +259,12 @@ impl World {
         }
     }
 
-    /// Which head, of all there were, an epoch of the chain had.
+    /// The position, among all past heads, of the head at a chain epoch.
     pub fn tenure(&self, epoch: u64) -> u64 {
         lock(&self.heads).iter().filter(|(since, _)| *since <= epoch).count() as u64
     }
 
-    /// Whether a brick lives in that life and has served without a break since `since`.
+    /// Whether this incarnation of a brick is alive and has served without a break since `since`.
     pub fn kept(&self, brick: BrickId, boot: BootId, since: Instant) -> bool {
         let same = self.life(brick).is_some_and(|life| life.alive && life.boot == boot);
         same && lock(&self.serving).get(&brick).is_some_and(|at| *at <= since)
@@ -284,7 +284,7 @@ impl World {
     }
 }
 
-/// The weather as a part of the world.
+/// Applies the world's faults to the network.
 pub struct Sky(pub Arc<World>);
 
 impl FaultSchedule for Sky {
@@ -299,7 +299,7 @@ impl FaultSchedule for Sky {
             cut.contains(&from.node) || target.is_some_and(|node| cut.contains(&node) || parted(node))
         };
         if !lock(&world.addresses).contains_key(&to) {
-            // Nobody listens there any more.
+            // The address has no listener.
             return Fate { arrives_after: None, breaks_after: Some(Duration::ZERO), ..Fate::default() };
         }
         let quick = |dice: &Dice| match dice.below(8) {
@@ -314,7 +314,7 @@ impl FaultSchedule for Sky {
             return fine;
         }
         if dice.one_in(world.late_one_in) {
-            // The connection breaks, and the request comes all the same.
+            // The connection breaks, but the request still arrives.
             let latest = if dice.one_in(2) { 600 } else { 6000 };
             return Fate {
                 arrives_after: Some(dice.ms(1, latest)),
@@ -323,7 +323,7 @@ impl FaultSchedule for Sky {
             };
         }
         match dice.below(400) {
-            // Lost; the caller learns it sooner or later.
+            // The request is lost, and the caller gets an error after a delay.
             0 => Fate { arrives_after: None, breaks_after: Some(dice.ms(1, 2000)), ..fine },
             // The reply is lost.
             2 => Fate { reply_after: dice.ms(100, 3000), breaks_after: Some(dice.ms(0, 100)), ..fine },

@@ -1,16 +1,16 @@
-//! What each thread has found last by a name. It may open that though another file has taken the name since: the kernel looks it up anew only
-//! once, and where one file replaces the other again and again that is not enough.
+//! The inode that each thread looked up last. The thread may open it even if another file has replaced it since. The
+//! kernel repeats a stale lookup only once, which is not enough for a file that is replaced continually.
 //!
-//! 1. Who has removed a name has not found anything by it any more (`layers::files_are_found_by_their_handles`).
+//! 1. A thread that removes an entry loses its record (`layers::files_are_found_by_their_handles`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use wire::id::Ino;
 
-/// Threads that can be at it at the same time; where two share a place, one has found nothing.
+/// The number of slots. If two threads share a slot, one loses its record.
 const PLACES: usize = 1024;
 
-/// See the module's head.
+/// The last lookup of each thread.
 #[derive(Debug)]
 pub(super) struct ByName([AtomicU64; PLACES]);
 
@@ -25,17 +25,17 @@ impl ByName {
         &self.0[thread as usize % PLACES]
     }
 
-    /// A thread is about to be told what a name stands for.
+    /// Records the result of a lookup, before the reply.
     pub(super) fn found(&self, thread: u32, ino: Ino) {
         self.place(thread).store(ino.0, Ordering::Relaxed);
     }
 
-    /// A thread takes a name away.
+    /// Clears the record of a thread that removes an entry.
     pub(super) fn forget(&self, thread: u32) {
         self.place(thread).store(0, Ordering::Relaxed);
     }
 
-    /// Whether this is what the thread has found last.
+    /// Whether the thread's last lookup found `ino`.
     pub(super) fn has_found(&self, thread: u32, ino: Ino) -> bool {
         self.place(thread).load(Ordering::Relaxed) == ino.0
     }

@@ -1,4 +1,4 @@
-//! What the kernel may keep of what it is told: names, attributes, pages.
+//! Decides which directory entries, attributes and pages the kernel may cache.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -30,7 +30,7 @@ impl CachedFiles {
     }
 
     pub(super) fn closed(&self, file: &File) {
-        // The kernel does not drop its pages for a handle that reads past them.
+        // The kernel does not drop its pages for a handle that bypasses the page cache.
         let Some(token) = file.token.filter(|_| !file.options().direct && file.stream.get().is_none()) else {
             return;
         };
@@ -42,7 +42,7 @@ impl CachedFiles {
     }
 }
 
-/// How long the kernel may use what it is told without asking again.
+/// How long the kernel may cache entries and attributes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Validity {
     pub names: Duration,
@@ -50,8 +50,8 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// Beside other mounts, not at all. Alone, names and directories change through this kernel
-    /// only, which knows by itself what it changes.
+    /// A shared mount allows no caching. On an exclusive mount, entries and directories change only through this
+    /// kernel, which updates its own cache.
     pub fn new(sharing: Sharing) -> Self {
         let long = Duration::from_secs(3600);
         match sharing {
@@ -60,12 +60,11 @@ impl Validity {
         }
     }
 
-    /// What changes without the kernel.
+    /// No caching, for inodes that change without the kernel's knowledge.
     pub const NONE: Validity = Validity { names: Duration::ZERO, directories: Duration::ZERO };
 
-    /// For attributes. Those of files are asked for each time: the space of one written through a
-    /// mapping changes without the kernel forgetting what it was told, and `tar --sparse` takes a
-    /// file without blocks for empty.
+    /// The validity of attributes. Those of files are never cached: a write through a mapping changes the block count
+    /// without invalidating them, and `tar --sparse` treats a file without blocks as empty.
     pub fn of(self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.directories,
@@ -73,12 +72,12 @@ impl Validity {
         }
     }
 
-    /// Tells what a name stands for.
+    /// Replies with a directory entry.
     pub fn entry(self, root: Ino, reply: Reply, attr: &Attr) {
         reply.entry(node_of(attr.ino, root), self.names, self.of(attr.kind), attr);
     }
 
-    /// Tells attributes.
+    /// Replies with attributes.
     pub fn attr(self, extended: bool, reply: Reply, attr: &Attr) {
         if extended {
             reply.statx(self.of(attr.kind), attr);
@@ -88,16 +87,17 @@ impl Validity {
     }
 }
 
-/// How the kernel is to treat a handle; `maps_direct`: see [`kernel::Handler::begin`].
+/// The flags of a new handle. For `maps_direct`, see [`kernel::Handler::begin`].
 pub(super) fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing, bool)) -> OpenFlags {
     let mut flags = 0;
-    // An older kernel is left to do by itself what `O_DIRECT` asks for: it drops its pages then. Beside other mounts it looks for new ones with each
-    // read anyway, and may not do it by itself: where such a write fails it cuts the file at the end that it knows, and others may have written there.
+    // On an exclusive mount, an older kernel implements `O_DIRECT` itself, because only then does it drop its pages. On
+    // a shared mount it revalidates them at each read anyway, and must not implement it: after a failed write it would
+    // truncate the file to the size that it knows, and other clients may have written beyond that.
     if options.direct && (maps_direct || sharing == Sharing::Shared) {
         flags |= kernel::OPEN_DIRECT | kernel::OPEN_PARALLEL_WRITES;
     }
     if !options.write && sharing == Sharing::Sole {
-        // Elsewhere closing gives up locks.
+        // On a shared mount, the flush releases locks.
         flags |= kernel::OPEN_NO_FLUSH;
     }
     if sharing == Sharing::Sole && !options.direct {
@@ -106,8 +106,8 @@ pub(super) fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing,
     flags
 }
 
-/// Whether files may be read past the kernel's pages without `O_DIRECT`. Alone, it keeps them from one `open` to the next, which is worth more; and an older
-/// kernel would not let such a file be mapped into memory.
+/// Whether reads may bypass the page cache without `O_DIRECT`. An exclusive mount keeps pages across opens, which is
+/// worth more. An older kernel could not map such a file.
 pub(super) fn may_stream((sharing, maps_direct): (Sharing, bool)) -> bool {
     sharing == Sharing::Shared && maps_direct
 }
@@ -116,7 +116,7 @@ pub(super) fn may_stream((sharing, maps_direct): (Sharing, bool)) -> bool {
 mod tests {
     use super::*;
 
-    /// Whoever opens a file with `O_DIRECT` on the only mount writes past the kernel's pages only where that drops them.
+    /// On an exclusive mount, `O_DIRECT` bypasses the page cache only if the kernel then drops its pages.
     #[test]
     fn old_kernels_write_past_their_pages_by_themselves() {
         let direct = OpenOptions { direct: true, ..OpenOptions::read_write() };

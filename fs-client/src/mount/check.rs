@@ -1,4 +1,4 @@
-//! Where a filesystem is mounted, and whether it may be.
+//! Finds, validates and unmounts mount points.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -21,7 +21,7 @@ pub(crate) struct MountPoint {
     device: String,
 }
 
-/// The absolute path, found without asking the last part, which may not answer.
+/// The absolute path. It does not access the last component, which may be a mount that hangs.
 fn absolute(path: &Path) -> io::Result<PathBuf> {
     match (path.parent(), path.file_name()) {
         (Some(parent), Some(name)) => {
@@ -32,7 +32,8 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
     }
 }
 
-/// The same with symbolic links at the end followed. Reading a link does not ask the mount that it leads to.
+/// Like [`absolute`], but follows symbolic links at the end. Reading a link does not access the mount that it points
+/// to.
 fn follow_links(path: &Path) -> io::Result<PathBuf> {
     /// As in the kernel.
     const LINKS_MAX: usize = 40;
@@ -44,7 +45,7 @@ fn follow_links(path: &Path) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// Where a filesystem of ours is mounted that is to be changed.
+/// The absolute path of an existing Brickyard mount, for a remount.
 ///
 /// # Errors
 /// [`MountProblem::NotMounted`], among others.
@@ -57,7 +58,7 @@ pub(crate) fn find(wanted: &Path) -> Result<PathBuf, Error> {
     }
 }
 
-/// The mount of a Brickyard filesystem that a path is on, or would be when it is made.
+/// The Brickyard mount that contains a path. The path need not exist yet.
 pub fn mount_that_has(path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let meta = path.ancestors().find_map(|there| std::fs::metadata(there).ok())?;
@@ -66,7 +67,7 @@ pub fn mount_that_has(path: &Path) -> Option<PathBuf> {
     table::read().into_iter().find(ours).map(|listed| listed.path)
 }
 
-/// Checks a mount point and takes away what a crash left there; returns its absolute path.
+/// Validates a mount point, removes dead mounts from it, and returns its absolute path.
 pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, Error> {
     let failed = |problem| Error::MountPoint { path: wanted.to_owned(), problem };
     if !Path::new("/dev/fuse").exists() {
@@ -81,11 +82,11 @@ pub(crate) fn prepare(wanted: &Path, allow_non_empty: bool) -> Result<PathBuf, E
         _ => failed(MountProblem::System(error.to_string())),
     };
     let path = follow_links(wanted).map_err(system)?;
-    // A crash of a crash may have left several on top of each other.
+    // Repeated crashes may have stacked several dead mounts.
     for _ in 0..16 {
         let Some(listed) = mounted_at(&path).filter(|listed| listed.fs_type == FS_TYPE) else { break };
-        // The one question the kernel never answers from what it remembers. Of a process that is
-        // just dying the answer comes when the kernel has cut the connection.
+        // The kernel never answers `statfs` from its cache. If the mount's process is dying, the call returns when the
+        // kernel has aborted the connection.
         match rustix::fs::statfs(&path) {
             Ok(_) => return Err(failed(MountProblem::AlreadyMounted)),
             Err(Errno::NOTCONN | Errno::CONNABORTED) => {
@@ -146,7 +147,7 @@ fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
 }
 
 impl MountPoint {
-    /// The mount of ours at a path.
+    /// The Brickyard mount at a path.
     pub(crate) fn of_mount(path: &Path) -> Option<Self> {
         let listed = mounted_at(path).filter(|listed| listed.fs_type == FS_TYPE)?;
         Some(Self { path: SharedPath::new(path.to_owned()), device: listed.device })
@@ -161,13 +162,13 @@ impl MountPoint {
         mounted_at(&self.path).is_some_and(|listed| listed.device == self.device)
     }
 
-    /// Unmounts, unless somebody else's mount is there by now.
+    /// Unmounts, unless another mount has replaced this one.
     pub(crate) fn unmount(&self, flags: UnmountFlags) -> io::Result<()> {
         if self.is_attached() { unmount(&self.path, flags) } else { Ok(()) }
     }
 
-    /// Makes the kernel drop the connection, whoever uses the mount. Its control files are
-    /// reached through a mount of our own that nobody sees: they need not be mounted already.
+    /// Aborts the FUSE connection, even if the mount is in use. It reaches the control files through a detached mount,
+    /// so they need not be mounted already.
     pub(crate) fn abort(&self) -> io::Result<()> {
         use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
         let minor = self.device.rsplit(':').next().unwrap_or_default();
@@ -185,7 +186,7 @@ impl MountPoint {
         Ok(())
     }
 
-    /// Asks the kernel to read ahead so far; it does well enough without.
+    /// Sets the kernel's read-ahead. A failure is harmless.
     pub(crate) fn set_readahead(&self, kib: u32) {
         let file = format!("/sys/class/bdi/{}/read_ahead_kb", self.device);
         if let Err(error) = std::fs::write(&file, kib.to_string()) {
@@ -199,7 +200,7 @@ impl MountPoint {
 mod tests {
     use super::*;
 
-    /// Each unusable mount point has its own words.
+    /// Each kind of unusable mount point has its own error.
     #[test]
     fn unusable_mount_points_are_told_apart() {
         if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {

@@ -1,4 +1,4 @@
-//! Between the kernel's shapes and the library's.
+//! Conversions between the kernel's types and the library's.
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -8,7 +8,7 @@ use super::kernel::When;
 use crate::client::{OpenOptions, SyncMode};
 use crate::error::Error;
 
-/// The number the kernel gets.
+/// The error number for the kernel.
 pub(super) fn errno(error: &Error) -> Errno {
     error.errno()
 }
@@ -17,7 +17,7 @@ pub(super) fn name(name: &[u8]) -> Result<Name, Error> {
     Ok(Name::new(name.to_vec())?)
 }
 
-/// The kind in the type bits of a mode; none for directories, links and nonsense.
+/// The file kind in the type bits of a mode. `None` for directories, links and invalid bits.
 pub(super) fn node_kind(mode: u32) -> Option<FileKind> {
     use rustix::fs::FileType as Kind;
     match Kind::from_raw_mode(mode) {
@@ -37,13 +37,13 @@ pub(super) fn set_time(time: When) -> SetTime {
     }
 }
 
-/// What `open` flags ask for.
+/// Converts the flags of `open`.
 pub(super) fn open_options(flags: u32) -> OpenOptions {
     let flags = OFlags::from_bits_retain(flags);
     let access = flags & OFlags::RWMODE;
     let write = access == OFlags::WRONLY || access == OFlags::RDWR;
     OpenOptions {
-        // The kernel reads through a write-only handle, too, to fill up pages.
+        // The kernel also reads through a write-only handle, to fill partial pages.
         read: true,
         write,
         append: flags.contains(OFlags::APPEND),

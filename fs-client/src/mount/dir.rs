@@ -1,7 +1,7 @@
-//! Listing directories: the kernel asks in small parts, the namespace is asked in large ones.
+//! Directory listings. The kernel reads small parts, and the mount fetches large pages from the namespace.
 //!
-//! Attributes that go with a listing are those of now: the kernel takes them for that, and a file that seems to be shorter than it is loses what was
-//! stored beyond that (`a_listing_takes_nothing_out_of_a_mapping`). So they are asked for with each part.
+//! Attributes in a listing must be current, so the mount fetches them for each part. The kernel trusts them: a stale,
+//! smaller size would discard data written to a mapping beyond it (`a_listing_takes_nothing_out_of_a_mapping`).
 
 use wire::id::{DirCookie, Ino};
 use wire::meta::DirEntry;
@@ -11,7 +11,7 @@ use crate::error::Error;
 
 /// The most entries with attributes that are asked for at once.
 const PAGE_ENTRIES: u32 = 512;
-/// Least bytes of an entry with its attributes, in an answer to the kernel.
+/// The minimum size of an entry with its attributes in a reply to the kernel, in bytes.
 const LEAST_BYTES: u32 = 160;
 /// Positions before the first entry: after `.` and after `..`.
 const DOTS: u64 = 2;
@@ -25,16 +25,16 @@ pub(crate) struct DirHandle {
     _open: OpenDir,
 }
 
-/// The part of the listing held at present.
+/// The cached page of the listing.
 #[derive(Debug, Default)]
 struct Page {
-    /// What it comes after; none before the first fetch.
+    /// The cookie after which the page starts. `None` before the first fetch.
     after: Option<DirCookie>,
     entries: Vec<DirEntry>,
     end: bool,
 }
 
-/// One line of an answer to the kernel.
+/// One entry of a reply to the kernel.
 #[derive(Debug)]
 pub(crate) struct Line<'a> {
     pub(crate) ino: Ino,
@@ -60,7 +60,7 @@ impl Page {
         Ok(parent)
     }
 
-    /// Where the entry after a cookie stands, if this part says so.
+    /// The index of the entry that follows a cookie, if this page determines it.
     fn index_after(&self, cookie: DirCookie) -> Option<usize> {
         if self.after? == cookie {
             return Some(0);
@@ -75,8 +75,9 @@ impl DirHandle {
         Self { ino, seen_losses, page, _open: client.open_dir(ino) }
     }
 
-    /// Hands the lines after `position` to `take` until it is full (says true) or the listing
-    /// ends. Listing from the start always asks anew, and so does one `with_attrs`, which gives the bytes that there is room for.
+    /// Passes the entries after `position` to `take`, until it returns `true` (full) or the listing ends. A listing
+    /// from the start never uses the cached page. Neither does one with `with_attrs`, which is the size of the kernel's
+    /// buffer.
     pub(crate) async fn list(
         &self,
         client: &Client,
@@ -105,7 +106,7 @@ impl DirHandle {
         if let Some(bytes) = with_attrs {
             let most = (bytes / LEAST_BYTES).clamp(1, PAGE_ENTRIES);
             let part = client.readdir(self.ino, after, most, true).await?;
-            // The kernel comes back for the rest.
+            // The kernel requests the rest later.
             let _full = part.entries.iter().any(|entry| take(Line::of(entry)));
             return Ok(());
         }
@@ -114,7 +115,7 @@ impl DirHandle {
             let index = match page.index_after(after) {
                 Some(index) if index < page.entries.len() || page.end => index,
                 _ => {
-                    // The kernel has something to go on with: it comes back for the rest.
+                    // The reply is not empty, so the kernel requests the rest later.
                     if any {
                         return Ok(());
                     }

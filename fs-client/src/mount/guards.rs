@@ -7,7 +7,7 @@
 //! | | remove | Lifts the caller's own guards that have ended. Any file or directory will do. |
 //! | `user.brickyard.lock.guard.wait` | get | Blocks until the lock has ended, then fails with `EIO`. |
 //!
-//! A guard set by a user other than root covers only that user's requests, so that nobody can fence another user's
+//! A guard set by a user other than root covers only that user's requests, so that no user can fence another user's
 //! processes through a shared session or cgroup.
 
 use std::collections::HashMap;
@@ -71,7 +71,7 @@ struct ProcessTree {
     guard: Arc<Guard>,
     /// The process that made the call.
     head: Process,
-    /// Tells `head` from a later process with its number.
+    /// Distinguishes `head` from a later process with the same number.
     head_pidfd: OwnedFd,
     uid: u32,
     reach: Reach,

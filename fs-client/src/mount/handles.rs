@@ -1,10 +1,10 @@
-//! What the kernel's handles stand for.
+//! The table of the kernel's file handles.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// Open things by number; a number is given once.
+/// Open objects by handle number. A number is never reused.
 #[derive(Debug)]
 pub(super) struct Handles<T> {
     next: AtomicU64,

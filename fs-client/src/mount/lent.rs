@@ -1,15 +1,16 @@
-//! Attributes of directories that the kernel keeps for a moment, beside other mounts.
+//! The kernel attribute cache: directory attributes that the kernel may cache briefly on a shared mount.
 //!
-//! The kernel asks for each name in a path, and then for the attributes of what it stands for, to see who may pass. Where those are known here
-//! under a lease or a delegation they are lent to it with the name, and the second question is not asked. Names themselves are not lent. Why, and what this
-//! assumes of time: `docs/internals/caching.md`.
+//! For each component of a path, the kernel sends a lookup and then fetches the attributes to check permissions. If the
+//! client has them under a lease or a delegation, the lookup's reply lets the kernel cache them, which saves the second
+//! request. Entries are never cached. `docs/internals/caching.md` has the reasons and the timing assumptions.
 //!
-//! 1. What is forgotten here is taken from the kernel first (`tests`: `an_open_directory_is_never_old`). That waits for nothing that waits
-//!    for this process.
-//! 2. It also voids the answers that are on their way, and the kernel then judges by the rights that it knew before. So it is done only for what
-//!    is lent (`a_loan_is_taken_back_once_and_within_its_lease`), and that is only what the kernel has, with the same rights
+//! 1. The client invalidates the kernel's copy before it drops its own (`tests`: `an_open_directory_is_never_old`). The
+//!    invalidation waits for nothing that waits for this process.
+//! 2. An invalidation also voids replies in flight, and the kernel then uses the permissions that it had before. The
+//!    mount therefore invalidates only cacheable attributes (`a_loan_is_taken_back_once_and_within_its_lease`). It
+//!    makes them cacheable only if the kernel already has the same permissions
 //!    (`only_rights_that_the_kernel_knows_are_lent`).
-//! 3. A loan is over long before its lease, so nothing has to be done when that runs out.
+//! 3. The kernel's copy expires long before the lease, so the lease's expiry needs no action.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -23,28 +24,28 @@ use super::kernel::Notifier;
 use crate::client::{Borrower, Client};
 use crate::locked;
 
-/// For how long. The kernel counts in ticks of its clock, so it is up to 20 ms.
+/// How long the kernel may cache attributes. It rounds up to clock ticks, so the real time is up to 20 ms.
 const LENT_FOR: Duration = Duration::from_millis(1);
-/// The lease has to last so much longer: the kernel counts from when the program that asked runs again.
+/// The minimum remaining time of the lease. The kernel starts counting only when the requesting program runs again.
 const MARGIN: Duration = Duration::from_millis(120);
-/// Directories that can be lent at a time; where two share a place, the kernel asks for one of them.
+/// The number of slots. If two directories share a slot, only one is cacheable.
 const PLACES: usize = 1024;
 
-/// How the kernel has asked for an inode.
+/// The kind of the kernel's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LookupKind {
-    /// For a name: it may not have the inode yet, or keep old access lists.
+    /// A lookup. The kernel may not have the inode yet, or may keep stale ACLs.
     ByName,
-    /// For the attributes of an inode that it has.
+    /// A request for the attributes of an inode that the kernel has.
     ByNumber,
 }
 
-/// What says who may pass a directory.
+/// The attributes that control access to a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Rights {
     mode: u16,
     owners: (u32, u32),
-    /// When it was changed, if it may have access lists.
+    /// The ctime, if the directory may have ACLs.
     lists: Option<Timestamp>,
 }
 
@@ -54,13 +55,13 @@ impl Rights {
     }
 }
 
-/// What the kernel was told last of a directory.
+/// The last attributes of a directory that the kernel received.
 #[derive(Debug, Clone, Copy)]
 struct Told {
     ino: Ino,
     rights: Rights,
     at: Instant,
-    /// When the lease ends under which it is lent, if it is.
+    /// The end of the lease, if the kernel may cache the attributes.
     lent: Option<Instant>,
 }
 
@@ -72,7 +73,8 @@ impl Loans {
         Loans(vec![None; PLACES])
     }
 
-    /// Notes what the kernel is about to be told under a lease that lasts `until` then. Whether it is lent.
+    /// Records attributes before the reply, under a lease that lasts until `until`. Returns whether the kernel may
+    /// cache them.
     fn tell(&mut self, dir: &Attr, asked: LookupKind, until: Instant, now: Instant) -> bool {
         let told = Told { ino: dir.ino, rights: Rights::of(dir), at: now, lent: None };
         let place = &mut self.0[dir.ino.0 as usize % PLACES];
@@ -92,14 +94,14 @@ impl Loans {
         }
     }
 
-    /// Whether it was lent; it is not any more.
+    /// Marks the attributes as no longer cached, and returns whether the kernel may have cached them.
     fn take_back(&mut self, ino: Ino, now: Instant) -> bool {
         let told = self.0[ino.0 as usize % PLACES].as_mut().filter(|told| told.ino == ino);
         told.and_then(|told| told.lent.take()).is_some_and(|until| now < until)
     }
 }
 
-/// See the module's head.
+/// Tracks and invalidates the directory attributes that the kernel caches.
 #[derive(Debug)]
 pub(super) struct Lent {
     kernel: Notifier,
@@ -109,12 +111,12 @@ pub(super) struct Lent {
 }
 
 impl Lent {
-    /// Nothing yet, to the kernel of a mount with this root.
+    /// An empty table for the mount with this root.
     pub(super) fn new(kernel: Notifier, root: Ino) -> Lent {
         Lent { kernel, root, loans: Mutex::new(Loans::new()) }
     }
 
-    /// Has the kernel told these attributes by `answer`, which is given how long it may keep them.
+    /// Calls `answer` with the time for which the kernel may cache these attributes.
     pub(super) fn tell(
         &self,
         client: &Client,
@@ -127,7 +129,7 @@ impl Lent {
             && client.lend(attr, |until| locked(&self.loans).tell(attr, asked, until, begun));
         answer(if is_lent { LENT_FOR } else { Duration::ZERO });
         if is_lent && begun.elapsed() > MARGIN / 2 {
-            // This process has stood still meanwhile.
+            // This process has stalled meanwhile.
             self.kernel.forget_attributes(node_of(attr.ino, self.root));
         }
     }
@@ -149,7 +151,7 @@ mod tests {
 
     const DIR: Ino = Ino(7);
 
-    /// Under a new lease.
+    /// Records attributes under a new lease.
     fn lends(loans: &mut Loans, dir: &Attr, asked: LookupKind, now: Instant) -> bool {
         loans.tell(dir, asked, now + LEASE, now)
     }

@@ -2,11 +2,11 @@
 //!
 //! | attribute | |
 //! |---|---|
-//! | `user.brickyard.lock` | who holds locks on the file: one JSON object a line |
-//! | `user.brickyard.lock.token` | the number of the lock that the asking process holds |
+//! | `user.brickyard.lock` | the holders of locks on the file: one JSON object a line |
+//! | `user.brickyard.lock.token` | the number of the lock that the calling process holds |
 //! | `user.brickyard.lock.break` | set to a number by the file's owner or root: breaks that lock |
 //!
-//! The kernel does not say through which open file somebody asks, only which thread it is: a token is that of its process.
+//! The kernel names only the calling thread, and not the open file. A token therefore belongs to the thread's process.
 
 use bytes::Bytes;
 use wire::id::{Ino, LockGeneration};
@@ -27,7 +27,7 @@ pub(super) fn is_own(attribute: &[u8]) -> bool {
     attribute.starts_with(VIRTUAL_XATTR_PREFIX)
 }
 
-/// Its value, for a thread that asks.
+/// Reads an attribute for the calling thread.
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], thread: u32) -> Result<Bytes, Error> {
     match attribute {
         LOCKS => Ok(lines(&client.locks_on(ino).await?).into()),
@@ -41,7 +41,7 @@ pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], thread: u32
     }
 }
 
-/// Sets it, for a user.
+/// Sets an attribute on behalf of a user.
 pub(super) async fn set(
     client: &Client,
     ino: Ino,
@@ -53,7 +53,7 @@ pub(super) async fn set(
         return Err(FsError::NotPermitted.into());
     }
     let generation = number(value).ok_or(FsError::Invalid)?;
-    // Whoever may write the file may ask; more is needed to stop somebody else's writes.
+    // The kernel lets any writer of the file get here. Breaking another user's lock needs more rights.
     if uid != 0 && client.getattr(ino).await?.uid != uid {
         return Err(FsError::NotPermitted.into());
     }
@@ -62,7 +62,7 @@ pub(super) async fn set(
 
 fn number(value: &[u8]) -> Option<LockGeneration> {
     let text = std::str::from_utf8(value).ok()?.trim_end_matches(['\n', '\0']);
-    // No signs: what is not what was told is nothing.
+    // Accept only the form in which tokens are printed, without a sign.
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| digits).map(LockGeneration)
 }
@@ -89,7 +89,7 @@ fn line(kind: LockKind, lock: &LockHeld, place: Option<&LockPlace>) -> Object {
     line.with("pid", lock.pid).with("since_ms", since)
 }
 
-/// One line a lock, as many as an attribute may have.
+/// One line per lock, as many as fit into an attribute.
 fn lines(list: &LockList) -> String {
     fitting(list.locks.iter().map(|(kind, lock)| {
         let place = list.places.iter().find(|place| place.session == lock.session);
@@ -118,7 +118,7 @@ mod tests {
         }
     }
 
-    /// What programs read.
+    /// The format that programs parse.
     #[test]
     fn lines_are_golden() {
         let place = LockPlace { session: SessionId(3), host: "a\"b".into(), mount: "/mnt".into() };
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(lines(&LockList { locks: vec![], places: vec![] }), "");
     }
 
-    /// However many there are, the value is one that the kernel takes, and says what is missing.
+    /// The value fits the kernel's limit for any number of locks, and counts the omitted ones.
     #[test]
     fn there_is_a_last_line() {
         let locks: Vec<_> = (0..4000)
@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(text.lines().last().unwrap(), format!("{{\"more\":{}}}", 4000 - told));
     }
 
-    /// A number, and nothing that only looks like one.
+    /// A token must be a plain decimal number.
     #[test]
     fn numbers_are_numbers() {
         assert_eq!(number(b"17"), Some(LockGeneration(17)));

@@ -1,10 +1,9 @@
-//! The mount: what the kernel asks, translated to the library.
+//! The FUSE mount. It translates the kernel's requests to calls of the library.
 //!
-//! 1. Nothing here waits without a limit: stopping flushes for so long, detaches, waits for so
-//!    long, and aborts the connection (`stopping_ends_though_a_file_is_open`).
-//! 2. The kernel's threads never wait for the net: they answer from memory or hand the
-//!    request to a task.
-//! 3. `umount` by anybody ends it ([`Mount::wait`]; `umount_ends_the_mount`).
+//! 1. Every wait has a time limit. Stopping flushes, detaches, waits, and then aborts the connection
+//!    (`stopping_ends_though_a_file_is_open`).
+//! 2. The request threads never wait for the network. They reply from memory or pass the request to a task.
+//! 3. An external `umount` ends the mount ([`Mount::wait`]; `umount_ends_the_mount`).
 
 mod by_name;
 mod caching;
@@ -52,7 +51,7 @@ use crate::client::Client;
 use crate::config::MountConfig;
 use crate::error::{Error, MountProblem};
 
-/// How long the kernel may take over the first steps of a mount.
+/// The time limit of the kernel's handshake.
 const HANDSHAKE: Duration = Duration::from_secs(20);
 
 /// A mounted filesystem.
@@ -61,14 +60,14 @@ pub struct Mount {
     client: Client,
     point: MountPoint,
     stop_timeout: Duration,
-    /// Is to become true before it ends.
+    /// Set to true before the mount ends.
     ending: watch::Sender<bool>,
-    /// Becomes true when the kernel has let go.
+    /// Becomes true when the kernel has released the mount.
     ended: watch::Receiver<bool>,
     _watcher: Watcher,
 }
 
-/// Looks after requests whose process was sent a signal, until it is dropped.
+/// The task that handles interrupted requests. Dropping this stops it.
 #[derive(Debug)]
 struct Watcher(AbortHandle);
 
@@ -79,10 +78,10 @@ impl Drop for Watcher {
 }
 
 impl Mount {
-    /// Mounts at `mountpoint`. What a crash left mounted there is taken away first.
+    /// Mounts at `mountpoint`, after removing any dead mount there.
     ///
     /// # Errors
-    /// [`Error::MountPoint`] with what is wrong and what to do; what [`MountConfig::root`] names may not be there.
+    /// [`Error::MountPoint`] with the problem and its remedy, also if [`MountConfig::root`] does not exist.
     pub async fn start(client: Client, mountpoint: &Path, config: MountConfig) -> Result<Mount, Error> {
         Mount::start_with_contexts(client, mountpoint, config, Vec::new()).await
     }
@@ -135,11 +134,11 @@ impl Mount {
         Ok(Mount { client, point, stop_timeout, ending, ended, _watcher: watcher })
     }
 
-    /// Whether something could be mounted here: what [`Mount::start`] looks at first, for whoever
-    /// has other things to do before. Takes away what a crash left mounted. Blocks.
+    /// Runs the first checks of [`Mount::start`], for a caller that has other work to do before it mounts. It removes
+    /// any dead mount at `mountpoint`. Blocks.
     ///
     /// # Errors
-    /// [`Error::MountPoint`] with what is wrong and what to do.
+    /// [`Error::MountPoint`] with the problem and its remedy.
     pub fn check(mountpoint: &Path, config: &MountConfig) -> Result<(), Error> {
         check::prepare(mountpoint, config.allow_non_empty).map(drop)
     }
@@ -153,12 +152,12 @@ impl Mount {
         check::mark_if_dead(mountpoint)
     }
 
-    /// Has the kernel treat what is mounted at `mountpoint`, by whatever process, as `config` says: what it is read-only and
-    /// whether there are devices, for example. What concerns the process that serves it stays. Blocks.
+    /// Remounts `mountpoint` with the kernel flags of `config`, such as `read_only` and `no_dev`. Any process may be
+    /// serving the mount, and its own settings do not change. Blocks.
     ///
     /// # Errors
-    /// [`Error::MountPoint`]: nothing of ours is mounted there, or the system says no, as to `read_only` while a file
-    /// is open for writing.
+    /// [`Error::MountPoint`] if no Brickyard filesystem is mounted there, or if the system refuses. It refuses
+    /// `read_only` while a file is open for writing.
     pub fn change(mountpoint: &Path, config: &MountConfig) -> Result<(), Error> {
         let path = check::find(mountpoint)?;
         rustix::mount::mount_remount(&path, options(config).flags, c"").map_err(|error| {
@@ -170,31 +169,31 @@ impl Mount {
         })
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub fn path(&self) -> &Path {
         &self.point.path
     }
 
-    /// Waits until it is unmounted, by whomever.
+    /// Waits until any process unmounts the filesystem.
     pub async fn wait(&self) {
         let mut ended = self.ended.clone();
         // The sender is gone only with the thread that serves the mount.
         let _ = ended.wait_for(|ended| *ended).await;
     }
 
-    /// Flushes and unmounts: gently if nobody uses it; else it is detached, and cut off if it
-    /// does not end in time. The client goes on.
+    /// Flushes and unmounts. A busy mount is detached, and its connection is aborted if it does not end in time. The
+    /// client keeps running.
     ///
     /// # Errors
-    /// If written data could not be made durable in time; it is unmounted even so. [`Error::Deadline`] is not the last word: the
-    /// client goes on with it.
+    /// Written data could not be made durable in time. The filesystem is unmounted anyway. After [`Error::Deadline`]
+    /// the client keeps trying to write the data.
     pub async fn stop(&self) -> Result<(), Error> {
         let synced = self.sync().await;
         self.ending.send_replace(true);
         if !*self.ended.borrow() {
             self.unmount().await;
         }
-        // What the kernel still had to write came while it was unmounted.
+        // The kernel may have written back dirty pages during the unmount.
         match (synced, self.sync().await) {
             (Err(Error::Deadline { .. }), Err(later)) => Err(later),
             (synced, rest) => synced.and(rest),
@@ -225,7 +224,7 @@ impl Mount {
         if timeout(self.stop_timeout, self.wait()).await.is_ok() {
             return;
         }
-        // Somebody still has a file open, or another mount namespace holds a copy.
+        // A process still has a file open, or another mount namespace holds a copy.
         match self.point.abort() {
             Ok(()) => tracing::warn!("aborted a mount that was still in use"),
             Err(error) => {
@@ -259,7 +258,7 @@ async fn root(client: &Client, path: &Path) -> Result<Ino, Error> {
     Err(Error::MountPoint { path: path.to_owned(), problem })
 }
 
-/// Runs what may block on a filesystem that does not answer.
+/// Runs work that may block on an unresponsive filesystem.
 async fn blocking<T: Send + 'static>(
     mountpoint: &Path,
     work: impl FnOnce() -> T + Send + 'static,

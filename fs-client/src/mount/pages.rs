@@ -64,12 +64,13 @@ pub(super) fn fail_write(client: &Client, file: Arc<File>, range: (u64, u64), re
     });
 }
 
-/// The answer to a change of attributes. The kernel takes any time in it for its own doing, and keeps its pages: so the next answer has to differ.
+/// The reply to `setattr`. The kernel attributes any mtime in it to its own change and keeps its pages, so the next
+/// reply must differ.
 pub(super) fn after_setattr(attr: Attr) -> Attr {
     if attr.kind == FileKind::File { Attr { mtime: attr.mtime.before(), ..attr } } else { attr }
 }
 
-/// The answer before a read, where the time of modification may have been put back. Nobody can put back that of the last change.
+/// The reply before a read, if the mtime may have been reset. It reports the ctime, which no program can reset.
 pub(super) fn by_last_change(attr: Attr) -> Attr {
     Attr { mtime: attr.ctime, ..attr }
 }

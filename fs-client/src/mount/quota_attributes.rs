@@ -2,14 +2,15 @@
 //!
 //! | attribute | of | |
 //! |---|---|---|
-//! | `user.brickyard.usage` | a directory | what is in it at any depth: one JSON object |
-//! | `user.brickyard.quota` | a directory | what may be; root sets it |
-//! | `user.brickyard.quota.user` | anything | what the asking user has, and may have |
-//! | `user.brickyard.quota.user.UID` | anything | the same of another one, for root, who sets it, too |
-//! | `user.brickyard.quota.user.each` | anything | what everybody may have who has no limits of his own; root sets it |
-//! | `user.brickyard.quota.list`, `.list.N` | anything | all of them for root, a line each, from the Nth on |
+//! | `user.brickyard.usage` | a directory | the usage of its whole tree: one JSON object |
+//! | `user.brickyard.quota` | a directory | its limits; root sets them |
+//! | `user.brickyard.quota.user` | anything | the calling user's usage and limits |
+//! | `user.brickyard.quota.user.UID` | anything | the same for another user; root reads and sets it |
+//! | `user.brickyard.quota.user.each` | anything | the default for users without limits of their own; root sets it |
+//! | `user.brickyard.quota.list`, `.list.N` | anything | for root: all quotas, one a line, from the Nth on |
 //!
-//! Limits are set as they are told, or shorter: `bytes=N files=N`; what is not named has none, and `none` is no limit at all.
+//! Limits are set in the format in which they are read, or as `bytes=N files=N`. An omitted resource is unlimited, and
+//! `none` removes all limits.
 
 use bytes::Bytes;
 use wire::id::Ino;
@@ -25,7 +26,7 @@ const QUOTA: &[u8] = b"user.brickyard.quota";
 const USER: &[u8] = b"user.brickyard.quota.user";
 const LIST: &[u8] = b"user.brickyard.quota.list";
 
-/// Whether an attribute is one of these.
+/// Whether an attribute is one of this module's.
 pub(super) fn is_one(attribute: &[u8]) -> bool {
     attribute == USAGE || attribute.starts_with(QUOTA)
 }
@@ -65,7 +66,7 @@ fn asked(attribute: &[u8], uid: u32) -> Option<QuotaAttribute> {
     }
 }
 
-/// Its value, for a user.
+/// Reads an attribute on behalf of a user.
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -> Result<Bytes, Error> {
     let text = match asked(attribute, uid).ok_or(FsError::NoAttribute)? {
         QuotaAttribute::Usage => {
@@ -81,7 +82,7 @@ pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -
     Ok(text.into())
 }
 
-/// Of a file there is no such attribute.
+/// The quota of a directory. A file has no such attribute.
 async fn of_dir(client: &Client, ino: Ino) -> Result<Quota, Error> {
     match client.quota(QuotaOf::Dir(ino)).await {
         Err(Error::Fs(FsError::NotDirectory | FsError::NotFound)) => Err(FsError::NoAttribute.into()),
@@ -89,7 +90,7 @@ async fn of_dir(client: &Client, ino: Ino) -> Result<Quota, Error> {
     }
 }
 
-/// Sets it, for a user.
+/// Sets an attribute on behalf of a user.
 pub(super) async fn set(
     client: &Client,
     ino: Ino,
@@ -156,7 +157,7 @@ fn line(quota: &Quota, shown: Shown) -> String {
     with_figures(Object::default(), quota, shown).line()
 }
 
-/// One line a quota, as many as an attribute may have.
+/// One line per quota, as many as fit into an attribute.
 fn lines(quotas: &[Quota], after: usize) -> String {
     fitting(quotas.iter().skip(after).map(|quota| {
         let mut owner = match quota.of {
@@ -180,7 +181,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// What programs read, and what they may write.
+    /// The formats that programs read and write.
     #[test]
     fn values_are_golden() {
         let usage = Usage { bytes: 4096, files: 3, dirs: 1 };
@@ -197,7 +198,7 @@ mod tests {
         assert_eq!(lines(&[dir, user, each], 0), expected);
     }
 
-    /// However many there are, all can be read, one part after the other.
+    /// A list of any length can be read in pages.
     #[test]
     fn long_lists_go_on() {
         let quota =
@@ -219,7 +220,7 @@ mod tests {
         assert_eq!((told, parts > 2), (3000, true));
     }
 
-    /// Limits are what they say, and nothing is guessed.
+    /// Limits are parsed strictly.
     #[test]
     fn limits_are_understood() {
         let some = |bytes, files| Some(Limits { bytes, files });

@@ -1,5 +1,6 @@
-//! Directories that were removed here. A process may be in one still, or have it open, and sees of it what a local filesystem shows, though the
-//! namespace has forgotten it: it does not know what of directories is open.
+//! Directories that this mount has removed. A process that still has one open, or as its working directory, sees the
+//! same attributes as on a local filesystem. The namespace has deleted the inode, because it does not track open
+//! directories.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -9,15 +10,15 @@ use wire::meta::{Attr, Timestamp};
 
 use crate::locked;
 
-/// So many are remembered, the last ones.
+/// The number of most recently removed directories that are remembered.
 const MOST: usize = 4096;
 
-/// See the module's head.
+/// The attributes of recently removed directories.
 #[derive(Debug, Default)]
 pub(super) struct Removed(Mutex<VecDeque<Attr>>);
 
 impl Removed {
-    /// A directory that had these attributes is gone.
+    /// Records the removal of a directory with these attributes.
     pub(super) fn note(&self, attr: Attr) {
         let ctime = Timestamp::now().max(attr.ctime.next());
         let mut all = locked(&self.0);
@@ -27,7 +28,7 @@ impl Removed {
         all.push_back(Attr { nlink: 0, size: 0, ctime, ..attr });
     }
 
-    /// What is left of one.
+    /// The attributes of a removed directory.
     pub(super) fn get(&self, ino: Ino) -> Option<Attr> {
         locked(&self.0).iter().find(|attr| attr.ino == ino).cloned()
     }

@@ -1,11 +1,11 @@
-//! Attributes that were told with a name a moment ago.
+//! The attributes that each thread's last lookup returned.
 //!
-//! Beside other mounts the kernel keeps no attributes, so for each part of a path it first asks for the name and then, within the same system
-//! call, for the attributes that it has just been told. The second question is answered from here.
+//! On a shared mount the kernel caches no attributes. For each component of a path it sends a lookup and then, in the
+//! same system call, requests the attributes that the lookup just returned. This module answers the second request.
 //!
-//! 1. An answer is used once, by the thread that looked the name up, if that has asked nothing else since and asks within [`SAME_CALL`]
-//!    (`only_the_next_question_is_answered`). A change on another machine takes longer until it is acknowledged there, so nobody can have
-//!    heard of one that is not in the answer.
+//! 1. A result is used once, by the thread that did the lookup, if it is that thread's next request and arrives within
+//!    [`SAME_CALL`] (`only_the_next_question_is_answered`). A change on another machine takes longer to be
+//!    acknowledged, so no program can know of a change that the result lacks.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,9 +15,9 @@ use wire::id::Ino;
 
 use crate::locked;
 
-/// Longest time between the two questions: less than it takes to write a change to the disks of a majority, and to say so.
+/// The longest time between the two requests. It is shorter than a commit to a majority's disks plus its reply.
 const SAME_CALL: Duration = Duration::from_micros(200);
-/// Threads that can be at it at the same time; where two share a place, both ask.
+/// The number of slots. If two threads share a slot, both fetch the attributes.
 const PLACES: usize = 64;
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ struct Answer<T> {
     at: Instant,
 }
 
-/// See the module's head.
+/// The last lookup result of each thread.
 #[derive(Debug)]
 pub(super) struct SameCall<T>([Mutex<Option<Answer<T>>>; PLACES]);
 
@@ -43,14 +43,15 @@ impl<T> SameCall<T> {
         &self.0[thread as usize % PLACES]
     }
 
-    /// A thread is about to be told what a name stands for. Threads that this process can't tell apart have no number.
+    /// Records the result of a lookup, before the reply. Threads that this process cannot distinguish have no number.
     pub(super) fn tell(&self, thread: u32, ino: Ino, told: T) {
         if thread != 0 {
             *locked(self.place(thread)) = Some(Answer { thread, ino, told, at: Instant::now() });
         }
     }
 
-    /// A thread asks something: what it was told last, if that is an answer to a question for the attributes of `ino`.
+    /// Called for each request of a thread. Returns its last lookup result if the request is for the attributes of
+    /// `ino`.
     pub(super) fn take(&self, thread: u32, ino: Option<Ino>) -> Option<T> {
         let answer = locked(self.place(thread)).take()?;
         let fits = answer.thread == thread && Some(answer.ino) == ino && answer.at.elapsed() < SAME_CALL;

@@ -1,12 +1,12 @@
-//! The trash as the mount shows it: attributes that say what is kept, and names that change without the kernel.
+//! The trash in the mount: the attributes for its rules, and the entries that change without the kernel's knowledge.
 //!
 //! | attribute of a directory | |
 //! |---|---|
-//! | `user.brickyard.trash` | what becomes of files that lose their last name in it and below: `30d`, `30d min-age 5m`, `off`; none: what is said above. Set by root |
-//! | `user.brickyard.trash.all` | for root: all directories that say something of that, one JSON object a line |
+//! | `user.brickyard.trash` | the rule for files that lose their last link in or below it: `30d`, `30d min-age 5m`, `off`. Without one it inherits the parent's. Root sets it. |
+//! | `user.brickyard.trash.all` | for root: all directories that have a rule, one JSON object a line |
 //!
-//! 1. The kernel of a mount that has the cluster for itself remembers names and directories, since nobody but it changes them. In a trash the
-//!    namespace does, so there it asks each time (`names_in_a_trash_are_not_remembered`).
+//! 1. On an exclusive mount the kernel caches entries and directories, because only it changes them. The namespace
+//!    changes those in a trash, so the kernel does not cache them (`names_in_a_trash_are_not_remembered`).
 
 use std::collections::HashSet;
 use std::sync::Mutex;
@@ -24,18 +24,19 @@ use crate::locked;
 
 const RULE: &[u8] = b"user.brickyard.trash";
 const ALL: &[u8] = b"user.brickyard.trash.all";
-/// Directories in trashes that are remembered. If they are forgotten, the kernel asks for them again on its way to what is in them.
+/// The limit on remembered trash directories. A forgotten one is added again when the kernel next resolves a path
+/// through it.
 const MOST_KNOWN: usize = 1 << 16;
 
-/// Whether an attribute is one of these.
+/// Whether an attribute is one of this module's.
 pub(super) fn is_own(attribute: &[u8]) -> bool {
     attribute == RULE || attribute == ALL
 }
 
-/// Its value, for a user.
+/// Reads an attribute on behalf of a user.
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -> Result<Bytes, Error> {
     if attribute == ALL {
-        // Paths tell names that not everybody may read.
+        // The paths reveal names that other users may not read.
         return if uid == 0 {
             Ok(lines(&client.trashes(None).await?).into())
         } else {
@@ -47,7 +48,7 @@ pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], uid: u32) -
     Ok(said.rule.to_string().into())
 }
 
-/// Sets it, for a user; `None` removes it.
+/// Sets an attribute on behalf of a user. `None` removes it.
 pub(super) async fn set(
     client: &Client,
     ino: Ino,
@@ -69,7 +70,7 @@ fn rule(value: &[u8]) -> Option<TrashRule> {
     std::str::from_utf8(value).ok()?.trim_end_matches(['\n', '\0']).parse().ok()
 }
 
-/// One line a directory, as many as an attribute may have.
+/// One line per directory, as many as fit into an attribute.
 fn lines(trashes: &[TrashSetting]) -> String {
     fitting(trashes.iter().map(|TrashSetting { dir, path, rule }| {
         let path: &[u8] = if path.is_empty() { b"/" } else { path };
@@ -77,7 +78,7 @@ fn lines(trashes: &[TrashSetting]) -> String {
     }))
 }
 
-/// Directories in trashes that the kernel was told of.
+/// The trash directories that the kernel has looked up.
 #[derive(Debug, Default)]
 pub(super) struct InTrash {
     any: AtomicBool,
@@ -90,12 +91,12 @@ impl InTrash {
         self.any.load(Ordering::Relaxed) && locked(&self.dirs).contains(&dir)
     }
 
-    /// Whether a name is that of a trash or in one.
+    /// Whether an entry is a trash or is in one.
     pub(super) fn has_name(&self, parent: Ino, name: &[u8]) -> bool {
         name == TRASH_NAME || self.has(parent)
     }
 
-    /// Remembers a directory that has such a name.
+    /// Remembers a directory that is a trash or is in one.
     pub(super) fn add(&self, dir: Ino) {
         let mut dirs = locked(&self.dirs);
         if dirs.len() >= MOST_KNOWN {
@@ -113,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    /// What programs read.
+    /// The format that programs parse.
     #[test]
     fn lines_are_golden() {
         let setting = |dir, path: &'static str, rule: &str| TrashSetting {
@@ -132,7 +133,7 @@ mod tests {
         assert_eq!(text.lines().last(), Some(&*format!("{{\"more\":{}}}", 4001 - text.lines().count())));
     }
 
-    /// What is told of one value is told of the same with a line end.
+    /// A trailing line feed does not change a value's meaning.
     #[test]
     fn values_are_rules() {
         assert_eq!((rule(b"off"), rule(b"0\n")), (Some(TrashRule::Free), Some(TrashRule::Free)));
@@ -140,7 +141,7 @@ mod tests {
         assert_eq!((rule(b"\xff"), rule(b"soon")), (None, None));
     }
 
-    /// Who is forgotten is found again on the way from above.
+    /// A forgotten directory is found again from its parent.
     #[test]
     fn names_in_a_trash_are_not_remembered() {
         let known = InTrash::default();

@@ -1,4 +1,4 @@
-//! Requests about extended attributes: those that files have, and those by which locks, quotas and the trash are asked and told.
+//! Requests about extended attributes: stored ones, and the virtual ones for locks, quotas and the trash.
 
 use bytes::Bytes;
 use rustix::fs::XattrFlags;
@@ -16,7 +16,7 @@ use crate::error::Error;
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
 pub const SYNC_XATTR: &str = "trusted.brickyard.sync";
 
-/// Attributes of the system's that are none of ours.
+/// Whether a name is a system attribute that Brickyard does not support.
 fn is_foreign(name: &[u8]) -> bool {
     name.starts_with(b"system.") && !is_acl(name)
 }
@@ -25,12 +25,12 @@ fn is_acl(name: &[u8]) -> bool {
     name == ACL_ACCESS || name == ACL_DEFAULT
 }
 
-/// Whether `setxattr` is to make an attribute only, and to replace one only.
+/// Whether `setxattr` has both the create flag and the replace flag.
 pub(super) fn is_neither(flags: u32) -> bool {
     XattrFlags::from_bits_retain(flags).contains(XattrFlags::CREATE | XattrFlags::REPLACE)
 }
 
-/// An extended attribute's value or a list of names, or how long it is.
+/// Replies with a value or a list of names, or with its length if `size` is 0.
 pub(super) fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>) {
     match result {
         Ok(value) if size == 0 => reply.count(value.len() as u32),
@@ -73,7 +73,7 @@ impl Adapter {
         let value = Bytes::copy_from_slice(value);
         self.spawn_nothing(reply, move |client| async move {
             let set = client.setxattr(ino, attribute, value, mode).await;
-            // Also where it may have been set.
+            // Also clear the bit if the outcome is unknown.
             if drops_group_id && matches!(set, Ok(()) | Err(Error::InDoubt)) {
                 return set.and(client.drop_group_id(ino).await);
             }
@@ -81,8 +81,8 @@ impl Adapter {
         });
     }
 
-    /// `setxattr` of what must not be there and must be: nothing is changed, and the answer is which of the two was wrong, as
-    /// on other filesystems.
+    /// Handles `setxattr` with both the create flag and the replace flag. It changes nothing and reports the condition
+    /// that failed, as other filesystems do.
     pub(super) fn set_neither(&self, (ino, uid, thread): (Ino, u32, u32), attribute: &[u8], reply: Reply) {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
@@ -130,7 +130,7 @@ impl Adapter {
         if let Some(known) = self.client.known_xattr(ino, attribute) {
             return answer_xattr(reply, size, known);
         }
-        // The kernel asks for these before every write, and with many a look at a file.
+        // The kernel requests these before every write, and with many other accesses to a file.
         let often = attribute == b"security.capability" || is_acl(attribute);
         if often && self.client.has_no_xattrs(ino) {
             return reply.error(Errno::NODATA);
@@ -145,7 +145,7 @@ impl Adapter {
         self.spawn(reply, |client, reply| async move {
             let names = client.listxattr(ino).await.map(|names| {
                 let mut list = Vec::new();
-                // The kernel lets nobody but root read those, and leaves it to us to hide them.
+                // The kernel lets only root read these, but leaves it to the filesystem to hide them from listings.
                 for one in names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted.")) {
                     list.extend_from_slice(&one);
                     list.push(0);

@@ -1,11 +1,11 @@
-//! An open `.brickyard.watch`: where it has come to, and what it has not given out yet.
+//! An open `.brickyard.watch`: its journal position and its unread events.
 //!
-//! 1. What was told is given out once and in order, whoever reads, polls or asks at the same time
+//! 1. Each event is delivered once and in order, even with concurrent reads, polls and fetches
 //!    (`what_two_asked_for_is_given_once`).
-//! 2. A read gets whole lines; where not even the first one fits, as much of it as does, and the next read goes on there
+//! 2. A read returns whole lines. If the first line does not fit, it returns a part, and the next read continues there
 //!    (`a_read_gets_whole_lines`).
-//! 3. Bytes that nobody heard are given to the next one (`what_nobody_heard_is_given_again`).
-//! 4. Whoever polled and was told that there is nothing is woken when there is something (`who_polled_is_woken`).
+//! 3. The bytes of an undelivered reply go to the next reader (`what_nobody_heard_is_given_again`).
+//! 4. A poller that found no events is woken when one arrives (`who_polled_is_woken`).
 
 use std::sync::Mutex;
 
@@ -16,25 +16,25 @@ use wire::meta::Changes;
 use super::text;
 use crate::locked;
 
-/// See the module's head.
+/// An open watch file.
 #[derive(Debug)]
 pub(in crate::mount) struct WatchHandle {
     pub(super) dir: Ino,
     state: Mutex<State>,
-    /// Nobody has it open any more.
+    /// Notified when the file is closed.
     pub(super) closed: Notify,
 }
 
 #[derive(Debug)]
 struct State {
     after: JournalIndex,
-    /// Lines, the first of which may have lost its beginning.
+    /// The unread lines. The first may be partly read.
     text: Vec<u8>,
     /// Nothing follows after the text.
     ended: bool,
-    /// What the kernel calls whoever polled and waits.
+    /// The kernel's poll handle of a waiting poller.
     polled: Option<u64>,
-    /// Somebody looks out for who polled.
+    /// Whether a task is fetching events for the poller.
     has_lookout: bool,
 }
 
@@ -44,7 +44,7 @@ impl State {
     }
 }
 
-/// What a poll comes to.
+/// The result of a poll.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Polled {
     /// There is something to read, or nothing will follow.
@@ -54,7 +54,7 @@ pub(super) enum Polled {
     },
     /// Not yet.
     Nothing {
-        /// Whoever asked has to look out, until [`WatchHandle::lookout`] gives whom to wake.
+        /// The caller must fetch events until [`WatchHandle::lookout`] returns a poll handle.
         look_out: bool,
     },
 }
@@ -65,12 +65,12 @@ impl WatchHandle {
         Self { dir, state: Mutex::new(state), closed: Notify::new() }
     }
 
-    /// Where it has come to.
+    /// The journal position.
     pub(super) fn after(&self) -> JournalIndex {
         locked(&self.state).after
     }
 
-    /// The entry after which the next read begins: everything up to it has been given out, if nothing is left.
+    /// Moves the position, so that the next read begins after this journal entry.
     pub(super) fn begin_after(&self, after: JournalIndex) {
         let mut state = locked(&self.state);
         state.after = after;
@@ -78,7 +78,7 @@ impl WatchHandle {
         state.ended = false;
     }
 
-    /// Takes in what was told when `asked` was where it had come to. If it has got further since, it was told that already.
+    /// Adds the events that were fetched from position `asked`. It ignores them if the position has moved since.
     pub(super) fn absorb(&self, asked: JournalIndex, told: &Changes) {
         let mut state = locked(&self.state);
         if state.after != asked || state.ended {
@@ -89,8 +89,8 @@ impl WatchHandle {
         state.text.extend_from_slice(text::lines(told).as_bytes());
     }
 
-    /// Gives out what a reader has room for, if there is anything; nothing at all at the end. `give` says whether anybody
-    /// heard it. Whether there was something to give.
+    /// Passes up to `room` unread bytes to `give`, or no bytes at the end. `give` returns whether its reply was
+    /// delivered. Returns whether the handle was ready.
     pub(super) fn give(&self, room: usize, give: impl FnOnce(&[u8]) -> bool) -> bool {
         let mut state = locked(&self.state);
         if !state.is_ready() {
@@ -104,7 +104,7 @@ impl WatchHandle {
         true
     }
 
-    /// Whether there is something. If not, whoever asks is to be woken as `waits`.
+    /// Checks for events. If there are none, it registers the poll handle `waits`.
     pub(super) fn poll(&self, waits: Option<u64>) -> Polled {
         let mut state = locked(&self.state);
         if state.is_ready() {
@@ -116,7 +116,7 @@ impl WatchHandle {
         Polled::Nothing { look_out }
     }
 
-    /// Whom to wake, if there is something; then nobody looks out any more.
+    /// The poll handle to wake, if events have arrived. That ends the fetching task's duty.
     pub(super) fn lookout(&self) -> Option<u64> {
         let mut state = locked(&self.state);
         if !state.is_ready() {
@@ -162,8 +162,7 @@ mod tests {
         std::iter::from_fn(|| read(handle, 4096)).collect()
     }
 
-    /// Two who asked from the same place: the second one's answer says nothing new. What was asked before the place was
-    /// changed is not taken for an answer to it.
+    /// The second of two fetches from one position adds nothing. A fetch from before a change of position is ignored.
     #[test]
     fn what_two_asked_for_is_given_once() {
         let handle = handle();
@@ -184,7 +183,7 @@ mod tests {
         assert_eq!(read(&handle, 4096).unwrap(), "");
     }
 
-    /// With every room that a reader may have, the same text comes, in whole lines where there is room for one.
+    /// Every buffer size yields the same text, in whole lines if a line fits.
     #[test]
     fn a_read_gets_whole_lines() {
         let expected = text::lines(&told(10..14, false));
@@ -202,7 +201,7 @@ mod tests {
         }
     }
 
-    /// A reader that is gone when it is to be answered takes nothing away.
+    /// A reader that has exited before its reply consumes nothing.
     #[test]
     fn what_nobody_heard_is_given_again() {
         let handle = handle();
@@ -211,7 +210,7 @@ mod tests {
         assert_eq!(all(&handle), text::lines(&told(10..12, false)));
     }
 
-    /// The first one who finds nothing looks out; all who asked are woken once by what comes.
+    /// The first poller that finds nothing starts fetching. New events wake the pollers once.
     #[test]
     fn who_polled_is_woken() {
         let handle = handle();

@@ -2,12 +2,12 @@
 //!
 //! It is no inode of the filesystem: the mount answers for it, and asks the namespace for the journal.
 //!
-//! 1. Whoever may read the directory may read it; nobody can write, change, link, rename or remove it
+//! 1. A user who may read the directory may read the watch. No user can write, change, link, rename or remove it
 //!    (`the_watch_is_in_no_bodys_way`).
-//! 2. A reader waits without keeping any other request waiting; a signal ends it (`a_blocked_reader_ends_at_a_signal`), and so
+//! 2. A waiting reader blocks no other request. A signal ends the wait (`a_blocked_reader_ends_at_a_signal`), and so
 //!    does the end of the mount (`a_mount_ends_in_spite_of_watchers`).
-//! 3. Of a directory in which a file of that name was made before there was this one, the file is shown
-//!    (`name_of_the_watch_file_is_reserved` makes sure that there are no new ones).
+//! 3. A real file that got this name before the name was reserved hides the watch. No new one can be created
+//!    (`name_of_the_watch_file_is_reserved`).
 
 mod handle;
 mod text;
@@ -31,16 +31,16 @@ use crate::error::Error;
 use handle::Polled;
 pub(super) use handle::WatchHandle;
 
-/// What the kernel calls the watch of a directory: its number and this bit, which no inode has.
+/// The node id of a watch is its directory's inode number with this bit, which no inode has.
 const NODE: u64 = 1 << 63;
-/// How long the namespace is asked to wait at a time.
+/// The duration of one long poll of the namespace.
 const WAIT: Duration = Duration::from_secs(2);
-/// Pause when it does not answer.
+/// The pause after a failed request.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long a look may take that is no wait: the namespace may be away.
+/// The time limit of a non-blocking fetch, because the namespace may be down.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The directory whose watch the kernel means, if it means one.
+/// The watched directory, if the node id is that of a watch.
 pub(super) fn watched(node: u64) -> Option<Ino> {
     (node & NODE != 0).then_some(Ino(node & !NODE))
 }
@@ -50,7 +50,7 @@ pub(super) fn is_watch(name: &[u8]) -> bool {
     name == WATCH_NAME
 }
 
-/// What `stat` says of the watch of a directory: who may read the directory may read it.
+/// The attributes of a directory's watch. It has the directory's read permissions.
 fn attr_of(dir: &Attr) -> Attr {
     Attr {
         ino: Ino(dir.ino.0 | NODE),
@@ -65,7 +65,7 @@ fn attr_of(dir: &Attr) -> Attr {
     }
 }
 
-/// What the name stands for in a directory: a file of before, or the watch.
+/// Looks up the name: a real file if there is one, or else the watch.
 pub(super) async fn lookup(client: &Client, dir: Ino, name: Name) -> Result<Attr, Error> {
     match client.lookup(dir, name).await {
         Err(Error::Fs(FsError::NotFound)) => Ok(attr_of(&client.getattr(dir).await?)),
@@ -73,7 +73,7 @@ pub(super) async fn lookup(client: &Client, dir: Ino, name: Name) -> Result<Attr
     }
 }
 
-/// What becomes of a change of the name: it can't be removed or renamed where there is no file of before.
+/// Converts the result of an unlink or a rename. The watch itself can be neither removed nor renamed.
 pub(super) fn refused(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::Fs(FsError::NotFound)) => Err(Error::Fs(FsError::NotPermitted)),
@@ -81,7 +81,7 @@ pub(super) fn refused(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Waits for more; at an error of the namespace for it to be back.
+/// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
 async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
     let after = watch.after();
     match client.watch(watch.dir, Some(after), WAIT).await {
@@ -89,7 +89,7 @@ async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
             watch.absorb(after, &told);
             Ok(())
         }
-        // Nothing is lost by waiting for whoever leads next.
+        // No events are lost by waiting for the next leader.
         Err(Error::Deadline { .. } | Error::Net(_)) => {
             tokio::time::sleep(AGAIN).await;
             Ok(())
@@ -98,7 +98,7 @@ async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
     }
 }
 
-/// Looks at what there is now, as far as that is known at once.
+/// Fetches the events that are available without waiting.
 async fn look(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
     let after = watch.after();
     if let Ok(told) = timeout(LOOK, client.watch(watch.dir, Some(after), Duration::ZERO)).await {
@@ -107,7 +107,7 @@ async fn look(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
     Ok(())
 }
 
-/// Wakes who polled when there is something.
+/// Fetches events until there are some, and then wakes the poller.
 async fn look_out(client: Client, watch: Arc<WatchHandle>, kernel: Notifier) {
     loop {
         if let Some(polled) = watch.lookout() {
@@ -120,7 +120,7 @@ async fn look_out(client: Client, watch: Arc<WatchHandle>, kernel: Notifier) {
             fetched = fetch(&client, &watch) => fetched,
         };
         if let Err(error) = fetched {
-            // Whoever reads is told.
+            // The next read reports the error.
             tracing::debug!(directory = %watch.dir, %error, "could not wait for change events");
             tokio::time::sleep(AGAIN).await;
         }
@@ -153,7 +153,7 @@ impl Adapter {
             }
             O::Flush { .. } | O::Fsync { .. } => reply.ok(),
             O::StatFs => self.statfs(dir, reply),
-            // The kernel judges by the directory's list, too.
+            // The kernel also checks the directory's ACL.
             O::GetXattr { name, size } if name == ACL_ACCESS => self.getxattr((dir, 0, 0), name, size, reply),
             O::GetXattr { .. } => reply.error(Errno::NODATA),
             O::ListXattr { size: 0 } => reply.count(0),
@@ -214,7 +214,7 @@ impl Adapter {
                 tokio::select! {
                     biased;
                     () = cancel.notified() => return reply.error(Errno::INTR),
-                    // As everybody is told who is still there when it has ended.
+                    // The error that every call gets after the mount has ended.
                     _ = ending.wait_for(|ending| *ending) => return reply.error(Errno::NOTCONN),
                     fetched = more => if let Err(error) = fetched {
                         return reply.error(errno(&error));
@@ -231,7 +231,7 @@ impl Adapter {
         }
         self.spawn(reply, |client, reply| async move {
             if let Err(error) = look(&client, &watch).await {
-                // It is readable: reading tells what is wrong.
+                // Report the file as readable, so that a read returns the error.
                 tracing::debug!(directory = %watch.dir, %error, "could not poll for change events");
                 return reply.readable(true);
             }

@@ -82,7 +82,7 @@ mod tests {
         lines(&Changes { changes: changes.collect(), until: JournalIndex(99), lost, gone })
     }
 
-    /// What programs read.
+    /// The format that programs parse.
     #[test]
     fn lines_are_golden() {
         let other = || name(b"b");

@@ -14,14 +14,15 @@ use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
 use crate::mount::pages;
 
-/// Copied in one request at most, so that others are served meanwhile.
+/// The most bytes that one request copies, so that other requests are served meanwhile.
 const MOST_COPIED_BYTES: u64 = 256 << 20;
 
 const SEEK_DATA: u32 = 3;
 const SEEK_HOLE: u32 = 4;
 
-/// Whether the kernel may have more of a `write` than this request of it. It ends one where it is full, perhaps a page earlier; and at the end of a page
-/// that it knows only a part of, which is the first one. (And where the program's own memory is not there yet, which nothing tells.)
+/// Whether another request may continue the same `write`. The kernel ends a request when it is full, perhaps a page
+/// earlier, and at the end of a partly cached first page. It also ends one at a page fault in the program's buffer,
+/// which cannot be detected here.
 fn may_go_on(offset: u64, len: usize, page_bytes: u64) -> bool {
     let (len, in_page) = (len as u64, offset % page_bytes);
     let ends_with_page = in_page != 0 && (in_page + len).is_multiple_of(page_bytes);
@@ -63,16 +64,16 @@ impl Adapter {
         let to = match (how.appends, self.sharing) {
             (false, _) => Position::At(offset),
             (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
-            // Beside other mounts the kernel may not know how long the file is, and nothing tells which of several parts is the first.
+            // On a shared mount the kernel's file size may be stale, and no flag marks the first part of a split write.
             (true, _) => {
                 Position::End { goes_on: may_go_on(offset, data.len(), rustix::param::page_size() as u64) }
             }
         };
         let drops = how.drops_privileges && self.client.is_privileged(&file);
-        // Past the kernel's pages nobody else does.
+        // The kernel does not clear capabilities for a direct write.
         let is_direct = how.past_pages || file.options().direct;
         let drops_capabilities = is_direct && self.client.may_have_capabilities(&file);
-        // Past the kernel's pages nothing else says so.
+        // The kernel sends no `fsync` after a direct write.
         let syncs = how.syncs && is_direct && file.options().sync == SyncMode::None;
         let answer = move |client: &Client,
                            file: Arc<File>,
@@ -152,7 +153,7 @@ impl Adapter {
 
     pub(super) fn lseek(&self, handle: u64, offset: u64, whence: u32, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.get(handle));
-        // The bits of a number that may be below zero.
+        // The offset is a signed number.
         if i64::try_from(offset).is_err() {
             return reply.error(Errno::NXIO);
         }
@@ -177,7 +178,7 @@ impl Adapter {
             let len = len.min(MOST_COPIED_BYTES);
             let copied = or_reply!(reply, client.copy_range(&from, from_offset, &to, to_offset, len).await);
             to.kernel_pages().changed_up_to(to_offset + copied);
-            // Far below 4 GiB, so both of the kernel's shapes of the answer are the same bytes.
+            // The count is far below 4 GiB, so both of the kernel's reply formats have the same bytes.
             reply.count(copied as u32);
         });
     }

@@ -1,4 +1,4 @@
-//! Requests for locks. Who waits for one can be interrupted.
+//! Lock requests. A signal interrupts a wait for a lock.
 
 use rustix::io::Errno;
 

@@ -1,4 +1,4 @@
-//! Requests of the kernel, each translated to one call of the library: here who gets which, and how it is run and answered.
+//! Dispatches the kernel's requests, each to one call of the library, and runs and answers them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -36,25 +36,25 @@ const ROOT: u64 = 1;
 const MAX_WRITE_BYTES: u32 = 1 << 20;
 /// What `statvfs` calls a block, in bytes.
 const STATFS_BLOCK_BYTES: u32 = 4096;
-/// Inodes said to be free: there is no limit.
+/// The reported number of free inodes. There is no real limit.
 const FREE_INODES: u64 = 1 << 40;
 
-/// What the kernel calls an inode, on a mount with this root.
+/// The kernel's node id of an inode, on a mount with this root.
 pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
     if ino == root { ROOT } else { ino.0 }
 }
 
-/// The kernel's counterpart.
+/// Handles the kernel's requests for one mount.
 #[derive(Debug)]
 pub(crate) struct Adapter {
     pub(super) client: Client,
-    /// The directory that the kernel calls its root.
+    /// The mount's root directory.
     root: Ino,
     sharing: Sharing,
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
     valid: Validity,
-    /// Beside other mounts, where the kernel can be made to forget.
+    /// The kernel attribute cache. It is set on a shared mount whose kernel invalidates reliably.
     lent: OnceLock<Arc<Lent>>,
     in_trash: Arc<InTrash>,
     /// The last lookup of each thread, with [`Client::changes`] before it.
@@ -67,12 +67,12 @@ pub(crate) struct Adapter {
     pub(super) process_trees: Arc<ProcessTrees>,
     dirs: Handles<DirHandle>,
     pub(super) watches: Arc<Handles<WatchHandle>>,
-    /// Becomes true when the mount is to end: whoever waits for something that may never come waits no more.
+    /// Becomes true when the mount is about to end. Requests that could wait for ever then fail.
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
 }
 
-/// Gives up a request unless the value is there.
+/// Unwraps a result, or replies with its error and returns.
 macro_rules! or_reply {
     ($reply:ident, $value:expr) => {
         match $value {
@@ -155,7 +155,7 @@ impl Adapter {
         &self.interrupts
     }
 
-    /// What is wanted of the kernel.
+    /// The features and limits to request from the kernel.
     pub(crate) fn init_options(&self, threads: usize, max_background: u16) -> InitOptions {
         InitOptions {
             max_write: MAX_WRITE_BYTES,
@@ -164,20 +164,20 @@ impl Adapter {
             // page read again while it is being written comes back old: four processes on one
             // SQLite database with a write-ahead log damaged it.
             drops_pages: self.sharing == Sharing::Shared,
-            // Alone, the kernel knows all who lock.
+            // On an exclusive mount the kernel sees all lock holders.
             asks_for_locks: self.sharing == Sharing::Shared,
-            // Beside other mounts it keeps no names, so it would ask for each entry again.
+            // On a shared mount the kernel caches no entries, so it would look each one up again.
             lists_attributes: self.sharing == Sharing::Sole,
             threads: threads.max(1),
         }
     }
 
-    /// The inode that the kernel means.
+    /// The inode of a node id.
     fn ino(&self, node: u64) -> Ino {
         if node == ROOT { self.root } else { Ino(node) }
     }
 
-    /// Runs a request that may have to wait. Nobody who is killed waits for it.
+    /// Runs a request that may have to wait. A killed process does not wait for it.
     ///
     /// It starts on this thread, and becomes a task only if it does wait. Waking a thread costs more than most requests.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
@@ -193,12 +193,12 @@ impl Adapter {
         }
     }
 
-    /// Whether a user who changes a file may have to take privileges from it that the kernel knows nothing of.
+    /// Whether a change by this user may have to clear privileges that the kernel does not know of.
     fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
         self.sharing == Sharing::Shared && uid != 0 && self.client.may_have_privileges(file)
     }
 
-    /// Runs a request by which a user changes the content of a file, if one is given: when its privileges are gone.
+    /// Runs a request that changes a file's content. It first clears any privileges of `file` that the kernel may miss.
     fn spawn_change<F: Future<Output = ()> + Send + 'static>(
         &self,
         (uid, file): (u32, Option<Arc<File>>),
@@ -214,12 +214,12 @@ impl Adapter {
         });
     }
 
-    /// How long the kernel may use what it is told of an inode.
+    /// How long the kernel may cache an inode's entries and attributes.
     fn valid(&self, ino: Ino) -> Validity {
         if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
     }
 
-    /// Answers with what a name stands for.
+    /// Runs a request that replies with a directory entry.
     pub(super) fn spawn_entry<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<Attr, Error>> + Send + 'static,
@@ -227,7 +227,7 @@ impl Adapter {
         self.spawn_entry_for(self.valid, errno, reply, work);
     }
 
-    /// The same, where the kernel may use it for so long, and gets the `number` of an error.
+    /// Like [`Self::spawn_entry`], with a given validity. `number` maps an error to its number.
     fn spawn_entry_for<F>(
         &self,
         valid: Validity,
@@ -249,7 +249,7 @@ impl Adapter {
         });
     }
 
-    /// Answers whether it was done.
+    /// Runs a request whose reply is only success or an error.
     pub(super) fn spawn_nothing<F>(&self, reply: Reply, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
@@ -450,7 +450,7 @@ impl Adapter {
                 tracing::debug!(opcode, "the kernel sent an unsupported request");
                 reply.error(Errno::NOSYS);
             }
-            // These are not for a handler.
+            // The request loop handles these itself.
             O::Forget | O::Interrupt { .. } => reply.error(Errno::INVAL),
         }
     }

@@ -1,4 +1,4 @@
-//! Requests about names and attributes.
+//! Requests about directory entries and attributes.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ use crate::mount::lent::LookupKind;
 use crate::mount::{changes, pages, sqlite};
 
 impl Adapter {
-    /// Has the kernel told attributes that are known here without asking, by `answer`.
+    /// Replies through `answer` with attributes from the client's cache.
     fn tell_known(&self, attr: &Attr, asked: LookupKind, answer: impl FnOnce(Validity)) {
         let Some(lent) = self.lent.get() else { return answer(self.valid(attr.ino)) };
         lent.tell(&self.client, attr, asked, |directories| answer(Validity { directories, ..self.valid }));
     }
 
-    /// Answers what a name that was looked up stands for.
+    /// Runs a lookup, and replies with the entry.
     fn spawn_found<F>(&self, valid: Validity, reply: Reply, work: impl FnOnce(Client) -> F)
     where
         F: Future<Output = Result<Attr, Error>> + Send + 'static,
@@ -125,10 +125,10 @@ impl Adapter {
     pub(super) fn rmdir(&self, parent: Ino, entry: &[u8], reply: Reply) {
         let entry = or_reply!(reply, name(entry));
         if self.sharing == Sharing::Sole {
-            // The kernel knows by itself what is left of it.
+            // The kernel keeps the removed directory's attributes itself.
             return self.spawn_nothing(reply, |client| async move { client.rmdir(parent, entry).await });
         }
-        // As a rule: the kernel has just looked it up.
+        // The entry is usually cached, because the kernel has just looked it up.
         let known = self.client.known_name(parent, &entry).flatten();
         let removed = self.removed.clone();
         self.spawn_nothing(reply, |client| async move {

@@ -1,4 +1,5 @@
-//! Requests that open, make and close files. What was opened for a process that is gone by then is closed again.
+//! Requests that open, create and close files. If the process has exited before the reply, the mount closes the file
+//! again.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -123,7 +124,8 @@ impl Adapter {
         let entry = or_reply!(reply, name(entry));
         let exclusive = OFlags::from_bits_retain(flags).contains(OFlags::EXCL);
         let options = convert::open_options(flags);
-        // The kernel has found nothing there, and does not ask whether the program may open what somebody else has made since: it looks again.
+        // Another client has created the file since the lookup, and the kernel would skip the permission check.
+        // `ESTALE` makes it repeat the lookup.
         let looked_at = move |made: Result<Created, Error>| match made {
             Err(Error::Fs(FsError::Exists)) if !exclusive => Err(FsError::Stale.into()),
             made => made,
@@ -133,7 +135,7 @@ impl Adapter {
         });
     }
 
-    /// Answers with what was made and opened.
+    /// Runs a request that creates and opens a file.
     pub(super) fn spawn_created<F>(
         &self,
         (flags, is_claimed): (u32, bool),
@@ -171,7 +173,7 @@ impl Adapter {
         self.client.note_flush(&file);
         let written = file.options().write && !self.client.is_flushed(&file);
         self.client.note_close(&file);
-        // Whatever it was opened by: a process that closes a file holds none of its ranges any more.
+        // Closing any descriptor of a file releases all of the process's range locks on it.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
         if !written && !locks && !self.client.has_locks(&file) {
             return reply.ok();

@@ -2,16 +2,16 @@
 //!
 //! | part | where |
 //! |---|---|
-//! | a request | 40 bytes of head, then what its operation takes: numbers, names that end with a zero byte, data |
-//! | an answer | 16 bytes of head, then what its operation gives; an error has no more than the head |
+//! | a request | a header of 40 bytes, then the operation's arguments: numbers, names that end with a zero byte, data |
+//! | a reply | a header of 16 bytes, then the operation's result; an error has only the header |
 
 use std::time::Duration;
 
 use wire::meta::{Attr, FileKind, Timestamp};
 
-/// Length of the head of a request, in bytes.
+/// The length of a request's header, in bytes.
 pub(super) const IN_HEAD: usize = 40;
-/// Length of the head of an answer, in bytes.
+/// The length of a reply's header, in bytes.
 pub(super) const OUT_HEAD: usize = 16;
 /// Longest request beside the data of a write, in bytes.
 pub(super) const MOST_ARGUMENTS: usize = 64 << 10;
@@ -38,59 +38,60 @@ numbers! {
     LOCK_SHARED = 0, LOCK_EXCLUSIVE = 1, LOCK_NONE = 2, LOCK_IS_FLOCK = 1,
 }
 
-// What poll is told: bytes can be read, are a message's, can be written; the other side is gone. What the kernel says of a file
-// that has no opinion of its own.
+// Poll events: `POLLIN`, `POLLHUP`, `POLLRDNORM`, and the kernel's default mask for a file that does not implement
+// poll.
 numbers! {
     POLL_IN = 1, POLL_HANG_UP = 0x10, POLL_READ = 0x40, POLL_ANY = 0x145,
 }
-/// What poll asks for: to be woken later.
+/// The poll flag that requests a later wakeup.
 pub(super) const POLL_WAITS: u32 = 1;
-/// The kernel is told, unasked, that somebody who polled should look again.
+/// The notification that wakes a poller.
 pub(super) const NOTIFY_POLL: u32 = 1;
-/// And that what it keeps of an inode is old.
+/// The notification that invalidates an inode's cache.
 pub(super) const NOTIFY_INVAL_INODE: u32 = 2;
 /// `FUSE_GETATTR_FH`: attributes are asked for by an open file.
 pub(super) const GETATTR_HANDLE: u32 = 1;
 
-/// The order to an open `.brickyard.watch` to begin after an index: `_IOW('B', 1, u64)`.
+/// The ioctl that makes an open `.brickyard.watch` begin after an index: `_IOW('B', 1, u64)`.
 pub(in crate::mount) const WATCH_FROM: u32 = 0x4008_4201;
-/// The question where it has come to: `_IOR('B', 2, u64)`.
+/// The ioctl that returns its position: `_IOR('B', 2, u64)`.
 pub(in crate::mount) const WATCH_POSITION: u32 = 0x8008_4202;
 
 /// The last byte of a file, as the kernel counts.
 pub(super) const LAST_BYTE: u64 = i64::MAX as u64;
 
-// What `SETATTR` says of itself.
+// The bits that mark the valid fields of `SETATTR`.
 numbers! {
     SET_MODE = 1, SET_UID = 1 << 1, SET_GID = 1 << 2, SET_SIZE = 1 << 3, SET_ATIME = 1 << 4, SET_MTIME = 1 << 5,
     SET_HANDLE = 1 << 6, SET_ATIME_NOW = 1 << 7, SET_MTIME_NOW = 1 << 8,
 }
 
-/// What `statx` is told: everything of `stat`, and the time of birth.
+/// The mask of a `statx` reply: all fields of `stat`, and the birth time.
 pub(super) const STATX_ALL: u32 = 0xfff;
 
-/// The kernel writes what was stored in its pages through a mapping: by any handle that may write, also one that appends, and to the place that it says.
+/// The write is the write-back of a mapping. It may use any writable handle, even one that appends, and its offset
+/// always applies.
 pub(in crate::mount) const WRITE_OF_PAGES: u32 = 1 << 0;
-/// The kernel says whose locks count, as it does with what is written past its pages.
+/// The write names a lock owner, as every direct write does.
 pub(in crate::mount) const WRITE_SAYS_OWNER: u32 = 1 << 1;
-/// The same of what is read past them.
+/// The read names a lock owner, as every direct read does.
 pub(in crate::mount) const READ_SAYS_OWNER: u32 = 1 << 1;
-/// Who writes past the kernel's pages takes the set-user-id bit away by that.
+/// The direct write must clear the set-user-ID bit.
 pub(in crate::mount) const WRITE_DROPS_PRIVILEGES: u32 = 1 << 2;
-/// Who sets the access list takes the set-group-id bit away by that.
+/// Setting the ACL must clear the set-group-ID bit.
 pub(in crate::mount) const SETXATTR_DROPS_GROUP_ID: u32 = 1;
 
 /// How the kernel is to treat an open file.
 pub(in crate::mount) type OpenFlags = u32;
-/// Past its pages.
+/// Bypass the page cache.
 pub(in crate::mount) const OPEN_DIRECT: OpenFlags = 1;
-/// Pages of before are still good.
+/// The cached pages are still valid.
 pub(in crate::mount) const OPEN_KEEP_CACHE: OpenFlags = 1 << 1;
 /// It has no positions, and reads of one process do not wait for each other.
 pub(in crate::mount) const OPEN_STREAM: OpenFlags = 1 << 4;
-/// Closing it has nothing to tell.
+/// Closing the file sends no `FLUSH`.
 pub(in crate::mount) const OPEN_NO_FLUSH: OpenFlags = 1 << 5;
-/// Direct writes may be under way side by side.
+/// Direct writes may run concurrently.
 pub(in crate::mount) const OPEN_PARALLEL_WRITES: OpenFlags = 1 << 6;
 
 /// The kernel's unit of `st_blocks`, in bytes.
@@ -112,7 +113,7 @@ fn type_bits(kind: FileKind) -> u32 {
     }
 }
 
-/// What a request is read from. `None` wherever it is shorter than it should be.
+/// Decodes a request. Each method returns `None` if the input is too short.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Input<'a>(pub(super) &'a [u8]);
 
@@ -131,7 +132,7 @@ impl<'a> Input<'a> {
         self.take().map(u64::from_ne_bytes)
     }
 
-    /// Passes over so many bytes.
+    /// Skips `bytes` bytes.
     pub(super) fn skip(&mut self, bytes: usize) -> Option<()> {
         self.0 = self.0.get(bytes..)?;
         Some(())
@@ -145,7 +146,7 @@ impl<'a> Input<'a> {
         Some(name)
     }
 
-    /// So many bytes.
+    /// The next `len` bytes.
     pub(super) fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         let (head, rest) = self.0.split_at_checked(len)?;
         self.0 = rest;
@@ -153,7 +154,7 @@ impl<'a> Input<'a> {
     }
 }
 
-/// What an answer is written to.
+/// Encodes a reply.
 #[derive(Debug, Default)]
 pub(super) struct Output(pub(super) Vec<u8>);
 
@@ -183,7 +184,7 @@ impl Output {
         self.u64(attr.ino.0).u64(attr.size).u64(attr.allocated_bytes.div_ceil(STAT_BLOCK_BYTES));
         let times = [attr.atime, attr.mtime, attr.ctime];
         times.iter().for_each(|time| {
-            // Before 1970 the kernel takes the bits for a number below zero again.
+            // The kernel reads this as a signed number, so times before 1970 survive.
             self.u64(time.secs as u64);
         });
         times.iter().for_each(|time| {
@@ -193,7 +194,7 @@ impl Output {
         self.u32(attr.rdev).u32(BLOCK_SIZE_HINT).u32(0)
     }
 
-    /// A name was found: 128 bytes. `node`: what the kernel is to call it; 0: nothing is told of it.
+    /// A directory entry: 128 bytes. `node` is the node id, or 0 for an entry without attributes.
     pub(super) fn entry(&mut self, node: u64, name: Duration, valid: Duration, attr: &Attr) -> &mut Self {
         // Inode numbers are never used twice: one generation is enough.
         self.u64(node).u64(0).u64(name.as_secs()).u64(valid.as_secs());
@@ -211,7 +212,7 @@ impl Output {
             let Timestamp { secs, nanos } = time;
             self.u64(secs as u64).u32(nanos).u32(0);
         }
-        // The kernel's way of packing a device number, taken apart.
+        // Unpacks the kernel's encoding of a device number.
         let (major, minor) = ((attr.rdev >> 8) & 0xfff, (attr.rdev & 0xff) | ((attr.rdev >> 12) & 0xfff00));
         self.u32(major).u32(minor).u32(0).u32(0).zeros(14 * 8)
     }

@@ -129,7 +129,7 @@ impl fuser::Filesystem for Handshake {
     }
 }
 
-/// A mount whose requests nobody reads yet.
+/// A mount whose request loop has not started yet.
 #[derive(Debug)]
 pub(in crate::mount) struct Connection {
     pub(super) device: Device,

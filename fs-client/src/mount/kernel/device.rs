@@ -20,7 +20,7 @@ const WATCH_POSITION: Opcode = opcode::read::<u64>(b'B', 2);
 const _: () =
     assert!(WATCH_FROM == abi::WATCH_FROM as Opcode && WATCH_POSITION == abi::WATCH_POSITION as Opcode);
 
-/// Has an open `.brickyard.watch` tell what changed after an index of the journal, from its next read on.
+/// Makes an open `.brickyard.watch` report the changes after a journal index, from its next read on.
 ///
 /// # Errors
 /// `ENOTTY` if the file is something else.
@@ -29,7 +29,7 @@ pub fn watch_from(watch: impl AsFd, after: JournalIndex) -> io::Result<()> {
     Ok(unsafe { ioctl(watch, Setter::<WATCH_FROM, u64>::new(after.0)) }?)
 }
 
-/// Where an open `.brickyard.watch` has come to: right after it was opened, the newest entry of the journal.
+/// The journal position of an open `.brickyard.watch`. Right after the open, it is the newest entry.
 ///
 /// # Errors
 /// `ENOTTY` if the file is something else.
@@ -43,7 +43,7 @@ pub(in crate::mount) fn open() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-/// One end of a connection with the kernel. An answer goes to the end its request came from.
+/// One descriptor of a FUSE connection. A reply must go to the descriptor that its request came from.
 #[derive(Debug)]
 pub(in crate::mount) struct Device(OwnedFd);
 
@@ -53,10 +53,10 @@ impl Device {
         Device(fd)
     }
 
-    /// Another end of the same connection, for a thread of its own.
+    /// Clones the descriptor for another thread.
     ///
     /// # Errors
-    /// What the system says.
+    /// The system call fails.
     pub(super) fn another(&self) -> io::Result<Device> {
         let device = open()?;
         // A descriptor is not below zero.
@@ -66,15 +66,15 @@ impl Device {
         Ok(Device(device))
     }
 
-    /// Waits for a request. `None`: the mount is over.
+    /// Waits for a request. Returns `None` when the mount has ended.
     ///
     /// # Errors
-    /// What the system says.
+    /// The system call fails.
     pub(super) fn read(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         loop {
             match rustix::io::read(self.0.as_fd(), &mut *buffer) {
                 Ok(len) => return Ok(Some(len)),
-                // Taken back before it could be read, among others.
+                // For example, the kernel withdrew the request before it was read.
                 Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => {}
                 Err(Errno::NODEV | Errno::CONNABORTED) => return Ok(None),
                 Err(error) => return Err(error.into()),
@@ -82,11 +82,11 @@ impl Device {
         }
     }
 
-    /// Sends an answer; whether anybody waited for it.
+    /// Sends a reply, and returns whether the kernel was still waiting for it.
     pub(super) fn write(&self, parts: &[IoSlice<'_>]) -> bool {
         match rustix::io::writev(self.0.as_fd(), parts) {
             Ok(_) => true,
-            // Nobody does any more, or the mount is over.
+            // The request was withdrawn, or the mount has ended.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::PERM) => false,
             Err(error) => {
                 tracing::warn!(%error, "the kernel rejected a reply");

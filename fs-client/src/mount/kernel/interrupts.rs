@@ -1,11 +1,11 @@
-//! Requests that take a while, and those among them whose process was sent a signal.
+//! Tracks waiting requests, and the signals that their processes receive.
 //!
-//! Signals that a program handles disturb no call on files, as on a local filesystem: programs do not expect
-//! `EINTR` there, and some are sent signals all the time. A process that a signal ends must not wait, whatever for. The kernel
-//! tells of the first signal only, so who had one is looked at again and again until it is answered.
+//! As on a local filesystem, a handled signal does not interrupt a file operation. Programs do not expect `EINTR`
+//! there, and some receive signals all the time. A process with a fatal signal must never wait. The kernel reports only
+//! the first signal, so the mount polls a signalled process until its request is answered.
 //!
-//! 1. A killed process has its answer at once, also while its files are closed; what it had asked for goes on, and nobody hears of it
-//!    (`a_killed_process_ends_during_an_outage`).
+//! 1. A killed process gets its reply at once, also while it closes its files. The operation continues, and its result
+//!    is discarded (`a_killed_process_ends_during_an_outage`).
 //! 2. An interruption may come before its request is known here (`an_interruption_may_come_first`).
 
 use std::collections::{HashMap, VecDeque};
@@ -18,16 +18,16 @@ use tokio::sync::Notify;
 use super::reply::PendingRequest;
 use crate::locked;
 
-/// Wait between two looks at processes that were sent a signal.
+/// The pause between two polls of the signalled processes.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Interruptions of requests that are not known yet. Most are of such as have been answered.
+/// The limit on remembered interrupts for unknown requests. Most are for requests that were already answered.
 const MOST_EARLY: usize = 256;
 /// SIGKILL, as a set of signals.
 const KILL: u64 = 1 << 8;
 /// Signals that end no process by themselves: SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG and SIGWINCH.
 const HARMLESS: u64 = 1 << 16 | 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20 | 1 << 21 | 1 << 22 | 1 << 27;
 
-/// See the module's head.
+/// The waiting requests of a mount.
 #[derive(Debug, Default)]
 pub(in crate::mount) struct Interrupts {
     state: Mutex<State>,
@@ -46,7 +46,7 @@ struct Waiting {
     pid: u32,
     asked: Arc<PendingRequest>,
     signalled: bool,
-    /// What it does ends at any signal, and it answers then.
+    /// Set if any signal cancels the operation, which then sends the reply itself.
     cancel: Option<Arc<Notify>>,
 }
 
@@ -60,8 +60,8 @@ impl Waiting {
 }
 
 impl Interrupts {
-    /// A request is not answered at once. `cancel` is notified at any signal: what programs expect to be interrupted
-    /// is given up.
+    /// Registers a waiting request. `cancel` is notified at any signal, for an operation that programs expect to be
+    /// interruptible.
     pub(super) fn waits(
         &self,
         unique: u64,
@@ -79,7 +79,7 @@ impl Interrupts {
         }
     }
 
-    /// It is answered.
+    /// Unregisters an answered request.
     pub(super) fn over(&self, unique: u64) {
         locked(&self.state).waiting.remove(&unique);
     }
@@ -100,7 +100,7 @@ impl Interrupts {
         self.some.notify_one();
     }
 
-    /// Answers those who are killed. Runs until it is dropped.
+    /// Answers the requests of killed processes. Runs until it is dropped.
     pub(in crate::mount) async fn watch(self: Arc<Self>) {
         loop {
             self.some.notified().await;
@@ -110,7 +110,7 @@ impl Interrupts {
         }
     }
 
-    /// One look; whether some who were sent a signal still wait.
+    /// Polls once. Returns whether any signalled process still waits.
     fn answer_the_dying(&self) -> bool {
         let signalled: Vec<(u32, Arc<PendingRequest>)> = {
             let state = locked(&self.state);
@@ -137,8 +137,8 @@ fn is_dying(pid: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| says_dying(&status))
 }
 
-/// The same by what the kernel says of it. It adds SIGKILL to what ends a process by default, and takes it away before it closes the files: what
-/// is left then is the signal itself.
+/// Decides [`is_dying`] from the thread's status in `/proc`. The kernel adds SIGKILL to a fatal signal, and removes it
+/// before it closes the files. Only the original signal is pending then.
 fn says_dying(status: &str) -> bool {
     let field = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -146,7 +146,7 @@ fn says_dying(status: &str) -> bool {
     };
     let signals = |names: &[&str]| names.iter().filter_map(|name| field(name)).fold(0, |all, set| all | set);
     let pending = signals(&["SigPnd:", "ShdPnd:"]);
-    // A debugger may keep all others from it. (Its number is not hexadecimal, but not 0 either.)
+    // A debugger may suppress all other signals. Its pid is decimal, but only the comparison with 0 matters.
     let is_traced = field("TracerPid:").is_some_and(|tracer| tracer != 0);
     let ends = if is_traced { KILL } else { !HARMLESS & !signals(&["SigBlk:", "SigIgn:", "SigCgt:"]) };
     pending & ends != 0
@@ -158,21 +158,21 @@ mod tests {
     use super::super::reply::tests::asked;
     use super::*;
 
-    /// Whether somebody who waits for it would go on at once.
+    /// Whether `cancel` has been notified.
     fn futures_are_ready(cancel: &Notify) -> bool {
         let mut notified = std::pin::pin!(cancel.notified());
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         notified.as_mut().poll(&mut context).is_ready()
     }
 
-    /// This process is not dying, and a number that nobody has isn't either.
+    /// Neither this process nor an unused pid is dying.
     #[test]
     fn the_living_are_not_dying() {
         assert!(!is_dying(std::process::id()));
         assert!(!is_dying(0) && !is_dying(u32::MAX));
     }
 
-    /// Only a signal that ends the process counts, and none that it handles, ignores or puts off.
+    /// Only a fatal signal counts, and none that the process handles, ignores or blocks.
     #[test]
     fn the_dying_have_a_signal_that_ends_them() {
         const TERM: u64 = 1 << 14;
@@ -202,7 +202,7 @@ mod tests {
         assert!(!says_dying(""));
     }
 
-    /// A signal that is told of before its request is remembered, the newest ones.
+    /// The newest interrupts that arrive before their requests are remembered.
     #[test]
     fn an_interruption_may_come_first() {
         let interrupts = Interrupts::default();

@@ -1,11 +1,10 @@
-//! The kernel's side of a mount: its protocol (`linux/fuse.h`), the device it is spoken over, and the threads
-//! that listen.
+//! The kernel's side of a mount: the FUSE protocol (`linux/fuse.h`), its device, and the request threads.
 //!
 //! `fuser` mounts and negotiates (`attach`). The request loop is this crate's own, because it needs interrupts,
 //! the lock flags and the requests of recent kernels.
 //!
-//! 1. Whatever the kernel sends, it is answered: what is not understood with an error, what a task forgot
-//!    with `EIO` (`what_is_forgotten_is_answered`).
+//! 1. Every request gets a reply. An unknown request gets an error, and one that a task drops gets `EIO`
+//!    (`what_is_forgotten_is_answered`).
 //! 2. A process that is killed while it waits for an answer ends at once (`a_killed_process_ends_during_an_outage`).
 
 mod abi;

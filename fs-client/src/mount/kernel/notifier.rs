@@ -1,4 +1,4 @@
-//! What the kernel is told without having asked.
+//! Notifications to the kernel.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -6,19 +6,19 @@ use std::sync::Arc;
 use super::abi::{self, OUT_HEAD, Output};
 use super::device::Device;
 
-/// Tells the kernel of one mount. What it does not know any more, it ignores.
+/// Sends notifications for one mount. The kernel ignores those about objects that it has dropped.
 #[derive(Debug, Clone)]
 pub(in crate::mount) struct Notifier(pub(super) Arc<Device>);
 
 impl Notifier {
-    /// Wakes those who poll an open file, by what the kernel calls them.
+    /// Wakes the pollers of an open file, by the kernel's poll handle.
     pub(in crate::mount) fn wake(&self, polled: u64) {
         self.tell(abi::NOTIFY_POLL, Output::default().u64(polled));
     }
 
-    /// When this returns, the kernel asks anew for the attributes and access lists of an inode.
+    /// Invalidates the attributes and ACLs of an inode before it returns.
     pub(in crate::mount) fn forget_attributes(&self, node: u64) {
-        // From an offset below zero: no pages, which might have to be waited for.
+        // A negative offset leaves the pages alone, because dropping them could block.
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0));
     }
 

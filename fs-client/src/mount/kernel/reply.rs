@@ -1,4 +1,4 @@
-//! Answers.
+//! Replies to the kernel.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Answers, unless that was done; whether anybody heard it.
+    /// Sends the reply, unless one was sent already. Returns whether it was delivered.
     fn send(&self, error: i32, parts: &[&[u8]]) -> bool {
         if self.answered.swap(true, Ordering::AcqRel) {
             return false;
@@ -44,12 +44,12 @@ impl PendingRequest {
     }
 }
 
-/// What is owed to one request. One that is forgotten is answered with `EIO`.
+/// The pending reply to one request. Dropping it replies with `EIO`.
 #[derive(Debug)]
 pub(in crate::mount) struct Reply {
     asked: Arc<PendingRequest>,
     pid: u32,
-    /// Where it is known as one that waits.
+    /// The table in which the request is registered as waiting.
     waits: Option<Arc<Interrupts>>,
 }
 
@@ -59,14 +59,14 @@ impl Reply {
         Reply { asked: Arc::new(asked), pid, waits: None }
     }
 
-    /// It is going to take a while: from now on a process that is killed does not wait for it.
+    /// Registers the request as waiting, so that a killed process does not wait for it.
     pub(in crate::mount) fn later(mut self, interrupts: &Arc<Interrupts>) -> Reply {
         interrupts.waits(self.asked.unique, self.pid, self.asked.clone(), None);
         self.waits = Some(interrupts.clone());
         self
     }
 
-    /// The same, for what programs expect to be interrupted: any signal is told by what is returned.
+    /// Like [`Self::later`], for an interruptible operation. Any signal notifies the returned `Notify`.
     pub(in crate::mount) fn later_unless_interrupted(
         mut self,
         interrupts: &Arc<Interrupts>,
@@ -89,7 +89,7 @@ impl Reply {
         self.asked.error(errno);
     }
 
-    /// Done, and nothing to tell.
+    /// Replies with success and no data.
     pub(in crate::mount) fn ok(self) {
         self.send(&[]);
     }
@@ -98,7 +98,7 @@ impl Reply {
         self.send(&[bytes]);
     }
 
-    /// The same; whether anybody heard it. What comes later is not sent.
+    /// Replies with data, and returns whether it was delivered. Later replies are not sent.
     pub(in crate::mount) fn try_data(&self, bytes: &[u8]) -> bool {
         self.asked.send(0, &[bytes])
     }
@@ -114,23 +114,22 @@ impl Reply {
         self.count(0);
     }
 
-    /// To a poll of what never has to be waited for.
+    /// To a poll of a file that never blocks.
     pub(in crate::mount) fn always_ready(self) {
         self.count(abi::POLL_ANY);
     }
 
-    /// An order was carried out, and this is its answer.
+    /// Replies to a successful ioctl.
     pub(in crate::mount) fn ordered(self, data: &[u8]) {
         self.send(&[&[0; 16], data]);
     }
 
-    /// What wakes those who were answered that there is nothing to read.
+    /// The notifier that wakes pollers later.
     pub(in crate::mount) fn notifier(&self) -> Notifier {
         Notifier(self.asked.device.clone())
     }
 
-    /// What a name stands for, and how long the name and the attributes may be used. `node`: what the kernel
-    /// is to call it.
+    /// Replies with a directory entry, its node id, and the validity of the entry and of the attributes.
     pub(in crate::mount) fn entry(self, node: u64, name: Duration, valid: Duration, attr: &Attr) {
         self.give(Output::default().entry(node, name, valid, attr));
     }
@@ -145,13 +144,13 @@ impl Reply {
         self.give(output.u64(valid.as_secs()).u32(valid.subsec_nanos()).u32(0).zeros(16).statx(attr));
     }
 
-    /// It is open; whether anybody heard it, since what nobody knows to be open nobody closes.
+    /// Replies to an open, and returns whether the reply was delivered. The kernel never closes an undelivered handle.
     #[must_use]
     pub(in crate::mount) fn opened(self, handle: u64, flags: OpenFlags) -> bool {
         self.give(Output::default().u64(handle).u32(flags).u32(0))
     }
 
-    /// It was made or found, and is open; the same.
+    /// Replies to a create, and returns whether the reply was delivered.
     #[must_use]
     pub(in crate::mount) fn created(
         self,
@@ -163,7 +162,7 @@ impl Reply {
         self.give(Output::default().entry(attr.ino.0, name, valid, attr).u64(handle).u32(flags).u32(0))
     }
 
-    /// So many bytes were written, or copied, or are what there is to tell.
+    /// Replies with a count of bytes: written, copied, or needed for a value.
     pub(in crate::mount) fn count(self, bytes: u32) {
         self.give(Output::default().u32(bytes).u32(0));
     }
@@ -172,7 +171,7 @@ impl Reply {
         self.give(Output::default().u64(offset));
     }
 
-    /// `block`: what space is counted in; `inodes_free`: how many more there may be; `name`: longest name.
+    /// Replies to `statfs`. `block` is the block size, and `name` is the maximum length of a name.
     pub(in crate::mount) fn statfs(self, space: &StatFs, block: u32, inodes_free: u64, name: u32) {
         let blocks = |bytes: u64| bytes / u64::from(block);
         let mut output = Output::default();
@@ -183,7 +182,7 @@ impl Reply {
         self.give(output.u32(block).u32(name).u32(block).zeros(4 + 6 * 4));
     }
 
-    /// A lock that is in the way, or none; `pid` as processes here are to see it.
+    /// Replies with the conflicting lock, if any. `pid` is its holder as local processes should see it.
     pub(in crate::mount) fn lock(self, held: Option<&LockHeld>, pid: u32) {
         let mut output = Output::default();
         match held {
@@ -213,7 +212,7 @@ impl Drop for Reply {
     }
 }
 
-/// A part of a listing, as long as the kernel has room for.
+/// A part of a listing, limited by the size of the kernel's buffer.
 #[derive(Debug)]
 pub(in crate::mount) struct Listing {
     output: Output,
@@ -225,7 +224,7 @@ impl Listing {
         Listing { output: Output(Vec::with_capacity(most as usize)), most: most as usize }
     }
 
-    /// Adds a line; whether there was no room for it.
+    /// Adds an entry. Returns `true` if it did not fit.
     pub(in crate::mount) fn add(&mut self, ino: u64, position: u64, kind: FileKind, name: &[u8]) -> bool {
         self.fill(|output| {
             output.line(ino, position, kind, name);
@@ -275,13 +274,13 @@ pub(super) mod tests {
         (Arc::new(Device::of(writer.into())), reader)
     }
 
-    /// Something that is waited for, and what hears the answer.
+    /// A pending request, and the pipe that receives its reply.
     pub(in super::super) fn asked() -> (Arc<PendingRequest>, PipeReader) {
         let (device, reader) = device();
         (Arc::new(PendingRequest { unique: 2, device, answered: AtomicBool::new(false) }), reader)
     }
 
-    /// What the kernel hears of it: the error, and what follows the head.
+    /// The reply as the kernel receives it: the error, and the bytes after the header.
     fn heard(answer: impl FnOnce(Reply)) -> (i32, Vec<u8>) {
         let (device, mut reader) = device();
         answer(Reply::new(0x1122, 1, &device));
@@ -319,7 +318,7 @@ pub(super) mod tests {
         bytes.chunks(4).map(|word| u32::from_ne_bytes(word.try_into().unwrap())).collect()
     }
 
-    /// An answer that a task has forgotten is an error, and one is not given twice.
+    /// A dropped reply becomes an error, and no request gets two replies.
     #[test]
     fn what_is_forgotten_is_answered() {
         assert_eq!(heard(drop), (-Errno::IO.raw_os_error(), vec![]));
@@ -333,7 +332,7 @@ pub(super) mod tests {
         assert_eq!(bytes.len(), OUT_HEAD);
     }
 
-    /// One that waits is known as such until it is answered.
+    /// A waiting request stays registered until its reply.
     #[test]
     fn who_waits_is_known_until_the_answer() {
         let interrupts = Arc::<Interrupts>::default();

@@ -1,4 +1,4 @@
-//! Requests, understood.
+//! Parses the kernel's requests.
 
 use fuser::InitFlags;
 use rustix::fs::OFlags;
@@ -10,14 +10,14 @@ use super::abi::{self, Input};
 /// A request of the kernel.
 #[derive(Debug, PartialEq)]
 pub(in crate::mount) struct Request<'a> {
-    /// Names it; an answer says the same.
+    /// The request's id, which the reply repeats.
     pub(super) unique: u64,
-    /// The inode it is about, as the kernel calls it.
+    /// The node id of the request's inode.
     pub(in crate::mount) node: u64,
-    /// Who asks.
+    /// The calling user.
     pub(in crate::mount) uid: u32,
     pub(in crate::mount) gid: u32,
-    /// The thread that waits; 0 if nobody does.
+    /// The waiting thread, or 0 if there is none.
     pub(in crate::mount) pid: u32,
     pub(in crate::mount) operation: Operation<'a>,
 }
@@ -29,7 +29,7 @@ pub(in crate::mount) enum When {
     At(Timestamp),
 }
 
-/// What is to be set.
+/// The attributes to set.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(in crate::mount) struct SetAttr {
     pub(in crate::mount) mode: Option<u32>,
@@ -42,22 +42,22 @@ pub(in crate::mount) struct SetAttr {
     pub(in crate::mount) handle: Option<u64>,
 }
 
-/// What is to be seen to with a write, whatever the file was opened for: flags of open files can be changed.
+/// The flags of one write. They override those of the open, because an open file's flags can change.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(in crate::mount) struct HowToWrite {
-    /// It goes to the end.
+    /// The write appends.
     pub(in crate::mount) appends: bool,
     /// See [`abi::WRITE_OF_PAGES`].
     pub(in crate::mount) of_pages: bool,
-    /// It does not come through the kernel's pages, and may be one of several parts that come side by side.
+    /// The write bypasses the page cache, and may be one of several concurrent parts.
     pub(in crate::mount) past_pages: bool,
-    /// It is to be durable before it is answered.
+    /// The write must be durable before the reply.
     pub(in crate::mount) syncs: bool,
     /// Of the file: see [`abi::WRITE_DROPS_PRIVILEGES`].
     pub(in crate::mount) drops_privileges: bool,
 }
 
-/// A lock that is asked for, or about.
+/// The lock of a request that sets, releases or tests one.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(in crate::mount) struct Lock {
     /// The open file.
@@ -65,18 +65,18 @@ pub(in crate::mount) struct Lock {
     pub(in crate::mount) kind: LockKind,
     pub(in crate::mount) owner: LockOwner,
     pub(in crate::mount) range: LockRange,
-    /// `None`: what is held is to be given up.
+    /// `None` releases the lock.
     pub(in crate::mount) mode: Option<LockMode>,
     pub(in crate::mount) pid: u32,
 }
 
-/// What is asked for. Handles are what opening answered; flags are those of `open` and its like.
+/// The operation of a request. Handles come from the replies to opens. Flags are those of `open` and similar calls.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(in crate::mount) enum Operation<'a> {
     Lookup {
         name: &'a [u8],
     },
-    /// Nothing is answered: no numbers are kept that could be forgotten.
+    /// Needs no reply and no action, because the mount keeps no lookup counts.
     Forget,
     GetAttr {
         /// The kernel asks for itself, as before a read; no program sees the answer.
@@ -135,9 +135,9 @@ pub(in crate::mount) enum Operation<'a> {
         handle: u64,
         offset: u64,
         size: u32,
-        /// Of the open file, as they are now.
+        /// The open file's current flags.
         flags: u32,
-        /// It goes to the program, and not into the kernel's pages. The kernel has not asked for the attributes before.
+        /// The read bypasses the page cache. The kernel has not fetched the attributes before it.
         past_pages: bool,
     },
     Write {
@@ -226,25 +226,25 @@ pub(in crate::mount) enum Operation<'a> {
     /// Whether something can be read or written.
     Poll {
         handle: u64,
-        /// What is to be told when there is, if there is nothing now.
+        /// The poll handle to notify later, if the file is not ready now.
         waits: Option<u64>,
     },
-    /// Whoever waits for that request has been sent a signal.
+    /// The process that waits for the request `unique` has received a signal.
     Interrupt {
         unique: u64,
     },
-    /// The mount is over.
+    /// The mount has ended.
     Destroy,
-    /// One that is not known here.
+    /// An unknown opcode.
     Unknown(u32),
 }
 
-/// Why bytes are no request.
+/// Why a request cannot be parsed.
 #[derive(Debug, PartialEq)]
 pub(super) enum Malformed {
-    /// Not even its head is there, so it can't be answered.
+    /// The header is incomplete, so no reply is possible.
     Head,
-    /// What follows is shorter than its operation takes.
+    /// The arguments are too short for the operation.
     Body {
         /// The request.
         unique: u64,
@@ -254,7 +254,7 @@ pub(super) enum Malformed {
 }
 
 impl<'a> Request<'a> {
-    /// Understands what was read from the device; `agreed`: the negotiated flags, which make some requests longer.
+    /// Parses a request. `agreed` has the negotiated flags, which make some requests longer.
     pub(super) fn parse(bytes: &'a [u8], agreed: InitFlags) -> Result<Request<'a>, Malformed> {
         let mut head = Input(bytes.get(..abi::IN_HEAD).ok_or(Malformed::Head)?);
         let mut field = || head.u32().ok_or(Malformed::Head);
@@ -333,7 +333,7 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: InitFlags) -> Option
                 appends: file_flags.contains(OFlags::APPEND) && !of_pages,
                 of_pages,
                 past_pages: write_flags & abi::WRITE_SAYS_OWNER != 0,
-                // One of the bits: by that name rustix knows those of `O_SYNC`.
+                // Test for any of the bits: rustix's `DSYNC` has all bits of `O_SYNC`.
                 syncs: file_flags.intersects(OFlags::DSYNC),
                 drops_privileges: write_flags & abi::WRITE_DROPS_PRIVILEGES != 0,
             };
@@ -400,7 +400,7 @@ fn lock(mut input: Input<'_>) -> Option<Lock> {
     let (handle, owner) = (input.u64()?, LockOwner(input.u64()?));
     let (start, end) = (input.u64()?, input.u64()?);
     let (mode, pid, flags) = (input.u32()?, input.u32()?, input.u32()?);
-    // To the end, wherever that will be.
+    // The range extends to the end of the file, however long it grows.
     let range = LockRange { start, end: if end >= abi::LAST_BYTE { u64::MAX } else { end } };
     let is_flock = flags & abi::LOCK_IS_FLOCK != 0;
     let mode = match mode {
@@ -426,7 +426,7 @@ fn set_attr(mut input: Input<'_>) -> Option<SetAttr> {
     input.skip(4)?;
     let (uid, gid) = (input.u32()?, input.u32()?);
     let when = |set: u32, now: u32, secs: u64, nanos: u32| {
-        // The bits of a number that may be below zero: before 1970.
+        // The seconds are signed, for times before 1970.
         let at = When::At(Timestamp { secs: secs as i64, nanos });
         has(set).then_some(if has(now) { When::Now } else { at })
     };
@@ -483,7 +483,7 @@ mod tests {
         let whole = arguments.with_head(opcode);
         let request = Request { unique: 0x77, node: 5, uid: 10, gid: 20, pid: 30, operation: expected };
         assert_eq!(Request::parse(&whole, agreed), Ok(request));
-        // Whatever is cut off, it is not understood as something else, or is not needed.
+        // A truncated request is rejected, unless the missing bytes are unused.
         for len in 0..whole.len() {
             match Request::parse(&whole[..len], agreed) {
                 Err(Malformed::Head) => assert!(len < abi::IN_HEAD),
@@ -612,7 +612,7 @@ mod tests {
         parsed(99, sent().n64(&[1]), O::Unknown(99));
     }
 
-    /// Requests that end with numbers which are not looked at.
+    /// Requests that end with unused fields.
     #[test]
     fn requests_with_more_than_is_needed() {
         use Operation as O;
@@ -657,7 +657,7 @@ mod tests {
         }
     }
 
-    /// Whatever the bytes are, they are understood or refused.
+    /// Arbitrary bytes are either parsed or rejected.
     #[test]
     fn mangled_requests_are_understood_or_refused() {
         let numbers = || sent().n64(&[1, 2, 3, 4, 5, 6, 7]).bytes(b"name\0other\0data");

@@ -1,4 +1,4 @@
-//! The threads that listen to the kernel.
+//! The threads that read the kernel's requests.
 
 use std::io;
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use super::notifier::Notifier;
 use super::reply::Reply;
 use super::request::{Malformed, Operation, Request};
 
-/// Who answers. Called by the threads that listen: it must not wait for anything.
+/// Handles requests. The request threads call it, so it must not block.
 pub(in crate::mount) trait Handler: Send + Sync + 'static {
-    /// The kernel has introduced itself, and asks from now on. `maps_direct`: what is open past its pages may be mapped into memory, and pages go
-    /// when somebody writes past them. `forgets`: how to make it forget attributes, if that can be relied on.
+    /// Called after the handshake, before the first request. `maps_direct` means that the kernel can map a file that is
+    /// open for direct I/O, and that it drops pages after a direct write. `forgets` is set if the kernel invalidates
+    /// attributes reliably.
     fn begin(&self, maps_direct: bool, forgets: Option<Notifier>);
 
     /// Answers a request, now or later.
@@ -40,7 +41,7 @@ pub(in crate::mount) fn serve(
     handler.begin(agreed.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), forgets);
     let mut devices = vec![first.clone()];
     for _ in 1..wanted.threads {
-        // Without an end of its own a thread listens at the first one.
+        // A thread without its own descriptor reads from the first one.
         let device = first
             .another()
             .inspect_err(|error| tracing::debug!(%error, "could not clone the FUSE descriptor"));
@@ -65,7 +66,7 @@ pub(in crate::mount) fn serve(
     Ok(())
 }
 
-/// Listens until the mount is over.
+/// Reads requests until the mount ends.
 fn listen(
     device: &Arc<Device>,
     (wanted, agreed): (InitOptions, InitFlags),
