@@ -99,7 +99,7 @@ impl Client {
         // Rule 1: the inode stays in memory until the reply is here.
         let inode = self.files.table.enter(ino);
         match self.attr_of(FsRequest::GetAttr { ino }).await {
-            // A server without a majority may not have heard of a new file.
+            // A server without a majority may not know of a new file.
             Err(error) if error.is_gone() && self.rpc().is_leaderless() && inode.state().handles > 0 => {
                 Ok(inode.state().view())
             }
@@ -123,9 +123,9 @@ impl Client {
         self.run("setattr", file.ino(), self.set_attr(Some(file), file.ino(), changes)).await
     }
 
-    /// The same for the only mount of a cluster: nobody else can see whether the namespace knows it yet. A change
-    /// of a file that is being written waits until its writes are reported, at the next fsync or at the last
-    /// close, and saves a call of its own; until then it is as durable as they are.
+    /// Sets attributes on an exclusive mount, where no other client can see a delay. A change to a file that is being
+    /// written goes with its next attribute flush, at `fsync` or at the last close, which saves a request. Until then
+    /// it is as durable as the writes.
     ///
     /// # Errors
     /// As [`Client::lookup`].
@@ -163,7 +163,8 @@ impl Client {
         self.set_attr_in(None, through, ino, changes).await
     }
 
-    /// With a session, the changes rest on what was read in it. They fail with [`Error::SessionOver`] in another one.
+    /// With a session, the changes depend on data that was read in it. They fail with [`Error::SessionOver`] in another
+    /// one.
     pub(super) async fn set_attr_in(
         &self,
         session: Option<SessionId>,
@@ -204,7 +205,7 @@ impl Client {
         self.attr_in(answer.reply)
     }
 
-    /// Space and inodes: of the whole filesystem, or what a directory above the inode may hold.
+    /// Space and inodes of the whole filesystem, or of the quota of a directory above the inode.
     ///
     /// # Errors
     /// As [`Client::lookup`].

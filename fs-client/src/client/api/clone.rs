@@ -135,7 +135,7 @@ impl Client {
                 Ok(()) | Err(Error::SessionOver) => self.files.write_back(inode).await?,
                 Err(error) => return self.undo_growth((to, &turn), attr.size).await.and(Err(error)),
             }
-            // The end of a session trims what lies past the stored size.
+            // The end of a session truncates the data past the stored size.
             if cloned.is_ok() && inode.state().writeback.losses() == losses {
                 return Ok(span.len);
             }

@@ -19,12 +19,12 @@ impl Drop for Closing<'_> {
 }
 
 impl Client {
-    /// What `close` promises: the bricks have the data in memory, and where other mounts may look
-    /// ([`Sharing::Shared`]) the namespace knows the size; else it learns it when the last handle is
-    /// released. Not durable: see [`Client::fsync`].
+    /// Implements `close`: the bricks have the data in memory when it returns. With [`Sharing::Shared`] the namespace
+    /// also has the size. Otherwise it gets the size when the last handle is released. For durability, see
+    /// [`Client::fsync`].
     ///
     /// # Errors
-    /// Errors of writing behind this handle was not told yet.
+    /// A write-behind error that this handle has not reported yet.
     pub async fn flush(&self, file: &File) -> Result<(), Error> {
         let work = async {
             let flushed = match self.sharing() {
@@ -58,7 +58,8 @@ impl Client {
         is_unflushed && !self.files.write_back_after_close(&file.inode)
     }
 
-    /// A descriptor of a file is closed, perhaps the last one. Beside other mounts [`Client::flush`] tells all by itself.
+    /// Records that a descriptor of a file was closed, perhaps the last one. On a shared mount [`Client::flush`] sends
+    /// everything itself.
     pub fn note_close(&self, file: &File) {
         self.files.note_close(file);
     }
@@ -72,11 +73,11 @@ impl Client {
         file.report_to_close().and(closed)
     }
 
-    /// The same where nobody hears what comes of it, as when the kernel gives a handle back after its last `close` has returned: errors of
-    /// writing behind that turn up now are told to whoever opens the file next.
+    /// Releases a handle when no program receives the result, as after the last `close` has returned. The next open of
+    /// the file reports any write-behind error that appears now.
     ///
     /// # Errors
-    /// If the namespace could not be told: it is told later.
+    /// The request to the namespace fails. The client retries it later.
     pub async fn release_unheard(&self, file: Arc<File>) -> Result<(), Error> {
         self.run("release", file.ino(), self.close(&file)).await
     }

@@ -30,7 +30,7 @@ pub struct LockList {
 }
 
 impl Client {
-    /// Who holds locks on a file, in the whole cluster.
+    /// The holders of locks on a file, in the whole cluster.
     ///
     /// # Errors
     /// If the namespace does not answer.
@@ -102,10 +102,10 @@ impl Client {
         self.run("lock", file.ino(), self.files.lock(file, lock, cancelled)).await
     }
 
-    /// Gives up what an owner holds of a range.
+    /// Releases an owner's locks in a range.
     ///
     /// # Errors
-    /// If what was written under it does not reach the bricks, or the namespace does not answer.
+    /// The writes under the lock do not reach the bricks, or the namespace does not reply.
     pub async fn unlock(
         &self,
         file: &Arc<File>,

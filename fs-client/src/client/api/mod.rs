@@ -70,7 +70,7 @@ impl Client {
     /// Opens a session. Needs a tokio runtime, which runs the background work from then on.
     ///
     /// # Errors
-    /// [`Error::Deadline`] if nobody answers, [`Error::Net`] if somebody refuses.
+    /// [`Error::Deadline`] if no server replies, and [`Error::Net`] if one rejects the connection.
     pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
         Client::connect_boxed(config, net).await
     }
@@ -84,12 +84,12 @@ impl Client {
         })
     }
 
-    /// Who else changes the files.
+    /// Whether other clients may change the files.
     pub fn sharing(&self) -> Sharing {
         self.rpc().config.sharing
     }
 
-    /// What it has done so far.
+    /// The client's counters.
     pub fn metrics(&self) -> Snapshot {
         self.rpc().metrics.snapshot()
     }
@@ -118,7 +118,7 @@ impl Client {
         }
     }
 
-    /// From now on a borrower hears of each inode that leaves the cache.
+    /// Registers a borrower, which is notified of each inode that leaves the cache.
     pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
         self.namespace().lend_to(borrower);
     }

@@ -24,7 +24,7 @@ impl Client {
     /// The inode of a name.
     ///
     /// # Errors
-    /// As of every call here: what the namespace says, or that it can't be reached.
+    /// The namespace rejects the request or is unreachable. This holds for every operation of the client.
     pub async fn lookup(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
         self.run("lookup", parent, self.look_up(parent, name)).await
     }
@@ -151,7 +151,7 @@ impl Client {
         self.run("rmdir", parent, work).await
     }
 
-    /// Renames; the data of what gets the new name is durable before.
+    /// Renames an entry, after making the renamed file's data durable.
     ///
     /// # Errors
     /// As [`Client::lookup`].

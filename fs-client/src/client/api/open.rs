@@ -87,7 +87,7 @@ impl Client {
 
     /// Opens a file without a request, if the leases allow that. It does not truncate.
     pub(crate) fn try_open(&self, access: Access, ino: Ino, options: OpenOptions) -> Option<Arc<File>> {
-        // Counted first: an unlink that recalls the lease after the check has to hear of this open.
+        // Counted first: an unlink that recalls the lease after the check must see this open.
         let (inode, opening) = (self.files.table.enter(ino), self.files.begin_open(ino, access, false));
         let owns = self.files.owns(&inode);
         let (attr, version) = match (access, self.namespace().known_file(ino)) {

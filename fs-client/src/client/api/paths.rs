@@ -28,7 +28,7 @@ impl Client {
     /// way and, if `follow`, at its end.
     ///
     /// # Errors
-    /// What the first failing step says.
+    /// The error of the first step that fails.
     pub async fn resolve(&self, path: &[u8], follow: bool) -> Result<Attr, Error> {
         let mut here = self.getattr(Ino::ROOT).await?;
         // Parts still to be walked, the next one last.
@@ -63,7 +63,7 @@ impl Client {
     /// The directory that a path's last part is in, and that part.
     ///
     /// # Errors
-    /// What the first failing step says.
+    /// The error of the first step that fails.
     pub async fn resolve_parent(&self, path: &[u8]) -> Result<(Ino, Name), Error> {
         let trimmed = path.strip_suffix(b"/").unwrap_or(path);
         let cut = trimmed.iter().rposition(|b| *b == b'/').map_or(0, |at| at + 1);

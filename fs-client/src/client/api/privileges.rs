@@ -1,12 +1,13 @@
-//! Bits of a mode that programs get rights from, and capabilities, taken away where the kernel leaves that to the filesystem: when a file is
-//! written past its pages, and when an access list is set. The bits go with who must not keep them, capabilities with everybody. Everywhere else
-//! the kernel does it by a call of its own, if it knows of them: it does not of those that were given on another machine since the file was opened.
+//! Clears set-ID bits and capabilities where the kernel leaves that to the filesystem: at a direct write, and when an
+//! ACL is set. A write clears the bits if the writer may not keep them, and always clears capabilities. In other cases
+//! the kernel sends its own request, but it misses privileges that another machine has set since the file was opened.
 //!
-//! 1. The content changes when they are gone, never before.
-//! 2. Those given elsewhere go with the next change by somebody who is not root (`privileges_from_another_machine_go_too`). Who is in the middle of
-//!    writing hears of them with its next report, within a second.
-//! 3. The namespace only takes whole modes. So bits are taken from the mode as it is a moment before, and in the same session
-//!    (`privileges_are_taken_from_the_mode_as_it_is`).
+//! 1. The content changes only after the privileges are cleared.
+//! 2. The next change by a user other than root clears privileges that another machine has set
+//!    (`privileges_from_another_machine_go_too`). A client that is writing learns of them at its next attribute flush,
+//!    within a second.
+//! 3. The namespace sets only whole modes. The client therefore reads the mode just before it clears bits, in the same
+//!    session (`privileges_are_taken_from_the_mode_as_it_is`).
 
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ impl Client {
         self.is_privileged(file) || self.may_have_capabilities(file) || self.is_out_of_touch(file)
     }
 
-    /// Takes bits and capabilities away, wherever they were given (rule 2).
+    /// Clears set-ID bits and capabilities, on whichever machine they were set (rule 2).
     pub(crate) async fn drop_all_privileges(&self, file: &Arc<File>) -> Result<(), Error> {
         if self.is_out_of_touch(file) {
             self.getattr(file.ino()).await?;
@@ -60,7 +61,7 @@ impl Client {
         without_privileges(mode) != mode
     }
 
-    /// Takes those bits away: somebody changes the content who must not keep them.
+    /// Clears the set-ID bits, before a write by a user who may not keep them.
     ///
     /// # Errors
     /// As [`Client::setattr_through`].
@@ -103,7 +104,7 @@ impl Client {
         attributes != 0 && (attributes == u32::MAX || state.harmless_xattrs != Some(attributes))
     }
 
-    /// Takes capabilities away: somebody changes the content.
+    /// Clears the capabilities, before a write.
     ///
     /// # Errors
     /// As [`Client::lookup`].
@@ -116,7 +117,7 @@ impl Client {
                 Ok(_) => self.removexattr(ino, name.clone()).await,
                 Err(error) => Err(error),
             };
-            // Whoever has given them: the content is yet to change.
+            // A retry is safe even if it clears newer capabilities, because the write is still to come.
             if !matches!(dropped, Err(Error::InDoubt)) {
                 break dropped;
             }
@@ -131,7 +132,7 @@ impl Client {
         }
     }
 
-    /// Takes the set-group-id bit away.
+    /// Clears the set-group-ID bit.
     ///
     /// # Errors
     /// As [`Client::lookup`].

@@ -1,8 +1,9 @@
-//! What directories hold in all and users have, and what is not written for that.
+//! The usage and quotas of directories and users, and their enforcement on writes.
 //!
-//! 1. The namespace says with each report of a file whether a quota that it counts for is used up. From then on no write makes the file longer or fills a hole,
-//!    until somebody has made room (`a_used_up_quota_stops_who_writes_more`).
-//! 2. What was taken in before is kept: a quota is overrun by what is written in the second between two reports, never at the cost of data.
+//! 1. The reply to each attribute flush says whether one of the file's quotas is used up. From then on no write extends
+//!    the file or fills a hole, until space is freed (`a_used_up_quota_stops_who_writes_more`).
+//! 2. Accepted writes are never discarded. A quota can therefore be exceeded by the writes of the second between two
+//!    flushes.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::client::file::{File, Inode, State};
 use crate::error::Error;
 
 impl Client {
-    /// What a directory holds in all or a user has, and what it may be.
+    /// The usage and the limits of a directory tree or a user.
     ///
     /// # Errors
     /// [`FsError::NotDirectory`] of a file, among others.
@@ -24,7 +25,7 @@ impl Client {
         quotas.pop().ok_or_else(|| Error::unexpected("the namespace", "a quota"))
     }
 
-    /// Sets what may be used. What is there already stays.
+    /// Sets limits. Existing data stays, even if it exceeds them.
     ///
     /// # Errors
     /// [`FsError::Invalid`] for root, among others.
@@ -49,7 +50,7 @@ impl Client {
     }
 }
 
-/// Whether a write may need room that a quota does not give.
+/// Whether a write may need space beyond a quota.
 pub(super) fn may_be_refused(state: &State, to: Position, len: usize) -> bool {
     let may_have_holes = state.stored.attr.allocated_bytes < state.size();
     state.is_full && (may_have_holes || to.offset(state).saturating_add(len as u64) > state.size())

@@ -18,9 +18,9 @@ pub(super) enum Sought {
     Hole,
 }
 
-/// The first place at or after `at` in a chunk that begins at `start` which is what is sought;
-/// `None`: look in the next chunk. Data ends with a block, as on other filesystems, though bricks know where in it the last write ended:
-/// the rest of a file's last block would be a hole of its own where the file was made long first.
+/// The first offset at or after `at` that matches `sought`, in the chunk that begins at `start`. `None` means that the
+/// search continues in the next chunk. Data ends at a block boundary, as on other filesystems, though bricks know the
+/// exact end. Otherwise the rest of the last block would be a hole in a file that was extended first.
 fn find(sought: Sought, at: u64, start: u64, chunk_bytes: u64, extents: &[Extent]) -> Option<u64> {
     let ranges = extents.iter().map(|e| {
         let from = start + u64::from(e.offset);
@@ -80,7 +80,7 @@ impl Client {
         }
         let until = size.div_ceil(chunk_bytes);
         let mut chunks = ChunkListing::begin(self.rpc(), ino, layout, first + 1, until).await?;
-        // The first chunk that was not looked at.
+        // The first chunk that has not been examined.
         let mut next = first + 1;
         while let Some(chunk) = chunks.next().await? {
             let start = chunk.index * chunk_bytes;

@@ -9,21 +9,22 @@ use super::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Makes everything written durable, ends the session and all background work. Gives up when nothing gets on for
-    /// twice the deadline of the configuration. A second call does nothing.
+    /// Makes all writes durable, and ends the session and all background work. It times out after twice the configured
+    /// deadline without progress. A second call does nothing.
     ///
     /// # Errors
-    /// The first failure to write; the client is ended all the same. A session that nobody is there to end is none: it runs out.
+    /// The first write failure. The client ends anyway. An unreachable namespace is no error, because the session
+    /// expires.
     pub async fn shutdown(&self) -> Result<(), Error> {
         self.shutdown_within(self.rpc().config.deadline * 2).await
     }
 
-    /// As [`Client::shutdown`], for those who can't wait that long: what is not written when nothing got on for
-    /// `patience` is given up, once all files that can be brought to their end have been (in a quarter of that time
-    /// more). A slow disk is waited for as long as it writes.
+    /// Like [`Client::shutdown`], with a shorter timeout. After `patience` without progress, the client takes a quarter
+    /// of that time more to finish the files that it can, and discards the remaining writes. It waits for a slow disk
+    /// as long as that makes progress.
     ///
     /// # Errors
-    /// The first failure; [`Error::Unwritten`] says how much was given up, and why.
+    /// The first failure. [`Error::Unwritten`] has the amount that was discarded, and the reason.
     pub async fn shutdown_within(&self, patience: Duration) -> Result<(), Error> {
         let rpc = self.rpc();
         let lost_before = rpc.metrics.lost_bytes.load(Ordering::Relaxed);
@@ -60,7 +61,7 @@ impl Client {
         synced
     }
 
-    /// Syncs everything, and gives up when that has made no progress for `patience`.
+    /// Syncs everything, and times out after `patience` without progress.
     async fn sync_while_it_advances(&self, patience: Duration) -> Result<(), Error> {
         let mut sync = std::pin::pin!(self.sync_all());
         let mut left = self.work_left();

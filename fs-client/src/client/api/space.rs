@@ -16,11 +16,11 @@ use crate::error::Error;
 /// The chunks that are punched at the same time. A hole of fewer chunks is punched without asking which exist.
 const BATCH: usize = 32;
 
-/// What `fallocate` does.
+/// The mode of `fallocate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallocateMode {
-    /// The file is at least that long afterwards (unless `keep_size`). Nothing is set aside on
-    /// the bricks: it only fails if there is not room enough now.
+    /// Extends the file to cover the range, unless `keep_size` is set. It reserves nothing on the bricks, and only
+    /// fails if there is not enough free space now.
     Allocate {
         /// The size stays.
         keep_size: bool,
@@ -35,10 +35,10 @@ pub enum FallocateMode {
 }
 
 impl Client {
-    /// Changes what is allocated for a range.
+    /// Changes the allocation of a range.
     ///
     /// # Errors
-    /// [`FsError::NoSpace`] if there is not room enough, among others.
+    /// [`FsError::NoSpace`] if there is not enough free space, among others.
     pub async fn fallocate(
         &self,
         file: &Arc<File>,
@@ -70,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Refuses unless so many bytes are free. Bricks that are all away are not full: they are waited for, as by a write
+    /// Fails unless `bytes` bytes are free. If all bricks are down, it waits for them as a write does
     /// (`fallocate_waits_for_bricks_that_are_away`).
     async fn need_room(&self, ino: Ino, bytes: u64) -> Result<(), Error> {
         let mut retry = self.rpc().retry();
@@ -121,7 +121,7 @@ impl Client {
         }
     }
 
-    /// Makes the file at least so long.
+    /// Extends the file to at least `end` bytes.
     pub(super) async fn grow(&self, file: &File, end: u64) -> Result<(), Error> {
         let turn = self.begin_change(file).await?;
         if file.inode.state().size() >= end {

@@ -10,12 +10,12 @@ use crate::error::Error;
 use crate::metrics::add;
 
 impl Client {
-    /// Makes what was written to the file before durable, size included, on whichever client it was written.
+    /// Makes the file's earlier writes and its size durable, whichever client wrote them.
     ///
     /// # Errors
-    /// If that failed, or an earlier write did and this handle was not told yet.
-    /// [`FsError::NoSpace`](wire::status::FsError::NoSpace) if a brick without which it can't be done had no room until
-    /// the deadline; the data is kept, and tried again.
+    /// The sync fails, or an earlier write failed and this handle has not reported it yet.
+    /// [`FsError::NoSpace`](wire::status::FsError::NoSpace) means that a required brick was full until the deadline.
+    /// The client then keeps the data and retries.
     pub async fn fsync(&self, file: &File) -> Result<(), Error> {
         add(&self.rpc().metrics.fsyncs, 1);
         let work = async {

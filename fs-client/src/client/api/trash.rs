@@ -1,4 +1,4 @@
-//! What becomes of files that lose their last name: said of directories, done by the namespace.
+//! Trash rules. They are set on directories, and the namespace applies them to files that lose their last link.
 
 use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest, TrashRule, TrashSetting};
@@ -7,7 +7,7 @@ use super::Client;
 use crate::error::Error;
 
 impl Client {
-    /// Says what becomes of files that lose their last name in a directory and below it.
+    /// Sets the rule for files that lose their last link in or below a directory.
     ///
     /// # Errors
     /// [`FsError::Exists`](wire::status::FsError::Exists) if something else has the name of its trash,
@@ -23,7 +23,7 @@ impl Client {
         self.run("set-trash", ino, work).await
     }
 
-    /// Directories that say something of that, or only what this one says.
+    /// Lists the directories that have a rule, or only the directory `of`.
     ///
     /// # Errors
     /// If the namespace does not answer.

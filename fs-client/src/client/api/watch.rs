@@ -1,4 +1,4 @@
-//! What changes in a directory.
+//! The change events of a directory.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use crate::error::Error;
 
 /// Entries asked for at a time.
 const MOST: u32 = 256;
-/// Calls that wait at the namespace at a time: far fewer than it takes from one connection, so that all others get there. Those beyond
-/// look again every now and then.
+/// The limit on concurrent long polls. It is far below the namespace's limit for one connection, so that other requests
+/// get through. Further watchers poll periodically.
 pub(crate) const WAITS: usize = 256;
 /// How often those do.
 const LOOK: Duration = Duration::from_millis(250);
 
 impl Client {
-    /// What changed in a directory after an index of the journal, once something did or time is over; `None`: only where the
-    /// journal ends now, at once. Whoever asks again with [`Changes::until`] is told everything once, over changes of leader
-    /// and of session. Dropping it takes nothing away.
+    /// Returns a directory's events after a journal index, as soon as there is one or the wait times out. Without an
+    /// index it returns the current end of the journal at once. A caller that continues from [`Changes::until`] gets
+    /// every event once, across changes of leader and of session. Cancelling loses no event.
     ///
     /// # Errors
     /// If it is no directory, or the namespace does not answer.

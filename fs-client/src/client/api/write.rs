@@ -58,7 +58,7 @@ impl Client {
     /// handle it returns when the bricks have it, through a synchronous one when it is durable.
     ///
     /// # Errors
-    /// Besides those of this write: an earlier one's that was not told yet through this handle.
+    /// This write fails, or an earlier one failed and this handle has not reported it yet.
     pub async fn write_at(&self, file: &File, offset: u64, data: &[u8]) -> Result<(), Error> {
         self.write_to(file, Position::of(file, offset), data).await
     }
@@ -154,7 +154,8 @@ impl Client {
         file.report_to_write()
     }
 
-    /// Puts one piece into the cache and spends its room. Returns `None` if the lease does not allow that now.
+    /// Puts one piece into the cache and spends its reserved space. Returns `None` if the lease does not allow that
+    /// now.
     pub(super) fn cache(
         &self,
         file: &File,

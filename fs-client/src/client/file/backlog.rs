@@ -1,6 +1,6 @@
 //! Files that were created under a delegation and closed without waiting. The client writes them back in batches.
 //!
-//! 1. A `close` waits as usual unless the write-back is expected to succeed, because nobody may hear of a later error
+//! 1. A `close` waits as usual unless the write-back is expected to succeed, because no program may see a later error
 //!    (`close_waits_when_a_brick_is_nearly_full`).
 //! 2. The namespace knows the size of such a file before the file loses a link. The trash keeps no empty file
 //!    (`a_file_that_was_just_closed_goes_to_the_trash`).

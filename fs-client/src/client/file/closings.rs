@@ -1,12 +1,13 @@
-//! Files whose last handle was closed and of which the namespace is still to be told something.
+//! Files whose last handle was closed, and whose attributes are not flushed yet.
 //!
-//! A program that writes a file and removes it, as `seq 9 > f; rm f` does, is done with closing before that is told: the kernel does not wait.
-//! Removed before its size is known it would look like a file that never had any content, of which the trash keeps nothing.
+//! The kernel does not wait for the release of a handle. In `seq 9 > f; rm f`, the removal can therefore overtake the
+//! flush. The file would then look empty, and the trash keeps no empty file.
 //!
-//! 1. Who waits does so for those that were being closed then, not for later ones (`later_ones_are_not_waited_for`).
-//! 2. Nobody waits for one that takes long: it may itself wait for bricks that are away (`who_takes_long_is_not_waited_for`).
-//! 3. The removal may even be heard of first. So who removes or replaces a name tells, before that, of files that have got their first content and of which
-//!    a descriptor was closed (`what_was_closed_is_not_removed_as_empty`).
+//! 1. A removal waits for the closes in progress, and not for later ones (`later_ones_are_not_waited_for`).
+//! 2. It does not wait for a slow close, which may be waiting for bricks that are down
+//!    (`who_takes_long_is_not_waited_for`).
+//! 3. The removal may even arrive before the release. Before it removes or replaces an entry, the client therefore
+//!    flushes the files that have their first data and a closed descriptor (`what_was_closed_is_not_removed_as_empty`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -24,10 +25,10 @@ use crate::locked;
 /// See rule 2.
 const PATIENCE: Duration = Duration::from_millis(200);
 
-/// See the module's head.
+/// The closes in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Closings {
-    /// The last number given, and those of files that are not told of yet, with when their closing began.
+    /// The last number issued, and the numbers of the unflushed closes with their start times.
     numbers: Mutex<(u64, BTreeMap<u64, Instant>)>,
     told: Notify,
     /// See rule 3.
@@ -54,7 +55,7 @@ impl Closings {
         Closing(self, number)
     }
 
-    /// It is known that a file is closed; after [`Closings::begin`], where there is something to be told.
+    /// Records that a file is closed. If it needs a flush, [`Closings::begin`] comes first.
     pub(crate) fn note_closed(&self, ino: Ino) {
         locked(&self.may_be_closed).remove(&ino);
     }
@@ -65,7 +66,7 @@ impl Closings {
         !locked(&self.may_be_closed).is_empty() || !locked(&self.numbers).1.is_empty()
     }
 
-    /// Waits until the namespace was told of all that are being closed now.
+    /// Waits until the closes that are in progress now have been flushed.
     async fn until_told(&self) {
         let last = locked(&self.numbers).0;
         let is_over = || {

@@ -2,8 +2,8 @@
 //!
 //! 1. A sync succeeds only when [`wire::durability`] finds every write durable, and the namespace has stored the size
 //!    (`data_lost_by_a_restarted_brick_is_sent_again`, `fsync_waits_for_what_another_round_sends_again`).
-//! 2. The end of a session trims what lies past the stored size. A sync that spans the loss of a lease therefore starts
-//!    again.
+//! 2. The end of a session truncates the data past the stored size. A sync that spans the loss of a lease therefore
+//!    starts again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -78,7 +78,7 @@ pub(crate) struct State {
     pub(super) is_inline_declined: bool,
     /// A quota of the file is used up.
     pub(crate) is_full: bool,
-    /// The last change did not raise the mtime, so somebody may have written and set it back.
+    /// The last change did not raise the mtime, so another client may have written and then reset it.
     pub(crate) is_mtime_in_doubt: bool,
     /// The mtime after this client's last flush.
     pub(super) own_mtime: Option<Timestamp>,

@@ -98,7 +98,7 @@ impl Files {
         }
     }
 
-    /// Whether the unstable data exceeds so many times the configured amount.
+    /// Whether the unstable data exceeds `times` times the configured amount.
     pub(super) fn has_unstable_beyond(&self, times: u64) -> bool {
         self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed)
             > times * self.rpc.config.uncommitted_bytes as u64
@@ -186,7 +186,7 @@ impl Files {
         self.until_sent(inode, &barrier).await.map(|()| barrier)
     }
 
-    /// The same for the writes up to a barrier. A lost lease is resumed or given up when this returns.
+    /// The same for the writes up to a barrier. A lost lease is resumed or abandoned when this returns.
     pub(super) async fn until_sent(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
@@ -248,7 +248,7 @@ impl Files {
         taken == 0 || taken + len as u64 <= self.rpc.config.file_window_bytes as u64
     }
 
-    /// Takes room for a write, if there is some.
+    /// Reserves window space for a write, if any is free.
     pub(crate) fn try_reserve(&self, inode: &Inode, len: usize) -> Option<Room<'_>> {
         let state = inode.state();
         let is_small = state.upkeep.window.bytes + len as u64 <= BULK_BYTES as u64;
@@ -258,7 +258,7 @@ impl Files {
         reserved.flatten().or_else(|| has_room.then(|| self.window.try_take(len))?)
     }
 
-    /// Waits for room for a write of at most one piece.
+    /// Waits for window space for a write of at most one piece.
     pub(crate) async fn reserve(self: &Arc<Self>, inode: &Arc<Inode>, len: usize) -> Result<Room<'_>, Error> {
         if let Some(room) = self.try_reserve(inode, len) {
             return Ok(room);
@@ -292,7 +292,7 @@ impl Files {
             .map_err(|_| late("space in the mount's write window"))?
     }
 
-    /// Gives reserved room to a file that has just buffered a write. [`Files::update`] returns what is not needed.
+    /// Gives reserved space to a file that has just buffered a write. [`Files::update`] returns the excess.
     pub(crate) fn spend(&self, state: &mut State, room: Room<'_>) {
         if !room.is_reserved() && self.window.is_low() {
             state.writeback.hurry();

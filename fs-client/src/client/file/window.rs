@@ -10,7 +10,7 @@ const MIN_BYTES: usize = 2 << 20;
 /// The reserve is this fraction of the window.
 const RESERVE_DIVISOR: usize = 16;
 
-/// Room for one write. It is returned unless it is spent.
+/// Window space for one write. It is returned unless it is spent.
 #[derive(Debug)]
 pub(crate) struct Room<'a> {
     permit: SemaphorePermit<'a>,
@@ -22,13 +22,13 @@ impl Room<'_> {
         self.is_reserved
     }
 
-    /// Splits off room for `len` bytes, if this has so much.
+    /// Splits off `len` bytes, if the reservation has that many.
     pub(crate) fn split(&mut self, len: usize) -> Option<Self> {
         Some(Self { permit: self.permit.split(len)?, is_reserved: self.is_reserved })
     }
 }
 
-/// What one file has of the window.
+/// One file's share of the window.
 #[derive(Debug, Default)]
 pub(super) struct Share {
     pub(super) bytes: u64,
@@ -64,7 +64,7 @@ impl Window {
         self.common.available_permits()
     }
 
-    /// Whether buffered data should be sent early to make room.
+    /// Whether buffered data should be sent early to free space.
     pub(super) fn is_low(&self) -> bool {
         self.available() < self.bytes / 4
     }
@@ -77,7 +77,7 @@ impl Window {
         Some(Room { permit: self.common.try_acquire_many(len as u32).ok()?, is_reserved: false })
     }
 
-    /// Waits for room, in the order of the calls.
+    /// Waits for space, in the order of the calls.
     pub(super) async fn take(&self, len: usize) -> Result<Room<'_>, Error> {
         let permit = self.common.acquire_many(len as u32).await.map_err(|_| Error::Stopping)?;
         Ok(Room { permit, is_reserved: false })

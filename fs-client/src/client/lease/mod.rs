@@ -31,7 +31,7 @@ pub(crate) use write::{Grant, Need, Next, RecallStep, WriteLease};
 use super::rpc::{Answer, Rpc};
 use crate::error::Error;
 
-/// How the file layer hears what became of delegated operations. No method may wait.
+/// Notifies the file layer of the outcome of delegated operations. No method may wait.
 pub(crate) trait Observer: Send + Sync {
     /// The namespace has chosen the layout of a new file.
     fn placed(self: Arc<Self>, ino: Ino, layout: FileLayout);

@@ -3,7 +3,7 @@
 //! The client sends them in batches. A file that is opened under a read lease and closed before the next batch costs no
 //! request. The namespace leaves a client a second to report such an open before it frees an unlinked file.
 //!
-//! 1. The namespace hears of an open file no later than of the release of its write lease, or of this client's own
+//! 1. The namespace learns of an open file no later than of the release of its write lease, or of this client's own
 //!    `unlink`. Either could otherwise free the file (`the_namespace_knows_what_is_open`).
 
 use std::collections::{BTreeSet, HashMap};
@@ -47,7 +47,7 @@ pub(crate) struct Notices {
     sending: tokio::sync::Mutex<()>,
 }
 
-/// The namespace tells only executing from other access.
+/// The namespace distinguishes only execution from other access.
 fn key(ino: Ino, access: Access) -> Key {
     (ino, if access == Access::Write { Access::Read } else { access })
 }

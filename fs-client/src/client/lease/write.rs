@@ -3,7 +3,7 @@
 //! ```text
 //!            granted                  the session ends, or a flush has an unknown outcome
 //!   none ───────────────> held ──────────────────────────────────────────────────────────> lost
-//!     ^ <──────────────── │  ^ <──────────── resumed: nobody else has had the lease ──────── │
+//!     ^ <──────────────── │  ^ <──────────── resumed: no other client had the lease ──────── │
 //!     │     released                                                                         │
 //!     └──────────────────────────────── superseded: the writes are discarded ────────────────┘
 //! ```

@@ -28,10 +28,10 @@ const STREAK: u32 = 2;
 const LEAST_BYTES: u64 = 256 << 10;
 /// Most that is read ahead, for each byte that was read in order.
 const AHEAD_A_BYTE: u64 = 8;
-/// What was handed out of a piece is noted by pages.
+/// The granularity at which the consumed parts of a piece are recorded.
 const PAGE_BYTES: u64 = 4096;
 
-/// What a slot's read came to; `None` while under way.
+/// The result of a slot's read. `None` while it is in flight.
 pub(crate) type Outcome = Option<Result<Bytes, Error>>;
 
 /// A range of a file, out of what was read from `start` on. The result is short where that read was.
@@ -164,7 +164,7 @@ mod tests {
             let mut ahead = Readahead::default();
             let (_done, outcome) = watch::channel::<Outcome>(None);
             let mut reads: Vec<u64> = (0..size / step).map(|nth| nth * step).collect();
-            // What the kernel reads ahead at a time is shuffled, but for the beginning of the file.
+            // Shuffle each of the kernel's read-ahead batches, except the first.
             for (nth, batch) in reads.chunks_mut((4 * MIB / step) as usize).enumerate().skip(1) {
                 let turn = (seed * 31 + nth as u64 * 7) % batch.len() as u64;
                 batch.rotate_left(turn as usize);

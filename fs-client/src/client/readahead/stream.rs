@@ -1,10 +1,15 @@
-//! Streams: large files that are read past the kernel's cache, on mounts that ask for it. Filling and emptying that takes a fifth of the processor
-//! time of a read, and most of them are read once, in order. Some of what it does for other readers is done here. Why, and the price: `docs/internals/fuse.md`.
+//! Streams: large files that are read without the kernel's page cache, on mounts that enable this. The page cache takes
+//! a fifth of the processor time of a read, and most large files are read once, in order. This module does part of its
+//! work for other access patterns. `docs/internals/fuse.md` has the reasons and the costs.
 //!
-//! 1. A handle is a stream only if nobody else here has the file open: many readers share the kernel's pages (`tests`: `readers_share_pages`).
-//! 2. What a stream keeps is used only in the version of the inode that it was read in (`what_is_kept_is_what_the_file_had`).
-//! 3. So many streams as configured keep [`KEPT_BYTES`] each at most (`what_was_used_last_is_kept`).
-//! 4. A file in which a stream has jumped about is left to the kernel while that is remembered (`tests`: `who_jumps_about_gets_pages_next_time`).
+//! 1. A handle is a stream only if no other handle on this client has the file open, because many readers share the
+//!    kernel's pages (`tests`: `readers_share_pages`).
+//! 2. A stream's cached data is used only in the version of the inode that it was read in
+//!    (`what_is_kept_is_what_the_file_had`).
+//! 3. At most the configured number of streams exist, and each caches at most [`KEPT_BYTES`]
+//!    (`what_was_used_last_is_kept`).
+//! 4. A file that a stream has read at random uses the page cache while the client remembers that (`tests`:
+//!    `who_jumps_about_gets_pages_next_time`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -20,15 +25,15 @@ use crate::locked;
 
 /// Shortest file that is streamed.
 const LEAST_BYTES: u64 = 64 << 20;
-/// Most that a stream keeps of what it has read by itself, and not ahead.
+/// The limit on a stream's cached data, not counting read-ahead.
 const KEPT_BYTES: u64 = 32 << 20;
-/// Who reads at so many new places jumps about.
+/// A reader that reads at this many new positions counts as random.
 const JUMPS: u64 = 1000;
 /// Files of which that is remembered.
 const MOST_REMEMBERED: usize = 1024;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Who may be one.
+/// Decides which handles become streams.
 #[derive(Debug)]
 pub(crate) struct Streams {
     places: Arc<Semaphore>,
@@ -76,7 +81,7 @@ impl Streams {
     }
 }
 
-/// What a handle has that is one.
+/// The state of a handle that is a stream.
 #[derive(Debug)]
 pub(crate) struct Stream {
     recent: Mutex<Recent>,
@@ -89,7 +94,7 @@ impl Stream {
         locked(&self.recent).find(version, range)
     }
 
-    /// Keeps what was read.
+    /// Caches the data of a read.
     pub(crate) fn keep(&self, version: u64, range: Range<u64>, bytes: Bytes) {
         locked(&self.recent).keep(version, range, bytes);
     }
@@ -129,8 +134,8 @@ impl Recent {
         Some(part_of(&part.bytes, *start, range))
     }
 
-    /// What to read for a range that lies within one piece of a file of `size` bytes: whole blocks, and twice as much as before where it goes on
-    /// from a part (as Linux reads ahead). And whether with this one the reader turns out to jump about.
+    /// Widens a range within one piece of a file of `size` bytes to whole blocks. A read that continues a cached part
+    /// doubles its size, as Linux's read-ahead does. Also returns whether this read shows the reader to be random.
     fn widen(&mut self, range: &Range<u64>, size: u64) -> (Range<u64>, bool) {
         let start = range.start / BLOCK * BLOCK;
         let before = self.parts.range(..=range.start).next_back().filter(|(_, part)| part.end >= range.start);
@@ -141,7 +146,7 @@ impl Recent {
         (start..end, before.is_none() && self.jumps == JUMPS)
     }
 
-    /// Keeps what was asked for in a version, unless a later one is known.
+    /// Caches data that was requested in `version`, unless a later version is known.
     fn keep(&mut self, version: u64, range: Range<u64>, bytes: Bytes) {
         if version < self.version {
             return;
@@ -172,7 +177,7 @@ impl Recent {
     }
 }
 
-/// What a part counts for, in bytes.
+/// The accounted size of a part, in bytes.
 fn cost(range: &Range<u64>) -> u64 {
     (range.end - range.start).max(BLOCK)
 }
@@ -185,7 +190,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Of a file whose bytes tell their place and version.
+    /// A range of a file whose bytes encode their offset and version.
     fn content(version: u64, range: &Range<u64>) -> Bytes {
         range.clone().map(|at| (at % 251 + version) as u8).collect()
     }
@@ -201,7 +206,8 @@ mod tests {
     }
 
     proptest! {
-        /// Rule 2, also where answers come after the file has changed; and what is read is what was wanted at least, of one piece.
+        /// Rule 2, also for replies that arrive after a change. Each read covers the wanted range and stays within one
+        /// piece.
         #[test]
         fn what_is_kept_is_what_the_file_had(
             steps in prop::collection::vec((0..60_000u64, 1..9_000u64, 0..10u8), 1..100),

@@ -1,12 +1,12 @@
-//! Calls to bricks: which member is asked, and what is done when it does not serve.
+//! Requests to bricks: the choice of the replica, and retries when it does not serve.
 //!
-//! 1. A change keeps its number through every retry, so that bricks know it again.
-//! 2. A read tries every serving member before it waits (`reads_survive_a_dead_member`); a
-//!    chunk is damaged only if every one of them says so (`a_damaged_copy_is_read_elsewhere`).
-//! 3. Nobody waits for a brick that the map has given up
-//!    (`tests`: `io_goes_on_when_a_brick_is_partitioned`), nor in line for one
-//!    (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
-//! 4. What is only slow is waited for, not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see [`super::throttle`].
+//! 1. A write keeps its number through every retry, so that bricks recognise it.
+//! 2. A read tries every serving replica before it waits (`reads_survive_a_dead_member`). A chunk is corrupt only if
+//!    all of them say so (`a_damaged_copy_is_read_elsewhere`).
+//! 3. No request waits for a brick that the map has declared dead (`tests`: `io_goes_on_when_a_brick_is_partitioned`),
+//!    or stays queued for one (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
+//! 4. A request that is only slow is not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see
+//!    [`super::throttle`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,14 +34,14 @@ use super::throttle::{Standing, Turn};
 use crate::error::Error;
 use crate::metrics::add;
 
-/// Rounds through all members before a chunk counts as damaged.
+/// The number of rounds through all replicas before a chunk counts as corrupt.
 const DAMAGED_ROUNDS: u32 = 3;
-/// How long a change is refused for a block that nobody can read before the chunk counts as damaged: longer than the cluster takes to notice that
-/// somebody is away who may have it.
+/// How long a write may be rejected for an unreadable block before the chunk counts as corrupt. The cluster needs less
+/// time to notice that a replica which may have the block is down.
 const DAMAGED_FOR: Duration = Duration::from_secs(4);
 
-/// For each so many bytes an attempt may take its usual time once more. What is given up on a slow link is on its way all the same, and
-/// the next attempt would stand in line behind it.
+/// An attempt gets one more timeout for each multiple of this size. On a slow link, an abandoned attempt is still in
+/// transit, and the next one would queue behind it.
 const BYTES_A_TIMEOUT: u64 = 512 << 10;
 
 /// A write that the replicas have acknowledged.
@@ -72,7 +72,7 @@ impl Commits {
     }
 }
 
-/// Whether somebody is away who may have what the others can't read, and come back.
+/// Whether a replica is down that may return with a block that the others cannot read.
 fn may_come_back(chain: &Chain) -> bool {
     chain.members.iter().any(|m| matches!(m.state, ReplicaState::Offline | ReplicaState::LastServing))
 }
@@ -101,7 +101,8 @@ impl Rpc {
         Ok((reply, data))
     }
 
-    /// Returns, not before `after`, the epoch of a map in which this chain is another one: somebody else may have to be asked.
+    /// Returns the epoch of a map in which this chain has changed, but not before `after`. The request may then need
+    /// another replica.
     async fn outdated(&self, chain: &Chain, after: Duration) -> MapEpoch {
         tokio::time::sleep(after).await;
         let differs = |map: &Arc<ClusterMap>| map.epoch_of(chain.id) != Some(chain.epoch);
@@ -122,7 +123,7 @@ impl Rpc {
         let through = self.detour(map, brick);
         let asked = through.unwrap_or(brick);
         let Some(endpoint) = map.endpoint_of(asked) else {
-            // A chain names bricks of its map only; a later map mends what contradicts it.
+            // A valid chain names only bricks of its map. A later map corrects this.
             return Err(CallError::Status(Status::WrongMember));
         };
         add(&self.metrics.brick_calls, 1);
@@ -146,7 +147,7 @@ impl Rpc {
         match &result {
             Err(CallError::Net(error)) => {
                 if self.loads.shun(asked) && !matches!(error, NetError::Deadline { .. }) {
-                    // Its process may have ended: the namespace finds out at once when it is told.
+                    // Its process may have ended. The report makes the namespace check at once.
                     self.suspect(asked, life(asked).unwrap_or(BootId(0))).await;
                 }
             }
@@ -157,8 +158,8 @@ impl Rpc {
         result
     }
 
-    /// Returns when the map says that this life of a brick is over: whoever waits for its answer
-    /// waits in vain, and a silent connection is noticed later than that.
+    /// Returns when the map says that this incarnation of a brick has ended. That is earlier than a silent connection
+    /// times out.
     async fn given_up(&self, brick: BrickId, life: Option<BootId>) {
         let mut maps = self.session.map_changes();
         let over = |map: &Arc<ClusterMap>| {
@@ -168,7 +169,8 @@ impl Rpc {
         let _ = maps.wait_for(over).await;
     }
 
-    /// Asks the serving members of a chunk's chain until one gives an answer, of so many bytes of data.
+    /// Tries the serving replicas of a chunk's chain until one replies. The reply is expected to have the given amount
+    /// of data.
     async fn ask_members(
         &self,
         layout: &FileLayout,
@@ -211,12 +213,12 @@ impl Rpc {
                             add(&self.metrics.bad_copies, 1);
                             damaged += 1;
                         }
-                        // Known in the whole cluster alike: other members would say the same.
+                        // These errors are the same on every replica.
                         (Advice::RefreshMap | Advice::NewSession, _) => break,
                         (Advice::GiveUp | Advice::Retry, _) => {}
                     }
                 }
-                // One that is being brought up to date was asked for it by those who serve, and has answered.
+                // The serving replicas have already asked any syncing replica for the block.
                 if damaged > 0 && damaged == asked && !may_come_back(chain) {
                     damaged_rounds += 1;
                     if damaged_rounds == DAMAGED_ROUNDS {
@@ -239,7 +241,7 @@ impl Rpc {
         }
     }
 
-    /// Asks the members of a chain, none of which serves, what it had when they lost the namespace.
+    /// Makes a stale read from a chain without a serving replica. It returns the data as of the loss of the namespace.
     async fn ask_what_was(
         &self,
         map: &ClusterMap,
@@ -267,13 +269,13 @@ impl Rpc {
         self.pause_for_map(retry, map.epoch, "the bricks", last).await?;
         let epoch_in = |map: &ClusterMap| chain_of(map, layout, key.index).map(|chain| chain.epoch);
         if epoch_in(&self.map()) != epoch_in(map) {
-            // Who has just taken over may need a moment, which has nothing to do with how long the other was waited for.
+            // A new head may need a moment, however long the client has waited for the old one.
             retry.hurry();
         }
         Ok(())
     }
 
-    /// The bytes of a piece; what is missing at the end is zeros.
+    /// The bytes of a piece. Missing bytes at the end are zeros.
     pub(crate) async fn read_piece(
         &self,
         ino: Ino,
@@ -350,7 +352,7 @@ impl Rpc {
         }
     }
 
-    /// Asks the head of a chunk's chain until it gives an answer, whoever is the head by then. With the chain as it was.
+    /// Sends a request to the current head of a chunk's chain until it replies. Also returns the chain at that time.
     async fn ask_head(
         &self,
         layout: &FileLayout,
@@ -387,7 +389,7 @@ impl Rpc {
                         return Err(Error::of_call(format!("brick {head}"), error));
                     }
                     (Advice::NewSession, _) => self.reopen_session(session, retry.deadline()).await?,
-                    // A part of a block that nobody can read who is there.
+                    // A partial write of a block that no live replica can read.
                     (_, CallError::Status(Status::Corrupt)) if may_come_back(chain) => damaged_since = None,
                     (_, CallError::Status(Status::Corrupt))
                         if damaged_since.get_or_insert_with(Instant::now).elapsed() >= DAMAGED_FOR =>
@@ -401,7 +403,7 @@ impl Rpc {
         }
     }
 
-    /// Makes durable what a brick has acknowledged; says in which life it was. One attempt.
+    /// Makes a brick's acknowledged writes durable, in one attempt. Returns the brick's incarnation.
     async fn commit_brick(&self, brick: BrickId, deadline: Instant) -> Result<BootId, Error> {
         let map = self.map();
         let attempt = deadline.min(Instant::now() + self.config.attempt_timeout);

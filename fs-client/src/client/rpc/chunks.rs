@@ -1,9 +1,9 @@
-//! Which chunks of a file exist, in order: asked of its chains page by page, so that a hole costs a call a chain
-//! however long it is.
+//! Lists the existing chunks of a file in order. It pages through the file's chains, so a hole of any length costs one
+//! request per chain.
 //!
 //! 1. Every chunk that existed before the listing began, and exists until it passes, is given once, in
 //!    order of index (`lanes_join_up_in_order`).
-//! 2. A chain is asked again only when everything it has told was used (`lanes_join_up_in_order`).
+//! 2. The next page of a chain is fetched only when its last one is used up (`lanes_join_up_in_order`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,12 +29,12 @@ pub(crate) struct Existing {
     pub(crate) fill: Fill,
 }
 
-/// How much of a chunk holds data, as far as its summary tells.
+/// How much of a chunk holds data, according to its summary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fill {
     /// Nothing: it was punched.
     Empty,
-    /// Some; its extents say what.
+    /// A part, which its extents describe.
     Part,
     /// Everything.
     Whole,
@@ -51,7 +51,7 @@ impl Existing {
     }
 }
 
-/// What one chain has told.
+/// The fetched chunks of one chain.
 #[derive(Debug, Default)]
 struct Lane {
     found: VecDeque<Existing>,
@@ -69,7 +69,7 @@ struct Lanes {
 }
 
 impl Lanes {
-    /// For chunks `from..until` of a file over so many chains. Chunk `i` is in lane `i % lanes`.
+    /// For chunks `from..until` of a file on `lanes` chains. Chunk `i` is in lane `i % lanes`.
     fn new(lanes: u64, from: u64, until: u64) -> Self {
         let lane = |number| {
             // Of a short run only some chains can have a chunk.
@@ -112,7 +112,7 @@ impl Lanes {
     }
 }
 
-/// See the module's head.
+/// A listing of a file's chunks in progress.
 pub(crate) struct ChunkListing {
     rpc: Arc<Rpc>,
     ino: Ino,
@@ -125,7 +125,7 @@ impl ChunkListing {
     /// Of chunks `from..until`.
     ///
     /// # Errors
-    /// If nobody knows the chains of the file.
+    /// The file's chains are unknown.
     pub(crate) async fn begin(
         rpc: &Arc<Rpc>,
         ino: Ino,
@@ -196,8 +196,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// However many chains, however long their pages: what comes out is what exists, in order, and
-        /// no chain is asked for what it told before.
+        /// For any number of chains and any page size, the listing has the existing chunks in order, and fetches none
+        /// twice.
         #[test]
         fn lanes_join_up_in_order(
             chunks in proptest::collection::btree_set(0u64..400, 0..80),

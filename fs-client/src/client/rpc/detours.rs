@@ -1,19 +1,20 @@
-//! Bricks that this machine can't reach, though the cluster can: a cable, a switch or a firewall between the two of them.
+//! Detours to bricks that this machine cannot reach, though the cluster can, as after a failure of a cable, a switch or
+//! a firewall.
 //!
-//! The namespace hears such a brick, so it stays in its chains, and nobody else can do what is its to do. Calls to it go through
-//! another brick that can be reached, which hands them on, until it answers here again.
+//! Such a brick still sends heartbeats, so it stays in its chains, and no other brick can take its role. The client
+//! relays its requests through a reachable brick until the brick replies directly again.
 //!
 //! ```text
-//!            asked, and nothing heard for PROBE_AFTER           silent for DETOUR_AFTER
+//!            no reply to any request for PROBE_AFTER            silent for DETOUR_AFTER
 //! in touch ─────────────────────────────────────────> probed ──────────────────────────> through others
 //!     ^  <──────────── any answer ─────────────────────┘                                      │
 //!     └────────────────────────── a probe is answered ────────────────────────────────────────┘
 //! ```
 //!
-//! 1. Who takes long is not out of reach: a probe asks nothing of the disk
-//!    (`tests`: `a_disk_that_hangs_is_left_and_taken_back`), and has a connection on which no data stand in line
-//!    (`tests`: `links_that_are_overrun_fail_nobody`).
-//! 2. A call that went both ways is carried out once: a change keeps its number
+//! 1. A slow brick does not count as unreachable. A probe needs no disk access (`tests`:
+//!    `a_disk_that_hangs_is_left_and_taken_back`), and has a connection without queued data (`tests`:
+//!    `links_that_are_overrun_fail_nobody`).
+//! 2. A request that took both routes is applied once, because a write keeps its number
 //!    (`a_brick_out_of_reach_is_written_through_another`).
 
 use std::collections::BTreeSet;
@@ -29,20 +30,20 @@ use wire::ping::ping;
 
 use super::Rpc;
 
-/// How often it is looked who is to be probed.
+/// The interval of the check for bricks to probe.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A brick that was asked something and said nothing for so long is probed.
+/// A brick is probed when a request has had no reply for this long.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// How long a probe may take.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
-/// A brick that answers nothing, not even probes, for so long is out of reach. Longer than the cluster takes to give up one that it does
-/// not hear; one that is heard and that nobody reaches is set aside some two seconds later.
+/// A brick that answers neither requests nor probes for this long is unreachable. The cluster declares a brick without
+/// heartbeats dead sooner. It demotes one that has heartbeats but is unreachable for all about two seconds later.
 const DETOUR_AFTER: Duration = Duration::from_secs(3);
 
-/// What is heard of a brick.
+/// The state of the contact with a brick.
 #[derive(Debug, Default)]
 pub(super) struct Contact {
-    /// Since when something is asked of it and nothing was heard.
+    /// Since when a request has been waiting without any reply from the brick.
     quiet: Option<Instant>,
     /// Since when it does not answer probes, at least one of them.
     deaf: Option<Instant>,
@@ -143,7 +144,7 @@ impl Rpc {
             return;
         };
         if !info.alive {
-            // Nobody asks it anything.
+            // No request is waiting for it.
             self.loads.contact(brick, |contact| contact.heard(begun, false));
             return;
         }
@@ -162,7 +163,7 @@ impl Rpc {
             );
             self.loads.lost_touch.notify_waiters();
         }
-        // Perhaps nobody can: the namespace looks for itself.
+        // It may be unreachable for all. The namespace checks that itself.
         self.suspect(brick, info.boot).await;
     }
 }

@@ -1,17 +1,21 @@
-//! Reading while nobody leads the namespace, as when two of its three members are lost.
+//! The degraded read-only mode, for a namespace without a leader, as when two of its three servers are lost.
 //!
-//! A member that is left can't know whether the others are gone, or go on without it, and answers nobody as if it led. It can be asked for what it has,
-//! by calls of their own, and so can bricks that have lost the namespace. All of that is as of when they heard the others last.
+//! A remaining server cannot know whether the others are down or continue without it, so it never replies as a leader.
+//! It serves stale reads through separate requests, and so do bricks that have lost the namespace. They return the
+//! state as of their last contact with the others.
 //!
 //! ```text
-//! somebody leads ── not heard for LEADERLESS_AFTER, and all members asked again and again ──> files are only read
-//!        ^                                                                                          │
-//!        └──────────── any member leads or hears who does, a renewal, a refusal to look back ───────┘
+//! has a leader ── no renewal for LEADERLESS_AFTER, and no server reports a leader ──> read-only
+//!      ^                                                                                  │
+//!      └─── a server reports a leader, a renewal succeeds, or a stale read is rejected ───┘
 //! ```
 //!
-//! 1. Nobody is asked for what was while any member can be found that leads, or hears who does. It is looked for one all the time.
-//! 2. What would change something is refused at once only if it was not sent before: what was may be done yet, and waits as always.
-//! 3. What programs have written and closed before is kept, and told when somebody leads; so is what they have opened meanwhile.
+//! 1. The client makes no stale read while it can find a server that leads or has contact with a leader. It keeps
+//!    searching for one.
+//! 2. A change is rejected at once only if it has not been sent. One that was sent may still be applied, and waits as
+//!    usual.
+//! 3. The client keeps earlier writes and closes, and sends them when there is a leader again. It does the same for
+//!    files opened meanwhile.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,22 +37,23 @@ use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 
-/// Members are asked who leads when the session was not renewed for so long: longer than renewals are apart.
+/// The client searches for a leader when the session has not been renewed for this long. It exceeds the renewal
+/// interval.
 const DOUBT_AFTER: Duration = Duration::from_secs(4);
 /// How often.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Longest wait for their answers.
 const PATIENCE: Duration = Duration::from_millis(1500);
-/// After so long without a renewal nobody leads,
+/// The namespace counts as leaderless after this time without a renewal,
 const LEADERLESS_AFTER: Duration = Duration::from_secs(20);
-/// if for so long no answer has said otherwise.
+/// if no reply has indicated a leader for this long.
 const ASKED_FOR: Duration = Duration::from_secs(5);
 
-/// Whom to ask for what was, while nobody leads.
+/// The server for stale reads, while there is no leader.
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless(Mutex<Option<Endpoint>>);
 
-/// A member that is cut off from the others.
+/// A server that is partitioned from the others.
 #[derive(Debug)]
 struct Left {
     member: Endpoint,
@@ -58,12 +63,12 @@ struct Left {
     map: Option<Box<ClusterMap>>,
 }
 
-/// What a member says, or all of them.
+/// The quorum status according to one server, or to all of them.
 #[derive(Debug)]
 enum Said {
-    /// Somebody leads, or may.
+    /// There is or may be a leader.
     Led,
-    /// Nobody does.
+    /// There is no leader.
     Left(Left),
     /// Nothing.
     Nothing,
@@ -90,7 +95,7 @@ fn as_file(reply: FsReply) -> FsReply {
 }
 
 impl Rpc {
-    /// Asks all members whether anybody leads; of those that are cut off the one that has most is told of.
+    /// Asks all servers whether there is a leader. Of the partitioned servers, it returns the most advanced one.
     async fn ask_who_leads(&self, map: MapEpoch) -> Said {
         let members = self.members.known().into_iter();
         let mut asked: JoinSet<Said> = members.map(|member| self.hears(member, map)).collect();
@@ -129,7 +134,7 @@ impl Rpc {
 }
 
 impl Rpc {
-    /// Whether nobody leads the namespace, and files are only read.
+    /// Whether the namespace has no leader, so that the client is read-only.
     pub(crate) fn is_leaderless(&self) -> bool {
         locked(&self.leaderless.0).is_some()
     }
@@ -137,7 +142,7 @@ impl Rpc {
     /// Whether a program may change something now.
     ///
     /// # Errors
-    /// [`FsError::ReadOnly`] while nobody leads.
+    /// [`FsError::ReadOnly`] while there is no leader.
     pub(crate) fn may_change(&self) -> Result<(), Error> {
         if self.is_leaderless() { Err(FsError::ReadOnly.into()) } else { Ok(()) }
     }
@@ -154,7 +159,8 @@ impl Rpc {
         }
     }
 
-    /// What was, if nobody leads and a member is left that says it; nothing where whoever leads is to be asked.
+    /// Makes a stale read, if there is no leader and a remaining server replies. Otherwise the request must go to the
+    /// leader.
     pub(super) async fn look_back(
         &self,
         request: &FsRequest,
@@ -175,7 +181,7 @@ impl Rpc {
             Ok(_) => Some(Err(Error::unexpected("the namespace", "a filesystem reply"))),
             Err(CallError::Status(Status::Fs(rule))) => Some(Err(rule.into())),
             Err(error) => {
-                // It hears others, or is gone, too.
+                // The server has contact with others again, or is down too.
                 tracing::info!(%member, %error, "the namespace server no longer serves stale reads");
                 locked(&self.leaderless.0).take_if(|asked| *asked == member);
                 None
@@ -183,7 +189,7 @@ impl Rpc {
         }
     }
 
-    /// Somebody leads.
+    /// Leaves the read-only mode, because there is a leader.
     pub(super) fn is_led(&self) {
         if locked(&self.leaderless.0).take().is_some() {
             tracing::info!(
@@ -229,9 +235,9 @@ impl Rpc {
         }
     }
 
-    /// Looks for somebody who leads whenever the session is not renewed, until the client stops.
+    /// Searches for a leader whenever the session is not renewed, until the client stops.
     pub(crate) async fn keep_looking_for_leaders(self: Arc<Self>) {
-        // Since when nobody was found.
+        // Since when no leader has been found.
         let mut since: Option<Instant> = None;
         while self.sleep_unless_stopping(ASK_EVERY).await {
             let is_in_doubt = self.session.unheard_for() >= DOUBT_AFTER && self.members.count() > 1;

@@ -12,10 +12,10 @@ use wire::id::{BrickId, CallSeq};
 use super::detours::Contact;
 use crate::locked;
 
-/// A brick that did not answer is asked last for so long.
+/// A brick that did not reply is tried last for this long.
 const SHUNNED_FOR: Duration = Duration::from_secs(2);
 
-/// What is known of one brick's load.
+/// The load of one brick.
 #[derive(Debug, Default)]
 pub(super) struct Load {
     in_flight: AtomicUsize,
@@ -23,7 +23,7 @@ pub(super) struct Load {
     contact: Mutex<Contact>,
 }
 
-/// What is known of all bricks' loads.
+/// The loads of all bricks.
 #[derive(Debug, Default)]
 pub(crate) struct Loads {
     bricks: Mutex<HashMap<BrickId, Arc<Load>>>,
@@ -40,7 +40,7 @@ struct Numbers {
     waiting: BTreeSet<u64>,
 }
 
-/// The number of a change, until it is answered or given up.
+/// The number of a write, until the write is answered or abandoned.
 pub(super) struct Number<'a> {
     loads: &'a Loads,
     pub(super) seq: u64,
@@ -77,7 +77,7 @@ impl Loads {
         locked(&self.bricks).keys().copied().collect()
     }
 
-    /// Looks at, or changes, what was heard of a brick.
+    /// Reads or changes the state of the contact with a brick.
     pub(super) fn contact<T>(&self, brick: BrickId, look: impl FnOnce(&mut Contact) -> T) -> T {
         look(&mut locked(&self.of(brick).contact))
     }
@@ -103,7 +103,7 @@ impl Loads {
         locked(&self.of(brick).shunned_until).is_some_and(|until| until > now)
     }
 
-    /// Of ranked members, those that answer; all if none does.
+    /// The responsive ones among the ranked replicas, or all if none is.
     pub(super) fn best<'a>(&self, ranked: &'a [BrickId]) -> &'a [BrickId] {
         let now = Instant::now();
         match ranked.iter().take_while(|brick| !self.is_shunned(**brick, now)).count() {
@@ -112,7 +112,7 @@ impl Loads {
         }
     }
 
-    /// Members in the order to be asked: those that answer first, then by load, in turn.
+    /// Orders the replicas for a read: responsive ones first, then by load, and in turn among equals.
     pub(super) fn rank(&self, mut members: Vec<BrickId>) -> Vec<BrickId> {
         let now = Instant::now();
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);

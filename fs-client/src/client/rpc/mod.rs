@@ -43,7 +43,7 @@ pub(crate) const PIECE_BYTES: u64 = wire::chunk::MAX_IO_BYTES as u64;
 /// How long background tasks may take to notice that the client stops.
 const STOP: Duration = Duration::from_secs(2);
 
-/// How the layers above hear from the namespace. No method may wait.
+/// Passes the namespace's events to the layers above. No method may wait.
 pub(crate) trait Listener: Send + Sync {
     /// The session has ended. No request is sent in `next` before this returns.
     fn session_ended(self: Arc<Self>, next: SessionId);
@@ -55,7 +55,7 @@ pub(crate) trait Listener: Send + Sync {
     fn open_files(&self) -> Vec<(Ino, Access)>;
     /// Other clients wait for write leases or directory delegations.
     fn recalled(self: Arc<Self>, files: LeaseRecalls, dirs: &[Ino]);
-    /// Somebody has broken these locks.
+    /// These locks have been broken.
     fn locks_broken(self: Arc<Self>, recalls: Vec<LockRecall>);
 }
 
@@ -132,7 +132,7 @@ impl Rpc {
         locked(&self.tasks).push(self.runtime.spawn(task));
     }
 
-    /// Tells the background tasks to end. Returns false if they have been told before.
+    /// Signals the background tasks to end. Returns `false` if they were signalled before.
     pub(crate) fn begin_stopping(&self) -> bool {
         !self.stopping.send_replace(true)
     }

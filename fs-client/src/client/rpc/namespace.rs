@@ -49,8 +49,8 @@ fn is_for_once(request: &FsRequest, sharing: Sharing) -> bool {
     }
 }
 
-/// Whether what was asked may be done though this came of it. A member that does not lead may have led when it began, and one that stops says
-/// that it is busy, whatever it has done.
+/// Whether a request may have been applied despite this error. A server that no longer leads may have led when the
+/// request arrived. A server that stops replies that it is busy, even if it has applied the request.
 fn may_be_done(error: &CallError) -> bool {
     let has_not_begun = matches!(error, CallError::Status(Status::NamespaceBehind));
     !has_not_begun && error.delivery() == Delivery::Sent

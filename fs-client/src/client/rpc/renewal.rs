@@ -21,12 +21,12 @@ use crate::metrics::add;
 const REFRESH_WAIT: Duration = Duration::from_secs(2);
 /// Longest wait for the namespace to take note of a brick that does not answer.
 const SUSPECT_WAIT: Duration = Duration::from_millis(300);
-/// How long the background fetch of the map waits for a newer one. A namespace that stops lets
-/// calls it has begun come to their end, so this is also what a client can add to that.
+/// The duration of the long poll for a newer map. A stopping namespace finishes its running requests, so a client can
+/// delay the stop by this much.
 const MAP_POLL_MS: u32 = 2_000;
 
 impl Rpc {
-    /// One attempt of one call, outside the metrics. Returns what came beside the reply too.
+    /// One attempt of one request, outside the metrics. Also returns the reply's payload.
     pub(crate) async fn meta_with_payload(
         &self,
         call: &MetaCall,
@@ -65,7 +65,7 @@ impl Rpc {
         }
     }
 
-    /// Tells the namespace that a brick does not answer; it looks for itself.
+    /// Reports an unresponsive brick to the namespace, which probes it.
     pub(crate) async fn suspect(&self, brick: BrickId, boot: BootId) {
         let deadline = Instant::now() + SUSPECT_WAIT;
         if let Err(error) = self.cluster_once(ClusterRequest::Suspect { brick, boot }, deadline).await {
@@ -73,7 +73,8 @@ impl Rpc {
         }
     }
 
-    /// Waits before the next attempt of what has failed by the map `seen`: for the pause, or until there is a newer map.
+    /// Waits before the retry of a request that failed under the map `seen`: for the pause, or until there is a newer
+    /// map.
     ///
     /// # Errors
     /// As [`Retry::pause`].
@@ -103,7 +104,7 @@ impl Rpc {
         }
         let entered = Instant::now();
         let mut last_asked = self.session.refreshing.lock().await;
-        // One asks for all who wait meanwhile: were there a newer map, it would be here.
+        // One task fetches for all that wait meanwhile, so any newer map would have arrived.
         if self.map().epoch > seen || last_asked.is_some_and(|asked| asked >= entered) {
             return;
         }
@@ -187,7 +188,7 @@ impl Rpc {
         Ok(())
     }
 
-    /// Asks who the members of the namespace are, so that another one is found when this one goes.
+    /// Fetches the list of namespace servers, so that the client finds another one when this one fails.
     pub(super) async fn learn_members(&self) {
         // Renewals come after this.
         let deadline = Instant::now() + self.renewal_limit();
@@ -212,21 +213,21 @@ impl Rpc {
         let (mut silent, mut warned) = (false, false);
         loop {
             let pause = match (silent, tell) {
-                // Another member may lead by now.
+                // Another server may lead by now.
                 (true, _) => self.session.renew_every() / 4,
                 (false, true) => Duration::ZERO,
                 (false, false) => self.session.renew_every(),
             };
             let goes_on = tokio::select! {
                 goes_on = self.sleep_unless_stopping(pause) => goes_on,
-                // Who does not answer is asked often enough.
+                // An unresponsive server is retried often enough already.
                 () = self.session.hurry.notified(), if !silent => !self.is_stopping(),
             };
             if !goes_on {
                 return;
             }
             let session = self.session.id();
-            // First: what is in the list is closed by a later call.
+            // The number is taken first, so that a request with a later number closes each listed file.
             let number = tell.then(|| self.session.take_number());
             let open = self.listener().filter(|_| tell).map(|listener| listener.open_files());
             let asked = RequestTime::now();
@@ -256,7 +257,7 @@ impl Rpc {
                     }
                     self.session.note_heard(asked);
                     self.is_led();
-                    // Told in this very call: asking again means it was lost on the way.
+                    // If this request carried the list, another demand for it means that it was lost.
                     tell = tell_open && !tell;
                     self.learn_members().await;
                 }
@@ -270,7 +271,7 @@ impl Rpc {
                 }
                 Err(error) => {
                     silent = true;
-                    // Whoever takes over from a leader, or starts again, has answered by then.
+                    // A new or restarted leader has replied within this time.
                     if !warned && self.session.unheard_for() >= self.session.renew_every() * 2 {
                         tracing::warn!(%error, "could not renew the session; trying again");
                         warned = true;
@@ -300,7 +301,7 @@ impl Rpc {
         }
     }
 
-    /// Ends the session. Tried until `deadline`: who was idle may not know yet that another member leads.
+    /// Ends the session. It retries until `deadline`, because an idle client may not know the current leader.
     pub(crate) async fn close_session(&self, deadline: Instant) -> Result<(), Error> {
         let call = self.cluster_call(ClusterRequest::CloseSession);
         let mut retry = Retry::until(&self.metrics, deadline);

@@ -49,30 +49,32 @@ pub(crate) struct RequestTime {
 
 impl RequestTime {
     pub(crate) fn now() -> Self {
-        // First: what it sleeps in between counts.
+        // Read first, so that a suspend between the two readings counts.
         let slept = slept();
         Self { at: Instant::now(), slept }
     }
 
-    /// How long ago that was, on a machine that has `slept` so long by now: its clock stood still then, and the namespace's did not.
+    /// The time since the request, given the machine's total suspend time `slept`. Its clock stops during a suspend,
+    /// and the namespace's does not.
     fn ago(&self, slept: Duration) -> Duration {
         self.at.elapsed() + slept.saturating_sub(self.slept)
     }
 }
 
-/// What is known of the session.
+/// The state of the session.
 #[derive(Debug)]
 pub(crate) struct Session {
     current: Mutex<(SessionId, Duration)>,
     numbers: Mutex<Numbers>,
-    /// How long it lives without being heard, and when the last call was made that kept it alive.
+    /// The session's lifetime without contact, and the time of the last request that renewed it.
     trust: Mutex<(Duration, RequestTime)>,
-    /// When steps in estates were told last that were taken: who is at work there is heard by that, though it does not keep the session alive.
+    /// The time of the last successful flush of delegated operations. It proves contact, but does not renew the
+    /// session.
     told: Mutex<RequestTime>,
     is_revoked: AtomicBool,
-    /// It was heard, or another one has taken its place.
+    /// Notified after contact with the namespace, or when a new session replaces this one.
     pub(crate) renewed: Notify,
-    /// Somebody wants to know now whether it is heard.
+    /// Notified to request a renewal at once.
     pub(crate) hurry: Notify,
     map: watch::Sender<Arc<ClusterMap>>,
     /// One fetch of the map at a time; when the namespace was asked last.
@@ -130,19 +132,19 @@ impl Session {
         self.renewed.notify_waiters();
     }
 
-    /// The namespace has taken steps that it was told then.
+    /// Records that the namespace has applied the flush that was sent at `asked`.
     pub(crate) fn note_told(&self, asked: RequestTime) {
         *locked(&self.told) = asked;
         self.renewed.notify_waiters();
     }
 
-    /// How long ago the last call was made of which it is known that the namespace has heard it.
+    /// The time since the last request that is known to have reached the namespace.
     pub(crate) fn silent_for(&self) -> Duration {
         let told = *locked(&self.told);
         told.ago(slept()).min(self.unheard_for())
     }
 
-    /// Whether the namespace may be about to give the session up: what it holds cannot be relied on any more.
+    /// Whether the namespace may be about to evict the session, so that its leases and locks are unreliable.
     pub(crate) fn is_in_jeopardy(&self) -> bool {
         let (ttl, heard) = *locked(&self.trust);
         heard.ago(slept()) >= ttl * 3 / 4
@@ -267,7 +269,7 @@ mod tests {
 
     use super::*;
 
-    /// Who tells steps need not ask whether it is heard, but has to renew its session all the same.
+    /// A flush proves contact with the namespace, but the session still needs its renewals.
     #[tokio::test(start_paused = true)]
     async fn whoever_tells_steps_is_heard() {
         let map = ClusterMap::new(ClusterId([1; 16]), 1);

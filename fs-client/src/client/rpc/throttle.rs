@@ -1,16 +1,17 @@
-//! How much is on its way to or from bricks at a time: about what has arrived in the last moments.
+//! Limits the bytes in flight to or from bricks to about the amount that has arrived recently.
 //!
-//! By Little's law a transfer then takes about that long, however slow a link is and however many share it. The rest waits here, where it
-//! is in nobody's way and no attempt runs out of time, and a read can still go to whichever copy has room first. Where links are fast
-//! the limit doubles with each round trip. (The equation is that of FAST TCP: Wei et al., 2006.)
+//! By Little's law a transfer then takes about that recent period, however slow or shared a link is. Other transfers
+//! queue here, where they block nothing, no attempt times out, and a read can still go to the first replica with
+//! capacity. On fast links the limit doubles with each round trip. (The equation is that of FAST TCP: Wei et al.,
+//! 2006.)
 //!
 //! 1. A slow link, the mount's or a brick's, has a short queue (`a_slow_link_has_a_short_queue`), and a fast one is filled
 //!    (`a_fast_link_is_filled_at_once`).
-//! 2. A brick that hangs holds up nobody who can do without it (`a_brick_that_hangs_holds_up_no_other`), and many that hang not for long
-//!    (`bricks_that_hang_are_not_taken_for_a_slow_link`).
-//! 3. Room is never lost (`who_gives_up_leaves_room`).
-//! 4. What is new is told for how long the line moved: that is no failure, and counts against no deadline. What is sent again has no such
-//!    excuse, and goes first (`only_what_is_new_in_a_line_that_moves_is_excused`, `what_is_sent_again_goes_first`).
+//! 2. A brick that hangs delays no transfer that can avoid it (`a_brick_that_hangs_holds_up_no_other`). Many that hang
+//!    cause only a short delay (`bricks_that_hang_are_not_taken_for_a_slow_link`).
+//! 3. Capacity is never leaked (`who_gives_up_leaves_room`).
+//! 4. The time that a first attempt spends in a moving queue counts against no deadline. A retry has no such allowance,
+//!    and goes first (`only_what_is_new_in_a_line_that_moves_is_excused`, `what_is_sent_again_goes_first`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -25,22 +26,23 @@ use crate::stuck::waiting_for;
 
 /// Shorter transfers neither wait nor count.
 const BULK_BYTES: u64 = wire::net::BULK_BYTES as u64;
-/// Beyond what has arrived: another transfer may begin while so much is on the way of one brick,
+/// Another transfer may begin while the bytes in flight exceed the recent arrivals by at most this much for one brick,
 const BRICK_SPARE_BYTES: u64 = 512 << 10;
-/// and so much of all.
+/// and by at most this much for all bricks.
 const MOUNT_SPARE_BYTES: u64 = 3 << 20;
-/// So many bricks may have one transfer each in any case.
+/// This many bricks may always have one transfer each.
 const SPARE_BRICKS: usize = 4;
-/// About how long a write takes on a full link: half of the time after which a head doubts a member.
+/// About how long a write takes on a saturated link: half the time after which a head suspects a replica.
 pub(super) const WRITE_HORIZON: Duration = Duration::from_millis(250);
 /// The same for a read from one brick. Shorter: the later a read begins, the better its copy is chosen.
 pub(super) const READ_HORIZON: Duration = Duration::from_millis(40);
-/// The same for all that takes the mount's own link in one direction.
+/// The same for all transfers over the mount's own link in one direction.
 const MOUNT_HORIZON: Duration = Duration::from_millis(250);
 
-/// What is on the way of a brick from which nothing has arrived for so long is not held up by the mount's link, and does not count for it.
+/// After this time without arrivals from a brick, its transfers no longer count against the mount's link, which is not
+/// their bottleneck.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
-/// How often those who wait look whether that has made room.
+/// How often waiters check whether that has freed capacity.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Whether a transfer was tried before.
@@ -50,7 +52,7 @@ pub(super) enum Standing {
     Again,
 }
 
-/// What has arrived over one way.
+/// The recent arrivals over one path.
 #[derive(Debug, Default)]
 struct Arrivals {
     /// Bytes that had arrived by then, each counting the less the longer ago.
@@ -99,7 +101,7 @@ impl Gauges {
         busy.fold((0, 0), |(bricks, bytes), way| (bricks + 1, bytes + way.in_flight))
     }
 
-    /// Begins a transfer with the least busy of these that has room.
+    /// Begins a transfer with the least busy of these bricks that has capacity.
     fn begin(&mut self, choice: &[BrickId], bytes: u64, now: Instant) -> Option<BrickId> {
         let fits =
             |way: &Way| way.in_flight <= BRICK_SPARE_BYTES + way.arrivals.lately(self.horizon, now) as u64;
@@ -162,7 +164,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// It is done, and so many bytes went over the link: a hole is read without any.
+    /// Completes a transfer that moved `bytes` bytes over the link. Reading a hole moves none.
     pub(super) fn arrived(mut self, bytes: usize) {
         self.arrived = Some(bytes as u64);
     }
@@ -183,7 +185,7 @@ impl Throttle {
         Self(Arc::new(Mutex::new(State { gauges, line: VecDeque::new() })))
     }
 
-    /// Waits for room with one of these bricks; of equals the earlier is taken. `None` if there are none.
+    /// Waits for capacity at one of these bricks, and prefers the earlier among equals. `None` if there are none.
     pub(super) async fn turn(&self, choice: &[BrickId], bytes: u64, standing: Standing) -> Option<Turn> {
         let (first, excused) = (*choice.first()?, Duration::ZERO);
         if bytes < BULK_BYTES {
@@ -212,7 +214,7 @@ impl Throttle {
         {
             let (State { gauges, line }, now) = (&mut *locked(&self.0), Instant::now());
             gauges.end(brick, bytes, arrived, now);
-            // Who has a brick that is idle waits for the mount's link, which moves.
+            // A waiter whose brick is idle waits for the mount's link, which is making progress.
             let moves =
                 |other: &BrickId| arrived.is_some() && (*other == brick || gauges.in_flight(*other) == 0);
             for waiter in
@@ -224,7 +226,7 @@ impl Throttle {
         self.call_next();
     }
 
-    /// Gives their turns to all who have room, in the order of the line.
+    /// Starts all waiters that have capacity, in the order of the queue.
     fn call_next(&self) {
         let mut called = Vec::new();
         {

@@ -194,7 +194,8 @@ impl Writeback {
         if range.is_empty() || self.lease.is(WriteMode::Shared) {
             return Vec::new();
         }
-        // Committed extents count too: the namespace may trim them before the client hears that its session has ended.
+        // Committed extents count too: the namespace may truncate them before the client learns that its session has
+        // ended.
         let unstable = self.unstable.within(range);
         let flying = self.flights_within(range).filter(|(_, flight)| !flight.is_discarded);
         let older = unstable.map(|(at, extent)| extent.content.within(at, range));

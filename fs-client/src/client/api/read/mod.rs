@@ -1,4 +1,4 @@
-//! Reading: from the write-back cache, from what was read ahead, and from the bricks.
+//! Reads from the write-back cache, from the read-ahead buffers, and from the bricks.
 //!
 //! 1. A read sees every write that returned before it began, on any client (`random_operations_equal_a_plain_buffer`).
 //!    The cache includes unstable data, so the restart of a brick hides nothing
@@ -173,7 +173,7 @@ impl Client {
         Ok(parts)
     }
 
-    /// One piece, from what was read before or from the bricks.
+    /// Reads one piece, from a buffer or from the bricks.
     async fn piece(&self, file: &File, wanted: &MissingPiece, reader: Reader) -> Result<Bytes, Error> {
         let known = match kept(file, wanted, reader) {
             None => wait_for_ahead(file, wanted).await,

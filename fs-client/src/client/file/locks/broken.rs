@@ -1,6 +1,6 @@
-//! Releases locks that somebody has broken.
+//! Releases broken locks.
 //!
-//! 1. The open file accepts no change from the moment that the client hears of the break. Its earlier writes reach the
+//! 1. The open file accepts no change from the moment that the client learns of the break. Its earlier writes reach the
 //!    bricks before the lock is released (`who_holds_a_broken_lock_writes_no_more`). A client that is too slow loses
 //!    its session, and the bricks fence it.
 
@@ -15,7 +15,7 @@ use crate::client::lease::guards::Ending;
 use crate::error::Error;
 
 impl Files {
-    /// Open files are to give up their locks, since somebody broke one.
+    /// Releases the locks of the open files that hold a broken lock.
     pub(in crate::client::file) fn release_broken(self: &Arc<Self>, recalls: Vec<LockRecall>) {
         let session = self.rpc.session.id();
         for recall in recalls.into_iter().filter(|recall| self.locks.begin_recall(*recall)) {
@@ -41,7 +41,7 @@ impl Files {
 
     async fn give_up(self: &Arc<Self>, recall: LockRecall, file: Option<&Arc<File>>) -> Result<(), Error> {
         let LockRecall { ino, handle } = recall;
-        // Nothing that was begun through it goes on beyond this: what follows looks whether it is lost.
+        // Waits for the file's running operations. Later ones check whether the lock is lost.
         let _alone = match file {
             Some(file) => Some(file.inode.order.write().await),
             None => None,

@@ -1,18 +1,17 @@
-//! Locks: taken at the namespace, remembered here with the open file they were taken through.
+//! File locks. The namespace grants them, and the client records each with its open file.
 //!
-//! 1. Before a lock is given up, what was written under it is where others read it, with its size
+//! 1. Before a lock is released, the writes under it and the file's size are visible to other clients
 //!    (`what_was_written_under_a_lock_is_seen_by_the_next_holder`).
-//! 2. Locks end with the open file they were taken through, also one that is granted when it is closed already
-//!    (`locks_end_with_their_file`).
-//! 3. Whoever held it before and was cut off writes nothing any more once the lock is granted: bricks are asked by a map that
-//!    blocks it (`a_lock_is_used_by_a_map_that_blocks_its_former_holder`).
-//! 4. With the session its locks are gone, and somebody else may hold them: whatever was written through a file that
-//!    held one and had not reached the bricks by then never does, and the file takes no further change
-//!    (`who_lost_a_lock_writes_no_more`).
-//! 5. Before the namespace may give up a session that it does not hear, whoever holds locks here writes no more, and waits: for being told that
-//!    they are held, or lost (`who_may_be_about_to_lose_a_lock_waits`).
-//! 6. The kernel does not wait until locks of a file that is closed are given up, so who meets one does: on this mount
-//!    (`a_lock_of_a_closed_file_is_in_nobodys_way`), and on others, for which the namespace is told (`locks_exclude_between_mounts`).
+//! 2. Locks end with their open file, even one that is granted after the close (`locks_end_with_their_file`).
+//! 3. A partitioned former holder cannot write once the lock is granted. The new holder sends its requests to the
+//!    bricks under a map that blocks it (`a_lock_is_used_by_a_map_that_blocks_its_former_holder`).
+//! 4. Locks end with their session, and another client may then hold them. A file that held one discards its writes
+//!    that have not reached the bricks, and accepts no further change (`who_lost_a_lock_writes_no_more`).
+//! 5. Before the namespace may evict an unresponsive session, its lock holders stop writing. They wait until the client
+//!    knows whether the locks are held or lost (`who_may_be_about_to_lose_a_lock_waits`).
+//! 6. The kernel does not wait for the release of a closed file's locks, so a conflicting request waits instead. That
+//!    holds on this mount (`a_lock_of_a_closed_file_is_in_nobodys_way`), and through the namespace on others
+//!    (`locks_exclude_between_mounts`).
 
 mod broken;
 mod table;
@@ -33,18 +32,18 @@ use super::{File, Files};
 use crate::client::lease::guards::Ending;
 use crate::error::Error;
 
-/// How long the namespace is asked to wait at a time, in milliseconds: whoever is cancelled meanwhile, and can't say so, is in
-/// its line for that long.
+/// The duration of one wait at the namespace, in milliseconds. A cancelled waiter that cannot withdraw stays queued for
+/// this long.
 const WAIT_MS: u32 = 2_000;
 /// Longest time to say so, or that a descriptor is closed.
 const LEAVE_WITHIN: Duration = Duration::from_millis(250);
-/// Pause before locks that could not be given up are given up again.
+/// The pause before a failed release is retried.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Pause of an open file that asks for more than what it is about to lose.
+/// The pause before an open file retries a request that conflicts with its own broken lock.
 const SOON: Duration = Duration::from_millis(100);
-/// Longest wait for the locks of a closed file to be given up: that may itself wait for bricks that are away.
+/// The longest wait for the release of a closed file's locks, which may itself wait for bricks that are down.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
-/// Pause between two looks at such a lock.
+/// The pause between two checks of such a lock.
 const CLOSED_PAUSE: Duration = Duration::from_millis(5);
 
 impl Files {
@@ -56,7 +55,7 @@ impl Files {
         }
     }
 
-    /// The last step before a descriptor is closed. Whoever meets a lock of its file waits for a moment then (rule 6).
+    /// The last step before a descriptor is closed. Requests that conflict with its locks then wait briefly (rule 6).
     pub(crate) async fn announce_close(&self, file: &File) {
         if self.locks.are_held_by(file) && !self.rpc.session.is_in_jeopardy() {
             let request = FsRequest::MayDropLocks { handle: file.handle };
@@ -67,7 +66,8 @@ impl Files {
         self.locks.note_flush(file);
     }
 
-    /// Asks for a lock, or about one, until what is in the way is no lock of a file that was closed here (rule 6).
+    /// Requests or tests a lock, and retries while the conflicting lock belongs to a file that was closed here (rule
+    /// 6).
     async fn ask_past_closed(
         &self,
         verb: fn(LockRequest) -> FsRequest,
@@ -107,7 +107,7 @@ impl Files {
                 return Err(Error::LockLost);
             }
             self.rpc.may_ask(&FsRequest::Lock(wish))?;
-            // Before it is granted: whoever closes the file meanwhile gives it up.
+            // Recorded before the grant, so that a concurrent close releases it.
             self.locks.note(file, &lock);
             let session = self.rpc.session.id();
             let reply = match cancelled {
@@ -134,8 +134,8 @@ impl Files {
                 FsReply::LockedBy(Some(held))
                     if (held.session, held.handle, held.owner) == (session, file.handle, lock.owner) =>
                 {
-                    // One of its own, which was broken: it is about to hear of that. Processes that share the open file are owners like
-                    // others (`processes_that_share_an_open_file_exclude_each_other`).
+                    // The conflict is the file's own broken lock, whose recall is about to arrive. Processes that share
+                    // the open file are separate owners (`processes_that_share_an_open_file_exclude_each_other`).
                     if !self.rpc.sleep_unless_stopping(SOON).await {
                         return Err(Error::Stopping);
                     }
@@ -156,7 +156,7 @@ impl Files {
         }
     }
 
-    /// Says that a lock is waited for no more: who waits for this owner next would be told of a deadlock.
+    /// Withdraws a waiting request. Otherwise the next waiter for this owner could get a false deadlock error.
     async fn leave_line(&self, wish: LockRequest) {
         let told = self
             .namespace
@@ -175,7 +175,7 @@ impl Files {
                 Ok(FsReply::LockedBy(None)) => return Ok(()),
                 Ok(FsReply::LockedBy(Some(_))) => {}
                 Ok(_) => return Err(Error::unexpected("the namespace", "a lock")),
-                // As long as nobody leads, the holder gives nothing up either.
+                // Without a leader, the holder cannot release the lock either.
                 Err(error @ (Error::Deadline { .. } | Error::Net(_))) => {
                     if !self.rpc.sleep_unless_stopping(AGAIN).await {
                         return Err(error);
@@ -224,7 +224,7 @@ impl Files {
         shown
     }
 
-    /// Nobody will ask for it again: it is tried until the locks are gone, at the latest with their session.
+    /// Retries a release in the background until the locks are gone, at the latest with their session.
     async fn drop_later(self: Arc<Self>, ino: Ino, handle: LockHandle, session: SessionId) {
         while self.rpc.session.id() == session && self.rpc.sleep_unless_stopping(AGAIN).await {
             match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {

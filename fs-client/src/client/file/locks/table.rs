@@ -22,7 +22,7 @@ pub struct Lock {
     pub owner: LockOwner,
     /// Which bytes.
     pub range: LockRange,
-    /// What it is to exclude.
+    /// The lock mode.
     pub mode: LockMode,
     /// The process, for people.
     pub pid: u32,
@@ -35,14 +35,14 @@ impl Lock {
     }
 }
 
-/// Somebody may hold locks.
+/// An owner that may hold locks.
 #[derive(Debug)]
 pub(super) struct Taken {
     pub(super) kind: LockKind,
     pub(super) owner: LockOwner,
     pub(super) handle: LockHandle,
     pub(super) file: Weak<File>,
-    /// It was told so; else it may be about to be.
+    /// Whether the grant has arrived. Otherwise it may be about to.
     granted: bool,
     /// The process that took it, as long as a guard may be set on it.
     guardable_by: Option<u32>,
@@ -55,7 +55,7 @@ impl Taken {
         HeldLock { ino, kind: self.kind, owner: self.owner, handle: self.handle }
     }
 
-    /// Whether its file is known to have been open still when somebody `asked`.
+    /// Whether its file is known to have been open at the time `asked`.
     pub(super) fn is_open(&self, asked: Instant) -> bool {
         let may_be_closed = self.flushed.is_some_and(|at| at.min(asked).elapsed() < RELEASED_WITHIN);
         !may_be_closed && self.file.upgrade().is_some_and(|file| !file.closed.load(Ordering::Acquire))
@@ -69,13 +69,13 @@ struct Lost {
     file: Weak<File>,
 }
 
-/// Who may hold locks here.
+/// The owners on this client that may hold locks.
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
     taken: Mutex<HashMap<Ino, Vec<Taken>>>,
-    /// Who lost some, as long as it is open.
+    /// The open files that have lost locks.
     lost: Mutex<HashMap<Ino, Vec<Lost>>>,
-    /// Broken ones that are being given up.
+    /// The broken locks that are being released.
     recalls: Mutex<HashSet<LockRecall>>,
 }
 
@@ -125,7 +125,7 @@ impl Locks {
         granted
     }
 
-    /// Whether somebody may hold something on a file.
+    /// Whether an owner that matches `which` may hold a lock on a file.
     pub(super) fn has(&self, ino: Ino, which: impl Fn(&Taken) -> bool) -> bool {
         locked(&self.taken).get(&ino).is_some_and(|taken| taken.iter().any(which))
     }
@@ -147,7 +147,7 @@ impl Locks {
         of_file.filter(|t| t.handle == file.handle).for_each(|t| t.flushed = Some(Instant::now()));
     }
 
-    /// Whether somebody may hold any lock on a file.
+    /// Whether any owner may hold a lock on a file.
     pub(crate) fn is_any(&self, ino: Ino) -> bool {
         self.has(ino, |_| true)
     }
@@ -158,7 +158,7 @@ impl Locks {
         taken.get(&recall.ino)?.iter().find(|t| t.handle == recall.handle)?.file.upgrade()
     }
 
-    /// Whether a broken lock is not being given up already.
+    /// Starts the release of a broken lock. Returns `false` if it has already started.
     pub(crate) fn begin_recall(&self, recall: LockRecall) -> bool {
         locked(&self.recalls).insert(recall)
     }
@@ -169,7 +169,7 @@ impl Locks {
 
     /// The file takes no change any more; whether it did before.
     pub(crate) fn note_lost(&self, file: &Arc<File>) -> bool {
-        // First, so that nobody is told somebody else's number instead.
+        // Done first, so that no process reads another owner's token instead.
         let (handle, weak) = (file.handle, Arc::downgrade(file));
         let mut lost = locked(&self.lost);
         let is_new = !file.lost.swap(true, Ordering::AcqRel);

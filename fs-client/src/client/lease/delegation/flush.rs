@@ -1,5 +1,6 @@
-//! The namespace is told what was done in delegations: all steps of some hundredths of a second in one call, one call at a time, so that they are taken
-//! in order. Each call is made until it is answered, also in another session: steps are numbered, and what was taken already is not taken again.
+//! Flushes delegated operations to the namespace. One request carries the steps of some hundredths of a second, and
+//! only one is in flight, which keeps them in order. A request is retried until it is answered, even in another
+//! session. Steps are numbered, so the namespace applies each only once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 
-/// So long others are waited for, unless somebody waits for them to be told: what a mount that dies takes with it.
+/// How long steps are batched, unless a caller waits for their flush. A mount that crashes loses them.
 const GATHER: Duration = Duration::from_millis(10);
 /// Most bytes of names, targets and small files in a call: far less than one may have.
 const MOST_BYTES: usize = 256 << 10;
@@ -25,7 +26,7 @@ fn may_free_a_file(deed: &DelegatedOp) -> bool {
 }
 
 impl Namespace {
-    /// Returns when the namespace knows of so many steps.
+    /// Returns when the steps up to `upto` are flushed.
     pub(super) async fn until_told(&self, upto: u64) {
         let mut told = self.delegations.told.subscribe();
         if *told.borrow_and_update() >= upto {
@@ -38,7 +39,7 @@ impl Namespace {
         let _ = told.wait_for(|told| *told >= upto).await;
     }
 
-    /// The same, not for longer than anybody waits.
+    /// Like [`Self::until_told`], but fails at the configured deadline.
     pub(super) async fn until_told_in_time(&self, upto: u64) -> Result<(), Error> {
         let deadline = self.rpc.config.deadline;
         timeout(deadline, self.until_told(upto)).await.map_err(|_| Error::Deadline {
@@ -54,10 +55,11 @@ impl Namespace {
         self.until_told_in_time(taken).await
     }
 
-    /// Returns when all names that were changed here are durable. For the arguments see [`Losses::tell`](super::Losses::tell).
+    /// Returns when all delegated operations so far are durable. For the arguments see
+    /// [`Losses::tell`](super::Losses::tell).
     ///
     /// # Errors
-    /// [`Error::SessionOver`] if steps could not be taken, and the caller is to hear of it.
+    /// [`Error::SessionOver`] if steps were lost, and this caller has to report it.
     pub(crate) async fn sync_names(
         &self,
         told: u64,
@@ -67,20 +69,20 @@ impl Namespace {
         if self.delegations.losses.tell(told, through) { Err(Error::SessionOver) } else { Ok(()) }
     }
 
-    /// Tells of steps, until the client stops.
+    /// Flushes steps until the client stops.
     pub(super) async fn keep_telling_steps(self: Arc<Self>) {
         let mut maps = self.rpc.session.map_changes();
         loop {
             let is_over = tokio::select! {
                 () = self.delegations.untold.notified() => false,
-                // Perhaps another reign has begun.
+                // Another leader term may have begun.
                 Ok(()) = maps.changed() => false,
                 () = self.rpc.stopped() => true,
             };
             if !is_over && !locked(&self.delegations.state).is_urgent {
                 let _ = timeout(GATHER, self.delegations.hurry.notified()).await;
             }
-            // To their end, whatever happens: what is taken out of the list is nowhere else.
+            // Never cancelled, because steps that have left the queue exist nowhere else.
             while self.tell_steps().await {}
             if is_over && locked(&self.delegations.state).steps.is_empty() {
                 return;
@@ -88,8 +90,8 @@ impl Namespace {
         }
     }
 
-    /// Tells of those that there are, at most [`MAX_FLUSH_STEPS`]; whether more wait that somebody waits for. Without any it only asks for new numbers, where
-    /// those that are left are of another reign.
+    /// Flushes at most [`MAX_FLUSH_STEPS`] steps, and returns whether more are urgent. Without steps it only reserves
+    /// new inode numbers, if the remaining ones are from another leader term.
     async fn tell_steps(self: &Arc<Self>) -> bool {
         let reign = self.rpc.map().reign;
         let (steps, numbers, upto, has_old_numbers, are_left) = {
@@ -130,8 +132,9 @@ impl Namespace {
                     self.rpc.session.note_told(asked);
                     break Ok(reply);
                 }
-                // Steps wait as long as there is no namespace. As another call each time: while one is under way the answers to all later ones are
-                // kept, for which there is room for some thousands, and who opens a new session for it keeps others from that.
+                // Steps wait while the namespace is unreachable. Each retry is a new request: while one is open, the
+                // namespace keeps the replies to all later ones, and it has space for only some thousands. A request
+                // that is opening a new session also keeps other tasks from doing so.
                 Err(Error::Deadline { .. }) => {}
                 Err(error) => break Err(error),
             }
@@ -177,7 +180,8 @@ impl Namespace {
         more
     }
 
-    /// Something that a program was told is done is not: others were there, after the session was over.
+    /// Records the loss of a step that a program saw succeed. Other clients changed the directory after the session
+    /// ended.
     fn could_not(&self, step: Option<&DelegatedStep>, error: &Error) {
         self.delegations.losses.note(step.iter().flat_map(|step| step.op.inodes()));
         if let Some(DelegatedStep { op: DelegatedOp::Write { ino, data: content, .. }, .. }) = step {
@@ -196,7 +200,7 @@ impl Namespace {
         }
     }
 
-    /// The same of what was written to a small file.
+    /// Reports the loss of a write to a small file.
     fn could_not_write(&self, ino: Ino, bytes: usize, error: &Error) {
         tracing::error!(
             inode = %ino, bytes, %error,

@@ -23,7 +23,7 @@ const AGAIN: Duration = Duration::from_millis(200);
 pub(super) enum Purpose {
     /// This user is changing entries of the directory.
     Changes(u32),
-    /// A program is expected to remove the directory, and will look at its entries first.
+    /// A program is expected to remove the directory, and will list its entries first.
     Removal,
 }
 
@@ -52,11 +52,11 @@ impl Namespace {
                 );
                 state.roots.insert(dir, Root::new(only_for, listing));
                 self.delegations.has_any.store(true, Ordering::Relaxed);
-                // From now on nobody asks for it.
+                // The delegation replaces the read lease.
                 self.leases.forget_these(&[dir]);
             }
             _ => {
-                // Whatever came of it.
+                // Release it, whatever the request's outcome was.
                 state.give(dir, !is_spoiled);
                 self.delegations.task.notify_one();
             }
@@ -78,10 +78,10 @@ impl Namespace {
         let numbers = {
             let mut state = locked(&self.delegations.state);
             if !state.may_take() {
-                // What was waited for ended without an answer.
+                // The awaited operation ended without a reply.
                 return None;
             }
-            // What was changed before is in the answer.
+            // The reply includes the earlier changes.
             state.spoiled.remove(&dir);
             state.wanted_numbers(reign)
         };
@@ -130,7 +130,7 @@ impl Namespace {
         listing
     }
 
-    /// Tells all that was done in a directory, and gives it up.
+    /// Flushes a directory's delegated operations, and releases its delegation.
     pub(super) async fn give_delegation(&self, dir: Ino) {
         let session = self.rpc.session.id();
         self.until_taken(dir).await;
@@ -148,7 +148,7 @@ impl Namespace {
             self.rpc.sleep_unless_stopping(AGAIN).await;
         }
         let mut state = locked(&self.delegations.state);
-        // What was heard of it until now was heard as by who has it.
+        // Earlier replies about the directory assumed that this client held its delegation.
         self.leases.forget_these(&[dir]);
         if let Some(tasks) = state.giving.get_mut(&dir) {
             *tasks -= 1;

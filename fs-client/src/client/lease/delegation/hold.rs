@@ -1,7 +1,7 @@
-//! How directories come to belong to this mount, and back to everybody.
+//! Decides when the client acquires and releases directory delegations.
 //!
-//! Names of a directory that is being taken stand still: changes are done before, and others wait ([`Entry`]). So whoever has found that a directory is
-//! not ours asks the namespace before it is.
+//! A directory's entries do not change while its delegation is being acquired. Running changes finish first, and new
+//! ones wait ([`Entry`]). An operation that finds no delegation therefore reaches the namespace before the grant.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,21 +23,21 @@ use crate::error::Error;
 use crate::locked;
 use crate::stuck::waiting_for;
 
-/// A delegation in which nothing is done for so long is everybody's again: if this machine dies, nobody has to wait for that.
+/// The idle time after which a delegation is released, so that a crash of this machine delays no other client.
 const IDLE: Duration = Duration::from_secs(5);
-/// How often that is looked at.
+/// The interval of the check for idle delegations.
 const LOOK: Duration = Duration::from_secs(1);
-/// So many changes of names in one directory are taken for the first of many: two replace one file.
+/// This many metadata operations in one directory predict more. Replacing one file takes two.
 pub(super) const MANY: u32 = 3;
 /// If each comes within this time after the one before.
 const SOON: Duration = Duration::from_secs(2);
-/// A directory that others need is theirs, too, for so long, and each time for longer.
+/// How long the client avoids a directory that other clients need. The time grows with each recall.
 const SHARED: Duration = Duration::from_secs(10);
 const MOST_SHARED: Duration = Duration::from_secs(3600);
-/// The same of one that was given up since something was done there that has to be asked for.
+/// The same for a directory that was released for an operation that only the namespace can do.
 const ASKED: Duration = Duration::from_secs(2);
 const MOST_ASKED: Duration = Duration::from_secs(60);
-/// After a change whose end nobody knows nothing is taken for so long: it may come yet.
+/// How long the client acquires no delegation after a change with an unknown outcome, which may still be applied.
 const DOUBT: Duration = Duration::from_secs(120);
 /// Most names and inodes that are known.
 const MOST: usize = 200_000;
@@ -90,14 +90,14 @@ pub(crate) struct Calling<'a> {
     dirs: Vec<Ino>,
     /// An inode that it changes.
     changes: Option<Ino>,
-    /// Who makes something.
+    /// The user who creates an entry.
     uid: u32,
     /// How many steps there were before.
     asked: u64,
     is_answered: bool,
 }
 
-/// Somebody changes names in these directories: nobody takes them until this is dropped.
+/// A metadata operation in progress in these directories. Their delegations are not acquired until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Entry<'a> {
     delegations: &'a Delegations,
@@ -119,7 +119,7 @@ impl Drop for Entry<'_> {
     }
 }
 
-/// Who makes something by a call.
+/// The user for whom a request creates an inode.
 fn maker(request: &FsRequest) -> u32 {
     match request {
         FsRequest::Create { new, .. }
@@ -130,8 +130,9 @@ fn maker(request: &FsRequest) -> u32 {
     }
 }
 
-/// Whether others see by a call what was done here to an inode, or go on where this mount is done. They are not to find that without the names that
-/// were made before it, whatever becomes of this mount (`content_comes_after_the_names_before_it`).
+/// Whether a request publishes this client's changes to an inode, or lets other clients continue its work. They must
+/// not see that without the entries created before it, even if this mount crashes
+/// (`content_comes_after_the_names_before_it`).
 fn shows_more_than_names(request: &FsRequest) -> bool {
     matches!(
         request,
@@ -145,7 +146,7 @@ fn shows_more_than_names(request: &FsRequest) -> bool {
 }
 
 impl State {
-    /// A directory is to be given up: it is not taken again for a while.
+    /// Marks a delegation for release. It is not acquired again for a while.
     pub(super) fn give(&mut self, dir: Ino, others_need_it: bool) {
         let (first, most) = if others_need_it { (SHARED, MOST_SHARED) } else { (ASKED, MOST_ASKED) };
         let changes = self.changes(dir);
@@ -155,7 +156,8 @@ impl State {
         self.tasks.push(Task::Give(dir));
     }
 
-    /// Delegations are ours no more, and are to be given up; those of them that were. All that is known is gone through once.
+    /// Stops using these delegations and marks them for release. Returns those that were held. It scans the cache only
+    /// once.
     fn leave(&mut self, roots: &[Ino], others_need_it: bool) -> Vec<Ino> {
         let left: HashSet<Ino> =
             roots.iter().copied().filter(|root| self.roots.remove(root).is_some()).collect();
@@ -214,7 +216,7 @@ impl State {
 }
 
 impl Calling<'_> {
-    /// It was answered, perhaps with a refusal.
+    /// Records the reply, which may be a rejection.
     pub(crate) fn answered(mut self, reply: Option<&FsReply>) {
         self.is_answered = true;
         let mut state = locked(&self.delegations.state);
@@ -264,7 +266,7 @@ impl Drop for Calling<'_> {
 }
 
 impl Namespace {
-    /// Waits until names in these directories can be changed, and has nobody take them meanwhile.
+    /// Waits until entries in these directories may change, and blocks the acquisition of their delegations meanwhile.
     pub(crate) async fn enter_dirs(&self, dirs: [Ino; 2]) -> Option<Entry<'_>> {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) {
             return None;
@@ -283,8 +285,8 @@ impl Namespace {
         }
     }
 
-    /// Has the namespace know first of what a call may depend on. `None`: it has nothing to do with delegations, or nobody leads, and what was before is
-    /// read.
+    /// Flushes the steps that a request may depend on. Returns `None` if delegations do not concern the request, or if
+    /// it is a stale read while there is no leader.
     ///
     /// # Errors
     /// [`Error::Deadline`].
@@ -317,7 +319,7 @@ impl Namespace {
         Ok(Some(calling))
     }
 
-    /// Notes a call, and the step that has to be told before.
+    /// Registers a request, and returns the last step that must be flushed before it.
     fn enter_call(&self, request: &FsRequest) -> (Calling<'_>, u64) {
         let mut dirs: Vec<Ino> = request.changed_dirs().collect();
         // A rename within one directory is one change.
@@ -326,7 +328,8 @@ impl Namespace {
         let mut state = locked(&self.delegations.state);
         let last = inode.and_then(|ino| state.last_of.get(&ino)).copied().unwrap_or_default();
         let upto = if dirs.is_empty() && !shows_more_than_names(request) { last } else { state.taken };
-        // What is not done here may change more than can be told; but what has no name changes nothing there.
+        // A request may change the directory in ways that the client cannot mirror. An unnamed file changes nothing
+        // there.
         let has_name = !matches!(request, FsRequest::CreateUnnamed { .. });
         let changed = dirs.iter().filter(|_| has_name);
         let mut left: Vec<Ino> = changed.filter_map(|dir| state.trees.root_of(*dir)).collect();
@@ -361,7 +364,7 @@ impl Namespace {
         }
         let left = state.leave(roots, others_need_it);
         if !left.is_empty() {
-            // What the namespace has said of them meanwhile was not all.
+            // The namespace's replies about them were incomplete meanwhile.
             self.leases.forget_these(&left);
             self.delegations.task.notify_one();
         }
@@ -381,7 +384,7 @@ impl Namespace {
         self.delegations.task.notify_one();
     }
 
-    /// Gives up all, also what is on its way here, and takes none for a while.
+    /// Releases all delegations, including those being granted, and acquires none for a while.
     pub(crate) fn give_all_delegations(&self) {
         let mut state = locked(&self.delegations.state);
         state.not_before = state.not_before.max(Some(Instant::now() + SHARED));
@@ -391,7 +394,7 @@ impl Namespace {
         self.leave_delegations(&mut state, &roots, false);
     }
 
-    /// Takes directories and gives them up, until the client stops.
+    /// Acquires and releases delegations until the client stops.
     pub(super) async fn keep_delegations(self: Arc<Self>) {
         let mut maps = self.rpc.session.map_changes();
         let mut epoch = maps.borrow_and_update().epoch;
@@ -403,7 +406,8 @@ impl Namespace {
             }
             let before = std::mem::replace(&mut epoch, maps.borrow_and_update().epoch);
             if epoch.0.saturating_sub(before.0) >= ROLLBACK_EPOCH_GAP {
-                // The namespace was set back: it may take what is ours for everybody's, and knows nothing of names that were told since.
+                // The namespace was rolled back. It may have forgotten these delegations, and the entries that were
+                // flushed since.
                 self.give_all_delegations();
                 locked(&self.delegations.state).numbers.clear();
             }
@@ -446,7 +450,7 @@ mod tests {
         state
     }
 
-    /// Those that were ours are given up once, and nothing is known of them any more; others stay.
+    /// Each held delegation is released once and its cache is dropped. The others stay.
     #[tokio::test]
     async fn estates_are_left_together() {
         let mut state = with_delegations([1, 2, 3].map(|ino| blank_attr(Ino(ino))));

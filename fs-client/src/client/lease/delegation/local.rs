@@ -1,4 +1,4 @@
-//! What is done in delegations without asking. `None`: the namespace has to be asked.
+//! Operations that run locally under a delegation. `None` means that the operation must go to the namespace.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,8 +19,8 @@ use crate::locked;
 use crate::metrics::add;
 use crate::stuck::waiting_for;
 
-/// Names are changed without asking if the namespace has heard this mount within so long. Who is cut off may lose the directory, and others make the
-/// same there: no more is lost by that than what was done in this time.
+/// An operation runs locally only if the client has reached the namespace within this time. A partitioned client may
+/// lose the delegation, and others may create the same names. This limits the loss to the operations of this time.
 const HEARD: Duration = Duration::from_secs(1);
 
 fn failed<T>(error: FsError) -> Option<Result<T, Error>> {
@@ -70,7 +70,7 @@ impl Namespace {
         if guards::is_guarded() { None } else { self.in_delegation(ino, work) }
     }
 
-    /// Whether the namespace has heard this mount a moment ago. It is told in time that it is there still, where no steps say so.
+    /// Whether the client has reached the namespace recently. If no flush proves that, it triggers a renewal in time.
     fn is_heard(&self) -> bool {
         let silent = self.rpc.session.silent_for();
         if silent >= HEARD / 2 {
@@ -84,7 +84,7 @@ impl Namespace {
         let begun = Instant::now();
         loop {
             let renewed = self.rpc.session.renewed.notified();
-            // Where answers take longer than that it was heard since this began.
+            // If replies are slower than the limit, contact since the start of this wait is enough.
             let is_heard = self.is_heard() || self.rpc.session.silent_for() <= begun.elapsed();
             if is_heard || self.rpc.session.is_in_jeopardy() || self.rpc.is_stopping() {
                 return;
@@ -94,7 +94,8 @@ impl Namespace {
         }
     }
 
-    /// Returns when the namespace hears this mount, and there are fewer than [`MAX_UNFLUSHED_STEPS`] steps that it does not know of.
+    /// Returns when the client is in contact with the namespace, and fewer than [`MAX_UNFLUSHED_STEPS`] steps are
+    /// unflushed.
     pub(crate) async fn until_fewer_steps(&self) {
         if self.delegations.has_any.load(Ordering::Relaxed) {
             self.until_heard().await;
@@ -178,7 +179,7 @@ impl Namespace {
         })
     }
 
-    /// Gives what was made here, and has no data that is not durable, one more name.
+    /// Adds a link to an inode that was created locally and has no unstable data.
     pub(crate) fn link_here(&self, ino: Ino, (parent, name): (Ino, &Name)) -> Option<Result<Attr, Error>> {
         self.change_in_delegation(parent, |state, when| {
             let linked = state.trees.link(ino, (parent, name), when)?;
@@ -238,7 +239,7 @@ impl Namespace {
         })
     }
 
-    /// Renames what has no data that is not durable.
+    /// Renames an inode that has no unstable data.
     pub(crate) fn rename_here(
         &self,
         (parent, name): (Ino, &Name),
@@ -271,8 +272,8 @@ impl Namespace {
         })
     }
 
-    /// Changes attributes of what was made here, but for its size. `then` gets the new attributes before any other
-    /// thread can see them.
+    /// Changes the attributes of a locally created inode, except its size. `then` gets the new attributes before any
+    /// other thread can see them.
     pub(crate) fn set_attr_here(
         &self,
         ino: Ino,
@@ -345,7 +346,7 @@ impl Namespace {
         let first = state.taken + 1 - state.steps.len() as u64;
         let step = last.checked_sub(first).and_then(|place| state.steps.get_mut(place as usize));
         if let Some(DelegatedOp::Create { is_open, .. }) = step.map(|step| &mut step.op) {
-            // It never was open, as far as anybody knows.
+            // No other party has seen the file open.
             *is_open = false;
         } else {
             // It comes after them, whosever the directory is by now.
@@ -357,7 +358,7 @@ impl Namespace {
         true
     }
 
-    /// What a name stands for, or that it stands for nothing.
+    /// Looks up an entry. `Some(None)` means that it does not exist.
     pub(crate) fn look_up_here(&self, parent: Ino, name: &Name) -> Option<Option<Ino>> {
         self.in_delegation(parent, |state, _| Some(state.trees.look_up(parent, name)?.map(|child| child.ino)))
     }
@@ -383,7 +384,7 @@ impl Namespace {
         })
     }
 
-    /// Whether what is done in delegations is done at once.
+    /// Whether delegated operations can run without waiting.
     pub(crate) fn works_here(&self) -> bool {
         self.delegations.has_any.load(Ordering::Relaxed) && self.is_heard() && self.has_few_steps()
     }
@@ -406,10 +407,10 @@ impl State {
         })
     }
 
-    /// The number for what a user makes in a directory, if nobody has to look at limits for that.
+    /// The inode number for a user's new entry in a directory, unless the namespace must check quotas for it.
     fn next_number_for(&self, parent: Ino, uid: u32) -> Option<Ino> {
         let root = self.roots.get(&self.trees.root_of(parent)?)?;
-        // Programs that come at the same moment have all found that there was room for one more step.
+        // Concurrent programs may all have passed the earlier check of the limit on steps.
         let is_asked = root.only_for.is_some_and(|only| only != uid) || self.untold() >= MAX_UNFLUSHED_STEPS;
         if is_asked { None } else { self.next_number() }
     }

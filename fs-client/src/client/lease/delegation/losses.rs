@@ -1,8 +1,9 @@
-//! Who hears of steps that could not be taken. The idea is that of Linux's `errseq_t`.
+//! Reports delegated operations that were lost. It works like Linux's `errseq_t`.
 //!
-//! 1. Each file or directory that a lost step was about says so at its next `fsync`: once through each handle that was open then, and through
-//!    a later one if nobody has heard of it yet (`a_loss_is_told_to_whom_it_concerns`).
-//! 2. So does the next `fsync` of whatever, or all that wait then: it vouches for all names before it (`a_name_that_is_lost_is_told_once`).
+//! 1. Each file or directory of a lost step reports the loss at its next `fsync`. Each handle that was open then
+//!    reports it once, and a later handle does if no other has (`a_loss_is_told_to_whom_it_concerns`).
+//! 2. The next `fsync` of any file also reports it, as do all that are waiting then, because an `fsync` covers all
+//!    earlier metadata operations (`a_name_that_is_lost_is_told_once`).
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -13,7 +14,7 @@ use wire::meta::MAX_UNFLUSHED_STEPS;
 
 use crate::locked;
 
-/// At least so many of the last losses are remembered with their inodes, and at most twice as many.
+/// At least this many recent losses are remembered with their inodes, and at most twice as many.
 const REMEMBERED: u64 = 4 * MAX_UNFLUSHED_STEPS as u64;
 
 /// How many steps had been lost when a handle was opened, or synced last.
@@ -30,12 +31,12 @@ struct Loss {
 #[derive(Debug, Default)]
 struct Lost {
     count: u64,
-    /// The same when somebody was told last.
+    /// The number of losses at the last report.
     told: u64,
     of: HashMap<Ino, Loss>,
 }
 
-/// See the module's head. No other lock is taken under this one.
+/// The lost steps of a client. No other lock is taken under this one.
 #[derive(Debug, Default)]
 pub(crate) struct Losses(Mutex<Lost>);
 
@@ -56,12 +57,13 @@ impl Losses {
         SeenLosses(AtomicU64::new(locked(&self.0).count))
     }
 
-    /// Of how many somebody was told.
+    /// The number of reported losses.
     pub(crate) fn told(&self) -> u64 {
         locked(&self.0).told
     }
 
-    /// Whether an `fsync` has to tell of one, which began when so many were `told`; with the handle that it came `through`.
+    /// Whether an `fsync` must report a loss. `told` is the number of reported losses at its start, and `through` is
+    /// its handle.
     pub(super) fn tell(&self, told: u64, through: Option<(Ino, &SeenLosses)>) -> bool {
         let mut lost = locked(&self.0);
         lost.told = lost.count;

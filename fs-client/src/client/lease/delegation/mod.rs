@@ -1,19 +1,20 @@
-//! Delegations: directories that belong to this mount for a while, with all that is made in them. Names are made, changed and removed there without
-//! waiting for the namespace, which is told a little later, many steps at a time (`docs/internals/caching.md`).
+//! Directory delegations. The client holds a directory for a while, with everything that it creates there. It creates,
+//! changes and removes entries locally, and flushes them to the namespace in batches (`docs/internals/caching.md`).
 //!
 //! ```text
-//!              three changes of names                      another machine looks, or nothing is made there for IDLE
-//!   everybody's ───────────────────────> taken: it is ours ─────────────────────────────────────────────> all is told, given up
-//!                    (`hold`)              (`local`, `trees`)                                            (`flush`)
+//!        three metadata operations           another client needs it, or it is unused for IDLE
+//! none ─────────────────────────────> held ─────────────────────────────────────────────────────> flushed, released
+//!                (`hold`)      (`local`, `trees`)                                                     (`flush`)
 //! ```
 //!
-//! 1. Nobody sees anything of a delegation before the namespace knows all that was done there (`another_machine_sees_all_that_was_done`).
-//! 2. Whatever else is asked of the namespace comes after the steps that it may depend on (`before` in `hold`).
+//! 1. No other client sees a delegated directory before all its operations are flushed
+//!    (`another_machine_sees_all_that_was_done`).
+//! 2. Every other request follows the flush of the steps that it may depend on (`before_call` in `hold`).
 //! 3. `fsync` of a file or a directory returns when all steps before it are durable (`what_was_synced_survives_the_mount`).
-//! 4. Where the session may be over nothing is done without asking.
-//! 5. All that was written to a small file is a step, too, taken when the file is closed, synced, renamed or given attributes
-//!    (`small_files_are_closed_at_once`). It is of the time that was seen before, and what is done to the file next comes after it: so a file that
-//!    takes the place of another one brings its content (`small_files_that_were_synced_survive_the_mount`).
+//! 4. No operation runs locally while the session may have ended.
+//! 5. The data of a small file is a step too. It is queued when the file is closed, synced, renamed or given attributes
+//!    (`small_files_are_closed_at_once`). It keeps the time that programs have seen, and precedes later operations on
+//!    the file. A file that replaces another therefore has its data (`small_files_that_were_synced_survive_the_mount`).
 //!
 //! Locks: the one here is taken before those of the table and of inodes.
 
@@ -55,33 +56,33 @@ struct State {
     session: SessionId,
     trees: Trees,
     roots: HashMap<Ino, Root>,
-    /// What the namespace is yet to be told, in order.
+    /// The unflushed steps, in order.
     steps: VecDeque<DelegatedStep>,
-    /// How many more it is being told at this moment.
+    /// The number of further steps that are being flushed now.
     telling: usize,
     /// How many steps there were in all.
     taken: u64,
     /// How many operations there were. One step can stand for several.
     operations: u64,
-    /// The last step that was about an inode, as long as it is not told.
+    /// The last unflushed step of each inode.
     last_of: HashMap<Ino, u64>,
-    /// Somebody waits for them.
+    /// Whether a caller waits for the flush.
     is_urgent: bool,
     /// For new inodes.
     numbers: VecDeque<ReservedInodes>,
-    /// In which reign they were given (`ClusterMap::reign`): in the next one others take their place.
+    /// The leader term that reserved the numbers (`ClusterMap::reign`). The next term's numbers replace them.
     numbers_of: u64,
-    /// What the namespace's clock said, and when that was heard.
+    /// The namespace's clock, and when the client read it.
     clock: Option<(Timestamp, Instant)>,
     /// When the last step was taken.
     last_at: Timestamp,
-    /// Who changes names where.
+    /// The metadata operations in each directory.
     changing: HashMap<Ino, Changes>,
     /// Directories that are being taken.
     taking: HashSet<Ino>,
-    /// Those of them that were changed from here since they were asked for: what was heard of them may be older.
+    /// Those of them that this client has changed since the request. The reply may be stale.
     spoiled: HashSet<Ino>,
-    /// Those that are being given up, and by how many tasks.
+    /// The delegations that are being released, each with its number of tasks.
     giving: HashMap<Ino, u32>,
     /// Nothing is taken before.
     not_before: Option<Instant>,
@@ -89,10 +90,10 @@ struct State {
     removals: Removals,
 }
 
-/// See the module's head.
+/// The delegations of a client.
 #[derive(Debug)]
 pub(crate) struct Delegations {
-    /// Drawn anew by each client: numbers of steps are its own.
+    /// A random id of this client's run. Step numbers are relative to it.
     life: BootId,
     /// Whether directories are taken.
     is_wanted: AtomicBool,
@@ -104,9 +105,9 @@ pub(crate) struct Delegations {
     told: watch::Sender<u64>,
     /// There are some that it does not.
     untold: Notify,
-    /// Somebody waits for them.
+    /// Notified when a caller waits for a flush.
     hurry: Notify,
-    /// Something is to be taken or given up.
+    /// Notified when a delegation is to be acquired or released.
     task: Notify,
     /// Something was, or a change of names was answered.
     settled: Notify,
@@ -134,12 +135,12 @@ impl State {
     fn now(&mut self) -> Option<Timestamp> {
         let (said, heard) = self.clock?;
         let now = Timestamp::from(SystemTime::from(said).checked_add(heard.elapsed())?);
-        // What is made later is never older.
+        // Timestamps never decrease.
         self.last_at = self.last_at.max(now);
         Some(self.last_at)
     }
 
-    /// The namespace has said what time it is: that it is at least so late.
+    /// Records a time from the namespace, as a lower bound of its clock.
     fn hear_clock(&mut self, at: Timestamp) {
         /// Clocks do not run alike.
         const OLD: std::time::Duration = std::time::Duration::from_secs(60);
@@ -148,12 +149,12 @@ impl State {
             self.clock = Some((at, Instant::now()));
         }
         if is_old && at.secs.saturating_add(OLD.as_secs() as i64) < self.last_at.secs {
-            // Who led then had a wrong clock, as before a machine has asked others for the time.
+            // An earlier leader had a wrong clock, as on a machine before its first time synchronisation.
             self.last_at = at;
         }
     }
 
-    /// Notes what was done.
+    /// Queues a delegated operation.
     fn step(&mut self, (at, number): When, deed: DelegatedOp) {
         self.taken = number;
         self.operations += 1;
@@ -182,20 +183,20 @@ impl State {
         }
     }
 
-    /// Takes numbers that were `asked` for in a reign, unless another one has begun by `now`.
+    /// Adds inode numbers that were reserved in the leader term `asked`, unless the current term `now` differs.
     fn add_numbers(&mut self, numbers: ReservedInodes, asked: u64, now: u64) {
         if numbers.count == 0 || asked != now {
             return;
         }
         if self.numbers_of != now {
-            // A namespace that was set back since knows of those only as of what it may have lost.
+            // A namespace that was rolled back since knows the old numbers only as possibly lost.
             self.numbers.clear();
             self.numbers_of = now;
         }
         self.numbers.push_back(numbers);
     }
 
-    /// Whether there are numbers of another reign.
+    /// Whether there are numbers from another leader term.
     fn has_old_numbers(&self, reign: u64) -> bool {
         !self.numbers.is_empty() && self.numbers_of != reign
     }
@@ -216,7 +217,7 @@ impl Namespace {
             locked(&self.delegations.state).session = self.rpc.session.id();
             self.rpc.run_until_stopped(self.clone().keep_delegations());
             self.rpc.run_until_stopped(self.clone().keep_telling_steps());
-            // The reply says whether the bricks have room.
+            // The reply says whether the bricks have free space.
             self.rpc.session.hurry.notify_one();
         }
     }
@@ -247,7 +248,7 @@ impl Namespace {
         locked(&self.delegations.state).untold()
     }
 
-    /// Another session begins: nothing belongs to this mount any more. What was done is told all the same.
+    /// Drops all delegations, because a new session begins. Their steps are still flushed.
     pub(super) fn lose_delegations(&self, session: SessionId) {
         let mut state = locked(&self.delegations.state);
         state.session = session;
@@ -276,8 +277,8 @@ impl Namespace {
         }
     }
 
-    /// Whether what the namespace has answered is all there is to know of what it speaks of: it may count on this mount to know better of a directory
-    /// that is about to be given up.
+    /// Whether a reply is complete. The namespace may rely on this client's newer state of a directory whose delegation
+    /// is being released.
     pub(super) fn is_told_all(&self, request: &FsRequest, reply: &FsReply) -> bool {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) {
             return true;
@@ -301,7 +302,8 @@ impl Namespace {
 mod tests {
     use super::*;
 
-    /// Nothing is made in a future that nobody but one leader was in; where clocks only differ a little no time goes back.
+    /// The client forgets one leader's clock that was far ahead. A small difference between clocks never moves time
+    /// back.
     #[tokio::test(start_paused = true)]
     async fn a_wrong_clock_is_forgotten() {
         let at = |secs| Timestamp { secs, nanos: 0 };
@@ -319,7 +321,7 @@ mod tests {
         assert_eq!(state.now(), Some(at(1_122)));
     }
 
-    /// Those that are left are used until there are others, which were asked for in the reign that has begun.
+    /// The remaining numbers are used until the new leader term has reserved others.
     #[test]
     fn numbers_of_another_reign_are_replaced() {
         let batch = |first| ReservedInodes { first: Ino(first), count: MAX_RESERVED_INODES };

@@ -1,7 +1,8 @@
-//! Names and attributes in delegations, as the namespace will have them once it was told: the same rules as there, without a disk, a clock or a call.
+//! The entries and attributes under delegations, as the namespace will have them after the flush. It applies the
+//! namespace's rules, without a disk, a clock or a request.
 //!
-//! 1. What is said of a name or an inode is what the namespace says when everything was told (`another_machine_sees_all_that_was_done`). What can't
-//!    be said with certainty is asked: `None`.
+//! 1. Every result equals the namespace's result after the flush (`another_machine_sees_all_that_was_done`). An
+//!    uncertain result is `None`, and the caller asks the namespace.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,7 +15,7 @@ use wire::status::FsError;
 
 use super::super::blank_attr;
 
-/// What a name stands for.
+/// The target of a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Child {
     pub(crate) ino: Ino,
@@ -38,17 +39,17 @@ struct Own {
     changed: u64,
 }
 
-/// What a rule says, if it can be said here.
+/// The result of an operation, or `None` if only the namespace can decide it.
 pub(super) type Said<T> = Option<Result<T, FsError>>;
 
-/// See the module's head.
+/// The cached content of all delegations.
 #[derive(Debug, Default)]
 pub(super) struct Trees {
     dirs: HashMap<Ino, Dir>,
     inodes: HashMap<Ino, Own>,
 }
 
-/// Names that stand for something else than what is made by them.
+/// Whether a name is reserved.
 fn is_special(name: &Name) -> bool {
     [TRASH_NAME, WATCH_NAME].contains(&name.as_bytes())
 }
@@ -64,7 +65,7 @@ impl Trees {
         self.inodes.insert(root, Own { root, attr: Some(attr), changed: 0 });
     }
 
-    /// These do not any more, nor does what was made in them.
+    /// Drops these delegations, and everything that was created under them.
     pub(super) fn remove_roots(&mut self, roots: &HashSet<Ino>) {
         self.dirs.retain(|_, dir| !roots.contains(&dir.root));
         self.inodes.retain(|_, own| !roots.contains(&own.root));
@@ -93,7 +94,7 @@ impl Trees {
         self.inodes.len() + self.dirs.values().map(|dir| dir.names.len()).sum::<usize>()
     }
 
-    /// Whether an inode was made here, and nobody else can have found it.
+    /// Whether an inode was created locally, so that no other client can have found it.
     pub(super) fn is_own(&self, ino: Ino) -> bool {
         self.inodes.contains_key(&ino)
     }
@@ -103,7 +104,7 @@ impl Trees {
         self.dirs.contains_key(&ino)
     }
 
-    /// What a name stands for, or that it stands for nothing.
+    /// Looks up an entry. `Some(None)` means that it does not exist.
     pub(super) fn look_up(&self, parent: Ino, name: &Name) -> Option<Option<Child>> {
         let dir = self.dirs.get(&parent)?;
         if is_special(name) { None } else { Some(dir.names.get(name).copied()) }
@@ -114,14 +115,15 @@ impl Trees {
         self.inodes.get(&ino)?.attr.as_ref()
     }
 
-    /// Somebody else than these rules changes an inode.
+    /// Drops the attributes of an inode that changes outside these rules.
     pub(super) fn doubt(&mut self, ino: Ino) {
         if let Some(own) = self.inodes.get_mut(&ino) {
             own.attr = None;
         }
     }
 
-    /// The namespace has answered a question that was asked after so many steps, all of which it knew. Whether that is how it is now.
+    /// Takes the attributes from a reply to a request that followed the flush of `asked` steps. Returns whether they
+    /// are current.
     pub(super) fn learn(&mut self, attr: &Attr, asked: u64) -> bool {
         let Some(own) = self.inodes.get_mut(&attr.ino) else { return true };
         let is_new = own.changed <= asked && own.attr.as_ref().is_none_or(|known| known.ctime <= attr.ctime);
@@ -140,7 +142,8 @@ impl Trees {
         Some(attr)
     }
 
-    /// What is in a directory has changed: so many more names, and directories among them.
+    /// Updates a directory after its number of entries has changed by `names`, and its number of subdirectories by
+    /// `dirs`.
     fn modify(&mut self, dir: Ino, when: When, (names, dirs): (i64, i32)) {
         if let Some(attr) = self.change(dir, when) {
             attr.mtime = attr.ctime;
@@ -151,12 +154,12 @@ impl Trees {
 
     /// Names of a directory in which one may be changed here.
     fn names(&mut self, dir: Ino, name: &Name) -> Option<&mut HashMap<Name, Child>> {
-        // What is not known of it can't be changed.
+        // A directory with unknown attributes cannot be changed locally.
         self.attr(dir)?;
         if is_special(name) { None } else { self.dirs.get_mut(&dir).map(|dir| &mut dir.names) }
     }
 
-    /// Makes a file, a directory, a pipe, a socket or a link to a `target` of so many bytes.
+    /// Creates a file, a directory, a pipe, a socket, or a symbolic link whose target has `target` bytes.
     pub(super) fn make(
         &mut self,
         (parent, name): (Ino, &Name),
@@ -205,7 +208,7 @@ impl Trees {
         Some(Ok(attr))
     }
 
-    /// Gives what was made in a delegation, and is no directory, one more name there.
+    /// Adds a link to a locally created inode that is not a directory.
     pub(super) fn link(&mut self, ino: Ino, (parent, name): (Ino, &Name), when: When) -> Said<Attr> {
         // By a name elsewhere others could find it.
         if self.root_of(ino)? != self.root_of(parent)? {
@@ -233,7 +236,7 @@ impl Trees {
                 attr.nlink = attr.nlink.saturating_sub(1);
                 attr.nlink == 0
             }
-            // Whoever still has it open asks, or finds it by another name.
+            // A process that still has it open asks the namespace, or finds it by another link.
             None => true,
         };
         if is_gone {
@@ -241,7 +244,7 @@ impl Trees {
         }
     }
 
-    /// Removes a name that is not a directory's; what it stood for.
+    /// Removes an entry that is not a directory, and returns its inode.
     pub(super) fn unlink(&mut self, parent: Ino, name: &Name, when: When) -> Said<Ino> {
         let names = self.names(parent, name)?;
         let child = match names.get(name) {
@@ -273,7 +276,8 @@ impl Trees {
         Some(Ok(child))
     }
 
-    /// Gives something another name, over that of a file if there is one; what has it now. A directory only goes from name to name in its own.
+    /// Renames an entry, replacing any file at the new name, and returns the renamed inode. A directory is renamed only
+    /// within its parent.
     pub(super) fn rename(
         &mut self,
         (parent, name): (Ino, &Name),
@@ -287,7 +291,7 @@ impl Trees {
             .is_some_and(|target| is_dir || target.kind == FileKind::Directory || target.ino == source.ino);
         // Others may be in a directory that was there before, as in a delegation of theirs.
         let is_rare = is_rare || (is_dir && !self.is_own(source.ino));
-        // What goes from one delegation to another one would have to be told apart from what was made there.
+        // An inode that moved between delegations would have to be distinguished from those created there.
         let goes_far = parent != new_parent && (is_dir || self.root_of(parent) != self.root_of(new_parent));
         if is_rare || goes_far || self.attr(parent).is_none() || self.attr(new_parent).is_none() {
             return None;

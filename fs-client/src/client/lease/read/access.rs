@@ -42,7 +42,7 @@ impl Namespace {
         }
     }
 
-    /// From now on a borrower hears of each inode that leaves the cache, before the namespace does.
+    /// Registers a borrower. It is notified of each inode that leaves the cache, before the namespace is.
     pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
         let borrower = Arc::downgrade(borrower);
         locked(&self.leases.state).borrowers.push(borrower);

@@ -2,12 +2,13 @@
 //!
 //! 1. The cache is used only within [`LEASE`] of the last request that the namespace answered under a lease. It becomes
 //!    valid again if a later reply resumes the same leases, and is dropped otherwise (`nothing_outlives_the_lease`).
-//! 2. An answer to a question that was asked before an inode was recalled, or before a change from here was answered, is not kept
+//! 2. A reply is not cached if its request preceded a recall of the inode, or the reply to this client's own change
 //!    (`an_old_answer_is_not_kept`).
-//! 3. From before a change of an inode is asked for until it is answered nothing is known of it (`a_change_from_here_is_seen_here`). A
-//!    change whose end nobody knows may come yet: nothing is kept for [`DOUBT`] (`a_change_in_doubt_ends_all_knowledge`).
-//! 4. Other names in a directory that is changed from here are known on, if nobody else has changed anything there meanwhile; so is that there
-//!    are no others (`names_are_known_on_after_a_change_from_here`).
+//! 3. An inode is not cached while this client's change to it is in flight (`a_change_from_here_is_seen_here`). A
+//!    change with an unknown outcome may still be applied, so nothing is cached for [`DOUBT`] after it
+//!    (`a_change_in_doubt_ends_all_knowledge`).
+//! 4. When this client changes a directory, its other entries stay cached unless another client has changed it
+//!    meanwhile. So does the fact that they are complete (`names_are_known_on_after_a_change_from_here`).
 //!
 //! The cache has no unflushed writes. The file layer adds them.
 
@@ -45,7 +46,7 @@ const DOUBT: Duration = Duration::from_secs(120);
 const BUCKETS: usize = 1 << 16;
 /// Most inodes and names that are known; then all are forgotten.
 const MOST: usize = 50_000;
-/// What is in use is known on: a lease that is over within this time is renewed.
+/// A lease in use is renewed when it has less than this time left.
 const RENEWED: Duration = Duration::from_millis(150);
 /// Less than clocks differ by when they are read one after the other.
 const NAP: Duration = Duration::from_millis(10);
@@ -54,7 +55,7 @@ const MAX_XATTRS: usize = 16;
 /// The longest value that is cached, in bytes.
 const MAX_XATTR_BYTES: usize = 1024;
 
-/// Somebody else who keeps for a moment what is known here: see [`Namespace::lend`](super::Namespace::lend).
+/// A short-lived cache of this cache's attributes: see [`Namespace::lend`](super::Namespace::lend).
 pub(crate) trait Borrower: Send + Sync {
     /// Returns when nothing of an inode is used there any more. Nothing here can be asked meanwhile.
     fn forget(&self, ino: Ino);
@@ -111,7 +112,8 @@ struct State {
     buckets: Vec<Bucket>,
     inodes: HashMap<Ino, Known>,
     names: HashMap<Ino, Names>,
-    /// Names in directories that are being changed from here, as they were before: of use again if nobody else has changed anything there.
+    /// The earlier entries of directories that this client is changing. They are restored if no other client has
+    /// changed them.
     before: HashMap<Ino, Names>,
     /// How many names and inodes are known.
     count: usize,
@@ -145,7 +147,7 @@ impl State {
         self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(ino));
     }
 
-    /// Whether what was asked then may be kept.
+    /// Whether the reply to a request from the time `asked` may be cached.
     fn may_keep(&mut self, ino: Ino, asked: u64, own_changes: u32) -> bool {
         let bucket = self.bucket(ino);
         bucket.changing == own_changes && bucket.forgotten <= asked
@@ -198,7 +200,7 @@ impl State {
         now >= self.doubt_until
     }
 
-    /// Whether what is known may be used.
+    /// Whether the cache may be used.
     fn is_valid(&self) -> bool {
         Instant::now() < self.until && slept() < self.slept + NAP
     }
@@ -208,7 +210,7 @@ impl State {
     }
 }
 
-/// See the module's head.
+/// The read leases of a client.
 #[derive(Debug)]
 pub(crate) struct Leases {
     wanted: AtomicBool,
@@ -257,7 +259,7 @@ pub(super) struct Asking<'a> {
 }
 
 impl Leases {
-    /// What goes with a request and its answer; nothing if that has nothing to do with leases.
+    /// Begins the lease part of a request. Returns `None` if leases do not concern the request.
     pub(super) fn ask(&self, request: &FsRequest) -> Option<Asking<'_>> {
         use FsRequest as F;
         if !self.wanted.load(Ordering::Relaxed) {
@@ -304,7 +306,7 @@ impl Leases {
         Some(Asking { leases: self, at, asked: state.forgets, changes, is_over: false })
     }
 
-    /// What a name in a directory stands for, or that it stands for nothing, if that is known.
+    /// Looks up a cached entry. `Some(None)` means that it is known not to exist.
     fn look_up(&self, parent: Ino, name: &Name) -> Option<Option<Attr>> {
         let state = locked(&self.state);
         let names = state.names.get(&parent).filter(|_| state.is_valid())?;
@@ -347,18 +349,18 @@ impl Leases {
         }
     }
 
-    /// These have changed otherwise than by asking: somebody else has, or it was done under a delegation.
+    /// Drops inodes that another client or a delegated operation has changed.
     pub(super) fn forget_these(&self, inodes: &[Ino]) {
         locked(&self.state).forget(inodes);
     }
 
-    /// Ends what borrowers keep of these inodes.
+    /// Invalidates the borrowers' copies of these inodes.
     pub(super) fn take_back(&self, inodes: impl Iterator<Item = Ino>) {
         let state = locked(&self.state);
         inodes.for_each(|ino| state.take_back(ino));
     }
 
-    /// Who gave the leases is not there any more, or the session is over.
+    /// Drops the whole cache, because the granting leader is gone or the session has ended.
     pub(super) fn forget(&self) {
         let mut state = locked(&self.state);
         state.forgets += 1;
@@ -367,7 +369,7 @@ impl Leases {
         state.forget_all();
     }
 
-    /// Whether somebody is to see to it that what is known stays so: the one who is told.
+    /// Whether the caller must renew the leases. Only one caller gets `true`.
     fn is_to_be_renewed(&self) -> bool {
         let until = locked(&self.state).until;
         until < Instant::now() + RENEWED && !self.is_renewing.swap(true, Ordering::Relaxed)
@@ -381,12 +383,12 @@ impl Leases {
 }
 
 impl Asking<'_> {
-    /// What goes with the request.
+    /// The payload of the request.
     pub(super) fn payload(&self) -> Bytes {
         ReadLeaseRequest { invalidations: self.asked, released: self.changes.clone() }.to_payload()
     }
 
-    /// It was answered, perhaps with a refusal.
+    /// Records the reply, which may be a rejection.
     pub(super) fn answered(mut self, request: &FsRequest, reply: Option<&FsReply>, beside: &[u8]) {
         self.is_over = true;
         let leased = ReadLeaseGrant::of_payload(beside).unwrap_or_default();
@@ -452,7 +454,7 @@ impl Asking<'_> {
         if self.changes.is_empty() {
             return;
         }
-        // What was asked meanwhile may have been answered before the change.
+        // A concurrent request may have been answered before the change.
         state.forgets += 1;
         let forgets = state.forgets;
         for ino in &self.changes {

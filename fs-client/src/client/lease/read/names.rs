@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use wire::id::Ino;
 use wire::meta::{FsRequest, Name, RenameMode};
 
-/// What is known of the names in a directory.
+/// The cached entries of a directory.
 #[derive(Debug, Default)]
 pub(super) struct Names {
     pub(super) known: HashMap<Name, Ino>,
@@ -25,7 +25,7 @@ impl Names {
     }
 }
 
-/// What a change that was made has made of the names that were known in directories before.
+/// Applies a successful change to the cached entries of its directories.
 pub(super) fn follow(names: &mut HashMap<Ino, Names>, request: &FsRequest, made: Option<Ino>) {
     use FsRequest as F;
     let mut put = |dir: &Ino, name: &Name, ino: Option<Ino>| {

@@ -67,7 +67,7 @@ async fn nothing_outlives_the_lease() {
     asking.answered(&again, Some(&FsReply::Attr(attr(DIR, 2))), &ReadLeaseGrant::default().to_payload());
     tell(slow, 1);
     assert_eq!(leases.get(DIR).unwrap().size, 2);
-    // Where leases began anew all that was known is over, though this clock does not say so.
+    // A new generation of leases invalidates the cache, even before it expires by this clock.
     let other = leases.ask(&FsRequest::GetAttr { ino: Ino(8) }).unwrap();
     let leased = ReadLeaseGrant { generation: (0, 1), ..ReadLeaseGrant::default() };
     let reply = FsReply::Attr(attr(Ino(8), 0));
@@ -204,13 +204,13 @@ async fn names_are_known_on_after_a_change_from_here() {
     assert_eq!((look(DIR, "b"), look(DIR, "d")), (None, None));
     tell(&make("e"), FsReply::Attr(file(12)), &[attr(DIR, 4), file(12)], &[DIR]);
     assert_eq!(look(DIR, "e"), Some(Some(12)));
-    // Somebody else was there as well.
+    // Another client has changed the directory too.
     tell(&make("f"), FsReply::Attr(file(13)), &[attr(DIR, 6), file(13)], &[]);
     assert_eq!((look(DIR, "e"), look(DIR, "f")), (None, None));
     let unlink = FsRequest::Unlink { parent: DIR, name: named("f") };
     tell(&unlink, FsReply::Done, &[attr(DIR, 0)], &[]);
     assert_eq!(look(DIR, "f"), Some(None), "it is empty");
-    // What is recalled while it is changed is not known after it.
+    // An inode that is recalled during a change is not cached afterwards.
     let asking = leases.ask(&make("g")).unwrap();
     leases.forget_these(&[DIR]);
     let leased =

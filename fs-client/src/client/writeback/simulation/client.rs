@@ -42,7 +42,7 @@ pub(super) struct Client {
     /// The flag says that the round covers the running sync.
     commit: Option<Exchange<(Uncommitted, bool), BootId>>,
     flush: Option<Exchange<Flush, Option<FileState>>>,
-    /// A flush that the client has given up. It may still arrive.
+    /// A flush that the client has abandoned. It may still arrive.
     abandoned: Option<Flush>,
     sync: Option<Sync>,
 }
@@ -85,7 +85,7 @@ impl Client {
         }
     }
 
-    /// The leader has changed, and the client gives up its flush.
+    /// The leader has changed, and the client abandons its flush.
     pub(super) fn lose_contact(&mut self) {
         self.is_recalled = false;
         if let Some((flush, reply)) = &mut self.flush

@@ -8,7 +8,7 @@ use super::{BYTES, CLIENTS};
 #[derive(Debug, Clone, Copy)]
 struct Value {
     byte: u8,
-    /// The client that wrote it, and the number of the write. `None` once it is synced or given up.
+    /// The client that wrote it, and the number of the write. `None` once it is synced or discarded.
     pending: Option<(usize, u64)>,
     /// Its writer has lost its session, so a reader may see an older value.
     is_in_doubt: bool,
@@ -72,7 +72,7 @@ impl Registers {
         self.size = self.size.or(self.suspended[client].take());
     }
 
-    /// It has given up its writes, and reports an error.
+    /// The client has discarded its writes, and reports an error.
     pub(super) fn discarded(&mut self, client: usize) {
         self.pending_of(client).for_each(|value| (value.pending, value.is_in_doubt) = (None, true));
     }
@@ -83,7 +83,7 @@ impl Registers {
         (self.size, self.suspended) = (Some(size), [None; CLIENTS]);
     }
 
-    /// A shared holder has given up writes.
+    /// A shared holder has discarded writes.
     pub(super) fn doubt_size(&mut self) {
         self.size = None;
     }
