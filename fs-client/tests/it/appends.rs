@@ -66,7 +66,7 @@ async fn two_machines_append_in_turns() {
 }
 
 /// The first chunk of an append is slow. The stored size does not cover it before the bricks have it.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn nobody_sees_a_length_before_the_bytes() {
     let cluster = Cluster::start().await;
     let config = ClientConfig {
@@ -291,7 +291,7 @@ async fn a_resumed_append_stays_after_an_earlier_write() {
 }
 
 /// The client cannot resume its lease before the deadline. It keeps the line, and the stored size stays meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_append_is_kept_until_the_lease_is_resumed() {
     let cluster = Cluster::start().await;
     let config = ClientConfig {
@@ -320,7 +320,7 @@ async fn an_append_is_kept_until_the_lease_is_resumed() {
 }
 
 /// The namespace is away for longer than anybody waits when the file is closed: what was appended is told when it is back.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_was_closed_while_the_namespace_was_silent_is_kept() {
     let cluster = Cluster::start().await;
     let config = ClientConfig {

@@ -278,7 +278,7 @@ async fn who_is_far_ahead_with_attributes_waits() {
 }
 
 /// Where the namespace does not say where the data of a new file goes, `fsync` says so in time; the data is there when it does.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_file_without_a_place_is_not_waited_for_without_end() {
     let deadline = Duration::from_secs(2);
     let Some(m) =
@@ -435,7 +435,7 @@ async fn a_directory_is_taken_after_three_changes() {
 }
 
 /// Who ends while the namespace takes in nothing is told that names are lost, though no file has any data.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_end_without_the_namespace_tells_of_names() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     m.run(|root| fs::create_dir(root.join("dir")).unwrap()).await;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use brickyard_fs_client::{ClientConfig, Error, FallocateMode, OpenOptions};
 use rustix::io::Errno;
+use tokio::time::Instant;
 use wire::brick::BrickRequest;
 use wire::id::BrickId;
 use wire::map::ReplicaState;
@@ -86,7 +87,7 @@ async fn a_used_up_quota_stops_who_writes_more() {
 }
 
 /// A part of a block whose rest nobody can read can't be written: that is told at once, and what else is written to the file is kept.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_nobody_can_read_is_not_waited_for() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
@@ -115,7 +116,7 @@ async fn what_nobody_can_read_is_not_waited_for() {
 
 /// A brick that has no room to commit until the deadline: fsync says that the disk is full, keeps what was
 /// written, and makes it durable when there is room.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn no_room_to_commit_is_told_and_loses_nothing() {
     let cluster = Cluster::start().await;
     let mut config = cluster.config();
@@ -137,7 +138,7 @@ async fn no_room_to_commit_is_told_and_loses_nothing() {
 
 /// One chain waits for a brick that is away: who can't wait gives up what belongs there, is told how much, and has all else
 /// written, sizes included.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_end_that_cannot_wait_writes_what_can_be_written() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
@@ -187,7 +188,7 @@ async fn a_brick_that_is_busy_for_a_moment_is_asked_again_at_once() {
 }
 
 /// A piece takes longer than a small call may, and the line of them longer than one may be tried for: each is sent once, and none fails.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_long_line_on_a_slow_link_fails_nobody() {
     let cluster = Cluster::start().await;
     let (attempt_timeout, deadline) = (Duration::from_millis(700), Duration::from_millis(2_500));
@@ -208,7 +209,7 @@ async fn a_long_line_on_a_slow_link_fails_nobody() {
 }
 
 /// A large write may take long, but not where the map has named another head meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn writes_in_line_for_a_head_that_hangs_go_to_the_next_one() {
     let cluster = Cluster::start().await;
     let attempt_timeout = Duration::from_secs(6);
@@ -229,7 +230,7 @@ async fn writes_in_line_for_a_head_that_hangs_go_to_the_next_one() {
 }
 
 /// Bricks that are slow, and get on: nothing is given up, however long it takes all in all.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_end_waits_for_who_gets_on() {
     let cluster = Cluster::start().await;
     let client = cluster.client_with(ClientConfig { flights: 1, ..cluster.config() }).await;
@@ -362,7 +363,7 @@ async fn a_damaged_copy_is_read_elsewhere() {
 }
 
 /// Bricks that have lost the namespace take nothing. A program that goes on without asking loses nothing by that.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn what_nobody_waits_for_is_kept_while_the_namespace_is_silent() {
     let cluster = Cluster::start().await;
     let config = ClientConfig {
@@ -386,7 +387,7 @@ async fn what_nobody_waits_for_is_kept_while_the_namespace_is_silent() {
 
 /// Nothing waits for ever: an operation that can't be done ends in an I/O error at its
 /// deadline, and can be asked meanwhile what it waits for.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn deadlines_end_in_io_errors() {
     let cluster = Cluster::start().await;
     let mut config = cluster.config();

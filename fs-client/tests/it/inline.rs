@@ -1,9 +1,10 @@
 //! Small files, whose data the namespace stores inline.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, Error, Sharing};
+use tokio::time::Instant;
 use wire::id::{Ino, NodeId};
 use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
 use wire::status::Status;
@@ -276,7 +277,7 @@ async fn an_unanswered_inline_flush_overwrites_nothing() {
 }
 
 /// A write that follows an unanswered flush shares the fate of the lease.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_write_after_an_unanswered_inline_flush_is_kept_or_reported() {
     for (at, expected) in [(6, "aaaa..cc"), (3, "aaacc..."), (8, "aaaa....cc")] {
         for other_writes in [false, true] {
@@ -312,7 +313,7 @@ async fn a_write_after_an_unanswered_inline_flush_is_kept_or_reported() {
 }
 
 /// The namespace refuses the flush until the deadline. The client keeps the data for the next `fsync`.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_refused_inline_flush_is_repeated() {
     let cluster = Cluster::start().await;
     let other = keeper(&cluster, Sharing::Shared).await;
@@ -349,7 +350,7 @@ async fn content_that_is_gone_is_not_waited_for() {
 }
 
 /// The client repeats an inline flush whose reply is lost.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_loses_no_content() {
     let cluster = Cluster::start().await;
     let client = keeper(&cluster, Sharing::Shared).await;

@@ -162,7 +162,7 @@ async fn a_replay_does_not_fill_a_hole() {
 }
 
 /// A hole punch that fails leaves the unstable data for `fsync` to replay.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_hole_that_fails_forgets_nothing() {
     let cluster = Cluster::start().await;
     let config = ClientConfig { deadline: Duration::from_secs(3), ..cluster.config() };

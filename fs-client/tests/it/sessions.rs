@@ -1,11 +1,12 @@
 //! Calls to the namespace and their session, when answers are late or lost and sessions end.
 
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
 use bytes::Bytes;
 use rustix::io::Errno;
+use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{AttrChanges, FsRequest, Name, NewInode, RenameMode, XattrMode};
 
@@ -15,7 +16,7 @@ use crate::namespace::Fate;
 use crate::operations::{assert_overtaken_once, name};
 
 /// A call waits for long, and rightly. Others are asked who leads meanwhile, nobody does instead, and it is answered where it was asked, once.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_call_that_waits_rightly_goes_on_waiting() {
     let cluster = Cluster::start().await;
     let (follower, serving) = cluster.follower().await;
@@ -40,7 +41,7 @@ async fn a_call_that_waits_rightly_goes_on_waiting() {
 }
 
 /// A call whose answer was lost is done once.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn lost_replies_do_not_repeat_changes() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
@@ -273,7 +274,7 @@ async fn a_new_session_knows_what_is_open() {
 }
 
 /// The namespace executes a close and its reply is lost, or it refuses the close until the deadline.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_close_that_failed_may_be_done() {
     let cluster = Cluster::start().await;
     let namespace = &cluster.namespace;

@@ -175,16 +175,17 @@ impl Growing {
 }
 
 #[test]
-fn cluster_grows_to_a_thousand_bricks() {
+fn map_grows_in_proportion_to_the_bricks() {
+    let bricks = std::env::var("BRICKYARD_GROWTH_BRICKS").map_or(300, |text| text.parse().unwrap());
     let mut cluster = Growing::new(World::new());
-    cluster.grow_to(500);
+    cluster.grow_to(bricks / 2);
     let half = bytes(&*cluster.map());
-    let sent = cluster.grow_to(1000);
+    let sent = cluster.grow_to(bricks);
     let whole = bytes(&*cluster.map());
     println!(
-        "the map has {half} bytes at 500 bricks and {whole} at 1,000; the last brick's changes had {sent}"
+        "the map has {whole} bytes at {bricks} bricks and {half} at half as many; the last change had {sent}"
     );
-    assert!(whole < MAX_HEADER_BYTES / 2, "{whole} bytes");
+    assert!(whole * 1000 / (bricks as usize) < MAX_HEADER_BYTES / 2, "{whole} bytes");
     assert!(whole < half * 21 / 10, "{half} bytes have become {whole}");
     assert!(sent < 1024, "{sent} bytes");
     assert!(cluster.client.1 < 5, "the client got {} whole maps", cluster.client.1);

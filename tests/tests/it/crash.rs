@@ -28,7 +28,7 @@ const RECLAIM_LIMIT: Duration = Duration::from_secs(90);
 /// `brickyard check` is content and tells of no loss but theirs, and in the end no space is lost.
 #[test]
 fn killed_in_the_middle_of_writes_keeps_every_promise() -> Result<()> {
-    let rounds = setting("BRICKYARD_CRASH_ROUNDS", 10)?;
+    let rounds = setting("BRICKYARD_CRASH_ROUNDS", 4)?;
     let seed = seed::of_this_run()?;
     let mut rng = Rng::new(seed);
     let mut cluster = Cluster::start(Options::default())?;

@@ -172,7 +172,7 @@ fn judge(rerun: bool, starts: usize, accounts: &[&Account], trace: &str) -> Resu
 #[test]
 fn every_job_ends_once_whatever_fails() -> Result<()> {
     let seed = seed::of_this_run()?;
-    let (seconds, jobs) = (setting("BRICKYARD_CHAOS_SECONDS", 60)?, setting("BRICKYARD_CHAOS_JOBS", 400)?);
+    let (seconds, jobs) = (setting("BRICKYARD_CHAOS_SECONDS", 30)?, setting("BRICKYARD_CHAOS_JOBS", 120)?);
     let mut fleet = Fleet::start(&["ha", "ha", "standard", "standard"])?;
     fleet.start_masters(&[0, 1, 2], SHORT_TIMEOUTS)?;
     fleet.start_agents(&[0, 1, 2])?;

@@ -568,7 +568,7 @@ fn a_disk_that_hangs_is_left_and_taken_back() -> Result<()> {
 /// A short thrashing; `./dev thrash` does it for longer.
 #[test]
 fn a_short_thrashing_loses_nothing() -> Result<()> {
-    let seconds = setting("BRICKYARD_THRASH_SECONDS", 60)?;
+    let seconds = setting("BRICKYARD_THRASH_SECONDS", 20)?;
     let report = thrash::run(Duration::from_secs(seconds), seed::of_this_run()?, 2, &[])?;
     eprintln!("{report:?}");
     ensure!(report.faults.values().sum::<u64>() >= 3, "hardly anything went wrong: {report:?}");

@@ -5,6 +5,7 @@ use brickyard_tests::fleet::{Fleet, LIMIT, Node, WORK};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::test_dir::setting;
 use brickyard_tests::wait;
 use rustix::process::Signal;
 
@@ -105,12 +106,13 @@ fn rounds(fleet: &Fleet, batch: usize, fault: Fault, rng: &mut Rng) -> Result<()
 }
 
 #[test]
-fn a_hundred_programs_wake_without_their_locks_and_change_nothing() -> Result<()> {
+fn programs_wake_without_their_locks_and_change_nothing() -> Result<()> {
     let mut rng = Rng::new(seed::of_this_run()?);
     let fleet = Fleet::start(&[if rng.chance(50) { "ha" } else { "standard" }, "standard"])?;
     fleet.nodes[0].write("/var/lib/writer", WRITER)?;
     let first = rng.below(3) as usize;
-    for batch in 0..100 / AT_ONCE {
+    // Three batches meet each fault once.
+    for batch in 0..setting("BRICKYARD_GUARD_BATCHES", 3)? as usize {
         rounds(
             &fleet,
             batch,

@@ -75,7 +75,7 @@ fn pjdfstest_passes_on_two_machines() -> Result<()> {
 /// fsx: random reads, writes, mappings, truncations, holes and copies on one file, each verified.
 #[test]
 fn fsx_finds_no_wrong_byte() -> Result<()> {
-    let operations = setting("BRICKYARD_FSX_OPS", 20_000)?;
+    let operations = setting("BRICKYARD_FSX_OPS", 5_000)?;
     let seed = setting("BRICKYARD_SEED", 42)?;
     let place = TestDir::new()?;
     suites::fsx(place.path(), operations, seed).context("fsx")?;

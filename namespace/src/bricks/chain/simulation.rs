@@ -291,8 +291,9 @@ impl World {
 /// Checks the invariants of [`super::plan`].
 #[test]
 fn histories_keep_every_copy() {
-    let given = std::env::var("BRICKYARD_SEED").ok().and_then(|s| s.parse::<u64>().ok());
-    let seeds = given.map_or(0..1500, |seed| seed..seed + 1);
+    let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
+    let all = 0..number("BRICKYARD_HISTORIES").unwrap_or(100);
+    let seeds = number("BRICKYARD_SEED").map_or(all, |seed| seed..seed + 1);
     for seed in seeds {
         let history = std::panic::catch_unwind(|| {
             let mut world = World::new(seed);

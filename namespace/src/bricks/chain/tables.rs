@@ -19,7 +19,7 @@
 //! 2. If no chain has space, all take new files, so that the remaining space is used (`all_chains_open_when_none_has_space`).
 //! 3. Small changes create no table, and an earlier table is reused (`earlier_tables_are_reused`).
 //! 4. A table lists its chains while all listed tables together are small. Every later table is compact, so the map
-//!    stays linear in the bricks (`cluster_grows_to_a_thousand_bricks`).
+//!    stays linear in the bricks (`map_grows_in_proportion_to_the_bricks`).
 //! 5. Once the tables have used up their share of the map, the largest one without a full chain is used
 //!    (`number_of_tables_is_bounded`). New chains always get a table.
 

@@ -5,7 +5,7 @@ use super::*;
 /// Reads, partial overwrites and verification detect a flipped bit. Only the original bytes repair it.
 #[test]
 fn flipped_bits_are_found() {
-    for seed in seeds(0, 50) {
+    for seed in seeds(50) {
         let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let machine = machine();

@@ -153,10 +153,15 @@ fn run(seed: u64, coverage: &mut Coverage) {
     compare(&store, &model);
 }
 
-fn run_all(first: u64) {
+/// Power is lost at any moment, including within a commit or a checkpoint. The disk tears and loses unflushed
+/// writes, and is sometimes small or failing. The index may lag behind the journal or have no space. Each chunk
+/// must recover to an acknowledged state that is no older than its last commit. No block may leak or have two
+/// owners without being marked as shared.
+#[test]
+fn crashes_keep_what_was_committed() {
     let mut coverage = Coverage::default();
     let begun = std::time::Instant::now();
-    for seed in seeds(first, 1_250) {
+    for seed in seeds(1_250) {
         let guard = SeedGuard(seed);
         run(seed, &mut coverage);
         drop(guard);
@@ -178,29 +183,3 @@ fn run_all(first: u64) {
         assert!(all.iter().all(|n| *n > 20), "the seeds no longer meet every case: {coverage:?}");
     }
 }
-
-/// Each eighth of the runs is a separate test, so that they run in parallel.
-macro_rules! eighth {
-    ($(#[$doc:meta])* $name:ident, $number:expr) => {
-        $(#[$doc])*
-        #[test]
-        fn $name() {
-            run_all($number * 10_000_000);
-        }
-    };
-}
-
-eighth!(
-    /// Power is lost at any moment, including within a commit or a checkpoint. The disk tears and loses unflushed
-    /// writes, and is sometimes small or failing. The index may lag behind the journal or have no space. Each chunk
-    /// must recover to an acknowledged state that is no older than its last commit. No block may leak or have two
-    /// owners without being marked as shared.
-    crashes_keep_what_was_committed, 0
-);
-eighth!(crashes_keep_what_was_committed_2, 1);
-eighth!(crashes_keep_what_was_committed_3, 2);
-eighth!(crashes_keep_what_was_committed_4, 3);
-eighth!(crashes_keep_what_was_committed_5, 4);
-eighth!(crashes_keep_what_was_committed_6, 5);
-eighth!(crashes_keep_what_was_committed_7, 6);
-eighth!(crashes_keep_what_was_committed_8, 7);

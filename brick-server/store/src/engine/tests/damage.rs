@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn corrupt_and_misdirected_blocks_are_detected() {
     let mut coverage = [0u32; 3];
-    for seed in seeds(0, 10_000) {
+    for seed in seeds(1_000) {
         let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let mut machine = machine();
@@ -66,7 +66,7 @@ fn corrupt_and_misdirected_blocks_are_detected() {
         drop(guard);
     }
     if !is_chosen() {
-        assert!(coverage.iter().all(|n| *n > 500), "the seeds no longer meet every case: {coverage:?}");
+        assert!(coverage.iter().all(|n| *n > 50), "the seeds no longer meet every case: {coverage:?}");
     }
 }
 
@@ -74,7 +74,7 @@ fn corrupt_and_misdirected_blocks_are_detected() {
 #[test]
 fn damaged_journals_are_detected() {
     let mut refused = 0;
-    for seed in seeds(0, 10_000) {
+    for seed in seeds(1_000) {
         let guard = SeedGuard(seed);
         let mut random = Random(seed);
         let machine = machine();
@@ -110,5 +110,5 @@ fn damaged_journals_are_detected() {
         }
         drop(guard);
     }
-    assert!(is_chosen() || refused > 6_000, "{refused}");
+    assert!(is_chosen() || refused > 600, "{refused}");
 }

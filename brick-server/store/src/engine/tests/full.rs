@@ -146,7 +146,7 @@ fn store_works_without_free_disk_space() {
 /// Power is lost during the first spill after a start, or during a later one.
 #[test]
 fn torn_spill_loses_nothing() {
-    for seed in seeds(0, 40) {
+    for seed in seeds(40) {
         let _guard = SeedGuard(seed);
         let (mut machine, mut random, mut committed) = (with_full_index(), Random(seed), None);
         for _restart in 0..4 {

@@ -258,13 +258,13 @@ fn nothing_leaks(store: &TestStore) {
     assert_eq!(blocks, positions.len() as u64);
 }
 
-/// The seeds to run: `normally` of them from `first` on. `BRICKYARD_CRASH_RUNS` overrides the count, and
+/// The seeds to run: the first `normally`. `BRICKYARD_CRASH_RUNS` overrides the count, and
 /// `BRICKYARD_SEED` selects one seed.
-fn seeds(first: u64, normally: u64) -> std::ops::Range<u64> {
+fn seeds(normally: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
     match number("BRICKYARD_SEED") {
         Some(seed) => seed..seed + 1,
-        None => first..first + number("BRICKYARD_CRASH_RUNS").unwrap_or(normally),
+        None => 0..number("BRICKYARD_CRASH_RUNS").unwrap_or(normally),
     }
 }
 
