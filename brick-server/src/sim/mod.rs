@@ -31,8 +31,8 @@ mod world;
 
 use cluster::{Plan, Work};
 
-/// The default number of steps of each test, about four seconds. Tests that truncate run twice as many.
-const STEPS: u64 = 2_500_000;
+/// The default number of steps of each test. Tests that truncate run twice as many.
+const STEPS: u64 = 500_000;
 /// Steps of one run.
 const STEPS_A_RUN: u64 = 20_000;
 

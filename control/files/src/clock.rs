@@ -27,7 +27,7 @@ pub struct SteadyClock {
 
 impl SteadyClock {
     /// Starts at the present wall-clock time.
-    pub fn new() -> Self {
+    pub fn start() -> Self {
         SteadyClock { boot_ms: now_ms() - uptime().as_millis() as i64 }
     }
 
@@ -45,6 +45,6 @@ impl SteadyClock {
                 "the system clock has jumped: timeouts are not affected, but the times recorded for jobs are"
             );
         }
-        *self = SteadyClock::new();
+        *self = SteadyClock::start();
     }
 }

@@ -128,7 +128,7 @@ impl Process<'_> {
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
         let mut agent =
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
-        let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::new());
+        let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let (mut workstation, sampler) =
             (Workstation::default(), Sampler::start(&self.config.root, &self.config.hostname)?);

@@ -148,7 +148,7 @@ impl Master {
             ledger,
             hosts: hosts::Hosts::default(),
             since_ms: now_ms(),
-            clock: SteadyClock::new(),
+            clock: SteadyClock::start(),
             batch: Vec::new(),
             effects: Vec::new(),
             handled: Vec::new(),

@@ -106,7 +106,7 @@ fn supervise(dir: &Path) -> Result<()> {
         match RunLock::take(&work) {
             Ok(lock) => {
                 let run =
-                    Run { dir, work: &work, lock, signals, watch: &mut watch, clock: SteadyClock::new() };
+                    Run { dir, work: &work, lock, signals, watch: &mut watch, clock: SteadyClock::start() };
                 run.supervise(&script)
             }
             Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),

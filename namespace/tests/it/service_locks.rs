@@ -87,7 +87,7 @@ async fn lock_request_waits_briefly_after_a_close() {
     }
     tokio::select! {
         () = until("the lock is denied at once", async || (time_until_denied().await < RELEASED_WITHIN).then_some(())) => {}
-        _ = async { loop { waiter.fs(FsRequest::AwaitLock { lock: lock, wait_ms: 20_000 }).await.unwrap(); } } => {}
+        _ = async { loop { waiter.fs(FsRequest::AwaitLock { lock, wait_ms: 20_000 }).await.unwrap(); } } => {}
     }
 }
 

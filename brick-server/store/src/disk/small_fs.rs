@@ -1,4 +1,5 @@
 //! A small tmpfs that a test can fill, as another program would.
+#![allow(clippy::unwrap_used)]
 
 use std::fs::File;
 use std::path::Path;

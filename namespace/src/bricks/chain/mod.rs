@@ -93,7 +93,7 @@ pub fn restarted(chain: &mut Chain, brick: BrickId, survivors: &BTreeSet<BrickId
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replaced {
     /// The brick is not a replica of the chain.
-    NotMember,
+    NotReplica,
     /// Another replica has a complete copy.
     Harmless,
     /// No other replica is known to have a complete copy. The chain continues with another replica's data, or empty.
@@ -109,7 +109,7 @@ pub fn has_only_complete_copy(chain: &Chain, brick: BrickId) -> bool {
 /// The brick has returned with another disk.
 pub fn replaced(chain: &mut Chain, brick: BrickId) -> Replaced {
     if chain.state_of(brick).is_none() {
-        return Replaced::NotMember;
+        return Replaced::NotReplica;
     }
     let is_lost = has_only_complete_copy(chain, brick);
     let successor = is_lost.then(|| successor(chain, brick));

@@ -33,7 +33,7 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 struct Suspicion {
     boot: BootId,
     reported: Instant,
-    silent_since: Option<Instant>,
+    unresponsive_since: Option<Instant>,
 }
 
 /// The suspicion against each suspect.
@@ -43,20 +43,21 @@ pub struct Suspects(BTreeMap<BrickId, Suspicion>);
 impl Suspects {
     /// Records a report that a brick is unreachable.
     pub fn report(&mut self, (brick, boot): Incarnation, now: Instant) {
-        let suspicion = self.0.entry(brick).or_insert(Suspicion { boot, reported: now, silent_since: None });
+        let suspicion =
+            self.0.entry(brick).or_insert(Suspicion { boot, reported: now, unresponsive_since: None });
         if suspicion.boot != boot {
-            *suspicion = Suspicion { boot, reported: now, silent_since: None };
+            *suspicion = Suspicion { boot, reported: now, unresponsive_since: None };
         }
         suspicion.reported = now;
     }
 
     /// Drops the suspicions that have ended, and returns the bricks to probe.
-    pub fn to_probe(&mut self, map: &ClusterMap, now: Instant) -> Vec<Incarnation> {
+    pub fn next_probes(&mut self, map: &ClusterMap, now: Instant) -> Vec<Incarnation> {
         self.0.retain(|brick, suspicion| {
             let is_alive =
                 map.bricks.get(brick).is_some_and(|info| info.alive && info.boot == suspicion.boot);
             let is_recent = now.saturating_duration_since(suspicion.reported) < REPORT_TTL;
-            is_alive && (is_recent || suspicion.silent_since.is_some())
+            is_alive && (is_recent || suspicion.unresponsive_since.is_some())
         });
         self.0.iter().map(|(brick, suspicion)| (*brick, suspicion.boot)).collect()
     }
@@ -64,14 +65,17 @@ impl Suspects {
     /// Records the result of a probe that started at `begun`.
     pub fn record_probe(&mut self, (brick, boot): Incarnation, begun: Instant, answered: bool) {
         if let Some(suspicion) = self.0.get_mut(&brick).filter(|suspicion| suspicion.boot == boot) {
-            suspicion.silent_since = if answered { None } else { suspicion.silent_since.or(Some(begun)) };
+            suspicion.unresponsive_since =
+                if answered { None } else { suspicion.unresponsive_since.or(Some(begun)) };
         }
     }
 
     /// The unreachable bricks, each with the start of its silence.
     pub fn unreachable(&self, now: Instant) -> Vec<(Incarnation, Instant)> {
         let since = |suspicion: &Suspicion| {
-            suspicion.silent_since.filter(|since| now.saturating_duration_since(*since) >= UNREACHABLE_AFTER)
+            suspicion
+                .unresponsive_since
+                .filter(|since| now.saturating_duration_since(*since) >= UNREACHABLE_AFTER)
         };
         self.0
             .iter()
@@ -112,15 +116,15 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         suspects.record_probe(A, at(0), false);
         assert!(
-            suspects.unreachable(at(9000)).is_empty() && suspects.to_probe(&map, at(0)).is_empty(),
+            suspects.unreachable(at(9000)).is_empty() && suspects.next_probes(&map, at(0)).is_empty(),
             "there was no report"
         );
         suspects.report(A, at(0));
-        assert_eq!(suspects.to_probe(&map, at(0)), [A]);
+        assert_eq!(suspects.next_probes(&map, at(0)), [A]);
         suspects.record_probe(A, at(0), true);
         assert!(suspects.unreachable(at(3000)).is_empty(), "the brick answers the leader");
-        assert_eq!(suspects.to_probe(&map, at(4999)), [A]);
-        assert!(suspects.to_probe(&map, at(5000)).is_empty(), "the report has expired");
+        assert_eq!(suspects.next_probes(&map, at(4999)), [A]);
+        assert!(suspects.next_probes(&map, at(5000)).is_empty(), "the report has expired");
         suspects.report(A, at(6000));
         suspects.record_probe(A, at(6000), false);
         assert!(suspects.unreachable(at(7999)).is_empty());
@@ -135,12 +139,12 @@ mod tests {
         suspects.report(A, at(0));
         suspects.record_probe(A, at(0), false);
         suspects.record_probe(A, at(1000), false);
-        assert_eq!(suspects.to_probe(&map(true), at(60_000)), [A]);
+        assert_eq!(suspects.next_probes(&map(true), at(60_000)), [A]);
         assert_eq!(suspects.unreachable(at(60_000)), [(A, at(0))]);
         suspects.record_probe(A, at(60_000), true);
         assert!(
             suspects.unreachable(at(60_000)).is_empty()
-                && suspects.to_probe(&map(true), at(60_000)).is_empty()
+                && suspects.next_probes(&map(true), at(60_000)).is_empty()
         );
         // A suspicion applies to one incarnation, and ends with its death.
         suspects.report(A, at(70_000));
@@ -150,6 +154,6 @@ mod tests {
         suspects.report((A.0, BootId(8)), at(72_000));
         assert!(suspects.unreachable(at(80_000)).is_empty());
         suspects.report(A, at(80_000));
-        assert!(suspects.to_probe(&map(false), at(80_000)).is_empty());
+        assert!(suspects.next_probes(&map(false), at(80_000)).is_empty());
     }
 }

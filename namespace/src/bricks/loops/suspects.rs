@@ -52,7 +52,7 @@ pub async fn run(bricks: Arc<Bricks>, mut stop: Stop) {
 /// Probes all suspects, and demotes the unreachable ones. Returns whether there was any suspect.
 async fn round(bricks: &Arc<Bricks>) -> bool {
     let map = bricks.ctx.map();
-    let suspects = lock(&bricks.leader.suspects).to_probe(&map, Instant::now());
+    let suspects = lock(&bricks.leader.suspects).next_probes(&map, Instant::now());
     if suspects.is_empty() {
         return false;
     }

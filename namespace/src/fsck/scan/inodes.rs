@@ -103,7 +103,7 @@ pub(super) fn check(
             check_fields(*ino, node, report);
             check_links(*ino, node, &own, names.is_incomplete, report);
             if node.is_dir() && !found.is_orphan {
-                climber.check_reached(*ino, report)?;
+                climber.check_reachable(*ino, report)?;
             }
             if has_extra_names(*ino, &node.inode, &own) && !names.is_incomplete {
                 climber.drop_extra_names(*ino, &node.inode, &own, report)?;

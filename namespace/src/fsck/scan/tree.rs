@@ -32,7 +32,7 @@ impl<'a> Climber<'a> {
     }
 
     /// Reports a directory that does not lead to the root, and the cycle that it leads to instead.
-    pub fn check_reached(&mut self, ino: Ino, report: &mut Report) -> Result<(), Error> {
+    pub fn check_reachable(&mut self, ino: Ino, report: &mut Report) -> Result<(), Error> {
         if self.leads_to_root.len() > MAX_CACHED {
             self.leads_to_root.clear();
         }
