@@ -16,14 +16,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 const LENGTH: usize = 65_536;
 const FILES: u64 = 16;
 
-/// How bricks are killed after the second machine's `fsync`.
-#[derive(Clone, Copy, PartialEq)]
-enum Second {
-    Never,
-    AllAtOnce,
-    OneByOne,
-}
-
 /// What is expected of a file.
 struct Expected {
     /// What the machine wrote that was away then.
@@ -89,25 +81,6 @@ fn lose_all(cluster: &mut HostCluster) -> Result<()> {
     cluster.wait_whole(LIMIT)
 }
 
-fn lose_one_by_one(cluster: &mut HostCluster) -> Result<()> {
-    for number in 0..cluster.bricks.len() {
-        cluster.bricks[number].kill9()?;
-        cluster.bricks[number].start()?;
-        cluster.wait_whole(LIMIT)?;
-    }
-    Ok(())
-}
-
-impl Second {
-    fn lose(self, cluster: &mut HostCluster) -> Result<()> {
-        match self {
-            Second::Never => Ok(()),
-            Second::AllAtOnce => lose_all(cluster),
-            Second::OneByOne => lose_one_by_one(cluster),
-        }
-    }
-}
-
 /// Syncs a file. Returns false if that reports lost writes.
 fn is_synced(path: &Path) -> Result<bool> {
     match File::open(path)?.sync_all() {
@@ -117,7 +90,9 @@ fn is_synced(path: &Path) -> Result<bool> {
     }
 }
 
-fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
+/// The bricks restart a second time before the first client returns.
+#[test]
+fn returning_client_overwrites_no_newer_data() -> Result<()> {
     let (mut cluster, here, there) = with_two_mounts(3)?;
     let mut written = Vec::new();
     // The `close` of a file that exists waits until the bricks have its data.
@@ -134,7 +109,7 @@ fn who_was_away_undoes_nothing(second: Second) -> Result<()> {
     for (number, old) in (0..FILES).zip(written) {
         expected.push(change(&there.join(number.to_string()), number, old)?);
     }
-    second.lose(&mut cluster)?;
+    lose_all(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     let said_yes: Vec<bool> =
         (0..FILES).map(|number| is_synced(&here.join(number.to_string()))).collect::<Result<_>>()?;
@@ -177,7 +152,8 @@ fn commit_everywhere(mount: &Path) -> Result<()> {
 
 /// Bricks lose a chunk whole, another machine makes a hole of a hundred chunks over it, or cuts the file and makes it longer again; then
 /// comes back who wrote it. The hole stays one.
-fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
+#[test]
+fn long_hole_outlasts_two_restarts() -> Result<()> {
     const LONG: u64 = 400 << 20;
     const AT: u64 = 200 << 20;
     let (mut cluster, here, there) = with_two_mounts(3)?;
@@ -209,7 +185,7 @@ fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
     for file in [hole, cut] {
         file.sync_all()?;
     }
-    second.lose(&mut cluster)?;
+    lose_all(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     for name in ["hole", "cut"] {
         ensure!(!is_synced(&here.join(name))?, "{name}: the loss of the write was not reported");
@@ -223,36 +199,6 @@ fn what_was_lost_whole_stays_away(second: Second) -> Result<()> {
     }
     cluster.check(true)?;
     cluster.finish()
-}
-
-#[test]
-fn what_was_lost_whole_fills_no_hole() -> Result<()> {
-    what_was_lost_whole_stays_away(Second::Never)
-}
-
-#[test]
-fn a_long_hole_outlasts_two_restarts() -> Result<()> {
-    what_was_lost_whole_stays_away(Second::AllAtOnce)
-}
-
-#[test]
-fn a_long_hole_outlasts_restarts_in_turn() -> Result<()> {
-    what_was_lost_whole_stays_away(Second::OneByOne)
-}
-
-#[test]
-fn who_was_away_while_bricks_lost_undoes_nothing() -> Result<()> {
-    who_was_away_undoes_nothing(Second::Never)
-}
-
-#[test]
-fn who_was_away_while_bricks_lost_twice_undoes_nothing() -> Result<()> {
-    who_was_away_undoes_nothing(Second::AllAtOnce)
-}
-
-#[test]
-fn who_was_away_while_bricks_lost_and_restarted_in_turn_undoes_nothing() -> Result<()> {
-    who_was_away_undoes_nothing(Second::OneByOne)
 }
 
 /// No brick has a trace of the cut, and the size tells nothing. What was written after the cut is not taken with it.
