@@ -35,7 +35,7 @@ fn mount_takes_what_other_filesystems_take() -> Result<()> {
         .script(&format!("{mount} -o acl,user_xattr,default_permissions,context=u:r:t:s0"))
         .ok()?
         .error_text();
-    ensure!(said.contains("skipping a server: \"retired..invalid\""), "{said}");
+    ensure!(said.contains("skipping a server: cannot resolve the address \"retired..invalid\""), "{said}");
     ensure!(node.sh("ls /mnt/m")? == "shared");
     let limits = node.sh(&format!("prlimit -p $({NEWEST}) --nofile --noheadings -o SOFT,HARD"))?;
     ensure!(
