@@ -145,7 +145,7 @@ fn a_mount_waits_for_bricks_and_names_them() -> Result<()> {
     cluster.bricks[0].start()?;
     let line = ready.recv_timeout(LIMIT)?;
     ensure!(line.starts_with("ready: "), "{line}");
-    let says = format!("chains wait: brick 1 ({}) does not answer", places[1]);
+    let says = format!("chains are unavailable: brick 1 ({}) does not answer", places[1]);
     cluster.mount.log().until_told(20, &says)?;
     ensure!(std::fs::read_dir(cluster.mountpoint())?.count() >= 8, "names are missing");
     cluster.bricks[1].start()?;
