@@ -56,6 +56,7 @@ mod hosts_vm_groups;
 mod hosts_vm_jobs;
 mod hosts_vms;
 mod hosts_watch;
+mod imports;
 mod jobs;
 mod layers;
 mod locks;
