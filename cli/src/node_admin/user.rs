@@ -39,7 +39,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct AddOptions {
     name: AccountName,
-    /// [default: the user's on this machine, or else the next free one from 2000]
+    /// The numeric user id [default: the user's on this machine, or else the next free one from 2000]
     #[arg(long, value_name = "N")]
     uid: Option<u32>,
     /// The primary group and the access list; both are created if they are new [default: users]
@@ -48,7 +48,7 @@ struct AddOptions {
     /// The person's name
     #[arg(long, value_name = "TEXT")]
     full_name: Option<FullName>,
-    /// [default: /bin/bash]
+    /// The login shell [default: /bin/bash]
     #[arg(long, value_name = "FILE")]
     shell: Option<Shell>,
     /// Size limit of the home directory, such as 100G; or none

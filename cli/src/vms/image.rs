@@ -47,7 +47,7 @@ enum Command {
     Import {
         /// The disk, or - for standard input
         file: PathBuf,
-        /// Such as debian-ext4-12; without its version, a name means the newest
+        /// The image's name with a version, such as debian-ext4-12. Later, debian-ext4 selects the newest version
         #[arg(long)]
         name: String,
         /// A kernel to boot directly, for a disk without a boot loader
@@ -72,7 +72,7 @@ enum Command {
     /// Copy an image's disk to a new file
     Export {
         name: String,
-        /// [default: NAME.raw or NAME.qcow2]
+        /// The file to write [default: NAME.raw or NAME.qcow2]
         file: Option<PathBuf>,
         /// Also copy its kernel to this file
         #[arg(long, value_name = "FILE")]

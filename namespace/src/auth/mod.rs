@@ -23,7 +23,7 @@ use crate::store::keys;
 use crate::sync::lock;
 use crate::txn::load;
 
-/// Serves the requests and runs the loops of this concept.
+/// Serves requests about credentials and join tokens, and lets tokens expire.
 pub(crate) struct Auth {
     ctx: Arc<Context>,
     bricks: Arc<Bricks>,

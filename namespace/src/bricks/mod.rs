@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::sync::lock;
 
-/// Serves the requests and runs the loops of this concept.
+/// Serves requests from and about bricks, detects their failures and plans their chains.
 pub(crate) struct Bricks {
     ctx: Arc<Context>,
     leader: Arc<leader::State>,

@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::sync::lock;
 use crate::tree::Tree;
 
-/// Serves the requests of this concept.
+/// Serves requests about sessions, locks, leases and delegations, and the file operations that depend on them.
 pub(crate) struct Coherence {
     ctx: Arc<Context>,
     leader: Arc<leader::State>,

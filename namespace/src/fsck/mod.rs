@@ -12,7 +12,7 @@ use std::sync::Arc;
 use crate::context::Context;
 use crate::fsck::requests::long_checks::LongChecks;
 
-/// Serves the requests of this concept.
+/// Serves requests to check and repair the namespace.
 pub(crate) struct Fsck {
     ctx: Arc<Context>,
     /// The checks that have outlasted their first request.

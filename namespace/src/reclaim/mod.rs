@@ -21,7 +21,7 @@ use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::tree::Tree;
 
-/// Runs the loops of this concept.
+/// Runs the loops that free the space of deleted and truncated files.
 pub(crate) struct Reclaim {
     ctx: Arc<Context>,
     bricks: Arc<Bricks>,

@@ -15,7 +15,7 @@ use crate::bricks::Bricks;
 use crate::context::Context;
 use crate::context::stop::Stop;
 
-/// Serves the requests and runs the loops of this concept.
+/// Serves queries of the directory tree and of its change journal.
 pub(crate) struct Tree {
     ctx: Arc<Context>,
     leader: Arc<leader::State>,

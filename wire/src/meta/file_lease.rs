@@ -118,7 +118,7 @@ pub struct FileState {
     pub flags: FileFlags,
     /// A quota of the file is exhausted. Only replies to writers set it.
     pub is_full: bool,
-    /// This cluster map blocks every earlier holder that was evicted.
+    /// The epoch of a cluster map that fences every evicted earlier holder of the lease.
     pub map: MapEpoch,
 }
 

@@ -43,7 +43,7 @@ impl FromStr for Size {
             return Err(format!("{text:?} is not a size: give a number and M, G or T, such as 512M"));
         }
         match units::parse_size(text)? {
-            0 => Err(format!("{text} is too small: give 1M or more")),
+            0 => Err(format!("{text} is too small: the size cannot be zero")),
             bytes @ 1..=BYTES_MAX => Ok(Size::of_bytes(bytes)),
             _ => Err(format!("{text} is too large")),
         }
