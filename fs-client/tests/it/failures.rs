@@ -387,7 +387,7 @@ async fn what_nobody_waits_for_is_kept_while_the_namespace_is_silent() {
 
 /// Nothing waits for ever: an operation that can't be done ends in an I/O error at its
 /// deadline, and can be asked meanwhile what it waits for.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "multi_thread")]
 async fn deadlines_end_in_io_errors() {
     let cluster = Cluster::start().await;
     let mut config = cluster.config();

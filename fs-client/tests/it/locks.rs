@@ -341,7 +341,7 @@ async fn locks_that_could_not_be_given_up_are_later() {
 
 /// When the namespace has not answered for most of the time that a session lives, whoever writes through a file with a lock waits until it is
 /// known whether it is held still; others go on.
-#[tokio::test(start_paused = true)]
+#[tokio::test(flavor = "multi_thread")]
 async fn who_may_be_about_to_lose_a_lock_waits() {
     let cluster = Cluster::start().await;
     // On a shared mount every write waits, because another client may get the write lease.
