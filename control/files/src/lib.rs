@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`layout`] | the root of the control directory, and its creation |
 //! | [`disk`], [`staging`] | publishing a file or a directory by one rename |
+//! | [`access`] | keeping owner, group, mode and ACL when a file is replaced or copied |
 //! | [`sealed`] | the envelope with kind, version and checksum |
 //! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
 //! | [`units`] | parsing and printing sizes and durations |
@@ -22,6 +23,7 @@
 //! 3. A reader rejects a sealed file that is damaged or has a newer version (`damaged_bytes_are_refused`,
 //!    `a_newer_version_is_refused_by_number`).
 
+pub mod access;
 pub mod clock;
 pub mod disk;
 mod error;
