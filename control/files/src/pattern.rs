@@ -63,14 +63,19 @@ fn class(p: &[char], c: char) -> Option<usize> {
 
 /// Whether `text` meets an expression such as `node[1-4]&!node3`. An expression with a syntax error meets nothing.
 pub fn meets(expression: &str, text: &str) -> bool {
-    let mut parser = Parser { rest: expression, text };
+    evaluate(expression, &|pattern| matches(pattern, text))
+}
+
+/// The value of an expression whose patterns `is_met` judges. An expression with a syntax error is false.
+pub fn evaluate(expression: &str, is_met: &dyn Fn(&str) -> bool) -> bool {
+    let mut parser = Parser { rest: expression, is_met };
     parser.any().is_some_and(|met| met && parser.rest.trim().is_empty())
 }
 
 /// Evaluates while it parses. `None` stands for a syntax error.
 struct Parser<'a> {
     rest: &'a str,
-    text: &'a str,
+    is_met: &'a dyn Fn(&str) -> bool,
 }
 
 impl Parser<'_> {
@@ -107,7 +112,7 @@ impl Parser<'_> {
         let end = self.rest.char_indices().find(ends).map_or(self.rest.len(), |(at, _)| at);
         let pattern;
         (pattern, self.rest) = self.rest.split_at(end);
-        (!pattern.trim().is_empty()).then(|| matches(pattern.trim(), self.text))
+        (!pattern.trim().is_empty()).then(|| (self.is_met)(pattern.trim()))
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! `qsub` runs as the user, so its check is a courtesy. The planner asks `closed_to` again at every pass.
 
-use files::pattern;
+use files::{names, pattern};
 
 use crate::config::queues::{ParallelEnvironment, QueueConfig};
 use crate::config::resources::Value;
@@ -23,14 +23,13 @@ fn reject<T>(subject: &str, text: String) -> Result<T, Rejection> {
     Err(Rejection { text, subject: subject.to_owned() })
 }
 
-/// Whether a host meets `@group` or an expression. The name without its domain counts too.
+/// Whether a host meets `@group` or an expression.
 pub fn selects_host(settings: &Settings, wanted: &str, host: &str) -> bool {
     if wanted.starts_with('@') {
         let mut groups = settings.host_groups.iter();
         return groups.any(|(name, group)| pattern::matches(wanted, name) && group.contains(host));
     }
-    let short = host.split_once('.').filter(|_| !wanted.contains('.')).map_or(host, |(short, _)| short);
-    pattern::meets(wanted, short) || wanted.eq_ignore_ascii_case(short)
+    pattern::evaluate(wanted, &|term| names::host_matches(term, host))
 }
 
 /// Whether an entry of `-q`, such as `all.q`, `all.q@node1` or `*@@group`, means a queue. Without a host, its part of

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use files::names::HostNames;
+
 use crate::Record;
 use crate::config::elastic::Elastic;
 use crate::planner::{self, Host, World};
@@ -26,7 +28,8 @@ pub fn shortage(world: World<'_>, elastic: &Elastic, starting: &BTreeSet<String>
         available_bytes: elastic.memory.bytes(),
         ..Host::default()
     };
-    let unused = elastic.nodes().filter(|n| !world.hosts.contains_key(n) && !starting.contains(n));
+    let known: HostNames = world.hosts.keys().collect();
+    let unused = elastic.nodes().filter(|n| !known.contains(n) && !starting.contains(n));
     let imagined: BTreeMap<_, _> =
         unused.take(possible).chain(starting.clone()).map(|name| (name, node.clone())).collect();
     let mut hosts = world.hosts.clone();

@@ -1,9 +1,10 @@
 //! The `[[elastic]]` entries of `machines.toml`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use files::names::{HostNames, short_name};
 use files::text_file::duration;
 use serde::Deserialize;
 
@@ -52,7 +53,7 @@ pub struct Elastic {
     pub group: Option<String>,
     /// The hosts of that group.
     #[serde(skip)]
-    pub members: BTreeSet<String>,
+    pub members: HostNames,
 }
 
 impl Default for Elastic {
@@ -73,7 +74,7 @@ impl Default for Elastic {
             image: None,
             network: None,
             group: None,
-            members: BTreeSet::new(),
+            members: HostNames::default(),
         }
     }
 }
@@ -87,10 +88,19 @@ impl Elastic {
         }
     }
 
+    /// The node that a host is, as [`Elastic::nodes`] spells it.
+    pub fn node_of(&self, host: &str) -> Option<String> {
+        if self.group.is_some() {
+            return self.members.find(host).ok()?.map(str::to_owned);
+        }
+        let number =
+            plain_number(short_name(host).strip_prefix(&short_name(&self.name))?.strip_prefix('-')?)?;
+        Some(format!("{}-{number}", self.name))
+    }
+
     /// Whether a host is one of its nodes.
     pub fn has_node(&self, host: &str) -> bool {
-        let number = || plain_number(host.strip_prefix(&self.name)?.strip_prefix('-')?);
-        if self.group.is_some() { self.members.contains(host) } else { number().is_some() }
+        self.node_of(host).is_some()
     }
 
     /// Fills in what follows from its group: the members, and the defaults of `name` and `max`.

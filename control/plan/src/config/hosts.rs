@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use files::pattern::{self, WILDCARDS};
+use files::names::{HostNames, check_host_name, host_matches};
+use files::pattern::WILDCARDS;
 use files::text_file::duration;
 use serde::Deserialize;
 
@@ -79,14 +80,14 @@ pub(super) struct HostGroup {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSet {
     /// The hosts that are listed by name, and not by a pattern.
-    pub names: BTreeSet<String>,
+    pub names: HostNames,
     patterns: BTreeSet<String>,
 }
 
 impl HostSet {
     /// Whether a name or a pattern covers the host.
     pub fn contains(&self, host: &str) -> bool {
-        self.names.contains(host) || self.patterns.iter().any(|pattern| pattern::matches(pattern, host))
+        self.names.contains(host) || self.patterns.iter().any(|pattern| host_matches(pattern, host))
     }
 
     /// Resolves a list of hosts. `groups` has the entries of each group by its name with the `@`.
@@ -107,7 +108,7 @@ impl HostSet {
             } else if entry.contains(WILDCARDS) {
                 set.patterns.insert(entry.clone());
             } else {
-                files::names::check_host_name(entry).map_err(|error| error.to_string())?;
+                check_host_name(entry).map_err(|error| error.to_string())?;
                 set.names.insert(entry.clone());
             }
         }

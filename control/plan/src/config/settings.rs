@@ -9,7 +9,7 @@ use std::path::Path;
 
 use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
-use files::names::plain_name;
+use files::names::{HostNames, plain_name};
 use files::pattern::{self, WILDCARDS};
 use files::sealed::{self, MESSAGE_MAX};
 use files::{Error, Result, text_file};
@@ -56,8 +56,10 @@ pub struct Settings {
     pub parallel_environments: BTreeMap<String, ParallelEnvironment>,
     /// The checkpointing environments, by name.
     pub checkpoints: BTreeMap<String, Checkpoint>,
-    /// The hosts that have an entry, by name.
+    /// The entries of hosts, by the names in the file. [`Settings::host`] finds the one for an agent.
     pub hosts: BTreeMap<String, HostConfig>,
+    /// The keys of `hosts`.
+    host_entries: HostNames,
     /// By their names with the `@`.
     pub host_groups: BTreeMap<String, HostSet>,
     /// The administrator's resources, by name.
@@ -155,6 +157,11 @@ impl Settings {
         Ok(())
     }
 
+    /// The entry of a host. A host without a domain gets none of several entries that differ only in their domains.
+    pub fn host(&self, name: &str) -> Option<&HostConfig> {
+        self.hosts.get(self.host_entries.find(name).ok()??)
+    }
+
     /// Whether a queue runs on a host. A node of an elastic queue belongs to that queue alone.
     pub(crate) fn is_queue_on(&self, queue: usize, host: &str) -> bool {
         match self.machines.elastic_of(host) {
@@ -199,6 +206,7 @@ impl Settings {
         for (name, host) in &mut hosts {
             self.check_host(host).map_err(|why| format!("host {name}: {why}"))?;
         }
+        self.host_entries = hosts.keys().collect();
         self.hosts = hosts;
         let groups = by_name("host group", file.host_group, |group| group.name.trim_start_matches('@'))?;
         let mut groups: BTreeMap<_, _> =

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use files::names::find_host;
+
 use super::load::{Holding, Load};
 use super::{Host, World};
 use crate::admission::selects_host;
@@ -140,7 +142,7 @@ impl<'a> Cluster<'a> {
 
     fn add_site(&mut self, name: &'a str, host: &'a Host) {
         let settings = self.world.settings;
-        let config = settings.hosts.get(name);
+        let config = settings.host(name);
         let memory = config.and_then(|config| config.memory.as_ref()?.amount());
         let memory = memory.map_or(host.memory_bytes, |memory| memory.min(host.memory_bytes));
         let others =
@@ -174,7 +176,8 @@ impl<'a> Cluster<'a> {
 
     fn slots(&self, queue: &QueueConfig, host: &str) -> Option<u32> {
         let is_meant = |(hosts, _): &(&String, &u32)| selects_host(self.world.settings, hosts, host);
-        let own = queue.host_slots.get(host).or_else(|| {
+        let named = find_host(host, queue.host_slots.keys()).ok().flatten();
+        let own = named.and_then(|name| queue.host_slots.get(name)).or_else(|| {
             queue
                 .host_slots
                 .iter()
@@ -284,4 +287,41 @@ pub fn instances(world: World<'_>) -> Vec<InstanceView> {
         }
     };
     cluster.by_queue.iter().flatten().map(view).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::planner::testing::Bench;
+
+    #[test]
+    fn settings_name_a_host_with_or_without_its_domain() {
+        let hosts = "[[host]]\nname = 'N1'\nslots = 7\n[[host]]\nname = 'n3.a.org'\nslots = 5\n\
+            [[host_group]]\nname = 'g'\nhosts = ['n1', 'n2.a.org', 'N[3]']";
+        let queues = "[[queue]]\nname = 'q'\nhosts = ['@g']\nhost_slots = { 'n2.a.org' = 4, '@allhosts' = 2 }\n\
+            [[queue]]\nname = 'r'";
+        let agents = ["n1.a.org", "n2", "n3.a.org", "n3.b.org", "n4"].map(|name| (name, 1));
+        let bench = Bench::with_hosts(&[("hosts.toml", hosts), ("queues.toml", queues)], &agents);
+        let show = |one: &InstanceView| format!("{}@{}={}", one.queue, one.host, one.slots);
+        assert_eq!(
+            instances(bench.world()).iter().map(show).collect::<Vec<_>>().join(" "),
+            "q@n1.a.org=2 q@n2=4 q@n3.a.org=2 q@n3.b.org=2 r@n1.a.org=7 r@n2=1 r@n3.a.org=5 r@n3.b.org=1 r@n4=1"
+        );
+    }
+
+    #[test]
+    fn each_name_of_a_request_is_compared_on_its_own() {
+        let agents = ["n1.a.org", "n1.b.org", "n2"].map(|name| (name, 1));
+        for (asks, expected) in [
+            ("h=N1.b.org", "n1.b.org"),
+            ("-q=all.q@n2.a.org", "n2"),
+            ("h=!n1&!n9.a.org", "n2"),
+            ("h=n1&!n1.a.org", "n1.b.org"),
+        ] {
+            let mut bench = Bench::with_hosts(&[], &agents);
+            (0..3).for_each(|_| _ = bench.ask(0, asks));
+            bench.dispatch();
+            assert_eq!(Vec::from_iter(bench.queue.runs().map(|(_, run)| &run.host)), [expected], "{asks}");
+        }
+    }
 }
