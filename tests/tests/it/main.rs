@@ -66,6 +66,7 @@ mod monitoring;
 mod moves;
 mod names;
 mod privileges;
+mod processors;
 mod quotas;
 mod released;
 mod salvage;
