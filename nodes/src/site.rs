@@ -21,7 +21,7 @@ use crate::records;
 /// keys/NAME              a node's SSH host key
 /// reports/NAME           the last report of a node's installer
 /// running/NAME           what a node has booted; its daemon locks NAME.lock
-/// held/NAME              the queues that are disabled until the node has rebooted
+/// held/HOST              the queues that are disabled until the host's node has rebooted
 /// subnets/NETWORK        a subnet on which a boot server has run
 /// commands/ID/           a request to some daemons, and their answers
 /// locks/                 one change of the inventory, and one update, at a time
@@ -112,8 +112,12 @@ impl Site {
         self.nodes().join(format!("running/{host}.lock"))
     }
 
+    pub(crate) fn holds(&self) -> PathBuf {
+        self.nodes().join("held")
+    }
+
     pub(crate) fn hold(&self, host: &str) -> PathBuf {
-        self.nodes().join("held").join(host)
+        self.holds().join(host)
     }
 
     pub(crate) fn subnets(&self) -> PathBuf {
