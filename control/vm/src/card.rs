@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::Serialize;
 
 /// The first two bytes of every guest's MAC address. The other four are its IP address.
-pub(crate) const MAC_PREFIX: &str = "02:b7";
+pub(crate) const MAC_PREFIX: u16 = 0x02b7;
 
 /// A network card of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +20,8 @@ pub struct Card {
 
 impl Card {
     pub(crate) fn mac(&self) -> String {
-        let [a, b, c, d] = self.address.octets();
-        format!("{MAC_PREFIX}:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+        let ([x, y], [a, b, c, d]) = (MAC_PREFIX.to_be_bytes(), self.address.octets());
+        format!("{x:02x}:{y:02x}:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
     }
 
     /// Its address with the prefix length.

@@ -3,17 +3,16 @@
 //! The host keeps a copy of the plan that it has applied, and removes only what that copy names.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use files::disk::Disk;
+use files::disk::{self, Disk};
 use files::layout::Layout;
-use files::{At, Result, sealed};
+use files::{Result, sealed};
 use plan::config::networks::{DEVICE_PREFIX, Network};
 use queue::paths::QueuePaths;
 
-use super::{FILE, KIND, read, run_script, without_table};
+use super::{FILE, KIND, filter, index_of, lock, read, run_script, tap};
 use crate::state::{Overlay, Overlays};
 
 /// The port that IANA has assigned to VXLAN.
@@ -27,44 +26,55 @@ fn tunnel(id: u32) -> String {
     format!("{DEVICE_PREFIX}vx{id}")
 }
 
-fn table(id: u32) -> String {
-    format!("inet brickyard_{id}")
-}
-
 /// The bridge that a network's cards are attached to.
 pub(super) fn of(network: &Network) -> String {
     network.vxlan.map_or_else(|| network.bridge.clone().unwrap_or_default(), bridge)
 }
 
-pub(super) fn exists(device: &str) -> bool {
-    nix::net::if_::if_nametoindex(device).is_ok()
+fn exists(device: &str) -> bool {
+    index_of(device).is_some()
 }
 
 /// Applies the current plan. `local` is a local directory that the agent and the supervisors of this host share.
 pub(crate) fn follow(layout: &Layout, local: &Path, host: &str) -> Result<()> {
-    let turn = File::open(local).at("open", local)?;
-    turn.lock().at("lock", local)?;
+    let _turn = lock(local)?;
     let mut wanted = read(&layout.machines())?;
     wanted.retain(|_, overlay| overlay.members.contains_key(host));
     apply(local, host, &wanted)
 }
 
+/// Takes over the bridges that exist when an agent starts. Brickyard 0.2.0 filtered them in nftables.
+pub(crate) fn adopt(local: &Path, host: &str) -> Result<()> {
+    let _turn = lock(local)?;
+    for (id, overlay) in read(local)?.iter().filter(|(id, _)| exists(&bridge(**id))) {
+        set_filter(*id, host, overlay)?;
+        // `delete` fails without a table. A host without `nft` has none.
+        let table = format!("table inet brickyard_{id}");
+        disk::optional(run_script("nft", &format!("{table}\ndelete {table}\n")))?;
+    }
+    Ok(())
+}
+
 /// Removes this host's devices.
 pub(crate) fn leave(local: &Path, host: &str) -> Result<()> {
+    tap::sweep(local)?;
     apply(local, host, &Overlays::new())
 }
 
-fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
+pub(super) fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
     let applied = read(local)?;
     for id in applied.keys().filter(|id| !wanted.contains_key(id)) {
         let devices = [tunnel(*id), bridge(*id)].into_iter().filter(|device| exists(device));
         run_script("ip", &devices.map(|device| format!("link delete {device}\n")).collect::<String>())?;
-        run_script("nft", &without_table(&table(*id)))?;
     }
     for (id, overlay) in wanted {
         let before = applied.get(id).filter(|_| exists(&bridge(*id)) && exists(&tunnel(*id)));
         if before != Some(overlay) {
-            run_script("nft", &firewall(*id, &overlay.network))?;
+            if !exists(&bridge(*id)) {
+                add_bridge(*id, host)?;
+            }
+            // A new bridge is still down.
+            set_filter(*id, host, overlay)?;
             run_script("ip", &devices(*id, host, overlay, before))?;
             run_script("bridge", &flooding(*id, host, overlay, before))?;
         }
@@ -76,27 +86,19 @@ fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
     }
 }
 
-/// Lets the host reach the guests, and keeps the guests from the host and from its other networks.
-///
-/// The rules need no connection tracking, which would slow the host's storage traffic.
-fn firewall(id: u32, network: &Network) -> String {
-    let (table, bridge) = (table(id), bridge(id));
-    let rules = format!(
-        "table {table} {{
-           chain input {{
-             type filter hook input priority filter
-             iifname \"{bridge}\" tcp flags & (syn | ack) != syn accept
-             iifname \"{bridge}\" icmp type {{ echo-reply, destination-unreachable }} accept
-             iifname \"{bridge}\" drop
-           }}
-           chain forward {{
-             type filter hook forward priority filter
-             iifname \"{bridge}\" oifname != \"{bridge}\" drop
-             oifname \"{bridge}\" iifname != \"{bridge}\" drop
-           }}
-         }}\n"
-    );
-    without_table(&table) + if network.host_access { "" } else { &rules }
+fn add_bridge(id: u32, host: &str) -> Result<()> {
+    // A bridge without an address of its own changes it whenever a port comes or goes.
+    let own_mac = blake3::hash(format!("{host} {id}").as_bytes()).as_bytes()[..4]
+        .iter()
+        .map(|b| format!(":{b:02x}"))
+        .collect::<String>();
+    let script = format!("link add {} address 02:b8{own_mac} type bridge mcast_snooping 0\n", bridge(id));
+    run_script("ip", &script).map(drop)
+}
+
+fn set_filter(id: u32, host: &str, overlay: &Overlay) -> Result<()> {
+    let own = overlay.members.get(host).and_then(|member| member.address);
+    run_script("tc", &filter::of_bridge(&bridge(id), own, overlay.network.host_access)).map(drop)
 }
 
 fn devices(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> String {
@@ -104,15 +106,8 @@ fn devices(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> 
     let cidr = |overlay: &Overlay| {
         Some(format!("{}/{}", overlay.members.get(host)?.address?, overlay.network.subnet.prefix_len()))
     };
-    // A bridge without an address of its own changes it whenever a port comes or goes.
-    let own_mac = blake3::hash(format!("{host} {id}").as_bytes()).as_bytes()[..4]
-        .iter()
-        .map(|b| format!(":{b:02x}"))
-        .collect::<String>();
     let old = before.and_then(cidr).filter(|old| Some(old) != cidr(overlay).as_ref());
     let lines = [
-        (!exists(&bridge))
-            .then(|| format!("link add {bridge} address 02:b8{own_mac} type bridge mcast_snooping 0")),
         (!exists(&tunnel)).then(|| format!("link add {tunnel} type vxlan id {id} dstport {PORT}")),
         Some(format!("link set {tunnel} mtu {mtu} master {bridge} up")),
         Some(format!("link set {bridge} mtu {mtu} up")),

@@ -4,14 +4,20 @@
 //! |---|---|
 //! | here | the master's plan of the VXLAN overlays: `machines/overlays` |
 //! | `bridge` | makes a host's bridges and VXLAN devices follow that plan |
-//! | `tap` | a card's device and its packet filter |
+//! | `tap` | a card's device |
+//! | `filter` | the packet filters of taps and bridges |
 
 pub(crate) mod bridge;
+#[cfg(test)]
+mod device_tests;
+mod filter;
 pub(crate) mod tap;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io::Write;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use files::disk::Disk;
@@ -79,31 +85,43 @@ pub fn publish(disk: &Disk, layout: &Layout, overlays: &Overlays) -> Result<()> 
     disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, overlays)?, 0o644)
 }
 
-fn read(dir: &std::path::Path) -> Result<Overlays> {
+fn read(dir: &Path) -> Result<Overlays> {
     Ok(sealed::read_json(KIND, &dir.join(FILE))?.unwrap_or_default())
 }
 
-/// Gives a script to `ip`, `bridge` or `nft`. Scripts hold only numbers and names that the settings have checked.
-fn run_script(program: &str, script: &str) -> Result<()> {
-    let name = std::path::Path::new(program);
+/// Locks a local directory until the result is dropped.
+fn lock(dir: &Path) -> Result<File> {
+    let turn = File::open(dir).at("open", dir)?;
+    turn.lock().at("lock", dir)?;
+    Ok(turn)
+}
+
+fn index_of(device: &str) -> Option<u32> {
+    nix::net::if_::if_nametoindex(device).ok()
+}
+
+/// Gives a script to `ip`, `bridge`, `tc` or `nft`, and returns the output as JSON. Scripts hold only numbers and
+/// names that the settings have checked.
+fn run_script(program: &str, script: &str) -> Result<String> {
+    let name = Path::new(program);
     let mut command = Command::new(program);
     command
-        .args([if program == "nft" { "-f" } else { "-batch" }, "-"])
+        .args(if program == "nft" { &["-f", "-"][..] } else { &["-json", "-batch", "-"] })
         .env("PATH", crate::qemu::search_path());
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().at("run", name)?;
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .at("run", name)?;
     let written = child.stdin.take().map_or(Ok(()), |mut input| input.write_all(script.as_bytes()));
     let output = child.wait_with_output().at("wait for", name)?;
     if output.status.success() {
-        return written.at("write to", name);
+        written.at("write to", name)?;
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
     refuse(format!("{program} could not set up the network: {}", said.lines().next().unwrap_or_default()))
-}
-
-/// The start of an nft script that replaces a table. Alone, it removes the table.
-fn without_table(table: &str) -> String {
-    format!("table {table}\ndelete table {table}\n")
 }
 
 #[cfg(test)]
