@@ -6,6 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use dashboard::format::quantity;
+use files::layout::Layout;
+use files::names::HostNames;
 use files::units;
 use monitor::catalog::units_of;
 use monitor::custom;
@@ -59,6 +61,7 @@ fn number(text: &str) -> Result<f64, &'static str> {
 /// The control directory cannot be used, or the metric is rejected.
 pub fn run(Options { command, host, control }: Options) -> Result<ExitCode> {
     let (root, host) = (control.root()?, host.unwrap_or_else(files::names::hostname));
+    let host = HostNames::of_agents(&Layout::new(&root))?.find(&host)?.unwrap_or(&host).to_owned();
     match command {
         Command::Set { name, value, units, expires } => {
             custom::set(&root, &host, &name, Reading { value, units }, expires)?

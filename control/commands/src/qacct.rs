@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use files::clock::now_ms;
 use files::layout::Layout;
-use files::pattern;
+use files::{names, pattern};
 use plan::accounting::{FIELDS, FROM_ZERO};
 use plan::ids::plain_number;
 use plan::{JobId, Ledger, TaskRange};
@@ -133,7 +133,9 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
 impl Args {
     fn wants(&self, line: &Line) -> bool {
         let is_meant = |(key, wanted): (&usize, &Option<String>)| {
-            wanted.as_ref().is_none_or(|wanted| pattern::matches(wanted, line.field(KEYS[*key].2)))
+            let (option, _, field) = KEYS[*key];
+            let matches = if option == "-h" { names::host_matches } else { pattern::matches };
+            wanted.as_ref().is_none_or(|wanted| matches(wanted, line.field(field)))
         };
         let job = self.job.as_ref().and_then(Option::as_ref).is_none_or(|job| match plain_number(job) {
             Some(_) => line.field(6) == job,

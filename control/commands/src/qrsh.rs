@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use files::disk;
 use files::layout::Layout;
+use files::names::find_host;
 use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
 use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender, Start, Stream, relay};
@@ -155,8 +156,7 @@ fn inherit(options: &Options, mut words: Vec<String>) -> Result<(), Failure> {
     let wanted = words.remove(0);
     let hosts = std::fs::read_to_string(&host_file)
         .map_err(|error| Failure::new(format!("can't read {host_file}: {error}")))?;
-    let mut hosts = hosts.lines().filter_map(|line| line.split(' ').next());
-    let host = hosts.find(|host| *host == wanted || host.split('.').next() == Some(&wanted));
+    let host = find_host(&wanted, hosts.lines().filter_map(|line| line.split(' ').next()))?;
     let host = host.ok_or_else(|| Failure::new(format!("{wanted} is not one of this job's hosts")))?;
     let (mut start, here) = (start(options, words), find::working_directory()?);
     start.environment.extend(options.all_variables.then(exported).unwrap_or_default());

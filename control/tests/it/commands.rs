@@ -6,6 +6,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("commands::qconf_takes_over_grid_engines_objects", qconf_takes_over_grid_engines_objects),
     ("commands::qconf_changes_nothing_that_would_be_wrong", qconf_changes_nothing_that_would_be_wrong),
     ("commands::qconf_means_what_grid_engine_means", qconf_means_what_grid_engine_means),
+    ("commands::a_host_is_named_with_or_without_its_domain", a_host_is_named_with_or_without_its_domain),
     ("commands::pitfalls_in_options_are_named", pitfalls_in_options_are_named),
     ("commands::a_mistake_in_the_settings_stops_no_job", a_mistake_in_the_settings_stops_no_job),
     ("commands::altered_and_copied_jobs_run_as_changed", altered_and_copied_jobs_run_as_changed),
@@ -69,6 +70,29 @@ fn qconf_takes_over_grid_engines_objects() {
         (c.ok("qconf -sql; qconf -sul; qconf -suserl"), comments(files())),
         ("all.q\n".into(), comments(before))
     );
+}
+
+fn a_host_is_named_with_or_without_its_domain() {
+    let mut c = Cluster::stock(1);
+    ["n2.a.org", "n2.b.org"].iter().for_each(|host| c.start_host(host, 1));
+    c.configure(
+        "hosts.toml",
+        "[[host]]\nname = 'Node1.a.org'\nslots = 2\n[[host]]\nname = 'n2'\nslots = 3\n\
+         [[host_group]]\nname = '@g'\nhosts = ['NODE1', 'n2.b.org']\n",
+    );
+    eventually("node1 is known", || c.root().join("status/node1").exists().then_some(()));
+    assert_eq!(c.ok("qconf -sel; qconf -shgrp_resolved @g"), "n2.a.org\nn2.b.org\nnode1\nn2.b.org node1\n");
+    c.ok("qconf -aattr exechost complex_values slots=5 N2.b.org; qconf -aattr exechost complex_values slots=4 node1
+          qconf -dattr hostgroup hostlist node1.a.org @g");
+    assert_eq!(
+        c.ok("qstat -f | awk '/@/ { print $1, $3 }'; qconf -shgrp_resolved @g"),
+        "all.q@n2.a.org 0/0/3\nall.q@n2.b.org 0/0/5\nall.q@node1 0/0/4\nn2.b.org\n"
+    );
+    assert_has(&c.ok("qconf -de n2 2>&1 || true"), &["ambiguous: it can mean n2.a.org or n2.b.org"]);
+    c.ok("qsub -sync y -cwd -l h=N2.B.org -o out -b y true");
+    eventually("qacct finds the host", || {
+        c.sh("qacct -h N2.b.org -j").out.contains("n2.b.org").then_some(())
+    });
 }
 
 fn qconf_changes_nothing_that_would_be_wrong() {

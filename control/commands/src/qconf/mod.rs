@@ -3,6 +3,7 @@
 //! A change is written only if the whole configuration is valid with it. The master applies it at once.
 
 mod sheet;
+mod spelling;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -11,7 +12,7 @@ use std::process::ExitCode;
 
 use files::disk::Disk;
 use files::layout::Layout;
-use files::names;
+use files::names::{self, HostNames};
 use plan::config::resources::{BUILTINS, RESERVE_MEMORY};
 use plan::config::settings::InForce;
 use plan::config::{policy, users};
@@ -184,16 +185,25 @@ impl Qconf<'_> {
         let (mut files, names, view) =
             (Files::lock(&self.layout, kind.file)?, list(names), view::load(self.layout.clone())?);
         let (is_host, is_queue) = (kind.table == kinds::HOST.table, kind.table == kinds::QUEUE.table);
-        for name in &names {
-            files.find(kind, name)?;
-            let mut sets = view.settings.host_groups.values().chain(&view.settings.queue_hosts);
+        let hosts: HostNames = if is_host {
+            host_names(&self.layout, &view.settings)?.iter().collect()
+        } else {
+            HostNames::default()
+        };
+        let mut removed = Vec::new();
+        for given in &names {
+            files.find(kind, given)?;
+            let name = hosts.find(given)?.unwrap_or(given);
+            let sets = view.settings.host_groups.values().chain(&view.settings.queue_hosts);
+            // A name in a list stays valid while it means another host too.
+            let mut listed = sets.flat_map(|set| set.names.matching(name));
             let runs_there = |run: &plan::Run| {
                 (is_host && run.is_on(name))
                     || (is_queue && view.settings.queue_name(run.allocation.queue()) == name)
             };
             let obstacle = match () {
                 () if view.queue.runs().any(|(_, run)| runs_there(run)) => "still has running jobs",
-                () if is_host && sets.any(|set| set.names.contains(name)) => {
+                () if is_host && listed.any(|listed| hosts.matching(listed).count() == 1) => {
                     "is still named by a host group or a queue"
                 }
                 () if is_host && view.hosts()?.get(name).is_some_and(|host| host.up) => {
@@ -202,13 +212,14 @@ impl Qconf<'_> {
                 () if !is_host && files.entry(kind, name).is_none() => "is built in",
                 () => {
                     files.put(kind, name, None);
+                    removed.push(name);
                     continue;
                 }
             };
             return Err(Failure::new(format!("denied: the {} \"{name}\" {obstacle}", kind.noun)));
         }
         files.commit()?;
-        names
+        removed
             .iter()
             .filter(|_| is_host)
             .try_for_each(|name| Disk::default().remove(&self.layout.status().join(name)))?;
@@ -230,8 +241,11 @@ impl Qconf<'_> {
             let name = instance.map_or(name.as_str(), |(queue, _)| queue);
             let mut table = files.find(kind, name)?;
             let old = forms::show(&table, attribute);
+            let combined = |given: &str| {
+                spelling::as_listed(attribute, &old, given).map(|given| combine(option, &old, &given))
+            };
             let text = match (instance, attribute.form) {
-                (Some((_, host)), Form::Slots) => combine(option, &old, &format!("[{host}={value}]")),
+                (Some((_, host)), Form::Slots) => combined(&format!("[{host}={value}]"))?,
                 (Some(_), _) => {
                     return Err(Failure::new(
                         "only slots can differ from host to host; use a queue of its own",
@@ -241,9 +255,7 @@ impl Qconf<'_> {
                     old.split_once(',').map_or(value.to_owned(), |(_, others)| format!("{value},{others}"))
                 }
                 (None, Form::Values | Form::HostValues) if option != "-rattr" => combine(option, &old, value),
-                (None, form) if form.is_list() && matches!(option, "-aattr" | "-dattr") => {
-                    combine(option, &old, value)
-                }
+                (None, form) if form.is_list() && matches!(option, "-aattr" | "-dattr") => combined(value)?,
                 (None, _) if option == "-dattr" => attribute.default.to_owned(),
                 (None, _) => value.to_owned(),
             };
