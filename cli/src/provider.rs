@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nodes::inventory::{Inventory, Node};
-use nodes::{Site, power};
+use nodes::{Site, agents, power};
 use wire::net::Role;
 
 use crate::admin::token;
@@ -38,7 +38,7 @@ impl control::Provider for ClusterProvider {
                     power::off(&site, node, false, Some(limit))
                 }
             };
-            Inventory::load(&site)?.select(node)?.iter().try_for_each(switch)
+            agents::select(&site, &Inventory::load(&site)?, node)?.iter().try_for_each(switch)
         });
         switched.map_err(|error| one_line(&error))
     }

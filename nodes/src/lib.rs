@@ -5,6 +5,7 @@
 //! | module | job | runs on |
 //! |---|---|---|
 //! | [`inventory`] | the nodes and their groups | the administrator's machine |
+//! | [`agents`] | the agent that belongs to a node | the administrator's machine |
 //! | [`image`] | system images | the administrator's machine |
 //! | [`users`] | accounts and homes | the administrator's machine |
 //! | [`exec`], [`power`], [`update`], [`shutdown`] | acting on running nodes | the administrator's machine |
@@ -14,6 +15,7 @@
 //!
 //! This crate reaches the filesystem's servers only through [`Storage`].
 
+pub mod agents;
 pub mod boot;
 pub mod daemon;
 pub mod exec;

@@ -1,10 +1,10 @@
 //! Taking hosts out of service and back.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use files::layout::Layout;
+use files::names::HostNames;
 use files::{Error, Result, request};
 use plan::config::settings::InForce;
 use plan::{Command, Queue, Switch};
@@ -19,7 +19,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Some queues on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instances {
-    /// The host.
+    /// The host, as its agent spells it.
     pub host: String,
     /// The names of the queues.
     pub queues: Vec<String>,
@@ -29,9 +29,9 @@ pub struct Instances {
 #[derive(Debug, Default)]
 pub struct Busy {
     /// Those with running jobs.
-    pub with_jobs: BTreeSet<String>,
+    pub with_jobs: HostNames,
     /// Those with running VMs.
-    pub with_vms: BTreeSet<String>,
+    pub with_vms: HostNames,
 }
 
 impl Busy {
@@ -41,12 +41,12 @@ impl Busy {
         let layout = Layout::new(root);
         let (queue, machines) = (recover::view(&layout)?.queue, Machines::read(&layout)?);
         Ok(Busy {
-            with_jobs: queue.runs().flat_map(|(_, run)| run.hosts()).map(str::to_owned).collect(),
+            with_jobs: queue.runs().flat_map(|(_, run)| run.hosts()).collect(),
             with_vms: machines.vms.values().flat_map(|vm| vm.runs()).map(|run| run.host.clone()).collect(),
         })
     }
 
-    /// Whether a host has a job or a VM.
+    /// Whether a host that the name can mean has a job or a VM.
     #[must_use]
     pub fn has(&self, host: &str) -> bool {
         self.with_jobs.contains(host) || self.with_vms.contains(host)

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use crate::exec::{self, Action};
 use crate::inventory::{Group, Node, Role};
 use crate::maintenance::Busy;
-use crate::{Site, hold, network, presence, program};
+use crate::{Site, agents, hold, network, presence, program};
 
 /// The time limit of a power command.
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
@@ -67,6 +67,7 @@ pub fn off(site: &Site, node: &Node, force: bool, wait: Option<Duration>) -> Res
     if !force {
         let advice = "--force switches it off anyway";
         ensure!(node.role == Role::Compute, "it is a {} server; {advice}", node.role);
+        agents::check_unambiguous(site, &[&node.name])?;
         ensure!(!is_running || !Busy::load(site.root())?.has(&node.name), "it runs jobs or VMs; {advice}");
         ensure!(!hold::exists(site, &node.name)?, "it is being updated; {advice}");
     }

@@ -9,20 +9,19 @@
 //! Requests travel through the filesystem, which is gone after step 4. So the machines of step 5 get theirs first, and
 //! wait until the bricks have closed their ports.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use files::Stop;
-use files::layout::Layout;
-use plan::config::settings::InForce;
-use queue::view::{HostState, View};
+use files::names::same_host;
 use serde::Serialize;
 
 use crate::exec::{self, Action};
 use crate::inventory::{Inventory, Node, Role};
 use crate::maintenance::Busy;
-use crate::{Servers, Site, hold, power, presence};
+use crate::{Servers, Site, agents, hold, power, presence};
 
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long a node may take to stop its daemon.
@@ -50,21 +49,11 @@ fn names<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<&'a str> {
     nodes.into_iter().map(|node| &*node.name).collect()
 }
 
-/// The hosts whose agent sends heartbeats.
-fn hosts_up(site: &Site) -> Result<Vec<String>> {
-    let layout = Layout::new(site.root());
-    let settings = InForce::load(&layout)?.settings;
-    let view = View::with(layout, settings)?;
-    let mut statuses = view.statuses()?;
-    statuses.retain(|name, status| HostState::of(name, status, &view.queue) == HostState::Up);
-    Ok(statuses.into_keys().collect())
-}
-
 impl Plan {
     /// The plan for the nodes that run now.
     ///
     /// # Errors
-    /// The inventory cannot be read.
+    /// The inventory cannot be read, or a node's name is ambiguous.
     pub fn new(site: &Site, servers: &Servers, own_host: &str) -> Result<Plan> {
         let mut plan = Plan::default();
         plan.others
@@ -75,7 +64,8 @@ impl Plan {
             }
             let bricks: Vec<_> = servers.bricks_on(&node).map(|brick| brick.address).collect();
             plan.others.retain(|other| other.ip() != node.address && !bricks.contains(other));
-            if node.role == Role::Master || servers.has_namespace_on(&node) || *node.name == *own_host {
+            if node.role == Role::Master || servers.has_namespace_on(&node) || same_host(&node.name, own_host)
+            {
                 plan.last.push(node);
             } else if node.role == Role::Disk || !bricks.is_empty() {
                 plan.bricks.extend(bricks);
@@ -85,9 +75,11 @@ impl Plan {
             }
         }
         plan.others.dedup();
-        let (hosts, managed) = (hosts_up(site)?, plan.all());
-        let is_managed = |host: &str| managed.iter().any(|name| name.eq_ignore_ascii_case(host));
-        plan.unmanaged = hosts.into_iter().filter(|name| !is_managed(name)).collect();
+        let (up, nodes) = (agents::up(site, &agents::all(site)?)?, plan.all());
+        agents::check_unambiguous(site, &nodes)?;
+        let managed = nodes.iter().map(|node| up.find(node)).collect::<files::Result<BTreeSet<_>>>()?;
+        plan.unmanaged =
+            up.iter().filter(|agent| !managed.contains(&Some(agent.as_str()))).cloned().collect();
         Ok(plan)
     }
 
@@ -146,7 +138,9 @@ fn wait_until_idle(site: &Site, stop: &Stop, tell: &mut dyn FnMut(&str)) -> Resu
     let mut told = String::new();
     loop {
         let Busy { with_jobs, with_vms } = Busy::load(site.root())?;
-        let hosts = with_jobs.union(&with_vms).map(String::as_str).collect::<Vec<_>>().join(",");
+        let hosts =
+            Vec::from_iter(with_jobs.iter().chain(&with_vms).map(String::as_str).collect::<BTreeSet<_>>())
+                .join(",");
         if hosts.is_empty() {
             return Ok(());
         }

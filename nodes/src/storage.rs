@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::Result;
+use files::names::same_host;
 
 use crate::inventory::Node;
 
@@ -37,7 +38,9 @@ impl Servers {
     /// The bricks on a node. A brick on a separate storage network is known by the node's name.
     pub(crate) fn bricks_on<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = &'a Brick> {
         let address = IpAddr::V4(node.address);
-        self.bricks.iter().filter(move |brick| brick.address.ip() == address || brick.domain == *node.name)
+        self.bricks
+            .iter()
+            .filter(move |brick| brick.address.ip() == address || same_host(&brick.domain, &node.name))
     }
 
     pub(crate) fn has_namespace_on(&self, node: &Node) -> bool {

@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use files::Stop;
+use files::names::same_host;
 
 use crate::exec::{self, Action};
 use crate::inventory::{self, Node, Role};
 use crate::maintenance::Busy;
 use crate::values::ImageName;
-use crate::{Servers, Site, Storage, hold, presence};
+use crate::{Servers, Site, Storage, agents, hold, presence};
 
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -106,7 +107,7 @@ impl Update<'_> {
             let has_image = image.is_none() || image.as_deref() == boot.image.as_deref();
             if has_image && boot.post_boot_error.is_none() && !self.options.all {
                 (self.tell)(&format!("{name}: up to date"));
-            } else if *name == self.options.own_host {
+            } else if same_host(&name, &self.options.own_host) {
                 (self.tell)(&format!("{name}: left out, because this command runs there"));
             } else {
                 image.as_ref().map(|image| crate::image::find(self.site, image)).transpose()?;
@@ -123,9 +124,10 @@ impl Update<'_> {
     /// Disables the queues, and migrates the VMs that can move.
     fn drain(&mut self) -> Result<()> {
         let hosts: Vec<&str> = self.waiting.iter().flat_map(Unit::hosts).collect();
+        agents::check_unambiguous(self.site, &hosts)?;
         hold::place(self.site, &hosts)?;
         let busy = Busy::load(self.site.root())?;
-        for host in hosts.into_iter().filter(|host| busy.with_vms.contains(*host)) {
+        for host in hosts.into_iter().flat_map(|node| busy.with_vms.matching(node)) {
             vm::Client::new(self.site.root())?.evacuate(host, |vm, outcome| match outcome {
                 Ok(to) => (self.tell)(&format!("{host}: the VM {vm} has moved to {to}")),
                 Err(error) => (self.tell)(&format!("{host}: waits until the VM {vm} stops: {error}")),
@@ -270,13 +272,13 @@ mod tests {
             brick(1, "rack1"),
             brick(2, "rack1"),
             brick(3, "rack1"),
-            brick(99, "n4"),
+            brick(99, "N4.example.org"),
             brick(6, "a"),
             brick(6, "b"),
         ];
         let servers = Servers { namespaces: vec![([10, 0, 0, 3], 7000).into()], bricks };
         let keys = [1, 2, 3, 4, 5].map(|number| key_of(&node(number), &servers).unwrap());
-        let (rack, own) = (|| Key::Domain("rack1".into()), Key::Domain("n4".into()));
+        let (rack, own) = (|| Key::Domain("rack1".into()), Key::Domain("N4.example.org".into()));
         assert_eq!(keys, [rack(), rack(), Key::Server("n3".into()), own, Key::Compute("n5".into())]);
         assert!(key_of(&node(6), &servers).is_err());
     }

@@ -24,7 +24,7 @@ pub fn site(control: &ControlOptions) -> Result<Site> {
 
 /// This machine's name as a node has it: without a domain.
 fn own_host() -> String {
-    files::names::hostname().split('.').next().unwrap_or_default().to_ascii_lowercase()
+    files::names::short_name(&files::names::hostname())
 }
 
 /// The value of an option for which `none` removes the setting.

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use files::units;
 use nodes::exec::{self, Action, Outcome};
 use nodes::inventory::Node;
-use nodes::{power, update};
+use nodes::{agents, power, update};
 use serde_json::json;
 
 use super::storage::StorageOptions;
@@ -43,7 +43,8 @@ pub fn print_step(control: &ControlOptions, step: &str) {
 
 pub fn update(control: &ControlOptions, options: &UpdateOptions) -> Result<()> {
     let site = site(control)?;
-    let (nodes, storage) = (inventory::load(&site)?.select(&options.nodes)?, options.storage.connect()?);
+    let nodes = agents::select(&site, &inventory::load(&site)?, &options.nodes)?;
+    let storage = options.storage.connect()?;
     let how = update::Options {
         all: options.reboot,
         parallel: options.parallel.into(),
@@ -80,7 +81,7 @@ pub fn exec(
     ExecOptions { nodes, timeout, mut command }: ExecOptions,
 ) -> Result<()> {
     let site = site(control)?;
-    let nodes = inventory::load(&site)?.select(&nodes)?;
+    let nodes = agents::select(&site, &inventory::load(&site)?, &nodes)?;
     if command.len() == 1 {
         command.splice(..0, ["/bin/sh".to_owned(), "-c".to_owned()]);
     }
@@ -121,7 +122,7 @@ pub struct PowerOptions {
 
 pub fn power(control: &ControlOptions, options: &PowerOptions) -> Result<()> {
     let site = site(control)?;
-    let nodes = inventory::load(&site)?.select(&options.nodes)?;
+    let nodes = agents::select(&site, &inventory::load(&site)?, &options.nodes)?;
     let switch = |node: &Node| match options.state {
         State::On => power::on(&site, node, options.wait),
         State::Off => power::off(&site, node, options.force, options.wait),
