@@ -64,7 +64,14 @@ fn add(
     AddOptions { name, uid, group, full_name, shell, quota, ssh_key }: AddOptions,
 ) -> Result<Account> {
     let keys = ssh_key.iter().map(|file| users::read_keys(file)).collect::<Result<Vec<_>>>()?.concat();
+    let was_removed = Account::load(site, &name)?.is_some_and(|old| old.removed);
     let account = users::add(site, &Request { name, uid, group, full_name, shell, keys })?;
+    if was_removed {
+        eprintln!(
+            "brickyard: warning: {} was removed earlier, and has the same uid, files and SSH keys again",
+            account.name
+        );
+    }
     if quota.is_some() {
         let limit = quota::SetOptions {
             dir: account.home(site),

@@ -1,14 +1,17 @@
 //! Gives a machine the cluster's accounts, with its own `useradd` and the like.
 //!
-//! An account belongs to the cluster if its name, uid and home are the cluster's. No other is ever changed or removed.
+//! 1. An account belongs to the cluster if its name, uid and home are the cluster's. No other is changed or removed.
+//! 2. No tool reads or changes a home. `files_keep_their_group_when_their_owner_changes_it`
 
+use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::records::{self, UNFINISHED};
 use crate::users::{self, Account};
-use crate::{Site, program, records};
+use crate::{Site, program};
 
 /// The lines of `/etc/passwd` or `/etc/group`, split into fields.
 struct Table(Vec<Vec<String>>);
@@ -39,21 +42,37 @@ impl Local<'_> {
         Ok(Local { sysroot, passwd, group })
     }
 
-    fn change(&mut self, tool: &str, args: &[&str]) -> Result<()> {
+    fn run_in(&mut self, root: &Path, tool: &str, args: &[&str]) -> Result<()> {
         let mut command = Command::new(tool);
-        if self.sysroot != Path::new("/") {
-            command.arg("--prefix").arg(self.sysroot);
+        if root != Path::new("/") {
+            command.arg("--prefix").arg(root);
         }
         program::run(command.args(args))?;
         *self = Local::read(self.sysroot)?;
         Ok(())
     }
 
+    fn add(&mut self, tool: &str, args: &[&str]) -> Result<()> {
+        self.run_in(self.sysroot, tool, args)
+    }
+
+    /// Changes or removes an account, in a root that has nothing but the machine's `etc`. `usermod` would otherwise
+    /// give the files in the home to a new group, and `userdel` would refuse a user who keeps a process running.
+    fn change(&mut self, tool: &str, args: &[&str]) -> Result<()> {
+        let etc = self.sysroot.join("etc");
+        let root = tempfile::Builder::new()
+            .prefix(UNFINISHED)
+            .tempdir_in(&etc)
+            .and_then(|root| symlink(&etc, root.path().join("etc")).map(|()| root))
+            .with_context(|| format!("cannot write in {}", etc.display()))?;
+        self.run_in(root.path(), tool, args)
+    }
+
     fn add_group(&mut self, name: &str, gid: &str) -> Result<()> {
         match self.group.entry(name) {
             Some([own, ..]) if own == gid => Ok(()),
             Some(_) => bail!("the local group {name} has another gid than {gid}"),
-            None => self.change("groupadd", &["--gid", gid, name]),
+            None => self.add("groupadd", &["--gid", gid, name]),
         }
     }
 
@@ -86,17 +105,20 @@ impl Local<'_> {
                     "--password",
                     "*",
                 ];
-                self.change("useradd", &[&new[..], &settings].concat())
+                self.add("useradd", &[&new[..], &settings].concat())
             }
         }
     }
 }
 
-/// Applies every account that it can, and returns the first failure. It does nothing where a directory service has
-/// the accounts.
-pub fn sync(site: &Site, sysroot: &Path) -> Result<()> {
-    if users::directory_service(sysroot)?.is_some() {
-        return Ok(());
+/// Applies every account that it can, and returns the first failure. Where a directory service has the accounts, it
+/// applies none, and returns a note if the cluster has accounts of its own.
+pub fn sync(site: &Site, sysroot: &Path) -> Result<Option<String>> {
+    if let Some(source) = users::directory::service(sysroot)? {
+        let own = users::list(site)?.into_iter().find(|account| !account.external && !account.removed);
+        return Ok(own.map(|Account { name, .. }| {
+            format!("gets its users from {source}, and not the cluster's accounts, such as {name}")
+        }));
     }
     let (mut local, mut outcome) = (Local::read(sysroot)?, Ok(()));
     for name in records::toml_names(&site.users())? {
@@ -106,5 +128,57 @@ pub fn sync(site: &Site, sysroot: &Path) -> Result<()> {
         });
         outcome = outcome.and(applied.with_context(|| format!("the user {name}")));
     }
-    outcome
+    outcome.map(|()| None)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, chown};
+
+    use super::*;
+    use crate::site::tests::site;
+    use crate::users::tests::{account, store};
+
+    fn sysroot() -> tempfile::TempDir {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("etc")).unwrap();
+        std::fs::write(root.path().join("etc/passwd"), "root:x:0:0::/root:/bin/sh\n").unwrap();
+        std::fs::write(root.path().join("etc/group"), "root:x:0:\nusers:x:100:\n").unwrap();
+        root
+    }
+
+    #[test]
+    fn files_keep_their_group_when_their_owner_changes_it() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let (root, home) = (sysroot(), Path::new("/home/by-ann"));
+        let (mut local, mut ann) = (Local::read(root.path()).unwrap(), account("by-ann", 52001));
+        (ann.group, ann.gid) = ("by-first".parse().unwrap(), 52001);
+        local.apply(&ann, home).unwrap();
+        let dir = root.path().join("home/by-ann");
+        std::fs::create_dir_all(dir.join("results")).unwrap();
+        [&dir, &dir.join("results")].iter().for_each(|path| chown(path, Some(52001), Some(52001)).unwrap());
+
+        // `usermod` of shadow 4.13 looks for the new group on this machine, whatever the prefix is.
+        ann = account("by-ann", 52001);
+        local.apply(&ann, home).unwrap();
+        assert_eq!(local.passwd.entry("by-ann").unwrap()[1], "100");
+        ann.removed = true;
+        local.apply(&ann, home).unwrap();
+        assert_eq!(local.passwd.entry("by-ann"), None);
+        assert_eq!(dir.join("results").metadata().unwrap().gid(), 52001);
+    }
+
+    #[test]
+    fn accounts_that_are_left_to_a_directory_are_reported() {
+        let ((_dir, site), root) = (site(), sysroot());
+        std::fs::write(root.path().join("etc/nsswitch.conf"), "passwd: files nis\n").unwrap();
+        assert_eq!(sync(&site, root.path()).unwrap(), None);
+        store(&site, &account("by-ann", 52001));
+        let note = sync(&site, root.path()).unwrap().unwrap();
+        assert!(note.contains("from nis") && note.ends_with("by-ann"), "{note}");
+        assert_eq!(Local::read(root.path()).unwrap().passwd.entry("by-ann"), None);
+    }
 }

@@ -118,7 +118,7 @@ impl Daemon {
         let path = self.machine.sysroot.join("etc/hosts");
         let old = records::text(&path)?;
         let new = hosts_file::merge(&old, &Inventory::load(&self.site)?.nodes);
-        if new == old { Ok(()) } else { Ok(files::publish(&path, new.as_bytes(), 0o644)?) }
+        if new == old { Ok(()) } else { Ok(files::access::replace(&path, new.as_bytes(), 0o644)?) }
     }
 
     fn times(&self) -> Result<[SystemTime; 2]> {
@@ -128,13 +128,18 @@ impl Daemon {
     /// Updates `/etc/hosts` and the accounts. A failure is kept for `node list`, and the next scan tries again.
     fn sync(&mut self) {
         let outcome = self.times().and_then(|times| {
-            self.update_hosts().and(accounts::sync(&self.site, &self.machine.sysroot)).map(|()| times)
+            self.update_hosts()
+                .and(accounts::sync(&self.site, &self.machine.sysroot))
+                .map(|note| (times, note))
         });
-        let error = outcome.as_ref().err().map(|error| format!("{error:#}"));
+        let (synced, error) = match outcome {
+            Ok((times, note)) => (Some(times), note),
+            Err(error) => (None, Some(format!("{error:#}"))),
+        };
         if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.boot.sync_error.as_ref()) {
             tracing::warn!(error, "cannot update the accounts or /etc/hosts");
         }
-        (self.synced, self.boot.sync_error) = (outcome.ok(), error);
+        (self.synced, self.boot.sync_error) = (synced, error);
     }
 
     fn handle(&mut self, changes: &Changes<Dir>) -> Result<()> {

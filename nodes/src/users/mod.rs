@@ -2,6 +2,7 @@
 //!
 //! The file of a removed account stays. It tells the daemons to remove theirs, and keeps its uid from being given again.
 
+pub(crate) mod directory;
 mod home;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use nix::unistd::{Gid, Group, Uid, User};
 use queue::editor::membership;
 use serde::{Deserialize, Serialize};
 
+use home::Owners;
 pub use home::read_keys;
 
 use crate::Site;
@@ -24,8 +26,6 @@ const FIRST_NUMBER: u32 = 2000;
 const NUMBERS: std::ops::Range<u32> = 1000..60_000;
 /// The default group, which has this number on all common distributions.
 const USERS: (&str, u32) = ("users", 100);
-/// The sources in `nsswitch.conf` that mean a directory service.
-const DIRECTORIES: [&str; 4] = ["sss", "ldap", "winbind", "nis"];
 
 /// A user of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +57,11 @@ pub struct Account {
 }
 
 impl Account {
-    pub(crate) fn load(site: &Site, name: &str) -> Result<Option<Account>> {
+    /// The account of a name, also if it was removed.
+    ///
+    /// # Errors
+    /// Its file is wrong or cannot be read.
+    pub fn load(site: &Site, name: &str) -> Result<Option<Account>> {
         let account: Option<Account> = records::load(&site.users().join(format!("{name}.toml")))?;
         if let Some(account) = &account {
             ensure!(*account.name == *name, "the file of {name} has the name {}", account.name);
@@ -100,14 +104,6 @@ pub struct Request {
     pub keys: Vec<String>,
 }
 
-/// The directory service that a machine gets its users from.
-pub(crate) fn directory_service(sysroot: &Path) -> Result<Option<&'static str>> {
-    let text = records::text(&sysroot.join("etc/nsswitch.conf"))?;
-    let line = text.lines().find_map(|line| line.trim_start().strip_prefix("passwd:")).unwrap_or_default();
-    let sources: Vec<_> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
-    Ok(DIRECTORIES.into_iter().find(|source| sources.contains(source)))
-}
-
 /// All accounts, the removed ones too.
 ///
 /// # Errors
@@ -119,7 +115,7 @@ pub fn list(site: &Site) -> Result<Vec<Account>> {
         .collect()
 }
 
-/// The first number above those in use that this machine does not know either.
+/// The first number above those in use that is not known otherwise, to this machine or as the owner of a home.
 fn next_number(used: impl Iterator<Item = u32>, is_known: impl Fn(u32) -> nix::Result<bool>) -> Result<u32> {
     let first =
         used.filter(|number| NUMBERS.contains(number)).map(|number| number + 1).fold(FIRST_NUMBER, u32::max);
@@ -132,7 +128,7 @@ fn next_number(used: impl Iterator<Item = u32>, is_known: impl Fn(u32) -> nix::R
 }
 
 /// `known` is the user of that name on this machine.
-fn choose_uid(request: &Request, all: &[Account], known: Option<&User>) -> Result<u32> {
+fn choose_uid(request: &Request, all: &[Account], owners: &Owners, known: Option<&User>) -> Result<u32> {
     let name = &request.name;
     let existing =
         all.iter().find(|old| old.name == *name).map(|old| old.uid).or(known.map(|user| user.uid.as_raw()));
@@ -142,7 +138,7 @@ fn choose_uid(request: &Request, all: &[Account], known: Option<&User>) -> Resul
         }
         (Some(uid), _) | (None, Some(uid)) => uid,
         (None, None) => next_number(all.iter().map(|old| old.uid), |uid| {
-            Ok(User::from_uid(Uid::from_raw(uid))?.is_some())
+            Ok(owners.uids.contains(&uid) || User::from_uid(Uid::from_raw(uid))?.is_some())
         })?,
     };
     ensure!(
@@ -157,7 +153,7 @@ fn choose_uid(request: &Request, all: &[Account], known: Option<&User>) -> Resul
     }
 }
 
-fn choose_gid(group: &AccountName, all: &[Account]) -> Result<u32> {
+fn choose_gid(group: &AccountName, all: &[Account], owners: &Owners) -> Result<u32> {
     let used: BTreeMap<_, _> = all.iter().flat_map(Account::groups).collect();
     if let Some(gid) = used.get(group) {
         return Ok(*gid);
@@ -169,17 +165,19 @@ fn choose_gid(group: &AccountName, all: &[Account]) -> Result<u32> {
         }
         Some(gid) if gid >= NUMBERS.start => Ok(gid),
         Some(_) => bail!("{group} is a system group, whose number can differ from node to node"),
-        None => next_number(used.into_values(), |gid| Ok(Group::from_gid(Gid::from_raw(gid))?.is_some())),
+        None => next_number(used.into_values(), |gid| {
+            Ok(owners.gids.contains(&gid) || Group::from_gid(Gid::from_raw(gid))?.is_some())
+        }),
     }
 }
 
-fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Result<Account> {
+fn describe(request: &Request, all: &[Account], owners: &Owners, directory: Option<&str>) -> Result<Account> {
     let (name, old) = (request.name.clone(), all.iter().find(|old| old.name == request.name));
     let known = User::from_name(&name).with_context(|| format!("cannot look up {name}"))?;
     let group =
         request.group.clone().or(old.map(|old| old.group.clone())).map_or_else(|| USERS.0.parse(), Ok)?;
     let gid = match (directory, &known) {
-        (None, _) => choose_gid(&group, all)?,
+        (None, _) => choose_gid(&group, all, owners)?,
         (Some(source), None) => {
             bail!("this machine gets its users from {source}, which has no {name}: add the user there first")
         }
@@ -192,10 +190,11 @@ fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Resu
         }
     };
     let mut former_groups = old.map(Account::groups).unwrap_or_default();
-    former_groups.remove(&group);
+    // The directory's gid replaces the cluster's, which has to stay reserved.
+    former_groups.retain(|former, _| directory.is_some() || *former != group);
     Ok(Account {
         version: Version,
-        uid: choose_uid(request, all, known.as_ref())?,
+        uid: choose_uid(request, all, owners, known.as_ref())?,
         name,
         group,
         gid,
@@ -218,7 +217,9 @@ fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Resu
 pub fn add(site: &Site, request: &Request) -> Result<Account> {
     let _lock = site.lock_for_change()?;
     let all = list(site)?;
-    let account = describe(request, &all, directory_service(Path::new("/"))?)?;
+    home::prepare_parent(&site.homes())?;
+    let owners = Owners::of_others(&site.homes(), &request.name)?;
+    let account = describe(request, &all, &owners, directory::service(Path::new("/"))?)?;
     home::check_owner(&account.home(site), &account)?;
     if let Some(old) = all.iter().find(|old| old.name == account.name && old.group != account.group) {
         membership::set_access(site.root(), &old.name, &old.group, false)?;
@@ -247,8 +248,22 @@ pub fn remove(site: &Site, name: &AccountName) -> Result<Account> {
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
+
+    /// An account in the group `users`.
+    pub(crate) fn account(name: &str, uid: u32) -> Account {
+        describe(&Request { uid: Some(uid), ..request(name) }, &[], None).unwrap()
+    }
+
+    pub(crate) fn store(site: &Site, account: &Account) {
+        account.store(site).unwrap();
+    }
+
+    /// As on a filesystem without homes.
+    fn describe(request: &Request, all: &[Account], directory: Option<&str>) -> Result<Account> {
+        super::describe(request, all, &Owners::default(), directory)
+    }
 
     fn request(name: &str) -> Request {
         Request {
@@ -291,15 +306,16 @@ mod tests {
     }
 
     #[test]
+    fn a_new_number_is_not_one_that_owns_a_home() {
+        let asked = Request { group: Some("by-new".parse().unwrap()), ..request("by-first") };
+        let free = describe(&asked, &[], None).unwrap();
+        let owners = Owners { uids: [free.uid].into(), gids: [free.gid].into() };
+        let next = super::describe(&asked, &[], &owners, None).unwrap();
+        assert!(next.uid > free.uid && next.gid > free.gid, "{next:?}");
+    }
+
+    #[test]
     fn a_directory_service_keeps_its_users() {
-        let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir(dir.path().join("etc")).unwrap();
-        for (text, source) in
-            [("passwd: files systemd # sss\n", None), ("#passwd: files\npasswd:\tfiles sss\n", Some("sss"))]
-        {
-            std::fs::write(dir.path().join("etc/nsswitch.conf"), text).unwrap();
-            assert_eq!(directory_service(dir.path()).unwrap(), source);
-        }
         let error = describe(&request("by-first"), &[], Some("sss")).unwrap_err();
         assert!(error.to_string().contains("add the user there first"));
     }

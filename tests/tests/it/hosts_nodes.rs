@@ -17,6 +17,15 @@ fn add(fleet: &Fleet, name: &str, address: impl ToString, more: &str) -> Result<
         .map(drop)
 }
 
+/// Starts the agent of the second machine, the node `node1`, under a name with a domain.
+fn start_agent_with_domain(fleet: &mut Fleet) -> Result<()> {
+    let node = &mut fleet.nodes[1];
+    let args = format!("agent --root {ROOT} --spool /srv/brickyard/spool --slots 4 --host Node1.example.org");
+    node.agent = node.machine.process(&args);
+    node.agent.spawn()?;
+    node.until(&format!("ls {ROOT}/status"), "Node1.example.org").map(drop)
+}
+
 fn with_master(mut fleet: Fleet) -> Result<Fleet> {
     fleet.start_masters(&[0], SHORT_TIMEOUTS).map(|()| fleet)
 }
@@ -68,7 +77,10 @@ fn a_user_gets_one_uid_on_all_nodes_and_a_home() -> Result<()> {
     let admin = &fleet.nodes[0];
     let daemons =
         [Daemon::start(&fleet, 0, "n1")?, Daemon::start(&fleet, 1, "n2")?, Daemon::start(&fleet, 1, "ldap")?];
-    std::fs::write(daemons[2].path("etc/nsswitch.conf"), "passwd: files sss\n")?;
+    for daemon in &daemons[1..] {
+        std::fs::write(daemon.path("etc/nsswitch.conf"), "passwd: files sss ldap\n")?;
+    }
+    std::fs::write(daemons[2].path("etc/nslcd.conf"), "uri ldap://directory/\n")?;
     let shown = |daemon: &Daemon, file: &str| format!("cat '{}'; echo end", daemon.path(file).display());
     admin.sh(
         "ssh-keygen -q -t ed25519 -N '' -f key
@@ -82,6 +94,8 @@ fn a_user_gets_one_uid_on_all_nodes_and_a_home() -> Result<()> {
     }
     admin.until(&shown(&daemons[2], "etc/hosts"), "10.9.0.1 n1")?;
     ensure!(!admin.sh(&shown(&daemons[2], "etc/passwd"))?.contains("by-ann"));
+    add(&fleet, "ldap", "10.9.0.3", "--group batch")?;
+    admin.until("brickyard node list ldap", "gets its users from ldap")?;
     let home = "cd /mnt/brickyard/home/by-ann";
     let modes = admin.sh(&format!("{home}; stat -c '%u %a' . .ssh .ssh/authorized_keys; cmp .ssh/authorized_keys {WORK}/key.pub; df --output=size ."))?;
     ensure!(modes.starts_with("52001 700\n52001 700\n52001 600") && modes.ends_with("1024"), "{modes}");
@@ -98,6 +112,7 @@ fn a_user_gets_one_uid_on_all_nodes_and_a_home() -> Result<()> {
     admin.until(&shown(&daemons[1], "etc/passwd"), "/bin/sh\nend")?;
     ensure!(!admin.sh("brickyard user list; brickyard qconf -su by-physics")?.contains("by-ann"));
     ensure!(admin.sh("brickyard user add by-bob")?.contains("uid 52002"));
+    ensure!(admin.sh("brickyard user add by-ann 2>&1")?.contains("was removed earlier"));
     finish(fleet, daemons)
 }
 
@@ -196,6 +211,41 @@ fn an_update_waits_for_jobs_and_a_failed_script_keeps_the_node_out() -> Result<(
     second.join().ok().context("a panic")??;
     admin.sh("echo true | brickyard qsub -sync y -cwd -q batch.q")?;
     ensure!(admin.sh(states)? == "all.q@node1 d\nbatch.q@node1");
+    finish(fleet, [daemon])
+}
+
+#[test]
+fn a_node_whose_agent_has_a_domain_keeps_its_jobs() -> Result<()> {
+    let mut fleet = with_master(Fleet::start(&["standard"; 2])?)?;
+    add(&fleet, "node1", "10.9.0.1", "--group batch")?;
+    start_agent_with_domain(&mut fleet)?;
+    let (admin, mut daemon) = (&fleet.nodes[0], Daemon::start(&fleet, 1, "node1")?);
+    admin.sh("brickyard qmod -d all.q@node1; echo 'touch began; until [ -e end ]; do sleep 0.1; done' | brickyard qsub -cwd -q batch.q")?;
+    admin.until("ls", "began")?;
+    ensure!(admin.refusal("brickyard node power off node1.example.org")?.contains("it runs jobs"));
+    let plan = admin.script(&format!("brickyard node shutdown {}", fleet.credential()));
+    let plan = plan.run()?.exited_with(&[1])?.text();
+    ensure!(plan.starts_with("first: node1") && !plan.contains("stop by hand first"), "{plan}");
+
+    let update = admin.script(&format!("brickyard node update batch --reboot {} >told", fleet.credential()));
+    let update = std::thread::spawn(|| update.ok());
+    admin.until("cat told", "jobs or VMs run on node1")?;
+    let states = "brickyard qstat -f | awk '/@/ { print $1, $6 }'";
+    ensure!(daemon.asked()?.is_empty());
+    ensure!(admin.sh(states)? == "all.q@Node1.example.org d\nbatch.q@Node1.example.org d");
+    admin.sh("touch end")?;
+    daemon.until_asked("reboot")?;
+    daemon.process.stop()?;
+    daemon.boot()?;
+    update.join().ok().context("a panic")??;
+    ensure!(admin.sh(states)? == "all.q@Node1.example.org d\nbatch.q@Node1.example.org");
+
+    admin.configure_vms("[[elastic]]\nqueue = 'batch.q'\ngroup = 'batch'\nmin = 1\n")?;
+    admin.sh("echo true | brickyard qsub -sync y -cwd -q batch.q")?;
+    admin.configure_vms("[[elastic]]\nqueue = 'batch.q'\ngroup = 'batch'\nidle_after = '1s'\n")?;
+    daemon.until_asked("poweroff")?;
+    fleet.nodes[1].agent.stop()?;
+    daemon.process.stop()?;
     finish(fleet, [daemon])
 }
 
