@@ -3,11 +3,10 @@
 use rustix::process::Pid;
 use std::collections::BTreeMap;
 
-/// Parent of a process, from the text of `/proc/PID/stat`.
-fn parent(stat: &str) -> Option<i32> {
-    // The name in parentheses may hold anything, also blanks and parentheses.
-    let (_, rest) = stat.rsplit_once(')')?;
-    rest.split_whitespace().nth(1)?.parse().ok()
+/// Parent of a process, from the content of `/proc/PID/status`. The name in it may be any bytes but a line break.
+fn parent(status: &[u8]) -> Option<i32> {
+    let number = status.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(b"PPid:"))?;
+    str::from_utf8(number).ok()?.trim().parse().ok()
 }
 
 /// All descendants of this process.
@@ -16,7 +15,8 @@ pub fn descendants() -> Vec<Pid> {
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
     for entry in entries.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<i32>().ok()) else { continue };
-        if let Some(up) = std::fs::read_to_string(entry.path().join("stat")).ok().and_then(|s| parent(&s)) {
+        // Reading `stat` would wait for a process that hangs in `exec`, and any user can make one.
+        if let Some(up) = std::fs::read(entry.path().join("status")).ok().and_then(|s| parent(&s)) {
             children.entry(up).or_default().push(pid);
         }
     }
@@ -62,6 +62,9 @@ fn children(of: Pid) -> Option<Vec<Pid>> {
 #[cfg(test)]
 #[allow(clippy::expect_used)]
 mod tests {
+    use std::io::Read;
+    use std::process::Stdio;
+
     use rustix::process::{Signal, kill_process};
 
     use super::*;
@@ -88,8 +91,12 @@ mod tests {
 
     #[test]
     fn a_hostile_process_name_hides_nothing() {
-        assert_eq!(parent("12 (sh) S 7 12 12 0"), Some(7));
-        assert_eq!(parent("12 (a) S 1 (b) S 7 12 12 0"), Some(7));
-        assert_eq!(parent("12"), None);
+        let rename = r#"printf '\377\nPPid:\t1' >/proc/self/comm; echo; read -r line"#;
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", rename]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut shell = shell.spawn().expect("a shell");
+        shell.stdout.take().expect("a pipe").read_exact(&mut [0]).expect("it has its name");
+        assert!(descendants().contains(&Pid::from_child(&shell)));
+        shell.wait().expect("the shell ends with its input");
     }
 }

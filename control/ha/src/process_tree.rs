@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,10 @@ use crate::descendants::descendants_seen;
 
 /// Start of the name of a command's cgroup.
 const PREFIX: &str = "brickyard-ha.";
+/// The command can read its cgroup's files. No other user can open the directory, and so none can lock it.
+const MODE: u32 = 0o711;
+/// How many cgroups a supervisor makes when others remove each before it is locked.
+const MAKE_TRIES: u32 = 100;
 /// Longest wait for killed processes to end.
 const KILL_WITHIN: Duration = Duration::from_secs(2);
 /// The pause between two rounds of SIGKILL.
@@ -46,26 +51,36 @@ fn own_cgroup() -> io::Result<PathBuf> {
     Ok(root.join(own))
 }
 
-fn make_cgroup() -> io::Result<ProcessTree> {
-    let parent = own_cgroup()?;
-    // The parent's lock keeps others from taking a new cgroup for an abandoned one before it is locked.
-    let making = File::open(&parent)?;
-    making.lock()?;
-    for entry in std::fs::read_dir(&parent)? {
+/// Kills and removes the cgroups whose supervisors were killed.
+fn remove_abandoned(parent: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(parent)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PREFIX)
             && let Ok(alive) = File::open(entry.path())
             && alive.try_lock().is_ok()
         {
-            // Its supervisor was killed. Dropping this kills what it left behind.
             drop(ProcessTree::Cgroup { dir: entry.path(), _alive: alive });
         }
     }
-    let dir = parent.join(format!("{PREFIX}{}", disk::unique()));
-    std::fs::create_dir(&dir)?;
-    let alive = File::open(&dir)?;
-    alive.lock()?;
-    Ok(ProcessTree::Cgroup { dir, _alive: alive })
+    Ok(())
+}
+
+/// Makes a cgroup below `parent`. It takes no lock on `parent`, which every user can open and lock.
+fn make_cgroup(parent: &Path) -> io::Result<ProcessTree> {
+    remove_abandoned(parent)?;
+    for _ in 0..MAKE_TRIES {
+        let dir = parent.join(format!("{PREFIX}{}", disk::unique()));
+        std::fs::DirBuilder::new().mode(MODE).create(&dir)?;
+        // Until it is locked, another supervisor may take it for abandoned. That one holds the lock until it is removed.
+        match File::open(&dir) {
+            Ok(alive) if alive.try_lock().is_ok() && dir.exists() => {
+                return Ok(ProcessTree::Cgroup { dir, _alive: alive });
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Err(ErrorKind::ResourceBusy.into())
 }
 
 /// A cgroup and those below it, deepest first.
@@ -110,7 +125,7 @@ pub fn remove_cgroup(dir: &Path) -> io::Result<()> {
 impl ProcessTree {
     /// Uses a cgroup if this process may create one.
     pub fn new() -> Result<ProcessTree> {
-        make_cgroup().or_else(|error| {
+        own_cgroup().and_then(|own| make_cgroup(&own)).or_else(|error| {
             tracing::debug!(%error, "no cgroup for the command: following its descendants");
             rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
                 .at("adopt the orphans of", Path::new("the command"))?;
@@ -187,6 +202,7 @@ impl Drop for ProcessTree {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
     use std::os::unix::process::ExitStatusExt;
 
     use super::*;
@@ -198,6 +214,21 @@ mod tests {
         std::fs::write(dir.path().join("below/cgroup.procs"), format!("{}\n", child.id()))?;
         assert_eq!(signal_all(&cgroup_members(dir.path()), Signal::TERM), 1);
         assert_eq!(child.wait()?.signal(), Some(Signal::TERM.as_raw()));
+        Ok(())
+    }
+
+    #[test]
+    fn a_lock_on_the_parent_delays_no_cgroup() -> io::Result<()> {
+        let parent = tempfile::tempdir()?;
+        let (held, abandoned) = (File::open(parent.path())?, parent.path().join(format!("{PREFIX}old")));
+        held.lock()?;
+        std::fs::create_dir(&abandoned)?;
+        let trees = [make_cgroup(parent.path())?, make_cgroup(parent.path())?];
+        for tree in &trees {
+            let mode = tree.cgroup().ok_or(ErrorKind::NotFound)?.metadata()?.permissions().mode();
+            assert_eq!(mode & 0o066, 0, "other users can lock it");
+        }
+        assert!(!abandoned.exists());
         Ok(())
     }
 
