@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use plan::allocation::MEMORY;
 use plan::config::machines::Hypervisor;
 use plan::config::queues::QueueConfig;
-use plan::config::resources::{BUILTINS, LIMIT_MEMORY, Value};
+use plan::config::resources::{BUILTINS, LIMIT_MEMORY, Value, replaces_login_limit};
 use plan::config::settings::Settings;
 use plan::config::size::Size;
 use plan::request::{Overrides, is_default};
@@ -19,6 +19,9 @@ use crate::submission::Spec;
 const PER_SLOT: [&str; 9] =
     ["h_cpu", "s_cpu", "h_vmem", "s_vmem", "h_rss", "s_rss", "m_mem_free", "h_data", "s_data"];
 
+/// Before a name in [`Grant::limits`]: the queue's own value of that limit. A shepherd ignores the names that it does not know.
+const OF_QUEUE: &str = "queue.";
+
 /// The resources and settings that the master gives a run on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -28,7 +31,7 @@ pub struct Grant {
     /// The name of its parallel environment.
     #[serde(skip_serializing_if = "is_default")]
     pub parallel: Option<String>,
-    /// Seconds and bytes for this host, by resource name.
+    /// Seconds, bytes and counts for this host, by resource name.
     #[serde(skip_serializing_if = "is_default")]
     pub limits: BTreeMap<String, u64>,
     /// Variables such as `CUDA_VISIBLE_DEVICES`.
@@ -111,6 +114,7 @@ impl Grant {
             hypervisor: settings.machines.hypervisor(),
         });
         let mut limits = limits(queue, &new.request, share.map_or(1, |share| share.slots));
+        limits.retain(|name, _| !settings.resources.contains_key(name));
         // The guest has exactly the reserved memory, and QEMU itself needs more.
         limits.retain(|name, _| machine.is_none() || name.ends_with("_rt") || name.ends_with("_cpu"));
         Grant {
@@ -142,6 +146,11 @@ impl Grant {
         names.iter().filter_map(|name| self.limits.get(*name).copied()).min()
     }
 
+    /// The queue's value of a limit for which it [replaces that of a login](replaces_login_limit).
+    pub fn queue_limit(&self, name: &str) -> Option<u64> {
+        self.limits.get(&format!("{OF_QUEUE}{name}")).copied()
+    }
+
     /// The hard limit of its memory on this host, in bytes.
     pub fn memory_limit(&self) -> Option<u64> {
         self.limit(&LIMIT_MEMORY)
@@ -160,7 +169,12 @@ fn limits(queue: &QueueConfig, request: &Request, slots: u32) -> BTreeMap<String
             own.into_iter().chain(of_queue).filter(|limit| *limit > 0 || name.ends_with("_core")).min()?;
         Some((name.to_owned(), least))
     };
-    BUILTINS.iter().filter(|builtin| builtin.is_limit).filter_map(|builtin| limit(builtin.name)).collect()
+    let of_queue =
+        queue.limits.iter().filter(|(name, _)| replaces_login_limit(name)).filter_map(|(name, value)| {
+            Some((format!("{OF_QUEUE}{name}"), value.amount().filter(|limit| *limit > 0)?))
+        });
+    let names = BUILTINS.iter().filter(|builtin| builtin.is_limit).map(|builtin| builtin.name);
+    names.filter_map(limit).chain(of_queue).collect()
 }
 
 fn saving(settings: &Settings, request: &Request) -> Option<Saving> {

@@ -14,6 +14,14 @@ pub const RESERVE_MEMORY: [&str; 5] = ["h_vmem", "h_rss", "m_mem_free", "mem_fre
 /// The requests that also limit the job's memory. The smallest counts.
 pub const LIMIT_MEMORY: [&str; 3] = ["h_vmem", "h_rss", "m_mem_free"];
 
+/// Whether this is `h_` or `s_` with `memorylocked`, `descriptors`, `maxproc` or `locks`.
+///
+/// A queue's value of these limits replaces that of a login, and may be higher. Release 0.2.0 lacked them, so a cluster may
+/// have a `[[resource]]` of such a name. That resource stays in force, and hides the limit.
+pub fn replaces_login_limit(name: &str) -> bool {
+    matches!(name.split_once('_'), Some(("h" | "s", "memorylocked" | "descriptors" | "maxproc" | "locks")))
+}
+
 /// The request that runs a job in a VM.
 pub const IMAGE: &str = "image";
 
@@ -205,7 +213,7 @@ const fn property(name: &'static str, aliases: &'static [&'static str], kind: Ki
 }
 
 /// The resources that every cluster has.
-pub const BUILTINS: [Builtin; 27] = [
+pub const BUILTINS: [Builtin; 35] = [
     limit("h_rt", Kind::Time),
     limit("s_rt", Kind::Time),
     limit("h_cpu", Kind::Time),
@@ -223,6 +231,14 @@ pub const BUILTINS: [Builtin; 27] = [
     limit("s_stack", Kind::Memory),
     limit("h_core", Kind::Memory),
     limit("s_core", Kind::Memory),
+    limit("h_memorylocked", Kind::Memory),
+    limit("s_memorylocked", Kind::Memory),
+    limit("h_descriptors", Kind::Int),
+    limit("s_descriptors", Kind::Int),
+    limit("h_maxproc", Kind::Int),
+    limit("s_maxproc", Kind::Int),
+    limit("h_locks", Kind::Int),
+    limit("s_locks", Kind::Int),
     // Kaldi sends `ram_free`, and Snakemake's plugin `tmem`.
     property("mem_free", &["mf", "ram_free", "tmem"], Kind::Memory),
     property("virtual_free", &["vf"], Kind::Memory),

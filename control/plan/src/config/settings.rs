@@ -385,7 +385,8 @@ fn normalize(key: &str, kind: Kind, value: &mut Option<Value>) -> Result<(), Str
 }
 
 fn check_resource(resource: &mut Resource) -> Result<(), String> {
-    if let Some(builtin) = resources::builtin_called(&resource.name) {
+    let builtin = resources::builtin_called(&resource.name);
+    if let Some(builtin) = builtin.filter(|builtin| !resources::replaces_login_limit(builtin.name)) {
         return Err(format!("every cluster has this resource already, as {}", builtin.name));
     }
     normalize("total", resource.kind, &mut resource.total)?;
@@ -448,6 +449,16 @@ pub struct InForce {
 }
 
 impl InForce {
+    /// One of the files that some users may not read. They can read its accepted version, which their commands need.
+    pub fn restricted_file(&self, layout: &Layout) -> Result<Option<std::path::PathBuf>> {
+        for path in self.texts.keys().map(|name| layout.config().join(name)) {
+            if disk::optional(files::access::Access::of(&path))?.is_some_and(|access| !access.is_public()) {
+                return Ok(Some(files::shown(&path)));
+            }
+        }
+        Ok(None)
+    }
+
     /// # Errors
     /// The files have a mistake and no master has ever accepted a version, or they cannot be read.
     pub fn load(layout: &Layout) -> Result<InForce> {
@@ -574,5 +585,18 @@ mod tests {
         assert!(!settings.admits(&lab, &out, Member { name: "bob", groups: Some(&staff) }));
         assert!(!settings.admits(&lab, &[], Member { name: "eve", groups: Some(&[]) }));
         assert!(!settings.admits(&[], &out, Member { name: "1001", groups: None }));
+    }
+
+    #[test]
+    fn a_restricted_file_is_found() {
+        let (_dir, layout) = cluster();
+        let restricted = || InForce::load(&layout).unwrap().restricted_file(&layout).unwrap();
+        STOCK.iter().for_each(|(name, text)| {
+            files::publish(&layout.config().join(name), text.as_bytes(), 0o644).unwrap()
+        });
+        assert_eq!(restricted(), None);
+        let path = layout.config().join(policy::FILE);
+        files::publish(&path, b"", 0o600).unwrap();
+        assert_eq!(restricted(), Some(path));
     }
 }
