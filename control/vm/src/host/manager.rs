@@ -16,7 +16,7 @@ use rustix::process::{Pid, Signal};
 
 use super::{PID, local_dir, supervisor};
 use crate::messages::RunFiles;
-use crate::network::{self, bridge};
+use crate::network::{self, bridge, tap};
 use crate::paths::VmPaths;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,9 +65,12 @@ impl Supervisors {
         let (host, mut watch) = (self.config.hostname.clone(), Watch::new(done.clone()));
         watch.add(&self.layout.vm_assignments(&host), Dir::Assignments, Interest::Everything);
         watch.add(&self.layout.machines(), Dir::Machines, Interest::Arrivals);
-        let (mut changes, mut warnings) = (Changes::everything(), <[WarnOnce; 2]>::default());
+        let (mut changes, mut warnings) = (Changes::everything(), <[WarnOnce; 3]>::default());
+        if let Err(error) = bridge::adopt(&self.local, &host) {
+            tracing::warn!(%error, "the filters of the VMs' bridges were not renewed");
+        }
         while !done.is_set() {
-            let mut results = vec![self.adjust(&changes)];
+            let mut results = vec![self.adjust(&changes), tap::sweep(&self.local)];
             if changes.touches_name(&Dir::Machines, |name| name == network::FILE)
                 && rustix::process::geteuid().is_root()
             {
@@ -128,25 +131,31 @@ impl Supervisors {
     }
 }
 
+/// Whether the spool has a run of a VM.
+pub fn has_runs(spool: &Path) -> Result<bool> {
+    Ok(!runs_in(&local_dir(spool))?.is_empty())
+}
+
 /// Powers off this host's VMs and removes its network devices. The agent must have ended. The VMs start again later.
 ///
 /// # Errors
 /// A supervisor does not end, or a device cannot be removed.
 pub fn shut_down(spool: &Path, host: &str) -> Result<()> {
     let (local, begun) = (local_dir(spool), Instant::now());
-    let runs = runs_in(&local)?;
-    for run in &runs {
-        // It may have ended since it was found.
-        let _ = supervisor_of(&local, *run)?.map(|pid| rustix::process::kill_process(pid, Signal::TERM));
-    }
-    for run in &runs {
-        while supervisor_of(&local, *run)?.is_some() {
-            if begun.elapsed() > 2 * supervisor::POWER_OFF_AT_SIGNAL {
-                return Err(std::io::ErrorKind::TimedOut)
-                    .at("end the supervisor in", &local.join(run.to_string()));
+    loop {
+        let mut last = None;
+        // A supervisor that the agent has just started appears only in a later round.
+        for run in runs_in(&local)? {
+            if let Some(pid) = supervisor_of(&local, run)? {
+                ha::process_tree::signal_all(&[pid], Signal::TERM);
+                last = Some(run);
             }
-            std::thread::sleep(Duration::from_millis(20));
         }
+        let Some(run) = last else { return bridge::leave(&local, host) };
+        if begun.elapsed() > 2 * supervisor::POWER_OFF_AT_SIGNAL {
+            return Err(std::io::ErrorKind::TimedOut)
+                .at("end the supervisor in", &local.join(run.to_string()));
+        }
+        std::thread::sleep(Duration::from_millis(50));
     }
-    bridge::leave(&local, host)
 }

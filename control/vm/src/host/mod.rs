@@ -12,6 +12,7 @@
 //! ```text
 //! SPOOL/vms/        0700, on a local disk
 //!   overlays        the plan that this host has applied
+//!   taps/NAME       locked by the supervisor that has made this tap
 //!   RUN/pid         locked by the supervisor
 //!   RUN/log         its log
 //!   RUN/tls/        the key of a migration
@@ -27,8 +28,7 @@ pub mod supervisor;
 
 use std::path::{Path, PathBuf};
 
-pub use manager::manage;
-pub use manager::shut_down;
+pub use manager::{has_runs, manage, shut_down};
 
 const PID: &str = "pid";
 

@@ -136,7 +136,7 @@ fn attach_cards(context: Context<'_>, assignment: &Assignment) -> Result<Vec<Tap
         }
         bridge::follow(context.files.layout, &local_dir(&context.config.spool), &context.config.host)?;
     }
-    assignment.cards.iter().map(Tap::attach).collect()
+    assignment.cards.iter().map(|card| Tap::new(card, &local_dir(&context.config.spool))).collect()
 }
 
 impl<'a> Supervisor<'a> {
