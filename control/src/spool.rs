@@ -3,6 +3,7 @@
 //! ```text
 //! cluster              id of the cluster it belongs to
 //! lock                 flock'ed by the agent
+//! agent                the options of the last agent, for the host's shutdown
 //! services/NAME.log    the output of a service
 //! events/RUN.exit      touched by supervisors, to wake the agent
 //! runs/RUN/work        what to run: everything, sealed
@@ -10,6 +11,8 @@
 //! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
 //! runs/RUN/evict       the run is to save its state and end
 //! runs/RUN/suspend     the run is to be stopped while this exists
+//! runs/RUN/shutdown    the host shuts down; the grace period in milliseconds
+//! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
 //! runs/RUN/started     durable before the job is started
 //! runs/RUN/exit        how it ended; durable before the end is reported
 //! runs/RUN/log         the shepherd's log
@@ -19,6 +22,7 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
@@ -37,6 +41,11 @@ const WORK: Kind = Kind { name: "work", version: 3 };
 const STARTED: Kind = Kind { name: "started", version: 1 };
 /// Version 2 adds `peak_bytes`.
 const EXIT: Kind = Kind { name: "exit", version: 2 };
+
+/// The name of the order that a host's shutdown gives to each run.
+const SHUTDOWN: &str = "shutdown";
+/// The time between SIGTERM and SIGKILL at a host's shutdown, unless its order has another.
+pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// Whom a run runs as.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +92,12 @@ impl Work {
     /// All hosts of the run with their slots.
     pub fn hosts(&self) -> Vec<(String, u32)> {
         if self.grant.hosts.is_empty() { vec![(self.host.clone(), 1)] } else { self.grant.hosts.clone() }
+    }
+
+    /// Whether it saves its state on request, and goes on from there in its next run.
+    pub fn is_movable(&self) -> bool {
+        self.grant.checkpoint.is_some()
+            && self.spec.request.checkpoint.as_ref().is_none_or(|asked| asked.movable)
     }
 
     /// The user's login shell, or the queue's shell for a user who has none.
@@ -133,6 +148,26 @@ impl Orders {
             _ => Ok(()),
         }
     }
+}
+
+/// Orders the run in `dir` to end because its host shuts down.
+pub(crate) fn write_shutdown(disk: &Disk, dir: &Path, grace: Duration) -> Result<()> {
+    disk.publish_unsynced(dir, SHUTDOWN, grace.as_millis().to_string().as_bytes(), 0o600)
+}
+
+/// The grace period of that order, if the run has it.
+///
+/// A shutdown writes it before the [`Orders`] that it gives to shepherds of release 0.2.0. So a reader takes those first.
+pub(crate) fn read_shutdown(dir: &Path) -> Option<Duration> {
+    let text = std::fs::read_to_string(dir.join(SHUTDOWN)).ok()?;
+    Some(text.parse().map_or(SHUTDOWN_GRACE, Duration::from_millis))
+}
+
+/// The directories of all runs in a spool that need not exist, and whose lock another process may hold.
+pub(crate) fn run_dirs(spool: &Path) -> Result<Vec<PathBuf>> {
+    let runs = spool.join("runs");
+    let names = disk::optional(disk::names(&runs))?.unwrap_or_default();
+    Ok(names.iter().filter(|name| name.parse::<RunKey>().is_ok()).map(|name| runs.join(name)).collect())
 }
 
 /// The spool, held by one agent.

@@ -66,6 +66,19 @@ pub fn groups_of(person: &Person) -> Result<Vec<String>> {
     groups.map(|group| group.map(|group| group.name).map_err(|error| failed(&error))).collect()
 }
 
+/// Whether the database lists a user, whose primary group is `primary`, in the group `gid`.
+pub fn is_in_group(name: &str, primary: u32, gid: u32) -> bool {
+    let gids = CString::new(name)
+        .ok()
+        .and_then(|name| nix::unistd::getgrouplist(&name, Gid::from_raw(primary)).ok());
+    gids.is_some_and(|gids| gids.contains(&Gid::from_raw(gid)))
+}
+
+/// The number of the group with this name; `None` if the database does not say.
+pub fn number_of_group(name: &str) -> Option<u32> {
+    Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw())
+}
+
 /// Takes a user's identity for good, and maybe one more group. Only for a process with one thread.
 pub fn become_user(name: &str, uid: u32, gid: u32, extra: Option<u32>) -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {

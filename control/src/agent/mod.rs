@@ -10,11 +10,14 @@
 //! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
 //! 4. A started run with neither shepherd nor exit record is cleaned up and reported as lost. It is never started again
 //!    (`a_lost_run_leaves_nothing_behind`).
+//!
+//! [`end_jobs`] ends the runs when the host shuts down.
 
 pub(crate) mod host;
 mod launch;
 mod orphans;
 mod process;
+mod shutdown;
 mod workstation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,12 +26,13 @@ use std::time::{Duration, Instant};
 
 use queue::paths::QueuePaths;
 
-use crate::spool;
-
 pub(crate) use launch::Launch;
 #[cfg(test)]
 pub(crate) use process::make_directories;
 pub use process::run;
+pub use shutdown::{end_jobs, end_jobs_within};
+
+pub use crate::spool::SHUTDOWN_GRACE;
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
@@ -45,15 +49,11 @@ use queue::message::{
 use queue::submission;
 
 use crate::config::AgentConfig;
-use crate::shepherd::{cgroup, scratch};
+use crate::shepherd;
 use crate::spool::{Kill, Orders, Spool, Work};
 
 /// How often a supervisor that ended before it began is started again.
 const LAUNCHES_MAX: u32 = 3;
-/// Longest time the processes of a lost run may take to die before it is accounted for anyway.
-const ORPHANS_MAX: Duration = Duration::from_secs(1);
-/// Pause between two rounds of killing them.
-const ORPHANS_PAUSE: Duration = Duration::from_millis(5);
 
 /// The directories that the agent watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,6 +99,8 @@ pub(crate) struct Agent {
     beat: u64,
     /// Someone uses this workstation.
     in_use: bool,
+    /// The host shuts down, so no run may begin.
+    is_closing: bool,
     /// The host's latest sample.
     metrics: queue::sample::Sample,
 }
@@ -126,6 +128,7 @@ impl Agent {
             deferred,
             beat,
             in_use: false,
+            is_closing: false,
             metrics: Default::default(),
         })
     }
@@ -182,7 +185,7 @@ impl Agent {
                 Some((key, Some(order))) => _ = self.orders.remove(&(key, order)),
                 None if is_there && name == PING => {
                     self.disk.remove(&dir.join(PING))?;
-                    self.beat(true)?;
+                    self.beat(!self.is_closing)?;
                 }
                 None => {}
             }
@@ -306,13 +309,15 @@ impl Agent {
             if local.exit.is_none() {
                 if let Some(started_ms) = self.spool.started(key)? {
                     tracing::warn!(run = %key, "its supervisor vanished: lost");
-                    clean_up_lost_run(&self.spool.dir(key));
+                    orphans::clean_up(&self.spool.dir(key));
                     let exit = Exit::lost(
                         Some(started_ms),
                         now_ms(),
                         "the supervisor vanished without an exit record".into(),
                     );
                     self.spool.set_exit(&self.disk, key, &exit)?;
+                } else if self.is_closing {
+                    self.spool.set_exit(&self.disk, key, &shepherd::unbegun_at_shutdown())?;
                 } else if local.launches >= LAUNCHES_MAX {
                     let reason = format!("the supervisor didn't begin in {LAUNCHES_MAX} tries");
                     self.spool.set_exit(&self.disk, key, &refused(failed::BEFORE_JOB, reason))?;
@@ -377,31 +382,6 @@ impl Agent {
             &sealed::seal_json(HOST, &status)?,
             0o644,
         )
-    }
-}
-
-/// Cleans up after a shepherd that has died: kills the remaining processes and removes `TMPDIR`. This precedes the exit
-/// record, so no other run of the task can be on this host yet. A failure is only logged, because the accounting must not
-/// wait.
-fn clean_up_lost_run(dir: &Path) {
-    let work = match spool::read_work(dir) {
-        Ok((work, _)) => work,
-        Err(error) => {
-            tracing::warn!(%error, "what the lost run left behind stays");
-            return;
-        }
-    };
-    let begin = Instant::now();
-    while orphans::kill(dir, work.person.uid) > 0 {
-        if begin.elapsed() > ORPHANS_MAX {
-            tracing::warn!(run = %work.key, "processes of the lost run are left and can't be killed");
-            break;
-        }
-        std::thread::sleep(ORPHANS_PAUSE);
-    }
-    cgroup::remove(&work);
-    if let Err(error) = scratch::remove(&work) {
-        tracing::warn!(%error, run = %work.key, "its TMPDIR stays");
     }
 }
 

@@ -1,5 +1,6 @@
 //! The main loop of an agent process: it holds its host's lock, and takes it again after any loss.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use files::clock::SteadyClock;
@@ -16,17 +17,18 @@ use ha::held::{self, HeldLock, Loss, Terms};
 use monitor::sampler::Sampler;
 use monitor::{custom, export};
 use queue::paths::QueuePaths;
+use rustix::thread::CapabilitySet;
 use services::paths::ServicePaths;
 use vm::paths::VmPaths;
 
 use super::launch::Processes;
 use super::workstation::Workstation;
-use super::{Agent, Dir};
+use super::{Agent, Dir, shutdown};
 use crate::config::AgentConfig;
 use crate::spool::Spool;
 
 /// Pause before another try after a failure that may pass, such as a mount that is away.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs the agent until `stop` is set. Running jobs and VMs go on when it ends, and the next agent on the same spool finds
 /// them. Its services stop, so that other hosts take them over.
@@ -37,6 +39,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
     let spool = Spool::open(&Disk::default(), &config.spool)?;
+    if let Err(error) = shutdown::save_options(config) {
+        tracing::warn!(%error, "the jobs that the host's shutdown ends may be reported only after the next boot");
+    }
+    if !rustix::thread::capabilities(None)
+        .is_ok_and(|own| own.effective.contains(CapabilitySet::SYS_RESOURCE))
+    {
+        tracing::info!("without CAP_SYS_RESOURCE, no hard limit of a job can be above the agent's own");
+    }
     let mut process = Process {
         config,
         stop,
@@ -82,6 +92,27 @@ pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Resu
     })
 }
 
+fn host_lock(layout: &Layout, host: &str) -> PathBuf {
+    layout.host(host).join("lock")
+}
+
+/// Takes the host's lock on the mount that is there now.
+pub(super) fn take_host(config: &AgentConfig, spool: &Spool) -> Result<(Layout, HeldLock)> {
+    let (disk, host) = (Disk::default(), &config.hostname);
+    let layout = Layout::pinned(&config.root)?;
+    spool.bind(&disk, &layout)?;
+    held::lift_guards(&layout)?;
+    disk.make_dir(&layout.host(host), 0o755)?;
+    let path = host_lock(&layout, host);
+    // A new contender has seen no silence yet, so it breaks no lock. The guard does not cover the jobs.
+    let held =
+        Contender::new(&path, RETRY_PAUSE)?.private()?.try_take(Terms::without_heartbeat(Reach::Process))?;
+    let holder = " (an agent of the same host name is running)".to_owned();
+    let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
+    make_directories(&disk, &layout, host)?;
+    Ok((layout, held))
+}
+
 struct Process<'a> {
     config: &'a AgentConfig,
     stop: &'a Stop,
@@ -95,19 +126,7 @@ struct Process<'a> {
 impl Process<'_> {
     /// Works on one mount under one lock, until `stop` is set.
     fn serve(&mut self) -> Result<()> {
-        let (disk, host) = (Disk::default(), &self.config.hostname);
-        let layout = Layout::pinned(&self.config.root)?;
-        self.spool.bind(&disk, &layout)?;
-        held::lift_guards(&layout)?;
-        disk.make_dir(&layout.host(host), 0o755)?;
-        let path = layout.host(host).join("lock");
-        // A new contender has seen no silence yet, so it breaks no lock. The guard does not cover the jobs.
-        let held = Contender::new(&path, RETRY_PAUSE)?
-            .private()?
-            .try_take(Terms::without_heartbeat(Reach::Process))?;
-        let holder = " (an agent of the same host name is running)".to_owned();
-        let held = held.ok_or_else(|| Error::Held { path: shown(&path), holder })?;
-        make_directories(&disk, &layout, host)?;
+        let (layout, held) = take_host(self.config, &self.spool)?;
         if self.managers.is_none() {
             let config = self.config.for_managers();
             self.managers = Some([services::manage(&config)?, vm::host::manage(&config)?]);
@@ -116,7 +135,8 @@ impl Process<'_> {
         match held.tenure().loss() {
             None => Ok(()),
             Some(Loss::Unmounted(errno)) => Err(errno).at("use", layout.root()),
-            Some(loss) => Err(std::io::Error::other(loss.to_string())).at("keep", &path),
+            Some(loss) => Err(std::io::Error::other(loss.to_string()))
+                .at("keep", &host_lock(&layout, &self.config.hostname)),
         }
     }
 

@@ -23,8 +23,8 @@ pub(super) struct Workstation {
 impl Workstation {
     pub fn configure(&mut self, layout: &Layout, host: &str) -> Result<()> {
         match InForce::load(layout) {
-            Ok(mut in_force) => {
-                self.config = in_force.settings.hosts.remove(host).filter(|host| host.workstation)
+            Ok(in_force) => {
+                self.config = in_force.settings.host(host).filter(|host| host.workstation).cloned()
             }
             // The master reports this, and starts no job meanwhile.
             Err(error @ Error::Config(_)) => tracing::debug!(%error, "no settings"),

@@ -11,7 +11,7 @@ use super::{dialects, scratch};
 use crate::spool::Work;
 
 /// Where programs are found when the job doesn't say otherwise.
-const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
+pub(super) const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
 
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";

@@ -23,7 +23,8 @@ const FIRST_GAP: Duration = Duration::from_millis(1);
 /// The high-water mark of a live process's resident memory in KiB; 0 if unknown.
 fn high_water(status: &str) -> i64 {
     let kib = |line: &str| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok();
-    std::fs::read_to_string(status).ok().and_then(|text| text.lines().find_map(kib)).unwrap_or(0)
+    // The name of a process need not be UTF-8.
+    String::from_utf8_lossy(&std::fs::read(status).unwrap_or_default()).lines().find_map(kib).unwrap_or(0)
 }
 
 fn own() -> i64 {

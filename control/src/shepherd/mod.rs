@@ -11,6 +11,8 @@
 //!    cause is the job's error (`a_job_that_finds_the_mount_away_runs_later`, `what_cannot_begin_is_in_error_with_a_reason`).
 //! 5. When the job's first process ends, its remaining processes are killed, which frees the slot.
 //! 6. The shepherd enforces the job's limits ([`rules`], [`cgroup`]), so they hold while agent and master are down.
+//! 7. SIGTERM to the shepherd means that the host shuts down. The run then never gets a normal end
+//!    (`sigterm_to_a_shepherd_is_no_normal_end`).
 //!
 //! The integration tests (`tests/it`) check these rules while they kill agent, master and shepherds.
 
@@ -19,8 +21,10 @@ mod dialects;
 pub(crate) mod environment;
 mod guard;
 mod in_vm;
+mod login_limits;
 mod memory;
 mod mount;
+mod processes;
 mod remote;
 mod rlimits;
 mod rules;
@@ -38,7 +42,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use files::clock::{SteadyClock, now_ms};
+use files::clock::now_ms;
 use files::disk::Disk;
 use files::watch::{Interest, POLL, Watch};
 use files::{At, Result, Stop};
@@ -52,6 +56,7 @@ use rustix::process::Pid;
 use crate::spool::{self, Orders, User};
 use guard::RunLock;
 use run::Run;
+use scratch::Remover;
 
 /// Longest wait for the lock while the agent is just looking at it.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
@@ -85,7 +90,7 @@ fn supervise(dir: &Path) -> Result<()> {
         eprintln!("shepherd: no session of its own: {error}");
     }
     rustix::process::umask(0o022.into());
-    let Some(_lock) = lock(dir)? else { return Ok(()) };
+    let Some(lock) = lock(dir)? else { return Ok(()) };
     if spool::read_exit(dir)?.is_some() || spool::read_started(dir)?.is_some() {
         return Ok(());
     }
@@ -97,18 +102,16 @@ fn supervise(dir: &Path) -> Result<()> {
     rustix::process::set_child_subreaper(Pid::from_raw(1)).at("become the reaper for", dir)?;
     let mut watch = Watch::new(Stop::new());
     watch.add_local(dir, (), Interest::Everything);
-    let orders = Orders::read(dir);
-    let exit = if orders.kill.is_some() {
+    let (orders, mut remover) = (Orders::read(dir), Remover::default());
+    let exit = if spool::read_shutdown(dir).is_some() {
+        unbegun_at_shutdown()
+    } else if orders.kill.is_some() {
         Exit { ended_ms: now_ms(), reason: "deleted before it began".into(), ..Exit::default() }
     } else if orders.evict {
         unbegun(failed::RESCHEDULE, "rescheduled before it began".into())
     } else {
         match RunLock::take(&work) {
-            Ok(lock) => {
-                let run =
-                    Run { dir, work: &work, lock, signals, watch: &mut watch, clock: SteadyClock::start() };
-                run.supervise(&script)
-            }
+            Ok(lock) => Run::new(dir, &work, lock, signals, &mut watch).supervise(&script, &mut remover),
             Err(error) => unbegun(failed::BEFORE_JOB, error.to_string()),
         }
     };
@@ -125,6 +128,8 @@ fn supervise(dir: &Path) -> Result<()> {
         std::thread::sleep(POLL);
     }
     wake_agent(dir);
+    drop(lock);
+    remover.wait(Duration::MAX);
     Ok(())
 }
 
@@ -164,6 +169,11 @@ fn wake_agent(dir: &Path) {
 /// The end of a run that did not begin, for no fault of its own. It runs again.
 fn unbegun(failed: u32, reason: String) -> Exit {
     Exit { ended_ms: now_ms(), failed, exit_status: 1, reason, unbegun: true, ..Exit::default() }
+}
+
+/// The same for a run whose host shuts down.
+pub(crate) fn unbegun_at_shutdown() -> Exit {
+    unbegun(failed::RESCHEDULE, "its host was shut down before it began".into())
 }
 
 /// Where the script lies for the interpreter.

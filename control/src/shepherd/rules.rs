@@ -9,6 +9,10 @@
 //! | `s_cpu`, `s_vmem` | `XCPU` | never | |
 //! | eviction with `-ckpt` | the checkpoint's | `grace` | 24 |
 //! | eviction without | `USR2` with `-notify` | `notify`, or at once | 25 |
+//! | the host is out of memory | | at once | 100 |
+//! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
+//!
+//! At a shutdown, the time between the first signal and `TERM` is at most one more grace period.
 
 use std::time::Duration;
 
@@ -16,8 +20,9 @@ use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU};
 use plan::record::failed;
 use queue::grant::Grant;
 use queue::submission::{Dialect, Slurm};
+use serde::{Deserialize, Serialize};
 
-use super::cgroup::Counters;
+use super::cgroup::{Counters, OutOfMemory};
 use crate::spool::{Kill, Orders, Work};
 
 /// What the shepherd sees.
@@ -26,6 +31,8 @@ pub(super) struct Seen {
     /// Since the job's start.
     pub elapsed: Duration,
     pub orders: Orders,
+    /// The grace period, once the host shuts down.
+    pub shutdown: Option<Duration>,
     pub counters: Counters,
 }
 
@@ -38,9 +45,10 @@ pub(super) enum Act {
     SignalShell(i32),
     SignalPrograms(i32),
     Checkpoint,
-    /// These three go to all its processes. The first and the last are repeated at every step.
+    /// These four go to all its processes. The first and the last are repeated at every step.
     Stop,
     Continue,
+    Terminate,
     Kill,
 }
 
@@ -51,9 +59,27 @@ pub(super) struct Cause {
     pub reason: String,
 }
 
+/// A cause that lies with the host, and not with the job or its user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Interruption {
+    Shutdown,
+    HostOutOfMemory,
+}
+
+impl Interruption {
+    pub fn reason(self) -> &'static str {
+        match self {
+            Interruption::Shutdown => "its host was shut down",
+            Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Rules<'a> {
     grant: &'a Grant,
+    is_rerunnable: bool,
+    is_movable: bool,
     /// `-notify`.
     warns: bool,
     /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
@@ -66,7 +92,12 @@ pub(super) struct Rules<'a> {
     stop_at: Option<Duration>,
     is_stopped: bool,
     kill_at: Option<Duration>,
+    /// When a shutdown sends `TERM`.
+    terminate_at: Option<Duration>,
+    pub has_terminated: bool,
     pub cause: Option<Cause>,
+    /// Set if `cause` is one.
+    pub interruption: Option<Interruption>,
 }
 
 impl<'a> Rules<'a> {
@@ -91,6 +122,8 @@ impl<'a> Rules<'a> {
             grant.checkpoint.as_ref().map(|saving| saving.interval_s).filter(|s| *s > 0 && takes_signals);
         Rules {
             grant,
+            is_rerunnable: work.rerun,
+            is_movable: work.is_movable(),
             warns: work.spec.notify && takes_signals,
             alarms: alarms.filter(|_| takes_signals).collect(),
             hard_time: time("h_rt"),
@@ -100,13 +133,23 @@ impl<'a> Rules<'a> {
             stop_at: None,
             is_stopped: false,
             kill_at: None,
+            terminate_at: None,
+            has_terminated: false,
             cause: None,
+            interruption: None,
         }
     }
 
     /// The next time at which something is due.
     pub fn next_due(&self, elapsed: Duration) -> Option<Duration> {
-        let times = [self.hard_time, self.soft_time, self.next_checkpoint, self.stop_at, self.kill_at];
+        let times = [
+            self.hard_time,
+            self.soft_time,
+            self.next_checkpoint,
+            self.stop_at,
+            self.terminate_at,
+            self.kill_at,
+        ];
         times
             .into_iter()
             .flatten()
@@ -117,6 +160,7 @@ impl<'a> Rules<'a> {
 
     pub fn step(&mut self, seen: &Seen) -> Vec<Act> {
         let mut acts = Vec::new();
+        self.check_shutdown(seen, &mut acts);
         self.check_orders(seen, &mut acts);
         self.check_limits(seen, &mut acts);
         if self.kill_at.is_some_and(|at| at <= seen.elapsed) {
@@ -158,6 +202,37 @@ impl<'a> Rules<'a> {
         }
     }
 
+    fn interrupt(&mut self, at: Duration, failed: u32, interruption: Interruption) {
+        if self.cause.is_none() {
+            self.interruption = Some(interruption);
+        }
+        self.end(at, failed, interruption.reason().into());
+    }
+
+    fn check_shutdown(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
+        let Some(grace) = seen.shutdown else { return };
+        if self.terminate_at.is_none() {
+            let failed = if self.is_rerunnable { failed::RESCHEDULE } else { failed::SIGNALLED };
+            let (warning, failed) = match self.grant.checkpoint.as_ref().filter(|_| self.is_movable) {
+                // It has had its warning.
+                _ if self.kill_at.is_some() => (grace, failed),
+                Some(saving) => {
+                    acts.push(Act::Checkpoint);
+                    (Duration::from_secs(saving.grace_s), failed::MIGRATING)
+                }
+                None => (self.warn(SIGUSR2 as i32, acts), failed),
+            };
+            let at = seen.elapsed + warning.min(grace);
+            self.terminate_at = Some(at);
+            self.interrupt(at + grace, failed, Interruption::Shutdown);
+        }
+        if self.terminate_at.is_some_and(|at| at <= seen.elapsed)
+            && !std::mem::replace(&mut self.has_terminated, true)
+        {
+            acts.push(Act::Terminate);
+        }
+    }
+
     fn check_orders(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
         match seen.orders.kill {
             Some(Kill::Now) => self.end(seen.elapsed, 0, String::new()),
@@ -179,7 +254,7 @@ impl<'a> Rules<'a> {
     }
 
     fn check_limits(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
-        let (grant, now, Counters { cpu, anonymous_bytes, is_out_of_memory, .. }) =
+        let (grant, now, Counters { cpu, anonymous_bytes, out_of_memory }) =
             (self.grant, seen.elapsed, seen.counters);
         let exceeded =
             |name: &str| format!("it exceeded its limit {name} of {} s", grant.limit(&[name]).unwrap_or(0));
@@ -194,8 +269,14 @@ impl<'a> Rules<'a> {
         if is_over_cpu("h_cpu") {
             self.end(now, failed::LIMIT, exceeded("h_cpu"));
         }
-        if let Some(limit) = grant.memory_limit().filter(|_| is_out_of_memory) {
-            self.end(now, failed::LIMIT, format!("it exceeded its memory limit of {limit} bytes"));
+        match grant.memory_limit().zip(out_of_memory) {
+            Some((limit, OutOfMemory::OwnLimit)) => {
+                self.end(now, failed::LIMIT, format!("it exceeded its memory limit of {limit} bytes"));
+            }
+            Some((_, OutOfMemory::Host)) => {
+                self.interrupt(now, failed::SIGNALLED, Interruption::HostOutOfMemory)
+            }
+            None => {}
         }
         let is_over = is_over_cpu("s_cpu")
             || grant.limit(&["s_vmem", "s_rss"]).is_some_and(|limit| anonymous_bytes > limit);
@@ -224,12 +305,18 @@ mod tests {
 
     /// Steps once a second with a busy job, and returns each new act with its time, and the `failed` code.
     fn play(work: &Work, orders: impl Fn(u64) -> Orders) -> (Vec<(u64, Act)>, Option<u32>) {
+        play_shutdown(work, orders, u64::MAX)
+    }
+
+    /// The same on a host that shuts down at a time, with a grace period of 8 s.
+    fn play_shutdown(work: &Work, orders: impl Fn(u64) -> Orders, at: u64) -> (Vec<(u64, Act)>, Option<u32>) {
         let (mut rules, mut acts) = (Rules::new(work), Vec::new());
         for second in 0..30 {
             let elapsed = Duration::from_secs(second);
             let seen = Seen {
                 elapsed,
                 orders: orders(second),
+                shutdown: (second >= at).then_some(Duration::from_secs(8)),
                 counters: Counters { cpu: elapsed, ..Counters::default() },
             };
             acts.extend(rules.step(&seen).into_iter().map(|act| (second, act)));
@@ -263,6 +350,32 @@ mod tests {
         let warned = [(1, USR1), (6, Act::Stop), (10, USR2), (10, Act::Continue), (15, Act::Kill)];
         assert_eq!(play(&work(&[], true), orders(Kill::AfterWarning)).0, warned);
         assert_eq!(play(&work(&[], true), orders(Kill::Now)).0, [(1, USR1), (6, Act::Stop), (10, Act::Kill)]);
+    }
+
+    #[test]
+    fn a_shutdown_warns_terminates_and_kills_in_bounded_time() {
+        // The orders for older shepherds come with it.
+        let orders = |second| Orders {
+            evict: second >= 2,
+            kill: (second >= 2).then_some(Kill::AfterWarning),
+            suspend: false,
+        };
+        let check = |work: &Work, acts: &[(u64, Act)], failed| {
+            assert_eq!(play_shutdown(work, orders, 2), (acts.to_vec(), Some(failed)));
+        };
+        let (mut plain, mut warned) = (work(&[], false), work(&[], true));
+        check(&plain, &[(2, Act::Terminate), (10, Act::Kill)], failed::SIGNALLED);
+        check(&warned, &[(2, USR2), (7, Act::Terminate), (15, Act::Kill)], failed::SIGNALLED);
+        (warned.grant.notify_s, warned.rerun) = (3600, true);
+        check(&warned, &[(2, USR2), (10, Act::Terminate), (18, Act::Kill)], failed::RESCHEDULE);
+        plain.grant.checkpoint = Some(Saving { grace_s: 3, ..Saving::default() });
+        check(&plain, &[(2, Act::Checkpoint), (5, Act::Terminate), (13, Act::Kill)], failed::MIGRATING);
+    }
+
+    #[test]
+    fn a_suspended_job_is_woken_for_a_shutdown() {
+        let acts = play_shutdown(&work(&[], false), |_| Orders { suspend: true, ..Orders::default() }, 2).0;
+        assert_eq!(acts, [(0, Act::Stop), (2, Act::Terminate), (2, Act::Continue), (10, Act::Kill)]);
     }
 
     #[test]

@@ -13,40 +13,55 @@ use files::{At, Result};
 use ha::descendants;
 use ha::held::HeldLock;
 use ha::process_tree::signal_all;
-use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signalfd::SignalFd;
+use plan::Exit;
 use plan::record::failed;
-use plan::{Exit, Usage};
-use rustix::process::{Pid, Signal, WaitOptions};
+use rustix::process::{Pid, Signal};
 
-use super::cgroup::{Cgroup, Counters};
+use super::cgroup::Cgroup;
 use super::guard::RunLock;
 use super::memory::{MemorySampler, Words};
-use super::rules::{Act, Cause, Rules, Seen};
+use super::processes::{kill_leftovers, reap, signal_descendants, signal_members, usage};
+use super::rules::{Act, Cause, Interruption, Rules, Seen};
+use super::scratch::Remover;
 use super::stage::Role;
 use super::starter::Refusal;
-use super::{own, scratch, script_path, unbegun};
-use crate::spool::{self, Kill, Orders, Work};
+use super::{own, scratch, script_path, unbegun, unbegun_at_shutdown};
+use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
-/// Longest time leftovers of a job may take to die before the end is reported anyway.
-const LEFTOVERS_MAX: Duration = Duration::from_secs(10);
 /// Pause between two rounds of killing.
 const KILL_PAUSE: Duration = Duration::from_millis(20);
 /// The time limit of a prolog or an epilog.
 const HOOK_LIMIT: Duration = Duration::from_secs(600);
+/// The time limit for the line that tells the user of an interruption.
+const NOTICE_LIMIT: Duration = Duration::from_secs(10);
+/// How long the end of a run waits for the removal of its `TMPDIR`, which then goes on.
+const REMOVAL_WAIT: Duration = Duration::from_secs(5);
+/// The exit status of a process that SIGTERM has ended.
+const TERMINATED: i32 = 128 + Signal::TERM.as_raw();
 /// The exit status of a process that was killed.
 const KILLED: i32 = 128 + Signal::KILL.as_raw();
 
 /// A run and what its shepherd waits on.
 pub(super) struct Run<'a> {
-    pub dir: &'a Path,
-    pub work: &'a Work,
-    pub lock: Option<RunLock>,
-    pub signals: SignalFd,
+    dir: &'a Path,
+    work: &'a Work,
+    lock: Option<RunLock>,
+    signals: SignalFd,
     /// Borrowed, because closing an inotify descriptor takes milliseconds that the next job need not wait for.
-    pub watch: &'a mut Watch<()>,
+    watch: &'a mut Watch<()>,
     /// Keeps the run's duration right if the system clock jumps.
-    pub clock: SteadyClock,
+    clock: SteadyClock,
+    shutdown: Option<Shutdown>,
+    /// The shepherd has got SIGTERM. The job's processes have probably got it at the same time.
+    is_signalled: bool,
+}
+
+/// The host's shutdown, as this shepherd has learnt of it.
+#[derive(Debug, Clone, Copy)]
+struct Shutdown {
+    since: Instant,
+    grace: Duration,
 }
 
 /// An exit without times and usage.
@@ -54,19 +69,40 @@ fn outcome(failed: u32, exit_status: i32, reason: String) -> Exit {
     Exit { failed, exit_status, reason, ..Exit::default() }
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    pub fn new(
+        dir: &'a Path,
+        work: &'a Work,
+        lock: Option<RunLock>,
+        signals: SignalFd,
+        watch: &'a mut Watch<()>,
+    ) -> Self {
+        Run {
+            dir,
+            work,
+            lock,
+            signals,
+            watch,
+            clock: SteadyClock::start(),
+            shutdown: None,
+            is_signalled: false,
+        }
+    }
+
     /// Runs the job until it ends.
-    pub fn supervise(mut self, script: &[u8]) -> Exit {
+    pub fn supervise(mut self, script: &[u8], remover: &mut Remover) -> Exit {
         let started_ms = self.clock.now_ms();
         if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms) {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
-        let exit =
-            self.execute(script).unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
+        let exit = scratch::make(self.work, remover)
+            .and_then(|()| self.execute(script))
+            .unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
         kill_leftovers();
-        if let Err(error) = scratch::remove(self.work) {
+        if let Err(error) = remover.remove(self.work) {
             eprintln!("shepherd: {error}");
         }
+        remover.wait(REMOVAL_WAIT);
         let (started_ms, ended_ms) = ((!exit.unbegun).then_some(started_ms), self.clock.now_ms());
         // A job that was fenced may have failed by itself before it was killed.
         match self.lock.as_ref().and_then(RunLock::held).and_then(HeldLock::confirm) {
@@ -79,7 +115,6 @@ impl Run<'_> {
 
     fn execute(&mut self, script: &[u8]) -> Result<Exit> {
         let work = self.work;
-        scratch::make(work)?;
         if !work.is_first_host() {
             return self.job(Role::Tasks);
         }
@@ -121,8 +156,13 @@ impl Run<'_> {
         Ok(Pid::from_child(&role.command(self.lock.as_ref())?.spawn().at("start a stage of", self.dir)?))
     }
 
-    fn orders(&self) -> Orders {
+    /// Reads the orders, and notes a shutdown.
+    fn orders(&mut self) -> Orders {
         let orders = Orders::read(self.dir);
+        if self.shutdown.is_none() {
+            let grace = spool::read_shutdown(self.dir).or(self.is_signalled.then_some(SHUTDOWN_GRACE));
+            self.shutdown = grace.map(|grace| Shutdown { since: Instant::now(), grace });
+        }
         let is_fenced = self.lock.as_ref().and_then(RunLock::loss).is_some();
         Orders { kill: is_fenced.then_some(Kill::Now).or(orders.kill), ..orders }
     }
@@ -134,85 +174,124 @@ impl Run<'_> {
             if let Some(end) = reap(pid) {
                 break end;
             }
-            // The commands after the job also clean up after one that was deleted.
-            let is_deleted = matches!(role, Role::Before(_)) && self.orders().kill.is_some();
-            let is_killed = is_deleted || begun.elapsed() > HOOK_LIMIT;
+            let is_killed = self.must_end(role, begun);
             if is_killed {
                 signal_descendants(Signal::KILL);
             }
             self.wait(if is_killed { KILL_PAUSE } else { POLL }, &[]);
         };
         words.ended();
+        self.read_signals();
+        self.orders();
         let reason = format!(
             "the command `{}` ended with exit status {status}",
             role.hook(self.work).unwrap_or_default()
         );
         let failed = match (Refusal::parse(&words.refusal()), status) {
-            (Some(refusal), _) => return Ok(Some(refusal.into_exit())),
             (None, 0) => return Ok(None),
+            _ if self.shutdown.is_some() && matches!(role, Role::Before(_)) => {
+                return Ok(Some(unbegun_at_shutdown()));
+            }
+            (Some(refusal), _) => return Ok(Some(refusal.into_exit())),
             (None, 99) => failed::RESCHEDULE,
             (None, 100) => failed::APPLICATION,
             // The job's user can kill it, and must not be able to close the queue that way.
             _ if (signalled != 0 || status > 128) && begun.elapsed() <= HOOK_LIMIT => failed::BEFORE_JOB,
+            // The mount may be gone already, and the queue must not be closed after the boot.
+            _ if self.shutdown.is_some() => failed::BEFORE_JOB,
             _ => code,
         };
         Ok(Some(outcome(failed, status, reason)))
     }
 
+    /// Whether a stage before or after the job is to be killed.
+    fn must_end(&mut self, role: Role, begun: Instant) -> bool {
+        let (is_deleted, shutdown) = (self.orders().kill.is_some(), self.shutdown);
+        // The job itself has had at most two of the three periods.
+        let is_overdue = shutdown.is_some_and(|Shutdown { since, grace }| since.elapsed() > grace * 3);
+        match role {
+            Role::Before(_) => is_deleted || shutdown.is_some() || begun.elapsed() > HOOK_LIMIT,
+            Role::Notice(_) => is_overdue || begun.elapsed() > NOTICE_LIMIT,
+            // The commands after the job also clean up after one that was deleted.
+            _ => is_overdue || begun.elapsed() > HOOK_LIMIT,
+        }
+    }
+
     fn job(&mut self, role: Role) -> Result<Exit> {
-        let cgroup = Cgroup::new(self.work);
+        let mut cgroup = Cgroup::new(self.work);
         if role == Role::Job && self.work.grant.hosts.len() > 1 {
             self.start_beside(Role::Tasks)?;
         }
         let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new());
-        let mut exit = self.attend(job, &mut words, &mut sampler, cgroup.as_ref());
+        let mut rules = Rules::new(self.work);
+        let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, cgroup.as_mut());
         kill_leftovers();
         let mut usage = usage();
-        usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.counters().peak_bytes);
         match Refusal::parse(&words.refusal()) {
             // Of a job that didn't begin, nothing had any memory.
             Some(refusal) => (exit, usage.maxrss_kib) = (refusal.into_exit(), 0),
             None => usage.maxrss_kib = sampler.verdict(usage.maxrss_kib, &words),
         }
+        let largest_process = u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024;
+        usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.peak_bytes(largest_process));
+        if let Some(interruption) =
+            rules.interruption.filter(|_| role == Role::Job && self.work.spec.stream.is_none())
+        {
+            self.notify(interruption);
+        }
         Ok(Exit { usage, ..exit })
     }
 
-    /// Stays with the job until its first process is over, and does what the rules say.
+    /// Writes a line into the job's error file, because the accounting has only a code.
+    fn notify(&mut self, interruption: Interruption) {
+        match self.hook(Role::Notice(interruption), 0) {
+            Ok(None) => {}
+            Ok(Some(failure)) => eprintln!("shepherd: no line in the job's error file: {}", failure.reason),
+            Err(error) => eprintln!("shepherd: no line in the job's error file: {error}"),
+        }
+    }
+
+    /// Stays with the job until its first process is over, and does what the rules say. After SIGTERM, its other processes
+    /// have the rest of the grace period too.
     fn attend(
         &mut self,
         job: Pid,
+        rules: &mut Rules<'_>,
         words: &mut Words,
         sampler: &mut MemorySampler,
-        cgroup: Option<&Cgroup>,
+        mut cgroup: Option<&mut Cgroup>,
     ) -> Exit {
-        let (mut rules, begun, mut has_alarmed) = (Rules::new(self.work), files::clock::uptime(), false);
-        let mut checkpointer = None;
+        let (begun, mut checkpointer, mut end, mut is_killed) = (files::clock::uptime(), None, None, false);
         loop {
             // Before, the processes are ours and not the job's.
             let has_begun = words.ended();
             if has_begun {
                 sampler.sample();
             }
-            let end = reap(job);
-            has_alarmed |= cgroup.is_some_and(Cgroup::take_alarm);
-            let counters = cgroup.map(Cgroup::counters).unwrap_or_default();
-            let counters =
-                Counters { is_out_of_memory: counters.is_out_of_memory || has_alarmed, ..counters };
-            let mut seen =
-                Seen { elapsed: files::clock::uptime() - begun, orders: Orders::default(), counters };
-            if let Some((status, code)) = end {
-                words.ended();
-                // The kernel may have killed it just now. Orders and time limits come too late.
-                rules.step(&Seen { elapsed: Duration::ZERO, ..seen });
-                return conclude(rules.cause, status, code);
+            end = end.or(reap(job));
+            if end.is_some() {
+                self.read_signals();
             }
-            seen.orders = self.orders();
+            let (counters, orders) =
+                (cgroup.as_deref_mut().map(Cgroup::counters).unwrap_or_default(), self.orders());
+            let shutdown = self.shutdown.map(|shutdown| shutdown.grace);
+            let seen = Seen { elapsed: files::clock::uptime() - begun, orders, shutdown, counters };
+            let is_in_grace = (rules.has_terminated || self.is_signalled) && !is_killed;
+            if let Some((status, code)) = end
+                && (!is_in_grace || descendants::descendants_seen().is_empty())
+            {
+                words.ended();
+                // A signal or the kernel may have ended it just now. Orders and time limits come too late.
+                let shutdown = shutdown.filter(|_| self.is_signalled);
+                rules.step(&Seen { shutdown, counters, ..Seen::default() });
+                return conclude(rules, status, code);
+            }
             let acts = rules.step(&seen);
             acts.iter().for_each(|act| self.carry_out(*act, job, &mut checkpointer));
-            let is_killed = acts.contains(&Act::Kill);
+            is_killed = acts.contains(&Act::Kill);
             let due = rules.next_due(seen.elapsed).map_or(POLL, |due| due - seen.elapsed);
             let pause = if is_killed { KILL_PAUSE } else { due };
-            let alarm = cgroup.and_then(Cgroup::alarm);
+            let alarm = cgroup.as_deref().and_then(Cgroup::alarm);
             let fds: Vec<_> = [words.pending(), alarm].into_iter().flatten().collect();
             self.wait(if has_begun { pause.min(sampler.wait()) } else { pause }, &fds);
         }
@@ -231,6 +310,7 @@ impl Run<'_> {
             // The rules repeat this act, so the cheap listing is enough.
             (Act::Stop, _) => _ = signal_all(&descendants::descendants_seen(), Signal::STOP),
             (Act::Continue, _) => signal_descendants(Signal::CONT),
+            (Act::Terminate, _) => signal_descendants(Signal::TERM),
             (Act::Kill, _) => signal_descendants(Signal::KILL),
             (Act::Checkpoint, Some(saving)) => {
                 saving.signal.into_iter().for_each(signal);
@@ -254,82 +334,30 @@ impl Run<'_> {
         let fds: Vec<_> =
             [self.signals.as_fd()].into_iter().chain(lost).chain(also.iter().copied()).collect();
         self.watch.wait(pause, &fds);
-        // Drained only: what a signal means is found by looking (reap), and orders come by file.
-        while let Ok(Some(_)) = self.signals.read_signal() {}
+        self.read_signals();
     }
-}
 
-/// Signals all processes of the job. The shepherd is their subreaper, so neither a double fork nor a new session hides one.
-fn signal_descendants(signal: Signal) {
-    signal_all(&descendants::descendants(), signal);
-}
-
-/// Signals some processes of a process group.
-fn signal_members(group: Pid, number: i32, is_meant: impl Fn(Pid) -> bool) {
-    let is_member = |pid: &Pid| is_meant(*pid) && rustix::process::getpgid(Some(*pid)) == Ok(group);
-    for pid in descendants::descendants().into_iter().filter(is_member) {
-        // It fails only if the process has just ended.
-        let _ = Signal::from_named_raw(number).map(|signal| rustix::process::kill_process(pid, signal));
+    /// Only SIGTERM has a meaning. A child's end is found by [`reap`], and orders come by file.
+    fn read_signals(&mut self) {
+        while let Ok(Some(signal)) = self.signals.read_signal() {
+            self.is_signalled |= signal.ssi_signo == Signal::TERM.as_raw().cast_unsigned();
+        }
     }
 }
 
 /// The exit of a job whose first process has ended with `status`.
-fn conclude(cause: Option<Cause>, status: i32, code: u32) -> Exit {
-    match cause {
+fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
+    let Some(Cause { failed, reason }) = rules.cause.clone().filter(|cause| cause.failed != 0) else {
+        return outcome(code, status, String::new());
+    };
+    let status = match (failed, rules.interruption) {
         // After the kernel's kill of one process, the script may have gone on to an end of its own.
-        Some(Cause { failed: failed::LIMIT, reason }) => {
-            outcome(failed::LIMIT, if code == 0 { KILLED } else { status }, reason)
-        }
-        Some(Cause { failed: failed @ 1.., reason }) => outcome(failed, status, reason),
-        _ => outcome(code, status, String::new()),
-    }
-}
-
-/// Kills and collects what the job's first process has left behind.
-fn kill_leftovers() {
-    let begin = Instant::now();
-    // This fails when no child is left.
-    while let Ok(ended) = rustix::process::wait(WaitOptions::NOHANG) {
-        if begin.elapsed() > LEFTOVERS_MAX {
-            return eprintln!("shepherd: processes of the job are left and can't be killed");
-        }
-        if ended.is_none() {
-            signal_descendants(Signal::KILL);
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    }
-}
-
-/// Reaps all children that have ended. Returns the status and `failed` code of `first` if it is among them.
-fn reap(first: Pid) -> Option<(i32, u32)> {
-    let mut found = None;
-    while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
-        if pid == first {
-            found = Some(match (status.exit_status(), status.terminating_signal()) {
-                (Some(code), _) => (code, 0),
-                (None, Some(signal)) => (128 + signal, failed::SIGNALLED),
-                (None, None) => (255, failed::NO_STATUS),
-            });
-        }
-    }
-    found
-}
-
-fn usage() -> Usage {
-    let Ok(u) = getrusage(UsageWho::RUSAGE_CHILDREN) else { return Usage::default() };
-    let seconds = |t: nix::sys::time::TimeVal| t.tv_sec() as f64 + t.tv_usec() as f64 / 1e6;
-    Usage {
-        utime_s: seconds(u.user_time()),
-        stime_s: seconds(u.system_time()),
-        maxrss_kib: u.max_rss(),
-        minflt: u.minor_page_faults(),
-        majflt: u.major_page_faults(),
-        inblock: u.block_reads(),
-        oublock: u.block_writes(),
-        nvcsw: u.voluntary_context_switches(),
-        nivcsw: u.involuntary_context_switches(),
-        peak_bytes: 0,
-    }
+        (failed::LIMIT, _) | (_, Some(Interruption::HostOutOfMemory)) if code == 0 => KILLED,
+        // A job that has saved its state and left has not succeeded.
+        (failed::SIGNALLED, _) if status == 0 => TERMINATED,
+        _ => status,
+    };
+    outcome(failed, status, reason)
 }
 
 fn put_script(dir: &Path, work: &Work, script: &[u8]) -> Result<()> {

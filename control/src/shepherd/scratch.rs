@@ -4,10 +4,15 @@
 //!    the shepherd has died. No other run of the task can begin before that, so a live run's directory is never removed
 //!    (`a_lost_run_leaves_nothing_behind`).
 //! 2. The removal follows no symbolic link, so it changes nothing outside the directory.
+//! 3. A user decides how long the removal of a tree takes. So the tree is renamed first, and nothing waits long for the rest
+//!    (`a_deep_tree_under_the_name_is_replaced`).
 
 use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
-use files::disk::Disk;
+use files::disk::{self, Disk};
+use files::watch::POLL;
 use files::{At, Error, Result};
 use queue::submission::Dialect;
 
@@ -16,6 +21,10 @@ use crate::spool::Work;
 
 /// Digits of the cluster's id in the name of a scratch directory.
 const CLUSTER_DIGITS: usize = 8;
+/// The start of the name of a tree that is being removed.
+const REMOVED: &str = ".brickyard.removed.";
+/// How often a directory is made when another process takes its name each time.
+const MAKE_TRIES: u32 = 100;
 
 /// Where it is: Grid Engine's `JOB.TASK.QUEUE` and the beginning of the cluster's id, since every cluster counts its jobs from 1
 /// and two of them may run jobs on one host.
@@ -50,11 +59,11 @@ pub(super) fn node_file(work: &Work) -> PathBuf {
 }
 
 /// Makes both. Only `TMPDIR` is the user's own.
-pub(super) fn make(work: &Work) -> Result<()> {
-    make_empty(path(work), 0o700)?;
+pub(super) fn make(work: &Work, remover: &mut Remover) -> Result<()> {
+    make_empty(&path(work), 0o700, remover)?;
     own(&path(work), &work.person)?;
     let Some(dir) = lists(work) else { return Ok(()) };
-    make_empty(dir, 0o755)?;
+    make_empty(&dir, 0o755, remover)?;
     let (mut hosts, mut nodes) = (String::new(), String::new());
     for (host, ranks) in super::dialects::ranks(work) {
         hosts += &format!("{host} {ranks} {}@{host} UNDEFINED\n", work.queue.name);
@@ -65,31 +74,84 @@ pub(super) fn make(work: &Work) -> Result<()> {
         .try_for_each(|(path, text)| std::fs::write(path, text).at("write", path))
 }
 
-fn make_empty(path: PathBuf, mode: u32) -> Result<()> {
-    let disk = Disk::default();
-    if !disk.make_dir(&path, mode)? {
-        // A crashed run has left it, or another user has guessed the name. This job must not get its contents.
-        disk.remove(&path).or_else(|_| disk.remove_tree(&path))?;
-        if !disk.make_dir(&path, mode)? {
-            return Err(Error::Format { path, reason: "another process keeps recreating it".into() });
+fn make_empty(path: &Path, mode: u32, remover: &mut Remover) -> Result<()> {
+    for _ in 0..MAKE_TRIES {
+        if Disk::default().make_dir(path, mode)? {
+            return Ok(());
         }
+        // A crashed run has left it, or another user has guessed the name. This job must not get its contents.
+        remover.discard(path)?;
     }
-    Ok(())
+    Err(Error::Format { path: path.to_owned(), reason: "another process keeps recreating it".into() })
 }
 
-/// Removes both with all that is in them; a link or file in their place is removed itself.
-pub(crate) fn remove(work: &Work) -> Result<()> {
-    let disk = Disk::default();
-    // `remove_tree` takes a link for what it is, but not a file.
-    let remove =
-        |path: PathBuf| disk.remove_tree(&path).or_else(|error| disk.remove(&path).map_err(|_| error));
-    lists(work).into_iter().chain([path(work)]).try_for_each(remove)
+/// Frees names at once, and removes the trees that had them on threads. Dropping this leaves the threads running.
+#[derive(Debug, Default)]
+pub(crate) struct Remover {
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Remover {
+    /// Removes both directories of a run. A link or a file in their place is removed itself.
+    pub fn remove(&mut self, work: &Work) -> Result<()> {
+        lists(work).into_iter().chain([path(work)]).try_for_each(|path| self.discard(&path))
+    }
+
+    fn discard(&mut self, path: &Path) -> Result<()> {
+        // Most jobs leave it empty.
+        if std::fs::remove_dir(path).is_ok() {
+            return Ok(());
+        }
+        let aside = path.with_file_name(format!("{REMOVED}{}", disk::unique()));
+        if disk::optional(Disk::default().rename(path, &aside))?.is_none() {
+            return Ok(());
+        }
+        let remove = move || {
+            if let Err(error) = Disk::default().remove_tree(&aside) {
+                // A shepherd has no other log than this.
+                eprintln!("brickyard: a job's TMPDIR stays: {error}");
+            }
+        };
+        let thread = std::thread::Builder::new().name("tmpdir".into()).spawn(remove);
+        self.threads.push(thread.at("start a thread for", path)?);
+        Ok(())
+    }
+
+    /// Waits for at most `limit` until all trees are gone.
+    pub fn wait(&self, limit: Duration) {
+        let begun = Instant::now();
+        while !self.threads.iter().all(JoinHandle::is_finished) && begun.elapsed() < limit {
+            std::thread::sleep((begun.elapsed() / 8).clamp(Duration::from_micros(100), POLL));
+        }
+    }
 }
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::shepherd::environment;
+
+    #[test]
+    fn a_deep_tree_under_the_name_is_replaced() {
+        let (tmp, mut work) = (tempfile::tempdir().unwrap(), environment::tests::work());
+        work.queue.tmpdir = tmp.path().to_str().unwrap().into();
+        // Each round puts the tree one level lower.
+        let (top, next) = (path(&work), tmp.path().join("next"));
+        std::fs::create_dir(&top).unwrap();
+        for _ in 0..12_000 {
+            std::fs::create_dir(&next).unwrap();
+            std::fs::rename(&top, next.join("d")).and_then(|()| std::fs::rename(&next, &top)).unwrap();
+        }
+        let mut remover = Remover::default();
+        make(&work, &mut remover).unwrap();
+        assert_eq!(std::fs::read_dir(&top).unwrap().count(), 0);
+        std::fs::write(top.join("file"), "").unwrap();
+        remover.remove(&work).unwrap();
+        assert!(!top.exists());
+        remover.wait(Duration::MAX);
+        assert_eq!(std::fs::read_dir(tmp.path()).unwrap().count(), 0);
+    }
 
     /// The same job number of two clusters on one host: each has its own scratch directory.
     #[test]

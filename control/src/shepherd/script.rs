@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use plan::config::queues::ShellStartMode;
 use plan::record::failed;
 use queue::submission::Dialect;
+use rustix::fs::OFlags;
 use rustix::io::FdFlags;
 
 use super::environment::{JobPaths, expand};
@@ -25,7 +26,8 @@ fn local_part<'a>(list: &'a str, host: &str) -> &'a str {
         return list;
     }
     let entries = || list.split(',').map(|e| e.split_once(':').unwrap_or(("", e)));
-    let ours = entries().find(|(h, _)| *h == host).or_else(|| entries().find(|(h, _)| h.is_empty()));
+    let named = entries().filter(|(h, _)| files::names::same_host(h, host)).min_by_key(|(h, _)| *h != host);
+    let ours = named.or_else(|| entries().find(|(h, _)| h.is_empty()));
     ours.map_or(list, |(_, path)| path)
 }
 
@@ -38,17 +40,19 @@ pub(super) struct Files {
 
 impl Files {
     /// Opens them as the user, and notes their paths. `replace` empties output files that exist.
-    pub fn open(work: &Work, places: &mut JobPaths, replace: bool) -> Result<Files, Refusal> {
+    ///
+    /// Only the job itself `waits` for the other end of a FIFO. A prolog that waited until its limit would close the queue.
+    pub fn open(work: &Work, places: &mut JobPaths, replace: bool, waits: bool) -> Result<Files, Refusal> {
         let (spec, cwd) = (&work.spec, PathBuf::from(&places.cwd));
         let stdin_path = cwd.join(
             spec.stdin.as_ref().map_or("/dev/null".into(), |path| expand(local_part(path, &work.host), work)),
         );
-        let stdin = File::open(&stdin_path).map_err(|e| cant_open(&stdin_path, &e))?;
-        let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd)?;
+        let stdin = open_file(OpenOptions::new().read(true), &stdin_path, waits)?;
+        let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd, waits)?;
         let (stderr_path, stderr) = if spec.join {
             (stdout_path.clone(), stdout.try_clone().map_err(|e| cant_open(&stdout_path, &e))?)
         } else {
-            open_output(work, spec.stderr.as_deref(), 'e', &cwd)?
+            open_output(work, spec.stderr.as_deref(), 'e', &cwd, waits)?
         };
         for (path, file) in [(&stdout_path, &stdout), (&stderr_path, &stderr)] {
             if replace && file.metadata().is_ok_and(|found| found.is_file() && found.len() > 0) {
@@ -67,6 +71,7 @@ fn open_output(
     asked: Option<&str>,
     letter: char,
     cwd: &Path,
+    waits: bool,
 ) -> Result<(PathBuf, File), Refusal> {
     let spec = &work.spec;
     let mut default = format!("{}.{letter}{}", spec.name, work.key.job);
@@ -77,9 +82,17 @@ fn open_output(
     if asked.is_some_and(|a| a.ends_with('/')) || path.is_dir() {
         path.push(default);
     }
-    let open = OpenOptions::new().append(true).create(true).mode(0o666).open(&path);
-    let file = open.map_err(|e| cant_open(&path, &e))?;
+    let file = open_file(OpenOptions::new().append(true).create(true).mode(0o666), &path, waits)?;
     Ok((path, file))
+}
+
+fn open_file(options: &mut OpenOptions, path: &Path, waits: bool) -> Result<File, Refusal> {
+    if waits {
+        return options.open(path).map_err(|e| cant_open(path, &e));
+    }
+    let file = options.custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(path);
+    file.and_then(|file| Ok(rustix::io::ioctl_fionbio(&file, false).map(|()| file)?))
+        .map_err(|e| cant_open(path, &e))
 }
 
 /// Program, arguments and what `JOB_SCRIPT` says.

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::STAGE;
 use super::guard::RunLock;
+use super::rules::Interruption;
 use crate::spool::Work;
 
 const ROLE_VARIABLE: &str = "BRICKYARD_STAGE";
@@ -30,6 +31,8 @@ pub(super) enum Role {
     Checkpoint {
         job_pid: i32,
     },
+    /// Writes the cause of the job's end into its error file.
+    Notice(Interruption),
 }
 
 impl Role {
@@ -41,7 +44,7 @@ impl Role {
     /// The administrator's command that it runs.
     pub fn hook(self, work: &Work) -> Option<&str> {
         let line = match self {
-            Role::Job | Role::Tasks => None,
+            Role::Job | Role::Tasks | Role::Notice(_) => None,
             Role::Before(index) => work.grant.before.get(index),
             Role::After { index, .. } => work.grant.after.get(index),
             Role::Checkpoint { .. } => work.grant.checkpoint.as_ref()?.command.as_ref(),

@@ -10,17 +10,18 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
+use files::disk::Disk;
 use files::users;
 use ha::attributes::{self, Reach};
 use plan::Exit;
 use plan::record::failed;
 use queue::submission::Dialect;
 
-use super::environment::{self, JobPaths};
+use super::environment::{self, DEFAULT_PATH, JobPaths};
 use super::mount::MountProbe;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
-use super::{cgroup, in_vm, remote, rlimits, scratch};
+use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch};
 use crate::spool::{self, Work};
 
 /// Begins an administrator's command that runs with the agent's rights.
@@ -108,18 +109,20 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
     let hook = role.hook(&work);
     if let Some(line) = hook.and_then(|line| line.strip_prefix(AS_ROOT)) {
-        // The user's home must not supply it with start-up files.
-        return Err(exec(
-            hook_command(&work, &places, role, line).env("HOME", "/").stderr(Stdio::null()),
-            None,
-        ));
+        return run_as_root(&work, dir, &places, role, line);
     }
+    let is_job = matches!(role, Role::Job | Role::Tasks);
     let has_cgroup =
-        hook.is_none() && cgroup::join(&work).map_err(|e| before(format!("can't join its cgroup: {e}")))?;
-    if hook.is_none() && work.grant.nice != 0 {
+        is_job && cgroup::join(&work).map_err(|e| before(format!("can't join its cgroup: {e}")))?;
+    if is_job && work.grant.nice != 0 {
         rustix::process::setpriority_process(None, work.grant.nice)
             .map_err(|e| before(format!("can't set nice: {e}")))?;
     }
+    let mut limits = login_limits::read(&work.person).map_err(cant_limit)?;
+    if is_job {
+        rlimits::add_grant(&mut limits, &work.grant, has_cgroup);
+    }
+    rlimits::raise(&limits).map_err(cant_limit)?;
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);
     let group = machine.and_then(|_| vm::qemu::kvm_group());
     users::become_user(&work.person.name, work.person.uid, work.person.gid, group).map_err(before)?;
@@ -129,10 +132,17 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 
     let mount = MountProbe::now(Path::new(&work.root));
-    let limit =
-        || rlimits::set(&work.grant, has_cgroup).map_err(|e| before(format!("can't set its limits: {e}")));
+    let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
         change_directory(&mut places, role)?;
+        if let Role::Notice(interruption) = role {
+            let line = format!("brickyard: the job was ended because {}\n", interruption.reason());
+            let mut stderr = open_files(&work, &mut places, role)?.stderr;
+            stderr
+                .write_all(line.as_bytes())
+                .map_err(|e| before(format!("can't write to {}: {e}", places.stderr)))?;
+            std::process::exit(0);
+        }
         if let Some(machine) = machine {
             let files = open_files(&work, &mut places, role)?;
             let booting =
@@ -150,11 +160,38 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
         redirect(&mut command, &work, &mut places, role)?;
         if hook.is_none() {
             command.env_clear().envs(environment::build(&work, &places, work.spec.environment.clone()));
-            limit()?;
         }
+        limit()?;
         Err(exec(&mut command, supervisor.as_ref()))
     };
     begin().map_err(|refusal| Refusal { away: mount.was_interrupted(), ..refusal })
+}
+
+fn cant_limit(error: impl std::fmt::Display) -> Refusal {
+    before(format!("can't set its limits: {error}"))
+}
+
+/// Executes an administrator's command with the agent's rights. It gets no directory that the job's user can change.
+fn run_as_root(
+    work: &Work,
+    dir: &Path,
+    places: &JobPaths,
+    role: Role,
+    line: &str,
+) -> Result<Infallible, Refusal> {
+    let tmpdir = dir.join("tmp");
+    Disk::default().make_dir(&tmpdir, 0o700).map_err(|e| before(e.to_string()))?;
+    let limits = users::me().and_then(|me| login_limits::read(&me.into())).map_err(cant_limit)?;
+    rlimits::raise(&limits).and_then(|()| rlimits::set(&limits)).map_err(cant_limit)?;
+    let mut command = hook_command(work, places, role, line);
+    command.current_dir("/").envs([
+        ("HOME", "/"),
+        ("PWD", "/"),
+        ("SHELL", "/bin/sh"),
+        ("PATH", DEFAULT_PATH),
+    ]);
+    command.envs([("TMPDIR", &tmpdir), ("TMP", &tmpdir)]).env("job_tmpdir", &places.tmpdir);
+    Err(exec(command.stderr(Stdio::null()), None))
 }
 
 fn change_directory(places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
@@ -218,7 +255,7 @@ fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, R
         .as_ref()
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
-    Files::open(work, places, replaces && is_first_stage && work.key.run == 1)
+    Files::open(work, places, replaces && is_first_stage && work.key.run == 1, role == Role::Job)
 }
 
 /// Closes the pipe to the shepherd, which takes that for the start of the job.

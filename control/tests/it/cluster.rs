@@ -161,6 +161,15 @@ impl Cluster {
         self.agent = Some(self.spawn_agent("node1", self.spool(), self.slots));
     }
 
+    /// Starts the agent through a shell script, in a mount namespace of its own. Only root can.
+    pub fn start_agent_after(&mut self, script: &str) {
+        let mut agent = Command::new("unshare");
+        agent.args(["--mount", "bash", "-ec", &format!("{script}\nexec \"$@\""), "bash"]).arg(exe());
+        agent.arg("agent").args([self.root(), self.spool()]).arg(self.slots.to_string());
+        agent.current_dir(self.work()).stdin(Stdio::null()).stderr(self.log("agent.log"));
+        self.agent = Some(agent.spawn().unwrap());
+    }
+
     pub fn start_host(&mut self, host: &str, slots: u32) {
         let agent = self.spawn_agent(host, self.dir.path().join(format!("spool.{host}")), slots);
         self.hosts.insert(host.to_owned(), agent);

@@ -14,8 +14,10 @@ mod hostile;
 mod job_control;
 mod jobs;
 mod limits;
+mod login;
 mod parallel;
 mod reference;
+mod shutdown;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -28,7 +30,12 @@ use libtest_mimic::{Arguments, Trial};
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
         [cases::TESTS, commands::TESTS, job_control::TESTS, limits::TESTS, parallel::TESTS, reference::TESTS];
-    [jobs::TESTS, hostile::TESTS, crash::TESTS].into_iter().chain(features).flatten().copied().collect()
+    [jobs::TESTS, hostile::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
+        .into_iter()
+        .chain(features)
+        .flatten()
+        .copied()
+        .collect()
 }
 
 fn main() -> ExitCode {
@@ -42,6 +49,10 @@ fn main() -> ExitCode {
         "shepherd" => shepherd::main(rest),
         "init" => daemon(brickyard_control::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
+        "end-jobs" => {
+            let grace = std::time::Duration::from_secs(rest[1].to_str().unwrap().parse().unwrap());
+            logged(|| agent::end_jobs(&PathBuf::from(&rest[0]), grace))
+        }
         "agent" => {
             let mut config = AgentConfig::new(&PathBuf::from(&rest[0]), &PathBuf::from(&rest[1]));
             config.hostname = rest.get(3).map_or("node1".into(), |name| name.to_string_lossy().into_owned());
