@@ -124,6 +124,11 @@ enum Command {
     Master(scheduler::MasterOptions),
     /// Run the agent, which runs jobs, services and VMs on this host
     Agent(scheduler::AgentOptions),
+    /// End the jobs and VMs of this host in order, before it shuts down
+    ///
+    /// Stop the agent first. Jobs get SIGTERM and then SIGKILL, their epilogs run, and guests power off. Rerunnable jobs
+    /// and VMs start again. The unit jobs-brickyard.service runs this command when it stops.
+    EndJobs(scheduler::EndJobsOptions),
     /// Keep programs running on a set of hosts, with failover
     #[command(subcommand)]
     Service(services::Command),
@@ -225,6 +230,10 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         }
         Command::Master(options) => start(Launch::Master(options), &cli.log),
         Command::Agent(options) => start(Launch::Agent(options), &cli.log),
+        Command::EndJobs(options) => {
+            logging::start(&cli.log)?;
+            options.run()
+        }
         Command::Service(command) => services::run(command).map_err(advise),
         Command::Ha(command) => {
             logging::start(&cli.log)?;

@@ -23,6 +23,8 @@ const READY_DEADLINE: Duration = Duration::from_secs(30);
 const POLL_PAUSE: Duration = Duration::from_millis(10);
 /// The time between SIGTERM and SIGKILL. A child exits within milliseconds, unless the mount hangs.
 const STOP_DEADLINE: Duration = Duration::from_secs(3);
+/// The time between SIGTERM and SIGKILL for a job when the cluster stops.
+const JOB_GRACE: Duration = Duration::from_secs(10);
 /// The pause before a child that has exited is restarted.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// After this many consecutive exits, each within [`SHORT_LIFE`], all children are stopped and retried later.
@@ -192,8 +194,19 @@ impl Children {
         }
     }
 
-    /// Stops all children.
-    pub async fn stop(&mut self) {
+    /// Stops the agent, ends the jobs and VMs while the mount is still there, and stops the master.
+    pub async fn shut_down(&mut self, log: &LogOptions, storage: &Storage) {
+        if let Some(agent) = self.roles.pop_if(|role| role.name == "agent") {
+            end(agent.name, agent.child).await;
+        }
+        if let Err(error) = end_jobs(log, storage).await {
+            tracing::warn!(error = errors::one_line(&error), "jobs or VMs may outlast the mount");
+        }
+        self.stop().await;
+    }
+
+    /// Stops all children. Jobs and VMs go on.
+    async fn stop(&mut self) {
         // Stop the master last, so that it can take the agent's final report.
         for role in self.roles.drain(..).rev() {
             end(role.name, role.child).await;
@@ -240,13 +253,20 @@ fn spool(storage: &Storage) -> std::path::PathBuf {
     storage.data_dir().join("agent")
 }
 
-/// Powers off the VMs while the mount is still there. They start again with the cluster.
-pub async fn shut_down_vms(storage: &Storage) {
-    let (spool, host) = (spool(storage), files::names::hostname());
-    let ended = tokio::task::spawn_blocking(move || vm::host::shut_down(&spool, &host)).await;
-    if let Err(error) = ended.map_err(anyhow::Error::from).and_then(|ended| Ok(ended?)) {
-        tracing::warn!(error = errors::one_line(&error), "the VMs end with the mount");
+/// Ends the jobs and VMs. Another process does that, because it uses the mount.
+async fn end_jobs(log: &LogOptions, storage: &Storage) -> Result<()> {
+    let spool = spool(storage);
+    if !spool.exists() {
+        return Ok(());
     }
+    let mut args: Vec<OsString> = vec!["end-jobs".into(), "--spool".into(), spool.into()];
+    args.extend(["--grace".into(), format!("{}s", JOB_GRACE.as_secs()).into()]);
+    args.extend(log_args(log));
+    let (mut child, limit) = (spawn(&args)?, control::agent::end_jobs_within(JOB_GRACE));
+    let status =
+        tokio::time::timeout(limit, child.wait()).await.context("the jobs have not ended in time")??;
+    anyhow::ensure!(status.success(), "`end-jobs` has ended with {status}; its log is above");
+    Ok(())
 }
 
 /// The inode at a path of the mount. It uses the client library, because this process must not open files on its own

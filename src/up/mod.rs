@@ -28,7 +28,8 @@ use self::dashboard::Dashboard;
 use children::Children;
 use storage::Storage;
 
-/// The longest time for a shutdown. It is below the 60 s of the service in `docs/admin/single-machine.md`.
+/// The longest time for the last flush and the stop of the servers. With the 60 s for the jobs, it is below the timeout of the
+/// service in `docs/admin/single-machine.md`.
 const STOP_LIMIT: Duration = Duration::from_secs(50);
 /// The wait for hung threads after the shutdown.
 const LINGER: Duration = Duration::from_secs(3);
@@ -141,15 +142,11 @@ async fn serve(
         () = stop_requested => Ok(()),
         failed = work => failed,
     };
-    let stop = async {
-        if let Some(dashboard) = dashboard {
-            dashboard.stop().await;
-        }
-        children.stop().await;
-        children::shut_down_vms(&storage).await;
-        storage.stop().await
-    };
-    let stopped = tokio::time::timeout(STOP_LIMIT, stop).await.unwrap_or_else(|_| {
+    if let Some(dashboard) = dashboard {
+        dashboard.stop().await;
+    }
+    children.shut_down(log, &storage).await;
+    let stopped = tokio::time::timeout(STOP_LIMIT, storage.stop()).await.unwrap_or_else(|_| {
         let limit = STOP_LIMIT.as_secs();
         Err(anyhow::anyhow!("the shutdown was aborted after {limit} s: unsynced data may be lost"))
     });

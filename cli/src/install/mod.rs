@@ -27,15 +27,20 @@ macro_rules! dist {
     };
 }
 
-const UNITS: [(&str, &str); 7] = dist![
+const UNITS: [(&str, &str); 9] = dist![
     "systemd" / "brickyard-namespace.service",
     "systemd" / "brickyard-brick@.service",
     "systemd" / "brickyard-master.service",
     "systemd" / "brickyard-agent.service",
+    "systemd" / "brickyard-agent.service.d/10-jobs.conf",
+    "systemd" / "jobs-brickyard.service",
     "systemd" / "brickyard-dashboard.service",
     "systemd" / "brickyard-node.service",
     "systemd" / "brickyard-boot-server@.service",
 ];
+/// The directory of the one drop-in among them.
+const DROP_INS: &str = "brickyard-agent.service.d";
+const GENERATORS: [(&str, &str); 1] = dist!["systemd" / "brickyard-generator"];
 /// Files that an administrator copies and edits.
 const EXAMPLES: [(&str, &str); 3] =
     dist!["systemd" / "mnt-brickyard.mount", "prometheus" / "alerts.yml", "grafana" / "brickyard.json"];
@@ -72,11 +77,17 @@ enum Content {
     /// A symbolic link to the installed program.
     Link,
     Bytes(Vec<u8>),
+    Script(&'static str),
 }
 
 impl Options {
     fn program(&self) -> PathBuf {
         self.prefix.join("bin/brickyard")
+    }
+
+    fn units(&self) -> PathBuf {
+        Path::new(if self.prefix == Path::new("/usr") { "/usr" } else { "/usr/local" })
+            .join("lib/systemd/system")
     }
 
     /// Where a path of the installed system is now.
@@ -90,8 +101,7 @@ impl Options {
         let (prefix, program) = (&self.prefix, self.program());
         // mount(8) looks only in /sbin, which is a link to /usr/sbin on most systems.
         let sbin = Path::new(if self.staged(Path::new("/sbin")).exists() { "/sbin" } else { "/usr/sbin" });
-        let units = Path::new(if prefix == Path::new("/usr") { "/usr" } else { "/usr/local" })
-            .join("lib/systemd/system");
+        let units = self.units();
         let unit =
             |text: &str| Content::Bytes(text.replace(PROGRAM_IN_UNITS, &program.to_string_lossy()).into());
         let helpers = mount::NAMES.into_iter().chain([mount::UMOUNT_PROGRAM]).map(|name| sbin.join(name));
@@ -100,6 +110,8 @@ impl Options {
         let mut files = vec![(program.clone(), Content::Program)];
         files.extend(links.map(|path| (path, Content::Link)));
         files.extend(UNITS.map(|(name, text)| (units.join(name), unit(text))));
+        let generators = units.with_file_name("system-generators");
+        files.extend(GENERATORS.map(|(name, text)| (generators.join(name), Content::Script(text))));
         files
             .extend(EXAMPLES.map(|(name, text)| {
                 (prefix.join("share/brickyard").join(name), Content::Bytes(text.into()))
@@ -117,6 +129,10 @@ impl Options {
         match content {
             Content::Link => symlink(self.program(), &new)?,
             Content::Bytes(bytes) => fs::write(&new, bytes)?,
+            Content::Script(text) => {
+                fs::write(&new, text)?;
+                fs::set_permissions(&new, Permissions::from_mode(0o755))?;
+            }
             Content::Program => {
                 fs::copy("/proc/self/exe", &new)?;
                 fs::set_permissions(&new, Permissions::from_mode(0o755))?;
@@ -163,7 +179,9 @@ pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if options.remove {
-        for dir in OWN_DIRS.map(|dir| options.staged(&options.prefix.join(dir))) {
+        let dirs =
+            OWN_DIRS.into_iter().map(|dir| options.prefix.join(dir)).chain([options.units().join(DROP_INS)]);
+        for dir in dirs.map(|dir| options.staged(&dir)) {
             remove_if_empty(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
         }
     }
@@ -175,4 +193,38 @@ pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
     let verb = if options.remove { "removed" } else { "installed" };
     println!("{verb} {} and {} other files", options.staged(&options.program()).display(), files.len() - 1);
     Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generator_orders_jobs_after_all_mounts_and_a_daemon_after_its_own() -> Result<()> {
+        if Command::new("systemd-escape").arg("--version").output().is_err() {
+            eprintln!("skipped: needs systemd-escape");
+            return Ok(());
+        }
+        let dir = tempfile::tempdir()?;
+        let [fstab, units, output] = ["fstab", "units", "output"].map(|name| dir.path().join(name));
+        fs::write(
+            &fstab,
+            "h:/ /my\\040data/ brickyard _netdev,nofail 0 0\nh2:/ /other brickyard nofail 0 0\n",
+        )?;
+        let master = "brickyard-master.service.d";
+        fs::create_dir_all(units.join(master))?;
+        let text = "[Service]\nExecStart=\nExecStart=brickyard master --root '/my data/.cluster'\n";
+        fs::write(units.join(master).join("override.conf"), text)?;
+        let mut generator = Command::new("sh");
+        generator.args(["-c", GENERATORS[0].1, "generator"]).arg(&output);
+        assert!(generator.env("SYSTEMD_FSTAB", fstab).env("SYSTEMD_UNIT_PATH", units).status()?.success());
+        let (read, own) = (
+            |dir| fs::read_to_string(output.join(dir).join("mount.conf")),
+            "[Unit]\nAfter=my\\x20data.mount\n",
+        );
+        assert_eq!(read(master)?, own);
+        assert_eq!(read("jobs-brickyard.service.d")?, format!("{own}[Unit]\nAfter=other.mount\n"));
+        assert_eq!(fs::read_dir(&output)?.count(), 2);
+        Ok(())
+    }
 }

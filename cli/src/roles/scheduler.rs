@@ -1,12 +1,20 @@
-//! The arguments of `brickyard master`, of `brickyard agent` and of the agent's supervisors.
+//! The arguments of `brickyard master`, of `brickyard agent`, of `brickyard end-jobs` and of the agent's supervisors.
 
 use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
 
+use anyhow::Result;
 use clap::Args;
+use files::units;
+use rustix::process::Signal;
 
 use super::MetricsOptions;
 use crate::admin::masters;
 use crate::process::signals::ParentOptions;
+
+/// The agent's spool, unless it is given.
+const SPOOL: &str = "/var/lib/brickyard/agent";
 
 /// Options of `brickyard master`.
 #[derive(Debug, Clone, Args)]
@@ -36,7 +44,7 @@ pub struct AgentOptions {
     #[arg(long, value_name = "DIR")]
     pub root: PathBuf,
     /// Local directory, not on the mount, in which the agent records its jobs and their exit status across restarts
-    #[arg(long, value_name = "DIR", default_value = "/var/lib/brickyard/agent")]
+    #[arg(long, value_name = "DIR", default_value = SPOOL)]
     pub spool: PathBuf,
     /// Number of jobs to run at a time [default: one per core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=4096))]
@@ -54,6 +62,36 @@ pub struct AgentOptions {
     /// The process that started this one.
     #[command(flatten)]
     pub parent: ParentOptions,
+}
+
+/// Options of `brickyard end-jobs`.
+#[derive(Debug, Clone, Args)]
+pub struct EndJobsOptions {
+    /// The agent's local directory
+    #[arg(long, value_name = "DIR", default_value = SPOOL)]
+    spool: PathBuf,
+    /// Time between SIGTERM and SIGKILL, from 1s to 1h. A warning before and the epilog after get as much each [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = grace)]
+    grace: Option<Duration>,
+    #[command(flatten)]
+    parent: ParentOptions,
+}
+
+fn grace(text: &str) -> Result<Duration, String> {
+    let grace = units::parse_seconds(text)?;
+    (1..=3600).contains(&grace.as_secs()).then_some(grace).ok_or_else(|| "give 1s to 1h".to_owned())
+}
+
+impl EndJobsOptions {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// See [`control::agent::end_jobs`].
+    pub fn run(&self) -> Result<ExitCode> {
+        self.parent.tie(Signal::KILL)?;
+        control::agent::end_jobs(&self.spool, self.grace.unwrap_or(control::agent::SHUTDOWN_GRACE))?;
+        Ok(ExitCode::SUCCESS)
+    }
 }
 
 /// Options of the hidden subcommand that supervises one service.

@@ -39,7 +39,9 @@ fn carry_out(exchange: &Exchange, machine: &Machine, action: Action) -> Result<(
             return exchange.answer(&machine.host, &run(&command, limit, machine));
         }
         Action::StopScheduler => {
-            let outcome = systemctl(&["stop", "brickyard-agent.service", "brickyard-master.service"]);
+            // The jobs and VMs end here, because the disk servers are gone when a master powers off.
+            let units = ["brickyard-agent.service", "jobs-brickyard.service", "brickyard-master.service"];
+            let outcome = systemctl(&[&["stop"][..], &units].concat());
             return exchange.answer(&machine.host, &outcome);
         }
         Action::Reboot => ("reboot", Vec::new()),
