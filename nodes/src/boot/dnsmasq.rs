@@ -1,8 +1,9 @@
 //! The dnsmasq process and its configuration.
 
+use std::collections::BTreeSet;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,17 @@ use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
 use super::{Config, Subnet, protocol};
-use crate::inventory::{Node, Role};
+use crate::inventory::{NODES_MAX, Node, Role};
 use crate::{hosts_file, records};
 
 /// iPXE for BIOS firmware, and for UEFI on x86-64.
 const LOADERS: [&str; 2] = ["undionly.kpxe", "snponly.efi"];
 const START_LIMIT: Duration = Duration::from_secs(30);
+const STOP_LIMIT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(20);
 const PID_FILE: &str = "pid";
+/// dnsmasq's default of 1,000 remains for the administrator's own ranges.
+const LEASES_MAX: usize = NODES_MAX + 1000;
 
 fn configuration(interface: &str, subnet: Subnet, dir: &Path) -> String {
     let (dir, server, [bios, uefi]) = (dir.display(), subnet.server(), LOADERS);
@@ -50,13 +55,15 @@ dhcp-boot=tag:ipxe,http://{server}{script}
     )
 }
 
+/// The lines of `dhcp-hosts`. dnsmasq would take a name such as `static` for a keyword, so the names are only in `hosts`.
+fn leases(subnet: Subnet, nodes: &[Node]) -> BTreeSet<String> {
+    let served = nodes.iter().filter(|node| subnet.serves(node));
+    served.map(|node| format!("{},{}\n", node.mac, node.address)).collect()
+}
+
 /// The files that dnsmasq reads again at SIGHUP, by their names.
 fn tables(subnet: Subnet, nodes: &[Node]) -> [(&'static str, String); 3] {
-    // dnsmasq would take a name such as `static` for a keyword, so the names are only in `hosts`.
-    let leases = nodes
-        .iter()
-        .filter(|node| subnet.serves(node))
-        .map(|node| format!("{},{}\n", node.mac, node.address));
+    let leases = leases(subnet, nodes).into_iter();
     let masters: String = nodes
         .iter()
         .filter(|node| node.role == Role::Master)
@@ -85,12 +92,26 @@ fn write_tables(dir: &Path, subnet: Subnet, nodes: &[Node]) -> Result<bool> {
     Ok(has_changed)
 }
 
+fn spawn(configs: &[PathBuf]) -> Result<Child> {
+    let mut command = Command::new("dnsmasq");
+    command.arg("--keep-in-foreground").stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
+    // The administrator's file may repeat an option of the command line, but none of another file.
+    command.arg(format!("--dhcp-lease-max={LEASES_MAX}"));
+    for path in configs {
+        command.arg("-C").arg(path);
+    }
+    command.spawn().context("cannot run dnsmasq: install the package dnsmasq-base")
+}
+
 /// A running dnsmasq. It is killed when this is dropped.
 #[derive(Debug)]
 pub struct Dnsmasq {
     child: Child,
     dir: TempDir,
     subnet: Subnet,
+    configs: Vec<PathBuf>,
+    /// The addresses that it may have leased, with their cards.
+    leases: BTreeSet<String>,
 }
 
 impl Dnsmasq {
@@ -112,20 +133,40 @@ impl Dnsmasq {
         }
         write_tables(dir.path(), subnet, nodes)?;
         files::publish(&file, configuration(&config.interface, subnet, dir.path()).as_bytes(), 0o644)?;
-        let mut command = Command::new("dnsmasq");
-        command.arg("--keep-in-foreground").stdin(Stdio::null()).env_remove("NOTIFY_SOCKET");
-        for path in std::iter::once(&file).chain(&config.dnsmasq_config) {
-            command.arg("-C").arg(path);
-        }
-        let child = command.spawn().context("cannot run dnsmasq: install the package dnsmasq-base")?;
-        let (mut dnsmasq, begun) = (Dnsmasq { child, dir, subnet }, Instant::now());
+        let configs: Vec<_> = std::iter::once(file).chain(config.dnsmasq_config.clone()).collect();
+        let mut dnsmasq =
+            Dnsmasq { child: spawn(&configs)?, dir, subnet, configs, leases: leases(subnet, nodes) };
+        dnsmasq.until_ready().map(|()| dnsmasq)
+    }
+
+    fn until_ready(&mut self) -> Result<()> {
+        let begun = Instant::now();
         // It writes this file when it has its ports.
-        while !dnsmasq.dir.path().join(PID_FILE).exists() {
-            dnsmasq.check()?;
+        while !self.dir.path().join(PID_FILE).exists() {
+            self.check()?;
             ensure!(begun.elapsed() < START_LIMIT, "dnsmasq has not started");
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(POLL);
         }
-        Ok(dnsmasq)
+        Ok(())
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        rustix::process::kill_process(Pid::from_child(&self.child), signal).context("cannot signal dnsmasq")
+    }
+
+    fn restart(&mut self) -> Result<()> {
+        // At SIGTERM it also ends its children, which hold its ports while they serve DNS over TCP.
+        self.signal(Signal::TERM)?;
+        let begun = Instant::now();
+        while self.child.try_wait()?.is_none() {
+            if begun.elapsed() > STOP_LIMIT {
+                self.child.kill()?;
+            }
+            std::thread::sleep(POLL);
+        }
+        records::remove(&self.dir.path().join(PID_FILE))?;
+        self.child = spawn(&self.configs)?;
+        self.until_ready()
     }
 
     /// Fails if the process has ended.
@@ -136,12 +177,14 @@ impl Dnsmasq {
         }
     }
 
+    /// dnsmasq withholds an address while another card has its lease, and keeps its leases at SIGHUP. So it is restarted
+    /// when a card loses its address. The leases are only in its memory, and installed nodes do not use DHCP.
     pub fn update(&mut self, nodes: &[Node]) -> Result<()> {
-        if write_tables(self.dir.path(), self.subnet, nodes)? {
-            rustix::process::kill_process(Pid::from_child(&self.child), Signal::HUP)
-                .context("cannot signal dnsmasq")?;
+        if !write_tables(self.dir.path(), self.subnet, nodes)? {
+            return Ok(());
         }
-        Ok(())
+        let before = std::mem::replace(&mut self.leases, leases(self.subnet, nodes));
+        if before.is_subset(&self.leases) { self.signal(Signal::HUP) } else { self.restart() }
     }
 }
 
