@@ -12,7 +12,8 @@ load_drivers() {
   done 2>/dev/null
 }
 
-modprobe -qa crc32c_generic ext4
+# With these drivers, a disk that answers late appears while the installer waits.
+modprobe -qa crc32c_generic ext4 sd_mod mmc_block uas usb_storage
 load_drivers
 until system=$(brickyard node installer) && mount -t ext4 -o ro "$system" /mnt; do
   sleep 5

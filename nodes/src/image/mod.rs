@@ -20,10 +20,11 @@ use crate::values::ImageName;
 
 /// The kernel's command line in the description of a system image. It tells one from the image of a VM.
 const MARK: &str = "brickyard.system=1";
-const SCRIPTS: [(&str, &str); 4] = [
+const SCRIPTS: [(&str, &str); 5] = [
     ("debian.sh", include_str!("debian.sh")),
     ("capture.sh", include_str!("capture.sh")),
     ("pack.sh", include_str!("pack.sh")),
+    ("firmware.sh", include_str!("firmware.sh")),
     ("init.sh", include_str!("init.sh")),
 ];
 /// What the scripts need, each with its Debian package.
@@ -181,5 +182,18 @@ pub(crate) mod tests {
             std::fs::write(built.work.path().join(part), vec![0; 1 << 20]).unwrap();
         }
         built.publish(site, &"system".parse().unwrap(), &mut |_, _| true).unwrap().name
+    }
+
+    #[test]
+    fn compressed_firmware_reaches_the_initramfs_under_the_drivers_name() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("firmware.sh"), include_str!("firmware.sh")).unwrap();
+        let script = "set -e; mkdir -p root/lib/firmware/card root/lib/firmware/updates/card
+            (cd root/lib/firmware/card; echo plain >a; echo zstd | zstd >b.zst; echo xz | xz -0 >c.xz
+             ln -s b.zst d.zst; echo old >e; echo new >../updates/card/e)
+            printf 'card/%s\\n' a b c d e missing | bash firmware.sh root 6.8 tree
+            cd tree/lib/firmware/card; grep . *";
+        let found = crate::program::run(crate::program::shell(script).current_dir(dir.path())).unwrap();
+        assert_eq!(found, "a:plain\nb:zstd\nc:xz\nd:zstd\ne:new\n");
     }
 }

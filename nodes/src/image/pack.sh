@@ -32,21 +32,19 @@ add_program() { # FILE
 # The drivers of disks, network cards and keyboards, with the modules and the firmware that they need.
 add_modules() {
   local wanted='/drivers/(ata|block|hid|hv|input/(keyboard|serio)|message|mmc|nvme|pci|scsi|usb/(host|storage)|virtio)/'
-  wanted+='|/drivers/net/(ethernet/|hyperv/|phy/|virtio|vmxnet3/)|/ext4/|crc32'
-  local modules=lib/modules/$release names file
+  wanted+='|/drivers/net/(ethernet/|hyperv/|phy/|usb/|virtio|vmxnet3/)|/ext4/|crc32'
+  local modules=lib/modules/$release names
   mapfile -t names < <(find "$root/$modules" -name '*.ko*' | grep -E "$wanted" | sed 's|.*/||; s|\.ko.*||')
   mkdir -p "$tree/$modules"
   cp "$root/$modules"/modules.{order,builtin*} "$tree/$modules"
   [ ${#names[@]} = 0 ] || modprobe -d "$root" -S "$release" -C /dev/null --show-depends -a "${names[@]}" |
     awk '$1 == "insmod" { print $2 }' | sort -u | xargs cp -t "$tree/$modules"
   find "$tree/$modules" -name '*.xz' -exec unxz {} + -o -name '*.zst' -exec unzstd -q --rm {} +
-  find "$tree/$modules" -name '*.ko' -exec modinfo -F firmware {} + | sort -u | while read -r file; do
-    if [ -f "$root/lib/firmware/$file" ]; then install -D -m 644 "$root/lib/firmware/$file" "$tree/lib/firmware/$file"; fi
-  done
+  find "$tree/$modules" -name '*.ko' -exec modinfo -F firmware {} + | sort -u | bash "$work/firmware.sh" "$root" "$release" "$tree"
   depmod -b "$tree" "$release"
 }
 
-# Partition 3 is the system partition.
+# Partition 3 is the system partition. The prefix names no disk, so GRUB uses the one that it was loaded from.
 add_loaders() {
   local options=(--prefix '(,gpt3)/boot/brickyard' part_gpt ext2 normal linux)
   install -D /usr/lib/grub/i386-pc/boot.img "$tree/loader/boot.img"
