@@ -20,6 +20,7 @@ use crate::records;
 /// image-versions         the highest version of each system image
 /// keys/NAME              a node's SSH host key
 /// reports/NAME           the last report of a node's installer
+/// reports/NAME.disks     what the boot server knows of the node's disks
 /// running/NAME           what a node has booted; its daemon locks NAME.lock
 /// held/HOST              the queues that are disabled until the host's node has rebooted
 /// subnets/NETWORK        a subnet on which a boot server has run
@@ -102,6 +103,10 @@ impl Site {
 
     pub(crate) fn report(&self, node: &str) -> PathBuf {
         self.nodes().join("reports").join(node)
+    }
+
+    pub(crate) fn disks(&self, node: &str) -> PathBuf {
+        self.nodes().join(format!("reports/{node}.disks"))
     }
 
     pub(crate) fn boot(&self, host: &str) -> PathBuf {

@@ -107,11 +107,31 @@ checked_text!(
 );
 
 checked_text!(
-    /// A disk, by its name in `/sys/block`.
+    /// A disk, by its serial number, its WWN, its link in `/dev/disk/by-id`, or the kernel's name for it.
     DiskName,
-    "a disk, such as sda or /dev/nvme0n1",
-    |text| Some(text.strip_prefix("/dev/").unwrap_or(text)).filter(|name| consists_of(name, "", 32)).map(str::to_owned)
+    "a disk: use its serial number, its WWN, its link in /dev/disk/by-id, or a name such as sda",
+    |text| {
+        let name = ["/dev/disk/by-id/", "/dev/"].iter().find_map(|dir| text.strip_prefix(dir)).unwrap_or(text);
+        // udev spells the blanks of a serial number in this way.
+        let name = name.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join("_");
+        consists_of(&name, "._:+=@-", 255).then_some(name)
+    }
 );
+
+impl DiskName {
+    /// Whether it means the same disk at every boot. The kernel gives its names in the order in which disks answer.
+    #[must_use]
+    pub fn is_stable(&self) -> bool {
+        let after = |prefixes: &[&str], is_index: fn(&str) -> bool| {
+            prefixes.iter().any(|prefix| self.strip_prefix(prefix).is_some_and(is_index))
+        };
+        let letters =
+            |rest: &str| (1..=3).contains(&rest.len()) && rest.bytes().all(|byte| byte.is_ascii_lowercase());
+        let numbers = |rest: &str| rest.split('n').all(|number| number.parse::<u32>().is_ok());
+        !after(&["sd", "vd", "xvd", "hd", "rssd"], letters)
+            && !after(&["nvme", "mmcblk", "pmem", "skd"], numbers)
+    }
+}
 
 checked_text!(
     /// The host name or address of a baseboard management controller.
@@ -183,6 +203,22 @@ mod tests {
             "0:0:0:0:0:0",
         ] {
             assert!(text.parse::<Mac>().is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_disk_has_a_kernel_name_or_a_stable_one() {
+        let read =
+            |text: &str| text.parse::<DiskName>().ok().map(|name| (name.to_string(), name.is_stable()));
+        for name in ["sda", "sdab", "vdb", "xvda", "nvme10n1", "mmcblk0"] {
+            assert_eq!(read(&format!("/dev/{name}")), Some((name.into(), false)));
+        }
+        for name in ["WD-WCC7K1", "0x5000c500a1b2c3d4", "nvme-eui.0025", "usb-A_B_1-0:0", "sd1234", "SDA"] {
+            assert_eq!(read(&format!("/dev/disk/by-id/{name}")), Some((name.into(), true)));
+        }
+        assert_eq!(read(" QM  1 "), Some(("QM_1".into(), true)));
+        for text in ["", " ", "/dev/", "/dev/disk/by-path/pci-0", "../sda", "a\nb", "a;b"] {
+            assert_eq!(read(text), None, "{text:?}");
         }
     }
 

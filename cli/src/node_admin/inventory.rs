@@ -22,7 +22,8 @@ struct Extras {
     /// A system image in place of the group's, or none
     #[arg(long)]
     image: Option<OrNone<ImageName>>,
-    /// The disk to install on, such as sda; or none, to let the installer choose
+    /// The disk to install on: its serial number, WWN or link in /dev/disk/by-id, or a name such as sda; or none, to let
+    /// the installer choose
     #[arg(long)]
     disk: Option<OrNone<DiskName>>,
     /// The failure domain that a disk server's brick joins, such as its rack; or none, for a domain of its own
@@ -31,7 +32,10 @@ struct Extras {
     /// The address of its management controller, for the group's power commands; or none
     #[arg(long, value_name = "HOST")]
     bmc: Option<OrNone<Bmc>>,
-    /// Let the next installation erase a disk that holds foreign data
+    /// Let the next installation erase foreign data, or replace the node's missing disk
+    ///
+    /// On a machine with several disks, --disk must have the disk's serial number or WWN. `node show` has them, with the
+    /// sizes, once the installer has stopped.
     #[arg(long)]
     wipe: bool,
 }
@@ -208,7 +212,10 @@ impl Row {
 pub fn list(control: &ControlOptions, which: Option<&str>) -> Result<()> {
     let site = site(control)?;
     let inventory = load(&site)?;
-    let nodes = which.map_or_else(|| Ok(inventory.nodes.clone()), |which| inventory.select(which))?;
+    let nodes = which.map_or_else(
+        || Ok(inventory.nodes.clone()),
+        |which| nodes::agents::select(&site, &inventory, which),
+    )?;
     let rows = nodes.into_iter().map(|node| Row::of(&site, node)).collect::<Result<Vec<_>>>()?;
     control.print(&rows, |rows| {
         let mut table = Table::new(&["node", "mac", "address", "group", "role", "image", "state", "note"]);

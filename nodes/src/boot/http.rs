@@ -79,7 +79,7 @@ async fn respond(
     let path = head.uri.path().to_owned();
     let answer = async {
         let body = Limited::new(body, BODY_MAX).collect().await.map_err(|error| anyhow!(error))?.to_bytes();
-        spawn_blocking(move || answers::answer(&shared, peer, &head.method, head.uri.path(), &body)).await?
+        spawn_blocking(move || answers::answer(&shared, peer, &head, &body)).await?
     };
     Ok(match answer.await {
         Ok(Answer::Text(text)) => text_response(StatusCode::OK, text),

@@ -3,6 +3,7 @@
 //! It keeps nothing in memory that is not in the control directory, so it can move with a floating address.
 
 mod answers;
+mod disks;
 mod dnsmasq;
 mod http;
 pub(crate) mod protocol;

@@ -7,9 +7,10 @@
 //! | `GET /plan` | a [`Plan`] | no |
 //! | `GET /disk` | the image's filesystem | no |
 //! | `POST /settings` | a list of [`Setting`], with new join tokens | no |
-//! | `POST /report` | takes a [`Report`](crate::presence::Report) | no |
+//! | `POST /report` | takes a [`Progress`] | no |
 //!
-//! The installer is a part of an image, so it can be older than the server. New fields must be optional.
+//! The installer is a part of an image, so it can be older than the server. New fields must be optional. An installer
+//! of release 0.2.0 does not send the header [`STABLE_NAMES`].
 
 use std::net::SocketAddrV4;
 
@@ -18,6 +19,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use vm::image::Part;
 
+use crate::presence::Report;
 use crate::values::{DiskName, ImageName, Label, Mac};
 
 pub const SCRIPT: &str = "/boot.ipxe";
@@ -28,7 +30,16 @@ pub const DISK: &str = "/disk";
 pub const SETTINGS: &str = "/settings";
 pub const REPORT: &str = "/report";
 
-/// The labels of the filesystems, for `/etc/fstab`.
+/// An installer that sends this header finds disks by their stable names.
+pub const STABLE_NAMES: &str = "brickyard-stable-names";
+/// The most disks that a [`Progress`] and a [`Plan`] name. Two are enough to cast doubt on a wipe.
+pub const DESCRIBED_MAX: usize = 8;
+
+/// The settings that the installer ties to the node's disk.
+pub const FSTAB: &str = "etc/fstab";
+pub const GRUB_CONFIG: &str = "boot/brickyard/grub.cfg";
+
+/// The labels of the filesystems. In [`FSTAB`] they stand for the partitions of the node's own disk.
 pub const SYSTEM_LABEL: &str = "brickyard-system";
 pub const SWAP_LABEL: &str = "brickyard-swap";
 pub const DATA_LABEL: &str = "brickyard-data";
@@ -48,6 +59,22 @@ pub struct Plan {
     pub wipe: bool,
     pub system_mib: u32,
     pub swap_mib: u32,
+    /// The node has booted an image before, so it has a disk of its own.
+    #[serde(default)]
+    pub was_installed: bool,
+    /// The disks that the installer's messages have described since then.
+    #[serde(default)]
+    pub described: Vec<DiskName>,
+}
+
+/// An installer's report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    #[serde(flatten)]
+    pub report: Report,
+    /// The disks that its message describes.
+    #[serde(default)]
+    pub described: Vec<DiskName>,
 }
 
 /// One path on the system partition.
@@ -64,6 +91,12 @@ pub enum Content {
     File { text: String, mode: u32 },
     Link { target: String },
     Absent,
+}
+
+/// The value of `brickyard.NAME` on the kernel's command line.
+pub fn option<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let prefix = format!("brickyard.{name}=");
+    line.split_whitespace().rev().find_map(|word| word.strip_prefix(&prefix))
 }
 
 /// The parameters that the iPXE script passes to the installer on the kernel's command line.
@@ -87,9 +120,7 @@ impl Handover {
     /// `None` after a boot from the disk.
     pub fn from_options(line: &str) -> Result<Option<Handover>> {
         let option = |name: &str| {
-            let prefix = format!("brickyard.{name}=");
-            let value = line.split_whitespace().rev().find_map(|word| word.strip_prefix(&prefix));
-            value.with_context(|| format!("the kernel's command line has no {prefix}"))
+            option(line, name).with_context(|| format!("the kernel's command line has no brickyard.{name}="))
         };
         let Ok(server) = option("server") else { return Ok(None) };
         Ok(Some(Handover {

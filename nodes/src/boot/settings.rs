@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 
 use super::Shared;
-use super::protocol::{Content, DATA_LABEL, SWAP_LABEL, SYSTEM_LABEL, Setting};
+use super::protocol::{Content, DATA_LABEL, FSTAB, GRUB_CONFIG, SWAP_LABEL, SYSTEM_LABEL, Setting};
 use crate::inventory::{Group, Node, Role};
 use crate::{Site, TokenRole, hosts_file, program, records};
 
@@ -42,7 +42,7 @@ impl Settings {
 
 /// The options of both the network boot and the boot from disk.
 pub fn kernel_options(group: &Group) -> String {
-    // The installer must see all disks before it chooses one.
+    // Most disks then exist when the installer starts. Their names can still differ from boot to boot.
     format!("scsi_mod.scan=sync {}", group.kernel_options.as_deref().unwrap_or("quiet"))
 }
 
@@ -128,7 +128,7 @@ fn roles(all: &mut Settings, shared: &Shared, node: &Node) -> Result<()> {
     let namespaces: Vec<_> = shared.storage.servers()?.namespaces.iter().map(ToString::to_string).collect();
     let (join, is_disk, is_master) =
         (namespaces.join(","), node.role == Role::Disk, node.role == Role::Master);
-    all.file("etc/fstab", fstab(node, &join));
+    all.file(FSTAB, fstab(node, &join));
     all.link("var/lib/brickyard", Some(format!("{DATA}/{STATE}")));
     all.optional("etc/brickyard/client.token", Some(shared.storage.token(TokenRole::Client)?), 0o600);
     let token = is_disk.then(|| shared.storage.token(TokenRole::Brick)).transpose()?;
@@ -168,9 +168,6 @@ pub(super) fn of(shared: &Shared, node: &Node, group: &Group, nodes: &[Node]) ->
     ssh(&mut all, &shared.site, node)?;
     roles(&mut all, shared, node)?;
     let options = kernel_options(group);
-    all.file(
-        "boot/brickyard/grub.cfg",
-        format!("linux $prefix/kernel {options}\ninitrd $prefix/initrd\nboot\n"),
-    );
+    all.file(GRUB_CONFIG, format!("linux $prefix/kernel {options}\ninitrd $prefix/initrd\nboot\n"));
     Ok(all.0)
 }

@@ -1,9 +1,18 @@
-//! Which disk to use, and what to do with it.
+//! Which disk to use, and what to do with it. This writes nothing.
+//!
+//! 1. The node's own disk is found under any name, and is never partitioned again
+//!    (`an_own_disk_is_found_under_any_name_and_never_partitioned_again`).
+//! 2. A node that was installed gets a new disk only with the administrator's permission
+//!    (`an_installed_node_waits_for_its_disk`).
+//! 3. A wipe applies to the disk that has the stable name in `--disk`. Without such a name it applies to a machine's
+//!    only disk, if no message has described another (`a_wipe_hits_only_the_disk_that_was_described`).
 
-use anyhow::{Result, bail, ensure};
+use std::fmt;
 
-use super::disk::Disk;
+use super::disk::Record;
+use super::scan::{Content, Found, Opened};
 use crate::boot::protocol::Plan;
+use crate::values::DiskName;
 
 /// The first step that a disk needs. Each is followed by the later ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,134 +22,150 @@ pub enum Step {
     Boot,
 }
 
-/// The disk and its step. This writes nothing.
-pub fn choose<'a>(disks: &'a [Disk], plan: &Plan) -> Result<(&'a Disk, Step)> {
-    let mut foreign = Vec::new();
-    for disk in disks {
-        let (record, path) = (disk.record()?, disk.path().display());
-        match record {
-            Some(record) if record.cluster != plan.cluster => {
-                foreign.push(format!("{path} belongs to another cluster"))
-            }
-            Some(record) if record.node != *plan.node => {
-                foreign.push(format!("{path} belongs to the node {}", record.node))
-            }
-            Some(record) if record.table.is_none() => return Ok((disk, Step::Partition)),
-            Some(record) if record.image.as_ref() == Some(&plan.system.blake3) => {
-                return Ok((disk, Step::Boot));
-            }
-            Some(_) => return Ok((disk, Step::WriteImage)),
-            None if disk.is_empty()? => {}
-            None => foreign.push(format!("{path} holds foreign data")),
-        }
+/// The installer waits for another disk, or for the administrator.
+#[derive(Debug)]
+pub struct Undecided {
+    message: String,
+    /// The disks that the message describes.
+    pub described: Vec<DiskName>,
+}
+
+impl fmt::Display for Undecided {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
     }
-    ensure!(!disks.is_empty(), "the node has no disk");
-    let (found, set) = (foreign.join(", and "), format!("brickyard node set {}", plan.node));
-    match (foreign.is_empty(), disks.len()) {
-        (true, _) => Ok((&disks[0], Step::Partition)),
-        (false, 1) if plan.wipe => Ok((&disks[0], Step::Partition)),
-        (false, 1) => bail!("{found}; to erase it: {set} --wipe"),
-        (false, _) => {
-            bail!("{found}; choose a disk with: {set} --disk DISK, and add --wipe to erase that disk")
-        }
+}
+
+impl std::error::Error for Undecided {}
+
+fn own_record<'a>(found: &'a Found, plan: &Plan) -> Option<&'a Record> {
+    found.record().filter(|record| record.cluster == plan.cluster && record.node == *plan.node)
+}
+
+/// Whether a disk has this node's data partition.
+fn is_own(found: &Found, plan: &Plan) -> bool {
+    own_record(found, plan).is_some_and(|record| record.table.is_some())
+}
+
+fn is_empty(found: &Found) -> bool {
+    matches!(found.content(), Some(Content::Empty))
+}
+
+fn is_named(found: &Found, plan: &Plan) -> bool {
+    plan.disk.as_ref().is_some_and(|name| found.has_name(name))
+}
+
+/// The disks that matter: all but the removable ones that have nothing to do with this node.
+fn relevant<'a>(disks: &'a [Found], plan: &Plan) -> Vec<&'a Found> {
+    let matters =
+        |found: &&Found| found.is_fixed || is_named(found, plan) || own_record(found, plan).is_some();
+    disks.iter().filter(matters).collect()
+}
+
+/// Whether a wipe without a stable name can mean only one disk.
+fn is_beyond_doubt(disks: &[Found], plan: &Plan) -> bool {
+    let [only] = relevant(disks, plan)[..] else { return false };
+    match &plan.described[..] {
+        [] => !plan.was_installed,
+        [name] => only.has_name(name),
+        _ => false,
     }
+}
+
+/// The disk and its step.
+pub fn choose<'a>(disks: &'a [Found], plan: &Plan) -> Result<(&'a Opened, Step), Undecided> {
+    let stop = |reason: &str| undecided(reason, disks, plan);
+    let take =
+        |found: &'a Found, step| found.opened.as_ref().map(|opened| (opened, step)).map_err(|_| stop(""));
+    let those = |test: &dyn Fn(&Found) -> bool| disks.iter().filter(|found| test(found)).collect::<Vec<_>>();
+    let is_stable = plan.disk.as_ref().is_some_and(DiskName::is_stable);
+    let targets = those(&|found| if plan.disk.is_some() { is_named(found, plan) } else { found.is_fixed });
+    let no_target = || match &plan.disk {
+        Some(name) => stop(&format!("the node has no disk {name}")),
+        None => stop("the node has no disk"),
+    };
+    if is_stable && targets.is_empty() {
+        return Err(no_target());
+    }
+    let is_eligible = |found: &Found| !is_stable || is_named(found, plan);
+    let mut own = those(&|found| is_own(found, plan) && is_eligible(found));
+    // A wipe with a stable name moves the node to that disk.
+    if own.is_empty() && !plan.wipe {
+        own = those(&|found| is_own(found, plan));
+    }
+    match own[..] {
+        [] => {}
+        [only] => {
+            let is_current =
+                only.record().is_some_and(|record| record.image.as_ref() == Some(&plan.system.blake3));
+            return take(only, if is_current { Step::Boot } else { Step::WriteImage });
+        }
+        _ => return Err(stop("several disks have this node's system")),
+    }
+    let may_wipe = plan.wipe && (is_stable || is_beyond_doubt(disks, plan));
+    if plan.was_installed && !may_wipe {
+        return Err(stop("waiting for the disk with this node's system, which is missing"));
+    }
+    if let Some(interrupted) =
+        disks.iter().find(|found| own_record(found, plan).is_some() && is_eligible(found))
+    {
+        return take(interrupted, Step::Partition);
+    }
+    match targets[..] {
+        [] => Err(no_target()),
+        [first, ..] if targets.iter().all(|found| is_empty(found)) => take(first, Step::Partition),
+        [only] if may_wipe => take(only, Step::Partition),
+        [_, _, ..] if is_stable => Err(stop("the name in --disk fits several disks")),
+        _ if plan.wipe => Err(stop("it is not certain which disk may be erased")),
+        _ => Err(stop("")),
+    }
+}
+
+/// Such as `/dev/sdb (3.6 TiB, WDC_WD40EFRX-68N, serial number WD-123; --disk WD-123) holds foreign data`.
+fn describe(found: &Found, disks: &[Found], plan: &Plan) -> String {
+    let size = found.opened.as_ref().map(|opened| files::units::size(opened.disk.size()));
+    let serial = found.identity.serial.as_ref().map(|serial| format!("serial number {serial}"));
+    let facts = [
+        Some(size.unwrap_or_else(|_| "unknown size".to_owned())),
+        found.identity.model.clone(),
+        Some(serial.unwrap_or_else(|| "reports no serial number".to_owned())),
+    ];
+    let facts = facts.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let name = found.stable_name(disks).map(|name| format!("; --disk {name}")).unwrap_or_default();
+    let state = match found.opened.as_ref().map(|opened| &opened.content) {
+        Err(error) => format!("is unusable: {error:#}"),
+        Ok(Content::Empty) => "is empty".to_owned(),
+        Ok(Content::Foreign) => "holds foreign data".to_owned(),
+        Ok(Content::Recorded(record)) if record.cluster != plan.cluster => {
+            "belongs to another cluster".to_owned()
+        }
+        Ok(Content::Recorded(record)) => format!("belongs to the node {}", record.node),
+    };
+    format!("{} ({facts}{name}) {state}", found.path.display())
+}
+
+/// The advice comes last, so that a message that is cut never has it without the descriptions.
+fn undecided(reason: &str, disks: &[Found], plan: &Plan) -> Undecided {
+    let (listed, set) = (relevant(disks, plan), format!("brickyard node set {}", plan.node));
+    let described: Vec<_> = listed.iter().filter_map(|found| found.stable_name(disks)).collect();
+    let advice = match (&listed[..], &described[..]) {
+        _ if listed.iter().all(|found| found.opened.is_err()) => String::new(),
+        _ if listed.iter().any(|found| is_own(found, plan)) => {
+            format!("choose the disk to boot with: {set} --disk DISK")
+        }
+        ([only], [name]) if is_empty(only) && !plan.was_installed => {
+            format!("to install on it: {set} --disk {name}")
+        }
+        ([_], [name]) => format!("to erase it and install on it: {set} --disk {name} --wipe"),
+        _ if plan.was_installed => format!("to erase one and install on it: {set} --disk DISK --wipe"),
+        _ => format!("choose one with: {set} --disk DISK, and add --wipe to erase it"),
+    };
+    let mut parts = vec![reason.to_owned()];
+    parts.extend(listed.iter().map(|found| describe(found, disks, plan)));
+    parts.push(advice);
+    parts.retain(|part| !part.is_empty());
+    Undecided { message: parts.join("; "), described }
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
-pub(super) mod tests {
-    use vm::image::Part;
-
-    use super::*;
-    use crate::installer::disk::{Partition, Record};
-
-    const SIZE: u64 = 128 << 20;
-
-    pub fn plan() -> Plan {
-        Plan {
-            cluster: "c".repeat(32),
-            node: "n".repeat(61).parse().unwrap(),
-            image: "debian-1".parse().unwrap(),
-            system: Part { size: 5, blake3: blake3::hash(b"image").to_string() },
-            disk: None,
-            wipe: false,
-            system_mib: 8,
-            swap_mib: 0,
-        }
-    }
-
-    fn empty() -> Disk {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        file.as_file().set_len(SIZE).unwrap();
-        Disk::open(file.path()).unwrap()
-    }
-
-    fn foreign(offset: u64) -> Disk {
-        let disk = empty();
-        disk.write(offset, b"x").unwrap();
-        disk
-    }
-
-    fn initialised(plan: &Plan, image: Option<&str>) -> Disk {
-        let disk = foreign(0);
-        let table = Some(disk.partition(&disk.sizes_for(plan).unwrap()).unwrap());
-        let mut record = Record::new(plan);
-        (record.table, record.image) = (table, image.map(str::to_owned));
-        disk.set_record(&record).unwrap();
-        disk
-    }
-
-    /// The place of the chosen disk in the list, and its step.
-    fn step(disks: Vec<Disk>, wipe: bool) -> Result<(usize, Step), String> {
-        let (chosen, step) = choose(&disks, &Plan { wipe, ..plan() }).map_err(|error| error.to_string())?;
-        Ok((disks.iter().position(|disk| disk.path() == chosen.path()).unwrap(), step))
-    }
-
-    #[test]
-    fn an_own_disk_is_never_partitioned_again() {
-        let plan = plan();
-        for wipe in [false, true] {
-            let with = |image| step(vec![foreign(0), empty(), initialised(&plan, image)], wipe);
-            assert_eq!(with(Some(&plan.system.blake3)), Ok((2, Step::Boot)));
-            assert_eq!(with(Some("another")), Ok((2, Step::WriteImage)));
-            assert_eq!(with(None), Ok((2, Step::WriteImage)));
-        }
-        assert_eq!(initialised(&plan, None).size_of(Partition::Data).unwrap(), 85 << 20);
-    }
-
-    #[test]
-    fn an_empty_disk_and_an_interrupted_one_are_partitioned() {
-        assert_eq!(step(vec![empty(), empty()], false), Ok((0, Step::Partition)));
-        let interrupted = foreign(0);
-        interrupted.set_record(&Record::new(&plan())).unwrap();
-        assert_eq!(step(vec![empty(), interrupted], false), Ok((1, Step::Partition)));
-        assert!(
-            empty()
-                .sizes_for(&Plan { swap_mib: 32, ..plan() })
-                .unwrap_err()
-                .to_string()
-                .contains("has 128 MiB")
-        );
-    }
-
-    #[test]
-    fn foreign_data_needs_a_wipe_of_one_named_disk() {
-        let repartitioned = || {
-            let disk = initialised(&plan(), None);
-            disk.partition(&[(Partition::Data, 8)]).unwrap();
-            disk
-        };
-        let disks: [&dyn Fn() -> Disk; 5] = [
-            &|| foreign(65536),
-            &|| foreign(SIZE - 4096),
-            &|| initialised(&Plan { cluster: "d".repeat(32), ..plan() }, None),
-            &|| initialised(&Plan { node: "other".parse().unwrap(), ..plan() }, None),
-            &repartitioned,
-        ];
-        for disk in disks {
-            assert!(step(vec![disk()], false).unwrap_err().ends_with("--wipe"));
-            assert_eq!(step(vec![disk()], true), Ok((0, Step::Partition)));
-            assert!(step(vec![empty(), disk()], true).unwrap_err().contains("--disk DISK"));
-        }
-    }
-}
+pub(super) mod tests;

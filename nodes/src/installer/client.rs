@@ -14,12 +14,15 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-use crate::boot::protocol;
+use crate::boot::protocol::{self, Progress};
 use crate::presence::{Report, Stage};
 use crate::records::Version;
+use crate::values::DiskName;
 
 /// The longest silence of the server. It covers a switch that takes half a minute to forward a new link.
 const SILENCE: Duration = Duration::from_secs(90);
+/// The most characters of a report. That describes about 60 disks.
+const MESSAGE_MAX: usize = 8000;
 
 #[derive(Debug)]
 pub struct Client {
@@ -51,6 +54,7 @@ impl Client {
         // Its errors arrive through the response.
         tokio::spawn(connection);
         let request = Request::builder().method(method).uri(path).header("host", self.server.to_string());
+        let request = request.header(protocol::STABLE_NAMES, "1");
         let mut response =
             timeout(SILENCE, sender.send_request(request.body(Full::<Bytes>::from(body))?)).await??;
         let (is_refused, mut reason) = (!response.status().is_success(), Vec::new());
@@ -85,8 +89,14 @@ impl Client {
         self.json(Method::POST, path)
     }
 
-    pub fn report(&self, stage: Stage, message: &str) -> Result<()> {
-        let report = Report { version: Version, stage, message: message.chars().take(1000).collect() };
-        self.call(Method::POST, protocol::REPORT, serde_json::to_vec(&report)?, &mut std::io::sink())
+    pub fn report(&self, stage: Stage, message: &str, described: &[DiskName]) -> Result<()> {
+        let report = Report { version: Version, stage, message: message.chars().take(MESSAGE_MAX).collect() };
+        let described = described.iter().take(protocol::DESCRIBED_MAX).cloned().collect();
+        self.call(
+            Method::POST,
+            protocol::REPORT,
+            serde_json::to_vec(&Progress { report, described })?,
+            &mut std::io::sink(),
+        )
     }
 }

@@ -64,6 +64,9 @@ pub struct Record {
     pub table: Option<String>,
     /// The BLAKE3 checksum of the image on the system partition.
     pub image: Option<String>,
+    /// The fingerprint of the disk's former content, if `--disk` has named the disk by that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<String>,
 }
 
 impl Record {
@@ -74,8 +77,15 @@ impl Record {
             node: plan.node.to_string(),
             table: None,
             image: None,
+            fingerprint: None,
         }
     }
+}
+
+/// What the kernel puts in front of the number of a disk's partition.
+pub fn partition_prefix(disk: &str) -> String {
+    let separator = if disk.ends_with(|char: char| char.is_ascii_digit()) { "p" } else { "" };
+    format!("{disk}{separator}")
 }
 
 /// A block device, or a file in tests.
@@ -106,7 +116,11 @@ impl Disk {
         self.sector
     }
 
-    fn read(&self, offset: u64, length: u64) -> Result<Vec<u8>> {
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    pub fn read(&self, offset: u64, length: u64) -> Result<Vec<u8>> {
         let mut bytes = vec![0; length.min(self.size.saturating_sub(offset)) as usize];
         self.file
             .read_exact_at(&mut bytes, offset)
@@ -120,9 +134,9 @@ impl Disk {
         written.with_context(|| format!("cannot write {}", self.path.display()))
     }
 
-    pub fn is_empty(&self) -> Result<bool> {
-        let edges = [self.read(0, EDGE_BYTES)?, self.read(self.size.saturating_sub(EDGE_BYTES), EDGE_BYTES)?];
-        Ok(edges.iter().flatten().all(|byte| *byte == 0))
+    /// The bytes at both ends. They are zeros on an empty disk.
+    pub fn edges(&self) -> Result<Vec<u8>> {
+        Ok([self.read(0, EDGE_BYTES)?, self.read(self.size.saturating_sub(EDGE_BYTES), EDGE_BYTES)?].concat())
     }
 
     fn config(&self) -> Result<GptConfig> {
@@ -211,15 +225,19 @@ impl Disk {
         Ok(entry.first_lba * self.sector..(entry.last_lba + 1) * self.sector)
     }
 
+    /// A partition's GUID, if the disk has that partition.
+    pub fn guid_of(&self, partition: Partition) -> Result<Option<String>> {
+        Ok(self.table()?.partitions().get(&(partition as u32)).map(|entry| entry.part_guid.to_string()))
+    }
+
     pub fn size_of(&self, partition: Partition) -> Result<u64> {
         self.extent(partition).map(|bytes| bytes.end - bytes.start)
     }
 
     /// The kernel's device of a partition, such as `/dev/sda3` or `/dev/nvme0n1p3`.
     pub fn device(&self, partition: Partition) -> Result<PathBuf> {
-        let name = self.path.display().to_string();
-        let separator = if name.ends_with(|char: char| char.is_ascii_digit()) { "p" } else { "" };
-        let device = PathBuf::from(format!("{name}{separator}{}", partition as u32));
+        let prefix = partition_prefix(&self.path.display().to_string());
+        let device = PathBuf::from(format!("{prefix}{}", partition as u32));
         ensure!(device.exists(), "the kernel has not made {}", device.display());
         Ok(device)
     }

@@ -17,6 +17,8 @@ const BOOT_CODE_BYTES: usize = 440;
 const FIRST_SECTOR_AT: usize = 0x5c;
 /// In that sector: the number of the sector with which the second stage goes on.
 const NEXT_SECTOR_AT: usize = 0x1f4;
+/// In the protective MBR: the boot flag of its one partition.
+const BOOT_FLAG_AT: u64 = 446;
 
 fn image(name: &str) -> Result<Vec<u8>> {
     std::fs::read(Path::new(DIR).join(name)).with_context(|| format!("the initramfs has no {name}"))
@@ -51,6 +53,36 @@ fn for_uefi(disk: &Disk) -> Result<()> {
     Ok(device.sync_all()?)
 }
 
+/// Some BIOSes boot only a disk whose MBR has the boot flag, and some UEFI firmware ignores a disk that has it.
+pub fn set_boot_flag(disk: &Disk, is_uefi: bool) -> Result<()> {
+    let flag = [if is_uefi { 0 } else { 0x80 }];
+    if disk.read(BOOT_FLAG_AT, 1)? == flag { Ok(()) } else { disk.write(BOOT_FLAG_AT, &flag) }
+}
+
 pub fn install(disk: &Disk) -> Result<()> {
     for_bios(disk).and_then(|()| for_uefi(disk)).context("cannot install GRUB")
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use gpt::disk::LogicalBlockSize;
+    use gpt::mbr::ProtectiveMBR;
+
+    use super::*;
+    use crate::installer::choice::tests::{initialised, plan};
+
+    #[test]
+    fn the_boot_flag_follows_the_firmware() {
+        let disk = initialised(&plan(), None).disk();
+        for (is_uefi, flag) in [(false, 0x80), (true, 0)] {
+            set_boot_flag(&disk, is_uefi).unwrap();
+            let mbr =
+                ProtectiveMBR::from_bytes(&disk.read(0, 512).unwrap(), LogicalBlockSize::Lb512).unwrap();
+            assert_eq!(
+                mbr.partition(0).map(|entry| (entry.boot_indicator, entry.os_type)),
+                Some((flag, 0xee))
+            );
+        }
+    }
 }

@@ -1,46 +1,26 @@
-//! The hardware, as the initramfs sees it.
+//! The firmware and the network cards, as the initramfs sees them.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use crate::boot::protocol::Handover;
 use crate::{program, records};
 
-/// The list of disks must stay the same for this long, because controllers report their disks one by one.
-const SETTLE: Duration = Duration::from_secs(1);
-
-fn attribute(device: &Path, name: &str) -> Result<String> {
-    Ok(records::text(&device.join(name))?.trim().to_owned())
+/// The name and the MAC address of each card.
+pub fn cards() -> Result<Vec<(String, String)>> {
+    let all = Path::new("/sys/class/net");
+    // The directory also has entries that are no cards.
+    let card = |name: String| {
+        let address = records::text(&all.join(&name).join("address")).ok()?;
+        Some((name, address.trim().to_owned()))
+    };
+    Ok(records::names(all)?.into_iter().filter_map(card).collect())
 }
 
-fn fixed_disks() -> Result<Vec<PathBuf>> {
-    let (all, mut disks) = (Path::new("/sys/block"), Vec::new());
-    for name in records::names(all)? {
-        let device = all.join(&name);
-        let flags =
-            [attribute(&device, "removable")?, attribute(&device, "ro")?, attribute(&device, "hidden")?];
-        if device.join("device").exists()
-            && !flags.contains(&"1".to_owned())
-            && attribute(&device, "size")? != "0"
-        {
-            disks.push(Path::new("/dev").join(name));
-        }
-    }
-    Ok(disks)
-}
-
-/// The disks that are neither removable nor read-only, in the order of their names.
-pub fn disks() -> Result<Vec<PathBuf>> {
-    loop {
-        let before = fixed_disks()?;
-        std::thread::sleep(SETTLE);
-        if fixed_disks()? == before {
-            return Ok(before);
-        }
-    }
+pub fn is_uefi() -> bool {
+    Path::new("/sys/firmware/efi").exists()
 }
 
 pub fn reboot() -> Result<()> {
@@ -57,11 +37,9 @@ pub struct Card(String);
 
 impl Card {
     pub fn bring_up(handover: &Handover) -> Result<Card> {
-        let all = Path::new("/sys/class/net");
-        let is_it =
-            |name: &String| attribute(&all.join(name), "address").is_ok_and(|mac| mac == *handover.mac);
-        let name = records::names(all)?.into_iter().find(is_it);
-        let name = name
+        let (name, _) = cards()?
+            .into_iter()
+            .find(|(_, mac)| *mac == *handover.mac)
             .with_context(|| format!("the image has no driver or firmware for the card {}", handover.mac))?;
         ip(&["address", "flush", "dev", &name])?;
         ip(&["address", "add", &handover.address.to_string(), "dev", &name])?;

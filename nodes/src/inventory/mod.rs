@@ -162,8 +162,14 @@ impl<'a> Change<'a> {
             membership::move_hosts(site.root(), &moves)?;
         }
         for Node { name, .. } in &removed {
-            let traces =
-                [site.report(name), site.boot(name), site.hold(name), site.host_key(name), site.node(name)];
+            let traces = [
+                site.report(name),
+                site.disks(name),
+                site.boot(name),
+                site.hold(name),
+                site.host_key(name),
+                site.node(name),
+            ];
             traces.iter().try_for_each(|path| records::remove(path))?;
         }
         written.iter().try_for_each(|node| node.store(site))?;

@@ -65,7 +65,7 @@ pub struct Node {
     pub domain: Option<Label>,
     /// For the group's power commands.
     pub bmc: Option<Bmc>,
-    /// The installer may overwrite foreign data, once.
+    /// The installer may overwrite foreign data or replace the node's disk, once.
     pub wipe: bool,
 }
 
