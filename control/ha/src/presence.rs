@@ -2,6 +2,7 @@
 //!
 //! All facts are in the file's name, so an entry needs no space on a brick. Any user can read the entries.
 //! The lock is a write lock, which needs write access, so no user can make a dead process look alive.
+//! A user's read locks on a dead entry cannot make a test of it fail either, however many they are.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -23,10 +24,13 @@ pub struct Presence {
     _locked: File,
 }
 
+fn whole_file(kind: libc::c_int) -> libc::flock {
+    libc::flock { l_type: kind as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
+}
+
 /// Sets an open file description lock on the whole file, without waiting.
 fn set_lock(file: &File, kind: libc::c_int) -> nix::Result<()> {
-    let whole = libc::flock { l_type: kind as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
-    fcntl(file, FcntlArg::F_OFD_SETLK(&whole)).map(drop)
+    fcntl(file, FcntlArg::F_OFD_SETLK(&whole_file(kind))).map(drop)
 }
 
 /// Asks for the lock, because only a request makes the namespace end the session of a dead holder.
@@ -34,6 +38,12 @@ fn is_locked(file: &File) -> nix::Result<bool> {
     match set_lock(file, libc::F_RDLCK) {
         Ok(()) => set_lock(file, libc::F_UNLCK).map(|()| false),
         Err(Errno::EAGAIN | Errno::EACCES) => Ok(true),
+        // Readers may hold as many locks as a file can have. A query needs no lock, and fails only in an outage.
+        Err(Errno::ENOLCK) => {
+            let mut conflict = whole_file(libc::F_RDLCK);
+            fcntl(file, FcntlArg::F_OFD_GETLK(&mut conflict))?;
+            Ok(libc::c_int::from(conflict.l_type) != libc::F_UNLCK)
+        }
         Err(error) => Err(error),
     }
 }
