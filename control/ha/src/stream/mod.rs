@@ -69,7 +69,8 @@ pub struct Stream {
 impl Stream {
     /// Makes a stream in the directory `streams`, whose first frame is `start`, and returns its client end.
     pub fn create(streams: &Path, name: &str, start: Start) -> Result<(Stream, Sender)> {
-        let (disk, new) = (Disk::default(), streams.join(format!("{}{name}", disk::UNFINISHED)));
+        // The temporary name does not show the final one, which another user could take first.
+        let (disk, new) = (Disk::default(), streams.join(format!("{}{}", disk::UNFINISHED, disk::unique())));
         if !disk.make_dir(&new, 0o700)? {
             return Err(Error::Format { path: new, reason: "it exists already".into() });
         }
