@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
 use files::text_file::{self, duration};
@@ -99,10 +100,8 @@ impl FailoverFile {
 
     /// Keeps the settings in force for all processes, for the time when the file has a mistake. For the active master.
     pub fn accept(&self, layout: &Layout) -> Result<()> {
-        if read(&layout.master().join(ACCEPTED)).is_ok_and(|(_, text)| text == self.text) {
-            return Ok(());
-        }
-        Disk::default().publish(&layout.master(), ACCEPTED, self.text.as_bytes(), 0o644)
+        // Only daemons read the copy, and the notification command may hold a secret.
+        Access::private().update(&layout.master().join(ACCEPTED), &self.text)
     }
 }
 
@@ -127,6 +126,15 @@ mod tests {
     #[test]
     fn a_new_clusters_file_has_the_defaults() {
         assert_eq!(Failover::load(&cluster().1).unwrap(), Failover::default());
+    }
+
+    #[test]
+    fn the_last_valid_version_is_private_even_if_an_earlier_release_wrote_it() {
+        let (_dir, layout) = cluster();
+        let (copy, mut settings) = (layout.master().join(ACCEPTED), FailoverFile::default());
+        files::publish(&copy, DEFAULT.as_bytes(), 0o644).unwrap();
+        settings.reload(&layout).and_then(|()| settings.accept(&layout)).unwrap();
+        assert_eq!(Access::with_text(&copy).unwrap(), (Access::private(), DEFAULT.to_owned()));
     }
 
     #[test]
