@@ -3,9 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::exists;
-use files::{At, Error, Result, request, text_file};
+use files::names::find_host;
+use files::{At, Error, Result, request};
 use ha::presence;
 
 use crate::directory::{Files, Move, STOPPED, State};
@@ -82,7 +84,7 @@ fn create(path: &Path) -> Result<()> {
 /// The file has a mistake, the service exists and `replace` is not set, or it does not come up. It stays defined in
 /// the last case.
 pub fn add(root: &Path, name: &str, source: &Path, replace: bool) -> Result<Status> {
-    let (disk, files, text) = (Disk::default(), open(root, name)?, text_file::read(source)?);
+    let (disk, files, (access, text)) = (Disk::default(), open(root, name)?, Access::with_text(source)?);
     Spec::parse(&text, source)?;
     let is_new = !exists(&files.file())?;
     if !is_new && !replace {
@@ -92,8 +94,7 @@ pub fn add(root: &Path, name: &str, source: &Path, replace: bool) -> Result<Stat
     if is_new {
         disk.remove(&files.dir().join(STOPPED))?;
     }
-    disk.publish(&files.layout.services(), &files.file_name(), text.as_bytes(), 0o644)?;
-    disk.sync_dir(&files.layout.services())?;
+    files.install(&text, &access)?;
     forget_failures(&files)?;
     if files.orders()?.stopped { status::read(&files) } else { wait_until_up(&files) }
 }
@@ -140,7 +141,14 @@ pub fn remove(root: &Path, name: &str) -> Result<()> {
 }
 
 fn plan_move(status: &Status, from: Option<&str>, to: Option<&str>) -> Result<Move, String> {
-    let runs_on = |host: &str| status.instances.iter().any(|instance| instance.host == host);
+    let running = || status.instances.iter().map(|instance| &instance.host);
+    let known: Vec<&String> = running().chain(&status.standby).chain(status.failed.keys()).collect();
+    let agent_of = |name: Option<&str>| {
+        let found = name.map(|name| find_host(name, known.iter().copied())).transpose();
+        found.map(Option::flatten).map_err(|error| error.to_string())
+    };
+    let (from, to) = (agent_of(from)?.or(from), agent_of(to)?.or(to));
+    let runs_on = |host: &str| running().any(|own| own == host);
     let from = match (from, &status.instances[..]) {
         (_, []) => return Err("it does not run".into()),
         (Some(from), _) if !runs_on(from) => return Err(format!("it does not run on {from}")),

@@ -14,16 +14,19 @@
 //! ```
 //!
 //! Failover depends on names and locks only, so it works while all bricks are full.
+//!
+//! The definition may hold secrets. `accepted.toml` and `failed,HOST` have no reader that it lacks.
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::os::unix::fs::MetadataExt;
+use std::io::Write;
 use std::path::PathBuf;
 
+use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::plain_name;
-use files::{At, Error, Result, text_file};
+use files::{At, Error, Result};
 use serde::Serialize;
 
 use crate::paths::ServicePaths;
@@ -115,11 +118,20 @@ pub(crate) struct Orders {
     pub failed: BTreeSet<String>,
 }
 
+/// A valid definition.
+#[derive(Debug)]
+pub(crate) struct Valid {
+    pub spec: Spec,
+    pub text: String,
+    /// The access to the file that the text is from.
+    access: Access,
+}
+
 /// A service's definition as it is in force.
 #[derive(Debug)]
 pub(crate) struct Definition {
-    /// The definition and its text. `None` if the file has never been valid.
-    pub valid: Option<(Spec, String)>,
+    /// `None` if the file has never been valid.
+    pub valid: Option<Valid>,
     /// What is wrong with the file now.
     pub mistake: Option<Error>,
 }
@@ -171,8 +183,10 @@ impl Files {
 
     /// Reads the definition. A missing file is an error.
     pub fn definition(&self) -> Result<Definition> {
-        let load =
-            |path: PathBuf| text_file::read(&path).and_then(|text| Ok((Spec::parse(&text, &path)?, text)));
+        let load = |path: PathBuf| -> Result<Valid> {
+            let (access, text) = Access::with_text(&path)?;
+            Ok(Valid { spec: Spec::parse(&text, &path)?, text, access })
+        };
         let mistake = match load(self.file()) {
             Err(mistake @ Error::Config(_)) => Some(mistake),
             other => return Ok(Definition { valid: Some(other?), mistake: None }),
@@ -183,10 +197,37 @@ impl Files {
         }
     }
 
-    /// Keeps a valid definition's text for the time when the file has a mistake. It is as private as the file.
-    pub fn accept(&self, text: &str) -> Result<()> {
-        let mode = self.file().metadata().at("stat", &self.file())?.mode();
-        self.update(ACCEPTED, text, if mode & 0o004 == 0 { 0o600 } else { 0o644 })
+    /// Writes the service file. It keeps its access, unless that would show every user the text of a restricted `source`.
+    pub fn install(&self, text: &str, source: &Access) -> Result<()> {
+        let old = disk::optional(Access::of(&self.file()))?;
+        if let Some(old) = old.filter(|old| source.is_public() || old.is_closed_to_others()) {
+            return old.publish(&self.file(), text.as_bytes());
+        }
+        let (disk, mode) = (Disk::default(), if source.is_public() { 0o644 } else { 0o600 });
+        disk.publish(&self.layout.services(), &self.file_name(), text.as_bytes(), mode)?;
+        disk.sync_dir(&self.layout.services())
+    }
+
+    /// The access for a file that repeats a part of the definition in force. While the service file has a mistake, a reader
+    /// must be admitted both by it and by the last valid one.
+    fn access_for_copies(&self, valid: &Valid) -> Result<Access> {
+        let (then, now) = (valid.access.for_copy(), Access::of(&self.file())?.for_copy());
+        Ok(if now == then || now.is_public() { then } else { Access::private() })
+    }
+
+    /// Keeps a valid definition's text for the time when the file has a mistake.
+    pub fn accept(&self, valid: &Valid) -> Result<()> {
+        self.access_for_copies(valid)?.update(&self.dir().join(ACCEPTED), &valid.text)
+    }
+
+    /// Records why the service has failed on a host. The reason quotes the command's output.
+    pub fn record_failure(&self, host: &str, reason: &str) -> Result<()> {
+        // The name must appear even if the definition cannot be read, or the filesystem is full.
+        let valid = self.definition().ok().and_then(|definition| definition.valid);
+        let access = valid.and_then(|valid| self.access_for_copies(&valid).ok());
+        let path = self.failure(host);
+        let mut file = access.unwrap_or_else(Access::private).create(&path)?;
+        file.write_all(format!("{reason}\n").as_bytes()).at("write", &path)
     }
 
     /// Replaces a file in the service's directory, unless it has this text already.
@@ -205,7 +246,10 @@ impl Files {
     }
 
     pub fn reason_of_failure(&self, host: &str) -> Result<Option<String>> {
-        self.read(&format!("{FAILED},{host}"))
+        match self.read(&format!("{FAILED},{host}")) {
+            Err(error) if error.is_denied() => Ok(Some("only root can read the reason".into())),
+            other => other,
+        }
     }
 
     pub fn orders(&self) -> Result<Orders> {
@@ -230,7 +274,18 @@ impl Files {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+    use std::path::Path;
+
     use super::*;
+
+    fn accept(files: &Files) {
+        files.accept(&files.definition().unwrap().valid.unwrap()).unwrap();
+    }
+
+    fn mode_of(path: &Path) -> u32 {
+        path.metadata().unwrap().mode() & 0o777
+    }
 
     /// A new control directory.
     fn cluster() -> (tempfile::TempDir, Layout) {
@@ -247,10 +302,54 @@ mod tests {
         files.make_directories().unwrap();
         std::fs::write(files.file(), "comand = 'x'").unwrap();
         assert!(files.definition().unwrap().valid.is_none());
-        files.accept("command = 'x'").unwrap();
+        std::fs::write(files.file(), "command = 'x'").unwrap();
+        accept(&files);
+        std::fs::write(files.file(), "comand = 'x'").unwrap();
         let definition = files.definition().unwrap();
-        assert_eq!(definition.valid.unwrap().1, "command = 'x'");
+        assert_eq!(definition.valid.unwrap().text, "command = 'x'");
         assert!(definition.mistake.unwrap().to_string().contains("web.toml, line 1: unknown field `comand`"));
+    }
+
+    #[test]
+    fn an_installed_file_keeps_its_mode_and_a_private_source_stays_private() {
+        let (dir, layout) = cluster();
+        let (files, source) = (Files::new(&layout, "web").unwrap(), dir.path().join("source"));
+        for (old, of_source, expected) in [
+            (None, 0o600, 0o600),
+            (None, 0o640, 0o600),
+            (Some(0o600), 0o644, 0o600),
+            (Some(0o640), 0o600, 0o640),
+            (Some(0o664), 0o644, 0o664),
+            (Some(0o644), 0o600, 0o600),
+        ] {
+            Disk::default().remove(&files.file()).unwrap();
+            old.into_iter().for_each(|mode| files::publish(&files.file(), b"old", mode).unwrap());
+            files::publish(&source, b"new", of_source).unwrap();
+            files.install("new", &Access::of(&source).unwrap()).unwrap();
+            assert_eq!(mode_of(&files.file()), expected, "{old:?} from {of_source:o}");
+            assert_eq!(std::fs::read(files.file()).unwrap(), b"new");
+        }
+    }
+
+    #[test]
+    fn the_accepted_copy_and_a_failure_have_no_reader_that_the_definition_lacks() {
+        let (_dir, layout) = cluster();
+        let files = Files::new(&layout, "web").unwrap();
+        files.make_directories().unwrap();
+        for (text, mode, expected) in [
+            ("command = 'x'", 0o644, 0o644),
+            ("command = 'x'", 0o640, 0o640),
+            ("a public mistake", 0o644, 0o640),
+            ("command = 'x'", 0o644, 0o644),
+            ("a private mistake", 0o600, 0o600),
+        ] {
+            files::publish(&files.file(), text.as_bytes(), mode).unwrap();
+            accept(&files);
+            Disk::default().remove(&files.failure("a")).unwrap();
+            files.record_failure("a", "wrong password: x").unwrap();
+            let copies = [files.dir().join(ACCEPTED), files.failure("a")];
+            assert_eq!(copies.map(|path| mode_of(&path)), [expected; 2], "{text}, {mode:o}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use files::{At, Result, Stop, WarnOnce, disk};
 use ha::Children;
 use ha::background::{Background, ManagerConfig};
 
-use crate::directory::{self, Files};
+use crate::directory::{self, Files, Valid};
 use crate::paths::ServicePaths;
 use crate::supervisor;
 
@@ -81,7 +81,9 @@ impl Supervisors {
                 warn_once.warn(effect, &mistake);
                 mistakes.insert(name.clone(), warn_once);
             }
-            if valid.is_some_and(|(spec, _)| spec.may_run_on(host) || spec.on_change_for(host).is_some()) {
+            if valid
+                .is_some_and(|Valid { spec, .. }| spec.may_run_on(host) || spec.on_change_for(host).is_some())
+            {
                 wanted.insert(name);
             }
         }

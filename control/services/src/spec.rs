@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use files::names::plain_name;
+use files::names::{plain_name, same_host};
 use files::text_file::{self, duration};
 use files::{Error, Result, shown};
 use ha::stage::Launch;
@@ -169,14 +169,18 @@ impl Spec {
     }
 
     pub fn may_run_on(&self, host: &str) -> bool {
-        self.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
+        self.hosts.as_ref().is_none_or(|hosts| is_among(host, hosts))
     }
 
     /// The `on_change` command, if this host runs it.
     pub fn on_change_for(&self, host: &str) -> Option<&str> {
-        let here = self.on_change_hosts.as_ref().map_or(self.may_run_on(host), |hosts| hosts.contains(host));
+        let here = self.on_change_hosts.as_ref().map_or(self.may_run_on(host), |hosts| is_among(host, hosts));
         self.on_change.as_deref().filter(|_| here)
     }
+}
+
+fn is_among(host: &str, hosts: &BTreeSet<String>) -> bool {
+    hosts.iter().any(|listed| same_host(listed, host))
 }
 
 #[cfg(test)]
@@ -217,6 +221,12 @@ mod tests {
         let revision = |text| parse(text).unwrap().revision();
         assert_eq!(revision("command = 'x'"), revision("command = 'x'\ninstances = 2\non_change = 'y'"));
         assert_ne!(revision("command = 'x'"), revision("command = 'x'\nuser = 'www'"));
+    }
+
+    #[test]
+    fn a_host_is_listed_with_or_without_its_domain() {
+        let spec = parse("command = 'x'\nhosts = ['N1', 'n2.a.org']").unwrap();
+        assert_eq!(["n1.a.org", "n2", "n2.b.org"].map(|host| spec.may_run_on(host)), [true, true, false]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use files::{Error, Result, disk};
 use ha::presence;
 use serde::Serialize;
 
-use crate::directory::{self, Entry, Files, State};
+use crate::directory::{self, Entry, Files, State, Valid};
 use crate::spec::Spec;
 
 /// A service in one word.
@@ -111,7 +111,7 @@ pub(crate) fn read(files: &Files) -> Result<Status> {
         || Error::Config(format!("there is no service {}: see `brickyard service list`", files.name));
     let definition = disk::optional(files.definition())?.ok_or_else(missing)?;
     let mut status = Status::invalid(&files.name, definition.mistake.as_ref());
-    let Some((spec, text)) = definition.valid else { return Ok(status) };
+    let Some(Valid { spec, text, .. }) = definition.valid else { return Ok(status) };
     let orders = files.orders()?;
     for host in orders.failed.iter().filter(|host| spec.may_run_on(host)) {
         let reason = files.reason_of_failure(host)?.unwrap_or_default();

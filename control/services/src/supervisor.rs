@@ -87,8 +87,7 @@ impl<'a> Supervisor<'a> {
         let files = Files::new(&Layout::pinned(&config.root)?, &config.name)?;
         held::lift_guards(&files.layout)?;
         let definition = files.definition()?;
-        let (spec, _) =
-            definition.valid.ok_or_else(|| Error::Config("the service file is invalid".into()))?;
+        let spec = definition.valid.ok_or_else(|| Error::Config("the service file is invalid".into()))?.spec;
         files.make_directories()?;
         let mut watch = Watch::new(stop.clone());
         watch.add(&files.layout.services(), Dir::Services, Interest::Everything);
@@ -158,11 +157,11 @@ impl<'a> Supervisor<'a> {
             return Ok(());
         }
         // The manager decides what a missing file means. An editor may be replacing it.
-        if let Some((spec, text)) = disk::optional(self.files.definition())?.and_then(|found| found.valid) {
-            self.spec = spec;
-            if let Err(error) = self.files.accept(&text) {
+        if let Some(valid) = disk::optional(self.files.definition())?.and_then(|found| found.valid) {
+            if let Err(error) = self.files.accept(&valid) {
                 tracing::debug!(%error, "the definition is kept at the next change");
             }
+            self.spec = valid.spec;
         }
         self.failover.reload(&self.files.layout)?;
         let orders = self.files.orders()?;
@@ -301,9 +300,7 @@ impl<'a> Supervisor<'a> {
             self.notify("service_failed", "", &format!("The service {name} has failed on {host}: {reason}."));
         }
         self.failed_since = Some(Instant::now());
-        // Written in place: on a full filesystem the name appears without the reason.
-        let path = self.files.failure(host);
-        if let Err(error) = std::fs::write(&path, format!("{reason}\n")).at("write", &path) {
+        if let Err(error) = self.files.record_failure(host, reason) {
             tracing::warn!(%error, "the reason is in this log only");
         }
         self.release("it has failed");
