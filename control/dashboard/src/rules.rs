@@ -96,8 +96,10 @@ impl Rules {
     }
 
     pub(crate) fn parse(text: &str, path: &Path) -> files::Result<Rules> {
-        let rules: Rules = text_file::parse(text, path)?;
-        rules.check().map_err(|reason| text_file::refuse(path, None, &reason)).map(|()| rules)
+        let checked = text_file::parse(text, path).and_then(|rules: Rules| {
+            rules.check().map_err(|reason| text_file::refuse(path, None, &reason)).map(|()| rules)
+        });
+        checked.map_err(|mistake| files::Error::Config(without_urls(&mistake.to_string())))
     }
 
     fn check(&self) -> Result<(), String> {
@@ -109,7 +111,6 @@ impl Rules {
             url.parse::<ureq::http::Uri>()
                 .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some())
         };
-        // The URL may be a secret, and this message is shown on the dashboard.
         if let Some(at) = self.webhooks.iter().position(|url| !is_url(url)) {
             return Err(format!("webhooks: entry {} is not an http:// or https:// URL", at + 1));
         }
@@ -169,7 +170,7 @@ impl Rules {
                 && rule
                     .hosts
                     .as_ref()
-                    .is_none_or(|hosts| hosts.all().iter().any(|one| files::pattern::matches(one, host)))
+                    .is_none_or(|hosts| hosts.all().iter().any(|one| files::names::host_matches(one, host)))
         };
         let mut rules = self.metric.iter().filter(applies).peekable();
         if rules.peek().is_none() {
@@ -186,6 +187,13 @@ impl Rules {
     }
 }
 
+/// Hides the quoted values that have a slash. A webhook's URL is a secret, and the dashboard shows a mistake to its visitors.
+fn without_urls(message: &str) -> String {
+    let parts = message.split('"').enumerate();
+    let shown = parts.map(|(index, part)| if index % 2 == 1 && part.contains('/') { "..." } else { part });
+    Vec::from_iter(shown).join("\"")
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -193,6 +201,14 @@ mod tests {
 
     fn parse(text: &str) -> Result<Rules, String> {
         Rules::parse(text, Path::new("alerts.toml")).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_mistake_does_not_repeat_a_url() {
+        for text in ["webhooks = 'https://a.example/secret'", "mail_to = ['https://a.example/secret']"] {
+            let mistake = parse(text).unwrap_err();
+            assert!(mistake.starts_with("alerts.toml") && !mistake.contains("secret"), "{mistake}");
+        }
     }
 
     #[test]

@@ -5,12 +5,14 @@
 //! state.json      format 1: the alerts
 //! silences.json   format 1
 //! lock            locked by the dashboard
+//! silences.lock   locked while a silence is added
 //! ```
 
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use files::access::{self, Access};
 use files::text_file::refuse;
 use files::{Error, Result};
 use monitor::now_s;
@@ -106,7 +108,7 @@ impl Directory {
         let path = self.0.join(name);
         let json = serde_json::to_vec(&Versioned { version: VERSION, content })
             .map_err(|error| refuse(&path, None, &error.to_string()))?;
-        files::publish(&path, &json, 0o644)
+        access::replace(&path, &json, 0o644)
     }
 
     fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T> {
@@ -151,8 +153,10 @@ impl Directory {
     /// The silence is invalid or changes nothing, or the caller may not write to the directory.
     pub fn silence(&self, new: Silence) -> Result<()> {
         new.check().map_err(Error::Refused)?;
-        let turn =
-            File::open(&self.0).and_then(|dir| dir.lock().map(|()| dir)).map_err(failed("lock", &self.0))?;
+        // Not the directory itself: every user who can list it could hold that lock.
+        let path = self.0.join("silences.lock");
+        let turn = Access::of(&self.0)?.for_lock().create(&path)?;
+        turn.lock().map_err(failed("lock", &path))?;
         let (mut silences, ends) = (self.silences()?, new.until_s <= now_s());
         let replaced = silences.extract_if(.., |old| old.pattern == new.pattern).count();
         if ends && replaced == 0 {
@@ -166,5 +170,44 @@ impl Directory {
             return Err(Error::Refused(format!("there are {SILENCES_MAX} silences, which is the limit")));
         }
         self.write("silences.json", &silences).map(|()| drop(turn))
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    use std::time::Duration;
+
+    use super::*;
+
+    fn silence(pattern: &str) -> Silence {
+        Silence { pattern: pattern.into(), until_s: u64::MAX, comment: String::new() }
+    }
+
+    fn mode_of(path: PathBuf) -> u32 {
+        path.metadata().unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn a_user_who_can_only_read_the_directory_cannot_block_a_silence() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o775)).unwrap();
+        let (reader, directory) = (File::open(dir.path()).unwrap(), Directory(dir.path().to_owned()));
+        reader.lock().unwrap();
+        let (sender, outcome) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(directory.silence(silence("*"))));
+        outcome.recv_timeout(Duration::from_secs(120)).unwrap().unwrap();
+        assert_eq!(mode_of(dir.path().join("silences.lock")), 0o620);
+    }
+
+    #[test]
+    fn a_restricted_file_stays_restricted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (directory, path) = (Directory(dir.path().to_owned()), dir.path().join("silences.json"));
+        directory.silence(silence("*")).unwrap();
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o640)).unwrap();
+        directory.silence(silence("metric")).unwrap();
+        assert_eq!((directory.silences().unwrap().len(), mode_of(path)), (2, 0o640));
     }
 }

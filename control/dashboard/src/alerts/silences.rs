@@ -21,8 +21,20 @@ impl Silence {
     #[must_use]
     pub fn covers(&self, id: &str, now_s: u64) -> bool {
         let names = [id, id.split(':').next().unwrap_or_default()];
-        now_s < self.until_s
-            && (self.pattern == id || names.iter().any(|name| files::pattern::matches(&self.pattern, name)))
+        let is_match = |name: &&str| files::pattern::matches(&self.pattern, name);
+        now_s < self.until_s && (self.pattern == id || names.iter().any(is_match) || self.means_host_of(id))
+    }
+
+    /// Compares `KIND:HOST` and `KIND:HOST:METRIC` part by part, so that the rule for host names applies.
+    fn means_host_of(&self, id: &str) -> bool {
+        let [wanted, parts] = [self.pattern.as_str(), id].map(|text| Vec::from_iter(text.splitn(3, ':')));
+        let meets = |(place, (wanted, part)): (usize, (&&str, &&str))| match place {
+            1 => files::names::host_matches(wanted, part),
+            _ => wanted == part || files::pattern::matches(wanted, part),
+        };
+        [Kind::HostDown, Kind::Metric].map(<&str>::from).iter().any(|kind| parts.first() == Some(kind))
+            && wanted.len() == parts.len()
+            && wanted.iter().zip(&parts).enumerate().all(meets)
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
@@ -37,5 +49,24 @@ impl Silence {
             ));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silence_names_a_host_with_or_without_its_domain() {
+        for (pattern, id, is_covered) in [
+            ("host_down:N1", "host_down:n1.a.org", true),
+            ("metric:n1.a.org:*", "metric:n1:load", true),
+            ("metric:n1:memory", "metric:n1.a.org:load", false),
+            ("host_down:n1.b.org", "host_down:n1.a.org", false),
+            ("service_down:web", "service_down:web.old", false),
+        ] {
+            let silence = Silence { pattern: pattern.into(), until_s: 1, comment: String::new() };
+            assert_eq!(silence.covers(id, 0), is_covered, "{pattern} {id}");
+        }
     }
 }

@@ -184,7 +184,7 @@ pub(in crate::web) fn one(context: &Context, name: &str) -> Page {
         .into_iter()
         .flat_map(|storage| &storage.data)
         .flat_map(|data| &data.bricks);
-    let bricks = Vec::from_iter(bricks.filter(|brick| brick.host == name));
+    let bricks = Vec::from_iter(bricks.filter(|brick| files::names::same_host(&brick.host, name)));
     if !bricks.is_empty() {
         page.heading(Text::link("Bricks", "/storage"));
         storage::brick_table(context, bricks, &mut page);

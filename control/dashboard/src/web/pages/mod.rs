@@ -82,8 +82,11 @@ impl Context {
 
     /// A link if the host has a page.
     fn host(&self, name: &str) -> Text {
-        let is_known = self.seen.scheduler.any().is_some_and(|overview| overview.hosts.contains_key(name));
-        if is_known { Text::link(name, format!("/hosts/{name}")) } else { name.into() }
+        let known = self.seen.scheduler.any().and_then(|overview| match overview.hosts.contains_key(name) {
+            true => Some(name),
+            false => files::names::find_host(name, overview.hosts.keys()).ok()?,
+        });
+        known.map_or_else(|| name.into(), |host| Text::link(name, format!("/hosts/{host}")))
     }
 }
 
