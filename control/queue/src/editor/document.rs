@@ -4,8 +4,9 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 
 use files::layout::Layout;
+use files::names::{HostNames, find_host};
 use files::{At, Error, Result, text_file};
-use plan::config::hosts::ALL_HOSTS;
+use plan::config::hosts::{self, ALL_HOSTS};
 use plan::config::queues::ParallelEnvironment;
 use plan::config::settings::{self, InForce, Settings, Texts};
 use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table};
@@ -18,18 +19,21 @@ pub struct Files {
     layout: Layout,
     texts: Texts,
     name: &'static str,
+    /// The hosts that have had an agent. They are read only with the file of hosts.
+    agents: HostNames,
     /// The parsed file, which [`Files::commit`] writes.
     pub document: DocumentMut,
     /// Keeps two changes from overwriting each other.
     _lock: Option<File>,
 }
 
+fn name_of(table: &Table) -> Option<&str> {
+    table.get("name")?.as_str()
+}
+
 /// Whether two names mean the same object. A host group may be written without its `@`.
 fn is_named(table: &Table, name: &str) -> bool {
-    table
-        .get("name")
-        .and_then(Item::as_str)
-        .is_some_and(|own| own.trim_start_matches('@') == name.trim_start_matches('@'))
+    name_of(table).is_some_and(|own| own.trim_start_matches('@') == name.trim_start_matches('@'))
 }
 
 /// An object with nothing but its name.
@@ -47,7 +51,8 @@ impl Files {
         let document = text
             .parse()
             .map_err(|error: toml_edit::TomlError| text_file::refuse(&path, None, error.message()))?;
-        Ok(Files { layout: layout.clone(), texts, name, document, _lock: None })
+        let agents = if name == hosts::FILE { HostNames::of_agents(layout)? } else { HostNames::default() };
+        Ok(Files { layout: layout.clone(), texts, name, agents, document, _lock: None })
     }
 
     /// Reads a file in order to change it.
@@ -99,22 +104,49 @@ impl Files {
 
     /// The sorted names of all objects of a kind, including the built-in ones.
     pub fn names(&self, kind: &Kind) -> Result<Vec<String>> {
-        let all = self.tables(kind).into_iter().chain(self.implicit(kind)?);
+        let (tables, implicit) = (self.tables(kind), self.implicit(kind)?);
         let mut names: Vec<String> =
-            all.filter_map(|table| Some(kind.spell(table.get("name")?.as_str()?))).collect();
+            implicit.iter().filter_map(name_of).map(|name| kind.spell(name)).collect();
+        let hosts: HostNames = names.iter().filter(|_| kind.table == kinds::HOST.table).collect();
+        let entries = tables.iter().filter_map(name_of).filter(|name| !hosts.contains(name));
+        names.extend(entries.map(|name| kind.spell(name)));
         names.sort_unstable();
         names.dedup();
         Ok(names)
     }
 
+    /// The place of an object's entry. A host's may have another spelling, unless one of the two means several agents.
+    fn position(&self, kind: &Kind, tables: &ArrayOfTables, name: &str) -> Option<usize> {
+        let is_shared = |name: &str| self.agents.matching(name).count() > 1;
+        let spelling = match find_host(name, tables.iter().filter_map(name_of)) {
+            Ok(Some(own)) if kind.table == kinds::HOST.table && !is_shared(own) && !is_shared(name) => own,
+            _ => name,
+        };
+        tables.iter().position(|table| is_named(table, spelling))
+    }
+
     /// An object that has an entry.
     pub fn entry(&self, kind: &Kind, name: &str) -> Option<Table> {
-        self.tables(kind).into_iter().find(|table| is_named(table, name))
+        let tables = self.tables(kind);
+        tables.get(self.position(kind, &tables, name)?).cloned()
+    }
+
+    /// A host without an entry of its own. It has the settings of the entry that it shares with others, if there is one.
+    fn implicit_host(&self, name: &str) -> Result<Option<Table>> {
+        let (tables, known) = (self.tables(&kinds::HOST), self.names(&kinds::HOST)?);
+        let Some(host) = find_host(name, &known)? else { return Ok(None) };
+        let shared = find_host(host, tables.iter().filter_map(name_of))?;
+        let shared = shared.and_then(|shared| tables.iter().find(|table| is_named(table, shared)));
+        let settings = shared.into_iter().flat_map(Table::iter).filter(|(key, _)| *key != "name");
+        let mut table = blank(host);
+        table.extend(settings.map(|(key, item)| (key, item.clone())));
+        Ok(Some(table))
     }
 
     /// An object with or without an entry.
     pub fn find(&self, kind: &Kind, name: &str) -> Result<Table> {
         let found = match self.entry(kind, name) {
+            None if kind.table == kinds::HOST.table => self.implicit_host(name)?,
             None => self.implicit(kind)?.into_iter().find(|table| is_named(table, name)),
             entry => entry,
         };
@@ -128,7 +160,7 @@ impl Files {
     /// Adds, replaces or removes an entry.
     pub fn put(&mut self, kind: &Kind, name: &str, table: Option<Table>) {
         let mut tables = self.tables(kind);
-        let place = tables.iter().position(|table| is_named(table, name));
+        let place = self.position(kind, &tables, name);
         match (place, table) {
             (Some(place), Some(table)) => {
                 tables.get_mut(place).into_iter().for_each(|old| *old = table.clone())
@@ -165,8 +197,8 @@ impl Files {
         Settings::parse(&self.texts, &dir).map_err(|error| {
             Error::Refused(format!("nothing is changed, because the result would be invalid: {error}"))
         })?;
-        // Every user's `qsub` reads it, whatever this user's umask is.
-        files::publish(&dir.join(self.name), text.as_bytes(), 0o644)
+        // Every user's `qsub` reads a new file, whatever this user's umask is.
+        files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)
     }
 }
 
@@ -193,4 +225,25 @@ pub fn new_object(kind: &Kind, name: &str) -> Table {
         table["shell_start_mode"] = toml_edit::value("unix_behavior");
     }
     table
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::testing::cluster;
+
+    #[test]
+    fn a_changed_file_keeps_its_mode() {
+        let (_dir, layout) = cluster();
+        let path = layout.config().join(hosts::FILE);
+        std::fs::set_permissions(&path, PermissionsExt::from_mode(0o640)).unwrap();
+        let mut files = Files::lock(&layout, hosts::FILE).unwrap();
+        files.put(&kinds::HOST, "added", Some(blank("added")));
+        files.commit().unwrap();
+        assert!(text_file::read(&path).unwrap().contains("added"));
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o640);
+    }
 }
