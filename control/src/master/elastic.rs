@@ -8,6 +8,8 @@
 //! | up | the node has had no job for `idle_after`, or is down | stopping |
 //! | stopping | the provider has stopped it | forgotten |
 //!
+//! A node has the name that its entry gives it. Its agent's name may differ in case or have a domain.
+//!
 //! A phase is durable before the provider is called, so no master forgets a node that may cost money.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use files::layout::Layout;
+use files::names::HostNames;
 use files::sealed::{self, Kind};
 use files::{At, Result};
 use plan::config::elastic::Elastic;
@@ -70,24 +73,32 @@ impl Nodes {
     }
 }
 
+/// The agents that can be a node, or else the node's own name.
+fn hosts_of<'a>(node: &'a str, agents: &'a HostNames) -> Vec<&'a str> {
+    let hosts: Vec<&str> = agents.matching(node).map(String::as_str).collect();
+    if hosts.is_empty() { vec![node] } else { hosts }
+}
+
 impl Master {
     /// Whether a host is an elastic node that must get no more jobs. It may outlast its provider's answer.
     pub(super) fn is_leaving(&self, host: &str) -> bool {
-        self.settings.machines.elastic_of(host).is_some()
-            && self.nodes.phases.get(host).is_none_or(|phase| *phase == Phase::Stopping)
+        let node = self.settings.machines.elastic.iter().find_map(|elastic| elastic.node_of(host));
+        node.is_some_and(|node| self.nodes.phases.get(&node).is_none_or(|phase| *phase == Phase::Stopping))
     }
 
     /// Grows and shrinks the elastic queues. A planning pass has just filled the hosts that are up.
     pub(super) fn scale_queues(&mut self, now: Instant) -> Result<()> {
         for elastic in self.settings.machines.elastic.clone() {
             let before = self.nodes.phases.clone();
-            self.collect_calls(&elastic, now)?;
+            let agents: HostNames = self.hosts.planned.keys().chain(&self.queue.down).collect();
+            self.collect_calls(&elastic, &agents, now)?;
             let mut gone = self.queue.down.clone();
             gone.retain(|host| {
-                elastic.has_node(host) && !self.nodes.phases.contains_key(host) && self.runs_on(host) == 0
+                elastic.node_of(host).is_some_and(|node| !self.nodes.phases.contains_key(&node))
+                    && self.runs_on(host) == 0
             });
             gone.iter().try_for_each(|host| self.forget_host(host))?;
-            self.advance_nodes(&elastic, now);
+            self.advance_nodes(&elastic, &agents, now);
             let new = self.add_nodes(&elastic);
             if self.nodes.phases != before {
                 let bytes = sealed::seal_json(KIND, &self.nodes.phases)?;
@@ -110,7 +121,7 @@ impl Master {
         Ok(())
     }
 
-    fn collect_calls(&mut self, elastic: &Elastic, now: Instant) -> Result<()> {
+    fn collect_calls(&mut self, elastic: &Elastic, agents: &HostNames, now: Instant) -> Result<()> {
         let (over, running): (BTreeMap<_, _>, _) = std::mem::take(&mut self.nodes.calls)
             .into_iter()
             .partition(|(node, (_, call))| elastic.has_node(node) && call.is_finished());
@@ -119,7 +130,7 @@ impl Master {
             match (task, call.join().unwrap_or_else(|_| Err("its thread has panicked".into()))) {
                 (Task::Start, Ok(())) => {}
                 (Task::Stop, Ok(())) => {
-                    self.forget_host(&node)?;
+                    hosts_of(&node, agents).iter().try_for_each(|host| self.forget_host(host))?;
                     self.nodes.phases.remove(&node);
                     self.nodes.since.remove(&node);
                 }
@@ -135,15 +146,16 @@ impl Master {
         Ok(())
     }
 
-    fn advance_nodes(&mut self, elastic: &Elastic, now: Instant) {
+    fn advance_nodes(&mut self, elastic: &Elastic, agents: &HostNames, now: Instant) {
         for node in &elastic.members {
-            if !self.nodes.phases.contains_key(node) && self.hosts.is_accepting(node) {
+            let is_accepting = || hosts_of(node, agents).iter().any(|host| self.hosts.is_accepting(host));
+            if !self.nodes.phases.contains_key(node) && is_accepting() {
                 self.nodes.enter(node, Phase::Up);
             }
         }
         for node in self.nodes.of(elastic, Phase::Starting) {
             let age = now.duration_since(*self.nodes.since.entry(node.clone()).or_insert(now));
-            if self.hosts.planned.get(&node).is_some_and(|host| host.up) {
+            if agents.matching(&node).filter_map(|host| self.hosts.planned.get(host)).any(|host| host.up) {
                 self.nodes.enter(&node, Phase::Up);
             } else if age >= elastic.start_timeout {
                 tracing::warn!(node, "the elastic node has not joined in time");
@@ -153,15 +165,19 @@ impl Master {
         let up = self.nodes.of(elastic, Phase::Up);
         let mut spare = up.len().saturating_sub(elastic.min as usize);
         for node in up.iter().rev() {
-            if self.runs_on(node) > 0 {
+            let hosts = hosts_of(node, agents);
+            if hosts.iter().any(|host| self.runs_on(host) > 0) {
                 self.nodes.since.remove(node);
                 continue;
             }
             let idle = now.duration_since(*self.nodes.since.entry(node.clone()).or_insert(now));
-            if self.queue.down.contains(node) || (spare > 0 && idle >= elastic.idle_after) {
+            let is_down = hosts.iter().all(|host| self.queue.down.contains(*host));
+            if is_down || (spare > 0 && idle >= elastic.idle_after) {
                 spare = spare.saturating_sub(1);
                 self.nodes.enter(node, Phase::Stopping);
-                self.hosts.planned.entry(node.clone()).and_modify(|host| host.up = false);
+                for host in hosts {
+                    self.hosts.planned.entry(host.to_owned()).and_modify(|host| host.up = false);
+                }
             }
         }
     }

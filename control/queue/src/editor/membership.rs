@@ -6,6 +6,7 @@ use std::path::Path;
 
 use files::disk::Disk;
 use files::layout::Layout;
+use files::names::{HostNames, find_host};
 use files::{Error, Result};
 use plan::config::{hosts, queues, users};
 use toml_edit::{Array, Item, value};
@@ -13,6 +14,7 @@ use toml_edit::{Array, Item, value};
 use super::document::{Files, blank, new_object};
 use super::forms::{self, combine};
 use super::kinds::{self, Kind};
+use crate::lists::list;
 
 /// Where a host belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +41,8 @@ fn refused(error: Error) -> Error {
     Error::Refused(error.to_string())
 }
 
-/// Adds entries to the list of an object, or removes them. The object is made only for an addition.
+/// Adds entries to the list of an object, or removes them. The object is made only for an addition. A host group takes
+/// one host at a time, which keeps the spelling that it has there.
 pub fn change_list(
     files: &mut Files,
     kind: &Kind,
@@ -52,7 +55,10 @@ pub fn change_list(
         return Ok(());
     };
     let attribute = kind.attribute(attribute).map_err(Error::Refused)?;
-    let text = combine(if add { "-aattr" } else { "-dattr" }, &forms::show(&table, attribute), entries);
+    let old = forms::show(&table, attribute);
+    let listed = if old == "NONE" { Vec::new() } else { list(&old) };
+    let host = if kind.table == kinds::HOST_GROUP.table { find_host(entries, &listed)? } else { None };
+    let text = combine(if add { "-aattr" } else { "-dattr" }, &old, host.unwrap_or(entries));
     forms::set(&mut table, attribute, &text).map_err(Error::Refused)?;
     files.put(kind, name, Some(table));
     Ok(())
@@ -108,8 +114,11 @@ fn add_queues(layout: &Layout, moves: &[Move<'_>]) -> Result<()> {
 pub fn move_hosts(root: &Path, moves: &[Move<'_>]) -> Result<()> {
     let layout = Layout::new(root);
     change_hosts(&layout, moves).and_then(|()| add_queues(&layout, moves)).map_err(refused)?;
-    let mut removed = moves.iter().filter(|one| one.to.is_none());
-    removed.try_for_each(|one| Disk::default().remove(&layout.status().join(one.host)))
+    let agents = HostNames::of_agents(&layout)?;
+    // If the name is ambiguous, all of its agents stay listed.
+    let removed = moves.iter().filter(|one| one.to.is_none());
+    let mut removed = removed.filter_map(|one| agents.find(one.host).ok().flatten());
+    removed.try_for_each(|host| Disk::default().remove(&layout.status().join(host)))
 }
 
 /// Adds a user to an access list, or removes the user from it.
