@@ -8,7 +8,7 @@ use std::time::Duration;
 use files::names::hostname;
 use ha::background::ManagerConfig;
 
-/// Files the master takes from `incoming` in one round, so that a flood can't keep it from scheduling.
+/// Files the master takes from one directory in one round, so that a flood can't keep it from scheduling.
 pub(crate) const INTAKE_MAX: usize = 1_000;
 /// Refused files kept for the administrator; more are removed.
 pub(crate) const REJECTED_MAX: usize = 200;
@@ -16,7 +16,7 @@ pub(crate) const REJECTED_MAX: usize = 200;
 pub(crate) const SNAPSHOT_EVERY: u64 = 1_000;
 /// A claimed number without a submission expires after this many seconds.
 pub(crate) const CLAIM_AGE_MAX_S: u64 = 3_600;
-/// An unfinished file of a user in `incoming` is removed after this, in seconds.
+/// An unfinished request, or a proof without its request, is removed after this, in seconds.
 pub(crate) const UNFINISHED_AGE_MAX_S: u64 = 86_400;
 
 /// The operations of elastic queues that need the namespace or the node inventory, which this crate does not import.

@@ -10,6 +10,7 @@
 //! master/processes/        HOST.PID: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
 //! master/settings.accepted the last valid version of the other five
+//! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
@@ -23,8 +24,9 @@
 //! streams/                 1777: see `ha::stream`
 //! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
 //! jobs/ids/                1777: one empty file for each claimed job number, owned by the submitter
+//! jobs/closed/             one empty directory for each number from first-id on that no new claim may take
 //! jobs/first-id            numbers below this are used up
-//! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, renamed in by users
+//! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, each with its proof
 //! jobs/rejected/           the incoming files that the master has rejected
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename

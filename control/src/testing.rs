@@ -1,9 +1,13 @@
 //! Helpers for the tests of this crate.
 #![allow(clippy::unwrap_used)]
 
+use files::disk::Disk;
+use files::drop_box;
 use files::layout::Layout;
 use plan::JobId;
-use queue::submission::Spec;
+use queue::claims;
+use queue::paths::QueuePaths;
+use queue::submission::{self, Spec};
 
 /// A new control directory.
 pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
@@ -11,6 +15,14 @@ pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
     crate::init(dir.path()).unwrap();
     let layout = Layout::new(dir.path());
     (dir, layout)
+}
+
+/// Submits a script as `qsub` does, but syncs nothing.
+pub(crate) fn submit(layout: &Layout) -> JobId {
+    let id = claims::claim(layout).unwrap();
+    let bytes = submission::encode(&spec(id.0), b"true\n").unwrap();
+    assert!(drop_box::publish(&Disk::default(), &layout.submitted(id), &bytes, |_| Ok(())).unwrap());
+    id
 }
 
 /// The submission of a script without options.

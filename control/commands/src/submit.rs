@@ -12,14 +12,13 @@ use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::users::{self, Person};
-use files::{At, Error, names};
+use files::{At, drop_box, names};
 use plan::admission::Rejection;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::planner::{self, Assume};
 use plan::{Actor, JobId, NewJob};
 use queue::limits::SUBMISSION_MAX;
-use queue::message::JOB_PREFIX;
 use queue::paths::QueuePaths;
 use queue::submission::{self, Origin, Spec};
 use queue::view::View;
@@ -131,12 +130,7 @@ impl Submitter {
         // Refusing before the claim uses up no number. Asking again after it counts concurrent submissions.
         self.check_limit(JobId(u64::MAX))?;
         let within_limit = |id: JobId| {
-            self.check_limit(id).or_else(|refusal| {
-                let claim = self.layout.ids().join(id.to_string());
-                std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE))
-                    .at("give up", &claim)?;
-                Err(refusal)
-            })
+            self.check_limit(id).or_else(|refusal| void_claim(&self.layout, id).and(Err(refusal)))
         };
         store(&self.layout, spec, script, within_limit).map_err(|failure| match failure.code {
             TOO_MANY_JOBS => failure,
@@ -201,10 +195,10 @@ fn boot_seconds() -> i64 {
     clock_gettime(ClockId::Boottime).tv_sec
 }
 
-/// Is the name taken by another user's file, or by a directory?
-fn is_name_taken(error: &std::io::Error) -> bool {
-    use std::io::ErrorKind::{DirectoryNotEmpty, IsADirectory, NotADirectory, PermissionDenied};
-    matches!(error.kind(), PermissionDenied | IsADirectory | NotADirectory | DirectoryNotEmpty)
+/// Keeps a claim from counting as one of the user's jobs.
+fn void_claim(layout: &Layout, id: JobId) -> Result<(), Failure> {
+    let claim = layout.ids().join(id.to_string());
+    Ok(std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE)).at("give up", &claim)?)
 }
 
 /// `within_limit` is asked once the job has its number.
@@ -227,7 +221,6 @@ fn store(
                 SUBMISSION_MAX >> 20
             )));
         }
-        let name = format!("{JOB_PREFIX}{}", spec.id);
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             continue;
         }
@@ -239,10 +232,10 @@ fn store(
                 claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })
         };
-        match disk.publish_with(&incoming, &name, &bytes, 0o600, sync) {
-            // Another file has this name. Try the next number.
-            Err(Error::Io { act: "rename", why, .. }) if is_name_taken(&why) => continue,
-            other => other?,
+        if !drop_box::publish(&disk, &layout.submitted(spec.id), &bytes, sync)? {
+            // Another user has taken the name since the claim.
+            void_claim(layout, spec.id)?;
+            continue;
         }
         disk.sync_dir(&incoming)?;
         if boot_seconds() - begin > CLAIM_USE_MAX_S {

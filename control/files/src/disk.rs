@@ -2,7 +2,7 @@
 //!
 //! 1. A published file is complete before its name appears. It is also durable, unless its writer recreates it after
 //!    a crash (`publishing_replaces_in_one_step_and_leaves_nothing_else`).
-//! 2. A read of an untrusted file follows no symbolic link, never blocks on a FIFO and has a size limit
+//! 2. A read of an untrusted file follows no symbolic link, never blocks on a FIFO or a lease, and has a size limit
 //!    (`hostile_files_are_refused`).
 
 use std::fs::{File, OpenOptions, Permissions};
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::fs::OFlags;
 
-use crate::{At, Error, Result, shown};
+use crate::{At, Error, Result, shown, tree};
 
 /// The prefix of temporary names. Only the creator of such a file reads it.
 pub const UNFINISHED: &str = ".tmp.";
@@ -79,16 +79,28 @@ impl Disk {
         sync: impl Fn(&File) -> std::io::Result<()>,
     ) -> Result<()> {
         let tmp = dir.join(format!("{UNFINISHED}{name}.{}", unique()));
+        self.publish_via(&tmp, &dir.join(name), bytes, mode, sync)
+    }
+
+    /// As [`Disk::publish_with`], with the temporary name `tmp`.
+    pub(crate) fn publish_via(
+        &self,
+        tmp: &Path,
+        path: &Path,
+        bytes: &[u8],
+        mode: u32,
+        sync: impl Fn(&File) -> std::io::Result<()>,
+    ) -> Result<()> {
         self.before("create")?;
         let mut file = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(mode)
             .custom_flags(OFlags::NOFOLLOW.bits().cast_signed())
-            .open(&tmp)
-            .at("create", &tmp)?;
+            .open(tmp)
+            .at("create", tmp)?;
         if let Some(out) = self.faults.as_ref().and_then(|f| f.crash("write", bytes.len())) {
-            file.write_all(bytes.get(..out).unwrap_or(bytes)).at("write", &tmp)?;
+            file.write_all(bytes.get(..out).unwrap_or(bytes)).at("write", tmp)?;
             return Err(Error::Crashed);
         }
         // A network filesystem may report a full disk only when the file is closed.
@@ -96,12 +108,12 @@ impl Disk {
             file.write_all(bytes).and_then(|()| sync(&file)).and_then(|()| Ok(nix::unistd::close(file)?));
         if let Err(source) = written {
             // The half-written file is of no use to anybody; that it can't be removed adds nothing to the error.
-            let _the_first_error_counts = std::fs::remove_file(&tmp);
-            return Err(source).at("write", &tmp);
+            let _the_first_error_counts = std::fs::remove_file(tmp);
+            return Err(source).at("write", tmp);
         }
-        let renamed = self.rename(&tmp, &dir.join(name));
+        let renamed = self.rename(tmp, path);
         if matches!(renamed, Err(Error::Io { .. })) {
-            let _the_first_error_counts = std::fs::remove_file(&tmp);
+            let _the_first_error_counts = std::fs::remove_file(tmp);
         }
         renamed
     }
@@ -127,25 +139,22 @@ impl Disk {
         }
     }
 
-    /// Removes a directory and all in it, never following links; that it is gone already is fine.
+    /// Removes an entry of any type with all in it; that it is gone already is fine. It follows no link and enters no mount.
     pub fn remove_tree(&self, path: &Path) -> Result<()> {
         self.before("remove_tree")?;
-        match std::fs::remove_dir_all(path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            other => other.at("remove", path),
-        }
+        tree::remove(path)
     }
 
-    /// Removes a user's entry of any type. A directory is moved into `aside`, because its owner controls how long it takes
-    /// to empty.
+    /// Removes a user's entry of any type. A directory with content is moved into `aside`, because its owner controls how
+    /// long it takes to empty.
     pub fn discard(&self, path: &Path, aside: &Path) -> Result<()> {
         let moved = match self.remove(path) {
             Err(Error::Io { why, .. }) if why.kind() == std::io::ErrorKind::IsADirectory => {
-                self.rename(path, &aside.join(unique()))
+                std::fs::remove_dir(path).or_else(|_| self.rename(path, &aside.join(unique())))
             }
             other => other,
         };
-        moved.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+        optional(moved).map(drop)
     }
 
     /// Makes a directory; false when it was there.
@@ -194,8 +203,12 @@ pub fn publish(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
 pub struct Found {
     /// All bytes.
     pub bytes: Vec<u8>,
-    /// Owner's uid.
+    /// Owner's uid. In a drop box it does not show who has put the file there.
     pub uid: u32,
+    /// Its mode bits.
+    pub mode: u32,
+    /// Its number of hard links.
+    pub links: u64,
     /// Last change of the data, seconds since 1970 by the filesystem's clock.
     pub mtime_s: i64,
 }
@@ -210,15 +223,10 @@ pub fn read_bounded(path: &Path, max: u64) -> Result<Found> {
         .read(true)
         .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed())
         .open(path);
-    let file = match opened {
-        Err(e) if e.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => {
-            return Err(refuse("it is a symbolic link".into()));
-        }
-        Err(e) if e.raw_os_error() == Some(rustix::io::Errno::NXIO.raw_os_error()) => {
-            return Err(refuse("it is a socket or device".into()));
-        }
-        other => other.at("open", path)?,
-    };
+    let file = opened.at("open", path).map_err(|error| match obstacle(path, &error) {
+        Some(reason) => refuse(reason.into()),
+        None => error,
+    })?;
     let meta = file.metadata().at("stat", path)?;
     if !meta.is_file() {
         return Err(refuse("it isn't a regular file".into()));
@@ -232,7 +240,26 @@ pub fn read_bounded(path: &Path, max: u64) -> Result<Found> {
     if bytes.len() as u64 > max {
         return Err(refuse(format!("it has more than {max} bytes")));
     }
-    Ok(Found { bytes, uid: meta.uid(), mtime_s: meta.mtime() })
+    Ok(Found { bytes, uid: meta.uid(), mode: meta.mode(), links: meta.nlink(), mtime_s: meta.mtime() })
+}
+
+/// Why an entry could not be opened, if the cause is the entry itself and not the reader or the filesystem.
+fn obstacle(path: &Path, error: &Error) -> Option<&'static str> {
+    if matches!(error, Error::Io { why, .. } if why.kind() == std::io::ErrorKind::WouldBlock) {
+        return Some("its owner holds a lease on it");
+    }
+    if error.is_not_found() || error.is_outage() {
+        return None;
+    }
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    match File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty()).ok()?).metadata() {
+        Ok(entry) if entry.is_symlink() => Some("it is a symbolic link"),
+        Ok(entry) => (!entry.is_file()).then_some("it is a socket, a device or a directory"),
+        // A user's FUSE mount denies even root.
+        Err(why) => {
+            (why.kind() == std::io::ErrorKind::PermissionDenied).then_some("a user has mounted over it")
+        }
+    }
 }
 
 /// Turns a missing file into `None`.
@@ -276,12 +303,7 @@ pub fn sweep_unfinished_if(disk: &Disk, dir: &Path, is_own: impl Fn(&str) -> boo
         // The three parts of `unique` follow the final name.
         let final_name = name.strip_prefix(UNFINISHED).and_then(|rest| rest.rsplitn(4, '.').last());
         if final_name.is_some_and(&is_own) {
-            let path = entry.path();
-            if entry.file_type().at("stat", &path)?.is_dir() {
-                disk.remove_tree(&path)?;
-            } else {
-                disk.remove(&path)?;
-            }
+            disk.remove_tree(&entry.path())?;
         }
     }
     Ok(())
@@ -314,6 +336,22 @@ mod tests {
         let _listener = std::os::unix::net::UnixListener::bind(at("socket")).unwrap();
         assert!(read_bounded(&at("socket"), 9).unwrap_err().to_string().contains("socket"));
         assert!(read_bounded(&at("none"), 9).unwrap_err().is_not_found());
+    }
+
+    #[test]
+    fn a_file_with_a_lease_is_refused() {
+        const HOLD: &str = "$SIG{IO} = 'IGNORE'; open F, '+<', shift or die; fcntl F, 1024, 1 or die; \
+                            syswrite STDOUT, 1; <STDIN>";
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("leased");
+        std::fs::write(&path, "x").unwrap();
+        let piped = std::process::Stdio::piped;
+        let mut perl = std::process::Command::new("perl");
+        let mut holder = perl.args(["-e", HOLD]).arg(&path).stdin(piped()).stdout(piped()).spawn().unwrap();
+        holder.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let read = read_bounded(&path, 9);
+        holder.wait().unwrap();
+        assert!(matches!(&read, Err(Error::Format { reason, .. }) if reason.contains("lease")), "{read:?}");
     }
 
     #[test]

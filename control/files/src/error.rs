@@ -106,6 +106,12 @@ impl Error {
         matches!(self, Error::Io { why, .. } if matches!(why.kind(), io::ErrorKind::QuotaExceeded | io::ErrorKind::StorageFull))
     }
 
+    /// True for a failed system call, unless the cause is an outage. A user can make a call on their own entry fail, so
+    /// a daemon goes on with the other entries.
+    pub fn may_be_users_fault(&self) -> bool {
+        matches!(self, Error::Io { .. }) && !self.is_outage()
+    }
+
     /// True when the mount lives but cannot reach its cluster, or has just lost its session.
     pub fn is_outage(&self) -> bool {
         let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));

@@ -5,12 +5,13 @@
 //! config/   the files that the administrator edits
 //! status/   one file for each host that has had an agent
 //! master/   the master's lock, and the last valid versions of those files. Its owner is the administrator.
+//! master/require-proofs   if it exists, a request needs a proof of its sender: see `drop_box`
 //! ```
 
 use std::fs::Permissions;
 use std::io::Read;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -86,6 +87,24 @@ impl Layout {
         Ok(std::fs::metadata(self.master()).at("stat", &self.master())?.uid())
     }
 
+    /// The file whose existence makes the proof of a request's sender compulsory.
+    #[must_use]
+    pub fn proofs_marker(&self) -> PathBuf {
+        self.master().join("require-proofs")
+    }
+
+    /// Whether the requests of release 0.2.0, which have no proof of their sender, are refused.
+    pub fn requires_proofs(&self) -> Result<bool> {
+        exists(&self.proofs_marker())
+    }
+
+    /// Refuses the requests of release 0.2.0 from now on.
+    pub fn require_proofs(&self) -> Result<()> {
+        let path = self.proofs_marker();
+        std::fs::File::options().append(true).create(true).mode(0o644).open(&path).at("create", &path)?;
+        Disk::default().sync_dir(&self.master())
+    }
+
     /// The cluster's id.
     ///
     /// # Errors
@@ -123,6 +142,10 @@ pub fn create(root: &Path, parts: &[Part]) -> Result<()> {
     std::fs::create_dir_all(root).at("make directory", root)?;
     for dir in [layout.master(), layout.config()] {
         make(&disk, &dir, OURS, false)?;
+    }
+    // An existing directory may still get requests from the commands of release 0.2.0.
+    if !exists(&layout.id())? {
+        layout.require_proofs()?;
     }
     parts.iter().try_for_each(|part| part(&disk, &layout))?;
     let mut random = [0u8; 16];

@@ -9,9 +9,11 @@
 //! | [`sealed`] | the envelope with kind, version and checksum |
 //! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
 //! | [`units`] | parsing and printing sizes and durations |
+//! | [`drop_box`] | knowing who has handed something to a daemon |
+//! | [`tree`] | removing a tree that a user has made |
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
-//! | [`request`] | sending a request to a daemon, and waiting for its effect |
+//! | [`request`] | waiting for the effect of a request |
 //! | [`mounts`] | the kernel's mount table |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
 //!
@@ -22,10 +24,12 @@
 //!    (`hostile_files_are_refused`).
 //! 3. A reader rejects a sealed file that is damaged or has a newer version (`damaged_bytes_are_refused`,
 //!    `a_newer_version_is_refused_by_number`).
+//! 4. The owner of a file does not prove who has sent it (`a_borrowed_file_is_refused`).
 
 pub mod access;
 pub mod clock;
 pub mod disk;
+pub mod drop_box;
 mod error;
 pub mod layout;
 pub mod mounts;
@@ -36,6 +40,7 @@ pub mod sealed;
 pub mod staging;
 mod stop;
 pub mod text_file;
+pub mod tree;
 pub mod typography;
 pub mod units;
 pub mod user_dir;

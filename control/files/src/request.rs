@@ -1,36 +1,16 @@
-//! Requests to a daemon: a command publishes a file, the daemon reads it, and the command waits for the effect.
+//! Waits for the effect of a request to a daemon.
 //!
-//! 1. The daemon takes the sender's identity from the file's owner (`request_arrives_with_its_owner`).
-//! 2. A wait also polls, because no watch reports a released lock (`wait_sees_an_unreported_change`).
-//! 3. A wait times out only after a check that began at or after the limit (`wait_checks_once_more_at_the_limit`).
+//! 1. A wait also polls, because no watch reports a released lock (`wait_sees_an_unreported_change`).
+//! 2. A wait times out only after a check that began at or after the limit (`wait_checks_once_more_at_the_limit`).
 
-use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde::de::DeserializeOwned;
-
-use crate::disk::{self, Disk};
-use crate::sealed::{self, Kind, MESSAGE_MAX};
+use crate::Stop;
 use crate::watch::{Interest, Watch};
-use crate::{Result, Stop};
 
 /// The first interval between two checks. It grows by a quarter each time.
 const FIRST_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Publishes a private file under a unique name that starts with `prefix`, and returns the name. `sync` is as for
-/// [`Disk::publish_with`].
-pub fn publish(dir: &Path, prefix: &str, bytes: &[u8], sync: fn(&File) -> io::Result<()>) -> Result<String> {
-    let name = format!("{prefix}{}", disk::unique());
-    Disk::default().publish_with(dir, &name, bytes, 0o600, sync).map(|()| name)
-}
-
-/// Reads a sealed request. Returns the sender's uid and the content.
-pub fn read<T: DeserializeOwned>(kind: Kind, path: &Path) -> Result<(u32, T)> {
-    let found = disk::read_bounded(path, MESSAGE_MAX)?;
-    Ok((found.uid, sealed::open_json(kind, &found.bytes, path)?))
-}
 
 /// Calls `check` with the elapsed time until it returns a result or an error. It is called after each change in `dir`,
 /// and at least once in each `interval`.
@@ -74,18 +54,6 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_millis(10);
-
-    #[test]
-    fn request_arrives_with_its_owner() {
-        let (dir, kind) = (tempfile::tempdir().unwrap(), Kind { name: "test", version: 1 });
-        let bytes = sealed::seal_json(kind, &7).unwrap();
-        let [first, second] = [(); 2].map(|()| publish(dir.path(), "cmd.", &bytes, File::sync_all).unwrap());
-        assert!(first.starts_with("cmd.") && first != second);
-        assert_eq!(
-            read::<u8>(kind, &dir.path().join(first)).unwrap(),
-            (rustix::process::geteuid().as_raw(), 7)
-        );
-    }
 
     #[test]
     fn wait_sees_an_unreported_change() {

@@ -27,7 +27,9 @@ impl Staging {
     /// Creates a private, locked directory with a temporary name in `parent`.
     pub fn new(parent: &Path) -> Result<Staging> {
         let path = parent.join(format!("{UNFINISHED}{}", disk::unique()));
-        Disk::default().make_dir(&path, 0o700)?;
+        if !Disk::default().make_dir(&path, 0o700)? {
+            return Err(Errno::EXIST).at("make directory", &path);
+        }
         let mut staging = Staging { path, lock: None };
         let lock = staging.create(LOCK, 0o600)?;
         lock.lock().at("lock", &staging.path)?;

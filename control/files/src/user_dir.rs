@@ -1,7 +1,10 @@
 //! A directory that a user controls, opened by another user or by root.
 //!
-//! Its owner can put links there, so only regular files with the directory's owner are opened.
-//! `links_and_other_users_files_are_refused`
+//! By the rule of [`drop_box`](crate::drop_box), the directory stands for its owner only if no other user can write it.
+//!
+//! 1. A directory or a file that another user can write is refused (`what_others_can_write_is_refused`).
+//! 2. The owner can put links there, so only the owner's regular files are opened
+//!    (`links_and_other_users_files_are_refused`).
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -11,7 +14,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use crate::drop_box::only_owner_writes;
 use crate::{At, Error, Result, shown, text_file};
+
+const SHARED: &str = "other users can write to it; if you trust its content, run chmod go-w on it";
 
 /// An open directory that a user controls.
 #[derive(Debug)]
@@ -30,13 +36,16 @@ fn refuse<T>(path: &Path, reason: &str) -> Result<T> {
 }
 
 impl UserDir {
-    /// Opens a directory, and rejects a symbolic link.
+    /// Opens a directory, and rejects a symbolic link and a directory that others can write.
     pub fn open(path: &Path) -> Result<UserDir> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let dir = File::from(rustix::fs::open(path, flags, Mode::empty()).at("open", path)?);
         let meta = dir.metadata().at("stat", path)?;
         if !meta.is_dir() {
             return refuse(path, "it is not a directory");
+        }
+        if !only_owner_writes(meta.mode()) {
+            return refuse(path, SHARED);
         }
         Ok(UserDir { dir, uid: meta.uid(), mode: meta.mode(), inode: meta.ino() })
     }
@@ -61,6 +70,11 @@ impl UserDir {
         let meta = file.metadata().at("stat", &path)?;
         if !meta.is_file() || meta.uid() != self.uid {
             return refuse(&path, "it is not a regular file of the directory's owner");
+        }
+        // In a private directory the mode does not matter, and an editor sets it from the umask.
+        let is_reachable = self.mode & 0o011 != 0 || meta.nlink() > 1;
+        if is_reachable && !only_owner_writes(meta.mode()) {
+            return refuse(&path, SHARED);
         }
         rustix::fs::fcntl_setfl(&file, flags).at("open", &path)?;
         Ok(file)
@@ -90,7 +104,29 @@ impl UserDir {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn what_others_can_write_is_refused() {
+        let temporary = tempfile::tempdir().unwrap();
+        let (dir, file) = (temporary.path(), temporary.path().join("file"));
+        std::fs::write(&file, "").unwrap();
+        let opens = |of_dir, of_file| {
+            for (path, mode) in [(dir, of_dir), (file.as_path(), of_file)] {
+                std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
+            }
+            match UserDir::open(dir).and_then(|dir| dir.file("file")) {
+                Err(Error::Format { .. }) => false,
+                other => other.map(|_| true).unwrap(),
+            }
+        };
+        assert!(opens(0o755, 0o444) && opens(0o700, 0o664));
+        assert!(!opens(0o775, 0o600) && !opens(0o1757, 0o600) && !opens(0o755, 0o664));
+        std::fs::hard_link(&file, dir.join("link")).unwrap();
+        assert!(opens(0o700, 0o644) && !opens(0o700, 0o664));
+    }
 
     #[test]
     fn links_and_other_users_files_are_refused() {

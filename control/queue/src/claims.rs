@@ -9,16 +9,25 @@
 //! small. A submitter that has read an old `first-id` may recreate a claim that was just removed. So it reads `first-id`
 //! again after creating its claim, and retries if its number is lower.
 //!
+//! A user can remove their own claim. So the master closes a number in `jobs/closed/` before it uses it, and only then
+//! looks at the claim. A submitter looks there after creating its claim, so at least one of the two sees the other.
+//!
 //! A hostile user can fill the disk, and can claim numbers. Other submitters skip those in logarithmic time, and the
 //! claims expire. That user cannot take another user's number, move the counter back, make it jump (a number must be
 //! within a million of `first-id`), or hold a lock that others need.
 //!
 //! 1. Concurrent claimers get different numbers. `claimers_at_the_same_time_get_different_numbers`
-//! 2. A number below `first-id` is never claimed. `a_used_up_number_is_never_claimed_again`
+//! 2. A number that is closed or below `first-id` is never claimed. `a_used_up_number_is_never_claimed_again`,
+//!    `closed_numbers_and_taken_names_are_stepped_over`
+//! 3. A few claims cannot use up the window. `claims_on_every_probe_do_not_end_the_search`
 
+use std::hash::{BuildHasher, RandomState};
+use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
 
 use files::disk::{self, Disk};
+use files::drop_box::{self, Request};
 use files::layout::{Layout, exists};
 use files::{At, Error, Result, shown};
 use plan::JobId;
@@ -31,6 +40,8 @@ use crate::paths::QueuePaths;
 const FIRST_ID: &str = "first-id";
 /// How often a claim is tried before giving up.
 const ATTEMPTS_MAX: u32 = 10_000;
+/// How many searches may reach the end of the window.
+const SEARCHES_MAX: u32 = 200;
 
 /// The number below which all are used up.
 pub fn first_id(layout: &Layout) -> Result<u64> {
@@ -55,68 +66,90 @@ pub fn set_first_id(disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
 /// # Errors
 /// When the directory can't be written, or all numbers of the window are claimed.
 pub fn claim(layout: &Layout) -> Result<JobId> {
-    let ids = layout.ids();
-    let mut from = first_id(layout)?;
+    let claim_of = |id: u64| layout.ids().join(id.to_string());
+    let is_unusable = |id: u64| -> Result<bool> {
+        Ok(is_there(&layout.closed_ids().join(id.to_string()))? || is_there(&layout.submitted(JobId(id)))?)
+    };
+    let mut first = first_id(layout)?;
+    let (mut from, mut searches, mut has_met_unusable) = (first, 0, false);
     for _ in 0..ATTEMPTS_MAX {
-        let id = first_unclaimed(layout, from)?;
-        let path = ids.join(id.to_string());
-        let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path);
-        match made {
+        let is_taken = |id| Ok(is_there(&claim_of(id))? || (has_met_unusable && is_unusable(id)?));
+        let Some(id) = find_free(from..first.saturating_add(ID_WINDOW), is_taken)? else {
+            searches += 1;
+            if searches == SEARCHES_MAX {
+                return Err(Error::Config(format!(
+                    "all job numbers from {first} on are claimed; ask an administrator to check {}",
+                    layout.ids().display()
+                )));
+            }
+            // A user may have claimed just the numbers that a search probes.
+            from =
+                first + RandomState::new().hash_one(searches) % ID_WINDOW.min(2u64.saturating_pow(searches));
+            continue;
+        };
+        let path = claim_of(id);
+        match std::fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path) {
             Ok(_) => {
-                from = first_id(layout)?;
-                if id >= from {
+                // In this order, because the master forgets a closed number once `first-id` has passed it.
+                let is_usable = !is_unusable(id)?;
+                first = first_id(layout)?;
+                if is_usable && id >= first {
                     return Ok(JobId(id));
                 }
-                std::fs::remove_file(&path).at("remove", &path)?;
+                has_met_unusable |= !is_usable;
+                Disk::default().remove(&path)?;
             }
-            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => from = id + 1,
+            Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(e) => return Err(e).at("create", &path),
         }
+        from = first.max(id + 1);
     }
     Err(Error::Config("no job number could be claimed: too many submissions at once, try again".into()))
 }
 
-/// A number from `from` on that isn't claimed, found by doubling the step and halving it again.
-fn first_unclaimed(layout: &Layout, from: u64) -> Result<u64> {
-    let ids = layout.ids();
-    let claimed = |n: u64| exists(&ids.join(n.to_string()));
-    if !claimed(from)? {
-        return Ok(from);
+/// An entry that a user has mounted over denies access, and its name is taken all the same.
+fn is_there(path: &Path) -> Result<bool> {
+    exists(path).or_else(|error| if error.is_denied() { Ok(true) } else { Err(error) })
+}
+
+/// A number that is not taken, found by doubling the step and halving it again. `None` if the steps leave `numbers`.
+fn find_free(numbers: Range<u64>, is_taken: impl Fn(u64) -> Result<bool>) -> Result<Option<u64>> {
+    let (mut taken, mut free, mut step) = (numbers.start, numbers.start, 1u64);
+    loop {
+        if !numbers.contains(&free) {
+            return Ok(None);
+        }
+        if !is_taken(free)? {
+            break;
+        }
+        (taken, free, step) = (free, free.saturating_add(step), step * 2);
     }
-    let (mut taken, mut step) = (from, 1u64);
-    let mut free = loop {
-        let probe = taken + step;
-        if probe >= from + ID_WINDOW {
-            return Err(Error::Config(format!(
-                "all job numbers from {from} on are claimed; ask an administrator to check {}",
-                ids.display()
-            )));
-        }
-        if !claimed(probe)? {
-            break probe;
-        }
-        taken = probe;
-        step *= 2;
-    };
     while free - taken > 1 {
         let middle = taken + (free - taken) / 2;
-        if claimed(middle)? {
+        if is_taken(middle)? {
             taken = middle;
         } else {
             free = middle;
         }
     }
-    Ok(free)
+    Ok(Some(free))
 }
 
-/// The uid that has claimed a number, if it is claimed.
-pub fn claimer(layout: &Layout, id: JobId) -> Result<Option<u32>> {
+/// Keeps later claims off a number. A claim that exists already stays valid. For the master.
+pub fn close(disk: &Disk, layout: &Layout, id: JobId) -> Result<()> {
+    disk.make_dir(&layout.closed_ids().join(id.to_string()), 0o755).map(drop)
+}
+
+/// Whether the sender of a submission has claimed its number.
+pub fn is_claimed_by(layout: &Layout, id: JobId, submission: &Request) -> Result<bool> {
     let path = layout.ids().join(id.to_string());
-    match std::fs::symlink_metadata(&path) {
-        Ok(meta) => Ok(Some(meta.uid())),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e).at("stat", &path),
-    }
+    let Some(claim) = disk::optional(path.symlink_metadata().at("stat", &path))? else { return Ok(false) };
+    let is_untouched = claim.is_file()
+        && claim.size() == 0
+        && claim.nlink() == 1
+        && drop_box::only_owner_writes(claim.mode());
+    // Without a proof, the claim is a second sign that no other user has put the two files there.
+    Ok(claim.uid() == submission.file.uid && (submission.proof.is_some() || is_untouched))
 }
 
 #[cfg(test)]
@@ -169,6 +202,23 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", layout.ids().join("101")).unwrap();
         let id = claim(&layout).unwrap().0;
         assert!(id >= 102 && ![107, 115, 131].contains(&id), "{id}");
+    }
+
+    #[test]
+    fn closed_numbers_and_taken_names_are_stepped_over() {
+        let (_dir, layout) = cluster();
+        close(&Disk::default(), &layout, JobId(1)).unwrap();
+        (2..=300).for_each(|id| std::fs::write(layout.submitted(JobId(id)), "").unwrap());
+        assert_eq!(claim(&layout).unwrap(), JobId(301));
+        assert_eq!(disk::names(&layout.ids()).unwrap(), ["301"]);
+    }
+
+    #[test]
+    fn claims_on_every_probe_do_not_end_the_search() {
+        let (_dir, layout) = cluster();
+        (0..21).for_each(|power| std::fs::write(layout.ids().join((1 << power).to_string()), "").unwrap());
+        let id = claim(&layout).unwrap().0;
+        assert!(!id.is_power_of_two() && id <= ID_WINDOW, "{id}");
     }
 
     #[test]

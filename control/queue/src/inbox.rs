@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::path::Path;
 
-use files::disk::Disk;
+use files::disk::{Disk, Found};
 use files::layout::Layout;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, request, shown};
+use files::{Error, Result, drop_box, shown};
 use plan::Command;
 
 use crate::limits::COMMANDS_MAX;
@@ -25,7 +25,7 @@ pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
 fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
     let bytes = sealed::seal_json(COMMAND, &commands)?;
     if commands.len() <= COMMANDS_MAX && bytes.len() as u64 <= MESSAGE_MAX {
-        return request::publish(dir, COMMAND_PREFIX, &bytes, File::sync_all).map(drop);
+        return drop_box::send(dir, COMMAND_PREFIX, &bytes, File::sync_all).map(drop);
     }
     if commands.len() == 1 {
         return Err(Error::Config("the command has more than 1 MiB".into()));
@@ -34,15 +34,14 @@ fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
     publish(dir, first).and_then(|()| publish(dir, second))
 }
 
-/// The owner of a command file, and its commands.
-pub fn read(path: &Path) -> Result<(u32, Vec<Command>)> {
-    let (uid, commands) = request::read::<Commands>(COMMAND, path)?;
-    let commands = commands.into_vec();
+/// The commands in a file. `path` is for the error only.
+pub fn decode(file: &Found, path: &Path) -> Result<Vec<Command>> {
+    let commands = sealed::open_json::<Commands>(COMMAND, &file.bytes, path)?.into_vec();
     if commands.len() > COMMANDS_MAX {
         return Err(Error::Format {
             path: shown(path),
             reason: format!("it has more than {COMMANDS_MAX} commands"),
         });
     }
-    Ok((uid, commands))
+    Ok(commands)
 }

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `jobs/incoming/job.ID` | [`submission`] | `qsub` |
 //! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
-//! | `jobs/ids/N`, `jobs/first-id` | [`claims`] | `qsub`; master |
+//! | `jobs/ids/N`; `jobs/closed/N`, `jobs/first-id` | [`claims`] | `qsub`; master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |

@@ -7,10 +7,10 @@ use files::Result;
 use files::disk::Disk;
 use files::layout::{DROP_BOX, Layout, OURS, create_once, make};
 use ha::failover;
-use plan::RunKey;
 use plan::config::settings;
+use plan::{JobId, RunKey};
 
-use crate::message::LOCK_SUFFIX;
+use crate::message::{JOB_PREFIX, LOCK_SUFFIX};
 
 /// The paths of the scheduler.
 pub trait QueuePaths: Borrow<Layout> {
@@ -69,9 +69,19 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("ids")
     }
 
+    /// One empty directory for each job number that no new claim may take.
+    fn closed_ids(&self) -> PathBuf {
+        self.jobs().join("closed")
+    }
+
     /// The submissions and commands that the master has not taken yet.
     fn incoming(&self) -> PathBuf {
         self.jobs().join("incoming")
+    }
+
+    /// A job's submission until the master takes it.
+    fn submitted(&self, job: JobId) -> PathBuf {
+        self.incoming().join(format!("{JOB_PREFIX}{job}"))
     }
 
     /// The incoming files that the master has rejected.
@@ -110,6 +120,7 @@ pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
         layout.hosts(),
         layout.status(),
         layout.jobs(),
+        layout.closed_ids(),
         layout.reports(),
         layout.rejected(),
         layout.journal(),

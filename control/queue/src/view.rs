@@ -5,11 +5,15 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use files::clock::now_ms;
+use files::drop_box::Request;
 use files::layout::Layout;
-use files::names::plain_name;
-use files::{Error, Result, disk, sealed, users};
+use files::names::HostNames;
+use files::sealed::MESSAGE_MAX;
+use files::{At, Error, Result, disk, sealed, users};
 use plan::config::settings::Settings;
 use plan::planner::{self, Groups, Host, World};
 use plan::{Actor, Command, Job, JobId, NewJob, Queue, Refusal};
@@ -23,14 +27,18 @@ use crate::{inbox, local_time, recover, tenants};
 /// The hosts as the planner sees them, by name.
 pub type Hosts = BTreeMap<String, Host>;
 
-/// The hosts that have had an agent or that the settings name.
+/// The hosts that have had an agent or that the settings name. Each has its agent's name, or else its longest.
 pub fn host_names(layout: &Layout, settings: &Settings) -> Result<BTreeSet<String>> {
-    let mut names: BTreeSet<String> =
-        disk::optional(disk::names(&layout.status()))?.into_iter().flatten().collect();
+    let mut names = HostNames::of_agents(layout)?;
     let listed = settings.host_groups.values().chain(&settings.queue_hosts).flat_map(|set| &set.names);
-    names.extend(settings.hosts.keys().chain(listed).cloned());
-    names.retain(|name| plain_name(name));
-    Ok(names)
+    let mut listed: Vec<&String> = settings.hosts.keys().chain(listed).collect();
+    listed.sort_by_key(|name| std::cmp::Reverse(name.len()));
+    for name in listed {
+        if !names.contains(name) {
+            names.insert(name.clone());
+        }
+    }
+    Ok(names.iter().cloned().collect())
 }
 
 /// `None` for a file that is another user's, has just been taken, or is the master's to refuse.
@@ -39,6 +47,24 @@ fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
         Err(Error::Format { .. } | Error::Newer { .. }) => Ok(None),
         Err(error) if error.is_denied() => Ok(None),
         other => disk::optional(other),
+    }
+}
+
+/// Reads and decodes a request of the caller. Root gets those of all users.
+fn read_own<T>(
+    layout: &Layout,
+    path: &Path,
+    max: u64,
+    decode: impl FnOnce(&disk::Found) -> Result<T>,
+) -> Result<Option<T>> {
+    let me = rustix::process::geteuid();
+    let read = path.symlink_metadata().at("stat", path).and_then(|entry| {
+        let is_own = me.is_root() || entry.uid() == me.as_raw();
+        is_own.then(|| decode(&Request::read(layout, path, max)?.file)).transpose()
+    });
+    match read {
+        Err(error) if error.may_be_users_fault() => Ok(None),
+        other => if_readable(other).map(Option::flatten),
     }
 }
 
@@ -65,10 +91,12 @@ impl View {
         for name in disk::names(&layout.incoming())? {
             let path = layout.incoming().join(&name);
             if name.starts_with(JOB_PREFIX) {
-                let found = disk::read_bounded(&path, SUBMISSION_MAX);
-                jobs.extend(if_readable(found.and_then(|found| submission::describe(&found, &path)))?);
+                jobs.extend(read_own(&layout, &path, SUBMISSION_MAX, |file| {
+                    submission::describe(file, &path)
+                })?);
             } else if name.starts_with(COMMAND_PREFIX) {
-                commands.extend(if_readable(inbox::read(&path))?);
+                let decode = |file: &disk::Found| Ok((file.uid, inbox::decode(file, &path)?));
+                commands.extend(read_own(&layout, &path, MESSAGE_MAX, decode)?);
             }
         }
         let mut view = View {
@@ -106,10 +134,7 @@ impl View {
     /// A job's submission with the changes of `qalter`, and its script. `None` if this user may not read it.
     pub fn submission(&self, new: &NewJob) -> Result<Option<(Spec, Vec<u8>)>> {
         // In the order in which the file moves.
-        for path in [
-            self.layout.incoming().join(format!("{JOB_PREFIX}{}", new.id)),
-            self.layout.spool().join(new.id.to_string()),
-        ] {
+        for path in [self.layout.submitted(new.id), self.layout.spool().join(new.id.to_string())] {
             let found = if_readable(disk::read_bounded(&path, SUBMISSION_MAX))?;
             if let Some(found) = found.filter(|found| submission::digest(&found.bytes) == new.digest) {
                 let (mut spec, script) = submission::decode(&found.bytes, &path)?;

@@ -1,18 +1,16 @@
 //! Carries out the effects of records. Each is idempotent, because a crash may repeat it.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind::{NotFound, PermissionDenied, ResourceBusy, StaleNetworkFileHandle};
 use std::path::Path;
 
-use files::layout::exists;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Result, disk};
+use files::{Error, Result, disk};
 use ha::contender;
 use plan::config::queues::QueueConfig;
 use plan::{Effect, JobId, Order, RunKey};
 use queue::grant::Grant;
-use queue::message::{
-    ASSIGNMENT, Assignment, JOB_PREFIX, LOCK_SUFFIX, QueueView, order_name, parse_assigned,
-};
+use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, QueueView, order_name, parse_assigned};
 use queue::paths::QueuePaths;
 
 use super::Master;
@@ -32,13 +30,17 @@ impl Master {
         Ok(())
     }
 
-    fn accept(&self, job: JobId) -> Result<()> {
-        let from = self.layout.incoming().join(format!("{JOB_PREFIX}{job}"));
-        let to = self.layout.spool().join(job.to_string());
-        match self.disk.rename(&from, &to) {
-            // The owner took it away again after we read it: his agent will say that it is gone.
-            Err(e) if e.is_not_found() => {
-                tracing::warn!(%job, "the submission vanished between reading and accepting it");
+    /// Moves an accepted submission into the spool.
+    pub(super) fn accept(&self, job: JobId) -> Result<()> {
+        match self.disk.rename(&self.layout.submitted(job), &self.layout.spool().join(job.to_string())) {
+            // Its owner has removed it, replaced it or mounted over it. The agent reports that it is missing.
+            Err(Error::Io { why, .. })
+                if matches!(
+                    why.kind(),
+                    NotFound | PermissionDenied | ResourceBusy | StaleNetworkFileHandle
+                ) =>
+            {
+                tracing::warn!(%job, %why, "the submission has changed between reading and accepting it");
                 Ok(())
             }
             other => other,
@@ -147,12 +149,6 @@ impl Master {
         }
         let waiting: Vec<JobId> =
             self.queue.jobs.keys().filter(|job| !spooled.contains(job)).copied().collect();
-        for job in waiting {
-            let name = format!("{JOB_PREFIX}{job}");
-            if exists(&self.layout.incoming().join(&name))? {
-                self.taken_before(job, &name)?;
-            }
-        }
-        Ok(())
+        waiting.into_iter().try_for_each(|job| self.taken_before(job))
     }
 }

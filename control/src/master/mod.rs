@@ -5,12 +5,13 @@
 //! outside follows from the journal, so the next master repairs a crash between any two steps.
 //!
 //! 1. Nothing is carried out that isn't on stable storage in the journal. `every_job_ends_once_whatever_crashes_where`
-//! 2. A file in `incoming` is validated by its owner, its claim and its content. No such file stops the master.
-//!    `hostile_incoming_files_are_moved_aside`
+//! 2. A file in `incoming` is validated by its proof, its claim and its content. No such file stops the master.
+//!    `hostile_incoming_files_are_moved_aside`, and the tests in `hostile`
 //! 3. The master holds a guarded lock, so the mount rejects all its changes once another master can be active.
-//! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and the master starts again.
+//! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and is read again.
 //!    `an_accepted_submission_that_cannot_be_read_stays`, `a_report_that_cannot_be_read_stays`
 
+mod backlog;
 mod cleanup;
 mod effects;
 mod elastic;
@@ -23,8 +24,11 @@ mod process;
 mod provider;
 pub mod repair;
 mod reports;
+mod sweeper;
 mod vms;
 
+#[cfg(test)]
+mod hostile;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
@@ -104,10 +108,11 @@ pub(crate) struct Master {
     effects: Vec<Effect>,
     /// Files to remove once the round's decisions are durable, in this order.
     handled: Vec<PathBuf>,
-    /// Files in `incoming` that cannot even be moved away. The master skips them.
-    ignored: BTreeSet<String>,
-    /// The last round has left submissions or reports.
-    backlog: bool,
+    incoming: backlog::Backlog,
+    /// About a user's entry that cannot be read, moved or removed.
+    stuck_entry: WarnOnce,
+    /// The last round has left reports.
+    has_more_reports: bool,
     /// The effects being carried out may have been carried out by the previous master.
     recovering: bool,
     /// The orders that are in the hosts' directories.
@@ -136,6 +141,7 @@ impl Master {
             nodes: elastic::Nodes::read(&layout)?,
             mail: mail::Outbox::default(),
             administrator: layout.administrator()?,
+            incoming: backlog::Backlog::new(layout.incoming()),
             layout,
             disk,
             settings,
@@ -152,8 +158,8 @@ impl Master {
             batch: Vec::new(),
             effects: Vec::new(),
             handled: Vec::new(),
-            ignored: BTreeSet::new(),
-            backlog: false,
+            stuck_entry: WarnOnce::default(),
+            has_more_reports: false,
             recovering: true,
             ordered: BTreeSet::new(),
             needs_plan: true,
@@ -177,11 +183,12 @@ impl Master {
             self.read_settings()?;
         }
         self.read_statuses(changes)?;
+        self.take_in(changes)?;
         let everything = Changes::everything();
-        let changes = if self.backlog { &everything } else { changes };
-        self.backlog = self.take_in(changes)? | self.take_reports(changes)?;
-        let mut more = self.backlog;
+        self.has_more_reports =
+            self.take_reports(if self.has_more_reports { &everything } else { changes })?;
         self.step_vms(changes)?;
+        let mut more = self.has_more_reports || self.incoming.has_more() || self.vms.requests.has_more();
         more |= self.dispatch()?;
         self.commit()?;
         more |= self.ping_hosts()?;
@@ -224,9 +231,13 @@ impl Master {
 
     fn read_settings(&mut self) -> Result<()> {
         let in_force = InForce::load(&self.layout)?;
-        match &in_force.mistake {
-            Some(error) => self.warn_once.warn("the previous settings stay in force", error),
-            None => self.warn_once.clear(),
+        match (&in_force.mistake, in_force.restricted_file(&self.layout)?) {
+            (Some(error), _) => self.warn_once.warn("the previous settings stay in force", error),
+            (None, Some(file)) => self.warn_once.warn(
+                "every user can read a copy of this restricted file in master/settings.accepted, so keep secrets out of it",
+                &file.display(),
+            ),
+            (None, None) => self.warn_once.clear(),
         }
         in_force.accept(&self.layout)?;
         self.needs_plan |= self.settings != in_force.settings;

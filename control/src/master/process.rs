@@ -44,7 +44,14 @@ const ROUND_MAX: Duration = Duration::from_secs(30);
 /// full disk or a mount that is away, is tried again.
 pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
-    Layout::new(&config.root).cluster_id()?;
+    let layout = Layout::new(&config.root);
+    layout.cluster_id()?;
+    if !layout.requires_proofs()? {
+        tracing::warn!(
+            "requests without a proof of their sender are accepted: once no command of release 0.2.0 is in use, create the file {}",
+            layout.proofs_marker().display()
+        );
+    }
     export::master(&[]);
     let mut warn_once = WarnOnce::default();
     while !stop.is_set() {

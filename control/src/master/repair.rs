@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
-use files::{At, Error, Result, shown};
+use files::{At, Error, Result, drop_box, shown};
 use ha::attributes::Reach;
 use ha::held::{HeldLock, Terms};
 use plan::ids::plain_number;
@@ -181,9 +181,15 @@ impl Merge {
         for id in spooled {
             let path = layout.spool().join(id.to_string());
             let job = disk::read_bounded(&path, SUBMISSION_MAX)
-                .and_then(|found| submission::describe(&found, &path));
+                .and_then(|found| Ok((submission::describe(&found, &path)?, drop_box::is_private(&found))));
             let record = match job {
-                Ok(job) => queue.submit(NewJob { id: JobId(id), hold: true, ..job }),
+                Ok((job, true)) => queue.submit(NewJob { id: JobId(id), hold: true, ..job }),
+                // The proof is gone, and the submitter may have swapped the file for another user's.
+                Ok((_, false)) => {
+                    let line = format!("the submission of job {id}: other users had access to its file");
+                    self.report.dropped.extend((!queue.accepted.contains(id)).then_some(line));
+                    None
+                }
                 Err(Error::Format { .. }) => None,
                 Err(error) => return Err(error),
             };
@@ -275,13 +281,16 @@ mod tests {
     fn a_job_whose_record_is_damaged_is_queued_with_a_hold() {
         let (_dir, layout) = cluster();
         write(&layout, 1, 1, &[Record::Submitted(new_job(1, None)), Record::Submitted(new_job(2, None))]);
-        let bytes = submission::encode(&crate::testing::spec(1), b"true\n").unwrap();
-        std::fs::write(layout.spool().join("1"), bytes).unwrap();
+        for (id, mode) in [(1, 0o600), (3, 0o660)] {
+            let bytes = submission::encode(&crate::testing::spec(id), b"true\n").unwrap();
+            files::publish(&layout.spool().join(id.to_string()), &bytes, mode).unwrap();
+        }
         let part = layout.journal().join("0000000001.000001");
         std::fs::write(&part, std::fs::read_to_string(&part).unwrap().replace("\"seq\":1,", "\"seq\":7,"))
             .unwrap();
         let done = recover(layout.root(), false).unwrap();
-        assert_eq!((done.held, done.jobs, done.dropped.len()), (vec![JobId(1)], 2, 2));
+        assert_eq!((done.held, done.jobs, done.dropped.len()), (vec![JobId(1)], 2, 3));
+        assert!(done.dropped[2].starts_with("the submission of job 3"));
         assert!(recover::view(&layout).unwrap().queue.jobs[&JobId(1)].new.hold);
     }
 }

@@ -14,9 +14,8 @@ use fastrand::Rng;
 use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
-use files::{Error, Result};
+use files::{Error, Result, drop_box};
 use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
-use queue::message::JOB_PREFIX;
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, recover, submission};
 
@@ -280,15 +279,14 @@ impl World {
         spec.rerun = Some(self.rng.bool());
         spec.hold = self.rng.u64(..8) == 0;
         let crasher = Crasher::new(&self.layout);
-        let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..4));
+        let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..5));
         crasher.arm(acts, self.rng.u64(..) >> 8);
         let bytes = submission::encode(&spec, b"true\n").unwrap();
-        let name = format!("{JOB_PREFIX}{id}");
-        let incoming = self.layout.incoming();
-        let disk = Disk::faulty(crasher);
-        let done = disk.publish(&incoming, &name, &bytes, 0o600).and_then(|()| disk.sync_dir(&incoming));
+        let (disk, path) = (Disk::faulty(crasher), self.layout.submitted(id));
+        let done = drop_box::publish(&disk, &path, &bytes, std::fs::File::sync_all)
+            .and_then(|_| disk.sync_dir(&self.layout.incoming()));
         // Renamed and then dead before the answer: it may run, and it must run once if it does.
-        if done.is_ok() || incoming.join(&name).exists() {
+        if done.is_ok() || path.exists() {
             self.accepted.insert(id, spec.array.unwrap_or(TaskRange::SINGLE));
             if spec.rerun == Some(true) {
                 self.rerun.insert(id);

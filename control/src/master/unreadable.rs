@@ -8,20 +8,18 @@ use std::path::Path;
 use files::disk::Disk;
 use files::layout::Layout;
 use files::{Error, Result};
-use queue::message::JOB_PREFIX;
 use queue::paths::QueuePaths;
-use queue::{claims, submission};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::Master;
-use crate::testing::cluster;
+use crate::testing::{cluster, submit};
 
 fn one_round(layout: &Layout) -> Result<bool> {
     Master::for_test(layout, Disk::default())?.scan()
 }
 
-/// Runs a round in which not even root can read `path`. The round fails, and the file stays.
-fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
+/// Runs a round in which not even root can read `path`.
+fn round_while_unreadable(layout: &Layout, path: &Path) -> Result<bool> {
     fs::set_permissions(path, Permissions::from_mode(0o000)).unwrap();
     let without_privileges = || {
         let mut of_thread = capabilities(None).unwrap();
@@ -30,17 +28,32 @@ fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
         one_round(layout)
     };
     let round = std::thread::scope(|scope| scope.spawn(without_privileges).join().unwrap());
-    assert!(matches!(&round, Err(Error::Io { path: of, .. }) if of == path), "{round:?}");
     fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
+    round
+}
+
+/// The round fails, and the file stays.
+fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
+    let round = round_while_unreadable(layout, path);
+    assert!(matches!(&round, Err(Error::Io { path: of, .. }) if of == path), "{round:?}");
+}
+
+#[test]
+fn a_new_submission_that_cannot_be_read_stays_and_holds_up_no_other() {
+    let (_dir, layout) = cluster();
+    let jobs = [submit(&layout), submit(&layout)];
+    let spooled = || jobs.map(|id| layout.spool().join(id.to_string()).exists());
+    round_while_unreadable(&layout, &layout.submitted(jobs[0])).unwrap();
+    assert_eq!(spooled(), [false, true]);
+    one_round(&layout).unwrap();
+    assert_eq!(spooled(), [true, true]);
 }
 
 #[test]
 fn an_accepted_submission_that_cannot_be_read_stays() {
     let (_dir, layout) = cluster();
-    let id = claims::claim(&layout).unwrap();
-    let incoming = layout.incoming().join(format!("{JOB_PREFIX}{id}"));
-    let spooled = layout.spool().join(id.to_string());
-    fs::write(&incoming, submission::encode(&crate::testing::spec(id.0), b"true\n").unwrap()).unwrap();
+    let id = submit(&layout);
+    let (incoming, spooled) = (layout.submitted(id), layout.spool().join(id.to_string()));
     one_round(&layout).unwrap();
     // As a crash leaves it that comes between the journal and the move.
     fs::rename(&spooled, &incoming).unwrap();

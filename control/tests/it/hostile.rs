@@ -71,13 +71,13 @@ fn nobody_submits_for_somebody_else() {
     // A uid that is nobody's.
     let said = c.say(&["qsub", "-terse", "-h", "-cwd", "-b", "y", "true"]);
     let strange = said.out.trim().to_owned();
-    for path in [incoming.join(format!("job.{strange}")), c.root().join("jobs/ids").join(&strange)] {
+    let submitted = incoming.join(format!("job.{strange}"));
+    let proof = files::drop_box::proof_path(&submitted, &std::fs::read(&submitted).unwrap());
+    for path in [submitted, proof, c.root().join("jobs/ids").join(&strange)] {
         std::os::unix::fs::chown(path, Some(4_000_000_001), None).unwrap();
     }
-    // Another user's file has the next number's name, so the next submitter takes another number.
+    // A file has the next number's name, so the next submitter takes another number.
     nobodys("job.3", b"squatter");
-    let said = c.say_as_nobody(&["qsub", "-terse", "-cwd", "-b", "y", "true"]);
-    assert_eq!(said.out, "3\n", "it was his own");
     std::fs::write(incoming.join("job.4"), "squatter").unwrap();
     let said = c.say_as_nobody(&["qsub", "-terse", "-cwd", "-b", "y", "true"]);
     assert_eq!((said.code, said.out.as_str()), (0, "5\n"), "{said:?}");
@@ -86,7 +86,7 @@ fn nobody_submits_for_somebody_else() {
     c.wait_text("ran", "0\n");
     c.wait_accounted(id, 1);
     eventually("incoming is empty", || std::fs::read_dir(&incoming).unwrap().next().is_none().then_some(()));
-    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 4, "{}", c.logs());
+    assert_eq!(std::fs::read_dir(c.root().join("jobs/rejected")).unwrap().count(), 5, "{}", c.logs());
     assert!(c.say(&["qstat", "-u", "*"]).out.contains("4000000001"), "it is accepted under its number");
     // The directories themselves keep users from each other's files.
     let mode = std::fs::metadata(&incoming).unwrap().permissions().mode();

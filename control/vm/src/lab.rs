@@ -91,9 +91,10 @@ pub fn reset(client: &Client, lab: &str, only: &[String]) -> Result<Vec<String>>
     }
     names.retain(|name| only.is_empty() || only.contains(name));
     // All clones exist before any VM is stopped.
-    let (disk, fresh, vms) = (Disk::default(), format!("{DISK}.new"), client.layout().vms());
+    let (disk, fresh) = (Disk::default(), format!("{DISK}.new"));
     for name in &names {
-        let (spec, path) = (Spec::read(&client.directory(name)?)?, vms.join(name).join(&fresh));
+        let dir = client.directory(name)?;
+        let (spec, path) = (Spec::read(&dir)?, dir.path().join(&fresh));
         let image = spec.find_image(client.layout().root())?;
         disk.remove(&path)?;
         let mut file =
@@ -102,9 +103,10 @@ pub fn reset(client: &Client, lab: &str, only: &[String]) -> Result<Vec<String>>
         file.sync_all().at("sync", &path)?;
     }
     client.stop(&names, true)?;
-    for dir in names.iter().map(|name| vms.join(name)) {
-        disk.rename(&dir.join(&fresh), &dir.join(DISK))?;
-        disk.sync_dir(&dir)?;
+    for name in &names {
+        let dir = client.directory(name)?;
+        disk.rename(&dir.path().join(&fresh), &dir.path().join(DISK))?;
+        disk.sync_dir(&dir.path())?;
     }
     client.start(&names, false).map(|()| names)
 }

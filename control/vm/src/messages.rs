@@ -1,7 +1,7 @@
 //! What users, the master and the hosts exchange about VMs. A RUN is the number of a run.
 //!
 //! ```text
-//! machines/requests/UNIQUE       1777: a list of [`Request`]s; its owner is the authentication
+//! machines/requests/UNIQUE       1777: a list of [`Request`]s, with a proof of its sender
 //! hosts/HOST/vms/RUN             an [`Assignment`], for as long as the run may exist
 //! machines/reports/RUN           the run's last [`Report`]
 //! machines/runs/RUN.lock         the run's guarded lock

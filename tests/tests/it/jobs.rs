@@ -269,6 +269,47 @@ fn a_job_builds_a_c_library_on_the_mount() -> Result<()> {
     lab.finish()
 }
 
+/// The master takes a directory in a drop box for its owner's word, so the mount must let no other user put it there.
+#[test]
+fn no_user_can_move_or_link_the_directory_of_another_into_a_drop_box() -> Result<()> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    use rustix::io::Errno;
+
+    brickyard_tests::run::need(&[("setfacl", "acl")])?;
+    let cluster = Cluster::start(Options::default())?;
+    let top = cluster.dir("top")?;
+    Run::sh(
+        "set -e; umask 022; chmod 755 .; mkdir -m 1777 box; mkdir -m 777 open; mkdir open/roots box/roots open/acl
+         install -d -o nobody box/own open/own; setfacl -m u:nobody:rwx open/acl",
+    )
+    .cwd(&top)
+    .ok()?;
+    ensure!(
+        top.join("open/acl").metadata()?.mode() & 0o020 != 0,
+        "the mode hides that an ACL lets a user write"
+    );
+    let as_nobody = move || -> Result<()> {
+        rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(NOBODY))?;
+        let (plain, exchange) = (RenameFlags::empty(), RenameFlags::EXCHANGE);
+        for (from, to, flags, expected) in [
+            ("open/roots", "box/new", plain, Err(Errno::ACCESS)),
+            ("open/roots", "box/own", exchange, Err(Errno::ACCESS)),
+            ("box/own", "open/roots", exchange, Err(Errno::ACCESS)),
+            ("box/roots", "box/new", plain, Err(Errno::PERM)),
+            ("box/own", "box/roots", plain, Err(Errno::PERM)),
+            ("box/own", "box/roots", exchange, Err(Errno::PERM)),
+            ("open/own", "box/new", plain, Ok(())),
+        ] {
+            let outcome = renameat_with(CWD, top.join(from), CWD, top.join(to), flags);
+            ensure!(outcome == expected, "{from} to {to} with {flags:?}: {outcome:?}");
+        }
+        ensure!(rustix::fs::link(top.join("open/acl"), top.join("box/link")) == Err(Errno::PERM));
+        Ok(())
+    };
+    std::thread::spawn(as_nobody).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    cluster.finish()
+}
+
 /// kill -9 with jobs running and waiting: after the restart every accepted job comes to one accounted
 /// end, none runs twice.
 #[test]

@@ -14,14 +14,14 @@ mod requests;
 mod runs;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use files::clock::now_ms;
-use files::disk::{self, UNFINISHED};
 use files::layout::Layout;
-use files::user_dir::UserDir;
 use files::watch::{Changes, POLL};
-use files::{Error, Result, staging};
+use files::{At, Result, disk};
 use ha::contender::Contender;
 use plan::planner::{Applicant, Tenant, place_vm};
 use plan::{Allocation, NewJob};
@@ -30,10 +30,8 @@ use vm::network;
 use vm::paths::VmPaths;
 use vm::state::{Goal, Machines, Overlays, Vm};
 
-use super::{Dir, Master};
-
-/// How often leftovers are looked for. An unfinished directory is removed if it is unlocked twice in a row.
-const SWEEP_EVERY: Duration = Duration::from_secs(5);
+use super::backlog::Backlog;
+use super::{Dir, Master, sweeper};
 
 #[derive(Debug)]
 pub(super) struct Vms {
@@ -48,15 +46,16 @@ pub(super) struct Vms {
     assigned: BTreeMap<(String, u64), Option<Assignment>>,
     /// The overlays that this master has published.
     published: Option<Overlays>,
-    unlocked: BTreeSet<std::path::PathBuf>,
+    pub requests: Backlog,
+    /// The request files that the last round has not finished, by name.
+    unfinished: BTreeMap<String, requests::Progress>,
     round_due: Instant,
-    sweep_due: Instant,
 }
 
 impl Vms {
     pub fn read(layout: &Layout) -> Result<Vms> {
         let (state, now) = (Machines::read(layout)?, Instant::now());
-        let (ends, locks, published, unlocked) = Default::default();
+        let (ends, locks, published, unfinished) = Default::default();
         let assigned = if state.last_run == 0 { BTreeMap::new() } else { assignments::find(layout)? };
         let (saved, tenants) = (state.clone(), state.tenants());
         Ok(Vms {
@@ -67,9 +66,9 @@ impl Vms {
             locks,
             assigned,
             published,
-            unlocked,
+            requests: Backlog::new(layout.vm_requests()),
+            unfinished,
             round_due: now,
-            sweep_due: now,
         })
     }
 }
@@ -79,7 +78,8 @@ impl Master {
     pub(super) fn step_vms(&mut self, changes: &Changes<Dir>) -> Result<()> {
         let now = Instant::now();
         let is_due = now >= self.vms.round_due;
-        let has_news = [Dir::VmRequests, Dir::VmReports, Dir::Vms].iter().any(|dir| changes.touches(dir));
+        let has_news = [Dir::VmRequests, Dir::VmReports, Dir::Vms].iter().any(|dir| changes.touches(dir))
+            || self.vms.requests.has_more();
         // A slot that a job has just freed goes to a waiting VM first.
         if !(is_due || has_news || (self.needs_plan && self.vms.state.vms.values().any(Vm::is_waiting))) {
             return Ok(());
@@ -100,16 +100,16 @@ impl Master {
             (self.vms.saved, self.needs_plan) = (self.vms.state.clone(), true);
         }
         self.publish_assignments()?;
-        handled.iter().try_for_each(|path| self.disk.discard(path, &self.layout.vm_deleted()))
+        handled.iter().try_for_each(|path| self.discard(path))
     }
 
     /// Marks the VMs whose lifetime is over or whose directory is gone.
     fn find_deleted_vms(&mut self, changes: &Changes<Dir>) -> Result<()> {
-        let names = changes.names_in(&Dir::Vms, &self.layout.vms())?;
+        // Any user can fill `vms/`, so it is not listed.
+        let changed = changes.names.get(&Dir::Vms);
         for (name, vm) in &mut self.vms.state.vms {
-            // A scan lists the names that are there, and the watch those that have changed.
-            let is_gone =
-                changes.scan != names.binary_search(name).is_ok() && !has_directory(&self.layout, name, vm)?;
+            let may_be_gone = changes.scan || changed.is_some_and(|names| names.contains(name));
+            let is_gone = may_be_gone && !has_directory(&self.layout, name, vm)?;
             if is_gone || vm.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms()) {
                 vm.halt(Goal::Deleted);
             }
@@ -155,51 +155,29 @@ impl Master {
         place_vm(self.world(), Applicant { job: &job, policy, avoid: vm.avoid.as_deref(), leaving })
     }
 
-    /// The files that nothing needs any more: those of runs that are over, and abandoned or deleted directories.
-    pub(super) fn vm_leftovers(&mut self, now: Instant) -> Result<Vec<std::path::PathBuf>> {
-        if now < self.vms.sweep_due {
-            return Ok(Vec::new());
-        }
-        self.vms.sweep_due = now + SWEEP_EVERY;
-        let (layout, before) = (&self.layout, std::mem::take(&mut self.vms.unlocked));
-        for parent in [layout.images(), layout.vms(), layout.clusters(), layout.vm_requests()] {
-            for path in disk::paths(&parent)? {
-                let is_unfinished =
-                    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(UNFINISHED));
-                if is_unfinished && !staging::is_in_use(&path)? {
-                    // The rename keeps its maker from publishing a directory that is half removed.
-                    match before.contains(&path) {
-                        true => self.set_aside(&path)?,
-                        false => _ = self.vms.unlocked.insert(path),
-                    }
-                }
-            }
-        }
+    /// The files of runs that are over.
+    pub(super) fn vm_leftovers(&self) -> Result<Vec<PathBuf>> {
         let live: BTreeSet<String> = self.vms.assigned.keys().map(|(_, number)| number.to_string()).collect();
-        let mut leftovers = disk::paths(&layout.vm_deleted())?;
-        for path in [disk::paths(&layout.vm_runs())?, disk::paths(&layout.vm_reports())?].concat() {
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            leftovers.extend((!name.split('.').any(|part| live.contains(part))).then_some(path));
-        }
-        Ok(leftovers)
+        let mut paths =
+            [disk::paths(&self.layout.vm_runs())?, disk::paths(&self.layout.vm_reports())?].concat();
+        paths.retain(|path| {
+            !path.file_name().unwrap_or_default().to_string_lossy().split('.').any(|part| live.contains(part))
+        });
+        Ok(paths)
     }
 
-    /// Moves a user's directory to where the sweeper removes it.
-    fn set_aside(&self, path: &std::path::Path) -> Result<()> {
-        match self.disk.rename(path, &self.layout.vm_deleted().join(disk::unique())) {
-            Err(error) if !error.is_outage() => {
-                tracing::debug!(%error, "the directory stays");
-                Ok(())
-            }
-            other => other,
-        }
+    fn set_aside(&self, path: &Path) -> Result<()> {
+        sweeper::set_aside(&self.disk, &self.layout, path)
     }
 }
 
-/// Whether `vms/NAME` is still the directory that the record was made from.
+/// Whether `vms/NAME` is still the directory that the record was made from. Its mode matters only for a start.
 fn has_directory(layout: &Layout, name: &str, vm: &Vm) -> Result<bool> {
-    match disk::optional(UserDir::open(&layout.vms().join(name))) {
-        Err(Error::Format { .. }) => Ok(false),
-        other => Ok(other?.is_some_and(|dir| (dir.uid, dir.inode) == (vm.uid, vm.directory))),
+    let path = layout.vms().join(name);
+    match disk::optional(path.symlink_metadata().at("stat", &path)) {
+        Err(error) if error.may_be_users_fault() => Ok(true),
+        other => {
+            Ok(other?.is_some_and(|dir| dir.is_dir() && (dir.uid(), dir.ino()) == (vm.uid, vm.directory)))
+        }
     }
 }

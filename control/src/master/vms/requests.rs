@@ -1,12 +1,15 @@
 //! Users' requests about VMs. The master removes a request's file once the records show its effect.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use files::clock::now_ms;
+use files::drop_box;
 use files::names::check_label;
+use files::sealed::{self, MESSAGE_MAX};
 use files::user_dir::UserDir;
 use files::watch::Changes;
-use files::{Error, Result, disk, refuse, request};
+use files::{At, Error, Result, disk, refuse};
 use plan::Actor;
 use plan::config::machines::Limits;
 use plan::config::settings::Member;
@@ -16,62 +19,93 @@ use vm::rules::Definition;
 use vm::spec::Spec;
 use vm::state::{Goal, Phase};
 
-use crate::config::INTAKE_MAX;
 use crate::master::{Dir, Master};
 
 /// The reasons that are kept for one request.
 const REASONS_MAX: usize = 5;
 
+/// How far the master has got with the requests of one file.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    done: usize,
+    /// For those that it has refused.
+    reasons: Vec<String>,
+}
+
 impl Master {
-    /// Returns the files that it has handled.
+    /// Returns the entries to remove once the records are saved.
     pub(super) fn take_vm_requests(&mut self, changes: &Changes<Dir>) -> Result<Vec<PathBuf>> {
         let (dir, mut handled) = (self.layout.vm_requests(), Vec::new());
-        for name in changes.names_in(&Dir::VmRequests, &dir)?.into_iter().take(INTAKE_MAX) {
-            let path = dir.join(&name);
-            let reasons = match request::read(REQUESTS, &path) {
-                Ok((uid, requests)) => self.carry_out_requests(uid, requests)?,
+        self.vms.requests.begin_round(changes, Dir::VmRequests)?;
+        while let Some(name) = self.vms.requests.take() {
+            let (path, mut proof) = (dir.join(&name), None);
+            let mut progress = self.vms.unfinished.remove(&name).unwrap_or_default();
+            let finished = drop_box::Request::read(&self.layout, &path, MESSAGE_MAX).and_then(|request| {
+                proof = request.proof;
+                let requests = sealed::open_json(REQUESTS, &request.file.bytes, &path)?;
+                self.carry_out_requests(request.file.uid, requests, &mut progress)
+            });
+            match finished {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.vms.unfinished.insert(name.clone(), progress);
+                    self.vms.requests.add(name);
+                    break;
+                }
                 Err(error) if error.is_not_found() => continue,
                 Err(error) if error.is_outage() => return Err(error),
-                Err(error) => vec![error.to_string()],
-            };
-            if !reasons.is_empty() {
-                self.vms.state.refuse(&name, reasons);
+                Err(error) => progress.reasons.push(format!("{:.500}", error.to_string())),
             }
-            handled.push(path);
+            if !progress.reasons.is_empty() {
+                self.vms.state.refuse(&name, progress.reasons);
+            }
+            handled.extend(proof.into_iter().chain([path]));
         }
         Ok(handled)
     }
 
-    /// Returns the reasons for those that it refuses.
-    fn carry_out_requests(&mut self, uid: u32, requests: Vec<Request>) -> Result<Vec<String>> {
+    /// False if the round's time has ended before the last request.
+    fn carry_out_requests(
+        &mut self,
+        uid: u32,
+        requests: Vec<Request>,
+        progress: &mut Progress,
+    ) -> Result<bool> {
         let actor = Actor::new(uid, self.owners.names(uid).0, &self.settings, self.administrator);
-        let mut reasons = Vec::new();
-        for Request { vm, action } in requests.into_iter().take(REQUESTS_MAX) {
+        let left = requests.into_iter().take(REQUESTS_MAX).skip(progress.done);
+        for (index, Request { vm, action }) in left.enumerate() {
+            if index > 0 && self.vms.requests.is_out_of_time() {
+                return Ok(false);
+            }
             match self.carry_out_request(&actor, &vm, action) {
                 Err(error) if error.is_outage() => return Err(error),
                 // Every user can read the reasons, and a user decides how long they are.
-                Err(error) if reasons.len() < REASONS_MAX => {
-                    reasons.push(format!("{vm:.63}: {:.500}", error.to_string()))
+                Err(error) if progress.reasons.len() < REASONS_MAX => {
+                    progress.reasons.push(format!("{vm:.63}: {:.500}", error.to_string()))
                 }
                 _ => {}
             }
+            progress.done += 1;
         }
-        Ok(reasons)
+        Ok(true)
     }
 
     fn carry_out_request(&mut self, actor: &Actor, name: &str, action: Action) -> Result<()> {
         check_label("VM", name)?;
         let path = self.layout.vms().join(name);
-        let Some(dir) = disk::optional(UserDir::open(&path))? else {
+        let Some(entry) = disk::optional(path.symlink_metadata().at("stat", &path))? else {
             return refuse("there is no such VM".into());
         };
         let recorded = self.vms.state.vms.get_mut(name);
-        if !actor.is_operator && recorded.iter().map(|vm| vm.uid).chain([dir.uid]).any(|uid| uid != actor.uid)
-        {
-            return refuse("it belongs to another user".into());
-        }
+        let check_owner = |uid| match actor.is_operator || uid == actor.uid {
+            true => Ok(()),
+            false => refuse("it belongs to another user".into()),
+        };
+        recorded.iter().map(|vm| vm.uid).chain([entry.uid()]).try_for_each(check_owner)?;
         match (action, recorded) {
             (action @ (Action::Define | Action::Start), _) => {
+                let dir = UserDir::open(&path)?;
+                check_owner(dir.uid)?;
                 self.define(name, &dir, action == Action::Start)?
             }
             (Action::Migrate { to }, _) => self.migrate(name, to.as_deref()).map_err(Error::Refused)?,

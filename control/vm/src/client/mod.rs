@@ -11,7 +11,7 @@ use files::disk::{self, Disk, UNFINISHED};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::user_dir::UserDir;
-use files::{Error, Result, refuse, request, sealed, users};
+use files::{Error, Result, drop_box, refuse, request, sealed, users};
 use plan::config::settings::InForce;
 use plan::{Actor, Command, Switch};
 use queue::paths::QueuePaths;
@@ -153,13 +153,14 @@ impl Client {
 
     /// Returns when the master has taken the requests.
     pub(crate) fn ask(&self, names: &[String], action: &Action) -> Result<()> {
-        let (disk, dir) = (Disk::default(), self.layout.vm_requests());
+        let dir = self.layout.vm_requests();
         for names in names.chunks(REQUESTS_MAX) {
             let requests: Vec<_> =
                 names.iter().map(|vm| Request { vm: vm.clone(), action: action.clone() }).collect();
-            let name = request::publish(&dir, "", &sealed::seal_json(REQUESTS, &requests)?, |_| Ok(()))?;
+            let bytes = sealed::seal_json(REQUESTS, &requests)?;
+            let name = drop_box::send(&dir, "", &bytes, |_| Ok(()))?;
             let taken = self.wait(|| Ok((!exists(&dir.join(&name))?).then_some(())));
-            taken.or_else(|error| disk.remove(&dir.join(&name)).and(Err(error)))?;
+            taken.or_else(|error| drop_box::withdraw(&dir.join(&name), &bytes).and(Err(error)))?;
             if let Some(refusal) = self.machines()?.refusals.iter().find(|refusal| refusal.request == name) {
                 return refuse(refusal.reasons.join("; "));
             }
@@ -315,10 +316,8 @@ impl Client {
         if !Actor::new(me(), users::label(me()), &settings, self.layout.administrator()?).is_operator {
             return refuse("only root and operators may evacuate a host".into());
         }
-        files::names::check_host_name(host)?;
-        if !exists(&self.layout.status().join(host))? {
-            return Err(Error::Refused(format!("there is no host {host}")));
-        }
+        let agents = files::names::HostNames::of_agents(&self.layout)?;
+        let host = agents.find(host)?.ok_or_else(|| Error::Refused(format!("there is no host {host}")))?;
         let queues: Vec<_> = settings.queues.iter().map(|queue| &queue.name).collect();
         let disable = |queue: &&String| Command::Switch {
             queue: (*queue).clone(),

@@ -1,0 +1,206 @@
+//! Finds and removes what users leave behind: claims of job numbers, unfinished files, rejected ones, streams, and the
+//! directories of deleted VMs.
+//!
+//! Ages are measured from when this master first saw a name. A file's timestamps would turn a jump of the clock into
+//! the loss of a submission that is just being written.
+//!
+//! 1. A number expires only after it has been closed for longer than `qsub` uses a claim
+//!    (`a_claim_is_closed_after_half_an_hour_and_abandoned_after_an_hour`).
+//! 2. A pass gives each tree a bounded time, and the next pass goes on behind the last one that it has reached.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use files::disk::{self, Disk, UNFINISHED};
+use files::layout::Layout;
+use files::{At, Result, WarnOnce, drop_box, staging, tree};
+use plan::ids::plain_number;
+use plan::{JobId, Ranges};
+use queue::claims;
+use queue::limits::ID_WINDOW;
+use queue::paths::QueuePaths;
+use vm::paths::VmPaths;
+
+use crate::config::{CLAIM_AGE_MAX_S, INTAKE_MAX, REJECTED_MAX, UNFINISHED_AGE_MAX_S};
+
+/// How often the streams are listed. One whose job is over is removed at its second listing.
+pub(super) const STREAMS_EVERY: Duration = Duration::from_secs(60);
+/// The time that one pass spends on one tree, and on all of them.
+const TREE_FOR: Duration = Duration::from_secs(1);
+const REMOVE_FOR: Duration = Duration::from_secs(5);
+/// The pause before another try at an entry that could not be removed.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// What the master knows at the start of a pass.
+#[derive(Debug)]
+pub(super) struct Pass {
+    pub now: Instant,
+    /// The job numbers that the journal has. `first-id` is its first gap.
+    pub used: Ranges,
+    /// The jobs in the queue, if the streams are due.
+    pub jobs: Option<BTreeSet<JobId>>,
+    /// The files of VMs' runs that are over, if the directories of VMs are due.
+    pub vm_leftovers: Option<Vec<PathBuf>>,
+}
+
+#[derive(Debug)]
+pub(super) struct Sweeper {
+    /// Keeps the descriptor open that the paths lead through.
+    layout: Layout,
+    /// When each name in each directory was first seen.
+    seen: BTreeMap<PathBuf, BTreeMap<OsString, Instant>>,
+    /// The unfinished directories whose lock was free at the last look.
+    unlocked: BTreeSet<PathBuf>,
+    /// What this pass removes.
+    litter: BTreeSet<PathBuf>,
+    /// The last entry that a pass has worked on.
+    cursor: PathBuf,
+    /// When the removal of an entry has failed.
+    failed: BTreeMap<PathBuf, Instant>,
+    warn_once: WarnOnce,
+}
+
+/// Moves a user's directory to where the sweeper removes it.
+pub(super) fn set_aside(disk: &Disk, layout: &Layout, path: &Path) -> Result<()> {
+    match disk.rename(path, &layout.vm_deleted().join(disk::unique())) {
+        Err(error) if error.may_be_users_fault() => {
+            tracing::debug!(%error, "the directory stays");
+            Ok(())
+        }
+        other => other,
+    }
+}
+
+impl Sweeper {
+    pub fn new(layout: Layout) -> Sweeper {
+        let (seen, unlocked, litter, cursor, failed, warn_once) = Default::default();
+        Sweeper { layout, seen, unlocked, litter, cursor, failed, warn_once }
+    }
+
+    /// One pass. Returns the job numbers that have expired.
+    pub fn run(&mut self, Pass { now, used, jobs, vm_leftovers }: Pass) -> Vec<JobId> {
+        let mut expired = Vec::new();
+        let searches = [
+            self.find_claims(&used, now).map(|found| expired = found),
+            self.find_unfinished_requests(&self.layout.incoming(), now),
+            self.find_rejected(),
+            jobs.map_or(Ok(()), |jobs| self.find_streams(&jobs, now)),
+            vm_leftovers.map_or(Ok(()), |leftovers| self.find_machines(leftovers, now)),
+        ];
+        if let Some(error) = searches.into_iter().find_map(Result::err) {
+            self.warn_once.warn("the clean-up is incomplete", &error);
+        }
+        self.remove_litter(now);
+        expired
+    }
+
+    /// The names in a directory, with their ages.
+    fn list(&mut self, dir: &Path, now: Instant) -> Result<Vec<(OsString, Duration)>> {
+        let seen = self.seen.entry(dir.to_owned()).or_default();
+        let mut present = BTreeMap::new();
+        for entry in std::fs::read_dir(dir).at("list", dir)? {
+            let name = entry.at("list", dir)?.file_name();
+            let since = seen.get(&name).copied().unwrap_or(now);
+            present.insert(name, since);
+        }
+        *seen = present;
+        Ok(seen.iter().map(|(name, since)| (name.clone(), now.duration_since(*since))).collect())
+    }
+
+    /// The unused numbers in a directory, each with its age in seconds. Names outside the window are litter.
+    fn unused_numbers(&mut self, dir: &Path, used: &Ranges, now: Instant) -> Result<BTreeMap<JobId, u64>> {
+        let first = used.first_gap(1);
+        let (window, mut unused) = (first..first.saturating_add(ID_WINDOW), BTreeMap::new());
+        for (name, age) in self.list(dir, now)? {
+            match name.to_str().and_then(plain_number).filter(|id| window.contains(id)) {
+                Some(id) => unused.extend((!used.contains(id)).then_some((JobId(id), age.as_secs()))),
+                None => _ = self.litter.insert(dir.join(name)),
+            }
+        }
+        Ok(unused)
+    }
+
+    /// Closes the numbers of old claims, and returns the numbers that have been closed for long.
+    fn find_claims(&mut self, used: &Ranges, now: Instant) -> Result<Vec<JobId>> {
+        let claimed = self.unused_numbers(&self.layout.ids(), used, now)?;
+        let closed = self.unused_numbers(&self.layout.closed_ids(), used, now)?;
+        let if_old = |(id, age_s): (&JobId, &u64)| (*age_s > CLAIM_AGE_MAX_S / 2).then_some(*id);
+        for id in claimed.iter().filter_map(if_old).filter(|id| !closed.contains_key(id)).take(INTAKE_MAX) {
+            claims::close(&Disk::default(), &self.layout, id)?;
+        }
+        Ok(closed.iter().filter_map(if_old).take(INTAKE_MAX).collect())
+    }
+
+    fn find_unfinished_requests(&mut self, dir: &Path, now: Instant) -> Result<()> {
+        let entries = self.list(dir, now)?;
+        let is_old = |age: &Duration| age.as_secs() > UNFINISHED_AGE_MAX_S;
+        if entries.iter().any(|(_, age)| is_old(age)) {
+            let litter = drop_box::litter(&Vec::from_iter(entries.iter().map(|(name, _)| name.as_os_str())));
+            let old = entries.iter().filter(|(name, age)| is_old(age) && litter.contains(name.as_os_str()));
+            self.litter.extend(old.map(|(name, _)| dir.join(name)));
+        }
+        Ok(())
+    }
+
+    fn find_rejected(&mut self) -> Result<()> {
+        let dir = self.layout.rejected();
+        // Their names begin with the time.
+        self.litter
+            .extend(disk::names(&dir)?.into_iter().rev().skip(REJECTED_MAX).map(|name| dir.join(name)));
+        Ok(())
+    }
+
+    /// Finds the streams whose two ends were killed.
+    fn find_streams(&mut self, jobs: &BTreeSet<JobId>, now: Instant) -> Result<()> {
+        let dir = self.layout.streams();
+        for (name, age) in disk::optional(self.list(&dir, now))?.unwrap_or_default() {
+            let job = name.to_str().and_then(queue::streams::job_of);
+            if age >= STREAMS_EVERY && !job.is_some_and(|job| jobs.contains(&job)) {
+                self.litter.insert(dir.join(name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds deleted and abandoned directories. An unfinished one is abandoned if it is unlocked twice in a row.
+    fn find_machines(&mut self, leftovers: Vec<PathBuf>, now: Instant) -> Result<()> {
+        self.litter.extend(leftovers);
+        self.find_unfinished_requests(&self.layout.vm_requests(), now)?;
+        let (layout, before) = (&self.layout, std::mem::take(&mut self.unlocked));
+        for parent in [layout.images(), layout.vms(), layout.clusters()] {
+            for path in disk::paths(&parent)? {
+                let name = path.file_name().unwrap_or_default();
+                if name.as_bytes().starts_with(UNFINISHED.as_bytes()) && !staging::is_in_use(&path)? {
+                    // The rename keeps its maker from publishing a directory that is half removed.
+                    match before.contains(&path) {
+                        true => set_aside(&Disk::default(), layout, &path)?,
+                        false => _ = self.unlocked.insert(path),
+                    }
+                }
+            }
+        }
+        self.litter.extend(disk::paths(&layout.vm_deleted())?);
+        Ok(())
+    }
+
+    fn remove_litter(&mut self, now: Instant) {
+        self.failed.retain(|_, since| now.duration_since(*since) < RETRY_AFTER);
+        let (mut paths, begun) = (Vec::from_iter(std::mem::take(&mut self.litter)), Instant::now());
+        paths.retain(|path| !self.failed.contains_key(path));
+        let done_before = paths.partition_point(|path| *path <= self.cursor);
+        paths.rotate_left(done_before);
+        for path in paths {
+            if let Err(error) = tree::remove_litter(&path, Instant::now() + TREE_FOR) {
+                tracing::debug!(%error, "left for a later clean-up");
+                self.failed.insert(path.clone(), now);
+            }
+            self.cursor = path;
+            if begun.elapsed() >= REMOVE_FOR {
+                break;
+            }
+        }
+    }
+}
