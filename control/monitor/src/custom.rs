@@ -1,5 +1,8 @@
 //! Custom metrics. `brickyard metric set` puts a file into its host's directory, and the agent records it with each sample.
 //!
+//! A metric acts for no user, so its file needs no proof of a sender. Only the directory says whether it is the
+//! administrator's.
+//!
 //! 1. The administrator's metrics come first, so no user can replace them or crowd them out (`limits_hold_for_any_files`).
 
 use std::fs::Permissions;
@@ -99,13 +102,24 @@ fn files_in(dir: &Path) -> Result<Vec<(PathBuf, Custom)>> {
     Ok(found)
 }
 
+/// Removes a metric's file. A user may have put something else in its place, which is no metric.
+fn remove_if_possible(path: &Path) -> Result<()> {
+    match Disk::default().remove(path) {
+        Err(error) if error.may_be_users_fault() => {
+            tracing::debug!(%error, "an entry among the metrics stays");
+            Ok(())
+        }
+        other => other,
+    }
+}
+
 /// The custom metrics of a host. The caller is its agent, which also removes the expired ones.
 pub(crate) fn read(layout: &Layout, host: &str) -> Result<Sample> {
     let mut sample = Sample::new();
     for dir in directories(layout, host) {
         for (path, custom) in files_in(&dir)? {
             if !custom.is_live() {
-                Disk::default().remove(&path)?;
+                remove_if_possible(&path)?;
             } else if sample.len() < METRICS_MAX {
                 sample.entry(custom.name).or_insert(custom.reading);
             }
@@ -165,9 +179,8 @@ pub fn set(root: &Path, host: &str, name: &str, reading: Reading, expires: Optio
     published.map_err(|error| if error.is_denied() { taken() } else { error })?;
     // The administrator's metric replaces a user's, which must not come back later.
     let [_, users] = directories(&Layout::new(root), host);
-    let replaced = users.join(file_name(name));
-    if *own != users && layout::exists(&replaced)? {
-        Disk::default().remove(&replaced)?;
+    if *own != users {
+        remove_if_possible(&users.join(file_name(name)))?;
     }
     Ok(())
 }
@@ -264,7 +277,8 @@ mod tests {
             std::fs::write(users.join(file_name(&custom.name)), sealed::seal_json(KIND, &custom).unwrap())
                 .unwrap();
         }
-        std::fs::create_dir(users.join("junk")).unwrap();
+        std::fs::remove_file(users.join(file_name("m0"))).unwrap();
+        std::fs::create_dir(users.join(file_name("m0"))).unwrap();
         assert!(read(&layout, "n").unwrap().keys().all(|name| name.starts_with('m')));
         (0..METRICS_MAX)
             .for_each(|number| set(dir.path(), "n", &format!("m{number}"), 2.0.into(), None).unwrap());
