@@ -185,7 +185,7 @@ impl<'a> Run<'a> {
         self.orders();
         let reason = format!(
             "the command `{}` ended with exit status {status}",
-            role.hook(self.work).unwrap_or_default()
+            role.hook(self.work).unwrap_or("notice")
         );
         let failed = match (Refusal::parse(&words.refusal()), status) {
             (None, 0) => return Ok(None),
