@@ -96,6 +96,9 @@ impl Master {
         let Some(entry) = disk::optional(path.symlink_metadata().at("stat", &path))? else {
             return refuse("there is no such VM".into());
         };
+        if !entry.is_dir() {
+            return refuse("it is not a directory".into());
+        }
         let recorded = self.vms.state.vms.get_mut(name);
         let check_owner = |uid| match actor.is_operator || uid == actor.uid {
             true => Ok(()),
