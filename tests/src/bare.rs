@@ -64,6 +64,17 @@ impl Daemon {
 /// The MAC address of [`Bare`].
 pub const MAC: &str = "52:54:00:00:00:f0";
 
+/// How a disk of [`Bare`] is attached.
+#[derive(Debug, Clone, Copy)]
+pub enum Bus {
+    /// As `vda`.
+    Virtio,
+    /// As `sda`.
+    Scsi,
+    /// As `nvme0n1`.
+    Nvme,
+}
+
 /// An emulated machine whose card is on the fleet's network, which has no route out.
 #[derive(Debug)]
 pub struct Bare {
@@ -72,6 +83,8 @@ pub struct Bare {
     dir: PathBuf,
     /// Its memory in MiB, and whether its firmware is UEFI.
     hardware: (u32, bool),
+    /// The serial number and the bus of each disk, in the order of their insertion.
+    disks: Vec<(&'static str, Bus)>,
 }
 
 impl Bare {
@@ -83,17 +96,39 @@ impl Bare {
             "ip address flush dev eth0; ip link add br0 type bridge; ip tuntap add tap0 mode tap
              for card in eth0 tap0; do ip link set $card master br0 up; done; ip link set br0 up",
         )?;
-        Ok(Bare { qemu: None, machine, dir, hardware: (memory_mib, is_uefi) })
+        Ok(Bare { qemu: None, machine, dir, hardware: (memory_mib, is_uefi), disks: Vec::new() })
     }
 
-    /// The file of its disk.
-    pub fn disk(&self) -> PathBuf {
-        self.dir.join("disk")
+    /// The file of the disk with a serial number.
+    pub fn disk(&self, serial: &str) -> PathBuf {
+        self.dir.join(serial)
     }
 
-    /// Replaces its disk with an empty one.
-    pub fn insert_disk(&self, mib: u64) -> Result<()> {
-        Ok(std::fs::File::create(self.disk())?.set_len(mib << 20)?)
+    /// Adds an empty disk. The firmware boots the disk that was inserted first, and the kernel names it last.
+    pub fn insert_disk(&mut self, serial: &'static str, bus: Bus, mib: u64) -> Result<()> {
+        self.disks.push((serial, bus));
+        Ok(std::fs::File::create(self.disk(serial))?.set_len(mib << 20)?)
+    }
+
+    /// Takes all its disks out.
+    pub fn remove_disks(&mut self) {
+        self.disks.clear();
+    }
+
+    fn disk_args(&self, boot_order: u8) -> String {
+        let args = self.disks.iter().enumerate().rev().map(|(place, (serial, bus))| {
+            let device = match bus {
+                Bus::Virtio => "virtio-blk-pci",
+                Bus::Scsi => "virtio-scsi-pci -device scsi-hd",
+                Bus::Nvme => "nvme",
+            };
+            let boot = if place == 0 { format!(",bootindex={boot_order}") } else { String::new() };
+            format!(
+                "-drive if=none,id={serial},format=raw,cache=unsafe,file={} -device {device},drive={serial},serial={serial}{boot}",
+                self.disk(serial).display()
+            )
+        });
+        args.collect::<Vec<_>>().join(" ")
     }
 
     /// Switches it on. It boots from the network, or else from its disk.
@@ -111,7 +146,8 @@ impl Bare {
         let args = format!(
             "-M q35 -cpu Westmere -accel tcg -m {memory} -nodefaults -display none -serial file:{dir}/console -device virtio-rng-pci {firmware} \
              -netdev tap,id=net,ifname=tap0,script=no,downscript=no -device virtio-net-pci,netdev=net,mac={MAC},bootindex={card_order}{rom} \
-             -drive if=none,id=disk,format=raw,cache=unsafe,file={dir}/disk -device virtio-blk-pci,drive=disk,bootindex={disk_order}"
+             {}",
+            self.disk_args(disk_order)
         );
         self.qemu.insert(self.machine.program("/usr/bin/qemu-system-x86_64", &args)).spawn().map(drop)
     }

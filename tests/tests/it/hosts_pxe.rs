@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::bare::{Bare, MAC};
+use brickyard_tests::bare::{Bare, Bus, MAC};
 use brickyard_tests::fleet::{Fleet, Node, ROOT, WORK};
 use brickyard_tests::guests::built;
 use brickyard_tests::hosts::Process;
@@ -20,7 +20,7 @@ fn start() -> Result<(Fleet, Process)> {
     fleet.start_masters(&[0], "")?;
     let admin = &fleet.nodes[0];
     // Without a router advertisement, iPXE waits 13 s for one.
-    admin.sh("ip address add fd77::1/64 dev eth0 nodad; printf 'no-resolv\\nenable-ra\\ndhcp-range=fd77::,ra-only\\n' >/srv/more.conf")?;
+    admin.sh("ip address add fd77::1/64 dev eth0 nodad; printf 'no-resolv\\nenable-ra\\ndhcp-range=fd77::,ra-only\\ndhcp-lease-max=50\\n' >/srv/more.conf")?;
     let args = format!(
         "boot-server --interface eth0 --root {ROOT} --dnsmasq-config /srv/more.conf {}",
         fleet.credential()
@@ -46,8 +46,33 @@ fn job(admin: &Node, command: &str) -> Result<String> {
     admin.patiently(&format!("rm -f out; echo '{command}' | brickyard qsub -sync y -cwd -q batch.q -S /bin/sh -o out -j y >&2; cat out"))
 }
 
-/// Installs a node, gives it a second image, and boots it without a boot server. `source` has the options of
-/// `image build`.
+/// Gives a disk somebody's data, and returns a command that prints the disk's checksum.
+fn make_foreign(bare: &Bare, serial: &str) -> Result<String> {
+    std::fs::File::options()
+        .write(true)
+        .open(bare.disk(serial))?
+        .write_all_at(b"somebody's filesystem", 1080)?;
+    Ok(format!("cksum <'{}'", bare.disk(serial).display()))
+}
+
+/// Adds the disk of a node `n2`, which the kernel names first. It differs from `OWN` only in its GUIDs and its record.
+fn insert_another_nodes_disk(admin: &Node, bare: &mut Bare) -> Result<()> {
+    bare.insert_disk("OTHER", Bus::Virtio, 0)?;
+    let (own, other) = (bare.disk("OWN"), bare.disk("OTHER"));
+    admin.sh(&format!(
+        r#"own='{}' other='{}'; cp --sparse=always "$own" "$other"
+           sfdisk -d "$own" | sed '/^label-id/d; s/uuid=[^,]*, //; s/.* : //' | sfdisk -q --wipe never -W never "$other"
+           table() {{ sfdisk --disk-id "$1" | tr A-F a-f; }}
+           dd if="$own" skip=2040 count=1 status=none | sed "s/$(table "$own")/$(table "$other")/; s/\"n1\"/\"n2\"/" |
+             dd of="$other" seek=2040 conv=notrunc status=none"#,
+        own.display(),
+        other.display()
+    ))?;
+    Ok(())
+}
+
+/// Installs a node on its disk `OWN`, gives it a second image, and boots it without a boot server. `source` has the
+/// options of `image build`.
 fn life_of_a_node(
     fleet: &Fleet,
     server: &mut Process,
@@ -65,7 +90,14 @@ fn life_of_a_node(
         "brickyard node group batch --image system {sizes} --post-boot post-boot --kernel-options 'console=ttyS0 quiet cryptomgr.notests'
          brickyard node add n1 --mac {MAC} --address {ADDRESS} --group batch"
     ))?;
+    bare.insert_disk("SCSI-1", Bus::Scsi, 16)?;
+    bare.insert_disk("NVME-1", Bus::Nvme, 24)?;
+    let checksum = make_foreign(bare, "SCSI-1")?;
+    let before = admin.sh(&checksum)?;
     bare.start(true)?;
+    until_listed(admin, "(16.0 MiB, QEMU_HARDDISK, serial number SCSI-1; --disk SCSI-1) holds foreign data")?;
+    until_listed(admin, "(24.0 MiB, QEMU_NVMe_Ctrl, serial number NVME-1; --disk NVME-1) is empty")?;
+    admin.sh("brickyard node set n1 --disk /dev/disk/by-id/virtio-OWN")?;
     until_listed(admin, "writing system-1")?;
     bare.cut_power()?;
     bare.start(true)?;
@@ -87,8 +119,13 @@ fn life_of_a_node(
     admin.sh("brickyard node power off n1")?;
     bare.until_off(BOOT_LIMIT)?;
     server.stop()?;
+    insert_another_nodes_disk(admin, bare)?;
     bare.start(false)?;
     ensure!(job(admin, "grep -c brickyard.server /proc/cmdline; cat /etc/brickyard/image")? == "0\nsystem-2");
+    let used =
+        job(admin, "cat /sys/block/vdb/serial; echo; grep -oh ^/dev/vd.. /proc/mounts /proc/swaps | uniq")?;
+    ensure!(used == "OWN\n/dev/vdb3\n/dev/vdb4\n/dev/vdb5", "{used}");
+    ensure!(admin.sh(&checksum)? == before);
     admin.sh("brickyard node power off n1")?;
     bare.until_off(BOOT_LIMIT)
 }
@@ -98,19 +135,22 @@ fn an_empty_machine_is_installed_and_keeps_its_data_through_an_update() -> Resul
     let (mut fleet, mut server) = start()?;
     let mut bare = Bare::new(&mut fleet, 512, false)?;
     let from = format!("--from '{}'", built("bare/root")?.display());
-    bare.insert_disk(512)?;
+    bare.insert_disk("OWN", Bus::Virtio, 512)?;
     life_of_a_node(&fleet, &mut server, &mut bare, &from, "--system-size 256M --swap-size 16M")?;
 
     // The machine becomes a disk server, with a disk that somebody has used.
-    let (admin, text) = (&fleet.nodes[0], b"somebody's filesystem");
-    bare.insert_disk(1024)?;
-    std::fs::File::options().write(true).open(bare.disk())?.write_all_at(text, 1080)?;
-    let checksum = format!("cksum <'{}'", bare.disk().display());
+    let admin = &fleet.nodes[0];
+    bare.remove_disks();
+    bare.insert_disk("USED", Bus::Virtio, 1024)?;
+    let checksum = make_foreign(&bare, "USED")?;
     let before = admin.sh(&checksum)?;
-    admin.sh("brickyard node set n1 --role disk --domain rack9")?;
+    admin.sh("brickyard node set n1 --role disk --domain rack9 --disk none")?;
     server.start()?;
     bare.start(true)?;
-    until_listed(admin, "/dev/vda holds foreign data")?;
+    until_listed(
+        admin,
+        "is missing; /dev/vda (1.0 GiB, serial number USED; --disk USED) holds foreign data",
+    )?;
     ensure!(admin.sh(&checksum)? == before);
     admin.sh("brickyard node set n1 --wipe")?;
     until_listed(admin, r#""wipe":false,"state":"up""#)?;
@@ -125,7 +165,7 @@ fn an_empty_machine_is_installed_and_keeps_its_data_through_an_update() -> Resul
 fn full_debian_is_installed_with_uefi() -> Result<()> {
     let (mut fleet, mut server) = start()?;
     let mut bare = Bare::new(&mut fleet, 1024, true)?;
-    bare.insert_disk(4096)?;
+    bare.insert_disk("OWN", Bus::Virtio, 4096)?;
     life_of_a_node(&fleet, &mut server, &mut bare, "--include jq", "--system-size 2G --swap-size 256M")?;
     fleet.finish()
 }
@@ -155,6 +195,14 @@ fn only_listed_machines_get_answers_and_only_root_gets_secrets() -> Result<()> {
     wait::until_true("the node gets its address", BOOT_LIMIT, || {
         Ok(lease()?.contains(&format!("lease of {address} obtained")))
     })?;
+    // The first card still has its lease when the second one asks.
+    other.run("ip").args(["link", "set", "eth0", "address", "52:54:00:00:00:f1"]).ok()?;
+    admin.sh("brickyard node set n1 --mac 52:54:00:00:00:f1")?;
+    wait::until_true("a new card gets the address", brickyard_tests::fleet::LIMIT, || {
+        Ok(lease()?.contains(&format!("lease of {address} obtained")))
+    })?;
+    // The other machine's ARP cache has the first card.
+    admin.sh("ip neighbour flush dev eth0")?;
     let name = other
         .run("busybox")
         .args(["nslookup", "-type=a", "n1", &admin.machine.host().address().to_string()])
