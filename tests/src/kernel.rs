@@ -1,4 +1,4 @@
-//! The one place with `unsafe`: shared mappings, byte-range locks, closes whose answer is heard, handles, threads with files of
+//! The one place with `unsafe`: shared mappings, byte-range locks, leases, closes whose answer is heard, handles, threads with files of
 //! their own, and netlink, by the C library.
 #![allow(unsafe_code)]
 
@@ -208,6 +208,35 @@ pub fn own_files() -> io::Result<()> {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Makes `root` the root directory of this thread alone.
+///
+/// # Errors
+/// The caller is not root, or `root` is no directory.
+pub fn own_root(root: &std::path::Path) -> io::Result<()> {
+    // SAFETY: the call takes no pointers, and this flag leaves the descriptors as they are.
+    if unsafe { libc::unshare(libc::CLONE_FS) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    std::os::unix::fs::chroot(root).and_then(|()| std::env::set_current_dir("/"))
+}
+
+/// Takes a write lease. Until the file is closed, another process's `open` blocks or fails with `EWOULDBLOCK`.
+///
+/// # Errors
+/// The file is another user's, or is open elsewhere.
+pub fn write_lease(file: &File) -> io::Result<()> {
+    /// The C library defines it only for GNU programs.
+    const F_SETSIG: libc::c_int = 10;
+    // The kernel announces each such `open` by a signal. SIGIO would end this process, and SIGURG is ignored.
+    for (command, argument) in [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_WRLCK)] {
+        // SAFETY: both commands take a number.
+        if unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } != 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// Writes a file as `fs::write` does, and hears what its close says.
