@@ -13,13 +13,12 @@ use vm::image::Image;
 
 use crate::{Failure, warn};
 
-/// The settings in force, with a warning if the files have a mistake.
+/// The settings in force, with a warning if the files have a mistake. A file that only this user may not read has none.
 pub(crate) fn settings(layout: &Layout) -> Result<Settings, Failure> {
     let in_force = InForce::load(layout)?;
-    in_force
-        .mistake
-        .iter()
-        .for_each(|mistake| warn(&format!("the previous settings stay in force: {mistake}")));
+    if let Some(mistake) = in_force.mistake.filter(|mistake| !mistake.is_denied()) {
+        warn(&format!("the previous settings stay in force: {mistake}"));
+    }
     Ok(in_force.settings)
 }
 

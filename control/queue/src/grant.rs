@@ -157,6 +157,11 @@ impl Grant {
     }
 }
 
+/// Zero means no limit, except for what a program can do without.
+fn is_limit(name: &str, amount: u64) -> bool {
+    amount > 0 || ["_core", "_memorylocked", "_locks"].iter().any(|end| name.ends_with(end))
+}
+
 fn limits(queue: &QueueConfig, request: &Request, slots: u32) -> BTreeMap<String, u64> {
     let limit = |name: &'static str| {
         let times =
@@ -164,14 +169,12 @@ fn limits(queue: &QueueConfig, request: &Request, slots: u32) -> BTreeMap<String
         let own = request.amount(name).map(|own| own.saturating_mul(times(!request.per_host.contains(name))));
         let of_queue =
             queue.limits.get(name).and_then(Value::amount).map(|most| most.saturating_mul(times(true)));
-        // Zero means no limit, except for core files.
-        let least =
-            own.into_iter().chain(of_queue).filter(|limit| *limit > 0 || name.ends_with("_core")).min()?;
+        let least = own.into_iter().chain(of_queue).filter(|amount| is_limit(name, *amount)).min()?;
         Some((name.to_owned(), least))
     };
     let of_queue =
         queue.limits.iter().filter(|(name, _)| replaces_login_limit(name)).filter_map(|(name, value)| {
-            Some((format!("{OF_QUEUE}{name}"), value.amount().filter(|limit| *limit > 0)?))
+            Some((format!("{OF_QUEUE}{name}"), value.amount().filter(|amount| is_limit(name, *amount))?))
         });
     let names = BUILTINS.iter().filter(|builtin| builtin.is_limit).map(|builtin| builtin.name);
     names.filter_map(limit).chain(of_queue).collect()

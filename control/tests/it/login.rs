@@ -16,6 +16,7 @@ pub const TESTS: &[(&str, fn())] = &[
         a_root_prolog_gets_nothing_that_the_user_can_change,
     ),
     ("login::a_fifo_as_output_closes_no_queue", a_fifo_as_output_closes_no_queue),
+    ("login::a_restricted_file_gives_users_no_warning", a_restricted_file_gives_users_no_warning),
 ];
 
 /// All values are below the kernel's defaults, so the test needs no right to raise a limit.
@@ -88,6 +89,9 @@ fn jobs_get_the_limits_of_pam() {
     c.ok("qconf -mattr queue h_descriptors 800 all.q");
     assert_eq!(job(&[])["Max open files"], "800 800");
     assert_eq!(job(&["-l", "h_descriptors=700"])["Max open files"], "700 700");
+    c.ok("qconf -mattr queue h_memorylocked 0 all.q");
+    let none = job(&["-l", "h_locks=0"]);
+    assert_eq!([&none["Max locked memory"], &none["Max file locks"]], ["0 0", "0 0"]);
 }
 
 /// Release 0.2.0 had no limit of this name.
@@ -150,4 +154,15 @@ fn a_fifo_as_output_closes_no_queue() {
     c.ok(&format!("qdel {waiting}; qconf -mattr queue prolog true all.q"));
     c.wait_state(c.submit(&["-o", "fifo"], "true\n"), "Eqw");
     assert_eq!(c.wait_accounted(c.submit(&[], "true\n"), 1)[0][11], "0");
+}
+
+fn a_restricted_file_gives_users_no_warning() {
+    if !is_root() {
+        return println!("skipped: needs root");
+    }
+    let c = Cluster::stock(1);
+    c.wait_accounted(c.submit(&[], "true\n"), 1);
+    c.ok(&format!("chmod 600 {}", c.root().join("config/users.toml").display()));
+    let said = c.say_as_nobody(&["qstat"]);
+    assert_eq!((said.code, said.err.as_str()), (0, ""));
 }

@@ -124,7 +124,7 @@ impl Qconf<'_> {
         let (verb, suffix) = option.split_at_checked(2).ok_or_else(unknown)?;
         if let Some(mistake) = InForce::load(&self.layout)
             .map_or_else(Some, |in_force| in_force.mistake)
-            .filter(|_| verb == "-s")
+            .filter(|mistake| verb == "-s" && !mistake.is_denied())
         {
             warn(&format!("these settings are from the files, and are not in force: {mistake}"));
         }
