@@ -170,6 +170,11 @@ pub(crate) fn run_dirs(spool: &Path) -> Result<Vec<PathBuf>> {
     Ok(names.iter().filter(|name| name.parse::<RunKey>().is_ok()).map(|name| runs.join(name)).collect())
 }
 
+/// Whether an agent has ever opened this spool.
+pub(crate) fn exists(spool: &Path) -> Result<bool> {
+    files::layout::exists(&spool.join("runs"))
+}
+
 /// The spool, held by one agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Spool {
@@ -209,7 +214,7 @@ fn open_lock(path: &Path) -> Result<File> {
         .at("open", path)
 }
 
-/// Does a supervisor hold the run's directory?
+/// Whether a shepherd holds a run's directory, or an agent its spool.
 pub(crate) fn is_locked(dir: &Path) -> Result<bool> {
     let path = dir.join("lock");
     let file = open_lock(&path)?;

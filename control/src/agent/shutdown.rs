@@ -75,8 +75,18 @@ fn jobs_end_within(grace: Duration) -> Duration {
 /// Ends all jobs and VMs of a spool, and reports that. A job has `grace` between SIGTERM and SIGKILL.
 ///
 /// # Errors
-/// A job or a VM is left. Ends that cannot be reported are only logged.
+/// No agent has used the spool, or a job or a VM is left. Ends that cannot be reported are only logged.
 pub fn end_jobs(spool: &Path, grace: Duration) -> Result<()> {
+    if !spool::exists(spool)? {
+        return Err(Error::Config(format!(
+            "no agent has used {}: give the agent's --spool",
+            spool.display()
+        )));
+    }
+    // A hung agent must not keep a shutdown from ending the jobs.
+    if spool::is_locked(spool)? {
+        tracing::warn!("the agent still runs, so this host goes on taking jobs: stop the agent first");
+    }
     let (runs, config) = (spool::run_dirs(spool)?, saved_config(spool));
     let host = config.as_ref().map_or_else(|_| files::names::hostname(), |config| config.hostname.clone());
     if runs.is_empty() && !vm::host::has_runs(spool)? {

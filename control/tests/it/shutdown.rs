@@ -9,6 +9,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("shutdown::jobs_end_without_the_control_directory", jobs_end_without_the_control_directory),
     ("shutdown::sigterm_to_a_shepherd_is_no_normal_end", sigterm_to_a_shepherd_is_no_normal_end),
     ("shutdown::an_older_shepherd_gets_orders_that_it_knows", an_older_shepherd_gets_orders_that_it_knows),
+    ("shutdown::a_wrong_spool_and_a_running_agent_are_named", a_wrong_spool_and_a_running_agent_are_named),
 ];
 
 const NOTICE: &str = "brickyard: the job was ended because its host was shut down\n";
@@ -111,4 +112,13 @@ fn an_older_shepherd_gets_orders_that_it_knows() {
         assert!(!rerunnable.join("kill").exists() && !other.join("evict").exists());
         drop(locks);
     });
+}
+
+fn a_wrong_spool_and_a_running_agent_are_named() {
+    let c = Cluster::stock(1);
+    c.wait_accounted(c.submit(&[], "true\n"), 1);
+    let said = c.say(&["end-jobs", c.work().to_str().unwrap(), "1"]);
+    assert!(said.code != 0 && said.err.contains("no agent has used"), "{said:?}");
+    let said = c.say(&["end-jobs", c.spool().to_str().unwrap(), "1"]);
+    assert!(said.code == 0 && said.err.contains("the agent still runs"), "{said:?}");
 }
