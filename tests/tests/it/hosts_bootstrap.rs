@@ -195,7 +195,7 @@ fn a_mount_waits_for_its_cluster() -> Result<()> {
     refused("no bricks", &mount(&cluster, 2)?.run()?, &words)?;
     ensure!(begun.elapsed() >= Duration::from_secs(2), "waited for {:?}", begun.elapsed());
     cluster.add_brick(0)?;
-    refused("too few bricks", &mount(&cluster, 1)?.run()?, &["1 brick on 1 machine is up"])?;
+    refused("too few bricks", &mount(&cluster, 4)?.run()?, &["1 brick on 1 machine is up"])?;
     ensure!(mounts_below(cluster.mountpoint()).is_empty(), "mounted all the same");
 
     let waiting = mount(&cluster, 60)?;

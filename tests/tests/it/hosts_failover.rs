@@ -268,10 +268,11 @@ fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
     )?;
 
     let begun = Instant::now();
-    fleet.nodes[0].sh(&format!("for n in $(seq {JOBS}); do {QSUB} -h true; done"))?;
+    let submit = |script: &str| fleet.nodes[0].script(script).limit(4 * LIMIT).ok();
+    submit(&format!("for n in $(seq {JOBS}); do {QSUB} -h true; done"))?;
     figure::record("submissions by one client", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
     let begun = Instant::now();
-    fleet.nodes[0].sh(&format!(
+    submit(&format!(
         "for c in $(seq 8); do for n in $(seq {}); do {QSUB} -N burst -h true; done & done; wait",
         JOBS / 8
     ))?;
