@@ -229,12 +229,13 @@ def an_open_file_reads_writes_without_a_close(a, b):
     expect(b.pread(reader, 4, PAGE - 2), b"abba")
     a.write(writer, b"more")
     expect(b.fstat(reader).st_size, 2 * PAGE + 4)
-    expect(b.pread(reader, 9, 2 * PAGE), b"more")
+    # A read can miss a new size while the mount checks the idle file (docs/limits.md).
+    eventually(b"more", b.pread, reader, 9, 2 * PAGE)
     a.ftruncate(writer, 3)
     expect(b.pread(reader, 9, 0), b"aaa")
     a.ftruncate(writer, 5)
     expect(b.fstat(reader).st_size, 5)
-    expect(b.pread(reader, 9, 0), b"aaa\0\0")
+    eventually(b"aaa\0\0", b.pread, reader, 9, 0)
 
 
 @between_mounts
@@ -286,7 +287,9 @@ def flock_excludes(a, b):
 
 @between_mounts
 def byte_ranges_exclude(a, b):
-    first, second = a.open("lock", os.O_CREAT | os.O_RDWR), b.open("lock", os.O_RDWR)
+    a.put("lock", b"initial")
+    first, second = a.open("lock", os.O_RDWR), b.open("lock", os.O_RDWR)
+    expect(b.pread(second, 9, 0), b"initial")
     a.lock_range(first, fcntl.LOCK_EX, 0, 10)
     expect(outcome(b.lock_range, second, fcntl.LOCK_SH, 9, 1), "EAGAIN")
     b.lock_range(second, fcntl.LOCK_EX, 10, 10)
