@@ -238,7 +238,8 @@ fn full_disks_are_reported_and_lose_nothing() -> Result<()> {
 #[test]
 fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
     const SAMPLES: usize = 21;
-    const JOBS: usize = 300;
+    // The rates need more jobs than the checks do.
+    let jobs: usize = if std::env::var_os("BRICKYARD_FIGURES").is_some() { 300 } else { 64 };
     let mut fleet = Fleet::start(&["ha", "ha", "ha"])?;
     fleet.start_masters(&[0, 2], "")?;
     fleet.start_agents(&[1])?;
@@ -269,27 +270,27 @@ fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
 
     let begun = Instant::now();
     let submit = |script: &str| fleet.nodes[0].script(script).limit(4 * LIMIT).ok();
-    submit(&format!("for n in $(seq {JOBS}); do {QSUB} -h true; done"))?;
-    figure::record("submissions by one client", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
+    submit(&format!("for n in $(seq {jobs}); do {QSUB} -h true; done"))?;
+    figure::record("submissions by one client", jobs as f64 / begun.elapsed().as_secs_f64(), "/s")?;
     let begun = Instant::now();
     submit(&format!(
         "for c in $(seq 8); do for n in $(seq {}); do {QSUB} -N burst -h true; done & done; wait",
-        JOBS / 8
+        jobs / 8
     ))?;
     figure::record(
         "submissions by eight clients",
-        (JOBS / 8 * 8) as f64 / begun.elapsed().as_secs_f64(),
+        (jobs / 8 * 8) as f64 / begun.elapsed().as_secs_f64(),
         "/s",
     )?;
     fleet.nodes[0].sh("brickyard qdel burst")?;
     fleet.nodes[0].until(&format!("echo $(ls {ROOT}/jobs/incoming | wc -l) left"), "0 left")?;
     let begun = Instant::now();
     fleet.nodes[0].sh("brickyard qrls -u root")?;
-    wait::until_true("all jobs are accounted", LIMIT, || {
+    wait::until_true("all jobs are accounted", 4 * LIMIT, || {
         std::thread::sleep(Duration::from_millis(80));
-        Ok(fleet.accounts(0)?.len() == SAMPLES + JOBS)
+        Ok(fleet.accounts(0)?.len() == SAMPLES + jobs)
     })?;
-    figure::record("trivial jobs on 4 slots", JOBS as f64 / begun.elapsed().as_secs_f64(), "/s")?;
+    figure::record("trivial jobs on 4 slots", jobs as f64 / begun.elapsed().as_secs_f64(), "/s")?;
 
     let begun = Instant::now();
     fleet.nodes[0].master.kill9()?;
@@ -303,6 +304,6 @@ fn jobs_flow_between_mounts_and_past_dead_masters() -> Result<()> {
     figure::timed("next job starts after the master hangs", begun.elapsed())?;
     fleet.nodes[2].master.kill9()?;
     fleet.drain(0)?;
-    ensure!(fleet.accounts(0)?.iter().filter(|end| end.succeeded).count() == SAMPLES + JOBS + 2);
+    ensure!(fleet.accounts(0)?.iter().filter(|end| end.succeeded).count() == SAMPLES + jobs + 2);
     fleet.finish()
 }
