@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
-use wire::handshake::PROTOCOL_VERSION;
+use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
     backup, bricks, check, credentials, masters, salvage, servers, services, sessions, status, stuck, token,
@@ -17,9 +17,9 @@ use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::logging::{self, LogOptions};
 use crate::user::{clone, ha, quota, trash, watch};
-use crate::{install, monitor, node_admin, vms};
+use crate::{install, monitor, node_admin, upgrade, vms};
 
-/// The text of `--version`. Programs with the same protocol number work together.
+/// The text of `--version`. The number is the newest protocol version that the program speaks.
 static VERSION: LazyLock<String> =
     LazyLock::new(|| format!("{}, protocol {PROTOCOL_VERSION}", env!("CARGO_PKG_VERSION")));
 
@@ -78,6 +78,9 @@ enum Command {
     /// List the mounts of a running cluster, or end the session of a failed one
     #[command(subcommand)]
     Session(sessions::Command),
+    /// Upgrade a running cluster without stopping it
+    #[command(subcommand)]
+    Upgrade(upgrade::Command),
     /// Show and set the quotas of directories and users
     #[command(subcommand)]
     Quota(quota::Command),
@@ -217,6 +220,7 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Status(options) => status::run(&options),
         Command::Stuck(options) => stuck::run(&options),
         Command::Session(command) => sessions::run(command),
+        Command::Upgrade(command) => upgrade::run(command),
         Command::Quota(command) => quota::run(command),
         Command::Check(options) => check::run(&options),
         Command::Salvage(options) => salvage::run(&options),

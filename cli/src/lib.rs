@@ -10,6 +10,7 @@
 //! | [`roles`] | the arguments of the servers, of mounts and of `up` |
 //! | [`provider`] | join tokens and the power of nodes, for the master |
 //! | [`monitor`] | the dashboard, health checks, alerts and metrics |
+//! | `upgrade` | the commands that upgrade a running cluster |
 //! | `vms` | the commands for images and VMs |
 //! | `node_admin` | the commands for nodes and their users |
 //! | [`admin`] | the commands that administer storage, masters and services |
@@ -31,6 +32,7 @@ mod node_admin;
 pub mod process;
 pub mod provider;
 pub mod roles;
+mod upgrade;
 mod user;
 mod vms;
 

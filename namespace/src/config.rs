@@ -108,6 +108,8 @@ pub struct Config {
     /// The number of bricks that must register before a new cluster builds its chains. The default of 0 means one
     /// brick for each replica, on different machines.
     pub initial_bricks: u32,
+    /// Whether the server raises the cluster version to its own when it starts. It suits a cluster in one process.
+    pub finalizes_at_start: bool,
     /// The size of the database's block cache. Default 32 MiB.
     pub cache_bytes: usize,
     /// A session that is not renewed for this long is evicted when another one needs what it holds. Default 12 s.
@@ -207,6 +209,7 @@ impl Config {
             listen,
             replicas: 2,
             initial_bricks: 0,
+            finalizes_at_start: false,
             cache_bytes: BLOCK_CACHE_BYTES,
             session_ttl: Duration::from_secs(12),
             session_renew: Duration::from_secs(3),

@@ -14,6 +14,7 @@
 //! | [`tree`] | directories, inodes, the trash, quotas and the change journal |
 //! | [`coherence`] | sessions, locks, leases and delegations |
 //! | [`reclaim`], [`auth`], [`fsck`] | freeing space; credentials and access control; check and repair |
+//! | [`upgrade`] | the cluster version |
 //! | [`machine`] | the state machine, which passes each command to its concept |
 //! | [`raft`] | the replicated log and the set of namespace servers |
 //! | [`server`] | start and stop, the dispatch of requests, and leader terms |
@@ -53,6 +54,7 @@ pub mod store;
 mod sync;
 pub mod tree;
 pub mod txn;
+pub mod upgrade;
 
 pub use config::Config;
 pub use error::Error;

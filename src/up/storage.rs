@@ -79,6 +79,7 @@ impl Storage {
             );
         }
         let mut config = namespace::Config::new(names, listen);
+        config.finalizes_at_start = true;
         config.replicas = data_dir.identity.replicas;
         let namespace = namespace::start(config, credentials.net(Role::Namespace, node)?)
             .await

@@ -540,8 +540,9 @@ impl BrickRequest {
     /// # Errors
     /// [`CallError::Malformed`] if the request cannot be encoded.
     pub fn to_relay(&self, to: BrickId) -> Result<BrickRequest, CallError> {
-        let encoded = postcard::to_stdvec(self);
-        let malformed = |e: postcard::Error| CallError::Malformed { what: "request", detail: e.to_string() };
+        let encoded = crate::codec::encode(self);
+        let malformed =
+            |e: crate::codec::CodecError| CallError::Malformed { what: "request", detail: e.to_string() };
         Ok(BrickRequest::Relay { to, request: encoded.map_err(malformed)?.into() })
     }
 }

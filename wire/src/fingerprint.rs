@@ -4,7 +4,8 @@
 //! ```text
 //! hash    the first 8 bytes, little-endian, of BLAKE3, key "brickyard 2026-11 mark of a cluster map", of this:
 //! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | later
-//! later   nothing | inodes below, nonce | inodes below, nonce, n (compact table), n (revoked node 16)
+//! later   nothing | inodes below, nonce | inodes below, nonce, n (compact table), n (revoked node 16), version
+//! version nothing | 1 cluster version
 //! brick   number | number | store 16 | node 16 | length host | endpoint | boot | alive 1
 //! endpoint  0 address (QUIC) | 1 address (TLS) | 2 number
 //! address 0 ip 4 port | 1 ip 16 port
@@ -59,6 +60,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         reign,
         compact_tables,
         revoked,
+        finalized,
     } = map;
     let mut input = HashInput(Vec::new());
     input.bytes(&cluster.0);
@@ -92,7 +94,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
             input.number(version.0.into());
         }
     }
-    let has_additions = compact_tables.newest().is_some() || !revoked.is_empty();
+    let has_additions = compact_tables.newest().is_some() || !revoked.is_empty() || finalized.is_some();
     if has_additions || (*inodes_below, *reign) != (0, 0) {
         input.number(*inodes_below);
         input.number(*reign);
@@ -102,6 +104,10 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         compact_tables.differences().for_each(|(version, chains)| input.table(version, chains));
         input.count(revoked.len());
         revoked.iter().for_each(|node| input.bytes(&node.0));
+    }
+    if let Some(version) = **finalized {
+        input.number(1);
+        input.number(version.into());
     }
     input.0
 }
@@ -259,8 +265,11 @@ mod tests {
         newest.add_compact_table(&[ChainId(200)].into());
         newest.revoked.insert(NodeId([9; 16]));
         // Unused later fields are not hashed.
-        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0)] {
-            assert_eq!(postcard::to_allocvec(&map), Ok([hash_input(&map), vec![0; unused]].concat()));
+        let mut finalized = newer();
+        finalized.raise_version(4);
+        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0), (finalized, 0)] {
+            let encoded = crate::codec::encode_body(&map, |_| Vec::new()).map(|(bytes, _)| bytes);
+            assert_eq!(encoded, Ok([hash_input(&map), vec![0; unused]].concat()));
         }
     }
 }

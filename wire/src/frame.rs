@@ -9,7 +9,7 @@
 //!     17      .  header, then payload
 //! ```
 //!
-//! The header is encoded with postcard, and the payload is raw bytes. A frame has neither magic nor version, because
+//! The [codec](crate::codec) encodes the header, and the payload is raw bytes. A frame has neither magic nor version, because
 //! the [handshake](crate::handshake) has checked both.
 //!
 //! 1. The receiver rejects a head that exceeds [`MAX_HEADER_BYTES`] or [`MAX_PAYLOAD_BYTES`], or has an unknown kind,
@@ -30,7 +30,7 @@ pub const HEAD_BYTES: usize = 17;
 /// One request or one reply.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Frame {
-    /// The request or reply, encoded with postcard.
+    /// The encoded request or reply.
     pub header: Bytes,
     /// Raw file data.
     pub payload: Bytes,

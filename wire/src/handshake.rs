@@ -11,6 +11,8 @@
 //! 2. The bytes of version 1 never change (`layout_is_golden`).
 //! 3. The server rejects a hello whose node, role or cluster differs from the caller's certificate
 //!    (`hello_must_match_certificate`).
+//! 4. The server accepts any version that it speaks and that is not below the cluster version, and answers in it
+//!    (`server_accepts_its_range_of_versions`). It rejects other callers in its newest version.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,20 +20,12 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId, ParseIdError};
+pub use crate::version::PROTOCOL_VERSION;
 
 // Programs that were written against 0.2.0 use this name.
 #[doc(hidden)]
 pub use self::HandshakeRejection as Refusal;
 
-/// The version of all messages. A server rejects a peer with another number, and programs with equal numbers work
-/// together. Any changed message raises it: `pinned::every_message_is_pinned` fails until then.
-///
-/// | version | since | why |
-/// |---|---|---|
-/// | 1 | 0.1.0 | the first |
-/// | 2 | 0.2.0 | file leases and clones |
-/// | 3 | 0.2.0 | changes of the map, compact tables, revocation |
-pub const PROTOCOL_VERSION: u16 = 3;
 /// Begins every hello and every answer.
 pub const MAGIC: [u8; 4] = *b"BRYD";
 /// The longest hello or answer.
@@ -307,8 +301,10 @@ impl Answer {
 /// A server's side of the handshake.
 #[derive(Debug, Clone, Copy)]
 pub struct HandshakeServer {
-    /// The server's protocol version.
+    /// The server's newest protocol version.
     pub version: u16,
+    /// The oldest version that it accepts, which is the cluster version.
+    pub oldest: u16,
     /// The server's identity.
     pub identity: Identity,
     /// The service that it offers.
@@ -316,12 +312,20 @@ pub struct HandshakeServer {
 }
 
 impl HandshakeServer {
+    /// The version in which the server answers a hello.
+    pub fn version_for(&self, hello: &[u8]) -> u16 {
+        match prefix(hello) {
+            Ok((offered, _)) if (self.oldest..=self.version).contains(&offered) => offered,
+            _ => self.version,
+        }
+    }
+
     /// Admits or rejects the sender of a hello. `certified` is the identity in the caller's certificate.
     ///
     /// # Errors
     /// The bytes are not a hello.
     pub fn answer_hello(&self, bytes: &[u8], certified: &Identity) -> Result<Answer, HandshakeError> {
-        let hello = match Hello::decode(bytes, self.version) {
+        let hello = match Hello::decode(bytes, self.version_for(bytes)) {
             Ok(hello) => hello,
             Err(HandshakeError::OtherVersion { .. }) => {
                 return Ok(Answer::Refused(HandshakeRejection::OtherVersion { theirs: self.version }));
@@ -359,6 +363,7 @@ mod tests {
     fn server() -> HandshakeServer {
         HandshakeServer {
             version: PROTOCOL_VERSION,
+            oldest: 3,
             identity: identity(Role::Brick),
             service: Service::Brick,
         }
@@ -409,6 +414,20 @@ mod tests {
             refusal.explain(&older),
             "it speaks protocol version 7, and this program version 1; upgrade the older one"
         );
+    }
+
+    #[test]
+    fn server_accepts_its_range_of_versions() {
+        let server = HandshakeServer { version: 5, oldest: 4, ..server() };
+        let refused = Answer::Refused(HandshakeRejection::OtherVersion { theirs: 5 });
+        let welcome = Answer::Welcome(server.identity);
+        for (version, expected) in
+            [(3, (refused, 5)), (4, (welcome, 4)), (5, (welcome, 5)), (6, (refused, 5))]
+        {
+            let bytes = Hello { version, ..hello() }.encode();
+            let answer = server.answer_hello(&bytes, &identity(Role::Client)).unwrap();
+            assert_eq!((answer, server.version_for(&bytes)), expected);
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! - [`status`]: the errors that a service returns, and the caller's reaction to each
 //! - [`durability`]: which commits confirm that a write is durable
 //! - [`frame`], [`handshake`], [`net`]: RPC over QUIC, TLS or memory
+//! - [`version`], [`codec`]: protocol versions, and the encoding of messages in them
 //! - [`buffer`]: reusable memory for payloads
 //! - [`join`]: how a machine obtains its certificate
 //! - [`leader`]: how a caller finds the namespace's leader
@@ -13,12 +14,12 @@
 //!
 //! This crate makes no decisions about files or bricks, and stores no file data.
 //!
-//! Headers are encoded with postcard. [`handshake::PROTOCOL_VERSION`] versions them, and `pinned/protocol.txt`
-//! records the encoding of every message ([`schema`]). A changed message fails a test until the number is raised.
+//! The files in `pinned/` record the encoding of every message in each protocol version ([`schema`]).
 
 pub mod brick;
 pub mod buffer;
 pub mod chunk;
+pub mod codec;
 mod deflated;
 pub mod durability;
 pub mod ended;
@@ -43,3 +44,4 @@ pub mod schema;
 pub mod status;
 pub mod timing;
 pub mod trace;
+pub mod version;

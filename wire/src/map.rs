@@ -21,6 +21,7 @@ use crate::ended::EndedSessions;
 use crate::endpoint::Endpoint;
 use crate::handshake::{Identity, Role};
 use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId, TableVersion};
+use crate::version::{OLDEST_VERSION, Since};
 
 pub use change::MapChange;
 pub use compact::CompactTables;
@@ -164,6 +165,8 @@ pub struct ClusterMap {
     pub compact_tables: CompactTables,
     /// The holders of revoked credentials.
     pub revoked: BTreeSet<NodeId>,
+    /// The cluster version, once an upgrade has been finalized. See [`ClusterMap::version`].
+    pub finalized: Since<4, Option<u16>>,
 }
 
 impl ClusterMap {
@@ -182,6 +185,19 @@ impl ClusterMap {
             reign: 0,
             compact_tables: CompactTables::default(),
             revoked: BTreeSet::new(),
+            finalized: Since(None),
+        }
+    }
+
+    /// The cluster version. No program sends or stores anything that a later protocol version has added.
+    pub fn version(&self) -> u16 {
+        self.finalized.unwrap_or(OLDEST_VERSION)
+    }
+
+    /// Raises the cluster version. A lower one changes nothing.
+    pub fn raise_version(&mut self, version: u16) {
+        if version > self.version() {
+            self.finalized = Since(Some(version));
         }
     }
 

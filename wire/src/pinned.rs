@@ -3,36 +3,31 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::brick::BrickProtocol;
-use crate::handshake::{AnswerBody, HelloBody, PROTOCOL_VERSION};
+use crate::brick::{BrickCall, BrickReply};
+use crate::handshake::{AnswerBody, HelloBody};
 use crate::join::{JOIN_VERSION, JoinAnswer, JoinRequest};
-use crate::meta::{MetaProtocol, ReadLeaseGrant, ReadLeaseRequest};
-use crate::net::Protocol;
-use crate::schema::{Allowed, Schema};
+use crate::meta::{MetaCall, MetaReply, ReadLeaseGrant, ReadLeaseRequest};
+use crate::schema::{Schema, assert_pinned};
 use crate::status::Status;
 
-fn pinned(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned").join(name)
-}
-
-fn add_protocol<P: Protocol>(schema: &mut Schema) {
-    schema.add::<P::Request>().unwrap().add::<Result<P::Reply, Status>>().unwrap();
+fn pinned() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned")
 }
 
 #[test]
 fn every_message_is_pinned() {
-    let mut schema = Schema::default();
-    add_protocol::<MetaProtocol>(&mut schema);
-    add_protocol::<BrickProtocol>(&mut schema);
-    schema.add::<(HelloBody, AnswerBody)>().unwrap();
-    // These two travel as the payload of a metadata call.
-    schema.add::<(ReadLeaseRequest, ReadLeaseGrant)>().unwrap();
-    schema.assert_pinned(&pinned("protocol.txt"), &format!("protocol {PROTOCOL_VERSION}"), Allowed::Nothing);
+    assert_pinned(&pinned(), "protocol", |schema| {
+        schema.add::<MetaCall>()?.add::<Result<MetaReply, Status>>()?;
+        schema.add::<BrickCall>()?.add::<Result<BrickReply, Status>>()?;
+        // The last two travel as the payload of a metadata call.
+        schema.add::<(HelloBody, AnswerBody)>()?.add::<(ReadLeaseRequest, ReadLeaseGrant)>()
+    });
 }
 
+/// A joining machine knows no cluster version, so these messages have a number of their own.
 #[test]
 fn join_messages_are_pinned() {
-    let mut schema = Schema::default();
-    schema.add::<(JoinRequest, JoinAnswer)>().unwrap();
-    schema.assert_pinned(&pinned("join.txt"), &format!("join protocol {JOIN_VERSION}"), Allowed::Nothing);
+    let lines = Schema::default().add::<(JoinRequest, JoinAnswer)>().unwrap().lines();
+    let current = format!("join protocol {JOIN_VERSION}\n{}\n", lines.join("\n"));
+    assert_eq!(current, std::fs::read_to_string(pinned().join("join.txt")).unwrap());
 }

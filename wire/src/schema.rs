@@ -6,6 +6,10 @@
 //! A type appears under its serde name, without its module. Moving it, or renaming it with `#[serde(rename)]`, changes
 //! no line (`renamed_type_keeps_its_serde_name`).
 //!
+//! Each protocol version has its own pinned file. The file of a released version is frozen: a type may differ from it
+//! only in a [`Since`](crate::version::Since) field or an [`Added`](crate::version::Added) variant
+//! (`released_schema_allows_only_gated_additions`).
+//!
 //! The description comes from running a type's `Deserialize` until every variant was visited. The crate
 //! `serde-reflection` works the same way, but cannot describe two instances of one generic type, such as `Result`.
 
@@ -16,7 +20,10 @@ use std::path::Path;
 use serde::de::value::{Error, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, Visitor};
 
-/// Set this variable to let a test write its pinned file, where the rules allow the change.
+use crate::codec;
+use crate::version::{OLDEST_VERSION, PROTOCOL_VERSION, RELEASED_VERSION};
+
+/// Set this variable to let a test write the pinned file of an unreleased version.
 pub const UPDATE_VARIABLE: &str = "BRICKYARD_PIN";
 
 /// Sample byte strings: a valid file name, and for the `deflated` module a compressed empty list.
@@ -37,14 +44,8 @@ pub struct Schema {
     unfinished: usize,
 }
 
-/// Which changes a pinned schema allows without a new version number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Allowed {
-    /// None: two programs with one protocol number must understand each other's messages.
-    Nothing,
-    /// New variants at the end of an enum: what is already stored stays readable.
-    NewVariants,
-}
+/// Adds the types of one pinned file to a schema.
+pub type Describe = fn(&mut Schema) -> Result<&mut Schema, Error>;
 
 impl Schema {
     /// Adds a type and everything it can contain.
@@ -76,35 +77,14 @@ impl Schema {
         lines.into_iter().map(line).collect()
     }
 
-    /// Compares with a pinned file whose first line is `version`, for example `protocol 1`.
+    /// The lines of the types that `add` adds, as protocol version `version` encodes them.
     ///
-    /// With [`UPDATE_VARIABLE`] set, this rewrites the file if the version is new or `allowed` covers the change.
-    ///
-    /// # Panics
-    /// With the lines that differ and what to do.
-    pub fn assert_pinned(&self, file: &Path, version: &str, allowed: Allowed) {
-        if let Err(message) = self.check(file, version, allowed) {
-            panic!("{message}");
-        }
-    }
-
-    fn check(&self, file: &Path, version: &str, allowed: Allowed) -> Result<(), String> {
-        let pinned = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-        let current = format!("{version}\n{}\n", self.lines().join("\n"));
-        if pinned == current {
-            return Ok(());
-        }
-        compare(&pinned, &current, allowed).map_err(|changes| {
-            format!(
-                "the encoding differs from {}:\n{changes}Raise the number in \"{version}\", then run this test with \
-                 {UPDATE_VARIABLE}=1. If only a name has changed, keep the old one with #[serde(rename)].",
-                file.display()
-            )
-        })?;
-        if std::env::var_os(UPDATE_VARIABLE).is_none() {
-            return Err(format!("{} is out of date: run this test with {UPDATE_VARIABLE}=1", file.display()));
-        }
-        std::fs::write(file, current).map_err(|error| format!("{}: {error}", file.display()))
+    /// # Errors
+    /// Those of `add`.
+    pub fn lines_in(version: u16, add: Describe) -> Result<Vec<String>, Error> {
+        let mut schema = Schema::default();
+        codec::in_version(version, || add(&mut schema).map(drop))?;
+        Ok(schema.lines())
     }
 
     /// Records the serde name of `T`, and returns its full Rust name.
@@ -145,15 +125,56 @@ impl Schema {
     }
 }
 
-/// Whether `current` may replace `pinned`. The error lists the differences.
-fn compare(pinned: &str, current: &str, allowed: Allowed) -> Result<(), String> {
-    let (old, new): (BTreeSet<_>, BTreeSet<_>) = (pinned.lines().collect(), current.lines().collect());
-    let new_version = pinned.lines().next() != current.lines().next();
-    if new_version || (allowed == Allowed::NewVariants && old.is_subset(&new)) {
-        return Ok(());
+/// Compares some types with the file `NAME-VERSION.txt` in `dir`, for each version that this program speaks. The first
+/// line of a file is its title.
+///
+/// With [`UPDATE_VARIABLE`] set, this rewrites the file of an unreleased version.
+///
+/// # Panics
+/// With the lines that differ and what to do.
+pub fn assert_pinned(dir: &Path, name: &str, add: Describe) {
+    for version in OLDEST_VERSION..=PROTOCOL_VERSION {
+        let file = dir.join(format!("{name}-{version}.txt"));
+        if let Err(message) = check(&file, version, add) {
+            panic!("{}: {message}", file.display());
+        }
     }
-    let removed = old.difference(&new).map(|line| format!("- {line}\n"));
-    Err(removed.chain(new.difference(&old).map(|line| format!("+ {line}\n"))).collect())
+}
+
+fn check(file: &Path, version: u16, add: Describe) -> Result<(), String> {
+    let current = Schema::lines_in(version, add).map_err(|error| error.to_string())?;
+    let is_released = version <= RELEASED_VERSION;
+    if !is_released && std::env::var_os(UPDATE_VARIABLE).is_some() {
+        let text = format!("protocol {version}\n{}\n", current.join("\n"));
+        return std::fs::write(file, text).map_err(|error| error.to_string());
+    }
+    let pinned = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
+    let pinned: Vec<String> = pinned.lines().skip(1).map(str::to_owned).collect();
+    if !is_released && pinned != current {
+        return Err(format!("it is out of date: run this test with {UPDATE_VARIABLE}=1"));
+    }
+    match ungated_changes(&pinned, &current).as_slice() {
+        [] => Ok(()),
+        changes => Err(format!(
+            "a released encoding has changed:\n{}\nMake a new field a Since<{PROTOCOL_VERSION}, T>. Put a new variant \
+             last, with an Added<{PROTOCOL_VERSION}, T>. If only a name has changed, keep the old one with \
+             #[serde(rename)].",
+            changes.join("\n")
+        )),
+    }
+}
+
+/// The lines that were changed or removed, and the variants without a gate that a pinned enum has gained.
+fn ungated_changes(pinned: &[String], current: &[String]) -> Vec<String> {
+    let enum_of = |line: &str| line.split_once(" #").map(|(name, _)| name.to_owned());
+    let pinned_enums: BTreeSet<String> = pinned.iter().filter_map(|line| enum_of(line)).collect();
+    let removed = pinned.iter().filter(|line| !current.contains(line));
+    let ungated = current.iter().filter(|line| {
+        !pinned.contains(line)
+            && enum_of(line).is_some_and(|name| pinned_enums.contains(&name))
+            && !line.contains("Added<")
+    });
+    removed.map(|line| format!("- {line}")).chain(ungated.map(|line| format!("+ {line}"))).collect()
 }
 
 /// A deserializer that makes up a value and appends its shape to a text.
@@ -345,14 +366,20 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         if self.next == self.count {
             return Ok(None);
         }
-        if self.next > 0 {
-            self.shape.push_str(", ");
-        }
-        if let Some(name) = self.names.get(self.next) {
-            self.shape.push_str(&format!("{name}: "));
+        let mut shape = String::new();
+        let value = seed.deserialize(Probe { schema: self.schema, shape: &mut shape })?;
+        // A field of a later version has no shape.
+        if !shape.is_empty() {
+            if !self.shape.ends_with(['[', '(', ' ']) {
+                self.shape.push_str(", ");
+            }
+            if let Some(name) = self.names.get(self.next) {
+                self.shape.push_str(&format!("{name}: "));
+            }
+            self.shape.push_str(&shape);
         }
         self.next += 1;
-        seed.deserialize(Probe { schema: self.schema, shape: self.shape }).map(Some)
+        Ok(Some(value))
     }
 }
 
@@ -413,6 +440,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
+    use crate::version::{Added, Since};
 
     /// Defines a module with a request whose innermost enum has the given variants.
     macro_rules! version {
@@ -426,8 +454,8 @@ mod tests {
                 #[derive(Deserialize)]
                 enum Request { Ping, Put { items: Vec<Option<Inner>>, done: Result<u8, bool> } }
 
-                pub fn text(version: u32) -> String {
-                    format!("protocol {version}\n{}", Schema::default().add::<Request>().unwrap().lines().join("\n"))
+                pub fn lines(version: u16) -> Vec<String> {
+                    Schema::lines_in(version, Schema::add::<Request>).unwrap()
                 }
             }
         };
@@ -438,17 +466,17 @@ mod tests {
     version!(swapped: A, B { mode: u32, size: u32 });
     version!(inserted: A, C, B { size: u32, mode: u32 });
     version!(appended: A, B { size: u32, mode: u32 }, C);
+    version!(gated: A, B { owner: Since<4, u8>, size: u32, mode: u32 }, C(Added<4, u8>));
 
     #[test]
     fn every_nested_variant_is_described() {
-        let expected = "protocol 1
-Inner #0 A
+        let expected = "Inner #0 A
 Inner #1 B { size: u32, mode: u32 }
 Request #0 Ping
 Request #1 Put { items: [?Inner], done: Result<u8, bool> }
 Result<u8, bool> #0 Ok u8
 Result<u8, bool> #1 Err bool";
-        assert_eq!(pinned::text(1), expected);
+        assert_eq!(pinned::lines(3).join("\n"), expected);
     }
 
     #[test]
@@ -481,22 +509,14 @@ Result<u8, bool> #1 Err bool";
     }
 
     #[test]
-    fn one_changed_field_needs_a_new_number() {
-        for changed in [wider::text, swapped::text, inserted::text] {
-            for allowed in [Allowed::Nothing, Allowed::NewVariants] {
-                let changes = compare(&pinned::text(1), &changed(1), allowed).unwrap_err();
-                assert!(changes.contains("- Inner #1 B { size: u32, mode: u32 }"), "{changes}");
-                assert_eq!(compare(&pinned::text(1), &changed(2), allowed), Ok(()));
-            }
+    fn released_schema_allows_only_gated_additions() {
+        let released = pinned::lines(3);
+        for changed in [wider::lines, swapped::lines, inserted::lines] {
+            let changes = ungated_changes(&released, &changed(3));
+            assert_eq!(changes[0], "- Inner #1 B { size: u32, mode: u32 }");
         }
-    }
-
-    #[test]
-    fn new_variant_is_allowed_on_disk_but_not_on_the_wire() {
-        assert_eq!(compare(&pinned::text(1), &appended::text(1), Allowed::NewVariants), Ok(()));
-        assert_eq!(
-            compare(&pinned::text(1), &appended::text(1), Allowed::Nothing),
-            Err("+ Inner #2 C\n".into())
-        );
+        assert_eq!(ungated_changes(&released, &appended::lines(3)), ["+ Inner #2 C"]);
+        assert_eq!(ungated_changes(&released, &gated::lines(3)), [""; 0]);
+        assert!(gated::lines(4).contains(&"Inner #1 B { owner: u8, size: u32, mode: u32 }".to_owned()));
     }
 }

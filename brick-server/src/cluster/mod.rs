@@ -103,6 +103,9 @@ impl Cluster {
         disk: Arc<Disk>,
         metrics: Arc<Metrics>,
     ) -> Cluster {
+        if let Some(saved) = &saved {
+            net.raise_cluster_version(saved.version());
+        }
         Cluster {
             id: registration.brick,
             boot: registration.boot,
@@ -163,6 +166,7 @@ impl Cluster {
         } else if let Err(wrong) = map.verify() {
             tracing::error!(brick = %self.id, wrong, "rejected an inconsistent cluster map");
         } else if map.epoch >= self.saved_map.least() {
+            self.net.raise_cluster_version(map.version());
             self.maps.take(map).await;
         }
     }

@@ -42,7 +42,7 @@ pub async fn relay(
     request: &[u8],
     payload: Bytes,
 ) -> Result<(BrickReply, Bytes), Status> {
-    let request: BrickRequest = postcard::from_bytes(request).map_err(|_| Status::Malformed)?;
+    let request: BrickRequest = wire::codec::decode(request).map_err(|_| Status::Malformed)?;
     if !is_relayed(&request) || !permitted(role, &request) {
         return Err(Status::Forbidden);
     }

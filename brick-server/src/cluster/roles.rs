@@ -42,7 +42,7 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
 /// Whether a read-only client may send `request`.
 pub fn only_reads(request: &BrickRequest) -> bool {
     match request {
-        BrickRequest::Relay { request, .. } => postcard::from_bytes(request).is_ok_and(|inner| reads(&inner)),
+        BrickRequest::Relay { request, .. } => wire::codec::decode(request).is_ok_and(|inner| reads(&inner)),
         request => reads(request),
     }
 }

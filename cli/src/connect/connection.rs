@@ -141,6 +141,11 @@ impl Admin {
         Ok(Admin { net, namespaces: NamespaceServers::new(namespaces) })
     }
 
+    /// The transport.
+    pub fn net(&self) -> &Net {
+        &self.net
+    }
+
     /// Sends a cluster request to the leader.
     ///
     /// # Errors

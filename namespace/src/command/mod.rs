@@ -1,6 +1,7 @@
 //! The commands of the log and their results, as plain data.
 //!
-//! The encoding of these types is a stored format, which `pinned/raft-log.txt` records. New variants go at the end.
+//! The encoding of these types is a stored format, which `pinned/raft-log-*.txt` records. [`wire::version`] says how it
+//! may change.
 
 pub mod bricks;
 pub mod effects;
@@ -21,6 +22,7 @@ use wire::meta::{
 };
 use wire::net::Restrictions;
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::command::bricks::{
     ChainStep, HighWaterMarks, Incarnation, PartitionVerdict, PurgeAck, TruncationAck,
@@ -250,6 +252,19 @@ pub enum Op {
     RecordCredential(CredentialInfo),
     /// Revokes the credential of a node, and ends its sessions.
     Revoke(NodeId),
+    /// Raises the cluster version.
+    RaiseVersion(Added<4, u16>),
+}
+
+impl Op {
+    /// The cluster version that this operation brings, or 0.
+    pub fn raises_version_to(&self) -> u16 {
+        match self {
+            Op::RaiseVersion(version) => version.0,
+            Op::Adopt(map) => map.version(),
+            _ => 0,
+        }
+    }
 }
 
 /// The parameters of a new session.

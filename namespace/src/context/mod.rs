@@ -2,6 +2,8 @@
 //!
 //! 1. While bricks prove that the state was rolled back, [`Context::propose`] and [`Context::propose_for`] reject every
 //!    command.
+//! 2. No command is proposed that a server of the cluster version could not decode
+//!    (`newer_command_is_not_proposed`).
 
 pub mod map_cache;
 pub mod map_changes;
@@ -127,8 +129,7 @@ impl Context {
     /// # Errors
     /// If the log rejects the command, or the command fails.
     pub async fn propose_anyway(&self, op: Op) -> Answer {
-        let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), caller: None, op }).await?.answer
+        self.submit(None, op).await
     }
 
     /// Proposes a command for a request of a session.
@@ -139,8 +140,17 @@ impl Context {
         if self.is_rolled_back() {
             return Err(Status::NamespaceBehind);
         }
+        self.submit(Some(caller), op).await
+    }
+
+    async fn submit(&self, caller: Option<Caller>, op: Op) -> Answer {
+        let allowed = self.map().version().max(op.raises_version_to());
+        if !wire::codec::version_of(&op).is_ok_and(|version| version <= allowed) {
+            tracing::warn!(allowed, "rejected a command that is newer than the cluster version");
+            return Err(Status::Malformed);
+        }
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), caller: Some(caller), op }).await?.answer
+        self.log.propose(Command { at: Timestamp::now(), caller, op }).await?.answer
     }
 
     /// Logs a failure of the store, keeps it for the status, and returns the error for the caller. After a database

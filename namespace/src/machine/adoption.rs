@@ -49,6 +49,7 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     let lost = (txn.counters.next_session, skip(txn.counters.next_session, LOST_SESSIONS)?);
     map.blocked.extend(&before.blocked);
     map.revoked.extend(&before.revoked);
+    map.raise_version(before.version());
     map.blocked.insert_all(SessionId(lost.0), SessionId(lost.1 - 1), map.epoch);
     txn.counters.next_session = lost.1;
     let next = skip(txn.counters.next_ino.max(newest.inodes_below), LOST_INODES)?;

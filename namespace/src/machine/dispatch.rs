@@ -17,6 +17,7 @@ use crate::tree::replicated::{
     dirs, files, flags, inode_numbers, journal, rename, retired, trash, usage, xattrs,
 };
 use crate::txn::{Txn, TxnResult};
+use crate::upgrade::replicated::raise_version;
 
 pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResult<Outcome> {
     match op {
@@ -94,6 +95,7 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         }
         Op::RecordCredential(info) => credentials::register(txn, info).map(|()| Outcome::Done),
         Op::Revoke(node) => credentials::revoke(txn, *node).map(|()| Outcome::Done),
+        Op::RaiseVersion(version) => raise_version(txn, version.0).map(|()| Outcome::Done),
         Op::AdoptV4(map) => adoption::adopt(txn, &map.as_ref().clone().into()),
         Op::ForceAdmit(brick) => high_water::force_admit(txn, *brick).map(brick_outcome),
         Op::Adopt(map) => adoption::adopt(txn, map),

@@ -11,6 +11,8 @@
 //! 4. Entries, listings, link counts and directory sizes always agree: [`crate::fsck::scan`] finds no problem after any
 //!    history of the tests.
 //! 5. An inode number is issued only once (`inode_numbers_are_never_reused`).
+//! 6. A command has the same effect and the same reply in every release. A change to either depends on the cluster
+//!    version, and the old behaviour stays for stored logs.
 //!
 //! Access control, waiting for bricks, and the files that sessions have open for reading are outside the machine.
 

@@ -19,12 +19,14 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
+use wire::codec;
 
 use super::journal::{Journal, LostEnd, Owner, RecordLocation};
 use super::types::{Entry, LogId, Types, Vote};
 use crate::disk::Disk;
 use crate::error::JournalError;
 use crate::store::hold::DirGuard;
+use crate::store::identity::DirFormat;
 
 /// The size of the entry cache, in bytes of records. Older entries are read from the disk.
 const CACHE_BYTES: usize = 32 << 20;
@@ -63,6 +65,8 @@ pub struct Store {
     /// The index up to which entries are durable, and can therefore be read from the disk. It is outside `state`
     /// because the writer thread must not wait for that lock: its holder may be waiting for the writer.
     durable: Arc<AtomicU64>,
+    /// The format of the namespace directory, which rises before an entry of a later version is stored.
+    format: Option<Arc<DirFormat>>,
 }
 
 fn other(error: impl std::fmt::Display) -> io::Error {
@@ -70,15 +74,11 @@ fn other(error: impl std::fmt::Display) -> io::Error {
 }
 
 fn pack<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(other)
+    codec::encode(value).map_err(other)
 }
 
 fn unpack<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) => Err("a record has trailing bytes".to_owned()),
-        Err(error) => Err(format!("a record cannot be read: {error}")),
-    }
+    codec::decode(bytes).map_err(|error| format!("a record cannot be read: {error}"))
 }
 
 impl State {
@@ -202,7 +202,14 @@ impl Store {
             journal: Arc::new(journal),
             state: Arc::new(Mutex::new(state)),
             durable: Arc::new(AtomicU64::new(durable)),
+            format: None,
         })
+    }
+
+    /// The same log, which raises the format of its namespace directory when an entry needs that.
+    #[must_use]
+    pub fn with_format(self, format: Arc<DirFormat>) -> Self {
+        Self { format: Some(format), ..self }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -355,6 +362,9 @@ impl RaftLogStorage<Types> for Store {
             for entry in entries {
                 self.rotate_if_full(&state)?;
                 let (id, body) = (entry.log_id, pack(&entry)?);
+                if let Some(format) = &self.format {
+                    format.admit(codec::split(&body).0).map_err(other)?;
+                }
                 let location = self.journal.push(ENTRY, &body)?;
                 state.cached_bytes += location.length as usize;
                 state.slots.insert(id.index, Slot { location, id, entry: Some(Arc::new(entry)) });

@@ -23,6 +23,7 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use wire::codec;
 use wire::id::CallSeq;
 use wire::meta::{MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Delivery, Endpoint, Net};
@@ -122,7 +123,7 @@ impl Peer {
     async fn request(&self, call: Call, timeout: Duration) -> Rpc<Answer> {
         let failed = |text: String| RPCError::Unreachable(Unreachable::from_string(text));
         let message = Message { to: self.target, call };
-        let payload = postcard::to_stdvec(&message).map_err(|error| failed(error.to_string()))?;
+        let payload = codec::encode(&message).map_err(|error| failed(error.to_string()))?;
         let call = MetaCall {
             session: None,
             seq: CallSeq(0),
@@ -131,7 +132,7 @@ impl Peer {
         };
         let deadline = Instant::now() + timeout;
         match self.net.request::<MetaProtocol>(&self.to, &call, payload.into(), deadline).await {
-            Ok((MetaReply::Peer, payload)) => match postcard::from_bytes(&payload) {
+            Ok((MetaReply::Peer, payload)) => match codec::decode(&payload) {
                 Ok(Answer::Failed(text)) => Err(failed(text)),
                 Ok(answer) => Ok(answer),
                 Err(error) => Err(failed(error.to_string())),
@@ -304,7 +305,7 @@ impl RaftNetworkV2<Types> for Peer {
 
 /// Decodes a message, and checks that it is addressed to server `id`.
 fn decode_for(id: ServerId, payload: &[u8]) -> Result<Call, Status> {
-    let message: Message = postcard::from_bytes(payload).map_err(|_| Status::Malformed)?;
+    let message: Message = codec::decode(payload).map_err(|_| Status::Malformed)?;
     if message.to == id { Ok(message.call) } else { Err(Status::Forbidden) }
 }
 
@@ -353,7 +354,7 @@ impl Receiver {
     pub async fn handle(&self, payload: &[u8]) -> Result<Bytes, Status> {
         let call = decode_for(self.id, payload)?;
         let answer = self.dispatch(call).await.unwrap_or_else(Answer::Failed);
-        Ok(postcard::to_stdvec(&answer).map_err(|_| Status::Malformed)?.into())
+        Ok(codec::encode(&answer).map_err(|_| Status::Malformed)?.into())
     }
 
     async fn dispatch(&self, call: Call) -> Result<Answer, String> {

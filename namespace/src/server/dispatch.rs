@@ -128,14 +128,23 @@ impl Namespace {
                 let new = NewSession { client, host, mount, sharing, class };
                 sessions::validate(&new)?;
                 self.auth.register_caller(peer, &new.host).await;
-                self.coherence.open_session(peer, new, attempt).await
+                let reply = self.coherence.open_session(peer, new, attempt).await?;
+                if let ClusterReply::Session(grant) = &reply {
+                    self.upgrade.record_session(grant.session, peer);
+                }
+                Ok(reply)
             }
-            C::Renew { map, open } => self.coherence.renew(self.coherence.session(session)?, seq, map, open),
+            C::Renew { map, open } => {
+                let session = self.coherence.session(session)?;
+                self.upgrade.record_session(session, peer);
+                self.coherence.renew(session, seq, map, open)
+            }
             C::CloseSession => self.coherence.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => self.coherence.get_map(session, after, wait_ms).await,
             C::Register { brick, incarnations: lives, seen: saw, records } => {
-                let host = brick.host.clone();
+                let (id, host) = (brick.brick, brick.host.clone());
                 let reply = self.bricks.register(brick, &lives, saw, records).await?;
+                self.upgrade.record_brick(id, peer);
                 self.auth.register_caller(peer, &host).await;
                 Ok(reply)
             }
@@ -147,7 +156,9 @@ impl Namespace {
             C::ForceAdmit(brick) => self.ctx.propose_admin(Op::ForceAdmit(brick)).await,
             C::Heartbeat { brick, boot, map, fingerprint: mark, report } => {
                 let connection = Arc::downgrade(peer);
-                self.bricks.heartbeat(brick, boot, (map, mark), report, connection).await
+                let reply = self.bricks.heartbeat(brick, boot, (map, mark), report, connection).await?;
+                self.upgrade.record_brick(brick, peer);
+                Ok(reply)
             }
             C::SyncDone { chain, epoch, brick } => self.bricks.sync_done(chain, epoch, brick).await,
             C::Status => self.status(),
@@ -175,6 +186,7 @@ impl Namespace {
             C::AddServer { id, endpoint } => self.servers.add_server(id, endpoint).await,
             C::RemoveServer { id } => self.servers.remove_server(id).await,
             C::TransferLeadership { id } => self.servers.transfer_leadership(id).await,
+            C::Upgrade(request) => self.upgrade.serve(request.0).await,
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {
                 let paths = self.tree.paths(inodes).await;

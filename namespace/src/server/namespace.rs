@@ -18,6 +18,7 @@ use crate::server::observer::Observer;
 use crate::store::maps::decode_map;
 use crate::store::{Read, keys};
 use crate::tree::Tree;
+use crate::upgrade::Upgrade;
 
 /// The concepts of one server.
 pub struct Namespace {
@@ -28,6 +29,7 @@ pub struct Namespace {
     pub reclaim: Arc<Reclaim>,
     pub auth: Arc<Auth>,
     pub fsck: Arc<Fsck>,
+    pub upgrade: Upgrade,
     pub servers: Servers,
 }
 
@@ -52,8 +54,9 @@ impl Namespace {
         ));
         let auth = Arc::new(Auth::new(ctx.clone(), bricks.clone(), coherence.clone()));
         let fsck = Arc::new(Fsck::new(ctx.clone()));
+        let upgrade = Upgrade::new(ctx.clone(), coherence.clone());
         let servers = Servers::new(ctx.clone(), coherence.clone(), raft);
-        Self { ctx, bricks, tree, coherence, reclaim, auth, fsck, servers }
+        Self { ctx, bricks, tree, coherence, reclaim, auth, fsck, upgrade, servers }
     }
 
     /// Resets the leader state, at the start of a term and after an adoption. Every session and brick gets its full time
@@ -73,6 +76,7 @@ impl Namespace {
         self.coherence.reset(&map, first_number)?;
         self.bricks.reset(first_number);
         self.auth.reset()?;
+        self.upgrade.reset();
         self.ctx.maps.set_if_newer(&map);
         // This comes last, because a detected rollback keeps the leader from acting on the old state.
         self.bricks.reset_seen_maps();

@@ -9,6 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::map::ClusterMap;
+use wire::net::Net;
 
 use crate::command::effects::Effects;
 use crate::config::Config;
@@ -18,6 +19,7 @@ use crate::{bricks, coherence, tree};
 /// The volatile state that follows the log, on the leader and on followers.
 #[derive(Clone)]
 pub struct Observer {
+    net: Net,
     pub store_failure: Arc<OnceLock<String>>,
     pub maps: Arc<MapCache>,
     pub bricks: Arc<bricks::leader::State>,
@@ -27,8 +29,10 @@ pub struct Observer {
 
 impl Observer {
     /// The state of a server that has just opened its directory and found `map` there.
-    pub fn new(config: &Config, map: Arc<ClusterMap>, truncation_queue: mpsc::Sender<Ino>) -> Self {
+    pub fn new(config: &Config, net: Net, map: Arc<ClusterMap>, truncation_queue: mpsc::Sender<Ino>) -> Self {
+        net.raise_cluster_version(map.version());
         Self {
+            net,
             store_failure: Arc::default(),
             maps: Arc::new(MapCache::new(map)),
             bricks: Arc::new(bricks::leader::State::new(config, truncation_queue)),
@@ -45,6 +49,7 @@ impl Observer {
         }
         self.coherence.observe_sessions(effects, now);
         if let Some(map) = &effects.map {
+            self.net.raise_cluster_version(map.version());
             self.maps.set(map);
         }
         self.bricks.observe(effects);

@@ -79,6 +79,7 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
                     db.flush()?;
                     let owner = Owner { cluster, server: server.id };
                     let store = Store::open(&dir.join(LOG_DIR), owner, server.disk.clone(), guard.clone())?;
+                    let store = store.with_format(db.format());
                     if store.is_new() && Read::get(&*db, keys::RAFT)?.is_some() {
                         return Err(log_is_missing());
                     }
@@ -97,7 +98,7 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     // From here on, no other process has the directory open or grants leases from it.
     let begun_at = Instant::now();
     let (truncations, truncation_queue) = mpsc::channel(TRUNCATION_QUEUE);
-    let observer = Observer::new(&config, machine.map(), truncations);
+    let observer = Observer::new(&config, net.clone(), machine.map(), truncations);
     db.set_observer(observer.coherence.clone());
     info!(dir = %config.dir.display(), %cluster, applied = machine.applied().0, "the namespace is open");
     let observe = {

@@ -51,6 +51,7 @@ pub async fn announce(namespace: &Namespace) -> Result<(), Status> {
     {
         namespace.ctx.propose_anyway(Op::AllowCompactTables).await?;
     }
+    namespace.upgrade.raise_at_start().await?;
     namespace.ctx.propose_anyway(Op::BeginTerm(nonce)).await.map(|_| ())
 }
 

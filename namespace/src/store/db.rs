@@ -21,6 +21,8 @@ use wire::publish::publish;
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
 use crate::error::Error;
 use crate::store::hold::DirGuard;
+use crate::store::identity::DirFormat;
+use crate::store::maps::decode_map;
 use crate::store::recent::Recent;
 use crate::store::resident::{PAGE_RECORDS, Resident};
 use crate::store::{Changes, Read, Visit, Write, WriteObserver, identity, keys};
@@ -41,6 +43,7 @@ pub enum Durability {
 /// The database of a namespace directory.
 pub struct Db {
     dir: PathBuf,
+    format: Arc<DirFormat>,
     durability: Durability,
     cache: Cache,
     db: RwLock<Arc<DB>>,
@@ -166,8 +169,17 @@ impl Db {
         };
         let (recent, observer) = (Mutex::new(recent_of(&db, durability)?), OnceLock::new());
         let db = RwLock::new(Arc::new(db));
-        let this =
-            Self { dir: dir.to_owned(), durability, cache, db, recent, high_water, observer, _guard: guard };
+        let this = Self {
+            dir: dir.to_owned(),
+            format: Arc::new(DirFormat::of(dir)),
+            durability,
+            cache,
+            db,
+            recent,
+            high_water,
+            observer,
+            _guard: guard,
+        };
         this.remove_others(&path);
         Ok(this)
     }
@@ -182,6 +194,16 @@ impl Db {
     /// Sets the observer of all later writes. Only the first call has an effect.
     pub fn set_observer(&self, observer: Arc<dyn WriteObserver>) {
         let _ = self.observer.set(observer);
+    }
+
+    /// The format of the namespace directory.
+    pub fn format(&self) -> Arc<DirFormat> {
+        self.format.clone()
+    }
+
+    /// Raises the directory's format to the cluster version of a map that is about to be stored.
+    fn admit(&self, map: Option<&[u8]>) -> Result<(), Error> {
+        map.map_or(Ok(()), |map| self.format.admit(decode_map(keys::MAP, map)?.version()))
     }
 
     fn current(&self) -> Arc<DB> {
@@ -252,7 +274,8 @@ impl Db {
             move |source| Error::Io { path, source }
         };
         // Opening it in place proves that it is complete before anything depends on it.
-        drop(open(&self.dir, from, &self.cache, false, self.durability)?);
+        let map = open(&self.dir, from, &self.cache, false, self.durability)?.get(keys::MAP)?;
+        self.admit(map.as_deref())?;
         let mut number = 1u64;
         let name = loop {
             let name = format!("db-{number}");
@@ -367,6 +390,7 @@ fn batch_of(changes: &Changes) -> WriteBatch {
 
 impl Write for Db {
     fn write(&self, changes: &Changes) -> Result<(), Error> {
+        self.admit(changes.get(keys::MAP).and_then(Option::as_deref))?;
         let touched = self.observer.get().map(|observer| (observer, touched(changes)));
         if let Some((observer, inodes)) = &touched {
             observer.changing(inodes);

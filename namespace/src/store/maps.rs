@@ -7,8 +7,10 @@
 //! | 3 | 0.1.0 | names the chain table for new files, which was the last table before |
 //! | 4 | 0.1.0 | adds the bound on inode numbers and the last leader nonce |
 //! | 5 | 0.2.0 | adds compact tables and revoked credentials |
+//! | 6 | 0.3.0 | protocol version 4: adds the cluster version |
 //!
-//! Older formats are still read, and the next change of the map writes the newest (`old_maps_are_read`).
+//! Older formats are still read, and the next change of the map writes 5 or later (`old_maps_are_read`). Format 6 begins
+//! with the finalization.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +21,9 @@ use wire::layout::TableVersion;
 use wire::map::{BrickInfo, Chain, ClusterMap};
 
 use crate::error::Error;
+use crate::store::records::{decode_from, encode_from};
 
-/// The format that this program writes.
+/// The format of a map whose cluster version is the oldest one.
 pub const MAP_FORMAT: u8 = 5;
 
 /// A map of format 1 or 2. They differ in how they store ended sessions.
@@ -92,7 +95,7 @@ impl<Blocked> Old<Blocked> {
 /// # Errors
 /// The encoder's signature allows an error, but no map causes one.
 pub fn encode_map(map: &ClusterMap) -> Result<Vec<u8>, Error> {
-    postcard::to_extend(map, vec![MAP_FORMAT]).map_err(|error| Error::Encode { detail: error.to_string() })
+    encode_from(MAP_FORMAT, map)
 }
 
 /// Decodes a map. `key` is used only in errors.
@@ -107,9 +110,7 @@ pub fn decode_map(key: &[u8], bytes: &[u8]) -> Result<ClusterMap, Error> {
         // Format 3 lacks the last two fields of format 4.
         Some((3, body)) => decode_exact::<MapV4>(&[body, &[0, 0]].concat()).map(ClusterMap::from),
         Some((4, body)) => decode_exact::<MapV4>(body).map(ClusterMap::from),
-        Some((&MAP_FORMAT, body)) => decode_exact(body),
-        Some((format, _)) => Err(format!("record format {format} is unknown")),
-        None => Err("empty".to_owned()),
+        _ => decode_from(MAP_FORMAT, bytes),
     }
     .map_err(corrupt)
 }
@@ -128,10 +129,7 @@ pub fn decode_epoch(key: &[u8], bytes: &[u8]) -> Result<MapEpoch, Error> {
 
 /// Decodes one value, and rejects trailing bytes.
 fn decode_exact<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
-    match postcard::take_from_bytes(bytes).map_err(|error| error.to_string())? {
-        (value, []) => Ok(value),
-        (_, more) => Err(format!("{} trailing bytes", more.len())),
-    }
+    wire::codec::decode_body(wire::version::OLDEST_VERSION, bytes).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -164,7 +162,7 @@ mod tests {
         map
     }
 
-    /// The bytes of formats 4 and 5 never change.
+    /// The bytes of formats 4 to 6 never change.
     #[test]
     fn maps_are_golden() {
         let mut map = map();
@@ -187,12 +185,17 @@ mod tests {
         let fourth = [&[4], &bytes[1..bytes.len() - 2]].concat();
         assert_eq!(decode_map(b"Cmap", &fourth).unwrap(), map);
         let mut unknown = bytes;
-        unknown[0] = 6;
-        assert!(decode_map(b"Cmap", &unknown).unwrap_err().to_string().contains("format 6"));
+        unknown[0] = 200;
+        assert!(decode_map(b"Cmap", &unknown).unwrap_err().to_string().contains("format 200"));
         map.add_compact_table(&[ChainId(1)].into());
         map.revoked.insert(NodeId([4; 16]));
         let end = format!("0101ac02070101010101{}", "04".repeat(16));
         assert!(hex(&encode_map(&map).unwrap()).ends_with(&end));
+        let fifth = encode_map(&map).unwrap();
+        map.raise_version(4);
+        let sixth = encode_map(&map).unwrap();
+        assert_eq!(sixth, [&[6], &fifth[1..], &[1, 4]].concat());
+        assert_eq!(decode_map(b"Cmap", &sixth).unwrap(), map);
     }
 
     /// Formats 1 to 3 decode to the same map as the newest format.

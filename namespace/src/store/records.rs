@@ -3,8 +3,10 @@
 //! | format | since | change |
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first format |
+//! | 2 | 0.3.0 | protocol version 4 |
 //!
-//! 1. The bytes of a format never change (`records_are_golden`). A new layout needs a new format beside the old one.
+//! 1. The bytes of a format never change (`records_are_golden`). A record has the lowest format that holds it, so each
+//!    later protocol version has a format ([`wire::codec`]).
 //! 2. An unknown format is an error (`unknown_record_formats_are_rejected`).
 
 use std::collections::BTreeMap;
@@ -12,15 +14,17 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use wire::codec::{self, CodecError};
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, FileKind, Limits, Name, Timestamp, TrashRule, Usage};
 use wire::status::FsError;
+use wire::version::OLDEST_VERSION;
 
 use crate::error::Error;
 
-/// The format that this program writes.
+/// The format of a record of [`OLDEST_VERSION`].
 pub const FORMAT: u8 = 1;
 
 /// The [`Inode::target`] of a file with inline data.
@@ -290,10 +294,32 @@ pub struct Counters {
 /// # Errors
 /// The encoder's signature allows an error, but no record of this module causes one.
 pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>, Error> {
-    // This fits an inode, the most frequent record.
-    let mut bytes = Vec::with_capacity(128);
-    bytes.push(FORMAT);
-    postcard::to_extend(record, bytes).map_err(|error| Error::Encode { detail: error.to_string() })
+    encode_from(FORMAT, record)
+}
+
+/// Encodes a record whose format is `first` in the oldest protocol version, and one more in each later version.
+pub(super) fn encode_from<T: Serialize>(first: u8, record: &T) -> Result<Vec<u8>, Error> {
+    let head = |version: u16| {
+        // This fits an inode, the most frequent record.
+        let mut bytes = Vec::with_capacity(128);
+        bytes.push(first + (version - OLDEST_VERSION) as u8);
+        bytes
+    };
+    match codec::encode_body(record, head) {
+        Ok((bytes, _)) => Ok(bytes),
+        Err(error) => Err(Error::Encode { detail: error.to_string() }),
+    }
+}
+
+/// Decodes the result of [`encode_from`].
+pub(super) fn decode_from<T: DeserializeOwned>(first: u8, bytes: &[u8]) -> Result<T, String> {
+    let (format, body) = bytes.split_first().ok_or("empty")?;
+    let unknown = || format!("record format {format} is unknown");
+    let version = OLDEST_VERSION + u16::from(format.checked_sub(first).ok_or_else(unknown)?);
+    codec::decode_body(version, body).map_err(|error| match error {
+        CodecError::Newer(_) => unknown(),
+        error => error.to_string(),
+    })
 }
 
 /// Decodes a record. `key` is used only in errors.
@@ -301,19 +327,8 @@ pub fn encode<T: Serialize>(record: &T) -> Result<Vec<u8>, Error> {
 /// # Errors
 /// The format is unknown, or the bytes are invalid.
 pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error> {
-    let corrupt = |detail: String| Error::Corrupt { key: key.escape_ascii().to_string(), detail };
-    match bytes.split_first() {
-        Some((&FORMAT, body)) => {
-            let (record, rest) =
-                postcard::take_from_bytes(body).map_err(|error| corrupt(error.to_string()))?;
-            if !rest.is_empty() {
-                return Err(corrupt(format!("{} trailing bytes", rest.len())));
-            }
-            Ok(record)
-        }
-        Some((format, _)) => Err(corrupt(format!("record format {format} is unknown"))),
-        None => Err(corrupt("empty".to_owned())),
-    }
+    decode_from(FORMAT, bytes)
+        .map_err(|detail| Error::Corrupt { key: key.escape_ascii().to_string(), detail })
 }
 
 #[cfg(test)]
@@ -466,9 +481,9 @@ mod tests {
     #[test]
     fn unknown_record_formats_are_rejected() {
         let mut bytes = encode(&Entry { ino: Ino(1), kind: FileKind::File, cookie: DirCookie(1) }).unwrap();
-        bytes[0] = 2;
+        bytes[0] = 200;
         let error = decode::<Entry>(b"D", &bytes).unwrap_err().to_string();
-        assert!(error.contains("format 2"), "{error}");
+        assert!(error.contains("format 200"), "{error}");
         assert!(decode::<Entry>(b"D", b"").is_err());
     }
 }

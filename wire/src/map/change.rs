@@ -28,7 +28,8 @@ pub struct MapChange {
 }
 
 impl MapChange {
-    /// The change from `old` to `new`. `None` if `new` does not descend from `old`, as after an adoption.
+    /// The change from `old` to `new`. `None` if `new` does not descend from `old`, as after an adoption, or
+    /// has another cluster version.
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Option<MapChange> {
         let bricks = new.bricks.values().filter(|brick| old.bricks.get(&brick.id) != Some(brick));
         let chains = new.chains.values().filter(|chain| old.chains.get(&chain.id) != Some(chain));

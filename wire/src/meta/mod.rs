@@ -1,7 +1,7 @@
 //! The requests that the namespace serves, and its replies.
 //!
 //! A mutation carries its session and a sequence number. A retry with the same number returns the first result. The
-//! position of a variant is its encoding, so a new variant goes at the end of its enum.
+//! position of a variant is its encoding, so a new variant goes at the end of its enum (see [`crate::version`]).
 //!
 //! In the comment of a request, `->` names the variant of the reply that answers it.
 
@@ -31,9 +31,9 @@ pub use attr::{Attr, FileKind, SetTime, Timestamp};
 pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
     AdoptRejection, AuthorityText, BrickRegistration, BrickRejection, BrickReport, ClusterReply,
-    ClusterRequest, ClusterStatus, DesiredState, Downtime, MAX_PATHS, NewBrick, RejectedBrick,
-    RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass,
-    SessionGrant, SessionStatus, SettingsChange, Sharing, is_full,
+    ClusterRequest, ClusterStatus, DesiredState, Downtime, MAX_PATHS, NewBrick, Process, ProcessVersion,
+    RejectedBrick, RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt,
+    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{

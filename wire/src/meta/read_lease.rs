@@ -75,7 +75,7 @@ pub trait LeasePayload: Serialize + DeserializeOwned {
     /// Encodes the message.
     fn to_payload(&self) -> Bytes {
         // An empty payload is always correct. It only disables caching.
-        postcard::to_stdvec(self).map(Bytes::from).unwrap_or_default()
+        crate::codec::encode(self).map(Bytes::from).unwrap_or_default()
     }
 
     /// Decodes a message. An empty payload gives `None`.
@@ -85,7 +85,7 @@ pub trait LeasePayload: Serialize + DeserializeOwned {
     fn of_payload(payload: &[u8]) -> Result<Option<Self>, Status> {
         match payload {
             [] => Ok(None),
-            payload => postcard::from_bytes(payload).map(Some).map_err(|_| Status::Malformed),
+            payload => crate::codec::decode(payload).map(Some).map_err(|_| Status::Malformed),
         }
     }
 }

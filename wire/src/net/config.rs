@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::handshake::PROTOCOL_VERSION;
+use crate::version::PROTOCOL_VERSION;
 
 /// The settings of a [`Net`](crate::net::Net). The defaults suit a cluster at one site.
 #[derive(Debug, Clone)]
@@ -48,7 +48,7 @@ pub struct NetConfig {
     pub quic_receive_window_bytes: u32,
     /// The time that a server allows a caller to send one request over QUIC. Default 30 s.
     pub request_timeout: Duration,
-    /// The protocol version that this program announces. Only tests change it.
+    /// The newest protocol version that this program speaks. Only tests change it, to act as another release.
     pub protocol_version: u16,
 }
 

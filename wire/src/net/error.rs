@@ -142,6 +142,11 @@ pub enum NetError {
 }
 
 impl NetError {
+    /// The error of an attempt to connect that has timed out.
+    pub(crate) fn no_answer(to: Endpoint, limit: std::time::Duration) -> NetError {
+        NetError::Unreachable { to, detail: format!("no answer within {} ms", limit.as_millis()) }
+    }
+
     /// Whether the service may have begun the call.
     pub fn delivery(&self) -> Delivery {
         match self {

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::endpoint::Endpoint;
 use crate::frame::Frame;
-use crate::handshake::{Answer, Hello, Identity, Service};
+use crate::handshake::{Hello, Identity};
 use crate::net::error::{Delivery, NetError};
 use crate::net::pool::check_answer;
 use crate::net::serving::{Outcome, ServingShared};
@@ -104,24 +104,21 @@ pub(crate) struct MemoryLink {
 
 impl MemoryLink {
     /// Finds the listener and performs the handshake.
-    pub(crate) fn connect(context: &Context, number: u64, service: Service) -> Result<MemoryLink, NetError> {
+    pub(crate) fn connect(context: &Context, number: u64, hello: &Hello) -> Result<MemoryLink, NetError> {
         let to = Endpoint::Memory(number);
         let listener =
             context.hub.listeners().get(&number).cloned().ok_or_else(|| NetError::Unreachable {
                 to,
                 detail: "no service has this number".to_owned(),
             })?;
-        let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
-        let answer = listener
-            .answer_hello(&hello.encode(), &context.identity, "memory")
-            .map(|answer: Answer| answer.encode(listener.version()));
-        let Some(answer) = answer else {
+        let Some((answer, version)) = listener.answer_hello(&hello.encode(), &context.identity, "memory")
+        else {
             return Err(NetError::Unreachable { to, detail: "no answer".to_owned() });
         };
-        check_answer(&to, &hello, &answer, None)?;
+        check_answer(&to, hello, &answer.encode(version), None)?;
         Ok(MemoryLink {
             to,
-            peer: listener.new_peer(context.holder, format!("memory of {}", context.identity.node)),
+            peer: listener.new_peer(context.holder, format!("memory of {}", context.identity.node), version),
             slots: Arc::new(Semaphore::new(listener.config().calls_in_progress.max(1))),
             listener,
             in_flight: AtomicUsize::new(0),
@@ -130,7 +127,7 @@ impl MemoryLink {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.listener.is_running()
+        self.listener.is_running() && !self.listener.is_outdated(&self.peer)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
@@ -155,7 +152,7 @@ impl MemoryLink {
         let mut breaks_at = None;
         match &self.faults {
             None => {
-                let Some(work) = listener.begin() else { return Err(NetError::Stopping { to }) };
+                let Some(work) = listener.begin(&peer) else { return Err(NetError::Stopping { to }) };
                 tokio::spawn(async move {
                     let outcome = listener.run(peer, request).await;
                     // Fails if the caller has abandoned the call.
@@ -179,7 +176,7 @@ impl MemoryLink {
                         Some(after) => sleep(after).await,
                     }
                     // If the service has stopped meanwhile, the caller sees a call that was interrupted.
-                    let Some(work) = listener.begin() else { return };
+                    let Some(work) = listener.begin(&peer) else { return };
                     let outcome = listener.run(peer, request).await;
                     if !fate.reply_after.is_zero() {
                         sleep(fate.reply_after).await;

@@ -24,11 +24,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use crate::endpoint::Endpoint;
 use crate::frame::Frame;
 pub use crate::handshake::{HandshakeRejection, Identity, Role, Service};
+use crate::version::OLDEST_VERSION;
 
 mod arriving;
 mod config;
@@ -51,6 +53,7 @@ mod tcp;
 mod tls;
 mod tls_server;
 pub mod typed;
+mod versions;
 
 pub use arriving::{Arriving, CUT_THROUGH_BYTES, CutShort};
 pub use config::NetConfig;
@@ -111,6 +114,8 @@ pub struct Peer {
     pub address: String,
     /// The connection's id, unique within this process.
     pub connection: u64,
+    /// The protocol version of the connection: the newest one that both programs speak.
+    pub version: u16,
 }
 
 /// A program's handle for calling and serving. Clones are cheap and share the connections, which close with the last
@@ -130,6 +135,8 @@ pub(crate) struct Context {
     pub(crate) counters: Counters,
     pub(crate) hub: MemoryHub,
     pub(crate) quic: QuicDialer,
+    /// The highest cluster version that the program has seen. No connection has a lower version.
+    pub(crate) cluster_version: watch::Sender<u16>,
 }
 
 struct NetInner {
@@ -155,6 +162,7 @@ impl Net {
             crypto,
             counters: Counters::default(),
             hub: memory,
+            cluster_version: watch::Sender::new(OLDEST_VERSION.min(config.protocol_version)),
             config,
         });
         Ok(Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) })

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
@@ -35,11 +36,33 @@ pub(crate) enum Link {
 }
 
 impl Link {
-    async fn connect(context: &Context, to: &Endpoint, service: Service) -> Result<Link, NetError> {
+    /// Connects in the newest version that the server speaks, and returns that version too.
+    pub(crate) async fn connect(
+        context: &Context,
+        to: &Endpoint,
+        service: Service,
+    ) -> Result<(Link, u16), NetError> {
+        let newest = context.config.protocol_version;
+        match Link::connect_in(context, to, service, newest).await {
+            Ok(link) => Ok((link, newest)),
+            Err(error) => {
+                let older = context.fallback_version(&error).ok_or(error)?;
+                Ok((Link::connect_in(context, to, service, older).await?, older))
+            }
+        }
+    }
+
+    async fn connect_in(
+        context: &Context,
+        to: &Endpoint,
+        service: Service,
+        version: u16,
+    ) -> Result<Link, NetError> {
+        let hello = Hello { version, service, caller: context.identity };
         Ok(match *to {
-            Endpoint::Memory(number) => Link::Memory(MemoryLink::connect(context, number, service)?),
-            Endpoint::Quic(address) => Link::Quic(QuicLink::connect(context, address, service).await?),
-            Endpoint::Tls(address) => Link::Tls(TlsLink::connect(context, address, service).await?),
+            Endpoint::Memory(number) => Link::Memory(MemoryLink::connect(context, number, &hello)?),
+            Endpoint::Quic(address) => Link::Quic(QuicLink::connect(context, address, &hello).await?),
+            Endpoint::Tls(address) => Link::Tls(TlsLink::connect(context, address, &hello).await?),
         })
     }
 
@@ -253,16 +276,13 @@ impl Pool {
         service: Service,
         backoff: Duration,
     ) -> Result<Arc<Link>, NetError> {
-        let made = match *to {
-            Endpoint::Memory(number) => MemoryLink::connect(&self.context, number, service),
-            Endpoint::Quic(_) | Endpoint::Tls(_) => {
-                Err(NetError::Unreachable { to: *to, detail: "not an in-memory endpoint".to_owned() })
-            }
-        };
+        let made = Link::connect(&self.context, to, service).now_or_never().unwrap_or_else(|| {
+            Err(NetError::Unreachable { to: *to, detail: "not an in-memory endpoint".to_owned() })
+        });
         match made {
-            Ok(link) => {
+            Ok((link, _)) => {
                 self.context.counters.connections_made.add(1);
-                let link = Arc::new(Link::Memory(link));
+                let link = Arc::new(link);
                 *slot = Slot::Open(link.clone());
                 Ok(link)
             }
@@ -285,13 +305,8 @@ impl Pool {
             let limit = context.config.connect_timeout;
             let dialled = timeout(limit, Link::connect(&context, &to, service))
                 .await
-                .unwrap_or_else(|_| {
-                    Err(NetError::Unreachable {
-                        to,
-                        detail: format!("no answer within {} ms", limit.as_millis()),
-                    })
-                })
-                .map(Arc::new);
+                .unwrap_or_else(|_| Err(NetError::no_answer(to, limit)))
+                .map(|(link, _)| Arc::new(link));
             match &dialled {
                 Ok(_) => context.counters.connections_made.add(1),
                 Err(error) => {

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::endpoint::Endpoint;
 use crate::frame::{Frame, FrameError, FrameKind, HEAD_BYTES, Head};
-use crate::handshake::{Hello, Service};
+use crate::handshake::Hello;
 use crate::net::Context;
 use crate::net::config::NetConfig;
 use crate::net::crypto::{Failure, peer_holder};
@@ -210,7 +210,7 @@ impl QuicLink {
     pub(crate) async fn connect(
         context: &Context,
         address: SocketAddr,
-        service: Service,
+        hello: &Hello,
     ) -> Result<QuicLink, NetError> {
         let to = Endpoint::Quic(address);
         let unreachable =
@@ -245,7 +245,6 @@ impl QuicLink {
             window: Semaphore::new(window_kibibytes as usize),
             window_kibibytes,
         };
-        let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
         let exchange = async {
             let (mut send, mut receive) = link.connection.open_bi().await?;
             write_message(&mut send, &hello.encode()).await?;
@@ -262,7 +261,7 @@ impl QuicLink {
             }
         };
         let certified = certified_peer(&link.connection)?.identity;
-        check_answer(&to, &hello, &answer, Some(&certified))?;
+        check_answer(&to, hello, &answer, Some(&certified))?;
         Ok(link)
     }
 

@@ -136,8 +136,8 @@ async fn handshake(
         let (mut send, mut receive) = connection.accept_bi().await?;
         let hello = read_message(&mut receive).await?;
         let answer = shared.answer_hello(&hello, &certified.identity, &from.to_string());
-        if let Some(answer) = &answer {
-            write_message(&mut send, &answer.encode(shared.version())).await?;
+        if let Some((answer, version)) = answer {
+            write_message(&mut send, &answer.encode(version)).await?;
             let _ = send.finish();
             if matches!(answer, Answer::Refused(_)) {
                 // An immediate close could overtake the answer.
@@ -147,7 +147,9 @@ async fn handshake(
         io::Result::Ok(answer)
     };
     match exchange.await {
-        Ok(Some(Answer::Welcome(_))) => Some((connection, shared.new_peer(certified, from.to_string()))),
+        Ok(Some((Answer::Welcome(_), version))) => {
+            Some((connection, shared.new_peer(certified, from.to_string(), version)))
+        }
         Ok(_) => {
             connection.close(code::REFUSED, b"");
             None
@@ -170,6 +172,10 @@ async fn drive(shared: &Arc<ServingShared>, connection: Connection, peer: Arc<Pe
             () = wait_for_phase(&mut phase, Phase::Closed) => {
                 connection.close(code::DONE, b"the service has stopped");
                 return "the service stopped".to_owned();
+            }
+            () = shared.until_outdated(peer.version) => {
+                connection.close(code::REFUSED, b"the cluster version has risen");
+                return "its protocol version is below the cluster version".to_owned();
             }
         };
         match accepted {
@@ -219,7 +225,7 @@ async fn serve_call(
             return;
         }
     };
-    let Some(work) = shared.begin() else {
+    let Some(work) = shared.begin(&peer) else {
         sending.reset(code::DECLINED);
         return;
     };

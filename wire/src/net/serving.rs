@@ -58,7 +58,7 @@ pub(crate) enum Outcome {
 /// The state that the listener, the connections and the calls of one service share.
 pub(crate) struct ServingShared {
     context: Arc<Context>,
-    handshake: HandshakeServer,
+    service: Service,
     handler: Arc<dyn Handler>,
     joiner: Option<Arc<dyn JoinHandler>>,
     phase: watch::Sender<Phase>,
@@ -84,8 +84,15 @@ impl ServingShared {
         &self.context.counters
     }
 
-    pub(crate) fn version(&self) -> u16 {
-        self.handshake.version
+    /// Whether the cluster version has risen above the version of a connection.
+    pub(crate) fn is_outdated(&self, peer: &Peer) -> bool {
+        peer.version < *self.context.cluster_version.borrow()
+    }
+
+    /// Waits until the cluster version is above `version`.
+    pub(crate) async fn until_outdated(&self, version: u16) {
+        // The wait cannot fail, because the context owns the sender.
+        let _ = self.context.cluster_version.subscribe().wait_for(|cluster| version < *cluster).await;
     }
 
     pub(crate) fn phase(&self) -> watch::Receiver<Phase> {
@@ -96,30 +103,44 @@ impl ServingShared {
         *self.phase.borrow() == Phase::Running
     }
 
-    /// Answers a hello, and logs a rejection. `None` means that the caller gets no answer: the bytes are not a hello,
-    /// or the service is stopping.
-    pub(crate) fn answer_hello(&self, hello: &[u8], certified: &Identity, from: &str) -> Option<Answer> {
+    /// Answers a hello in a protocol version, and logs a rejection. `None` means that the caller gets no answer: the
+    /// bytes are not a hello, or the service is stopping.
+    pub(crate) fn answer_hello(
+        &self,
+        hello: &[u8],
+        certified: &Identity,
+        from: &str,
+    ) -> Option<(Answer, u16)> {
         if !self.is_running() {
             return None;
         }
-        let answer = self.handshake.answer_hello(hello, certified);
+        let server = HandshakeServer {
+            version: self.config().protocol_version,
+            oldest: *self.context.cluster_version.borrow(),
+            identity: self.context.identity,
+            service: self.service,
+        };
+        let answer = server.answer_hello(hello, certified);
         match &answer {
-            Ok(Answer::Welcome(_)) => return answer.ok(),
+            Ok(Answer::Welcome(_)) => {}
             Ok(Answer::Refused(refusal)) => {
                 info!(from, node = %certified.node, role = %certified.role, ?refusal,
-                    service = %self.handshake.service, "rejected a caller");
+                    service = %self.service, "rejected a caller");
+                self.counters().callers_refused.add(1);
             }
-            Err(error) => info!(from, %error, "rejected a caller"),
+            Err(error) => {
+                info!(from, %error, "rejected a caller");
+                self.counters().callers_refused.add(1);
+            }
         }
-        self.counters().callers_refused.add(1);
-        answer.ok()
+        Some((answer.ok()?, server.version_for(hello)))
     }
 
     /// Logs a failed TLS handshake. A caller that disconnects is not counted as rejected, because it may be a
     /// [`Net::probe`](crate::net::Net::probe).
     pub(crate) fn handshake_failed(&self, from: SocketAddr, error: &io::Error) {
         if error.kind() == io::ErrorKind::UnexpectedEof {
-            debug!(%from, service = %self.handshake.service, "a caller disconnected during the handshake");
+            debug!(%from, service = %self.service, "a caller disconnected during the handshake");
         } else {
             self.reject(from, &error.to_string());
         }
@@ -128,26 +149,26 @@ impl ServingShared {
     /// Counts and logs a caller that failed before its hello.
     pub(crate) fn reject(&self, from: SocketAddr, why: &str) {
         self.counters().callers_refused.add(1);
-        info!(%from, why, service = %self.handshake.service, "rejected a caller");
+        info!(%from, why, service = %self.service, "rejected a caller");
     }
 
-    pub(crate) fn new_peer(&self, holder: Holder, address: String) -> Arc<Peer> {
+    pub(crate) fn new_peer(&self, holder: Holder, address: String, version: u16) -> Arc<Peer> {
         let Holder { identity, restrictions, expires_s } = holder;
         let connection = NEXT_CONNECTION.fetch_add(1, Ordering::Relaxed);
         self.counters().connections_taken.add(1);
         debug!(connection, address, node = %identity.node, role = %identity.role,
-            service = %self.handshake.service, "accepted a connection");
-        Arc::new(Peer { identity, restrictions, expires_s, address, connection })
+            service = %self.service, "accepted a connection");
+        Arc::new(Peer { identity, restrictions, expires_s, address, connection, version })
     }
 
-    /// Begins a call, unless the service is stopping.
-    pub(crate) fn begin(self: &Arc<Self>) -> Option<Work> {
+    /// Begins a call, unless the service is stopping or the connection is outdated.
+    pub(crate) fn begin(self: &Arc<Self>, peer: &Peer) -> Option<Work> {
         // This increments the count and then reads the phase. `stop` sets the phase and then reads the count. At
         // least one of them therefore sees the other.
         self.active.fetch_add(1, Ordering::SeqCst);
         let work = Work { shared: self.clone() };
         self.counters().serving_now.add(1);
-        if self.is_running() {
+        if self.is_running() && !self.is_outdated(peer) {
             return Some(work);
         }
         self.counters().calls_declined.add(1);
@@ -208,7 +229,7 @@ impl ServingShared {
     }
 
     fn lost(&self, connection: u64, why: &str) -> Outcome {
-        error!(connection, service = %self.handshake.service, why, "a call ended without a reply");
+        error!(connection, service = %self.service, why, "a call ended without a reply");
         Outcome::Lost
     }
 }
@@ -322,11 +343,7 @@ pub(crate) async fn serve(
     joiner: Option<Arc<dyn JoinHandler>>,
 ) -> Result<Serving, NetError> {
     let shared = Arc::new(ServingShared {
-        handshake: HandshakeServer {
-            version: context.config.protocol_version,
-            identity: context.identity,
-            service,
-        },
+        service,
         handler,
         joiner,
         phase: watch::Sender::new(Phase::Running),

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::endpoint::Endpoint;
 use crate::frame::{Frame, FrameKind};
-use crate::handshake::{Hello, Service};
+use crate::handshake::Hello;
 use crate::net::Context;
 use crate::net::config::NetConfig;
 use crate::net::crypto::{Failure, peer_holder};
@@ -110,21 +110,21 @@ impl TlsLink {
     pub(crate) async fn connect(
         context: &Context,
         address: SocketAddr,
-        service: Service,
+        hello: &Hello,
     ) -> Result<TlsLink, NetError> {
         let later = |turns: u32| async move {
             sleep(ATTEMPT_INTERVAL * turns).await;
-            Self::attempt(context, address, service).await
+            Self::attempt(context, address, hello).await
         };
         tokio::select! {
             biased;
-            done = Self::attempt(context, address, service) => done,
+            done = Self::attempt(context, address, hello) => done,
             done = later(1) => done,
             done = later(2) => done,
         }
     }
 
-    async fn attempt(context: &Context, address: SocketAddr, service: Service) -> Result<TlsLink, NetError> {
+    async fn attempt(context: &Context, address: SocketAddr, hello: &Hello) -> Result<TlsLink, NetError> {
         let to = Endpoint::Tls(address);
         let tcp = TcpStream::connect(address)
             .await
@@ -147,11 +147,10 @@ impl TlsLink {
         let secrets = Arc::<Secrets>::default();
         let connector = TlsConnector::from(secrets.client(&crypto));
         let mut stream = connector.connect(name, ByRecord::new(tcp)).await.map_err(broken)?;
-        let hello = Hello { version: context.config.protocol_version, service, caller: context.identity };
         write_message(&mut stream, &hello.encode()).await.map_err(broken)?;
         let answer = read_message(&mut stream).await.map_err(broken)?;
         let certified = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
-        check_answer(&to, &hello, &answer, Some(&certified))?;
+        check_answer(&to, hello, &answer, Some(&certified))?;
         let halves = take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
 
         let calls = Arc::new(Calls {

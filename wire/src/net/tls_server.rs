@@ -233,21 +233,23 @@ async fn handshake(
     let exchange = async {
         let hello = read_message(&mut stream).await?;
         let answer = shared.answer_hello(&hello, &certified.identity, &from.to_string());
-        if let Some(answer) = &answer {
-            write_message(&mut stream, &answer.encode(shared.version())).await?;
+        if let Some((answer, version)) = answer {
+            write_message(&mut stream, &answer.encode(version)).await?;
         }
-        if !matches!(answer, Some(Answer::Welcome(_))) {
+        if !matches!(answer, Some((Answer::Welcome(_), _))) {
             stream.shutdown().await?;
         }
         io::Result::Ok(answer)
     };
     let halves = match exchange.await {
-        Ok(Some(Answer::Welcome(_))) => take_over(stream.into_inner(), &secrets, TcpStream::into_split),
+        Ok(Some((Answer::Welcome(_), version))) => {
+            take_over(stream.into_inner(), &secrets, TcpStream::into_split).map(|halves| (halves, version))
+        }
         Ok(_) => return Err(NotAdmitted::Answered(stream.into_inner().0)),
         Err(error) => Err(error),
     };
     match halves {
-        Ok(halves) => Ok((halves, shared.new_peer(certified, from.to_string()))),
+        Ok((halves, version)) => Ok((halves, shared.new_peer(certified, from.to_string(), version))),
         Err(error) => {
             reject(&error);
             Err(NotAdmitted::Closed)
@@ -279,6 +281,7 @@ async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<
     let alive = Liveness::new();
     let mut phase = shared.phase();
     let mut writing = std::pin::pin!(write_frames(writer, queue, &alive, config.keepalive));
+    let outdated = shared.until_outdated(peer.version);
     // The reader and the calls that it starts own all senders of replies.
     let reading = read_requests(shared, reader, peer, replies, &alive);
     tokio::select! {
@@ -293,6 +296,7 @@ async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<
         () = alive.timed_out(config.idle_timeout) => {
             return format!("nothing was received for {} ms", config.idle_timeout.as_millis());
         }
+        () = outdated => return "its protocol version is below the cluster version".to_owned(),
         () = wait_for_phase(&mut phase, Phase::Closed) => {}
     }
     // Send the queued replies, with a time limit because the peer may be dead.
@@ -329,13 +333,15 @@ async fn read_requests<R: AsyncRead + Unpin>(
         let (service, peer, replies) = (shared.clone(), peer.clone(), replies.clone());
         if head.payload_bytes < CUT_THROUGH_BYTES {
             let request = read_body(&mut reader, &head, alive).await?;
+            let work = shared.begin(&peer);
             let run = async move { service.run(peer, request).await };
-            tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
+            tokio::spawn(answer(head.call, work, run, replies, share));
         } else {
             let header = read_header(&mut reader, head.header_bytes, alive).await?;
             let (sender, payload) = Arriving::expect(head.payload_bytes);
+            let work = shared.begin(&peer);
             let run = async move { service.run_arriving(peer, header, payload).await };
-            tokio::spawn(answer(head.call, shared.begin(), run, replies, share));
+            tokio::spawn(answer(head.call, work, run, replies, share));
             // Sending fails if the call was declined. Its payload is then discarded.
             read_in_pieces(&mut reader, head.payload_bytes, alive, |piece| _ = sender.send(piece)).await?;
         }

@@ -1,7 +1,7 @@
 //! Typed RPC: a protocol's requests and replies instead of bytes.
 //!
 //! A request's header is a [`Protocol::Request`], and a reply's header is a `Result<Protocol::Reply, Status>`. Both
-//! are encoded with postcard. Payloads pass through unchanged.
+//! are encoded by the [`codec`]. Payloads pass through unchanged.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use crate::codec::{self, CodecError};
 use crate::frame::Frame;
 use crate::net::pool::Lane;
 use crate::net::{Arriving, BoxFuture, CutShort, Delivery, Endpoint, Handler, Net, NetError, Peer, Service};
@@ -96,7 +97,7 @@ impl CallError {
     }
 }
 
-fn malformed(what: &'static str, error: &postcard::Error) -> CallError {
+fn malformed(what: &'static str, error: &CodecError) -> CallError {
     CallError::Malformed { what, detail: error.to_string() }
 }
 
@@ -109,21 +110,13 @@ impl Net {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(P::Reply, Bytes), CallError> {
-        let header = postcard::to_stdvec(request).map_err(|e| malformed("request", &e))?;
+        let header = codec::encode(request).map_err(|e| malformed("request", &e))?;
         let lane = Lane::of(payload.len().max(P::reply_bytes(request)));
         let frame = Frame { header: header.into(), payload };
         let reply = self.call_in(to, (P::SERVICE, lane), frame, deadline).await?;
         let decoded: Result<P::Reply, Status> =
-            decode_exact(&reply.header).map_err(|e| malformed("reply", &e))?;
+            codec::decode(&reply.header).map_err(|e| malformed("reply", &e))?;
         Ok((decoded?, reply.payload))
-    }
-}
-
-/// Decodes a value, and rejects trailing bytes.
-fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, postcard::Error> {
-    match postcard::take_from_bytes(bytes)? {
-        (value, []) => Ok(value),
-        _ => Err(postcard::Error::DeserializeBadEncoding),
     }
 }
 
@@ -166,7 +159,7 @@ impl<P: Protocol, H: TypedHandler<P>> Typed<P, H> {
 }
 
 fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame {
-    match postcard::to_stdvec(reply) {
+    match codec::encode(reply) {
         Ok(header) => Frame { header: header.into(), payload },
         Err(error) => {
             // This is a bug in the reply's type. The caller rejects the empty header as malformed, and this line
@@ -179,7 +172,7 @@ fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame
 
 /// Decodes a request. The error is the reply to a malformed one.
 fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
-    decode_exact(header).map_err(|error| {
+    codec::decode(header).map_err(|error| {
         tracing::info!(service = %P::SERVICE, from = peer.address, %error, "answered a malformed request");
         reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new())
     })

@@ -14,9 +14,10 @@ const VERSION: u16 = wire::handshake::PROTOCOL_VERSION;
 
 /// A value that decodes must survive a round trip.
 fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
-    let Ok((value, _)) = postcard::take_from_bytes::<T>(bytes) else { return };
-    let again = postcard::to_stdvec(&value).unwrap();
-    assert_eq!(postcard::from_bytes::<T>(&again).unwrap(), value);
+    let (version, body) = wire::codec::split(bytes);
+    let Ok((value, _)) = wire::codec::take_body::<T>(version, body) else { return };
+    let again = wire::codec::encode(&value).unwrap();
+    assert_eq!(wire::codec::decode::<T>(&again).unwrap(), value);
 }
 
 #[test]

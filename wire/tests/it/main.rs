@@ -13,3 +13,4 @@ mod leader;
 mod raw;
 mod support;
 mod typed;
+mod versions;

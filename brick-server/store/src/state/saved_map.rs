@@ -12,12 +12,15 @@
 //! | 2 | 0.1.0 | adds the inode limit and the last leader nonce |
 //! | 3 | 0.1.0 | adds zero padding, so that the map can grow on a full disk |
 //! | 4 | 0.2.0 | adds compact tables and revoked credentials |
+//! | 5 | 0.3.0 | protocol version 4: adds the cluster version |
 //!
 //! 1. A new map goes to a second file, and the two are exchanged once it is durable. A crash leaves one of them
 //!    (`newest_map_survives_a_crash`).
 //! 2. A damaged file counts as missing. A file of a later version is an error, because it may hold facts that this
 //!    program cannot read (`damage_differs_from_a_newer_version`).
-//! 3. Both files keep their space, so a map can be saved on a full disk (`map_is_saved_on_a_full_disk`).
+//! 3. A map has the lowest version that holds it. The previous release thus opens a brick until the brick has saved a
+//!    finalized map, and rejects it afterwards (`saved_map_is_golden`).
+//! 4. Both files keep their space, so a map can be saved on a full disk (`map_is_saved_on_a_full_disk`).
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -26,23 +29,28 @@ use std::path::Path;
 
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
+use wire::codec;
 use wire::map::ClusterMap;
+use wire::version::{OLDEST_VERSION, PROTOCOL_VERSION};
 
 /// The file in a brick's directory.
 pub const MAP_FILE: &str = "map";
 /// The second file. It holds the previous map, and receives the next one.
 const NEW_FILE: &str = "map.new";
 const MAGIC: &[u8; 8] = b"BYSEENMP";
-const VERSION: u32 = 4;
+/// The version of a map of [`OLDEST_VERSION`]. Each later protocol version has the next one.
+const FIRST_VERSION: u32 = 4;
+const NEWEST_VERSION: u32 = FIRST_VERSION + (PROTOCOL_VERSION - OLDEST_VERSION) as u32;
 const HEAD_BYTES: usize = 16;
 /// A file has space for a map that is a quarter longer, rounded up to this many bytes.
 const SIZE_STEP: usize = 16 << 10;
 
-/// The content of a file with this map, padded to at least `len` bytes.
-fn encode(map: &[u8], len: usize) -> Vec<u8> {
+/// The content of a file with this map of this protocol version, padded to at least `len` bytes.
+fn encode(map: &[u8], protocol: u16, len: usize) -> Vec<u8> {
+    let version = FIRST_VERSION + u32::from(protocol - OLDEST_VERSION);
     let mut body = map.to_vec();
     body.resize(map.len().max(len.saturating_sub(HEAD_BYTES)), 0);
-    [&MAGIC[..], &VERSION.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
+    [&MAGIC[..], &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
 }
 
 fn number(bytes: &[u8], at: usize) -> Option<u32> {
@@ -55,18 +63,20 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
         return Ok(None);
     }
     // The fields that later versions have appended are empty or 0, which is one zero byte each.
-    let lacks: &[u8] = match number(bytes, MAGIC.len()) {
-        Some(1) => &[0; 4],
-        Some(2 | 3) => &[0; 2],
-        Some(VERSION) => &[],
-        Some(later) if later > VERSION => return Err(later),
+    let (protocol, lacks): (u16, &[u8]) = match number(bytes, MAGIC.len()) {
+        Some(1) => (OLDEST_VERSION, &[0; 4]),
+        Some(2 | 3) => (OLDEST_VERSION, &[0; 2]),
+        Some(version @ FIRST_VERSION..=NEWEST_VERSION) => {
+            (OLDEST_VERSION + (version - FIRST_VERSION) as u16, &[])
+        }
+        Some(later) if later > NEWEST_VERSION => return Err(later),
         _ => return Ok(None),
     };
     let (Some(sum), Some(body)) = (number(bytes, 12), bytes.get(HEAD_BYTES..)) else { return Ok(None) };
     if crc32c::crc32c(body) != sum {
         return Ok(None);
     }
-    match postcard::take_from_bytes::<ClusterMap>(&[body, lacks].concat()) {
+    match codec::take_body::<ClusterMap>(protocol, &[body, lacks].concat()) {
         Ok((map, rest)) if rest.iter().all(|byte| *byte == 0) && map.verify().is_ok() => Ok(Some(map)),
         _ => Ok(None),
     }
@@ -94,7 +104,7 @@ pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
             Ok(None)
         }
         Err(later) => Err(io::Error::other(format!(
-            "it has version {later}, this program knows {VERSION}; use the newer brickyard that wrote it"
+            "it has version {later}, this program knows {NEWEST_VERSION}; use the newer brickyard that wrote it"
         ))),
     }
 }
@@ -104,10 +114,10 @@ pub fn read(dir: &Path) -> io::Result<Option<ClusterMap>> {
 /// # Errors
 /// Any I/O error. The previous map stays intact.
 pub fn write(dir: &Path, map: &ClusterMap) -> io::Result<()> {
-    let map = postcard::to_allocvec(map).map_err(io::Error::other)?;
+    let (map, protocol) = codec::encode_body(map, |_| Vec::new()).map_err(io::Error::other)?;
     let (new, file) = (dir.join(NEW_FILE), dir.join(MAP_FILE));
     let written = open_preallocated(&new, map.len())?;
-    written.write_all_at(&encode(&map, written.metadata()?.len() as usize), 0)?;
+    written.write_all_at(&encode(&map, protocol, written.metadata()?.len() as usize), 0)?;
     written.sync_all()?;
     match renameat_with(CWD, &new, CWD, &file, RenameFlags::EXCHANGE) {
         // This is the first map, or the filesystem cannot exchange files.
@@ -169,7 +179,7 @@ mod tests {
     #[test]
     fn damage_differs_from_a_newer_version() {
         let dir = tempfile::tempdir().unwrap();
-        let good = encode(&postcard::to_allocvec(&map(7)).unwrap(), 64);
+        let good = encode(&postcard::to_allocvec(&map(7)).unwrap(), 3, 64);
         let read_as = |bytes: &[u8]| {
             fs::write(dir.path().join(MAP_FILE), bytes).unwrap();
             read(dir.path())
@@ -195,7 +205,12 @@ mod tests {
             [head, body].concat()
         };
         let map = ClusterMap { inodes_below: 300, reign: 7, ..map(300) };
-        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 46), golden(4, &[0xac, 2, 7, 0, 0, 0]));
+        assert_eq!(encode(&postcard::to_allocvec(&map).unwrap(), 3, 46), golden(4, &[0xac, 2, 7, 0, 0, 0]));
+        let mut finalized = map.clone();
+        finalized.raise_version(4);
+        let (body, protocol) = codec::encode_body(&finalized, |_| Vec::new()).unwrap();
+        assert_eq!(encode(&body, protocol, 0), golden(5, &[0xac, 2, 7, 0, 0, 1, 4]));
+        assert_eq!(decode(&golden(5, &[0xac, 2, 7, 0, 0, 1, 4, 0])), Ok(Some(finalized)));
         assert_eq!(decode(&golden(4, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(2, &[0xac, 2, 7])), Ok(Some(map.clone())));

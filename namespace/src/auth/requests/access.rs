@@ -53,6 +53,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::RemoveServer { .. }
             | C::TransferLeadership { .. }
             | C::ReadJournal(_)
+            | C::Upgrade(_)
             | C::Journal(_),
         ) => role == Role::Admin,
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,

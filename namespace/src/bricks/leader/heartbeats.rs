@@ -547,6 +547,7 @@ mod tests {
             expires_s: 0,
             address: "a".into(),
             connection: 1,
+            version: wire::version::PROTOCOL_VERSION,
         });
         heartbeats.record_heartbeat(BrickId(0), BootId(1), MapEpoch(1), BrickReport::default(), start);
         heartbeats.record_connection(BrickId(0), std::sync::Arc::downgrade(&peer));

@@ -6,6 +6,7 @@ mod request;
 mod servers;
 mod sessions;
 mod status;
+mod upgrade;
 
 pub use bricks::{
     AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, NewBrick, SeenMap,
@@ -16,3 +17,4 @@ pub use request::{ClusterRequest, MAX_PATHS};
 pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};
 pub use sessions::{SessionAttempt, SessionClass, SessionGrant, Sharing};
 pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus};
+pub use upgrade::{Process, ProcessVersion, UpgradeRequest, Versions};

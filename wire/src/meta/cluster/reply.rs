@@ -8,8 +8,9 @@ use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::map::{ClusterMap, MapChange};
 use crate::meta::{
     AdoptRejection, AuthorityText, BrickRejection, ClusterStatus, CredentialInfo, Downtime, Journal,
-    JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection, SessionGrant,
+    JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection, SessionGrant, Versions,
 };
+use crate::version::Added;
 
 /// The replies to [`ClusterRequest`](super::ClusterRequest).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,4 +122,6 @@ pub enum ClusterReply {
     Certificate(String),
     /// A page of the change journal.
     JournalPage(JournalPage),
+    /// The versions of the cluster and of its processes.
+    Versions(Added<4, Versions>),
 }

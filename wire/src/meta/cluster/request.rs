@@ -14,10 +14,11 @@ use crate::join::TokenHash;
 use crate::map::ClusterMap;
 use crate::meta::{
     Access, BrickRegistration, BrickReport, CredentialRequest, JournalLimits, NewBrick, SeenMap,
-    SessionAttempt, SessionClass, SettingsChange, Sharing,
+    SessionAttempt, SessionClass, SettingsChange, Sharing, UpgradeRequest,
 };
 use crate::net::Endpoint;
 use crate::status::Status;
+use crate::version::Added;
 
 /// The most inodes in one [`ClusterRequest::Paths`].
 pub const MAX_PATHS: usize = 1024;
@@ -271,6 +272,8 @@ pub enum ClusterRequest {
     Credentials(CredentialRequest),
     /// Reads the change events of all directories after an index. -> `JournalPage`
     ReadJournal(JournalIndex),
+    /// Shows or raises the cluster version. -> `Versions`
+    Upgrade(Added<4, UpgradeRequest>),
 }
 
 #[cfg(test)]

@@ -1,0 +1,37 @@
+//! The cluster version: which protocol version each process speaks, and when the version rises.
+//!
+//! 1. The version rises only by a command of the log, so all servers change their behaviour at the same entry.
+//! 2. The leader proposes no command that is newer than the cluster version ([`Context::propose`]).
+//! 3. The leader finalizes only if every namespace server, live brick and session speaks the new version
+//!    (`finalization_names_old_processes_and_changes_nothing`).
+//!
+//! Safety does not depend on the last rule. An old program that appears later fails the handshake.
+
+mod leader;
+pub mod replicated;
+mod requests;
+
+use std::sync::{Arc, Mutex};
+
+use crate::coherence::Coherence;
+use crate::context::Context;
+use crate::sync::lock;
+use crate::upgrade::leader::CallerVersions;
+
+/// Serves the requests about the cluster version.
+pub(crate) struct Upgrade {
+    ctx: Arc<Context>,
+    coherence: Arc<Coherence>,
+    callers: Mutex<CallerVersions>,
+}
+
+impl Upgrade {
+    pub(crate) fn new(ctx: Arc<Context>, coherence: Arc<Coherence>) -> Self {
+        Self { ctx, coherence, callers: Mutex::default() }
+    }
+
+    /// Forgets the versions of an earlier term. The processes may have restarted since.
+    pub(crate) fn reset(&self) {
+        *lock(&self.callers) = CallerVersions::default();
+    }
+}

@@ -1,0 +1,103 @@
+//! Protocol versions, and the two types that gate what a version has added.
+//!
+//! The *cluster version* is the protocol version in the cluster map. It rises only when the administrator finalizes an
+//! upgrade. Until then, programs send and store only what the previous release can read.
+//!
+//! | version | release | what it adds |
+//! |---|---|---|
+//! | 1 | 0.1.0 | the first |
+//! | 2 | none | file leases and clones |
+//! | 3 | 0.2.0 | changes of the map, compact tables, revocation |
+//! | 4 | 0.3.0 | the cluster version, and every [`Since<4, _>`](Since) and [`Added<4, _>`](Added) |
+//!
+//! 1. A released field or variant is never removed, moved or changed (`pinned::every_message_is_pinned`).
+//! 2. A new field is a [`Since`]. A new variant goes to the end of its enum and contains an [`Added`].
+//! 3. A sender sets such a field, or uses such a variant, only if the cluster version allows it.
+
+use std::ops::{Deref, DerefMut};
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::codec;
+
+/// The newest protocol version, which this program offers first. All changes up to the next release share it.
+pub const PROTOCOL_VERSION: u16 = 4;
+/// The version of the last release. Its encodings are frozen.
+pub const RELEASED_VERSION: u16 = 3;
+/// The oldest version that this program speaks. It is also the version of a map that names none.
+pub const OLDEST_VERSION: u16 = 3;
+
+/// The release that speaks this version as its newest.
+pub fn release_of(version: u16) -> Option<&'static str> {
+    match version {
+        1 => Some("0.1.0"),
+        3 => Some("0.2.0"),
+        PROTOCOL_VERSION => Some(env!("CARGO_PKG_VERSION")),
+        _ => None,
+    }
+}
+
+/// A field that exists since protocol version `N`. In older versions it takes no bytes, and reads as the default.
+///
+/// A value with a `Since` that is not the default needs version `N` (see [`codec`]). Formats with field names, such as
+/// JSON, see only the inner value.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Since<const N: u16, T>(pub T);
+
+impl<const N: u16, T: Serialize + Default + PartialEq> Serialize for Since<N, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() || codec::version() >= N {
+            self.0.serialize(serializer)
+        } else if self.0 == T::default() {
+            serializer.serialize_unit()
+        } else {
+            Err(codec::require(N))
+        }
+    }
+}
+
+impl<'de, const N: u16, T: Deserialize<'de> + Default> Deserialize<'de> for Since<N, T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() || codec::version() >= N {
+            T::deserialize(deserializer).map(Since)
+        } else {
+            Ok(Since::default())
+        }
+    }
+}
+
+impl<const N: u16, T> Deref for Since<N, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<const N: u16, T> DerefMut for Since<N, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
+
+impl<const N: u16, T> From<T> for Since<N, T> {
+    fn from(value: T) -> Self {
+        Since(value)
+    }
+}
+
+/// The content of a variant that protocol version `N` has added. A value that contains it needs that version.
+///
+/// A variant without content holds `Added<N, ()>`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+pub struct Added<const N: u16, T>(pub T);
+
+impl<const N: u16, T: Serialize> Serialize for Added<N, T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() || codec::version() >= N {
+            self.0.serialize(serializer)
+        } else {
+            Err(codec::require(N))
+        }
+    }
+}
