@@ -35,6 +35,24 @@ pub struct Fate {
 pub trait FaultSchedule: Send + Sync + 'static {
     /// The fate of a call from `from` to the service with the number `to`.
     fn fate(&self, from: &Identity, to: u64) -> Fate;
+
+    /// Sees each call when it is sent, and again when its service has replied.
+    fn observe(&self, _call: &Observed<'_>) {}
+}
+
+/// An in-memory call, as a [`FaultSchedule`] sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct Observed<'a> {
+    /// The caller and its connection.
+    pub from: &'a Peer,
+    /// The number of the service.
+    pub to: u64,
+    /// When the caller sent the request.
+    pub sent_at: Instant,
+    /// The request.
+    pub request: &'a Frame,
+    /// The reply, once there is one.
+    pub reply: Option<&'a Frame>,
 }
 
 /// The registry of in-memory services, by number. Clones are cheap and share the registry.
@@ -162,6 +180,14 @@ impl MemoryLink {
             }
             Some((from, number, faults)) => {
                 let fate = faults.fate(from, *number);
+                let (faults, number, sent_at) = (faults.clone(), *number, Instant::now());
+                faults.observe(&Observed {
+                    from: &peer,
+                    to: number,
+                    sent_at,
+                    request: &request,
+                    reply: None,
+                });
                 breaks_at = fate.breaks_after.map(|after| Instant::now() + after);
                 tokio::spawn(async move {
                     match fate.arrives_after {
@@ -177,7 +203,11 @@ impl MemoryLink {
                     }
                     // If the service has stopped meanwhile, the caller sees a call that was interrupted.
                     let Some(work) = listener.begin(&peer) else { return };
-                    let outcome = listener.run(peer, request).await;
+                    let outcome = listener.run(peer.clone(), request.clone()).await;
+                    if let Outcome::Reply(reply) = &outcome {
+                        let (from, request, reply) = (&*peer, &request, Some(reply));
+                        faults.observe(&Observed { from, to: number, sent_at, request, reply });
+                    }
                     if !fate.reply_after.is_zero() {
                         sleep(fate.reply_after).await;
                     }
@@ -190,6 +220,8 @@ impl MemoryLink {
         match timeout_at(until, reply).await {
             Err(_) if until < deadline => Err(lost("the connection broke")),
             Err(elapsed) => Err(late(Delivery::Sent)(elapsed)),
+            // The other transports have closed such a connection.
+            Ok(_) if self.listener.is_outdated(&self.peer) => Err(lost("the cluster version has risen")),
             Ok(Ok(Outcome::Reply(reply))) => Ok(reply),
             Ok(Ok(Outcome::Lost) | Err(_)) => Err(lost("the service lost the call")),
             Ok(Ok(Outcome::Stopped)) => Err(lost("the service stopped")),

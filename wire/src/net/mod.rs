@@ -61,7 +61,7 @@ pub use counters::{Counter, Counters};
 pub use error::{Delivery, NetError, Whose};
 pub use holder::{Holder, Restrictions};
 pub use joining::{JoinError, JoinHandler, join, join_in_place_of};
-pub use memory::{Fate, FaultSchedule, MemoryHub};
+pub use memory::{Fate, FaultSchedule, MemoryHub, Observed};
 pub use pki::{Authority, Credential, CredentialError, JoinKey};
 pub use probe::Probed;
 pub use serving::{Drained, Serving, check_listen};

@@ -170,9 +170,13 @@ fn reply_frame<R: Serialize>(reply: &Result<R, Status>, payload: Bytes) -> Frame
     }
 }
 
-/// Decodes a request. The error is the reply to a malformed one.
+/// Decodes a request. The error is the reply to a malformed one, or to one that is newer than its connection.
 fn decode_request<P: Protocol>(peer: &Peer, header: &[u8]) -> Result<P::Request, Frame> {
-    codec::decode(header).map_err(|error| {
+    let decoded = match codec::split(header) {
+        (version, _) if version > peer.version => Err(CodecError::Newer(version)),
+        (version, body) => codec::decode_body(version, body),
+    };
+    decoded.map_err(|error| {
         tracing::info!(service = %P::SERVICE, from = peer.address, %error, "answered a malformed request");
         reply_frame::<P::Reply>(&Err(Status::Malformed), Bytes::new())
     })
