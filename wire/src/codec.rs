@@ -58,8 +58,8 @@ pub(crate) fn require<E: serde::ser::Error>(version: u16) -> E {
     E::custom("the value needs a later protocol version")
 }
 
-/// Runs `work` in a version.
-pub(crate) fn in_version<R>(version: u16, work: impl FnOnce() -> R) -> R {
+/// Runs `work` in a version. A deserializer that makes up values needs this to reach the fields of that version.
+pub fn in_version<R>(version: u16, work: impl FnOnce() -> R) -> R {
     struct Restore(u16);
     impl Drop for Restore {
         fn drop(&mut self) {
