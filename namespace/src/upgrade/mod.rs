@@ -4,8 +4,10 @@
 //! 2. The leader proposes no command that is newer than the cluster version ([`Context::propose`]).
 //! 3. The leader finalizes only if every namespace server, live brick and session speaks the new version
 //!    (`finalization_names_old_processes_and_changes_nothing`).
+//! 4. A forced finalization evicts no session merely because the leader is new
+//!    (`finalization_is_repeated_after_the_leader_dies`).
 //!
-//! Safety does not depend on the last rule. An old program that appears later fails the handshake.
+//! Safety does not depend on the third rule. An old program that appears later fails the handshake.
 
 mod leader;
 pub mod replicated;

@@ -31,12 +31,32 @@ impl Upgrade {
 
     /// Serves a request.
     pub(crate) async fn serve(&self, request: UpgradeRequest) -> Result<ClusterReply, Status> {
+        if request == (UpgradeRequest::Finalize { force: true }) {
+            self.await_renewals().await?;
+        }
         let mut versions = self.versions().await?;
         if let UpgradeRequest::Finalize { force } = request {
             self.finalize(&versions, force).await?;
             versions.cluster = self.ctx.map().version();
         }
         Ok(ClusterReply::Versions(Added(versions)))
+    }
+
+    /// Waits until every session has reported its version to this leader, or has missed two renewals.
+    async fn await_renewals(&self) -> Result<(), Status> {
+        loop {
+            let sessions =
+                self.coherence.session_statuses().map_err(|error| self.ctx.store_failed(&error))?;
+            let is_over = {
+                let callers = lock(&self.callers);
+                callers.since.elapsed() >= self.ctx.config.session_renew * 2
+                    || sessions.iter().all(|status| callers.sessions.contains_key(&status.session))
+            };
+            if is_over {
+                return self.ctx.check_leader();
+            }
+            tokio::time::sleep(self.ctx.config.tick).await;
+        }
     }
 
     async fn finalize(&self, versions: &Versions, force: bool) -> Result<(), Status> {

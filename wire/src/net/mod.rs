@@ -22,6 +22,7 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -137,6 +138,8 @@ pub(crate) struct Context {
     pub(crate) quic: QuicDialer,
     /// The highest cluster version that the program has seen. No connection has a lower version.
     pub(crate) cluster_version: watch::Sender<u16>,
+    /// Whether the program may have a connection to a server of an older version.
+    pub(crate) has_fallen_back: AtomicBool,
 }
 
 struct NetInner {
@@ -163,6 +166,7 @@ impl Net {
             counters: Counters::default(),
             hub: memory,
             cluster_version: watch::Sender::new(OLDEST_VERSION.min(config.protocol_version)),
+            has_fallen_back: AtomicBool::new(false),
             config,
         });
         Ok(Net { inner: Arc::new(NetInner { pool: Pool::new(context.clone()), context }) })

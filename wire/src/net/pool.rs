@@ -46,7 +46,7 @@ impl Link {
         match Link::connect_in(context, to, service, newest).await {
             Ok(link) => Ok((link, newest)),
             Err(error) => {
-                let older = context.fallback_version(&error).ok_or(error)?;
+                let older = context.fall_back(error)?;
                 Ok((Link::connect_in(context, to, service, older).await?, older))
             }
         }

@@ -4,6 +4,10 @@
 //!    (`programs_agree_on_their_newest_common_version`).
 //! 2. Neither side accepts a version below the cluster version. When that rises, servers close older connections, and
 //!    begin no further call of them (`raised_cluster_version_ends_old_connections`).
+//! 3. A server below the cluster version counts as down, so its callers try another one
+//!    (`server_below_the_cluster_version_counts_as_down`).
+
+use std::sync::atomic::Ordering;
 
 use tokio::time::timeout;
 
@@ -11,14 +15,24 @@ use crate::endpoint::Endpoint;
 use crate::handshake::{HandshakeRejection, Service};
 use crate::net::pool::Link;
 use crate::net::{Context, Net, NetError};
+use crate::version::OLDEST_VERSION;
 
 impl Context {
     /// The version to offer after a failed attempt to connect, if the server speaks an older one that is still allowed.
-    pub(crate) fn fallback_version(&self, error: &NetError) -> Option<u16> {
-        let NetError::Refused { refusal: HandshakeRejection::OtherVersion { theirs }, .. } = error else {
-            return None;
-        };
-        (*self.cluster_version.borrow()..self.config.protocol_version).contains(theirs).then_some(*theirs)
+    pub(crate) fn fall_back(&self, error: NetError) -> Result<u16, NetError> {
+        match error {
+            NetError::Refused { to, refusal: HandshakeRejection::OtherVersion { theirs }, explanation }
+                if (OLDEST_VERSION..self.config.protocol_version).contains(&theirs) =>
+            {
+                // This comes before the comparison, so a concurrent rise either sees it or is seen.
+                self.has_fallen_back.store(true, Ordering::SeqCst);
+                if theirs < *self.cluster_version.borrow() {
+                    return Err(NetError::Unreachable { to, detail: explanation });
+                }
+                Ok(theirs)
+            }
+            error => Err(error),
+        }
     }
 }
 
@@ -35,11 +49,14 @@ impl Net {
 
     /// Records the cluster version of a map. A lower one than before changes nothing.
     pub fn raise_cluster_version(&self, version: u16) {
-        self.inner.context.cluster_version.send_if_modified(|known| {
-            let rises = version > *known;
-            *known = version.max(*known);
-            rises
-        });
+        if version <= self.cluster_version() {
+            return;
+        }
+        let context = &self.inner.context;
+        context.cluster_version.send_modify(|known| *known = version.max(*known));
+        if context.has_fallen_back.swap(false, Ordering::SeqCst) {
+            self.disconnect();
+        }
     }
 
     /// Connects to a server once, and returns the newest version that both programs speak.

@@ -50,15 +50,15 @@ async fn forged_authority_is_rejected() {
     }
 }
 
-/// A program of protocol 1, or of a cluster with a later version, learns both versions. No request of it is served.
+/// A program of protocol 1, or one below the cluster version, learns both versions. No request of it is served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_mismatch_error_names_both_versions() {
     for listen in everywhere() {
         let pair = pair(listen).await;
-        for version in [1, PROTOCOL_VERSION + 1] {
+        pair.brick.raise_cluster_version(PROTOCOL_VERSION);
+        for version in [1, PROTOCOL_VERSION - 1] {
             let config = NetConfig { protocol_version: version, ..NetConfig::default() };
             let other = pair.cluster.net_with(Role::Client, config);
-            other.raise_cluster_version(version);
             let error = rejected(&other, &pair.to, Service::Brick).await;
             let NetError::Refused { refusal, .. } = &error else { panic!("{error:?}") };
             assert_eq!(*refusal, HandshakeRejection::OtherVersion { theirs: PROTOCOL_VERSION });

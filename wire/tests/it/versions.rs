@@ -50,12 +50,14 @@ async fn raised_cluster_version_ends_old_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn caller_does_not_fall_below_the_cluster_version() {
+async fn server_below_the_cluster_version_counts_as_down() {
     for listen in everywhere() {
         let mut pair = pair_with(listen, speaking(3)).await;
         pair.client = pair.cluster.net(Role::Client);
+        pair.echo("before").await;
         pair.client.raise_cluster_version(4);
-        let error = pair.call(Frame::new("hello")).await.unwrap_err();
+        let error = pair.call(Frame::new("after")).await.unwrap_err();
+        assert!(error.is_transient(), "{error}");
         assert!(error.to_string().contains("it speaks protocol version 3"), "{error}");
     }
 }

@@ -33,6 +33,7 @@ impl Rpc {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(MetaReply, Bytes), CallError> {
+        self.net.raise_cluster_version(self.map().version());
         let reply = self.members.request(&self.net, call, payload, deadline).await;
         if matches!(reply, Err(CallError::Status(Status::Revoked))) {
             self.session.revoke();
