@@ -94,3 +94,8 @@ pub fn setting(name: &str, default: u64) -> Result<u64> {
         Err(_) => Ok(default),
     }
 }
+
+/// One of two sizes of a test. The soak tier sets `BRICKYARD_FULL_SIZE=1`, which selects the second.
+pub fn sized<T>(small: T, full: T) -> Result<T> {
+    Ok(if setting("BRICKYARD_FULL_SIZE", 0)? == 0 { small } else { full })
+}

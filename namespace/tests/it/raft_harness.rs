@@ -23,6 +23,7 @@ use wire::net::{
     Authority, CallError, Endpoint, Fate, FaultSchedule, Identity, MemoryHub, Net, NetConfig, Role,
 };
 use wire::status::Status;
+use wire::version::PROTOCOL_VERSION;
 
 use crate::cluster::until;
 use crate::harness::{CLUSTER, name, new};
@@ -108,6 +109,11 @@ pub(crate) struct RaftCluster {
 
 impl RaftCluster {
     pub(crate) async fn new(count: usize, tune: impl Fn(&mut Timing)) -> Self {
+        Self::speaking(PROTOCOL_VERSION, count, tune).await
+    }
+
+    /// A cluster that servers with this protocol version have created.
+    pub(crate) async fn speaking(version: u16, count: usize, tune: impl Fn(&mut Timing)) -> Self {
         let links = Arc::new(Links::default());
         let hub = MemoryHub::with_weather(links.clone());
         let authority = Authority::create(CLUSTER).unwrap();
@@ -130,21 +136,34 @@ impl RaftCluster {
         let admin = Arc::new(Caller::new(&authority, &hub, Role::Admin, 250, endpoints));
         let running = (0..count).map(|_| None).collect();
         let mut this = Self { dir, hub, links, authority, configs, disks, running, admin };
-        this.start(0).await;
+        this.start_speaking(0, version).await;
         for server in 1..count {
-            this.join(server).await;
+            this.start_speaking(server, version).await;
+            this.add(server).await;
         }
         this
     }
 
     pub(crate) async fn start(&mut self, server: usize) {
-        let credential = self.authority.issue(Role::Namespace, node(server)).unwrap();
-        let net = Net::new(&credential, self.hub.clone(), NetConfig::default()).unwrap();
+        self.start_speaking(server, PROTOCOL_VERSION).await;
+    }
+
+    pub(crate) async fn start_speaking(&mut self, server: usize, version: u16) {
+        let net = self.net(Role::Namespace, node(server), version);
         self.running[server] = Some(start(self.configs[server].clone(), net).await.unwrap());
+    }
+
+    fn net(&self, role: Role, node: NodeId, protocol_version: u16) -> Net {
+        let config = NetConfig { protocol_version, ..NetConfig::default() };
+        Net::new(&self.authority.issue(role, node).unwrap(), self.hub.clone(), config).unwrap()
     }
 
     pub(crate) async fn join(&mut self, server: usize) {
         self.start(server).await;
+        self.add(server).await;
+    }
+
+    async fn add(&self, server: usize) {
         let request =
             ClusterRequest::AddServer { id: 1 + server as u64, endpoint: Endpoint::Memory(address(server)) };
         assert_eq!(self.admin.cluster(request).await, Ok(ClusterReply::Done));
@@ -161,9 +180,20 @@ impl RaftCluster {
         .await
     }
 
-    pub(crate) async fn caller(&self, client: u8) -> Caller {
+    /// A caller without a session, which speaks this protocol version.
+    pub(crate) fn program(&self, role: Role, node: u8, version: u16) -> Caller {
         let endpoints = self.configs.iter().map(|config| config.listen).collect();
-        let mut caller = Caller::new(&self.authority, &self.hub, Role::Client, client, endpoints);
+        let caller = Caller::new(&self.authority, &self.hub, role, node, endpoints);
+        Caller { net: self.net(role, NodeId([node; 16]), version), ..caller }
+    }
+
+    pub(crate) async fn caller(&self, client: u8) -> Caller {
+        self.mount(client, PROTOCOL_VERSION).await
+    }
+
+    /// A caller with a session, which speaks this protocol version.
+    pub(crate) async fn mount(&self, client: u8, version: u16) -> Caller {
+        let mut caller = self.program(Role::Client, client, version);
         let request = ClusterRequest::OpenSession {
             client: NodeId([client; 16]),
             host: format!("host{client}"),

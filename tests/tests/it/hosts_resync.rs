@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::hosts::Process;
+use brickyard_tests::test_dir::sized;
 use brickyard_tests::{HostCluster, Run, Shape, seed, status, uncached, wait};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -27,8 +28,8 @@ struct Scattered {
 }
 
 impl Scattered {
-    fn on(cluster: &HostCluster, step_bytes: u64) -> Result<Scattered> {
-        let (path, content) = (cluster.mountpoint().join("file"), seed::bytes(0, 0, FILE_BYTES as usize));
+    fn on(cluster: &HostCluster, step_bytes: u64, file_bytes: u64) -> Result<Scattered> {
+        let (path, content) = (cluster.mountpoint().join("file"), seed::bytes(0, 0, file_bytes as usize));
         let file = File::create(&path)?;
         file.write_all_at(&content, 0)?;
         file.sync_all()?;
@@ -38,7 +39,7 @@ impl Scattered {
 
     /// One more step, durably; some come twice.
     fn write(&mut self) -> Result<()> {
-        let at = self.random.below(FILE_BYTES / self.step_bytes / 4) * 4 * self.step_bytes;
+        let at = self.random.below(self.content.len() as u64 / self.step_bytes / 4) * 4 * self.step_bytes;
         let bytes = &mut self.content[at as usize..][..self.step_bytes as usize];
         seed::fill(1 + self.random.below(u64::MAX - 1), at, bytes);
         self.file.write_all_at(bytes, at)?;
@@ -94,7 +95,7 @@ fn a_member_that_was_away_gets_what_changed() -> Result<()> {
         brick.start()?;
     }
     cluster.start_mount()?;
-    let mut file = Scattered::on(&cluster, 64 << 10)?;
+    let mut file = Scattered::on(&cluster, 64 << 10, FILE_BYTES)?;
     let before = resynced(&cluster)?;
     cluster.bricks[1].host().cut()?;
     let begun = Instant::now();
@@ -114,13 +115,13 @@ fn a_member_that_was_away_gets_what_changed() -> Result<()> {
 /// Single sectors, as virtual machines may write them.
 #[test]
 fn scattered_sectors_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    scattered_over_the_link(512)
+    scattered_over_the_link(512, sized(1000, 4000)?)
 }
 
 /// Records that know of no sectors.
 #[test]
 fn scattered_records_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    scattered_over_the_link(150)
+    scattered_over_the_link(150, 4000)
 }
 
 /// What is said about a chunk must not cost more than a record of it.
@@ -141,7 +142,8 @@ fn records_cost_the_link_no_more_after_a_restart_of_the_survivor() -> Result<()>
 /// A list of them would weigh as much as the changes.
 #[test]
 fn files_that_have_not_changed_cost_the_link_next_to_nothing() -> Result<()> {
-    records_in_files(8000, 40, Record::Within(300), |_| Ok(()))
+    let files = sized(2000, 8000)?;
+    records_in_files(files, files as usize / 200, Record::Within(300), |_| Ok(()))
 }
 
 /// What they have lost is not counted as changed.
@@ -204,8 +206,8 @@ fn records_in_files(
 /// A page for each row, and a journal that is made and removed for every few: of each the brick is told that it is gone.
 #[test]
 fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> {
-    const ROWS: u64 = 3000;
     const ROW_BYTES: u64 = 250;
+    let (rows, allowance): (u64, u64) = sized((1000, HANDSHAKE_BYTES), (3000, 0))?;
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     let db = cluster.mountpoint().join("db");
     let sqlite = |script: &str| {
@@ -213,16 +215,19 @@ fn rows_of_a_database_cost_the_link_less_than_twice_their_bytes() -> Result<()> 
     };
     sqlite(&format!(
         "CREATE TABLE t(k INTEGER PRIMARY KEY, v BLOB);
-         INSERT INTO t SELECT value, randomblob({ROW_BYTES}) FROM generate_series(1, {ROWS} * 20);"
+         INSERT INTO t SELECT value, randomblob({ROW_BYTES}) FROM generate_series(1, {rows} * 20);"
     ))?;
     cluster.bricks[1].host().cut()?;
     let update = |row| {
-        format!("UPDATE t SET v = randomblob({ROW_BYTES}) WHERE k IN ({row} * 10, ({row} + {ROWS}) * 10);\n")
+        format!("UPDATE t SET v = randomblob({ROW_BYTES}) WHERE k IN ({row} * 10, ({row} + {rows}) * 10);\n")
     };
-    sqlite(&(1..=ROWS).step_by(2).map(update).collect::<String>())?;
-    let (changed, moved) = (ROWS * ROW_BYTES, on_the_link_until_whole(&cluster)?);
+    sqlite(&(1..=rows).step_by(2).map(update).collect::<String>())?;
+    let (changed, moved) = (rows * ROW_BYTES, on_the_link_until_whole(&cluster)?);
     eprintln!("{changed} bytes changed, {moved} bytes moved");
-    ensure!((changed..=2 * changed).contains(&moved), "{changed} bytes changed, {moved} bytes moved");
+    ensure!(
+        (changed..=2 * changed + allowance).contains(&moved),
+        "{changed} bytes changed, {moved} bytes moved"
+    );
     cluster.check(true)?;
     cluster.allow_log("");
     cluster.finish()
@@ -238,12 +243,12 @@ fn on_the_link_until_whole(cluster: &HostCluster) -> Result<u64> {
     Ok(on_its_link()? - before)
 }
 
-fn scattered_over_the_link(step_bytes: u64) -> Result<()> {
-    const STEPS: usize = 4000;
+/// The file has 32 KiB for each step, so each chunk gets as many steps in a short run as in a long one.
+fn scattered_over_the_link(step_bytes: u64, steps: usize) -> Result<()> {
     let cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let mut file = Scattered::on(&cluster, step_bytes)?;
+    let mut file = Scattered::on(&cluster, step_bytes, steps.next_power_of_two() as u64 * (32 << 10))?;
     cluster.bricks[1].host().cut()?;
-    while file.changed.len() < STEPS {
+    while file.changed.len() < steps {
         file.write()?;
     }
     let (changed, moved) = (file.changed_bytes(), on_the_link_until_whole(&cluster)?);
@@ -255,7 +260,7 @@ fn scattered_over_the_link(step_bytes: u64) -> Result<()> {
 #[test]
 fn a_member_writes_what_has_changed_and_not_its_chunks() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let mut file = Scattered::on(&cluster, 16 << 10)?;
+    let mut file = Scattered::on(&cluster, 16 << 10, FILE_BYTES)?;
     cluster.bricks[1].stop()?;
     while file.changed.len() < 500 {
         file.write()?;

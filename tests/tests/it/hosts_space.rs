@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::disks::{self, Filler};
+use brickyard_tests::test_dir::sized;
 use brickyard_tests::{HostCluster, Shape, seed, uncached, wait};
 use serde_json::Value;
 
@@ -197,8 +198,10 @@ fn a_full_brick_stops_no_new_files() -> Result<()> {
 /// hold, not only empty chains: there is room on all afterwards.
 #[test]
 fn bricks_beside_full_ones_make_room() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 4, replicas: 2 })?;
-    for number in 0..4 {
+    let full = sized(2, 4)?;
+    let added = [full as u64, full as u64 + 1];
+    let mut cluster = HostCluster::prepare(Shape { bricks: full, replicas: 2 })?;
+    for number in 0..full {
         disks::give(&cluster, number, DISK_MIB)?;
         cluster.add_brick(number)?;
     }
@@ -210,19 +213,20 @@ fn bricks_beside_full_ones_make_room() -> Result<()> {
         files += 1;
     }
     ensure!(files > 20, "{files} files were enough");
-    for number in 4..6 {
+    for number in full..full + 2 {
         disks::give(&cluster, number, DISK_MIB)?;
         cluster.add_brick(number)?;
     }
     wait::until_true("new files go to the new bricks", LIMIT, || {
         let has_room = write_if_room(&dir, files)?;
         files += u64::from(has_room);
-        Ok(has_room && [4, 5].into_iter().all(|id| used(&cluster, id).is_ok_and(|bytes| bytes > 40_000_000)))
+        Ok(has_room && added.into_iter().all(|id| used(&cluster, id).is_ok_and(|bytes| bytes > 40_000_000)))
     })?;
     wait::until_true("the new bricks hold their part", LIMIT, || {
         cluster.admin(&["brick", "rebalance", "--wait"])?.limit(LIMIT).ok()?;
         // What the heads hold is told now and then: the first may have been told before all was written.
-        Ok((4..6)
+        Ok(added
+            .into_iter()
             .map(|id| used(&cluster, id))
             .collect::<Result<Vec<_>>>()?
             .into_iter()

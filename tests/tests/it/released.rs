@@ -104,6 +104,11 @@ impl Node {
         Ok(())
     }
 
+    /// The newest protocol version of the program.
+    fn protocol(&self) -> Result<u16> {
+        Ok(self.shell("brickyard --version | sed 's/.*protocol //'")?.parse()?)
+    }
+
     fn verify_sums(&self, dir: &str, list: &str) -> Result<()> {
         self.expect(&format!("cd {dir}; sha256sum --quiet --strict -c '{RELEASED}/{list}'"), "")
     }
@@ -167,6 +172,11 @@ fn open_one_machine(node: &Node) -> Result<Process> {
     node.unpack("one-machine", "/srv/brickyard")?;
     let up = node.start("up --data /srv/brickyard --mount /mnt/brickyard --slots 4")?;
     node.verify_mount()?;
+    // `up` finalizes the upgrade by itself.
+    node.expect_json(
+        "upgrade status --data /srv/brickyard",
+        &json!({ "cluster_version": node.protocol()? }),
+    )?;
     for (line, expected) in [
         ("getfattr --only-values -n user.brickyard.quota home", r#"{"bytes":1073741824,"files":null}"#),
         ("getfattr --only-values -n user.brickyard.trash home | cut -d' ' -f1", "365d"),
@@ -313,6 +323,7 @@ fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metric
     let mut cluster = open_three_members(&node)?;
     node.verify_clones()?;
     verify_metric_names(&node)?;
+    finalize(&node, &mut cluster)?;
     cluster.mount.stop()?;
 
     let revoked = node.script(&format!("brickyard {}", mount("/mnt/brickyard", "revoked")));
@@ -333,6 +344,23 @@ fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metric
     node.expect(&format!("cd tree; {inline} | sha256sum --strict -c | grep -c ': OK$'"), "102")?;
     cluster.mount.stop()?;
     stop(&mut cluster.servers)
+}
+
+/// A cluster keeps its version and its directories' format, also over a restart, until the administrator finalizes.
+fn finalize(node: &Node, cluster: &mut ThreeMembers) -> Result<()> {
+    let formats = "grep -ho '\"format\": *[0-9]*' /srv/brickyard/ns?/state/namespace.json | tr -dc 0-9";
+    let status = format!("upgrade status {}", admin());
+    cluster.servers[0].stop()?;
+    cluster.servers[0].start()?;
+    node.expect_json(&status, &json!({ "cluster_version": 3 }))?;
+    node.expect(formats, "111")?;
+
+    let protocol = node.protocol()?;
+    let finalized = json!({ "cluster_version": protocol, "previous": 3, "evicted": [] });
+    eventually(|| node.expect_json(&format!("upgrade finalize {}", admin()), &finalized))?;
+    node.expect_json(&status, &json!({ "cluster_version": protocol }))?;
+    eventually(|| node.expect(formats, "222"))?;
+    node.verify_mount()
 }
 
 /// Adds a master, an agent and a dashboard to a running three-member cluster, and scrapes every role.

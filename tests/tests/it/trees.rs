@@ -5,21 +5,29 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::test_dir::sized;
 use brickyard_tests::{Run, TestDir, run, sources, tree};
 
 const LONG: Duration = Duration::from_secs(400);
 
-/// tar | tar of at least 5,000 files: content and every attribute tar keeps are there at once, and
+/// tar | tar of 2,000 files, and of at least 5,000 in the soak tier: content and every attribute tar keeps are there at once, and
 /// `diff -r` finds no difference after a restart of everything.
 #[test]
 fn a_tree_of_thousands_of_files_arrives_whole() -> Result<()> {
     run::need(&[("tar", "tar"), ("diff", "diffutils")])?;
     let mut place = TestDir::new()?;
-    let source = sources::big_tree()?;
+    let (here, mut source) = (brickyard_tests::cluster::Workshop::new()?, sources::big_tree()?);
+    let (files, is_part) = sized((2000, true), (sources::MIN_FILES, false))?;
+    if is_part {
+        let part = here.dir("part")?;
+        let script = r#"(find . -type l; find . -type f | sort | head -n "$FILES") | tar -cf - -T - | tar -C "$PART" -xpf -"#;
+        Run::sh(script).env("FILES", files.to_string()).env("PART", &part).cwd(&source).limit(LONG).ok()?;
+        source = part;
+    }
     let copy = place.make_dir("include")?;
     let line = format!("tar -C '{}' -cf - . | tar -C '{}' -xpf -", source.display(), copy.display());
     Run::bash(&line).limit(LONG).ok()?;
-    ensure!(sources::count_files(&copy) >= sources::MIN_FILES);
+    ensure!(sources::count_files(&copy) >= files);
     let attributes = |dir: &Path| -> Result<_> {
         let mut list = tree::list(dir)?;
         // Tar keeps whole seconds of the modification time unless told otherwise, and the directory
