@@ -1,27 +1,23 @@
-//! Two clocks that tolerate changes of the system time. Join tokens expire by the first, and the trash by the second.
+//! Three clocks that tolerate changes of the system time. Join tokens expire by the first, and the trash by the second. The
+//! third gives commands, and thus files, their times.
 //!
 //! 1. [`SteadyClock`] is never earlier than the latest time in the state, and it advances even if the system clock is
 //!    set back (`steady_clock_never_goes_back_or_stops`).
 //! 2. [`WallClock`] distrusts the system clock for a day after a jump forward, which leaves time to correct a mistake
 //!    (`forward_jump_is_trusted_after_a_day`).
+//! 3. [`ClusterClock`] does not go back when the system clock steps back, or when the next leader's is behind, by up to
+//!    [`MAX_CLOCK_STEP`] (`cluster_clock_slews_over_a_small_step`, `cluster_clock_continues_after_an_election`).
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use wire::meta::Timestamp;
+use wire::meta::{MAX_CLOCK_STEP, Timestamp, slewed};
 
 /// A wall clock that never goes back.
 #[derive(Debug, Clone, Copy)]
 pub struct SteadyClock {
     base: Timestamp,
     at: Instant,
-}
-
-fn plus(time: Timestamp, elapsed: Duration) -> Timestamp {
-    let nanos = u64::from(time.nanos) + u64::from(elapsed.subsec_nanos());
-    // `nanos` is below two billion, so both casts fit.
-    let secs =
-        time.secs.saturating_add(elapsed.as_secs() as i64).saturating_add((nanos / 1_000_000_000) as i64);
-    Timestamp { secs, nanos: (nanos % 1_000_000_000) as u32 }
 }
 
 impl SteadyClock {
@@ -32,7 +28,7 @@ impl SteadyClock {
 
     /// The current time, given the system clock `wall` and the monotonic clock `at`.
     pub fn now(&mut self, wall: Timestamp, at: Instant) -> Timestamp {
-        let passed = plus(self.base, at.saturating_duration_since(self.at));
+        let passed = self.base.plus(at.saturating_duration_since(self.at));
         let now = passed.max(wall);
         *self = Self { base: now, at };
         now
@@ -65,7 +61,7 @@ impl WallClock {
 
     /// Checks the system clock `wall` at the uptime `at`, and returns whether it can be trusted.
     pub fn is_trusted(&mut self, wall: Timestamp, at: Duration) -> bool {
-        if wall <= plus(self.base, at.saturating_sub(self.at) + TOLERATED_JUMP) {
+        if wall <= self.base.plus(at.saturating_sub(self.at) + TOLERATED_JUMP) {
             self.ahead_since = None;
         } else if at.saturating_sub(*self.ahead_since.get_or_insert(at)) >= SUSPECT_FOR {
             *self = Self::new(wall, at);
@@ -74,9 +70,65 @@ impl WallClock {
     }
 }
 
+/// The cluster's clock. It equals the system clock, except that it runs slower in place of going back.
+#[derive(Debug, Default)]
+pub struct ClusterClock {
+    /// The latest time that it has given or seen, and when.
+    latest: Option<(Timestamp, Instant)>,
+}
+
+impl ClusterClock {
+    fn earliest(&self, at: Instant) -> Option<Timestamp> {
+        self.latest.map(|(time, then)| time.plus(slewed(at.saturating_duration_since(then))))
+    }
+
+    /// The current time, given the system clock `wall`, and the monotonic clock before and after that was read.
+    pub fn now(&mut self, wall: Timestamp, at: Range<Instant>) -> Timestamp {
+        let earliest = self.earliest(at.start).filter(|earliest| earliest.since(wall) <= MAX_CLOCK_STEP);
+        let now = earliest.map_or(wall, |earliest| earliest.max(wall));
+        self.latest = Some((now, at.end));
+        now
+    }
+
+    /// Records the time of an applied command, which another leader may have proposed.
+    pub fn observe(&mut self, time: Timestamp, wall: Timestamp, at: Instant) {
+        if time.since(wall) <= MAX_CLOCK_STEP && self.earliest(at) < Some(time) {
+            self.latest = Some((time, at));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Invariant 3.
+    #[test]
+    fn cluster_clock_slews_over_a_small_step() {
+        let (time, start) = (|secs| Timestamp { secs, nanos: 0 }, Instant::now());
+        let at = |secs| start + Duration::from_secs(secs)..start + Duration::from_secs(secs);
+        let mut clock = ClusterClock::default();
+        assert_eq!(clock.now(time(1000), at(0)), time(1000));
+        // The system clock steps back by 5 s, and the two meet 500 s later.
+        assert_eq!(clock.now(time(995), at(0)), time(1000));
+        assert_eq!(clock.now(time(1095), at(100)), time(1099));
+        assert_eq!(clock.now(time(1595), at(600)), time(1595));
+        // It is set a day ahead by mistake, and corrected.
+        assert_eq!(clock.now(time(88_000), at(601)), time(88_000));
+        assert_eq!(clock.now(time(1597), at(602)), time(1597));
+    }
+
+    /// Invariant 3.
+    #[test]
+    fn cluster_clock_continues_after_an_election() {
+        let (time, start) = (|secs| Timestamp { secs, nanos: 0 }, Instant::now());
+        let mut follower = ClusterClock::default();
+        follower.observe(time(1005), time(1000), start);
+        follower.observe(time(900), time(1000), start);
+        follower.observe(time(88_000), time(1000), start);
+        let elected = start + Duration::from_secs(100);
+        assert_eq!(follower.now(time(1100), elected..elected), time(1104));
+    }
 
     /// Invariant 1.
     #[test]

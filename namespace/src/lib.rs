@@ -15,6 +15,7 @@
 //! | [`coherence`] | sessions, locks, leases and delegations |
 //! | [`reclaim`], [`auth`], [`fsck`] | freeing space; credentials and access control; check and repair |
 //! | [`upgrade`] | the cluster version |
+//! | [`backup`], [`skew`] | backups of the running server and their restore; the machines whose clocks are off |
 //! | [`machine`] | the state machine, which passes each command to its concept |
 //! | [`raft`] | the replicated log and the set of namespace servers |
 //! | [`server`] | start and stop, the dispatch of requests, and leader terms |
@@ -35,6 +36,7 @@
 //!    frees them before it rejoins a chain (`dead_brick_truncates_before_it_rejoins`).
 
 pub mod auth;
+pub mod backup;
 pub mod bricks;
 mod clock;
 pub mod coherence;
@@ -50,6 +52,7 @@ pub mod metrics;
 pub mod raft;
 pub mod reclaim;
 pub mod server;
+mod skew;
 pub mod store;
 mod sync;
 pub mod tree;

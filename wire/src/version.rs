@@ -26,6 +26,15 @@ pub const PROTOCOL_VERSION: u16 = 4;
 pub const RELEASED_VERSION: u16 = 3;
 /// The oldest version that this program speaks. It is also the version of a map that names none.
 pub const OLDEST_VERSION: u16 = 3;
+/// From this cluster version on, the trash keeps removed directories.
+pub const TRASH_KEEPS_DIRECTORIES: u16 = 4;
+/// Since this version a rename waits for the data of other clients, and the loss of a writer changes the file's ctime.
+pub const ORDERED_DATA: u16 = 4;
+
+/// From this version on, mounts follow the leader's clock, and the status names clocks that are off.
+pub const CLUSTER_CLOCK: u16 = 4;
+/// From this version on, `fallocate` reserves quota.
+pub const RESERVATIONS: u16 = 4;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -426,6 +426,7 @@ pub(crate) mod tests {
     pub(crate) fn of(map: ClusterMap) -> ClusterStatus {
         ClusterStatus {
             damage: None,
+            skewed_clocks: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),

@@ -45,7 +45,7 @@ impl Node {
                 self.content = Some(bytes.clone());
                 (attr.kept, attr.size, attr.allocated_bytes) = (true, bytes.len() as u64, BLOCK_BYTES.into());
             }
-            Storage::Moving => {}
+            Storage::Moving | Storage::Reserve(_) => {}
             Storage::Moved => (self.content, attr.kept, attr.ctime) = (None, false, attr.ctime.next()),
             Storage::Layout(_) if attr.kept => return Err(FsError::Invalid.into()),
             Storage::Layout(layout) => {
@@ -90,7 +90,7 @@ impl Inner {
                     }
                 }
             }
-            LeaseRequest::Glimpsed(_) => {}
+            LeaseRequest::Glimpsed(_) | LeaseRequest::RecallTree(_) => {}
         }
         Ok(FsReply::Done)
     }
@@ -134,6 +134,8 @@ impl Inner {
             _ => return Err(FsError::Invalid.into()),
         }
         Ok(FsReply::File(Box::new(FileState {
+            reserved: Default::default(),
+            has_quota: quota_bytes.is_some().into(),
             attr: node.attr.clone(),
             versions: node.lease.versions,
             mode: node.lease.mode,

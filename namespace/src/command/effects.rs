@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use wire::id::{BrickId, ChainId, Ino, SessionId};
 use wire::map::ClusterMap;
-use wire::meta::SessionClass;
+use wire::meta::{SessionClass, Timestamp};
 
 use crate::store::records::DelegationHolders;
 
@@ -41,4 +41,6 @@ pub struct Effects {
     pub lost_chains: Vec<(ChainId, BrickId)>,
     /// The message of a store failure. The store has not applied this batch and applies no later one.
     pub failed: Option<String>,
+    /// The time of the last command.
+    pub time: Option<Timestamp>,
 }

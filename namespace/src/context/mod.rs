@@ -10,15 +10,16 @@ pub mod map_changes;
 pub mod stop;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::{Notify, watch};
 use wire::id::MapEpoch;
 use wire::map::ClusterMap;
-use wire::meta::{ClusterReply, ServerInfo, Timestamp};
+use wire::meta::{ClockReading, ClusterReply, ServerInfo, Timestamp};
 use wire::net::Net;
 use wire::status::Status;
 
+use crate::clock::ClusterClock;
 use crate::command::{Answer, Caller, Command, Op, Outcome};
 use crate::config::Config;
 use crate::context::map_cache::MapCache;
@@ -28,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::store::db::Db;
 use crate::store::keys;
 use crate::store::records::Counters;
+use crate::sync::lock;
 use crate::txn::{TxnError, TxnResult, load};
 
 /// The handles that every request and loop of one server uses.
@@ -54,6 +56,7 @@ pub struct Context {
     pub liveness_check: Notify,
     /// True while a brick has seen a map that the state does not know.
     rolled_back: AtomicBool,
+    clock: Arc<Mutex<ClusterClock>>,
 }
 
 impl Context {
@@ -79,7 +82,23 @@ impl Context {
             leading: watch::Sender::new(false),
             liveness_check: Notify::new(),
             rolled_back: AtomicBool::new(false),
+            clock: Arc::default(),
         }
+    }
+
+    /// Uses the clock that follows the times in the log.
+    pub(crate) fn with_clock(self, clock: Arc<Mutex<ClusterClock>>) -> Self {
+        Self { clock, ..self }
+    }
+
+    /// Reads the cluster's clock and the system clock.
+    pub fn read_clock(&self) -> ClockReading {
+        let mut clock = lock(&self.clock);
+        // In this order, a delay between the two readings cannot put the cluster's clock ahead of the system clock.
+        let before = std::time::Instant::now();
+        let system = Timestamp::now();
+        let after = std::time::Instant::now();
+        ClockReading { time: clock.now(system, before..after), system }
     }
 
     /// Returns when the server stops.
@@ -150,7 +169,7 @@ impl Context {
             return Err(Status::Malformed);
         }
         let _wait = wire::trace::wait("Raft log");
-        self.log.propose(Command { at: Timestamp::now(), caller, op }).await?.answer
+        self.log.propose(Command { at: self.read_clock().time, caller, op }).await?.answer
     }
 
     /// Logs a failure of the store, keeps it for the status, and returns the error for the caller. After a database

@@ -150,6 +150,7 @@ impl<S: Write> Machine<S> {
         let trashes_before = std::mem::replace(&mut self.trashes, txn.trashes.clone());
         let delegations_before = std::mem::replace(&mut self.delegations, txn.delegations.clone());
         let (mut changes, mut effects) = txn.into_changes();
+        effects.time = entries.last().map(|(_, command)| command.at);
         changes.insert(keys::COUNTERS.to_vec(), Some(encode(&self.counters)?));
         changes.insert(keys::APPLIED.to_vec(), Some(encode(&self.applied)?));
         if self.journal != journal_before {

@@ -9,6 +9,7 @@ use wire::meta::{
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::coherence::requests::sessions;
@@ -86,9 +87,13 @@ impl Namespace {
         {
             return self.fsck.check(request).await.map(MetaReply::Check);
         }
-        self.ctx.check_leader()?;
-        if self.ctx.is_rolled_back() && !is_served_after_rollback(&call.request) {
-            return Err(Status::NamespaceBehind);
+        // The handlers of these two know when they need the leader.
+        if !matches!(call.request, MetaRequest::Cluster(ClusterRequest::Backup(_) | ClusterRequest::Clock(_)))
+        {
+            self.ctx.check_leader()?;
+            if self.ctx.is_rolled_back() && !is_served_after_rollback(&call.request) {
+                return Err(Status::NamespaceBehind);
+            }
         }
         match call.request {
             MetaRequest::Cluster(request) => {
@@ -187,6 +192,8 @@ impl Namespace {
             C::RemoveServer { id } => self.servers.remove_server(id).await,
             C::TransferLeadership { id } => self.servers.transfer_leadership(id).await,
             C::Upgrade(request) => self.upgrade.serve(request.0).await,
+            C::Backup(request) => Ok(ClusterReply::Backup(Added(self.exports.serve(request.0).await?))),
+            C::Clock(offset_ms) => self.skew.serve(session, offset_ms.0),
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {
                 let paths = self.tree.paths(inodes).await;

@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 use wire::id::Ino;
 
 use crate::auth::Auth;
+use crate::backup::Exports;
 use crate::bricks::Bricks;
 use crate::coherence::Coherence;
 use crate::context::Context;
@@ -15,6 +16,7 @@ use crate::raft::Servers;
 use crate::raft::raft_log::RaftLog;
 use crate::reclaim::Reclaim;
 use crate::server::observer::Observer;
+use crate::skew::Skew;
 use crate::store::maps::decode_map;
 use crate::store::{Read, keys};
 use crate::tree::Tree;
@@ -30,6 +32,8 @@ pub struct Namespace {
     pub auth: Arc<Auth>,
     pub fsck: Arc<Fsck>,
     pub upgrade: Upgrade,
+    pub exports: Exports,
+    pub skew: Arc<Skew>,
     pub servers: Servers,
 }
 
@@ -55,8 +59,10 @@ impl Namespace {
         let auth = Arc::new(Auth::new(ctx.clone(), bricks.clone(), coherence.clone()));
         let fsck = Arc::new(Fsck::new(ctx.clone()));
         let upgrade = Upgrade::new(ctx.clone(), coherence.clone());
+        let exports = Exports::new(ctx.clone());
+        let skew = Arc::new(Skew::new(ctx.clone(), coherence.clone()));
         let servers = Servers::new(ctx.clone(), coherence.clone(), raft);
-        Self { ctx, bricks, tree, coherence, reclaim, auth, fsck, upgrade, servers }
+        Self { ctx, bricks, tree, coherence, reclaim, auth, fsck, upgrade, exports, skew, servers }
     }
 
     /// Resets the leader state, at the start of a term and after an adoption. Every session and brick gets its full time
@@ -77,6 +83,7 @@ impl Namespace {
         self.bricks.reset(first_number);
         self.auth.reset()?;
         self.upgrade.reset();
+        self.skew.reset();
         self.ctx.maps.set_if_newer(&map);
         // This comes last, because a detected rollback keeps the leader from acting on the old state.
         self.bricks.reset_seen_maps();

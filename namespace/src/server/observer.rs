@@ -3,17 +3,20 @@
 //! The log owns an observer and the context owns the log. The observer therefore holds no context: it has to exist before
 //! the log starts, and a reference cycle would keep the database open.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::map::ClusterMap;
+use wire::meta::Timestamp;
 use wire::net::Net;
 
+use crate::clock::ClusterClock;
 use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::map_cache::MapCache;
+use crate::sync::lock;
 use crate::{bricks, coherence, tree};
 
 /// The volatile state that follows the log, on the leader and on followers.
@@ -22,6 +25,7 @@ pub struct Observer {
     net: Net,
     pub store_failure: Arc<OnceLock<String>>,
     pub maps: Arc<MapCache>,
+    pub clock: Arc<Mutex<ClusterClock>>,
     pub bricks: Arc<bricks::leader::State>,
     pub tree: Arc<tree::leader::State>,
     pub coherence: Arc<coherence::leader::State>,
@@ -36,6 +40,7 @@ impl Observer {
             store_failure: Arc::default(),
             maps: Arc::new(MapCache::new(map)),
             bricks: Arc::new(bricks::leader::State::new(config, truncation_queue)),
+            clock: Arc::default(),
             tree: Arc::default(),
             coherence: Arc::new(coherence::leader::State::new(config)),
         }
@@ -46,6 +51,9 @@ impl Observer {
         let now = Instant::now();
         if let Some(failure) = &effects.failed {
             self.store_failure.get_or_init(|| failure.clone());
+        }
+        if let Some(time) = effects.time {
+            lock(&self.clock).observe(time, Timestamp::now(), std::time::Instant::now());
         }
         self.coherence.observe_sessions(effects, now);
         if let Some(map) = &effects.map {

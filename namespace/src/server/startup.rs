@@ -125,7 +125,8 @@ async fn open_and_serve(config: Config, net: Net) -> Result<Running, Error> {
     };
     let listen = config.listen;
     let (maps, store_failure) = (observer.maps.clone(), observer.store_failure.clone());
-    let ctx = Context::new(config, net.clone(), db, log, metrics, maps, store_failure);
+    let ctx = Context::new(config, net.clone(), db, log, metrics, maps, store_failure)
+        .with_clock(observer.clock.clone());
     let namespace = Arc::new(Namespace::new(Arc::new(ctx), observer, raft, truncation_queue));
     // A server without Raft leads from the start.
     let leads = *namespace.ctx.log.leadership().borrow();

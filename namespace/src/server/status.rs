@@ -17,6 +17,8 @@ impl Namespace {
     fn collect(&self) -> Result<ClusterStatus, Error> {
         let counters = self.ctx.counters()?;
         let sessions = self.coherence.session_statuses()?;
-        self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)
+        let skewed_clocks = self.skew.machines(&sessions).into();
+        let status = self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)?;
+        Ok(ClusterStatus { skewed_clocks, ..status })
     }
 }

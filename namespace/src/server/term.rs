@@ -86,6 +86,7 @@ pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     let (stop, stopped) = watch::channel(false);
     let mut loops = JoinSet::new();
     loops.spawn(liveness::run(namespace.clone(), stopped.clone()));
+    loops.spawn(namespace.skew.clone().run(stopped.clone()));
     namespace.bricks.spawn_loops(&mut loops, &stopped);
     namespace.tree.spawn_loops(&mut loops, &stopped);
     namespace.reclaim.spawn_loops(&mut loops, &stopped);

@@ -413,6 +413,20 @@ pub struct DbSnapshot<'a> {
     snapshot: Result<rocksdb::Snapshot<'a>, rocksdb::Error>,
 }
 
+impl DbSnapshot<'_> {
+    /// Visits all records. It adds no block to the cache, which would evict those that requests use.
+    ///
+    /// # Errors
+    /// The disk fails, or `visit` returns an error.
+    pub fn scan_uncached(&self, visit: &mut Visit<'_>) -> Result<(), Error> {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.snapshot.as_ref().map_err(Clone::clone)?);
+        options.fill_cache(false);
+        // Every key begins with a letter.
+        walk(self.db, options, &[], &[u8::MAX], visit)
+    }
+}
+
 impl Read for DbSnapshot<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         Ok(self.snapshot.as_ref().map_err(Clone::clone)?.get(key)?)

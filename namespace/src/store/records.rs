@@ -18,9 +18,9 @@ use wire::codec::{self, CodecError};
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId};
 use wire::layout::FileLayout;
-use wire::meta::{Attr, FileKind, Limits, Name, Timestamp, TrashRule, Usage};
+use wire::meta::{Attr, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
 use wire::status::FsError;
-use wire::version::OLDEST_VERSION;
+use wire::version::{OLDEST_VERSION, Since};
 
 use crate::error::Error;
 
@@ -76,6 +76,8 @@ pub struct Inode {
     pub next_cookie: DirCookie,
     /// The target of a symlink, or [`INLINE_MARKER`] for a file with inline data.
     pub target: Bytes,
+    /// The ranges that `fallocate` has reserved.
+    pub reserved: Since<4, Reservation>,
 }
 
 impl Inode {
@@ -99,6 +101,11 @@ impl Inode {
             xattrs: self.xattrs,
             kept: self.is_inline(),
         }
+    }
+
+    /// The bytes that count against quotas. Data usually lies in the reserved ranges, so the two are not added.
+    pub fn charged_bytes(&self) -> u64 {
+        self.allocated_bytes.max(self.reserved.bytes())
     }
 
     /// Whether the file's data is inline in the namespace, and not on bricks.
@@ -379,6 +386,7 @@ mod tests {
                 xattr_list_bytes: 7,
                 written: true,
                 dirty_tail: false,
+                reserved: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),
@@ -436,7 +444,13 @@ mod tests {
         let versions = FileVersions { data: DataVersion(300), truncations: 2 };
         let grants = BTreeMap::from([(SessionId(6), DataVersion(300))]);
         golden(
-            FileLease { versions, first: DataVersion(9), mode: WriteMode::Shared, grants },
+            FileLease {
+                versions,
+                first: DataVersion(9),
+                mode: WriteMode::Shared,
+                grants,
+                ..FileLease::default()
+            },
             "01ac020209010106ac02",
         );
         let redeemed = vec![NodeId([7; 16])];

@@ -22,6 +22,23 @@ impl Timestamp {
         SystemTime::now().into()
     }
 
+    /// The time after `elapsed`.
+    pub fn plus(self, elapsed: Duration) -> Self {
+        let nanos = u64::from(self.nanos) + u64::from(elapsed.subsec_nanos());
+        let secs = self.secs.saturating_add_unsigned(elapsed.as_secs().saturating_add(nanos / 1_000_000_000));
+        Self { secs, nanos: (nanos % 1_000_000_000) as u32 }
+    }
+
+    /// The time since `earlier`, or zero if that is later.
+    pub fn since(self, earlier: Self) -> Duration {
+        if self <= earlier {
+            return Duration::ZERO;
+        }
+        let whole = Duration::from_secs(self.secs.abs_diff(earlier.secs));
+        let part = |time: Self| Duration::from_nanos(time.nanos.into());
+        whole.saturating_add(part(self)).saturating_sub(part(earlier))
+    }
+
     /// One nanosecond earlier.
     pub fn before(self) -> Self {
         match self.nanos.checked_sub(1) {

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
 use crate::layout::FileLayout;
-use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Timestamp};
+use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
+use crate::version::{Added, Since};
 
 /// Most files in one [`LeaseRequest::Opens`], [`LeaseRequest::Release`] or [`LeaseRequest::Glimpsed`].
 pub const MAX_LEASE_BATCH: usize = 1024;
@@ -59,9 +60,17 @@ pub struct FileLease {
     pub mode: WriteMode,
     /// The holders and their grants.
     pub grants: BTreeMap<SessionId, DataVersion>,
+    /// The time of the last grant.
+    pub granted_at: Since<4, Timestamp>,
 }
 
 impl FileLease {
+    /// The ctime of a file whose holder cannot say what it has written. It may have overwritten stored data at any time
+    /// since its grant. It cannot have changed an empty file or inline data without a flush.
+    pub fn ctime_without_holder(&self, attr: &Attr) -> Timestamp {
+        if attr.size == 0 || attr.kept { attr.ctime } else { attr.ctime.next().max(*self.granted_at) }
+    }
+
     /// The grants of all sessions but one.
     pub fn others(&self, session: Option<SessionId>) -> Vec<(SessionId, DataVersion)> {
         let grants = self.grants.iter().map(|(holder, grant)| (*holder, *grant));
@@ -120,13 +129,28 @@ pub struct FileState {
     pub is_full: bool,
     /// The epoch of a cluster map that fences every evicted earlier holder of the lease.
     pub map: MapEpoch,
+    /// The ranges that `fallocate` has reserved.
+    pub reserved: Since<4, Reservation>,
+    /// A quota limits the file's bytes. Only the reply to a writer's `Open` sets it.
+    pub has_quota: Since<4, bool>,
 }
 
 impl FileState {
     /// A file with these attributes that has never been leased, and has no inline data and no flags.
     pub fn of(attr: Attr) -> Self {
-        let (versions, mode, flags, map) = Default::default();
-        Self { attr, versions, mode, others_write: false, inline: None, flags, is_full: false, map }
+        let (versions, mode, flags, map, reserved, has_quota) = Default::default();
+        Self {
+            attr,
+            versions,
+            mode,
+            others_write: false,
+            inline: None,
+            flags,
+            is_full: false,
+            reserved,
+            has_quota,
+            map,
+        }
     }
 }
 
@@ -142,6 +166,11 @@ pub struct Written {
 }
 
 impl Written {
+    /// The least ctime after the flush of these writes, for attributes that may include that flush already.
+    pub fn least_ctime(&self, attr: &Attr) -> Timestamp {
+        if attr.size >= self.end && attr.mtime == self.mtime { attr.ctime } else { attr.ctime.next() }
+    }
+
     /// Applies the writes to attributes that do not include them yet.
     pub fn apply_to(&self, attr: &mut Attr) {
         attr.size = attr.size.max(self.end);
@@ -164,6 +193,8 @@ pub enum Storage {
     /// A file that has only zeros drops its chunks and takes another layout, so that it can share blocks with a file
     /// that has that layout. It keeps its size.
     Layout(FileLayout),
+    /// Reserves or releases a range. A quota may reject the reservation, and with it the whole flush.
+    Reserve(Added<4, ReservationChange>),
 }
 
 /// An attribute flush. The namespace applies its parts in the order of the fields, all or none.
@@ -175,7 +206,7 @@ pub struct Flush {
     pub grant: DataVersion,
     /// The new location of the data, if it changes.
     pub storage: Option<Storage>,
-    /// Writes since the last flush. They need not be durable yet.
+    /// Writes since the last flush. The bricks have committed them, unless the client is of release 0.2.0.
     pub written: Option<Written>,
     /// Attribute changes after those writes. A new size needs the exclusive lease.
     pub then: Option<DeferredSetAttr>,
@@ -225,6 +256,9 @@ pub enum LeaseRequest {
     Release(Vec<(Ino, DataVersion)>),
     /// Answers [`LeaseRecalls::glimpses`]. -> `Done`
     Glimpsed(Vec<(u64, Option<Written>)>),
+    /// Recalls the write leases of a file, or of all files below a directory, including the caller's. It also recalls
+    /// the delegations of other sessions below that directory. A client asks this before a rename or a link. -> `Done`
+    RecallTree(Added<4, Ino>),
 }
 
 impl LeaseRequest {
@@ -233,6 +267,7 @@ impl LeaseRequest {
         match self {
             Self::Open { ino, .. } | Self::Read { ino } | Self::Acquire { ino, .. } => Some(*ino),
             Self::Flush(flush) => Some(flush.ino),
+            Self::RecallTree(top) => Some(top.0),
             Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) => None,
         }
     }

@@ -17,6 +17,7 @@ mod listing;
 mod lock;
 mod name;
 mod read_lease;
+mod reservation;
 pub mod trash;
 mod usage;
 mod watch;
@@ -30,10 +31,11 @@ use crate::net::Protocol;
 pub use attr::{Attr, FileKind, SetTime, Timestamp};
 pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
-    AdoptRejection, AuthorityText, BrickRegistration, BrickRejection, BrickReport, ClusterReply,
-    ClusterRequest, ClusterStatus, DesiredState, Downtime, MAX_PATHS, NewBrick, Process, ProcessVersion,
-    RejectedBrick, RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt,
-    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full,
+    AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
+    BrickReport, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus, DesiredState,
+    Downtime, MAX_CLOCK_STEP, MAX_PATHS, NewBrick, Process, ProcessVersion, RejectedBrick, RepairObstacle,
+    Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant,
+    SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{
@@ -55,6 +57,7 @@ pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
     LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, ReadLeaseGrant, ReadLeaseRequest,
 };
+pub use reservation::{MAX_RESERVED_RANGES, Reservation, ReservationChange};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};
 pub use usage::{Limits, Quota, QuotaOf, Usage};
 pub use watch::{Change, Changes, Journal, JournalLimits, JournalPage, WATCH_NAME, What};

@@ -54,12 +54,13 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::TransferLeadership { .. }
             | C::ReadJournal(_)
             | C::Upgrade(_)
+            | C::Backup(_)
             | C::Journal(_),
         ) => role == Role::Admin,
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
         MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
-        MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. }) => true,
+        MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. } | C::Clock(_)) => true,
         MetaRequest::Cluster(C::Authority) => role == Role::Namespace,
         MetaRequest::Cluster(C::GetMap { .. } | C::Status | C::LockWaiters) => true,
     }

@@ -32,6 +32,7 @@ impl Bricks {
         let quarantine =
             |brick: &BrickId| heartbeats.quarantine_left(&map, *brick, now).map(|left| (*brick, ms(left)));
         Ok(ClusterStatus {
+            skewed_clocks: Default::default(),
             map: map.as_ref().clone(),
             bricks: heartbeats.reports(),
             desired,

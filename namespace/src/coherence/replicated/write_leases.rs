@@ -5,6 +5,8 @@
 //!
 //! 1. A flush or release under a grant that the session does not hold changes nothing (`late_flush_changes_nothing`).
 //! 2. Every grant writes the inode, so the leader recalls the read leases on it (`grant_recalls_read_leases`).
+//! 3. A lease that ends with its session changes the ctime, because the bricks may have writes that no flush has
+//!    reported (`lost_writer_changes_the_ctime`).
 
 use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
 use wire::meta::{
@@ -12,6 +14,7 @@ use wire::meta::{
     Timestamp, WriteMode, Written,
 };
 use wire::status::{FsError, Status};
+use wire::version::ORDERED_DATA;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -44,6 +47,16 @@ pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: 
     txn.put_inode(ino, inode)
 }
 
+/// Invariant 3.
+pub fn note_lost_holder(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
+    let ctime = get(txn, ino)?.ctime_without_holder(&inode.attr(ino));
+    if txn.map.version() < ORDERED_DATA || ctime == inode.ctime {
+        return Ok(());
+    }
+    inode.ctime = ctime;
+    txn.put_inode(ino, inode)
+}
+
 /// The state of a regular file, as a session sees it. `state` must not change meanwhile.
 pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -> TxnResult<FileState> {
     let (inode, lease) = (regular(state, ino)?, get(state, ino)?);
@@ -57,6 +70,8 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
         inline: inode.is_inline().then(|| content.map(|content| content.bytes).unwrap_or_default()),
         flags: flags::of(state, ino, &inode)?,
         is_full: false,
+        reserved: inode.reserved.clone(),
+        has_quota: false.into(),
         map,
     })
 }
@@ -101,6 +116,9 @@ fn acquire(
         // The leader recalls conflicting grants before it proposes this, and does so again on the retry.
         Err(Denial::Conflict(_)) => return Err(Status::Busy.into()),
     }
+    if txn.map.version() >= ORDERED_DATA {
+        lease.granted_at = txn.at.into();
+    }
     txn.put(keys::file_lease(ino), &lease)?;
     files::add_writer(txn, session, ino, &mut inode)?;
     txn.put_inode(ino, &inode)?;
@@ -136,6 +154,7 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
             inline_data::store(txn, session, ino, &write)?;
             return reply(txn, session, ino);
         }
+        Some(Storage::Reserve(change)) => files::change_reservation(txn, ino, change.0)?,
         Some(Storage::Moving) => drop(inline_data::begin_move(txn, session, ino)?),
         Some(Storage::Moved) => {
             // The client may have begun the move in an earlier session, under the grant that it has resumed.

@@ -4,12 +4,14 @@
 //!
 //! 1. The attributes include every write that returned before the request, unless its client is unresponsive
 //!    (`stat_shows_unflushed_writes_and_recalls_nothing`).
+//! 2. The ctime is the one that the flush will store (`stat_shows_a_new_ctime_with_an_old_mtime`). If a holder is
+//!    unresponsive, it is the one that the eviction will store (`stat_shows_a_new_ctime_if_the_writer_is_unresponsive`).
 
 use std::collections::{BTreeSet, HashMap};
 
 use tokio::time::{Instant, timeout_at};
 use wire::id::{Ino, SessionId};
-use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp, WriteMode, Written};
+use wire::meta::{Attr, FileKind, FsReply, FsRequest, WriteMode, Written};
 use wire::status::{FsError, Status};
 
 use super::write_leases::{RECALL_TIMEOUT, RESEND_AFTER};
@@ -54,11 +56,11 @@ impl Coherence {
         read: u64,
     ) -> Result<(), Status> {
         // A listing can name a file twice.
-        let (mut glimpses, mut shared) = (BTreeSet::new(), BTreeSet::new());
+        let (mut glimpses, mut leases) = (BTreeSet::new(), HashMap::new());
         for attr in &files {
             let lease = self.file_lease(attr.ino)?;
             glimpses.extend(lease.others(session).into_iter().map(|(holder, _)| (holder, attr.ino)));
-            shared.extend((lease.mode == WriteMode::Shared).then_some(attr.ino));
+            leases.insert(attr.ino, lease);
         }
         let mut answers = self.ask_holders(glimpses).await?;
         answers.values_mut().for_each(|of_file| of_file.sort_unstable_by_key(|written| written.mtime));
@@ -72,14 +74,20 @@ impl Coherence {
                     Err(status) => return Err(status),
                 }
             }
+            let Some(lease) = leases.get(&attr.ino) else { continue };
+            if lease.others(session).iter().any(|(holder, _)| self.is_unresponsive(*holder)) {
+                attr.ctime = lease.ctime_without_holder(attr);
+            }
             for written in answers.get(&attr.ino).into_iter().flatten() {
                 // The flush will limit the writer's time in the same way.
-                let mut mtime = written.mtime.min(Timestamp::now());
-                if shared.contains(&attr.ino) {
+                let mut mtime = written.mtime.min(self.ctx.read_clock().time);
+                if lease.mode == WriteMode::Shared {
                     // Another holder may have flushed a later write.
                     mtime = mtime.max(attr.mtime.min(attr.ctime));
                 }
-                Written { mtime, ..*written }.apply_to(attr);
+                let written = Written { mtime, ..*written };
+                attr.ctime = written.least_ctime(attr);
+                written.apply_to(attr);
             }
         }
         Ok(())

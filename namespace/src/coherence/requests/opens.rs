@@ -53,6 +53,10 @@ impl Coherence {
             file.is_full = self
                 .ctx
                 .to_status(usage::is_full(&*self.ctx.db, ino, file.attr.uid).map_err(TxnError::Store))?;
+            if self.ctx.map().version() >= wire::version::RESERVATIONS {
+                let has_quota = usage::has_byte_quota(&*self.ctx.db, ino, file.attr.uid);
+                *file.has_quota = has_quota.map_err(|error| self.ctx.store_failed(&error))?;
+            }
         }
         self.record_open(session, seq, ino, access)?;
         Ok(FsReply::File(Box::new(file)))

@@ -260,6 +260,7 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         xattr_list_bytes,
         written: false,
         dirty_tail: false,
+        reserved: Default::default(),
         parent: parent.unwrap_or(Ino::ROOT),
         next_cookie: lost.next_cookie.max(FIRST_COOKIE),
         target: Bytes::new(),

@@ -26,7 +26,7 @@ pub(super) struct Sums {
 
 fn usage_of(inode: &Inode) -> Usage {
     let is_dir = inode.kind == FileKind::Directory;
-    Usage { bytes: inode.allocated_bytes, files: u64::from(!is_dir), dirs: u64::from(is_dir) }
+    Usage { bytes: inode.charged_bytes(), files: u64::from(!is_dir), dirs: u64::from(is_dir) }
 }
 
 fn add(sum: &mut Usage, more: Usage) {

@@ -148,6 +148,7 @@ pub fn new_inode(
         xattr_list_bytes: 0,
         written: false,
         dirty_tail: false,
+        reserved: Default::default(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
@@ -342,6 +343,7 @@ pub fn rmdir(txn: &mut Txn<'_>, parent: Ino, name: &Name) -> TxnResult<FsReply> 
     dir.nlink = dir.nlink.saturating_sub(1);
     touch_mtime(&mut dir, txn.at);
     txn.put_inode(parent, &dir)?;
+    trash::keep_directory(txn, (parent, name), entry.ino)?;
     drop_link(txn, entry.ino)?;
     journal::record(txn, parent, name, (entry.ino, entry.kind), What::Rmdir)?;
     Ok(FsReply::Done)

@@ -3,8 +3,8 @@
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Access, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode, SetTime, Timestamp,
-    What,
+    Access, AttrChanges, DeferredSetAttr, FileKind, FsReply, LegacyFlush, Name, NewInode, ReservationChange,
+    SetTime, Timestamp, What,
 };
 use wire::status::FsError;
 
@@ -95,6 +95,9 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     if size > MAX_FILE_BYTES {
         return Err(FsError::TooLarge.into());
     }
+    if size <= inode.size {
+        inode.reserved.release(size..u64::MAX);
+    }
     if inode.is_inline() {
         inline_data::resize(txn, ino, inode, size)?;
     } else if size < inode.size {
@@ -119,6 +122,21 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     inode.mtime = inode.ctime;
     inode.mtime_set = None;
     Ok(())
+}
+
+/// Reserves or releases a range of a file.
+pub fn change_reservation(txn: &mut Txn<'_>, ino: Ino, change: ReservationChange) -> TxnResult<()> {
+    let (mut inode, range) = (txn.inode(ino)?, change.start..change.end);
+    if !change.reserves {
+        inode.reserved.release(range);
+    } else {
+        if inode.allocated_bytes >= inode.size {
+            // The file has no holes. Reserving its data too makes the new range count in addition to that data.
+            inode.reserved.reserve(0..inode.size);
+        }
+        inode.reserved.reserve(range);
+    }
+    txn.put_inode(ino, &inode)
 }
 
 /// `open` with `O_CREAT`: creates a file, or opens the existing one.

@@ -58,6 +58,7 @@ pub(crate) fn create(
         xattr_list_bytes: 0,
         written: false,
         dirty_tail: false,
+        reserved: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

@@ -14,6 +14,7 @@
 //! 4. Only the state machine creates, renames or replaces `DIR/.trash`, so no user can substitute another directory
 //!    (`users_cannot_create_or_replace_the_trash`). A file that is removed from the trash is freed.
 //! 5. If no directory has a rule, a removal reads no extra record, because the rules are in memory.
+//! 6. A removed directory has a counterpart in the trash, even if it held no file (`removed_directory_is_kept`).
 //!
 //! This module does not decide when files expire. [`crate::reclaim`] knows the time and the free space, and proposes
 //! [`discard`].
@@ -25,6 +26,7 @@ use wire::id::Ino;
 use wire::meta::trash::{Day, numbered_name};
 use wire::meta::{FLAGS_XATTR, FileKind, FsReply, Name, TRASH_NAME, TrashRule, TrashSetting, What};
 use wire::status::{FsError, Status};
+use wire::version::TRASH_KEEPS_DIRECTORIES;
 
 use crate::command::Outcome;
 use crate::config::{TRASH_DEPTH, TRASHES};
@@ -287,11 +289,36 @@ pub fn move_to_trash(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry) -> Txn
     if txn.trashes.is_empty() || !matches!(entry.kind, FileKind::File | FileKind::Symlink) {
         return Ok(false);
     }
-    match plan(txn, from, entry) {
-        Ok(Some(plan)) => carry_out(txn, from, entry, &plan).map(|()| true),
-        // Damage in the directories above must not fail the removal. `check` reports it.
-        Ok(None) | Err(TxnError::Status(_) | TxnError::Store(Error::Corrupt { .. })) => Ok(false),
-        Err(fail) => Err(fail),
+    let Some(plan) = unless_damaged(plan_file(txn, from, entry))? else { return Ok(false) };
+    let at = make_missing(txn, &plan)?;
+    let to = (at, plan.slot.name.as_ref().unwrap_or(from.1));
+    link_into(txn, at, to.1, (entry.ino, entry.kind))?;
+    let mut inode = txn.inode(entry.ino)?;
+    touch_ctime(&mut inode, txn.at);
+    txn.put_inode(entry.ino, &inode)?;
+    rename::record_from(txn, from, entry, to)?;
+    rename::record_to(txn, from, entry, to)?;
+    Ok(true)
+}
+
+/// Gives a directory that has just lost its entry a counterpart in the trash, if a rule applies. The caller frees the
+/// directory itself, so that a process inside it cannot create files in the trash.
+pub fn keep_directory(txn: &mut Txn<'_>, from: (Ino, &Name), ino: Ino) -> TxnResult<()> {
+    if txn.trashes.is_empty() || txn.map.version() < TRASH_KEEPS_DIRECTORIES || is_trash_dir(txn, ino, from.0)
+    {
+        return Ok(());
+    }
+    match unless_damaged(plan_directory(txn, from, ino))? {
+        Some(plan) => make_missing(txn, &plan).map(drop),
+        None => Ok(()),
+    }
+}
+
+/// Damage in the directories above must not fail a removal. `check` reports it.
+fn unless_damaged(plan: TxnResult<Option<Plan>>) -> TxnResult<Option<Plan>> {
+    match plan {
+        Err(TxnError::Status(_) | TxnError::Store(Error::Corrupt { .. })) => Ok(None),
+        plan => plan,
     }
 }
 
@@ -304,17 +331,37 @@ struct Plan {
     slot: Slot,
 }
 
-/// Decides whether an inode moves to the trash, and where.
-fn plan(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Option<Plan>> {
-    let Some(mut components) = path_components(txn, from.0, entry)? else { return Ok(None) };
-    let Some(slot) = find_slot(txn, &components, from.1)? else { return Ok(None) };
+/// Decides whether a file moves to the trash, and where.
+fn plan_file(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Option<Plan>> {
+    let inode = txn.inode(entry.ino)?;
+    if inode.nlink != 1 {
+        return Ok(None);
+    }
+    // An empty file that is open for writing is a lock file or a temporary file. Freeing it loses no data.
+    if inode.kind == FileKind::File && inode.size == 0 && txn.any(&keys::writers(entry.ino))? {
+        return Ok(None);
+    }
+    let Some(components) = path_components(txn, from.0, &inode)? else { return Ok(None) };
+    plan(txn, components, Some(from.1))
+}
+
+/// Decides whether a directory gets a counterpart in the trash, and where.
+fn plan_directory(txn: &Txn<'_>, from: (Ino, &Name), ino: Ino) -> TxnResult<Option<Plan>> {
+    let inode = txn.inode(ino)?;
+    let Some(mut components) = path_components(txn, from.0, &inode)? else { return Ok(None) };
+    components.push(Component { dir: (ino, inode), name: from.1.clone() });
+    plan(txn, components, None)
+}
+
+fn plan(txn: &Txn<'_>, mut components: Vec<Component>, file: Option<&Name>) -> TxnResult<Option<Plan>> {
+    let Some(slot) = find_slot(txn, &components, file)? else { return Ok(None) };
     let Some(of) = components.first().map(|component| component.dir.clone()) else { return Ok(None) };
     let missing = components.split_off(components.len().saturating_sub(slot.missing.len()));
     Ok(Some(Plan { of, missing, slot }))
 }
 
-/// Creates the missing directories, and adds the inode's entry in the trash.
-fn carry_out(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry, plan: &Plan) -> TxnResult<()> {
+/// Creates the missing directories of a plan. Returns the deepest directory of the path.
+fn make_missing(txn: &mut Txn<'_>, plan: &Plan) -> TxnResult<Ino> {
     let Plan { of: (of, dir), missing, slot } = plan;
     let home = match slot.home {
         Some(home) => home,
@@ -328,13 +375,7 @@ fn carry_out(txn: &mut Txn<'_>, from: (Ino, &Name), entry: Entry, plan: &Plan) -
     for (name, component) in slot.missing.iter().zip(missing) {
         at = make(txn, at, name, (component.dir.0, &component.dir.1))?;
     }
-    link_into(txn, at, &slot.name, (entry.ino, entry.kind))?;
-    let mut inode = txn.inode(entry.ino)?;
-    touch_ctime(&mut inode, txn.at);
-    txn.put_inode(entry.ino, &inode)?;
-    let to = (at, &slot.name);
-    rename::record_from(txn, from, entry, to)?;
-    rename::record_to(txn, from, entry, to)
+    Ok(at)
 }
 
 /// A directory on the original path of a file.
@@ -345,16 +386,8 @@ struct Component {
 }
 
 /// The directories from the one with the trash rule down to `parent`. The first is named after the day. `None` if no
-/// rule applies, or the inode does not go to the trash.
-fn path_components(txn: &Txn<'_>, parent: Ino, entry: Entry) -> TxnResult<Option<Vec<Component>>> {
-    let inode = txn.inode(entry.ino)?;
-    if inode.nlink != 1 {
-        return Ok(None);
-    }
-    // An empty file that is open for writing is a lock file or a temporary file. Freeing it loses no data.
-    if inode.kind == FileKind::File && inode.size == 0 && txn.any(&keys::writers(entry.ino))? {
-        return Ok(None);
-    }
+/// rule applies, or the removed inode is too young.
+fn path_components(txn: &Txn<'_>, parent: Ino, inode: &Inode) -> TxnResult<Option<Vec<Component>>> {
     let mut dirs = Vec::new();
     let mut at = parent;
     while dirs.len() <= TRASH_DEPTH {
@@ -411,11 +444,12 @@ struct Slot {
     at: Option<Ino>,
     /// The names of the directories to create below it.
     missing: Vec<Name>,
-    name: Name,
+    /// The name of the file. `None` if the path ends with a directory.
+    name: Option<Name>,
 }
 
-/// Finds a free name in the trash, below directories that match the originals or can be created.
-fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<Option<Slot>> {
+/// Finds directories in the trash that match the originals or can be created, and a free name for a file in the last.
+fn find_slot(txn: &Txn<'_>, components: &[Component], file: Option<&Name>) -> TxnResult<Option<Slot>> {
     let Some((first, rest)) = components.split_first() else { return Ok(None) };
     let home = match home(txn, first.dir.0)? {
         TrashDir::Exists(home) => home,
@@ -423,7 +457,8 @@ fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<
         TrashDir::Missing => {
             let missing =
                 components.iter().filter_map(|component| numbered_name(&component.name, 1)).collect();
-            return Ok(numbered_name(name, 1).map(|name| Slot { home: None, at: None, missing, name }));
+            let name = file.and_then(|name| numbered_name(name, 1));
+            return Ok(Some(Slot { home: None, at: None, missing, name }));
         }
         TrashDir::NameTaken => return Ok(None),
     };
@@ -431,7 +466,7 @@ fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<
     find_suffix(|number| {
         let Some(day) = numbered_name(&first.name, number) else { return Ok(None) };
         let Some(day) = match_component(txn, home, day, first)? else { return Ok(None) };
-        let mut slot = Slot { home: Some(home), at: None, missing: Vec::new(), name: name.clone() };
+        let mut slot = Slot { home: Some(home), at: None, missing: Vec::new(), name: None };
         slot.descend(day);
         for component in rest {
             let found = match slot.at.filter(|_| slot.missing.is_empty()) {
@@ -444,6 +479,7 @@ fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<
             let Some(found) = found else { return Ok(None) };
             slot.descend(found);
         }
+        let Some(name) = file else { return Ok(Some(slot)) };
         let name = match slot.at.filter(|_| slot.missing.is_empty()) {
             None => numbered_name(name, 1),
             Some(at) => find_suffix(|number| {
@@ -451,7 +487,7 @@ fn find_slot(txn: &Txn<'_>, components: &[Component], name: &Name) -> TxnResult<
                 Ok(txn.entry(at, &name)?.is_none().then_some(name))
             })?,
         };
-        Ok(name.map(|name| Slot { name, ..slot }))
+        Ok(name.map(|name| Slot { name: Some(name), ..slot }))
     })
 }
 

@@ -6,6 +6,8 @@
 //!    (`hard_linked_file_counts_once`).
 //! 3. A quota rejects operations that increase usage. It never rejects a decrease, a move within the same quota, or the
 //!    flush of data that the bricks already have (`directory_quota_stops_growth`).
+//! 4. The ranges that `fallocate` has reserved count at once, until they are truncated or punched
+//!    (`reservation_counts_against_the_quota`).
 //!
 //! The client keeps a file from growing past a quota. [`wire::meta::FileState::is_full`] tells it when.
 
@@ -13,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use wire::id::Ino;
-use wire::meta::{FileKind, FsReply, FsRequest, Limits, Quota, QuotaOf, Usage};
+use wire::meta::{FileKind, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf, Storage, Usage};
 use wire::status::{FsError, Status};
 
 use crate::command::inconsistency::Inconsistency;
@@ -74,7 +76,7 @@ impl Counted {
         Self {
             is_dir: inode.kind == FileKind::Directory,
             uid: inode.uid,
-            bytes: inode.allocated_bytes,
+            bytes: inode.charged_bytes(),
             parent: link.map(|link| link.parent),
         }
     }
@@ -110,6 +112,9 @@ pub fn update(txn: &mut Txn<'_>, op: &Op) -> TxnResult<()> {
 /// A removal, or a rename within a directory, may create directories in a trash. It is allowed all the same.
 fn is_subject_to_quota(request: &FsRequest) -> bool {
     match request {
+        FsRequest::Lease(LeaseRequest::Flush(flush)) => {
+            matches!(flush.storage, Some(Storage::Reserve(change)) if change.0.reserves)
+        }
         FsRequest::Lease(_)
         | FsRequest::ReportWrite { .. }
         | FsRequest::StoreInline { .. }
@@ -320,6 +325,15 @@ pub fn is_full(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
     let mut is_full = false;
     limits_above(state, ino, &mut |tree| is_full |= tree.limits.is_reached(&tree.usage))?;
     Ok(is_full)
+}
+
+/// Whether any quota limits the bytes of a file.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn has_byte_quota(state: &dyn Read, ino: Ino, uid: u32) -> Result<bool, Error> {
+    let user: UserUsage = load(state, &keys::user_usage(uid))?.unwrap_or_default();
+    Ok(limits_of(state, uid, &user)?.bytes.is_some() || tightest_byte_quota(state, ino)?.is_some())
 }
 
 /// Whether a quota of these users or directories is so nearly used up that every create has to be checked. Clients can

@@ -1,6 +1,8 @@
 //! The messages about sessions, the map, bricks and namespace servers.
 
+mod backup;
 mod bricks;
+mod clock;
 mod reply;
 mod request;
 mod servers;
@@ -8,10 +10,12 @@ mod sessions;
 mod status;
 mod upgrade;
 
+pub use backup::{BackupReply, BackupRequest};
 pub use bricks::{
     AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, NewBrick, SeenMap,
     SettingsChange, is_full,
 };
+pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
 pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};

@@ -7,8 +7,9 @@ use crate::brick::BrickRequest;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::map::{ClusterMap, MapChange};
 use crate::meta::{
-    AdoptRejection, AuthorityText, BrickRejection, ClusterStatus, CredentialInfo, Downtime, Journal,
-    JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection, SessionGrant, Versions,
+    AdoptRejection, AuthorityText, BackupReply, BrickRejection, ClockReading, ClusterStatus, CredentialInfo,
+    Downtime, Journal, JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection,
+    SessionGrant, Versions,
 };
 use crate::version::Added;
 
@@ -124,4 +125,8 @@ pub enum ClusterReply {
     JournalPage(JournalPage),
     /// The versions of the cluster and of its processes.
     Versions(Added<4, Versions>),
+    /// A part of a backup.
+    Backup(Added<4, BackupReply>),
+    /// The server's clocks.
+    Clock(Added<4, ClockReading>),
 }

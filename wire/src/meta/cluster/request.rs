@@ -13,8 +13,8 @@ use crate::id::{
 use crate::join::TokenHash;
 use crate::map::ClusterMap;
 use crate::meta::{
-    Access, BrickRegistration, BrickReport, CredentialRequest, JournalLimits, NewBrick, SeenMap,
-    SessionAttempt, SessionClass, SettingsChange, Sharing, UpgradeRequest,
+    Access, BackupRequest, BrickRegistration, BrickReport, CredentialRequest, JournalLimits, NewBrick,
+    SeenMap, SessionAttempt, SessionClass, SettingsChange, Sharing, UpgradeRequest,
 };
 use crate::net::Endpoint;
 use crate::status::Status;
@@ -274,6 +274,11 @@ pub enum ClusterRequest {
     ReadJournal(JournalIndex),
     /// Shows or raises the cluster version. -> `Versions`
     Upgrade(Added<4, UpgradeRequest>),
+    /// Copies the namespace's state. -> `Backup`
+    Backup(Added<4, BackupRequest>),
+    /// Reads the clocks of the leader, or without a session those of the receiving server. A mount includes the last
+    /// [offset](super::ClockReading::offset_ms) that it has measured. -> `Clock`
+    Clock(Added<4, Option<i64>>),
 }
 
 #[cfg(test)]

@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BrickId, ChainId, Ino, MapEpoch, SessionId};
 use crate::map::ClusterMap;
-use crate::meta::{BrickReport, DesiredState, ServerInfo, SessionClass, Timestamp};
+use crate::meta::{BrickReport, ClockSkew, DesiredState, ServerInfo, SessionClass, Timestamp};
 use crate::net::Endpoint;
 use crate::status::Status;
+use crate::version::Since;
 
 /// Everything that `brickyard status` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +64,8 @@ pub struct ClusterStatus {
     pub servers: Vec<ServerInfo>,
     /// The first error of this server's state store since the server started.
     pub damage: Option<String>,
+    /// The machines whose clocks are off.
+    pub skewed_clocks: Since<4, Vec<ClockSkew>>,
 }
 
 /// A session, for listings.
