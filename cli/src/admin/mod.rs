@@ -5,6 +5,7 @@ pub mod bricks;
 pub(crate) mod check;
 pub(crate) mod credentials;
 pub(crate) mod masters;
+pub mod namespace_backup;
 pub(crate) mod salvage;
 pub mod servers;
 pub(crate) mod services;

@@ -1,4 +1,4 @@
-//! `brickyard namespace list|remove|lead|journal|recover|adopt|free-lost`.
+//! `brickyard namespace list|remove|lead|journal|recover|adopt|free-lost`, and the dispatch of `backup|verify|restore`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,6 +11,7 @@ use serde_json::json;
 use wire::id::BrickId;
 use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, JournalLimits, ServerInfo, ServerRejection};
 
+use crate::admin::namespace_backup;
 use crate::admin::status::numbers;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum::{self, QuorumStatus};
@@ -31,6 +32,18 @@ pub enum Command {
     Lead(ServerOptions),
     /// Show the extent of the change journal, or set how much it keeps for `brickyard watch --since`
     Journal(JournalOptions),
+    /// Back up the namespace to a new file in DEST, while it serves
+    ///
+    /// The file has all names, attributes and small files, the cluster map and the certificate authority, so keep it
+    /// private. It appears only when it is complete, durable and verified. Exit code 0: the backup was made; 1: it failed.
+    Backup(namespace_backup::BackupOptions),
+    /// Check that a backup of the namespace is intact; needs no cluster
+    Verify(namespace_backup::VerifyOptions),
+    /// Create a single namespace server from a backup, when the state of all servers is lost
+    ///
+    /// Changes of names and attributes since the backup are lost. At its start, the server learns from the bricks where
+    /// the data is now. Never start the former servers again: empty their directories.
+    Restore(namespace_backup::restore::Options),
     /// Turn a stopped server into a single-server cluster, after the permanent loss of the quorum
     ///
     /// The server keeps its state. Changes that only the other servers had are lost. Never start the others again:
@@ -106,6 +119,9 @@ pub fn run(command: Command) -> Result<ExitCode> {
                     options.dir.display()
                 );
             }
+            Command::Backup(options) => namespace_backup::back_up(&options).await?,
+            Command::Verify(options) => namespace_backup::verify(&options)?,
+            Command::Restore(options) => namespace_backup::restore::run(&options).await?,
             Command::Journal(options) => journal(&options).await?,
             Command::Adopt(options) => adopt(&options).await?,
             Command::FreeLost(options) => {

@@ -351,10 +351,22 @@ fn as_json(status: &ClusterStatus) -> Value {
         "members": quorum::as_json(&status.servers),
         "chains": chains,
         "sessions": sessions_as_json(&status.sessions),
+        "skewed_clocks": status.skewed_clocks.iter().map(|skew| json!({
+            "machine": skew.machine,
+            "offset_ms": skew.offset_ms,
+        })).collect::<Vec<_>>(),
         "inodes": status.inodes,
         "orphans": status.orphans,
         "trims": status.pending_truncations,
     })
+}
+
+/// The message for a machine whose clock is off.
+fn skew_as_text(skew: &wire::meta::ClockSkew) -> String {
+    let side = if skew.offset_ms < 0 { "behind" } else { "ahead of" };
+    let seconds = (skew.offset_ms.unsigned_abs() + 500) / 1000;
+    let machine = crate::term::show::plain(&skew.machine);
+    format!("the clock of {machine} is {} {side} the other machines", units::duration(seconds))
 }
 
 /// The message for a partial partition between two bricks.
@@ -387,6 +399,9 @@ fn as_text(status: &ClusterStatus) -> String {
     text.push_str(&bricks_as_text(status));
     for note in quorum::notes(&status.servers) {
         text.push_str(&format!("\n{note}\n"));
+    }
+    for skew in status.skewed_clocks.iter() {
+        text.push_str(&format!("\n{}: check its time synchronisation\n", skew_as_text(skew)));
     }
     for (pair, ms) in &status.partitioned_ms {
         text.push_str(&apart_as_text(status, *pair, Duration::from_millis(*ms)));

@@ -49,6 +49,22 @@ pub fn create(dir: &Path) -> Result<()> {
     }
 }
 
+/// Like [`create`], and the new directories survive a crash.
+///
+/// # Errors
+/// As [`create`].
+pub fn create_durably(dir: &Path) -> Result<()> {
+    let dir =
+        std::path::absolute(dir).with_context(|| format!("cannot use the directory {}", dir.display()))?;
+    let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+    create(&dir)?;
+    for parent in dir.ancestors().skip(1).take(missing) {
+        let synced = File::open(parent).and_then(|parent| parent.sync_all());
+        synced.with_context(|| format!("cannot write {}", parent.display()))?;
+    }
+    Ok(())
+}
+
 /// The missing ancestors of a path, innermost first. [`create`] would create these.
 pub fn missing_ancestors(path: &Path) -> Vec<PathBuf> {
     path.ancestors().skip(1).take_while(|dir| !dir.exists()).map(Path::to_owned).collect()

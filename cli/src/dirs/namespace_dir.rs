@@ -33,7 +33,8 @@ pub const KIND: Kind = Kind {
 };
 /// The name of the identity file.
 pub const IDENTITY: &str = "member.json";
-const STATE: &str = "state";
+/// The name of the directory with the state.
+pub const STATE: &str = "state";
 
 /// The content of `member.json`.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -239,6 +239,14 @@ pub fn bricks_of(dir: &Path) -> Result<Option<u32>> {
     Ok(read_identity(&dir.join("cluster.json"))?.map(|identity| identity.bricks))
 }
 
+/// The cluster's id, if the directory holds a cluster.
+///
+/// # Errors
+/// The identity cannot be read.
+pub fn cluster_of(dir: &Path) -> Result<Option<String>> {
+    Ok(read_identity(&dir.join("cluster.json"))?.map(|identity| identity.cluster))
+}
+
 /// Rejects a directory that another process has locked. It changes nothing.
 ///
 /// # Errors

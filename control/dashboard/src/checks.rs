@@ -119,6 +119,9 @@ fn storage(data: &Data, rules: &Rules) -> Report {
             report.find(Kind::CorruptBlock, &id, Severity::Critical, message);
         }
     }
+    for (machine, message) in &data.skewed_clocks {
+        report.find(Kind::ClockSkew, machine, Severity::Warning, message.clone());
+    }
     if short > unserved {
         report.find(
             Kind::ReplicasMissing,

@@ -48,6 +48,7 @@ pub enum Kind {
     ReplicasMissing,
     SpaceLow,
     CorruptBlock,
+    ClockSkew,
     MountDown,
     MasterDown,
     MasterFailover,
@@ -110,9 +111,12 @@ impl Kind {
         use Kind as K;
         match self {
             K::NamespaceDown | K::NamespaceServerDown => Area::Namespace,
-            K::BrickDown | K::DataUnavailable | K::ReplicasMissing | K::SpaceLow | K::CorruptBlock => {
-                Area::Storage
-            }
+            K::BrickDown
+            | K::DataUnavailable
+            | K::ReplicasMissing
+            | K::SpaceLow
+            | K::CorruptBlock
+            | K::ClockSkew => Area::Storage,
             K::MountDown | K::MasterDown | K::MasterFailover | K::Configuration | K::QueueError => {
                 Area::Scheduler
             }

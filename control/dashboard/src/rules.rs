@@ -150,7 +150,7 @@ impl Rules {
             Kind::MasterFailover | Kind::ServiceFailover | Kind::CorruptBlock => 0,
             // A failover ends within this time.
             Kind::MasterDown | Kind::ServiceDown | Kind::MountDown => 30,
-            Kind::Metric | Kind::SpaceLow | Kind::Configuration => 60,
+            Kind::Metric | Kind::SpaceLow | Kind::Configuration | Kind::ClockSkew => 60,
             // A resync after a brick's return takes its time.
             Kind::ReplicasMissing => 3600,
             _ => 10,

@@ -39,6 +39,8 @@ pub struct Data {
     pub inodes: u64,
     /// Client sessions.
     pub mounts: usize,
+    /// The machines whose clocks are off, each with the message of `brickyard status`.
+    pub skewed_clocks: Vec<(String, String)>,
 }
 
 /// A brick.

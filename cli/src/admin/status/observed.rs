@@ -8,10 +8,13 @@ use wire::id::BootId;
 use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
 
-use super::{brick_note, brick_state, chain_count, copies, health, report_of, state_name, sync_of};
+use super::{
+    brick_note, brick_state, chain_count, copies, health, report_of, skew_as_text, state_name, sync_of,
+};
 use crate::connect::connection::Admin;
 use crate::connect::quorum::{self, QuorumStatus};
 use crate::term::errors::one_line;
+use crate::term::show::plain;
 
 /// Longer than an election.
 const STATUS_LIMIT: Duration = Duration::from_secs(4);
@@ -59,6 +62,11 @@ fn with_leader(status: &ClusterStatus) -> Storage {
         chains: status.map.chains.values().map(chain).collect(),
         inodes: status.inodes,
         mounts: status.sessions.len(),
+        skewed_clocks: status
+            .skewed_clocks
+            .iter()
+            .map(|skew| (plain(&skew.machine), skew_as_text(skew)))
+            .collect(),
     };
     let outage = ["behind", "damaged"].contains(&word).then_some(summary);
     Storage { servers: status.servers.iter().map(server).collect(), data: Some(data), outage }
