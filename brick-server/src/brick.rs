@@ -279,7 +279,7 @@ impl heartbeat::Service for Brick {
             if !roles::permitted(Role::Namespace, &request) {
                 return Err(Status::Forbidden);
             }
-            let call = BrickCall { brick: self.cluster.id, map, request };
+            let call = BrickCall::new(self.cluster.id, map, request);
             self.dispatch(Role::Namespace, call, Bytes::new(), None).await.map(|(reply, _)| reply)
         })
     }

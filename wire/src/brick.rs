@@ -10,10 +10,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::chunk::{ChunkKey, LastChunks};
+use crate::grant::AccessGrant;
 use crate::handshake::Service;
 use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino, MapEpoch, SessionId};
 use crate::net::{CallError, Protocol};
 use crate::status::Status;
+use crate::version::Since;
 
 /// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,15 @@ pub struct BrickCall {
     pub map: MapEpoch,
     /// The operation.
     pub request: BrickRequest,
+    /// A restricted client's grants for the files that the request names.
+    pub grants: Since<4, Vec<AccessGrant>>,
+}
+
+impl BrickCall {
+    /// A call without grants.
+    pub fn new(brick: BrickId, map: MapEpoch, request: BrickRequest) -> BrickCall {
+        BrickCall { brick, map, request, grants: Since::default() }
+    }
 }
 
 /// A modification of a chunk's bytes.

@@ -6,6 +6,7 @@
 //! - [`durability`]: which commits confirm that a write is durable
 //! - [`frame`], [`handshake`], [`net`]: RPC over QUIC, TLS or memory
 //! - [`version`], [`codec`]: protocol versions, and the encoding of messages in them
+//! - [`grant`]: how a restricted client proves its right to a file to a brick
 //! - [`buffer`]: reusable memory for payloads
 //! - [`join`]: how a machine obtains its certificate
 //! - [`leader`]: how a caller finds the namespace's leader
@@ -27,6 +28,7 @@ mod endpoint;
 pub mod fingerprint;
 pub mod frame;
 pub mod fuzz;
+pub mod grant;
 pub mod handshake;
 pub mod high_water;
 pub mod id;

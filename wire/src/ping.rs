@@ -22,6 +22,6 @@ pub async fn ping(
     map: MapEpoch,
     deadline: Instant,
 ) -> Result<(), CallError> {
-    let call = BrickCall { brick, map, request: BrickRequest::Ping };
+    let call = BrickCall::new(brick, map, BrickRequest::Ping);
     net.request::<BrickProtocol>(at, &call, Bytes::from_static(&PADDING), deadline).await.map(drop)
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainEpoch, ChunkVersion, MapEpoch};
+use crate::version::Added;
 
 /// What the caller should do about a [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,6 +118,9 @@ pub enum Status {
     /// The restrictions of the caller's credential do not allow this.
     #[error("the credential is restricted and does not allow this")]
     Denied,
+    /// The request lacks an access grant, or its grant has expired. The client fetches a new one.
+    #[error("the request has no current access grant")]
+    NeedsGrant(Added<4, ()>),
 }
 
 impl Status {
@@ -131,6 +135,7 @@ impl Status {
             | Status::Rival
             | Status::OnlyDisk
             | Status::Unreached
+            | Status::NeedsGrant(_)
             | Status::NamespaceBehind => Advice::Retry,
             Status::OldMap(_) | Status::ChainChanged(_) | Status::WrongMember => Advice::RefreshMap,
             Status::SessionGone => Advice::NewSession,

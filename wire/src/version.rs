@@ -36,6 +36,11 @@ pub const CLUSTER_CLOCK: u16 = 4;
 /// From this version on, `fallocate` reserves quota.
 pub const RESERVATIONS: u16 = 4;
 
+/// From this cluster version on, bricks demand [access grants](crate::grant) from restricted clients.
+pub const ACCESS_GRANTS: u16 = 4;
+/// From this cluster version on, a removal or rename carries a [`KernelCheck`](crate::meta::KernelCheck).
+pub const CHECKED_REMOVALS: u16 = 4;
+
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {
     match version {

@@ -329,7 +329,7 @@ impl Cluster {
         if is_syncing && self.reachability.is_out(to) {
             return Err(CallError::Status(Status::Busy));
         }
-        let call = BrickCall { brick: to, map: view.map.epoch, request };
+        let call = BrickCall::new(to, view.map.epoch, request);
         let deadline = Instant::now() + if is_syncing { SYNCING_DEADLINE } else { PEER_DEADLINE };
         let reply = tokio::select! {
             biased;

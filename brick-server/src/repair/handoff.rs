@@ -58,8 +58,7 @@ async fn offer(
     bytes: Bytes,
 ) -> Result<u32, Status> {
     let endpoint = map.endpoint_of(replica).ok_or(Status::Busy)?;
-    let call =
-        BrickCall { brick: replica, map: map.epoch, request: BrickRequest::Handoff { chain, key, offset } };
+    let call = BrickCall::new(replica, map.epoch, BrickRequest::Handoff { chain, key, offset });
     let asked =
         repair.cluster.net.request::<BrickProtocol>(endpoint, &call, bytes, Instant::now() + PEER_DEADLINE);
     tokio::select! {

@@ -129,7 +129,7 @@ impl Client {
         let Some(endpoint) = self.map.endpoint_of(brick) else {
             return Err(CallError::Status(Status::WrongMember));
         };
-        let call = BrickCall { brick, map: self.map.epoch, request };
+        let call = BrickCall::new(brick, self.map.epoch, request);
         self.net.request::<BrickProtocol>(endpoint, &call, payload, Instant::now() + ATTEMPT).await
     }
 

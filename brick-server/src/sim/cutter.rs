@@ -112,7 +112,7 @@ impl Cutter {
         let order = TruncationOrder { term: 1, number: self.orders };
         let cuts = vec![Truncation { ino, chunk_bytes: MIN_CHUNK_BYTES, size }];
         let request = BrickRequest::Truncate { truncations: cuts, order };
-        let call = BrickCall { brick: brick.id, map: map.epoch, request };
+        let call = BrickCall::new(brick.id, map.epoch, request);
         let deadline = Instant::now() + ATTEMPT;
         match self.net.request::<BrickProtocol>(&brick.endpoint, &call, Bytes::new(), deadline).await {
             Ok((BrickReply::Truncated(done), _)) => Some(done[0].ok()?.truncated_chunks),

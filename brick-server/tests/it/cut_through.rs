@@ -67,8 +67,7 @@ impl HalfWrite {
             answered_below: CallSeq(0),
             change: WriteOp::Write { offset: 0 },
         };
-        let (net, call) =
-            (cluster.net(Role::Client), BrickCall { brick: BrickId(0), map: map.epoch, request });
+        let (net, call) = (cluster.net(Role::Client), BrickCall::new(BrickId(0), map.epoch, request));
         let enough = cluster.metrics(last).fed_bytes + 400_000;
         let answer = tokio::spawn(async move {
             net.request::<BrickProtocol>(&through, &call, data(), Instant::now() + PATIENCE).await

@@ -356,7 +356,7 @@ impl Cluster {
         let Some(endpoint) = self.namespace.map().endpoint_of(BrickId(brick)).copied() else {
             return Err(CallError::Status(Status::Busy));
         };
-        let call = BrickCall { brick: BrickId(brick), map, request };
+        let call = BrickCall::new(BrickId(brick), map, request);
         let deadline = Instant::now() + Duration::from_secs(12);
         net.request::<BrickProtocol>(&endpoint, &call, payload, deadline).await
     }

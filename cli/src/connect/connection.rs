@@ -311,7 +311,7 @@ impl Admin {
     /// The brick is not in the map, does not answer, or rejects the request.
     pub async fn brick(&self, map: &ClusterMap, brick: BrickId, request: BrickRequest) -> Result<BrickReply> {
         let Some(endpoint) = map.endpoint_of(brick) else { bail!("brick {brick} is not in the map") };
-        let call = BrickCall { brick, map: map.epoch, request };
+        let call = BrickCall::new(brick, map.epoch, request);
         let deadline = Instant::now() + CALL_DEADLINE;
         match self.net.request::<BrickProtocol>(endpoint, &call, Default::default(), deadline).await {
             Ok((reply, _)) => Ok(reply),

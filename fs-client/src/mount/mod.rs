@@ -18,6 +18,7 @@ mod json;
 mod kernel;
 mod lent;
 mod lock_attributes;
+mod lookups;
 mod pages;
 mod process;
 mod quota_attributes;
@@ -27,6 +28,7 @@ mod sqlite;
 mod table;
 mod trash;
 mod unprivileged;
+mod version_attribute;
 mod xattrs;
 
 use std::os::unix::ffi::OsStrExt;

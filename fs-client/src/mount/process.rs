@@ -38,6 +38,20 @@ impl Process {
     }
 }
 
+/// The supplementary groups of a thread. `None` if it has ended, or acts for another user than `uid`, as an NFS server does.
+pub(super) fn supplementary_groups(thread: u32, uid: u32) -> Option<Vec<u32>> {
+    parse_groups(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?), uid)
+}
+
+fn parse_groups(status: &str, uid: u32) -> Option<Vec<u32>> {
+    let numbers = |name: &str| -> Option<Vec<u32>> {
+        let values = status.lines().find_map(|line| line.strip_prefix(name))?;
+        values.split_whitespace().map(|value| value.parse().ok()).collect()
+    };
+    // The last user id is the one for file access.
+    if numbers("Uid:")?.last() == Some(&uid) { numbers("Groups:") } else { None }
+}
+
 fn parse(status: &str) -> Option<Process> {
     let number = |name: &str| {
         let values = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -57,6 +71,12 @@ mod tests {
         let pids: Vec<u32> =
             Process::of(thread).into_iter().flat_map(Process::lineage).map(|p| p.pid).collect();
         assert_eq!(pids[..2], [std::process::id(), std::os::unix::process::parent_id()]);
+    }
+
+    #[test]
+    fn groups_count_only_for_the_user_of_the_request() {
+        let status = "Name:\tGroups: 0\nUid:\t0\t0\t0\t7\nGroups:\t20 30 \n";
+        assert_eq!([7, 0].map(|uid| parse_groups(status, uid)), [Some(vec![20, 30]), None]);
     }
 
     #[test]

@@ -83,6 +83,12 @@ impl Inner {
         self.nodes.get_mut(&ino).ok_or(FsError::Stale.into())
     }
 
+    /// An inode and all inodes below it.
+    pub fn tree(&self, top: Ino) -> Vec<Ino> {
+        let children = self.nodes.get(&top).into_iter().flat_map(|node| node.entries.values());
+        children.flat_map(|(ino, _)| self.tree(*ino)).chain([top]).collect()
+    }
+
     fn dir(&mut self, ino: Ino) -> Result<&mut Node, Status> {
         match self.node(ino)? {
             node if node.attr.kind == FileKind::Directory => Ok(node),
@@ -300,7 +306,7 @@ impl Inner {
                 self.enter(*parent, name, *ino);
                 self.attr(*ino)
             }
-            FsRequest::Unlink { parent, name } => {
+            FsRequest::Unlink { parent, name, .. } => {
                 let ino = self.find(*parent, name)?;
                 if self.node(ino)?.attr.kind == FileKind::Directory {
                     return Err(FsError::IsDirectory.into());
@@ -308,7 +314,7 @@ impl Inner {
                 self.drop_name(world, *parent, name)?;
                 Ok(FsReply::Done)
             }
-            FsRequest::Rmdir { parent, name } => {
+            FsRequest::Rmdir { parent, name, .. } => {
                 let ino = self.find(*parent, name)?;
                 if !self.dir(ino)?.entries.is_empty() {
                     return Err(FsError::NotEmpty.into());
@@ -316,7 +322,7 @@ impl Inner {
                 self.drop_name(world, *parent, name)?;
                 Ok(FsReply::Done)
             }
-            FsRequest::Rename { parent, name, new_parent, new_name, mode } => {
+            FsRequest::Rename { parent, name, new_parent, new_name, mode, .. } => {
                 let ino = self.find(*parent, name)?;
                 let target = self.find(*new_parent, new_name).ok();
                 match (mode, target) {

@@ -13,6 +13,7 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 use wire::meta::Timestamp;
 
+use crate::auth::requests::grants::GrantClock;
 use crate::bricks::Bricks;
 use crate::clock::SteadyClock;
 use crate::coherence::Coherence;
@@ -23,23 +24,25 @@ use crate::store::keys;
 use crate::sync::lock;
 use crate::txn::load;
 
-/// Serves requests about credentials and join tokens, and lets tokens expire.
+/// Serves requests about credentials, access grants and join tokens, and lets tokens expire.
 pub(crate) struct Auth {
     ctx: Arc<Context>,
     bricks: Arc<Bricks>,
     coherence: Arc<Coherence>,
     /// The clock by which join tokens expire.
     clock: Mutex<SteadyClock>,
+    grant_clock: Mutex<GrantClock>,
 }
 
 impl Auth {
     pub(crate) fn new(ctx: Arc<Context>, bricks: Arc<Bricks>, coherence: Arc<Coherence>) -> Self {
         let clock = Mutex::new(SteadyClock::new(Timestamp::default(), Instant::now()));
-        Self { ctx, bricks, coherence, clock }
+        Self { ctx, bricks, coherence, clock, grant_clock: Mutex::new(GrantClock::start()) }
     }
 
-    /// Restarts the clock at the latest time that the replicated state has seen.
+    /// Restarts the tokens' clock at the latest time that the replicated state has seen. Earlier grants become invalid.
     pub(crate) fn reset(&self) -> Result<(), Error> {
+        *lock(&self.grant_clock) = GrantClock::start();
         let seen = load(&*self.ctx.db, keys::CLOCK)?.unwrap_or_default();
         *lock(&self.clock) = SteadyClock::new(seen, Instant::now());
         Ok(())

@@ -10,16 +10,20 @@
 //!   may search.
 
 use bytes::Bytes;
+use wire::grant::GrantRequest;
 use wire::id::Ino;
 use wire::meta::{
-    ACL_ACCESS, Access, AttrChanges, FLAGS_XATTR, FileKind, FsRequest, LeaseRequest, Name, NewInode, QuotaOf,
+    ACL_ACCESS, Access, AttrChanges, FLAGS_XATTR, FileKind, FsRequest, KernelCheck, LeaseRequest, Name,
+    NewInode, QuotaOf, SeenEntry,
 };
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
+use wire::version::CHECKED_REMOVALS;
 
 use crate::store::records::{BackLink, Entry, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::acl::Acl;
+use crate::tree::replicated::flags;
 use crate::txn::{TxnError, TxnResult, load};
 
 /// The user and the group that replace root as the owner of a new inode.
@@ -41,8 +45,12 @@ pub struct Guard<'a> {
     pub state: &'a dyn Read,
     /// The restrictions of the client's credential.
     pub restrictions: Restrictions,
+    /// The cluster version.
+    pub version: u16,
     /// Whether the client's session has an inode open.
     pub is_open: &'a dyn Fn(Ino) -> TxnResult<bool>,
+    /// Whether the client's session holds the write lease of a file.
+    pub has_write_lease: &'a dyn Fn(Ino) -> TxnResult<bool>,
 }
 
 fn allow(is_allowed: bool) -> TxnResult<()> {
@@ -72,13 +80,14 @@ fn writes(request: &FsRequest) -> bool {
     match request {
         F::Lock(_) | F::Unlock { .. } | F::DropLocks { .. } => false,
         F::Lease(LeaseRequest::Open { access, .. }) => *access == Access::Write,
+        F::Grant(request) => request.0.write,
         request => request.is_mutation(),
     }
 }
 
 impl Guard<'_> {
-    /// Rejects a request, or adjusts it: replaces root as the owner of a new inode, and drops the forbidden files of a
-    /// batch.
+    /// Rejects a request, or adjusts it: replaces root as the owner of a new inode, drops the forbidden files of a
+    /// batch, and binds a removal to the entries that were checked.
     pub fn admit(&self, request: &mut FsRequest) -> TxnResult<()> {
         use FsRequest as F;
         if self.restrictions.read_only && writes(request) {
@@ -102,6 +111,7 @@ impl Guard<'_> {
             F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
             F::GetXattr { ino, name } => self.get_xattr(*ino, name),
+            F::Grant(request) => self.grant(request.0),
 
             F::Create { parent, name, new, exclusive, access } => {
                 if !*exclusive && let Some(entry) = self.entry(*parent, name)? {
@@ -121,10 +131,15 @@ impl Guard<'_> {
                 self.require(*ino, READ | WRITE)?;
                 self.require(*parent, WRITE | EXECUTE).map(drop)
             }
-            F::Unlink { parent, name } | F::Rmdir { parent, name } => self.remove(*parent, name, false),
-            F::Rename { parent, name, new_parent, new_name, .. } => {
-                self.remove(*parent, name, parent != new_parent)?;
-                self.remove(*new_parent, new_name, parent != new_parent)
+            F::Unlink { parent, name, checked } | F::Rmdir { parent, name, checked } => {
+                self.bind(&mut checked.0, self.remove(*parent, name, false)?, SeenEntry::Absent);
+                Ok(())
+            }
+            F::Rename { parent, name, new_parent, new_name, checked, .. } => {
+                let moves = parent != new_parent;
+                let source = self.remove(*parent, name, moves)?;
+                self.bind(&mut checked.0, source, self.remove(*new_parent, new_name, moves)?);
+                Ok(())
             }
             F::SetAttr { ino, changes } => self.set_attr(*ino, changes),
             F::SetXattr { ino, name, .. } => {
@@ -183,6 +198,7 @@ impl Guard<'_> {
             LeaseRequest::Open { ino, access } => self.open(*ino, *access),
             LeaseRequest::Opens { opened, .. } => self.admit_opens(opened),
             LeaseRequest::Read { ino } => self.require_any(*ino, READ | WRITE | EXECUTE),
+            LeaseRequest::RecallTree(top) => self.require_reachable(top.0),
             LeaseRequest::Acquire { ino, .. } => self.require(*ino, WRITE).map(drop),
             // The grant proves that the client may write.
             LeaseRequest::Flush(flush) => match &mut flush.then {
@@ -199,6 +215,20 @@ impl Guard<'_> {
             Access::Write => self.require_any(ino, WRITE),
             Access::Execute => self.require_any(ino, EXECUTE),
         }
+    }
+
+    /// Checks a request for an access grant.
+    fn grant(&self, GrantRequest { ino, write }: GrantRequest) -> TxnResult<()> {
+        if !write {
+            // A mount reads a program in order to execute it.
+            return self.require_any(ino, READ | EXECUTE);
+        }
+        // The holder must be able to flush writes that have returned, whatever has happened to the mode since.
+        if (self.has_write_lease)(ino)? {
+            return Ok(());
+        }
+        let flags = flags::of(self.state, ino, &self.require(ino, WRITE)?)?;
+        unprivileged(!flags.immutable)
     }
 
     fn lookup(&self, parent: Ino, name: &Name) -> TxnResult<()> {
@@ -223,12 +253,33 @@ impl Guard<'_> {
     }
 
     /// Checks the removal or replacement of an entry. `moves` is set if its inode goes to another directory.
-    fn remove(&self, parent: Ino, name: &Name, moves: bool) -> TxnResult<()> {
+    /// Returns the entry that it has checked.
+    fn remove(&self, parent: Ino, name: &Name, moves: bool) -> TxnResult<SeenEntry> {
         let dir = self.require(parent, WRITE | EXECUTE)?;
-        let Some(entry) = self.entry(parent, name)? else { return Ok(()) };
+        let Some(entry) = self.entry(parent, name)? else { return Ok(SeenEntry::Absent) };
         let inode = self.inode(entry.ino)?;
         unprivileged(!(dir.mode & STICKY != 0 && self.is_root_owned(&dir) && self.is_root_owned(&inode)))?;
-        allow(!(moves && inode.kind == FileKind::Directory) || self.rights(entry.ino, &inode)? & WRITE != 0)
+        allow(!(moves && inode.kind == FileKind::Directory) || self.rights(entry.ino, &inode)? & WRITE != 0)?;
+        Ok(SeenEntry::Inode(entry.ino))
+    }
+
+    /// Binds a removal or rename to the entries that [`Self::remove`] has checked. If one of them changes before the
+    /// request is applied, the state machine checks the new inode for a user other than root.
+    fn bind(&self, checked: &mut Option<Box<KernelCheck>>, source: SeenEntry, target: SeenEntry) {
+        if !self.restrictions.no_root || self.version < CHECKED_REMOVALS {
+            return;
+        }
+        let of_root = || Box::new(KernelCheck { uid: NOBODY, groups: Some(Vec::new()), source, target });
+        let checked = checked.get_or_insert_with(of_root);
+        if checked.uid == 0 {
+            checked.uid = NOBODY;
+        }
+        checked.groups.iter_mut().for_each(|groups| groups.retain(|group| *group != 0));
+        for (seen, admitted) in [(&mut checked.source, source), (&mut checked.target, target)] {
+            if matches!(seen, SeenEntry::Inode(_)) && *seen != admitted {
+                *seen = SeenEntry::Absent;
+            }
+        }
     }
 
     fn set_attr(&self, ino: Ino, changes: &mut AttrChanges) -> TxnResult<()> {

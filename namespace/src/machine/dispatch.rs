@@ -14,7 +14,7 @@ use crate::machine::adoption;
 use crate::reclaim::replicated::{garbage, orphans};
 use crate::store::keys;
 use crate::tree::replicated::{
-    dirs, files, flags, inode_numbers, journal, rename, retired, trash, usage, xattrs,
+    dirs, files, flags, inode_numbers, journal, recheck, rename, retired, trash, usage, xattrs,
 };
 use crate::txn::{Txn, TxnResult};
 use crate::upgrade::replicated::raise_version;
@@ -124,6 +124,7 @@ fn brick_outcome(rejection: Option<BrickRejection>) -> Outcome {
 fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResult<FsReply> {
     use FsRequest as F;
     flags::check(txn, request)?;
+    recheck::check(txn, request)?;
     match request {
         F::SetAttr { ino, changes } => files::set_attr(txn, session, *ino, changes),
         F::Create { parent, name, new, exclusive, access } => {
@@ -134,9 +135,9 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         F::Mknod { parent, name, new, kind, rdev } => dirs::mknod(txn, *parent, name, new, *kind, *rdev),
         F::Symlink { parent, name, target, new } => dirs::symlink(txn, *parent, name, target, new),
         F::Link { ino, parent, name } => dirs::link(txn, session, *ino, *parent, name),
-        F::Unlink { parent, name } => dirs::unlink(txn, *parent, name),
-        F::Rmdir { parent, name } => dirs::rmdir(txn, *parent, name),
-        F::Rename { parent, name, new_parent, new_name, mode } => {
+        F::Unlink { parent, name, .. } => dirs::unlink(txn, *parent, name),
+        F::Rmdir { parent, name, .. } => dirs::rmdir(txn, *parent, name),
+        F::Rename { parent, name, new_parent, new_name, mode, .. } => {
             rename::rename(txn, (*parent, name), (*new_parent, new_name), *mode)
         }
         F::SetXattr { ino, name, value, mode } => xattrs::set(txn, session, *ino, name, value, *mode),
@@ -190,6 +191,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::ReleaseAppendLease { .. }
         | F::List(_)
         | F::GetInline(_)
+        | F::Grant(_)
         | F::StatFsAt { .. } => Err(Status::Malformed.into()),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use wire::id::{CallSeq, SessionId};
 use wire::meta::{
-    CheckRequest, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest,
+    CheckRequest, ClusterReply, ClusterRequest, FsRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest,
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
@@ -54,11 +54,21 @@ impl Namespace {
             return (Err(status), Bytes::new());
         }
         if let MetaRequest::StaleRead(request) = &call.request {
-            return (self.servers.stale_read(request).map(MetaReply::Fs), Bytes::new());
+            let reply = self.servers.stale_read(request, || match request {
+                FsRequest::Grant(wanted) => self.auth.stale_grant(peer, wanted.0.ino),
+                _ => self.coherence.query_local(request),
+            });
+            return (reply.map(MetaReply::Fs), Bytes::new());
         }
         if let MetaRequest::Fs(request) = call.request {
             if let Err(status) = self.check_serves_files() {
                 return (Err(status), Bytes::new());
+            }
+            if let FsRequest::Grant(wanted) = request {
+                return (
+                    self.auth.grant(peer, call.session, wanted.0).await.map(MetaReply::Fs),
+                    Bytes::new(),
+                );
             }
             let caller =
                 RequestHeader { session: call.session, seq: call.seq, answered_below: call.answered_below };
@@ -194,6 +204,7 @@ impl Namespace {
             C::Upgrade(request) => self.upgrade.serve(request.0).await,
             C::Backup(request) => Ok(ClusterReply::Backup(Added(self.exports.serve(request.0).await?))),
             C::Clock(offset_ms) => self.skew.serve(session, offset_ms.0),
+            C::LeaderTime(_) => self.auth.leader_time().await,
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {
                 let paths = self.tree.paths(inodes).await;

@@ -368,7 +368,7 @@ fn write_lease_keeps_an_unlinked_file() {
     let mut world = with_bricks(2);
     let file = world.written_file(ROOT, "f", 100);
     world.acquire(file);
-    world.fs(FsRequest::Unlink { parent: ROOT, name: name("f") }).unwrap();
+    world.fs(FsRequest::Unlink { parent: ROOT, name: name("f"), checked: Default::default() }).unwrap();
     world.op(Op::Reclaim(vec![file])).unwrap();
     assert_eq!(world.attr(file).nlink, 0);
     world.release(file);
@@ -425,7 +425,7 @@ fn collection_skips_chunks_in_use() {
     let live = world.open_session(7);
     let first = std::mem::replace(&mut world.session, live);
     world.acquire(dying);
-    world.fs(FsRequest::Unlink { parent: ROOT, name: name("dying") }).unwrap();
+    world.fs(FsRequest::Unlink { parent: ROOT, name: name("dying"), checked: Default::default() }).unwrap();
     world.op(Op::EndSession { session: first, clean: false }).unwrap();
     assert_eq!(collect(&mut world, dying, 0), 0, "a writer keeps the file");
     assert_eq!(collect(&mut world, Ino(1 << 40), 0), 0, "the inode number was never allocated");

@@ -520,7 +520,7 @@ impl Client {
 
     pub async fn unlink(&self, text: &str) {
         let name = Name::new(text.as_bytes().to_vec()).unwrap();
-        self.fs(FsRequest::Unlink { parent: Ino::ROOT, name }).await.unwrap();
+        self.fs(FsRequest::Unlink { parent: Ino::ROOT, name, checked: Default::default() }).await.unwrap();
     }
 }
 

@@ -116,7 +116,7 @@ fn only_the_holder_changes_a_delegated_directory() {
     let make = || FsRequest::Mkdir { parent: dir, name: name("d"), new: new(0o755) };
     let chmod =
         || FsRequest::SetAttr { ino: dir, changes: AttrChanges { mode: Some(0o700), ..Default::default() } };
-    let remove = || FsRequest::Rmdir { parent: ROOT, name: name("dir") };
+    let remove = || FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() };
     let before = world.attr(dir);
     for request in [make(), chmod(), remove()] {
         let answer = world.as_session(other, |world| world.fs(request.clone()));
@@ -144,7 +144,7 @@ fn only_the_holder_changes_a_delegated_directory() {
     world.delegate(dir, 0);
     world.op(Op::EndSession { session: world.session, clean: false }).unwrap();
     world.session = other;
-    world.fs(FsRequest::Rmdir { parent: dir, name: name("d") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: dir, name: name("d"), checked: Default::default() }).unwrap();
     world.delegate(dir, 0);
     world.fs(remove()).unwrap();
     assert!(
@@ -461,7 +461,7 @@ fn late_step_without_a_directory_uses_lost_found() {
         DelegatedOp::Unlink { parent: dir, name: name("f"), ino },
     ];
     let failed = world.flush_late(&ops, |world| {
-        world.fs(FsRequest::Rmdir { parent: dir, name: name("sub") }).unwrap();
+        world.fs(FsRequest::Rmdir { parent: dir, name: name("sub"), checked: Default::default() }).unwrap();
     });
     assert_eq!(failed, [0, 1]);
     let found = world.lookup(ROOT, "lost+found").unwrap();
@@ -812,7 +812,7 @@ fn reserved_inode_numbers_are_allocated_once() {
 }
 
 /// Waits for the delegations that the leader recalls from a client.
-async fn recalled_delegations(client: &Client) -> Vec<Ino> {
+pub async fn recalled_delegations(client: &Client) -> Vec<Ino> {
     let after = MapEpoch(u64::MAX);
     match timeout(LONG, client.cluster(ClusterRequest::GetMap { after, wait_ms: 20_000 })).await.unwrap() {
         Ok(ClusterReply::LeaseRecalls { delegations: estates, .. }) => estates,
@@ -838,7 +838,7 @@ async fn reader_of_a_delegated_directory_sees_all_changes() {
             // A lookup does not name the delegated inode, so the leader finds it only in the reply.
             0 => FsRequest::Lookup { parent: ROOT, name: name(text) },
             1 => FsRequest::GetAttr { ino: dir },
-            _ => FsRequest::Rmdir { parent: ROOT, name: name(text) },
+            _ => FsRequest::Rmdir { parent: ROOT, name: name(text), checked: Default::default() },
         };
         let waiting = tokio::spawn({
             let (other, request) = (other.clone(), request.clone());

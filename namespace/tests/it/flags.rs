@@ -49,7 +49,14 @@ fn mkdir(parent: Ino, text: &str) -> FsRequest {
 }
 
 fn rename((parent, from): (Ino, &str), (new_parent, to): (Ino, &str), mode: RenameMode) -> FsRequest {
-    FsRequest::Rename { parent, name: name(from), new_parent, new_name: name(to), mode }
+    FsRequest::Rename {
+        parent,
+        name: name(from),
+        new_parent,
+        new_name: name(to),
+        mode,
+        checked: Default::default(),
+    }
 }
 
 fn clear_flags(ino: Ino) -> FsRequest {
@@ -106,7 +113,7 @@ fn file_with_flags_behaves_as_on_ext4() {
     let mut cases = attribute_cases(file);
     cases.extend([
         (acquire(file, WriteMode::Exclusive, None), IF_APPEND_ONLY),
-        (FsRequest::Unlink { parent: dir, name: name("f") }, REJECTED),
+        (FsRequest::Unlink { parent: dir, name: name("f"), checked: Default::default() }, REJECTED),
         (link(file, ROOT, "new"), REJECTED),
         (link(file, ROOT, "o"), EXISTS),
         (rename((dir, "f"), (ROOT, "new"), Replace), REJECTED),
@@ -135,10 +142,10 @@ fn directory_with_flags_behaves_as_on_ext4() {
         (mkdir(sub, "n"), ALLOWED),
         (link(other, dir, "n"), IF_APPEND_ONLY),
         (FsRequest::SetAttr { ino: file, changes: chmod() }, ALLOWED),
-        (FsRequest::Unlink { parent, name: name("f") }, REJECTED),
-        (FsRequest::Unlink { parent, name: name("n") }, NOT_FOUND),
-        (FsRequest::Rmdir { parent, name: name("s") }, REJECTED),
-        (FsRequest::Rmdir { parent: ROOT, name: name("d") }, REJECTED),
+        (FsRequest::Unlink { parent, name: name("f"), checked: Default::default() }, REJECTED),
+        (FsRequest::Unlink { parent, name: name("n"), checked: Default::default() }, NOT_FOUND),
+        (FsRequest::Rmdir { parent, name: name("s"), checked: Default::default() }, REJECTED),
+        (FsRequest::Rmdir { parent: ROOT, name: name("d"), checked: Default::default() }, REJECTED),
         (rename((ROOT, "d"), (ROOT, "new"), Replace), REJECTED),
         (rename((ROOT, "o"), (dir, "n"), Replace), IF_APPEND_ONLY),
         (rename((ROOT, "missing"), (dir, "n"), Replace), NOT_FOUND),
@@ -307,7 +314,7 @@ fn flags_block_creation_and_removal_of_a_trash() {
     let removed = world.written_file(sub, "removed", 9);
     world.enable_trash(dir);
     let trash = world.lookup(dir, ".trash").unwrap().ino;
-    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash"), checked: Default::default() }).unwrap();
     world.op(Op::Reclaim(vec![trash])).unwrap();
     world.fs(set_flags(dir, IMMUTABLE)).unwrap();
     let before = world.attr(dir);

@@ -47,14 +47,15 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
         },
         FsRequest::Mkdir { parent: dir, name: name("sub"), new: new(0o755) },
         FsRequest::Link { ino: file, parent: dir, name: name("other") },
-        FsRequest::Unlink { parent: dir, name: name("other") },
-        FsRequest::Rmdir { parent: dir, name: name("sub") },
+        FsRequest::Unlink { parent: dir, name: name("other"), checked: Default::default() },
+        FsRequest::Rmdir { parent: dir, name: name("sub"), checked: Default::default() },
         FsRequest::Rename {
             parent: dir,
             name: name("new"),
             new_parent: Ino::ROOT,
             new_name: name("moved"),
             mode: RenameMode::Exchange,
+            checked: Default::default(),
         },
         FsRequest::ReadDir { ino: dir, after: DirCookie(0), max: 100, with_attrs: true },
         FsRequest::SetXattr {
@@ -79,6 +80,7 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
             closed: vec![(file, Access::Execute)],
         }),
         FsRequest::Lease(LeaseRequest::Read { ino: file }),
+        FsRequest::Lease(LeaseRequest::RecallTree(wire::version::Added(file))),
         FsRequest::Lease(LeaseRequest::Glimpsed(vec![(7, written(5000, at))])),
         acquire(file, WriteMode::Exclusive, Some(grant)),
         flush(Flush { written: written(5000, at), then: truncation(70, at), ..empty.clone() }),
@@ -134,7 +136,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
 
 fn encoded(session: Option<SessionId>, request: MetaRequest) -> Vec<u8> {
     let call = MetaCall { session, seq: CallSeq(1), answered_below: CallSeq(0), request };
-    postcard::to_stdvec(&call).unwrap()
+    wire::codec::encode(&call).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

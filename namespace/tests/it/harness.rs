@@ -248,12 +248,13 @@ impl<S: Write> World<S> {
             new_parent: to.0,
             new_name: name(to.1),
             mode,
+            checked: Default::default(),
         };
         self.fs(request).map(|_| ())
     }
 
     pub fn unlink(&mut self, parent: Ino, text: &str) -> Result<(), Status> {
-        self.fs(FsRequest::Unlink { parent, name: name(text) }).map(|_| ())
+        self.fs(FsRequest::Unlink { parent, name: name(text), checked: Default::default() }).map(|_| ())
     }
 
     /// Keeps removed files below `ino` in the trash for a day, whatever their age.

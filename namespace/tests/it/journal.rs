@@ -86,8 +86,8 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
         3 => FsRequest::Mknod { parent, name: x, new, kind: FileKind::Fifo, rdev: 0 },
         4 => FsRequest::Symlink { parent, name: x, target: "to".into(), new },
         5 => FsRequest::Link { ino, parent, name: x },
-        6 => FsRequest::Unlink { parent, name: x },
-        7 => FsRequest::Rmdir { parent, name: x },
+        6 => FsRequest::Unlink { parent, name: x, checked: Default::default() },
+        7 => FsRequest::Rmdir { parent, name: x, checked: Default::default() },
         8..=10 => {
             let modes = [
                 RenameMode::Replace,
@@ -97,7 +97,14 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
                 RenameMode::NoReplaceWhiteout,
             ];
             let mode = modes[usize::from(step.n) % modes.len()];
-            FsRequest::Rename { parent, name: x, new_parent: other, new_name: y, mode }
+            FsRequest::Rename {
+                parent,
+                name: x,
+                new_parent: other,
+                new_name: y,
+                mode,
+                checked: Default::default(),
+            }
         }
         11 if step.n & 1 == 0 => {
             flush(Flush { then: truncation(u64::from(step.n), Timestamp::default()), ..empty })
@@ -350,7 +357,7 @@ fn removed_directory_reports_its_last_events() {
     let before = journal(&world).newest().0;
     world.file(dir, "f");
     world.unlink(dir, "f").unwrap();
-    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("d") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("d"), checked: Default::default() }).unwrap();
     for freed in [false, true] {
         if freed {
             world.op(Op::Reclaim(vec![dir])).unwrap();

@@ -100,7 +100,7 @@ fn unnamed_file_is_freed_unless_it_is_linked() {
     reclaim(&mut world);
     assert_eq!(world.err(FsRequest::GetAttr { ino: kept.ino }), FsError::Stale);
     world.assert_consistent();
-    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() }).unwrap();
     assert_eq!(world.err(FsRequest::CreateUnnamed { parent: dir, new: new(0o644) }), FsError::NotFound);
 }
 
@@ -197,10 +197,19 @@ fn invalid_operations_fail_with_the_right_errno() {
     assert_eq!(world.err(FsRequest::GetAttr { ino: absent }), FsError::Stale);
     assert_eq!(world.err(FsRequest::Readlink { ino: file }), FsError::Invalid);
     assert_eq!(world.err(FsRequest::Link { ino: dir, parent: ROOT, name: n() }), FsError::NotPermitted);
-    assert_eq!(world.err(FsRequest::Unlink { parent: ROOT, name: name("dir") }), FsError::IsDirectory);
-    assert_eq!(world.err(FsRequest::Rmdir { parent: ROOT, name: name("file") }), FsError::NotDirectory);
+    assert_eq!(
+        world.err(FsRequest::Unlink { parent: ROOT, name: name("dir"), checked: Default::default() }),
+        FsError::IsDirectory
+    );
+    assert_eq!(
+        world.err(FsRequest::Rmdir { parent: ROOT, name: name("file"), checked: Default::default() }),
+        FsError::NotDirectory
+    );
     world.file(dir, "in");
-    assert_eq!(world.err(FsRequest::Rmdir { parent: ROOT, name: name("dir") }), FsError::NotEmpty);
+    assert_eq!(
+        world.err(FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() }),
+        FsError::NotEmpty
+    );
     assert_eq!(
         world.err(FsRequest::Mknod {
             parent: ROOT,
@@ -228,7 +237,7 @@ fn invalid_operations_fail_with_the_right_errno() {
 fn removed_directory_accepts_no_entry() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
-    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() }).unwrap();
     assert_eq!(world.attr(dir).nlink, 0);
     assert_eq!(world.err(FsRequest::Mkdir { parent: dir, name: name("x"), new: new(0) }), FsError::NotFound);
     let file = world.file(ROOT, "f");

@@ -374,6 +374,7 @@ async fn retry_gets_its_first_reply_from_every_leader() {
         new_parent: Ino::ROOT,
         new_name: name("renamed"),
         mode: RenameMode::Replace,
+        checked: Default::default(),
     };
     other.fs(rename).await.unwrap();
     for _ in 0..3 {

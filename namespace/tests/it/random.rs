@@ -150,11 +150,19 @@ impl<S: Write> Run<S> {
             }
             14..=16 => {
                 let expected = self.model.remove(parent, x, false);
-                self.push(client, FsRequest::Unlink { parent: Ino(parent), name: name(x) }, expected);
+                self.push(
+                    client,
+                    FsRequest::Unlink { parent: Ino(parent), name: name(x), checked: Default::default() },
+                    expected,
+                );
             }
             17 => {
                 let expected = self.model.remove(parent, x, true);
-                self.push(client, FsRequest::Rmdir { parent: Ino(parent), name: name(x) }, expected);
+                self.push(
+                    client,
+                    FsRequest::Rmdir { parent: Ino(parent), name: name(x), checked: Default::default() },
+                    expected,
+                );
             }
             18..=22 => {
                 let mode =
@@ -167,6 +175,7 @@ impl<S: Write> Run<S> {
                     new_parent: Ino(other),
                     new_name: name(y),
                     mode,
+                    checked: Default::default(),
                 };
                 self.push(client, request, expected);
             }
@@ -446,7 +455,7 @@ fn acknowledged_request_is_not_executed_again() {
     let first = world.command(FsRequest::Mkdir { parent, name: name("a"), new: new(0o755) });
     let answer = world.batch(vec![first.clone()]).answers.remove(0);
     assert!(matches!(answer, Ok(Outcome::Fs(FsReply::Attr(_)))));
-    world.fs(FsRequest::Rmdir { parent, name: name("a") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent, name: name("a"), checked: Default::default() }).unwrap();
     let mut later = world.command(FsRequest::Mkdir { parent, name: name("b"), new: new(0o755) });
     later.caller.as_mut().unwrap().answered_below = CallSeq(later.caller.unwrap().seq.0);
     world.batch(vec![later]).answers.remove(0).unwrap();

@@ -3,12 +3,14 @@
 use bytes::Bytes;
 use namespace::auth::restrictions::Guard;
 use namespace::txn::TxnError;
+use wire::grant::GrantRequest;
 use wire::id::{DirCookie, Ino};
 use wire::meta::*;
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
-use crate::harness::{ROOT, World, acquire, name, new};
+use crate::harness::{IMMUTABLE, ROOT, World, acquire, name, new, set_flags};
 
 const DENIED: Result<(), Status> = Err(Status::Denied);
 const EPERM: Result<(), Status> = Err(Status::Fs(FsError::NotPermitted));
@@ -16,7 +18,13 @@ const NO_ROOT: Restrictions = Restrictions { read_only: false, no_root: true, di
 
 impl World {
     fn admit(&self, restrictions: Restrictions, request: &mut FsRequest) -> Result<(), Status> {
-        let guard = Guard { state: self.store(), restrictions, is_open: &|_| Ok(false) };
+        let guard = Guard {
+            state: self.store(),
+            restrictions,
+            version: 4,
+            is_open: &|_| Ok(false),
+            has_write_lease: &|_| Ok(false),
+        };
         guard.admit(request).map_err(|fail| match fail {
             TxnError::Status(status) => status,
             TxnError::Store(error) => panic!("{error}"),
@@ -73,7 +81,7 @@ fn mkdir(parent: Ino) -> FsRequest {
 }
 
 fn unlink(parent: Ino, text: &str) -> FsRequest {
-    FsRequest::Unlink { parent, name: name(text) }
+    FsRequest::Unlink { parent, name: name(text), checked: Default::default() }
 }
 
 fn rename(parent: Ino, text: &str, new_parent: Ino, new_text: &str) -> FsRequest {
@@ -83,6 +91,7 @@ fn rename(parent: Ino, text: &str, new_parent: Ino, new_text: &str) -> FsRequest
         new_parent,
         new_name: name(new_text),
         mode: RenameMode::Replace,
+        checked: Default::default(),
     }
 }
 
@@ -216,4 +225,59 @@ fn client_without_root_creates_nothing_owned_by_root() {
     );
     world.expect(NO_ROOT, DENIED, [link(roots, tmp)]);
     world.expect(NO_ROOT, Ok(()), [unlink(tmp, "users")]);
+}
+
+#[test]
+fn grants_follow_the_rights_on_the_file() {
+    let mut world = World::new();
+    let [secret, public, program, drop_box] =
+        [("secret", 0o600), ("public", 0o644), ("program", 0o711), ("drop", 0o622)]
+            .map(|(text, mode)| world.roots_file(ROOT, text, mode, 0));
+    let frozen = world.file(ROOT, "frozen");
+    world.fs(set_flags(frozen, IMMUTABLE)).unwrap();
+    let grant = |ino, write| FsRequest::Grant(Added(GrantRequest { ino, write }));
+    world.expect(
+        NO_ROOT,
+        Ok(()),
+        [grant(public, false), grant(program, false), grant(drop_box, true), grant(frozen, false)],
+    );
+    world.expect(
+        NO_ROOT,
+        DENIED,
+        [grant(secret, false), grant(public, true), grant(program, true), grant(drop_box, false)],
+    );
+    world.expect(NO_ROOT, EPERM, [grant(frozen, true)]);
+    let read_only = Restrictions { read_only: true, ..NO_ROOT };
+    world.expect(read_only, Err(FsError::ReadOnly.into()), [grant(drop_box, true)]);
+
+    // The holder of the write lease can flush after a `chmod`.
+    let holder = Guard {
+        state: world.store(),
+        restrictions: NO_ROOT,
+        version: 4,
+        is_open: &|_| Ok(true),
+        has_write_lease: &|_| Ok(true),
+    };
+    assert_eq!([true, false].map(|write| holder.admit(&mut grant(secret, write)).is_ok()), [true, false]);
+}
+
+#[test]
+fn client_without_root_cannot_swap_an_entry_after_its_check() {
+    let mut world = World::new();
+    let [from, to] = ["from", "to"].map(|text| world.roots_dir(text, 0o777));
+    let roots = world.mkdir(from, "roots");
+    world.give_to_root(roots, 0o755, 0);
+    world.mkdir(from, "own");
+    let claimed =
+        KernelCheck { uid: 0, groups: None, source: SeenEntry::Inode(roots), target: SeenEntry::Absent };
+    for claimed in [None, Some(Box::new(claimed))] {
+        let mut request = rename(from, "own", to, "moved");
+        if let FsRequest::Rename { checked, .. } = &mut request {
+            checked.0 = claimed;
+        }
+        assert_eq!(world.admit(NO_ROOT, &mut request), Ok(()));
+        world.rename((from, "own"), (from, "roots"), RenameMode::Exchange).unwrap();
+        assert_eq!(world.fs(request).map(drop), DENIED);
+        world.rename((from, "own"), (from, "roots"), RenameMode::Exchange).unwrap();
+    }
 }

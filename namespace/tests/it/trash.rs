@@ -49,8 +49,8 @@ impl World {
     }
 }
 
-/// An unlinked or replaced file keeps its inode, and its path below the day's directory in the trash. Pipes and
-/// directories are freed as usual.
+/// An unlinked or replaced file keeps its inode, and its path below the day's directory in the trash. Pipes, and
+/// directories in the trash, are freed as usual.
 #[test]
 fn file_that_loses_its_last_name_goes_to_the_trash() {
     let mut world = World::new();
@@ -95,8 +95,34 @@ fn file_that_loses_its_last_name_goes_to_the_trash() {
     assert_eq!(world.path(file), "/dir/sub/file");
     world.unlink(day, "state").unwrap();
     assert!(world.is_orphan(old));
-    world.fs(FsRequest::Rmdir { parent: day, name: name("sub") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: day, name: name("sub"), checked: Default::default() }).unwrap();
     assert!(world.is_orphan(stored), "directories are freed as usual");
+    world.assert_consistent();
+}
+
+/// A removed directory is freed, and the trash gets one with its path and permissions. A young one leaves no trace.
+#[test]
+fn removed_directory_is_kept() {
+    let mut world = World::new();
+    let top = world.mkdir(ROOT, "top");
+    world.set_trash(top, TrashRule::Keep { for_s: 9, min_age_s: 60 }).unwrap();
+    let tree = world.mkdir(top, "tree");
+    let (empty, full) = (world.mkdir(tree, "empty"), world.mkdir(tree, "full"));
+    world.chmod(empty, 0o710);
+    world.file(full, "file");
+    world.now += 60;
+    world.mkdir(tree, "young");
+    world.unlink(full, "file").unwrap();
+    for (parent, text) in [(tree, "empty"), (tree, "full"), (tree, "young"), (top, "tree")] {
+        world.fs(FsRequest::Rmdir { parent, name: name(text), checked: Default::default() }).unwrap();
+    }
+    assert!([empty, full, tree].iter().all(|ino| world.is_orphan(*ino)));
+    let day = [".trash", "1970-01-01"].iter().fold(top, |at, text| world.lookup(at, text).unwrap().ino);
+    let stored = world.lookup(day, "tree").unwrap();
+    assert_eq!((world.attr(day).size, stored.size), (1, 2));
+    let empty = world.lookup(stored.ino, "empty").unwrap();
+    assert_eq!((empty.kind, empty.mode, empty.size), (FileKind::Directory, 0o710, 0));
+    assert_eq!(world.lookup(stored.ino, "full").unwrap().size, 1);
     world.assert_consistent();
 }
 
@@ -276,7 +302,7 @@ fn users_cannot_create_or_replace_the_trash() {
     assert_eq!(world.set_trash(trash, keep), Err(FsError::Invalid.into()));
     assert_eq!(world.set_trash(dir, TrashRule::Keep { for_s: 0, min_age_s: 0 }), Err(Status::Malformed));
     // An empty trash can be removed, and is recreated when needed.
-    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash"), checked: Default::default() }).unwrap();
     let request = FsRequest::Mkdir { parent: dir, name: name(".trash"), new: new(0o777) };
     assert_eq!(world.err(request), FsError::NotPermitted);
     let file = world.file(other, "file");
@@ -309,7 +335,7 @@ fn disabled_trash_is_removed_when_empty() {
     assert_eq!(world.discard(dir, vec![(day, name("file")), (trash, name("1970-01-01"))]), (2, 4096));
     assert!(world.trashes().is_empty() && world.attr(dir).size == 0);
     world.set_trash(dir, TrashRule::Free).unwrap();
-    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() }).unwrap();
     assert!(world.trashes().is_empty(), "the rule is removed with its directory");
     world.assert_consistent();
 }
@@ -357,7 +383,7 @@ fn file_that_the_trash_cannot_take_is_freed() {
     world.enable_trash(dir);
     let (full, damaged, lost) =
         (world.file(dir, "full"), world.file(dir, "damaged"), world.file(dir, "lost"));
-    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: dir, name: name(".trash"), checked: Default::default() }).unwrap();
     world.corrupt_inode(dir, |dir| dir.nlink = MAX_DIR_LINKS);
     world.unlink(dir, "full").unwrap();
     assert!(world.is_orphan(full));
@@ -421,13 +447,13 @@ proptest! {
                 }
                 6 | 7 => {
                     victim = Some((parent, x.clone()));
-                    FsRequest::Unlink { parent, name: x }
+                    FsRequest::Unlink { parent, name: x, checked: Default::default() }
                 }
                 8 | 9 => {
                     victim = Some((other, y.clone()));
-                    FsRequest::Rename { parent, name: x, new_parent: other, new_name: y, mode }
+                    FsRequest::Rename { parent, name: x, new_parent: other, new_name: y, mode, checked: Default::default() }
                 }
-                10 => FsRequest::Rmdir { parent, name: x },
+                10 => FsRequest::Rmdir { parent, name: x, checked: Default::default() },
                 _ => {
                     let changes = AttrChanges { mode: Some(0o700 | n & 0o77), ..AttrChanges::default() };
                     FsRequest::SetAttr { ino: parent, changes }
@@ -512,7 +538,7 @@ impl Client {
                 FsRequest::Create { parent, name: name.clone(), new: new(0o644), exclusive: true, access };
             let ino = self.attr(create).await.unwrap().ino;
             self.write_and_release(ino, CREATORS_GRANT, bytes).await;
-            self.fs(FsRequest::Unlink { parent, name }).await.unwrap();
+            self.fs(FsRequest::Unlink { parent, name, checked: Default::default() }).await.unwrap();
         }
     }
 }
@@ -569,7 +595,14 @@ async fn clock_that_was_ahead_expires_nothing_early() {
         client.remove_files(expiring, 1, 10).await;
         let parent = client.find("passing/.trash").await.unwrap();
         let (new_parent, mode) = (parent, RenameMode::Replace);
-        let rename = FsRequest::Rename { parent, name: name(&today), new_parent, new_name: name(day), mode };
+        let rename = FsRequest::Rename {
+            parent,
+            name: name(&today),
+            new_parent,
+            new_name: name(day),
+            mode,
+            checked: Default::default(),
+        };
         client.fs(rename).await.unwrap();
         let old = format!("passing/.trash/{day}");
         until("the old day has expired", async || client.find(&old).await.is_none().then_some(())).await;
@@ -598,6 +631,7 @@ async fn full_cluster_discards_the_oldest_trash() {
             new_parent: parent,
             new_name: name(day),
             mode: RenameMode::Replace,
+            checked: Default::default(),
         };
         client.fs(rename).await.unwrap();
     }

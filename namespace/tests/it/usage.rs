@@ -145,7 +145,7 @@ fn directory_quota_stops_growth() {
     for text in ["2", "3", "4"] {
         world.unlink(ann, text).unwrap();
     }
-    world.fs(FsRequest::Rmdir { parent: home, name: name("ann") }).unwrap();
+    world.fs(FsRequest::Rmdir { parent: home, name: name("ann"), checked: Default::default() }).unwrap();
     world.limit(QuotaOf::Dir(home), None, None);
     assert_eq!(listed(&mut world), Vec::<bytes::Bytes>::new());
     world.assert_consistent();

@@ -53,10 +53,11 @@ async fn watcher_gets_a_change_at_once() {
     theirs.attr(mkdir(Ino::ROOT, "more")).await.unwrap();
     let nothing = watch(&ours, dir, Some(events.until), 50).await;
     assert_eq!((nothing.changes.len(), nothing.until.0), (0, events.until.0 + 1));
-    theirs.fs(FsRequest::Rmdir { parent: dir, name: name("x") }).await.unwrap();
+    theirs.fs(FsRequest::Rmdir { parent: dir, name: name("x"), checked: Default::default() }).await.unwrap();
     let after = watch(&ours, dir, Some(nothing.until), 30_000).await.until;
     let waiting = watch(&ours, dir, Some(after), 30_000);
-    let removed = theirs.fs(FsRequest::Rmdir { parent: Ino::ROOT, name: name("d") });
+    let removed =
+        theirs.fs(FsRequest::Rmdir { parent: Ino::ROOT, name: name("d"), checked: Default::default() });
     let (events, removed) = timeout(LONG, async { tokio::join!(waiting, removed) }).await.unwrap();
     assert!(removed.is_ok() && events.gone && events.changes.is_empty());
     cluster.assert_consistent().await;

@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::fleet::{Fleet, LIMIT};
-use brickyard_tests::{HostCluster, Run, Shape, wait};
+use brickyard_tests::{HostCluster, Run, Shape, seed, uncached, wait};
 use serde_json::Value;
 
 const SHAPE: Shape = Shape { bricks: 1, replicas: 1 };
@@ -190,5 +190,53 @@ fn one_of_several_servers_keeps_its_address() -> Result<()> {
         cluster.client().run(binary()?).args(["namespace", "move", "--listen", "192.0.2.1:7000", "--dir"]);
     ensure!(refusal(moving.arg(&dir))?.contains("one of several"));
     ensure!(!std::fs::read_to_string(dir.join("member.json"))?.contains("192.0.2.1"));
+    cluster.finish()
+}
+
+/// The mount needs new grants from a new leader, and then from a server without a quorum.
+#[test]
+fn restricted_mount_reads_on_without_its_leader() -> Result<()> {
+    let mut cluster = HostCluster::prepare(SHAPE)?;
+    (0..2).try_for_each(|number| cluster.add_member(number))?;
+    cluster.add_brick(0)?;
+    cluster.allow_log("");
+    let trusted = cluster.add_mount()?;
+    let data = seed::bytes(1, 0, 100_000);
+    for (name, mode) in [("shared", 0o666), ("unread", 0o644), ("secret", 0o600)] {
+        let mut file = std::fs::File::create(trusted.join(name))?;
+        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
+        file.write_all(&data).and_then(|()| file.sync_all())?;
+    }
+    let token = cluster.token("client", &["--no-root"])?;
+    cluster.start_mount_with(&format!(",token={token}"))?;
+    let dir = cluster.mountpoint().to_owned();
+    let is_denied = |name| {
+        std::fs::read(dir.join(name)).is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+    };
+    ensure!(is_denied("secret"), "the mount is not restricted");
+
+    let mut open = std::fs::File::options().append(true).open(dir.join("shared"))?;
+    open.write_all(&data).and_then(|()| open.sync_all())?;
+    cluster.leader()?.kill9()?;
+    open.write_all(&data).and_then(|()| open.sync_all())?;
+    drop(open);
+    ensure!(uncached::read(trusted.join("shared"))? == data.repeat(3));
+    ensure!(uncached::read(dir.join("shared"))? == data.repeat(3));
+
+    cluster.leader()?.kill9()?;
+    wait::until_true("the mount only reads", LIMIT, || {
+        Ok(cluster.mount.log().lines().iter().any(|line| line.contains("READ-ONLY")))
+    })?;
+    ensure!(is_denied("secret"), "root's file is readable");
+    ensure!(
+        uncached::read(dir.join("unread"))? == data && uncached::read(dir.join("shared"))? == data.repeat(3)
+    );
+    for server in cluster.namespace_processes().into_iter().filter(|server| !server.runs()) {
+        server.start()?;
+    }
+    wait::until_true("the mount writes again", LIMIT, || {
+        Ok(std::fs::write(dir.join("shared"), &data).is_ok())
+    })?;
+    ensure!(uncached::read(trusted.join("shared"))? == data);
     cluster.finish()
 }

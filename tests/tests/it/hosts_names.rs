@@ -2,13 +2,16 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::{HostCluster, Shape, seed, wait};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const ROUNDS: u64 = 100;
@@ -122,5 +125,102 @@ fn a_file_removed_elsewhere_lives_while_it_is_open() -> Result<()> {
         wait::until_true("it is freed", LIMIT, || Ok(cluster.status()?["orphans"] == 0))?;
     }
     cluster.check(true)?;
+    cluster.finish()
+}
+
+const USER: u32 = 2001;
+const OTHER_USER: u32 = 2002;
+const SHARED_GROUP: u32 = 3000;
+
+fn make_dir(path: &Path, mode: u32, owner: u32) -> Result<()> {
+    fs::create_dir(path)?;
+    chown(path, Some(owner), Some(SHARED_GROUP))?;
+    Ok(fs::set_permissions(path, PermissionsExt::from_mode(mode))?)
+}
+
+/// Repeats `step` as [`USER`] on one machine, while root repeats `meanwhile` on the other.
+fn race(
+    dirs: &[PathBuf; 2],
+    step: impl Fn(&Path) -> Result<()> + Sync,
+    meanwhile: impl Fn(&Path) -> Result<()> + Sync,
+) -> Result<()> {
+    let is_over = AtomicBool::new(false);
+    // `both` runs the second machine's work in a thread of its own, which may therefore change its user.
+    let work = |machine, dir: &Path| {
+        if machine == 0 {
+            while !is_over.load(Ordering::SeqCst) {
+                meanwhile(dir)?;
+            }
+            return Ok(());
+        }
+        let as_user = || {
+            set_thread_groups(&[Gid::from_raw(SHARED_GROUP)])?;
+            set_thread_gid(Gid::from_raw(USER))?;
+            set_thread_uid(Uid::from_raw(USER))?;
+            (0..ROUNDS).try_for_each(|_| step(dir))
+        };
+        let result = as_user();
+        is_over.store(true, Ordering::SeqCst);
+        result
+    };
+    both(dirs, work).map(drop)
+}
+
+/// Exchanges two entries, unless one is missing.
+fn swap(dir: &Path) -> Result<()> {
+    match renameat_with(CWD, dir.join("a"), CWD, dir.join("b"), RenameFlags::EXCHANGE) {
+        Err(rustix::io::Errno::NOENT) => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+/// Moves the entry `a` to `to` and back. Returns its owner, or `None` if the user may not move it.
+fn move_and_return(dir: &Path, to: &str) -> Result<Option<u32>> {
+    match fs::rename(dir.join("a"), dir.join(to)) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(None),
+        moved => moved.context("the rename")?,
+    }
+    let owner = dir.join(to).metadata()?.uid();
+    fs::rename(dir.join(to), dir.join("a"))
+        .with_context(|| format!("a directory of user {owner} has been moved"))?;
+    Ok(Some(owner))
+}
+
+/// One machine keeps exchanging a user's directory with another user's, while the user renames one of the two names.
+#[test]
+fn swapping_an_entry_gets_no_user_past_a_permission() -> Result<()> {
+    let (cluster, dirs) = two_machines()?;
+    // The parent's mode, the mode of the other user's directory, the new name, and whether the user may move both.
+    let cases =
+        [(0o1777, 0o777, "new", false), (0o777, 0o755, "out/new", false), (0o777, 0o775, "out/new", true)];
+    for (number, (parent_mode, mode, to, is_permitted)) in cases.into_iter().enumerate() {
+        let dirs = dirs.each_ref().map(|dir| dir.join(number.to_string()));
+        make_dir(&dirs[0], parent_mode, 0)?;
+        for (name, mode, owner) in [("out", 0o777, 0), ("a", 0o755, USER), ("b", mode, OTHER_USER)] {
+            make_dir(&dirs[0].join(name), mode, owner)?;
+        }
+        let step = |dir: &Path| {
+            let owner = move_and_return(dir, to)?;
+            ensure!(
+                if is_permitted { owner.is_some() } else { owner != Some(OTHER_USER) },
+                "moved: {owner:?}"
+            );
+            Ok(())
+        };
+        race(&dirs, step, swap).with_context(|| format!("case {number}"))?;
+    }
+    cluster.finish()
+}
+
+/// Two machines replace one of a user's files in a sticky directory again and again. No call fails.
+#[test]
+fn racing_renames_over_one_name_succeed() -> Result<()> {
+    let (cluster, dirs) = two_machines()?;
+    fs::set_permissions(&dirs[0], PermissionsExt::from_mode(0o1777))?;
+    let replace = |dir: &Path, name: &str| {
+        std::os::unix::fs::fchown(File::create_new(dir.join(name))?, Some(USER), None)?;
+        Ok(fs::rename(dir.join(name), dir.join("target"))?)
+    };
+    race(&dirs, |dir| replace(dir, "by-user"), |dir| replace(dir, "by-root"))?;
     cluster.finish()
 }

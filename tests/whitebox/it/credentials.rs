@@ -14,22 +14,23 @@ use wire::brick::{BrickCall, BrickProtocol, BrickRequest, ChainRef, WriteOp, Wri
 use wire::chunk::ChunkKey;
 use wire::id::{CallSeq, Ino, NodeId, SessionId};
 use wire::meta::Attr;
-use wire::net::{Authority, CallError, MemoryHub, Net, NetConfig, Restrictions};
+use wire::net::{Authority, CallError, Endpoint, MemoryHub, Net, NetConfig, Restrictions};
 use wire::status::{FsError, Status};
 
-const FILE_BYTES: usize = 100_000;
+pub const FILE_BYTES: usize = 100_000;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// A cluster with `/own/file`, `/other/file`, root's `/own/secret`, and a client with a restricted credential.
-struct Scene {
-    cluster: Cluster,
-    client: Client,
-    net: Net,
-    credential: PathBuf,
+pub struct Scene {
+    pub cluster: Cluster,
+    pub client: Client,
+    pub net: Net,
+    pub namespace: Endpoint,
+    pub credential: PathBuf,
 }
 
 impl Scene {
-    async fn new(restrictions: impl FnOnce(Ino) -> Restrictions) -> Result<Scene> {
+    pub async fn new(restrictions: impl FnOnce(Ino) -> Restrictions) -> Result<Scene> {
         let cluster = Cluster::start(Options { more: vec!["--shared".into()], ..Options::default() })?;
         for dir in ["own", "other"] {
             std::fs::write(cluster.dir(dir)?.join("file"), seed::bytes(1, 0, FILE_BYTES))?;
@@ -49,7 +50,7 @@ impl Scene {
         let namespace = endpoints.lines().next().context("no endpoints")?.parse()?;
         let net = Net::new(&issued, MemoryHub::new(), NetConfig::default())?;
         let client = Client::connect(ClientConfig::new(node, vec![namespace]), net.clone()).await?;
-        Ok(Scene { cluster, client, net, credential })
+        Ok(Scene { cluster, client, net, namespace, credential })
     }
 
     async fn read(&self, path: &str) -> Result<Vec<u8>, Error> {
@@ -58,7 +59,7 @@ impl Scene {
         self.client.release(file).await.map(|()| data.to_vec())
     }
 
-    async fn write(&self, path: &str) -> Result<(), Error> {
+    pub async fn write(&self, path: &str) -> Result<(), Error> {
         let file = self.client.create_path(path.as_bytes(), 0o644, OpenOptions::read_write()).await?;
         self.client.write_at(&file, 0, &seed::bytes(2, 0, FILE_BYTES)).await?;
         self.client.fsync(&file).await?;
@@ -76,7 +77,7 @@ impl Scene {
         let brick = chain.head().context("no head")?;
         let request =
             request(ChainRef { id: chain.id, epoch: chain.epoch }, ChunkKey { ino: file.ino, index: 0 });
-        let (call, endpoint) = (BrickCall { brick, map: map.epoch, request }, map.bricks[&brick].endpoint);
+        let (call, endpoint) = (BrickCall::new(brick, map.epoch, request), map.bricks[&brick].endpoint);
         match self
             .net
             .request::<BrickProtocol>(&endpoint, &call, Default::default(), Instant::now() + LIMIT)
@@ -88,7 +89,7 @@ impl Scene {
         }
     }
 
-    async fn finish(self) -> Result<()> {
+    pub async fn finish(self) -> Result<()> {
         self.client.shutdown().await?;
         self.cluster.check()?;
         self.cluster.finish()

@@ -2,5 +2,7 @@
 //! mount would send. They are a package of their own, so that the other end-to-end tests link no storage crate.
 
 mod credentials;
+mod grants;
 mod hosts_leaders;
+mod mixed_versions;
 mod repair;

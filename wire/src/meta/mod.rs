@@ -48,8 +48,8 @@ pub use file_lease::{
 };
 pub use flags::{FLAGS_XATTR, FileFlags};
 pub use fs::{
-    Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, LegacyFlush, NewInode, RenameMode,
-    ReservedInodes, StatFs, XattrMode,
+    Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, KernelCheck, LegacyFlush, NewInode,
+    RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
 };
 pub use listing::{InlineData, List, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};

@@ -134,6 +134,18 @@ impl Crypto {
         Ok(())
     }
 
+    /// The certificate and the key that this program presents.
+    pub(crate) fn own_key(&self) -> Arc<CertifiedKey> {
+        self.presented.current()
+    }
+
+    /// The holder of a certificate, if the cluster's authority has issued it and it is valid now.
+    pub(crate) fn verify_holder(&self, certificate: &CertificateDer<'_>) -> Result<Holder, CredentialError> {
+        let name = ServerName::try_from(self.server_name()).map_err(unusable)?;
+        self.verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map_err(unusable)?;
+        Holder::of(certificate)
+    }
+
     pub(crate) fn server(&self) -> Arc<ServerConfig> {
         self.server.clone()
     }

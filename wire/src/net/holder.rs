@@ -23,14 +23,14 @@ use crate::id::{ClusterId, Ino};
 
 const LIMIT_SUFFIX: &str = ".limit.brickyard";
 
-/// The restrictions on a client. The default restricts nothing.
+/// The restrictions on a client, which the namespace and the bricks enforce. The default restricts nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Restrictions {
-    /// The client may not write. The namespace and the bricks enforce this.
+    /// The client may not write.
     pub read_only: bool,
-    /// The client has only rights that a user other than root could have. The namespace enforces this.
+    /// The client has only rights that a user other than root could have.
     pub no_root: bool,
-    /// The client can access only the tree under this directory. The namespace enforces this.
+    /// The client can access only the tree under this directory.
     pub dir: Option<Ino>,
 }
 
@@ -38,6 +38,11 @@ impl Restrictions {
     /// Whether anything is restricted.
     pub fn any(&self) -> bool {
         *self != Restrictions::default()
+    }
+
+    /// Whether the client's rights differ between files. Bricks then demand a [grant](crate::grant) for each file.
+    pub fn hides_files(&self) -> bool {
+        self.no_root || self.dir.is_some()
     }
 
     fn labels(&self) -> impl Iterator<Item = String> {

@@ -49,6 +49,7 @@ mod quic;
 mod quic_server;
 mod records;
 mod serving;
+mod signing;
 mod stream;
 mod tcp;
 mod tls;

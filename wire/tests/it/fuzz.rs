@@ -33,7 +33,7 @@ fn mangled_messages_are_decoded_or_rejected() {
         BrickRequest::QueryVersions { chain, keys: vec![key; 3], wait: true },
         BrickRequest::Ping.to_relay(BrickId(4)).unwrap(),
     ];
-    let calls = requests.map(|request| BrickCall { brick: BrickId(1), map: MapEpoch(5), request });
+    let calls = requests.map(|request| BrickCall::new(BrickId(1), MapEpoch(5), request));
     let mut messages: Vec<Vec<u8>> = calls.iter().map(|call| postcard::to_stdvec(call).unwrap()).collect();
     let map = ClusterMap::new(ClusterId([1; 16]), 2);
     messages.push(postcard::to_stdvec(&Ok::<_, Status>(MetaReply::Cluster(ClusterReply::Map(map)))).unwrap());

@@ -1,11 +1,12 @@
 //! Metadata operations on directory entries.
-//!
-//! 1. A rename or link never becomes durable before the data that it publishes (`a_rename_waits_for_its_data`).
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
-use wire::meta::{Attr, DirEntry, FileKind, FsReply, FsRequest, Name, NewInode, RenameMode, TRASH_NAME};
+use wire::meta::{
+    Attr, DirEntry, FileKind, FsReply, FsRequest, KernelCheck, Name, NewInode, RenameMode, TRASH_NAME,
+};
 use wire::status::FsError;
+use wire::version::{CHECKED_REMOVALS, Since};
 
 use super::Client;
 use crate::client::lease::{Listed, Need, OpenDir};
@@ -122,13 +123,24 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn unlink(&self, parent: Ino, name: Name) -> Result<(), Error> {
+        self.unlink_checked(parent, name, None).await
+    }
+
+    /// The same after the kernel has checked the permissions.
+    pub(crate) async fn unlink_checked(
+        &self,
+        parent: Ino,
+        name: Name,
+        checked: Option<KernelCheck>,
+    ) -> Result<(), Error> {
+        let checked = self.if_supported(checked);
         let work = async {
             self.flush_before_removal(parent, &name).await?;
             self.namespace().before_removal(parent);
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
-            match self.namespace().unlink_here(parent, &name) {
+            match self.namespace().unlink_here(parent, &name, checked.0.as_deref()) {
                 Some(removed) => removed,
-                None => self.done(FsRequest::Unlink { parent, name }).await,
+                None => self.done(FsRequest::Unlink { parent, name, checked }).await,
             }
         };
         self.run("unlink", parent, work).await
@@ -139,19 +151,30 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn rmdir(&self, parent: Ino, name: Name) -> Result<(), Error> {
+        self.rmdir_checked(parent, name, None).await
+    }
+
+    /// The same after the kernel has checked the permissions.
+    pub(crate) async fn rmdir_checked(
+        &self,
+        parent: Ino,
+        name: Name,
+        checked: Option<KernelCheck>,
+    ) -> Result<(), Error> {
+        let checked = self.if_supported(checked);
         let work = async {
             self.namespace().before_removal(parent);
             self.namespace().before_subdir_change(parent, &name).await;
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
-            match self.namespace().rmdir_here(parent, &name) {
+            match self.namespace().rmdir_here(parent, &name, checked.0.as_deref()) {
                 Some(removed) => removed,
-                None => self.done(FsRequest::Rmdir { parent, name }).await,
+                None => self.done(FsRequest::Rmdir { parent, name, checked }).await,
             }
         };
         self.run("rmdir", parent, work).await
     }
 
-    /// Renames an entry, after making the renamed file's data durable.
+    /// Renames an entry, after making the data at or below it durable, whichever client wrote it.
     ///
     /// # Errors
     /// As [`Client::lookup`].
@@ -163,7 +186,18 @@ impl Client {
         new_name: Name,
         mode: RenameMode,
     ) -> Result<(), Error> {
-        let work = self.move_link(parent, name, new_parent, new_name, mode);
+        self.rename_checked((parent, name), (new_parent, new_name), mode, None).await
+    }
+
+    /// The same after the kernel has checked the permissions.
+    pub(crate) async fn rename_checked(
+        &self,
+        (parent, name): (Ino, Name),
+        (new_parent, new_name): (Ino, Name),
+        mode: RenameMode,
+        checked: Option<KernelCheck>,
+    ) -> Result<(), Error> {
+        let work = self.move_link(parent, name, new_parent, new_name, mode, checked);
         self.run("rename", parent, work).await
     }
 
@@ -217,51 +251,6 @@ impl Client {
         Ok(attr)
     }
 
-    /// Rule 1.
-    async fn sync_before_publishing(&self, ino: Ino) -> Result<(), Error> {
-        let Some(inode) = self.files.table.get(ino) else { return Ok(()) };
-        self.files.write_delegated(&inode);
-        let is_clean = inode.state().writeback.is_clean();
-        if is_clean { Ok(()) } else { self.files.sync(vec![inode]).await }
-    }
-
-    /// The inode of an entry that an operation is about to change. The operation itself reports a missing entry.
-    async fn inode_of_entry(&self, parent: Ino, name: &Name) -> Result<Option<Attr>, Error> {
-        if let Some(known) = self.namespace().known_name(parent, name) {
-            return Ok(known);
-        }
-        match self.look_up(parent, name.clone()).await {
-            Err(error) if error.is_gone() => Ok(None),
-            found => found.map(Some),
-        }
-    }
-
-    async fn sync_entry_before_publishing(&self, parent: Ino, name: &Name) -> Result<(), Error> {
-        if !self.files.table.is_any_active() {
-            return Ok(());
-        }
-        match self.inode_of_entry(parent, name).await? {
-            // Any file with unstable data may be below it.
-            Some(attr) if attr.kind == FileKind::Directory => self.sync_data().await,
-            Some(attr) => self.sync_before_publishing(attr.ino).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Flushes the size of a closed file whose entry is about to be removed or replaced. The trash keeps no empty file.
-    async fn flush_before_removal(&self, parent: Ino, name: &Name) -> Result<(), Error> {
-        if self.files.closings.is_any() {
-            self.files.flush_closings().await;
-        }
-        if !self.files.backlog.is_empty()
-            && let Some(attr) = self.inode_of_entry(parent, name).await?
-            && let Some(inode) = self.files.backlog.get(attr.ino)
-        {
-            self.files.write_back(&inode).await?;
-        }
-        Ok(())
-    }
-
     /// The entries after a cookie, without attributes. The client caches them under a read lease.
     pub(crate) async fn list(&self, ino: Ino, after: DirCookie) -> Result<Listed, Error> {
         self.run("readdir", ino, self.namespace().list(ino, after)).await
@@ -272,6 +261,11 @@ impl Client {
         self.namespace().open_dir(ino)
     }
 
+    /// The field of a request for a check, which stays empty until the cluster version allows it.
+    fn if_supported(&self, checked: Option<KernelCheck>) -> Since<4, Option<Box<KernelCheck>>> {
+        Since(checked.filter(|_| self.map().version() >= CHECKED_REMOVALS).map(Box::new))
+    }
+
     async fn move_link(
         &self,
         parent: Ino,
@@ -279,7 +273,9 @@ impl Client {
         new_parent: Ino,
         new_name: Name,
         mode: RenameMode,
+        checked: Option<KernelCheck>,
     ) -> Result<(), Error> {
+        let checked = self.if_supported(checked);
         self.rpc().may_change()?;
         if matches!(mode, RenameMode::Replace | RenameMode::Whiteout) {
             self.flush_before_removal(new_parent, &new_name).await?;
@@ -292,9 +288,14 @@ impl Client {
             self.namespace().before_subdir_change(parent, &name).await;
         }
         let _entry = self.namespace().enter_dirs([parent, new_parent]).await;
-        match self.namespace().rename_here((parent, &name), (new_parent, &new_name), mode) {
+        match self.namespace().rename_here(
+            (parent, &name),
+            (new_parent, &new_name),
+            mode,
+            checked.0.as_deref(),
+        ) {
             Some(renamed) => renamed,
-            None => self.done(FsRequest::Rename { parent, name, new_parent, new_name, mode }).await,
+            None => self.done(FsRequest::Rename { parent, name, new_parent, new_name, mode, checked }).await,
         }
     }
 

@@ -8,18 +8,16 @@
 //! 4. A request that is only slow is not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see
 //!    [`super::throttle`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::brick::{
     BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, WriteOp, WriterId,
 };
 use wire::chunk::ChunkKey;
-use wire::durability::{Holders, Verdict};
+use wire::durability::Holders;
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
 use wire::layout::{FileLayout, Piece};
 use wire::map::{Chain, ClusterMap, ReplicaState};
@@ -49,27 +47,6 @@ const BYTES_A_TIMEOUT: u64 = 512 << 10;
 pub(crate) struct Changed {
     pub(crate) holders: Holders,
     pub(crate) allocated_delta_bytes: i64,
-}
-
-/// The replies of bricks to a commit.
-#[derive(Debug)]
-pub(crate) struct Commits {
-    boots: BTreeMap<BrickId, Result<BootId, Error>>,
-    /// The cluster map after the replies.
-    map: Arc<ClusterMap>,
-}
-
-impl Commits {
-    /// Whether a write that was acknowledged before the commit is durable.
-    pub(crate) fn judge(&self, holders: &Holders) -> Verdict {
-        let boot = |brick| self.boots.get(&brick).and_then(|boot| boot.as_ref().ok().copied());
-        holders.judge(self.map.chains.get(&holders.chain), boot)
-    }
-
-    /// The first brick that did not commit.
-    pub(crate) fn failure(&self) -> Option<(BrickId, &Error)> {
-        self.boots.iter().find_map(|(brick, boot)| Some((*brick, boot.as_ref().err()?)))
-    }
 }
 
 /// Whether a replica is down that may return with a block that the others cannot read.
@@ -112,7 +89,7 @@ impl Rpc {
     }
 
     /// One attempt of one call.
-    async fn brick_once(
+    pub(super) async fn brick_once(
         &self,
         map: &ClusterMap,
         brick: BrickId,
@@ -129,7 +106,7 @@ impl Rpc {
         add(&self.metrics.brick_calls, 1);
         let _counted = Counted::new(self.loads.of(asked));
         let request = if through.is_some() { request.to_relay(brick)? } else { request };
-        let call = BrickCall { brick: asked, map: map.epoch, request };
+        let call = BrickCall::new(asked, map.epoch, request);
         let life = |brick: BrickId| map.bricks.get(&brick).map(|info| info.boot);
         let ended = |brick: BrickId, detail: &str| {
             self.loads.shun(brick);
@@ -401,31 +378,5 @@ impl Rpc {
             }
             self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
         }
-    }
-
-    /// Makes a brick's acknowledged writes durable, in one attempt. Returns the brick's incarnation.
-    async fn commit_brick(&self, brick: BrickId, deadline: Instant) -> Result<BootId, Error> {
-        let map = self.map();
-        let attempt = deadline.min(Instant::now() + self.config.attempt_timeout);
-        match self.brick_once(&map, brick, BrickRequest::Commit, Bytes::new(), attempt).await {
-            Ok((BrickReply::Committed { boot }, _)) => Ok(boot),
-            Ok(_) => Err(Error::unexpected(format!("brick {brick}"), "committed")),
-            Err(error) => Err(Error::of_call(format!("brick {brick}"), error)),
-        }
-    }
-
-    /// Asks bricks to commit, all at once and each once.
-    pub(crate) async fn commit(self: &Arc<Self>, bricks: BTreeSet<BrickId>, deadline: Instant) -> Commits {
-        let mut calls = JoinSet::new();
-        for brick in bricks {
-            let rpc = self.clone();
-            calls.spawn(async move { (brick, rpc.commit_brick(brick, deadline).await) });
-        }
-        let mut boots = BTreeMap::new();
-        while let Some(done) = calls.join_next().await {
-            // A task that panicked counts as a brick that did not answer.
-            boots.extend(done);
-        }
-        Commits { boots, map: self.map() }
     }
 }

@@ -19,6 +19,7 @@ use super::guards::{self, ProcessTrees};
 use super::handles::Handles;
 use super::kernel::{Handler, InitOptions, Interrupts, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
+use super::lookups::{Caller, Lookups};
 use super::pages;
 use super::removed::Removed;
 use super::same_call::SameCall;
@@ -60,6 +61,7 @@ pub(crate) struct Adapter {
     /// The last lookup of each thread, with [`Client::changes`] before it.
     same_call: Arc<SameCall<(Attr, u64)>>,
     by_name: Arc<ByName>,
+    lookups: Arc<Lookups>,
     removed: Arc<Removed>,
     cached: Arc<CachedFiles>,
     shared_memory: Arc<SharedMemoryFiles>,
@@ -139,6 +141,7 @@ impl Adapter {
             in_trash: Arc::default(),
             same_call: Arc::default(),
             by_name: Arc::default(),
+            lookups: Arc::default(),
             removed: Arc::default(),
             cached: Arc::default(),
             shared_memory: Arc::default(),
@@ -312,8 +315,9 @@ impl Adapter {
         if let Some(dir) = changes::watched(request.node) {
             return self.watch(dir, &request.operation, reply);
         }
+        let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
         match request.operation {
-            O::Lookup { name } => self.lookup(request.pid, ino, name, reply),
+            O::Lookup { name } => self.lookup(caller, ino, name, reply),
             O::GetAttr { .. } | O::StatX => self.getattr(ino, &request.operation, reply),
             O::SetAttr(set) => self.setattr((ino, request.uid), set, reply),
             O::ReadLink => {
@@ -344,17 +348,10 @@ impl Adapter {
                 let new = new_inode(request, mode, umask);
                 self.spawn_entry(reply, |client| async move { client.mkdir(ino, entry, new).await });
             }
-            O::Unlink { name: entry } => {
-                let is_watch = changes::is_watch(entry);
-                let entry = or_reply!(reply, name(entry));
-                self.spawn_nothing(reply, |client| async move {
-                    let done = client.unlink(ino, entry).await;
-                    if is_watch { changes::refused(done) } else { done }
-                });
-            }
-            O::RmDir { name } => self.rmdir(ino, name, reply),
+            O::Unlink { name } => self.unlink(caller, ino, name, reply),
+            O::RmDir { name } => self.rmdir(caller, ino, name, reply),
             O::Rename { name, new_parent, new_name, flags } => {
-                self.rename((ino, name), (self.ino(new_parent), new_name), flags, reply);
+                self.rename(caller, (ino, name), (self.ino(new_parent), new_name), flags, reply);
             }
             O::Link { node, .. } if changes::watched(node).is_some() => reply.error(Errno::PERM),
             O::Link { node, name: entry } => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{Attr, AttrChanges, FileKind, RenameMode};
+use wire::meta::{Attr, AttrChanges, FileKind, KernelCheck, RenameMode};
 
 use super::Adapter;
 use crate::client::Client;
@@ -15,6 +15,7 @@ use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
 use crate::mount::lent::LookupKind;
+use crate::mount::lookups::{Caller, PendingLookup};
 use crate::mount::{changes, pages, sqlite};
 
 impl Adapter {
@@ -32,7 +33,21 @@ impl Adapter {
         self.spawn_entry_for(valid, Error::errno_of_name, reply, work);
     }
 
-    pub(super) fn lookup(&self, thread: u32, parent: Ino, entry: &[u8], reply: Reply) {
+    /// Whether another client could change an entry so that the kernel would have rejected this caller.
+    fn needs_recheck(&self, caller: Caller) -> bool {
+        self.sharing == Sharing::Shared && caller.uid != 0
+    }
+
+    fn kernel_check(
+        &self,
+        caller: Caller,
+        source: (Ino, &[u8]),
+        target: Option<(Ino, &[u8])>,
+    ) -> Option<KernelCheck> {
+        self.needs_recheck(caller).then(|| self.lookups.check(caller, source, target))
+    }
+
+    pub(super) fn lookup(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
         match entry {
             // Asked for by NFS servers that come back with an old handle.
             b".." if parent != self.root => {
@@ -42,17 +57,23 @@ impl Adapter {
             _ => {
                 let is_watch = changes::is_watch(entry);
                 let in_trash = self.in_trash.has_name(parent, entry);
-                let shared_memory = sqlite::is_shared_memory(entry).then(|| self.shared_memory.clone());
+                let thread = caller.thread;
+                let pending = match self.needs_recheck(caller) {
+                    true => self.lookups.begin(caller, (parent, entry)),
+                    false => PendingLookup::default(),
+                };
+                let shared_memory =
+                    sqlite::is_shared_memory(entry).then(|| (self.shared_memory.clone(), self.files.clone()));
                 let entry = or_reply!(reply, name(entry));
                 let by_name = self.by_name.clone();
                 let note = move |ino| {
                     by_name.found(thread, ino);
-                    shared_memory.iter().for_each(|files| files.add(ino));
+                    shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
                 };
                 if in_trash && !is_watch {
                     let known = self.in_trash.clone();
                     return self.spawn_found(Validity::NONE, reply, |client| async move {
-                        let found = client.lookup(parent, entry).await?;
+                        let found = pending.finish(client.lookup(parent, entry).await)?;
                         note(found.ino);
                         if found.kind == FileKind::Directory {
                             known.add(found.ino);
@@ -63,11 +84,15 @@ impl Adapter {
                 match self.client.known_name(parent, &entry) {
                     Some(Some(attr)) if !is_watch => {
                         note(attr.ino);
+                        pending.found(Some(&attr));
                         return self.tell_known(&attr, LookupKind::ByName, |valid| {
                             valid.entry(self.root, reply, &attr)
                         });
                     }
-                    Some(None) if !is_watch => return reply.error(Errno::NOENT),
+                    Some(None) if !is_watch => {
+                        pending.found(None);
+                        return reply.error(Errno::NOENT);
+                    }
                     _ => {}
                 }
                 let same_call = self.same_call.clone();
@@ -76,7 +101,7 @@ impl Adapter {
                         return changes::lookup(&client, parent, entry).await;
                     }
                     let changes = client.changes();
-                    let found = client.lookup(parent, entry).await?;
+                    let found = pending.finish(client.lookup(parent, entry).await)?;
                     note(found.ino);
                     same_call.tell(thread, found.ino, (found.clone(), changes));
                     Ok(found)
@@ -122,7 +147,18 @@ impl Adapter {
         });
     }
 
-    pub(super) fn rmdir(&self, parent: Ino, entry: &[u8], reply: Reply) {
+    pub(super) fn unlink(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
+        let (is_watch, checked) =
+            (changes::is_watch(entry), self.kernel_check(caller, (parent, entry), None));
+        let entry = or_reply!(reply, name(entry));
+        self.spawn_nothing(reply, |client| async move {
+            let done = client.unlink_checked(parent, entry, checked).await;
+            if is_watch { changes::refused(done) } else { done }
+        });
+    }
+
+    pub(super) fn rmdir(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
+        let checked = self.kernel_check(caller, (parent, entry), None);
         let entry = or_reply!(reply, name(entry));
         if self.sharing == Sharing::Sole {
             // The kernel keeps the removed directory's attributes itself.
@@ -136,7 +172,7 @@ impl Adapter {
                 Some(attr) => attr,
                 None => client.lookup(parent, entry.clone()).await?,
             };
-            client.rmdir(parent, entry).await?;
+            client.rmdir_checked(parent, entry, checked).await?;
             removed.note(attr);
             Ok(())
         });
@@ -171,7 +207,14 @@ impl Adapter {
         });
     }
 
-    pub(super) fn rename(&self, from: (Ino, &[u8]), to: (Ino, &[u8]), flags: u32, reply: Reply) {
+    pub(super) fn rename(
+        &self,
+        caller: Caller,
+        from: (Ino, &[u8]),
+        to: (Ino, &[u8]),
+        flags: u32,
+        reply: Reply,
+    ) {
         let flags = RenameFlags::from_bits_retain(flags);
         let mode = if flags.is_empty() {
             RenameMode::Replace
@@ -187,11 +230,11 @@ impl Adapter {
             return reply.error(Errno::INVAL);
         };
         let (parent, new_parent) = (from.0, to.0);
-        let is_watch = changes::is_watch(from.1);
+        let (is_watch, checked) = (changes::is_watch(from.1), self.kernel_check(caller, from, Some(to)));
         let entry = or_reply!(reply, name(from.1));
         let new_entry = or_reply!(reply, name(to.1));
         self.spawn_nothing(reply, |client| async move {
-            let done = client.rename(parent, entry, new_parent, new_entry, mode).await;
+            let done = client.rename_checked((parent, entry), (new_parent, new_entry), mode, checked).await;
             if is_watch { changes::refused(done) } else { done }
         });
     }

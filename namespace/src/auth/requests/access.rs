@@ -34,6 +34,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Paths(_)
             | C::Unreachable { .. }
             | C::Holdings { .. }
+            | C::LeaderTime(_)
             | C::ReplaceBrick { .. },
         ) => {
             matches!(role, Role::Brick | Role::Admin)
@@ -151,15 +152,20 @@ impl Auth {
         session: Option<SessionId>,
         check: impl FnOnce(&Guard<'_>) -> TxnResult<()>,
     ) -> Result<(), Status> {
-        let is_open = |ino| {
+        let has_write_lease = |ino| -> TxnResult<bool> {
             let Some(session) = session else { return Ok(false) };
-            let is_open = self.coherence.opens().has_open(session, ino);
-            Ok(is_open || self.ctx.db.get(&keys::writer(ino, session))?.is_some())
+            Ok(self.ctx.db.get(&keys::writer(ino, session))?.is_some())
+        };
+        let is_open = |ino| -> TxnResult<bool> {
+            let is_open = session.is_some_and(|session| self.coherence.opens().has_open(session, ino));
+            Ok(is_open || has_write_lease(ino)?)
         };
         self.ctx.to_status(check(&Guard {
             state: &*self.ctx.db,
             restrictions: peer.restrictions,
+            version: self.ctx.map().version(),
             is_open: &is_open,
+            has_write_lease: &has_write_lease,
         }))
     }
 }

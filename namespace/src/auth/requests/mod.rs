@@ -1,5 +1,6 @@
-//! The access check that every request passes, and the requests about tokens and credentials.
+//! The access check that every request passes, and the requests about tokens, credentials and access grants.
 
 mod access;
 mod credentials;
+pub(super) mod grants;
 pub mod join;

@@ -62,7 +62,7 @@ impl Bricks {
             }
             std::future::pending().await
         };
-        let call = BrickCall { brick: brick.id, map, request: request.clone() };
+        let call = BrickCall::new(brick.id, map, request.clone());
         tokio::select! {
             biased;
             answer = self.request_directly(brick, call, deadline) => answer,

@@ -22,17 +22,21 @@ impl Servers {
         ClusterReply::QuorumStatus { partitioned: cut_off, applied: has, map: news }
     }
 
-    /// Serves a read from this server's own state.
+    /// Serves a request with `read`, which answers it from this server's own state.
     ///
     /// # Errors
     /// [`Status::NotLeader`] if the server is not partitioned, or the error of the read itself.
-    pub(crate) fn stale_read(&self, request: &FsRequest) -> Result<FsReply, Status> {
+    pub(crate) fn stale_read(
+        &self,
+        request: &FsRequest,
+        read: impl FnOnce() -> Result<FsReply, Status>,
+    ) -> Result<FsReply, Status> {
         if !request.allows_stale_read() {
             return Err(Status::Malformed);
         }
         self.check_partitioned()?;
         self.ctx.metrics.read();
-        let reply = self.coherence.query_local(request);
+        let reply = read();
         // If contact has returned meanwhile, a leader may have acknowledged newer changes before the read.
         self.check_partitioned()?;
         reply

@@ -134,7 +134,7 @@ async fn list(reclaim: &Reclaim, brick: BrickId, after: Option<ChunkKey>) -> Opt
     let map = reclaim.ctx.map();
     let to = map.bricks.get(&brick).filter(|b| b.alive)?.endpoint;
     let request = BrickRequest::Files { after, max: COLLECT_PAGE };
-    let call = BrickCall { brick, map: map.epoch, request };
+    let call = BrickCall::new(brick, map.epoch, request);
     let deadline = Instant::now() + reclaim.ctx.config.list_timeout;
     match reclaim.ctx.net.request::<BrickProtocol>(&to, &call, Bytes::new(), deadline).await {
         Ok((BrickReply::Files { last_chunks: lasts, end }, _)) => {

@@ -132,6 +132,31 @@ impl Acl {
         named & self.mask.unwrap_or(7) | self.other
     }
 
+    /// Whether a user has a right on an inode with this owner and group. `None` if that depends on the user's groups,
+    /// and those are unknown.
+    pub fn permits(
+        &self,
+        (owner, gid): (u32, u32),
+        uid: u32,
+        groups: Option<&[u32]>,
+        right: u16,
+    ) -> Option<bool> {
+        let masked = |rights: u16| rights & self.mask.unwrap_or(7) & right != 0;
+        if uid == owner {
+            return Some(self.owner & right != 0);
+        }
+        if let Some((_, rights)) = self.users.iter().find(|(id, _)| *id == uid) {
+            return Some(masked(*rights));
+        }
+        let as_other = self.other & right != 0;
+        let mut entries = self.groups.iter().copied().chain([(gid, self.group)]);
+        let Some(groups) = groups else {
+            return entries.all(|(_, rights)| masked(rights) == as_other).then_some(as_other);
+        };
+        let own = entries.filter(|(id, _)| groups.contains(id)).map(|(_, rights)| masked(rights));
+        Some(own.max().unwrap_or(as_other))
+    }
+
     /// Whether the permission bits express the whole ACL.
     pub fn is_minimal(&self) -> bool {
         self.mask.is_none()
@@ -158,6 +183,15 @@ fn load(txn: &Txn<'_>, ino: Ino, inode: &Inode, name: &[u8]) -> TxnResult<Option
     }
     let value: Option<Bytes> = txn.load(&keys::xattr(ino, name))?;
     Ok(value.map(|value| Acl::decode(&value)).transpose()?.flatten())
+}
+
+/// The access ACL of an inode, or the one that its permission bits express.
+pub fn of_inode(txn: &Txn<'_>, ino: Ino, inode: &Inode) -> TxnResult<Acl> {
+    Ok(load(txn, ino, inode, ACL_ACCESS)?.unwrap_or_else(|| {
+        let mut acl = Acl { owner: 0, users: Vec::new(), group: 0, groups: Vec::new(), mask: None, other: 0 };
+        acl.set_mode(inode.mode);
+        acl
+    }))
 }
 
 fn store(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, name: &[u8], acl: &Acl) -> TxnResult<()> {

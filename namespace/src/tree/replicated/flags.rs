@@ -122,11 +122,11 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<bool> {
         | F::Symlink { parent, name, .. } => forbid_adding(txn, *parent, name)?,
         F::CreateUnnamed { parent, .. } => flags(parent)?.immutable,
         F::Link { ino, parent, name } => forbid_linking(txn, *ino, *parent, name)?,
-        F::Unlink { parent, name } | F::Rmdir { parent, name } => match txn.entry(*parent, name)? {
+        F::Unlink { parent, name, .. } | F::Rmdir { parent, name, .. } => match txn.entry(*parent, name)? {
             Some(entry) => protect_entry(txn, *parent, entry.ino)?,
             None => false,
         },
-        F::Rename { parent, name, new_parent, new_name, mode } => {
+        F::Rename { parent, name, new_parent, new_name, mode, .. } => {
             forbid_renaming(txn, (*parent, name), (*new_parent, new_name), *mode)?
         }
         F::SetAttr { ino, changes } => forbid_changes(flags(ino)?, changes),

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::brick::BrickRequest;
+use crate::grant::LeaderTime;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::map::{ClusterMap, MapChange};
 use crate::meta::{
@@ -129,4 +130,6 @@ pub enum ClusterReply {
     Backup(Added<4, BackupReply>),
     /// The server's clocks.
     Clock(Added<4, ClockReading>),
+    /// The time on the clock by which access grants expire.
+    LeaderTime(Added<4, LeaderTime>),
 }

@@ -279,6 +279,8 @@ pub enum ClusterRequest {
     /// Reads the clocks of the leader, or without a session those of the receiving server. A mount includes the last
     /// [offset](super::ClockReading::offset_ms) that it has measured. -> `Clock`
     Clock(Added<4, Option<i64>>),
+    /// From a brick: reads the clock by which access grants expire. -> `LeaderTime`
+    LeaderTime(Added<4, ()>),
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::grant::AccessGrant;
 use crate::id::{DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use crate::layout::FileLayout;
 use crate::meta::{
@@ -10,6 +11,7 @@ use crate::meta::{
     Timestamp, TrashSetting,
 };
 use crate::status::FsError;
+use crate::version::Added;
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,6 +178,8 @@ pub enum FsReply {
     Page(Box<Page>),
     /// The inline data of several files.
     Inline(Vec<InlineData>),
+    /// An access grant.
+    Grant(Added<4, Box<AccessGrant>>),
 }
 
 impl FsReply {

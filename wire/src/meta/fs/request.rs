@@ -5,14 +5,17 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::grant::GrantRequest;
 use crate::id::{BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, SessionId};
 use crate::meta::{
-    Access, AttrChanges, DeferredSetAttr, DelegatedStep, FileKind, LeaseRequest, LegacyFlush, Limits, List,
-    LockKind, LockRange, LockRequest, Name, NewInode, QuotaOf, RenameMode, Timestamp, TrashRule, XattrMode,
+    Access, AttrChanges, DeferredSetAttr, DelegatedStep, FileKind, KernelCheck, LeaseRequest, LegacyFlush,
+    Limits, List, LockKind, LockRange, LockRequest, Name, NewInode, QuotaOf, RenameMode, Timestamp,
+    TrashRule, XattrMode,
 };
+use crate::version::{Added, Since};
 
 /// The operations on directory entries and inodes. The namespace does not check owners and modes. The client's kernel
-/// does (`default_permissions`).
+/// does (`default_permissions`). See [`KernelCheck`] for the exception.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum FsRequest {
@@ -108,6 +111,8 @@ pub enum FsRequest {
         parent: Ino,
         /// The name of the entry.
         name: Name,
+        /// What the caller's kernel has checked.
+        checked: Since<4, Option<Box<KernelCheck>>>,
     },
     /// Removes an empty directory. -> `Done`
     Rmdir {
@@ -115,6 +120,8 @@ pub enum FsRequest {
         parent: Ino,
         /// The name of the entry.
         name: Name,
+        /// What the caller's kernel has checked.
+        checked: Since<4, Option<Box<KernelCheck>>>,
     },
     /// Renames an entry. -> `Done`
     Rename {
@@ -128,6 +135,8 @@ pub enum FsRequest {
         new_name: Name,
         /// How to treat an existing target.
         mode: RenameMode,
+        /// What the caller's kernel has checked.
+        checked: Since<4, Option<Box<KernelCheck>>>,
     },
     /// Lists a directory in a stable order. The client adds `.` and `..`, and chooses their cookies. -> `Entries`
     ReadDir {
@@ -406,6 +415,8 @@ pub enum FsRequest {
     List(List),
     /// Reads the inline data of at most [`crate::meta::MAX_INLINE_BATCH`] files. It skips files without any. -> `Inline`
     GetInline(Vec<Ino>),
+    /// Asks for the grant that bricks demand from a restricted client. -> `Grant`
+    Grant(Added<4, GrantRequest>),
 }
 
 impl FsRequest {
@@ -446,6 +457,7 @@ impl FsRequest {
                 | ListTrashes { .. }
                 | List(_)
                 | GetInline(_)
+                | Grant(Added(GrantRequest { write: false, .. }))
         )
     }
 
@@ -477,6 +489,7 @@ impl FsRequest {
             | AwaitRecall { .. }
             | List(_)
             | GetInline(_)
+            | Grant(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
@@ -555,6 +568,7 @@ impl FsRequest {
             Lease(request) => request.inode(),
             Lock(lock) | TestLock(lock) | Self::AwaitLock { lock, .. } => Some(lock.ino),
             Watch { dir, .. } => Some(*dir),
+            Grant(request) => Some(request.0.ino),
             List(list) => Some(list.dir),
             GetQuota(QuotaOf::Dir(ino)) | SetQuota { of: QuotaOf::Dir(ino), .. } => Some(*ino),
             ListTrashes { of } => *of,

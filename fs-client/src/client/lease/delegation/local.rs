@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::{DirCookie, Ino, SessionId};
 use wire::meta::{
-    Attr, AttrChanges, DelegatedOp, FileKind, LEASE, MAX_SYMLINK_BYTES, MAX_UNFLUSHED_STEPS, Name, NewInode,
-    RenameMode, SetTime, Timestamp,
+    Attr, AttrChanges, DelegatedOp, FileKind, KernelCheck, LEASE, MAX_SYMLINK_BYTES, MAX_UNFLUSHED_STEPS,
+    Name, NewInode, RenameMode, SeenEntry, SetTime, Timestamp,
 };
 use wire::status::FsError;
 
@@ -215,27 +215,47 @@ impl Namespace {
     }
 
     /// Removes a name that is not a directory's.
-    pub(crate) fn unlink_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
-        self.change_in_delegation(parent, |state, when| match state.trees.unlink(parent, name, when)? {
-            Ok(ino) => {
-                state.step(when, DelegatedOp::Unlink { parent, name: name.clone(), ino });
-                self.leases.forget_these(&[ino]);
-                Some(Ok(()))
+    pub(crate) fn unlink_here(
+        &self,
+        parent: Ino,
+        name: &Name,
+        checked: Option<&KernelCheck>,
+    ) -> Option<Result<(), Error>> {
+        self.change_in_delegation(parent, |state, when| {
+            if checked.is_some_and(|checked| state.needs_recheck((parent, name), checked.source)) {
+                return None;
             }
-            Err(error) => failed(error),
+            match state.trees.unlink(parent, name, when)? {
+                Ok(ino) => {
+                    state.step(when, DelegatedOp::Unlink { parent, name: name.clone(), ino });
+                    self.leases.forget_these(&[ino]);
+                    Some(Ok(()))
+                }
+                Err(error) => failed(error),
+            }
         })
     }
 
     /// Removes an empty directory.
-    pub(crate) fn rmdir_here(&self, parent: Ino, name: &Name) -> Option<Result<(), Error>> {
-        self.change_in_delegation(parent, |state, when| match state.trees.rmdir(parent, name, when)? {
-            Ok(ino) => {
-                state.step(when, DelegatedOp::Rmdir { parent, name: name.clone(), ino });
-                // The namespace ends the delegation of a directory that it removes.
-                state.roots.remove(&ino);
-                Some(Ok(()))
+    pub(crate) fn rmdir_here(
+        &self,
+        parent: Ino,
+        name: &Name,
+        checked: Option<&KernelCheck>,
+    ) -> Option<Result<(), Error>> {
+        self.change_in_delegation(parent, |state, when| {
+            if checked.is_some_and(|checked| state.needs_recheck((parent, name), checked.source)) {
+                return None;
             }
-            Err(error) => failed(error),
+            match state.trees.rmdir(parent, name, when)? {
+                Ok(ino) => {
+                    state.step(when, DelegatedOp::Rmdir { parent, name: name.clone(), ino });
+                    // The namespace ends the delegation of a directory that it removes.
+                    state.roots.remove(&ino);
+                    Some(Ok(()))
+                }
+                Err(error) => failed(error),
+            }
         })
     }
 
@@ -245,11 +265,18 @@ impl Namespace {
         (parent, name): (Ino, &Name),
         (new_parent, new_name): (Ino, &Name),
         mode: RenameMode,
+        checked: Option<&KernelCheck>,
     ) -> Option<Result<(), Error>> {
         if !matches!(mode, RenameMode::Replace | RenameMode::NoReplace) {
             return None;
         }
         self.change_in_delegation(parent, |state, when| {
+            if let Some(checked) = checked
+                && (state.needs_recheck((parent, name), checked.source)
+                    || state.needs_recheck((new_parent, new_name), checked.target))
+            {
+                return None;
+            }
             let replaced = state.trees.look_up(new_parent, new_name)?;
             if mode == RenameMode::NoReplace && replaced.is_some() {
                 let is_there = state.trees.look_up(parent, name)?.is_some();
@@ -272,14 +299,8 @@ impl Namespace {
         })
     }
 
-    /// Changes the attributes of a locally created inode, except its size. `then` gets the new attributes before any
-    /// other thread can see them.
-    pub(crate) fn set_attr_here(
-        &self,
-        ino: Ino,
-        changes: &AttrChanges,
-        then: impl FnOnce(&Attr),
-    ) -> Option<Attr> {
+    /// Changes the attributes of a locally created inode, except its size.
+    pub(crate) fn set_attr_here(&self, ino: Ino, changes: &AttrChanges) -> Option<Attr> {
         self.change_in_delegation(ino, |state, when| {
             let are_users_limited = state.roots.get(&state.trees.root_of(ino)?)?.only_for.is_some();
             if (changes.uid.is_some() && are_users_limited) || state.untold() >= MAX_UNFLUSHED_STEPS {
@@ -295,7 +316,6 @@ impl Namespace {
             } else {
                 state.step(when, DelegatedOp::SetAttr { ino, changes: *changes });
             }
-            then(&attr);
             Some(attr)
         })
     }
@@ -363,6 +383,18 @@ impl Namespace {
         self.in_delegation(parent, |state, _| Some(state.trees.look_up(parent, name)?.map(|child| child.ino)))
     }
 
+    /// The regular files below a directory, if all of them were created here. No other client can write to those.
+    pub(crate) fn own_files_below(&self, dir: Ino) -> Option<Vec<Ino>> {
+        self.in_delegation(dir, |state, _| {
+            state
+                .trees
+                .files_below(dir)?
+                .into_iter()
+                .map(|ino| state.trees.is_own(ino).then_some(ino))
+                .collect()
+        })
+    }
+
     /// A page of a delegated directory that has not changed since the grant.
     pub(crate) fn list_here(&self, dir: Ino, after: DirCookie) -> Option<Listed> {
         self.in_delegation(dir, |state, _| {
@@ -391,6 +423,15 @@ impl Namespace {
 }
 
 impl State {
+    /// Whether an entry of a sticky directory has changed since the kernel checked it, which may have been before the
+    /// delegation. The other rule that the namespace checks again is for moves of directories, and those are never local.
+    fn needs_recheck(&self, (parent, name): (Ino, &Name), seen: SeenEntry) -> bool {
+        const STICKY: u16 = 0o1000;
+        let present = self.trees.look_up(parent, name).flatten();
+        present.is_some_and(|child| seen != SeenEntry::Inode(child.ino))
+            && self.trees.attr(parent).is_none_or(|dir| dir.mode & STICKY != 0)
+    }
+
     /// The changes of the last queued step together with `newer` ones, if one step can make both.
     fn merge_with_last(&self, ino: Ino, newer: &AttrChanges) -> Option<AttrChanges> {
         let last = self.steps.back().filter(|step| step.session == self.session)?;

@@ -273,7 +273,9 @@ impl Leases {
             F::Lookup { .. } | F::GetAttr { .. } | F::List(_) => Vec::new(),
             F::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             F::Mkdir { parent, .. } | F::Mknod { parent, .. } | F::Symlink { parent, .. } => vec![*parent],
-            F::Create { parent, name, .. } | F::Unlink { parent, name } | F::Rmdir { parent, name } => {
+            F::Create { parent, name, .. }
+            | F::Unlink { parent, name, .. }
+            | F::Rmdir { parent, name, .. } => {
                 [Some(*parent), child(parent, name)].into_iter().flatten().collect()
             }
             F::Link { ino, parent, .. } => [Some(*parent), known(ino)].into_iter().flatten().collect(),
@@ -284,6 +286,7 @@ impl Leases {
             F::SetAttr { ino, .. } | F::SetXattr { ino, .. } | F::RemoveXattr { ino, .. } => {
                 vec![known(ino)?]
             }
+            F::Lease(LeaseRequest::RecallTree(_)) => return None,
             F::Lease(request) => vec![known(&request.inode()?)?],
             _ => return None,
         };

@@ -41,7 +41,7 @@ pub(super) fn follow(names: &mut HashMap<Ino, Names>, request: &FsRequest, made:
         | F::Mknod { parent, name, .. }
         | F::Symlink { parent, name, .. }
         | F::Link { parent, name, .. } => put(parent, name, made),
-        F::Unlink { parent, name } | F::Rmdir { parent, name } => {
+        F::Unlink { parent, name, .. } | F::Rmdir { parent, name, .. } => {
             if let Some(names) = names.get_mut(parent) {
                 names.known.remove(name);
             }
@@ -52,6 +52,7 @@ pub(super) fn follow(names: &mut HashMap<Ino, Names>, request: &FsRequest, made:
             new_parent,
             new_name,
             mode: RenameMode::Replace | RenameMode::NoReplace,
+            ..
         } => {
             let replaced = names.get(new_parent).and_then(|names| match names.known.get(new_name) {
                 None if !names.whole => None,

@@ -21,7 +21,7 @@ fn lookup() -> FsRequest {
 }
 
 fn remove() -> FsRequest {
-    FsRequest::Rmdir { parent: DIR, name: name() }
+    FsRequest::Rmdir { parent: DIR, name: name(), checked: Default::default() }
 }
 
 fn leases() -> Leases {
@@ -158,6 +158,7 @@ async fn names_are_known_on_after_a_change_from_here() {
         new_parent: to.0,
         new_name: named(to.1),
         mode,
+        checked: Default::default(),
     };
     // A directory that was made is empty.
     let mkdir = FsRequest::Mkdir { parent: ROOT, name: name(), new: new() };
@@ -207,7 +208,7 @@ async fn names_are_known_on_after_a_change_from_here() {
     // Another client has changed the directory too.
     tell(&make("f"), FsReply::Attr(file(13)), &[attr(DIR, 6), file(13)], &[]);
     assert_eq!((look(DIR, "e"), look(DIR, "f")), (None, None));
-    let unlink = FsRequest::Unlink { parent: DIR, name: named("f") };
+    let unlink = FsRequest::Unlink { parent: DIR, name: named("f"), checked: Default::default() };
     tell(&unlink, FsReply::Done, &[attr(DIR, 0)], &[]);
     assert_eq!(look(DIR, "f"), Some(None), "it is empty");
     // An inode that is recalled during a change is not cached afterwards.

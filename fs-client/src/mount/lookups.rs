@@ -1,0 +1,196 @@
+//! The entries that each thread has looked up last. They show on which inodes the kernel has checked a removal or rename.
+//!
+//! Those requests carry only names. On a shared mount, the calling thread looks up each name just before, while it holds
+//! the directory's lock, and the kernel checks the permissions on the result. The namespace gets that result as a
+//! [`KernelCheck`].
+//!
+//! 1. A result belongs to one thread and one entry, and is used once (`each_thread_gets_its_own_last_results`).
+//! 2. Threads outside the mount's PID namespace all have the number 0. Their result is unknown if their lookups of an
+//!    entry disagree (`threads_without_a_number_must_agree`).
+//! 3. A forgotten result is unknown, which never permits more (`old_threads_are_forgotten`).
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, Mutex};
+
+use wire::id::Ino;
+use wire::meta::{Attr, FileKind, KernelCheck, SeenEntry};
+
+use super::process;
+use crate::error::Error;
+use crate::locked;
+
+/// The results of at least this many threads are kept, and of at most twice as many.
+const THREADS: usize = 8192;
+/// The most groups that a request carries.
+const MAX_GROUPS: usize = 1024;
+
+/// The thread and the user behind a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Caller {
+    pub(super) thread: u32,
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+}
+
+/// A directory, and a keyed hash of a name in it.
+type EntryId = (Ino, u64);
+/// A thread. For thread 0, each entry has a key of its own.
+type Key = (u32, Option<EntryId>);
+
+fn key(thread: u32, entry: EntryId) -> Key {
+    (thread, (thread == 0).then_some(entry))
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Lookup {
+    entry: EntryId,
+    seen: SeenEntry,
+    is_dir: bool,
+}
+
+/// The last two lookups of each thread, newest first.
+#[derive(Debug, Default)]
+struct Table {
+    young: HashMap<Key, [Option<Lookup>; 2]>,
+    old: HashMap<Key, [Option<Lookup>; 2]>,
+}
+
+impl Table {
+    fn of(&mut self, key: Key) -> &mut [Option<Lookup>; 2] {
+        if self.young.len() >= THREADS {
+            self.old = std::mem::take(&mut self.young);
+        }
+        self.young.entry(key).or_insert_with(|| self.old.remove(&key).unwrap_or_default())
+    }
+
+    fn record(&mut self, thread: u32, mut lookup: Lookup) {
+        let [newest, before] = self.of(key(thread, lookup.entry));
+        match newest.filter(|newest| newest.entry == lookup.entry) {
+            Some(same) if thread == 0 && same.seen != lookup.seen => lookup.seen = SeenEntry::Unknown,
+            // The kernel repeats a lookup that has found another inode than its cache.
+            Some(_) => {}
+            None => *before = *newest,
+        }
+        *newest = Some(lookup);
+    }
+
+    fn take(&mut self, thread: u32, entry: EntryId) -> Option<Lookup> {
+        self.of(key(thread, entry)).iter_mut().find_map(|slot| slot.take_if(|lookup| lookup.entry == entry))
+    }
+}
+
+/// The last lookups of the threads that use a mount.
+#[derive(Debug, Default)]
+pub(super) struct Lookups {
+    names: RandomState,
+    table: Mutex<Table>,
+}
+
+/// A lookup whose result is to be recorded before the reply. It is empty if no check will need the result.
+#[derive(Default)]
+pub(super) struct PendingLookup(Option<(Arc<Lookups>, u32, EntryId)>);
+
+impl PendingLookup {
+    /// Records the inode of the entry, or its absence.
+    pub(super) fn found(&self, attr: Option<&Attr>) {
+        let Some((lookups, thread, entry)) = &self.0 else { return };
+        let seen = attr.map_or(SeenEntry::Absent, |attr| SeenEntry::Inode(attr.ino));
+        let is_dir = attr.is_some_and(|attr| attr.kind == FileKind::Directory);
+        locked(&lookups.table).record(*thread, Lookup { entry: *entry, seen, is_dir });
+    }
+
+    /// Records the result of a request, and passes it on. After an error, the kernel has no inode.
+    pub(super) fn finish(&self, result: Result<Attr, Error>) -> Result<Attr, Error> {
+        self.found(result.as_ref().ok());
+        result
+    }
+}
+
+impl Lookups {
+    fn id(&self, (parent, name): (Ino, &[u8])) -> EntryId {
+        (parent, self.names.hash_one(name))
+    }
+
+    /// Begins a lookup.
+    pub(super) fn begin(self: &Arc<Self>, caller: Caller, entry: (Ino, &[u8])) -> PendingLookup {
+        PendingLookup(Some((self.clone(), caller.thread, self.id(entry))))
+    }
+
+    /// What the kernel has checked for the removal of `source`, or for its rename to `target`.
+    pub(super) fn check(
+        &self,
+        caller: Caller,
+        source: (Ino, &[u8]),
+        target: Option<(Ino, &[u8])>,
+    ) -> KernelCheck {
+        let take = |entry| {
+            let entry = self.id(entry);
+            locked(&self.table).take(caller.thread, entry)
+        };
+        let lookups = [take(source), target.and_then(take)];
+        // Only the move of a directory depends on groups, and reading them costs a file of `/proc`.
+        let moves_dir = target.is_some_and(|(parent, _)| parent != source.0)
+            && lookups.iter().flatten().any(|lookup| lookup.is_dir);
+        let groups = moves_dir.then(|| process::supplementary_groups(caller.thread, caller.uid)).flatten();
+        let groups =
+            groups.filter(|groups| groups.len() < MAX_GROUPS).map(|more| [vec![caller.gid], more].concat());
+        let [source, target] = lookups.map(|lookup| lookup.map_or(SeenEntry::Unknown, |lookup| lookup.seen));
+        KernelCheck { uid: caller.uid, groups, source, target }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::meta::SeenEntry::{Absent, Inode, Unknown};
+
+    use super::*;
+    use crate::client::blank_attr;
+
+    const DIR: Ino = Ino(2);
+
+    fn caller(thread: u32) -> Caller {
+        Caller { thread, uid: 1000, gid: 1000 }
+    }
+
+    fn look_up(lookups: &Arc<Lookups>, thread: u32, name: &str, ino: Option<u64>) {
+        lookups.begin(caller(thread), (DIR, name.as_bytes())).found(ino.map(Ino).map(blank_attr).as_ref());
+    }
+
+    /// The results for a rename of `a` to `b`.
+    fn rename(lookups: &Lookups, thread: u32) -> [SeenEntry; 2] {
+        let check = lookups.check(caller(thread), (DIR, b"a".as_slice()), Some((DIR, b"b".as_slice())));
+        [check.source, check.target]
+    }
+
+    #[test]
+    fn each_thread_gets_its_own_last_results() {
+        let lookups = Arc::<Lookups>::default();
+        for (name, ino) in [("b", Some(4)), ("a", Some(5)), ("a", Some(6)), ("b", Some(7)), ("b", None)] {
+            look_up(&lookups, 1, name, ino);
+        }
+        look_up(&lookups, 2, "a", Some(8));
+        assert_eq!(rename(&lookups, 1), [Inode(Ino(6)), Absent]);
+        assert_eq!(rename(&lookups, 1), [Unknown, Unknown]);
+        assert_eq!(rename(&lookups, 2), [Inode(Ino(8)), Unknown]);
+    }
+
+    #[test]
+    fn threads_without_a_number_must_agree() {
+        let lookups = Arc::<Lookups>::default();
+        for (name, ino) in [("a", 5), ("b", 7), ("a", 6), ("c", 8), ("d", 9), ("a", 6), ("b", 7)] {
+            look_up(&lookups, 0, name, Some(ino));
+        }
+        assert_eq!(rename(&lookups, 0), [Unknown, Inode(Ino(7))]);
+        look_up(&lookups, 0, "a", Some(6));
+        assert_eq!(rename(&lookups, 0)[0], Inode(Ino(6)), "the kernel's retry starts again");
+    }
+
+    #[test]
+    fn old_threads_are_forgotten() {
+        let (lookups, last) = (Arc::<Lookups>::default(), 2 * THREADS as u32 + 1);
+        (1..=last).for_each(|thread| look_up(&lookups, thread, "a", Some(5)));
+        assert_eq!(rename(&lookups, last - THREADS as u32)[0], Inode(Ino(5)));
+        assert_eq!(rename(&lookups, 1)[0], Unknown);
+    }
+}

@@ -1,0 +1,286 @@
+//! Access grants: the namespace's signed permission for a restricted client to use one file's chunks.
+//!
+//! Bricks know no directories, owners or modes. They demand a grant from a client whose credential
+//! [hides files](crate::net::Restrictions::hides_files) (`docs/internals/access-grants.md`).
+//!
+//! 1. Only the key of a namespace server makes a valid grant, and no claim of it can be changed
+//!    (`only_a_namespace_server_can_sign`).
+//! 2. A request needs a grant for every file that it names (`requests_need_a_grant_for_each_file`).
+
+use std::collections::HashSet;
+use std::hash::Hash;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::brick::{BrickRequest, StaleRead, WriteOp};
+use crate::id::{Ino, MapEpoch, NodeId, SessionId};
+use crate::net::{CredentialError, Net};
+
+/// How long bricks accept a grant. A client replaces it after half of this time.
+pub const GRANT_LIFETIME: Duration = Duration::from_secs(30);
+
+/// Separates the signatures of grants from those that TLS makes with the same key.
+const SIGNED_PREFIX: &[u8] = b"brickyard access grant 1\0";
+/// The most entries in each cache of a [`Verifier`]. A full cache starts again.
+const MAX_VERIFIED: usize = 1 << 15;
+
+/// Asks for a grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GrantRequest {
+    /// The regular file.
+    pub ino: Ino,
+    /// Whether the grant is for writing. Otherwise it is for reading.
+    pub write: bool,
+}
+
+/// A reading of the leader's monotonic clock, by which grants expire. No wall clock is involved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LeaderTime {
+    /// A random id of the clock. Each leader term has its own.
+    pub clock: u64,
+    /// Milliseconds since the clock started.
+    pub ms: u64,
+}
+
+/// What a grant allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Right {
+    /// Reading.
+    Read,
+    /// Writing in this session. A write in another client's session could make bricks discard that client's writes.
+    Write(SessionId),
+}
+
+/// When a grant is valid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum GrantValidity {
+    /// The leader has issued the grant. It expires at this time.
+    Until(LeaderTime),
+    /// A server without a quorum has issued the grant. It allows only stale reads.
+    Stale {
+        /// The leader nonce in that server's map.
+        reign: u64,
+        /// The epoch of that map.
+        map: MapEpoch,
+    },
+}
+
+/// The signed content of a grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GrantClaims {
+    /// The node in the client's certificate.
+    pub holder: NodeId,
+    /// The file.
+    pub ino: Ino,
+    /// The access.
+    pub right: Right,
+    /// The period.
+    pub validity: GrantValidity,
+}
+
+/// A grant, with everything that a brick needs to verify it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessGrant {
+    /// The content.
+    pub claims: GrantClaims,
+    /// An ECDSA signature of the claims.
+    pub signature: Bytes,
+    /// The certificate of the namespace server that has signed, in DER.
+    pub certificate: Bytes,
+}
+
+/// An access to a file that a request needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// Its data.
+    Read(Ino),
+    /// The positions of its data and holes. Writers need those too, so any grant for the file is enough.
+    Extents(Ino),
+    /// A change of its data in a session.
+    Write(Ino, SessionId),
+}
+
+impl Need {
+    /// The needs of a write to a file. A clone also reads its source.
+    pub fn of_write(ino: Ino, session: SessionId, change: WriteOp) -> Vec<Need> {
+        match change {
+            WriteOp::Write { .. } | WriteOp::Punch { .. } => vec![Need::Write(ino, session)],
+            WriteOp::Clone { from, .. } => vec![Need::Write(ino, session), Need::Read(from.ino)],
+        }
+    }
+
+    /// The needs of a request. `None` if no grant allows it, as for a listing of all chunks. The caller unwraps a relay.
+    pub fn of(request: &BrickRequest) -> Option<Vec<Need>> {
+        use BrickRequest as R;
+        Some(match *request {
+            R::Commit | R::Ping => Vec::new(),
+            R::Read { key, .. } | R::StaleRead { read: StaleRead::Read { key, .. }, .. } => {
+                vec![Need::Read(key.ino)]
+            }
+            R::Extents { key, .. } | R::StaleRead { read: StaleRead::Extents { key }, .. } => {
+                vec![Need::Extents(key.ino)]
+            }
+            R::ListFile { ino, .. } | R::StaleRead { read: StaleRead::ListFile { ino, .. }, .. } => {
+                vec![Need::Extents(ino)]
+            }
+            R::Write { key, writer, change, .. } => Need::of_write(key.ino, writer.session, change),
+            _ => return None,
+        })
+    }
+}
+
+impl GrantClaims {
+    /// Whether the claims name the file and the access of a need.
+    pub fn covers(&self, need: Need) -> bool {
+        match need {
+            Need::Read(ino) => (self.ino, self.right) == (ino, Right::Read),
+            Need::Extents(ino) => self.ino == ino,
+            Need::Write(ino, session) => (self.ino, self.right) == (ino, Right::Write(session)),
+        }
+    }
+
+    /// Signs the claims with this program's key.
+    ///
+    /// # Errors
+    /// The key cannot sign.
+    pub fn sign(self, net: &Net) -> Result<AccessGrant, CredentialError> {
+        let (signature, certificate) = net.sign(&self.signed_bytes()?)?;
+        Ok(AccessGrant { claims: self, signature, certificate })
+    }
+
+    fn signed_bytes(&self) -> Result<Vec<u8>, CredentialError> {
+        let encoded = crate::codec::encode_body(self, |_| SIGNED_PREFIX.to_vec());
+        encoded.map(|(bytes, _)| bytes).map_err(|error| CredentialError::Crypto(error.to_string()))
+    }
+}
+
+/// Verifies the signatures of grants, each once.
+#[derive(Debug, Default)]
+pub struct Verifier {
+    claims: Mutex<HashSet<GrantClaims>>,
+    certificates: Mutex<HashSet<Bytes>>,
+}
+
+impl Verifier {
+    /// Checks that a namespace server of this program's cluster has signed the claims of a grant.
+    ///
+    /// # Errors
+    /// The certificate or the signature is invalid.
+    pub fn verify(&self, net: &Net, grant: &AccessGrant) -> Result<(), CredentialError> {
+        let AccessGrant { claims, signature, certificate } = grant;
+        check_once(&self.claims, claims, || {
+            check_once(&self.certificates, certificate, || net.check_namespace_certificate(certificate))?;
+            Net::check_signature(certificate, &claims.signed_bytes()?, signature)
+        })
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs `check`, unless `item` has passed it before.
+fn check_once<T: Clone + Eq + Hash>(
+    passed: &Mutex<HashSet<T>>,
+    item: &T,
+    check: impl FnOnce() -> Result<(), CredentialError>,
+) -> Result<(), CredentialError> {
+    if lock(passed).contains(item) {
+        return Ok(());
+    }
+    check()?;
+    let mut passed = lock(passed);
+    if passed.len() >= MAX_VERIFIED {
+        passed.clear();
+    }
+    passed.insert(item.clone());
+    Ok(())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::brick::{ChainRef, WriterId};
+    use crate::chunk::ChunkKey;
+    use crate::id::{CallSeq, ChainEpoch, ChainId, ClusterId};
+    use crate::net::{Authority, MemoryHub, NetConfig, Role};
+
+    const FILE: Ino = Ino(7);
+    const SESSION: SessionId = SessionId(3);
+    const CLAIMS: GrantClaims = GrantClaims {
+        holder: NodeId([1; 16]),
+        ino: FILE,
+        right: Right::Read,
+        validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
+    };
+
+    fn net(authority: &Authority, role: Role) -> Net {
+        let credential = authority.issue(role, NodeId([2; 16])).unwrap();
+        Net::new(&credential, MemoryHub::new(), NetConfig::default()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn only_a_namespace_server_can_sign() {
+        let [ours, other] = [(); 2].map(|()| Authority::create(ClusterId([7; 16])).unwrap());
+        let (brick, verifier) = (net(&ours, Role::Brick), Verifier::default());
+        let valid = CLAIMS.sign(&net(&ours, Role::Namespace)).unwrap();
+        let by_client = CLAIMS.sign(&net(&ours, Role::Client)).unwrap();
+        let invalid = [
+            AccessGrant { certificate: valid.certificate.clone(), ..by_client.clone() },
+            AccessGrant { certificate: Bytes::new(), ..valid.clone() },
+            by_client,
+            CLAIMS.sign(&brick).unwrap(),
+            CLAIMS.sign(&net(&other, Role::Namespace)).unwrap(),
+        ];
+        for (number, grant) in invalid.iter().enumerate() {
+            assert!(verifier.verify(&brick, grant).is_err(), "{number}");
+        }
+        verifier.verify(&brick, &valid).unwrap();
+        let changed = [
+            GrantClaims { holder: NodeId([9; 16]), ..CLAIMS },
+            GrantClaims { ino: Ino(8), ..CLAIMS },
+            GrantClaims { right: Right::Write(SESSION), ..CLAIMS },
+            GrantClaims { validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1001 }), ..CLAIMS },
+        ];
+        for claims in changed {
+            assert!(verifier.verify(&brick, &AccessGrant { claims, ..valid.clone() }).is_err(), "{claims:?}");
+        }
+        // The signature of known claims is not read again.
+        verifier.verify(&brick, &AccessGrant { signature: Bytes::new(), ..valid }).unwrap();
+    }
+
+    #[test]
+    fn requests_need_a_grant_for_each_file() {
+        let chain = ChainRef { id: ChainId(1), epoch: ChainEpoch(1) };
+        let [key, from] = [FILE, Ino(8)].map(|ino| ChunkKey { ino, index: 0 });
+        let reads = [
+            (BrickRequest::Read { chain, key, offset: 0, len: 1 }, Need::Read(FILE)),
+            (BrickRequest::Extents { chain, key }, Need::Extents(FILE)),
+            (BrickRequest::ListFile { chain, ino: FILE, from: 0, max: 1 }, Need::Extents(FILE)),
+        ];
+        for (request, need) in reads {
+            assert_eq!(Need::of(&request), Some(vec![need]));
+            assert_eq!(Need::of(&request.to_stale_read().unwrap()), Some(vec![need]));
+            assert!(CLAIMS.covers(need) && !GrantClaims { ino: from.ino, ..CLAIMS }.covers(need));
+        }
+        let (writer, change) =
+            (WriterId { session: SESSION, seq: CallSeq(1) }, WriteOp::Clone { from, offset: 0, len: 4096 });
+        let clone = BrickRequest::Write { chain, key, writer, answered_below: CallSeq(0), change };
+        assert_eq!(Need::of(&clone), Some(vec![Need::Write(FILE, SESSION), Need::Read(from.ino)]));
+        assert_eq!(Need::of(&BrickRequest::List { chain: None, after: None, max: 1 }), None);
+
+        let write = GrantClaims { right: Right::Write(SESSION), ..CLAIMS };
+        let needs = [
+            Need::Write(FILE, SESSION),
+            Need::Extents(FILE),
+            Need::Write(FILE, SessionId(4)),
+            Need::Read(FILE),
+        ];
+        assert_eq!(needs.map(|need| write.covers(need)), [true, true, false, false]);
+        assert!(!CLAIMS.covers(Need::Write(FILE, SESSION)));
+    }
+}
