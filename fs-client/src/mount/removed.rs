@@ -19,8 +19,8 @@ pub(super) struct Removed(Mutex<VecDeque<Attr>>);
 
 impl Removed {
     /// Records the removal of a directory with these attributes.
-    pub(super) fn note(&self, attr: Attr) {
-        let ctime = Timestamp::now().max(attr.ctime.next());
+    pub(super) fn note(&self, attr: Attr, now: Timestamp) {
+        let ctime = now.max(attr.ctime.next());
         let mut all = locked(&self.0);
         if all.len() >= MOST {
             all.pop_front();

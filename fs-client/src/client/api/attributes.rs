@@ -5,13 +5,15 @@
 //! 2. A new size or mtime comes after all earlier writes.
 //! 3. An exclusive mount sends attribute changes of a file that it is writing with the next flush
 //!    (`attributes_of_a_written_file_are_told_with_its_writes`).
+//! 4. An mtime that is set after unflushed writes goes with their flush, and the call waits for no commit
+//!    (`no_size_or_mtime_is_stored_before_the_commit`).
 
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{Ino, SessionId};
-use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs, Timestamp};
+use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs};
 use wire::status::FsError;
 
 use super::Client;
@@ -132,26 +134,50 @@ impl Client {
     pub async fn setattr_behind(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Error> {
         self.rpc().may_change()?;
         let inode = self.files.table.get(ino).filter(|_| can_wait(&changes));
-        match inode.and_then(|inode| self.defer(&inode, &changes)) {
-            Some(attr) => Ok(attr),
-            None => self.setattr(ino, changes).await,
+        match inode.filter(|inode| inode.state().writers > 0) {
+            Some(inode) if self.defer(&inode, None, &changes)? => Ok(inode.state().view()),
+            _ => self.setattr(ino, changes).await,
         }
     }
 
-    /// Rule 3. Returns `None` if no flush is to come.
-    fn defer(&self, inode: &Arc<Inode>, changes: &AttrChanges) -> Option<Attr> {
-        let _order = inode.order.try_read().ok()?;
+    /// Adds changes to the flush of a file's writes. Returns false if no flush is to come.
+    fn defer(
+        &self,
+        inode: &Arc<Inode>,
+        through: Option<&File>,
+        changes: &AttrChanges,
+    ) -> Result<bool, Error> {
+        let Ok(_order) = inode.order.try_read() else { return Ok(false) };
+        let now = self.now();
         self.files.update(inode, |state| {
-            let may_wait = state.writers > 0
-                && state.is_exclusive()
-                && state.writeback.is_unflushed()
-                && !state.stored.flags.any();
-            may_wait.then(|| {
-                let at = Timestamp::now().max(state.view().ctime.next());
+            let may_wait =
+                state.is_exclusive() && state.writeback.is_unflushed() && !state.stored.flags.any();
+            if may_wait {
+                state.admit(through)?;
+                let at = now.max(state.view().ctime.next());
                 state.writeback.defer(changes, at);
-                state.view()
-            })
+            }
+            Ok(may_wait)
         })
+    }
+
+    /// Rule 4. Returns the changes that are left. They still go to the namespace if there are none, because other
+    /// clients have to see a new ctime.
+    fn defer_mtime(
+        &self,
+        inode: &Arc<Inode>,
+        through: Option<&File>,
+        changes: AttrChanges,
+    ) -> Result<AttrChanges, Error> {
+        let is_possible = match changes.mtime {
+            None => false,
+            Some(SetTime::Now) => true,
+            // A glimpse cannot show a time in the future.
+            Some(SetTime::To(time)) => time <= self.now(),
+        };
+        let mtime = AttrChanges { mtime: changes.mtime, ..AttrChanges::default() };
+        let is_deferred = is_possible && can_wait(&changes) && self.defer(inode, through, &mtime)?;
+        Ok(if is_deferred { AttrChanges { mtime: None, ..changes } } else { changes })
     }
 
     pub(super) async fn set_attr(
@@ -184,19 +210,22 @@ impl Client {
         let inode = self.files.table.enter(ino);
         if changes.size.is_none() {
             self.files.write_delegated(&inode);
-            if let Some(attr) = self.files.change_attributes_here(&inode, &changes).await {
-                return Ok(self.files.view(attr));
-            }
         }
-        let (is_unflushed, follows_writes) = {
-            let state = inode.state();
-            (state.writeback.is_unflushed(), changes.mtime.is_some() || state.writeback.has_deferred())
+        let changes = self.defer_mtime(&inode, through, changes)?;
+        let follows_writes = {
+            let writeback = &inode.state().writeback;
+            let is_any_waiting =
+                AttrChanges { mtime: None, ..writeback.deferred() } != AttrChanges::default();
+            is_any_waiting || (changes.mtime.is_some() && writeback.is_unflushed())
         };
-        if changes.size.is_some() || (is_unflushed && follows_writes) {
+        if changes.size.is_some() || follows_writes {
             let turn = self.files.lease_alone(&inode).await?;
             self.files.change_attributes((&inode, &turn), through, &changes).await?;
             let state = inode.state();
             return Ok(state.view_of(&state.stored.attr));
+        }
+        if let Some(attr) = self.namespace().set_attr_here(ino, &changes) {
+            return Ok(self.files.view(attr));
         }
         let answer = self
             .namespace()

@@ -10,6 +10,7 @@ mod names;
 mod open;
 mod paths;
 mod privileges;
+mod publish;
 mod quotas;
 mod read;
 mod seek;
@@ -97,6 +98,11 @@ impl Client {
     /// Operations that have run for more than a second, and what they wait for.
     pub fn stuck(&self) -> Vec<Stuck> {
         self.rpc().operations.stuck(STUCK)
+    }
+
+    /// The time for a change that happens now, by the cluster's clock.
+    pub(crate) fn now(&self) -> wire::meta::Timestamp {
+        self.rpc().clock.now()
     }
 
     /// The cluster map as known now.

@@ -105,7 +105,7 @@ impl Client {
         loop {
             self.files.send(&file.inode).await?;
             self.files.lease_again(&file.inode, turn).await?;
-            let now = self.namespace().time_of_write(file.ino());
+            let now = self.now();
             let is_done = self.files.update(&file.inode, |state| {
                 state.admit(Some(file))?;
                 let is_ready = state.is_exclusive() && state.writeback.has_sent(&state.writeback.barrier());

@@ -163,8 +163,7 @@ impl Client {
         data: &[u8],
         room: &mut Option<Room<'_>>,
     ) -> Result<Option<Cached>, Error> {
-        let (len, now, mtime) =
-            (data.len() as u64, Instant::now(), self.namespace().time_of_write(file.ino()));
+        let (len, now, mtime) = (data.len() as u64, Instant::now(), self.now());
         self.files.update(&file.inode, |state| {
             state.admit(Some(file))?;
             let lease = &state.writeback.lease;

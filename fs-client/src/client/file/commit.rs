@@ -1,28 +1,33 @@
-//! Makes writes durable: the bricks commit them, and the client replays what a brick may have lost.
+//! Makes writes durable: the bricks commit them, and the namespace then stores the size and mtime. The client replays
+//! what a brick may have lost.
 //!
 //! 1. A sync succeeds only when [`wire::durability`] finds every write durable, and the namespace has stored the size
 //!    (`data_lost_by_a_restarted_brick_is_sent_again`, `fsync_waits_for_what_another_round_sends_again`).
-//! 2. The end of a session truncates the data past the stored size. A sync that spans the loss of a lease therefore
-//!    starts again.
+//! 2. The flush follows the commit (`no_size_or_mtime_is_stored_before_the_commit`).
+//! 3. A file waits only for the bricks that have its data (`a_hung_brick_delays_no_other_file`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
 use wire::durability::{Holders, Verdict};
 use wire::map::ClusterMap;
-use wire::meta::Timestamp;
 use wire::status::FsError;
 
 use super::Files;
-use super::inode::Inode;
+use super::inode::{Inode, State};
+use crate::client::rpc::Urgency;
 use crate::client::writeback::Barrier;
 use crate::error::Error;
 
 /// Clients commit their writes within some seconds, and clocks differ.
 const COMMITTED_WITHIN_SECS: i64 = 60;
-
-type Target = (Arc<Inode>, Barrier);
+/// How long an operation waits for a write-back that it can do without. The bricks may be down or full.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// The least time between two searches for files to write back.
+const SEARCH_EVERY: Duration = Duration::from_millis(5);
 
 /// The result of one round of commits.
 enum Round {
@@ -34,61 +39,97 @@ enum Round {
 }
 
 impl Files {
-    /// Makes the writes so far durable. After a failure it goes on with the other files.
-    pub(crate) async fn sync(self: &Arc<Self>, mut inodes: Vec<Arc<Inode>>) -> Result<(), Error> {
-        while !inodes.is_empty() {
-            let (mut targets, mut losses, mut result) = (Vec::new(), Vec::new(), Ok(()));
-            for inode in inodes {
-                let before = self.update(&inode, |state| state.writeback.losses());
-                match self.send(&inode).await {
-                    Ok(barrier) => {
-                        losses.push(before);
-                        targets.push((inode, barrier));
-                    }
-                    Err(error) => result = result.and(Err(error)),
-                }
+    /// Makes the writes so far durable, and the files' creation. After a failure it goes on with the other files.
+    pub(crate) async fn sync(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) -> Result<(), Error> {
+        let urgency = if inodes.len() > 1 { Urgency::Soon } else { Urgency::Now };
+        let syncs: Vec<_> = inodes.into_iter().map(|inode| self.sync_one(inode, urgency)).collect();
+        join_all(syncs).await.into_iter().collect()
+    }
+
+    async fn sync_one(self: &Arc<Self>, inode: Arc<Inode>, urgency: Urgency) -> Result<(), Error> {
+        self.write_back_with(&inode, urgency).await?;
+        self.namespace.until_known(inode.ino).await
+    }
+
+    /// Sends the writes so far, has the bricks commit them, and flushes their size and mtime.
+    pub(crate) async fn write_back(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
+        self.write_back_with(inode, Urgency::Now).await
+    }
+
+    async fn write_back_with(self: &Arc<Self>, inode: &Arc<Inode>, urgency: Urgency) -> Result<(), Error> {
+        let barrier = self.send(inode).await?;
+        loop {
+            self.commit(inode, &barrier, urgency).await?;
+            if self.flush(inode, &barrier).await? {
+                return Ok(());
             }
-            let flushes = async {
-                let mut result = Ok(());
-                for (inode, barrier) in &targets {
-                    result = result.and(self.flush(inode, barrier).await);
-                    result = result.and(self.namespace.until_known(inode.ino).await);
-                }
-                result
-            };
-            let (committed, flushed) = tokio::join!(self.commit(&targets), flushes);
-            result.and(committed).and(flushed)?;
-            let has_lost = |(inode, before): &(Arc<Inode>, u64)| {
-                self.update(inode, |state| state.writeback.losses()) != *before
-            };
-            inodes = targets
-                .into_iter()
-                .map(|(inode, _)| inode)
-                .zip(losses)
-                .filter(has_lost)
-                .map(|(inode, _)| inode)
-                .collect();
         }
-        Ok(())
+    }
+
+    /// Writes files back, and waits at most [`PATIENCE`] for that. The work goes on afterwards.
+    pub(crate) async fn write_back_briefly(self: &Arc<Self>, inodes: Vec<Arc<Inode>>) {
+        if inodes.is_empty() {
+            return;
+        }
+        let files = self.clone();
+        let work = self.rpc.runtime.spawn(async move {
+            // The background work tries again, and reports the error.
+            if let Err(error) = files.sync(inodes).await {
+                tracing::debug!(%error, "a file is written back later");
+            }
+        });
+        if timeout(PATIENCE, work).await.is_err() {
+            tracing::debug!("an operation goes on before a file is written back");
+        }
+    }
+
+    /// Writes a file back in the background, unless that is under way.
+    pub(crate) fn write_back_later(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
+        if std::mem::replace(&mut state.upkeep.is_running, true) {
+            return;
+        }
+        (state.upkeep.unflushed_since, state.upkeep.unstable_since) = (None, None);
+        // Writers are about to wait for memory.
+        let urgency = if self.has_unstable_beyond(1) { Urgency::Soon } else { Urgency::Background };
+        let (files, inode) = (self.clone(), inode.clone());
+        self.rpc.runtime.spawn(async move {
+            let work = files.write_back_with(&inode, urgency);
+            let written = files.rpc.operations.run("write-behind", inode.ino, work).await;
+            if let Some(error) = written.err().filter(|_| !files.rpc.is_stopping()) {
+                tracing::warn!(inode = %inode.ino, %error, "could not write a file back; trying again");
+                files.rpc.sleep_unless_stopping(files.rpc.config.flush_age).await;
+            }
+            files.update(&inode, |state| {
+                state.upkeep.is_running = files.rpc.is_stopping();
+                let is_due = state.writers == 0 || files.has_unstable_beyond(1);
+                if is_due && state.writeback.is_unflushed() && !files.rpc.is_leaderless() {
+                    files.write_back_later(&inode, state);
+                }
+            });
+        });
     }
 
     /// Has the bricks commit a file's writes so far. The size may stay unflushed.
     pub(crate) async fn commit_data(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
         let barrier = self.send(inode).await?;
-        self.commit(&[(inode.clone(), barrier)]).await
+        self.commit(inode, &barrier, Urgency::Now).await
     }
 
-    async fn commit(self: &Arc<Self>, targets: &[Target]) -> Result<(), Error> {
+    /// Has the bricks commit the writes up to a barrier.
+    pub(super) async fn commit(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        barrier: &Barrier,
+        urgency: Urgency,
+    ) -> Result<(), Error> {
         let _wait = wire::trace::wait("commit");
         let mut retry = self.rpc.retry();
         // The last round may end at the deadline, before a brick says again that it is full.
         let mut is_full = false;
         loop {
-            for (inode, barrier) in targets {
-                self.until_sent(inode, barrier).await?;
-            }
+            self.until_sent(inode, barrier).await?;
             let epoch = self.rpc.map().epoch;
-            match self.commit_round(targets, retry.deadline()).await {
+            match self.commit_round((inode, barrier), urgency, retry.deadline()).await {
                 Round::Durable => return Ok(()),
                 Round::Again if Instant::now() < retry.deadline() => is_full = false,
                 Round::Again => {
@@ -104,33 +145,31 @@ impl Files {
         }
     }
 
-    /// Has each brick that holds unstable data of the targets commit once.
-    async fn commit_round(self: &Arc<Self>, targets: &[Target], deadline: Instant) -> Round {
-        let (mut rounds, mut is_sent) = (Vec::new(), true);
-        for (inode, barrier) in targets {
-            let mut state = inode.state();
-            is_sent &= state.writeback.has_sent(barrier);
-            state.upkeep.unstable_since = None;
-            rounds.push((inode, state.writeback.uncommitted(barrier)));
-        }
-        rounds.retain(|(_, round)| !round.holders.is_empty());
-        let holders = || rounds.iter().flat_map(|(_, round)| &round.holders);
-        let bricks =
-            holders().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
-        let commits = self.rpc.commit(bricks, deadline).await;
-        for (inode, round) in &rounds {
-            self.update(inode, |state| state.writeback.committed(round, |holders| commits.judge(holders)));
-        }
-        let is_any = |verdict| holders().any(|holders| commits.judge(holders) == verdict);
-        match commits.failure() {
-            Some((brick, Error::Fs(rule))) if is_any(Verdict::Unknown) => {
-                Round::InDoubt(format!("brick {brick}: {rule}"), Some(*rule))
-            }
-            Some((brick, error)) if is_any(Verdict::Unknown) => {
-                Round::InDoubt(format!("brick {brick}: {error}"), None)
-            }
-            _ if is_sent && !is_any(Verdict::Replay) && !is_any(Verdict::Unknown) => Round::Durable,
-            _ => Round::Again,
+    /// Has each brick that holds unstable data up to a barrier commit once.
+    async fn commit_round(
+        self: &Arc<Self>,
+        (inode, barrier): (&Arc<Inode>, &Barrier),
+        urgency: Urgency,
+        deadline: Instant,
+    ) -> Round {
+        let round = inode.state().writeback.uncommitted(barrier);
+        let bricks = round
+            .holders
+            .iter()
+            .flat_map(|holders| holders.replicas.iter())
+            .map(|holder| holder.brick)
+            .collect();
+        let commits = self.rpc.commit_with(urgency, bricks, deadline).await;
+        let is_durable = self.update(inode, |state| {
+            state.writeback.committed(&round, |holders| commits.judge(holders));
+            state.writeback.has_committed(barrier)
+        });
+        let is_in_doubt = round.holders.iter().any(|holders| commits.judge(holders) == Verdict::Unknown);
+        match commits.failure().filter(|_| is_in_doubt) {
+            _ if is_durable => Round::Durable,
+            Some((brick, Error::Fs(rule))) => Round::InDoubt(format!("brick {brick}: {rule}"), Some(*rule)),
+            Some((brick, error)) => Round::InDoubt(format!("brick {brick}: {error}"), None),
+            None => Round::Again,
         }
     }
 
@@ -138,7 +177,7 @@ impl Files {
     pub(crate) fn may_have_foreign_unstable(&self, inode: &Inode) -> bool {
         let state = inode.state();
         let mtime = state.stored.attr.mtime;
-        let is_recent = Timestamp::now().secs.saturating_sub(mtime.secs) < COMMITTED_WITHIN_SECS;
+        let is_recent = self.rpc.clock.now().secs.saturating_sub(mtime.secs) < COMMITTED_WITHIN_SECS;
         state.own_mtime != Some(mtime) && is_recent && state.stored.inline.is_none()
     }
 
@@ -164,48 +203,30 @@ impl Files {
         }
     }
 
-    /// Commits in the background when asked to, and when the map casts doubt on unstable data.
+    /// Writes files back when their unstable data takes too much memory, and when the map casts doubt on it.
     pub(super) async fn keep_committing(self: Arc<Self>) {
         let mut maps = self.rpc.session.map_changes();
-        let mut doubts = 0;
         loop {
             let changed = tokio::select! {
                 () = self.commit_wanted.notified() => None,
                 Ok(()) = maps.changed() => Some(self.rpc.map()),
                 () = self.rpc.stopped() => return,
             };
-            let with_barrier = |inode: Arc<Inode>| {
-                let barrier = inode.state().writeback.barrier();
-                (inode, barrier)
-            };
-            let targets: Vec<Target> = self.table.unclean().into_iter().map(with_barrier).collect();
-            let is_doubted = |map: &ClusterMap, (inode, barrier): &Target| {
-                inode
-                    .state()
-                    .writeback
-                    .uncommitted(barrier)
+            let is_due = |State { writeback, .. }: &State| match &changed {
+                Some(map) => writeback
+                    .uncommitted(&writeback.barrier())
                     .holders
                     .iter()
-                    .any(|holders| have_changed(holders, map))
+                    .any(|holders| have_changed(holders, map)),
+                None => writeback.unstable_bytes() > 0 && self.has_unstable_beyond(1),
             };
-            if changed.is_some_and(|map| !targets.iter().any(|target| is_doubted(&map, target))) {
-                continue;
-            }
-            if self.has_unstable_beyond(1) {
-                // Durable data stays in memory until its size is flushed.
-                for (inode, _) in &targets {
-                    self.update(inode, |state| self.write_back_later(inode, state));
+            for inode in self.table.active() {
+                let mut state = inode.state();
+                if is_due(&state) {
+                    self.write_back_later(&inode, &mut state);
                 }
             }
-            let Round::InDoubt(reason, _) = self.commit_round(&targets, self.rpc.deadline()).await else {
-                doubts = 0;
-                continue;
-            };
-            doubts += 1;
-            // One doubt is normal while a brick restarts.
-            if doubts == 2 {
-                tracing::warn!(reason, "could not commit in the background; trying again");
-            }
+            self.rpc.sleep_unless_stopping(SEARCH_EVERY).await;
         }
     }
 }

@@ -7,14 +7,13 @@ use std::sync::Arc;
 
 use tokio::sync::MutexGuard;
 use wire::layout::FileLayout;
-use wire::meta::{
-    Attr, AttrChanges, DeferredSetAttr, Flush, FsReply, FsRequest, LeaseRequest, SetTime, Storage, Timestamp,
-};
+use wire::meta::{AttrChanges, DeferredSetAttr, Flush, FsReply, FsRequest, LeaseRequest, Storage, Timestamp};
 
 use super::Files;
 use super::handle::File;
 use super::inode::{Inode, State};
 use super::leasing::Turn;
+use crate::client::rpc::Urgency;
 use crate::client::writeback::{Barrier, Flushing, joined};
 use crate::error::Error;
 
@@ -45,42 +44,24 @@ impl Drop for InFlight<'_> {
 }
 
 impl Files {
-    /// Sends the writes so far and flushes their size and mtime. They outlive this client then, but not the bricks.
-    pub(crate) async fn write_back(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<(), Error> {
-        let barrier = self.send(inode).await?;
-        self.flush(inode, &barrier).await
-    }
-
-    /// The same in the background.
-    pub(super) fn write_back_later(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
-        if std::mem::replace(&mut state.upkeep.is_running, true) {
-            return;
+    /// Flushes the size and mtime of the writes up to a barrier. Returns false if the caller has to commit them (again)
+    /// and repeat the call.
+    pub(super) async fn flush(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        barrier: &Barrier,
+    ) -> Result<bool, Error> {
+        let is_done = || !inode.state().writeback.needs_flush(barrier);
+        if is_done() {
+            return Ok(true);
         }
-        state.upkeep.unflushed_since = None;
-        let (files, inode) = (self.clone(), inode.clone());
-        self.rpc.runtime.spawn(async move {
-            let written = files.rpc.operations.run("write-behind", inode.ino, files.write_back(&inode)).await;
-            if let Err(error) = &written {
-                tracing::warn!(inode = %inode.ino, %error, "could not write a file back; trying again");
-                files.rpc.sleep_unless_stopping(files.rpc.config.flush_age).await;
-            }
-            files.update(&inode, |state| state.upkeep.is_running = files.rpc.is_stopping());
-        });
-    }
-
-    /// Flushes the size and mtime of the writes up to a barrier.
-    pub(super) async fn flush(self: &Arc<Self>, inode: &Arc<Inode>, barrier: &Barrier) -> Result<(), Error> {
-        while inode.state().writeback.needs_flush(barrier) {
-            self.until_sent(inode, barrier).await?;
-            let prepare = |state: &mut State| {
-                let is_ready = state.writeback.needs_flush(barrier) && state.writeback.has_sent(barrier);
-                Ok(is_ready.then(|| (*barrier, Extra::default())))
-            };
-            if self.flush_once(inode, &inode.gate.lock().await, prepare).await? {
-                break;
-            }
-        }
-        Ok(())
+        let prepare = |state: &mut State| {
+            let is_ready = state.writeback.needs_flush(barrier) && state.writeback.may_flush(barrier, None);
+            Ok(is_ready.then(|| (*barrier, Extra::default())))
+        };
+        let gate = inode.gate.lock().await;
+        let _slot = self.flush_slots.acquire().await;
+        Ok(self.flush_once(inode, &gate, prepare).await? || is_done())
     }
 
     /// Changes attributes after all writes. The caller has the exclusive lease and `order` alone.
@@ -92,49 +73,19 @@ impl Files {
     ) -> Result<(), Error> {
         loop {
             let barrier = self.send(inode).await?;
+            let is_ready = |state: &State| state.writeback.may_flush(&barrier, changes.size);
+            if !is_ready(&inode.state()) {
+                self.commit(inode, &barrier, Urgency::Now).await?;
+            }
             self.lease_again(inode, turn).await?;
             let prepare = |state: &mut State| {
                 state.admit(through)?;
-                Ok(state
-                    .writeback
-                    .has_sent(&barrier)
-                    .then_some((barrier, Extra { storage: None, then: Some(*changes) })))
+                Ok(is_ready(state).then_some((barrier, Extra { storage: None, then: Some(*changes) })))
             };
             if self.flush_once(inode, &inode.gate.lock().await, prepare).await? {
                 return Ok(());
             }
         }
-    }
-
-    /// Changes attributes other than the size as a delegated operation, if the file was created under a delegation.
-    ///
-    /// Unflushed writes reach the namespace after that operation. Their flush therefore sets the new mtime again.
-    pub(crate) async fn change_attributes_here(
-        self: &Arc<Self>,
-        inode: &Arc<Inode>,
-        changes: &AttrChanges,
-    ) -> Option<Attr> {
-        if !inode.state().writeback.is_unflushed() {
-            return self.namespace.set_attr_here(inode.ino, changes, |_| {});
-        }
-        // A glimpse cannot show a time in the future.
-        let is_future = matches!(changes.mtime, Some(SetTime::To(time)) if time > Timestamp::now());
-        if is_future || !self.namespace.is_own(inode.ino) {
-            return None;
-        }
-        // A flush that is in flight would replace the mtime.
-        let _gate = inode.gate.lock().await;
-        self.namespace.set_attr_here(inode.ino, changes, |attr| {
-            self.update(inode, |state| {
-                if state.writeback.is_unflushed() {
-                    let mtime = changes.mtime.map(|_| SetTime::To(attr.mtime));
-                    // The flush will raise the ctime, and programs see that one from now on.
-                    state
-                        .writeback
-                        .defer(&AttrChanges { mtime, ..AttrChanges::default() }, attr.ctime.next());
-                }
-            });
-        })
     }
 
     /// Gives a clean file that has only zeros another layout, unless the lease is lost first.
@@ -169,7 +120,7 @@ impl Files {
         });
         let Some((grant, flushing, Extra { storage, then })) = prepared? else { return Ok(false) };
         let is_inline = matches!(storage, Some(Storage::Inline(_)));
-        let (written, late) = (flushing.written, changes_after(&flushing, then));
+        let (written, late) = (flushing.written, changes_after(&flushing, then, self.rpc.clock.now()));
         let flush =
             Flush { ino: inode.ino, grant: grant.version, storage, written, then: late, release: false };
         let mut in_flight = InFlight { files: self, inode, is_answered: false };
@@ -212,10 +163,10 @@ impl Files {
 }
 
 /// The deferred attribute changes, and then those of the running operation.
-fn changes_after(flushing: &Flushing, then: Option<AttrChanges>) -> Option<DeferredSetAttr> {
+fn changes_after(flushing: &Flushing, then: Option<AttrChanges>, now: Timestamp) -> Option<DeferredSetAttr> {
     let Some(then) = then else { return flushing.deferred };
     let older = flushing
         .deferred
         .unwrap_or(DeferredSetAttr { changes: AttrChanges::default(), at: Timestamp::default() });
-    Some(DeferredSetAttr { changes: joined(&older.changes, &then), at: Timestamp::now().max(older.at) })
+    Some(DeferredSetAttr { changes: joined(&older.changes, &then), at: now.max(older.at) })
 }

@@ -2,6 +2,8 @@
 
 mod bricks;
 mod chunks;
+mod clock;
+mod commits;
 mod detours;
 mod leaderless;
 mod loads;
@@ -27,6 +29,7 @@ use wire::net::Net;
 
 pub(crate) use bricks::Changed;
 pub(crate) use chunks::{ChunkListing, Fill};
+pub(crate) use commits::Urgency;
 pub(crate) use leaderless::reads_file;
 pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
@@ -65,6 +68,7 @@ pub(crate) struct Rpc {
     pub(crate) metrics: Metrics,
     pub(crate) runtime: Handle,
     pub(crate) session: session::Session,
+    pub(crate) clock: clock::Clock,
     pub(crate) operations: Operations,
     net: Net,
     /// The addresses of the namespace servers.
@@ -75,6 +79,7 @@ pub(crate) struct Rpc {
     has_room: AtomicBool,
     leaderless: leaderless::Leaderless,
     loads: loads::Loads,
+    batches: commits::Batches,
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
@@ -95,6 +100,7 @@ impl Rpc {
             metrics,
             runtime: Handle::current(),
             session: session::Session::new(grant),
+            clock: clock::Clock::default(),
             operations: Operations::default(),
             net,
             members,
@@ -102,6 +108,7 @@ impl Rpc {
             has_room: AtomicBool::new(false),
             leaderless: leaderless::Leaderless::default(),
             loads: loads::Loads::default(),
+            batches: commits::Batches::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),
@@ -111,6 +118,7 @@ impl Rpc {
         };
         // The configuration may name one server, which may fail before the first renewal.
         rpc.learn_members().await;
+        rpc.read_clock().await;
         Ok(Arc::new(rpc))
     }
 

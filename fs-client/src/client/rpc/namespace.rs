@@ -15,6 +15,7 @@ use wire::status::{Advice, Status};
 
 use super::Rpc;
 use super::retry::Retry;
+use super::session::RequestTime;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::metrics::add;
@@ -99,6 +100,8 @@ impl Rpc {
             answered_below: CallSeq(0),
             request: MetaRequest::Fs(request.clone()),
         };
+        // A retry gets the reply of the first attempt, with its time.
+        let asked = RequestTime::now();
         let (mut retry, mut in_doubt) = (Retry::until(&self.metrics, deadline), false);
         loop {
             let session = self.session.id();
@@ -115,6 +118,7 @@ impl Rpc {
             let error = match self.meta_with_payload(&call, beside.clone(), attempt).await {
                 Ok((MetaReply::Fs(reply), beside)) => {
                     self.is_led();
+                    self.clock.observe(&reply, asked);
                     return Ok(Answer { reply, beside, session });
                 }
                 Ok(_) => return Err(Error::unexpected("the namespace", "a filesystem reply")),

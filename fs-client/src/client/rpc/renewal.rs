@@ -48,7 +48,7 @@ impl Rpc {
     }
 
     /// A call about the cluster, within the session.
-    fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
+    pub(super) fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
         MetaCall {
             session: Some(self.session.id()),
             seq: CallSeq(0),
@@ -204,7 +204,7 @@ impl Rpc {
     }
 
     /// How long a renewal may take.
-    fn renewal_limit(&self) -> Duration {
+    pub(super) fn renewal_limit(&self) -> Duration {
         self.session.renew_every().max(Duration::from_millis(500))
     }
 
@@ -260,7 +260,7 @@ impl Rpc {
                     self.is_led();
                     // If this request carried the list, another demand for it means that it was lost.
                     tell = tell_open && !tell;
-                    self.learn_members().await;
+                    tokio::join!(self.learn_members(), self.read_clock());
                 }
                 Ok(_) => tracing::error!("the namespace sent an unexpected reply to a session renewal"),
                 // It was under way when the session was ended.

@@ -56,7 +56,7 @@ impl RequestTime {
 
     /// The time since the request, given the machine's total suspend time `slept`. Its clock stops during a suspend,
     /// and the namespace's does not.
-    fn ago(&self, slept: Duration) -> Duration {
+    pub(super) fn ago(&self, slept: Duration) -> Duration {
         self.at.elapsed() + slept.saturating_sub(self.slept)
     }
 }

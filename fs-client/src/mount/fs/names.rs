@@ -173,7 +173,7 @@ impl Adapter {
                 None => client.lookup(parent, entry.clone()).await?,
             };
             client.rmdir_checked(parent, entry, checked).await?;
-            removed.note(attr);
+            removed.note(attr, client.now());
             Ok(())
         });
     }

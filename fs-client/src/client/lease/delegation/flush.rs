@@ -140,12 +140,10 @@ impl Namespace {
             }
         };
         match answer {
-            Ok(FsReply::Flushed { at, reserved: numbers, layouts, failures, is_near_quota: is_scarce }) => {
-                {
-                    let mut state = locked(&self.delegations.state);
-                    state.hear_clock(at);
-                    state.add_numbers(numbers, reign, self.rpc.map().reign);
-                }
+            Ok(FsReply::Flushed {
+                reserved: numbers, layouts, failures, is_near_quota: is_scarce, ..
+            }) => {
+                locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
                 if let Some(observer) = self.observer() {
                     layouts.into_iter().for_each(|(ino, layout)| observer.clone().placed(ino, layout));
                 }

@@ -91,16 +91,12 @@ impl Namespace {
             Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },
             Purpose::Removal => FsRequest::TakeDelegation { dir, uid: 0, reserve: 0 },
         };
-        let Ok(FsReply::Delegation { attr, at, reserved: numbers, only_uid: only_for }) =
+        let Ok(FsReply::Delegation { attr, reserved: numbers, only_uid: only_for, .. }) =
             self.ask_fs(request, self.rpc.deadline()).await
         else {
             return None;
         };
-        {
-            let mut state = locked(&self.delegations.state);
-            state.hear_clock(at);
-            state.add_numbers(numbers, reign, self.rpc.map().reign);
-        }
+        locked(&self.delegations.state).add_numbers(numbers, reign, self.rpc.map().reign);
         let listing =
             if attr.size == 0 { None } else { Some(self.complete_listing(&attr, cached, purpose).await?) };
         Some(Granted { attr, listing, only_for })
@@ -134,9 +130,6 @@ impl Namespace {
     pub(super) async fn give_delegation(&self, dir: Ino) {
         let session = self.rpc.session.id();
         self.until_taken(dir).await;
-        if let Some(observer) = self.observer() {
-            observer.releasing().await;
-        }
         let taken = locked(&self.delegations.state).taken;
         self.until_told(taken).await;
         while self.rpc.session.id() == session && !self.rpc.is_stopping() {

@@ -42,7 +42,7 @@ impl Namespace {
         }
         let root = state.trees.root_of(ino)?;
         state.roots.get_mut(&root)?.used = Instant::now();
-        let (before, when) = (state.operations, (state.now()?, state.taken + 1));
+        let (before, when) = (state.operations, (self.rpc.clock.now(), state.taken + 1));
         // After the time was read: steps of delegations that others have got are known by being older than that.
         if self.rpc.session.is_in_jeopardy() {
             return None;
@@ -340,15 +340,6 @@ impl Namespace {
         });
     }
 
-    /// When something is written to an inode now: by the clock of all that is done in delegations, if it was made in one.
-    pub(crate) fn time_of_write(&self, ino: Ino) -> Timestamp {
-        let now = self.delegations.has_any.load(Ordering::Relaxed).then(|| {
-            let mut state = locked(&self.delegations.state);
-            if state.trees.is_own(ino) { state.now() } else { None }
-        });
-        now.flatten().unwrap_or_else(Timestamp::now)
-    }
-
     /// Releases a file's write lease as a delegated operation, if possible. Returns whether it did.
     pub(crate) fn release_here(&self, ino: Ino) -> bool {
         if !self.delegations.is_wanted.load(Ordering::Relaxed) || self.rpc.is_stopping() {
@@ -370,7 +361,7 @@ impl Namespace {
             *is_open = false;
         } else {
             // It comes after them, whosever the directory is by now.
-            let when = (state.last_at, state.taken + 1);
+            let when = (self.rpc.clock.now(), state.taken + 1);
             state.step(when, DelegatedOp::Close { ino });
         }
         drop(state);

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 use wire::id::{BootId, Ino, SessionId};
 use wire::meta::{
     DelegatedOp, DelegatedStep, DirEntry, FsReply, FsRequest, MAX_RESERVED_INODES, ReservedInodes,
-    SessionClass, Timestamp,
+    SessionClass,
 };
 
 use super::Namespace;
@@ -72,10 +72,6 @@ struct State {
     numbers: VecDeque<ReservedInodes>,
     /// The leader term that reserved the numbers (`ClusterMap::reign`). The next term's numbers replace them.
     numbers_of: u64,
-    /// The namespace's clock, and when the client read it.
-    clock: Option<(Timestamp, Instant)>,
-    /// When the last step was taken.
-    last_at: Timestamp,
     /// The metadata operations in each directory.
     changing: HashMap<Ino, Changes>,
     /// Directories that are being taken.
@@ -131,29 +127,6 @@ impl Default for Delegations {
 }
 
 impl State {
-    /// The namespace's present, never ahead of it.
-    fn now(&mut self) -> Option<Timestamp> {
-        let (said, heard) = self.clock?;
-        let now = Timestamp::from(SystemTime::from(said).checked_add(heard.elapsed())?);
-        // Timestamps never decrease.
-        self.last_at = self.last_at.max(now);
-        Some(self.last_at)
-    }
-
-    /// Records a time from the namespace, as a lower bound of its clock.
-    fn hear_clock(&mut self, at: Timestamp) {
-        /// Clocks do not run alike.
-        const OLD: std::time::Duration = std::time::Duration::from_secs(60);
-        let is_old = self.clock.is_none_or(|(_, heard)| heard.elapsed() > OLD);
-        if is_old || self.now().is_none_or(|now| now < at) {
-            self.clock = Some((at, Instant::now()));
-        }
-        if is_old && at.secs.saturating_add(OLD.as_secs() as i64) < self.last_at.secs {
-            // An earlier leader had a wrong clock, as on a machine before its first time synchronisation.
-            self.last_at = at;
-        }
-    }
-
     /// Queues a delegated operation.
     fn step(&mut self, (at, number): When, deed: DelegatedOp) {
         self.taken = number;
@@ -301,25 +274,6 @@ impl Namespace {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// The client forgets one leader's clock that was far ahead. A small difference between clocks never moves time
-    /// back.
-    #[tokio::test(start_paused = true)]
-    async fn a_wrong_clock_is_forgotten() {
-        let at = |secs| Timestamp { secs, nanos: 0 };
-        let pause = std::time::Duration::from_secs(61);
-        let mut state = State::default();
-        state.hear_clock(at(1_000));
-        state.hear_clock(at(90_000));
-        assert_eq!(state.now(), Some(at(90_000)));
-        tokio::time::advance(pause).await;
-        state.hear_clock(at(1_061));
-        assert_eq!(state.now(), Some(at(1_061)));
-        tokio::time::advance(pause).await;
-        assert_eq!(state.now(), Some(at(1_122)));
-        state.hear_clock(at(1_120));
-        assert_eq!(state.now(), Some(at(1_122)));
-    }
 
     /// The remaining numbers are used until the new leader term has reserved others.
     #[test]
