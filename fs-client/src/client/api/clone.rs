@@ -16,7 +16,6 @@ use wire::durability::Verdict;
 use wire::id::Ino;
 use wire::layout::FileLayout;
 use wire::meta::AttrChanges;
-use wire::status::FsError;
 
 use super::Client;
 use crate::client::file::{File, Turn};
@@ -25,7 +24,7 @@ use crate::error::Error;
 use crate::stuck::part_of_operation;
 
 /// The most bytes between two flushes. A quota is overrun by at most this much.
-const STEP_BYTES: u64 = 256 << 20;
+pub(super) const STEP_BYTES: u64 = 256 << 20;
 /// A destination with more data than this is not searched for zeros.
 const MAX_ZERO_BYTES: u64 = 64 << 10;
 
@@ -111,18 +110,15 @@ impl Client {
             self.use_chunks((to, &turn)).await?;
             // No earlier write may be replayed over the clone.
             self.files.sync(vec![inode.clone()]).await?;
-            let (losses, attr, is_full) = self
-                .files
-                .update(inode, |state| (state.writeback.losses(), state.stored.attr.clone(), state.is_full));
+            let (losses, attr) =
+                self.files.update(inode, |state| (state.writeback.losses(), state.stored.attr.clone()));
             if source.kept
                 || source.size < span.from + span.len
                 || !self.is_colocated(&source.layout, &attr.layout, span)
             {
                 return Ok(0);
             }
-            if is_full && self.is_full_now(inode).await? {
-                return Err(FsError::QuotaExceeded.into());
-            }
+            let _budget = self.admit_clone(inode, span.len).await?;
             let changes =
                 self.plan_clone([(source.ino, source.layout), (attr.ino, attr.layout)], span).await?;
             let cloned = self.clone_chunks(to, &changes, &mut deltas).await;

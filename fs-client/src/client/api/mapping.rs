@@ -45,7 +45,16 @@ impl Client {
             if self.files.depends_on_lock(Some(file)) {
                 self.files.until_trusted(Some(file)).await?;
             }
-            self.within_quota(file, Position::Page(offset), data.len()).await?;
+            if let Err(refused) = self.within_quota(file, Position::Page(offset), data.len()).await {
+                // The kernel repeats none of these pages, so the reserved ones are kept.
+                let range = offset..offset + data.len() as u64;
+                let reserved: Vec<_> = file.inode.state().stored.reserved.parts_of(range).collect();
+                for part in reserved {
+                    let pages = &data[(part.start - offset) as usize..(part.end - offset) as usize];
+                    while !self.cache_pages(file, part.start, pages).await? {}
+                }
+                return Err(refused);
+            }
             while !self.cache_pages(file, offset, data).await? {}
             self.complete_write(file, false).await
         };

@@ -59,6 +59,8 @@ pub struct Client {
     files: Arc<Files>,
     /// Limits the watches that wait at the namespace.
     watches: Arc<Semaphore>,
+    /// The bytes that clones under a quota may add before the namespace has counted them.
+    clone_budget: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for Client {
@@ -81,7 +83,11 @@ impl Client {
     fn connect_boxed(config: ClientConfig, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
         Box::pin(async {
             let files = Files::start(Rpc::connect(config, net).await?);
-            Ok(Client { files, watches: Arc::new(Semaphore::new(watch::WAITS)) })
+            Ok(Client {
+                files,
+                watches: Arc::new(Semaphore::new(watch::WAITS)),
+                clone_budget: Arc::new(Semaphore::new(clone::STEP_BYTES as usize)),
+            })
         })
     }
 

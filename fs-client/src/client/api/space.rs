@@ -1,12 +1,13 @@
-//! `fallocate`: growing a file, and punching holes.
+//! `fallocate`: reserving quota, growing a file, and punching holes.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::Ino;
-use wire::meta::Timestamp;
+use wire::meta::{ReservationChange, Timestamp};
 use wire::status::FsError;
+use wire::version::RESERVATIONS;
 
 use super::{Client, Position};
 use crate::client::file::{File, State, Turn};
@@ -19,8 +20,8 @@ const BATCH: usize = 32;
 /// The mode of `fallocate`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FallocateMode {
-    /// Extends the file to cover the range, unless `keep_size` is set. It reserves nothing on the bricks, and only
-    /// fails if there is not enough free space now.
+    /// Extends the file to cover the range, unless `keep_size` is set. It reserves the range in the file's quotas. It
+    /// reserves nothing on the bricks, and only checks their free space now.
     Allocate {
         /// The size stays.
         keep_size: bool,
@@ -57,10 +58,18 @@ impl Client {
         }
         let end = offset.checked_add(len).filter(|end| *end <= MAX_FILE_BYTES).ok_or(FsError::TooLarge)?;
         match mode {
-            FallocateMode::Allocate { .. } => self.need_room(file.ino(), len).await?,
-            FallocateMode::PunchHole | FallocateMode::ZeroRange { .. } => {
-                self.punch(file, offset..end).await?
+            FallocateMode::Allocate { .. } => {
+                let reserved = file.inode.state().stored.reserved.bytes_in(offset..end);
+                self.need_room(file.ino(), len - reserved).await?;
+                self.change_reservation(file, ReservationChange { start: offset, end, reserves: true })
+                    .await?;
             }
+            FallocateMode::PunchHole => {
+                self.punch(file, offset..end).await?;
+                self.change_reservation(file, ReservationChange { start: offset, end, reserves: false })
+                    .await?;
+            }
+            FallocateMode::ZeroRange { .. } => self.punch(file, offset..end).await?,
         }
         match mode {
             FallocateMode::Allocate { keep_size: false } | FallocateMode::ZeroRange { keep_size: false } => {
@@ -68,6 +77,24 @@ impl Client {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Reserves or releases a range in the file's quotas, unless it is in that state already.
+    async fn change_reservation(&self, file: &File, change: ReservationChange) -> Result<(), Error> {
+        if self.map().version() < RESERVATIONS {
+            return Ok(());
+        }
+        let (turn, inode) = (self.begin_change(file).await?, &file.inode);
+        let wanted = if change.reserves { change.end - change.start } else { 0 };
+        while inode.state().stored.reserved.bytes_in(change.start..change.end) != wanted {
+            // A quota rejects the whole flush, so that must carry nothing else.
+            self.files.write_back(inode).await?;
+            self.files.lease_again(inode, &turn).await?;
+            if self.files.flush_reservation(file, change).await? {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Fails unless `bytes` bytes are free. If all bricks are down, it waits for them as a write does

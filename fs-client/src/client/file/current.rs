@@ -56,7 +56,12 @@ impl Files {
             (stored.versions, stored.attr.ctime, stored.others_write) == (versions, attr.ctime, false)
         };
         if !is_same(&state.stored) && !attr.kept {
-            let file = FileState { versions, flags: state.stored.flags, ..FileState::of(attr.clone()) };
+            let file = FileState {
+                versions,
+                flags: state.stored.flags,
+                reserved: state.stored.reserved.clone(),
+                ..FileState::of(attr.clone())
+            };
             state.learn(file, None);
         }
         is_same(&state.stored)

@@ -104,6 +104,20 @@ impl Files {
         self.flush_once(&file.inode, &file.inode.gate.lock().await, prepare).await.map(drop)
     }
 
+    /// Changes the reservation of a file that has nothing unflushed. Returns false if the lease is lost first.
+    pub(crate) async fn flush_reservation(
+        self: &Arc<Self>,
+        file: &File,
+        change: wire::meta::ReservationChange,
+    ) -> Result<bool, Error> {
+        let prepare = |state: &mut State| {
+            state.admit(Some(file))?;
+            let storage = Some(Storage::Reserve(wire::version::Added(change)));
+            Ok(Some((Barrier::default(), Extra { storage, then: None })))
+        };
+        self.flush_once(&file.inode, &file.inode.gate.lock().await, prepare).await
+    }
+
     /// Sends one flush, if the lease is held and `prepare` gives one. Returns whether the namespace has stored it.
     pub(super) async fn flush_once(
         self: &Arc<Self>,
