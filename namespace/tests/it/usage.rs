@@ -212,3 +212,31 @@ fn usage_of_an_older_state_is_counted_on_open() {
     world.reopen();
     assert_eq!(world.store().dump(), before);
 }
+
+/// A reservation is all or nothing, is not counted again when it is written, and ends with a punch or a truncation.
+#[test]
+fn reservation_counts_against_the_quota() {
+    let mut world = World::new();
+    let dir = world.mkdir(ROOT, "dir");
+    world.limit(QuotaOf::Dir(dir), Some(10 * BLOCK), None);
+    let change = |world: &mut World, ino, blocks: std::ops::Range<u64>, reserves| {
+        let change = ReservationChange { start: blocks.start * BLOCK, end: blocks.end * BLOCK, reserves };
+        let storage = Some(Storage::Reserve(wire::version::Added(change)));
+        world.acquire(ino);
+        world.try_flush(ino, |empty| Flush { storage, release: true, ..empty }).map(|_| world.usage(dir).0)
+    };
+    let (log, image) = (world.written_file(dir, "log", 2 * BLOCK), world.file(dir, "image"));
+    assert_eq!(change(&mut world, log, 2..3, true), Ok(3), "it counts in addition to the data");
+    assert_eq!(change(&mut world, image, 0..8, true), Err(FsError::QuotaExceeded.into()));
+    assert_eq!(change(&mut world, image, 0..6, true), Ok(9));
+    assert_eq!(change(&mut world, image, 0..6, true), Ok(9));
+    world.set_size(image, 6 * BLOCK);
+    assert!(world.write(image, 1));
+    world.assert_consistent();
+    assert_eq!(change(&mut world, image, 4..5, false), Ok(8));
+    assert_eq!(world.acquire(image).reserved.bytes(), 5 * BLOCK);
+    world.release(image);
+    world.set_size(image, 2 * BLOCK);
+    assert_eq!(world.usage(dir).0, 5);
+    world.assert_consistent();
+}

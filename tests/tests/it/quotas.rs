@@ -122,3 +122,64 @@ fn usage_is_what_a_walk_finds() -> Result<()> {
     cluster.check()?;
     cluster.finish()
 }
+
+/// Another file uses up the quota between `posix_fallocate` and the stores. Only pages outside the reservation are refused.
+#[test]
+fn reserved_space_takes_mapped_data() -> Result<()> {
+    const SCRIPT: &str = r#"
+import errno, mmap, os
+size = 2 << 20
+def refused(call):
+    try: call()
+    except OSError as error: return error.errno in (errno.EDQUOT, errno.ENOSPC)
+    return False
+other = os.open("other", os.O_RDWR | os.O_CREAT | os.O_SYNC)
+with open("result", "wb") as file:
+    os.posix_fallocate(file.fileno(), 0, size)
+    file.truncate(2 * size)
+assert refused(lambda: os.posix_fallocate(other, 0, size)) and os.fstat(other).st_size == 0
+os.write(other, b"f" * size)
+assert refused(lambda: os.write(other, b"f"))
+result = os.open("result", os.O_RDWR)
+os.posix_fallocate(result, 0, size)
+pages = mmap.mmap(result, 0)
+pages[:size // 2] = b"x" * (size // 2)
+pages.flush()
+os.pwrite(result, b"x", size // 2)
+pages[size // 2 : size + 8192] = b"x" * (size // 2 + 8192)
+assert refused(pages.flush)
+os._exit(0)
+"#;
+    let mut cluster = Cluster::start(Options { bricks: Some(2), ..Options::default() })?;
+    let dir = cluster.dir("limited")?;
+    quota(&cluster, &["set", "--size", "3M"], &dir)?.success()?;
+    Run::new("python3").args(["-c", SCRIPT]).cwd(&dir).ok()?;
+    cluster.restart()?;
+    let kept = std::fs::read(dir.join("result"))?;
+    let (reserved, rest) = kept.split_at(2 * MIB as usize);
+    ensure!(reserved.iter().all(|byte| *byte == b'x') && rest.iter().all(|byte| *byte == 0));
+    cluster.check()?;
+    cluster.finish()
+}
+
+/// Each clone is more than half a step, and all destinations exist before the first one is counted.
+#[test]
+fn parallel_clones_exceed_a_quota_by_one_step() -> Result<()> {
+    const BYTES: u64 = 130 * MIB;
+    let cluster = Cluster::start(Options { bricks: Some(1), replicas: Some(1), ..Options::default() })?;
+    let (dir, source) = (cluster.dir("limited")?, cluster.mount().join("source"));
+    std::fs::write(&source, vec![1; BYTES as usize])?;
+    let source = std::fs::File::open(source)?;
+    source.sync_all()?;
+    quota(&cluster, &["set", "--size", "1M"], &dir)?.success()?;
+    let clones = (0..4).map(|number| std::fs::File::create(dir.join(number.to_string())));
+    let clone = |to: std::fs::File| {
+        let source = &source;
+        move || Ok(rustix::fs::copy_file_range(source, Some(&mut 0), &to, Some(&mut 0), BYTES as usize))
+    };
+    let results = wait::together(clones.map(|to| to.map(clone)).collect::<Result<Vec<_>, _>>()?)?;
+    let refused = results.iter().filter(|result| **result == Err(rustix::io::Errno::DQUOT)).count();
+    ensure!(refused == 3 && used(&cluster, &dir)?.0 == BYTES, "{results:?}");
+    drop(source);
+    cluster.finish()
+}

@@ -258,6 +258,19 @@ mod tests {
     }
 
     #[test]
+    fn a_skewed_clock_names_its_machine() {
+        let skewed_clocks = vec![("node7".to_owned(), "its clock is off".to_owned())];
+        let data =
+            Data { chains: vec![Chain { serving: 1, ..Chain::default() }], skewed_clocks, ..Data::default() };
+        let storage_seen = seen(Storage { data: Some(data), ..Storage::default() });
+        let (mut bench, skewed) =
+            (Bench::default(), Observation { storage: storage_seen, ..Observation::default() });
+        assert_eq!(bench.run(&skewed, 50), NOTHING);
+        assert_eq!(bench.run(&skewed, 50), ["+clock_skew:node7"]);
+        assert_eq!(bench.run(&storage(2, |_| {}), 600), ["-clock_skew:node7"]);
+    }
+
+    #[test]
     fn a_lost_quorum_hides_its_consequences() {
         let mut bench = Bench::default();
         assert_eq!(bench.run(&with_masters(Some("a"), &["b"]), 100), NOTHING);
