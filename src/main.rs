@@ -69,6 +69,9 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == roles::mount::keeper::NAME) {
         return roles::mount::keeper::main(args.split_off(2));
     }
+    if args.get(1).is_some_and(|a| a == roles::mount::parent::NAME) {
+        return roles::mount::parent::main();
+    }
     if args.get(1).is_some_and(|a| a == "mount") {
         return roles::mount::main(args.split_off(2));
     }

@@ -38,9 +38,10 @@ pub struct ClientConfig {
     /// The limit on in-flight writes of at least 64 KiB. Smaller writes have a separate limit of the same size. Default
     /// 64.
     pub flights: usize,
-    /// The age at which buffered data is sent. Default 1 s.
+    /// The age at which writes are sent, committed and flushed, even without `fsync`. Default 1 s.
     pub flush_age: Duration,
-    /// The age at which acknowledged data is made durable, even without `fsync`. Default 5 s.
+    /// The same for the age of acknowledged data, and the idle time after which an open file releases its write lease.
+    /// Default 5 s.
     pub commit_age: Duration,
     /// The interval at which the client reports, in one batch, closed files that have nothing to flush. Default 0: at
     /// once.
@@ -133,6 +134,13 @@ pub struct MountConfig {
     /// How long [`Mount::stop`](crate::Mount::stop) waits for the flush, and then for the kernel to release the mount,
     /// before it aborts the connection. Default 10 s each.
     pub stop_timeout: Duration,
+}
+
+impl MountConfig {
+    /// See [`MountConfig::dir_sync`].
+    pub(crate) fn takes_delegations(&self) -> bool {
+        !self.dir_sync && !self.sync
+    }
 }
 
 impl Default for MountConfig {

@@ -5,6 +5,7 @@
 //! | [`Client`] | an async, POSIX-like interface by inode and by path, with write-behind, read-ahead and retries |
 //! | [`Mount`] | translates the kernel's requests to calls of the library |
 //! | [`watch_from`], [`watch_position`] | the ioctls of an open `.brickyard.watch` |
+//! | [`handover`] | replaces the process of a mount that is in use |
 //! | [`Error`] | all errors; [`Error::errno`] maps them to error numbers |
 //! | [`Metrics`], [`Stuck`] | counters, and the reasons why operations hang |
 //!
@@ -17,13 +18,14 @@ mod errno;
 mod error;
 mod metrics;
 mod mount;
+mod saved;
 mod stuck;
 
 pub use client::{Client, Created, DirPage, FallocateMode, File, Lock, LockList, OpenOptions, SyncMode};
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
 pub use metrics::{Metrics, Snapshot};
-pub use mount::{Mount, SYNC_XATTR, mount_that_has, watch_from, watch_position};
+pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, watch_from, watch_position};
 pub use stuck::Stuck;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

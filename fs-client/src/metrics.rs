@@ -21,6 +21,14 @@ macro_rules! metrics {
             pub fn snapshot(&self) -> Snapshot {
                 Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
+
+            /// Raises the counter with this name, if there is one.
+            pub(crate) fn add_by_name(&self, name: &str, value: u64) {
+                match name {
+                    $(stringify!($name) => add(&self.$name, value),)*
+                    _ => {}
+                }
+            }
         }
 
         impl Snapshot {

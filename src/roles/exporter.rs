@@ -1,6 +1,7 @@
 //! `--metrics ADDR:PORT`: a role's metrics for Prometheus. The metric names are a public interface.
 
 use std::collections::BTreeMap;
+use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result};
 use cli::roles::MetricsOptions;
@@ -34,6 +35,23 @@ impl Exporter {
             .await
             .with_context(|| format!("--metrics: cannot listen at {address}"))?;
         Ok(Exporter(Some(listener)))
+    }
+
+    /// A copy of the listener, for a successor process.
+    ///
+    /// # Errors
+    /// The process has too many descriptors.
+    pub fn descriptor(&self) -> Result<Option<OwnedFd>> {
+        Ok(self.0.as_ref().map(|listener| listener.as_fd().try_clone_to_owned()).transpose()?)
+    }
+
+    /// Uses the result of a predecessor's [`Exporter::descriptor`].
+    ///
+    /// # Errors
+    /// The runtime cannot register the listener.
+    pub fn inherit(listener: Option<&OwnedFd>) -> Result<Exporter> {
+        let adopt = |listener: &OwnedFd| TcpListener::from_std(listener.try_clone()?.into());
+        Ok(Exporter(listener.map(adopt).transpose().context("cannot take over the metrics socket")?))
     }
 
     /// Serves some samples and the process's default registry. It never returns.

@@ -14,32 +14,38 @@
 //!    the mount point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
 
 mod chains;
+mod handover;
 pub mod keeper;
+pub mod parent;
+mod program;
 pub mod umount;
 
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{ExitCode, Stdio};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, bail};
 use cli::connect::{address, joining};
 use cli::process::lifecycle::{self, StopSignals};
 use cli::roles::MetricsOptions;
-use cli::roles::mount::{MountArgs, PROGRAM, TOKEN_VARIABLE, USAGE, without_token};
+use cli::roles::mount::{MountArgs, TOKEN_VARIABLE, USAGE, without_token};
 use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
+use fs_client::handover::Origin;
 use fs_client::{Client, ClientConfig, Mount, MountConfig};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 use wire::status::Status;
 
+use self::handover::Attached;
 use super::exporter::{self, Exporter};
 use super::renewal;
 
@@ -65,8 +71,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
     if let Some((args, token)) = without_token(&args) {
         // All local users can read the command line of a running mount. `exec` returns only if it fails.
-        let failed =
-            Command::new("/proc/self/exe").arg0(PROGRAM).args(args).env(TOKEN_VARIABLE, token).exec();
+        let failed = program::again().args(args).env(TOKEN_VARIABLE, token).exec();
         return fail(&anyhow!(
             "cannot remove the token from the command line: {failed}; give it with -o tokenfile=FILE"
         ));
@@ -90,7 +95,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 }
 
 fn run(options: MountArgs, args: Vec<String>) -> Result<ExitCode> {
-    if options.background {
+    if options.background || options.take_over {
         return run_here(options);
     }
     if options.foreground && is_called_by_mount() {
@@ -183,8 +188,8 @@ fn run_in_background(options: &MountArgs, args: Vec<String>) -> Result<ExitCode>
     // The foreground process reports at once the errors that need no cluster.
     Mount::check(&options.mountpoint, &mount_config(options))?;
     let log = Log::open(options);
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(PROGRAM).args(args).arg("--background").stdin(Stdio::null()).stdout(Stdio::piped());
+    let mut command = program::again();
+    command.args(args).arg("--background").stdin(Stdio::null()).stdout(Stdio::piped());
     command.stderr(log.output());
     let mut child = command.spawn().context("cannot start a process in the background")?;
     let output = child.stdout.take().context("the process in the background has no output")?;
@@ -263,26 +268,31 @@ fn run_here(options: MountArgs) -> Result<ExitCode> {
         std::env::set_current_dir("/").context("cannot leave the directory")?;
     }
     logging::start(&LogOptions { log_format: LogFormat::Text, log: options.log_level.clone() })?;
-    Mount::check(&options.mountpoint, &mount_config(&options))?;
+    if !options.take_over {
+        Mount::check(&options.mountpoint, &mount_config(&options))?;
+    }
     lifecycle::run(serve(options))
 }
 
 async fn serve(options: MountArgs) -> Result<ExitCode> {
     let mut stop = StopSignals::new()?;
-    let exporter = Exporter::bind(&MetricsOptions { metrics: options.metrics }).await?;
-    let mounted = tokio::select! {
-        mounted = mount(&options) => mounted?,
-        () = stop.received() => return Ok(ExitCode::SUCCESS),
+    let (mounted, exporter, mut ready) = if options.take_over {
+        let (mounted, exporter, attached) = tokio::task::block_in_place(|| handover::take_over(&options))?;
+        (mounted, exporter, Ok(attached))
+    } else {
+        let exporter = Exporter::bind(&MetricsOptions { metrics: options.metrics }).await?;
+        let mounted = tokio::select! {
+            mounted = mount(&options) => mounted?,
+            () = stop.received() => return Ok(ExitCode::SUCCESS),
+        };
+        let ready = announce(&options, &mounted.mount, &exporter);
+        (mounted, exporter, ready)
     };
-    let Mounted { client, mount, net } = mounted;
-    let detached = options.background.then(|| detach(mount.path())).transpose();
-    let ready = detached
-        .and_then(|keeper| lifecycle::ready(&options.mountpoint.display().to_string()).map(|()| keeper));
-    if ready.is_ok() {
+    let Mounted { client, mount, net, .. } = &mounted;
+    if let Ok(attached) = &mut ready {
         tokio::select! {
-            () = stop.received() => {}
-            () = mount.wait() => tracing::info!("unmounted"),
-            () = exporter.serve("mount", || exporter::mount(&client, &net)) => {}
+            () = handover::serve_requests(&mounted, attached, &mut stop) => {}
+            () = exporter.serve("mount", || exporter::mount(client, net)) => {}
         }
     }
     let lost_before = client.metrics().lost_bytes;
@@ -298,8 +308,17 @@ async fn serve(options: MountArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Leaves the caller's terminal and process group.
-fn detach(mountpoint: &Path) -> Result<Option<keeper::Keeper>> {
+/// Completes the start of a new mount, and tells the caller that it is ready.
+fn announce(options: &MountArgs, mount: &Mount, exporter: &Exporter) -> Result<Attached> {
+    let keeper = if options.background { detach(mount.path())? } else { None };
+    let attached = Attached::first(options, exporter, keeper)?;
+    mount.accept_handovers();
+    lifecycle::ready(&options.mountpoint.display().to_string())?;
+    Ok(attached)
+}
+
+/// Leaves the caller's terminal and process group. Returns the pipe to the keeper.
+fn detach(mountpoint: &Path) -> Result<Option<OwnedFd>> {
     // This fails only for the leader of a group, which a process just started is not.
     rustix::process::setsid().context("cannot leave the terminal")?;
     rustix::process::geteuid().is_root().then(|| keeper::start(mountpoint)).transpose()
@@ -307,8 +326,34 @@ fn detach(mountpoint: &Path) -> Result<Option<keeper::Keeper>> {
 
 struct Mounted {
     client: Client,
-    mount: Mount,
+    mount: Arc<Mount>,
     net: Net,
+    origin: Origin,
+}
+
+fn network(credential: &Credential, file: &Path) -> Result<Net> {
+    let net = Net::new(credential, MemoryHub::new(), NetConfig::default())?;
+    renewal::follow(net.clone(), vec![file.to_owned()])?;
+    Ok(net)
+}
+
+fn client_config(options: &MountArgs, credential: &Credential, host: &str, mountpoint: &str) -> ClientConfig {
+    let client = credential.identity().node.for_purpose(&format!("mount of {host}: {mountpoint}"));
+    let namespaces = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
+    ClientConfig {
+        class: options.class,
+        streams: options.streams,
+        host: host.to_owned(),
+        mount: mountpoint.to_owned(),
+        ..ClientConfig::for_mount(client, namespaces)
+    }
+}
+
+fn follow_server_names(client: &Client, options: &MountArgs) {
+    let servers = options.servers.clone();
+    client.resolve_servers_with(move || {
+        address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
+    });
 }
 
 async fn mount(options: &MountArgs) -> Result<Mounted> {
@@ -316,17 +361,10 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
     let until = Instant::now() + options.wait;
     let host = options.host.clone().unwrap_or_else(files::names::hostname);
     let (credential, file) = credential(options, &host).await?;
-    let net = Net::new(&credential, MemoryHub::new(), NetConfig::default())?;
-    renewal::follow(net.clone(), vec![file.clone()])?;
+    let net = network(&credential, &file)?;
     let restrictions = credential.holder().restrictions;
     let mountpoint = options.mountpoint.canonicalize().unwrap_or_else(|_| options.mountpoint.clone());
-    let purpose = format!("mount of {host}: {}", mountpoint.display());
-    let namespaces = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
-    let mut config = ClientConfig::for_mount(credential.identity().node.for_purpose(&purpose), namespaces);
-    config.class = options.class;
-    config.streams = options.streams;
-    config.host = host;
-    config.mount = mountpoint.display().to_string();
+    let config = client_config(options, &credential, &host, &mountpoint.display().to_string());
     let client = match tokio::time::timeout_at(until, connect(config, &net)).await {
         Ok(connected) => connected
             .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
@@ -335,10 +373,7 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
             bail!("the namespace has not answered for {} s at {}", options.wait.as_secs(), asked.join(", "))
         }
     };
-    let servers = options.servers.clone();
-    client.resolve_servers_with(move || {
-        address::resolve(&servers).into_iter().flat_map(|(found, _)| found).map(Endpoint::Tls).collect()
-    });
+    follow_server_names(&client, options);
     // A kernel without SELinux would reject the options. mount(8) drops them too.
     let contexts = if Path::new(SELINUX).exists() { options.contexts.clone() } else { Vec::new() };
     let started = async {
@@ -352,7 +387,10 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
     }
     .await;
     match started {
-        Ok(mount) => Ok(Mounted { client, mount, net }),
+        Ok(mount) => {
+            let origin = Origin { program: program::path(), credential: file };
+            Ok(Mounted { client, mount: Arc::new(mount), net, origin })
+        }
         Err(error) => {
             if let Err(late) = client.shutdown().await {
                 tracing::warn!(error = %late, "could not end the session cleanly");

@@ -52,6 +52,9 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
 /// The environment variable for a token. Unlike the command line, it is hidden from other users.
 pub const TOKEN_VARIABLE: &str = "BRICKYARD_TOKEN";
 
+/// The hidden flag with which a mount starts its successor.
+pub const TAKE_OVER: &str = "--take-over";
+
 /// The largest `-o wait`: a day.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// The end of a usage error.
@@ -109,6 +112,8 @@ pub struct MountArgs {
     pub contexts: Vec<String>,
     /// Whether this is the background process, whose parent waits for the ready line.
     pub background: bool,
+    /// Whether this process is to take the mount over from the one that has started it.
+    pub take_over: bool,
     /// See [`USAGE`].
     pub token: Option<TokenText>,
     /// See [`USAGE`].
@@ -160,7 +165,7 @@ impl MountArgs {
         let mut plain = Vec::new();
         let mut options = Vec::new();
         let (mut foreground, mut background, mut sloppy) = (false, false, false);
-        let mut mount_namespace = None;
+        let (mut mount_namespace, mut take_over) = (None, false);
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             match arg.as_str() {
@@ -169,6 +174,7 @@ impl MountArgs {
                         .push(args.next().with_context(|| format!("{arg} needs a list of options"))?.clone());
                 }
                 "--background" => background = true,
+                TAKE_OVER => take_over = true,
                 // There is one type only.
                 "-t" => {
                     args.next().context("-t needs a type")?;
@@ -210,6 +216,7 @@ impl MountArgs {
             mountpoint: absolute(mountpoint)?,
             foreground,
             background,
+            take_over,
             token: None,
             credential: None,
             read_only: false,

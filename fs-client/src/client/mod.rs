@@ -19,9 +19,10 @@ mod rpc;
 mod writeback;
 
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
-pub(crate) use api::{Found, Position, Reader};
-pub(crate) use file::{ContentToken, KernelPages};
+pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient};
+pub(crate) use file::{ContentToken, InUse, KernelPages};
 pub use file::{File, Lock, OpenOptions, SyncMode};
 #[cfg(test)]
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Listed, OpenDir, SeenLosses, guards};
+pub(crate) use rpc::Contact;

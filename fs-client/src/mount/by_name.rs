@@ -35,6 +35,12 @@ impl ByName {
         self.place(thread).store(0, Ordering::Relaxed);
     }
 
+    /// The arguments of [`ByName::found`] that rebuild the table in a successor process.
+    pub(super) fn save(&self) -> Vec<(u32, Ino)> {
+        let inodes = self.0.iter().map(|place| Ino(place.load(Ordering::Relaxed)));
+        (0..).zip(inodes).filter(|(_, ino)| ino.0 != 0).collect()
+    }
+
     /// Whether the thread's last lookup found `ino`.
     pub(super) fn has_found(&self, thread: u32, ino: Ino) -> bool {
         self.place(thread).load(Ordering::Relaxed) == ino.0

@@ -34,7 +34,7 @@ fn absolute(path: &Path) -> io::Result<PathBuf> {
 
 /// Like [`absolute`], but follows symbolic links at the end. Reading a link does not access the mount that it points
 /// to.
-fn follow_links(path: &Path) -> io::Result<PathBuf> {
+pub(super) fn follow_links(path: &Path) -> io::Result<PathBuf> {
     /// As in the kernel.
     const LINKS_MAX: usize = 40;
     let mut path = absolute(path)?;
@@ -147,10 +147,14 @@ fn unmount(path: &Path, flags: UnmountFlags) -> io::Result<()> {
 }
 
 impl MountPoint {
+    pub(crate) fn new(path: PathBuf, device: String) -> Self {
+        Self { path: SharedPath::new(path), device }
+    }
+
     /// The Brickyard mount at a path.
     pub(crate) fn of_mount(path: &Path) -> Option<Self> {
         let listed = mounted_at(path).filter(|listed| listed.fs_type == FS_TYPE)?;
-        Some(Self { path: SharedPath::new(path.to_owned()), device: listed.device })
+        Some(Self::new(path.to_owned(), listed.device))
     }
 
     pub(crate) fn device(&self) -> &str {

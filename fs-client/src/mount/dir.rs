@@ -3,6 +3,7 @@
 //! Attributes in a listing must be current, so the mount fetches them for each part. The kernel trusts them: a stale,
 //! smaller size would discard data written to a mapping beyond it (`a_listing_takes_nothing_out_of_a_mapping`).
 
+use serde::{Deserialize, Serialize};
 use wire::id::{DirCookie, Ino};
 use wire::meta::DirEntry;
 
@@ -69,7 +70,24 @@ impl Page {
     }
 }
 
+/// An open directory on its way to a successor process. The kernel has its position.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedDir {
+    ino: Ino,
+    seen_losses: u64,
+}
+
 impl DirHandle {
+    pub(super) fn save(&self) -> SavedDir {
+        let DirHandle { ino, seen_losses, page: _, _open: _ } = self;
+        SavedDir { ino: *ino, seen_losses: seen_losses.save() }
+    }
+
+    pub(super) fn restore(client: &Client, saved: &SavedDir) -> Self {
+        Self { seen_losses: SeenLosses::restore(saved.seen_losses), ..Self::new(client, saved.ino) }
+    }
+
     pub(crate) fn new(client: &Client, ino: Ino) -> Self {
         let (seen_losses, page) = (client.seen_losses(), tokio::sync::Mutex::default());
         Self { ino, seen_losses, page, _open: client.open_dir(ino) }

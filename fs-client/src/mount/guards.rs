@@ -21,6 +21,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags};
+use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 
 use super::convert::errno;
@@ -31,9 +32,10 @@ use super::xattrs::answer_xattr;
 use crate::client::guards::Guard;
 use crate::config::Sharing;
 use crate::locked;
+use crate::saved::{Attachments, HandoverError, Slot, entry};
 
 const GUARD: &[u8] = b"user.brickyard.lock.guard";
-const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
+pub(super) const WAIT: &[u8] = b"user.brickyard.lock.guard.wait";
 /// How long a thread's guards are cached, and how often a process tree is checked for survivors. The kernel does not reuse
 /// a process number within this time.
 const RECHECK: Duration = Duration::from_secs(1);
@@ -43,7 +45,7 @@ const MOST_CACHED: usize = 4096;
 const MOST_USER_TREES: usize = 1024;
 
 /// Which processes a guard covers beside the one that set it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Reach {
     /// `process`: none.
     Process,
@@ -161,6 +163,47 @@ impl ProcessTrees {
                 return self.change(|trees| trees.retain(|other| !Arc::ptr_eq(other, &tree)));
             }
         }
+    }
+}
+
+/// The process trees on their way to a successor process. Their guards go with the client, in the same order.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedTrees {
+    in_use: bool,
+    trees: Vec<(Process, Slot, u32, Reach)>,
+}
+
+impl ProcessTrees {
+    pub(super) fn save(
+        &self,
+        attachments: &mut Attachments,
+    ) -> Result<(SavedTrees, Vec<Arc<Guard>>), HandoverError> {
+        let ProcessTrees { in_use, state } = self;
+        let State { trees, cache: _ } = &*locked(state);
+        let (mut saved, mut guards) = (Vec::new(), Vec::new());
+        for ProcessTree { guard, head, head_pidfd, uid, reach } in trees.iter().map(Arc::as_ref) {
+            saved.push((*head, attachments.add_descriptor(head_pidfd)?, *uid, reach.clone()));
+            guards.push(guard.clone());
+        }
+        Ok((SavedTrees { in_use: in_use.load(Ordering::Acquire), trees: saved }, guards))
+    }
+
+    /// Needs the context of a runtime.
+    pub(super) fn restore(
+        self: &Arc<Self>,
+        saved: SavedTrees,
+        guards: &[Arc<Guard>],
+        attachments: &Attachments,
+    ) -> Result<(), HandoverError> {
+        self.in_use.store(saved.in_use, Ordering::Release);
+        for (index, (head, pidfd, uid, reach)) in saved.trees.into_iter().enumerate() {
+            let (guard, head_pidfd) = (entry(guards, index)?.clone(), attachments.descriptor(pidfd)?);
+            let tree = Arc::new(ProcessTree { guard, head, head_pidfd, uid, reach });
+            tokio::spawn(self.clone().forget_when_empty(Arc::downgrade(&tree)));
+            self.change(|trees| trees.push(tree));
+        }
+        Ok(())
     }
 }
 

@@ -4,6 +4,10 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use serde::{Deserialize, Serialize};
+
+use crate::saved::HandoverError;
+
 /// Open objects by handle number. A number is never reused.
 #[derive(Debug)]
 pub(super) struct Handles<T> {
@@ -34,5 +38,35 @@ impl<T> Handles<T> {
 
     pub(super) fn remove(&self, handle: u64) -> Option<Arc<T>> {
         self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&handle)
+    }
+}
+
+/// A table on its way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedHandles<S> {
+    next: u64,
+    open: Vec<(u64, S)>,
+}
+
+impl<T> Handles<T> {
+    pub(super) fn save<S>(&self, mut save: impl FnMut(&Arc<T>) -> S) -> SavedHandles<S> {
+        let Handles { next, open } = self;
+        let open = open.read().unwrap_or_else(PoisonError::into_inner);
+        let open = open.iter().map(|(number, value)| (*number, save(value))).collect();
+        SavedHandles { next: next.load(Ordering::Relaxed), open }
+    }
+
+    pub(super) fn restore<S>(
+        &self,
+        saved: SavedHandles<S>,
+        restore: impl Fn(S) -> Result<Arc<T>, HandoverError>,
+    ) -> Result<(), HandoverError> {
+        self.next.store(saved.next, Ordering::Relaxed);
+        let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        for (number, value) in saved.open {
+            open.insert(number, restore(value)?);
+        }
+        Ok(())
     }
 }

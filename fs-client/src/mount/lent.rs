@@ -135,6 +135,14 @@ impl Lent {
     }
 }
 
+impl Lent {
+    /// Invalidates all attributes that the kernel may have cached.
+    pub(super) fn take_back_all(&self) {
+        let inodes: Vec<Ino> = locked(&self.loans).0.iter().flatten().map(|told| told.ino).collect();
+        inodes.into_iter().for_each(|ino| self.forget(ino));
+    }
+}
+
 impl Borrower for Lent {
     fn forget(&self, ino: Ino) {
         if locked(&self.loans).take_back(ino, Instant::now()) {

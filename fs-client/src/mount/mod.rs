@@ -14,6 +14,7 @@ mod dir;
 mod fs;
 mod guards;
 mod handles;
+pub mod handover;
 mod json;
 mod kernel;
 mod lent;
@@ -34,6 +35,7 @@ mod xattrs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -62,8 +64,10 @@ pub struct Mount {
     client: Client,
     point: MountPoint,
     stop_timeout: Duration,
-    /// Set to true before the mount ends.
-    ending: watch::Sender<bool>,
+    adapter: Arc<fs::Adapter>,
+    server: kernel::Server,
+    /// A successor process serves the mount.
+    is_handed_over: AtomicBool,
     /// Becomes true when the kernel has released the mount.
     ended: watch::Receiver<bool>,
     _watcher: Watcher,
@@ -123,17 +127,27 @@ impl Mount {
         let allow_non_empty = config.allow_non_empty;
         let checked = blocking(mountpoint, move || check::prepare(&wanted, allow_non_empty)).await??;
         let (done, ended) = watch::channel(false);
-        let adapter = fs::Adapter::new(client.clone(), root, !config.dir_sync && !config.sync);
-        let ending = adapter.ending.clone();
-        let watcher = Watcher(client.runtime().spawn(adapter.interrupts().clone().watch()).abort_handle());
-        let path = checked.clone();
+        let adapter = Arc::new(fs::Adapter::new(client, root, config.takes_delegations()));
+        let (path, handler) = (checked.clone(), adapter.clone());
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
-        let point = blocking(mountpoint, move || begin(adapter, &path, &config, &contexts, done)).await??;
+        let (point, server) =
+            blocking(mountpoint, move || begin(handler, &path, &config, &contexts, done)).await??;
         point.set_readahead(readahead);
-        let watched = point.clone();
-        client.follow_mount(move || !watched.is_attached());
         tracing::info!(mountpoint = %point.path.display(), device = point.device(), "mounted");
-        Ok(Mount { client, point, stop_timeout, ending, ended, _watcher: watcher })
+        Ok(Mount::of_parts((adapter, server), point, ended, stop_timeout))
+    }
+
+    fn of_parts(
+        (adapter, server): (Arc<fs::Adapter>, kernel::Server),
+        point: MountPoint,
+        ended: watch::Receiver<bool>,
+        stop_timeout: Duration,
+    ) -> Mount {
+        let (client, watched) = (adapter.client.clone(), point.clone());
+        client.follow_mount(move || !watched.is_attached());
+        let watcher = Watcher(client.runtime().spawn(adapter.interrupts().clone().watch()).abort_handle());
+        let is_handed_over = AtomicBool::new(false);
+        Mount { client, point, stop_timeout, adapter, server, is_handed_over, ended, _watcher: watcher }
     }
 
     /// Runs the first checks of [`Mount::start`], for a caller that has other work to do before it mounts. It removes
@@ -190,8 +204,9 @@ impl Mount {
     /// Written data could not be made durable in time. The filesystem is unmounted anyway. After [`Error::Deadline`]
     /// the client keeps trying to write the data.
     pub async fn stop(&self) -> Result<(), Error> {
+        self.adapter.handovers.end();
         let synced = self.sync().await;
-        self.ending.send_replace(true);
+        self.adapter.ending.send_replace(true);
         if !*self.ended.borrow() {
             self.unmount().await;
         }
@@ -242,6 +257,7 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if !*self.ended.borrow()
+            && !self.is_handed_over.load(Ordering::Relaxed)
             && let Err(error) = self.point.unmount(UnmountFlags::DETACH)
         {
             tracing::debug!(%error, "could not detach a mount that was dropped");
@@ -294,12 +310,12 @@ fn options(config: &MountConfig) -> kernel::Options<'_> {
 
 /// Mounts and begins to serve; `done` becomes true when serving ends.
 fn begin(
-    adapter: fs::Adapter,
+    adapter: Arc<fs::Adapter>,
     path: &Path,
     config: &MountConfig,
     contexts: &[String],
     done: watch::Sender<bool>,
-) -> Result<MountPoint, Error> {
+) -> Result<(MountPoint, kernel::Server), Error> {
     let failed =
         |detail: String| Error::MountPoint { path: path.to_owned(), problem: MountProblem::System(detail) };
     let wanted = adapter.init_options(config.threads, config.max_background);
@@ -311,13 +327,13 @@ fn begin(
     let done = move || {
         done.send_replace(true);
     };
-    kernel::serve(connection, Arc::new(adapter), &interrupts, done).map_err(|error| {
+    let server = kernel::serve(connection, adapter, interrupts, done).map_err(|error| {
         if let Err(error) = point.unmount(UnmountFlags::DETACH) {
             tracing::warn!(%error, "could not unmount after failing to serve the mount");
         }
         failed(error.to_string())
     })?;
-    Ok(point)
+    Ok((point, server))
 }
 
 /// Explains a failed mount. Root is denied only inside a container.

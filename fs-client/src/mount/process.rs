@@ -4,7 +4,8 @@
 //! this mount to answer a `FLUSH`.
 
 /// A process and its relatives, in the process numbers of the mount.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(super) struct Process {
     pub(super) pid: u32,
     pub(super) parent: u32,

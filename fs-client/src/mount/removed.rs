@@ -28,6 +28,14 @@ impl Removed {
         all.push_back(Attr { nlink: 0, size: 0, ctime, ..attr });
     }
 
+    pub(super) fn save(&self) -> VecDeque<Attr> {
+        locked(&self.0).clone()
+    }
+
+    pub(super) fn restore(&self, saved: VecDeque<Attr>) {
+        *locked(&self.0) = saved;
+    }
+
     /// The attributes of a removed directory.
     pub(super) fn get(&self, ino: Ino) -> Option<Attr> {
         locked(&self.0).iter().find(|attr| attr.ino == ino).cloned()

@@ -4,9 +4,10 @@
 //! programs to the local directory below it. The keeper therefore leaves a dead mount there, under another source.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, Result, bail};
 use cli::roles::mount::TOKEN_VARIABLE;
@@ -15,16 +16,13 @@ use fs_client::Mount;
 /// Its hidden subcommand.
 pub const NAME: &str = "mount-keeper";
 
-/// The keeper waits until this is dropped or the process ends.
-pub(super) struct Keeper {
-    _input: Child,
-}
-
-pub(super) fn start(mountpoint: &Path) -> Result<Keeper> {
+/// Returns a pipe. The keeper waits until this process and all its successors have closed it.
+pub(super) fn start(mountpoint: &Path) -> Result<OwnedFd> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("brickyard").arg(NAME).arg(mountpoint).env_remove(TOKEN_VARIABLE);
     let child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn();
-    Ok(Keeper { _input: child.context("cannot start the mount's keeper")? })
+    let input = child.context("cannot start the mount's keeper")?.stdin;
+    Ok(input.context("the mount's keeper has no input")?.into())
 }
 
 /// The entry point. `args` excludes the subcommand's name.

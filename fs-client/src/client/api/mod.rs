@@ -4,6 +4,7 @@ mod attributes;
 mod clone;
 mod close;
 mod copy;
+mod handover;
 mod locks;
 mod mapping;
 mod names;
@@ -33,6 +34,7 @@ use wire::map::ClusterMap;
 use wire::meta::{FsReply, FsRequest};
 use wire::net::Net;
 
+pub(crate) use handover::{Frozen, SavedClient};
 pub use locks::LockList;
 pub use names::DirPage;
 pub use open::Created;
@@ -82,13 +84,18 @@ impl Client {
     #[inline(never)]
     fn connect_boxed(config: ClientConfig, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
         Box::pin(async {
-            let files = Files::start(Rpc::connect(config, net).await?);
-            Ok(Client {
-                files,
-                watches: Arc::new(Semaphore::new(watch::WAITS)),
-                clone_budget: Arc::new(Semaphore::new(clone::STEP_BYTES as usize)),
-            })
+            let files = Files::new(Rpc::connect(config, net).await?);
+            files.start();
+            Ok(Client::of(files))
         })
+    }
+
+    fn of(files: Arc<Files>) -> Client {
+        Client {
+            files,
+            watches: Arc::new(Semaphore::new(watch::WAITS)),
+            clone_budget: Arc::new(Semaphore::new(clone::STEP_BYTES as usize)),
+        }
     }
 
     /// Whether other clients may change the files.

@@ -15,7 +15,7 @@ use crate::locked;
 
 /// The guards whose locks the namespace may still count as held.
 #[derive(Debug, Default)]
-pub(super) struct Guards(Mutex<Vec<Arc<Guard>>>);
+pub(super) struct Guards(pub(super) Mutex<Vec<Arc<Guard>>>);
 
 impl Files {
     /// The guard of the lock on `ino` that one of `processes` has taken. Earlier entries are preferred.

@@ -88,13 +88,13 @@ impl Drop for Opening<'_> {
 pub struct File {
     pub(crate) inode: Arc<Inode>,
     pub(crate) options: OpenOptions,
-    access: Access,
+    pub(super) access: Access,
     /// The content when it was opened, unless another client was writing.
     pub(crate) token: Option<ContentToken>,
     /// How many errors of write-back its fsyncs, its writes and its closes have passed.
-    failures_at_sync: AtomicU64,
-    failures_at_write: AtomicU64,
-    failures_at_close: AtomicU64,
+    pub(super) failures_at_sync: AtomicU64,
+    pub(super) failures_at_write: AtomicU64,
+    pub(super) failures_at_close: AtomicU64,
     pub(crate) seen_losses: SeenLosses,
     pub(crate) readahead: Mutex<Readahead>,
     pub(crate) stream: OnceLock<Stream>,
@@ -105,7 +105,7 @@ pub struct File {
     pub(crate) closed: AtomicBool,
     /// It counts for the inode's page hashes.
     pub(super) is_mappable: AtomicBool,
-    guards: Vec<Arc<Guard>>,
+    pub(super) guards: Vec<Arc<Guard>>,
 }
 
 impl File {

@@ -22,7 +22,7 @@ use crate::locked;
 #[derive(Debug)]
 pub(crate) struct Inode {
     pub(crate) ino: Ino,
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     /// [`State::version`] has risen.
     pub(super) changed: Notify,
     /// Writes share it. An operation that no write may overlap takes it alone.
@@ -50,6 +50,8 @@ pub(super) struct Upkeep {
     pub(super) is_active: bool,
     /// A background task is writing it back.
     pub(super) is_running: bool,
+    /// The inode is counted as one that seems empty.
+    pub(super) seems_empty: bool,
     pub(super) unflushed_since: Option<Instant>,
     pub(super) unstable_since: Option<Instant>,
     /// Its share of the client's window, and of the unstable bytes.
@@ -85,7 +87,7 @@ pub(crate) struct State {
     /// The file has no capabilities while it has this many extended attributes.
     pub(crate) harmless_xattrs: Option<u32>,
     /// The parts of an append that have yet to arrive.
-    gaps: Vec<Range<u64>>,
+    pub(super) gaps: Vec<Range<u64>>,
     /// The guards under which the cached writes were made.
     pub(super) guards: Vec<Arc<Guard>>,
     pub(super) failures: Failures,
@@ -128,6 +130,11 @@ impl State {
     /// The size with this client's unflushed writes.
     pub(crate) fn size(&self) -> u64 {
         self.stored.attr.size.max(self.writeback.end())
+    }
+
+    /// Whether the file has data, and the namespace has stored none of it.
+    pub(crate) fn seems_empty(&self) -> bool {
+        self.stored.attr.size == 0 && self.writeback.end() > 0
     }
 
     /// The attributes that programs see.

@@ -171,9 +171,13 @@ impl Files {
             let is_unused = state.writeback.lease.is_idle_for(self.rpc.config.commit_age, Instant::now());
             state.writeback.is_clean() && (state.writers == 0 || is_unused || self.rpc.is_stopping())
         };
-        if !inode.state().upkeep.is_active || !is_idle(&inode.state()) {
-            return;
+        if inode.state().upkeep.is_active && is_idle(&inode.state()) {
+            self.release_if_clean(inode);
         }
+    }
+
+    /// Releases a lease without waiting, if the file is clean and no operation uses it.
+    pub(crate) fn release_if_clean(self: &Arc<Self>, inode: &Arc<Inode>) {
         let (Ok(_alone), Ok(_gate)) = (inode.order.try_write(), inode.gate.try_lock()) else { return };
         let Some(grant) = self.update(inode, State::end_if_clean) else { return };
         let is_delegated = !self.namespace.is_known(inode.ino) || self.namespace.is_own(inode.ino);

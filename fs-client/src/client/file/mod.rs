@@ -9,13 +9,13 @@
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
-//! | `closings`, `backlog` | files that are being closed, and closed files that are not written back yet |
+//! | `backlog` | closed files whose data is not sent yet |
 //! | `kernel`, `pages` | the age of the kernel's pages, and the hashes of those that it may have mapped |
+//! | `saved` | what a successor process gets of the open files |
 //!
 //! Locks are taken in this order: an inode's `order`, its `gate`, the delegations, the table, an inode's state.
 
 mod backlog;
-mod closings;
 mod commit;
 mod current;
 mod events;
@@ -28,6 +28,7 @@ mod kernel;
 mod leasing;
 mod locks;
 mod pages;
+mod saved;
 mod send;
 mod table;
 mod ticker;
@@ -47,11 +48,15 @@ pub(crate) use kernel::KernelPages;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;
+pub(crate) use saved::{InUse, SavedFiles};
 pub(crate) use window::Room;
 
 use super::lease::Namespace;
 use super::readahead::{NextFiles, Streams};
 use super::rpc::Rpc;
+
+/// The most attribute flushes in flight. The namespace keeps only some thousand replies for a session.
+const MAX_FLUSHES: usize = 256;
 
 /// All files of a client.
 pub(crate) struct Files {
@@ -59,8 +64,7 @@ pub(crate) struct Files {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
-    pub(crate) closings: closings::Closings,
-    pub(crate) backlog: backlog::Backlog,
+    backlog: backlog::Backlog,
     guards: guards::Guards,
     /// The number of the last handle.
     handles: AtomicU64,
@@ -73,6 +77,10 @@ pub(crate) struct Files {
     /// Limit the bulk writes in flight, and separately the small ones.
     pub(crate) flight_slots: Semaphore,
     small_flight_slots: Semaphore,
+    /// Limits the flushes in flight. One commit can end the wait of thousands of files.
+    flush_slots: Semaphore,
+    /// The number of inodes for which [`State::seems_empty`] holds.
+    seeming_empty: AtomicU64,
     commit_wanted: Notify,
     /// Unstable data was dropped from memory.
     committed: Notify,
@@ -82,14 +90,12 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Starts the client's background work.
-    pub(crate) fn start(rpc: Arc<Rpc>) -> Arc<Self> {
+    pub(crate) fn new(rpc: Arc<Rpc>) -> Arc<Self> {
         let config = &rpc.config;
-        let files = Arc::new(Files {
+        Arc::new(Files {
             namespace: Namespace::new(rpc.clone()),
             table: table::Table::default(),
             locks: locks::Locks::default(),
-            closings: closings::Closings::default(),
             backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),
@@ -98,19 +104,24 @@ impl Files {
             window: window::Window::new(config.window_bytes),
             flight_slots: Semaphore::new(config.flights.max(1)),
             small_flight_slots: Semaphore::new(config.flights.max(1)),
+            flush_slots: Semaphore::new(MAX_FLUSHES),
+            seeming_empty: AtomicU64::new(0),
             commit_wanted: Notify::new(),
             committed: Notify::new(),
             readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),
             streams: Streams::new(config.streams),
             next_files: Mutex::default(),
             rpc,
-        });
-        let weak = Arc::downgrade(&files);
-        files.namespace.start(weak.clone());
-        files.rpc.start(weak);
-        files.rpc.run_until_stopped(files.clone().keep_ticking());
-        files.rpc.run_until_stopped(files.clone().keep_committing());
-        files.rpc.run_until_stopped(files.clone().keep_writing_backlog());
-        files
+        })
+    }
+
+    /// Starts the client's background work.
+    pub(crate) fn start(self: &Arc<Self>) {
+        let weak = Arc::downgrade(self);
+        self.namespace.start(weak.clone());
+        self.rpc.start(weak);
+        self.rpc.run_until_stopped(self.clone().keep_ticking());
+        self.rpc.run_until_stopped(self.clone().keep_committing());
+        self.rpc.run_until_stopped(self.clone().keep_writing_backlog());
     }
 }

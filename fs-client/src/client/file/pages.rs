@@ -6,10 +6,12 @@
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
+use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::handle::File;
 use crate::locked;
+use crate::saved::{Attachments, HandoverError, Span};
 
 /// The bytes of one hash. The kernel's pages have this size or a multiple of it.
 pub(crate) const PAGE_BYTES: u64 = 4096;
@@ -77,6 +79,43 @@ impl File {
                 pages.handles == 0
             });
         }
+    }
+}
+
+/// Page hashes on their way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedHashes {
+    since: u64,
+    /// For each group its number and then its hashes, in little-endian order.
+    groups: Span,
+}
+
+impl PageHashes {
+    pub(super) fn save(&self, attachments: &mut Attachments) -> SavedHashes {
+        let PageHashes { since, groups, handles: _ } = self;
+        let mut bytes = Vec::new();
+        for (number, hashes) in groups {
+            bytes.extend_from_slice(&number.to_le_bytes());
+            bytes.extend_from_slice(hashes.map(u32::to_le_bytes).as_flattened());
+        }
+        SavedHashes { since: *since, groups: attachments.add(&bytes) }
+    }
+
+    /// Each restored handle counts itself with [`File::hash_pages`].
+    pub(super) fn restore(
+        saved: &SavedHashes,
+        attachments: &Attachments,
+    ) -> Result<PageHashes, HandoverError> {
+        let group = |bytes: &[u8]| {
+            let (number, hashes) = bytes.split_first_chunk()?;
+            let hashes: [[u8; 4]; GROUP as usize] = hashes.as_chunks::<4>().0.try_into().ok()?;
+            Some((u64::from_le_bytes(*number), Box::new(hashes.map(u32::from_le_bytes))))
+        };
+        let groups =
+            attachments.get(saved.groups)?.chunks(8 + 4 * GROUP as usize).map(group).collect::<Option<_>>();
+        let groups = groups.ok_or_else(|| HandoverError::invalid("page hashes are missing"))?;
+        Ok(PageHashes { handles: 0, since: saved.since, groups })
     }
 }
 

@@ -16,6 +16,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use wire::id::{Ino, LockHandle, LockOwner, SessionId};
@@ -116,6 +117,38 @@ impl Guard {
     pub(crate) fn fence(&self) {
         locked(&self.state).fenced = true;
         self.ended.send_replace(true);
+    }
+}
+
+/// A guard on its way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SavedGuard {
+    lock: (Ino, LockKind, LockOwner, LockHandle),
+    session: SessionId,
+    fenced: bool,
+    awaited: bool,
+    ended: bool,
+    released: bool,
+}
+
+impl Guard {
+    pub(crate) fn save(&self) -> SavedGuard {
+        let Guard { lock: HeldLock { ino, kind, owner, handle }, session, state, ended, released, left: _ } =
+            self;
+        let State { fenced, awaited, running: _ } = *locked(state);
+        let (lock, ended, released) = ((*ino, *kind, *owner, *handle), *ended.borrow(), *released.borrow());
+        SavedGuard { lock, session: *session, fenced, awaited, ended, released }
+    }
+
+    pub(crate) fn restore(saved: &SavedGuard) -> Arc<Guard> {
+        let SavedGuard { lock: (ino, kind, owner, handle), session, fenced, awaited, ended, released } =
+            *saved;
+        let guard = Guard::new(HeldLock { ino, kind, owner, handle }, session);
+        *locked(&guard.state) = State { running: 0, fenced, awaited };
+        guard.ended.send_replace(ended);
+        guard.released.send_replace(released);
+        guard
     }
 }
 

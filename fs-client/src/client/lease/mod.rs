@@ -7,11 +7,13 @@
 //! | `delegation` | directory write delegations |
 //! | `notices` | opens, closes and releases that the client reports in batches |
 //! | `guards` | operations that depend on a lock |
+//! | `saved` | what a successor process gets of all these |
 
 mod delegation;
 pub(crate) mod guards;
 mod notices;
 mod read;
+mod saved;
 mod write;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,10 +24,10 @@ use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp};
-use wire::net::BoxFuture;
 
 pub(crate) use delegation::{OpenDir, SeenLosses};
 pub(crate) use read::{Borrower, Listed};
+pub(crate) use saved::SavedNamespace;
 pub(crate) use write::{Grant, Need, Next, RecallStep, WriteLease};
 
 use super::rpc::{Answer, Rpc};
@@ -37,8 +39,6 @@ pub(crate) trait Observer: Send + Sync {
     fn placed(self: Arc<Self>, ino: Ino, layout: FileLayout);
     /// The namespace has refused to create a file, or to store its inline data.
     fn not_stored(self: Arc<Self>, ino: Ino);
-    /// A delegation is about to be released. The future ends when the files that are closed by now are written back.
-    fn releasing(self: Arc<Self>) -> BoxFuture<'static, ()>;
 }
 
 /// The namespace as the client sees it through its leases and delegations.

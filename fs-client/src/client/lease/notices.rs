@@ -92,6 +92,33 @@ impl Notices {
         state.open.iter().filter(|(_, open)| open.handles > 0).map(|(key, _)| *key).collect()
     }
 
+    /// Whether no notice is queued or in flight.
+    pub(super) fn are_sent(&self) -> bool {
+        let state = locked(&self.state);
+        state.changed.is_empty() && state.released.is_empty() && self.sending.try_lock().is_ok()
+    }
+
+    /// The files that the namespace may have as open, for a successor process.
+    pub(super) fn save(&self) -> Vec<Key> {
+        let State { open, changed: _, released: _ } = &*locked(&self.state);
+        open.iter().filter(|(_, open)| open.is_reported).map(|(key, _)| *key).collect()
+    }
+
+    /// Reports no file again, and reports those as closed that have no handle here.
+    pub(super) fn restore(&self, reported: Vec<Key>) {
+        let State { open, changed, .. } = &mut *locked(&self.state);
+        for key in reported {
+            let open = open.entry(key).or_default();
+            open.is_reported = true;
+            if open.handles > 0 {
+                changed.remove(&key);
+            } else {
+                changed.insert(key);
+            }
+        }
+        self.pending.notify_one();
+    }
+
     /// A new session has to report all open files.
     pub(crate) fn report_all(&self) {
         let mut state = locked(&self.state);

@@ -115,6 +115,11 @@ impl WriteLease {
         self.used.is_none_or(|used| used + time <= now)
     }
 
+    /// Whether the rest of an append may still arrive.
+    pub(crate) fn awaits_next_part(&self, now: Instant) -> bool {
+        self.next_part_until.is_some_and(|until| now < until)
+    }
+
     /// What an operation has to do before it may write.
     pub(crate) fn next(&self, need: Need, now: Instant) -> Next {
         let is_contended = self.contended_until.is_some_and(|until| now < until);

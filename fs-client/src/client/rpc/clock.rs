@@ -13,6 +13,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use wire::meta::{ClusterReply, ClusterRequest, FsReply, MAX_CLOCK_STEP, MetaReply, Timestamp, slewed};
 use wire::version::{Added, CLUSTER_CLOCK};
 
@@ -85,6 +86,27 @@ impl Clock {
         if ctime > state.latest && state.estimate().is_some_and(|estimate| ctime.since(estimate) <= MAX_LAG) {
             state.latest = ctime;
         }
+    }
+}
+
+/// A clock on its way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedClock {
+    base: Option<(Timestamp, Duration)>,
+    is_slewed: bool,
+    latest: Timestamp,
+}
+
+impl Clock {
+    pub(super) fn save(&self) -> SavedClock {
+        let State { base, is_slewed, latest, offset_ms: _ } = *locked(&self.0);
+        SavedClock { base: base.map(|(time, arrived)| (time, arrived.since_boot())), is_slewed, latest }
+    }
+
+    pub(super) fn restore(&self, &SavedClock { base, is_slewed, latest }: &SavedClock) {
+        let base = base.map(|(time, arrived)| (time, RequestTime::from_boot(arrived)));
+        *locked(&self.0) = State { base, is_slewed, latest, offset_ms: None };
     }
 }
 

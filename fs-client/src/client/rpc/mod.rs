@@ -10,6 +10,7 @@ mod loads;
 mod namespace;
 mod renewal;
 mod retry;
+mod saved;
 mod session;
 mod throttle;
 
@@ -33,6 +34,7 @@ pub(crate) use commits::Urgency;
 pub(crate) use leaderless::reads_file;
 pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
+pub(crate) use saved::{Contact, SavedRpc};
 pub(crate) use session::{RequestTime, slept};
 
 use crate::config::ClientConfig;
@@ -95,11 +97,23 @@ impl Rpc {
         let (members, metrics) = (NamespaceServers::new(config.namespaces.clone()), Metrics::default());
         let grant =
             session::open((&config, &metrics), (&members, &net), Instant::now() + config.deadline).await?;
-        let rpc = Rpc {
+        let rpc = Rpc::new((config, metrics), (members, net), session::Session::new(grant));
+        // The configuration may name one server, which may fail before the first renewal.
+        rpc.learn_members().await;
+        rpc.read_clock().await;
+        Ok(Arc::new(rpc))
+    }
+
+    fn new(
+        (config, metrics): (ClientConfig, Metrics),
+        (members, net): (NamespaceServers, Net),
+        session: session::Session,
+    ) -> Rpc {
+        Rpc {
             config,
             metrics,
             runtime: Handle::current(),
-            session: session::Session::new(grant),
+            session,
             clock: clock::Clock::default(),
             operations: Operations::default(),
             net,
@@ -115,11 +129,7 @@ impl Rpc {
             is_detached: OnceLock::new(),
             stopping: watch::Sender::new(false),
             tasks: Mutex::default(),
-        };
-        // The configuration may name one server, which may fail before the first renewal.
-        rpc.learn_members().await;
-        rpc.read_clock().await;
-        Ok(Arc::new(rpc))
+        }
     }
 
     /// Starts the background tasks.

@@ -90,7 +90,8 @@ impl Rpc {
         may_send: impl Fn(SessionId) -> Result<(), Error>,
     ) -> Result<Answer, Error> {
         self.may_ask(request)?;
-        let number = is_numbered(request).then(|| self.session.take_number());
+        let number =
+            if is_numbered(request) { Some(self.session.take_number_unless_frozen().await) } else { None };
         let seq = CallSeq(number.as_ref().map_or(0, |number| number.1));
         // The namespace keeps only the answers to changes.
         let _awaited = number.filter(|_| request.is_mutation());

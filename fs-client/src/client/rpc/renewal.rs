@@ -166,6 +166,7 @@ impl Rpc {
     /// Opens a new session in place of one that has ended.
     pub(super) async fn reopen_session(&self, gone: SessionId, deadline: Instant) -> Result<(), Error> {
         let _one = self.session.reopening.lock().await;
+        self.session.until_thawed().await;
         if self.session.id() != gone {
             return Ok(());
         }

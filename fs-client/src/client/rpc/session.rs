@@ -1,6 +1,8 @@
 //! The session: its number, how long the namespace is certain to keep it, its request numbers, and the cluster map.
 //!
 //! 1. `answered_below` never passes a request whose answer is awaited: one lock covers taking and reading the numbers.
+//! 2. While the session is frozen for a handover, no change is in flight, and no new session replaces it
+//!    (`a_frozen_session_numbers_no_request`).
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{CallSeq, SessionId};
@@ -25,6 +28,10 @@ use crate::config::ClientConfig;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::{Metrics, add};
+use crate::saved::boot_time;
+
+/// A successor skips this many request numbers, because the renewals of a frozen session may still take some.
+const SKIPPED_NUMBERS: u64 = 1 << 16;
 
 /// How long this machine has been suspended since it booted.
 pub(crate) fn slept() -> Duration {
@@ -54,6 +61,17 @@ impl RequestTime {
         Self { at: Instant::now(), slept }
     }
 
+    /// A form that another process can use.
+    pub(super) fn since_boot(&self) -> Duration {
+        boot_time().saturating_sub(self.ago(slept()))
+    }
+
+    /// Undoes [`RequestTime::since_boot`].
+    pub(super) fn from_boot(since_boot: Duration) -> Self {
+        let now = Self::now();
+        Self { at: now.at - boot_time().saturating_sub(since_boot), ..now }
+    }
+
     /// The time since the request, given the machine's total suspend time `slept`. Its clock stops during a suspend,
     /// and the namespace's does not.
     pub(super) fn ago(&self, slept: Duration) -> Duration {
@@ -72,6 +90,7 @@ pub(crate) struct Session {
     /// session.
     told: Mutex<RequestTime>,
     is_revoked: AtomicBool,
+    is_frozen: watch::Sender<bool>,
     /// Notified after contact with the namespace, or when a new session replaces this one.
     pub(crate) renewed: Notify,
     /// Notified to request a renewal at once.
@@ -90,6 +109,7 @@ impl Session {
             trust: Mutex::new((ttl_of(&grant), asked)),
             told: Mutex::new(asked),
             is_revoked: AtomicBool::new(false),
+            is_frozen: watch::Sender::new(false),
             renewed: Notify::new(),
             hurry: Notify::new(),
             current: Mutex::new((grant.session, Duration::from_millis(u64::from(grant.renew_ms.max(10))))),
@@ -204,6 +224,85 @@ impl Session {
     }
 }
 
+/// A session on its way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedSession {
+    id: SessionId,
+    ttl: Duration,
+    renew_every: Duration,
+    /// The time of the last renewal, since boot.
+    renewed_at: Duration,
+    next_number: u64,
+}
+
+impl Session {
+    /// Rule 2. Returns false, and does nothing, while a change or the opening of a session is in flight.
+    pub(crate) fn freeze(&self) -> bool {
+        let numbers = locked(&self.numbers);
+        // Set first: a task that starts to open a session after the check sees it.
+        self.is_frozen.send_replace(true);
+        let is_idle = numbers.awaited.is_empty() && self.reopening.try_lock().is_ok();
+        self.is_frozen.send_replace(is_idle);
+        is_idle
+    }
+
+    pub(crate) fn thaw(&self) {
+        self.is_frozen.send_replace(false);
+    }
+
+    pub(super) async fn until_thawed(&self) {
+        // The sender lives in `self`.
+        let _ = self.is_frozen.subscribe().wait_for(|is_frozen| !is_frozen).await;
+    }
+
+    /// As [`Session::take_number`], but waits while the session is frozen.
+    pub(super) async fn take_number_unless_frozen(&self) -> Awaited<'_> {
+        loop {
+            let number = self.take_number();
+            if !*self.is_frozen.borrow() {
+                return number;
+            }
+            drop(number);
+            self.until_thawed().await;
+        }
+    }
+
+    pub(super) fn save(&self) -> SavedSession {
+        let Session {
+            current,
+            numbers,
+            trust,
+            // A revoked session is in jeopardy, and is not handed over.
+            is_revoked: _,
+            told: _,
+            is_frozen: _,
+            renewed: _,
+            hurry: _,
+            map: _,
+            refreshing: _,
+            reopening: _,
+        } = self;
+        let ((id, renew_every), (ttl, heard)) = (*locked(current), *locked(trust));
+        SavedSession {
+            id,
+            ttl,
+            renew_every,
+            renewed_at: heard.since_boot(),
+            next_number: locked(numbers).next,
+        }
+    }
+
+    pub(super) fn restore(saved: &SavedSession, map: ClusterMap) -> Session {
+        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        let grant =
+            SessionGrant { session: saved.id, ttl_ms: ms(saved.ttl), renew_ms: ms(saved.renew_every), map };
+        let session = Session::new((grant, RequestTime::from_boot(saved.renewed_at)));
+        locked(&session.numbers).next = saved.next_number.saturating_add(SKIPPED_NUMBERS);
+        session
+    }
+}
+
 /// A number whose answer is awaited while this lives.
 pub(super) struct Awaited<'a>(&'a Session, pub(super) u64);
 
@@ -280,6 +379,24 @@ mod tests {
         assert!(session.silent_for() >= long);
         session.note_told(RequestTime::now());
         assert!(session.silent_for() < long && session.unheard_for() >= long && session.is_in_jeopardy());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frozen_session_numbers_no_request() {
+        let map = || ClusterMap::new(ClusterId([1; 16]), 1);
+        let grant = SessionGrant { session: SessionId(7), ttl_ms: 12_000, renew_ms: 3_000, map: map() };
+        let session = Session::new((grant, RequestTime::now()));
+        let in_flight = session.take_number_unless_frozen().await;
+        assert!(!session.freeze());
+        drop(in_flight);
+        assert!(session.freeze());
+        let next = || tokio::time::timeout(Duration::from_secs(5), session.take_number_unless_frozen());
+        assert!(next().await.is_err());
+        let successor = Session::restore(&session.save(), map());
+        assert!(successor.id() == session.id() && successor.answered_below() > session.answered_below());
+        assert!(successor.unheard_for() > Duration::from_secs(4), "the handover renews nothing");
+        session.thaw();
+        assert!(next().await.is_ok());
     }
 
     /// Others do not wait longer for a machine because it sleeps.

@@ -9,12 +9,14 @@
 
 use std::sync::Mutex;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use wire::id::{Ino, JournalIndex};
 use wire::meta::Changes;
 
 use super::text;
 use crate::locked;
+use crate::saved::{Attachments, HandoverError, Span};
 
 /// An open watch file.
 #[derive(Debug)]
@@ -32,7 +34,7 @@ struct State {
     text: Vec<u8>,
     /// Nothing follows after the text.
     ended: bool,
-    /// The kernel's poll handle of a waiting poller.
+    /// The kernel's poll handle, once a poller has waited.
     polled: Option<u64>,
     /// Whether a task is fetching events for the poller.
     has_lookout: bool,
@@ -123,7 +125,40 @@ impl WatchHandle {
             return None;
         }
         state.has_lookout = false;
-        state.polled.take()
+        state.polled
+    }
+}
+
+/// An open watch file on its way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::mount) struct SavedWatch {
+    dir: Ino,
+    after: JournalIndex,
+    text: Span,
+    ended: bool,
+    polled: Option<u64>,
+}
+
+impl WatchHandle {
+    /// The poll handle of a program that may be waiting.
+    pub(in crate::mount) fn poller(&self) -> Option<u64> {
+        locked(&self.state).polled
+    }
+
+    pub(in crate::mount) fn save(&self, attachments: &mut Attachments) -> SavedWatch {
+        let WatchHandle { dir, state, closed: _ } = self;
+        let State { after, text, ended, polled, has_lookout: _ } = &*locked(state);
+        SavedWatch { dir: *dir, after: *after, text: attachments.add(text), ended: *ended, polled: *polled }
+    }
+
+    pub(in crate::mount) fn restore(
+        saved: &SavedWatch,
+        attachments: &Attachments,
+    ) -> Result<Self, HandoverError> {
+        let SavedWatch { dir, after, text, ended, polled } = *saved;
+        let state = State { after, text: attachments.get(text)?.to_vec(), ended, polled, has_lookout: false };
+        Ok(Self { dir, state: Mutex::new(state), closed: Notify::new() })
     }
 }
 

@@ -29,7 +29,7 @@ use crate::client::Client;
 use crate::error::Error;
 
 use handle::Polled;
-pub(super) use handle::WatchHandle;
+pub(super) use handle::{SavedWatch, WatchHandle};
 
 /// The node id of a watch is its directory's inode number with this bit, which no inode has.
 const NODE: u64 = 1 << 63;

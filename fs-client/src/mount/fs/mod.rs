@@ -17,6 +17,7 @@ use super::convert::{self, errno, name};
 use super::dir::DirHandle;
 use super::guards::{self, ProcessTrees};
 use super::handles::Handles;
+use super::handover;
 use super::kernel::{Handler, InitOptions, Interrupts, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
@@ -72,6 +73,7 @@ pub(crate) struct Adapter {
     /// Becomes true when the mount is about to end. Requests that could wait for ever then fail.
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
+    pub(super) handovers: handover::Requests,
 }
 
 /// Unwraps a result, or replies with its error and returns.
@@ -99,6 +101,9 @@ mod flags;
 mod locks;
 mod names;
 mod opening;
+mod saved;
+
+pub(super) use saved::SavedAdapter;
 
 fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
@@ -151,6 +156,7 @@ impl Adapter {
             watches: Arc::default(),
             ending: watch::Sender::new(false),
             interrupts,
+            handovers: handover::Requests::default(),
         }
     }
 
@@ -296,6 +302,10 @@ impl Handler for Adapter {
         }
         or_reply!(reply, Scope::enter(guards)).run(|| self.dispatch(request, reply));
     }
+
+    fn is_open_ended(&self, request: &Request<'_>) -> bool {
+        saved::is_open_ended(request)
+    }
 }
 
 impl Adapter {
@@ -389,6 +399,9 @@ impl Adapter {
             }
             O::RemoveXattr { name } if guards::is_own(name) => {
                 answer_errno(reply, self.lift_guards(request.pid))
+            }
+            O::GetXattr { name, size } if handover::is_own(name) => {
+                self.read_handover_attribute(request.uid, name, size, reply)
             }
             O::GetXattr { name, size } if guards::is_own(name) => {
                 self.query_guard(ino, request, name, size, reply)

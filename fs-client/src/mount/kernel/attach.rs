@@ -69,7 +69,7 @@ pub(in crate::mount) struct InitOptions {
 }
 
 impl InitOptions {
-    fn flags(self) -> InitFlags {
+    pub(super) fn flags(self) -> InitFlags {
         // Without ATOMIC_O_TRUNC the kernel truncates in a request of its own, and clears the set-user-ID bit
         // as on other filesystems.
         let mut flags = InitFlags::FUSE_ASYNC_READ

@@ -2,7 +2,10 @@
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::thread::JoinHandleExt;
+use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -10,6 +13,7 @@ use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};
 use wire::id::JournalIndex;
 
 use super::abi;
+use super::gate::Gate;
 
 const PATH: &str = "/dev/fuse";
 /// `FUSE_DEV_IOC_CLONE`.
@@ -43,48 +47,94 @@ pub(in crate::mount) fn open() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
 }
 
+/// Makes [`Device::read`] return in these threads, if they wait in it now. Nothing else wakes such a thread.
+///
+/// It uses SIGURG, which is ignored by default. The handler has no `SA_RESTART`, and stays installed.
+pub(super) fn interrupt_reads(threads: &[JoinHandle<()>]) -> io::Result<()> {
+    extern "C" fn do_nothing(_: libc::c_int) {}
+    // SAFETY: all zeros is a valid `sigaction`, with no flags and an empty mask.
+    let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
+    action.sa_sigaction = do_nothing as extern "C" fn(libc::c_int) as libc::sighandler_t;
+    // SAFETY: the call reads one structure that outlives it, and the handler touches nothing.
+    if unsafe { libc::sigaction(libc::SIGURG, &action, std::ptr::null_mut()) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    for thread in threads {
+        // SAFETY: the ID is valid while the handle lives, because the thread is neither joined nor detached.
+        match unsafe { libc::pthread_kill(thread.as_pthread_t(), libc::SIGURG) } {
+            0 | libc::ESRCH => {}
+            error => return Err(io::Error::from_raw_os_error(error)),
+        }
+    }
+    Ok(())
+}
+
+/// The result of a read.
+#[derive(Debug)]
+pub(super) enum Received {
+    /// A request of this length.
+    Request(usize),
+    /// A signal has arrived, or the kernel has withdrawn the request.
+    Nothing,
+    /// The mount has ended.
+    End,
+}
+
 /// One descriptor of a FUSE connection. A reply must go to the descriptor that its request came from.
 #[derive(Debug)]
-pub(in crate::mount) struct Device(OwnedFd);
+pub(in crate::mount) struct Device {
+    fd: OwnedFd,
+    /// Its index among the descriptors of the connection.
+    pub(super) number: usize,
+    pub(super) gate: Arc<Gate>,
+}
+
+impl AsFd for Device {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
 
 impl Device {
-    /// Wraps a descriptor of a mounted connection.
+    /// Wraps the first descriptor of a mounted connection.
     pub(super) fn of(fd: OwnedFd) -> Device {
-        Device(fd)
+        Device::behind(Arc::default(), 0, fd)
+    }
+
+    /// Wraps a descriptor of the connection that has this gate.
+    pub(super) fn behind(gate: Arc<Gate>, number: usize, fd: OwnedFd) -> Device {
+        Device { fd, number, gate }
     }
 
     /// Clones the descriptor for another thread.
     ///
     /// # Errors
     /// The system call fails.
-    pub(super) fn another(&self) -> io::Result<Device> {
+    pub(super) fn another(&self, number: usize) -> io::Result<Device> {
         let device = open()?;
         // A descriptor is not below zero.
-        let ours = self.0.as_raw_fd() as u32;
+        let ours = self.fd.as_raw_fd() as u32;
         // SAFETY: the kernel reads four bytes where it is pointed to, and `Setter` points it to a `u32`.
         unsafe { ioctl(&device, Setter::<CLONE, u32>::new(ours)) }?;
-        Ok(Device(device))
+        Ok(Device::behind(self.gate.clone(), number, device))
     }
 
-    /// Waits for a request. Returns `None` when the mount has ended.
+    /// Waits for a request.
     ///
     /// # Errors
     /// The system call fails.
-    pub(super) fn read(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
-        loop {
-            match rustix::io::read(self.0.as_fd(), &mut *buffer) {
-                Ok(len) => return Ok(Some(len)),
-                // For example, the kernel withdrew the request before it was read.
-                Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => {}
-                Err(Errno::NODEV | Errno::CONNABORTED) => return Ok(None),
-                Err(error) => return Err(error.into()),
-            }
+    pub(super) fn read(&self, buffer: &mut [u8]) -> io::Result<Received> {
+        match rustix::io::read(&self.fd, buffer) {
+            Ok(len) => Ok(Received::Request(len)),
+            Err(Errno::INTR | Errno::AGAIN | Errno::NOENT) => Ok(Received::Nothing),
+            Err(Errno::NODEV | Errno::CONNABORTED) => Ok(Received::End),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// Sends a reply, and returns whether the kernel was still waiting for it.
     pub(super) fn write(&self, parts: &[IoSlice<'_>]) -> bool {
-        match rustix::io::writev(self.0.as_fd(), parts) {
+        match rustix::io::writev(&self.fd, parts) {
             Ok(_) => true,
             // The request was withdrawn, or the mount has ended.
             Err(Errno::NOENT | Errno::NODEV | Errno::CONNABORTED | Errno::PERM) => false,

@@ -7,6 +7,8 @@
 //! 1. A killed process gets its reply at once, also while it closes its files. The operation continues, and its result
 //!    is discarded (`a_killed_process_ends_during_an_outage`).
 //! 2. An interruption may come before its request is known here (`an_interruption_may_come_first`).
+//! 3. A wait that only a handover has interrupted gets no reply, and returns to the queue
+//!    (`a_recalled_wait_is_queued_unless_it_was_signalled`).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -48,6 +50,10 @@ struct Waiting {
     signalled: bool,
     /// Set if any signal cancels the operation, which then sends the reply itself.
     cancel: Option<Arc<Notify>>,
+    /// The request's bytes, if a handover may interrupt and repeat it.
+    repeatable: Option<Vec<u8>>,
+    /// A handover has interrupted it.
+    is_recalled: bool,
 }
 
 impl Waiting {
@@ -72,11 +78,62 @@ impl Interrupts {
         let mut state = locked(&self.state);
         let early = state.early.iter().position(|other| *other == unique);
         let signalled = early.and_then(|at| state.early.remove(at)).is_some();
-        let waiting = state.waiting.entry(unique).or_insert(Waiting { pid, asked, signalled: false, cancel });
+        let waiting = state.waiting.entry(unique).or_insert(Waiting {
+            pid,
+            asked,
+            signalled: false,
+            cancel,
+            repeatable: None,
+            is_recalled: false,
+        });
         if signalled {
             waiting.signal();
             self.some.notify_one();
         }
+    }
+
+    /// Lets a handover interrupt and repeat a waiting request.
+    pub(super) fn may_repeat(&self, unique: u64, bytes: Vec<u8>) {
+        if let Some(waiting) = locked(&self.state).waiting.get_mut(&unique) {
+            waiting.repeatable = Some(bytes);
+        }
+    }
+
+    /// Interrupts all requests that can be repeated.
+    pub(super) fn recall(&self) {
+        for waiting in locked(&self.state).waiting.values_mut().filter(|waiting| waiting.repeatable.is_some())
+        {
+            waiting.is_recalled = true;
+            waiting.cancel.iter().for_each(|cancel| cancel.notify_one());
+        }
+    }
+
+    /// Rule 3. Returns whether it has queued and unregistered the request.
+    pub(super) fn requeue_if_recalled(&self, unique: u64) -> bool {
+        let mut state = locked(&self.state);
+        let is_recalled =
+            state.waiting.get(&unique).is_some_and(|waiting| waiting.is_recalled && !waiting.signalled);
+        if is_recalled
+            && let Some(Waiting { asked, repeatable: Some(bytes), .. }) = state.waiting.remove(&unique)
+        {
+            asked.requeue(bytes);
+        }
+        is_recalled
+    }
+
+    /// Whether a recalled request has yet to end.
+    pub(super) fn has_recalled(&self) -> bool {
+        locked(&self.state).waiting.values().any(|waiting| waiting.is_recalled)
+    }
+
+    /// Whether no other request waits.
+    pub(super) fn has_only(&self, unique: u64) -> bool {
+        locked(&self.state).waiting.keys().all(|other| *other == unique)
+    }
+
+    /// The interrupts for unknown requests.
+    pub(super) fn early(&self) -> Vec<u64> {
+        locked(&self.state).early.iter().copied().collect()
     }
 
     /// Unregisters an answered request.
@@ -163,6 +220,32 @@ mod tests {
         let mut notified = std::pin::pin!(cancel.notified());
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         notified.as_mut().poll(&mut context).is_ready()
+    }
+
+    #[test]
+    fn a_recalled_wait_is_queued_unless_it_was_signalled() {
+        use std::io::Read;
+
+        use super::super::device::Device;
+        use super::super::reply::Reply;
+
+        for is_signalled in [false, true] {
+            let ((mut kernel, writer), interrupts) = (std::io::pipe().unwrap(), Arc::<Interrupts>::default());
+            let device = Arc::new(Device::of(writer.into()));
+            let mut reply = Reply::new(2, 0, &device);
+            reply.repeatable = Some(b"request".to_vec());
+            let (reply, cancel) = reply.later_unless_interrupted(&interrupts);
+            interrupts.recall();
+            assert!(futures_are_ready(&cancel) && interrupts.has_recalled());
+            if is_signalled {
+                interrupts.signalled(2);
+            }
+            reply.error(Errno::INTR);
+            assert!(interrupts.has_only(0));
+            assert_eq!(device.gate.queued().len(), usize::from(!is_signalled));
+            drop(device);
+            assert_eq!(kernel.read_to_end(&mut Vec::new()).unwrap() > 0, is_signalled);
+        }
     }
 
     /// Neither this process nor an unused pid is dying.

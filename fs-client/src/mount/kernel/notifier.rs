@@ -29,6 +29,7 @@ impl Notifier {
 
     /// The same for the pages that overlap a range. Length 0 reaches to the end of the file.
     pub(in crate::mount) fn forget_range(&self, node: u64, offset: u64, len: u64) {
+        let _running = self.0.gate.invalidation();
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(offset).u64(len));
     }
 

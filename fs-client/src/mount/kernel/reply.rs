@@ -6,11 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use wire::meta::{Attr, FileKind, LockHeld, LockMode, StatFs};
 
 use super::abi::{self, OUT_HEAD, OpenFlags, Output};
 use super::device::Device;
+use super::gate::Held;
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
 
@@ -42,6 +44,21 @@ impl PendingRequest {
     pub(super) fn error(&self, errno: Errno) -> bool {
         self.send(-errno.raw_os_error(), &[])
     }
+
+    /// Puts the request back into the gate's queue instead of answering it.
+    pub(super) fn requeue(&self, bytes: Vec<u8>) {
+        if !self.answered.swap(true, Ordering::AcqRel) {
+            self.device.gate.queue(Held { device: self.device.number, bytes });
+        }
+    }
+}
+
+/// Names a request that a successor process is to answer.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::mount) struct SavedReply {
+    pub(super) device: usize,
+    pub(super) unique: u64,
 }
 
 /// The pending reply to one request. Dropping it replies with `EIO`.
@@ -51,12 +68,18 @@ pub(in crate::mount) struct Reply {
     pid: u32,
     /// The table in which the request is registered as waiting.
     waits: Option<Arc<Interrupts>>,
+    /// The bytes of a request that a handover may interrupt and repeat.
+    pub(super) repeatable: Option<Vec<u8>>,
 }
 
 impl Reply {
     pub(super) fn new(unique: u64, pid: u32, device: &Arc<Device>) -> Reply {
         let asked = PendingRequest { unique, device: device.clone(), answered: AtomicBool::new(false) };
-        Reply { asked: Arc::new(asked), pid, waits: None }
+        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None }
+    }
+
+    pub(in crate::mount) fn save(&self) -> SavedReply {
+        SavedReply { device: self.asked.device.number, unique: self.asked.unique }
     }
 
     /// Registers the request as waiting, so that a killed process does not wait for it.
@@ -73,6 +96,9 @@ impl Reply {
     ) -> (Reply, Arc<Notify>) {
         let cancel = Arc::new(Notify::new());
         interrupts.waits(self.asked.unique, self.pid, self.asked.clone(), Some(cancel.clone()));
+        if let Some(bytes) = self.repeatable.take() {
+            interrupts.may_repeat(self.asked.unique, bytes);
+        }
         self.waits = Some(interrupts.clone());
         (self, cancel)
     }
@@ -85,7 +111,10 @@ impl Reply {
         self.send(&[&output.0])
     }
 
-    pub(in crate::mount) fn error(self, errno: Errno) {
+    pub(in crate::mount) fn error(mut self, errno: Errno) {
+        if errno == Errno::INTR {
+            self.waits.take_if(|interrupts| interrupts.requeue_if_recalled(self.asked.unique));
+        }
         self.asked.error(errno);
     }
 

@@ -2,20 +2,22 @@
 
 use std::io;
 use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use fuser::InitFlags;
 use rustix::io::Errno;
 
 use super::abi;
-use super::attach::{Connection, InitOptions};
-use super::device::Device;
+use super::attach::{Agreed, Connection};
+use super::device::{Device, Received};
+use super::gate::{Gate, Held};
 use super::interrupts::Interrupts;
 use super::notifier::Notifier;
 use super::reply::Reply;
 use super::request::{Malformed, Operation, Request};
 
 /// Handles requests. The request threads call it, so it must not block.
-pub(in crate::mount) trait Handler: Send + Sync + 'static {
+pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
     /// Called after the handshake, before the first request. `maps_direct` means that the kernel can map a file that is
     /// open for direct I/O, and that it drops pages after a direct write. `forgets` is set if the kernel invalidates
     /// attributes reliably.
@@ -23,6 +25,39 @@ pub(in crate::mount) trait Handler: Send + Sync + 'static {
 
     /// Answers a request, now or later.
     fn handle(&self, request: &Request<'_>, reply: Reply);
+
+    /// Whether a request can wait for ever. A handover interrupts such a request and repeats it, so its handler uses
+    /// [`Reply::later_unless_interrupted`], and has had no effect when it replies with `EINTR`.
+    fn is_open_ended(&self, request: &Request<'_>) -> bool;
+}
+
+/// What the readers of a connection share.
+#[derive(Debug)]
+pub(super) struct Dispatcher {
+    /// One for each reader, and at least one.
+    pub(super) devices: Vec<Arc<Device>>,
+    pub(super) agreed: Agreed,
+    pub(super) max_write: u32,
+    pub(super) handler: Arc<dyn Handler>,
+    pub(super) interrupts: Arc<Interrupts>,
+}
+
+/// The readers of a connection. They run until the mount ends, even if this is dropped.
+#[derive(Debug)]
+pub(in crate::mount) struct Server {
+    pub(super) dispatcher: Arc<Dispatcher>,
+    pub(super) threads: Vec<JoinHandle<()>>,
+}
+
+/// Calls a function when it is dropped.
+struct OnDrop<F: FnOnce()>(Option<F>);
+
+impl<F: FnOnce()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        if let Some(function) = self.0.take() {
+            function();
+        }
+    }
 }
 
 /// Answers requests on threads of its own until the mount ends. The last thread calls `done`.
@@ -31,64 +66,105 @@ pub(in crate::mount) trait Handler: Send + Sync + 'static {
 /// A thread cannot be started.
 pub(in crate::mount) fn serve(
     connection: Connection,
-    handler: Arc<impl Handler>,
-    interrupts: &Arc<Interrupts>,
+    handler: Arc<dyn Handler>,
+    interrupts: Arc<Interrupts>,
     done: impl FnOnce() + Send + 'static,
-) -> io::Result<()> {
+) -> io::Result<Server> {
     let Connection { device, wanted, agreed, session } = connection;
     let first = Arc::new(device);
-    let forgets = agreed.reliable_invalidation.then(|| Notifier(first.clone()));
-    handler.begin(agreed.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), forgets);
     let mut devices = vec![first.clone()];
-    for _ in 1..wanted.threads {
+    for number in 1..wanted.threads {
         // A thread without its own descriptor reads from the first one.
         let device = first
-            .another()
+            .another(number)
             .inspect_err(|error| tracing::debug!(%error, "could not clone the FUSE descriptor"));
         devices.push(device.map_or_else(|_| first.clone(), Arc::new));
     }
-    let interrupts = interrupts.clone();
-    let listen = move |device: &Arc<Device>| {
-        if let Err(error) = listen(device, (wanted, agreed.flags), &*handler, &interrupts) {
-            tracing::warn!(%error, "serving the mount ended with an error");
-        }
-    };
-    std::thread::Builder::new().name("mount".to_owned()).spawn(move || {
-        std::thread::scope(|scope| {
-            for device in &devices[1..] {
-                scope.spawn(|| listen(device));
-            }
-            listen(&first);
-        });
+    let dispatcher = Dispatcher { devices, agreed, max_write: wanted.max_write, handler, interrupts };
+    dispatcher.begin();
+    dispatcher.start_readers(move || {
         drop(session);
         done();
-    })?;
-    Ok(())
+    })
 }
 
-/// Reads requests until the mount ends.
-fn listen(
-    device: &Arc<Device>,
-    (wanted, agreed): (InitOptions, InitFlags),
-    handler: &impl Handler,
-    interrupts: &Interrupts,
-) -> io::Result<()> {
-    let mut buffer = vec![0; wanted.max_write as usize + abi::MOST_ARGUMENTS];
-    while let Some(len) = device.read(&mut buffer)? {
-        match Request::parse(&buffer[..len], agreed) {
-            // Neither takes an answer.
-            Ok(Request { operation: Operation::Forget, .. }) => {}
-            Ok(Request { operation: Operation::Interrupt { unique }, .. }) => interrupts.signalled(unique),
-            Ok(request) => {
-                let reply = Reply::new(request.unique, request.pid, device);
-                handler.handle(&request, reply);
+impl Dispatcher {
+    pub(super) fn gate(&self) -> &Gate {
+        &self.devices[0].gate
+    }
+
+    pub(super) fn notifier(&self) -> Notifier {
+        Notifier(self.devices[0].clone())
+    }
+
+    pub(super) fn begin(&self) {
+        let forgets = self.agreed.reliable_invalidation.then(|| self.notifier());
+        self.handler.begin(self.agreed.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), forgets);
+    }
+
+    pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
+        // The mutex only makes it `Sync`.
+        let (dispatcher, done) = (Arc::new(self), Arc::new(std::sync::Mutex::new(OnDrop(Some(done)))));
+        let start = |device: &Arc<Device>| {
+            let (dispatcher, device, done) = (dispatcher.clone(), device.clone(), done.clone());
+            device.gate.add_reader();
+            std::thread::Builder::new().name("mount".to_owned()).spawn(move || {
+                let (_done, _counted) = (done, OnDrop(Some(|| device.gate.remove_reader())));
+                if let Err(error) = dispatcher.listen(&device) {
+                    tracing::warn!(%error, "serving the mount ended with an error");
+                }
+            })
+        };
+        let threads = dispatcher.devices.iter().map(start).collect::<io::Result<_>>()?;
+        Ok(Server { dispatcher, threads })
+    }
+
+    /// Reads requests until the mount ends.
+    fn listen(&self, device: &Arc<Device>) -> io::Result<()> {
+        let mut buffer = vec![0; self.max_write as usize + abi::MOST_ARGUMENTS];
+        loop {
+            device.gate.park_if_asked();
+            match device.read(&mut buffer)? {
+                Received::Request(len) => {
+                    let is_holding = device.gate.is_holding();
+                    self.dispatch(device, &buffer[..len], *is_holding);
+                }
+                Received::Nothing => {}
+                Received::End => return Ok(()),
             }
-            Err(Malformed::Body { unique, opcode }) => {
-                tracing::warn!(opcode, len, "the kernel sent a request that is too short");
-                Reply::new(unique, 0, device).error(Errno::INVAL);
-            }
-            Err(Malformed::Head) => tracing::warn!(len, "the kernel sent a malformed request"),
         }
     }
-    Ok(())
+
+    /// Starts requests that the gate has held.
+    pub(super) fn start_held(&self, requests: Vec<Held>) {
+        for Held { device, bytes } in requests {
+            self.dispatch(&self.devices[device], &bytes, false);
+        }
+    }
+
+    fn dispatch(&self, device: &Arc<Device>, bytes: &[u8], is_holding: bool) {
+        let hold = || device.gate.queue(Held { device: device.number, bytes: bytes.to_vec() });
+        match Request::parse(bytes, self.agreed.flags) {
+            // Neither takes an answer.
+            Ok(Request { operation: Operation::Forget, .. }) => {}
+            Ok(Request { operation: Operation::Interrupt { unique }, .. }) => {
+                self.interrupts.signalled(unique);
+                if is_holding {
+                    // Its request may be in the queue.
+                    hold();
+                }
+            }
+            Ok(_) if is_holding => hold(),
+            Ok(request) => {
+                let mut reply = Reply::new(request.unique, request.pid, device);
+                reply.repeatable = self.handler.is_open_ended(&request).then(|| bytes.to_vec());
+                self.handler.handle(&request, reply);
+            }
+            Err(Malformed::Body { unique, opcode }) => {
+                tracing::warn!(opcode, len = bytes.len(), "the kernel sent a request that is too short");
+                Reply::new(unique, 0, device).error(Errno::INVAL);
+            }
+            Err(Malformed::Head) => tracing::warn!(len = bytes.len(), "the kernel sent a malformed request"),
+        }
+    }
 }

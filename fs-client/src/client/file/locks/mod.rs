@@ -26,7 +26,7 @@ use wire::id::{Ino, LockGeneration, LockHandle, LockOwner, SessionId};
 use wire::meta::{FsReply, FsRequest, LockHeld, LockKind, LockRange, LockRequest};
 
 pub use table::Lock;
-pub(crate) use table::Locks;
+pub(crate) use table::{Locks, SavedLock};
 
 use super::{File, Files};
 use crate::client::lease::guards::Ending;
@@ -235,6 +235,13 @@ impl Files {
             }
         }
         self.locks.forget(ino, |taken| taken.handle == handle);
+    }
+
+    /// Goes on with the releases that a predecessor process was retrying.
+    pub(crate) fn drop_locks_of_closed_files(self: &Arc<Self>) {
+        for (ino, handle) in self.locks.of_closed_files() {
+            self.rpc.runtime.spawn(self.clone().drop_later(ino, handle, self.rpc.session.id()));
+        }
     }
 
     /// Rule 4. Other clients may hold the locks by now.

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use wire::id::{Ino, LockHandle, LockOwner};
 use wire::meta::{LockKind, LockMode, LockRange, LockRecall, LockRequest};
@@ -201,6 +202,69 @@ impl Locks {
             if of_file.is_empty() {
                 taken.remove(&ino);
             }
+        }
+    }
+}
+
+/// An owner's locks on their way to a successor process.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SavedLock {
+    ino: Ino,
+    kind: LockKind,
+    owner: LockOwner,
+    handle: LockHandle,
+    granted: bool,
+    guardable_by: Option<u32>,
+    /// A descriptor was closed, and the release of the file may still be in the kernel's queue.
+    is_flushed: bool,
+}
+
+impl Locks {
+    /// Whether a broken lock is being released.
+    pub(crate) fn is_any_recalled(&self) -> bool {
+        !locked(&self.recalls).is_empty()
+    }
+
+    pub(super) fn of_closed_files(&self) -> HashSet<(Ino, LockHandle)> {
+        let taken = locked(&self.taken);
+        let all = taken.iter().flat_map(|(ino, of_file)| of_file.iter().map(|taken| (*ino, taken)));
+        all.filter(|(_, taken)| taken.file.strong_count() == 0)
+            .map(|(ino, taken)| (ino, taken.handle))
+            .collect()
+    }
+
+    pub(crate) fn save(&self) -> Vec<SavedLock> {
+        // Each file knows whether it has lost a lock, and the leader repeats its recalls.
+        let Locks { taken, lost: _, recalls: _ } = self;
+        let mut saved = Vec::new();
+        for (&ino, of_file) in locked(taken).iter() {
+            for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _ } in of_file {
+                let is_flushed = flushed.is_some();
+                saved.push(SavedLock { ino, kind, owner, handle, granted, guardable_by, is_flushed });
+            }
+        }
+        saved
+    }
+
+    pub(crate) fn restore(&self, saved: Vec<SavedLock>, files: &[Arc<File>]) {
+        let by_handle: HashMap<_, _> = files.iter().map(|file| (file.handle, file)).collect();
+        for SavedLock { ino, kind, owner, handle, granted, guardable_by, is_flushed } in saved {
+            let file = by_handle.get(&handle).map_or_else(Weak::new, |file| Arc::downgrade(file));
+            let taken = Taken {
+                kind,
+                owner,
+                handle,
+                file,
+                granted,
+                guardable_by,
+                flushed: is_flushed.then(Instant::now),
+            };
+            locked(&self.taken).entry(ino).or_default().push(taken);
+        }
+        for file in files.iter().filter(|file| file.is_lost()) {
+            let lost = Lost { handle: file.handle, file: Arc::downgrade(file) };
+            locked(&self.lost).entry(file.ino()).or_default().push(lost);
         }
     }
 }

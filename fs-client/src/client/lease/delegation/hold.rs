@@ -388,10 +388,18 @@ impl Namespace {
     pub(crate) fn give_all_delegations(&self) {
         let mut state = locked(&self.delegations.state);
         state.not_before = state.not_before.max(Some(Instant::now() + SHARED));
+        drop(state);
+        self.release_delegations();
+    }
+
+    /// Releases all delegations, including those being granted.
+    pub(crate) fn release_delegations(&self) {
+        let mut state = locked(&self.delegations.state);
         let taking: Vec<Ino> = state.taking.iter().copied().collect();
         taking.into_iter().for_each(|dir| state.give(dir, false));
         let roots: Vec<Ino> = state.roots.keys().copied().collect();
         self.leave_delegations(&mut state, &roots, false);
+        self.delegations.task.notify_one();
     }
 
     /// Acquires and releases delegations until the client stops.

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 use wire::meta::MAX_UNFLUSHED_STEPS;
 
@@ -21,15 +22,28 @@ const REMEMBERED: u64 = 4 * MAX_UNFLUSHED_STEPS as u64;
 #[derive(Debug)]
 pub(crate) struct SeenLosses(AtomicU64);
 
+impl SeenLosses {
+    pub(crate) fn save(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn restore(seen: u64) -> SeenLosses {
+        SeenLosses(AtomicU64::new(seen))
+    }
+}
+
 /// The last lost step that was about an inode.
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Loss {
     number: u64,
     is_told: bool,
 }
 
-#[derive(Debug, Default)]
-struct Lost {
+/// A successor process gets this as it is.
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Lost {
     count: u64,
     /// The number of losses at the last report.
     told: u64,
@@ -50,6 +64,14 @@ impl Losses {
         if number.is_multiple_of(REMEMBERED) {
             lost.of.retain(|_, loss| loss.number + REMEMBERED > number);
         }
+    }
+
+    pub(super) fn save(&self) -> Lost {
+        locked(&self.0).clone()
+    }
+
+    pub(super) fn restore(&self, lost: Lost) {
+        *locked(&self.0) = lost;
     }
 
     /// For a handle that is opened now.

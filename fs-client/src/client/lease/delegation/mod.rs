@@ -24,6 +24,7 @@ mod hold;
 mod local;
 mod losses;
 mod removals;
+mod saved;
 mod trees;
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -48,6 +49,7 @@ use losses::Losses;
 pub(crate) use losses::SeenLosses;
 pub(crate) use removals::OpenDir;
 use removals::Removals;
+pub(super) use saved::SavedDelegations;
 use trees::{Trees, When};
 
 #[derive(Debug, Default)]

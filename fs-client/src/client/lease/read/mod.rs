@@ -15,6 +15,7 @@
 mod access;
 mod listing;
 mod names;
+mod saved;
 mod scans;
 #[cfg(test)]
 mod tests;
@@ -29,8 +30,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{
-    Attr, FileKind, FileVersions, FsReply, FsRequest, LEASE, LEASE_RESUMABLE, LeasePayload, LeaseRequest,
-    Name, ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME, Timestamp,
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload,
+    LeaseRequest, Name, ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME, Timestamp,
 };
 
 use crate::client::rpc::slept;
@@ -38,6 +39,7 @@ use crate::locked;
 use listing::Position;
 pub(crate) use listing::{Listed, Listing};
 use names::{Names, follow};
+pub(super) use saved::SavedLeases;
 use scans::Scans;
 
 /// Longer than a call can be under way.
@@ -118,6 +120,8 @@ struct State {
     /// How many names and inodes are known.
     count: usize,
     borrowers: Vec<Weak<dyn Borrower>>,
+    /// When this process took over the leases of a predecessor.
+    inherited: Option<Instant>,
 }
 
 impl State {
@@ -236,6 +240,7 @@ impl Default for Leases {
             before: HashMap::new(),
             count: 0,
             borrowers: Vec::new(),
+            inherited: None,
         };
         Self {
             wanted: AtomicBool::new(false),
@@ -378,10 +383,14 @@ impl Leases {
         until < Instant::now() + RENEWED && !self.is_renewing.swap(true, Ordering::Relaxed)
     }
 
-    /// Whether the cache is valid, or a later reply may make it valid again.
+    /// Whether the leader may have leases of this session that are valid, or that it can make valid again.
     fn is_resumable(&self) -> bool {
         let state = locked(&self.state);
-        state.is_valid() || (state.count > 0 && Instant::now() < state.until + LEASE_RESUMABLE)
+        let has_inherited =
+            state.inherited.is_some_and(|at| at.elapsed() < LEASE_AT_LEADER + LEASE_RESUMABLE);
+        has_inherited
+            || state.is_valid()
+            || (state.count > 0 && Instant::now() < state.until + LEASE_RESUMABLE)
     }
 }
 

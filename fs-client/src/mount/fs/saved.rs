@@ -1,0 +1,136 @@
+//! Passes the kernel's handles, and what else the mount knows beyond its caches, to a successor process.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use wire::id::Ino;
+
+use super::Adapter;
+use crate::client::{Client, Contact, Frozen, InUse, SavedClient};
+use crate::mount::changes::{self, SavedWatch, WatchHandle};
+use crate::mount::dir::{DirHandle, SavedDir};
+use crate::mount::guards::{self, SavedTrees};
+use crate::mount::handles::SavedHandles;
+use crate::mount::kernel::{Notifier, Operation, Request};
+use crate::saved::{Attachments, HandoverError, Span, entry};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(in crate::mount) struct SavedAdapter {
+    client: SavedClient,
+    root: Ino,
+    /// Indexes of [`InUse::files`].
+    files: SavedHandles<usize>,
+    dirs: SavedHandles<SavedDir>,
+    watches: SavedHandles<SavedWatch>,
+    process_trees: SavedTrees,
+    by_name: Vec<(u32, Ino)>,
+    removed: Span,
+    shared_memory: Vec<Ino>,
+}
+
+/// See [`Handler::is_open_ended`](crate::mount::kernel::Handler::is_open_ended).
+pub(super) fn is_open_ended(request: &Request<'_>) -> bool {
+    match request.operation {
+        Operation::SetLock { wait, .. } => wait,
+        Operation::Read { .. } => changes::watched(request.node).is_some(),
+        Operation::GetXattr { name, .. } => name == guards::WAIT,
+        _ => false,
+    }
+}
+
+impl Adapter {
+    /// Ends the kernel's caching of attributes, because a successor would not know what to invalidate.
+    pub(in crate::mount) fn take_back_attributes(&self) {
+        self.lent.get().inspect(|lent| lent.take_back_all());
+    }
+
+    /// Makes the kernel poll the open watches again, which starts the search for their events in this process.
+    pub(in crate::mount) fn wake_pollers(&self, kernel: &Notifier) {
+        self.watches.all().iter().filter_map(|watch| watch.poller()).for_each(|poller| kernel.wake(poller));
+    }
+
+    pub(in crate::mount) fn save(
+        &self,
+        client: &Frozen<'_>,
+        attachments: &mut Attachments,
+    ) -> Result<SavedAdapter, HandoverError> {
+        let Adapter {
+            root,
+            files,
+            dirs,
+            watches,
+            process_trees,
+            by_name,
+            removed,
+            shared_memory,
+            // The successor has these from its options and from the connection.
+            client: _,
+            sharing: _,
+            maps_direct: _,
+            valid: _,
+            ending: _,
+            interrupts: _,
+            handovers: _,
+            // Only an exclusive mount depends on it.
+            in_trash: _,
+            // Without it, the kernel repeats its lookups.
+            lookups: _,
+            // Caches.
+            lent: _,
+            same_call: _,
+            cached: _,
+        } = self;
+        let (process_trees, guards) = process_trees.save(attachments)?;
+        let mut in_use = InUse { files: Vec::new(), guards };
+        let files = files.save(|file| {
+            in_use.files.push(file.clone());
+            in_use.files.len() - 1
+        });
+        Ok(SavedAdapter {
+            client: client.save(&in_use, attachments)?,
+            root: *root,
+            files,
+            dirs: dirs.save(|dir| dir.save()),
+            watches: watches.save(|watch| watch.save(attachments)),
+            process_trees,
+            by_name: by_name.save(),
+            removed: attachments.encode(&removed.save())?,
+            shared_memory: in_use
+                .files
+                .iter()
+                .map(|file| file.ino())
+                .filter(|ino| shared_memory.has(*ino))
+                .collect(),
+        })
+    }
+
+    pub(in crate::mount) async fn restore(
+        (saved, attachments): (SavedAdapter, &Attachments),
+        contact: Contact,
+        takes_delegations: bool,
+        deadline: tokio::time::Instant,
+    ) -> Result<Adapter, HandoverError> {
+        let SavedAdapter {
+            client,
+            root,
+            files,
+            dirs,
+            watches,
+            process_trees,
+            by_name,
+            removed,
+            shared_memory,
+        } = saved;
+        let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
+        let adapter = Adapter::new(client.clone(), root, takes_delegations);
+        adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
+        adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;
+        adapter.watches.restore(watches, |watch| WatchHandle::restore(&watch, attachments).map(Arc::new))?;
+        adapter.process_trees.restore(process_trees, &in_use.guards, attachments)?;
+        by_name.into_iter().for_each(|(thread, ino)| adapter.by_name.found(thread, ino));
+        adapter.removed.restore(attachments.decode(removed)?);
+        shared_memory.into_iter().for_each(|ino| adapter.shared_memory.add(ino, &adapter.files));
+        Ok(adapter)
+    }
+}

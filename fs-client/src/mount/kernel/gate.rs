@@ -1,0 +1,162 @@
+//! Holds the kernel's requests back during a handover, and parks the threads that read them.
+//!
+//! 1. No handler starts after [`Gate::hold`] has returned, unless the handover itself starts it.
+//! 2. The gate is sealed only while no notification can be waiting for a page, and none starts afterwards
+//!    (`a_notification_and_the_seal_exclude_each_other`). Such a wait may need a request that the gate holds.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use crate::locked;
+
+/// A request that was read, and is not being handled.
+#[derive(Debug, Clone)]
+pub(super) struct Held {
+    /// The number of the device that it came from.
+    pub(super) device: usize,
+    pub(super) bytes: Vec<u8>,
+}
+
+/// The gate of one connection.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    /// A reader shares this lock while it handles or queues a request.
+    is_holding: RwLock<bool>,
+    /// Changes only while `state` is locked.
+    is_parking: AtomicBool,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// In order of arrival.
+    held: Vec<Held>,
+    /// The readers that are neither parked nor finished.
+    readers: usize,
+    /// The running notifications that can wait for a page.
+    invalidations: usize,
+    is_sealed: bool,
+}
+
+/// A running notification that can wait for a page.
+pub(super) struct Invalidation<'a>(&'a Gate);
+
+impl Drop for Invalidation<'_> {
+    fn drop(&mut self) {
+        locked(&self.0.state).invalidations -= 1;
+    }
+}
+
+impl Gate {
+    fn wait_while<'a>(
+        &self,
+        state: MutexGuard<'a, State>,
+        condition: impl FnMut(&mut State) -> bool,
+    ) -> MutexGuard<'a, State> {
+        self.changed.wait_while(state, condition).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether requests are to be queued. That does not change while the result lives.
+    pub(super) fn is_holding(&self) -> RwLockReadGuard<'_, bool> {
+        self.is_holding.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Rule 1.
+    pub(super) fn hold(&self) {
+        *self.is_holding.write().unwrap_or_else(PoisonError::into_inner) = true;
+    }
+
+    /// Ends the hold and the seal. The queue and the parked readers stay as they are.
+    pub(super) fn open(&self) {
+        *self.is_holding.write().unwrap_or_else(PoisonError::into_inner) = false;
+        locked(&self.state).is_sealed = false;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn queue(&self, request: Held) {
+        locked(&self.state).held.push(request);
+    }
+
+    /// Takes some requests out of the queue.
+    pub(super) fn take(&self, mut which: impl FnMut(&Held) -> bool) -> Vec<Held> {
+        locked(&self.state).held.extract_if(.., |held| which(held)).collect()
+    }
+
+    pub(super) fn queued(&self) -> Vec<Held> {
+        locked(&self.state).held.clone()
+    }
+
+    /// Counts a notification. It blocks while the gate is sealed.
+    pub(super) fn invalidation(&self) -> Invalidation<'_> {
+        self.wait_while(locked(&self.state), |state| state.is_sealed).invalidations += 1;
+        Invalidation(self)
+    }
+
+    pub(super) fn is_invalidating(&self) -> bool {
+        locked(&self.state).invalidations > 0
+    }
+
+    /// Rule 2. Returns whether the gate is sealed.
+    pub(super) fn seal(&self) -> bool {
+        let mut state = locked(&self.state);
+        state.is_sealed = state.invalidations == 0;
+        state.is_sealed
+    }
+
+    /// Counts a reader that is about to start.
+    pub(super) fn add_reader(&self) {
+        locked(&self.state).readers += 1;
+    }
+
+    pub(super) fn remove_reader(&self) {
+        locked(&self.state).readers -= 1;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn set_parking(&self, is_parking: bool) {
+        let _state = locked(&self.state);
+        self.is_parking.store(is_parking, Ordering::Release);
+        self.changed.notify_all();
+    }
+
+    /// A reader calls this before each read.
+    pub(super) fn park_if_asked(&self) {
+        if self.is_parking.load(Ordering::Acquire) {
+            self.remove_reader();
+            self.wait_while(locked(&self.state), |_| self.is_parking.load(Ordering::Acquire)).readers += 1;
+        }
+    }
+
+    /// Returns whether all readers have parked within this time.
+    pub(super) fn are_parked_within(&self, time: Duration) -> bool {
+        let waited = self.changed.wait_timeout_while(locked(&self.state), time, |state| state.readers > 0);
+        waited.unwrap_or_else(PoisonError::into_inner).0.readers == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notification_and_the_seal_exclude_each_other() {
+        let (gate, has_begun) = (Gate::default(), AtomicBool::new(false));
+        let first = gate.invalidation();
+        assert!(!gate.seal());
+        drop(first);
+        assert!(gate.seal());
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let _second = gate.invalidation();
+                has_begun.store(true, Ordering::SeqCst);
+            });
+            std::thread::sleep(Duration::from_millis(20));
+            let is_early = has_begun.load(Ordering::SeqCst);
+            gate.open();
+            assert!(!is_early);
+        });
+        assert!(has_begun.load(Ordering::SeqCst));
+    }
+}
