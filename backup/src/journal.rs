@@ -30,8 +30,12 @@ pub struct Event {
     pub directory: u64,
     /// The name of the entry.
     pub name: PathBuf,
+    /// The inode number of the entry.
+    pub inode: u64,
     /// What changed.
     pub kind: EventKind,
+    /// What happened to the entry itself.
+    pub action: Action,
     /// When it changed. The time tells apart two events that got the same index before and after a rollback.
     pub time_ns: i128,
 }
@@ -40,12 +44,22 @@ pub struct Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
     /// Any change to an entry that is not a directory. It affects every hard link of the inode.
-    File {
-        /// The inode number.
-        inode: u64,
-    },
+    File,
     /// The attributes of a directory changed.
     DirectoryAttributes,
     /// A directory was created, removed or renamed.
     DirectoryEntry,
+}
+
+/// What an event did to a directory entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// It added the entry for a new inode.
+    Create,
+    /// It added the entry for an existing inode, by a rename or a link.
+    Arrive,
+    /// It removed the entry, by a rename or a deletion.
+    Leave,
+    /// It changed only the inode.
+    Modify,
 }

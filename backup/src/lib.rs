@@ -2,7 +2,14 @@
 //!
 //! [`backup`] has two phases. The first compares the source with the mirror, stages new files and writes a plan. It
 //! changes no version. The second applies the plan, and can be repeated after a crash. The applied plan is also the
-//! record from which [`restore()`] reconstructs the previous version.
+//! record from which [`restore()`] reconstructs the previous version. The two phases are one *pass*. A run makes further
+//! passes over the entries that were moved meanwhile.
+//!
+//! 1. A version has every entry that was in the source throughout its run, or the run reports the entry
+//!    (`a_directory_that_moves_during_a_run_is_in_its_version`, `a_directory_that_keeps_moving_is_reported`).
+//! 2. A run on a quiet tree makes up for all that earlier runs missed (`one_quiet_run_makes_up_for_concurrent_changes`).
+//! 3. An attribute that the backup's filesystem rejects is kept in `state.json`
+//!    (`attributes_that_the_backup_disk_rejects_are_restored`).
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 
@@ -14,7 +21,7 @@ mod repository;
 mod restore;
 mod run;
 
-pub use journal::{Event, EventKind, Journal};
+pub use journal::{Action, Event, EventKind, Journal};
 pub use monitor::Monitor;
 pub use repository::Version;
 pub use restore::{RestoreOptions, RestoreReport, restore, versions};

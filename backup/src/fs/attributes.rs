@@ -1,15 +1,15 @@
-//! The owner, mode, modification time, extended attributes and ACLs of an inode.
+//! The owner, mode, modification time, extended attributes, ACLs and flags of an inode.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, AtFlags, Mode, Timespec, Timestamps, XattrFlags};
 use rustix::io::Errno;
-use rustix::process::{Gid, getegid, geteuid, getgroups};
+use rustix::process::{Gid, Uid, getegid, geteuid, getgroups};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::{Flags, Node};
 use crate::encoding::Bytes;
 
 /// Marks a copy in the backup with the state of its source. It is not one of the file's own attributes.
@@ -18,6 +18,8 @@ pub(crate) const STAMP_XATTR: &str = "user.brickyard-backup.source";
 const VIRTUAL_PREFIX: &[u8] = b"user.brickyard.";
 const SECURITY_PREFIX: &[u8] = b"security.";
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
+const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
+const CAPABILITIES: &[u8] = b"security.capability";
 /// Linux limits a value, and a list of names, to this size.
 const MAX_XATTR_BYTES: usize = 64 << 10;
 
@@ -29,11 +31,40 @@ pub(crate) struct Attributes {
     /// Seconds and nanoseconds.
     mtime: (i64, i64),
     xattrs: BTreeMap<Bytes, Bytes>,
+    #[serde(default, skip_serializing_if = "Flags::is_empty")]
+    pub flags: Flags,
 }
 
 impl Attributes {
-    /// The attributes of an inode, as far as this process may give them to a copy.
-    pub fn read(node: &Node) -> Result<Attributes> {
+    /// The attributes of an inode of the source, as far as this process may give them to a copy.
+    pub fn of_source(node: &Node) -> Result<Attributes> {
+        Attributes::read(node, Flags::of_source(node)?)
+    }
+
+    /// The attributes that [`Attributes::store`] has given to a copy in the backup.
+    pub fn of_copy(node: &Node) -> Result<Attributes> {
+        Attributes::read(node, Flags::of_copy(node)?)
+    }
+
+    /// Stands in for attributes that cannot be read. An unknown ACL may deny access, so only the owner gets any.
+    pub fn private(node: &Node) -> Result<Attributes> {
+        let attributes = Attributes::of_metadata(node);
+        Attributes { mode: attributes.mode & Mode::RWXU.bits(), ..attributes }.permitted()
+    }
+
+    fn of_metadata(Node { meta, .. }: &Node) -> Attributes {
+        let (mode, mtime) = (meta.mode() & 0o7777, (meta.mtime(), meta.mtime_nsec()));
+        Attributes {
+            uid: meta.uid(),
+            gid: meta.gid(),
+            mode,
+            mtime,
+            xattrs: BTreeMap::new(),
+            flags: Flags::default(),
+        }
+    }
+
+    fn read(node: &Node, flags: Flags) -> Result<Attributes> {
         let mut xattrs = BTreeMap::new();
         for name in xattr_names(node)? {
             let mut value = vec![0; MAX_XATTR_BYTES];
@@ -44,9 +75,7 @@ impl Attributes {
                 Err(error) => return Err(error).context(describe("read", &name)),
             }
         }
-        let meta = &node.meta;
-        let (mode, mtime) = (meta.mode() & 0o7777, (meta.mtime(), meta.mtime_nsec()));
-        Attributes { uid: meta.uid(), gid: meta.gid(), mode, mtime, xattrs }.permitted()
+        Attributes { xattrs, flags, ..Attributes::of_metadata(node) }.permitted()
     }
 
     /// Without root, a copy belongs to the caller. A set-ID bit must not pass to another owner or group.
@@ -67,30 +96,54 @@ impl Attributes {
         Ok(self)
     }
 
-    /// Gives an inode these attributes. The owner comes first, because `chown` clears set-ID bits and capabilities.
+    /// Gives a copy in the backup these attributes, like [`Attributes::apply`], and notes the flags on it.
+    pub fn store(&self, node: &Node) -> Result<()> {
+        self.apply(node).and(self.flags.record(node))
+    }
+
+    /// Gives an inode these attributes, except the flags. It sets all that it can, and the error names the others. A
+    /// missing attribute gives no user more rights.
     pub fn apply(&self, node: &Node) -> Result<()> {
-        let handle = node.handle();
-        std::os::unix::fs::chown(&handle, Some(self.uid), Some(self.gid)).context("cannot set the owner")?;
+        let (handle, mut mode) = (node.handle(), Mode::from_raw_mode(self.mode));
+        let mut problems = Vec::new();
+        let mut attempt = |what: &str, result: Result<(), Errno>| {
+            result.map_err(|error| problems.push(format!("{what}: {error}"))).is_ok()
+        };
+        // The owner comes first, because `chown` clears set-ID bits and capabilities.
+        let (uid, gid) = (Uid::from_raw_unchecked(self.uid), Gid::from_raw_unchecked(self.gid));
+        let has_owner = attempt("cannot set the owner", fs::chown(&handle, Some(uid), Some(gid)));
+        if !has_owner {
+            mode -= Mode::SUID | Mode::SGID | Mode::RWXG;
+        }
         node.make_writable()?;
         // This also removes inherited ACLs. A security module does not let its label be removed.
         for name in xattr_names(node)?.iter().filter(|name| !name.0.starts_with(SECURITY_PREFIX)) {
-            fs::removexattr(&handle, name.0.as_slice()).with_context(|| describe("remove", name))?;
+            attempt(&describe("remove", name), fs::removexattr(&handle, name.0.as_slice()));
         }
         // An ACL can take away the write permission that setting the other attributes needs.
         let (acls, others): (Vec<_>, Vec<_>) =
             self.xattrs.iter().partition(|(name, _)| name.0.starts_with(ACL_PREFIX));
-        for (name, value) in others.into_iter().chain(acls) {
-            fs::setxattr(&handle, name.0.as_slice(), &value.0, XattrFlags::empty())
-                .with_context(|| describe("set", name))?;
+        for (name, value) in
+            others.into_iter().chain(acls).filter(|(name, _)| has_owner || name.0 != CAPABILITIES)
+        {
+            let set = fs::setxattr(&handle, name.0.as_slice(), &value.0, XattrFlags::empty());
+            if !attempt(&describe("set", name), set) && name.0 == ACCESS_ACL {
+                mode -= Mode::RWXG | Mode::RWXO;
+            }
         }
         if !node.meta.is_symlink() {
-            fs::chmod(&handle, Mode::from_raw_mode(self.mode)).context("cannot set the mode")?;
+            attempt("cannot set the mode", fs::chmod(&handle, mode));
         }
         let times = Timestamps {
             last_access: Timespec { tv_sec: 0, tv_nsec: fs::UTIME_OMIT },
             last_modification: Timespec { tv_sec: self.mtime.0, tv_nsec: self.mtime.1 },
         };
-        fs::utimensat(fs::CWD, &handle, &times, AtFlags::empty()).context("cannot set the modification time")
+        attempt(
+            "cannot set the modification time",
+            fs::utimensat(fs::CWD, &handle, &times, AtFlags::empty()),
+        );
+        ensure!(problems.is_empty(), "{}", problems.join("; "));
+        Ok(())
     }
 }
 

@@ -2,11 +2,15 @@
 
 mod attributes;
 mod copy;
+mod flags;
 mod node;
+mod sync;
 
 pub(crate) use attributes::{Attributes, STAMP_XATTR};
 pub(crate) use copy::copy_content;
+pub(crate) use flags::Flags;
 pub(crate) use node::{Node, split};
+pub(crate) use sync::{Syncer, sync_unless_local};
 
 /// The most components in a path below the top of a tree. A walk holds two descriptors for each level.
 pub(crate) const MAX_DEPTH: usize = 256;

@@ -5,29 +5,33 @@ use std::path::Path;
 use anyhow::{Context, Result};
 
 use super::plan::{self, Step, read_plan, staged_place};
-use super::{CURRENT, FILES, VERSIONS, Version};
+use super::{CURRENT, FILES, Overflow, PARTIAL, VERSIONS, Version};
 use crate::Monitor;
 use crate::fs::{Node, split};
 
-/// `previous` is the version that the mirror held before the plan.
+/// `previous` is the version that the mirror held before the plan. `overflow` is the table after it.
 pub(super) fn plan(
     root: &Node,
     incoming: &Node,
     previous: Option<Version>,
+    overflow: &Overflow,
     monitor: &mut dyn Monitor,
 ) -> Result<()> {
     let open = |version: Version| root.ensure_directory(VERSIONS)?.ensure_directory(version.to_string());
     let previous = previous.map(open).transpose()?;
-    let mirror = Mirror { current: root.get(CURRENT)?, incoming, previous: previous.as_ref() };
+    let mirror = Mirror { current: root.get(CURRENT)?, incoming, previous: previous.as_ref(), overflow };
     for step in read_plan(incoming)? {
         monitor.checkpoint()?;
         let step = step?;
         mirror.apply(&step).with_context(|| format!("cannot update {:?} in the mirror", step.path()))?;
     }
-    if let Some(previous) = &previous
-        && previous.child(plan::FILE)?.is_none()
-    {
-        incoming.get(plan::FILE)?.link_into(previous, plan::FILE)?;
+    let Some(previous) = &previous else { return Ok(()) };
+    for name in [PARTIAL, plan::FILE] {
+        if let Some(file) = incoming.child(name)?
+            && previous.child(name)?.is_none()
+        {
+            file.link_into(previous, name)?;
+        }
     }
     Ok(())
 }
@@ -36,6 +40,7 @@ struct Mirror<'a> {
     current: Node,
     incoming: &'a Node,
     previous: Option<&'a Node>,
+    overflow: &'a Overflow,
 }
 
 impl Mirror<'_> {
@@ -49,7 +54,11 @@ impl Mirror<'_> {
                 self.writable(parent)?.ensure_directory(name).map(drop)
             }
             Step::OldAttributes { .. } => Ok(()),
-            Step::SetAttributes { attributes, .. } => attributes.apply(&self.current.get(path)?),
+            Step::SetAttributes { attributes, .. } => match attributes.store(&self.current.get(path)?) {
+                // The table has the attributes that the directory cannot hold.
+                Err(_) if self.overflow.get(path).is_some() => Ok(()),
+                stored => stored,
+            },
         }
     }
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 
 use crate::Monitor;
 use crate::encoding::Bytes;
-use crate::fs::Node;
+use crate::fs::{Node, sync_unless_local};
 
 const INDEX: &str = "index";
 /// In `incoming`, the files that replace their namesakes in the index.
@@ -99,7 +99,9 @@ impl Index {
     fn store(&self, file: u64, entries: &Entries) -> Result<()> {
         let name = file.to_string();
         self.staged.remove(&name)?;
-        self.staged.create(&name)?.write_all(&serde_json::to_vec(entries)?).context("cannot write the index")
+        let mut file = self.staged.create(&name)?;
+        let written = file.write_all(&serde_json::to_vec(entries)?);
+        written.and_then(|()| sync_unless_local(&file)).context("cannot write the index")
     }
 }
 

@@ -2,11 +2,11 @@
 
 mod apply;
 mod index;
+mod overflow;
 mod plan;
 mod state;
 mod version;
 
-use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -16,12 +16,13 @@ use rustix::fs::{self, FlockOperation, Mode};
 use rustix::io::Errno;
 
 pub(crate) use index::Index;
+pub(crate) use overflow::Overflow;
 pub(crate) use plan::{PlanWriter, Step, read_plan, staged_place};
 pub(crate) use state::{Position, State};
 pub use version::Version;
 
 use crate::Monitor;
-use crate::fs::Node;
+use crate::fs::{Node, Syncer};
 
 /// The mirror of the newest version.
 pub(crate) const CURRENT: &str = "current";
@@ -31,12 +32,15 @@ pub(crate) const VERSIONS: &str = "versions";
 pub(crate) const FILES: &str = "files";
 /// The work of a run that has not finished.
 const INCOMING: &str = "incoming";
+/// Marks a version that a later pass of the same run has completed. It serves only to reconstruct older versions.
+const PARTIAL: &str = "partial";
 
 /// A backup directory that this process has locked.
 pub(crate) struct Repository {
     pub root: Node,
     pub state: State,
-    lock: File,
+    /// The top directory, which holds the lock.
+    lock: Syncer,
 }
 
 impl Repository {
@@ -64,7 +68,7 @@ impl Repository {
         if root.meta.mode() & 0o077 != 0 {
             fs::fchmod(&lock, Mode::RWXU).context("cannot set its mode to 0700")?;
         }
-        Ok(Repository { root, state, lock })
+        Ok(Repository { root, state, lock: Syncer::new(lock)? })
     }
 
     /// Discards the work of an uncommitted run, and returns an empty directory for the next one.
@@ -75,6 +79,13 @@ impl Repository {
             self.root.ensure_directory(CURRENT)?;
         }
         self.root.ensure_directory(INCOMING)
+    }
+
+    /// Like [`Repository::begin`], for a pass whose version takes the place of the newest one.
+    pub fn begin_next_pass(&mut self, monitor: &mut dyn Monitor) -> Result<Node> {
+        let incoming = self.begin(monitor)?;
+        incoming.create(PARTIAL)?;
+        Ok(incoming)
     }
 
     /// Commits the plan in `incoming` and applies it. Once `next` is stored, a crash only delays the plan.
@@ -89,12 +100,12 @@ impl Repository {
     pub fn finish_committed(&mut self, monitor: &mut dyn Monitor) -> Result<()> {
         let Some(incoming) = self.root.child(INCOMING)? else { return Ok(()) };
         let Some(next) = State::load(&incoming)? else { return Ok(()) };
-        apply::plan(&self.root, &incoming, self.state.newest, monitor)?;
+        apply::plan(&self.root, &incoming, self.state.newest, &next.overflow, monitor)?;
         index::install(&self.root, &incoming, monitor)?;
         self.sync()?;
         monitor.checkpoint()?;
         incoming.rename(state::FILE, &self.root, state::FILE)?;
-        self.lock.sync_all()?;
+        self.root.open()?.sync_all()?;
         self.state = next;
         monitor.checkpoint()?;
         Ok(self.root.remove(INCOMING)?)
@@ -107,7 +118,8 @@ impl Repository {
         let mut removed = 0;
         // A version depends only on newer ones, so the oldest goes first.
         for (version, successor) in versions.iter().zip(versions.iter().skip(1)) {
-            if successor.time().as_second() > cutoff {
+            let is_partial = is_partial(&self.root, *version)?;
+            if successor.time().as_second() > cutoff && !is_partial {
                 break;
             }
             let name = version.to_string();
@@ -116,17 +128,34 @@ impl Repository {
             self.sync()?;
             monitor.checkpoint()?;
             self.root.remove(INCOMING)?;
-            removed += 1;
+            removed += u64::from(!is_partial);
         }
         Ok(removed)
     }
 
     fn sync(&self) -> Result<()> {
-        fs::syncfs(&self.lock).context("cannot write the backup to disk")
+        self.lock.sync().context("cannot write the backup to disk")
     }
 }
 
-/// The complete versions, oldest first.
+fn is_partial(root: &Node, version: Version) -> Result<bool> {
+    Ok(root.find(&Path::new(VERSIONS).join(version.to_string()).join(PARTIAL))?.is_some())
+}
+
+/// Those of [`list_versions`] that a user can restore.
+pub(crate) fn restorable(root: &Node, versions: &[Version]) -> Result<Vec<Version>> {
+    let Some((newest, older)) = versions.split_last() else { return Ok(Vec::new()) };
+    let mut whole = Vec::new();
+    for version in older {
+        if !is_partial(root, *version)? {
+            whole.push(*version);
+        }
+    }
+    whole.push(*newest);
+    Ok(whole)
+}
+
+/// The committed versions, oldest first.
 pub(crate) fn list_versions(root: &Node, state: &State) -> Result<Vec<Version>> {
     let Some(newest) = state.newest else { return Ok(Vec::new()) };
     let mut versions = vec![newest];

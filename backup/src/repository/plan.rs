@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::Bytes;
-use crate::fs::{Attributes, Node};
+use crate::fs::{Attributes, Node, sync_unless_local};
 
 pub(super) const FILE: &str = "changes.jsonl";
 const STAGED_PER_DIRECTORY: u64 = 4096;
@@ -29,7 +29,7 @@ pub(crate) enum Step {
     MakeDirectory {
         path: Bytes,
     },
-    /// Records the attributes that a directory has in the previous version.
+    /// Records the attributes that a directory, or an entry of the overflow table, has in the previous version.
     OldAttributes {
         path: Bytes,
         attributes: Attributes,
@@ -79,7 +79,10 @@ impl PlanWriter {
     }
 
     pub fn finish(mut self) -> Result<()> {
-        self.file.flush().context("cannot write changes.jsonl")
+        self.file
+            .flush()
+            .and_then(|()| sync_unless_local(self.file.get_ref()))
+            .context("cannot write changes.jsonl")
     }
 }
 

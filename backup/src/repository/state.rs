@@ -6,17 +6,18 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::Version;
+use super::{Overflow, Version};
 use crate::encoding::Bytes;
 use crate::fs::Node;
 
 pub(super) const FILE: &str = "state.json";
 pub(super) const TEMPORARY: &str = "state.json.new";
-const FORMAT: u32 = 1;
+const FIRST_FORMAT: u32 = 1;
+/// This format adds [`State::overflow`]. A state without one is stored in the first format, which 0.2.0 can use.
+const FORMAT: u32 = 2;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct State {
-    format: u32,
     /// The absolute path of the source directory.
     pub source: Bytes,
     /// Unknown until a run has had a journal.
@@ -27,6 +28,9 @@ pub(crate) struct State {
     pub position: Option<Position>,
     /// The paths that the last run could not copy.
     pub retry: Vec<Bytes>,
+    /// The attributes that the copies in the mirror cannot hold.
+    #[serde(default, skip_serializing_if = "Overflow::is_empty")]
+    pub overflow: Overflow,
 }
 
 /// The last event of the journal that the mirror reflects.
@@ -45,23 +49,34 @@ struct Header {
     format: u32,
 }
 
+#[derive(Serialize)]
+struct Stored<'a> {
+    format: u32,
+    #[serde(flatten)]
+    state: &'a State,
+}
+
 impl State {
     pub fn new(source: &Path) -> State {
-        let source = source.into();
-        State { format: FORMAT, source, cluster: None, newest: None, position: None, retry: Vec::new() }
+        let (source, overflow) = (source.into(), Overflow::default());
+        State { source, cluster: None, newest: None, position: None, retry: Vec::new(), overflow }
     }
 
     pub fn load(directory: &Node) -> Result<Option<State>> {
         let Some(text) = directory.read(FILE).context("cannot read state.json")? else { return Ok(None) };
         let damaged = "state.json is damaged, or does not belong to a backup";
         let Header { format } = serde_json::from_slice(&text).context(damaged)?;
-        ensure!(format == FORMAT, "the backup has format {format}, and this program reads format {FORMAT}");
+        ensure!(
+            (FIRST_FORMAT..=FORMAT).contains(&format),
+            "the backup has format {format}, and this program reads formats {FIRST_FORMAT} to {FORMAT}"
+        );
         serde_json::from_slice(&text).context(damaged).map(Some)
     }
 
     /// Stores the state atomically and durably.
     pub(super) fn store(&self, directory: &Node) -> Result<()> {
-        let text = serde_json::to_string_pretty(self)?;
+        let format = if self.overflow.is_empty() { FIRST_FORMAT } else { FORMAT };
+        let text = serde_json::to_string_pretty(&Stored { format, state: self })?;
         let store = || {
             directory.remove(TEMPORARY)?;
             let mut file = directory.create(TEMPORARY)?;

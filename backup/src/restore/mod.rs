@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::Monitor;
 use crate::fs::{Node, split};
-use crate::repository::{Repository, State, Version, list_versions};
+use crate::repository::{Repository, State, Version, list_versions, restorable};
 use view::View;
 
 /// What to restore, and where.
@@ -43,10 +43,10 @@ pub struct RestoreReport {
 pub fn versions(backup: &Path) -> Result<Vec<Version>> {
     let root = Node::open_directory(backup)?;
     let state = State::load(&root)?.with_context(|| format!("{} is not a backup", backup.display()))?;
-    list_versions(&root, &state)
+    restorable(&root, &list_versions(&root, &state)?)
 }
 
-/// Restores a version. It first finishes a backup that was interrupted after its commit.
+/// Restores a version, and returns when it is durable. It first finishes a backup that was interrupted after its commit.
 ///
 /// # Errors
 /// The backup has no such version or path, or the target is in use.
@@ -56,12 +56,13 @@ pub fn restore(options: &RestoreOptions, monitor: &mut dyn Monitor) -> Result<Re
         .with_context(|| format!("cannot restore from {}", options.backup.display()))?;
     repository.finish_committed(monitor)?;
     let versions = list_versions(&repository.root, &repository.state)?;
-    let oldest = versions.first().context("the first backup has not finished; run it again")?;
-    let wanted = versions.iter().rposition(|version| options.at.is_none_or(|at| version.time() <= at));
-    let wanted = wanted.with_context(|| format!("no version is that old; the oldest is {oldest}"))?;
-    let version = versions[wanted];
+    let whole = restorable(&repository.root, &versions)?;
+    let oldest = whole.first().context("the first backup has not finished; run it again")?;
+    let version = whole.iter().rfind(|version| options.at.is_none_or(|at| version.time() <= at));
+    let version = *version.with_context(|| format!("no version is that old; the oldest is {oldest}"))?;
 
-    let view = View::load(&repository.root, &versions[wanted..versions.len() - 1])?;
+    let superseded = &versions[versions.partition_point(|older| *older < version)..versions.len() - 1];
+    let view = View::load(&repository.root, &repository.state.overflow, superseded)?;
     let top = view.find(&path)?.with_context(|| format!("version {version} has no {path:?}"))?;
     let target = std::path::absolute(&options.target)?;
     let (parent, name) = split(&target)?;

@@ -10,16 +10,20 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 
 use crate::fs::{Attributes, Node, split};
-use crate::repository::{CURRENT, FILES, Step, VERSIONS, Version, read_plan};
+use crate::repository::{CURRENT, FILES, Overflow, Step, VERSIONS, Version, read_plan};
+
+/// The [`Entry::last_run`] of an entry that is still in the mirror.
+const IN_MIRROR: usize = usize::MAX;
 
 pub(super) struct View<'a> {
     root: &'a Node,
+    overflow: &'a Overflow,
     /// The wanted version and all later ones except the newest, oldest first.
     versions: &'a [Version],
     directories: BTreeMap<PathBuf, History>,
 }
 
-/// What later runs did to one directory. A run is identified by its position in [`View::versions`].
+/// What later runs did to one directory, or to the attributes of another entry. A run is identified by its position in [`View::versions`].
 #[derive(Default)]
 struct History {
     attributes: Option<(usize, Attributes)>,
@@ -40,8 +44,8 @@ pub(super) struct Entry {
 }
 
 impl<'a> View<'a> {
-    pub fn load(root: &'a Node, versions: &'a [Version]) -> Result<View<'a>> {
-        let mut view = View { root, versions, directories: BTreeMap::new() };
+    pub fn load(root: &'a Node, overflow: &'a Overflow, versions: &'a [Version]) -> Result<View<'a>> {
+        let mut view = View { root, overflow, versions, directories: BTreeMap::new() };
         for (run, version) in versions.iter().enumerate() {
             view.load_run(run).with_context(|| format!("cannot read version {version}"))?;
         }
@@ -84,7 +88,7 @@ impl<'a> View<'a> {
     }
 
     pub fn find(&self, path: &Path) -> Result<Option<Entry>> {
-        let mut entry = Entry { path: PathBuf::new(), node: self.root.get(CURRENT)?, last_run: usize::MAX };
+        let mut entry = Entry { path: PathBuf::new(), node: self.root.get(CURRENT)?, last_run: IN_MIRROR };
         for name in path {
             let Some(child) = self.child(&entry, name)? else { return Ok(None) };
             entry = child;
@@ -115,7 +119,8 @@ impl<'a> View<'a> {
     pub fn attributes(&self, entry: &Entry) -> Result<Attributes> {
         match self.directories.get(&entry.path).and_then(|history| history.attributes.as_ref()) {
             Some((run, attributes)) if *run <= entry.last_run => Ok(attributes.clone()),
-            _ => Attributes::read(&entry.node),
+            _ if entry.last_run == IN_MIRROR => self.overflow.attributes(&entry.path, &entry.node),
+            _ => Attributes::of_copy(&entry.node),
         }
     }
 }

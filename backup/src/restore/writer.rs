@@ -1,6 +1,9 @@
 //! Writes a version to the target.
 //!
 //! The top directory is private to the caller until the end, so no other user can interfere with the entries below it.
+//!
+//! 1. An attribute that the target rejects costs nothing else (`a_restore_reports_only_the_attribute_that_it_cannot_set`).
+//! 2. Everything is durable when the restore returns (`a_restore_survives_a_crash`).
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -12,9 +15,11 @@ use rustix::fs::{self, Mode};
 
 use super::view::{Entry, View};
 use crate::Monitor;
-use crate::fs::{MAX_DEPTH, Node, copy_content};
+use crate::fs::{Flags, MAX_DEPTH, Node, Syncer, copy_content};
 
 const IN_USE: &str = "it exists, and a restore overwrites nothing; give a new path";
+/// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
+const MAX_UNSYNCED: usize = 128;
 
 /// Writes `top` as `name` in `parent`. Returns the numbers of restored and of failed entries.
 pub(super) fn write(
@@ -24,15 +29,30 @@ pub(super) fn write(
     name: &OsStr,
     monitor: &mut dyn Monitor,
 ) -> Result<(u64, u64)> {
-    if !top.node.meta.is_dir() {
+    let is_directory = top.node.meta.is_dir();
+    let target = if is_directory {
+        claim(parent, name)?
+    } else {
         ensure!(parent.child(name)?.is_none(), IN_USE);
-        view.attributes(top)?.apply(&copy_content(&top.node, parent, name)?)?;
-        return Ok((1, 0));
+        copy_content(&top.node, parent, name)?
+    };
+    let syncer = Syncer::new(target.open().or_else(|_| parent.open())?)?;
+    let mut writer = Writer {
+        view,
+        top,
+        target: &target,
+        monitor,
+        links: HashMap::new(),
+        unsynced: syncer.needs_fsync_of_files().then(Vec::new),
+        flagged: Vec::new(),
+        restored: 1,
+        failed: 0,
+    };
+    if is_directory {
+        writer.fill(top, &target, Path::new(""))?;
     }
-    let target = claim(parent, name)?;
-    let mut writer = Writer { view, target: &target, monitor, links: HashMap::new(), restored: 1, failed: 0 };
-    writer.directory(top, &target, Path::new(""))?;
-    fs::syncfs(target.open()?).context("cannot write the files to disk")?;
+    writer.finish()?;
+    syncer.sync().context("cannot write the files to disk")?;
     Ok((writer.restored, writer.failed))
 }
 
@@ -47,43 +67,86 @@ fn claim(parent: &Node, name: &OsStr) -> Result<Node> {
     Ok(target)
 }
 
+/// Its paths are relative to the target.
 struct Writer<'a> {
     view: &'a View<'a>,
+    top: &'a Entry,
     target: &'a Node,
     monitor: &'a mut dyn Monitor,
-    /// For each inode of the backup that has several links, its first path in the target.
+    /// For each inode of the backup that has several links, its first path.
     links: HashMap<u64, PathBuf>,
+    /// The files that await their `fsync`. `None` if the filesystem needs none.
+    unsynced: Option<Vec<(PathBuf, Node)>>,
+    /// The entries that get flags at the end. An immutable file could get no further link.
+    flagged: Vec<(PathBuf, Flags)>,
     restored: u64,
     failed: u64,
 }
 
 impl Writer<'_> {
-    /// `path` is the path of `copy` in the target.
-    fn directory(&mut self, directory: &Entry, copy: &Node, path: &Path) -> Result<()> {
+    /// Restores the entries of a directory into `copy`, which is at `path`.
+    fn fill(&mut self, directory: &Entry, copy: &Node, path: &Path) -> Result<()> {
         ensure!(path.iter().count() <= MAX_DEPTH, "the path has more than {MAX_DEPTH} components");
         for name in self.view.candidates(directory)? {
-            if let Err(error) = self.entry(directory, copy, &name, path.join(&name)) {
-                self.monitor.failed(&directory.path.join(name), &error);
-                self.failed += 1;
-            }
+            let path = path.join(&name);
+            let result = self.entry(directory, copy, &name, &path);
+            self.note(&path, result);
         }
-        self.view.attributes(directory)?.apply(copy)
+        Ok(())
     }
 
-    fn entry(&mut self, parent: &Entry, into: &Node, name: &OsStr, path: PathBuf) -> Result<()> {
+    fn entry(&mut self, parent: &Entry, into: &Node, name: &OsStr, path: &Path) -> Result<()> {
         let Some(entry) = self.view.child(parent, name)? else { return Ok(()) };
         let meta = &entry.node.meta;
-        if meta.is_dir() {
-            self.directory(&entry, &into.ensure_directory(name)?, &path)?;
-        } else if let Some(first) = self.links.get(&meta.ino()) {
+        if let Some(first) = self.links.get(&meta.ino()) {
             self.target.get(first)?.link_into(into, name).context("cannot create the hard link")?;
-        } else {
-            self.view.attributes(&entry)?.apply(&copy_content(&entry.node, into, name)?)?;
-            if meta.nlink() > 1 {
-                self.links.insert(meta.ino(), path);
-            }
+            self.restored += 1;
+            return Ok(());
+        }
+        let copy =
+            if meta.is_dir() { into.ensure_directory(name)? } else { copy_content(&entry.node, into, name)? };
+        if meta.is_dir() {
+            self.fill(&entry, &copy, path)?;
+        } else if meta.nlink() > 1 {
+            self.links.insert(meta.ino(), path.to_owned());
         }
         self.restored += 1;
+        let applied = self.view.attributes(&entry).and_then(|attributes| {
+            self.flagged.extend((!attributes.flags.is_empty()).then(|| (path.to_owned(), attributes.flags)));
+            attributes.apply(&copy)
+        });
+        if let Some(unsynced) = self.unsynced.as_mut().filter(|_| meta.is_file()) {
+            unsynced.push((path.to_owned(), copy));
+            if unsynced.len() >= MAX_UNSYNCED {
+                self.sync_files();
+            }
+        }
+        applied
+    }
+
+    fn sync_files(&mut self) {
+        for (path, file) in self.unsynced.as_mut().map(std::mem::take).unwrap_or_default() {
+            self.note(&path, file.fd.sync_all().context("cannot write the file to disk"));
+        }
+    }
+
+    /// Sets the flags, and then the attributes of the top entry, which open it to other users.
+    fn finish(&mut self) -> Result<()> {
+        self.sync_files();
+        for (path, flags) in std::mem::take(&mut self.flagged) {
+            self.note(&path, self.target.get(&path).and_then(|node| flags.apply(&node)));
+        }
+        let attributes = self.view.attributes(self.top)?;
+        self.note(Path::new(""), attributes.apply(self.target).and(attributes.flags.apply(self.target)));
         Ok(())
+    }
+
+    /// Reports a failure under the entry's path in the backup.
+    fn note(&mut self, path: &Path, result: Result<()>) {
+        if let Err(error) = result {
+            let path: PathBuf = self.top.path.iter().chain(path).collect();
+            self.monitor.failed(if path.as_os_str().is_empty() { Path::new(".") } else { &path }, &error);
+            self.failed += 1;
+        }
     }
 }

@@ -5,7 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
@@ -54,11 +55,18 @@ pub(super) enum Changes {
 }
 
 /// The end of the journal. The source shows every change up to it.
-pub(super) fn position(journal: &dyn Journal, source_inode: u64) -> Result<Position> {
-    let index = journal.newest()?;
+pub(super) fn position(journal: &dyn Journal, source: &Node) -> Result<Position> {
+    let index = newest(journal, source)?;
     let time_ns = time_of(journal, index)?;
     journal.wait_until_visible();
-    Ok(Position { index, time_ns, source_inode })
+    Ok(Position { index, time_ns, source_inode: source.meta.ino() })
+}
+
+/// The end of the journal, once it has every change that the source has shown. A mount shows its own operations before
+/// it sends them, and an `fsync` of any directory sends them all.
+pub(super) fn newest(journal: &dyn Journal, source: &Node) -> Result<u64> {
+    source.open().and_then(|directory| directory.sync_all()).context("cannot flush the mount")?;
+    journal.newest()
 }
 
 fn time_of(journal: &dyn Journal, index: u64) -> Result<Option<i128>> {
@@ -105,8 +113,11 @@ pub(super) fn since(
     Ok(Changes::Known(selection, Box::new(index)))
 }
 
-/// The relative paths of those directories of the events that are in the source.
-fn locate(journal: &dyn Journal, source: u64, events: &[Event]) -> Result<BTreeMap<u64, PathBuf>> {
+/// The relative path of each directory, or `None` if it is outside the source. A deleted directory has no row.
+pub(super) type Locations = BTreeMap<u64, Option<PathBuf>>;
+
+/// Finds the directories of the events.
+pub(super) fn locate(journal: &dyn Journal, source: u64, events: &[Event]) -> Result<Locations> {
     let directories = Vec::from_iter(events.iter().map(|event| event.directory).collect::<BTreeSet<_>>());
     let mut located = BTreeMap::new();
     for batch in directories.chunks(PATHS_PER_REQUEST) {
@@ -115,8 +126,8 @@ fn locate(journal: &dyn Journal, source: u64, events: &[Event]) -> Result<BTreeM
         ensure!(paths.len() == batch.len() + 1, "the journal returned the wrong number of paths");
         let top = paths.pop().flatten().context("the directory to back up was removed")?;
         for (inode, path) in batch.iter().zip(paths) {
-            if let Some(relative) = path.as_ref().and_then(|path| path.strip_prefix(&top).ok()) {
-                located.insert(*inode, relative.to_owned());
+            if let Some(path) = path {
+                located.insert(*inode, path.strip_prefix(&top).ok().map(Path::to_owned));
             }
         }
     }
@@ -125,21 +136,21 @@ fn locate(journal: &dyn Journal, source: u64, events: &[Event]) -> Result<BTreeM
 
 fn select(
     events: &[Event],
-    directories: &BTreeMap<u64, PathBuf>,
+    directories: &Locations,
     index: &mut Index,
     selection: &mut Selection,
 ) -> Result<()> {
     let mut inodes = BTreeSet::new();
     for event in events {
         // An event outside the source can concern a file that has another link inside.
-        if let EventKind::File { inode } = event.kind {
-            inodes.insert(inode);
+        if event.kind == EventKind::File {
+            inodes.insert(event.inode);
         }
-        let Some(directory) = directories.get(&event.directory) else { continue };
+        let Some(Some(directory)) = directories.get(&event.directory) else { continue };
         let path = directory.join(&event.name);
         match event.kind {
             EventKind::DirectoryEntry => selection.add_subtree(&path),
-            EventKind::File { .. } | EventKind::DirectoryAttributes => selection.add_entry(&path),
+            EventKind::File | EventKind::DirectoryAttributes => selection.add_entry(&path),
         }
     }
     index.take(&inodes)?.iter().for_each(|path| selection.add_entry(path));

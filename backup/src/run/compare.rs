@@ -4,59 +4,80 @@ use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 
+use super::listings::Listings;
 use super::selection::Selection;
+use super::source::{self, child};
 use super::staging::Staging;
-use super::stamp::is_copy_of;
+use super::stamp::Mirror;
 use crate::Monitor;
-use crate::encoding::Bytes;
 use crate::fs::{Attributes, MAX_DEPTH, Node};
-use crate::repository::{Index, PlanWriter, Step};
+use crate::repository::{Index, Overflow, PlanWriter, Step};
 
 /// The most failed paths that the state lists. After more failures, the next run scans.
 const MAX_RETRIES: usize = 1000;
-const TRASH: &str = ".trash";
+/// How often a pass starts again on a name whose inode was replaced while the pass read it.
+const MAX_ATTEMPTS: u32 = 8;
 
+/// What the passes of a run have found.
 #[derive(Default)]
 pub(super) struct Outcome {
     pub examined: u64,
     pub copied: u64,
     pub bytes: u64,
     pub failed: u64,
-    pub retry: Vec<Bytes>,
+    pub retry: BTreeSet<PathBuf>,
+    pub listings: Listings,
 }
 
-/// An error that a method returns ends the run. A problem with one entry goes to [`Comparison::fail`] instead.
+/// The outer error ends the run. The inner one concerns one entry, for which the plan has no step.
+type Attempt = Result<Result<()>>;
+
+/// One pass. An error that a method returns ends the run.
 pub(super) struct Comparison<'a> {
     source: &'a Node,
-    current: &'a Node,
+    mirror: Mirror<'a>,
     monitor: &'a mut dyn Monitor,
+    outcome: &'a mut Outcome,
     index: Index,
     staging: Staging,
     plan: PlanWriter,
-    outcome: Outcome,
+    /// The table as it will be after the plan.
+    overflow: Overflow,
 }
 
 impl<'a> Comparison<'a> {
     pub fn new(
-        source: &'a Node,
-        current: &'a Node,
+        (source, mirror): (&'a Node, Mirror<'a>),
         incoming: &Node,
         index: Index,
+        outcome: &'a mut Outcome,
         monitor: &'a mut dyn Monitor,
     ) -> Result<Self> {
         let (staging, plan) = (Staging::new(incoming, index.is_rebuilt())?, PlanWriter::create(incoming)?);
-        Ok(Comparison { source, current, monitor, index, staging, plan, outcome: Outcome::default() })
+        Ok(Comparison {
+            source,
+            mirror,
+            monitor,
+            outcome,
+            index,
+            staging,
+            plan,
+            overflow: mirror.overflow.clone(),
+        })
     }
 
-    pub fn run(mut self, selection: &Selection) -> Result<Outcome> {
-        self.directory(Path::new(""), self.source, Some(self.current), selection)?;
+    /// Returns the overflow table that belongs to the plan.
+    pub fn run(mut self, selection: &Selection) -> Result<Overflow> {
+        let top = self.source.get("")?;
+        self.directory(Path::new(""), &top, Some(self.mirror.root), selection)?
+            .context("cannot back up the directory")?;
         self.index.flush()?;
         self.plan.finish()?;
-        Ok(self.outcome)
+        Ok(self.overflow)
     }
 
     /// `old` is the entry at the same path in the mirror.
@@ -66,16 +87,24 @@ impl<'a> Comparison<'a> {
         source: &Node,
         old: Option<&Node>,
         selection: &Selection,
-    ) -> Result<()> {
+    ) -> Attempt {
         let mirror = old.filter(|old| old.meta.is_dir());
         let selection = if mirror.is_some() { selection } else { &Selection::Subtree };
-        let old_attributes = mirror.map(Attributes::read).transpose()?;
-        let (attributes, mut names) = match self.read_directory(source, selection, old_attributes.as_ref()) {
-            Ok(found) => found,
-            Err(error) if path.as_os_str().is_empty() => {
-                return Err(error.context("cannot back up the directory"));
+        let mut names: BTreeSet<OsString> = match selection {
+            Selection::Subtree => match self.outcome.listings.list(path, source) {
+                Ok(names) => names.into_iter().collect(),
+                Err(error) => return Ok(Err(error).context("cannot list the directory")),
+            },
+            Selection::Entries(entries) => entries.keys().cloned().collect(),
+        };
+        let old_attributes =
+            mirror.map(|mirror| self.mirror.overflow.attributes(path, mirror)).transpose()?;
+        let attributes = match Attributes::of_source(source) {
+            Ok(attributes) => attributes,
+            Err(error) => {
+                self.fail(path, source, error)?;
+                old_attributes.clone().map_or_else(|| Attributes::private(source), Ok)?
             }
-            Err(error) => return self.fail(path, error),
         };
         match (mirror, selection) {
             (None, _) => {
@@ -89,31 +118,18 @@ impl<'a> Comparison<'a> {
         for name in names {
             self.entry(&path.join(&name), source, mirror, &name, selection.below(&name))?;
         }
-        if self.plan.steps() > steps_before || old_attributes.as_ref() != Some(&attributes) {
+        let has_changed = old_attributes.as_ref() != Some(&attributes);
+        if has_changed {
+            let fits = self.staging.fits_directory(&attributes)?;
+            self.overflow.set(path, (!fits).then(|| attributes.clone()));
+        }
+        if has_changed || self.plan.steps() > steps_before {
             if let Some(attributes) = old_attributes {
                 self.plan.push(&Step::OldAttributes { path: path.into(), attributes })?;
             }
             self.plan.push(&Step::SetAttributes { path: path.into(), attributes })?;
         }
-        Ok(())
-    }
-
-    /// The attributes of a source directory, and the selected names in it.
-    fn read_directory(
-        &self,
-        source: &Node,
-        selection: &Selection,
-        old: Option<&Attributes>,
-    ) -> Result<(Attributes, BTreeSet<OsString>)> {
-        let attributes = Attributes::read(source)?;
-        if old != Some(&attributes) {
-            self.staging.probe(&attributes)?;
-        }
-        let names = match selection {
-            Selection::Subtree => source.names().context("cannot list the directory")?.into_iter().collect(),
-            Selection::Entries(entries) => entries.keys().cloned().collect(),
-        };
-        Ok((attributes, names))
+        Ok(Ok(()))
     }
 
     fn entry(
@@ -127,44 +143,47 @@ impl<'a> Comparison<'a> {
         self.monitor.checkpoint()?;
         self.outcome.examined += 1;
         let old = mirror.map_or(Ok(None), |mirror| mirror.child(name))?;
-        let source = match parent.child(name) {
-            Ok(source) => source.filter(|source| !self.is_excluded(name, source)),
-            Err(error) => return self.fail(path, error.into()),
-        };
-        match source {
-            None => self.remove(path, old.as_ref()),
-            Some(_) if path.iter().count() > MAX_DEPTH => {
-                self.fail(path, anyhow!("the path has more than {MAX_DEPTH} components"))
+        let mut attempts = 0;
+        loop {
+            let source = match child(parent, name) {
+                Ok(Some(source)) => source,
+                Ok(None) => return self.remove(path, old.as_ref()),
+                Err(error) => return self.report(path, error.into()),
+            };
+            let attempt = if path.iter().count() > MAX_DEPTH {
+                Err(anyhow!("the path has more than {MAX_DEPTH} components"))
+            } else if source.meta.is_dir() {
+                self.directory(path, &source, old.as_ref(), selection)?
+            } else {
+                self.file(path, &source, old.as_ref())?
+            };
+            let Err(error) = attempt else { return Ok(()) };
+            attempts += 1;
+            // Another machine has deleted or replaced the entry, as an editor does when it saves a file.
+            if attempts == MAX_ATTEMPTS || !source::has_left(child(parent, name), &source) {
+                return self.report(path, error);
             }
-            Some(source) if source.meta.is_dir() => self.directory(path, &source, old.as_ref(), selection),
-            Some(source) => self.file(path, &source, old.as_ref()),
         }
     }
 
-    /// A trash belongs to root, unlike a directory that a user has named so. The journal does not cover other mounts.
-    fn is_excluded(&self, name: &OsStr, node: &Node) -> bool {
-        let is_trash = name == TRASH && node.meta.is_dir() && node.meta.uid() == 0;
-        is_trash || node.meta.dev() != self.source.meta.dev()
-    }
-
-    fn file(&mut self, path: &Path, source: &Node, old: Option<&Node>) -> Result<()> {
+    fn file(&mut self, path: &Path, source: &Node, old: Option<&Node>) -> Attempt {
         let inode = source.meta.ino();
         self.index.add(inode, path)?;
-        let is_equal = match old.map_or(Ok(false), |old| is_copy_of(source, old)) {
+        let is_equal = match old.map_or(Ok(false), |old| self.mirror.is_copy_of(source, path, old)) {
             Ok(is_equal) => is_equal,
-            Err(error) => return self.fail(path, error),
+            Err(error) => return Ok(Err(error)),
         };
         if is_equal && source.meta.is_file() {
-            return Ok(());
+            return Ok(Ok(()));
         }
         // An equal entry without a stamp can still be a link to another inode.
         let known = self.index.paths(inode)?;
         if is_equal && known.iter().any(|known| known == path) {
-            return Ok(());
+            return Ok(Ok(()));
         }
-        let staged = match self.staging.stage(source, self.current, &known) {
+        let staged = match self.staging.stage(source, path, self.mirror, &known) {
             Ok(staged) => staged,
-            Err(error) => return self.fail(path, error),
+            Err(error) => return Ok(Err(error)),
         };
         if staged.is_copied {
             self.outcome.copied += 1;
@@ -174,32 +193,42 @@ impl<'a> Comparison<'a> {
             self.monitor.changed_during_copy(path);
         }
         self.remove(path, old)?;
-        self.plan.push(&Step::Add { path: path.into(), staged: staged.number })
+        self.overflow.set(path, staged.overflow);
+        self.plan.push(&Step::Add { path: path.into(), staged: staged.number }).map(Ok)
     }
 
     fn remove(&mut self, path: &Path, old: Option<&Node>) -> Result<()> {
         let Some(old) = old else { return Ok(()) };
-        if old.meta.is_dir() {
-            self.plan.push(&Step::OldAttributes { path: path.into(), attributes: Attributes::read(old)? })?;
+        if old.meta.is_dir() || self.mirror.overflow.get(path).is_some() {
+            let attributes = self.mirror.overflow.attributes(path, old)?;
+            self.plan.push(&Step::OldAttributes { path: path.into(), attributes })?;
+            self.overflow.set(path, None);
+        }
+        for (path, attributes) in self.overflow.take_below(path) {
+            self.plan.push(&Step::OldAttributes { path, attributes })?;
         }
         self.plan.push(&Step::Remove { path: path.into() })
     }
 
-    /// Leaves an entry as the mirror has it, and lists it for the next run.
-    fn fail(&mut self, path: &Path, error: anyhow::Error) -> Result<()> {
-        // The error of an extended attribute is an `Errno`. It can be ENOSPC for a large value on an empty disk.
+    /// Reports a problem with an inode, unless the inode has left its path. The next run sees that change.
+    fn fail(&mut self, path: &Path, source: &Node, error: anyhow::Error) -> Result<()> {
+        if source::has_left(self.source.find(path), source) { Ok(()) } else { self.report(path, error) }
+    }
+
+    /// Reports an entry, and lists it for the next run.
+    fn report(&mut self, path: &Path, error: anyhow::Error) -> Result<()> {
         let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
         if matches!(kind, Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)) {
             return Err(error.context(format!("the backup has no space for {path:?}")));
         }
-        // An entry that was deleted after it was opened is no failure. The next run sees the deletion.
-        if matches!(self.source.find(path), Ok(None)) {
+        // An earlier pass may have reported it.
+        if self.outcome.retry.contains(path) {
             return Ok(());
         }
         self.monitor.failed(path, &error);
         self.outcome.failed += 1;
         if self.outcome.retry.len() < MAX_RETRIES {
-            self.outcome.retry.push(path.into());
+            self.outcome.retry.insert(path.to_owned());
         }
         Ok(())
     }

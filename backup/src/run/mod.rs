@@ -2,15 +2,17 @@
 
 mod changes;
 mod compare;
+mod listings;
+mod moves;
 mod selection;
+mod source;
 mod staging;
 mod stamp;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
 pub use changes::ScanReason;
 
@@ -18,8 +20,13 @@ use crate::fs::{Node, split};
 use crate::repository::{CURRENT, Index, Repository, State, Version};
 use crate::{Journal, Monitor};
 use changes::Changes;
-use compare::Comparison;
+use compare::{Comparison, Outcome};
+use moves::Moves;
 use selection::Selection;
+use stamp::Mirror;
+
+/// The most passes of a run. The run reports the entries that still move during the last one.
+const MAX_PASSES: u32 = 6;
 
 /// What to back up, and how.
 #[derive(Debug, Clone)]
@@ -49,7 +56,7 @@ pub struct BackupReport {
     pub copied: u64,
     /// The total size of those files.
     pub bytes: u64,
-    /// Entries that could not be copied. The next run tries them again.
+    /// Entries that could not be copied, or that kept moving. The next run tries them again.
     pub failed: u64,
     /// Old versions removed.
     pub expired: u64,
@@ -68,31 +75,51 @@ pub fn backup(
     let cluster = journal.map(Journal::cluster);
     let mut repository = open_destination(&options.destination, &source.real_path()?)
         .with_context(|| format!("cannot back up to {}", options.destination.display()))?;
-    let incoming = repository.begin(monitor)?;
+    let mut incoming = repository.begin(monitor)?;
     let (root, previous) = (&repository.root, &repository.state);
     if let (Some(known), Some(given)) = (&previous.cluster, &cluster) {
         ensure!(known == given, "the destination is a backup of cluster {known}, not of cluster {given}");
     }
 
     // The position is taken first. A change that the comparison misses is then after it, and the next run sees it.
-    let position = journal.map(|journal| changes::position(journal, source.meta.ino())).transpose()?;
-    let (selection, index, scan) =
+    let position = journal.map(|journal| changes::position(journal, &source)).transpose()?;
+    let mut moves = Moves::new(&source, journal.zip(position.map(|position| position.index)));
+    let (mut selection, mut index, scan) =
         match changes::since(&repository, &incoming, journal.zip(position), options.full)? {
             Changes::Known(selection, index) => (selection, *index, None),
             Changes::Unknown(reason) => (Selection::Subtree, Index::rebuild(root, &incoming)?, Some(reason)),
         };
-    let version = Version::after(previous.newest, options.now)?;
     let current = root.get(CURRENT)?;
-    let outcome = Comparison::new(&source, &current, &incoming, index, monitor)?.run(&selection)?;
+    let (mut outcome, mut passes) = (Outcome::default(), 0);
+    let version = loop {
+        let mut next = repository.state.clone();
+        let version = Version::after(next.newest, options.now)?;
+        let mirror =
+            Mirror { root: &current, overflow: &repository.state.overflow, compares_flags: options.full };
+        next.overflow =
+            Comparison::new((&source, mirror), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
+        next.cluster = cluster.clone().or(next.cluster);
+        next.newest = Some(version);
+        // A further pass follows only moves, so the position stays at the start of the run.
+        next.position = position.filter(|_| outcome.retry.len() as u64 == outcome.failed);
+        next.retry = outcome.retry.iter().map(|path| path.as_path().into()).collect();
+        repository.commit(&incoming, &next, monitor)?;
+        passes += 1;
 
-    let mut next = previous.clone();
-    next.cluster = cluster.or(next.cluster);
-    next.newest = Some(version);
-    next.position = position.filter(|_| outcome.retry.len() as u64 == outcome.failed);
-    next.retry = outcome.retry;
-    repository.commit(&incoming, &next, monitor)?;
+        let Some(missed) = moves.missed(&selection, &current, &mut outcome.listings)? else { break version };
+        if passes == MAX_PASSES {
+            let error = anyhow!("it kept moving during the backup, so this version may lack it");
+            missed.at_risk.iter().for_each(|path| monitor.failed(path, &error));
+            outcome.failed += missed.at_risk.len() as u64;
+            break version;
+        }
+        selection = Selection::entry();
+        missed.paths.iter().for_each(|path| selection.add_subtree(path));
+        incoming = repository.begin_next_pass(monitor)?;
+        index = Index::update(&repository.root, &incoming)?;
+    };
     let expired = options.keep.map_or(Ok(0), |keep| repository.expire(options.now, keep, monitor))?;
-    let compare::Outcome { examined, copied, bytes, failed, .. } = outcome;
+    let Outcome { examined, copied, bytes, failed, .. } = outcome;
     Ok(BackupReport { version, scan, examined, copied, bytes, failed, expired })
 }
 

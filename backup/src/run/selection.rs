@@ -37,6 +37,15 @@ impl Selection {
         }
     }
 
+    /// Whether the entry at a path is selected, alone or with a subtree or as an ancestor.
+    pub fn contains(&self, path: &Path) -> bool {
+        let found = path.iter().try_fold(self, |selection, name| match selection {
+            Selection::Subtree => Some(selection),
+            Selection::Entries(entries) => entries.get(name),
+        });
+        found.is_some()
+    }
+
     /// Stops early at a selected subtree, and at the depth where the comparison reports a path as too deep.
     fn descend(&mut self, path: &Path) -> &mut Selection {
         path.iter().take(MAX_DEPTH + 1).fold(self, |selection, name| match selection {

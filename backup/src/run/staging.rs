@@ -2,23 +2,28 @@
 //!
 //! A copy is never changed once it is made, so several paths and versions can share it by hard links.
 
+use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use rustix::fs::{self, XattrFlags};
 
-use super::stamp::{has_same_data, is_copy_of, stamp};
-use crate::fs::{Attributes, Node, STAMP_XATTR, copy_content};
+use super::stamp::{Mirror, has_same_data, is_still_copy, stamp};
+use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content};
 use crate::repository::{FILES, staged_place};
 
-/// Holds this run's copies of files with several links, named by their stamps.
+/// Holds this pass's copies of files with several links, named by the inode numbers of their sources.
 const LINKS: &str = "links";
 const PROBE: &str = "probe";
 
 pub(super) struct Staging {
     files: Node,
     links: Node,
+    /// The attributes of those copies in `links` that cannot hold them.
+    overflow: HashMap<u64, Attributes>,
+    needs_fsync: bool,
     is_scan: bool,
     next: u64,
 }
@@ -28,6 +33,8 @@ pub(super) struct Staged {
     /// False if the file is a link to an existing copy.
     pub is_copied: bool,
     pub changed_during_copy: bool,
+    /// The attributes, if the copy cannot hold them.
+    pub overflow: Option<Attributes>,
 }
 
 impl Staging {
@@ -36,66 +43,101 @@ impl Staging {
         // Without stamps every regular file would fail, so one clear error is better.
         fs::setxattr(files.handle(), STAMP_XATTR, b"", XattrFlags::empty())
             .context("the filesystem of the backup does not store extended attributes")?;
-        Ok(Staging { files, links, is_scan, next: 0 })
+        let needs_fsync = Syncer::new(files.open()?)?.needs_fsync_of_files();
+        Ok(Staging { files, links, overflow: HashMap::new(), needs_fsync, is_scan, next: 0 })
     }
 
     /// Stages an entry that is not a directory. `known` are the paths where the mirror may already have a copy.
-    pub fn stage(&mut self, source: &Node, current: &Node, known: &[PathBuf]) -> Result<Staged> {
+    pub fn stage(
+        &mut self,
+        source: &Node,
+        path: &Path,
+        mirror: Mirror<'_>,
+        known: &[PathBuf],
+    ) -> Result<Staged> {
         let number = self.next;
         self.next += 1;
         let (directory, name) = staged_place(number);
         let directory = self.files.ensure_directory(directory)?;
-        let stamp = stamp(&source.meta);
-        if let Some(copy) = self.existing_copy(source, &stamp, current, known)? {
-            copy.link_into(&directory, &name).context("cannot link to an existing copy")?;
-            return Ok(Staged { number, is_copied: false, changed_during_copy: false });
+        if let Some((copy, overflow)) = self.existing_copy(source, path, mirror, known)? {
+            match copy.link_into(&directory, &name) {
+                // Old versions add to the links of a copy. A new copy takes over when the filesystem allows no more.
+                Err(error) if error.kind() == ErrorKind::TooManyLinks => {}
+                linked => {
+                    linked.context("cannot link to an existing copy")?;
+                    return Ok(Staged { number, is_copied: false, changed_during_copy: false, overflow });
+                }
+            }
         }
-        let attributes = Attributes::read(source)?;
+        let attributes = Attributes::of_source(source)?;
         let copy = copy_content(source, &directory, name.as_ref())?;
         if source.meta.is_file() {
-            fs::setxattr(copy.handle(), STAMP_XATTR, stamp.as_bytes(), XattrFlags::empty())
+            fs::setxattr(copy.handle(), STAMP_XATTR, stamp(&source.meta).as_bytes(), XattrFlags::empty())
                 .context("cannot stamp the copy")?;
         }
-        attributes.apply(&copy)?;
+        let overflow = attributes.store(&copy).is_err().then_some(attributes);
+        if self.needs_fsync && source.meta.is_file() {
+            copy.fd.sync_all().context("cannot write the copy to disk")?;
+        }
         if source.meta.nlink() > 1 {
-            copy.link_into(&self.links, &stamp)?;
+            self.remember(source.meta.ino(), &copy, overflow.as_ref())?;
         }
         let now = source.fd.metadata()?;
         let changed_during_copy =
             (now.len(), now.modified()?) != (source.meta.len(), source.meta.modified()?);
-        Ok(Staged { number, is_copied: true, changed_during_copy })
+        Ok(Staged { number, is_copied: true, changed_during_copy, overflow })
     }
 
+    /// Offers a copy to the other links of its source.
+    fn remember(&mut self, inode: u64, copy: &Node, overflow: Option<&Attributes>) -> Result<()> {
+        self.links.remove(inode.to_string())?;
+        match overflow {
+            Some(attributes) => self.overflow.insert(inode, attributes.clone()),
+            None => self.overflow.remove(&inode),
+        };
+        Ok(copy.link_into(&self.links, inode.to_string())?)
+    }
+
+    /// A copy of the source's present state, with the attributes that it cannot hold.
+    ///
+    /// A rename onto one link moves the change time of the inode, but no event names that inode. A new copy would then
+    /// separate this link from the others for good, so a copy with the same data serves too.
     fn existing_copy(
         &self,
         source: &Node,
-        stamp: &str,
-        current: &Node,
+        path: &Path,
+        mirror: Mirror<'_>,
         known: &[PathBuf],
-    ) -> Result<Option<Node>> {
-        if let Some(copy) = self.links.child(stamp)? {
-            return Ok(Some(copy));
+    ) -> Result<Option<(Node, Option<Attributes>)>> {
+        if let Some(copy) = self.links.child(source.meta.ino().to_string())? {
+            let overflow = self.overflow.get(&source.meta.ino()).cloned();
+            let attributes = overflow.clone().map_or_else(|| Attributes::of_copy(&copy), Ok)?;
+            if is_still_copy(source, &copy, &attributes)? {
+                return Ok(Some((copy, overflow)));
+            }
         }
         // Without a stamp, an equal entry can be a copy of another inode. Only real hard links share one then.
         let is_linked = source.meta.nlink() > 1;
         if !source.meta.is_file() && !is_linked {
             return Ok(None);
         }
-        for path in known {
-            let Some(copy) = current.find(path)? else { continue };
-            // A rename onto one link moves the change time of the inode, but no event names that inode. A run that is
-            // not a scan then skips the other links, and a new copy would separate this link from them.
-            if is_copy_of(source, &copy)? || (is_linked && !self.is_scan && has_same_data(source, &copy)?) {
-                return Ok(Some(copy));
+        for other in known {
+            let Some(copy) = mirror.root.find(other)? else { continue };
+            // A scan renews the stamp of the links that it has not passed yet.
+            let may_stay = is_linked && (!self.is_scan || other.as_path() < path);
+            if mirror.is_copy_of(source, other, &copy)?
+                || (may_stay && has_same_data(source, &copy, &mirror.overflow.attributes(other, &copy)?)?)
+            {
+                return Ok(Some((copy, mirror.overflow.get(other).cloned())));
             }
         }
         Ok(None)
     }
 
-    /// Tries attributes on a scratch directory. A committed plan must not have a step that can never succeed.
-    pub fn probe(&self, attributes: &Attributes) -> Result<()> {
-        let applied = attributes.apply(&self.links.ensure_directory(PROBE)?);
+    /// Whether a directory of the backup can hold these attributes. A committed plan must not have a step that fails.
+    pub fn fits_directory(&self, attributes: &Attributes) -> Result<bool> {
+        let fits = attributes.store(&self.links.ensure_directory(PROBE)?).is_ok();
         self.links.remove(PROBE)?;
-        applied
+        Ok(fits)
     }
 }

@@ -3,11 +3,13 @@
 use std::fs::Metadata;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use rustix::io::Errno;
 
-use crate::fs::{Attributes, Node, STAMP_XATTR};
+use crate::fs::{Attributes, Flags, Node, STAMP_XATTR};
+use crate::repository::Overflow;
 
 const MAX_STAMP_BYTES: usize = 128;
 const BUFFER_BYTES: usize = 1 << 20;
@@ -31,25 +33,53 @@ fn read(copy: &Node) -> Result<Vec<u8>> {
     }
 }
 
-/// Whether `copy` is up to date. Linux allows no stamp on symbolic links and special files, so they are compared.
-pub(super) fn is_copy_of(source: &Node, copy: &Node) -> Result<bool> {
-    if source.meta.file_type() != copy.meta.file_type() {
-        return Ok(false);
-    }
+/// Whether a copy that this pass has made with `attributes` also stands for the present state of the same inode.
+pub(super) fn is_still_copy(source: &Node, copy: &Node, attributes: &Attributes) -> Result<bool> {
     if source.meta.is_file() {
-        return Ok(read(copy)? == stamp(&source.meta).as_bytes());
+        return Ok(read(copy)? == stamp(&source.meta).as_bytes() || has_same_data(source, copy, attributes)?);
     }
-    Ok(source.meta.rdev() == copy.meta.rdev()
-        && (!source.meta.is_symlink() || source.link_target()? == copy.link_target()?)
-        && Attributes::read(source)? == Attributes::read(copy)?)
+    Ok(Attributes::of_source(source)? == *attributes)
+}
+
+/// Whether a regular file in the backup is a copy of another inode than `source`.
+pub(super) fn is_of_other_inode(source: &Node, copy: &Node) -> Result<bool> {
+    Ok(copy.meta.is_file() && !read(copy)?.starts_with(format!("{} ", source.meta.ino()).as_bytes()))
+}
+
+/// The newest version.
+#[derive(Clone, Copy)]
+pub(super) struct Mirror<'a> {
+    pub root: &'a Node,
+    pub overflow: &'a Overflow,
+    /// Whether a matching stamp is not enough. 0.2.0 stamped its copies without keeping their flags.
+    pub compares_flags: bool,
+}
+
+impl Mirror<'_> {
+    /// Whether `copy`, the entry at `path`, is up to date. Linux allows no stamp on symbolic links and special files,
+    /// so they are compared.
+    pub fn is_copy_of(&self, source: &Node, path: &Path, copy: &Node) -> Result<bool> {
+        if source.meta.file_type() != copy.meta.file_type() {
+            return Ok(false);
+        }
+        if source.meta.is_file() {
+            return Ok(read(copy)? == stamp(&source.meta).as_bytes()
+                && (!self.compares_flags
+                    || Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags));
+        }
+        Ok(source.meta.rdev() == copy.meta.rdev()
+            && (!source.meta.is_symlink() || source.link_target()? == copy.link_target()?)
+            && Attributes::of_source(source)? == self.overflow.attributes(path, copy)?)
+    }
 }
 
 /// Whether `copy` is a copy of this regular file, which has changed in nothing but its change time. It reads both.
-pub(super) fn has_same_data(source: &Node, copy: &Node) -> Result<bool> {
+/// `attributes` are those of the copy.
+pub(super) fn has_same_data(source: &Node, copy: &Node, attributes: &Attributes) -> Result<bool> {
     let is_candidate = source.meta.is_file()
         && copy.meta.is_file()
         && read(copy)?.starts_with(without_ctime(&source.meta).as_bytes())
-        && Attributes::read(source)? == Attributes::read(copy)?;
+        && Attributes::of_source(source)? == *attributes;
     if !is_candidate {
         return Ok(false);
     }

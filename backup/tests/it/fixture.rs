@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use brickyard_backup::{
-    BackupOptions, BackupReport, Event, EventKind, Journal, Monitor, RestoreOptions, Version, backup,
+    Action, BackupOptions, BackupReport, Event, EventKind, Journal, Monitor, RestoreOptions, Version, backup,
     restore, versions,
 };
 use tempfile::TempDir;
@@ -41,20 +42,27 @@ impl FakeJournal {
         FakeJournal { top: self.top.clone(), events: self.events.clone(), pinned: Vec::new(), ..*self }
     }
 
-    /// Records an event for an existing entry. `is_entry` is false for a change to its content or attributes.
-    pub fn record(&mut self, path: &Path, is_entry: bool) -> Result<()> {
+    /// Records an event for an existing entry.
+    pub fn record(&mut self, path: &Path, action: Action) -> Result<()> {
         let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::NOFOLLOW;
         let node = File::from(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?);
         let meta = node.metadata()?;
         self.pinned.push(node);
-        let kind = match (meta.is_dir(), is_entry) {
-            (false, _) => EventKind::File { inode: meta.ino() },
-            (true, false) => EventKind::DirectoryAttributes,
-            (true, true) => EventKind::DirectoryEntry,
+        let kind = match (meta.is_dir(), action) {
+            (false, _) => EventKind::File,
+            (true, Action::Modify) => EventKind::DirectoryAttributes,
+            (true, _) => EventKind::DirectoryEntry,
         };
         let directory = path.parent().context("no parent")?.metadata()?.ino();
         let name = path.file_name().context("no name")?.into();
-        self.events.push(Event { directory, name, kind, time_ns: self.pinned.len() as i128 });
+        self.events.push(Event {
+            directory,
+            name,
+            inode: meta.ino(),
+            kind,
+            action,
+            time_ns: self.pinned.len() as i128,
+        });
         Ok(())
     }
 }
@@ -81,6 +89,33 @@ impl Journal for FakeJournal {
             known.insert(path.symlink_metadata()?.ino(), Path::new("/").join(path.strip_prefix(&self.top)?));
         }
         Ok(directories.iter().map(|inode| known.get(inode).cloned()).collect())
+    }
+}
+
+/// The journal of a fixture that changes during a backup. An operation and its events appear together.
+pub struct LiveJournal<'a>(pub &'a Mutex<Fixture>);
+
+pub fn lock(fixture: &Mutex<Fixture>) -> MutexGuard<'_, Fixture> {
+    fixture.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Journal for LiveJournal<'_> {
+    fn cluster(&self) -> String {
+        lock(self.0).journal.cluster()
+    }
+
+    fn newest(&self) -> Result<u64> {
+        lock(self.0).journal.newest()
+    }
+
+    fn wait_until_visible(&self) {}
+
+    fn read(&self, after: u64) -> Result<Option<Vec<Event>>> {
+        lock(self.0).journal.read(after)
+    }
+
+    fn paths(&self, directories: &[u64]) -> Result<Vec<Option<PathBuf>>> {
+        lock(self.0).journal.paths(directories)
     }
 }
 
@@ -148,7 +183,12 @@ impl Fixture {
 
     pub fn restore_options(&self, target: &str) -> RestoreOptions {
         let backup = self.options.destination.clone();
-        RestoreOptions { target: backup.with_file_name(target), backup, at: None, path: PathBuf::new() }
+        RestoreOptions {
+            target: self.journal.top.with_file_name(target),
+            backup,
+            at: None,
+            path: PathBuf::new(),
+        }
     }
 
     /// Restores every version and compares it with the source of that time.
@@ -168,7 +208,7 @@ impl Fixture {
         Ok(())
     }
 
-    fn restored(&self, version: Option<Version>) -> Result<Snapshot> {
+    pub fn restored(&self, version: Option<Version>) -> Result<Snapshot> {
         let options = RestoreOptions { at: version.map(Version::time), ..self.restore_options("verified") };
         let mut monitor = hook(|| Ok(()));
         restore(&options, &mut monitor)?;

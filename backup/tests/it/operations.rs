@@ -5,6 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::Result;
+use brickyard_backup::Action;
 use rustix::fs::{CWD, FileType, Mode, RenameFlags, XattrFlags};
 
 use crate::fixture::FakeJournal;
@@ -16,32 +17,32 @@ impl FakeJournal {
         let is_new = !path.exists();
         fs::write(path, content)?;
         File::open(path)?.set_modified(std::time::UNIX_EPOCH + std::time::Duration::new(7, 123_456_789))?;
-        if is_new { self.record(path, true) } else { self.record_inode(path) }
+        if is_new { self.record(path, Action::Create) } else { self.record_inode(path) }
     }
 
     pub fn mkdir(&mut self, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
-        self.record(path, true)
+        self.record(path, Action::Create)
     }
 
     pub fn symlink(&mut self, target: &Path, path: &Path) -> Result<()> {
         std::os::unix::fs::symlink(target, path)?;
-        self.record(path, true)
+        self.record(path, Action::Create)
     }
 
     pub fn fifo(&mut self, path: &Path) -> Result<()> {
         rustix::fs::mknodat(CWD, path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
-        self.record(path, true)
+        self.record(path, Action::Create)
     }
 
     pub fn link(&mut self, existing: &Path, path: &Path) -> Result<()> {
         fs::hard_link(existing, path)?;
-        self.record(path, true)
+        self.record(path, Action::Arrive)
     }
 
     pub fn remove(&mut self, top: &Path) -> Result<()> {
         for path in snapshot::paths(top)?.iter().rev() {
-            self.record(path, true)?;
+            self.record(path, Action::Leave)?;
             if path.symlink_metadata()?.is_dir() { fs::remove_dir(path)? } else { fs::remove_file(path)? }
         }
         Ok(())
@@ -49,15 +50,15 @@ impl FakeJournal {
 
     /// No event names the inode that a rename replaces.
     pub fn rename(&mut self, from: &Path, to: &Path) -> Result<()> {
-        self.record(from, true)?;
+        self.record(from, Action::Leave)?;
         fs::rename(from, to)?;
-        self.record(to, true)
+        self.record(to, Action::Arrive)
     }
 
     pub fn exchange(&mut self, one: &Path, other: &Path) -> Result<()> {
         rustix::fs::renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
-        self.record(one, true)?;
-        self.record(other, true)
+        self.record(one, Action::Arrive)?;
+        self.record(other, Action::Arrive)
     }
 
     pub fn chmod(&mut self, path: &Path, mode: u32) -> Result<()> {
@@ -92,7 +93,7 @@ impl FakeJournal {
         let inode = path.symlink_metadata()?.ino();
         for link in snapshot::paths(&self.top)? {
             if link.symlink_metadata()?.ino() == inode {
-                return self.record(&link, false);
+                return self.record(&link, Action::Modify);
             }
         }
         anyhow::bail!("{path:?} is not in the filesystem")

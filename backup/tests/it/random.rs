@@ -15,10 +15,10 @@ use crate::snapshot;
 const NAMES: [&[u8]; 4] = [b"a", b"b", b"c", b"odd %41\n\xff"];
 
 /// The kind of operation, and three numbers that choose its operands.
-type Operation = [u8; 4];
+pub type Operation = [u8; 4];
 
 /// Performs an operation, unless it does not fit the operands that it chose.
-fn perform(fixture: &mut Fixture, [kind, first, second, third]: Operation) -> Result<()> {
+pub fn perform(fixture: &mut Fixture, [kind, first, second, third]: Operation) -> Result<()> {
     let journal = &mut fixture.journal;
     let all = snapshot::paths(&journal.top)?.split_off(1);
     let is_directory = |path: &PathBuf| path.is_dir() && !path.is_symlink();

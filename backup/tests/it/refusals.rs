@@ -42,7 +42,7 @@ fn unsuitable_destinations_are_refused() -> Result<()> {
     assert_refused(backup(&options, None, &mut hook(|| Ok(()))), "another directory");
     fixture.journal.cluster = "two";
     assert_refused(fixture.backup(), "backup of cluster one");
-    for (state, words) in [("{\"format\":2}", "has format 2"), ("{", "damaged")] {
+    for (state, words) in [("{\"format\":3}", "has format 3"), ("{", "damaged")] {
         fs::write(fixture.options.destination.join("state.json"), state)?;
         assert_refused(fixture.backup(), words);
     }

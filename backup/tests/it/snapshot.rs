@@ -58,7 +58,7 @@ pub fn take(top: &Path) -> Result<Snapshot> {
 }
 
 fn xattrs(path: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
-    let (mut names, mut value) = ([0; 1024], [0; 1024]);
+    let (mut names, mut value) = ([0; 1024], vec![0; 64 << 10]);
     let length = rustix::fs::llistxattr(path, &mut names[..])?;
     let mut found = BTreeMap::new();
     for name in names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
@@ -66,6 +66,15 @@ fn xattrs(path: &Path) -> Result<BTreeMap<Vec<u8>, Vec<u8>>> {
         found.insert(name.to_vec(), value[..length].to_vec());
     }
     Ok(found)
+}
+
+/// The contents of the regular files, sorted.
+pub fn contents(snapshot: &Snapshot) -> Vec<String> {
+    let files = snapshot.values().filter(|entry| entry.mode & 0o170_000 == 0o100_000);
+    let mut contents: Vec<_> =
+        files.map(|entry| String::from_utf8_lossy(&entry.content).into_owned()).collect();
+    contents.sort();
+    contents
 }
 
 pub fn ensure_equal(expected: &Snapshot, found: &Snapshot) -> Result<()> {

@@ -8,11 +8,14 @@
 //!
 //! 1. A restore replaces no file without `--replace` (`what_is_removed_comes_back`).
 //! 2. A restore recreates missing directories with their old permissions (`what_is_removed_comes_back`).
+//! 3. A restored tree has its empty directories (`a_restored_repository_works`).
 
 mod moves;
+mod restore;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
@@ -25,7 +28,7 @@ use clap::{Args, Subcommand};
 use files::units;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
-use serde_json::{Value, json};
+use serde_json::json;
 use wire::meta::trash::{Day, TRASH_MIN_AGE_S, original_name};
 use wire::meta::{MAX_XATTR_VALUE_BYTES, TRASH_NAME, Timestamp, TrashRule};
 
@@ -52,7 +55,7 @@ pub enum Command {
     /// Restore removed files to their old paths
     ///
     /// For a file, it restores the newest version. For a directory, it restores the files of the last day on which any
-    /// was removed below it. Exit code 1: the listed paths could not be restored.
+    /// was removed below it, and that day's empty directories. Exit code 1: the listed paths could not be restored.
     Restore(RestoreOptions),
     /// Permanently delete files from the trash
     ///
@@ -143,7 +146,7 @@ pub fn run(command: &Command) -> Result<ExitCode> {
     match command {
         Command::Keep(options) => keep(options),
         Command::List(options) => list(options),
-        Command::Restore(options) => restore(options),
+        Command::Restore(options) => restore::run(options),
         Command::Empty(options) => empty(options),
     }
 }
@@ -284,9 +287,9 @@ impl Selection {
         Ok(days.into_iter().rev().collect())
     }
 
-    /// Whether a removed file is selected.
-    fn has(&self, found: &RemovedFile) -> bool {
-        self.stored.as_ref().is_none_or(|stored| found.stored.starts_with(stored))
+    /// Whether a path in the trash is selected.
+    fn has(&self, found: &Path) -> bool {
+        self.stored.as_ref().is_none_or(|stored| found.starts_with(stored))
     }
 }
 
@@ -303,8 +306,9 @@ struct DayDir {
     subpath: Vec<OsString>,
 }
 
-/// A removed file.
+/// A removed file, or an empty directory.
 struct RemovedFile {
+    is_dir: bool,
     day: Day,
     /// Seconds and nanoseconds since 1970.
     when: (i64, i64),
@@ -319,13 +323,20 @@ struct RemovedFile {
 /// The callbacks of a walk through a day's directory.
 struct Walk<'a> {
     file: &'a mut dyn FnMut(RemovedFile) -> Result<()>,
-    /// Called for each directory after its entries.
+    /// Called for each other directory after its entries.
     dir: &'a mut dyn FnMut(&Path),
+    /// Called for each selected directory that the user may not read.
+    denied: &'a mut dyn FnMut(&Path),
 }
 
 impl DayDir {
     fn walk(&self, walk: &mut Walk<'_>) -> Result<()> {
         self.walk_dir((&self.stored, &self.top), &self.subpath, walk)
+    }
+
+    fn removed(&self, seen: &Metadata, path: PathBuf, stored: PathBuf) -> RemovedFile {
+        let (is_dir, when) = (seen.is_dir(), (seen.ctime(), seen.ctime_nsec()));
+        RemovedFile { is_dir, day: self.day, when, bytes: seen.len(), uid: seen.uid(), path, stored }
     }
 
     /// Walks the selected part of a directory. It skips unreadable entries, and entries that are removed meanwhile.
@@ -341,9 +352,24 @@ impl DayDir {
         };
         let entries = match std::fs::read_dir(stored) {
             Ok(entries) => entries,
-            Err(error) if passed(&error) => return Ok(()),
+            Err(error) if passed(&error) => {
+                if error.kind() == ErrorKind::PermissionDenied && subpath.is_empty() {
+                    (walk.denied)(stored);
+                }
+                return Ok(());
+            }
             Err(error) => return Err(error).with_context(|| stored.display().to_string()),
         };
+        let mut entries = entries.peekable();
+        if entries.peek().is_none() && stored != self.stored {
+            return match stored.symlink_metadata() {
+                Ok(seen) if subpath.is_empty() => {
+                    (walk.file)(self.removed(&seen, path.into(), stored.into()))
+                }
+                Err(error) if !passed(&error) => Err(error).with_context(|| stored.display().to_string()),
+                _ => Ok(()),
+            };
+        }
         let (next, rest) = match subpath.split_first() {
             Some((next, rest)) => (Some(next), rest),
             None => (None, subpath),
@@ -364,9 +390,7 @@ impl DayDir {
             if seen.is_dir() {
                 self.walk_dir((&stored, &path), rest, walk)?;
             } else if rest.is_empty() {
-                let when = (seen.ctime(), seen.ctime_nsec());
-                let (day, bytes, uid) = (self.day, seen.len(), seen.uid());
-                (walk.file)(RemovedFile { day, when, bytes, uid, path, stored })?;
+                (walk.file)(self.removed(&seen, path, stored))?;
             }
         }
         (walk.dir)(stored);
@@ -374,20 +398,37 @@ impl DayDir {
     }
 }
 
-/// The selected files of one day, newest first.
-fn found(selection: &Selection, day_dirs: &[DayDir]) -> Result<Vec<RemovedFile>> {
-    let mut all = Vec::new();
+/// The selected part of one day.
+#[derive(Default)]
+struct Found {
+    /// Newest first.
+    removed: Vec<RemovedFile>,
+    /// The directories in the trash that the user may not read.
+    denied: Vec<PathBuf>,
+}
+
+fn found(selection: &Selection, day_dirs: &[DayDir]) -> Result<Found> {
+    let Found { mut removed, mut denied } = Found::default();
     for day_dir in day_dirs {
         let mut file = |found: RemovedFile| {
-            if selection.has(&found) {
-                all.push(found);
-            }
+            removed.push(found);
             Ok(())
         };
-        day_dir.walk(&mut Walk { file: &mut file, dir: &mut |_| {} })?;
+        day_dir.walk(&mut Walk {
+            file: &mut file,
+            dir: &mut |_| {},
+            denied: &mut |dir| denied.push(dir.into()),
+        })?;
     }
-    all.sort_by(|a, b| (b.when, &a.path).cmp(&(a.when, &b.path)));
-    Ok(all)
+    removed.retain(|found| selection.has(&found.stored));
+    denied.retain(|dir| selection.has(dir));
+    removed.sort_by(|a, b| (b.when, &a.path).cmp(&(a.when, &b.path)));
+    Ok(Found { removed, denied })
+}
+
+/// Whether a directory is at a path. An empty directory in the trash then has nothing to restore.
+fn has_directory(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
 /// Formats a time in UTC, to the minute.
@@ -399,12 +440,16 @@ fn minute((seconds, _): (i64, i64)) -> String {
 fn list(options: &ListOptions) -> Result<ExitCode> {
     let selection = Selection::new(&options.dir)?;
     let mut names: HashMap<u32, Option<String>> = HashMap::new();
-    let mut lines: Vec<Value> = Vec::new();
+    let (mut files, mut directories) = (Vec::new(), Vec::new());
     let mut any = false;
     for (_, day_dirs) in selection.days()? {
-        for found in found(&selection, &day_dirs)? {
+        for found in found(&selection, &day_dirs)?.removed {
+            if found.is_dir && has_directory(&found.path) {
+                continue;
+            }
             let owner = names.entry(found.uid).or_insert_with(|| files::users::name_of(found.uid));
             if options.json {
+                let lines = if found.is_dir { &mut directories } else { &mut files };
                 lines.push(json!({
                     "removed_ms": found.when.0 * 1000 + found.when.1 / 1_000_000,
                     "day": found.day.to_string(),
@@ -421,109 +466,21 @@ fn list(options: &ListOptions) -> Result<ExitCode> {
                 any = true;
             }
             println!(
-                "{}  {:>10}  {:10}  {}",
+                "{}  {:>10}  {:10}  {}{}",
                 minute(found.when),
-                units::size(found.bytes),
+                if found.is_dir { "-".to_owned() } else { units::size(found.bytes) },
                 owner.clone().unwrap_or_else(|| found.uid.to_string()),
-                show::path(found.path.as_os_str().as_bytes())
+                show::path(found.path.as_os_str().as_bytes()),
+                if found.is_dir { "/" } else { "" }
             );
         }
     }
     if options.json {
-        println!("{}", json!({ "files": lines }));
+        println!("{}", json!({ "files": files, "directories": directories }));
     } else if !any {
         println!("nothing is in the trash from {} or below it", selection.path.display());
     }
     Ok(ExitCode::SUCCESS)
-}
-
-fn restore(options: &RestoreOptions) -> Result<ExitCode> {
-    let to = options.to.as_ref().map(|to| to.canonicalize().with_context(|| to.display().to_string()));
-    let to = to.transpose()?;
-    if let Some(to) = to.as_ref().filter(|to| !to.is_dir()) {
-        bail!("{} is not a directory", to.display());
-    }
-    let mut code = ExitCode::SUCCESS;
-    for path in &options.paths {
-        match restore_one(options, path, to.as_deref()) {
-            Ok(line) => println!("{line}"),
-            Err(error) => {
-                errors::report(&error);
-                code = ExitCode::FAILURE;
-            }
-        }
-    }
-    Ok(code)
-}
-
-/// Restores a file or a tree. Returns the line to print.
-fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Path>) -> Result<String> {
-    let selection = Selection::new(path)?;
-    let shown = selection.path.display();
-    let mut all = Vec::new();
-    for (day, day_dirs) in selection.days()? {
-        if options.from.is_none_or(|from| from == day) {
-            all = found(&selection, &day_dirs)?;
-        }
-        if !all.is_empty() {
-            break;
-        }
-    }
-    let Some(newest) = all.first() else {
-        let day = options.from.map(|day| format!(" of {day}")).unwrap_or_default();
-        bail!("nothing in the trash{day} was {shown}; `brickyard trash list DIR` shows its content");
-    };
-    let (day, when) = (newest.day, newest.when);
-    let is_file = newest.path == selection.path;
-    // The path may have been a file and a directory on the same day. The newest entry decides which is restored.
-    let mut chosen: BTreeMap<&Path, &RemovedFile> = BTreeMap::new();
-    for found in all.iter().filter(|found| (found.path == selection.path) == is_file) {
-        chosen.entry(&found.path).or_insert(found);
-    }
-    let target = match (to, selection.path.file_name()) {
-        (Some(to), Some(name)) => to.join(name),
-        (Some(to), None) => to.to_owned(),
-        (None, _) => selection.path.clone(),
-    };
-    let (mut made, mut failed) = (Vec::new(), Vec::new());
-    for (path, found) in &chosen {
-        let below = path.strip_prefix(&selection.path)?;
-        let target = if below.as_os_str().is_empty() { target.clone() } else { target.join(below) };
-        if let Err(error) = moves::move_back(&found.stored, &target, options.replace, &mut made) {
-            failed.push(error);
-        }
-    }
-    for (dir, like) in made.iter().rev() {
-        moves::copy_permissions(dir, like)
-            .with_context(|| format!("{}: cannot restore its permissions", dir.display()))?;
-    }
-    for found in chosen.values() {
-        tidy(&found.stored);
-    }
-    let restored = chosen.len() - failed.len();
-    if let Some(first) = failed.into_iter().next() {
-        return Err(if is_file {
-            first
-        } else {
-            first.context(format!("{restored} of {} files below {shown} were restored", chosen.len()))
-        });
-    }
-    Ok(if is_file {
-        format!("{}: restored as it was removed at {} UTC", target.display(), minute(when))
-    } else {
-        let files = show::counted(restored as u64, "file", "files");
-        let were = if restored == 1 { "was" } else { "were" };
-        format!("{}: {files} restored that {were} removed on {day}", target.display())
-    })
-}
-
-/// Removes the directories that a restore has left empty in the trash.
-fn tidy(stored: &Path) {
-    for dir in stored.ancestors().skip(1) {
-        if dir.parent().is_none_or(is_trash) || moves::remove_dir(dir).is_err() {
-            return;
-        }
-    }
 }
 
 fn empty(options: &EmptyOptions) -> Result<ExitCode> {
@@ -534,7 +491,12 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
     for (_, day_dirs) in selection.days()? {
         for day_dir in &day_dirs {
             let mut file = |found: RemovedFile| {
-                if !selection.has(&found) || now_s.saturating_sub(found.when.0) < age_s {
+                if !selection.has(&found.stored) || now_s.saturating_sub(found.when.0) < age_s {
+                    return Ok(());
+                }
+                if found.is_dir {
+                    // A directory that the user may not remove holds no data, and expires with its day.
+                    drop(moves::remove_dir(&found.stored));
                     return Ok(());
                 }
                 match moves::remove_file(&found.stored) {
@@ -549,7 +511,7 @@ fn empty(options: &EmptyOptions) -> Result<ExitCode> {
             };
             // Removing a directory that is not empty fails, as intended.
             let mut dir = |dir: &Path| drop(moves::remove_dir(dir));
-            day_dir.walk(&mut Walk { file: &mut file, dir: &mut dir })?;
+            day_dir.walk(&mut Walk { file: &mut file, dir: &mut dir, denied: &mut |_| {} })?;
         }
     }
     println!("{} freed, {}", show::counted(files, "file", "files"), units::size(bytes));
@@ -607,7 +569,7 @@ mod tests {
         put("2026-12-18/a/h", "h");
         let options =
             |path: &str| RestoreOptions { from: None, to: None, replace: false, paths: vec![top.join(path)] };
-        let restore = |options: &RestoreOptions| restore_one(options, &options.paths[0], None);
+        let restore = |options: &RestoreOptions| restore::restore_one(options, &options.paths[0], None);
         assert!(restore(&options("a")).unwrap().contains("2 files restored that were removed on 2026-12-19"));
         assert_eq!(std::fs::read_to_string(top.join("a/f")).unwrap(), "newer");
         assert_eq!(std::fs::read_to_string(top.join("a/sub/g")).unwrap(), "g");
@@ -620,5 +582,28 @@ mod tests {
         let selection = EmptyOptions { older_than: None, dir: top.join("a") };
         empty(&selection).unwrap();
         assert!(!top.join(".trash/2026-12-18").exists());
+    }
+
+    /// Empty directories come back with their day. They hide neither a file of the same name nor an earlier day's files.
+    #[test]
+    fn restore_includes_empty_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().canonicalize().unwrap();
+        for dir in ["18/a/sub/empty", "18/a/f.~2~/below", "19/a/later", "19/alone"] {
+            std::fs::create_dir_all(top.join(format!(".trash/2026-12-{dir}"))).unwrap();
+        }
+        std::fs::write(top.join(".trash/2026-12-18/a/f"), "").unwrap();
+        let options = RestoreOptions { from: None, to: None, replace: false, paths: Vec::new() };
+        let restore = |path: &str| restore::restore_one(&options, &top.join(path), None);
+        assert!(restore("a").unwrap().ends_with("removed on 2026-12-18, with 1 empty directory"));
+        assert!(
+            top.join("a/sub/empty").is_dir() && top.join("a/f").is_file() && !top.join("a/later").exists()
+        );
+        assert!(!top.join(".trash/2026-12-18/a/sub").exists());
+        empty(&EmptyOptions { older_than: Some(Duration::from_secs(3600)), dir: top.clone() }).unwrap();
+        restore("alone").unwrap();
+        assert!(top.join("alone").is_dir());
+        empty(&EmptyOptions { older_than: None, dir: top.clone() }).unwrap();
+        assert_eq!(std::fs::read_dir(top.join(".trash")).unwrap().count(), 0);
     }
 }

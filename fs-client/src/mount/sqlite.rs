@@ -1,8 +1,12 @@
 //! Keeps SQLite in WAL mode on one machine at a time.
 //!
 //! SQLite shares memory through a mapping of the file `NAME-shm`, which two kernels cannot keep equal. A mount that has
-//! such a file open for writing holds a read lock on a byte of its own, far past any data. Another mount that finds
-//! such a lock refuses to open the file, and SQLite reports an error there.
+//! such a file open for writing holds a read lock on a byte of its own, far past any data.
+//!
+//! 1. Another mount that finds such a lock refuses to open the file for writing. SQLite then tries a read-only handle,
+//!    so that mount refuses range locks too (`sqlite_in_wal_mode_refuses_a_second_host`).
+//! 2. Any mount can read the file, because a program that copies it takes no range lock
+//!    (`an_open_database_can_be_copied_on_another_host`).
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
@@ -12,6 +16,7 @@ use wire::id::{Ino, LockOwner};
 use wire::meta::{LockKind, LockMode, LockRange};
 
 use super::convert::errno;
+use super::handles::Handles;
 use crate::client::{Client, File, Lock};
 use crate::locked;
 
@@ -30,10 +35,12 @@ pub(super) fn is_shared_memory(name: &[u8]) -> bool {
 pub(super) struct SharedMemoryFiles(Mutex<HashSet<Ino>>);
 
 impl SharedMemoryFiles {
-    pub(super) fn add(&self, ino: Ino) {
+    /// Remembers an inode. A full table keeps only the files that are `open`.
+    pub(super) fn add(&self, ino: Ino, open: &Handles<File>) {
         let mut inodes = locked(&self.0);
         if inodes.len() >= MAX_FILES {
-            inodes.clear();
+            let open: HashSet<Ino> = open.all().iter().map(|file| file.ino()).collect();
+            inodes.retain(|ino| open.contains(ino));
         }
         inodes.insert(ino);
     }
@@ -43,28 +50,40 @@ impl SharedMemoryFiles {
     }
 }
 
-/// Claims a newly opened file for this mount. The claim ends with the handle.
+/// The byte that stands for this mount.
+fn own_byte(client: &Client) -> u64 {
+    FIRST_BYTE + 1 + client.session().0 % (FIRST_BYTE - 2)
+}
+
+fn lock(file: &File, (start, end): (u64, u64), mode: LockMode) -> Lock {
+    let (owner, range) = (LockOwner(!file.handle.0), LockRange { start, end });
+    Lock { kind: LockKind::Range, owner, range, mode, pid: 0 }
+}
+
+/// Claims a file that was just opened for writing. The claim ends with the handle. A read-only handle claims nothing.
 ///
 /// # Errors
 /// `EBUSY` if another mount has the file open for writing.
 pub(super) async fn claim(client: &Client, file: &Arc<File>) -> Result<(), Errno> {
-    let own = FIRST_BYTE + 1 + client.session().0 % (FIRST_BYTE - 2);
-    let lock = |start, end, mode| {
-        let (owner, range) = (LockOwner(!file.handle.0), LockRange { start, end });
-        Lock { kind: LockKind::Range, owner, range, mode, pid: 0 }
-    };
-    if file.options().write {
-        client.lock(file, lock(own, own, LockMode::Shared), None).await.map_err(|error| errno(&error))?;
+    if !file.options().write {
+        return Ok(());
     }
-    for (start, end) in [(FIRST_BYTE, own - 1), (own + 1, u64::MAX)] {
-        if client
-            .test_lock(file, lock(start, end, LockMode::Exclusive))
-            .await
-            .map_err(|error| errno(&error))?
-            .is_some()
-        {
+    let own = own_byte(client);
+    client.lock(file, lock(file, (own, own), LockMode::Shared), None).await.map_err(|error| errno(&error))?;
+    ensure_unclaimed(client, file, "open").await
+}
+
+/// Checks that no other mount has claimed the file. `action` is for the log.
+///
+/// # Errors
+/// `EBUSY` if another mount has the file open for writing.
+pub(super) async fn ensure_unclaimed(client: &Client, file: &Arc<File>, action: &str) -> Result<(), Errno> {
+    let own = own_byte(client);
+    for range in [(FIRST_BYTE, own - 1), (own + 1, u64::MAX)] {
+        let holder = client.test_lock(file, lock(file, range, LockMode::Exclusive)).await;
+        if holder.map_err(|error| errno(&error))?.is_some() {
             tracing::warn!(inode = %file.ino(),
-                "refused to open the -shm file of an SQLite database that another machine has open; use journal_mode=DELETE to share a database");
+                "refused to {action} the -shm file of an SQLite database that another machine has open; use journal_mode=DELETE to share a database");
             return Err(Errno::BUSY);
         }
     }

@@ -104,6 +104,23 @@ async fn a_clone_replaces_earlier_writes_and_copies_holes() {
     assert_eq!(pair.client.seek_data(&pair.to, 20_000).await.unwrap(), 2 << 20);
 }
 
+/// Each step of a clone ends with a flush, so the requests to the namespace count the steps.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_hole_takes_no_steps() {
+    const TAIL: u64 = 1 << 36;
+    let Pair { cluster: _cluster, client, from, to, data } = &Pair::new().await;
+    client.write_at(from, TAIL, &data[..1 << 20]).await.unwrap();
+    resize(client, from.ino(), 2 * TAIL).await.unwrap();
+    let before = client.metrics().meta_calls;
+    assert_eq!(client.copy_range(from, 0, to, 0, 2 * TAIL).await.unwrap(), 2 * TAIL);
+    let calls = client.metrics().meta_calls - before;
+    assert!(calls < 64, "{calls} requests to the namespace for 512 steps of holes");
+    assert_eq!(client.getattr(to.ino()).await.unwrap().size, 2 * TAIL);
+    assert_eq!(client.seek_data(to, 4 << 20).await.unwrap(), TAIL);
+    assert!(client.read_at(to, TAIL, 1 << 20).await.unwrap() == data[..1 << 20]);
+    assert!(client.read_at(to, 0, LEN).await.unwrap() == *data);
+}
+
 /// `qemu-img` sets the size of a new image and writes a block of zeros before it copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_destination_of_zeros_takes_the_layout_of_the_source() {

@@ -98,6 +98,34 @@ fn every_version_restores_to_the_tree_of_its_time() -> Result<()> {
 }
 
 #[test]
+fn a_restore_survives_a_crash() -> Result<()> {
+    let mut setup = Setup::new()?;
+    sh(
+        &setup.source,
+        "for n in {1..150}; do head -c 20000 /dev/urandom > many/$n; done; chattr +i link; chattr +a two",
+    )?;
+    let flags = "lsattr -d link one/file one/large two";
+    let expected = (describe(&setup.source)?, sh(&setup.source, flags)?);
+    setup.backup()?;
+    for (name, path) in [("whole", "."), ("single", "one/large")] {
+        let target = setup.cluster.mount().join(name);
+        setup.cluster.command("restore")?.arg(&setup.destination).arg(target).args(["--path", path]).ok()?;
+        setup.cluster.kill9()?;
+        setup.cluster.up()?;
+    }
+    let whole = setup.cluster.mount().join("whole");
+    let found = (describe(&whole)?, sh(&whole, flags)?);
+    tree::ensure_same(&expected.0.entries, &found.0.entries)?;
+    ensure!(
+        found.0.attributes == expected.0.attributes && found.1 == expected.1,
+        "the attributes differ:\n{}",
+        found.1
+    );
+    sh(setup.cluster.mount(), "cmp single tree/one/large")?;
+    setup.cluster.finish()
+}
+
+#[test]
 fn a_killed_backup_succeeds_when_it_is_run_again() -> Result<()> {
     let setup = Setup::new()?;
     let first = (setup.backup()?, describe(&setup.source)?);

@@ -141,6 +141,33 @@ fn what_is_removed_comes_back() -> Result<()> {
     kept.cluster.finish()
 }
 
+/// After `git gc`, `.git/refs` holds only empty directories, and git needs them.
+#[test]
+fn a_restored_repository_works() -> Result<()> {
+    need(&[("git", "git")])?;
+    let kept = Kept::start()?;
+    let own = kept.own("own", 0o755)?;
+    let create = "export HOME=$PWD; git init -q --template= tree; cd tree; echo a > a; git add a
+        git -c user.name=ann -c user.email=ann@example.org commit -qm one; git gc -q; mkdir -p -m 710 empty/below";
+    sh(NOBODY, &own, create)?;
+    let describe = || sh(NOBODY, &own, "find tree -printf '%p %y %m %U\\n' | sort");
+    let before = describe()?;
+    sh(NOBODY, &own, "rm -rf tree")?;
+    let listed = kept.trash(NOBODY, &["list"], &own)?.success()?.text();
+    ensure!(listed.contains("tree/empty/below/"), "{listed}");
+    kept.trash(NOBODY, &["restore"], &own.join("tree"))?.success()?;
+    let after = describe()?;
+    ensure!(after == before, "{after}\ninstead of\n{before}");
+    sh(NOBODY, &own, "HOME=$PWD git -C tree fsck --strict")?;
+
+    // The user cannot restore what is in a closed directory of root, and is told so.
+    sh(0, &own, "mkdir -m 700 tree/closed; echo x > tree/closed/file; rm -r tree")?;
+    let restore = kept.trash(NOBODY, &["restore"], &own.join("tree"))?.exited_with(&[1])?.error_text();
+    ensure!(restore.contains("tree/closed: you may not read") && own.join("tree/a").exists(), "{restore}");
+    kept.cluster.check()?;
+    kept.cluster.finish()
+}
+
 /// Only root says what is kept, and of which directory; what is emptied is gone.
 #[test]
 fn root_says_what_is_kept() -> Result<()> {

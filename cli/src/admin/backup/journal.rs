@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use backup::{Event, EventKind, Journal};
+use backup::{Action, Event, EventKind, Journal};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use tokio::runtime::Runtime;
@@ -110,12 +110,20 @@ fn event(directory: Ino, change: &Change) -> Event {
     let kind = match (change.kind, &change.what) {
         (FileKind::Directory, What::SetAttr | What::SetXattr) => EventKind::DirectoryAttributes,
         (FileKind::Directory, _) => EventKind::DirectoryEntry,
-        _ => EventKind::File { inode: change.ino.0 },
+        _ => EventKind::File,
+    };
+    let action = match change.what {
+        What::Create | What::Mkdir | What::Mknod | What::Symlink => Action::Create,
+        What::Link | What::RenameTo { .. } => Action::Arrive,
+        What::Unlink | What::Rmdir | What::RenameFrom { .. } => Action::Leave,
+        What::SetAttr | What::Truncate | What::SetXattr | What::Write => Action::Modify,
     };
     Event {
         directory: directory.0,
         name: OsStr::from_bytes(change.name.as_bytes()).into(),
+        inode: change.ino.0,
         kind,
+        action,
         time_ns: i128::from(change.at.secs) * 1_000_000_000 + i128::from(change.at.nanos),
     }
 }

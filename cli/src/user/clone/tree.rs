@@ -3,6 +3,7 @@
 //! 1. Each entry is opened relative to its directory, and no symbolic link is followed.
 //! 2. A new directory is private until its content is complete, so no other user can change what lies below it.
 //! 3. A file gets its name only when it is complete and synced (`a_failed_clone_leaves_no_partial_file`).
+//! 4. A hole of any length costs one step (`a_clone_skips_holes`).
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -12,8 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags, RenameFlags, SeekFrom};
 use rustix::io::{Errno, retry_on_intr};
+use wire::chunk::BLOCK_BYTES;
 
 use super::node::Node;
 use super::{attributes, shown};
@@ -119,15 +121,30 @@ fn clone_leaf(source: &Node, parent: &Node, name: &OsStr) -> Result<()> {
     })
 }
 
-/// The mount shares blocks where it can, copies the rest and keeps holes.
+/// The mount shares blocks where it can, copies the rest and keeps holes. A step begins at data, but does not end with
+/// it: the mount would copy a short range, and could then share no later one.
 fn fill_file((source, from): (&Node, &File), copy: &Node) -> Result<()> {
-    let mut left = source.meta.len();
-    while left > 0 {
-        let step = left.min(STEP_BYTES) as usize;
-        match retry_on_intr(|| fs::copy_file_range(from, None, copy, None, step))? {
-            0 => bail!("the file was truncated during the copy"),
-            copied => left -= copied as u64,
+    const TRUNCATED: &str = "the file was truncated during the copy";
+    let (size, block) = (source.meta.len(), u64::from(BLOCK_BYTES));
+    let mut offset = 0;
+    while offset < size {
+        let (mut read_at, mut write_at, step) = (offset, offset, (size - offset).min(STEP_BYTES) as usize);
+        let copied =
+            retry_on_intr(|| fs::copy_file_range(from, Some(&mut read_at), copy, Some(&mut write_at), step))?;
+        ensure!(copied > 0, TRUNCATED);
+        offset += copied as u64;
+        if offset == size {
+            break;
         }
+        offset = match retry_on_intr(|| fs::seek(from, SeekFrom::Data(offset))) {
+            Ok(data) if data < size => offset.max(data / block * block),
+            Ok(_) | Err(Errno::NXIO) => {
+                ensure!(from.metadata()?.len() >= size, TRUNCATED);
+                fs::ftruncate(copy, size)?;
+                size
+            }
+            Err(error) => return Err(error.into()),
+        };
     }
     attributes::copy(source, copy)?;
     Ok(fs::fsync(copy)?)

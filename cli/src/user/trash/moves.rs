@@ -66,7 +66,7 @@ pub(super) fn move_back(
 }
 
 /// Creates the missing directories. They are private until they get the permissions of their counterparts in the trash.
-fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
+pub(super) fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBuf)>) -> Result<()> {
     let shown = dir.display();
     match open_dir(dir, OFlags::PATH) {
         Err(Errno::NOENT) => {}

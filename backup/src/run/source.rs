@@ -1,0 +1,56 @@
+//! Decides which entries of the source belong in a backup. Other processes and machines change them at any time.
+
+use std::ffi::OsStr;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use crate::fs::Node;
+
+const TRASH: &str = ".trash";
+
+/// The entry with that name, unless a backup omits it. The journal does not cover other mounts.
+pub(super) fn child(parent: &Node, name: &OsStr) -> io::Result<Option<Node>> {
+    let found = unless_deleted(parent.child(name))?;
+    Ok(found.filter(|node| !is_trash(name, node) && node.meta.dev() == parent.meta.dev()))
+}
+
+/// The inode at a relative path, unless a backup omits it.
+pub(super) fn find(top: &Node, path: &Path) -> io::Result<Option<Node>> {
+    let mut node = Node::new(top.fd.try_clone()?)?;
+    for name in path {
+        let Some(next) = child(&node, name)? else { return Ok(None) };
+        node = next;
+    }
+    Ok(Some(node))
+}
+
+/// Whether a path is in a trash.
+pub(super) fn is_in_trash(top: &Node, path: &Path) -> io::Result<bool> {
+    for trash in path.ancestors().filter(|at| at.ends_with(TRASH)) {
+        if unless_deleted(top.find(trash))?.is_some_and(|node| is_trash(TRASH.as_ref(), &node)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Whether a new lookup of an inode's path has found nothing or another inode.
+pub(super) fn has_left(lookup: io::Result<Option<Node>>, node: &Node) -> bool {
+    unless_deleted(lookup).is_ok_and(|found| found.is_none_or(|found| found.meta.ino() != node.meta.ino()))
+}
+
+/// A trash belongs to root, unlike a directory that a user has named so.
+fn is_trash(name: &OsStr, node: &Node) -> bool {
+    name == TRASH && node.meta.is_dir() && node.meta.uid() == 0
+}
+
+/// A call on an inode that another machine has deleted fails with one of these errors.
+pub(super) fn unless_deleted<T>(result: io::Result<Option<T>>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::StaleNetworkFileHandle | ErrorKind::NotFound) => {
+            Ok(None)
+        }
+        result => result,
+    }
+}
