@@ -11,7 +11,7 @@
 //! | `resync` | peering, resync and reconciliation |
 //! | `read` | reads, listings and version queries |
 //! | `repair` | corrupt blocks, scrub, handoff and the paths for salvage |
-//! | `cluster` | the map, fencing, heartbeats and requests to peers |
+//! | `cluster` | the map, fencing, heartbeats, access control and requests to peers |
 //! | `disk` | disk threads, the committer and chunk locks |
 //!
 //! Below all of them, the [`store`] crate keeps crash-safe, checksummed chunks on one disk.

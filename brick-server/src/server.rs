@@ -1,4 +1,4 @@
-//! Accepts requests for the bricks of one process, checks the caller's role and passes them to their brick.
+//! Accepts requests for the bricks of one process, checks the caller's rights and passes them to their brick.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,6 +13,7 @@ use wire::net::{Arriving, BoxFuture, CutShort, Peer, TypedHandler};
 use wire::status::{FsError, Status};
 
 use crate::brick::Brick;
+use crate::cluster::grants;
 use crate::cluster::roles::{only_reads, permitted};
 use crate::config::PIPELINE_DEADLINE;
 use crate::write::pipeline::{self, Windows};
@@ -66,7 +67,7 @@ impl Server {
     }
 
     /// The brick that a call is for, if it answers and the caller may ask this.
-    fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<Arc<Brick>, Status> {
+    async fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<Arc<Brick>, Status> {
         let brick = match self.states.read().unwrap_or_else(PoisonError::into_inner).get(&call.brick) {
             Some(BrickState::Open(brick)) => brick.clone(),
             Some(BrickState::Down) => return Err(Status::Busy),
@@ -84,6 +85,7 @@ impl Server {
             tracing::info!(brick = %call.brick, %role, from = peer.address, "rejected a request that this role may not send");
             return Err(Status::Forbidden);
         }
+        grants::admit(&brick.cluster, peer, call).await?;
         Ok(brick)
     }
 }
@@ -107,7 +109,7 @@ impl TypedHandler<BrickProtocol> for Server {
         mut payload: Arriving,
     ) -> BoxFuture<'static, Result<Answered<BrickProtocol>, CutShort>> {
         Box::pin(async move {
-            let fed = match self.brick_for(&peer, &call) {
+            let fed = match self.brick_for(&peer, &call).await {
                 // The deadline keeps a slow client from holding a brick that is closing.
                 Ok(brick) => timeout(
                     PIPELINE_DEADLINE,
@@ -118,12 +120,15 @@ impl TypedHandler<BrickProtocol> for Server {
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
             let payload = payload.whole().await?;
-            let brick = match self.brick_for(&peer, &call) {
+            let brick = match self.brick_for(&peer, &call).await {
                 Ok(brick) => brick,
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
             Ok(match brick.dispatch(peer.identity.role, call, payload, fed.as_ref()).await {
-                Ok((reply, payload)) => (Ok(reply), payload),
+                Ok((mut reply, payload)) => {
+                    grants::redact(&peer, &mut reply);
+                    (Ok(reply), payload)
+                }
                 Err(status) => {
                     if status == Status::Busy {
                         brick.metrics.busy.add(1);

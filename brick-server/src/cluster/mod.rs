@@ -5,6 +5,7 @@
 //! long wait.
 
 pub mod fence;
+pub mod grants;
 pub mod heartbeat;
 pub mod holdings;
 pub mod maps;
@@ -37,6 +38,7 @@ use crate::error::status_of;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
 use fence::Fence;
+use grants::Grants;
 use maps::Maps;
 use namespace::NamespaceClient;
 use reachability::Reachability;
@@ -79,6 +81,7 @@ pub struct Cluster {
     pub reachability: Reachability,
     pub namespace: NamespaceClient,
     pub net: Net,
+    grants: Grants,
     cluster: ClusterId,
     heartbeat: Duration,
     /// For log lines.
@@ -116,6 +119,7 @@ impl Cluster {
             reachability: Reachability::default(),
             namespace: NamespaceClient::new(net.clone(), config.namespaces.clone()),
             net,
+            grants: Grants::default(),
             cluster: config.cluster,
             heartbeat: config.heartbeat,
             dir: config.dir.clone(),

@@ -1,6 +1,7 @@
 //! Relays requests of a client that cannot reach another brick.
 //!
-//! 1. A brick relays only what the client may send itself, and never another relay request.
+//! 1. A brick relays only what the client may send itself, and never another relay request. It has checked the
+//!    client's [grants](super::grants) before, and the other brick trusts it.
 //! 2. The reply is that of the other brick, or [`Status::Busy`] if there is none.
 
 use bytes::Bytes;

@@ -16,6 +16,7 @@ use wire::durability::Verdict;
 use wire::id::Ino;
 use wire::layout::FileLayout;
 use wire::meta::AttrChanges;
+use wire::status::Status;
 
 use super::Client;
 use crate::client::file::{File, Turn};
@@ -67,8 +68,11 @@ impl Client {
         let layout = || to.inode.state().stored.attr.layout;
         if !fits(layout()) && fits(source.layout) {
             self.files.sync(vec![to.inode.clone()]).await?;
-            if self.has_only_zeros(to).await? {
-                self.files.change_layout(to, source.layout).await?;
+            match self.has_only_zeros(to).await {
+                Ok(true) => self.files.change_layout(to, source.layout).await?,
+                // A restricted client may be allowed to write the file, but not to read it.
+                Ok(false) | Err(Error::Refused { status: Status::Denied, .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(fits(layout()))

@@ -18,12 +18,14 @@ use wire::brick::{
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
+use wire::grant::{AccessGrant, Need};
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
 use wire::layout::{FileLayout, Piece};
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
 use wire::net::{Delivery, NetError};
 use wire::status::{Advice, Status};
+use wire::version::Since;
 
 use super::Rpc;
 use super::loads::Counted;
@@ -64,14 +66,14 @@ impl Rpc {
         &self,
         (map, chain): (&ClusterMap, &Chain),
         turn: Turn,
-        (request, payload): (BrickRequest, Bytes),
+        (request, grants, payload): (BrickRequest, &[AccessGrant], Bytes),
         retry: &Retry<'_>,
     ) -> Result<(BrickReply, Bytes), CallError> {
         let (usual, more) = (self.config.attempt_timeout, (turn.bytes / BYTES_A_TIMEOUT) as u32);
         let (sent, deadline) = (payload.len(), retry.attempt(usual * (1 + more)));
         let (reply, data) = tokio::select! {
             biased;
-            answer = self.brick_once(map, turn.brick, request, payload, deadline) => answer?,
+            answer = self.granted_once(map, turn.brick, (request, grants), payload, deadline) => answer?,
             newer = self.outdated(chain, usual), if more > 0 => return Err(Status::OldMap(newer).into()),
         };
         turn.arrived(sent + data.len());
@@ -97,6 +99,18 @@ impl Rpc {
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(BrickReply, Bytes), CallError> {
+        self.granted_once(map, brick, (request, &[]), payload, deadline).await
+    }
+
+    /// The same for a request about a file, with the grants for it.
+    async fn granted_once(
+        &self,
+        map: &ClusterMap,
+        brick: BrickId,
+        (request, grants): (BrickRequest, &[AccessGrant]),
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(BrickReply, Bytes), CallError> {
         let through = self.detour(map, brick);
         let asked = through.unwrap_or(brick);
         let Some(endpoint) = map.endpoint_of(asked) else {
@@ -106,7 +120,7 @@ impl Rpc {
         add(&self.metrics.brick_calls, 1);
         let _counted = Counted::new(self.loads.of(asked));
         let request = if through.is_some() { request.to_relay(brick)? } else { request };
-        let call = BrickCall::new(asked, map.epoch, request);
+        let call = BrickCall { brick: asked, map: map.epoch, request, grants: Since(grants.to_vec()) };
         let life = |brick: BrickId| map.bricks.get(&brick).map(|info| info.boot);
         let ended = |brick: BrickId, detail: &str| {
             self.loads.shun(brick);
@@ -152,12 +166,14 @@ impl Rpc {
         &self,
         layout: &FileLayout,
         key: ChunkKey,
-        bytes: u32,
+        (bytes, need): (u32, Need),
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
         let mut retry = self.retry();
         let (mut damaged_rounds, mut standing) = (0, Standing::New);
+        let mut rejected = Vec::new();
         'round: loop {
+            let grants = self.grants_for(|| vec![need], &rejected, retry.deadline()).await?;
             let map = self.map();
             let mut last = format!("the chain of chunk {key} has no serving replica");
             if let Some(chain) = chain_of(&map, layout, key.index) {
@@ -174,7 +190,8 @@ impl Rpc {
                     }
                     let brick = turn.brick;
                     members.retain(|member| *member != brick);
-                    let call = (request(ChainRef { id: chain.id, epoch: chain.epoch }), Bytes::new());
+                    let call =
+                        (request(ChainRef { id: chain.id, epoch: chain.epoch }), &grants[..], Bytes::new());
                     let error = match self.transfer((&map, chain), turn, call, &retry).await {
                         Ok(answer) => return Ok(answer),
                         Err(error) => error,
@@ -190,6 +207,7 @@ impl Rpc {
                             add(&self.metrics.bad_copies, 1);
                             damaged += 1;
                         }
+                        (_, CallError::Status(Status::NeedsGrant(_))) => rejected.clone_from(&grants),
                         // These errors are the same on every replica.
                         (Advice::RefreshMap | Advice::NewSession, _) => break,
                         (Advice::GiveUp | Advice::Retry, _) => {}
@@ -210,7 +228,7 @@ impl Rpc {
                 && let Some(back) = request(ChainRef { id: chain.id, epoch: chain.epoch }).to_stale_read()
             {
                 let attempt = retry.attempt(self.config.attempt_timeout);
-                if let Some(answer) = self.ask_what_was(&map, chain, back, attempt).await {
+                if let Some(answer) = self.ask_what_was(&map, chain, (back, &grants), attempt).await {
                     return Ok(answer);
                 }
             }
@@ -223,11 +241,11 @@ impl Rpc {
         &self,
         map: &ClusterMap,
         chain: &Chain,
-        request: BrickRequest,
+        (request, grants): (BrickRequest, &[AccessGrant]),
         deadline: Instant,
     ) -> Option<(BrickReply, Bytes)> {
         for brick in self.loads.rank(chain.serving().collect()) {
-            match self.brick_once(map, brick, request.clone(), Bytes::new(), deadline).await {
+            match self.granted_once(map, brick, (request.clone(), grants), Bytes::new(), deadline).await {
                 Ok(answer) => return Some(answer),
                 Err(error) => tracing::debug!(%brick, %error, "a brick did not serve a stale read"),
             }
@@ -262,7 +280,7 @@ impl Rpc {
         let key = piece.key(ino);
         let (offset, len) = (piece.offset, piece.len);
         let read = |chain| BrickRequest::Read { chain, key, offset, len };
-        match self.ask_members(layout, key, len, read).await? {
+        match self.ask_members(layout, key, (len, Need::Read(ino)), read).await? {
             (BrickReply::Read { .. }, payload) if payload.len() <= len as usize => Ok(payload),
             _ => Err(Error::unexpected("a brick", "the bytes asked for")),
         }
@@ -276,7 +294,10 @@ impl Rpc {
         index: u64,
     ) -> Result<Vec<Extent>, Error> {
         let key = ChunkKey { ino, index };
-        match self.ask_members(layout, key, 0, |chain| BrickRequest::Extents { chain, key }).await? {
+        match self
+            .ask_members(layout, key, (0, Need::Extents(ino)), |chain| BrickRequest::Extents { chain, key })
+            .await?
+        {
             (BrickReply::Extents { extents, .. }, _) => Ok(extents),
             _ => Err(Error::unexpected("a brick", "extents")),
         }
@@ -294,7 +315,7 @@ impl Rpc {
     ) -> Result<(Vec<ChunkSummary>, bool), Error> {
         let key = ChunkKey { ino, index: lane };
         let list = |chain| BrickRequest::ListFile { chain, ino, from, max };
-        match self.ask_members(layout, key, 0, list).await? {
+        match self.ask_members(layout, key, (0, Need::Extents(ino)), list).await? {
             (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
             _ => Err(Error::unexpected("a brick", "chunks")),
         }
@@ -319,7 +340,8 @@ impl Rpc {
             let writer = WriterId { session, seq: CallSeq(number.seq) };
             Ok(BrickRequest::Write { chain, key, writer, answered_below: number.answered_below(), change })
         };
-        match self.ask_head(layout, key, request, payload, deadline).await? {
+        let needs = || Need::of_write(key.ino, session, change);
+        match self.ask_head((layout, key), needs, request, payload, deadline).await? {
             (chain, BrickReply::Written { allocated_delta_bytes, replicas: members, .. })
                 if !members.is_empty() =>
             {
@@ -332,15 +354,17 @@ impl Rpc {
     /// Sends a request to the current head of a chunk's chain until it replies. Also returns the chain at that time.
     async fn ask_head(
         &self,
-        layout: &FileLayout,
-        key: ChunkKey,
+        (layout, key): (&FileLayout, ChunkKey),
+        needs: impl Fn() -> Vec<Need>,
         request: impl Fn(ChainRef, SessionId) -> Result<BrickRequest, Error>,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(Chain, BrickReply), Error> {
         let mut retry = Retry::until(&self.metrics, deadline);
         let (mut damaged_since, mut standing) = (None, Standing::New);
+        let mut rejected = Vec::new();
         loop {
+            let grants = self.grants_for(&needs, &rejected, retry.deadline()).await?;
             let head_in = |map: &ClusterMap| chain_of(map, layout, key.index).and_then(Chain::head);
             let turn =
                 self.writing.turn(head_in(&self.map()).as_slice(), payload.len() as u64, standing).await;
@@ -354,8 +378,8 @@ impl Rpc {
             if let Some((chain, turn)) = chain_of(&map, layout, key.index).zip(turn) {
                 let head = turn.brick;
                 let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;
-                let error = match self.transfer((&map, chain), turn, (request, payload.clone()), &retry).await
-                {
+                let call = (request, &grants[..], payload.clone());
+                let error = match self.transfer((&map, chain), turn, call, &retry).await {
                     Ok((reply, _)) => return Ok((chain.clone(), reply)),
                     Err(error) => error,
                 };
@@ -366,6 +390,7 @@ impl Rpc {
                         return Err(Error::of_call(format!("brick {head}"), error));
                     }
                     (Advice::NewSession, _) => self.reopen_session(session, retry.deadline()).await?,
+                    (_, CallError::Status(Status::NeedsGrant(_))) => rejected = grants,
                     // A partial write of a block that no live replica can read.
                     (_, CallError::Status(Status::Corrupt)) if may_come_back(chain) => damaged_since = None,
                     (_, CallError::Status(Status::Corrupt))

@@ -179,7 +179,9 @@ impl Rpc {
         match self.net.request::<MetaProtocol>(&member, &call, Bytes::new(), until).await {
             Ok((MetaReply::Fs(reply), _)) => Some(Ok(if wants_file { as_file(reply) } else { reply })),
             Ok(_) => Some(Err(Error::unexpected("the namespace", "a filesystem reply"))),
-            Err(CallError::Status(Status::Fs(rule))) => Some(Err(rule.into())),
+            Err(error @ CallError::Status(Status::Fs(_) | Status::Denied)) => {
+                Some(Err(Error::of_call("the namespace", error)))
+            }
             Err(error) => {
                 // The server has contact with others again, or is down too.
                 tracing::info!(%member, %error, "the namespace server no longer serves stale reads");

@@ -5,6 +5,7 @@ mod chunks;
 mod clock;
 mod commits;
 mod detours;
+mod grants;
 mod leaderless;
 mod loads;
 mod namespace;
@@ -80,6 +81,7 @@ pub(crate) struct Rpc {
     /// The last renewal said that no brick is close to full.
     has_room: AtomicBool,
     leaderless: leaderless::Leaderless,
+    grants: grants::Grants,
     loads: loads::Loads,
     batches: commits::Batches,
     writing: throttle::Throttle,
@@ -121,6 +123,7 @@ impl Rpc {
             voters: AtomicUsize::new(1),
             has_room: AtomicBool::new(false),
             leaderless: leaderless::Leaderless::default(),
+            grants: grants::Grants::default(),
             loads: loads::Loads::default(),
             batches: commits::Batches::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
