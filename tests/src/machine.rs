@@ -24,6 +24,7 @@ use crate::run::Run;
 use crate::wait;
 
 const LIMIT: Duration = Duration::from_secs(60);
+const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// See the module.
 #[derive(Debug)]
@@ -48,7 +49,7 @@ impl Machine {
         let script = format!(
             "set -e
              hostname {name}
-             mount -t tmpfs none /usr/local/bin && cp {binary} /usr/local/bin/brickyard
+             mount -t tmpfs -o mode=755 none /usr/local/bin && cp {binary} /usr/local/bin/brickyard
              mount -t overlay none -o lowerdir={sbin}:/usr/sbin /usr/sbin
              mkdir -p /run/mount
              for d in /srv /mnt /var/lib /var/log /run/mount; do mount -t tmpfs none $d; done
@@ -126,10 +127,7 @@ impl Machine {
     /// A command on it.
     pub fn run(&self, program: &str) -> Run {
         let enter = self.enter();
-        Run::new(&enter[0])
-            .args(&enter[1..])
-            .arg(program)
-            .env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+        Run::new(&enter[0]).args(&enter[1..]).arg(program).env("PATH", PATH)
     }
 
     /// A `brickyard` process on it that is not started yet. Blanks separate the arguments.
@@ -178,6 +176,11 @@ impl Machine {
         }
     }
 
+    /// The units that run, without `.service`.
+    pub fn services(&self) -> &BTreeMap<String, Process> {
+        &self.services
+    }
+
     fn stop_service(&mut self, unit: &str) -> Result<()> {
         let mut service = self.services.remove(unit).context("it does not run")?;
         service.stop()
@@ -206,6 +209,7 @@ impl Machine {
         let mut service =
             Process::entering(&name, &self.host, self.enter(), &program, words.map(OsString::from).collect());
         service.set_env("NOTIFY_SOCKET", &notify.to_string_lossy());
+        service.set_env("PATH", PATH);
         service.spawn()?;
         let mut state = [0; 512];
         let heard = socket.recv(&mut state);

@@ -45,6 +45,10 @@ impl SharedMemoryFiles {
         inodes.insert(ino);
     }
 
+    pub(super) fn save(&self) -> Vec<Ino> {
+        locked(&self.0).iter().copied().collect()
+    }
+
     pub(super) fn has(&self, ino: Ino) -> bool {
         locked(&self.0).contains(&ino)
     }
