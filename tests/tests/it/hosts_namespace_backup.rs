@@ -34,7 +34,7 @@ fn write(dir: &Path, number: u64) -> Result<()> {
 fn verify(dir: &Path, count: u64) -> Result<()> {
     for number in 0..count {
         ensure!(
-            uncached::read(&dir.join(number.to_string()))? == content(number),
+            uncached::read(dir.join(number.to_string()))? == content(number),
             "file {number} reads wrong"
         );
     }
