@@ -106,6 +106,7 @@ impl Rpc {
             net: _,
             members: _,
             leaderless: _,
+            grants: _,
             loads: _,
             batches: _,
             writing: _,
