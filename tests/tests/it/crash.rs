@@ -125,38 +125,34 @@ fn wait_until_reclaimed(cluster: &Cluster, empty: &serde_json::Value) -> Result<
     .with_context(|| format!("left over: {last}"))
 }
 
-/// What was closed and never synced has its length when everything was killed, and its content or zeros; `brickyard check` names every file that
-/// has lost all, and no other one.
+/// A file that was copied and never synced is whole, or shorter than its source and without that one's mtime. `rsync`
+/// therefore repairs it.
 #[test]
-fn files_that_lost_everything_are_named() -> Result<()> {
-    const FILES: u64 = 20;
+fn copied_files_are_whole_or_visibly_short() -> Result<()> {
+    const FILES: u64 = 40;
     const LENGTH: usize = 100_000;
+    let past = std::time::UNIX_EPOCH + Duration::from_secs(1_000_000);
     let mut cluster = Cluster::start(Options::default())?;
     let dir = cluster.dir("closed")?;
     for number in 0..FILES {
-        std::fs::write(dir.join(format!("file-{number}-")), seed::bytes(number, 0, LENGTH))?;
+        let file = File::create(dir.join(number.to_string()))?;
+        file.write_all_at(&seed::bytes(number, 0, LENGTH), 0)?;
+        file.set_modified(past)?;
     }
     cluster.kill9()?;
     cluster.up()?;
-    let mut lost = Vec::new();
     for number in 0..FILES {
-        let name = format!("file-{number}-");
-        let content = std::fs::read(dir.join(&name))?;
-        let is_zeros = content.iter().all(|byte| *byte == 0);
-        ensure!(is_zeros || content == seed::bytes(number, 0, LENGTH), "{name} is neither whole nor zeros");
-        lost.push((name, is_zeros && !content.is_empty()));
+        let path = dir.join(number.to_string());
+        let content = std::fs::read(&path)?;
+        ensure!(seed::bytes(number, 0, LENGTH).starts_with(&content), "file {number} has wrong bytes");
+        let is_final = std::fs::metadata(&path)?.modified()? == past;
+        ensure!(
+            !is_final || content.len() == LENGTH,
+            "file {number} has its mtime and {} bytes",
+            content.len()
+        );
     }
-    // The check skips a file until the namespace has ended the dead writer's lease and trimmed the file.
-    wait::until_true("check names all lost files", Duration::from_secs(60), || {
-        let (said, mut names_all) = (cluster.check_after_loss()?.text(), true);
-        for (name, is_lost) in &lost {
-            let is_named =
-                said.lines().any(|line| line.contains("nothing is left of file") && line.contains(name));
-            ensure!(*is_lost || !is_named, "{name} is not lost: {said}");
-            names_all &= is_named == *is_lost;
-        }
-        Ok(names_all)
-    })?;
+    cluster.check()?;
     cluster.finish()
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::durability::{Holders, Verdict};
+use wire::durability::Holders;
 use wire::id::{BootId, SessionId};
 use wire::meta::{Denial, FileState, RecalledFor, Timestamp, WriteMode};
 
@@ -20,15 +20,15 @@ struct Flush {
     grant: Grant,
     flushing: Flushing,
     new_size: Option<u64>,
+    /// The model's number of the last write that it covers.
+    write: u64,
 }
 
-/// An `fsync` in progress.
+/// A write-back in progress, for `fsync` or in the background.
 struct Sync {
     barrier: Barrier,
-    /// The model's number of the last write, and the cache's losses at the start.
+    /// The model's number of the last write.
     write: u64,
-    losses: u64,
-    is_committed: bool,
 }
 
 pub(super) struct Client {
@@ -39,8 +39,7 @@ pub(super) struct Client {
     now: Instant,
     is_recalled: bool,
     pieces: Vec<Exchange<(SessionId, Piece), Outcome>>,
-    /// The flag says that the round covers the running sync.
-    commit: Option<Exchange<(Uncommitted, bool), BootId>>,
+    commit: Option<Exchange<Uncommitted, BootId>>,
     flush: Option<Exchange<Flush, Option<FileState>>>,
     /// A flush that the client has abandoned. It may still arrive.
     abandoned: Option<Flush>,
@@ -117,6 +116,7 @@ impl Client {
 
     pub(super) fn wind_down(&mut self, world: &mut World) {
         self.is_recalled = true;
+        self.begin_sync(world);
         self.work(world);
         if self.cache.lease.is_lost() {
             self.acquire(Need::Exclusive, world);
@@ -218,11 +218,12 @@ impl Client {
                     .punch(std::iter::once(start as u64..range.end.min(size) as u64), Timestamp::default());
                 world.registers.write(self.number, start..range.end.min(size), 0);
             }
-            9 if is_sent && self.flush.is_none() => {
+            9 if self.cache.may_flush(&self.cache.barrier(), Some(start as u64)) && self.flush.is_none() => {
                 let flushing = self.cache.flushing(&self.cache.barrier());
-                self.flush = Some((Flush { grant, flushing, new_size: Some(start as u64) }, None));
+                let (new_size, write) = (Some(start as u64), world.registers.writes);
+                self.flush = Some((Flush { grant, flushing, new_size, write }, None));
             }
-            10.. if self.sync.is_none() => self.begin_sync(world),
+            10.. => self.begin_sync(world),
             _ => {}
         }
         Vec::new()
@@ -244,15 +245,18 @@ impl Client {
     }
 
     fn begin_sync(&mut self, world: &World) {
-        let (barrier, losses) = (self.cache.barrier(), self.cache.losses());
-        self.sync = Some(Sync { barrier, write: world.registers.writes, losses, is_committed: false });
-        self.commit.iter_mut().for_each(|((_, covers_sync), _)| *covers_sync = false);
+        self.sync.get_or_insert(Sync { barrier: self.cache.barrier(), write: world.registers.writes });
     }
 
     /// One step of the background work.
     fn work(&mut self, world: &mut World) {
         match world.random.index(12) {
-            0 => self.cache.hurry(),
+            0 => {
+                self.cache.hurry();
+                if self.is_recalled {
+                    self.begin_sync(world);
+                }
+            }
             1..5 => self.move_piece(world),
             5..7 => self.move_commit(world),
             7..9 => self.move_flush(world),
@@ -293,22 +297,17 @@ impl Client {
         match self.commit.take() {
             None => {
                 let barrier = self.sync.as_ref().map_or(self.cache.barrier(), |sync| sync.barrier);
-                let covers_sync = self.sync.is_some() && self.cache.has_sent(&barrier);
-                self.commit = Some(((self.cache.uncommitted(&barrier), covers_sync), None));
+                self.commit = Some((self.cache.uncommitted(&barrier), None));
             }
             Some((round, None)) => {
                 // A round without holders asks no brick.
-                if !round.0.holders.is_empty() {
+                if !round.holders.is_empty() {
                     world.cluster.commit();
                 }
                 self.commit = Some((round, Some(world.cluster.boot)));
             }
-            Some(((round, covers_sync), Some(boot))) => {
-                let judge = |holders: &Holders| holders.judge(None, |_| Some(boot));
-                self.cache.committed(&round, judge);
-                let is_durable =
-                    covers_sync && round.holders.iter().all(|holders| judge(holders) == Verdict::Durable);
-                self.sync.iter_mut().for_each(|sync| sync.is_committed |= is_durable);
+            Some((round, Some(boot))) => {
+                self.cache.committed(&round, |holders: &Holders| holders.judge(None, |_| Some(boot)));
             }
         }
     }
@@ -322,15 +321,18 @@ impl Client {
             world.count("truncation");
             world.registers.truncate(size);
         }
+        world.count("flush");
+        world.registers.check_durable((self.number, flush.write), world.cluster.disk());
         Some(world.cluster.state())
     }
 
     fn move_flush(&mut self, world: &mut World) {
         match self.flush.take() {
             None => {
-                let barrier = self.sync.as_ref().map_or(self.cache.barrier(), |sync| sync.barrier);
-                let is_ready = self.cache.needs_flush(&barrier) && self.cache.has_sent(&barrier);
-                let flush = |grant| Flush { grant, flushing: self.cache.flushing(&barrier), new_size: None };
+                let Some(Sync { barrier, write }) = self.sync else { return };
+                let is_ready = self.cache.needs_flush(&barrier) && self.cache.may_flush(&barrier, None);
+                let flush =
+                    |grant| Flush { grant, flushing: self.cache.flushing(&barrier), new_size: None, write };
                 self.flush = self.cache.lease.grant().filter(|_| is_ready).map(|grant| (flush(grant), None));
             }
             Some((flush, None)) => {
@@ -350,13 +352,9 @@ impl Client {
 
     /// Completes a sync or a release, if it can be.
     fn conclude(&mut self, world: &mut World) {
-        if self.sync.as_ref().is_some_and(|sync| sync.losses != self.cache.losses()) {
-            self.begin_sync(world);
-        }
         let cache = &self.cache;
-        if let Some(sync) = self
-            .sync
-            .take_if(|sync| sync.is_committed && !cache.needs_flush(&sync.barrier) && !cache.lease.is_lost())
+        if let Some(sync) =
+            self.sync.take_if(|sync| !cache.needs_flush(&sync.barrier) && !cache.lease.is_lost())
         {
             world.count("sync");
             world.registers.synced(self.number, sync.write);

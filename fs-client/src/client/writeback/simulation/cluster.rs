@@ -106,6 +106,11 @@ impl Cluster {
         self.boot.0 += 1;
     }
 
+    /// What the brick has after a power failure.
+    pub(super) fn disk(&self) -> &[u8] {
+        &self.disk
+    }
+
     /// What the brick returns.
     pub(super) fn chunk(&self) -> Vec<u8> {
         let mut chunk = self.disk.clone();

@@ -1,5 +1,6 @@
 //! A seeded simulation of file leases: three clients, one file, a brick that restarts, leaders that change and sessions
-//! that end. The lease rules and each client's cache are the product's. [`Registers`] judges every read.
+//! that end. The lease rules and each client's cache are the product's. [`Registers`] judges every read, and
+//! the disk at every flush.
 //!
 //! A failure names its seed. `BRICKYARD_SEED` repeats it, and `BRICKYARD_SIM_RUNS` sets the number of seeds.
 
@@ -126,6 +127,7 @@ fn every_read_sees_the_last_write_and_no_synced_byte_is_lost() {
         "read",
         "own read",
         "sync",
+        "flush",
         "replay",
         "resumed",
         "superseded",

@@ -88,6 +88,17 @@ impl Registers {
         self.size = None;
     }
 
+    /// The namespace has stored the size and mtime of a client's writes up to this one. The disk must have them.
+    pub(super) fn check_durable(&self, (client, write): (usize, u64), disk: &[u8]) {
+        let is_covered =
+            |value: &Value| value.pending.is_some_and(|(by, number)| by == client && number <= write);
+        for (at, (values, byte)) in self.bytes.iter().zip(disk).enumerate() {
+            let Some(last) = values.iter().rposition(is_covered) else { continue };
+            let is_durable = values[last..].iter().any(|value| value.byte == *byte);
+            assert!(is_durable, "byte {at} is flushed, but the disk has {byte}, not one of {values:?}");
+        }
+    }
+
     pub(super) fn check_size(&self, size: u64) {
         assert_eq!(size, self.size.unwrap_or(size), "the size is wrong");
     }
