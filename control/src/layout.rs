@@ -7,7 +7,7 @@
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            the identity of the active master; replaced by rename every few seconds
-//! master/processes/        HOST.PID: locked by each master process, active or standby
+//! master/processes/        HOST.PID and HOST.PID.vPROTOCOL: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
 //! master/settings.accepted the last valid version of the other five
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`

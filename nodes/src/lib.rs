@@ -8,7 +8,7 @@
 //! | [`agents`] | the agent that belongs to a node | the administrator's machine |
 //! | [`image`] | system images | the administrator's machine |
 //! | [`users`] | accounts and homes | the administrator's machine |
-//! | [`exec`], [`power`], [`update`], [`shutdown`] | acting on running nodes | the administrator's machine |
+//! | [`exec`], [`power`], [`update`], [`upgrade`], [`shutdown`] | acting on running nodes | the administrator's machine |
 //! | [`boot`] | DHCP, DNS, TFTP and HTTP | the boot server |
 //! | [`installer`] | partitions the disk and writes the image | a node, in its initramfs |
 //! | [`daemon`] | accounts, `/etc/hosts` and commands | every node |
@@ -35,6 +35,7 @@ mod site;
 mod storage;
 pub mod subnets;
 pub mod update;
+pub mod upgrade;
 pub mod users;
 pub mod values;
 

@@ -53,6 +53,21 @@ impl Busy {
     }
 }
 
+/// Migrates the VMs of some nodes, and reports each outcome.
+///
+/// # Errors
+/// The control directory cannot be used.
+pub fn evacuate(root: &Path, nodes: &[&str], tell: &mut dyn FnMut(&str)) -> Result<()> {
+    let busy = Busy::load(root)?;
+    for host in nodes.iter().flat_map(|node| busy.with_vms.matching(node)) {
+        vm::Client::new(root)?.evacuate(host, |vm, outcome| match outcome {
+            Ok(to) => tell(&format!("{host}: the VM {vm} has moved to {to}")),
+            Err(error) => tell(&format!("{host}: waits until the VM {vm} stops: {error}")),
+        })?;
+    }
+    Ok(())
+}
+
 fn is_disabled(state: &Queue, queue: &str, host: &str) -> bool {
     state.switches.get(queue).is_some_and(|all| all.of(host).disabled == Some(true))
 }

@@ -42,6 +42,8 @@ pub struct Boot {
     pub post_boot_error: Option<String>,
     /// Why accounts or `/etc/hosts` are not up to date.
     pub sync_error: Option<String>,
+    /// The daemon's protocol version. Release 0.2.0 neither writes nor reads it.
+    pub protocol: Option<u16>,
 }
 
 /// Whether a machine's daemon runs. After a crash this stays true until the machine's mount loses its locks.
@@ -58,6 +60,18 @@ pub fn is_running(site: &Site, host: &str) -> Result<bool> {
 /// The files cannot be read.
 pub fn running(site: &Site, host: &str) -> Result<Option<Boot>> {
     if is_running(site, host)? { records::load(&site.boot(host)) } else { Ok(None) }
+}
+
+/// What each machine that has had a daemon has booted last.
+///
+/// # Errors
+/// The files cannot be read.
+pub fn all(site: &Site) -> Result<Vec<(String, Boot)>> {
+    let mut all = Vec::new();
+    for host in records::names(&site.boots())?.into_iter().filter(|name| !name.ends_with(".lock")) {
+        all.extend(records::load(&site.boot(&host))?.map(|boot| (host, boot)));
+    }
+    Ok(all)
 }
 
 /// The report of a node's installer. The daemon removes it when it starts.

@@ -18,6 +18,7 @@ use crate::records;
 /// users/NAME.toml        an account
 /// authorized_keys        who may log in as root
 /// image-versions         the highest version of each system image
+/// image-programs         the release of the program in each system image
 /// keys/NAME              a node's SSH host key
 /// reports/NAME           the last report of a node's installer
 /// reports/NAME.disks     what the boot server knows of the node's disks
@@ -25,6 +26,7 @@ use crate::records;
 /// held/HOST              the queues that are disabled until the host's node has rebooted
 /// subnets/NETWORK        a subnet on which a boot server has run
 /// commands/ID/           a request to some daemons, and their answers
+/// upgrade/               the files of `upgrade run`: see [`upgrade`](crate::upgrade)
 /// locks/                 one change of the inventory, and one update, at a time
 /// ```
 #[derive(Debug, Clone)]
@@ -97,6 +99,10 @@ impl Site {
         self.nodes().join("image-versions")
     }
 
+    pub(crate) fn image_programs(&self) -> PathBuf {
+        self.nodes().join("image-programs")
+    }
+
     pub(crate) fn host_key(&self, node: &str) -> PathBuf {
         self.nodes().join("keys").join(node)
     }
@@ -109,8 +115,12 @@ impl Site {
         self.nodes().join(format!("reports/{node}.disks"))
     }
 
+    pub(crate) fn boots(&self) -> PathBuf {
+        self.nodes().join("running")
+    }
+
     pub(crate) fn boot(&self, host: &str) -> PathBuf {
-        self.nodes().join("running").join(host)
+        self.boots().join(host)
     }
 
     pub(crate) fn daemon_lock(&self, host: &str) -> PathBuf {
@@ -133,15 +143,19 @@ impl Site {
         self.nodes().join("commands")
     }
 
+    pub(crate) fn upgrade(&self) -> PathBuf {
+        self.nodes().join("upgrade")
+    }
+
     /// Waits until no other process changes nodes, groups or accounts.
     pub(crate) fn lock_for_change(&self) -> Result<File> {
         records::lock(&self.nodes().join("locks/change"))
     }
 
-    /// Keeps a second update or shutdown from running.
+    /// Keeps a second update, upgrade or shutdown from running.
     pub(crate) fn lock_for_reboots(&self) -> Result<File> {
         records::try_lock(&self.nodes().join("locks/reboots"))?
-            .context("another update or shutdown is running")
+            .context("another update, upgrade or shutdown is running")
     }
 }
 

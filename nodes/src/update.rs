@@ -15,7 +15,7 @@ use files::names::same_host;
 
 use crate::exec::{self, Action};
 use crate::inventory::{self, Node, Role};
-use crate::maintenance::Busy;
+use crate::maintenance::{self, Busy};
 use crate::values::ImageName;
 use crate::{Servers, Site, Storage, agents, hold, presence};
 
@@ -111,6 +111,9 @@ impl Update<'_> {
                 (self.tell)(&format!("{name}: left out, because this command runs there"));
             } else {
                 image.as_ref().map(|image| crate::image::find(self.site, image)).transpose()?;
+                if let Some(image) = image.as_ref().filter(|_| !has_image) {
+                    crate::image::check_accepted(self.site, image)?;
+                }
                 let key = key_of(&node, &servers)?;
                 let is_server = !matches!(key, Key::Compute(_));
                 let unit = units.entry(key).or_insert_with(|| Unit { is_server, ..Unit::default() });
@@ -126,14 +129,7 @@ impl Update<'_> {
         let hosts: Vec<&str> = self.waiting.iter().flat_map(Unit::hosts).collect();
         agents::check_unambiguous(self.site, &hosts)?;
         hold::place(self.site, &hosts)?;
-        let busy = Busy::load(self.site.root())?;
-        for host in hosts.into_iter().flat_map(|node| busy.with_vms.matching(node)) {
-            vm::Client::new(self.site.root())?.evacuate(host, |vm, outcome| match outcome {
-                Ok(to) => (self.tell)(&format!("{host}: the VM {vm} has moved to {to}")),
-                Err(error) => (self.tell)(&format!("{host}: waits until the VM {vm} stops: {error}")),
-            })?;
-        }
-        Ok(())
+        Ok(maintenance::evacuate(self.site.root(), &hosts, self.tell)?)
     }
 
     fn is_back(&self, Target { node, image, boot }: &Target, since: Instant) -> Result<bool> {

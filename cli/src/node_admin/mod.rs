@@ -2,11 +2,11 @@
 
 pub mod boot_server;
 mod group;
-mod inventory;
+pub mod inventory;
 pub mod node;
-mod running;
+pub mod running;
 pub mod shutdown;
-mod storage;
+pub mod storage;
 pub mod user;
 
 use std::str::FromStr;
@@ -23,7 +23,7 @@ pub fn site(control: &ControlOptions) -> Result<Site> {
 }
 
 /// This machine's name as a node has it: without a domain.
-fn own_host() -> String {
+pub fn own_host() -> String {
     files::names::short_name(&files::names::hostname())
 }
 

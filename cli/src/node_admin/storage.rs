@@ -1,20 +1,23 @@
 //! The filesystem's servers, for the crate `nodes`.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use futures_util::future::try_join_all;
+use nodes::upgrade::Cluster;
 use nodes::{Brick, Servers, Storage, TokenRole};
 use tokio::runtime::Runtime;
 use wire::brick::BrickRequest;
 use wire::join::{Secret, Token};
-use wire::meta::ClusterRequest;
+use wire::meta::{ClusterReply, ClusterRequest, ServerInfo};
 use wire::net::pki::random_id;
 use wire::net::{Credential, Role};
 
-use crate::admin::status;
+use crate::admin::{servers, status};
 use crate::connect::connection::{self, Admin};
 
 /// A node must join within this time of its network boot.
@@ -53,6 +56,41 @@ impl StorageOptions {
         );
         let admin = runtime.block_on(async { Admin::new(&credential, self.join.as_deref()) })?;
         Ok(Connection { admin, credential, runtime })
+    }
+}
+
+impl Connection {
+    /// Runs requests of the caller's own.
+    pub fn with_admin<T>(&self, work: impl AsyncFnOnce(&Admin) -> T) -> T {
+        self.runtime.block_on(work(&self.admin))
+    }
+
+    fn find_server(&self, is_wanted: impl Fn(&ServerInfo) -> bool) -> Result<Option<ServerInfo>> {
+        Ok(self.runtime.block_on(self.admin.status())?.servers.into_iter().find(is_wanted))
+    }
+}
+
+impl Cluster for Connection {
+    fn leader(&self) -> Result<SocketAddr> {
+        let leader = self.find_server(|server| server.leads)?;
+        leader.and_then(|leader| leader.endpoint.address()).context("the namespace has no leader")
+    }
+
+    fn transfer_leadership(&self, to: SocketAddr) -> Result<()> {
+        let server = self.find_server(|server| server.endpoint.address() == Some(to))?;
+        let id = server.with_context(|| format!("{to} is no namespace server any more"))?.id;
+        match self.runtime.block_on(self.admin.cluster(ClusterRequest::TransferLeadership { id }))? {
+            ClusterReply::Done => Ok(()),
+            ClusterReply::ServerRejected(why) => {
+                bail!("cannot transfer the leadership to {to}: {}", servers::rejection_message(&why))
+            }
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        }
+    }
+
+    fn mount_points(&self) -> Result<BTreeSet<PathBuf>> {
+        let sessions = self.runtime.block_on(self.admin.status())?.sessions;
+        Ok(sessions.into_iter().map(|session| session.mount.into()).collect())
     }
 }
 

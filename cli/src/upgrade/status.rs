@@ -1,63 +1,75 @@
 //! `brickyard upgrade status`: lists every process with its version.
 
 use anyhow::Result;
+use clap::Args;
 use serde_json::{Value, json};
-use wire::meta::{Process, ProcessVersion, Versions};
-use wire::version::{PROTOCOL_VERSION, release_of};
+use wire::meta::{Process, Versions};
+use wire::version::PROTOCOL_VERSION;
 
+use super::listing::{Entry, Kind, Listing, RootOption, UNCHECKED};
 use super::versions;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::{Table, counted};
 
+/// Options of `brickyard upgrade status`.
+#[derive(Debug, Clone, Args)]
+pub struct Options {
+    #[command(flatten)]
+    control: RootOption,
+    #[command(flatten)]
+    cluster: ClusterOptions,
+}
+
 /// Prints the listing.
-pub async fn run(options: &ClusterOptions) -> Result<()> {
-    let versions = versions::fetch(&Admin::of(options)?).await?;
-    if options.json {
-        let processes: Vec<Value> = versions.processes.iter().map(as_json).collect();
-        let report = json!({ "cluster_version": versions.cluster, "protocol": PROTOCOL_VERSION, "processes": processes });
+pub async fn run(options: &Options) -> Result<()> {
+    let admin = Admin::of(&options.cluster)?;
+    let versions = versions::fetch(&admin).await?;
+    let listing = Listing::complete(&admin, &versions, options.control.root.as_deref()).await?;
+    if options.cluster.json {
+        let (images, processes): (Vec<_>, Vec<_>) =
+            listing.entries.iter().partition(|entry| entry.kind == Kind::Image);
+        let as_json = |entries: Vec<&Entry>| entries.into_iter().map(Entry::as_json).collect::<Vec<Value>>();
+        let report = json!({
+            "cluster_version": listing.cluster,
+            "protocol": PROTOCOL_VERSION,
+            "processes": as_json(processes),
+            "images": as_json(images),
+            "control_directory": listing.root.as_ref().map(|root| root.to_string_lossy()),
+        });
         println!("{report}");
         return Ok(());
     }
     let mut table = Table::new(&["process", "version"]);
-    for entry in &versions.processes {
-        table.row([versions::name(&entry.process), versions::describe(entry.version)]);
+    for entry in &listing.entries {
+        table.row([entry.name.clone(), versions::describe(entry.version)]);
     }
-    println!("cluster version {}\n\n{table}\n{}", versions.cluster, next_step(&versions));
+    println!("cluster version {}\n\n{table}\n{}", listing.cluster, next_step(&versions, &listing));
+    if listing.root.is_none() {
+        println!("{UNCHECKED}");
+    }
     Ok(())
 }
 
-fn next_step(versions: &Versions) -> String {
-    if versions.cluster >= PROTOCOL_VERSION {
-        return "The cluster has the newest version of this program. There is nothing to finalize."
-            .to_owned();
-    }
+fn next_step(versions: &Versions, listing: &Listing) -> String {
     let has_old_leader = versions
         .blockers(PROTOCOL_VERSION)
         .any(|entry| matches!(entry.process, Process::Namespace { leads: true, .. }));
-    match versions.blockers(PROTOCOL_VERSION).count() {
-        0 => "Every running process is upgraded. Next: brickyard upgrade finalize".to_owned(),
-        _ if has_old_leader => {
-            "Upgrade the namespace servers first. The versions of mounts are known once the leader is upgraded."
-                .to_owned()
-        }
-        count => format!("Upgrade {}, and then run: brickyard upgrade finalize", counted(count, "more process", "more processes")),
+    let (images, processes): (Vec<_>, Vec<_>) =
+        listing.blockers().partition(|entry| entry.kind == Kind::Image);
+    let is_finalized = listing.cluster >= PROTOCOL_VERSION;
+    let then = if is_finalized { "." } else { ", and then run: brickyard upgrade finalize" };
+    // After the finalization, only a daemon can still run an older program.
+    let count = processes.iter().filter(|entry| !is_finalized || entry.kind == Kind::Daemon).count();
+    if has_old_leader {
+        "Upgrade the namespace servers first. The versions of mounts are known once the leader is upgraded."
+            .to_owned()
+    } else if count > 0 {
+        format!("Upgrade {}{then}", counted(count, "more process", "more processes"))
+    } else if !images.is_empty() {
+        format!("Build and assign new system images{then}")
+    } else if is_finalized {
+        "The cluster has the newest version of this program. There is nothing to finalize.".to_owned()
+    } else {
+        "Every running process is upgraded. Next: brickyard upgrade finalize".to_owned()
     }
-}
-
-/// A process and its version as JSON.
-pub fn as_json(entry: &ProcessVersion) -> Value {
-    let mut process = match &entry.process {
-        Process::Namespace { id, endpoint, leads } => {
-            json!({ "kind": "namespace", "id": id, "address": endpoint.to_string(), "leads": leads })
-        }
-        Process::Brick { id, host, alive } => {
-            json!({ "kind": "brick", "id": id.0, "host": host, "alive": alive })
-        }
-        Process::Mount { session, host, path } => {
-            json!({ "kind": "mount", "session": session.0, "host": host, "mount": path })
-        }
-    };
-    process["protocol"] = json!(entry.version);
-    process["release"] = json!(entry.version.and_then(release_of));
-    process
 }

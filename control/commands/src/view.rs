@@ -6,6 +6,7 @@ use files::layout::Layout;
 use files::users::{self, Person};
 use plan::NewJob;
 use plan::admission::{self, Rejection};
+use plan::config::gates;
 use plan::config::resources::IMAGE;
 use plan::config::settings::{InForce, Member, Settings};
 use queue::view::{View, host_names};
@@ -31,6 +32,10 @@ pub(crate) fn admit(
 ) -> Result<Result<(), Rejection>, Failure> {
     if let Some(Err(error)) = new.request.image().map(|name| Image::find(layout.root(), name)) {
         return Ok(Err(Rejection { text: format!("job rejected: {error}"), subject: IMAGE.into() }));
+    }
+    match gates::check_resources(layout, settings, new.request.hard.keys().chain(new.request.soft.keys())) {
+        Err(files::Error::Refused(text)) => return Ok(Err(Rejection { text, subject: "-l".into() })),
+        other => other?,
     }
     let groups = if settings.access_lists.is_empty() { Vec::new() } else { users::groups_of(owner)? };
     let hosts =

@@ -10,8 +10,8 @@
 //! | a VM, a cluster, an image | the directory itself, opened as a [`UserDir`](crate::user_dir::UserDir) |
 //! | a submission, a command, a VM request | an empty directory, named after the hash of the file's name and content |
 //!
-//! The commands of release 0.2.0 make no proof. A control directory accepts their files until
-//! [`Layout::require_proofs`] is called. The daemons of that release take a proof for an unfinished file.
+//! The commands of release 0.2.0 make no proof. A control directory accepts their files until the master calls
+//! [`Layout::require_proofs`], after the upgrade is finalized. The daemons of that release take a proof for an unfinished file.
 //!
 //! 1. A file of another user is not that user's request (`a_borrowed_file_is_refused`).
 //! 2. A proof holds for one name and one content, until the daemon removes it (`a_proof_holds_for_one_request`).

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags};
 
 use crate::disk::{self, Disk};
-use crate::{At, Error, Result};
+use crate::{At, Error, Result, version};
 
 /// The mode of a directory in which all users may create files, and remove only their own.
 pub const DROP_BOX: u32 = 0o1777;
@@ -143,8 +143,8 @@ pub fn create(root: &Path, parts: &[Part]) -> Result<()> {
     for dir in [layout.master(), layout.config()] {
         make(&disk, &dir, OURS, false)?;
     }
-    // An existing directory may still get requests from the commands of release 0.2.0.
-    if !exists(&layout.id())? {
+    // An existing directory may hold requests of release 0.2.0. Its master takes those first.
+    if !exists(&layout.id())? && version::allows(root, version::PROOFS)? {
         layout.require_proofs()?;
     }
     parts.iter().try_for_each(|part| part(&disk, &layout))?;
@@ -206,5 +206,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = Layout::new(dir.path()).cluster_id().unwrap_err().to_string();
         assert!(error.contains("is the filesystem mounted?"), "{error}");
+    }
+
+    #[test]
+    fn a_new_directory_requires_proofs_only_if_the_cluster_version_does() {
+        for (cluster, expected) in [(3, false), (4, true)] {
+            let dir = tempfile::tempdir().unwrap();
+            version::simulate(dir.path(), cluster).unwrap();
+            create(dir.path(), &[]).unwrap();
+            assert_eq!(Layout::new(dir.path()).requires_proofs().unwrap(), expected);
+        }
     }
 }

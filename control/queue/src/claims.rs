@@ -29,7 +29,7 @@ use std::path::Path;
 use files::disk::{self, Disk};
 use files::drop_box::{self, Request};
 use files::layout::{Layout, exists};
-use files::{At, Error, Result, shown};
+use files::{At, Error, Result, shown, version};
 use plan::JobId;
 use plan::ids::plain_number;
 
@@ -38,6 +38,9 @@ use crate::paths::QueuePaths;
 
 /// Name of the file with the first number that may be free.
 const FIRST_ID: &str = "first-id";
+/// Follows the number in that file once requests need proofs. The `qsub` of release 0.2.0 then fails, where it would
+/// otherwise report a job that the master rejects. A master of that release, which checks no proofs, fails too.
+const FORMAT_2: &str = "format 2\n";
 /// How often a claim is tried before giving up.
 const ATTEMPTS_MAX: u32 = 10_000;
 /// How many searches may reach the end of the window.
@@ -51,13 +54,22 @@ pub fn first_id(layout: &Layout) -> Result<u64> {
         other => other?,
     };
     let text = String::from_utf8_lossy(&found.bytes);
-    plain_number(text.trim())
+    plain_number(text.strip_suffix(FORMAT_2).unwrap_or(&text).trim())
         .ok_or_else(|| Error::Format { path: shown(&path), reason: "it isn't a number".into() })
+}
+
+/// Rewrites `first-id` in format 2, unless it has that. For the master, once the cluster version allows it.
+pub fn raise_format(disk: &Disk, layout: &Layout) -> Result<()> {
+    match disk::optional(disk::read_bounded(&layout.jobs().join(FIRST_ID), 64))? {
+        Some(found) if found.bytes.ends_with(FORMAT_2.as_bytes()) => Ok(()),
+        _ => set_first_id(disk, layout, first_id(layout)?),
+    }
 }
 
 /// Publishes that all numbers below `first` are used up, durably. For the master.
 pub fn set_first_id(disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
-    disk.publish(&layout.jobs(), FIRST_ID, format!("{first}\n").as_bytes(), 0o644)?;
+    let format = if version::allows(layout.root(), version::PROOFS)? { FORMAT_2 } else { "" };
+    disk.publish(&layout.jobs(), FIRST_ID, format!("{first}\n{format}").as_bytes(), 0o644)?;
     disk.sync_dir(&layout.jobs())
 }
 

@@ -1,4 +1,4 @@
-//! `brickyard master status` and `brickyard master step-down`.
+//! The list of master processes, `brickyard master status` and `brickyard master step-down`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, request};
+use files::{Error, Result, request, version};
 use ha::failover::Failover;
-use ha::presence;
+use ha::presence::{self, Presence};
 use serde::Serialize;
 
 use crate::message::{Active, MASTER};
@@ -57,6 +57,39 @@ pub struct Status {
     pub settings_error: Option<String>,
 }
 
+/// This master's entries in `master/processes`: `HOST.PID`, and `HOST.PID.vN` with its protocol version. Release 0.2.0
+/// has only the first, and ignores the second.
+#[derive(Debug)]
+pub struct Registration([Presence; 2]);
+
+impl Registration {
+    /// Enters this process, and removes the entries of those that have ended.
+    pub fn enter(layout: &Layout, host: &str) -> Result<Registration> {
+        let (dir, name) = (layout.master_processes(), format!("{host}.{}", std::process::id()));
+        presence::sweep(&dir)?;
+        // The version comes first, so that no reader takes this process for an old one.
+        let version = Presence::enter(dir.join(format!("{name}.v{}", version::PROGRAM)))?;
+        Ok(Registration([version, Presence::enter(dir.join(name))?]))
+    }
+
+    /// Enters again if the entries were lost with the mount's session.
+    pub fn renew(&mut self) -> Result<()> {
+        self.0.iter_mut().try_for_each(Presence::renew)
+    }
+}
+
+/// The master processes that run, each with its protocol version.
+pub fn processes(layout: &Layout) -> Result<Vec<(Process, u16)>> {
+    let names = presence::alive(&layout.master_processes())?;
+    let parse = |name: &String| {
+        let (host, pid) = name.rsplit_once('.')?;
+        let stated =
+            names.iter().find_map(|other| other.strip_prefix(name)?.strip_prefix(".v")?.parse().ok());
+        Some((Process { host: host.to_owned(), pid: pid.parse().ok()? }, stated.unwrap_or(version::UNSTATED)))
+    };
+    Ok(names.iter().filter_map(parse).collect())
+}
+
 /// The last master that was active. A damaged file counts as none, because it is not synced.
 pub fn active(layout: &Layout) -> Result<Option<Active>> {
     match sealed::read_json(MASTER, &layout.master().join(ACTIVE)) {
@@ -78,12 +111,7 @@ pub fn is_asked_to_step_down(layout: &Layout, term: u64) -> Result<bool> {
 pub fn status(root: &Path) -> Result<Status> {
     let layout = Layout::new(root);
     layout.cluster_id()?;
-    let parse = |name: &String| {
-        let (host, pid) = name.rsplit_once('.')?;
-        Some(Process { host: host.to_owned(), pid: pid.parse().ok()? })
-    };
-    let mut standbys: Vec<_> =
-        presence::alive(&layout.master_processes())?.iter().filter_map(parse).collect();
+    let mut standbys: Vec<_> = processes(&layout)?.into_iter().map(|(process, _)| process).collect();
     let mut leader = None;
     if let Some(Active { host, pid, term, since_ms }) = active(&layout)? {
         let process = Process { host, pid };

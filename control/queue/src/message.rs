@@ -187,6 +187,8 @@ pub struct HostStatus {
     pub address: Option<std::net::Ipv4Addr>,
     /// The agent's latest sample.
     pub metrics: crate::sample::Sample,
+    /// The agent's protocol version. Release 0.2.0 neither writes nor reads it.
+    pub protocol: Option<u16>,
 }
 
 impl HostStatus {

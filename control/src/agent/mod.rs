@@ -374,6 +374,7 @@ impl Agent {
             metrics: self.metrics.clone(),
             has_qemu: vm::qemu::is_installed(),
             address: self.config.address.or_else(host::address),
+            protocol: Some(files::version::PROGRAM),
             ..facts
         };
         self.disk.publish_unsynced(

@@ -101,6 +101,14 @@ impl Backlog {
         Ok(())
     }
 
+    /// Begins a new listing. [`Backlog::has_more`] is then true until every request that exists now has been taken.
+    pub fn begin_listing(&mut self) -> Result<()> {
+        let entries = std::fs::read_dir(&self.dir).at("list", &self.dir)?;
+        self.listing = Some(Listing { entries, names: Vec::new(), begun: Instant::now() });
+        self.is_listing_due = false;
+        Ok(())
+    }
+
     /// Queues a name for a later round.
     pub fn add(&mut self, name: String) {
         self.waiting.insert(name.clone());
@@ -114,12 +122,10 @@ impl Backlog {
 
     /// Goes on with the listing, and returns its names once it is complete.
     fn list(&mut self) -> Result<Vec<String>> {
-        let now = Instant::now();
-        if self.listing.is_none() && self.is_listing_due && now >= self.next_listing {
-            let entries = std::fs::read_dir(&self.dir).at("list", &self.dir)?;
-            (self.listing, self.is_listing_due) =
-                (Some(Listing { entries, names: Vec::new(), begun: now }), false);
+        if self.listing.is_none() && self.is_listing_due && Instant::now() >= self.next_listing {
+            self.begin_listing()?;
         }
+        let now = Instant::now();
         let Some(mut listing) = self.listing.take() else { return Ok(Vec::new()) };
         for _ in 0..EXAMINED_MAX {
             let Some(entry) = listing.entries.next() else {

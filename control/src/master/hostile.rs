@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::Changes;
-use files::{drop_box, sealed};
+use files::{drop_box, sealed, version};
 use plan::{Command, JobId};
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, submission};
@@ -77,6 +77,7 @@ fn a_submission_without_a_proof_is_rejected() {
 fn a_control_directory_of_0_2_0_accepts_only_untouched_submissions_without_a_proof() {
     let (dir, layout) = cluster();
     fs::remove_file(layout.proofs_marker()).unwrap();
+    version::simulate(layout.root(), 3).unwrap();
     let [honest, linked, shared, linked_claim] = [(); 4].map(|()| submit_without_proof(&layout));
     fs::hard_link(layout.submitted(linked), dir.path().join("a")).unwrap();
     fs::set_permissions(layout.submitted(shared), Permissions::from_mode(0o660)).unwrap();
@@ -84,6 +85,32 @@ fn a_control_directory_of_0_2_0_accepts_only_untouched_submissions_without_a_pro
     let mut master = master_of(&layout);
     settle(&mut master);
     assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [honest]);
+}
+
+#[test]
+fn proofs_are_required_after_the_finalization() {
+    let (_dir, layout) = cluster();
+    fs::remove_file(layout.proofs_marker()).unwrap();
+    version::simulate(layout.root(), 3).unwrap();
+    let mut master = master_of(&layout);
+    let first_id = || fs::read_to_string(layout.jobs().join("first-id")).unwrap();
+    let before = submit_without_proof(&layout);
+    settle(&mut master);
+    master.tick().unwrap();
+    assert!(!layout.requires_proofs().unwrap() && first_id() == "2\n");
+
+    // No change is reported, so only a listing finds this one.
+    let waiting = submit_without_proof(&layout);
+    version::simulate(layout.root(), 4).unwrap();
+    (0..3).for_each(|_| master.tick().unwrap());
+    assert!(!layout.requires_proofs().unwrap() && first_id() == "2\nformat 2\n");
+    master.step(&Changes::default()).unwrap();
+    master.tick().unwrap();
+    assert!(layout.requires_proofs().unwrap());
+
+    submit_without_proof(&layout);
+    settle(&mut master);
+    assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [before, waiting]);
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod mail;
 mod metrics;
 mod owners;
 mod process;
+mod proofs;
 mod provider;
 pub mod repair;
 mod reports;
@@ -109,6 +110,7 @@ pub(crate) struct Master {
     /// Files to remove once the round's decisions are durable, in this order.
     handled: Vec<PathBuf>,
     incoming: backlog::Backlog,
+    proofs: proofs::Proofs,
     /// About a user's entry that cannot be read, moved or removed.
     stuck_entry: WarnOnce,
     /// The last round has left reports.
@@ -142,6 +144,7 @@ impl Master {
             mail: mail::Outbox::default(),
             administrator: layout.administrator()?,
             incoming: backlog::Backlog::new(layout.incoming()),
+            proofs: proofs::Proofs::Optional,
             layout,
             disk,
             settings,
@@ -210,6 +213,7 @@ impl Master {
         if now >= self.next_announcement {
             self.announce()?;
         }
+        self.follow_cluster_version(now)?;
         self.check_hosts(now)?;
         self.name_owners()?;
         self.clean_up(now)?;

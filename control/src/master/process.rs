@@ -12,14 +12,13 @@ use files::disk::Disk;
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, WarnOnce, shown};
+use files::{At, Error, Result, Stop, WarnOnce, shown, version};
 use ha::attributes::Reach;
 use ha::contender::Contender;
 use ha::failover::FailoverFile;
 use ha::held::{self, HeldLock, Loss, Terms};
-use ha::presence::{self, Presence};
 use monitor::export;
-use queue::masters::{ACTIVE, is_asked_to_step_down};
+use queue::masters::{ACTIVE, Registration, is_asked_to_step_down};
 use queue::paths::QueuePaths;
 use queue::recover::Follower;
 use vm::paths::VmPaths;
@@ -46,10 +45,9 @@ pub fn run(config: &MasterConfig, stop: &Stop) -> Result<()> {
     check_host_name(&config.hostname)?;
     let layout = Layout::new(&config.root);
     layout.cluster_id()?;
-    if !layout.requires_proofs()? {
+    if !layout.requires_proofs()? && !version::allows(layout.root(), version::PROOFS)? {
         tracing::warn!(
-            "requests without a proof of their sender are accepted: once no command of release 0.2.0 is in use, create the file {}",
-            layout.proofs_marker().display()
+            "requests without a proof of their sender are accepted until `brickyard upgrade finalize`"
         );
     }
     export::master(&[]);
@@ -86,10 +84,7 @@ pub(super) fn contender(layout: &Layout) -> Result<Contender> {
 fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
     held::lift_guards(layout)?;
     let mut contender = contender(layout)?;
-    let processes = layout.master_processes();
-    presence::sweep(&processes)?;
-    let mut presence =
-        Presence::enter(processes.join(format!("{}.{}", config.hostname, std::process::id())))?;
+    let mut presence = Registration::enter(layout, &config.hostname)?;
     while let Some((held, follower)) = stand_by(layout, &mut contender, &mut presence, stop)? {
         let outcome = lead(config, layout, &held, follower, stop);
         // A lost lock explains any later failure.
@@ -111,7 +106,7 @@ fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
 fn stand_by(
     layout: &Layout,
     contender: &mut Contender,
-    presence: &mut Presence,
+    presence: &mut Registration,
     stop: &Stop,
 ) -> Result<Option<(HeldLock, Follower)>> {
     let (mut follower, mut failover, mut warn_once) =

@@ -265,7 +265,7 @@ fn numbers_are_never_given_out_again() {
             c.wait_accounted(id, 1);
             let first = c.root().join("jobs/first-id");
             eventually("the claim is tidied away", || {
-                let first = std::fs::read_to_string(&first).ok()?.trim().parse::<u64>().ok()?;
+                let first = std::fs::read_to_string(&first).ok()?.lines().next()?.parse::<u64>().ok()?;
                 (first > id && !c.root().join(format!("jobs/ids/{id}")).exists()).then_some(())
             });
         }

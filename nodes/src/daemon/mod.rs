@@ -78,7 +78,8 @@ impl Daemon {
         let line = |path| anyhow::Ok(records::text(&machine.sysroot.join(path))?.trim().to_owned());
         let (id, image) = (line(BOOT_ID)?, Some(line(IMAGE_FILE)?).filter(|name| !name.is_empty()));
         let earlier = records::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
-        let boot = Boot { version: Version, id, image, ..Boot::default() };
+        let boot =
+            Boot { version: Version, id, image, protocol: Some(files::version::PROGRAM), ..Boot::default() };
         let mut daemon = Daemon { site, machine, stop, watch, boot, lock: None, synced: None };
         daemon.sync();
         // A restart of the daemon repeats only a script that has failed.

@@ -3,6 +3,8 @@
 //! A system image is a private image of the repository. Its disk is one ext4 filesystem with Brickyard installed, and
 //! its initramfs holds the installer. The scripts beside this file make the three parts.
 
+mod programs;
+
 use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -11,6 +13,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use files::layout::Layout;
+pub use programs::Program;
+pub(crate) use programs::check_accepted;
 use serde::{Deserialize, Serialize};
 use vm::image::{self, Image, Import, Progress};
 
@@ -68,8 +72,10 @@ pub fn find(site: &Site, name: &str) -> Result<Image> {
     Ok(image)
 }
 
+/// The full name of an image that a node is to get.
 pub(crate) fn full_name(site: &Site, name: &str) -> Result<ImageName> {
-    find(site, name)?.name.parse()
+    let full = find(site, name)?.name.parse()?;
+    check_accepted(site, &full).map(|()| full)
 }
 
 /// The highest version that each name has had. Nodes know their system by its name, so no version is given twice.
@@ -79,18 +85,29 @@ struct Versions {
     highest: BTreeMap<ImageName, u32>,
 }
 
+/// Whether `image build` has given out this name.
+fn was_built(site: &Site, image: &ImageName) -> Result<bool> {
+    let versions: Versions = records::load(&site.image_versions())?.unwrap_or_default();
+    let Some((stem, Ok(number))) = image.rsplit_once('-').map(|(stem, number)| (stem, number.parse::<u32>()))
+    else {
+        return Ok(false);
+    };
+    Ok(versions.highest.iter().any(|(name, highest)| **name == *stem && number <= *highest))
+}
+
 fn take_version(site: &Site, name: &ImageName) -> Result<ImageName> {
     let _lock = site.lock_for_change()?;
     let mut versions: Versions = records::load(&site.image_versions())?.unwrap_or_default();
     let highest = versions.highest.entry(name.clone()).or_default();
-    let full = loop {
+    let full: ImageName = loop {
         *highest = highest.checked_add(1).context("the versions of this name are used up")?;
         let full = format!("{name}-{highest}");
         if !site.root().join("images").join(&full).exists() {
             break full.parse()?;
         }
     };
-    records::store(&site.image_versions(), &versions).map(|()| full)
+    records::store(&site.image_versions(), &versions)?;
+    programs::record(site, &full).map(|()| full)
 }
 
 fn check_machine(source: &Source) -> Result<()> {

@@ -56,6 +56,7 @@ impl Group {
     pub fn change(site: &Site, name: &Label, edit: impl FnOnce(&mut Group)) -> Result<()> {
         let _lock = site.lock_for_change()?;
         let mut group = Group::load(site, name)?;
+        let before = group.image.clone();
         edit(&mut group);
         if let Some(name) = &mut group.image {
             let image = image::find(site, name)?;
@@ -66,6 +67,9 @@ impl Group {
                 image.name
             );
             *name = image.name.parse()?;
+            if before.as_ref() != Some(name) {
+                image::check_accepted(site, name)?;
+            }
         }
         records::store(&site.group(name), &group)
     }

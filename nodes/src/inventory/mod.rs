@@ -8,9 +8,11 @@ pub mod csv;
 mod group;
 mod node;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 
 use anyhow::{Context, Result, bail, ensure};
+use files::version;
 pub use group::Group;
 pub use node::{Node, Role};
 use queue::editor::membership::{self, HostMembership, Move};
@@ -130,8 +132,14 @@ impl<'a> Change<'a> {
     /// Adds or replaces a node. An image without a version becomes its newest version.
     ///
     /// # Errors
-    /// The node conflicts with another, or its image is not a system image.
+    /// The node conflicts with another, its image is not a system image, or the cluster version does not allow its
+    /// image or the name of its disk.
     pub fn put(&mut self, mut node: Node) -> Result<()> {
+        let is_short = |disk: &str| disk.len() <= 32 && disk.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        if let Some(disk) = node.disk.as_deref().filter(|disk| !is_short(disk)) {
+            let what = format!("the disk name {disk}, which has punctuation or more than 32 characters,");
+            version::require(self.site.root(), version::LONG_DISK_NAMES, &what)?;
+        }
         if node.image != self.after.find(&node.name).and_then(|old| old.image.clone()) {
             node.image = node.image.map(|name| image::full_name(self.site, &name)).transpose()?;
         }
@@ -192,6 +200,20 @@ pub fn image_of(site: &Site, node: &Node) -> Result<Option<ImageName>> {
     }
 }
 
+/// The images that nodes get at their next network boot, each with those nodes.
+///
+/// # Errors
+/// The inventory cannot be read.
+pub fn assigned_images(site: &Site) -> Result<BTreeMap<ImageName, Vec<Label>>> {
+    let mut images = BTreeMap::<_, Vec<_>>::new();
+    for node in Inventory::load(site)?.nodes {
+        if let Some(image) = image_of(site, &node)? {
+            images.entry(image).or_default().push(node.name);
+        }
+    }
+    Ok(images)
+}
+
 /// Refuses an image that a node is to boot.
 ///
 /// # Errors
@@ -231,6 +253,38 @@ pub(crate) mod tests {
 
     fn config(site: &Site, name: &str) -> toml::Table {
         records::load(&site.root().join("config").join(name)).unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_long_disk_name_waits_for_the_cluster_version() {
+        let (_dir, site) = site();
+        let put = |disk: &str| Change::begin(&site).unwrap().put(Node { disk: disk.parse().ok(), ..node(1) });
+        version::simulate(site.root(), 3).unwrap();
+        put("nvme0n1").unwrap();
+        assert!(put("WD-1").unwrap_err().to_string().contains("upgrade finalize"));
+        assert!(put(&"a".repeat(33)).is_err());
+        version::simulate(site.root(), 4).unwrap();
+        put("WD-1").unwrap();
+    }
+
+    #[test]
+    fn an_image_with_a_refused_program_is_not_assigned() {
+        let (_dir, site) = site();
+        let (old, group): (ImageName, Label) = (build(&site).parse().unwrap(), "batch".parse().unwrap());
+        std::fs::remove_file(site.image_programs()).unwrap();
+        let new: ImageName = build(&site).parse().unwrap();
+        let to_node = |image: &ImageName| {
+            Change::begin(&site).unwrap().put(Node { image: Some(image.clone()), ..node(1) })
+        };
+        let to_group =
+            |image: &ImageName| Group::change(&site, &group, |group| group.image = Some(image.clone()));
+        version::simulate(site.root(), 3).unwrap();
+        to_node(&old).and(to_group(&old)).unwrap();
+        version::simulate(site.root(), 4).unwrap();
+        assert!(to_node(&old).unwrap_err().to_string().contains("has Brickyard 0.2.0"));
+        Group::change(&site, &group, |group| group.swap_mib = 1).unwrap();
+        to_node(&new).and(to_group(&new)).unwrap();
+        assert!(to_group(&old).is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The scheduler's settings and limits: meaning, unit, default, range.
 
 pub mod elastic;
+pub mod gates;
 pub mod hosts;
 pub mod machines;
 pub mod mail;

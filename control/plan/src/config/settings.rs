@@ -463,9 +463,12 @@ impl InForce {
     /// The files have a mistake and no master has ever accepted a version, or they cannot be read.
     pub fn load(layout: &Layout) -> Result<InForce> {
         let parse = |texts: Texts| Ok((Settings::parse(&texts, &layout.config())?, texts));
-        match read_texts(layout).and_then(parse) {
+        let gate = |(settings, texts): (Settings, Texts)| {
+            super::gates::check_settings(layout, &settings, &texts).map(|()| (settings, texts))
+        };
+        match read_texts(layout).and_then(parse).and_then(gate) {
             Ok((settings, texts)) => Ok(InForce { settings, mistake: None, texts }),
-            Err(error) if matches!(error, Error::Config(_)) || error.is_denied() => {
+            Err(error) if matches!(error, Error::Config(_) | Error::Refused(_)) || error.is_denied() => {
                 let Some(texts) = read_accepted(layout)? else { return Err(error) };
                 parse(texts).map(|(settings, texts)| InForce { settings, mistake: Some(error), texts })
             }

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use files::layout::Layout;
 use files::names::{HostNames, find_host};
 use files::{At, Error, Result, text_file};
+use plan::config::gates;
 use plan::config::hosts::{self, ALL_HOSTS};
 use plan::config::queues::ParallelEnvironment;
 use plan::config::settings::{self, InForce, Settings, Texts};
@@ -194,9 +195,10 @@ impl Files {
     pub fn commit(mut self) -> Result<()> {
         let (text, dir) = (self.document.to_string(), self.layout.config());
         self.texts.insert(self.name.to_owned(), text.clone());
-        Settings::parse(&self.texts, &dir).map_err(|error| {
+        let settings = Settings::parse(&self.texts, &dir).map_err(|error| {
             Error::Refused(format!("nothing is changed, because the result would be invalid: {error}"))
         })?;
+        gates::check_settings(&self.layout, &settings, &self.texts)?;
         // Every user's `qsub` reads a new file, whatever this user's umask is.
         files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)
     }

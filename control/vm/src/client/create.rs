@@ -19,7 +19,8 @@ use files::names::check_label;
 use files::staging::{self, Staging};
 use files::{At, Error, Result, refuse, text_file, users};
 use plan::config::machines::DEFAULT_MEMORY;
-use plan::config::networks;
+use plan::config::settings::InForce;
+use plan::config::{gates, networks};
 use serde::{Deserialize, Serialize};
 
 use super::Client;
@@ -132,6 +133,15 @@ impl Blueprint {
             cluster: None,
         };
         spec.check()?;
+        if !spec.requires.is_empty() {
+            let settings = InForce::load(client.layout())?.settings;
+            let name = |entry: &String| entry.split('=').next().unwrap_or_default().trim().to_lowercase();
+            gates::check_resources(
+                client.layout(),
+                &settings,
+                &Vec::from_iter(spec.requires.iter().map(name)),
+            )?;
+        }
         Ok(Blueprint {
             name: name.to_owned(),
             user_data: template.user_data.as_deref().map(user_data).transpose()?.unwrap_or_default(),

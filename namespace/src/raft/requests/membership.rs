@@ -46,6 +46,22 @@ impl Servers {
         reply("lead", id, raft.transfer_leadership(id).await)
     }
 
+    /// Transfers the leadership to any follower that can take it, and returns whether one has.
+    pub(crate) async fn resign(&self) -> bool {
+        let mut followers = self.ctx.servers();
+        followers.retain(|server| server.votes && !server.leads && server.down.is_none());
+        followers.sort_by_key(|server| std::cmp::Reverse(server.last_log_index));
+        for follower in followers {
+            match self.transfer_leadership(follower.id).await {
+                Ok(ClusterReply::Done) => return true,
+                Ok(_) => {}
+                // This server no longer leads, or has no quorum.
+                Err(_) => break,
+            }
+        }
+        false
+    }
+
     /// Serves an RPC of another server.
     pub(crate) async fn peer(&self, role: Role, payload: &[u8]) -> Result<Bytes, Status> {
         match &self.raft {

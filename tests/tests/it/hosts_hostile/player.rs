@@ -250,7 +250,7 @@ impl Player {
     /// The lowest job number that is not claimed.
     fn next_number(&mut self) -> io::Result<u64> {
         let first = attempt(fs::read_to_string(control("jobs/first-id")))?;
-        let first = first.and_then(|text| text.trim().parse().ok()).unwrap_or(1);
+        let first = first.and_then(|text| text.lines().next()?.parse().ok()).unwrap_or(1);
         let claims = Vec::from_iter(list(&control("jobs/ids"))?.iter().map(fs::DirEntry::file_name));
         let mut numbers = first..u64::MAX;
         Ok(numbers.find(|id| !claims.contains(&id.to_string().into())).unwrap_or(first))
