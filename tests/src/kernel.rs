@@ -57,6 +57,27 @@ impl Mapping {
         }
     }
 
+    /// Stores whole words of 8 bytes, each at once.
+    pub fn write_words(&mut self, at: usize, bytes: &[u8]) {
+        assert!(at.is_multiple_of(8) && at + bytes.len() <= self.length, "write beyond the mapping");
+        for (index, word) in bytes.as_chunks().0.iter().enumerate() {
+            // SAFETY: the word is aligned and lies in the writable mapping, which lives as long as `self`.
+            unsafe { self.start.add(at).cast::<u64>().add(index).write_volatile(u64::from_ne_bytes(*word)) };
+        }
+    }
+
+    /// Writes the mapping to a file, up to the first page that would raise `SIGBUS`. Returns the number of bytes.
+    pub fn copy_to(&self, file: &File) -> io::Result<usize> {
+        // SAFETY: the kernel reads the mapping, which lives as long as `self`.
+        match usize::try_from(unsafe { libc::write(file.as_raw_fd(), self.start.cast(), self.length) }) {
+            Ok(copied) => Ok(copied),
+            Err(_) => match io::Error::last_os_error() {
+                error if error.raw_os_error() == Some(libc::EFAULT) => Ok(0),
+                error => Err(error),
+            },
+        }
+    }
+
     /// msync(MS_SYNC): returns when the stores are durable.
     pub fn sync(&self) -> io::Result<()> {
         // SAFETY: exactly the range that was mapped.

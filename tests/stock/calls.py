@@ -229,13 +229,25 @@ def an_open_file_reads_writes_without_a_close(a, b):
     expect(b.pread(reader, 4, PAGE - 2), b"abba")
     a.write(writer, b"more")
     expect(b.fstat(reader).st_size, 2 * PAGE + 4)
-    # A read can miss a new size while the mount checks the idle file (docs/limits.md).
-    eventually(b"more", b.pread, reader, 9, 2 * PAGE)
+    expect(b.pread(reader, 9, 2 * PAGE), b"more")
+    a.write(writer, b"last")
+    expect(b.pread(reader, 9, 2 * PAGE), b"morelast")
     a.ftruncate(writer, 3)
     expect(b.pread(reader, 9, 0), b"aaa")
     a.ftruncate(writer, 5)
     expect(b.fstat(reader).st_size, 5)
-    eventually(b"aaa\0\0", b.pread, reader, 9, 0)
+    expect(b.pread(reader, 9, 0), b"aaa\0\0")
+
+
+@between_mounts
+def a_size_is_right_although_pages_were_dropped(a, b):
+    a.put("file", b"a" * 10)
+    writer, reader = a.open("file", os.O_WRONLY), b.open("file", os.O_RDONLY)
+    for size in (10, 20, 5, PAGE + 1, 0):
+        a.pwrite(writer, b"a" * size, 0)
+        a.ftruncate(writer, size)
+        expect(b.lseek(reader, 0, os.SEEK_END), size)
+        expect(b.pread(reader, 2 * PAGE, 0), b"a" * size)
 
 
 @between_mounts
@@ -287,9 +299,9 @@ def flock_excludes(a, b):
 
 @between_mounts
 def byte_ranges_exclude(a, b):
-    a.put("lock", b"initial")
+    a.put("lock", b"old")
     first, second = a.open("lock", os.O_RDWR), b.open("lock", os.O_RDWR)
-    expect(b.pread(second, 9, 0), b"initial")
+    expect(b.pread(second, 9, 0), b"old")
     a.lock_range(first, fcntl.LOCK_EX, 0, 10)
     expect(outcome(b.lock_range, second, fcntl.LOCK_SH, 9, 1), "EAGAIN")
     b.lock_range(second, fcntl.LOCK_EX, 10, 10)
@@ -383,6 +395,59 @@ def direct_and_cached_io_see_each_other():
         os.pwrite(cached, b"cached", 0)
         os.preadv(direct, [block], 0)
         return written, block[:6]
+
+
+def mapped_and_direct():
+    """A new file: a mapping of it, a descriptor with `O_DIRECT`, and an aligned buffer."""
+    put("file", b"a" * 2 * PAGE)
+    mapping = mmap.mmap(os.open("file", os.O_RDWR), 2 * PAGE)
+    block = mmap.mmap(-1, PAGE)
+    block[:] = b"c" * PAGE
+    return mapping, os.open("file", os.O_RDWR | os.O_DIRECT), block
+
+
+@on_one_mount(b"b")
+def a_direct_read_sees_a_store():
+    mapping, direct, block = mapped_and_direct()
+    mapping[:1] = b"b"
+    os.preadv(direct, [block], 0)
+    return block[:1]
+
+
+@on_one_mount((b"a", b"c"))
+def a_mapping_sees_a_direct_write():
+    mapping, direct, block = mapped_and_direct()
+    before = mapping[:1]
+    os.pwrite(direct, block, 0)
+    return before, mapping[:1]
+
+
+@on_one_mount(PAGE)
+def an_earlier_store_does_not_undo_a_direct_write():
+    mapping, direct, block = mapped_and_direct()
+    mapping[:1] = b"b"
+    os.pwrite(direct, block, 0)
+    os.fsync(direct)
+    mapping.flush()
+    mapping.close()
+    return get("file").count(b"c")
+
+
+@on_one_mount(b"text")
+def a_direct_descriptor_can_be_mapped():
+    put("file", b"text")
+    direct = os.open("file", os.O_RDONLY | os.O_DIRECT)
+    return mmap.mmap(direct, 4, mmap.MAP_SHARED, mmap.PROT_READ)[:]
+
+
+@on_one_mount(set())
+def a_file_that_is_saved_again_is_whole_or_empty():
+    put("file", b"text")
+    saver = subprocess.Popen(["sh", "-c", "for i in $(seq 50); do printf text >file; done"])
+    found = set()
+    while saver.poll() is None:
+        found.add(get("file"))
+    return found - {b"", b"text"}
 
 
 @on_one_mount([0, 1])

@@ -4,6 +4,7 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `page_cache` | keeps a mount's kernel from using old pages and sizes |
 //! | `api` | the operations of [`Client`] |
 //! | `file` | inodes in use and their handles; sends, commits and flushes under the write lease |
 //! | `writeback` | the state machine for one file's buffered and unstable writes |
@@ -14,15 +15,17 @@
 mod api;
 mod file;
 mod lease;
+mod page_cache;
 mod readahead;
 mod rpc;
 mod writeback;
 
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
 pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient};
-pub(crate) use file::{ContentToken, InUse, KernelPages};
+pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 #[cfg(test)]
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Listed, OpenDir, SeenLosses, guards};
+pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, Probe};
 pub(crate) use rpc::Contact;

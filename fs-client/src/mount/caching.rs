@@ -1,7 +1,5 @@
 //! Decides which directory entries, attributes and pages the kernel may cache.
 
-use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use wire::id::Ino;
@@ -9,38 +7,8 @@ use wire::meta::{Attr, FileKind};
 
 use super::fs::node_of;
 use super::kernel::{self, OpenFlags, Reply};
-use crate::client::{ContentToken, File, OpenOptions};
+use crate::client::OpenOptions;
 use crate::config::Sharing;
-use crate::locked;
-
-/// The most files whose pages the kernel keeps across opens, on a shared mount.
-const MAX_CACHED_FILES: usize = 1 << 18;
-
-/// The content of which the kernel may have pages, for each file that was opened and closed.
-///
-/// A token is recorded when its handle is closed, because only then is it certain that the kernel has dropped older
-/// pages. Every page that it has read since the open is at least as new as the token.
-#[derive(Debug, Default)]
-pub(super) struct CachedFiles(Mutex<HashMap<Ino, ContentToken>>);
-
-impl CachedFiles {
-    /// Whether the kernel's pages are those of the content that a handle has just opened.
-    pub(super) fn is_current(&self, file: &File) -> bool {
-        file.token.is_some() && locked(&self.0).get(&file.ino()) == file.token.as_ref()
-    }
-
-    pub(super) fn closed(&self, file: &File) {
-        // The kernel does not drop its pages for a handle that bypasses the page cache.
-        let Some(token) = file.token.filter(|_| !file.options().direct && file.stream.get().is_none()) else {
-            return;
-        };
-        let mut files = locked(&self.0);
-        if files.len() >= MAX_CACHED_FILES {
-            files.clear();
-        }
-        files.insert(file.ino(), token);
-    }
-}
 
 /// How long the kernel may cache entries and attributes.
 #[derive(Debug, Clone, Copy)]
@@ -90,10 +58,9 @@ impl Validity {
 /// The flags of a new handle. For `maps_direct`, see [`kernel::Handler::begin`].
 pub(super) fn open_flags(options: OpenOptions, (sharing, maps_direct): (Sharing, bool)) -> OpenFlags {
     let mut flags = 0;
-    // On an exclusive mount, an older kernel implements `O_DIRECT` itself, because only then does it drop its pages. On
-    // a shared mount it revalidates them at each read anyway, and must not implement it: after a failed write it would
-    // truncate the file to the size that it knows, and other clients may have written beyond that.
-    if options.direct && (maps_direct || sharing == Sharing::Shared) {
+    // An older kernel keeps `O_DIRECT` coherent with mappings only if it implements the flag itself. It then sends the
+    // parts of a write in parallel, and a shared mount could not keep those of an append in order.
+    if options.direct && (maps_direct || (sharing == Sharing::Shared && options.append)) {
         flags |= kernel::OPEN_DIRECT | kernel::OPEN_PARALLEL_WRITES;
     }
     if !options.write && sharing == Sharing::Sole {
@@ -116,7 +83,7 @@ pub(super) fn may_stream((sharing, maps_direct): (Sharing, bool)) -> bool {
 mod tests {
     use super::*;
 
-    /// On an exclusive mount, `O_DIRECT` bypasses the page cache only if the kernel then drops its pages.
+    /// `O_DIRECT` bypasses the page cache only if the kernel then drops its pages.
     #[test]
     fn old_kernels_write_past_their_pages_by_themselves() {
         let direct = OpenOptions { direct: true, ..OpenOptions::read_write() };
@@ -124,7 +91,8 @@ mod tests {
             (direct, Sharing::Sole, true, true),
             (direct, Sharing::Sole, false, false),
             (direct, Sharing::Shared, true, true),
-            (direct, Sharing::Shared, false, true),
+            (direct, Sharing::Shared, false, false),
+            (OpenOptions { append: true, ..direct }, Sharing::Shared, false, true),
             (OpenOptions::read_write(), Sharing::Sole, true, false),
         ] {
             let flags = open_flags(options, (sharing, maps_direct));

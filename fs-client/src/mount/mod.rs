@@ -20,7 +20,6 @@ mod kernel;
 mod lent;
 mod lock_attributes;
 mod lookups;
-mod pages;
 mod process;
 mod quota_attributes;
 mod removed;
@@ -323,6 +322,7 @@ fn begin(
         .map_err(|e| failed(refusal(&e)))?;
     let point =
         MountPoint::of_mount(path).ok_or_else(|| failed("it is not in the mount table".to_owned()))?;
+    adapter.kernel.point.get_or_init(|| point.clone());
     let interrupts = adapter.interrupts().clone();
     let done = move || {
         done.send_replace(true);

@@ -10,7 +10,7 @@ use wire::status::FsError;
 use super::convert::errno;
 use super::fs::Adapter;
 use super::kernel::Reply;
-use super::{lock_attributes, quota_attributes, trash};
+use super::{lock_attributes, quota_attributes, trash, version_attribute};
 use crate::error::Error;
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
@@ -112,6 +112,9 @@ impl Adapter {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
+        if attribute == version_attribute::NAME {
+            return answer_xattr(reply, size, Ok(version_attribute::get(&self.client)));
+        }
         if attribute == SYNC_XATTR.as_bytes() {
             return self.spawn(reply, |client, reply| async move {
                 answer_xattr(reply, size, client.sync_all().await.map(|()| Bytes::new()));
@@ -127,17 +130,28 @@ impl Adapter {
                 answer_xattr(reply, size, value);
             });
         }
-        if let Some(known) = self.client.known_xattr(ino, attribute) {
-            return answer_xattr(reply, size, known);
-        }
-        // The kernel requests these before every write, and with many other accesses to a file.
-        let often = attribute == b"security.capability" || is_acl(attribute);
-        if often && self.client.has_no_xattrs(ino) {
-            return reply.error(Errno::NODATA);
-        }
+        // The kernel requests this before each write and truncation, so they can wait here for an update of its cache.
+        let precedes_change = attribute == b"security.capability";
+        let cached = precedes_change.then(|| self.pages.get(ino)).flatten();
+        let updating = cached.inspect(|file| file.begin_change(thread)).filter(|file| file.is_updating());
+        let known = self.client.known_xattr(ino, attribute).or_else(|| {
+            let is_absent = (precedes_change || is_acl(attribute)) && self.client.has_no_xattrs(ino);
+            is_absent.then(|| Err(FsError::NoAttribute.into()))
+        });
+        let known = match known {
+            Some(known) if updating.is_none() => return answer_xattr(reply, size, known),
+            known => known,
+        };
         let attribute = Bytes::copy_from_slice(attribute);
         self.spawn(reply, |client, reply| async move {
-            answer_xattr(reply, size, client.getxattr(ino, attribute).await);
+            let value = match known {
+                Some(known) => known,
+                None => client.getxattr(ino, attribute).await,
+            };
+            if let Some(file) = updating {
+                file.until_updated().await;
+            }
+            answer_xattr(reply, size, value);
         });
     }
 

@@ -1,15 +1,21 @@
 //! The kernel's cached pages follow a file's content where the kernel does not check them by itself.
 
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::kernel::Mapping;
+use brickyard_tests::kernel::{Mapping, own_files};
 use brickyard_tests::{seed, wait};
-use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_setflags, sendfile};
+use rustix::fs::{
+    FallocateFlags, IFlags, OFlags, XattrFlags, fallocate, fcntl_setfl, ioctl_setflags, sendfile, setxattr,
+};
+use rustix::process::Signal;
 
 use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
 
@@ -42,7 +48,7 @@ fn sendfile_and_mappings_follow_another_hosts_writes() -> Result<()> {
         wait::until_true("sendfile delivers the new content", LIMIT, || Ok(sent(&reader)? == content))?;
         ensure_bytes(&mapping.read(0, PAGE), &content[..PAGE]).context("the mapping")?;
     }
-    // Only the kernel's own request for attributes raises its size of a file.
+    // Only a request for attributes raises the kernel's size of a file.
     let content = seed::bytes(4, 0, 5 * PAGE);
     writer.write_all_at(&content, 0)?;
     ensure!(reader.metadata()?.len() == content.len() as u64, "stat shows the old size");
@@ -75,6 +81,117 @@ fn a_size_that_returns_to_its_old_value_reaches_the_kernel() -> Result<()> {
             other.set_len(SIZE as u64)?;
         }
     }
+    cluster.finish()
+}
+
+/// Saves a file as the shell's `>` does, while three threads read it through `read`.
+fn save_and_read(saved: &Path, read: &Path) -> Result<()> {
+    const TEXT: &[u8] = b"functional_tickets = 10000\n";
+    fs::write(saved, TEXT)?;
+    let is_over = AtomicBool::new(false);
+    let work = |saves: bool| {
+        own_files()?;
+        if saves {
+            let result = (0..150).try_for_each(|_| fs::write(saved, TEXT));
+            is_over.store(true, SeqCst);
+            result?;
+        }
+        while !is_over.load(SeqCst) {
+            let found = fs::read(read)?;
+            ensure!(found.is_empty() || found == TEXT, "a read returned {found:?}");
+        }
+        Ok(())
+    };
+    wait::together([true, false, false, false].map(|saves| move || work(saves)).into()).map(drop)
+}
+
+#[test]
+fn a_file_that_is_saved_again_is_whole_or_empty() -> Result<()> {
+    let (cluster, [here, there]) = two_mounts()?;
+    save_and_read(&here.join("file"), &here.join("file")).context("on one mount")?;
+    save_and_read(&there.join("file"), &here.join("file")).context("on two mounts")?;
+    cluster.finish()
+}
+
+/// The kernel ignores a size that arrives while another thread is writing.
+#[test]
+fn a_read_sees_another_hosts_append_beside_a_busy_writer() -> Result<()> {
+    const RECORD: [u8; 100] = [7; 100];
+    let (cluster, [here, there]) = two_mounts()?;
+    fs::write(here.join("log"), "")?;
+    let (appended, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
+    let work = |role: usize| {
+        own_files()?;
+        let mut log =
+            File::options().append(true).open(if role == 0 { &there } else { &here }.join("log"))?;
+        while role < 2 && !is_over.load(SeqCst) {
+            log.write_all(&RECORD)?;
+            appended.fetch_add(RECORD.len() as u64, SeqCst);
+        }
+        let reader = File::open(here.join("log"))?;
+        let result = (0..if role == 2 { 60 } else { 0 }).try_for_each(|_| {
+            wait::until_true("the first append", LIMIT, || Ok(appended.load(SeqCst) > 0))?;
+            let (at, mut found) = (appended.load(SeqCst) - RECORD.len() as u64, [0; 2 * PAGE]);
+            let read = reader.read_at(&mut found, at)?;
+            ensure!(read >= RECORD.len(), "the file ends {read} bytes after {at}");
+            ensure!(found[..read].iter().all(|byte| *byte == 7), "a byte after {at} was never written");
+            Ok(())
+        });
+        is_over.store(true, SeqCst);
+        result
+    };
+    let (work, is_over) = (&work, &is_over);
+    let work = |role| move || work(role).inspect_err(|_| is_over.store(true, SeqCst));
+    wait::together(vec![work(0), work(1), work(2)])?;
+    cluster.finish()
+}
+
+/// The read and the renewal of the file's lease wait for the writer together.
+#[test]
+fn a_read_sees_the_write_of_a_mount_that_answers_late() -> Result<()> {
+    let (mut cluster, [here, there]) = two_mounts()?;
+    cluster.allow_log("WARN");
+    for round in 0..3 {
+        let (writer, reader) = (open(&here.join(round.to_string()))?, open(&there.join(round.to_string()))?);
+        writer.write_all_at(&[1], 0)?;
+        reader.read_exact_at(&mut [0], 0)?;
+        writer.write_all_at(&[1; 200_000], 0)?;
+        cluster.mount.signal(Signal::STOP)?;
+        std::thread::scope(|scope| -> Result<()> {
+            let read = scope.spawn(|| {
+                std::thread::sleep(Duration::from_millis(1100));
+                reader.read_at(&mut [0; 1000], 50_000)
+            });
+            std::thread::sleep(Duration::from_millis(1400));
+            cluster.mount.signal(Signal::CONT)?;
+            ensure!(matches!(read.join(), Ok(Ok(1000))), "the read missed the write");
+            Ok(())
+        })?;
+    }
+    cluster.finish()
+}
+
+/// With `O_DIRECT` from `fcntl`, every kernel takes the path that older ones take for `open` too.
+#[test]
+fn a_failed_direct_write_removes_no_data_of_another_host() -> Result<()> {
+    let (cluster, [here, there]) = two_mounts()?;
+    fs::create_dir(here.join("dir"))?;
+    let (direct, other) = (open(&here.join("dir/file"))?, open(&there.join("dir/file"))?);
+    fcntl_setfl(&direct, OFlags::DIRECT)?;
+    let content = seed::bytes(1, 0, 64 * PAGE);
+    other.write_all_at(&content, 0)?;
+    other.sync_all()?;
+    setxattr(there.join("dir"), "user.brickyard.quota", b"bytes=4096", XattrFlags::empty())?;
+    // This write changes no byte. It brings the state of the quota, and leaves the kernel with a size of one page.
+    direct.write_all_at(&content[..PAGE], 0)?;
+    let refusal = direct.write_at(&[1; PAGE], 1 << 30).err().context("the quota has let a write pass")?;
+    ensure!(refusal.raw_os_error() == Some(libc::EDQUOT), "{refusal}");
+    let mut found = vec![0; content.len()];
+    other.read_exact_at(&mut found, 0).context("the file was truncated")?;
+    ensure_bytes(&found, &content)?;
+    direct.set_len(0)?;
+    ensure!(other.metadata()?.len() == 0, "a program's truncation was ignored");
+    drop((direct, other));
     cluster.finish()
 }
 

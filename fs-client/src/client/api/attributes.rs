@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use wire::chunk::MAX_FILE_BYTES;
-use wire::id::{Ino, SessionId};
+use wire::id::{DataVersion, Ino, SessionId};
 use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs};
 use wire::status::FsError;
 
 use super::Client;
-use crate::client::file::{File, Inode, KernelPages};
+use crate::client::file::{Content, ContentToken, File, Inode};
 use crate::error::Error;
 
 /// Whether the namespace is certain to accept changes, so that they can be sent later.
@@ -25,6 +25,13 @@ fn can_wait(changes: &AttrChanges) -> bool {
     let valid =
         |time: Option<SetTime>| !matches!(time, Some(SetTime::To(time)) if time.nanos >= 1_000_000_000);
     changes.size.is_none() && valid(changes.atime) && valid(changes.mtime)
+}
+
+fn with_content(inode: &Inode, attr: Attr, version: DataVersion, others_write: bool) -> (Attr, Content) {
+    let (token, state) = (ContentToken { version, mtime: attr.mtime, size: attr.size }, inode.state());
+    let is_stored = (state.stored.versions.data, state.stored.others_write) == (version, others_write);
+    let foreign_writes = is_stored.then_some(state.foreign_writes);
+    (attr, Content { token, others_write, foreign_writes })
 }
 
 impl Client {
@@ -61,25 +68,40 @@ impl Client {
         self.files.table.get(ino).is_some()
     }
 
-    /// Whether a file that is in use here may have been written to, although its mtime does not say so.
-    pub(crate) fn is_mtime_in_doubt(&self, ino: Ino) -> bool {
-        self.files.table.get(ino).is_some_and(|inode| inode.state().is_mtime_in_doubt)
+    /// The attributes and the content of an open file, if a lease or a delegation shows them.
+    pub(crate) fn known_content(&self, inode: &Inode) -> Option<(Attr, Content)> {
+        if inode.state().writeback.lease.is_lost() {
+            return None;
+        }
+        let (attr, version) = match self.namespace().known_file(inode.ino) {
+            Some((attr, versions)) => (attr, versions.data),
+            None if self.files.is_current(inode) => {
+                let attr = self.namespace().known_inode(inode.ino)?;
+                (attr, inode.state().stored.versions.data)
+            }
+            None => return None,
+        };
+        Some(with_content(inode, self.merged(attr), version, false))
     }
 
-    /// The age of the kernel's pages of a file that is in use.
-    pub(crate) fn kernel_pages(&self, ino: Ino) -> Option<Arc<KernelPages>> {
-        Some(self.files.table.get(ino)?.kernel.clone())
-    }
-
-    /// The current attributes for a background check, or `None` while this client holds the file's exclusive lease.
-    pub(crate) async fn attr_unless_writing(&self, ino: Ino) -> Result<Option<Attr>, Error> {
-        if self.files.table.get(ino).is_some_and(|inode| inode.state().is_exclusive()) {
-            return Ok(None);
+    /// The same in any case. The namespace recalls the write leases of other clients for that.
+    pub(crate) async fn content(&self, inode: &Arc<Inode>) -> Result<(Attr, Content), Error> {
+        if let Some(known) = self.known_content(inode) {
+            return Ok(known);
         }
-        match self.known_inode(ino) {
-            Some(attr) => Ok(Some(attr)),
-            None => self.get_attr(ino).await.map(Some),
-        }
+        let work = async {
+            let is_fetched = match self.files.make_current(inode).await {
+                // Other clients can change the owner and the mode under this client's write lease.
+                Ok(()) => !self.files.owns(inode),
+                // A server without a majority may not know of a new file.
+                Err(error) if error.is_gone() && self.rpc().is_leaderless() => false,
+                Err(error) => return Err(error),
+            };
+            let stored = inode.state().stored.clone();
+            let attr = if is_fetched { self.merged(stored.attr) } else { self.get_attr(inode.ino).await? };
+            Ok(with_content(inode, attr, stored.versions.data, stored.others_write))
+        };
+        self.run("getattr", inode.ino, work).await
     }
 
     /// Sends a request that is answered with attributes.

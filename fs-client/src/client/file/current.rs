@@ -5,9 +5,34 @@ use std::sync::Arc;
 use wire::meta::{Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
 
 use super::Files;
-use super::inode::Inode;
+use super::handle::ContentToken;
+use super::inode::{Inode, State};
 use crate::config::Sharing;
 use crate::error::Error;
+
+/// A file's content, with every write that has returned on any client.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Content {
+    pub(crate) token: ContentToken,
+    /// Another client holds a write lease, so it may write under the same token.
+    pub(crate) others_write: bool,
+    /// [`State::foreign_writes`], if the stored state is that of this content.
+    pub(crate) foreign_writes: Option<u64>,
+}
+
+/// How far the stored state and this client's writes have come.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Progress {
+    /// See [`State::foreign_writes`].
+    pub(crate) foreign_writes: u64,
+    pub(crate) size: u64,
+}
+
+impl State {
+    pub(crate) fn progress(&self) -> Progress {
+        Progress { foreign_writes: self.foreign_writes, size: self.size() }
+    }
+}
 
 impl Files {
     /// Attributes from the namespace or a lease, with this client's unflushed writes.
@@ -17,9 +42,7 @@ impl Files {
         };
         let mut state = inode.state();
         state.saw(&attr);
-        let view = state.view_of(&attr);
-        inode.kernel.size_shown(view.size);
-        view
+        state.view_of(&attr)
     }
 
     /// Whether this client holds the exclusive lease and can rely on it.

@@ -12,7 +12,6 @@ use wire::meta::{Access, Timestamp};
 
 use super::Files;
 use super::inode::{Inode, State};
-use super::kernel::{KernelPages, Stamp};
 use crate::client::lease::SeenLosses;
 use crate::client::lease::guards::{self, Guard};
 use crate::client::readahead::{Readahead, Stream};
@@ -124,10 +123,6 @@ impl File {
         self.lost.load(Ordering::Acquire)
     }
 
-    pub(crate) fn kernel_pages(&self) -> &KernelPages {
-        &self.inode.kernel
-    }
-
     /// The guards of the operation that opened it.
     pub(crate) fn guards(&self) -> &[Arc<Guard>] {
         &self.guards
@@ -206,14 +201,6 @@ impl Files {
         std::mem::forget(opening);
         let seen = {
             let mut state = inode.state();
-            if state.handles == 0 {
-                let ctime = state.view().ctime;
-                inode.kernel.opened(token.map(|ContentToken { mtime, size, .. }| Stamp {
-                    ctime,
-                    mtime,
-                    size,
-                }));
-            }
             state.handles += 1;
             state.writers += usize::from(options.write);
             state.failures.count - u64::from(state.failures.is_unreported)

@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{Attr, FileState, Timestamp, WriteMode};
 
-use super::kernel::KernelPages;
 use super::pages::PageHashes;
 use super::window::Share;
 use crate::client::lease::blank_attr;
@@ -31,7 +30,6 @@ pub(crate) struct Inode {
     pub(super) gate: tokio::sync::Mutex<()>,
     /// Present while the kernel may have a writable mapping of the file.
     pub(crate) pages: Mutex<Option<PageHashes>>,
-    pub(crate) kernel: Arc<KernelPages>,
 }
 
 /// The errors of write-back. Each handle reports the last one once.
@@ -80,8 +78,6 @@ pub(crate) struct State {
     pub(super) is_inline_declined: bool,
     /// A quota of the file is used up.
     pub(crate) is_full: bool,
-    /// The last change did not raise the mtime, so another client may have written and then reset it.
-    pub(crate) is_mtime_in_doubt: bool,
     /// The mtime after this client's last flush.
     pub(super) own_mtime: Option<Timestamp>,
     /// The file has no capabilities while it has this many extended attributes.
@@ -108,7 +104,6 @@ impl Inode {
             is_restructuring: false,
             is_inline_declined: false,
             is_full: false,
-            is_mtime_in_doubt: false,
             own_mtime: None,
             harmless_xattrs: None,
             gaps: Vec::new(),
@@ -116,8 +111,8 @@ impl Inode {
             failures: Failures::default(),
             upkeep: Upkeep::default(),
         };
-        let (changed, order, gate, pages, kernel) = Default::default();
-        Self { ino, state: Mutex::new(state), changed, order, gate, pages, kernel }
+        let (changed, order, gate, pages) = Default::default();
+        Self { ino, state: Mutex::new(state), changed, order, gate, pages }
     }
 
     /// The state. A change of the write-back cache or the lease goes through [`Files::update`](super::Files::update).
@@ -158,9 +153,6 @@ impl State {
 
     /// Notes attributes from a reply.
     pub(crate) fn saw(&mut self, attr: &Attr) {
-        if attr.ctime > self.latest.ctime {
-            self.is_mtime_in_doubt = attr.mtime <= self.latest.mtime;
-        }
         if attr.ctime >= self.latest.ctime {
             self.latest = attr.clone();
         }

@@ -10,7 +10,7 @@
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
 //! | `backlog` | closed files whose data is not sent yet |
-//! | `kernel`, `pages` | the age of the kernel's pages, and the hashes of those that it may have mapped |
+//! | `pages` | the hashes of the pages that the kernel may have mapped |
 //! | `saved` | what a successor process gets of the open files |
 //!
 //! Locks are taken in this order: an inode's `order`, its `gate`, the delegations, the table, an inode's state.
@@ -24,7 +24,6 @@ mod guards;
 mod handle;
 mod inline;
 mod inode;
-mod kernel;
 mod leasing;
 mod locks;
 mod pages;
@@ -41,10 +40,10 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, RwLock, Semaphore};
 use wire::id::{DataVersion, Ino};
 
+pub(crate) use current::{Content, Progress};
 pub(crate) use handle::ContentToken;
 pub use handle::{File, OpenOptions, SyncMode};
 pub(crate) use inode::{Inode, State};
-pub(crate) use kernel::KernelPages;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;

@@ -55,7 +55,6 @@ struct SavedInode {
     is_known: bool,
     foreign_writes: u64,
     is_full: bool,
-    is_mtime_in_doubt: bool,
     own_mtime: Option<Timestamp>,
     failures: Option<SavedFailures>,
     pages: Option<SavedHashes>,
@@ -128,8 +127,7 @@ impl SavedFailures {
 impl Inode {
     /// `None` if the inode is neither open nor has an unreported error.
     fn save(&self, attachments: &mut Attachments) -> Result<Option<SavedInode>, HandoverError> {
-        // The successor assumes nothing about the age of the kernel's pages.
-        let Inode { ino, pages, state: _, changed: _, order: _, gate: _, kernel: _ } = self;
+        let Inode { ino, pages, state: _, changed: _, order: _, gate: _ } = self;
         let pages = locked(pages).as_ref().map(|pages| pages.save(attachments));
         let State {
             stored,
@@ -137,7 +135,6 @@ impl Inode {
             is_known,
             foreign_writes,
             is_full,
-            is_mtime_in_doubt,
             own_mtime,
             failures,
             handles,
@@ -163,7 +160,6 @@ impl Inode {
             is_known: *is_known,
             foreign_writes: *foreign_writes,
             is_full: *is_full,
-            is_mtime_in_doubt: *is_mtime_in_doubt,
             own_mtime: *own_mtime,
             failures: SavedFailures::of(failures),
             pages,
@@ -307,7 +303,6 @@ impl Files {
         state.is_known = saved.is_known;
         state.foreign_writes = saved.foreign_writes;
         state.is_full = saved.is_full;
-        state.is_mtime_in_doubt = saved.is_mtime_in_doubt;
         state.own_mtime = saved.own_mtime;
         state.failures = saved.failures.map(SavedFailures::restore).unwrap_or_default();
         if state.failures.is_unreported {

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{Adapter, MAX_WRITE_BYTES, answer_nothing};
-use crate::client::{Client, FallocateMode, File, Position, Reader, SyncMode};
+use super::{Adapter, MAX_WRITE_BYTES, answer_data, answer_nothing};
+use crate::client::{CachedFile, Change, FallocateMode, File, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
-use crate::mount::pages;
+use crate::mount::lookups::Caller;
 
 /// The most bytes that one request copies, so that other requests are served meanwhile.
 const MOST_COPIED_BYTES: u64 = 256 << 20;
@@ -30,37 +30,49 @@ fn may_go_on(offset: u64, len: usize, page_bytes: u64) -> bool {
 }
 
 impl Adapter {
+    fn open_file(&self, handle: u64) -> Option<(Arc<File>, Arc<CachedFile>)> {
+        let file = self.files.get(handle)?;
+        self.pages.get(file.ino()).map(|cached| (file, cached))
+    }
+
     pub(super) fn read(&self, handle: u64, offset: u64, size: u32, past_pages: bool, reply: Reply) {
-        let file = or_bad_handle!(reply, self.files.get(handle));
-        let reader = if past_pages { Reader::PastPages } else { Reader::Plain };
+        let ((file, cached), len) = (or_bad_handle!(reply, self.open_file(handle)), size as usize);
+        if past_pages {
+            // The end of an asynchronous read makes the kernel ignore a size, as the end of a write does.
+            let known = || self.client.try_read_for(Reader::PastPages, &file, offset, len);
+            return match (!cached.is_updating()).then(known).flatten() {
+                Some(bytes) => reply.data(&bytes),
+                None => self.spawn(reply, |client, reply| async move {
+                    cached.until_updated().await;
+                    answer_data(reply, client.read_for(Reader::PastPages, &file, offset, len).await);
+                }),
+            };
+        }
         let answer = move |file: &File, reply: Reply, bytes: Bytes| {
-            if !past_pages {
-                file.note_pages(offset, size.into(), &bytes);
-                if bytes.len() < size as usize {
-                    file.kernel_pages().size_shown(offset + bytes.len() as u64);
-                }
-            }
+            file.note_pages(offset, size.into(), &bytes);
             reply.data(&bytes);
         };
-        if let Some(bytes) = self.client.try_read_for(reader, &file, offset, size as usize) {
+        if let Some(bytes) = cached.try_fill(&file, offset, len) {
             return answer(&file, reply, bytes);
         }
-        self.spawn(reply, |client, reply| async move {
-            let _request = file.kernel_pages().request().await;
-            let bytes = or_reply!(reply, client.read_for(reader, &file, offset, size as usize).await);
-            answer(&file, reply, bytes);
+        self.spawn(reply, |_, reply| async move {
+            match or_reply!(reply, cached.fill(&file, offset, len).await) {
+                Some(bytes) => answer(&file, reply, bytes),
+                // The kernel repeats a read-ahead, and most programs repeat any other read.
+                None => reply.error(Errno::INTR),
+            }
         });
     }
 
     pub(super) fn write(
         &self,
-        (handle, uid): (u64, u32),
+        (handle, Caller { uid, thread, .. }): (u64, Caller),
         offset: u64,
         how: kernel::HowToWrite,
         data: &[u8],
         reply: Reply,
     ) {
-        let file = or_bad_handle!(reply, self.files.get(handle));
+        let (file, cached) = or_bad_handle!(reply, self.open_file(handle));
         let to = match (how.appends, self.sharing) {
             (false, _) => Position::At(offset),
             (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
@@ -75,21 +87,21 @@ impl Adapter {
         let drops_capabilities = is_direct && self.client.may_have_capabilities(&file);
         // The kernel sends no `fsync` after a direct write.
         let syncs = how.syncs && is_direct && file.options().sync == SyncMode::None;
-        let answer = move |client: &Client,
-                           file: Arc<File>,
-                           reply: Reply,
-                           data: &[u8],
-                           result: Result<(), Error>| {
-            if let Err(error) = result {
-                return pages::fail_write(client, file, (offset, data.len() as u64), reply, errno(&error));
-            }
-            if !how.of_pages && !how.past_pages {
-                file.note_pages(offset, data.len() as u64, data);
-            }
-            file.kernel_pages().changed_up_to(offset + data.len() as u64);
-            // One request is far below 4 GiB.
-            reply.count(data.len() as u32);
+        // One request is far below 4 GiB.
+        let (count, end) = (data.len() as u32, offset + data.len() as u64);
+        // Returns what a successful write has to wait for.
+        let record = move |file: &File, cached: &Arc<CachedFile>, data: &[u8], result: Result<(), Error>| {
+            result.inspect_err(|_| cached.write_failed(offset..end, how.past_pages.then_some(thread)))?;
+            Ok::<_, Error>(match (how.of_pages, how.past_pages) {
+                (true, _) => None,
+                (false, true) => cached.changed(Change::Direct { end }),
+                (false, false) => {
+                    file.note_pages(offset, count.into(), data);
+                    cached.changed(Change::Write { offset, end, appends: how.appends })
+                }
+            })
         };
+        let waits_for_update = how.past_pages && cached.is_updating();
         let try_write = || match how.of_pages {
             true => self.client.try_write_pages(&file, offset, data),
             false => self.client.try_write_to(&file, to, data),
@@ -98,13 +110,23 @@ impl Adapter {
             && !drops_capabilities
             && !self.may_miss_privileges(uid, &file)
             && !syncs
+            && !waits_for_update
             && let Some(result) = try_write()
         {
-            return answer(&self.client, file, reply, data, result);
+            return match or_reply!(reply, record(&file, &cached, data, result)) {
+                None => reply.count(count),
+                Some(dropped) => self.spawn(reply, |_, reply| async move {
+                    dropped.await;
+                    reply.count(count);
+                }),
+            };
         }
         let data = data.to_vec();
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
-            let _request = file.kernel_pages().request().await;
+            if how.past_pages {
+                cached.until_updated().await;
+            }
+            let request = cached.request().await;
             let dropped = if drops { client.drop_privileges(&file).await } else { Ok(()) };
             let dropped = match dropped {
                 Ok(()) if drops_capabilities => client.drop_capabilities(&file).await,
@@ -119,7 +141,11 @@ impl Adapter {
                 Ok(()) if syncs => client.fsync(&file).await,
                 result => result,
             };
-            answer(&client, file.clone(), reply, &data, result);
+            drop(request);
+            if let Some(dropped) = or_reply!(reply, record(&file, &cached, &data, result)) {
+                dropped.await;
+            }
+            reply.count(count);
         });
     }
 
@@ -131,7 +157,7 @@ impl Adapter {
         mode: u32,
         reply: Reply,
     ) {
-        let file = or_bad_handle!(reply, self.files.get(handle));
+        let (file, cached) = or_bad_handle!(reply, self.open_file(handle));
         let flags = FallocateFlags::from_bits_retain(mode);
         let keep_size = flags.contains(FallocateFlags::KEEP_SIZE);
         let rest = flags - FallocateFlags::KEEP_SIZE;
@@ -146,7 +172,10 @@ impl Adapter {
         };
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
             let done = client.fallocate(&file, mode, offset, len).await;
-            file.kernel_pages().changed_up_to(if keep_size { 0 } else { offset.saturating_add(len) });
+            let end = if keep_size || done.is_err() { 0 } else { offset.saturating_add(len) };
+            if let Some(dropped) = cached.changed(Change::Allocate { end }) {
+                dropped.await;
+            }
             answer_nothing(reply, done);
         });
     }
@@ -173,11 +202,14 @@ impl Adapter {
     pub(super) fn copy_range(&self, uid: u32, from: (u64, u64), to: (u64, u64), len: u64, reply: Reply) {
         let (from_offset, to_offset) = (from.1, to.1);
         let from = or_bad_handle!(reply, self.files.get(from.0));
-        let to = or_bad_handle!(reply, self.files.get(to.0));
+        let (to, cached) = or_bad_handle!(reply, self.open_file(to.0));
         self.spawn_change((uid, Some(to.clone())), reply, move |client, reply| async move {
             let len = len.min(MOST_COPIED_BYTES);
             let copied = or_reply!(reply, client.copy_range(&from, from_offset, &to, to_offset, len).await);
-            to.kernel_pages().changed_up_to(to_offset + copied);
+            let end = if copied == 0 { 0 } else { to_offset + copied };
+            if let Some(dropped) = cached.changed(Change::Direct { end }) {
+                dropped.await;
+            }
             // The count is far below 4 GiB, so both of the kernel's reply formats have the same bytes.
             reply.count(copied as u32);
         });

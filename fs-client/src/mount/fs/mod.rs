@@ -11,24 +11,23 @@ use wire::id::Ino;
 use wire::meta::{Attr, MAX_NAME_BYTES, NewInode};
 
 use super::by_name::ByName;
-use super::caching::{CachedFiles, Validity};
+use super::caching::Validity;
 use super::changes::{self, WatchHandle};
 use super::convert::{self, errno, name};
 use super::dir::DirHandle;
 use super::guards::{self, ProcessTrees};
 use super::handles::Handles;
 use super::handover;
-use super::kernel::{Handler, InitOptions, Interrupts, Notifier, Operation, Reply, Request};
+use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
-use super::pages;
 use super::removed::Removed;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
 use super::xattrs::is_neither;
 use crate::client::guards::{Scope, inherit};
-use crate::client::{Client, File};
+use crate::client::{Client, File, PageCache};
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -64,7 +63,8 @@ pub(crate) struct Adapter {
     by_name: Arc<ByName>,
     lookups: Arc<Lookups>,
     removed: Arc<Removed>,
-    cached: Arc<CachedFiles>,
+    pub(super) pages: Arc<PageCache>,
+    pub(super) kernel: Arc<KernelPages>,
     shared_memory: Arc<SharedMemoryFiles>,
     pub(super) files: Arc<Handles<File>>,
     pub(super) process_trees: Arc<ProcessTrees>,
@@ -132,11 +132,13 @@ impl Adapter {
     /// `takes_delegations`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
     pub(crate) fn new(client: Client, root: Ino, takes_delegations: bool) -> Self {
         let sharing = client.sharing();
-        let interrupts = Arc::<Interrupts>::default();
+        let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::<KernelPages>::default());
         if sharing == Sharing::Shared {
             client.take_leases(takes_delegations);
         }
         Self {
+            pages: Arc::new(PageCache::new(client.clone(), kernel.clone())),
+            kernel,
             client,
             root,
             sharing,
@@ -148,7 +150,6 @@ impl Adapter {
             by_name: Arc::default(),
             lookups: Arc::default(),
             removed: Arc::default(),
-            cached: Arc::default(),
             shared_memory: Arc::default(),
             files: Arc::default(),
             process_trees: Arc::default(),
@@ -169,9 +170,8 @@ impl Adapter {
         InitOptions {
             max_write: MAX_WRITE_BYTES,
             max_background: max_background.max(64),
-            // On a sole mount this would only drop what the kernel itself has just written, and a
-            // page read again while it is being written comes back old: four processes on one
-            // SQLite database with a write-ahead log damaged it.
+            // The kernel then asks before each read. On an exclusive mount it would only drop pages that it has just
+            // written, and a page that is reread during its write comes back old.
             drops_pages: self.sharing == Sharing::Shared,
             // On an exclusive mount the kernel sees all lock holders.
             asks_for_locks: self.sharing == Sharing::Shared,
@@ -246,11 +246,11 @@ impl Adapter {
     ) where
         F: Future<Output = Result<Attr, Error>> + Send + 'static,
     {
-        let root = self.root;
+        let (root, pages) = (self.root, self.pages.clone());
         self.spawn(reply, |client, reply| {
             let found = work(client);
             async move {
-                match found.await {
+                match found.await.inspect(|attr| pages.show(attr)) {
                     Ok(attr) => valid.entry(root, reply, &attr),
                     Err(error) => reply.error(number(&error)),
                 }
@@ -280,14 +280,14 @@ impl Adapter {
 }
 
 impl Handler for Adapter {
-    fn begin(&self, maps_direct: bool, forgets: Option<Notifier>) {
+    fn begin(&self, kernel: Notifier, maps_direct: bool, invalidates: bool) {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
-        if let Some(kernel) = forgets.filter(|_| self.sharing == Sharing::Shared) {
-            let refresh = pages::refresh(self.client.clone(), kernel.clone(), self.files.clone());
-            let mut ending = self.ending.subscribe();
+        self.kernel.notifier.get_or_init(|| kernel.clone());
+        if invalidates && self.sharing == Sharing::Shared {
+            let (pages, mut ending) = (self.pages.clone(), self.ending.subscribe());
             self.client.runtime().spawn(async move {
                 tokio::select! {
-                    () = refresh => {}
+                    () = pages.keep_leases() => {}
                     _ = ending.wait_for(|is_ending| *is_ending) => {}
                 }
             });
@@ -328,8 +328,8 @@ impl Adapter {
         let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
         match request.operation {
             O::Lookup { name } => self.lookup(caller, ino, name, reply),
-            O::GetAttr { .. } | O::StatX => self.getattr(ino, &request.operation, reply),
-            O::SetAttr(set) => self.setattr((ino, request.uid), set, reply),
+            O::GetAttr { .. } | O::StatX => self.getattr(caller, ino, &request.operation, reply),
+            O::SetAttr(set) => self.setattr(caller, ino, set, reply),
             O::ReadLink => {
                 self.spawn(reply, |client, reply| async move {
                     answer_data(reply, client.readlink(ino).await);
@@ -382,9 +382,7 @@ impl Adapter {
             O::Read { handle, offset, size, past_pages, .. } => {
                 self.read(handle, offset, size, past_pages, reply)
             }
-            O::Write { handle, offset, data, how } => {
-                self.write((handle, request.uid), offset, how, data, reply)
-            }
+            O::Write { handle, offset, data, how } => self.write((handle, caller), offset, how, data, reply),
             O::StatFs => self.statfs(ino, reply),
             O::Release { handle } => self.release(handle, reply),
             O::Fsync { handle } => {

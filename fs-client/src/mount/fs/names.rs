@@ -1,14 +1,12 @@
 //! Requests about directory entries and attributes.
 
-use std::time::Duration;
-
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{Attr, AttrChanges, FileKind, KernelCheck, RenameMode};
 
 use super::Adapter;
-use crate::client::Client;
+use crate::client::{Change, Client};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::Validity;
@@ -16,7 +14,7 @@ use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
 use crate::mount::lent::LookupKind;
 use crate::mount::lookups::{Caller, PendingLookup};
-use crate::mount::{changes, pages, sqlite};
+use crate::mount::{changes, sqlite};
 
 impl Adapter {
     /// Replies through `answer` with attributes from the client's cache.
@@ -85,6 +83,7 @@ impl Adapter {
                     Some(Some(attr)) if !is_watch => {
                         note(attr.ino);
                         pending.found(Some(&attr));
+                        self.pages.show(&attr);
                         return self.tell_known(&attr, LookupKind::ByName, |valid| {
                             valid.entry(self.root, reply, &attr)
                         });
@@ -110,23 +109,28 @@ impl Adapter {
         }
     }
 
-    pub(super) fn getattr(&self, ino: Ino, asked: &Operation<'_>, reply: Reply) {
+    pub(super) fn getattr(&self, caller: Caller, ino: Ino, asked: &Operation<'_>, reply: Reply) {
         let (valid, extended) = (self.valid(ino), matches!(asked, Operation::StatX));
-        let is_for_pages =
-            self.sharing == Sharing::Shared && matches!(asked, Operation::GetAttr { for_itself: true });
-        let answer = move |client: &Client, valid: Validity, reply, attr| {
-            let is_in_doubt = is_for_pages && client.is_mtime_in_doubt(ino);
-            valid.attr(extended, reply, &if is_in_doubt { pages::by_last_change(attr) } else { attr });
-        };
-        let pages = is_for_pages.then(|| self.client.kernel_pages(ino)).flatten();
-        let is_stale = |attr: &Attr| pages.as_ref().is_some_and(|pages| pages.are_stale(attr));
-        let known = self.client.known_inode(ino);
-        if let Some(attr) = known.as_ref().filter(|attr| !is_stale(attr)) {
-            return self.tell_known(attr, LookupKind::ByNumber, |valid| {
-                answer(&self.client, valid, reply, attr.clone())
-            });
+        if self.sharing == Sharing::Shared
+            && matches!(asked, Operation::GetAttr { for_itself: true })
+            && let Some(cached) = self.pages.get(ino)
+        {
+            return match cached.try_start_read() {
+                Some(attr) => valid.attr(false, reply, &attr),
+                None => self.spawn(reply, |_, reply| async move {
+                    let attr = or_reply!(reply, cached.start_read().await);
+                    valid.attr(false, reply, &attr);
+                }),
+            };
         }
-        let removed = self.removed.clone();
+        let known = self.client.known_inode(ino);
+        let is_shown =
+            |attr: &&Attr| self.pages.show_if_closed(attr).is_none_or(|file| file.try_show(attr.size));
+        if let Some(attr) = known.as_ref().filter(is_shown) {
+            return self.tell_known(attr, LookupKind::ByNumber, |valid| valid.attr(extended, reply, attr));
+        }
+        let (removed, pages) = (self.removed.clone(), self.pages.clone());
+        let is_fetching = self.kernel.is_fetching(caller.thread);
         self.spawn(reply, |client, reply| async move {
             let found = match known {
                 Some(attr) => Ok(attr),
@@ -134,10 +138,12 @@ impl Adapter {
             };
             match found {
                 Ok(attr) => {
-                    if let Some(pages) = pages.filter(|pages| pages.are_stale(&attr)) {
-                        pages::drop_stale(reply.notifier(), &pages, &attr).await;
+                    if is_fetching {
+                        pages.show(&attr);
+                    } else if let Some(cached) = pages.show_if_closed(&attr) {
+                        or_reply!(reply, cached.show(attr.size).await);
                     }
-                    answer(&client, valid, reply, attr);
+                    valid.attr(extended, reply, &attr);
                 }
                 Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
                     Some(left) => valid.attr(extended, reply, &left),
@@ -178,7 +184,7 @@ impl Adapter {
         });
     }
 
-    pub(super) fn setattr(&self, (ino, uid): (Ino, u32), set: SetAttr, reply: Reply) {
+    pub(super) fn setattr(&self, caller: Caller, ino: Ino, set: SetAttr, reply: Reply) {
         let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
         let changes = AttrChanges {
@@ -189,21 +195,22 @@ impl Adapter {
             atime: atime.map(convert::set_time),
             mtime: mtime.map(convert::set_time),
         };
-        let (sharing, valid) = (self.sharing, self.valid(ino));
-        self.spawn_change((uid, file.clone()), reply, move |client, reply| async move {
+        let (sharing, valid, pages) = (self.sharing, self.valid(ino), self.pages.clone());
+        let cleans_up =
+            size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
+        self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
             let done = match (sharing, file) {
+                _ if cleans_up => client.getattr(ino).await,
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
                 (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
                 (Sharing::Shared, None) => client.setattr(ino, changes).await,
             };
-            match done {
-                Ok(attr) if sharing == Sharing::Shared && client.is_in_use(ino) => {
-                    client.kernel_pages(ino).inspect(|pages| pages.size_shown(attr.size));
-                    reply.attr(Duration::ZERO, &pages::after_setattr(attr));
-                }
-                Ok(attr) => reply.attr(valid.of(attr.kind), &attr),
-                Err(error) => reply.error(errno(&error)),
+            let attr = or_reply!(reply, done);
+            let change = Change::Attributes { size: attr.size, truncates: size.is_some() && !cleans_up };
+            if let Some(dropped) = pages.show_if_closed(&attr).and_then(|file| file.changed(change)) {
+                dropped.await;
             }
+            reply.attr(valid.of(attr.kind), &attr);
         });
     }
 

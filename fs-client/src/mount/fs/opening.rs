@@ -11,10 +11,10 @@ use wire::meta::{Access, FileKind, LockKind, LockRange, NewInode};
 use wire::status::FsError;
 
 use super::Adapter;
-use crate::client::{Client, Created, File, Found};
+use crate::client::{Client, Created, File, Found, PageCache};
 use crate::config::Sharing;
 use crate::error::Error;
-use crate::mount::caching::{CachedFiles, Validity, may_stream, open_flags};
+use crate::mount::caching::{Validity, may_stream, open_flags};
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
@@ -27,7 +27,7 @@ const FMODE_EXEC: u32 = 0x20;
 struct Opener {
     client: Client,
     files: Arc<Handles<File>>,
-    cached: Arc<CachedFiles>,
+    pages: Arc<PageCache>,
     valid: Validity,
     /// The mount's sharing, and whether the kernel can map a file that is read past its pages.
     caching: (Sharing, bool),
@@ -38,12 +38,13 @@ impl Opener {
     /// Decides how the kernel caches a new handle, and numbers the handle.
     fn register(&self, file: Arc<File>) -> (u64, OpenFlags) {
         let mut flags = open_flags(file.options(), self.caching);
+        let is_kept = self.pages.opened(&file, !self.is_mappable_for_writing && !file.options().direct);
         if self.caching.0 == Sharing::Sole {
             return (self.files.insert(file), flags);
         }
         if self.is_mappable_for_writing {
             file.hash_pages();
-        } else if !file.options().direct && self.cached.is_current(&file) {
+        } else if is_kept {
             flags |= OPEN_KEEP_CACHE;
         } else if may_stream(self.caching) && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
@@ -54,7 +55,7 @@ impl Opener {
     fn opened(&self, file: Arc<File>, reply: Reply) {
         let (handle, flags) = self.register(file);
         if !reply.opened(handle, flags) {
-            self.abandon(self.files.remove(handle));
+            self.unregister(handle);
         }
     }
 
@@ -62,11 +63,16 @@ impl Opener {
         let is_write_only = file.options().write && !self.is_mappable_for_writing;
         // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
         let direct = is_write_only && !file.options().append && may_stream(self.caching);
+        self.pages.show(&attr);
         let (handle, flags) = self.register(file);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
         if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {
-            self.abandon(self.files.remove(handle));
+            self.unregister(handle);
         }
+    }
+
+    fn unregister(&self, handle: u64) {
+        self.abandon(self.files.remove(handle).inspect(|file| self.pages.closed(file.ino(), false)));
     }
 
     /// Closes a file that no process gets.
@@ -90,7 +96,7 @@ impl Adapter {
         Opener {
             client: self.client.clone(),
             files: self.files.clone(),
-            cached: self.cached.clone(),
+            pages: self.pages.clone(),
             valid: self.valid,
             caching: (self.sharing, self.maps_direct.load(Ordering::Relaxed)),
             is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,
@@ -101,10 +107,9 @@ impl Adapter {
         let (opener, options) = (self.opener(flags), convert::open_options(flags));
         let is_shared = self.sharing == Sharing::Shared;
         let access = if flags & FMODE_EXEC != 0 && is_shared { Access::Execute } else { options.access() };
-        let is_claimed = is_shared && self.shared_memory.has(ino);
+        let is_claimed = is_shared && options.write && self.shared_memory.has(ino);
         if access == Access::Read
             && !options.truncate
-            && !is_claimed
             && let Some(file) = self.client.try_open(access, ino, options)
         {
             return opener.opened(file, reply);
@@ -159,9 +164,7 @@ impl Adapter {
 
     pub(super) fn release(&self, handle: u64, reply: Reply) {
         let file = or_bad_handle!(reply, self.files.remove(handle));
-        if self.sharing == Sharing::Shared {
-            self.cached.closed(&file);
-        }
+        self.pages.closed(file.ino(), true);
         if self.client.try_release(&file) {
             return reply.ok();
         }
@@ -172,7 +175,6 @@ impl Adapter {
         let file = or_bad_handle!(reply, self.files.get(handle));
         self.client.note_flush(&file);
         let written = file.options().write && !self.client.is_flushed(&file);
-        self.client.note_close(&file);
         // Closing any descriptor of a file releases all of the process's range locks on it.
         let locks = self.client.may_hold(file.ino(), LockKind::Range, owner);
         if !written && !locks && !self.client.has_locks(&file) {

@@ -79,7 +79,8 @@ impl Adapter {
             // Caches.
             lent: _,
             same_call: _,
-            cached: _,
+            pages: _,
+            kernel: _,
         } = self;
         let (process_trees, guards) = process_trees.save(attachments)?;
         let mut in_use = InUse { files: Vec::new(), guards };
@@ -96,12 +97,7 @@ impl Adapter {
             process_trees,
             by_name: by_name.save(),
             removed: attachments.encode(&removed.save())?,
-            shared_memory: in_use
-                .files
-                .iter()
-                .map(|file| file.ino())
-                .filter(|ino| shared_memory.has(*ino))
-                .collect(),
+            shared_memory: shared_memory.save(),
         })
     }
 
@@ -125,6 +121,7 @@ impl Adapter {
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
         let adapter = Adapter::new(client.clone(), root, takes_delegations);
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
+        adapter.files.all().iter().for_each(|file| adapter.pages.adopt(file));
         adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;
         adapter.watches.restore(watches, |watch| WatchHandle::restore(&watch, attachments).map(Arc::new))?;
         adapter.process_trees.restore(process_trees, &in_use.guards, attachments)?;

@@ -151,12 +151,16 @@ impl Mount {
             }
             let is_invalidating = self.server.is_invalidating();
             self.server.admit(|queued| match queued.operation {
-                // A handler may wait for a call that this process makes on its own mount.
-                _ if !is_idle && is_own_thread(queued.pid) => true,
+                // A handler or an invalidation may wait for a call that this process makes on its own mount.
+                _ if (!is_idle || is_invalidating) && is_own_thread(queued.pid) => true,
                 // A request for a lock waits for the release of a closed file.
                 Operation::Release { .. } => true,
                 // An invalidation waits for locked pages.
                 Operation::Read { .. } => is_invalidating && changes::watched(queued.node).is_none(),
+                // The kernel takes no size while one of these is in progress.
+                Operation::SetAttr(_) | Operation::FAllocate { .. } | Operation::CopyRange { .. } => {
+                    is_invalidating
+                }
                 // Another machine could append between the parts of a write once the lease is released.
                 Operation::Write { .. } => is_invalidating || appending.contains(&Ino(queued.node)),
                 _ => false,

@@ -150,6 +150,7 @@ impl Successor {
 
         let client = adapter.client.clone();
         client.enter_session();
+        adapter.kernel.point.get_or_init(|| point.clone());
         adapter.handovers.inherit(server.take_over(request));
         adapter.wake_pollers(&server.notifier());
         server.resume(client.runtime());

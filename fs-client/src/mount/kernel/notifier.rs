@@ -1,6 +1,7 @@
 //! Notifications to the kernel.
 
 use std::io::IoSlice;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::abi::{self, OUT_HEAD, Output};
@@ -22,13 +23,10 @@ impl Notifier {
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0));
     }
 
-    /// The same, and the kernel drops the inode's pages. It blocks while one of them is locked or being written back.
-    pub(in crate::mount) fn forget_pages(&self, node: u64) {
-        self.forget_range(node, 0, 0);
-    }
-
-    /// The same for the pages that overlap a range. Length 0 reaches to the end of the file.
-    pub(in crate::mount) fn forget_range(&self, node: u64, offset: u64, len: u64) {
+    /// The same, and the kernel drops the pages in a range. It blocks while one of them is locked or being written back.
+    pub(in crate::mount) fn forget_pages(&self, node: u64, range: Range<u64>) {
+        // Length 0 reaches to the end of the file.
+        let (offset, len) = (range.start, if range.end == u64::MAX { 0 } else { range.end - range.start });
         let _running = self.0.gate.invalidation();
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(offset).u64(len));
     }

@@ -19,9 +19,9 @@ use super::request::{Malformed, Operation, Request};
 /// Handles requests. The request threads call it, so it must not block.
 pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
     /// Called after the handshake, before the first request. `maps_direct` means that the kernel can map a file that is
-    /// open for direct I/O, and that it drops pages after a direct write. `forgets` is set if the kernel invalidates
-    /// attributes reliably.
-    fn begin(&self, maps_direct: bool, forgets: Option<Notifier>);
+    /// open for direct I/O, and that it drops pages after a direct write. `invalidates` means that the kernel
+    /// invalidates attributes reliably.
+    fn begin(&self, kernel: Notifier, maps_direct: bool, invalidates: bool);
 
     /// Answers a request, now or later.
     fn handle(&self, request: &Request<'_>, reply: Reply);
@@ -98,8 +98,8 @@ impl Dispatcher {
     }
 
     pub(super) fn begin(&self) {
-        let forgets = self.agreed.reliable_invalidation.then(|| self.notifier());
-        self.handler.begin(self.agreed.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP), forgets);
+        let maps_direct = self.agreed.flags.contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+        self.handler.begin(self.notifier(), maps_direct, self.agreed.reliable_invalidation);
     }
 
     pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {

@@ -1,0 +1,396 @@
+//! Drops the kernel's pages of one open file, and corrects its size, before a reply.
+//!
+//! 1. A request that holds a locked page never waits for the turn, and waits only a limited time for the kernel.
+
+use std::io;
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
+use wire::meta::Attr;
+
+use super::mirror::{Change, Mirror, Purge, page_start};
+use super::{Kernel, Probe};
+use crate::client::api::{Client, Reader};
+use crate::client::file::{Content, File, Inode};
+use crate::config::Sharing;
+use crate::error::Error;
+use crate::locked;
+
+/// A read waits at most so long for the kernel to take a new size.
+const CORRECTION_LIMIT: Duration = Duration::from_secs(60);
+/// The pause between two checks of the kernel's size.
+const POLL_PERIOD: Duration = Duration::from_millis(1);
+/// The waits of a read that ends early for the kernel to lower its size, in milliseconds.
+const LOWERING_WAITS_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 160, 250, 250];
+/// A change waits so long for a page that another request has locked.
+const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
+
+/// The kernel's cache of one open file.
+#[derive(Debug)]
+pub(crate) struct CachedFile {
+    client: Client,
+    kernel: Arc<dyn Kernel>,
+    inode: Arc<Inode>,
+    mirror: Mutex<Mirror>,
+    /// Held during an update. New changes wait for it, because the kernel takes no size while one is in progress.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Shared by the requests that wait for the network, and for which the kernel may have locked a page.
+    requests: RwLock<()>,
+    /// The reads that are waiting to start.
+    waiting_reads: AtomicUsize,
+    /// The thread whose direct write has just failed.
+    failed_writer: Mutex<Option<u32>>,
+}
+
+impl CachedFile {
+    pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, mirror: Mirror) -> Self {
+        let (turn, requests, waiting_reads, failed_writer) = Default::default();
+        Self {
+            client,
+            kernel,
+            inode,
+            mirror: Mutex::new(mirror),
+            turn,
+            requests,
+            waiting_reads,
+            failed_writer,
+        }
+    }
+
+    pub(super) fn mirror(&self) -> MutexGuard<'_, Mirror> {
+        locked(&self.mirror)
+    }
+
+    fn is_shared(&self) -> bool {
+        self.client.sharing() == Sharing::Shared
+    }
+
+    /// Runs work that blocks in the kernel.
+    async fn blocking<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&CachedFile) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let file = self.clone();
+        self.client.runtime().spawn_blocking(move || work(&file)).await.map_err(|_| Error::Stopping)
+    }
+
+    /// Counts a read or write while it waits for the network.
+    pub(crate) async fn request(&self) -> RwLockReadGuard<'_, ()> {
+        self.requests.read().await
+    }
+
+    /// Waits for those that are under way. A thread that waits for a locked page in the kernel cannot be killed.
+    async fn until_unlocked(&self) {
+        drop(self.requests.write().await);
+    }
+
+    /// Whether a new change has to wait for [`CachedFile::until_updated`].
+    pub(crate) fn is_updating(&self) -> bool {
+        self.turn.try_lock().is_err()
+    }
+
+    pub(crate) async fn until_updated(&self) {
+        drop(self.turn.lock().await);
+    }
+
+    /// The attributes for the request that precedes a read, if the read may start at once.
+    pub(crate) fn try_start_read(&self) -> Option<Attr> {
+        let (attr, content) = self.client.known_content(&self.inode)?;
+        self.mirror().may_read(&content, Instant::now()).then_some(attr)
+    }
+
+    /// The same after any update that the read needs.
+    pub(crate) async fn start_read(self: &Arc<Self>) -> Result<Attr, Error> {
+        self.waiting_reads.fetch_add(1, Ordering::SeqCst);
+        let attr = self.update_for_read().await;
+        self.waiting_reads.fetch_sub(1, Ordering::SeqCst);
+        attr
+    }
+
+    async fn update_for_read(self: &Arc<Self>) -> Result<Attr, Error> {
+        let mut turn = None;
+        loop {
+            let (attr, content) = self.client.content(&self.inode).await?;
+            if self.mirror().may_read(&content, Instant::now()) {
+                return Ok(attr);
+            }
+            match turn.or_else(|| self.turn.clone().try_lock_owned().ok()) {
+                Some(turn) => return self.update(turn, attr.size, Some(content)).await.map(|()| attr),
+                // The running update may be for a newer content.
+                None => turn = Some(self.turn.clone().lock_owned().await),
+            }
+        }
+    }
+
+    /// [`Content::foreign_writes`] for a size from any reply.
+    fn foreign_writes(&self, size: u64) -> Option<u64> {
+        let progress = self.inode.state().progress();
+        (size <= progress.size).then_some(progress.foreign_writes)
+    }
+
+    pub(super) fn show_or_void(&self, size: u64) {
+        if !self.mirror().show(size) && self.is_shared() {
+            self.kernel.void_replies(self.inode.ino);
+        }
+    }
+
+    /// Records the size for a `stat`. Returns false if that needs [`CachedFile::show`].
+    pub(crate) fn try_show(&self, size: u64) -> bool {
+        let foreign_writes = self.foreign_writes(size);
+        let mut mirror = self.mirror();
+        if self.is_shared() {
+            return mirror.reaches(size, foreign_writes) && mirror.show(size);
+        }
+        mirror.show(size);
+        true
+    }
+
+    /// Raises the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
+    pub(crate) async fn show(self: &Arc<Self>, size: u64) -> Result<(), Error> {
+        if self.try_show(size) {
+            Ok(())
+        } else {
+            self.update(self.turn.clone().lock_owned().await, size, None).await
+        }
+    }
+
+    /// Gives the kernel a size, and the pages of `content` if a read is waiting.
+    async fn update(
+        self: &Arc<Self>,
+        turn: OwnedMutexGuard<()>,
+        size: u64,
+        content: Option<Content>,
+    ) -> Result<(), Error> {
+        self.until_unlocked().await;
+        let begun = Instant::now();
+        let limit = if content.is_some() { CORRECTION_LIMIT } else { Duration::ZERO };
+        let corrected =
+            self.blocking(move |file| file.correct(size, content.as_ref(), begun + limit)).await?;
+        drop(turn);
+        match (corrected, content) {
+            (Ok(()), Some(content)) => self.mirror().size_is_right(&content),
+            (Ok(()), None) => {}
+            (Err(error), None) => tracing::debug!(%error, "could not raise the kernel's size of a file"),
+            (Err(error), Some(_)) => {
+                let (what, waited_ms) =
+                    ("the kernel to take a file's size".to_owned(), begun.elapsed().as_millis());
+                return Err(Error::Deadline { what, waited_ms: waited_ms as u64, last: error.to_string() });
+            }
+        }
+        Ok(())
+    }
+
+    fn correct(&self, mut size: u64, content: Option<&Content>, deadline: Instant) -> io::Result<()> {
+        let foreign_writes =
+            content.map_or_else(|| self.foreign_writes(size), |content| content.foreign_writes);
+        let has_size = {
+            // A write that was in progress may have ended since.
+            let (mirror, progress) = (self.mirror(), self.inode.state().progress());
+            size = if foreign_writes == Some(progress.foreign_writes) { progress.size } else { size };
+            mirror.has_size(size, foreign_writes)
+        };
+        if has_size {
+            self.drop_stale_pages(size, content);
+            return Ok(());
+        }
+        let Some(probe) = self.probe() else {
+            // A drop would void the reply. The kernel drops its pages itself when it takes a new size.
+            let is_new = self.mirror().allowed() != size;
+            self.mirror().assume(size);
+            if !is_new {
+                self.drop_stale_pages(size, content);
+            }
+            return Ok(());
+        };
+        let mut has_fetched = false;
+        loop {
+            self.drop_stale_pages(size, content);
+            if self.measure(&*probe)? == size {
+                return Ok(());
+            }
+            if std::mem::replace(&mut has_fetched, true) {
+                if Instant::now() >= deadline {
+                    return Err(io::Error::other("a write to the file is in progress"));
+                }
+                std::thread::sleep(POLL_PERIOD);
+            }
+            size = probe.fetch().recv().map_err(io::Error::other)??;
+        }
+    }
+
+    fn probe(&self) -> Option<Box<dyn Probe + '_>> {
+        let probe = self.kernel.probe(self.inode.ino);
+        probe.inspect_err(|error| tracing::debug!(%error, "could not open a file through the mount")).ok()
+    }
+
+    /// Returns the kernel's size. No reply changes the bounds meanwhile.
+    fn measure(&self, probe: &dyn Probe) -> io::Result<u64> {
+        let mut mirror = self.mirror();
+        self.kernel.void_replies(self.inode.ino);
+        let size = probe.size()?;
+        mirror.measured(size, Instant::now());
+        Ok(size)
+    }
+
+    /// Drops all pages if they are older than `content`, or if the kernel may not take `size` with them.
+    fn drop_stale_pages(&self, size: u64, content: Option<&Content>) {
+        let purge = {
+            let mut mirror = self.mirror();
+            if mirror.show(size) && content.is_none_or(|content| mirror.are_pages_current(content)) {
+                return;
+            }
+            mirror.purge(0, size)
+        };
+        self.kernel.drop_pages(self.inode.ino, 0..u64::MAX);
+        self.mirror().purged(purge, content);
+    }
+
+    /// Renews the lease, and drops the pages if another client has written.
+    pub(super) async fn renew(self: &Arc<Self>) -> Result<(), Error> {
+        if !self.mirror().has_pages() {
+            return Ok(());
+        }
+        let (_, content) = self.client.content(&self.inode).await?;
+        // A waiting read drops the pages too, and without a probe it depends on its reply.
+        if !self.mirror().lack_foreign_writes(&content) || self.waiting_reads.load(Ordering::SeqCst) > 0 {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        self.until_unlocked().await;
+        self.blocking(move |file| {
+            let size = file.mirror().allowed();
+            file.drop_stale_pages(size, Some(&content));
+        })
+        .await
+    }
+
+    /// The data for a read into the pages, if memory has it and the reply need not wait. Every such read calls this
+    /// first.
+    pub(crate) fn try_fill(&self, file: &Arc<File>, offset: u64, len: usize) -> Option<Bytes> {
+        self.mirror().fill(offset.saturating_add(len as u64));
+        let bytes = self.client.try_read_for(Reader::Plain, file, offset, len)?;
+        (bytes.len() == len || self.mirror().may_pad(offset + bytes.len() as u64)).then_some(bytes)
+    }
+
+    /// The same in any case. The kernel pads a short reply with zeros, so such a reply waits until the kernel's size
+    /// has fallen. Returns `None` if it does not fall: a write that waits for one of these pages prevents that.
+    pub(crate) async fn fill(
+        self: &Arc<Self>,
+        file: &Arc<File>,
+        offset: u64,
+        len: usize,
+    ) -> Result<Option<Bytes>, Error> {
+        let mut waits = LOWERING_WAITS_MS.into_iter().map(Duration::from_millis);
+        loop {
+            let request = self.request().await;
+            let bytes = self.client.read_for(Reader::Plain, file, offset, len).await?;
+            drop(request);
+            let end = offset + bytes.len() as u64;
+            if bytes.len() == len || self.mirror().may_pad(end) {
+                return Ok(Some(bytes));
+            }
+            if self.inode.state().size() > end {
+                continue;
+            }
+            let Some(wait) = waits.next() else { return Ok(None) };
+            let _turn = self.turn.try_lock().ok();
+            if let Err(error) = self.blocking(move |file| file.lower_size(end, wait)).await? {
+                tracing::debug!(%error, "could not lower the kernel's size of a file");
+            }
+            if self.mirror().may_pad(end) {
+                return Ok(Some(bytes));
+            }
+        }
+    }
+
+    fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
+        let Some(probe) = self.probe() else {
+            // A truncation through this kernel ends meanwhile. Otherwise the short reply lowers the size.
+            std::thread::sleep(wait);
+            if self.inode.state().size() <= end {
+                self.mirror().assume_at_most(end);
+            }
+            return Ok(());
+        };
+        // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
+        let (until, mut fetch) = (Instant::now() + wait, None);
+        loop {
+            if probe.size()? > end {
+                fetch.get_or_insert_with(|| probe.fetch());
+            } else {
+                self.measure(&*probe)?;
+            }
+            if self.mirror().may_pad(end) || Instant::now() >= until {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_PERIOD);
+        }
+    }
+
+    /// Records a change that has succeeded. Its reply has to wait for the result.
+    pub(crate) fn changed(
+        self: &Arc<Self>,
+        change: Change,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let progress = self.inode.state().progress();
+        let mut mirror = self.mirror();
+        let purge = mirror.changed(change, progress, Instant::now())?;
+        if !self.is_shared() && !matches!(change, Change::Direct { .. }) {
+            // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
+            return None;
+        }
+        let file = self.clone();
+        Some(async move {
+            if let Err(error) = file.blocking(move |file| file.drop_for(change, purge)).await {
+                tracing::debug!(%error, "could not drop the last pages of a file");
+            }
+        })
+    }
+
+    /// Rule 1. The kernel keeps the last page of a write locked until the reply, if it lacks the rest of that page.
+    fn drop_for(&self, change: Change, purge: Purge) {
+        let (ino, from) = (self.inode.ino, purge.from);
+        let last =
+            if let Change::Write { end, .. } = change { page_start(end - 1).max(from) } else { u64::MAX };
+        for (range, patience) in [(from..last, LOCKED_PAGE_WAIT), (last..u64::MAX, Duration::ZERO)] {
+            if !range.is_empty() {
+                self.kernel.drop_unlocked_pages(ino, range, patience);
+            }
+        }
+        self.mirror().purged(purge, None);
+    }
+
+    /// Records a failed write before its reply, and drops the pages into which the kernel has copied its data.
+    /// `direct_writer` is the thread of a write past the pages.
+    pub(crate) fn write_failed(self: &Arc<Self>, range: Range<u64>, direct_writer: Option<u32>) {
+        self.mirror().write_failed();
+        if direct_writer.is_some() {
+            *locked(&self.failed_writer) = direct_writer;
+        }
+        let file = self.clone();
+        self.client.runtime().spawn(async move {
+            file.until_unlocked().await;
+            if let Err(error) = file.blocking(|file| file.kernel.drop_pages(file.inode.ino, range)).await {
+                tracing::debug!(%error, "could not drop the pages of a failed write");
+            }
+        });
+    }
+
+    /// A thread's call is about to write or to truncate.
+    pub(crate) fn begin_change(&self, thread: u32) {
+        locked(&self.failed_writer).take_if(|writer| *writer == thread);
+    }
+
+    /// Whether a truncation is the kernel's own. After a failed direct write, the kernel truncates the file to the size
+    /// that it knows. Other clients may have written past that size.
+    pub(crate) fn is_cleanup(&self, thread: u32, size: u64) -> bool {
+        let sizes = self.mirror().sizes();
+        locked(&self.failed_writer).take_if(|writer| *writer == thread).is_some()
+            && sizes.with(size) == sizes
+            && self.is_shared()
+    }
+}

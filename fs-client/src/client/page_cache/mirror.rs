@@ -1,0 +1,413 @@
+//! What the kernel may have of one open file. It does no I/O: the caller passes in the replies and the time.
+//!
+//! The kernel ignores the size in a reply that crosses another reply, a write or a notification. The mirror therefore
+//! keeps bounds of the kernel's size, which only a measurement narrows.
+//!
+//! 1. A read starts only with the current size and pages (`a_read_waits_for_the_size_and_the_pages`).
+//! 2. A page is padded only past the upper bound (`a_page_is_padded_only_past_the_largest_size`).
+//! 3. The size rises only after the page at the old end is dropped (`the_last_page_goes_before_the_size_rises`).
+
+use std::time::{Duration, Instant};
+
+use crate::client::file::{Content, ContentToken, Progress};
+
+/// A thread applies a reply within this time. It does so when it runs again.
+pub(super) const APPLIED_WITHIN: Duration = Duration::from_millis(120);
+/// A read that has started goes on within this time.
+const READ_WITHIN: Duration = Duration::from_secs(1);
+
+fn page_bytes() -> u64 {
+    rustix::param::page_size() as u64
+}
+
+pub(super) fn page_start(offset: u64) -> u64 {
+    offset - offset % page_bytes()
+}
+
+/// The smallest and the largest size that the kernel may have, now or when it has applied the replies so far.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Bounds {
+    low: u64,
+    high: u64,
+}
+
+impl Bounds {
+    pub(super) const UNKNOWN: Bounds = Bounds { low: 0, high: u64::MAX };
+
+    pub(super) fn exactly(size: u64) -> Bounds {
+        Bounds { low: size, high: size }
+    }
+
+    pub(super) fn with(self, size: u64) -> Bounds {
+        Bounds { low: self.low.min(size), high: self.high.max(size) }
+    }
+}
+
+/// An operation of this kernel that has succeeded. The kernel applies its effect on the size without a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Change {
+    /// A write through the pages. The offset of an append is where the kernel expects the data.
+    Write { offset: u64, end: u64, appends: bool },
+    /// A write past the pages, or a copy.
+    Direct { end: u64 },
+    /// `fallocate`. The end is 0 if it keeps the size.
+    Allocate { end: u64 },
+    /// `SETATTR`, with the size in its reply.
+    Attributes { size: u64, truncates: bool },
+}
+
+/// A drop of the pages from an offset on, after which the kernel may take a size.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Purge {
+    pub(super) from: u64,
+    size: u64,
+    fills: u64,
+    changes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Mirror {
+    /// No page is older than this content, with `others_write`, after so many `changes`.
+    pages: Option<(ContentToken, bool, u64)>,
+    /// [`Progress::foreign_writes`] when the pages were last current.
+    pages_at: Option<u64>,
+    /// Counts this kernel's changes. A page that is reread during a write can have the old data.
+    changes: u64,
+    /// The kernel has finished an open, so it has dropped the pages that it was not to keep.
+    is_confirmed: bool,
+    /// No page has data from this offset on.
+    filled_to: u64,
+    /// Counts the requests that fill pages.
+    fills: u64,
+    sizes: Bounds,
+    /// The last size that the kernel was allowed to take.
+    allowed: u64,
+    /// The size from the last change, and the time of its reply. No notification voids it.
+    unchecked: Option<(u64, Instant)>,
+    /// [`Progress::foreign_writes`] when the size was last right. While that count stays, the size lacks only changes
+    /// that are in progress.
+    size_at: Option<u64>,
+    read_at: Option<Instant>,
+}
+
+impl Mirror {
+    pub(super) fn unknown() -> Mirror {
+        Mirror {
+            pages: None,
+            pages_at: None,
+            changes: 0,
+            is_confirmed: true,
+            filled_to: u64::MAX,
+            fills: 0,
+            sizes: Bounds::UNKNOWN,
+            allowed: 0,
+            unchecked: None,
+            size_at: None,
+            read_at: None,
+        }
+    }
+
+    /// At the first open. Without `has_pages`, the kernel is about to drop them all.
+    pub(super) fn opened(
+        token: Option<ContentToken>,
+        has_pages: bool,
+        sizes: Bounds,
+        now: Progress,
+    ) -> Mirror {
+        Mirror {
+            pages: token.map(|token| (token, false, 0)),
+            pages_at: Some(now.foreign_writes),
+            is_confirmed: has_pages,
+            filled_to: if has_pages { u64::MAX } else { 0 },
+            sizes,
+            allowed: sizes.low,
+            size_at: (sizes == Bounds::exactly(now.size)).then_some(now.foreign_writes),
+            ..Mirror::unknown()
+        }
+    }
+
+    /// The kernel has used a handle.
+    pub(super) fn confirm_open(&mut self) {
+        self.is_confirmed = true;
+    }
+
+    /// The content for which an open may keep the pages.
+    pub(super) fn token(&self) -> Option<ContentToken> {
+        let (token, others_write, changes) = self.pages.filter(|_| self.is_confirmed && self.has_pages())?;
+        (!others_write && changes == self.changes).then_some(token)
+    }
+
+    pub(super) fn sizes(&self) -> Bounds {
+        self.sizes
+    }
+
+    pub(super) fn has_pages(&self) -> bool {
+        self.filled_to > 0
+    }
+
+    /// Rule 1. Returns whether a read may start.
+    pub(super) fn may_read(&mut self, content: &Content, now: Instant) -> bool {
+        (self.is_confirmed, self.read_at) = (true, Some(now));
+        let size = content.token.size;
+        if !self.has_size(size, content.foreign_writes) {
+            return false;
+        }
+        self.size_is_right(content);
+        self.are_pages_current(content) && self.show(size)
+    }
+
+    /// Whether the kernel has this size, or lacks only its own changes in progress.
+    pub(super) fn has_size(&self, size: u64, foreign_writes: Option<u64>) -> bool {
+        self.sizes.high <= size && self.reaches(size, foreign_writes)
+    }
+
+    /// The same, or the kernel has a larger size.
+    pub(super) fn reaches(&self, size: u64, foreign_writes: Option<u64>) -> bool {
+        size <= self.sizes.low || (foreign_writes.is_some() && self.size_at == foreign_writes)
+    }
+
+    /// The kernel's size is at least as new as this content.
+    pub(super) fn size_is_right(&mut self, content: &Content) {
+        self.size_at = content.foreign_writes;
+    }
+
+    pub(super) fn are_pages_current(&mut self, content: &Content) -> bool {
+        let is_current =
+            !self.has_pages() || self.pages == Some((content.token, content.others_write, self.changes));
+        if is_current {
+            self.note_pages(content, self.changes);
+        }
+        is_current
+    }
+
+    /// Whether the pages may lack a write of another client.
+    pub(super) fn lack_foreign_writes(&mut self, content: &Content) -> bool {
+        !self.are_pages_current(content)
+            && content.foreign_writes.is_none_or(|count| self.pages_at != Some(count))
+    }
+
+    fn note_pages(&mut self, content: &Content, changes: u64) {
+        self.pages = Some((content.token, content.others_write, changes));
+        self.pages_at = content.foreign_writes;
+    }
+
+    /// Rule 3. Records a size before its reply, and returns whether the kernel may take it.
+    pub(super) fn show(&mut self, size: u64) -> bool {
+        self.sizes = self.sizes.with(size);
+        let is_allowed = !self.would_expose_padding(size);
+        if is_allowed {
+            self.allowed = size;
+        }
+        is_allowed
+    }
+
+    fn would_expose_padding(&self, size: u64) -> bool {
+        size > self.allowed && self.filled_to > page_start(self.allowed)
+    }
+
+    pub(super) fn allowed(&self) -> u64 {
+        self.allowed
+    }
+
+    /// A request has arrived that fills the pages up to `end`.
+    pub(super) fn fill(&mut self, end: u64) {
+        self.filled_to = self.filled_to.max(end);
+        self.fills += 1;
+    }
+
+    /// Rule 2. Whether a reply to a read may end early, at `end`.
+    pub(super) fn may_pad(&self, end: u64) -> bool {
+        self.sizes.high <= end
+    }
+
+    /// Begins a drop.
+    pub(super) fn purge(&self, from: u64, size: u64) -> Purge {
+        Purge { from, size, fills: self.fills, changes: self.changes }
+    }
+
+    /// Ends a drop. It has removed all pages if `content` is given, and began after the file had that content.
+    pub(super) fn purged(&mut self, purge: Purge, content: Option<&Content>) {
+        if self.fills == purge.fills {
+            self.filled_to = self.filled_to.min(purge.from);
+        }
+        self.allowed = purge.size.min(self.sizes.high);
+        if let Some(content) = content {
+            self.note_pages(content, purge.changes);
+        }
+    }
+
+    /// The kernel has this size, and the replies so far are void.
+    pub(super) fn measured(&mut self, size: u64, now: Instant) {
+        self.unchecked.take_if(|(unchecked, at)| *unchecked == size || now >= *at + APPLIED_WITHIN);
+        let high = self.unchecked.map_or(size, |(unchecked, _)| unchecked.max(size));
+        (self.sizes, self.allowed) = (Bounds { low: size, high }, self.allowed.min(size));
+    }
+
+    /// The kernel cannot be measured, and is taken to accept this size.
+    pub(super) fn assume(&mut self, size: u64) {
+        (self.sizes, self.allowed) = (Bounds::exactly(size), size);
+    }
+
+    /// The same for a reply to a read that ends early, which lowers the kernel's size.
+    pub(super) fn assume_at_most(&mut self, end: u64) {
+        self.sizes = Bounds { low: self.sizes.low.min(end), high: self.sizes.high.min(end) };
+        self.allowed = self.allowed.min(end);
+    }
+
+    /// A write has failed after the kernel copied its data into the pages.
+    pub(super) fn write_failed(&mut self) {
+        self.changes += 1;
+    }
+
+    /// Rule 3. Records a change before its reply, and returns the drop that has to precede the reply.
+    pub(super) fn changed(&mut self, change: Change, file: Progress, now: Instant) -> Option<Purge> {
+        let was_right = self.size_at == Some(file.foreign_writes);
+        let (end, is_hole) = match change {
+            Change::Write { end, .. } | Change::Direct { end } => (end, false),
+            Change::Allocate { end } => (end, true),
+            Change::Attributes { size, truncates } => (size, truncates),
+        };
+        // The padding is right for a hole that begins at the kernel's size.
+        let mut from =
+            (self.would_expose_padding(end) && !(is_hole && was_right)).then(|| page_start(self.allowed));
+        let size = if let Change::Attributes { truncates, .. } = change {
+            if truncates && end <= self.sizes.low {
+                self.size_at = Some(file.foreign_writes);
+            }
+            self.changes += u64::from(truncates);
+            self.sizes = self.sizes.with(end);
+            end
+        } else {
+            self.changes += 1;
+            let low = if was_right { self.sizes.low.max(end) } else { self.sizes.low };
+            self.sizes = Bounds { low, high: self.sizes.high.max(end) };
+            self.allowed.max(end)
+        };
+        self.unchecked = Some((end, now));
+        if let Change::Write { offset, appends, .. } = change {
+            if end - offset >= page_bytes() {
+                self.fill(page_start(end));
+            }
+            // The kernel has put an append at its own end of the file. A later read drops those pages by itself.
+            let is_being_read = self.read_at.is_some_and(|at| now < at + READ_WITHIN);
+            if appends && file.size != end && is_being_read && self.filled_to > page_start(offset) {
+                from = Some(page_start(offset.min(self.allowed)));
+            }
+        }
+        if from.is_none() {
+            self.allowed = size;
+        }
+        from.map(|from| self.purge(from, size))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::DataVersion;
+    use wire::meta::Timestamp;
+
+    use super::*;
+
+    /// The content after so many grants to other clients.
+    fn content(version: u64, size: u64) -> Content {
+        let token = ContentToken { version: DataVersion(version), mtime: Timestamp::default(), size };
+        Content { token, others_write: false, foreign_writes: Some(version) }
+    }
+
+    fn progress(foreign_writes: u64, size: u64) -> Progress {
+        Progress { foreign_writes, size }
+    }
+
+    /// A file of 10 bytes in version 1, which has been read.
+    fn read_file(now: Instant) -> Mirror {
+        let mut mirror =
+            Mirror::opened(Some(content(1, 10).token), false, Bounds::exactly(10), progress(1, 10));
+        assert!(mirror.may_read(&content(1, 10), now));
+        mirror.fill(page_bytes());
+        mirror
+    }
+
+    /// Rule 1.
+    #[test]
+    fn a_read_waits_for_the_size_and_the_pages() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        assert!(mirror.may_read(&content(1, 10), now));
+        for next in [content(2, 10), content(3, 20), content(4, 5)] {
+            assert!(!mirror.may_read(&next, now));
+            mirror.show(next.token.size);
+            mirror.purged(mirror.purge(0, next.token.size), Some(&next));
+            assert_eq!(mirror.may_read(&next, now), next.token.size == 10, "the kernel may ignore a size");
+            mirror.measured(next.token.size, now);
+            assert!(mirror.may_read(&next, now));
+            mirror.fill(page_bytes());
+        }
+    }
+
+    #[test]
+    fn own_writes_keep_the_size_right_until_another_client_writes() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        mirror.changed(Change::Direct { end: 20 }, progress(1, 20), now);
+        assert!(mirror.has_size(20, Some(1)) && mirror.has_size(30, Some(1)));
+        mirror.changed(Change::Direct { end: 90 }, progress(2, 90), now);
+        assert!(!mirror.has_size(90, Some(2)), "the writer may not have run yet");
+    }
+
+    /// Rule 2.
+    #[test]
+    fn a_page_is_padded_only_past_the_largest_size() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        assert!(
+            mirror.changed(Change::Attributes { size: 0, truncates: true }, progress(1, 0), now).is_none()
+        );
+        assert!(mirror.may_pad(10) && !mirror.may_pad(0));
+        mirror.measured(0, now);
+        assert!(mirror.may_pad(0));
+
+        mirror.changed(Change::Write { offset: 10, end: 20, appends: true }, progress(2, 10), now);
+        mirror.measured(10, now);
+        assert!(!mirror.may_pad(10), "the kernel has yet to add the append");
+        mirror.measured(10, now + APPLIED_WITHIN);
+        assert!(mirror.may_pad(10));
+    }
+
+    /// Rule 3.
+    #[test]
+    fn the_last_page_goes_before_the_size_rises() {
+        let now = Instant::now();
+        let append = |offset| Change::Write { offset, end: offset + 5, appends: true };
+        let truncation = Change::Attributes { size: 15, truncates: true };
+        for (change, file, drops) in [
+            (append(10), progress(1, 15), true),
+            (Change::Direct { end: 15 }, progress(1, 15), true),
+            (Change::Direct { end: 10 }, progress(1, 10), false),
+            (Change::Attributes { size: 15, truncates: false }, progress(1, 10), true),
+            (truncation, progress(1, 15), false),
+            (truncation, progress(2, 15), true),
+            (append(0), progress(2, 15), true),
+        ] {
+            let purge = read_file(now).changed(change, file, now);
+            assert_eq!(purge.map(|purge| purge.from), drops.then_some(0), "{change:?}, {file:?}");
+        }
+        let mut mirror = read_file(now);
+        assert!(!mirror.show(15) && !mirror.show(15), "each reply waits");
+        mirror.purged(mirror.purge(0, 15), None);
+        assert!(mirror.show(15) && mirror.changed(append(15), progress(1, 20), now).is_none());
+    }
+
+    #[test]
+    fn an_open_keeps_only_pages_that_are_certainly_current() {
+        let (now, token) = (Instant::now(), Some(content(1, 10).token));
+        let mut mirror = Mirror::opened(token, false, Bounds::exactly(10), progress(1, 10));
+        mirror.fill(page_bytes());
+        assert_eq!(mirror.token(), None, "the first open may not have dropped the old pages yet");
+        mirror.confirm_open();
+        assert_eq!(mirror.token(), token);
+        mirror.write_failed();
+        assert!(mirror.token().is_none() && !mirror.may_read(&content(1, 10), now));
+        assert!(!mirror.lack_foreign_writes(&content(1, 10)) && mirror.lack_foreign_writes(&content(2, 10)));
+        assert!(!Mirror::unknown().may_read(&content(1, 10), now));
+    }
+}

@@ -1,0 +1,193 @@
+//! Keeps the kernel's pages and sizes of files right (`docs/internals/caching.md`, "Pages and sizes").
+//!
+//! | module | job |
+//! |---|---|
+//! | `mirror` | what the kernel may have of one open file; it does no I/O |
+//! | `file` | drops pages and corrects the size before a reply |
+//!
+//! 1. A read starts only when the kernel has the size and the pages of the data version that the file's lease names
+//!    (`tests`: `hosts_races`).
+//! 2. The kernel's size never covers a zero with which it has padded a page (`hosts_page_cache`).
+//! 3. An open keeps the pages of an unchanged file (`an_unchanged_file_is_read_again_without_a_brick_call`).
+
+mod file;
+mod mirror;
+
+use std::collections::HashMap;
+use std::io;
+use std::ops::Range;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use wire::id::Ino;
+use wire::meta::{Attr, FileKind};
+
+pub(crate) use file::CachedFile;
+pub(crate) use mirror::Change;
+use mirror::{APPLIED_WITHIN, Bounds, Mirror};
+
+use super::api::Client;
+use super::file::{ContentToken, File};
+use crate::config::Sharing;
+use crate::locked;
+
+/// The most closed files whose pages the kernel keeps for the next open, on a shared mount.
+const MAX_CLOSED_FILES: usize = 1 << 18;
+/// The number of slots for the sizes of closed files. A file that has lost its slot has an unknown size.
+const SIZE_SLOTS: usize = 4096;
+/// The pause between two renewals of the leases of open files that have pages.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
+
+/// The means to change the kernel's cache. Each call makes the kernel ignore the attributes in replies to earlier
+/// requests, except in those to `SETATTR`, `LINK` and `CREATE`.
+pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
+    /// Does nothing else, and never blocks.
+    fn void_replies(&self, ino: Ino);
+
+    /// Drops the pages that overlap a range. It blocks while one of them is locked.
+    fn drop_pages(&self, ino: Ino, range: Range<u64>);
+
+    /// The same, but it returns if it finds a page locked after `patience`. The drop then ends in the background.
+    fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration);
+
+    /// Opens a file through the mount. Blocks, and voids no reply.
+    fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>>;
+}
+
+/// A file that the mount has opened through itself.
+pub(crate) trait Probe {
+    /// The kernel's size. This sends no request.
+    fn size(&self) -> io::Result<u64>;
+
+    /// Makes the kernel request the attributes. The result is the size in the reply, which the kernel may have ignored.
+    fn fetch(&self) -> Receiver<io::Result<u64>>;
+}
+
+#[derive(Debug)]
+struct Table {
+    /// Each with the number of its handles.
+    open: HashMap<Ino, (Arc<CachedFile>, usize)>,
+    /// The content of which the kernel may have pages.
+    closed: HashMap<Ino, ContentToken>,
+    /// The sizes in the last replies about closed files, and the time of the last reply.
+    sizes: Vec<Option<(Ino, Bounds, Instant)>>,
+}
+
+impl Table {
+    fn slot(&mut self, ino: Ino) -> &mut Option<(Ino, Bounds, Instant)> {
+        &mut self.sizes[ino.0 as usize % SIZE_SLOTS]
+    }
+}
+
+/// What one kernel caches of regular files.
+#[derive(Debug)]
+pub(crate) struct PageCache {
+    client: Client,
+    kernel: Arc<dyn Kernel>,
+    /// Locked before a mirror, which is locked before an inode's state.
+    table: Mutex<Table>,
+}
+
+impl PageCache {
+    pub(crate) fn new(client: Client, kernel: Arc<dyn Kernel>) -> Self {
+        let table = Table { open: HashMap::new(), closed: HashMap::new(), sizes: vec![None; SIZE_SLOTS] };
+        Self { client, kernel, table: Mutex::new(table) }
+    }
+
+    /// A file that is open.
+    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<CachedFile>> {
+        locked(&self.table).open.get(&ino).map(|(file, _)| file.clone())
+    }
+
+    /// Records attributes before a reply that does not wait. The kernel ignores them if it may not take their size yet.
+    pub(crate) fn show(&self, attr: &Attr) {
+        if let Some(file) = self.show_if_closed(attr) {
+            file.show_or_void(attr.size);
+        }
+    }
+
+    /// Records attributes before a reply, unless they are those of an open file. Returns that file.
+    pub(crate) fn show_if_closed(&self, attr: &Attr) -> Option<Arc<CachedFile>> {
+        if attr.kind != FileKind::File {
+            return None;
+        }
+        let (mut table, now) = (locked(&self.table), Instant::now());
+        if let Some((file, _)) = table.open.get(&attr.ino) {
+            return Some(file.clone());
+        }
+        let slot = table.slot(attr.ino);
+        let crossing = slot.filter(|(ino, _, at)| *ino == attr.ino && now < *at + APPLIED_WITHIN);
+        let sizes = crossing.map_or(Bounds::exactly(attr.size), |(_, sizes, _)| sizes.with(attr.size));
+        *slot = Some((attr.ino, sizes, now));
+        None
+    }
+
+    /// Counts a new handle of a shared mount, and returns whether the kernel keeps its pages. Without `may_keep` it
+    /// drops them. An exclusive mount decides by itself.
+    pub(crate) fn opened(&self, file: &File, may_keep: bool) -> bool {
+        let (ino, token) = (file.ino(), file.token.filter(|_| may_keep));
+        let mut table = locked(&self.table);
+        if let Some((cached, handles)) = table.open.get_mut(&ino) {
+            *handles += 1;
+            let cached = cached.clone();
+            drop(table);
+            return token.is_some() && cached.mirror().token() == token;
+        }
+        let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
+        let sizes = table.slot(ino).filter(|slot| slot.0 == ino).map_or(Bounds::UNKNOWN, |slot| slot.1);
+        let has_pages = is_kept || self.client.sharing() == Sharing::Sole;
+        let mirror = Mirror::opened(file.token, has_pages, sizes, file.inode.state().progress());
+        table.open.insert(ino, (self.cached_file(file, mirror), 1));
+        is_kept
+    }
+
+    /// Counts a handle that another process has opened. The kernel may have any pages and any size.
+    pub(crate) fn adopt(&self, file: &File) {
+        let unknown = || (self.cached_file(file, Mirror::unknown()), 0);
+        locked(&self.table).open.entry(file.ino()).or_insert_with(unknown).1 += 1;
+    }
+
+    fn cached_file(&self, file: &File, mirror: Mirror) -> Arc<CachedFile> {
+        Arc::new(CachedFile::new(self.client.clone(), self.kernel.clone(), file.inode.clone(), mirror))
+    }
+
+    /// Stops counting a handle. `was_delivered` says that the kernel has had it.
+    pub(crate) fn closed(&self, ino: Ino, was_delivered: bool) {
+        let mut table = locked(&self.table);
+        let Some((file, handles)) = table.open.get_mut(&ino) else { return };
+        *handles -= 1;
+        let (is_last, mut mirror) = (*handles == 0, file.mirror());
+        if was_delivered {
+            mirror.confirm_open();
+        }
+        let (token, sizes) = (mirror.token(), mirror.sizes());
+        drop(mirror);
+        if !is_last {
+            return;
+        }
+        table.open.remove(&ino);
+        *table.slot(ino) = Some((ino, sizes, Instant::now()));
+        if let Some(token) = token.filter(|_| self.client.sharing() == Sharing::Shared) {
+            if table.closed.len() >= MAX_CLOSED_FILES {
+                table.closed.clear();
+            }
+            table.closed.insert(ino, token);
+        }
+    }
+
+    /// Renews the leases of the open files that have pages, and never returns.
+    ///
+    /// The kernel asks nothing before it uses pages for a mapping, `sendfile`, `splice` or `copy_file_range`.
+    pub(crate) async fn keep_leases(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(RENEWAL_PERIOD).await;
+            let files: Vec<_> = locked(&self.table).open.values().map(|(file, _)| file.clone()).collect();
+            for file in files {
+                if let Err(error) = file.renew().await {
+                    tracing::debug!(%error, "could not check an open file for changes");
+                }
+            }
+        }
+    }
+}
