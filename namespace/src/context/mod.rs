@@ -91,6 +91,11 @@ impl Context {
         Self { clock, ..self }
     }
 
+    /// Keeps the cluster's clock from going back behind a time in the state.
+    pub fn observe_time(&self, time: Timestamp) {
+        lock(&self.clock).observe(time, Timestamp::now(), std::time::Instant::now());
+    }
+
     /// Reads the cluster's clock and the system clock.
     pub fn read_clock(&self) -> ClockReading {
         let mut clock = lock(&self.clock);

@@ -83,6 +83,13 @@ pub async fn await_old_leases(namespace: &Namespace, since: Instant) -> Result<(
 /// The disk fails.
 pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     namespace.reset_leader_state()?;
+    // A server that has just started has applied no command from which it could learn the cluster's time.
+    match crate::tree::replicated::journal::newest_time(&*namespace.ctx.db) {
+        Ok(time) => time.into_iter().for_each(|time| namespace.ctx.observe_time(time)),
+        Err(error) => {
+            warn!(%error, "could not read the time of the last change; `brickyard check` may find damage")
+        }
+    }
     let (stop, stopped) = watch::channel(false);
     let mut loops = JoinSet::new();
     loops.spawn(liveness::run(namespace.clone(), stopped.clone()));

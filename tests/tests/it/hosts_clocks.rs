@@ -89,6 +89,7 @@ fn times_do_not_go_back_with_a_leader_whose_clock_is_behind() -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 1, replicas: 1 })?;
     cluster.add_member(1)?;
     let (file, mut latest) = (cluster.workshop().path().join("clock"), SystemTime::now());
+    change_in_order(cluster.mountpoint(), "first", &mut latest)?;
     let member = &mut cluster.members[0];
     let address = format!("{}:7000", member.host().address());
     FakeClock::give(member, file, -20)?;
@@ -96,7 +97,8 @@ fn times_do_not_go_back_with_a_leader_whose_clock_is_behind() -> Result<()> {
     member.start()?;
     let message = format!("the clock of {address} is 20 s behind");
     until_named(&cluster, &message)?;
-    change_in_order(cluster.mountpoint(), "before", &mut latest)?;
+    // The restarted server may have won the election, in which case it knows the time only from its state.
+    change_in_order(cluster.mountpoint(), "restarted", &mut latest)?;
     cluster.admin(&["namespace", "lead", &address])?.ok()?;
     until_named(&cluster, &message)?;
     change_in_order(cluster.mountpoint(), "after", &mut latest)?;

@@ -107,6 +107,14 @@ fn the_backup_page_is_true() -> Result<()> {
 #[test]
 fn three_lost_servers_are_restored_from_a_backup() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
+    for line in [
+        "state is older than what bricks have seen",
+        "a brick has seen a map that this state does not know",
+        "adopted the newest map that bricks have seen",
+        "could not renew the session",
+    ] {
+        cluster.allow_log(line);
+    }
     (1..3).try_for_each(|number| cluster.add_member(number))?;
     cluster.start_mount()?;
     let (dest, dir) =

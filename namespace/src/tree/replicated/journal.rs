@@ -53,6 +53,16 @@ pub fn read(state: &dyn Read) -> Result<Journal, Error> {
     Ok(load(state, keys::JOURNAL)?.unwrap_or_else(not_begun))
 }
 
+/// The time of the newest change that the journal retains.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn newest_time(state: &dyn Read) -> Result<Option<wire::meta::Timestamp>, Error> {
+    let index = read(state)?.newest();
+    let Some(dir) = load::<Ino>(state, &keys::journal(index))? else { return Ok(None) };
+    Ok(load::<Change>(state, &keys::change(dir, index))?.map(|change| change.at))
+}
+
 /// Whether the journal records changes.
 pub fn has_begun(journal: &Journal) -> bool {
     journal.next != JournalIndex(0)
