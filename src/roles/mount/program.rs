@@ -49,8 +49,8 @@ pub(super) fn ensure_trusted(program: &Path) -> Result<()> {
     }
     ensure!(program.is_absolute(), "the path of the program {} is not known", program.display());
     check_directories(program, MAX_LINKS)?;
-    let file = program.metadata().with_context(|| format!("cannot find {}", program.display()))?;
-    ensure_roots(program, &file, false)
+    let file = program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
+    ensure_roots(&file, &file.metadata()?, false)
 }
 
 /// Checks each directory through which a path leads, from the top. No user can redirect the path afterwards.

@@ -60,6 +60,7 @@ struct Stage {
 impl Stage {
     fn start(shape: Shape) -> Result<Stage> {
         let mut cluster = HostCluster::prepare_with_bricks(shape)?;
+        cluster.allow_log("an operation hangs.*another holder to release the lock");
         let program = cluster.workshop().dir("bin")?.join("brickyard");
         install(&binary()?, &program)?;
         cluster.mount = Process::new("mount", cluster.client(), &program, Vec::new());

@@ -72,6 +72,18 @@ impl Loads {
         Number { loads: self, seq }
     }
 
+    /// The number of the last write. A successor process goes on from it, because bricks reject an earlier number of
+    /// the same session, or take it for a retry.
+    pub(super) fn save(&self) -> u64 {
+        let Loads { numbers, bricks: _, turn: _, lost_touch: _ } = self;
+        let Numbers { last, waiting: _ } = &*locked(numbers);
+        *last
+    }
+
+    pub(super) fn restore(&self, last: u64) {
+        locked(&self.numbers).last = last;
+    }
+
     /// Bricks that were ever asked something.
     pub(super) fn all(&self) -> Vec<BrickId> {
         locked(&self.bricks).keys().copied().collect()

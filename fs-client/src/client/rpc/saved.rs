@@ -31,6 +31,7 @@ use crate::metrics::Metrics;
 pub(crate) struct SavedRpc {
     session: SavedSession,
     clock: SavedClock,
+    last_write: u64,
     map: MapEpoch,
     voters: usize,
     has_room: bool,
@@ -96,6 +97,7 @@ impl Rpc {
         let Rpc {
             session,
             clock,
+            loads,
             metrics,
             voters,
             has_room,
@@ -107,7 +109,6 @@ impl Rpc {
             members: _,
             leaderless: _,
             grants: _,
-            loads: _,
             batches: _,
             writing: _,
             reading: _,
@@ -120,6 +121,7 @@ impl Rpc {
         SavedRpc {
             session: session.save(),
             clock: clock.save(),
+            last_write: loads.save(),
             map: session.map().epoch,
             voters: voters.load(Ordering::Relaxed),
             has_room: has_room.load(Ordering::Relaxed),
@@ -143,6 +145,7 @@ impl Rpc {
         saved.counters.iter().for_each(|(name, value)| metrics.add_by_name(name, *value));
         let rpc = Rpc::new((config, metrics), (members, net), Session::restore(&saved.session, map));
         rpc.clock.restore(&saved.clock);
+        rpc.loads.restore(saved.last_write);
         rpc.voters.store(saved.voters, Ordering::Relaxed);
         rpc.has_room.store(saved.has_room, Ordering::Relaxed);
         Ok(Arc::new(rpc))
