@@ -122,8 +122,15 @@ impl<'a> Moves<'a> {
         let arrivals = events
             .iter()
             .filter(|(event, place)| event.action == Action::Arrive && matches!(place, Place::Inside(_)));
-        let moved: HashSet<u64> = arrivals.map(|(event, _)| event.inode).collect();
-        events.retain(|(event, _)| moved.contains(&event.inode));
+        let mut moved: HashSet<u64> = arrivals.map(|(event, _)| event.inode).collect();
+        events.retain(|(event, place)| {
+            let is_kept = moved.contains(&event.inode);
+            // The mirror may have the entry below a deleted directory. That deletion is a later event, and is kept too.
+            if is_kept && matches!(place, Place::Unknown) {
+                moved.insert(event.directory);
+            }
+            is_kept
+        });
         let is_old = |event: &Event| !self.created.contains(&event.inode);
         let touches = |(event, place): &&(Event, Place)| match place {
             Place::Inside(path) if is_old(event) => selection.contains(path),

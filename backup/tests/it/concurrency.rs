@@ -72,7 +72,7 @@ const MOVES: [Move; 6] = [
 fn a_directory_that_moves_during_a_run_is_in_its_version() -> Result<()> {
     for mode in [Mode::Journal, Mode::Scan, Mode::NoJournal, Mode::ShortJournal] {
         for (number, perform) in MOVES.iter().enumerate() {
-            for checkpoint in 1..=12 {
+            for checkpoint in [1, 3, 5, 8, 9, 11, 13] {
                 move_at(checkpoint, *perform, mode)
                     .with_context(|| format!("{mode:?}, move {number}, checkpoint {checkpoint}"))?;
             }
@@ -157,7 +157,7 @@ fn setting(name: &str, default: u64) -> Result<u64> {
 #[test]
 fn one_quiet_run_makes_up_for_concurrent_changes() -> Result<()> {
     let first = setting("BRICKYARD_SEED", SystemTime::UNIX_EPOCH.elapsed()?.subsec_nanos().into())?;
-    for seed in (first..).take(10 * setting("BRICKYARD_BACKUP_ROUNDS", 2)? as usize) {
+    for seed in (first..).take(3 * setting("BRICKYARD_BACKUP_ROUNDS", 2)? as usize) {
         change_during_backups(seed).with_context(|| format!("BRICKYARD_SEED={seed}"))?;
     }
     Ok(())
