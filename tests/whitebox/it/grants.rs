@@ -363,7 +363,8 @@ async fn grants_begin_with_the_finalization() -> Result<()> {
         vec![at],
     );
     let brick = brick_server::start(config, net(Role::Brick, 2)?).await?;
-    wait::until_true("the chains exist", LIMIT, || Ok(server.map().current_table().is_some()))?;
+    let admin = net(Role::Admin, 5)?;
+    ask(&admin, at, None, MetaRequest::Cluster(ClusterRequest::AddBricks(brick.registrations()))).await?;
 
     let trusted =
         Client::connect(ClientConfig::new(NodeId([3; 16]), vec![at]), net(Role::Client, 3)?).await?;
@@ -385,7 +386,7 @@ async fn grants_begin_with_the_finalization() -> Result<()> {
     assert_eq!(program.grant(file.ino(), false).await?, Err(Status::Malformed));
 
     let finalize = ClusterRequest::Upgrade(Added(UpgradeRequest::Finalize { force: false }));
-    ask(&net(Role::Admin, 5)?, at, None, MetaRequest::Cluster(finalize)).await?;
+    ask(&admin, at, None, MetaRequest::Cluster(finalize)).await?;
     assert_eq!(server.map().version(), 4);
     write_and_read(&client, &file, 3).await?;
     // The program goes on naming its old map.
