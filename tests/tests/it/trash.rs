@@ -150,6 +150,8 @@ fn a_restored_repository_works() -> Result<()> {
     let create = "export HOME=$PWD; git init -q --template= tree; cd tree; echo a > a; git add a
         git -c user.name=ann -c user.email=ann@example.org commit -qm one; git gc -q; mkdir -p -m 710 empty/below";
     sh(NOBODY, &own, create)?;
+    // The trash has git's temporary files, because its minimum age is zero. A restore would bring them back too.
+    kept.trash(0, &["empty"], &own)?.success()?;
     let describe = || sh(NOBODY, &own, "find tree -printf '%p %y %m %U\\n' | sort");
     let before = describe()?;
     sh(NOBODY, &own, "rm -rf tree")?;
