@@ -158,11 +158,6 @@ impl RaftCluster {
         Net::new(&self.authority.issue(role, node).unwrap(), self.hub.clone(), config).unwrap()
     }
 
-    pub(crate) async fn join(&mut self, server: usize) {
-        self.start(server).await;
-        self.add(server).await;
-    }
-
     async fn add(&self, server: usize) {
         let request =
             ClusterRequest::AddServer { id: 1 + server as u64, endpoint: Endpoint::Memory(address(server)) };

@@ -14,10 +14,10 @@ use wire::meta::*;
 use wire::net::typed::Typed;
 use wire::net::{CallError, Endpoint, NetError, Role, Service};
 use wire::status::Status;
-use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD};
+use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD, Since};
 
 use crate::cluster::{FakeBrick, until};
-use crate::harness::{CLUSTER, World, registration};
+use crate::harness::{CLUSTER, ROOT, World, name, registration};
 use crate::raft_harness::{Caller, RaftCluster, address};
 
 /// The format of a directory that the last release opens.
@@ -221,6 +221,24 @@ async fn new_server_keeps_the_version_of_the_cluster_that_it_joins() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_cluster_has_the_newest_version() {
     RaftCluster::new(2, |_| {}).await.await_new().await;
+}
+
+/// Invariant 2 of `context`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_command_is_not_proposed() {
+    let mut cluster = RaftCluster::speaking(OLD, 1, |_| {}).await;
+    cluster.mount(10, NEW).await.mkdir("dir").await.unwrap();
+    cluster.kill(0).await;
+    cluster.start_speaking(0, NEW).await;
+    let mount = cluster.mount(10, NEW).await;
+    let check = KernelCheck { uid: 0, groups: None, source: SeenEntry::Unknown, target: SeenEntry::Unknown };
+    let newer = FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Since(Some(Box::new(check))) };
+    assert_eq!(mount.fs(newer.clone()).await, Err(Status::Malformed));
+    mount.lookup("dir").await.unwrap();
+    cluster.assert_is_old();
+
+    assert_eq!(cluster.upgrade(UpgradeRequest::Finalize { force: false }).await.cluster, NEW);
+    mount.fs(newer).await.unwrap();
 }
 
 #[test]

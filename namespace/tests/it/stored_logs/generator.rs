@@ -12,7 +12,7 @@ use wire::meta::Timestamp;
 use wire::version::{Added, OLDEST_VERSION};
 
 use super::replay::{BIRTH, Replay};
-use super::values::Values;
+use super::values::{RecordCache, Values};
 
 const COMMANDS: usize = 1500;
 /// The commands of one kind that are tried for one place in the log.
@@ -24,6 +24,7 @@ const WITH_REPAIRS: usize = 200;
 
 struct Generator {
     replay: Replay,
+    cache: RecordCache,
     random: Random,
     now: Timestamp,
     seq: u64,
@@ -37,6 +38,7 @@ pub fn generate(version: u16, seed: u64) -> Vec<Command> {
     let random = Random(u64::from(version) << 32 | seed);
     let mut generator = Generator {
         replay: Replay::new(),
+        cache: RecordCache::new(),
         random,
         now: BIRTH,
         seq: 2,
@@ -59,6 +61,7 @@ fn kind_of(value: &impl serde::Serialize, bytes: usize) -> Vec<u8> {
 impl Generator {
     fn extend_to(&mut self, commands: usize) {
         while self.log.len() < commands {
+            assert!(self.seq < 100 * COMMANDS as u64, "hardly any command changes the state");
             self.now.secs += if self.random.one_in(200) { 100_000 } else { 1 };
             if let Some(last) = self.log.last().filter(|last| last.caller.is_some())
                 && self.random.one_in(100)
@@ -85,7 +88,8 @@ impl Generator {
             Some((key, _)) if !self.random.one_in(100) => SessionId(keys::first(key).unwrap()),
             _ => SessionId(1),
         };
-        let mut values = Values::new(state, &map, (self.random.bits(), kind), session, self.now);
+        let mut values =
+            Values::new((state, &mut self.cache), &map, (self.random.bits(), kind), session, self.now);
         if self.log.len() + WITH_REPAIRS >= COMMANDS {
             values.favourite = "Repair";
         } else if sessions.len() < 2 {
@@ -123,6 +127,9 @@ impl Generator {
         let before = self.replay.changes();
         let answer = self.replay.apply([&command]).remove(0);
         let has_changed = self.replay.changes() > before;
+        if has_changed {
+            self.cache.clear();
+        }
         let depth = match &command.op {
             Op::Fs(wire::meta::FsRequest::Lease(_)) => 3,
             Op::Fs(_) | Op::Repair(_) => 2,

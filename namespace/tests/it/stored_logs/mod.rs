@@ -21,8 +21,8 @@ use replay::{Entry, Replay, hash_reply};
 const SEEDS: [u64; 2] = [1, 2];
 
 /// The errors that the logs of each version must contain.
-const ERRORS: &str = "Busy ChainChanged Exists Invalid IsDirectory Malformed NoAttribute NotDirectory NotEmpty NotFound \
-    NotPermitted QuotaExceeded SessionGone Stale TooLarge WrongMember";
+const ERRORS: &str = "Busy ChainChanged Exists Forbidden Invalid IsDirectory Malformed NoAttribute NotAlone NotDirectory \
+    NotEmpty NotFound NotPermitted NotSupported QuotaExceeded SessionGone Stale TooLarge WrongMember";
 
 fn file(version: u16, seed: u64) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("pinned/history-{version}-{seed}.bin"))
@@ -133,17 +133,13 @@ fn stored_logs_give_their_replies_and_states() {
     for version in OLDEST_VERSION..=PROTOCOL_VERSION {
         let mut coverage = Coverage::default();
         for seed in SEEDS {
-            if std::env::var_os(UPDATE_VARIABLE).is_some()
-                && (version > RELEASED_VERSION || !file(version, seed).exists())
-            {
-                // TEMP
+            if version > RELEASED_VERSION && std::env::var_os(UPDATE_VARIABLE).is_some() {
                 write(version, seed);
             }
             for batch in [1, 7] {
                 verify(version, seed, batch, &mut coverage);
             }
         }
-        println!("version {version}: {:?}", coverage.errors);
         let missing = coverage.missing(version);
         assert!(
             missing.is_empty(),

@@ -3,7 +3,7 @@
 //! ```text
 //! file    entry*
 //! entry   length u16 LE | command | reply hash 4 | state hash 4
-//! reply   BLAKE3 of the encoded reply
+//! reply   BLAKE3 of the encoded reply, with empty descriptions of repairs
 //! state   the XOR, over all records, of BLAKE3 of: key length u32 LE | key | value
 //! ```
 //! Each hash is cut to its first four bytes. Commands and replies are encoded by [`wire::codec`].
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use namespace::Error;
-use namespace::command::{Answer, Command, LogIndex};
+use namespace::command::{Answer, Command, LogIndex, Outcome};
 use namespace::machine::Machine;
 use namespace::store::{Changes, Read, Visit, Write, keys};
 use wire::codec;
@@ -36,7 +36,12 @@ fn hash(bytes: &[u8]) -> u32 {
 }
 
 pub fn hash_reply(answer: &Answer) -> u32 {
-    hash(&codec::encode(answer).unwrap())
+    let mut answer = answer.clone();
+    if let Ok(Outcome::Repaired(actions)) = &mut answer {
+        // This text is for the administrator, and nothing stores it.
+        actions.iter_mut().for_each(|action| action.description.clear());
+    }
+    hash(&codec::encode(&answer).unwrap())
 }
 
 pub fn encode(entries: &[Entry]) -> Vec<u8> {

@@ -3,6 +3,8 @@
 //! Most random commands would fail. The values therefore come from the state, by the serde names of types and fields.
 //! The values of one command describe one inode and one replica, so that they fit together.
 
+use std::collections::HashMap;
+
 use namespace::coherence::replicated::write_leases;
 use namespace::store::records::{Entry, Inode, PendingTruncation, Trashes, decode};
 use namespace::store::{Pair, Read, keys};
@@ -36,8 +38,12 @@ struct Subject {
     brick: BrickId,
 }
 
+/// The records of the state by their tag, as far as they have been read.
+pub type RecordCache = HashMap<u8, Vec<Pair>>;
+
 pub struct Values<'a> {
     state: &'a dyn Read,
+    cache: &'a mut RecordCache,
     map: &'a ClusterMap,
     random: Random,
     /// Selects the outer variants, which stay the same while the generator tries other values.
@@ -60,7 +66,7 @@ pub struct Values<'a> {
 
 impl<'a> Values<'a> {
     pub fn new(
-        state: &'a dyn Read,
+        (state, cache): (&'a dyn Read, &'a mut RecordCache),
         map: &'a ClusterMap,
         (seed, kind): (u64, u64),
         session: SessionId,
@@ -68,6 +74,7 @@ impl<'a> Values<'a> {
     ) -> Self {
         let mut values = Self {
             state,
+            cache,
             map,
             random: Random(seed),
             kind: Random(kind),
@@ -90,8 +97,8 @@ impl<'a> Values<'a> {
     }
 
     fn any_record(&mut self, tag: u8) -> Option<Pair> {
-        let mut records = self.state.all(&[tag]).unwrap();
-        (!records.is_empty()).then(|| records.swap_remove(self.random.index(records.len())))
+        let records = self.cache.entry(tag).or_insert_with(|| self.state.all(&[tag]).unwrap());
+        records.get(self.random.index(records.len())).cloned()
     }
 
     fn inode(&self, ino: Ino) -> Option<Inode> {
@@ -244,14 +251,11 @@ impl<'a> Values<'a> {
             ("LeaseRequest", "Flush" | "Acquire") | ("Sharing", "Shared") | ("Access", "Write") => 6,
             _ => 1,
         };
-        let choices: Vec<usize> = (0..variants.len())
-            .flat_map(|index| std::iter::repeat_n(index, weight(variants[index])))
-            .collect();
+        let mut sums: Vec<usize> = variants.iter().map(|variant| weight(variant)).collect();
+        (1..sums.len()).for_each(|index| sums[index] += sums[index - 1]);
         let is_outer = ["Op", "FsRequest", "LeaseRequest", "Flaw"].contains(&name);
-        if is_outer {
-            return choices[self.kind.index(choices.len())];
-        }
-        self.pick(&choices)
+        let drawn = if is_outer { &mut self.kind } else { &mut self.random }.index(sums[sums.len() - 1]);
+        sums.partition_point(|sum| *sum <= drawn)
     }
 
     fn items<'b>(&'b mut self, count: usize, fields: &'static [&'static str]) -> Items<'a, 'b> {
