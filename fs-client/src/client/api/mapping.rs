@@ -15,8 +15,7 @@ use crate::locked;
 
 /// Whether another client may have written since the kernel began to keep pages that it can map for writing.
 fn may_be_stale(file: &File) -> bool {
-    let since = locked(&file.inode.pages).as_ref().map(|pages| pages.since);
-    since.is_some_and(|since| since != file.inode.state().foreign_writes)
+    locked(&file.inode.pages).as_ref().is_some_and(|pages| pages.may_be_stale())
 }
 
 /// The part of the pages that lies within the file.
@@ -29,7 +28,12 @@ impl Client {
     pub(crate) fn try_write_pages(&self, file: &File, offset: u64, data: &[u8]) -> Option<Result<(), Error>> {
         // The lease stays as it is meanwhile.
         let _order = file.inode.order.try_read().ok()?;
-        if may_be_stale(file) || within_file(&file.inode.state(), offset, data).len() < data.len() {
+        // A grant that arrives after this check could make the pages stale.
+        let has_lease = file.inode.state().is_exclusive();
+        if !has_lease
+            || may_be_stale(file)
+            || within_file(&file.inode.state(), offset, data).len() < data.len()
+        {
             return None;
         }
         let written = self.try_write_to(file, Position::Page(offset), data)?;

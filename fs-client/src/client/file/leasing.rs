@@ -101,6 +101,9 @@ impl Files {
         let request = FsRequest::Lease(LeaseRequest::Acquire { ino: inode.ino, mode, resume });
         let refusal = match self.namespace.call(request, None, self.rpc.deadline()).await {
             Ok(Answer { reply: FsReply::File(file), session, .. }) if file.attr.layout.is_valid() => {
+                if let Some(pages) = &mut *locked(&inode.pages) {
+                    pages.granted(file.versions.data, file.mode);
+                }
                 self.rpc.reach_map(file.map).await?;
                 self.update(inode, |state| {
                     // The cached writes were made before the flag was set, and may overwrite data that it protects.

@@ -2,12 +2,17 @@
 //!
 //! The kernel writes back a whole page when one byte of it was stored. If another client has changed that page since
 //! the kernel read it, the write-back would undo that change. The hashes detect this.
+//!
+//! 1. They are used only after another client may have had a grant, because this client's own partial writes outdate
+//!    them too (`only_a_gap_between_grants_makes_pages_stale`).
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
+use wire::id::DataVersion;
+use wire::meta::WriteMode;
 
 use super::handle::File;
 use crate::locked;
@@ -24,8 +29,8 @@ const MAX_GROUPS: usize = 1 << 16;
 pub(crate) struct PageHashes {
     /// The handles that can be mapped for writing.
     handles: usize,
-    /// [`State::foreign_writes`](super::State::foreign_writes) when the kernel dropped its pages.
-    pub(crate) since: u64,
+    /// No other client has written between the drop of the kernel's pages and this version. `None` if one may have.
+    sole_until: Option<DataVersion>,
     /// 0 stands for a page that the kernel has not had.
     groups: HashMap<u64, Box<[u32; GROUP as usize]>>,
 }
@@ -37,6 +42,19 @@ fn hash(bytes: &[u8]) -> u32 {
 }
 
 impl PageHashes {
+    /// Whether another client may have written since the kernel dropped its pages. The caller has the write lease.
+    pub(crate) fn may_be_stale(&self) -> bool {
+        self.sole_until.is_none()
+    }
+
+    /// Follows this client's grants. Other replies cannot tell whose grant has raised the version, because they may
+    /// overtake the reply with the grant.
+    pub(super) fn granted(&mut self, version: DataVersion, mode: WriteMode) {
+        let is_next = |last: &DataVersion| matches!(version.0.checked_sub(last.0), Some(0 | 1));
+        self.sole_until =
+            self.sole_until.filter(is_next).and((mode == WriteMode::Exclusive).then_some(version));
+    }
+
     /// Records the whole pages among `len` bytes from `offset`. Zeros follow `data`.
     fn record(&mut self, offset: u64, len: u64, data: &[u8]) {
         for page in offset.div_ceil(PAGE_BYTES)..offset.saturating_add(len) / PAGE_BYTES {
@@ -58,9 +76,12 @@ impl PageHashes {
 impl File {
     /// The kernel can map this handle for writing, and is about to drop its pages of the file.
     pub(crate) fn hash_pages(&self) {
-        let since = self.inode.state().foreign_writes;
+        let sole_until = {
+            let stored = &self.inode.state().stored;
+            (!stored.others_write).then_some(stored.versions.data)
+        };
         locked(&self.inode.pages)
-            .get_or_insert_with(|| PageHashes { handles: 0, since, groups: HashMap::new() })
+            .get_or_insert_with(|| PageHashes { handles: 0, sole_until, groups: HashMap::new() })
             .handles += 1;
         self.is_mappable.store(true, Ordering::Relaxed);
     }
@@ -86,20 +107,20 @@ impl File {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SavedHashes {
-    since: u64,
+    sole_until: Option<DataVersion>,
     /// For each group its number and then its hashes, in little-endian order.
     groups: Span,
 }
 
 impl PageHashes {
     pub(super) fn save(&self, attachments: &mut Attachments) -> SavedHashes {
-        let PageHashes { since, groups, handles: _ } = self;
+        let PageHashes { sole_until, groups, handles: _ } = self;
         let mut bytes = Vec::new();
         for (number, hashes) in groups {
             bytes.extend_from_slice(&number.to_le_bytes());
             bytes.extend_from_slice(hashes.map(u32::to_le_bytes).as_flattened());
         }
-        SavedHashes { since: *since, groups: attachments.add(&bytes) }
+        SavedHashes { sole_until: *sole_until, groups: attachments.add(&bytes) }
     }
 
     /// Each restored handle counts itself with [`File::hash_pages`].
@@ -115,7 +136,7 @@ impl PageHashes {
         let groups =
             attachments.get(saved.groups)?.chunks(8 + 4 * GROUP as usize).map(group).collect::<Option<_>>();
         let groups = groups.ok_or_else(|| HandoverError::invalid("page hashes are missing"))?;
-        Ok(PageHashes { handles: 0, since: saved.since, groups })
+        Ok(PageHashes { handles: 0, sole_until: saved.sole_until, groups })
     }
 }
 
@@ -124,8 +145,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_a_gap_between_grants_makes_pages_stale() {
+        use WriteMode::{Exclusive, Shared};
+        for (grants, is_stale) in [
+            ([(4, Exclusive), (5, Exclusive)], false),
+            ([(5, Exclusive), (6, Exclusive)], false),
+            ([(6, Exclusive), (7, Exclusive)], true),
+            ([(5, Shared), (6, Exclusive)], true),
+            ([(5, Exclusive), (3, Exclusive)], true),
+        ] {
+            let mut pages =
+                PageHashes { handles: 1, sole_until: Some(DataVersion(4)), groups: HashMap::new() };
+            grants.iter().for_each(|(version, mode)| pages.granted(DataVersion(*version), *mode));
+            assert_eq!(pages.may_be_stale(), is_stale, "{grants:?}");
+        }
+    }
+
+    #[test]
     fn only_whole_pages_are_recorded_and_zeros_pad_them() {
-        let mut pages = PageHashes { handles: 1, since: 0, groups: HashMap::new() };
+        let mut pages = PageHashes { handles: 1, sole_until: None, groups: HashMap::new() };
         pages.record(100, 4 * PAGE_BYTES, &[7; 2 * PAGE_BYTES as usize]);
         assert!(!pages.had(0, &[]) && !pages.had(4 * PAGE_BYTES, &[]));
         assert!(pages.had(PAGE_BYTES, &[7; PAGE_BYTES as usize]) && !pages.had(PAGE_BYTES, &[7; 100]));
