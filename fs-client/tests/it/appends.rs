@@ -105,14 +105,14 @@ async fn nobody_sees_a_length_before_the_bytes() {
 /// A client appends a line and is cut off. Another client evicts it and appends too.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_evicted_client_appends_no_line_twice() {
-    for (is_flushed, expected) in [(false, "a 1\nb 1\na 3\n"), (true, "a 1\na 2\nb 1\na 3\n")] {
+    for is_sent in [false, true] {
         let cluster = Cluster::start().await;
         let (one, other) = (cluster.patient_client(0).await, cluster.client().await);
         let file = one.create_path(b"journal", 0o600, to_append()).await.unwrap();
         one.write_at(&file, 0, b"a 1\n").await.unwrap();
         one.fsync(&file).await.unwrap();
         one.write_at(&file, 0, b"a 2\n").await.unwrap();
-        if is_flushed {
+        if is_sent {
             one.flush(&file).await.unwrap();
         }
         cluster.namespace.partition(FIRST);
@@ -120,12 +120,11 @@ async fn an_evicted_client_appends_no_line_twice() {
         other.write_at(&theirs, 0, b"b 1\n").await.unwrap();
         other.fsync(&theirs).await.unwrap();
         cluster.namespace.reconnect();
-        // Before this, a commit alone can prove that the flushed line is durable.
         until("a new session", || one.metrics().sessions == 2).await;
         assert_overtaken_once(&one, &file).await;
         one.write_at(&file, 0, b"a 3\n").await.unwrap();
         for (client, file) in [(one, file), (other, theirs)] {
-            assert_eq!(text(&client, file.ino()).await, expected);
+            assert_eq!(text(&client, file.ino()).await, "a 1\nb 1\na 3\n");
             client.release(file).await.unwrap();
             client.shutdown().await.unwrap();
         }
@@ -148,7 +147,7 @@ async fn a_pending_replay_overwrites_nothing_in_the_next_session() {
     cluster.world.heal();
     cluster.namespace.reconnect();
     assert_overtaken_once(&one, &file).await;
-    assert_eq!(text(&other, file.ino()).await, "B\0\0\0");
+    assert_eq!(text(&other, file.ino()).await, "B");
     one.release(file).await.unwrap();
     one.shutdown().await.unwrap();
     other.shutdown().await.unwrap();
@@ -173,7 +172,7 @@ async fn an_append_whose_flush_ends_the_session_is_resumed_or_reported() {
         (0, Fate::Lost, Since::Nothing, "a 1\na 2\n"),
         (0, Fate::Done, Since::Lost, "a 1\na 2\n"),
         (0, Fate::Done, Since::Overwritten, "B 1\na 2\n"),
-        (0, Fate::Done, Since::LostAndOverwritten, "B\0\0\0a 2\n"),
+        (0, Fate::Done, Since::LostAndOverwritten, "B 1\na 2\n"),
         (0, Fate::Done, Since::Truncated, "a 2\n"),
         (0, Fate::Done, Since::TruncatedAndGrownAndLost, "\0\0\0\0a 2\n"),
         (0, Fate::Lost, Since::Truncated, "a 2\n"),
@@ -206,9 +205,8 @@ async fn an_append_whose_flush_ends_the_session_is_resumed_or_reported() {
                 }
             }
         });
-        let flushed = tokio::join!(one.flush(&file), meanwhile).0;
-        let errors = [flushed, one.fsync(&file).await].map(is_overtaken);
-        assert_eq!(errors, [!matches!(since, Since::Nothing | Since::Lost); 2], "{case}");
+        let synced = tokio::join!(one.fsync(&file), meanwhile).0;
+        assert_eq!(is_overtaken(synced), !matches!(since, Since::Nothing | Since::Lost), "{case}");
         one.write_at(&file, 0, b"a 2\n").await.unwrap();
         one.fsync(&file).await.unwrap();
         assert_eq!(text(&other, ino).await, expected, "{case}");
@@ -255,10 +253,10 @@ async fn a_declined_line_overwrites_nothing_in_the_next_session() {
     cluster.namespace.inner.lock().unwrap().declines_inline = true;
     cluster.namespace.end_session_at(|call| is_flush(call) && !is_inline_flush(call), Fate::Done);
     let meanwhile = cluster.namespace.between_sessions(write_synced(&other, file.ino(), 0, b"B"));
-    let (flushed, ()) = tokio::join!(one.flush(&file), meanwhile);
+    let (synced, ()) = tokio::join!(one.fsync(&file), meanwhile);
     assert_eq!(text(&other, file.ino()).await, "B 1\n");
-    assert!(is_overtaken(flushed));
-    assert_overtaken_once(&one, &file).await;
+    assert!(is_overtaken(synced));
+    one.fsync(&file).await.unwrap();
     one.release(file).await.unwrap();
     one.shutdown().await.unwrap();
     other.shutdown().await.unwrap();

@@ -176,8 +176,9 @@ async fn a_lease_outlives_the_close_until_the_commit() {
     let ino = file.ino();
     cluster.world.refuse_commits();
     client.write_at(&file, 0, b"hello").await.unwrap();
-    client.release(file).await.unwrap();
-    assert!(cluster.namespace.is_leased(ino) && cluster.namespace.size_of(ino) == 5);
+    client.flush(&file).await.unwrap();
+    client.release_unheard(file).await.unwrap();
+    assert!(cluster.namespace.is_leased(ino) && cluster.namespace.size_of(ino) == 0);
     cluster.world.heal();
     until("the release", || !cluster.namespace.is_leased(ino)).await;
     assert_eq!(cluster.durable(ino), b"hello");
@@ -186,36 +187,37 @@ async fn a_lease_outlives_the_close_until_the_commit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fsync_makes_the_writes_of_another_client_durable() {
-    for (is_closed, bricks_restart) in [(false, false), (true, false), (true, true)] {
+    for (is_sent, bricks_restart) in [(false, false), (true, false), (true, true)] {
         let cluster = Cluster::start().await;
         let (writer, other) = (cluster.patient_client(0).await, cluster.client().await);
         let file = create(&writer, "f").await;
         let (ino, data) = (file.ino(), pattern(1, 2_500_000));
         let theirs = other.open(ino, OpenOptions::read_only()).await.unwrap();
         writer.write_at(&file, 0, &data).await.unwrap();
-        if is_closed {
-            writer.release(file).await.unwrap();
+        if is_sent {
+            writer.flush(&file).await.unwrap();
         }
         assert_eq!(cluster.world.commits.load(Ordering::SeqCst), 0);
         if bricks_restart {
             cluster.world.restart_all();
         }
         other.fsync(&theirs).await.unwrap();
-        assert!(cluster.durable(ino) == data, "{is_closed}, {bricks_restart}");
+        assert!(cluster.durable(ino) == data, "{is_sent}, {bricks_restart}");
         writer.shutdown().await.unwrap();
         other.shutdown().await.unwrap();
     }
 }
 
-/// The writer has closed the file and lost its session. Only the memory of the bricks has the data.
+/// The writer has overwritten the file and lost its session. Only the memory of the bricks has the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn fsync_commits_the_writes_of_a_dead_client() {
     let cluster = Cluster::start().await;
     let (writer, other) = (cluster.patient_client(0).await, cluster.patient_client(0).await);
     let file = create(&writer, "f").await;
     let (ino, data) = (file.ino(), pattern(1, 2_500_000));
+    resize(&writer, ino, data.len() as u64).await.unwrap();
     writer.write_at(&file, 0, &data).await.unwrap();
-    writer.release(file).await.unwrap();
+    writer.flush(&file).await.unwrap();
     cluster.namespace.partition(FIRST);
     cluster.namespace.expire_session(FIRST);
     let theirs = other.open(ino, read_write()).await.unwrap();

@@ -9,6 +9,7 @@ use std::time::Duration;
 use brickyard_fs_client::{ClientConfig, Error, OpenOptions};
 use rustix::io::Errno;
 use wire::meta::MAX_INLINE_BYTES;
+use wire::status::Status;
 
 use crate::cluster::{Cluster, FIRST, pattern, read_write, until};
 use crate::holds::{is_flush, is_truncation};
@@ -30,7 +31,7 @@ async fn a_client_that_was_cut_off_for_a_minute_loses_nothing_or_reports_it() {
         let ino = file.ino();
         let direct = client.open(ino, OpenOptions { direct: true, ..read_write() }).await.unwrap();
         client.write_at(&file, 0, b"flushed ").await.unwrap();
-        client.flush(&file).await.unwrap();
+        client.fsync(&file).await.unwrap();
         client.write_at(&direct, 8, b"sent ").await.unwrap();
         client.write_at(&file, 13, b"buffered").await.unwrap();
         namespace.partition(FIRST);
@@ -68,10 +69,12 @@ async fn committed_data_past_the_stored_size_outlives_the_session() {
     let client = cluster.client_with(ClientConfig { commit_age, ..cluster.patient_config() }).await;
     let (file, data) = (create(&client, "f").await, pattern(1, 2 << 20));
     let (ino, layout) = (file.ino(), cluster.namespace.attr_of(file.ino()).layout);
+    *cluster.namespace.refused.lock().unwrap() = Some((is_flush, Status::Busy));
     client.write_at(&file, 0, &data).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(cluster.world.durable_file(ino, &layout, 2 << 20) == data && cluster.namespace.size_of(ino) == 0);
     cluster.namespace.expire_sessions();
+    *cluster.namespace.refused.lock().unwrap() = None;
     assert!(client.read_at(&file, 0, 16 << 20).await.unwrap() == data);
     client.fsync(&file).await.unwrap();
     assert!(cluster.durable(file.ino()) == data);
@@ -215,8 +218,8 @@ async fn unstable_data_outlives_its_session() {
     client.flush(&file).await.unwrap();
     client.write_at(&file, 100_000, &model[100_000..]).await.unwrap();
     cluster.namespace.expire_sessions();
+    until("a new session", || client.metrics().sessions == 2).await;
     client.flush(&file).await.unwrap();
-    assert_eq!(client.metrics().sessions, 2);
     cluster.world.restart_all();
     client.fsync(&file).await.unwrap();
     let layout = client.getattr(ino).await.unwrap().layout;

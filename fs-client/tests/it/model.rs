@@ -190,9 +190,7 @@ async fn run(steps: Vec<(usize, Step)>, kept_bytes: usize) {
             }
             Step::Flush => {
                 client.flush(&file).await.unwrap();
-                if users.len() == 1 {
-                    assert_eq!(cluster.namespace.size_of(file.ino()), model.len() as u64);
-                }
+                assert_eq!(client.getattr(file.ino()).await.unwrap().size, model.len() as u64);
             }
             // What it lost is sent again.
             Step::Restart(brick) => {

@@ -14,7 +14,7 @@ use wire::status::Status;
 
 use crate::bricks::{CHUNK_BYTES, FakeBrick, Fault};
 use crate::cluster::{Cluster, FIRST, SECOND, pattern, read_write, until};
-use crate::holds::{is_acquire, is_flush, is_truncation};
+use crate::holds::{is_acquire, is_truncation};
 use crate::operations::{assert_overtaken_once, create, name, resize};
 
 /// The client replays what a restarted brick has lost before `fsync` returns.
@@ -45,11 +45,14 @@ async fn data_lost_by_a_restarted_brick_is_sent_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replay_does_not_undo_a_truncation() {
     let cluster = Cluster::start().await;
-    let client = Arc::new(cluster.client().await);
+    let client = Arc::new(cluster.patient_client(0).await);
     let file = client.create_path(b"f", 0o600, read_write()).await.unwrap();
     let ino = file.ino();
     let sized = move |size| AttrChanges { size: Some(size), ..AttrChanges::default() };
-    client.write_at(&file, 0, &pattern(1, 300_000)).await.unwrap();
+    // A truncation commits the data that it keeps, so only the rest can be unstable.
+    client.write_at(&file, 0, &pattern(1, 300_000)[..100]).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    client.write_at(&file, 100, &pattern(1, 300_000)[100..]).await.unwrap();
     client.flush(&file).await.unwrap();
     let held = cluster.namespace.hold_requests(is_truncation);
     let cut = tokio::spawn({
@@ -198,12 +201,14 @@ async fn restarts_are_noticed_without_fsync() {
     let kept = client.create_path(b"kept", 0o600, read_write()).await.unwrap();
     let gone = client.create_path(b"gone", 0o600, read_write()).await.unwrap();
     let (kept_ino, gone_ino) = (kept.ino(), gone.ino());
+    client.unlink(Ino::ROOT, name("gone")).await.unwrap();
+    cluster.world.refuse_commits();
     for file in [kept, gone] {
         client.write_at(&file, 0, &data).await.unwrap();
-        client.release(file).await.unwrap();
+        client.release_unheard(file).await.unwrap();
     }
-    client.unlink(Ino::ROOT, name("gone")).await.unwrap();
     cluster.world.restart_all();
+    cluster.world.heal();
     let layout = cluster.namespace.attr_of(kept_ino).layout;
     // First: what is on its way again does not count as uncommitted.
     let is_durable = || cluster.world.durable_alike(kept_ino, &layout, 100_000).as_ref() == Ok(&data);
@@ -265,20 +270,10 @@ impl Scene {
         Scene { cluster, writer, written, other, theirs }
     }
 
-    /// The write is flushed, and not durable.
+    /// The write is sent, and not durable.
     async fn write(&self, bytes: &[u8; 4]) {
         self.writer.write_at(&self.written, AT, bytes).await.unwrap();
         self.writer.flush(&self.written).await.unwrap();
-    }
-
-    /// The bricks lose the write while its flush is in flight, and refuse the replay.
-    async fn write_and_lose_before_the_flush(&self) {
-        let held = self.cluster.namespace.hold_requests(is_flush);
-        tokio::join!(self.write(b"new!"), async {
-            held.until_caught().await;
-            self.lose_and_refuse_replays().await;
-            drop(held);
-        });
     }
 
     async fn fsync(&self) -> Result<(), Errno> {
@@ -363,27 +358,22 @@ async fn a_hole_of_another_client_comes_after_a_replay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_truncation_by_another_client_comes_after_a_replay() {
-    for is_lost_before_the_flush in [false, true] {
-        let scene = Scene::new().await;
-        if is_lost_before_the_flush {
-            scene.write_and_lose_before_the_flush().await;
-        } else {
-            scene.write(b"new!").await;
-            scene.lose_and_refuse_replays().await;
-        }
-        scene.heal_during(scene.resize(AT + 2)).await;
-        scene.resize(LENGTH).await;
-        scene.cluster.world.restart_all();
-        scene.fsync().await.unwrap();
-        assert_eq!(scene.durable(), b"ne\0\0", "{is_lost_before_the_flush}");
-    }
+    let scene = Scene::new().await;
+    scene.write(b"new!").await;
+    scene.lose_and_refuse_replays().await;
+    scene.heal_during(scene.resize(AT + 2)).await;
+    scene.resize(LENGTH).await;
+    scene.cluster.world.restart_all();
+    scene.fsync().await.unwrap();
+    assert_eq!(scene.durable(), b"ne\0\0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_after_a_truncation_is_replayed() {
     let scene = Scene::new().await;
     scene.resize(0).await;
-    scene.write_and_lose_before_the_flush().await;
+    scene.write(b"new!").await;
+    scene.lose_and_refuse_replays().await;
     scene.cluster.world.heal();
     scene.fsync().await.unwrap();
     assert_eq!(
@@ -428,7 +418,7 @@ async fn an_evicted_client_does_not_replay_over_a_truncation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_replayed_after_many_own_truncations() {
+async fn a_write_survives_many_own_truncations() {
     let scene = Scene::new().await;
     scene.write(b"new!").await;
     for less in 0..100 {

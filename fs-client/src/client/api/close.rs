@@ -1,5 +1,5 @@
-//! Closing files. A close sends the data to the bricks and waits for no commit. The write lease outlives it. A file that was
-//! created under a delegation is written back after its close.
+//! Closing files. A program's `close` waits until the bricks have the data in memory, and so reports a failed write. The
+//! commit and the attribute flush follow in the background, and the write lease outlives the handle.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,18 +19,17 @@ impl Drop for Closing<'_> {
 }
 
 impl Client {
-    /// Implements `close`: the bricks have the data in memory when it returns. With [`Sharing::Shared`] the namespace
-    /// also has the size. Otherwise it gets the size when the last handle is released. For durability, see
-    /// [`Client::fsync`].
+    /// Implements `close`: the bricks have the data in memory when it returns, and other clients see its size. For
+    /// durability, see [`Client::fsync`].
     ///
     /// # Errors
     /// A write-behind error that this handle has not reported yet.
     pub async fn flush(&self, file: &File) -> Result<(), Error> {
         let work = async {
-            let flushed = match self.sharing() {
-                _ if self.has_nothing_to_flush(file) => Ok(()),
-                Sharing::Shared => self.files.write_back(&file.inode).await,
-                Sharing::Sole => self.files.send(&file.inode).await.map(drop),
+            let flushed = if self.has_nothing_to_flush(file) {
+                Ok(())
+            } else {
+                self.files.send(&file.inode).await.map(drop)
             };
             file.report_to_close().and(flushed)
         };
@@ -44,42 +43,36 @@ impl Client {
 
     fn has_nothing_to_flush(&self, file: &File) -> bool {
         self.files.write_delegated(&file.inode);
-        if self.sharing() == Sharing::Shared {
-            return !self.needs_write_back(file);
-        }
-        let (limit, state) = (self.rpc().inline_limit(), file.inode.state());
-        // An inline file is stored with its last handle, in one request.
-        state.fits_inline(limit) || state.writeback.has_sent(&state.writeback.barrier())
+        let is_done = {
+            let (limit, state) = (self.rpc().inline_limit(), file.inode.state());
+            // An exclusive mount stores an inline file with its last handle, in one request.
+            let is_stored_later = self.sharing() == Sharing::Sole && state.fits_inline(limit);
+            is_stored_later || state.writeback.has_sent(&state.writeback.barrier())
+        };
+        is_done || self.files.write_back_after_close(&file.inode)
     }
 
-    /// Whether a close has to write the file back itself.
-    fn needs_write_back(&self, file: &File) -> bool {
-        let is_unflushed = file.inode.state().writeback.is_unflushed();
-        is_unflushed && !self.files.write_back_after_close(&file.inode)
-    }
+    /// Does nothing.
+    #[deprecated(note = "a removal finds the unflushed files by itself")]
+    pub fn note_close(&self, _file: &File) {}
 
-    /// Records that a descriptor of a file was closed, perhaps the last one. On a shared mount [`Client::flush`] sends
-    /// everything itself.
-    pub fn note_close(&self, file: &File) {
-        self.files.note_close(file);
-    }
-
-    /// Closes a handle, after everything was flushed.
+    /// Closes a handle, after its writes are committed and their size is flushed. A file that was created under a
+    /// delegation is written back in the background instead.
     ///
     /// # Errors
     /// As [`Client::flush`]. The handle is closed even so.
     pub async fn release(&self, file: Arc<File>) -> Result<(), Error> {
-        let closed = self.run("release", file.ino(), self.close(&file)).await;
+        let closed = self.run("release", file.ino(), self.close(&file, true)).await;
         file.report_to_close().and(closed)
     }
 
-    /// Releases a handle when no program receives the result, as after the last `close` has returned. The next open of
-    /// the file reports any write-behind error that appears now.
+    /// Releases a handle when no program receives the result, as after the last `close` has returned. The file is written
+    /// back in the background. Its next open reports any write-behind error that appears now.
     ///
     /// # Errors
     /// The request to the namespace fails. The client retries it later.
     pub async fn release_unheard(&self, file: Arc<File>) -> Result<(), Error> {
-        self.run("release", file.ino(), self.close(&file)).await
+        self.run("release", file.ino(), self.close(&file, false)).await
     }
 
     /// Closes a handle for reading that holds no lock, which needs no waiting. Returns false for any other handle.
@@ -91,26 +84,33 @@ impl Client {
         is_plain
     }
 
-    async fn close(&self, file: &Arc<File>) -> Result<(), Error> {
+    async fn close(&self, file: &Arc<File>, waits: bool) -> Result<(), Error> {
         if file.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
         let closing = Closing(self, file);
-        let flushed = if file.options.write { self.flush_at_close(file).await } else { Ok(()) };
+        let (files, inode) = (&self.files, &file.inode);
+        let is_due = file.options.write && self.needs_write_back(file);
+        let flushed = match (is_due, waits) {
+            (true, true) => files.write_back(inode).await,
+            (true, false) => files.send(inode).await.map(drop),
+            (false, _) => Ok(()),
+        };
         let unlocked = self.files.drop_locks(file).await;
         drop(closing);
+        if is_due && !waits {
+            files.update(inode, |state| files.write_back_later(inode, state));
+        }
         let reports_at_once = self.rpc().config.closes_every.is_zero() && !self.rpc().is_leaderless();
         let reported =
             if reports_at_once && flushed.is_ok() { self.namespace().send_notices().await } else { Ok(()) };
         flushed.and(unlocked).and(reported)
     }
 
-    async fn flush_at_close(&self, file: &File) -> Result<(), Error> {
-        let files = &self.files;
-        files.write_delegated(&file.inode);
-        let is_due = self.needs_write_back(file) && !self.rpc().is_leaderless();
-        let _closing = is_due.then(|| files.closings.begin());
-        files.closings.note_closed(file.ino());
-        if is_due { files.write_back(&file.inode).await } else { Ok(()) }
+    /// Whether a file that is being closed has unflushed writes that the backlog does not take.
+    fn needs_write_back(&self, file: &File) -> bool {
+        self.files.write_delegated(&file.inode);
+        let is_unflushed = file.inode.state().writeback.is_unflushed();
+        is_unflushed && !self.rpc().is_leaderless() && !self.files.write_back_after_close(&file.inode)
     }
 }
