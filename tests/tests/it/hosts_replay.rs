@@ -4,6 +4,7 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -71,6 +72,20 @@ fn with_two_mounts(bricks: usize) -> Result<(HostCluster, PathBuf, PathBuf)> {
     Ok((cluster, here, there))
 }
 
+/// Writes to a file, and leaves the write unstable for up to a second.
+///
+/// A `close` sends the write, and the last one would also commit it. A child therefore keeps the file open until
+/// [`close_all`]. A descriptor of this process would not do: each program that it starts would wait for a stopped mount.
+fn write_unstable(file: File, bytes: &[u8], at: u64) -> Result<Child> {
+    file.write_all_at(bytes, at)?;
+    Ok(Command::new("cat").stdin(Stdio::piped()).stdout(file).stderr(Stdio::null()).spawn()?)
+}
+
+/// The children may report the loss of their writes.
+fn close_all(children: Vec<Child>) -> Result<()> {
+    children.into_iter().try_for_each(|mut child| Ok(child.wait().map(drop)?))
+}
+
 fn lose_all(cluster: &mut HostCluster) -> Result<()> {
     for brick in &mut cluster.bricks {
         brick.kill9()?;
@@ -94,12 +109,16 @@ fn is_synced(path: &Path) -> Result<bool> {
 #[test]
 fn returning_client_overwrites_no_newer_data() -> Result<()> {
     let (mut cluster, here, there) = with_two_mounts(3)?;
-    let mut written = Vec::new();
+    let (mut written, mut writers) = (Vec::new(), Vec::new());
     // The `close` of a file that exists waits until the bricks have its data.
-    (0..FILES).try_for_each(|number| File::create(there.join(number.to_string())).map(drop))?;
+    (0..FILES).try_for_each(|number| File::create(there.join(number.to_string()))?.set_len(LENGTH as u64))?;
     for number in 0..FILES {
         let old = seed::bytes(number, 0, LENGTH);
-        std::fs::write(here.join(number.to_string()), &old)?;
+        writers.push(write_unstable(
+            OpenOptions::new().write(true).open(here.join(number.to_string()))?,
+            &old,
+            0,
+        )?);
         written.push(old);
     }
     // The first mount is the client's.
@@ -131,6 +150,7 @@ fn returning_client_overwrites_no_newer_data() -> Result<()> {
     }
     let refused = said_yes.iter().filter(|yes| !**yes).count();
     ensure!((refused > 0) == cluster.mount.log().warned("written data is lost"), "{refused} refused");
+    close_all(writers)?;
     // Told once; what is written from now on is durable.
     for number in 0..FILES {
         let file = OpenOptions::new().read(true).write(true).open(here.join(number.to_string()))?;
@@ -164,9 +184,8 @@ fn long_hole_outlasts_two_restarts() -> Result<()> {
         file.sync_all()?;
     }
     commit_everywhere(&here)?;
-    for name in ["hole", "cut"] {
-        open(&here, name)?.write_all_at(&seed::bytes(1, 0, LENGTH), AT)?;
-    }
+    let write = |name| write_unstable(open(&here, name)?, &seed::bytes(1, 0, LENGTH), AT);
+    let writers = vec![write("hole")?, write("cut")?];
     cluster.mount.signal(Signal::STOP)?;
     lose_all(&mut cluster)?;
     let read = |mount: &Path, name: &str| -> Result<bool> {
@@ -197,6 +216,7 @@ fn long_hole_outlasts_two_restarts() -> Result<()> {
         file.write_all_at(b"new", 0)?;
         file.sync_all()?;
     }
+    close_all(writers)?;
     cluster.check(true)?;
     cluster.finish()
 }
@@ -239,7 +259,7 @@ fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
     std::fs::write(here.join("file"), &old)?;
     open(&here)?.sync_all()?;
     commit_everywhere(&here)?;
-    open(&here)?.write_all_at(&new, 0)?;
+    let writer = write_unstable(open(&here)?, &new, 0)?;
     cluster.mount.signal(Signal::STOP)?;
     lose_all(&mut cluster)?;
     ensure!(uncached::read(there.join("file"))? == old, "bricks have not lost it: nothing is shown by this");
@@ -247,6 +267,7 @@ fn a_cut_does_not_pass_for_a_lost_write() -> Result<()> {
     lose_all(&mut cluster)?;
     cluster.mount.signal(Signal::CONT)?;
     let synced = open(&here)?.sync_all();
+    close_all(vec![writer])?;
     let read = uncached::read(there.join("file"))?;
     match synced {
         Ok(()) => ensure!(read == new, "fsync said yes, and it is not there"),
@@ -270,9 +291,8 @@ fn a_brick_that_was_away_takes_what_its_fellow_has_lost() -> Result<()> {
     // That ends when the brick is missed.
     write_durably(&create(FILES)?)?;
     files.iter().step_by(2).try_for_each(|file| file.set_len(0))?;
-    for (number, file) in (0..).zip(files) {
-        file.write_all_at(&seed::bytes(number, 0, LENGTH), 0)?;
-    }
+    let write = |(number, file)| write_unstable(file, &seed::bytes(number, 0, LENGTH), 0);
+    let writers = (0..).zip(files).map(write).collect::<Result<_>>()?;
     cluster.mount.signal(Signal::STOP)?;
     cluster.bricks[0].kill9()?;
     cluster.bricks[0].start()?;
@@ -285,6 +305,7 @@ fn a_brick_that_was_away_takes_what_its_fellow_has_lost() -> Result<()> {
         let read = uncached::read(there.join(number.to_string()))?;
         ensure!(read == seed::bytes(number, 0, LENGTH), "file {number} has other bytes");
     }
+    close_all(writers)?;
     cluster.bricks[0].start()?;
     cluster.wait_whole(LIMIT)?;
     cluster.finish()
