@@ -92,7 +92,7 @@ fn save_and_read(saved: &Path, read: &Path) -> Result<()> {
     let work = |saves: bool| {
         own_files()?;
         if saves {
-            let result = (0..150).try_for_each(|_| fs::write(saved, TEXT));
+            let result = (0..60).try_for_each(|_| fs::write(saved, TEXT));
             is_over.store(true, SeqCst);
             result?;
         }

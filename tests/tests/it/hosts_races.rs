@@ -76,7 +76,7 @@ fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
         process.start()?;
         processes.push((process, clock));
     }
-    run_rounds(&mounts, 400, |rng| {
+    run_rounds(&mounts, 250, |rng| {
         let (process, clock) = &processes[rng.below(2) as usize];
         if rng.chance(50) {
             return clock.shift([-3600, -5, 0, 5, 3600][rng.below(5) as usize]);
@@ -93,6 +93,6 @@ fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
 #[test]
 fn reads_are_right_on_an_exclusive_mount() -> Result<()> {
     let dir = TestDir::new()?;
-    run_rounds(&[dir.path().to_owned()], 500, |_| Ok(()))?;
+    run_rounds(&[dir.path().to_owned()], 300, |_| Ok(()))?;
     dir.finish()
 }

@@ -271,7 +271,7 @@ impl CachedFile {
     /// The data for a read into the pages, if memory has it and the reply need not wait. Every such read calls this
     /// first.
     pub(crate) fn try_fill(&self, file: &Arc<File>, offset: u64, len: usize) -> Option<Bytes> {
-        self.mirror().fill(offset.saturating_add(len as u64));
+        self.mirror().read_pages(offset..offset.saturating_add(len as u64));
         let bytes = self.client.try_read_for(Reader::Plain, file, offset, len)?;
         (bytes.len() == len || self.mirror().may_pad(offset + bytes.len() as u64)).then_some(bytes)
     }
@@ -356,7 +356,7 @@ impl CachedFile {
         let (ino, from) = (self.inode.ino, purge.from);
         let last =
             if let Change::Write { end, .. } = change { page_start(end - 1).max(from) } else { u64::MAX };
-        for (range, patience) in [(from..last, LOCKED_PAGE_WAIT), (last..u64::MAX, Duration::ZERO)] {
+        for (range, patience) in [(from..last, LOCKED_PAGE_WAIT), (last..purge.to, Duration::ZERO)] {
             if !range.is_empty() {
                 self.kernel.drop_unlocked_pages(ino, range, patience);
             }
@@ -382,6 +382,7 @@ impl CachedFile {
 
     /// A thread's call is about to write or to truncate.
     pub(crate) fn begin_change(&self, thread: u32) {
+        self.mirror().begin_change();
         locked(&self.failed_writer).take_if(|writer| *writer == thread);
     }
 

@@ -6,7 +6,9 @@
 //! 1. A read starts only with the current size and pages (`a_read_waits_for_the_size_and_the_pages`).
 //! 2. A page is padded only past the upper bound (`a_page_is_padded_only_past_the_largest_size`).
 //! 3. The size rises only after the page at the old end is dropped (`the_last_page_goes_before_the_size_rises`).
+//! 4. A page that is read during its write is dropped (`a_page_that_is_read_during_its_write_is_dropped`).
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::client::file::{Content, ContentToken, Progress};
@@ -56,10 +58,11 @@ pub(crate) enum Change {
     Attributes { size: u64, truncates: bool },
 }
 
-/// A drop of the pages from an offset on, after which the kernel may take a size.
+/// A drop of the pages in a range, after which the kernel may take a size.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Purge {
     pub(super) from: u64,
+    pub(super) to: u64,
     size: u64,
     fills: u64,
     changes: u64,
@@ -79,6 +82,8 @@ pub(super) struct Mirror {
     filled_to: u64,
     /// Counts the requests that fill pages.
     fills: u64,
+    /// Spans the reads into pages since the last call began to write.
+    reread: Option<Range<u64>>,
     sizes: Bounds,
     /// The last size that the kernel was allowed to take.
     allowed: u64,
@@ -99,6 +104,7 @@ impl Mirror {
             is_confirmed: true,
             filled_to: u64::MAX,
             fills: 0,
+            reread: None,
             sizes: Bounds::UNKNOWN,
             allowed: 0,
             unchecked: None,
@@ -209,8 +215,19 @@ impl Mirror {
         self.allowed
     }
 
-    /// A request has arrived that fills the pages up to `end`.
-    pub(super) fn fill(&mut self, end: u64) {
+    /// A call is about to write. The kernel has not copied its data yet.
+    pub(super) fn begin_change(&mut self) {
+        self.reread = None;
+    }
+
+    /// A read into the pages has arrived.
+    pub(super) fn read_pages(&mut self, range: Range<u64>) {
+        self.fill(range.end);
+        let before = self.reread.take().unwrap_or(range.clone());
+        self.reread = Some(before.start.min(range.start)..before.end.max(range.end));
+    }
+
+    fn fill(&mut self, end: u64) {
         self.filled_to = self.filled_to.max(end);
         self.fills += 1;
     }
@@ -222,12 +239,12 @@ impl Mirror {
 
     /// Begins a drop.
     pub(super) fn purge(&self, from: u64, size: u64) -> Purge {
-        Purge { from, size, fills: self.fills, changes: self.changes }
+        Purge { from, to: u64::MAX, size, fills: self.fills, changes: self.changes }
     }
 
     /// Ends a drop. It has removed all pages if `content` is given, and began after the file had that content.
     pub(super) fn purged(&mut self, purge: Purge, content: Option<&Content>) {
-        if self.fills == purge.fills {
+        if self.fills == purge.fills && purge.to == u64::MAX {
             self.filled_to = self.filled_to.min(purge.from);
         }
         self.allowed = purge.size.min(self.sizes.high);
@@ -284,6 +301,7 @@ impl Mirror {
             self.allowed.max(end)
         };
         self.unchecked = Some((end, now));
+        let mut to = u64::MAX;
         if let Change::Write { offset, appends, .. } = change {
             if end - offset >= page_bytes() {
                 self.fill(page_start(end));
@@ -293,11 +311,16 @@ impl Mirror {
             if appends && file.size != end && is_being_read && self.filled_to > page_start(offset) {
                 from = Some(page_start(offset.min(self.allowed)));
             }
+            // Rule 4. A mapping would keep the old data.
+            if self.reread.as_ref().is_some_and(|reread| reread.start < end && offset < reread.end) {
+                to = if from.is_some() { to } else { end };
+                from = Some(from.unwrap_or(u64::MAX).min(page_start(offset)));
+            }
         }
         if from.is_none() {
             self.allowed = size;
         }
-        from.map(|from| self.purge(from, size))
+        from.map(|from| Purge { to, ..self.purge(from, size) })
     }
 }
 
@@ -395,6 +418,20 @@ mod tests {
         assert!(!mirror.show(15) && !mirror.show(15), "each reply waits");
         mirror.purged(mirror.purge(0, 15), None);
         assert!(mirror.show(15) && mirror.changed(append(15), progress(1, 20), now).is_none());
+    }
+
+    /// Rule 4.
+    #[test]
+    fn a_page_that_is_read_during_its_write_is_dropped() {
+        let (now, page) = (Instant::now(), page_bytes());
+        let mut mirror = read_file(now);
+        for (read, drops) in [(0..page, true), (page..2 * page, false)] {
+            mirror.begin_change();
+            mirror.read_pages(read);
+            let purge =
+                mirror.changed(Change::Write { offset: 2, end: 5, appends: false }, progress(1, 10), now);
+            assert_eq!(purge.map(|purge| purge.from..purge.to), drops.then_some(0..5));
+        }
     }
 
     #[test]

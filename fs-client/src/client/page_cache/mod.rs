@@ -123,8 +123,8 @@ impl PageCache {
         None
     }
 
-    /// Counts a new handle of a shared mount, and returns whether the kernel keeps its pages. Without `may_keep` it
-    /// drops them. An exclusive mount decides by itself.
+    /// Counts a new handle. Returns whether the kernel of a shared mount is to keep its pages, which it never does
+    /// without `may_keep`.
     pub(crate) fn opened(&self, file: &File, may_keep: bool) -> bool {
         let (ino, token) = (file.ino(), file.token.filter(|_| may_keep));
         let mut table = locked(&self.table);
@@ -136,7 +136,8 @@ impl PageCache {
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
         let sizes = table.slot(ino).filter(|slot| slot.0 == ino).map_or(Bounds::UNKNOWN, |slot| slot.1);
-        let has_pages = is_kept || self.client.sharing() == Sharing::Sole;
+        // A new file has no token.
+        let has_pages = is_kept || (self.client.sharing() == Sharing::Sole && file.token.is_some());
         let mirror = Mirror::opened(file.token, has_pages, sizes, file.inode.state().progress());
         table.open.insert(ino, (self.cached_file(file, mirror), 1));
         is_kept
