@@ -579,14 +579,14 @@ async fn reads_ahead_never_show_old_bytes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rename_waits_for_its_data() {
     let cluster = Cluster::start().await;
-    let client = cluster.client().await;
+    let client = cluster.patient_client(0).await;
     let dir = client.mkdir(Ino::ROOT, name("dir"), NEW).await.unwrap();
     for how in ["rename", "link", "directory"] {
         let made = client.create(dir.ino, name("new"), NEW, true, read_write()).await.unwrap();
         let data = pattern(3, 100_000);
         client.write_at(&made.file, 0, &data).await.unwrap();
         let ino = made.file.ino();
-        client.release(made.file).await.unwrap();
+        client.flush(&made.file).await.unwrap();
         let layout = cluster.namespace.attr_of(ino).layout;
         assert!(
             cluster.world.durable_file(ino, &layout, 100_000) != data,
@@ -603,6 +603,7 @@ async fn a_rename_waits_for_its_data() {
                 .unwrap(),
         }
         assert!(cluster.world.durable_file(ino, &layout, 100_000) == data, "{how}");
+        client.release(made.file).await.unwrap();
         let _ = client.unlink(dir.ino, name("new")).await;
     }
     let log = cluster.namespace.log.lock().unwrap().clone();

@@ -4,7 +4,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, Error, Sharing};
-use tokio::time::Instant;
 use wire::id::{Ino, NodeId};
 use wire::meta::{AttrChanges, FsRequest, MAX_INLINE_BYTES, Name, RenameMode, SetTime, Storage, Timestamp};
 use wire::status::Status;
@@ -43,8 +42,6 @@ async fn what_was_closed_is_not_removed_as_empty() {
         let file = client.create_path(b"file", 0o644, read_write()).await.unwrap();
         client.write_at(&file, 0, &pattern(1, len)).await.unwrap();
         client.flush(&file).await.unwrap();
-        client.note_close(&file);
-        let begun = Instant::now();
         if is_replaced {
             client
                 .rename(Ino::ROOT, name("other"), Ino::ROOT, name("file"), RenameMode::Replace)
@@ -53,10 +50,7 @@ async fn what_was_closed_is_not_removed_as_empty() {
         } else {
             client.unlink(Ino::ROOT, name("file")).await.unwrap();
         }
-        let told = cluster.namespace.size_of(file.ino());
-        // Unless telling takes too long, on a busy machine.
-        assert!(told == len as u64 || begun.elapsed() >= Duration::from_millis(200), "{told} of {len} bytes");
-        until("its size to be told", || cluster.namespace.size_of(file.ino()) == len as u64).await;
+        assert_eq!(cluster.namespace.size_of(file.ino()), len as u64);
         client.release(file).await.unwrap();
         client.shutdown().await.unwrap();
     }

@@ -15,6 +15,7 @@ mod operations;
 // The tests.
 mod appends;
 mod clones;
+mod crashes;
 mod delegations;
 mod failures;
 mod files;

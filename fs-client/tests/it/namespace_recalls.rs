@@ -74,12 +74,20 @@ impl FakeNamespace {
                 self.recall(ino, RecalledFor::Writer, |node| node.lease.others(Some(session))).await?;
             }
             FsRequest::RemoveXattr { ino, ref name } if name == FLAGS_XATTR => {
-                self.recall_for_reader(session, ino).await?
+                self.recall_for_reader(Some(session), ino).await?
             }
             FsRequest::SetAttr { ino, changes } if changes.mtime.is_some() => {
-                self.recall_for_reader(session, ino).await?
+                self.recall_for_reader(Some(session), ino).await?
             }
-            FsRequest::Lease(LeaseRequest::Read { ino }) => self.recall_for_reader(session, ino).await?,
+            FsRequest::Lease(LeaseRequest::Read { ino }) => {
+                self.recall_for_reader(Some(session), ino).await?
+            }
+            FsRequest::Lease(LeaseRequest::RecallTree(top)) => {
+                let tree = self.inner.lock().unwrap().tree(top.0);
+                for ino in tree {
+                    self.recall_for_reader(None, ino).await?;
+                }
+            }
             _ => {}
         }
         let mut reply = self.fs(call, request)?;
@@ -109,11 +117,11 @@ impl FakeNamespace {
     }
 
     /// Waits for the grants that exist now, and for those that resume them.
-    async fn recall_for_reader(&self, session: SessionId, ino: Ino) -> Result<(), Status> {
-        let last = self.lease_of(ino).others(Some(session)).into_iter().map(|(_, grant)| grant).max();
+    async fn recall_for_reader(&self, except: Option<SessionId>, ino: Ino) -> Result<(), Status> {
+        let last = self.lease_of(ino).others(except).into_iter().map(|(_, grant)| grant).max();
         let left = |node: &Node| {
             let is_earlier = |grant| Some(grant) <= last || Some(node.lease.first) <= last;
-            let mut grants = node.lease.others(Some(session));
+            let mut grants = node.lease.others(except);
             grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_partitioned(*holder));
             grants
         };

@@ -85,6 +85,19 @@ async fn stat_shows_writes_that_were_flushed_while_it_waited() {
     assert_eq!(stat.await.unwrap(), Ok(FsReply::Attr(flushed)));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stat_shows_a_new_ctime_with_an_old_mtime() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [writer, other] = cluster.clients().await;
+    let ino = writer.create("f", Access::Write).await;
+    let before = writer.attr(FsRequest::GetAttr { ino }).await.unwrap();
+    let written = written(300, Timestamp { secs: 17, nanos: 0 });
+    let seen = other.stat_while(FsRequest::GetAttr { ino }, &writer, written).await.remove(0);
+    let flushed =
+        file_state(writer.fs(flush(Flush { written, ..empty_flush(ino, CREATORS_GRANT) })).await).attr;
+    assert!(seen.ctime > before.ctime && seen.ctime == flushed.ctime, "{before:?}, {seen:?}, {flushed:?}");
+}
+
 /// A holder that always takes longer than the leader's interval between glimpses must not block `stat` forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_answer_counts_after_a_repeated_glimpse() {

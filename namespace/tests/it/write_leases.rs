@@ -210,3 +210,25 @@ fn repeated_delegated_create_takes_no_other_lease() {
         assert_eq!(Vec::from_iter(world.lease(ino).grants.into_keys()), [other], "{incarnation}");
     }
 }
+
+/// The bricks may have overwritten bytes that no flush has reported. A client that ends by itself with a lease has
+/// discarded writes too.
+#[test]
+fn lost_writer_changes_the_ctime() {
+    for (is_finalized, clean) in [(true, false), (true, true), (false, false)] {
+        let mut world = World::new();
+        if is_finalized {
+            world.op(Op::RaiseVersion(wire::version::Added(wire::version::ORDERED_DATA))).unwrap();
+        }
+        let (full, empty) = (world.written_file(ROOT, "full", 4096), world.file(ROOT, "empty"));
+        let session = world.open_session(2);
+        let granted_after = world.at();
+        let before = [full, empty].map(|ino| world.as_session(session, |world| world.acquire(ino)).attr);
+        world.op(Op::EndSession { session, clean }).unwrap();
+        let after = [full, empty].map(|ino| world.attr(ino));
+        assert_eq!(after[0].ctime >= granted_after, is_finalized, "{before:?}, {after:?}");
+        assert_eq!(after[0].ctime > before[0].ctime, is_finalized);
+        assert_eq!((after[0].size, after[0].mtime, &after[1]), (4096, before[0].mtime, &before[1]));
+        world.assert_consistent();
+    }
+}

@@ -184,7 +184,6 @@ fn a_brick_that_nobody_can_reach_stays_where_it_is_needed() -> Result<()> {
     cluster.wait_whole(LIMIT)?;
     ensure!(uncached::read(&path)? == seed::bytes(2, 0, 40 << 20), "what was written reads wrong");
     cluster.check(true)?;
-    cluster.allow_log("could not commit in the background");
     cluster.allow_log("reach");
     cluster.finish()
 }

@@ -58,12 +58,7 @@ impl Client {
     }
 
     pub(super) async fn sync_data(&self) -> Result<(), Error> {
-        let (inodes, limit) = (self.files.table.unclean(), self.rpc().inline_limit());
-        // The data of all files is under way before the sync waits for the first.
-        for inode in inodes.iter().filter(|inode| !inode.state().fits_inline(limit)) {
-            self.files.update(inode, |state| state.writeback.hurry());
-        }
-        self.files.sync(inodes).await
+        self.files.sync(self.files.table.unclean()).await
     }
 
     /// For a directory that is opened now: see [`Client::sync_dir`].

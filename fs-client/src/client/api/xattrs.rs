@@ -118,7 +118,7 @@ impl Client {
     /// Flushes a deferred change of the permission bits, which are a part of the access control list.
     async fn flush_mode(&self, ino: Ino, name: &[u8]) -> Result<(), Error> {
         match self.files.table.get(ino) {
-            Some(inode) if name == ACL_ACCESS && inode.state().writeback.has_deferred() => {
+            Some(inode) if name == ACL_ACCESS && inode.state().writeback.deferred().mode.is_some() => {
                 self.files.write_back(&inode).await
             }
             _ => Ok(()),

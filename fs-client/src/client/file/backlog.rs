@@ -1,9 +1,7 @@
-//! Files that were created under a delegation and closed without waiting. The client writes them back in batches.
+//! Files that were created under a delegation and closed without waiting. The client sends their data in batches.
 //!
 //! 1. A `close` waits as usual unless the write-back is expected to succeed, because no program may see a later error
 //!    (`close_waits_when_a_brick_is_nearly_full`).
-//! 2. The namespace knows the size of such a file before the file loses a link. The trash keeps no empty file
-//!    (`a_file_that_was_just_closed_goes_to_the_trash`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -11,12 +9,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use wire::id::Ino;
 
 use super::Files;
 use super::inode::Inode;
-use crate::error::Error;
 use crate::locked;
 
 /// How long a batch gathers files.
@@ -47,10 +44,9 @@ impl Batches {
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
-pub(crate) struct Backlog {
+pub(super) struct Backlog {
     batches: Mutex<Batches>,
     added: Notify,
-    written: Notify,
 }
 
 impl Backlog {
@@ -69,32 +65,6 @@ impl Backlog {
             batch.inodes.insert(inode.ino, inode.clone());
         }
         has_room
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        locked(&self.batches).all().next().is_none()
-    }
-
-    /// A file, if it is in the backlog.
-    pub(crate) fn get(&self, ino: Ino) -> Option<Arc<Inode>> {
-        locked(&self.batches).all().find_map(|batch| batch.inodes.get(&ino)).cloned()
-    }
-
-    /// Waits for the files that are in the backlog now, but not for bricks that are down.
-    pub(super) async fn until_written(&self) {
-        let now = Instant::now();
-        let all = async {
-            loop {
-                let written = self.written.notified();
-                if locked(&self.batches).all().all(|batch| batch.since > now) {
-                    return;
-                }
-                written.await;
-            }
-        };
-        if timeout(MAX_LAG, all).await.is_err() {
-            tracing::debug!("a delegation is released before its closed files are written back");
-        }
     }
 }
 
@@ -128,27 +98,19 @@ impl Files {
                 batches.running = batches.gathering.take();
                 batches.running.iter().flat_map(|batch| batch.inodes.values().cloned()).collect()
             };
-            // The flushes start together, so that the namespace stores them with one write to its log.
-            self.for_each(&inodes, |files, inode| async move { files.send(&inode).await.map(drop) }).await;
-            self.for_each(&inodes, |files, inode| async move { files.write_back(&inode).await }).await;
+            let mut sends = JoinSet::new();
+            for inode in inodes {
+                sends.spawn(self.clone().send_closed(inode));
+            }
+            while sends.join_next().await.is_some() {}
             locked(&backlog.batches).running = None;
-            backlog.written.notify_waiters();
         }
     }
 
-    async fn for_each<F>(self: &Arc<Self>, inodes: &[Arc<Inode>], step: impl Fn(Arc<Self>, Arc<Inode>) -> F)
-    where
-        F: Future<Output = Result<(), Error>> + Send + 'static,
-    {
-        let mut steps = JoinSet::new();
-        for inode in inodes {
-            let (rpc, ino, step) = (self.rpc.clone(), inode.ino, step(self.clone(), inode.clone()));
-            steps.spawn(async move {
-                if let Err(error) = rpc.operations.run("write-behind", ino, step).await {
-                    tracing::debug!(inode = %ino, %error, "a closed file is written back later");
-                }
-            });
+    async fn send_closed(self: Arc<Self>, inode: Arc<Inode>) {
+        if let Err(error) = self.rpc.operations.run("write-behind", inode.ino, self.send(&inode)).await {
+            tracing::debug!(inode = %inode.ino, %error, "a closed file is sent later");
         }
-        while steps.join_next().await.is_some() {}
+        self.update(&inode, |state| self.write_back_later(&inode, state));
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Access, LeaseRecalls, LockRecall};
-use wire::net::BoxFuture;
 
 use super::Files;
 use crate::client::lease::{Observer, blank_attr};
@@ -60,10 +59,6 @@ impl Observer for Files {
                 state.stored.attr.layout = layout;
             }
         });
-    }
-
-    fn releasing(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move { self.backlog.until_written().await })
     }
 
     fn not_stored(self: Arc<Self>, ino: Ino) {

@@ -80,7 +80,18 @@ impl Files {
         state.fail(error);
     }
 
+    /// Whether [`State::seems_empty`] holds for any file.
+    pub(crate) fn does_any_seem_empty(&self) -> bool {
+        self.seeming_empty.load(Ordering::Relaxed) > 0
+    }
+
     fn account(&self, state: &mut State) {
+        let seems_empty = state.seems_empty();
+        match (std::mem::replace(&mut state.upkeep.seems_empty, seems_empty), seems_empty) {
+            (false, true) => add(&self.seeming_empty, 1),
+            (true, false) => subtract(&self.seeming_empty, 1),
+            _ => {}
+        }
         self.window.settle(&mut state.upkeep.window, state.writeback.window_bytes());
         let unstable = state.writeback.unstable_bytes();
         let (before, total) = (

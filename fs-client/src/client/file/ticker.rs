@@ -1,4 +1,4 @@
-//! Periodic work: writes back and commits data that is old enough, and releases idle leases.
+//! Periodic work: writes back data that is old enough, and releases idle leases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,15 +37,11 @@ impl Files {
     }
 
     fn look_after(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State, now: Instant) {
-        let (config, State { writeback, upkeep, writers, .. }) = (&self.rpc.config, &mut *state);
-        // Other clients can cache a closed file only after its commit and the release of its lease.
-        let commit_age =
-            if *writers == 0 { config.commit_age.min(config.flush_age) } else { config.commit_age };
-        if has_lasted(&mut upkeep.unstable_since, writeback.unstable_bytes() > 0, commit_age, now) {
-            self.commit_wanted.notify_one();
-        }
+        let (config, State { writeback, upkeep, .. }) = (&self.rpc.config, &mut *state);
+        let is_unstable =
+            has_lasted(&mut upkeep.unstable_since, writeback.unstable_bytes() > 0, config.commit_age, now);
         let is_old = has_lasted(&mut upkeep.unflushed_since, writeback.is_unflushed(), config.flush_age, now);
-        if (is_old || writeback.lease.is_lost()) && !self.rpc.is_leaderless() {
+        if (is_old || is_unstable || writeback.lease.is_lost()) && !self.rpc.is_leaderless() {
             self.write_back_later(inode, state);
         }
     }

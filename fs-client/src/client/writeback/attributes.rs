@@ -62,6 +62,10 @@ impl Unflushed {
         self.deferred.is_some()
     }
 
+    pub(super) fn deferred_changes(&self) -> AttrChanges {
+        self.deferred.map(|deferred| deferred.late.changes).unwrap_or_default()
+    }
+
     pub(super) fn end(&self) -> u64 {
         self.all.end
     }
@@ -116,7 +120,12 @@ impl Unflushed {
 
     /// Adds everything that is unflushed to stored attributes.
     pub(super) fn apply_to(&self, attr: &mut Attr) {
-        self.written().inspect(|written| written.apply_to(attr));
+        if let Some(written) = self.written() {
+            // Programs see the ctime that the flush will store, so that the flush does not look like another change.
+            attr.ctime =
+                Written { mtime: self.later_mtime().unwrap_or(written.mtime), ..written }.least_ctime(attr);
+            written.apply_to(attr);
+        }
         let Some(Deferred { late: DeferredSetAttr { changes, at }, .. }) = self.deferred else { return };
         let set = |time, old| if let Some(SetTime::To(time)) = time { time } else { old };
         attr.mode = changes.mode.unwrap_or(attr.mode);

@@ -10,8 +10,10 @@
 //! 1. Data is sent only under the write lease, and the lease ends only when the cache is clean or discarded. No other
 //!    client can therefore write between a write and its replay.
 //! 2. Two requests in flight never overlap.
+//! 3. A flush follows the commit of the writes that it covers. The namespace therefore stores no size and no mtime for
+//!    data that the bricks may lose.
 //!
-//! `simulation` checks both with several clients and faults, against one register per byte.
+//! `simulation` checks all three with several clients and faults, against one register per byte.
 
 mod attributes;
 mod dirty;
@@ -64,6 +66,10 @@ pub(crate) enum Outcome {
 pub(crate) struct Uncommitted {
     /// The number of the last acknowledgement before the round.
     ack: u64,
+    /// The round covers all writes up to this one. `None`: some had yet to be sent.
+    covers: Option<u64>,
+    /// [`Writeback::losses`] before the round.
+    losses: u64,
     /// Their replicas, without repetitions.
     pub(crate) holders: Vec<Holders>,
 }
@@ -89,6 +95,8 @@ pub(crate) struct Writeback {
     unflushed: Unflushed,
     /// The size and the number of truncations in the namespace's last reply under the lease.
     stored: (u64, u64),
+    /// All writes up to this one are committed, since the lease was last lost.
+    committed: u64,
     acks: u64,
     losses: u64,
 }
@@ -117,6 +125,11 @@ impl Writeback {
         self.unflushed.has_deferred()
     }
 
+    /// The attribute changes that wait for the next flush.
+    pub(crate) fn deferred(&self) -> AttrChanges {
+        self.unflushed.deferred_changes()
+    }
+
     /// All writes so far.
     pub(crate) fn barrier(&self) -> Barrier {
         self.unflushed.all
@@ -127,6 +140,18 @@ impl Writeback {
         !self.dirty.holds(barrier.write)
             && self.flights.values().all(|flight| flight.write > barrier.write)
             && self.unstable.unsent().all(|(_, extent)| extent.write > barrier.write)
+    }
+
+    /// Whether the bricks have committed those writes.
+    pub(crate) fn has_committed(&self, barrier: &Barrier) -> bool {
+        self.committed >= barrier.write && self.has_sent(barrier)
+    }
+
+    /// Rule 3. A flush that truncates the file to `new_size` needs no commit of the data that it removes.
+    pub(crate) fn may_flush(&self, barrier: &Barrier, new_size: Option<u64>) -> bool {
+        let keeps_only_durable =
+            |size| self.unstable.within(&(0..size)).all(|(_, extent)| extent.stage == Stage::Durable);
+        self.has_committed(barrier) || (self.has_sent(barrier) && new_size.is_some_and(keeps_only_durable))
     }
 
     /// Whether there is dirty data, and the bricks have got none of the unflushed writes.
@@ -163,7 +188,7 @@ impl Writeback {
         self.dirty.total() + unstable.chain(flying).map(Content::data_bytes).sum::<u64>()
     }
 
-    /// How often the lease was lost. A sync has to start again if this rises meanwhile.
+    /// How often the lease was lost. The end of a session truncates the data past the stored size.
     pub(crate) fn losses(&self) -> u64 {
         self.losses
     }
@@ -328,11 +353,16 @@ impl Writeback {
                 all.push(holders.clone());
             }
         }
-        Uncommitted { ack: self.acks, holders: all }
+        let covers = self.has_sent(barrier).then_some(barrier.write);
+        Uncommitted { ack: self.acks, covers, losses: self.losses, holders: all }
     }
 
     /// Applies the verdicts of that round.
     pub(crate) fn committed(&mut self, round: &Uncommitted, judge: impl Fn(&Holders) -> Verdict) {
+        let is_durable = round.holders.iter().all(|holders| judge(holders) == Verdict::Durable);
+        if let Some(write) = round.covers.filter(|_| is_durable && round.losses == self.losses) {
+            self.committed = self.committed.max(write);
+        }
         let size = self.stored.0;
         self.unstable.advance(|stage, end| match &stage {
             Stage::Acknowledged { holders, ack } if *ack <= round.ack && round.holders.contains(holders) => {
@@ -377,7 +407,7 @@ impl Writeback {
 
     /// The client cannot rely on its grant any more. Returns false if that leaves writes which cannot be resumed.
     pub(crate) fn lose_lease(&mut self) -> bool {
-        self.losses += 1;
+        (self.losses, self.committed) = (self.losses + 1, 0);
         if self.has_no_writes() {
             self.lease.end();
             return true;

@@ -3,9 +3,10 @@
 use wire::id::{Ino, SessionId};
 use wire::meta::{SessionClass, Sharing};
 use wire::status::Status;
+use wire::version::ORDERED_DATA;
 
 use crate::bricks::replicated::truncations::Targets;
-use crate::coherence::replicated::{dedup, delegations, locks};
+use crate::coherence::replicated::{dedup, delegations, locks, write_leases};
 use crate::command::NewSession;
 use crate::error::Error;
 use crate::store::records::{Inode, Session, decode};
@@ -56,7 +57,7 @@ pub fn class(state: &(impl Read + ?Sized), session: SessionId) -> Result<Session
     Ok(load(state, &keys::class(session))?.unwrap_or_default())
 }
 
-/// Ends a session and blocks it. Unless the end is `clean`, the client may have written more than it has flushed, and
+/// Ends a session and blocks it. The client may have written more than it has flushed, and unless the end is `clean` it
 /// may still be writing. The files that it was writing are therefore truncated to their known sizes.
 pub fn end(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> TxnResult<()> {
     let Some(record) = txn.load::<Session>(&keys::session(session))? else { return Ok(()) };
@@ -107,7 +108,8 @@ fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> TxnResult<
         inode_numbers::drop_reservations(txn, session)?;
     }
     for ino in written_by(txn, session)? {
-        if clean {
+        // A client releases the leases of its flushed files before it ends. It has discarded writes to the others.
+        if clean && txn.map.version() < ORDERED_DATA {
             files::close_for_write(txn, session, ino)?;
             continue;
         }
@@ -117,6 +119,7 @@ fn release_all(txn: &mut Txn<'_>, session: SessionId, clean: bool) -> TxnResult<
             inline_data::abandon_move(txn, session, ino)?;
             continue;
         }
+        write_leases::note_lost_holder(txn, ino, &mut inode)?;
         if txn.any(&keys::writers(ino))? {
             inode.dirty_tail = true;
             txn.put_inode(ino, &inode)?;

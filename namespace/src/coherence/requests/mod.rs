@@ -11,4 +11,5 @@ mod opens;
 mod queries;
 mod read_leases;
 pub mod sessions;
+mod unflushed;
 mod write_leases;

@@ -29,6 +29,7 @@ impl Coherence {
     /// Handles a mutation.
     pub(super) async fn mutate(&self, caller: Caller, request: FsRequest) -> Result<FsReply, Status> {
         let session = self.session(Some(caller.session))?;
+        self.recall_for_trash(session, &request).await?;
         match request {
             FsRequest::Create { access: Access::Read, .. } => {
                 let _creating = CreateGuard::new(self);

@@ -47,6 +47,7 @@ impl Coherence {
                 self.ctx.metrics.read();
                 Ok(FsReply::File(Box::new(self.describe(session, ino)?)))
             }
+            LeaseRequest::RecallTree(top) => self.recall_tree(session, top.0).await.map(|()| FsReply::Done),
             LeaseRequest::Acquire { ino, mode, resume } => self.acquire(caller, ino, mode, resume).await,
             LeaseRequest::Flush(flush) => self.flush(caller, flush).await,
             LeaseRequest::Release(_) => self.change_lease(caller, request).await,
@@ -85,19 +86,37 @@ impl Coherence {
     /// Recalls the write leases of other sessions for a reader (invariant 1).
     pub(super) async fn recall_writers(&self, session: Option<SessionId>, ino: Ino) -> Result<(), Status> {
         self.ctx.log.read_lease().await?;
-        let before = self.file_lease(ino)?.others(session);
-        if before.is_empty() {
-            return Ok(());
+        self.recall_files(session, &[ino], Instant::now() + RECALL_TIMEOUT).await
+    }
+
+    /// The same for several files, whose holders work at the same time. The leases of `session` stay.
+    pub(super) async fn recall_files(
+        &self,
+        session: Option<SessionId>,
+        files: &[Ino],
+        until: Instant,
+    ) -> Result<(), Status> {
+        let mut leased = Vec::new();
+        for &ino in files {
+            let grants = self.file_lease(ino)?.others(session);
+            let Some(newest) = grants.iter().map(|(_, grant)| *grant).max() else { continue };
+            // The first file's recalls go out when the wait for it begins.
+            if !leased.is_empty() {
+                grants.into_iter().for_each(|grant| self.send_recall(ino, grant, RecalledFor::Reader));
+            }
+            leased.push((ino, newest));
         }
-        // A holder that resumes its lease in the same session has a newer grant for the same writes.
-        let first = before.iter().map(|(_, grant)| *grant).max();
-        let remaining = |lease: &FileLease| {
-            let is_earlier = |grant| Some(grant) <= first || Some(lease.first) <= first;
-            let mut grants = lease.others(session);
-            grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
-            grants
-        };
-        self.recall(ino, RecalledFor::Reader, Instant::now() + RECALL_TIMEOUT, remaining).await
+        for (ino, newest) in leased {
+            let remaining = |lease: &FileLease| {
+                // A holder that resumes its lease in the same session has a newer grant for the same writes.
+                let is_earlier = |grant| grant <= newest || lease.first <= newest;
+                let mut grants = lease.others(session);
+                grants.retain(|(holder, grant)| is_earlier(*grant) && !self.is_unresponsive(*holder));
+                grants
+            };
+            self.recall(ino, RecalledFor::Reader, until, remaining).await?;
+        }
+        Ok(())
     }
 
     /// Returns when no other session holds the write lease. Later writers wait until the guard is dropped.

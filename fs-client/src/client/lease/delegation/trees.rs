@@ -110,6 +110,21 @@ impl Trees {
         if is_special(name) { None } else { Some(dir.names.get(name).copied()) }
     }
 
+    /// The regular files at any depth below a directory. `None` if the entries of a directory there are not known.
+    pub(super) fn files_below(&self, top: Ino) -> Option<HashSet<Ino>> {
+        let (mut dirs, mut files) = (vec![top], HashSet::new());
+        while let Some(dir) = dirs.pop() {
+            for child in self.dirs.get(&dir)?.names.values() {
+                match child.kind {
+                    FileKind::Directory => dirs.push(child.ino),
+                    FileKind::File => files.extend([child.ino]),
+                    _ => {}
+                }
+            }
+        }
+        Some(files)
+    }
+
     /// Attributes, as far as they follow from names and `setattr`.
     pub(super) fn attr(&self, ino: Ino) -> Option<&Attr> {
         self.inodes.get(&ino)?.attr.as_ref()
