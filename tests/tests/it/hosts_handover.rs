@@ -268,7 +268,6 @@ fn programs_notice_no_handover() -> Result<()> {
     install(&binary()?, &stage.program)?;
     let mut pid = stage.serving_pid()?;
     for round in 0..rounds {
-        let begun = Instant::now();
         let (at, byte) = (1000 * round, round as u8 | 0x80);
         unlinked.write_all_at(&[byte; 1000], at as u64)?;
         // The page differs from its hash after the write, and stays dirty in the kernel after the store.
@@ -277,7 +276,6 @@ fn programs_notice_no_handover() -> Result<()> {
 
         let old =
             std::mem::replace(&mut pid, stage.hand_over().with_context(|| format!("handover {round}"))?);
-        eprintln!("handover {round} is done after {:?}", begun.elapsed());
         ensure!(pid != old && fs::read_link(format!("/proc/{pid}/exe"))? == stage.program);
 
         mapping.write(at + 2, &[byte]);
