@@ -212,7 +212,11 @@ impl<'a> Comparison<'a> {
 
     /// Reports a problem with an inode, unless the inode has left its path. The next run sees that change.
     fn fail(&mut self, path: &Path, source: &Node, error: anyhow::Error) -> Result<()> {
-        if source::has_left(self.source.find(path), source) { Ok(()) } else { self.report(path, error) }
+        if source::has_left(source::find(self.source, path), source) {
+            Ok(())
+        } else {
+            self.report(path, error)
+        }
     }
 
     /// Reports an entry, and lists it for the next run.

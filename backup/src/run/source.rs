@@ -4,15 +4,35 @@ use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::fs::Node;
 
 const TRASH: &str = ".trash";
+/// How often, and after which pause, a lookup that fails with `ESTALE` is repeated.
+const STALE_RETRIES: u32 = 500;
+const STALE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The entry with that name, unless a backup omits it. The journal does not cover other mounts.
 pub(super) fn child(parent: &Node, name: &OsStr) -> io::Result<Option<Node>> {
-    let found = unless_deleted(parent.child(name))?;
+    let found = look_up(parent, || parent.child(name))?;
     Ok(found.filter(|node| !is_trash(name, node) && node.meta.dev() == parent.meta.dev()))
+}
+
+/// `ESTALE` does not prove that an entry is gone. Linux also returns it for a directory that another machine has moved,
+/// while any process of this machine is in a `rename` (`a_stale_lookup_is_no_deletion`).
+fn look_up<T>(parent: &Node, mut lookup: impl FnMut() -> io::Result<Option<T>>) -> io::Result<Option<T>> {
+    for _ in 0..STALE_RETRIES {
+        match lookup() {
+            Err(error) if error.kind() == ErrorKind::StaleNetworkFileHandle => {}
+            found => return unless_deleted(found),
+        }
+        if unless_deleted(parent.fd.metadata().map(Some))?.is_none_or(|meta| meta.nlink() == 0) {
+            return Ok(None);
+        }
+        std::thread::sleep(STALE_PAUSE);
+    }
+    lookup()
 }
 
 /// The inode at a relative path, unless a backup omits it.
@@ -37,7 +57,7 @@ pub(super) fn is_in_trash(top: &Node, path: &Path) -> io::Result<bool> {
 
 /// Whether a new lookup of an inode's path has found nothing or another inode.
 pub(super) fn has_left(lookup: io::Result<Option<Node>>, node: &Node) -> bool {
-    unless_deleted(lookup).is_ok_and(|found| found.is_none_or(|found| found.meta.ino() != node.meta.ino()))
+    lookup.is_ok_and(|found| found.is_none_or(|found| found.meta.ino() != node.meta.ino()))
 }
 
 /// A trash belongs to root, unlike a directory that a user has named so.
@@ -52,5 +72,22 @@ pub(super) fn unless_deleted<T>(result: io::Result<Option<T>>) -> io::Result<Opt
             Ok(None)
         }
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stale_lookup_is_no_deletion() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let parent = Node::open_directory(&directory.path().canonicalize()?)?;
+        let stale = || Err(ErrorKind::StaleNetworkFileHandle.into());
+        let mut answers = vec![Ok(Some(7)), stale(), stale()];
+        assert_eq!(look_up(&parent, || answers.pop().unwrap_or(Ok(None)))?, Some(7));
+        directory.close()?;
+        assert_eq!(look_up(&parent, stale)?, None);
+        Ok(())
     }
 }

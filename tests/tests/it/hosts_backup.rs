@@ -77,10 +77,16 @@ fn keep_changing(top: &Path, mut random: Rng, is_done: &AtomicBool) -> Result<()
     Ok(())
 }
 
-/// Moves the kept directories between new names and into each other.
+/// Moves the kept directories between new names and into each other. The lookup of a directory that the other mount
+/// has moved fails with `ESTALE` while a process on this mount is in a `rename`.
 fn keep_moving(top: &Path, mut random: Rng, is_done: &AtomicBool) -> Result<()> {
     while !is_done.load(Ordering::SeqCst) {
-        let listed = Run::new("find").arg(top.join("source/kept")).args(["-type", "d"]).ok()?.text();
+        let find =
+            Run::new("find").arg(top.join("source/kept")).args(["-type", "d"]).env("LC_ALL", "C").run()?;
+        if find.error_text().contains("Stale file handle") {
+            continue;
+        }
+        let listed = find.success()?.text();
         let all: Vec<&Path> = listed.lines().map(Path::new).collect();
         let (from, into) = random.pick(&all[1..]).zip(random.pick(&all)).context("no directory")?;
         if !into.starts_with(from) {
