@@ -160,6 +160,10 @@ impl State {
 
     /// Takes the file's state from a reply that may have been overtaken. `asked` is [`State::version`] at the request.
     pub(super) fn learn(&mut self, file: FileState, asked: Option<u64>) {
+        // The reply may show the flush in flight. Only that flush's own reply also truncates the write-back cache.
+        if self.is_restructuring && file.versions.data == self.stored.versions.data {
+            return self.saw(&file.attr);
+        }
         let age = |file: &FileState| (file.attr.ctime, file.versions.data);
         if asked == Some(self.version) || age(&file) >= age(&self.stored) {
             let is_foreign = file.versions.data != self.stored.versions.data;
@@ -225,6 +229,20 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The cached append would otherwise follow zeros in place of the removed bytes.
+    #[test]
+    fn a_truncation_in_flight_is_not_learned_from_another_reply() {
+        let inode = Inode::new(Ino(5));
+        let mut state = inode.state();
+        state.stored.attr.size = 56;
+        state.writeback.write(56, &[1; 100], Timestamp::now());
+        state.is_restructuring = true;
+        let (mut truncated, asked) = (state.stored.clone(), state.version);
+        (truncated.attr.size, truncated.versions.truncations) = (0, 1);
+        state.learn(truncated, Some(asked));
+        assert_eq!((state.stored.attr.size, state.stored.versions.truncations), (56, 0));
+    }
 
     #[test]
     fn parts_of_an_append_go_to_their_places_in_any_order() {

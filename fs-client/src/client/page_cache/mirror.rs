@@ -92,6 +92,8 @@ pub(super) struct Mirror {
     /// [`Progress::foreign_writes`] when the size was last right. While that count stays, the size lacks only changes
     /// that are in progress.
     size_at: Option<u64>,
+    /// The file's size after the last write. An append can end past the place that the kernel gave it.
+    written_to: u64,
     read_at: Option<Instant>,
 }
 
@@ -109,6 +111,7 @@ impl Mirror {
             allowed: 0,
             unchecked: None,
             size_at: None,
+            written_to: 0,
             read_at: None,
         }
     }
@@ -169,7 +172,8 @@ impl Mirror {
 
     /// The same, or the kernel has a larger size.
     pub(super) fn reaches(&self, size: u64, foreign_writes: Option<u64>) -> bool {
-        size <= self.sizes.low || (foreign_writes.is_some() && self.size_at == foreign_writes)
+        let was_right = foreign_writes.is_some() && self.size_at == foreign_writes;
+        size <= self.sizes.low || (was_right && self.written_to <= self.sizes.low)
     }
 
     /// The kernel's size is at least as new as this content.
@@ -292,10 +296,11 @@ impl Mirror {
                 self.size_at = Some(file.foreign_writes);
             }
             self.changes += u64::from(truncates);
+            self.written_to = self.written_to.min(end);
             self.sizes = self.sizes.with(end);
             end
         } else {
-            self.changes += 1;
+            (self.changes, self.written_to) = (self.changes + 1, file.size);
             let low = if was_right { self.sizes.low.max(end) } else { self.sizes.low };
             self.sizes = Bounds { low, high: self.sizes.high.max(end) };
             self.allowed.max(end)
@@ -373,6 +378,11 @@ mod tests {
         let mut mirror = read_file(now);
         mirror.changed(Change::Direct { end: 20 }, progress(1, 20), now);
         assert!(mirror.has_size(20, Some(1)) && mirror.has_size(30, Some(1)));
+        mirror.changed(Change::Direct { end: 15 }, progress(1, 25), now);
+        assert!(
+            !mirror.has_size(25, Some(1)),
+            "the kernel chose the offset of this append before a correction"
+        );
         mirror.changed(Change::Direct { end: 90 }, progress(2, 90), now);
         assert!(!mirror.has_size(90, Some(2)), "the writer may not have run yet");
     }

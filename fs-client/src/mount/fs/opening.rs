@@ -49,6 +49,10 @@ impl Opener {
         } else if may_stream(self.caching) && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
         }
+        // The kernel would copy an append into its pages at its own size, where readers could see it.
+        if file.options().append && file.options().write && !self.is_mappable_for_writing {
+            flags |= OPEN_DIRECT;
+        }
         (self.files.insert(file), flags)
     }
 
@@ -62,7 +66,7 @@ impl Opener {
     fn created(&self, Created { file, attr, .. }: Created, reply: Reply) {
         let is_write_only = file.options().write && !self.is_mappable_for_writing;
         // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
-        let direct = is_write_only && !file.options().append && may_stream(self.caching);
+        let direct = is_write_only && may_stream(self.caching);
         self.pages.show(&attr);
         let (handle, flags) = self.register(file);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
