@@ -131,7 +131,7 @@ import errno, mmap, os
 size = 2 << 20
 def refused(call):
     try: call()
-    except OSError as error: return error.errno in (errno.EDQUOT, errno.ENOSPC)
+    except OSError as error: return error.errno == errno.EDQUOT
     return False
 other = os.open("other", os.O_RDWR | os.O_CREAT | os.O_SYNC)
 with open("result", "wb") as file:
@@ -159,6 +159,23 @@ os._exit(0)
     let (reserved, rest) = kept.split_at(2 * MIB as usize);
     ensure!(reserved.iter().all(|byte| *byte == b'x') && rest.iter().all(|byte| *byte == 0));
     cluster.check()?;
+    cluster.finish()
+}
+
+#[test]
+fn fallocate_counts_each_byte_once_and_zeroing_reserves() -> Result<()> {
+    const SCRIPT: &str = "set -e
+        dd if=/dev/urandom of=written bs=1M count=4 conv=fsync status=none
+        fallocate -l 4M written
+        fallocate -l 5M written
+        touch zeroed
+        fallocate -z -l 2M zeroed
+        if fallocate -l 2M third 2>&1; then exit 1; fi";
+    let cluster = Cluster::start(Options { bricks: Some(2), ..Options::default() })?;
+    let dir = cluster.dir("limited")?;
+    quota(&cluster, &["set", "--size", "8M"], &dir)?.success()?;
+    let refusal = Run::new("sh").args(["-c", SCRIPT]).cwd(&dir).run()?.success()?.text();
+    ensure!(refusal.contains("quota exceeded"), "{refusal}");
     cluster.finish()
 }
 

@@ -261,11 +261,11 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn statfs(&self, ino: Ino) -> Result<StatFs, Error> {
-        self.run("statfs", ino, self.room(ino)).await
+        self.run("statfs", ino, self.room(FsRequest::StatFsAt { ino })).await
     }
 
-    pub(super) async fn room(&self, ino: Ino) -> Result<StatFs, Error> {
-        match self.namespace().fs(FsRequest::StatFsAt { ino }).await? {
+    pub(super) async fn room(&self, request: FsRequest) -> Result<StatFs, Error> {
+        match self.namespace().fs(request).await? {
             FsReply::StatFs(space) => Ok(space),
             _ => Err(Error::unexpected("the namespace", "space")),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::Ino;
-use wire::meta::{ReservationChange, Timestamp};
+use wire::meta::{FsRequest, ReservationChange, Timestamp};
 use wire::status::FsError;
 use wire::version::RESERVATIONS;
 
@@ -28,11 +28,19 @@ pub enum FallocateMode {
     },
     /// The range becomes a hole; the size stays.
     PunchHole,
-    /// The range reads as zeros.
+    /// The range reads as zeros. It is reserved in the file's quotas.
     ZeroRange {
         /// The size stays.
         keep_size: bool,
     },
+}
+
+/// A lower bound of the bytes in a range that are written or reserved.
+fn bytes_counted(state: &State, range: Range<u64>) -> u64 {
+    let attr = &state.stored.attr;
+    let holes = attr.size.saturating_sub(attr.allocated_bytes);
+    let written = range.end.min(attr.size).saturating_sub(range.start).saturating_sub(holes);
+    written.max(state.stored.reserved.bytes_in(range))
 }
 
 impl Client {
@@ -57,19 +65,21 @@ impl Client {
             return Err(FsError::Invalid.into());
         }
         let end = offset.checked_add(len).filter(|end| *end <= MAX_FILE_BYTES).ok_or(FsError::TooLarge)?;
+        let change = |reserves| ReservationChange { start: offset, end, reserves };
         match mode {
             FallocateMode::Allocate { .. } => {
-                let reserved = file.inode.state().stored.reserved.bytes_in(offset..end);
-                self.need_room(file.ino(), len - reserved).await?;
-                self.change_reservation(file, ReservationChange { start: offset, end, reserves: true })
-                    .await?;
+                let needed = len - bytes_counted(&file.inode.state(), offset..end);
+                self.need_room(file.ino(), needed).await?;
+                self.change_reservation(file, change(true)).await?;
             }
             FallocateMode::PunchHole => {
                 self.punch(file, offset..end).await?;
-                self.change_reservation(file, ReservationChange { start: offset, end, reserves: false })
-                    .await?;
+                self.change_reservation(file, change(false)).await?;
             }
-            FallocateMode::ZeroRange { .. } => self.punch(file, offset..end).await?,
+            FallocateMode::ZeroRange { .. } => {
+                self.change_reservation(file, change(true)).await?;
+                self.punch(file, offset..end).await?;
+            }
         }
         match mode {
             FallocateMode::Allocate { keep_size: false } | FallocateMode::ZeroRange { keep_size: false } => {
@@ -103,7 +113,10 @@ impl Client {
         let mut retry = self.rpc().retry();
         loop {
             let map = self.map();
-            if self.room(ino).await?.free_bytes >= bytes {
+            // A reservation decides about the quotas itself, and reports them as such.
+            let request =
+                if map.version() < RESERVATIONS { FsRequest::StatFsAt { ino } } else { FsRequest::StatFs };
+            if self.room(request).await?.free_bytes >= bytes {
                 return Ok(());
             }
             self.rpc().refresh_map(map.epoch).await;
