@@ -327,6 +327,9 @@ async fn serve(
         () = stop.received() => Ok(End::Signal),
         () = exporter.serve("namespace", || exporter::namespace(&running, &net)) => Ok(End::Signal),
     };
+    if matches!(outcome, Ok(End::Signal)) {
+        running.resign().await;
+    }
     running.stop().await;
     match outcome? {
         End::Signal => Ok(ExitCode::SUCCESS),

@@ -14,6 +14,7 @@
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
 //! | [`request`] | waiting for the effect of a request |
+//! | [`version`] | the cluster version, which gates new formats |
 //! | [`mounts`] | the kernel's mount table |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
 //!
@@ -45,6 +46,7 @@ pub mod typography;
 pub mod units;
 pub mod user_dir;
 pub mod users;
+pub mod version;
 pub mod watch;
 
 pub use disk::publish;

@@ -112,6 +112,17 @@ impl Running {
         }
     }
 
+    /// Transfers the leadership before a planned stop, so that clients need not wait for an election. It does nothing on
+    /// a follower or a single server.
+    pub async fn resign(&self) {
+        if self.leads() && self.namespace.ctx.servers().len() > 1 {
+            let resigned = tokio::time::timeout(STOP_TIMEOUT, self.namespace.servers.resign()).await;
+            if !matches!(resigned, Ok(true)) {
+                info!("no other server has taken the leadership before this one stops");
+            }
+        }
+    }
+
     /// Stops accepting requests, gives those in flight some seconds to finish, and closes the database.
     pub async fn stop(self) {
         let _ = self.stop.send(true);

@@ -17,7 +17,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 #[test]
 fn the_admin_page_is_true() -> Result<()> {
     let steps = [steps("admin/install.md")?, steps("admin/upgrades.md")?, steps("admin/namespace.md")?];
-    for (steps, commands) in steps.iter().zip([15, 9, 6]) {
+    for (steps, commands) in steps.iter().zip([15, 10, 6]) {
         ensure!(steps.iter().filter(|step| matches!(step, Step::Run(..))).count() >= commands, "{steps:?}");
     }
     let workshop = Workshop::new()?;
@@ -41,7 +41,9 @@ fn the_admin_page_is_true() -> Result<()> {
             Step::Run(name, line) => {
                 let machine = machines.get_mut(&name).with_context(|| format!("no machine {name}"))?;
                 let said = machine.shell(&line)?;
-                if line.split(' ').any(|word| word == "status") {
+                if line.contains("upgrade status") {
+                    ensure!(said.matches(", protocol ").count() >= 6, "the versions are:\n{said}");
+                } else if line.split(' ').any(|word| word == "status") {
                     ensure!(said.contains("healthy"), "status says:\n{said}");
                 }
                 if line.contains(" namespace list ") {
