@@ -15,6 +15,7 @@ use wire::meta::trash::{Day, original_name};
 use wire::meta::*;
 use wire::net::Role;
 use wire::status::{FsError, Status};
+use wire::version::{Added, TRASH_KEEPS_DIRECTORIES};
 
 use crate::cluster::{Client, Cluster, until};
 use crate::harness::{ROOT, World, name, new, written};
@@ -100,12 +101,18 @@ fn file_that_loses_its_last_name_goes_to_the_trash() {
     world.assert_consistent();
 }
 
-/// A removed directory is freed, and the trash gets one with its path and permissions. A young one leaves no trace.
+/// A removed directory is freed, and the trash gets one with its path and permissions. A young one leaves no trace, and
+/// neither does any before the upgrade is finalized.
 #[test]
 fn removed_directory_is_kept() {
     let mut world = World::new();
     let top = world.mkdir(ROOT, "top");
     world.set_trash(top, TrashRule::Keep { for_s: 9, min_age_s: 60 }).unwrap();
+    world.mkdir(top, "early");
+    world.now += 60;
+    world.fs(FsRequest::Rmdir { parent: top, name: name("early"), checked: Default::default() }).unwrap();
+    assert_eq!(world.lookup(top, ".trash").unwrap().size, 0);
+    world.op(Op::RaiseVersion(Added(TRASH_KEEPS_DIRECTORIES))).unwrap();
     let tree = world.mkdir(top, "tree");
     let (empty, full) = (world.mkdir(tree, "empty"), world.mkdir(tree, "full"));
     world.chmod(empty, 0o710);
@@ -428,6 +435,7 @@ proptest! {
     #[test]
     fn trash_records_the_path_of_every_removed_file(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
+        world.op(Op::RaiseVersion(Added(TRASH_KEEPS_DIRECTORIES))).unwrap();
         let top = world.mkdir(ROOT, "top");
         world.enable_trash(top);
         let mut dirs = vec![top, world.mkdir(top, "d"), world.mkdir(top, "e")];

@@ -126,6 +126,21 @@ fn a_user_gets_the_readable_entries_and_no_foreign_set_id_bit() -> Result<()> {
     cluster.finish()
 }
 
+/// A clone that took a step for each 256 MiB would need a million of them, and exceed the time limit of the command.
+#[test]
+fn a_clone_skips_holes() -> Result<()> {
+    let cluster = start()?;
+    let script =
+        "head -c 1M /dev/urandom > data; echo small > image; truncate -s 100T image; cat data >> image
+        truncate -s 256T image";
+    sh(cluster.mount(), script)?;
+    clone(&cluster, 0, "image", "copy")?.success()?;
+    let script =
+        "cmp -n 1M image copy; cmp -n 1M -i 0:100T data copy; stat -c '%s %b' image copy | uniq | wc -l";
+    ensure!(sh(cluster.mount(), script)? == "1", "the copy has another size, or takes other space");
+    cluster.finish()
+}
+
 /// The quota stops the copy after its first step of 256 MiB.
 #[test]
 fn a_failed_clone_leaves_no_partial_file() -> Result<()> {

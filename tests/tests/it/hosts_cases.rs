@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use brickyard_tests::cluster::binary;
 use brickyard_tests::kernel::Mapping;
 use brickyard_tests::run::{self, Group, NOBODY};
 use brickyard_tests::{Run, metrics, seed, wait};
@@ -69,7 +70,7 @@ fn a_header_is_never_ahead_of_its_records() -> Result<()> {
 fn sqlite_in_wal_mode_refuses_a_second_host() -> Result<()> {
     run::need(&[("sqlite3", "sqlite3")])?;
     let (mut cluster, [here, there]) = two_mounts()?;
-    cluster.allow_log("refused to open the -shm file");
+    cluster.allow_log("the -shm file of an SQLite database");
     let sqlite =
         |root: &Path, script: &str| Run::new("sqlite3").arg("-bail").arg(root.join("db")).arg(script).run();
     sqlite(&here, "PRAGMA journal_mode=WAL; CREATE TABLE t(n);")?.success()?;
@@ -84,6 +85,9 @@ fn sqlite_in_wal_mode_refuses_a_second_host() -> Result<()> {
         ensure!(rows == count.to_string(), "{rows} rows after {count} commits");
         let second = sqlite(&there, "INSERT INTO t VALUES(2);")?;
         ensure!(!second.status.success(), "the second host was not refused: {second:?}");
+        // A reader there would see an outdated index of the log.
+        let reader = sqlite(&there, "SELECT count(*) FROM t;")?;
+        ensure!(!reader.status.success(), "a reader on the second host was not refused: {reader:?}");
     }
     ensure_errno("open of the -shm file", open(&there.join("db-shm")), libc::EBUSY)?;
     sqlite(&here, "INSERT INTO t VALUES(1);")?.success().context("another process on the first host")?;
@@ -92,6 +96,44 @@ fn sqlite_in_wal_mode_refuses_a_second_host() -> Result<()> {
     sqlite(&there, "INSERT INTO t VALUES(2);")?.success().context("after the first host has closed")?;
     let found = sqlite(&here, "PRAGMA integrity_check; SELECT count(*), sum(n) FROM t;")?.success()?.text();
     ensure!(found == "ok\n7|8", "integrity, rows and sum: {found:?}");
+    cluster.finish()
+}
+
+#[test]
+fn an_open_database_can_be_copied_on_another_host() -> Result<()> {
+    run::need(&[("sqlite3", "sqlite3"), ("rsync", "rsync")])?;
+    let (cluster, [here, there]) = two_mounts()?;
+    fs::create_dir(here.join("home"))?;
+    let mut command = Command::new("sqlite3");
+    command.args(["-batch", "-bail"]).arg(here.join("home/db")).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut holder = Group(command.spawn()?);
+    let mut input = holder.0.stdin.take().context("no standard input")?;
+    let mut output = BufReader::new(holder.0.stdout.take().context("no standard output")?).lines();
+    let mut ask = |script: &str| -> Result<String> {
+        writeln!(input, "{script}")?;
+        Ok(output.next().context("sqlite3 has failed")??)
+    };
+    ensure!(ask("PRAGMA journal_mode=WAL; CREATE TABLE t(n);")? == "wal");
+    let copies = [
+        r#"mkdir tar; tar -C "$SOURCE" -cf all.tar .; tar -C tar -xf all.tar"#,
+        r#"rsync -a "$SOURCE/" rsync"#,
+        r#"cp -a "$SOURCE" cp"#,
+        r#""$PROGRAM" backup "$SOURCE" backup --cred "$CREDENTIAL"; "$PROGRAM" restore backup restored"#,
+    ];
+    let local = cluster.workshop().dir("local")?;
+    for (rows, (script, copy)) in (1..).zip(copies.into_iter().zip(["tar", "rsync", "cp", "restored"])) {
+        ensure!(ask("INSERT INTO t VALUES(1); SELECT count(*) FROM t;")? == rows.to_string());
+        let run =
+            cluster.client().run("sh").args(["-ec", script]).cwd(&local).env("SOURCE", there.join("home"));
+        run.env("PROGRAM", binary()?).env("CREDENTIAL", cluster.admin_credential()).ok()?;
+        ensure!(local.join(copy).join("db-shm").exists(), "{copy} lacks the -shm file");
+        let check = Run::new("sqlite3").arg(local.join(copy).join("db"));
+        let found = check.arg("PRAGMA integrity_check; SELECT count(*) FROM t;").ok()?.text();
+        ensure!(found == format!("ok\n{rows}"), "{copy}: {found:?}");
+    }
+    ensure!(ask("PRAGMA integrity_check;")? == "ok");
+    drop(input);
+    ensure!(holder.0.wait()?.success(), "sqlite3 has failed");
     cluster.finish()
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use wire::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
 use wire::status::FsError;
 
-use super::clone::Span;
+use super::clone::{STEP_BYTES, Span};
 use super::seek::Sought;
 use super::{Client, Position, Reader};
 use crate::client::file::File;
@@ -78,6 +78,9 @@ impl Client {
         if blocks.len >= MIN_CLONE_BYTES && self.prepare_clone(copy.from, copy.to, blocks).await? {
             self.copy_bytes(copy, head).await?;
             while (head..head + blocks.len).contains(&copy.done) {
+                if self.skip_long_hole(copy, head + blocks.len).await? {
+                    continue;
+                }
                 match self.clone_some(copy.from, copy.to, copy.until(head + blocks.len)).await? {
                     0 => break,
                     cloned => copy.done += cloned,
@@ -87,17 +90,38 @@ impl Client {
         self.copy_bytes(copy, len).await
     }
 
+    /// Copies a hole at once if it is longer than a step of a clone. Returns whether there was one.
+    async fn skip_long_hole(&self, copy: &mut Copy<'_>, len: u64) -> Result<bool, Error> {
+        let Span { from, len: left, .. } = copy.until(len);
+        if left <= STEP_BYTES {
+            return Ok(false);
+        }
+        let block = u64::from(BLOCK_BYTES);
+        let hole = self.distance(copy.from, (from, left), Sought::Data).await? / block * block;
+        if hole > STEP_BYTES {
+            self.copy_hole(copy, hole, len).await?;
+        }
+        Ok(hole > STEP_BYTES)
+    }
+
+    /// Makes the next `hole` bytes of the destination a hole. The copy ends `len` bytes from the start.
+    async fn copy_hole(&self, copy: &mut Copy<'_>, hole: u64, len: u64) -> Result<(), Error> {
+        let Span { to, len: left, .. } = copy.until(len);
+        self.punch(copy.to, to..to + hole).await?;
+        if hole == left {
+            self.grow(copy.to, to + hole).await?;
+        }
+        copy.done += hole;
+        Ok(())
+    }
+
     /// Reads and writes up to `len` bytes from the start. It stops early if the source has become shorter.
     async fn copy_bytes(&self, copy: &mut Copy<'_>, len: u64) -> Result<(), Error> {
         while copy.done < len {
-            let Span { from, to, len: left } = copy.until(len);
+            let Span { from, len: left, .. } = copy.until(len);
             let hole = self.distance(copy.from, (from, left), Sought::Data).await?;
             if hole > 0 {
-                self.punch(copy.to, to..to + hole).await?;
-                if hole == left {
-                    self.grow(copy.to, to + hole).await?;
-                }
-                copy.done += hole;
+                self.copy_hole(copy, hole, len).await?;
                 continue;
             }
             let end = copy.done + self.distance(copy.from, (from, left), Sought::Hole).await?.max(1);
