@@ -76,6 +76,7 @@ pub fn add_hosts(root: &Path, hosts: u32) -> Result<()> {
         let status = HostStatus {
             host,
             slots: HOST_SLOTS,
+            protocol: Some(files::version::PROGRAM),
             accepting: true,
             mem_total_bytes: 64 << 30,
             metrics: metrics.clone(),

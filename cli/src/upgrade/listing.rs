@@ -72,7 +72,7 @@ impl Entry {
         let (kind, fields) = match process {
             Process::Namespace { id, endpoint, leads } => (
                 Kind::Server,
-                json!({ "kind": "namespace", "id": id, "address": endpoint.to_string(), "leads": leads }),
+                json!({ "kind": "namespace", "id": id, "address": versions::address(endpoint), "leads": leads }),
             ),
             Process::Brick { id, host, alive } => (
                 if *alive { Kind::Server } else { Kind::Down },

@@ -25,7 +25,8 @@ pub struct Options {
     /// The mount point
     #[arg(value_name = "MNT")]
     pub mountpoint: PathBuf,
-    /// Only show the mount's process, and whether it can be replaced
+    /// Only show the mount's process and version, and whether that process supports a handover. The installed program is
+    /// not tried
     #[arg(long)]
     pub check: bool,
     /// Print JSON

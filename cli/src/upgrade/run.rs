@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use files::names::same_host;
 use files::units;
 use nodes::image::Program;
+use nodes::inventory::Inventory;
 use nodes::upgrade::{self, Reached};
 use nodes::{Site, agents, inventory};
 use wire::version::PROTOCOL_VERSION;
@@ -34,7 +35,7 @@ pub struct Options {
     /// The most nodes whose mounts or agents are replaced at one time. An agent's services stop while it restarts
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     parallel: u16,
-    /// How long one step may take on a node
+    /// How long one step may take on a node, and how long each wait for a healthy filesystem may take
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = units::parse_nonzero_seconds)]
     timeout: Duration,
     #[command(flatten)]
@@ -46,7 +47,9 @@ pub struct Options {
 /// Upgrades the nodes.
 pub fn run(options: &Options) -> Result<()> {
     let site = node_admin::site(&options.control)?;
-    let nodes = agents::select(&site, &node_admin::inventory::load(&site)?, &options.nodes)?;
+    let managed = node_admin::inventory::load(&site)?;
+    require_nodes(&managed)?;
+    let nodes = agents::select(&site, &managed, &options.nodes)?;
     let cluster = options.storage.connect()?;
     let how = upgrade::Options {
         parallel: options.parallel.into(),
@@ -78,6 +81,15 @@ pub fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
+fn require_nodes(managed: &Inventory) -> Result<()> {
+    ensure!(
+        !managed.nodes.is_empty(),
+        "this cluster has no managed nodes; upgrade its machines by hand, as \"Rolling upgrade\" in \
+         docs/admin/upgrades.md describes"
+    );
+    Ok(())
+}
+
 /// Whether a process is on another machine than the reached nodes, or runs an older program outside their units.
 fn is_left(entry: &Entry, reached: &Reached) -> bool {
     let is_reached = reached.iter().any(|(node, addresses)| match entry.address {
@@ -101,4 +113,16 @@ fn other_images(site: &Site) -> Result<Vec<String>> {
         }
     }
     Ok(lines)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_without_nodes_is_sent_to_the_manual_steps() {
+        let error = require_nodes(&Inventory::default()).unwrap_err().to_string();
+        assert!(error.contains("no managed nodes") && error.contains("Rolling upgrade"), "{error}");
+    }
 }

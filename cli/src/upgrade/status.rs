@@ -43,11 +43,23 @@ pub async fn run(options: &Options) -> Result<()> {
     for entry in &listing.entries {
         table.row([entry.name.clone(), versions::describe(entry.version)]);
     }
-    println!("cluster version {}\n\n{table}\n{}", listing.cluster, next_step(&versions, &listing));
+    println!("cluster version {}\n\n{table}", listing.cluster);
+    if let Some(note) = note_on_down(&listing.entries) {
+        println!("{note}");
+    }
+    println!("{}", next_step(&versions, &listing));
     if listing.root.is_none() {
         println!("{UNCHECKED}");
     }
     Ok(())
+}
+
+/// Names the processes that are down and not known to be upgraded. They do not prevent a finalization.
+fn note_on_down(entries: &[Entry]) -> Option<String> {
+    let is_behind = |entry: &&Entry| entry.kind == Kind::Down && entry.version < Some(PROTOCOL_VERSION);
+    let names: Vec<&str> = entries.iter().filter(is_behind).map(|entry| entry.name.as_str()).collect();
+    (!names.is_empty())
+        .then(|| format!("These also need the new program before they return: {}.", names.join(", ")))
 }
 
 fn next_step(versions: &Versions, listing: &Listing) -> String {
@@ -71,5 +83,25 @@ fn next_step(versions: &Versions, listing: &Listing) -> String {
         "The cluster has the newest version of this program. There is nothing to finalize.".to_owned()
     } else {
         "Every running process is upgraded. Next: brickyard upgrade finalize".to_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::id::BrickId;
+    use wire::meta::ProcessVersion;
+
+    use super::*;
+
+    #[test]
+    fn a_brick_that_is_down_needs_the_new_program_too() {
+        let note = |alive, version| {
+            let process = Process::Brick { id: BrickId(2), host: "disk2".into(), alive };
+            note_on_down(&[Entry::of_filesystem(&ProcessVersion { process, version })])
+        };
+        assert!(note(false, None).is_some_and(|note| note.contains("on disk2 (down)")));
+        assert!(note(false, Some(3)).is_some());
+        assert_eq!(note(false, Some(PROTOCOL_VERSION)), None);
+        assert_eq!(note(true, Some(3)), None);
     }
 }

@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use futures_util::future::join_all;
 use wire::meta::{ClusterReply, ClusterRequest, Process, ProcessVersion, UpgradeRequest, Versions};
-use wire::net::{CallError, Service};
+use wire::net::{CallError, Endpoint, Service};
 use wire::status::Status;
 use wire::version::{Added, release_of};
 
@@ -51,11 +51,18 @@ async fn ask_servers(admin: &Admin) -> Result<Versions> {
     Ok(Versions { cluster: status.map.version(), processes })
 }
 
+/// A server's address. `None` if its port is 0, as with `brickyard up`, which takes a free port at each start.
+pub fn address(endpoint: &Endpoint) -> Option<String> {
+    endpoint.address().is_none_or(|address| address.port() != 0).then(|| endpoint.to_string())
+}
+
 /// A process in words, such as `brick 3 on disk1`.
 pub fn name(process: &Process) -> String {
     match process {
-        Process::Namespace { endpoint, leads: true, .. } => format!("namespace server {endpoint} (leader)"),
-        Process::Namespace { endpoint, .. } => format!("namespace server {endpoint}"),
+        Process::Namespace { endpoint, leads, .. } => {
+            let address = address(endpoint).map_or_else(String::new, |address| format!(" {address}"));
+            format!("namespace server{address}{}", if *leads { " (leader)" } else { "" })
+        }
         Process::Brick { id, host, alive: true } => format!("brick {id} on {}", plain(host)),
         Process::Brick { id, host, .. } => format!("brick {id} on {} (down)", plain(host)),
         Process::Mount { session, host, path } => {
@@ -70,5 +77,17 @@ pub fn describe(version: Option<u16>) -> String {
         Some((version, Some(release))) => format!("{release}, protocol {version}"),
         Some((version, None)) => format!("protocol {version}"),
         None => "unknown".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_with_port_0_is_omitted() {
+        let shown = |port: u16| address(&Endpoint::Tls(([127, 0, 0, 1], port).into()));
+        assert_eq!(shown(0), None);
+        assert_eq!(shown(7000).as_deref(), Some("tls://127.0.0.1:7000"));
     }
 }

@@ -4,7 +4,7 @@
 //! submitter succeeds, and it owns the file. The claim stays until the number is durably used, so no crash lets a number
 //! be allocated twice.
 //!
-//! Only the master writes `jobs/first-id`. All numbers below it are used: the journal records them as accepted, or as
+//! Only the holder of the master's lock writes `jobs/first-id`. All numbers below it are used: the journal records them as accepted, or as
 //! abandoned because the claim was older than an hour. The master removes only claims below it, which keeps the directory
 //! small. A submitter that has read an old `first-id` may recreate a claim that was just removed. So it reads `first-id`
 //! again after creating its claim, and retries if its number is lower.
@@ -58,12 +58,16 @@ pub fn first_id(layout: &Layout) -> Result<u64> {
         .ok_or_else(|| Error::Format { path: shown(&path), reason: "it isn't a number".into() })
 }
 
-/// Rewrites `first-id` in format 2, unless it has that. For the master, once the cluster version allows it.
+/// Whether `first-id` has format 2.
+pub fn is_format_raised(layout: &Layout) -> Result<bool> {
+    let found = disk::optional(disk::read_bounded(&layout.jobs().join(FIRST_ID), 64))?;
+    Ok(found.is_some_and(|found| found.bytes.ends_with(FORMAT_2.as_bytes())))
+}
+
+/// Rewrites `first-id` in format 2, unless it has that. For the holder of the master's lock, once the cluster version
+/// allows it.
 pub fn raise_format(disk: &Disk, layout: &Layout) -> Result<()> {
-    match disk::optional(disk::read_bounded(&layout.jobs().join(FIRST_ID), 64))? {
-        Some(found) if found.bytes.ends_with(FORMAT_2.as_bytes()) => Ok(()),
-        _ => set_first_id(disk, layout, first_id(layout)?),
-    }
+    if is_format_raised(layout)? { Ok(()) } else { set_first_id(disk, layout, first_id(layout)?) }
 }
 
 /// Publishes that all numbers below `first` are used up, durably. For the master.

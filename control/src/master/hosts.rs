@@ -8,6 +8,9 @@
 //!
 //! Silence is measured on this master's monotonic clock, from the start of its term. A host gets runs only after this
 //! master has seen its heartbeat change, so a new master asks every host for one.
+//!
+//! An agent below the cluster version would ignore a job's newer settings. Its host gets no new runs, and keeps those that
+//! it has (`an_agent_below_the_cluster_version_keeps_its_runs_and_gets_no_more`).
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,7 +18,7 @@ use std::time::{Duration, Instant};
 use files::clock::now_ms;
 use files::names::plain_name;
 use files::watch::{Changes, POLL};
-use files::{Error, Result, disk, sealed};
+use files::{Error, Result, disk, sealed, version};
 use ha::hook::Event;
 use ha::silence::Silence;
 use plan::planner::Host;
@@ -36,6 +39,8 @@ pub(super) struct Hosts {
     pub planned: BTreeMap<String, Host>,
     /// Hosts that are yet to be asked for a heartbeat.
     to_ping: Vec<String>,
+    /// The cluster version as last read.
+    cluster_version: u16,
 }
 
 #[derive(Debug)]
@@ -43,6 +48,8 @@ struct Known {
     status: Option<HostStatus>,
     /// Whether a heartbeat has arrived in this term.
     heard: bool,
+    /// The log says that its agent is too old.
+    is_reported_old: bool,
     silence: Silence<Option<u64>>,
 }
 
@@ -66,7 +73,7 @@ impl Hosts {
 
 impl Known {
     fn new(status: Option<HostStatus>) -> Known {
-        Known { status, heard: false, silence: Silence::new(POLL) }
+        Known { status, heard: false, is_reported_old: false, silence: Silence::new(POLL) }
     }
 
     fn silent_for(&mut self, now: Instant) -> Duration {
@@ -88,6 +95,7 @@ impl Master {
 
     /// Learns of the hosts at the start of a term.
     pub(super) fn meet_hosts(&mut self) -> Result<()> {
+        self.exclude_old_agents()?;
         let mut names = disk::names(&self.layout.status())?;
         names.extend(
             self.queue
@@ -100,6 +108,21 @@ impl Master {
             if !self.hosts.known.contains_key(&name) {
                 self.hosts.known.insert(name.clone(), Known::new(self.status_of(&name)?));
                 self.hosts.to_ping.push(name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the cluster version while it can still rise, and applies it to the hosts.
+    pub(super) fn exclude_old_agents(&mut self) -> Result<()> {
+        if self.hosts.cluster_version >= version::PROGRAM {
+            return Ok(());
+        }
+        let current = version::of_cluster(self.layout.root())?;
+        if current > self.hosts.cluster_version {
+            self.hosts.cluster_version = current;
+            for name in self.hosts.planned.keys().cloned().collect::<Vec<_>>() {
+                self.set_availability(&name, Instant::now());
             }
         }
         Ok(())
@@ -143,7 +166,16 @@ impl Master {
         let silent = known.silent_for(now);
         if let Some(status) = &known.status {
             let is_alive = known.heard && silent < self.failover.now.host_timeout / 2;
-            let host = status.for_planner(is_alive && !is_leaving);
+            let is_old = status.protocol.unwrap_or(version::UNSTATED) < self.hosts.cluster_version;
+            if is_old && is_alive && !known.is_reported_old {
+                tracing::warn!(
+                    host = name,
+                    "the host gets no new jobs or VMs, because its agent is older than the cluster version: install \
+                     the new program there, and restart the agent"
+                );
+            }
+            known.is_reported_old = is_old && (is_alive || known.is_reported_old);
+            let host = status.for_planner(is_alive && !is_leaving && !is_old);
             let gist = |host: &Host| (host.slots, host.up, host.in_use);
             if self.hosts.planned.get(name).map(gist) != Some(gist(&host)) {
                 tracing::info!(host = name, slots = host.slots, up = host.up, in_use = host.in_use, "host");
@@ -236,8 +268,18 @@ mod tests {
     use crate::testing::cluster;
 
     fn beat(master: &mut Master, beat: u64) {
-        let status =
-            HostStatus { host: "n".into(), slots: 2, beat, accepting: true, ..HostStatus::default() };
+        beat_as(master, beat, Some(version::PROGRAM));
+    }
+
+    fn beat_as(master: &mut Master, beat: u64, protocol: Option<u16>) {
+        let status = HostStatus {
+            host: "n".into(),
+            slots: 2,
+            beat,
+            accepting: true,
+            protocol,
+            ..HostStatus::default()
+        };
         Disk::default()
             .publish(&master.layout.status(), "n", &sealed::seal_json(HOST, &status).unwrap(), 0o644)
             .unwrap();
@@ -274,6 +316,27 @@ mod tests {
         beat(&mut master, 2);
         assert!(master.queue.down.is_empty());
         assert_eq!(disk::names(&layout.assign("n")).unwrap(), ["1.1.2"]);
+    }
+
+    #[test]
+    fn an_agent_below_the_cluster_version_keeps_its_runs_and_gets_no_more() {
+        let (_dir, layout) = cluster();
+        version::simulate(layout.root(), 3).unwrap();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        master.decide(Record::Submitted(new_job(1, None))).unwrap();
+        beat_as(&mut master, 1, None);
+        assert_eq!(master.runs_on("n"), 1);
+
+        version::simulate(layout.root(), 4).unwrap();
+        master.decide(Record::Submitted(new_job(2, None))).unwrap();
+        master.scan().unwrap();
+        beat_as(&mut master, 2, None);
+        assert_eq!(master.runs_on("n"), 1);
+        assert!(master.queue.down.is_empty() && master.hosts.known["n"].is_reported_old);
+
+        beat(&mut master, 3);
+        assert_eq!(master.runs_on("n"), 2);
     }
 
     #[test]

@@ -43,6 +43,7 @@ use queue::masters::{self, ACTIVE};
 use queue::paths::QueuePaths;
 
 pub use process::run;
+pub use proofs::shut_out_old_masters;
 
 use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
@@ -271,6 +272,8 @@ impl Master {
         if !self.needs_plan {
             return Ok(false);
         }
+        // After the intake, because a job with newer settings can arrive as soon as the version has risen.
+        self.exclude_old_agents()?;
         if !self.settings.access_lists.is_empty() {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }

@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use files::Stop;
@@ -70,7 +70,7 @@ pub trait Cluster: Storage {
 pub struct Options {
     /// The most nodes whose mounts or agents are replaced at one time.
     pub parallel: usize,
-    /// How long one step may take on a node.
+    /// How long one step may take on a node, and how long each wait for a healthy filesystem may take.
     pub step_limit: Duration,
     /// Unmount the mounts even if they can hand over.
     pub always_remount: bool,
@@ -143,10 +143,13 @@ impl<'a> Upgrade<'a> {
     }
 
     fn await_health(&mut self) -> Result<()> {
-        while let Err(error) = self.cluster.check_health() {
-            self.wait_for(format!("{error:#}"));
+        let (cluster, limit) = (self.cluster, self.options.step_limit);
+        let pause = |reason: String| {
+            self.wait_for(reason);
             ensure!(!self.stop.wait(PAUSE), "interrupted");
-        }
+            Ok(())
+        };
+        poll_health(limit, || cluster.check_health(), pause)?;
         self.reason.clear();
         Ok(())
     }
@@ -273,6 +276,24 @@ impl<'a> Upgrade<'a> {
     }
 }
 
+/// Repeats `check` until it passes, for at most `limit`. `pause` gets the reason of each failure.
+fn poll_health(
+    limit: Duration,
+    check: impl Fn() -> Result<()>,
+    mut pause: impl FnMut(String) -> Result<()>,
+) -> Result<()> {
+    let begun = Instant::now();
+    while let Err(error) = check() {
+        ensure!(
+            begun.elapsed() < limit,
+            "the filesystem has not become healthy in {} s (--timeout): {error:#}",
+            limit.as_secs()
+        );
+        pause(format!("{error:#}"))?;
+    }
+    Ok(())
+}
+
 /// Installs this program on the running ones among some nodes, replaces their processes, and reports each step.
 ///
 /// # Errors
@@ -309,4 +330,22 @@ pub fn run(
     };
     upgrade.roll().context("the upgrade has stopped, and goes on when you run it again")?;
     Ok(upgrade.states.into_iter().map(|(node, state)| (node, state.addresses)).collect())
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn the_wait_for_health_ends_at_the_limit() {
+        let wait = |limit| {
+            let result = poll_health(limit, || Err(anyhow!("degraded")), |_| Err(anyhow!("paused")));
+            result.unwrap_err().to_string()
+        };
+        assert!(wait(Duration::ZERO).ends_with("(--timeout): degraded"));
+        assert_eq!(wait(Duration::MAX), "paused");
+    }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow};
@@ -107,6 +107,15 @@ fn leave(successor: &Child, is_stopped: bool, parents_end: Option<OwnedFd>, moun
     }
 }
 
+/// The likely cause of a successor's early end. An older program exits, because it does not know `--take-over`.
+fn advice(status: ExitStatus) -> &'static str {
+    if status.code().is_some() {
+        "A program older than 0.3.0 cannot take over a mount"
+    } else {
+        "Check that the program file is complete, and that it runs with --version"
+    }
+}
+
 /// Returns the successor, which serves the mount now. It reports a failure to the command itself.
 fn hand_over(mount: &Mount, origin: &Origin, descriptors: &BTreeMap<String, OwnedFd>) -> Result<Child> {
     let attempt = || {
@@ -115,10 +124,13 @@ fn hand_over(mount: &Mount, origin: &Origin, descriptors: &BTreeMap<String, Owne
         let status =
             successor.kill().and_then(|()| successor.wait()).context("cannot end the new program")?;
         Err(match error {
-            HandoverError::Ended => anyhow!(
-                "{} has ended ({status}); see the mount's log. A program older than 0.3.0 cannot take over a mount",
-                origin.program.display()
-            ),
+            HandoverError::Ended => {
+                anyhow!(
+                    "{} has ended ({status}); see the mount's log. {}",
+                    origin.program.display(),
+                    advice(status)
+                )
+            }
             error => error.into(),
         })
     };
@@ -163,4 +175,17 @@ fn take_over_from(predecessor: &Predecessor, options: &MountArgs) -> Result<(Mou
     let (client, mount) = successor.take_over()?;
     super::follow_server_names(&client, options);
     Ok((Mounted { client, mount: Arc::new(mount), net, origin }, exporter, attached))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn a_successor_that_dies_of_a_signal_is_not_called_old() {
+        let (exited, killed) = (ExitStatus::from_raw(2 << 8), ExitStatus::from_raw(11));
+        assert!(advice(exited).contains("older") && !advice(killed).contains("older"));
+    }
 }

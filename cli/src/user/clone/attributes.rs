@@ -31,20 +31,33 @@ pub(super) fn copy(source: &Node, copy: &Node) -> Result<()> {
     fs::utimensat(CWD, copy.path(), &times, AtFlags::empty()).context("cannot set the times")
 }
 
-/// Root keeps owner and group. Another user keeps the group if the user belongs to it. Returns the set-ID bits that
-/// the copy must not get, because they would stand for another owner or group.
+/// Returns the set-ID bits that the copy must not get, because they would stand for another owner or group.
 fn copy_owner(source: &Node, copy: &Node) -> Result<Mode, Errno> {
     let (uid, gid) = (source.meta.uid(), source.meta.gid());
     if (uid, gid) == (copy.meta.uid(), copy.meta.gid()) {
         return Ok(Mode::empty());
     }
-    let is_root = geteuid().is_root();
-    let mut dropped = if is_root || uid == copy.meta.uid() { Mode::empty() } else { Mode::SUID };
-    match fs::chown(copy.path(), is_root.then(|| Uid::from_raw(uid)), Some(Gid::from_raw(gid))) {
-        Err(Errno::PERM) if !is_root => dropped |= Mode::SGID,
-        changed => changed?,
+    change_owner(geteuid().is_root(), uid == copy.meta.uid(), |with_user| {
+        fs::chown(copy.path(), with_user.then(|| Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
+    })
+}
+
+/// Root keeps owner and group. Another user keeps the group if the user belongs to it, and so does root on a `--no-root`
+/// mount. `chown` sets the group, and with `true` also the user.
+fn change_owner(
+    is_root: bool,
+    has_user: bool,
+    chown: impl Fn(bool) -> Result<(), Errno>,
+) -> Result<Mode, Errno> {
+    let is_allowed = |with_user: bool| match chown(with_user) {
+        Err(Errno::PERM | Errno::ACCESS) => Ok(false),
+        changed => changed.map(|()| true),
+    };
+    if is_root && is_allowed(true)? {
+        return Ok(Mode::empty());
     }
-    Ok(dropped)
+    let dropped = if has_user { Mode::empty() } else { Mode::SUID };
+    Ok(if is_allowed(false)? { dropped } else { dropped | Mode::SGID })
 }
 
 fn xattr_names(node: &Node) -> Result<Vec<Vec<u8>>> {
@@ -80,4 +93,18 @@ fn copy_xattrs(source: &Node, copy: &Node) -> Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_that_may_not_set_the_owner_drops_the_set_id_bits() {
+        let only_group = |with_user: bool| if with_user { Err(Errno::PERM) } else { Ok(()) };
+        assert_eq!(change_owner(true, false, |_| Ok(())), Ok(Mode::empty()));
+        assert_eq!(change_owner(true, false, only_group), Ok(Mode::SUID));
+        assert_eq!(change_owner(true, false, |_| Err(Errno::PERM)), Ok(Mode::SUID | Mode::SGID));
+        assert_eq!(change_owner(true, false, |_| Err(Errno::IO)), Err(Errno::IO));
+    }
 }
