@@ -1,5 +1,6 @@
 //! `brickyard backup` and `brickyard restore`. The crate `backup` does the work.
 
+mod clock;
 mod journal;
 
 use std::os::unix::ffi::OsStrExt;
@@ -70,7 +71,7 @@ fn parse_date(text: &str) -> Result<Timestamp, String> {
 /// Runs `brickyard backup`. The exit code is 1 if an entry could not be copied.
 ///
 /// # Errors
-/// The source or the destination is rejected, or the namespace does not answer.
+/// The source or the destination is rejected, the local clock is wrong, or the namespace does not answer.
 pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
     let journal = ClusterJournal::connect(&options.cluster, &options.dir)?;
     let request = backup::BackupOptions {
@@ -82,6 +83,7 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
     };
     let journal = journal.as_ref().map(|journal| journal as &dyn backup::Journal);
     let report = backup::backup(&request, journal, &mut Messages { top: &options.dir })?;
+    warn_if_in_future(report.version);
     if options.cluster.json {
         let object = json!({
             "version": report.version,
@@ -98,6 +100,12 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
         print_backup(&report);
     }
     Ok(exit_code(report.failed))
+}
+
+fn warn_if_in_future(newest: backup::Version) {
+    if let Some(warning) = clock::future_warning(newest.time(), Timestamp::now()) {
+        errors::report(&anyhow!("{warning}"));
+    }
 }
 
 fn print_backup(report: &backup::BackupReport) {
@@ -132,6 +140,11 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
         at: options.at,
         path: options.path.clone().unwrap_or_default(),
     };
+    if options.at.is_some()
+        && let Some(newest) = backup::versions(&options.backup)?.pop()
+    {
+        warn_if_in_future(newest);
+    }
     let report = backup::restore(&request, &mut Messages { top: Path::new("") })?;
     if options.json {
         println!(

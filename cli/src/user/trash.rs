@@ -11,6 +11,7 @@
 //! 3. A restored tree has its empty directories (`a_restored_repository_works`).
 
 mod moves;
+mod permissions;
 mod restore;
 
 use std::collections::{BTreeMap, HashMap};

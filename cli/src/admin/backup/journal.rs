@@ -11,9 +11,12 @@ use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
 use wire::meta::{
-    Change, ClusterReply, ClusterRequest, FileKind, JournalLimits, LEASE_AT_LEADER, MAX_PATHS, What,
+    Change, ClusterReply, ClusterRequest, FileKind, JournalLimits, LEASE_AT_LEADER, MAX_PATHS, Timestamp,
+    What,
 };
+use wire::version::{Added, CLUSTER_CLOCK};
 
+use super::clock;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::user::watch;
 
@@ -34,10 +37,22 @@ impl ClusterJournal {
         }
         let runtime = connection::runtime()?;
         let admin = runtime.block_on(async { Admin::of(options) })?;
-        let cluster = runtime.block_on(admin.map())?.cluster;
-        let journal = ClusterJournal { admin, cluster, runtime };
+        let map = runtime.block_on(admin.map())?;
+        let journal = ClusterJournal { admin, cluster: map.cluster, runtime };
         journal.ensure_serves(dir)?;
+        if map.version() >= CLUSTER_CLOCK {
+            clock::ensure_close(journal.clock_offset_ms()?)?;
+        }
         Ok(Some(journal))
+    }
+
+    /// How far the local clock is ahead of the namespace's.
+    fn clock_offset_ms(&self) -> Result<i64> {
+        let asked = Timestamp::now();
+        match self.ask(ClusterRequest::Clock(Added(None)))? {
+            ClusterReply::Clock(Added(reading)) => Ok(reading.offset_ms(asked, Timestamp::now())),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        }
     }
 
     /// A mount does not show its cluster's ID, but it shows the end of its journal.

@@ -2,23 +2,21 @@
 //!
 //! 1. No symbolic link is followed in any path component. Otherwise a user could make root move or delete any file
 //!    (`no_link_is_followed`). The paths are absolute, and had no links when they were found.
+//! 2. The owner of a read-only directory in the trash can take entries out of it, and it keeps its mode
+//!    (`an_owner_restores_and_frees_files_of_a_read_only_directory`).
 
-use std::fs::{File, Permissions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow, bail};
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags, mkdirat, openat, renameat_with, unlinkat};
+use rustix::fs::{
+    AtFlags, Mode, OFlags, RenameFlags, fchmod, fstat, mkdirat, openat, renameat_with, unlinkat,
+};
 use rustix::io::Errno;
-use wire::meta::MAX_XATTR_VALUE_BYTES;
-
-/// The ACL attributes, which are restored with a directory.
-const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 
 /// Opens a directory one component at a time. A symbolic link gives `ENOTDIR`.
-fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
+pub(super) fn open_dir(path: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
     let flags = access | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if path.parent().is_none() {
         return rustix::fs::open(path, flags, Mode::empty());
@@ -32,12 +30,32 @@ fn at<T>(path: &Path, work: impl FnOnce(OwnedFd, &Path) -> Result<T, Errno>) -> 
     work(open_dir(dir, OFlags::PATH)?, name.as_ref())
 }
 
+/// Like [`at`], for `work` that takes an entry out of a directory in the trash. If the user owns that directory and it
+/// is read-only, it is writable during the call.
+fn take_out(path: &Path, work: impl Fn(&OwnedFd, &Path) -> Result<(), Errno>) -> Result<(), Errno> {
+    match at(path, |dir, name| work(&dir, name)) {
+        Err(Errno::ACCESS) => {}
+        done => return done,
+    }
+    let (dir, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+    let dir = open_dir(dir, OFlags::RDONLY)?;
+    let stat = fstat(&dir)?;
+    let mode = Mode::from_raw_mode(stat.st_mode);
+    if stat.st_uid != rustix::process::geteuid().as_raw() || mode.contains(Mode::WUSR) {
+        return Err(Errno::ACCESS);
+    }
+    fchmod(&dir, mode | Mode::WUSR)?;
+    let done = work(&dir, Path::new(name));
+    fchmod(&dir, mode)?;
+    done
+}
+
 pub(super) fn remove_file(path: &Path) -> io::Result<()> {
-    Ok(at(path, |dir, name| unlinkat(dir, name, AtFlags::empty()))?)
+    Ok(take_out(path, |dir, name| unlinkat(dir, name, AtFlags::empty()))?)
 }
 
 pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
-    Ok(at(path, |dir, name| unlinkat(dir, name, AtFlags::REMOVEDIR))?)
+    Ok(take_out(path, |dir, name| unlinkat(dir, name, AtFlags::REMOVEDIR))?)
 }
 
 /// Moves a file out of the trash. Adds each created directory to `made`, with its counterpart in the trash.
@@ -52,7 +70,9 @@ pub(super) fn move_back(
         make_dirs(dir, like, made)?;
     }
     let flags = if replace { RenameFlags::empty() } else { RenameFlags::NOREPLACE };
-    match at(source, |from, name| at(target, |to, new_name| renameat_with(from, name, to, new_name, flags))) {
+    match take_out(source, |from, name| {
+        at(target, |to, new_name| renameat_with(from, name, to, new_name, flags))
+    }) {
         Ok(()) => Ok(()),
         Err(Errno::EXIST) => Err(anyhow!(
             "{shown} already exists: --replace moves it to the trash, and --to DIR restores elsewhere"
@@ -84,34 +104,42 @@ pub(super) fn make_dirs(dir: &Path, like: &Path, made: &mut Vec<(PathBuf, PathBu
     Ok(())
 }
 
-/// Copies the owner, group, ACLs and mode of `like` to `dir`, as far as the user is permitted.
-pub(super) fn copy_permissions(dir: &Path, like: &Path) -> Result<()> {
-    let open = |path| open_dir(path, OFlags::RDONLY).map(File::from);
-    let (dir, like) = (open(dir)?, open(like)?);
-    let was = like.metadata()?;
-    match std::os::unix::fs::fchown(&dir, Some(was.uid()), Some(was.gid())) {
-        Err(error) if error.kind() != ErrorKind::PermissionDenied => return Err(error.into()),
-        _ => {}
-    }
-    dir.set_permissions(Permissions::from_mode(was.mode() & 0o7777))?;
-    for list in ACLS {
-        let mut value = vec![0; MAX_XATTR_VALUE_BYTES];
-        match rustix::fs::fgetxattr(&like, list, value.as_mut_slice()) {
-            Ok(length) => {
-                value.truncate(length);
-                rustix::fs::fsetxattr(&dir, list, &value, XattrFlags::empty())?;
-            }
-            Err(Errno::NODATA | Errno::OPNOTSUPP) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+
     use super::*;
+    use crate::user::trash::{EmptyOptions, RestoreOptions, empty, permissions, restore};
+
+    #[test]
+    fn an_owner_restores_and_frees_files_of_a_read_only_directory() {
+        let work = || {
+            // Root needs no write permission, so this thread becomes another user.
+            if rustix::process::geteuid().is_root() {
+                rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(1234)).unwrap();
+            }
+            let dir = tempfile::tempdir_in("/tmp").unwrap();
+            let top = dir.path().canonicalize().unwrap();
+            let (stored, restored) = (top.join(".trash/2026-12-19/ro"), top.join("ro"));
+            std::fs::create_dir_all(stored.join("sub")).unwrap();
+            for file in ["f", "g", "sub/h"] {
+                std::fs::write(stored.join(file), "").unwrap();
+            }
+            std::fs::set_permissions(&stored, Permissions::from_mode(0o555)).unwrap();
+            let options = RestoreOptions { from: None, to: None, replace: false, paths: Vec::new() };
+            restore::restore_one(&options, &restored.join("f"), None).unwrap();
+            assert!(restored.join("f").exists());
+            for dir in [&stored, &restored] {
+                assert_eq!(dir.metadata().unwrap().mode() & 0o777, 0o555);
+            }
+            empty(&EmptyOptions { older_than: None, dir: top }).unwrap();
+            assert!(!stored.exists());
+            std::fs::set_permissions(&restored, Permissions::from_mode(0o755)).unwrap();
+        };
+        std::thread::spawn(work).join().unwrap();
+    }
 
     #[test]
     fn no_link_is_followed() {
@@ -132,11 +160,11 @@ mod tests {
         assert!(move_back(&path("link/precious"), &path("stolen"), true, &mut Vec::new()).is_err());
         assert!(remove_file(&path("link/precious")).is_err() && remove_dir(&path("link/sub")).is_err());
         for dir in ["link", "link/sub"] {
-            assert!(copy_permissions(&path(dir), &path("trash")).is_err());
+            assert!(permissions::copy(&path(dir), &path("trash"), &[]).is_err());
             assert_eq!(mode(dir), 0o700);
         }
         assert_eq!(std::fs::read_dir(path("other")).unwrap().count(), 2);
-        copy_permissions(&path("other"), &path("trash")).unwrap();
+        permissions::copy(&path("other"), &path("trash"), &[]).unwrap();
         assert_eq!(mode("other"), 0o755);
     }
 }

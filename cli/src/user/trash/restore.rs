@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, anyhow, bail};
+use wire::meta::trash::Day;
 
+use super::permissions::Counterparts;
 use super::{Found, RemovedFile, RestoreOptions, Selection, found, has_directory, is_trash, minute, moves};
 use crate::term::{errors, show};
 
@@ -51,7 +53,9 @@ pub(super) fn restore_one(options: &RestoreOptions, path: &Path, to: Option<&Pat
     // An `fsync` of any directory covers all earlier operations of the mount, and every user may read the trash.
     let trash = first.stored.ancestors().find(|at| is_trash(at)).context("the file is not in a trash")?;
     let trash = File::open(trash).with_context(|| trash.display().to_string())?;
-    let (restored, mut failures) = move_all(&chosen, &target, options.replace);
+    let wider = if to.is_none() { below_missing_parent(&selection.path, first.day)? } else { None };
+    let counterparts = Counterparts::new(wider.as_deref().unwrap_or(removed.as_slice()), &chosen);
+    let (restored, mut failures) = move_all(&chosen, &counterparts, &target, options.replace);
     trash.sync_all().with_context(|| format!("{}: cannot make the restore durable", top.display()))?;
 
     if first.path == selection.path && !first.is_dir {
@@ -98,6 +102,18 @@ fn choose_day(
     Ok(only_directories)
 }
 
+/// The entries of a day below the highest missing directory above a path, newest first. They show the last permissions
+/// of the missing directories. `None` if the parent exists.
+fn below_missing_parent(path: &Path, day: Day) -> Result<Option<Vec<RemovedFile>>> {
+    let missing = path.ancestors().skip(1).take_while(|at| at.symlink_metadata().is_err()).last();
+    let Some(missing) = missing else { return Ok(None) };
+    let selection = Selection { path: missing.to_owned(), stored: None };
+    let Some((_, day_dirs)) = selection.days()?.into_iter().find(|(other, _)| *other == day) else {
+        return Ok(None);
+    };
+    Ok(Some(found(&selection, &day_dirs)?.removed))
+}
+
 /// The entries that fit into one tree, sorted by path. A path may have been a file and a directory on the same day.
 /// The newest file then decides, and an empty directory comes last.
 fn choose_entries(newest_first: &[RemovedFile]) -> Vec<&RemovedFile> {
@@ -118,6 +134,7 @@ fn choose_entries(newest_first: &[RemovedFile]) -> Vec<&RemovedFile> {
 /// Returns the restored entries, and the failures.
 fn move_all<'a>(
     chosen: &[&'a RemovedFile],
+    counterparts: &Counterparts<'_>,
     target: &dyn Fn(&RemovedFile) -> PathBuf,
     replace: bool,
 ) -> (Vec<&'a RemovedFile>, Vec<anyhow::Error>) {
@@ -134,7 +151,7 @@ fn move_all<'a>(
         }
     }
     for (dir, like) in made.iter().rev() {
-        let copied = moves::copy_permissions(dir, like);
+        let copied = counterparts.apply(dir, like);
         failures.extend(
             copied.with_context(|| format!("{}: cannot restore its permissions", dir.display())).err(),
         );
