@@ -262,6 +262,8 @@ fn holders(cluster: &Cluster) -> Result<BTreeMap<u64, Vec<PathBuf>>> {
     let mut holders: BTreeMap<u64, Vec<PathBuf>> = BTreeMap::new();
     for brick in bricks(cluster)? {
         let out = cluster.workshop().dir("salvaged")?;
+        // A brick learns the paths of its files after some seconds. Without them, `salvage` names each file by its inode.
+        std::fs::remove_file(brick.join("hints"))?;
         Run::new(binary()?).arg("salvage").arg(&brick).arg("--out").arg(&out).ok()?;
         for entry in std::fs::read_dir(&out)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
