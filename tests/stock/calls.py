@@ -443,7 +443,9 @@ def a_direct_descriptor_can_be_mapped():
 @on_one_mount(set())
 def a_file_that_is_saved_again_is_whole_or_empty():
     put("file", b"text")
-    saver = subprocess.Popen(["sh", "-c", "for i in $(seq 50); do printf text >file; done"])
+    saver = subprocess.Popen(
+        ["sh", "-c", "for i in $(seq 50); do printf text >file; done"]
+    )
     found = set()
     while saver.poll() is None:
         found.add(get("file"))
