@@ -6,6 +6,8 @@
 //!
 //! In the comment of a request, `->` names the variant of [`BrickReply`] that answers it.
 
+mod need;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,8 @@ use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino
 use crate::net::{CallError, Protocol};
 use crate::status::Status;
 use crate::version::Since;
+
+pub use need::Need;
 
 /// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

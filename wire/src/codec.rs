@@ -13,25 +13,15 @@
 //! 2. No encoder drops a field. Plain postcard fails on a value that needs a later version
 //!    (`plain_postcard_drops_no_field`).
 //! 3. A decoder rejects a version that this program does not speak (`later_version_is_rejected`).
-//!
-//! Serde passes no context to a field. The codec therefore keeps the version in a thread-local variable, which
-//! [`Since`](crate::version::Since) and [`Added`](crate::version::Added) read.
-
-use std::cell::Cell;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use crate::version::context::in_version;
+use crate::version::context::take_required;
 use crate::version::{OLDEST_VERSION, PROTOCOL_VERSION};
 
 const MARKER: [u8; 10] = [0xFF; 10];
-
-thread_local! {
-    /// The version of the value that this thread is encoding or decoding.
-    static VERSION: Cell<u16> = const { Cell::new(OLDEST_VERSION) };
-    /// The version that the last failed field asked for.
-    static REQUIRED: Cell<u16> = const { Cell::new(0) };
-}
 
 /// Why a value cannot be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -47,36 +37,13 @@ pub enum CodecError {
     Newer(u16),
 }
 
-/// The version of the value that this thread is encoding or decoding.
-pub(crate) fn version() -> u16 {
-    VERSION.get()
-}
-
-/// The error with which a field ends an attempt to encode. The codec then starts again in `version`.
-pub(crate) fn require<E: serde::ser::Error>(version: u16) -> E {
-    REQUIRED.set(version);
-    E::custom("the value needs a later protocol version")
-}
-
-/// Runs `work` in a version. A deserializer that makes up values needs this to reach the fields of that version.
-pub fn in_version<R>(version: u16, work: impl FnOnce() -> R) -> R {
-    struct Restore(u16);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            VERSION.set(self.0);
-        }
-    }
-    let _restore = Restore(VERSION.replace(version));
-    work()
-}
-
 /// Repeats `attempt` in the version that a field asks for, until it ends for another reason.
 fn in_lowest_version<R>(mut attempt: impl FnMut(u16) -> postcard::Result<R>) -> Result<(R, u16), CodecError> {
     let mut version = OLDEST_VERSION;
     loop {
         match in_version(version, || attempt(version)) {
             Ok(encoded) => return Ok((encoded, version)),
-            Err(error) => match REQUIRED.take() {
+            Err(error) => match take_required() {
                 required if required > version => version = required,
                 _ => return Err(error.into()),
             },

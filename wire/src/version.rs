@@ -14,11 +14,11 @@
 //! 2. A new field is a [`Since`]. A new variant goes to the end of its enum and contains an [`Added`].
 //! 3. A sender sets such a field, or uses such a variant, only if the cluster version allows it.
 
+pub(crate) mod context;
+
 use std::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::codec;
 
 /// The newest protocol version, which this program offers first. All changes up to the next release share it.
 pub const PROTOCOL_VERSION: u16 = 4;
@@ -53,26 +53,26 @@ pub fn release_of(version: u16) -> Option<&'static str> {
 
 /// A field that exists since protocol version `N`. In older versions it takes no bytes, and reads as the default.
 ///
-/// A value with a `Since` that is not the default needs version `N` (see [`codec`]). Formats with field names, such as
+/// A value with a `Since` that is not the default needs version `N` (see [`crate::codec`]). Formats with field names, such as
 /// JSON, see only the inner value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Since<const N: u16, T>(pub T);
 
 impl<const N: u16, T: Serialize + Default + PartialEq> Serialize for Since<N, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() || codec::version() >= N {
+        if serializer.is_human_readable() || context::version() >= N {
             self.0.serialize(serializer)
         } else if self.0 == T::default() {
             serializer.serialize_unit()
         } else {
-            Err(codec::require(N))
+            Err(context::require(N))
         }
     }
 }
 
 impl<'de, const N: u16, T: Deserialize<'de> + Default> Deserialize<'de> for Since<N, T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() || codec::version() >= N {
+        if deserializer.is_human_readable() || context::version() >= N {
             T::deserialize(deserializer).map(Since)
         } else {
             Ok(Since::default())
@@ -108,10 +108,10 @@ pub struct Added<const N: u16, T>(pub T);
 
 impl<const N: u16, T: Serialize> Serialize for Added<N, T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if serializer.is_human_readable() || codec::version() >= N {
+        if serializer.is_human_readable() || context::version() >= N {
             self.0.serialize(serializer)
         } else {
-            Err(codec::require(N))
+            Err(context::require(N))
         }
     }
 }

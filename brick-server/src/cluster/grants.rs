@@ -12,8 +12,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest};
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantValidity, LeaderTime, Need, Verifier};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, Need};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantValidity, LeaderTime, Verifier};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Peer;

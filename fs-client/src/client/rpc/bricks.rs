@@ -14,11 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, WriteOp, WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, Need, WriteOp,
+    WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
-use wire::grant::{AccessGrant, Need};
+use wire::grant::AccessGrant;
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
 use wire::layout::{FileLayout, Piece};
 use wire::map::{Chain, ClusterMap, ReplicaState};

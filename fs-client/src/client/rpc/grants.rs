@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity, Need};
+use wire::brick::Need;
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity};
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
 use wire::version::{ACCESS_GRANTS, Added};
