@@ -1,6 +1,6 @@
 //! Backups of the state while the server runs, and their restore.
 //!
-//! The leader sends the records of one database snapshot (`export`). The caller stores them in one file ([`file`]), from
+//! The leader sends the records of one database snapshot (`export`). The caller stores them in one file ([`mod@file`]), from
 //! which [`restore`] creates the state of a new server. That state is older than what the bricks have seen, so rollback
 //! detection and adoption follow.
 //!
