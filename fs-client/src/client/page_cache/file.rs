@@ -273,7 +273,8 @@ impl CachedFile {
     pub(crate) fn try_fill(&self, file: &Arc<File>, offset: u64, len: usize) -> Option<Bytes> {
         self.mirror().read_pages(offset..offset.saturating_add(len as u64));
         let bytes = self.client.try_read_for(Reader::Plain, file, offset, len)?;
-        (bytes.len() == len || self.mirror().may_pad(offset + bytes.len() as u64)).then_some(bytes)
+        (bytes.len() == len || self.mirror().pad(offset + bytes.len() as u64, Instant::now()))
+            .then_some(bytes)
     }
 
     /// The same in any case. The kernel pads a short reply with zeros, so such a reply waits until the kernel's size
@@ -290,7 +291,7 @@ impl CachedFile {
             let bytes = self.client.read_for(Reader::Plain, file, offset, len).await?;
             drop(request);
             let end = offset + bytes.len() as u64;
-            if bytes.len() == len || self.mirror().may_pad(end) {
+            if bytes.len() == len || self.mirror().pad(end, Instant::now()) {
                 return Ok(Some(bytes));
             }
             if self.inode.state().size() > end {
@@ -301,7 +302,7 @@ impl CachedFile {
             if let Err(error) = self.blocking(move |file| file.lower_size(end, wait)).await? {
                 tracing::debug!(%error, "could not lower the kernel's size of a file");
             }
-            if self.mirror().may_pad(end) {
+            if self.mirror().pad(end, Instant::now()) {
                 return Ok(Some(bytes));
             }
         }
@@ -337,14 +338,20 @@ impl CachedFile {
         change: Change,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
         let progress = self.inode.state().progress();
-        let mut mirror = self.mirror();
-        let purge = mirror.changed(change, progress, Instant::now())?;
-        if !self.is_shared() && !matches!(change, Change::Direct { .. }) {
-            // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
+        let (mut mirror, now) = (self.mirror(), Instant::now());
+        let reply_time = mirror.reply_time(change, progress, now).filter(|_| self.is_shared());
+        // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
+        let may_be_stale = self.is_shared() || matches!(change, Change::Direct { .. });
+        let purge = mirror.changed(change, progress, reply_time.unwrap_or(now)).filter(|_| may_be_stale);
+        if purge.is_none() && reply_time.is_none() {
             return None;
         }
         let file = self.clone();
         Some(async move {
+            if let Some(time) = reply_time {
+                tokio::time::sleep_until(time.into()).await;
+            }
+            let Some(purge) = purge else { return };
             if let Err(error) = file.blocking(move |file| file.drop_for(change, purge)).await {
                 tracing::debug!(%error, "could not drop the last pages of a file");
             }

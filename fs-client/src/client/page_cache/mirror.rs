@@ -95,6 +95,8 @@ pub(super) struct Mirror {
     /// The file's size after the last write. An append can end past the place that the kernel gave it.
     written_to: u64,
     read_at: Option<Instant>,
+    /// When the last reply to a read ended early.
+    padded_at: Option<Instant>,
 }
 
 impl Mirror {
@@ -113,6 +115,7 @@ impl Mirror {
             size_at: None,
             written_to: 0,
             read_at: None,
+            padded_at: None,
         }
     }
 
@@ -241,6 +244,24 @@ impl Mirror {
         self.sizes.high <= end
     }
 
+    /// Like [`Mirror::may_pad`], before such a reply.
+    pub(super) fn pad(&mut self, end: u64, now: Instant) -> bool {
+        let may_pad = self.may_pad(end);
+        if may_pad {
+            self.padded_at = Some(now);
+        }
+        may_pad
+    }
+
+    /// Until when the reply to a change has to wait for a reader.
+    ///
+    /// An append keeps the offset that the kernel chose before another client's truncation, so its reply raises the
+    /// kernel's size past the file's. No drop takes a padded page from a reader that has yet to check that size.
+    pub(super) fn reply_time(&self, change: Change, file: Progress, now: Instant) -> Option<Instant> {
+        let (Change::Write { end, .. } | Change::Direct { end }) = change else { return None };
+        self.padded_at.map(|at| at + APPLIED_WITHIN).filter(|until| end > file.size && now < *until)
+    }
+
     /// Begins a drop.
     pub(super) fn purge(&self, from: u64, size: u64) -> Purge {
         Purge { from, to: u64::MAX, size, fills: self.fills, changes: self.changes }
@@ -356,6 +377,17 @@ mod tests {
     }
 
     /// Rule 1.
+    #[test]
+    fn an_append_past_the_end_waits_for_the_reader_of_a_padded_page() {
+        let now = Instant::now();
+        let (mut mirror, append) = (read_file(now), Change::Direct { end: 90 });
+        assert_eq!(mirror.reply_time(append, progress(1, 30), now), None);
+        assert!(mirror.pad(20, now));
+        assert_eq!(mirror.reply_time(append, progress(1, 30), now), Some(now + APPLIED_WITHIN));
+        assert_eq!(mirror.reply_time(append, progress(1, 90), now), None, "the append is in its place");
+        assert_eq!(mirror.reply_time(append, progress(1, 30), now + APPLIED_WITHIN), None);
+    }
+
     #[test]
     fn a_read_waits_for_the_size_and_the_pages() {
         let now = Instant::now();
