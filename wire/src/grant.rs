@@ -60,7 +60,7 @@ pub enum GrantValidity {
     /// A server without a quorum has issued the grant. It allows only stale reads.
     Stale {
         /// The leader nonce in that server's map.
-        reign: u64,
+        leader_nonce: u64,
         /// The epoch of that map.
         map: MapEpoch,
     },

@@ -123,7 +123,7 @@ fn is_before(now: LeaderTime, end: LeaderTime) -> bool {
 }
 
 fn allows_stale_read(validity: GrantValidity, known: &ClusterMap) -> bool {
-    matches!(validity, GrantValidity::Stale { reign, map } if reign == known.reign || map > known.epoch)
+    matches!(validity, GrantValidity::Stale { leader_nonce, map } if leader_nonce == known.reign || map > known.epoch)
 }
 
 /// The time on the leader's clock. The brick asks the leader if its sample is old, or is not of `clock`.
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn stale_grant_allows_only_stale_reads_of_its_term() {
         let known = ClusterMap { epoch: MapEpoch(10), reign: 7, ..ClusterMap::new(ClusterId([1; 16]), 1) };
-        let allowed = [(7, 9), (8, 11), (6, 9), (6, 10)].map(|(reign, epoch)| {
-            allows_stale_read(GrantValidity::Stale { reign, map: MapEpoch(epoch) }, &known)
+        let allowed = [(7, 9), (8, 11), (6, 9), (6, 10)].map(|(leader_nonce, epoch)| {
+            allows_stale_read(GrantValidity::Stale { leader_nonce, map: MapEpoch(epoch) }, &known)
         });
         assert_eq!(allowed, [true, true, false, false]);
         assert!(!allows_stale_read(GrantValidity::Until(LeaderTime { clock: 7, ms: u64::MAX }), &known));

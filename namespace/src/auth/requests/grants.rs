@@ -56,7 +56,12 @@ impl Auth {
     /// Issues a grant for stale reads. The caller has checked that this server may serve those.
     pub(crate) fn stale_grant(&self, peer: &Peer, ino: Ino) -> Result<FsReply, Status> {
         let map = self.ctx.map();
-        self.sign_grant(peer, ino, Right::Read, GrantValidity::Stale { reign: map.reign, map: map.epoch })
+        self.sign_grant(
+            peer,
+            ino,
+            Right::Read,
+            GrantValidity::Stale { leader_nonce: map.reign, map: map.epoch },
+        )
     }
 
     /// Reads the clock by which grants expire, for a brick.
