@@ -40,6 +40,12 @@ pub const RESERVATIONS: u16 = 4;
 pub const ACCESS_GRANTS: u16 = 4;
 /// From this cluster version on, a removal or rename carries a [`KernelCheck`](crate::meta::KernelCheck).
 pub const CHECKED_REMOVALS: u16 = 4;
+/// From this cluster version on, a recall names the [changed entries](crate::meta::ChangedEntries) of a directory, and
+/// a released delegation can become read leases.
+pub const NAMED_RECALLS: u16 = 4;
+/// From this cluster version on, one request lists or delegates many directories, and a grant leaves the requester its
+/// read lease.
+pub const DIRECTORY_BATCHES: u16 = 4;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -108,6 +108,7 @@ impl Guard<'_> {
                 self.require(*ino, READ | EXECUTE).map(drop)
             }
             F::List(list) => self.require(list.dir, READ | EXECUTE).map(drop),
+            F::ListDirs(dirs) => retain(&mut dirs.0, |dir| self.require(*dir, READ | EXECUTE).map(drop)),
             F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
             F::GetXattr { ino, name } => self.get_xattr(*ino, name),
@@ -164,6 +165,7 @@ impl Guard<'_> {
             F::ListQuotas | F::ListTrashes { of: None } => allow(self.restrictions.dir.is_none()),
             // The namespace sees delegated operations only after they have returned, which is too late to check them.
             F::TakeDelegation { .. }
+            | F::TakeDelegations(_)
             | F::ReleaseDelegation { .. }
             | F::LegacyFlushDelegated { .. }
             | F::FlushDelegated { .. } => allow(false),

@@ -152,6 +152,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         F::TakeDelegation { dir, uid, reserve: numbers } => {
             delegations::grant(txn, session, *dir, *uid, *numbers)
         }
+        F::TakeDelegations(dirs) => delegations::grant_many(txn, session, &dirs.0),
         F::ReleaseDelegation { dir } => Ok(delegations::release(txn, session, *dir)),
         F::LegacyFlushDelegated { steps, reserve: numbers } => {
             delegations::apply_flush(txn, session, None, steps, *numbers)
@@ -190,6 +191,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::TakeAppendLease { .. }
         | F::ReleaseAppendLease { .. }
         | F::List(_)
+        | F::ListDirs(_)
         | F::GetInline(_)
         | F::Grant(_)
         | F::StatFsAt { .. } => Err(Status::Malformed.into()),

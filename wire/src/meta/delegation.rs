@@ -5,7 +5,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, SessionId};
-use crate::meta::{AttrChanges, FileKind, MAX_NAME_BYTES, Name, NewInode, Timestamp};
+use crate::meta::{AttrChanges, FileKind, LeasedPage, MAX_NAME_BYTES, Name, NewInode, Timestamp};
 
 /// The most steps in one flush.
 pub const MAX_FLUSH_STEPS: usize = 1024;
@@ -15,6 +15,17 @@ pub const MAX_UNFLUSHED_STEPS: usize = 4096;
 pub const MAX_RESERVED_INODES: u32 = 8192;
 /// A directory with more entries is not delegated, because the holder has to read them all.
 pub const MAX_DELEGATED_ENTRIES: u64 = 4096;
+
+/// The delegations that one request has acquired.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelegatedDirs {
+    /// The directories that the session now holds. The namespace has declined the others.
+    pub dirs: Vec<Ino>,
+    /// Whether user quotas exist. Only root may then create entries without a request to the namespace.
+    pub has_user_quotas: bool,
+    /// The first page of each directory. The leader adds them to the stored reply.
+    pub pages: Vec<LeasedPage>,
+}
 
 /// A delegated operation, with the time and the session in which the client applied it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

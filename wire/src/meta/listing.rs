@@ -4,10 +4,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DirCookie, Ino};
-use crate::meta::{Attr, DirEntry, Name, Timestamp};
+use crate::meta::{Attr, DirEntry, Name, ReadLeaseGrant, Timestamp};
 
 /// Most files in one [`FsRequest::GetInline`](crate::meta::FsRequest::GetInline).
 pub const MAX_INLINE_BATCH: usize = 64;
+/// The most directories that one request lists or delegates.
+pub const MAX_DIRECTORY_BATCH: usize = 256;
 
 /// Where a page of a listing begins.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,15 @@ pub struct Page {
     pub entries: Vec<DirEntry>,
     /// No entry follows.
     pub end: bool,
+}
+
+/// The first page of a directory in a batch. The payload of the reply has only the generation of the leases.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeasedPage {
+    /// The page.
+    pub page: Page,
+    /// The leases on the directory and on the entries that have attributes.
+    pub grant: Option<ReadLeaseGrant>,
 }
 
 /// The inline data of a file. A client may use it while it knows that the file has this `ctime`.

@@ -39,7 +39,7 @@ pub use cluster::{
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{
-    DelegatedOp, DelegatedStep, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS, MAX_RESERVED_INODES,
+    DelegatedDirs, DelegatedOp, DelegatedStep, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS, MAX_RESERVED_INODES,
     MAX_UNFLUSHED_STEPS,
 };
 pub use file_lease::{
@@ -51,11 +51,12 @@ pub use fs::{
     Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, KernelCheck, LegacyFlush, NewInode,
     RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
 };
-pub use listing::{InlineData, List, MAX_INLINE_BATCH, Page, PageStart};
+pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
-    LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, ReadLeaseGrant, ReadLeaseRequest,
+    ChangedEntries, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, MAX_LISTED_LEASES,
+    MAX_READ_LEASES, MAX_RECALLED_NAMES, ReadLeaseGrant, ReadLeaseRequest,
 };
 pub use reservation::{MAX_RESERVED_RANGES, Reservation, ReservationChange};
 pub use trash::{TRASH_NAME, TrashRule, TrashSetting};

@@ -20,8 +20,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
-use crate::meta::{Attr, FileVersions};
+use crate::meta::{Attr, FileVersions, Name};
 use crate::status::Status;
+use crate::version::Since;
 
 /// How long a client may use its cache, counted from when it sent the last request that granted or renewed the lease.
 pub const LEASE: Duration = Duration::from_millis(300);
@@ -30,6 +31,25 @@ pub const LEASE_AT_LEADER: Duration = Duration::from_millis(330);
 /// How long after their expiry a client can resume its leases. The leader keeps sending it recalls meanwhile, but does
 /// not wait for them.
 pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
+/// The most read leases of a session. The leader recalls the oldest ones beyond that.
+pub const MAX_READ_LEASES: usize = 1_000_000;
+/// The most names of one directory in a recall.
+pub const MAX_RECALLED_NAMES: usize = 128;
+/// The most inodes in [`ReadLeaseRequest::dropped`], and in [`ReadLeaseRequest::lent`].
+pub const MAX_LISTED_LEASES: usize = 65_536;
+
+/// The entries of a recalled directory that were added, removed or replaced.
+///
+/// The kernel may cache the other entries until the lease would have lapsed. Until then the leader *follows* the
+/// directory for the session, and recalls it again at each change of an entry by another client. It does the same
+/// after a request has released the lease. Only the session's own replies about the directory wait for these recalls.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangedEntries {
+    /// Only these entries have changed. There are at most [`MAX_RECALLED_NAMES`].
+    Named(Vec<Name>),
+    /// Any entry may have changed.
+    All,
+}
 
 /// The payload of a request whose reply the client wants to cache.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -43,6 +63,12 @@ pub struct ReadLeaseRequest {
     /// reply.
     #[serde(rename = "given_back")]
     pub released: Vec<Ino>,
+    /// The leases that the client has dropped from its cache, each with its count of invalidations before that. The
+    /// leader ends those that were requested by then, and does not follow them.
+    pub dropped: Since<4, Vec<(Ino, u64)>>,
+    /// With `ReleaseDelegation`: the inodes of the delegation that the kernel may still cache. The leader leases them
+    /// before the release. If it cannot, it first waits for [`LEASE_AT_LEADER`], and its reply has no grant.
+    pub lent: Since<4, Vec<Ino>>,
 }
 
 /// The payload of a reply that grants read leases on the inodes that it describes.
@@ -61,6 +87,9 @@ pub struct ReadLeaseGrant {
     pub unchanged_dirs: Vec<Ino>,
     /// The versions of the regular files that are leased. No other session holds their write leases.
     pub versions: Vec<(Ino, FileVersions)>,
+    /// With the reply to `Lookup`: only the directory is leased. The client may cache which inode the entry names, but
+    /// not the attributes of that inode.
+    pub entry_only: Since<4, bool>,
 }
 
 impl ReadLeaseGrant {
@@ -104,7 +133,8 @@ mod tests {
             !ReadLeaseGrant::default().to_payload().is_empty(),
             "an empty grant must differ from no grant"
         );
-        let request = ReadLeaseRequest { invalidations: 3, released: vec![Ino(1), Ino(1 << 40)] };
+        let released = vec![Ino(1), Ino(1 << 40)];
+        let request = ReadLeaseRequest { invalidations: 3, released, ..ReadLeaseRequest::default() };
         assert_eq!(ReadLeaseRequest::of_payload(&request.to_payload()).unwrap(), Some(request));
         assert_eq!(ReadLeaseRequest::of_payload(&[]).unwrap(), None);
         assert_eq!(ReadLeaseRequest::of_payload(&[9, 9]), Err(Status::Malformed));

@@ -23,10 +23,11 @@ use bytes::Bytes;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{
-    DelegatedOp, DelegatedStep, FileKind, FsReply, MAX_DELEGATED_ENTRIES, MAX_FLUSH_STEPS,
-    MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS, Name, RenameMode, Timestamp,
+    DelegatedDirs, DelegatedOp, DelegatedStep, FileKind, FsReply, MAX_DELEGATED_ENTRIES, MAX_DIRECTORY_BATCH,
+    MAX_FLUSH_STEPS, MAX_RESERVED_INODES, MAX_UNFLUSHED_STEPS, Name, RenameMode, Timestamp,
 };
 use wire::status::{FsError, Status};
+use wire::version::{Added, DIRECTORY_BATCHES};
 
 use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::write_leases;
@@ -66,10 +67,9 @@ fn max_unflushed_inodes(delegations: &DelegationHolders, session: SessionId) -> 
     (others.len() as u64 + 1) * MAX_UNFLUSHED_STEPS as u64
 }
 
-/// Delegates a directory to a session, or replies with only its attributes. A directory is not delegated if the
-/// namespace may add entries to it, as for a trash, or if a quota is nearly used up.
-pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> TxnResult<FsReply> {
-    let inode = txn.live_dir(dir)?;
+/// Delegates a directory to a session, and returns whether it did. A directory is not delegated if the namespace may
+/// add entries to it, as for a trash, or if a quota is nearly used up.
+fn delegate(txn: &mut Txn<'_>, session: SessionId, (dir, inode): (Ino, &Inode), uid: u32) -> TxnResult<bool> {
     let holder = txn.delegations.get(&dir).copied();
     let unflushed = max_unflushed_inodes(&txn.delegations, session);
     let is_denied = holder.is_some_and(|holder| holder != session)
@@ -79,19 +79,50 @@ pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve:
         || trash::is_in_trash(txn, dir)?
         || flags::any_in(txn, dir)?
         || usage::is_near_quota(txn, &BTreeSet::from([dir]), &BTreeSet::from([uid]), unflushed)?;
-    if is_denied {
+    if !is_denied {
+        Arc::make_mut(&mut txn.delegations).insert(dir, session);
+        txn.put(keys::delegation(dir), &session)?;
+    }
+    Ok(!is_denied)
+}
+
+/// Delegates a directory to a session, or replies with only its attributes. The leader recalls the read leases of other
+/// sessions before it replies.
+pub fn grant(txn: &mut Txn<'_>, session: SessionId, dir: Ino, uid: u32, reserve: u32) -> TxnResult<FsReply> {
+    let inode = txn.live_dir(dir)?;
+    if !delegate(txn, session, (dir, &inode), uid)? {
         return Ok(FsReply::Attr(inode.attr(dir)));
     }
-    Arc::make_mut(&mut txn.delegations).insert(dir, session);
-    txn.put(keys::delegation(dir), &session)?;
-    // Writing the inode recalls the read leases on it.
-    txn.put_inode(dir, &inode)?;
+    if txn.map.version() < DIRECTORY_BATCHES {
+        // Writing the inode recalls the requester's read lease too.
+        txn.put_inode(dir, &inode)?;
+    }
     Ok(FsReply::Delegation {
         attr: inode.attr(dir),
         at: txn.at,
         reserved: inode_numbers::reserve(txn, session, reserve.min(MAX_RESERVED_INODES))?,
         only_uid: usage::has_user_quotas(txn)?.then_some(uid),
     })
+}
+
+/// Delegates those directories that exist and may be delegated.
+pub fn grant_many(txn: &mut Txn<'_>, session: SessionId, wanted: &[Ino]) -> TxnResult<FsReply> {
+    if wanted.len() > MAX_DIRECTORY_BATCH {
+        return Err(Status::Malformed.into());
+    }
+    let mut dirs = Vec::new();
+    for &dir in wanted {
+        if let Some(inode) = txn.load::<Inode>(&keys::inode(dir))?
+            && inode.kind == FileKind::Directory
+            && inode.nlink > 0
+            && !dirs.contains(&dir)
+            && delegate(txn, session, (dir, &inode), 0)?
+        {
+            dirs.push(dir);
+        }
+    }
+    let has_user_quotas = usage::has_user_quotas(txn)?;
+    Ok(FsReply::Delegations(Added(Box::new(DelegatedDirs { dirs, has_user_quotas, pages: Vec::new() }))))
 }
 
 /// Releases a delegation, if the session holds it.

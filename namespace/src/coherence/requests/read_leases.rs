@@ -295,7 +295,7 @@ impl Coherence {
             // The session may have ended during the wait. The client then has a new one.
             self.session(Some(session))?;
             if !inodes.is_empty() || Instant::now() >= until {
-                return Ok(FsReply::Recalled { leader_nonce, number, inodes });
+                return Ok(FsReply::Recalled { leader_nonce, number, inodes, entries: Default::default() });
             }
             tokio::select! {
                 // After a timeout, the next round replies with no inodes.

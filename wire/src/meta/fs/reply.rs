@@ -7,11 +7,11 @@ use crate::grant::AccessGrant;
 use crate::id::{DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use crate::layout::FileLayout;
 use crate::meta::{
-    Attr, Changes, FileKind, FileState, InlineData, LockHeld, LockKind, LockPlace, Name, Page, Quota,
-    Timestamp, TrashSetting,
+    Attr, ChangedEntries, Changes, DelegatedDirs, FileKind, FileState, InlineData, LeasedPage, LockHeld,
+    LockKind, LockPlace, Name, Page, Quota, Timestamp, TrashSetting,
 };
 use crate::status::FsError;
-use crate::version::Added;
+use crate::version::{Added, Since};
 
 /// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,6 +134,9 @@ pub enum FsReply {
         number: u64,
         /// The recalled inodes. The recall of a directory includes its entries.
         inodes: Vec<Ino>,
+        /// The directories among them whose entries have changed, each once. It is empty below
+        /// [`NAMED_RECALLS`](crate::version::NAMED_RECALLS).
+        entries: Since<4, Vec<(Ino, ChangedEntries)>>,
     },
     /// The state of a regular file.
     File(Box<FileState>),
@@ -180,6 +183,10 @@ pub enum FsReply {
     Inline(Vec<InlineData>),
     /// An access grant.
     Grant(Added<4, Box<AccessGrant>>),
+    /// The first pages of several directories.
+    Pages(Added<4, Vec<LeasedPage>>),
+    /// Several delegations.
+    Delegations(Added<4, Box<DelegatedDirs>>),
 }
 
 impl FsReply {

@@ -417,6 +417,12 @@ pub enum FsRequest {
     GetInline(Vec<Ino>),
     /// Asks for the grant that bricks demand from a restricted client. -> `Grant`
     Grant(Added<4, GrantRequest>),
+    /// Lists the first page of at most [`crate::meta::MAX_DIRECTORY_BATCH`] directories, with attributes. It skips
+    /// those that are removed, delegated or contended, and stops when the reply is full. -> `Pages`
+    ListDirs(Added<4, Vec<Ino>>),
+    /// Requests the delegations of at most [`crate::meta::MAX_DIRECTORY_BATCH`] directories that a program is about to
+    /// remove. It recalls no delegation. -> `Delegations`
+    TakeDelegations(Added<4, Vec<Ino>>),
 }
 
 impl FsRequest {
@@ -490,6 +496,7 @@ impl FsRequest {
             | List(_)
             | GetInline(_)
             | Grant(_)
+            | ListDirs(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
@@ -518,6 +525,7 @@ impl FsRequest {
             | EndInlineMove { .. }
             | RecordHole { .. }
             | TakeDelegation { .. }
+            | TakeDelegations(_)
             | ReleaseDelegation { .. }
             | LegacyFlushDelegated { .. }
             | FlushDelegated { .. }

@@ -151,7 +151,7 @@ impl Namespace {
                 answer = self.rpc.meta_once(&call, Instant::now() + limit) => answer,
                 () = self.rpc.stopped() => return,
             };
-            if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes })) = answer {
+            if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes, .. })) = answer {
                 self.leases.forget_these(&inodes);
                 (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
                 continue;

@@ -397,7 +397,8 @@ impl Leases {
 impl Asking<'_> {
     /// The payload of the request.
     pub(super) fn payload(&self) -> Bytes {
-        ReadLeaseRequest { invalidations: self.asked, released: self.changes.clone() }.to_payload()
+        ReadLeaseRequest { invalidations: self.asked, released: self.changes.clone(), ..Default::default() }
+            .to_payload()
     }
 
     /// Records the reply, which may be a rejection.
