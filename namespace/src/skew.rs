@@ -57,10 +57,14 @@ impl Skew {
     ) -> Result<ClusterReply, Status> {
         if session.is_some() {
             self.ctx.check_leader()?;
-            let session = self.coherence.session(session)?;
-            lock(&self.sessions).extend(offset_ms.map(|offset| (session, offset)));
+            self.record(self.coherence.session(session)?, offset_ms);
         }
         Ok(ClusterReply::Clock(Added(self.ctx.read_clock())))
+    }
+
+    /// Records the offset that a mount reports.
+    pub(crate) fn record(&self, session: SessionId, offset_ms: Option<i64>) {
+        lock(&self.sessions).extend(offset_ms.map(|offset| (session, offset)));
     }
 
     /// The machines whose clocks are off.

@@ -10,16 +10,19 @@
 //! 4. Until the election ends, the other servers redirect callers to the unresponsive one. A server at which a
 //!    request timed out is therefore suspect until it replies, and probing begins early
 //!    (`unresponsive_server_is_suspected_at_once`).
+//! 5. A session's long poll is slow by design, so it causes no probe. It ends when another server answers one of the
+//!    caller's other requests as the leader (`long_poll_probes_nobody_and_follows_the_leader`).
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::id::{CallSeq, MapEpoch};
-use crate::meta::{ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
+use crate::meta::{ClusterReply, ClusterRequest, FsRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use crate::net::{CallError, Endpoint, Net};
 use crate::status::{Advice, Status};
 
@@ -61,6 +64,8 @@ pub struct NamespaceServers {
     state: Mutex<State>,
     /// The time of the last probe for a leader. The lock is held during a probe.
     last_probe: tokio::sync::Mutex<Option<Instant>>,
+    /// The last server that has answered a session as the leader.
+    leader: watch::Sender<Option<Endpoint>>,
 }
 
 impl NamespaceServers {
@@ -73,7 +78,11 @@ impl NamespaceServers {
             turn: 0,
             suspect: None,
         };
-        NamespaceServers { state: Mutex::new(state), last_probe: tokio::sync::Mutex::default() }
+        NamespaceServers {
+            state: Mutex::new(state),
+            last_probe: tokio::sync::Mutex::default(),
+            leader: watch::Sender::new(None),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -132,15 +141,29 @@ impl NamespaceServers {
                 }
                 answer
             }
-            leader = self.wait_for_other_leader(net, server), if self.count() > 1 => {
+            leader = self.wait_for_other_leader(net, server, is_long_poll(call)), if self.count() > 1 => {
                 Err(CallError::Status(Status::NotLeader(Some(leader))))
             }
         };
+        let is_from_leader =
+            matches!(answer, Ok((MetaReply::Fs(_) | MetaReply::Cluster(ClusterReply::Renewed { .. }), _)));
+        if is_from_leader && *self.leader.borrow() != Some(server) && self.target() == Some(server) {
+            self.leader.send_replace(Some(server));
+        }
         answer.inspect_err(|failed| self.record_failure(server, failed))
     }
 
-    /// Probes until another server than `of`, which has just been sent a request, should be the target.
-    async fn wait_for_other_leader(&self, net: &Net, of: Endpoint) -> Endpoint {
+    /// Returns when another server than `of`, which has just been sent a request, should be the target.
+    async fn wait_for_other_leader(&self, net: &Net, of: Endpoint, is_long_poll: bool) -> Endpoint {
+        if is_long_poll {
+            let mut leader = self.leader.subscribe();
+            // The sender lives in `self`.
+            while leader.changed().await.is_ok() {
+                if let Some(other) = leader.borrow().filter(|leader| *leader != of) {
+                    return other;
+                }
+            }
+        }
         let (begun, mut pause) = (Instant::now(), PROBE_PAUSE);
         let mut next = begun + if self.state().suspect == Some(of) { PROBE_PAUSE } else { SUSPECT_AFTER };
         loop {
@@ -200,6 +223,18 @@ impl NamespaceServers {
             None => error.advice() == Advice::Retry,
         }
     }
+}
+
+/// Whether the call waits for news. The renewals of its session show meanwhile whether the server still leads.
+fn is_long_poll(call: &MetaCall) -> bool {
+    call.session.is_some()
+        && matches!(
+            call.request,
+            MetaRequest::Cluster(ClusterRequest::GetMap { wait_ms: 1.., .. })
+                | MetaRequest::Fs(
+                    FsRequest::AwaitRecall { wait_ms: 1.., .. } | FsRequest::Watch { wait_ms: 1.., .. }
+                )
+        )
 }
 
 /// Returns `server` if it is the leader. A server confirms its leadership before it answers this request.

@@ -33,6 +33,8 @@ pub const ORDERED_DATA: u16 = 4;
 
 /// From this version on, mounts follow the leader's clock, and the status names clocks that are off.
 pub const CLUSTER_CLOCK: u16 = 4;
+/// From this version on, the reply to a session's renewal has the leader's clock and the namespace servers.
+pub const RENEWAL_NEWS: u16 = 4;
 /// From this version on, `fallocate` reserves quota.
 pub const RESERVATIONS: u16 = 4;
 

@@ -28,4 +28,4 @@ pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Listed, OpenDir, SeenLosses, guards};
 pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, Probe};
-pub(crate) use rpc::Contact;
+pub(crate) use rpc::{Contact, LongPoll};

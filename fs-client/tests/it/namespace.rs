@@ -313,7 +313,12 @@ impl FakeNamespace {
                     *self.told.lock().unwrap() = open.clone();
                 }
                 let map = self.world.map.borrow().epoch;
-                Ok(ClusterReply::Renewed { map, send_open_files: take_one(&self.tell_open), has_space: true })
+                Ok(ClusterReply::Renewed {
+                    map,
+                    send_open_files: take_one(&self.tell_open),
+                    has_space: true,
+                    news: None.into(),
+                })
             }
             ClusterRequest::GetMap { after, wait_ms } => {
                 let mut changes = self.world.map.subscribe();

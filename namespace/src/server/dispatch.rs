@@ -6,6 +6,7 @@ use bytes::Bytes;
 use wire::id::{CallSeq, SessionId};
 use wire::meta::{
     CheckRequest, ClusterReply, ClusterRequest, FsRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest,
+    RenewalNews,
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
@@ -124,9 +125,7 @@ impl Namespace {
         use ClusterRequest as C;
         if matches!(
             request,
-            C::Renew { .. }
-                | C::GetMap { .. }
-                | C::NextMap { .. }
+            C::NextMap { .. }
                 | C::Register { .. }
                 | C::Heartbeat { .. }
                 | C::ReportMap { .. }
@@ -137,6 +136,9 @@ impl Namespace {
             // that this server led after a brick sent its request. Any later leader therefore waits longer before
             // it declares that brick dead than the brick serves on this reply.
             self.ctx.log.read_barrier().await?;
+        } else if matches!(request, C::Renew { .. } | C::GetMap { .. }) {
+            // Every idle mount sends these. The leader's lease proves the same without a message to the other servers.
+            self.ctx.log.read_lease().await?;
         }
         match request {
             C::OpenSession { client, host, mount, sharing, class, attempt } => {
@@ -149,10 +151,14 @@ impl Namespace {
                 }
                 Ok(reply)
             }
-            C::Renew { map, open } => {
+            C::Renew { map, open, query } => {
                 let session = self.coherence.session(session)?;
                 self.upgrade.record_session(session, peer);
-                self.coherence.renew(session, seq, map, open)
+                let news = query.0.map(|query| {
+                    self.skew.record(session, query.clock_offset_ms);
+                    RenewalNews { clock: self.ctx.read_clock(), servers: self.ctx.servers() }
+                });
+                self.coherence.renew(session, seq, map, open, news)
             }
             C::CloseSession => self.coherence.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => self.coherence.get_map(session, after, wait_ms).await,

@@ -501,7 +501,10 @@ impl Client {
     }
 
     pub async fn renew(&self, open: Option<Vec<(Ino, Access)>>) -> Result<bool, Status> {
-        match self.cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open }).await? {
+        match self
+            .cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open, query: None.into() })
+            .await?
+        {
             ClusterReply::Renewed { send_open_files: tell_open, .. } => Ok(tell_open),
             other => panic!("{other:?}"),
         }

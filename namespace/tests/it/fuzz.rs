@@ -113,7 +113,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
             class: SessionClass::Standard,
             attempt: SessionAttempt::next(),
         },
-        ClusterRequest::Renew { map, open: Some(vec![(Ino(2), Access::Read)]) },
+        ClusterRequest::Renew { map, open: Some(vec![(Ino(2), Access::Read)]), query: None.into() },
         ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 },
         ClusterRequest::Heartbeat {
             brick,

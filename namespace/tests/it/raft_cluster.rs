@@ -242,7 +242,7 @@ async fn sessions_survive_the_loss_of_the_quorum() {
     }
     let caller = servers.caller(1).await;
     let leader = servers.leader().await;
-    let renewal = ClusterRequest::Renew { map: MapEpoch(0), open: None };
+    let renewal = ClusterRequest::Renew { map: MapEpoch(0), open: None, query: None.into() };
     for other in (0..3).filter(|other| *other != leader) {
         servers.kill(other).await;
     }

@@ -67,7 +67,7 @@ async fn open_files_survive_a_restart() {
     let other = two.create("other", Access::Read).await;
     one.unlink("kept").await;
     one.unlink("other").await;
-    let renewal = |map, open| one.cluster(ClusterRequest::Renew { map, open });
+    let renewal = |map, open| one.cluster(ClusterRequest::Renew { map, open, query: None.into() });
     let Ok(ClusterReply::Renewed { map, .. }) = renewal(MapEpoch(0), None).await else { panic!() };
     cluster.restart().await;
     renewal(map, Some(Vec::new())).await.unwrap();

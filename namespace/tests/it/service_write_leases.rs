@@ -308,7 +308,11 @@ async fn write_lease_outlives_its_leader() {
     let waiting = tokio::spawn(async move { other.fs(acquire(ino, Exclusive, None)).await });
     until("the new leader recalls the grant", async || {
         holder
-            .cluster(ClusterRequest::Renew { map: MapEpoch(u64::MAX), open: Some(Vec::new()) })
+            .cluster(ClusterRequest::Renew {
+                map: MapEpoch(u64::MAX),
+                open: Some(Vec::new()),
+                query: None.into(),
+            })
             .await
             .unwrap();
         let reply = holder.cluster(ClusterRequest::GetMap { after: MapEpoch(u64::MAX), wait_ms: 500 }).await;

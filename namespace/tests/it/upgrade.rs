@@ -41,7 +41,7 @@ fn blockers(versions: &Versions) -> Vec<String> {
 }
 
 async fn renew(mount: &Caller) -> Result<ClusterReply, Status> {
-    mount.cluster(ClusterRequest::Renew { map: MapEpoch(0), open: None }).await
+    mount.cluster(ClusterRequest::Renew { map: MapEpoch(0), open: None, query: None.into() }).await
 }
 
 impl RaftCluster {

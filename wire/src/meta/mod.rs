@@ -33,9 +33,10 @@ pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus, DesiredState,
-    Downtime, MAX_CLOCK_STEP, MAX_PATHS, NewBrick, Process, ProcessVersion, RejectedBrick, RepairObstacle,
-    Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant,
-    SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full, slewed,
+    Downtime, MAX_CLOCK_STEP, MAX_PATHS, NewBrick, Process, ProcessVersion, RejectedBrick, RenewalNews,
+    RenewalQuery, RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt,
+    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full,
+    slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{

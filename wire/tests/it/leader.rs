@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use wire::id::CallSeq;
+use wire::id::{CallSeq, MapEpoch, SessionId};
 use wire::leader::NamespaceServers;
-use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
+use wire::meta::{ClusterRequest, FsReply, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::typed::Typed;
 use wire::net::{BoxFuture, Endpoint, Peer, Protocol, Role, TypedHandler};
 use wire::status::Status;
@@ -32,7 +32,7 @@ impl TypedHandler<MetaProtocol> for Server {
         let answer = match *self {
             Server::Unresponsive => return Box::pin(std::future::pending()),
             Server::LeadsFrom(then) if Instant::now() < then => Err(Status::NotLeader(Some(OLD))),
-            Server::LeadsFrom(_) => Ok(MetaReply::Cluster(ClusterReply::Done)),
+            Server::LeadsFrom(_) => Ok(MetaReply::Fs(FsReply::Done)),
         };
         Box::pin(std::future::ready((answer, Bytes::new())))
     }
@@ -59,4 +59,32 @@ async fn unresponsive_server_is_suspected_at_once() {
         }
         assert!(elected.elapsed() < Duration::from_millis(300), "answered {:?} late", elected.elapsed());
     }
+}
+
+/// A poll that waits for a minute costs one call. It ends as soon as another request has found the new leader.
+#[tokio::test(start_paused = true)]
+async fn long_poll_probes_nobody_and_follows_the_leader() {
+    let cluster = Cluster::new(1);
+    let (namespace, client) = (cluster.net(Role::Namespace), cluster.net(Role::Client));
+    let mut serving = Vec::new();
+    for (at, server) in [(OLD, Server::Unresponsive), (NEW, Server::LeadsFrom(Instant::now()))] {
+        let handler = Typed::<MetaProtocol, _>::handler(Arc::new(server));
+        serving.push(namespace.serve(&at, MetaProtocol::SERVICE, handler).await.unwrap());
+    }
+    let servers = NamespaceServers::new(vec![OLD, NEW]);
+    let ask = async |request| {
+        let request = MetaRequest::Cluster(request);
+        let call =
+            MetaCall { session: Some(SessionId(1)), seq: CallSeq(0), answered_below: CallSeq(0), request };
+        servers.request(&client, &call, Bytes::new(), Instant::now() + Duration::from_secs(600)).await
+    };
+    let others = async {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(client.counters().calls_made.get(), 1);
+        assert!(ask(ClusterRequest::Status).await.is_err());
+        ask(ClusterRequest::Status).await.unwrap();
+    };
+    let (polled, ()) =
+        tokio::join!(ask(ClusterRequest::GetMap { after: MapEpoch(1), wait_ms: 30_000 }), others);
+    assert_eq!(polled.unwrap_err().status(), Some(Status::NotLeader(Some(NEW))));
 }

@@ -32,8 +32,9 @@ impl Client {
         let place = if wait.is_zero() { None } else { self.watches.try_acquire().ok() };
         let wait_there = if place.is_some() { wait } else { Duration::ZERO };
         let wait_ms = u32::try_from(wait_there.as_millis()).unwrap_or(u32::MAX);
+        let deadline = self.rpc().deadline() + Duration::from_millis(u64::from(wait_ms));
         let FsReply::Changes(told) =
-            self.namespace().fs(FsRequest::Watch { dir, after, max: MOST, wait_ms }).await?
+            self.namespace().fs_until(FsRequest::Watch { dir, after, max: MOST, wait_ms }, deadline).await?
         else {
             return Err(Error::unexpected("the namespace", "changes"));
         };

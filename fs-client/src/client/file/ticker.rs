@@ -25,6 +25,7 @@ impl Files {
             self.rpc.operations.log_hanging(HANGING);
             self.table.forget_reported();
             locked(&self.next_files).expire();
+            self.rpc.note_grants(self.table.is_any_active() || self.namespace.has_delegations());
             let now = Instant::now();
             for inode in self.table.active() {
                 self.update(&inode, |state| self.look_after(&inode, state, now));

@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use wire::meta::{ClusterReply, ClusterRequest, FsReply, MAX_CLOCK_STEP, MetaReply, Timestamp, slewed};
+use wire::meta::{
+    ClockReading, ClusterReply, ClusterRequest, FsReply, MAX_CLOCK_STEP, MetaReply, Timestamp, slewed,
+};
 use wire::version::{Added, CLUSTER_CLOCK};
 
 use super::Rpc;
@@ -71,6 +73,17 @@ impl Clock {
         }
     }
 
+    /// Takes the leader's clocks from the reply to the request `asked`, at which the system clock showed `system`.
+    pub(super) fn absorb(&self, reading: ClockReading, asked: RequestTime, system: Timestamp) {
+        self.set(reading.time, asked, Some(reading.time > reading.system));
+        locked(&self.0).offset_ms = Some(reading.offset_ms(system, Timestamp::now()));
+    }
+
+    /// The last measured offset of this machine's system clock.
+    pub(super) fn offset_ms(&self) -> Option<i64> {
+        locked(&self.0).offset_ms
+    }
+
     /// Learns from the reply to a request about files.
     pub(super) fn observe(&self, reply: &FsReply, asked: RequestTime) {
         if let FsReply::Delegation { at, .. } | FsReply::Flushed { at, .. } = reply {
@@ -116,12 +129,11 @@ impl Rpc {
         if self.map().version() < CLUSTER_CLOCK {
             return;
         }
-        let call = self.cluster_call(ClusterRequest::Clock(Added(locked(&self.clock.0).offset_ms)));
+        let call = self.cluster_call(ClusterRequest::Clock(Added(self.clock.offset_ms())));
         let (asked, system) = (RequestTime::now(), Timestamp::now());
         match self.meta_with_payload(&call, Bytes::new(), asked.at + self.renewal_limit()).await {
             Ok((MetaReply::Cluster(ClusterReply::Clock(Added(reading))), _)) => {
-                self.clock.set(reading.time, asked, Some(reading.time > reading.system));
-                locked(&self.clock.0).offset_ms = Some(reading.offset_ms(system, Timestamp::now()));
+                self.clock.absorb(reading, asked, system);
             }
             Ok(_) => tracing::error!("the namespace sent an unexpected reply in place of its time"),
             // The clock runs on, and the next renewal asks again.

@@ -8,6 +8,7 @@ mod detours;
 mod grants;
 mod leaderless;
 mod loads;
+mod long_poll;
 mod namespace;
 mod renewal;
 mod retry;
@@ -33,6 +34,7 @@ pub(crate) use bricks::Changed;
 pub(crate) use chunks::{ChunkListing, Fill};
 pub(crate) use commits::Urgency;
 pub(crate) use leaderless::reads_file;
+pub(crate) use long_poll::LongPoll;
 pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
 pub(crate) use saved::{Contact, SavedRpc};
@@ -80,6 +82,8 @@ pub(crate) struct Rpc {
     voters: AtomicUsize,
     /// The last renewal said that no brick is close to full.
     has_room: AtomicBool,
+    /// Whether the client holds a write lease or a delegation: see [`Rpc::note_grants`].
+    has_grants: AtomicBool,
     leaderless: leaderless::Leaderless,
     grants: grants::Grants,
     loads: loads::Loads,
@@ -122,6 +126,7 @@ impl Rpc {
             members,
             voters: AtomicUsize::new(1),
             has_room: AtomicBool::new(false),
+            has_grants: AtomicBool::new(false),
             leaderless: leaderless::Leaderless::default(),
             grants: grants::Grants::default(),
             loads: loads::Loads::default(),

@@ -6,6 +6,8 @@
 //!    `attributes_are_not_changed_again_in_another_session`). An exclusive mount repeats attribute changes
 //!    (`the_only_mount_cuts_and_sets_again_in_another_session`).
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{CallSeq, SessionId};
@@ -34,6 +36,14 @@ pub(crate) struct Answer {
 fn is_numbered(request: &FsRequest) -> bool {
     request.is_mutation()
         || matches!(request, FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Opens { .. }))
+}
+
+/// How long the namespace may hold a request because it has no news.
+fn wait_of(request: &FsRequest) -> Duration {
+    match request {
+        FsRequest::Watch { wait_ms, .. } => Duration::from_millis(u64::from(*wait_ms)),
+        _ => Duration::ZERO,
+    }
 }
 
 /// Whether a second execution could undo another client's work, or fail although the first one succeeded.
@@ -115,7 +125,7 @@ impl Rpc {
             may_send(session)?;
             (call.session, call.answered_below) = (Some(session), self.session.answered_below());
             add(&self.metrics.meta_calls, 1);
-            let attempt = retry.attempt(self.config.attempt_timeout);
+            let attempt = retry.attempt(self.config.attempt_timeout + wait_of(request));
             let error = match self.meta_with_payload(&call, beside.clone(), attempt).await {
                 Ok((MetaReply::Fs(reply), beside)) => {
                     self.is_led();

@@ -7,13 +7,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, CallSeq, MapEpoch, SessionId};
-use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest};
+use wire::meta::{
+    ClusterReply, ClusterRequest, MetaCall, MetaReply, MetaRequest, RenewalNews, RenewalQuery, ServerInfo,
+    Timestamp,
+};
 use wire::net::CallError;
 use wire::status::{Advice, Status};
+use wire::version::RENEWAL_NEWS;
 
-use super::Rpc;
 use super::retry::Retry;
 use super::session::{self, RequestTime};
+use super::{LongPoll, Rpc};
 use crate::error::Error;
 use crate::metrics::add;
 
@@ -21,9 +25,10 @@ use crate::metrics::add;
 const REFRESH_WAIT: Duration = Duration::from_secs(2);
 /// Longest wait for the namespace to take note of a brick that does not answer.
 const SUSPECT_WAIT: Duration = Duration::from_millis(300);
-/// The duration of the long poll for a newer map. A stopping namespace finishes its running requests, so a client can
-/// delay the stop by this much.
-const MAP_POLL_MS: u32 = 2_000;
+/// The duration of the shortest poll for a newer map.
+const MAP_POLL: Duration = Duration::from_secs(2);
+/// A client that holds a write lease or a delegation renews its session after this time.
+const RENEW_GRANTS_AFTER: Duration = Duration::from_millis(800);
 
 impl Rpc {
     /// One attempt of one request, outside the metrics. Also returns the reply's payload.
@@ -195,12 +200,23 @@ impl Rpc {
         // Renewals come after this.
         let deadline = Instant::now() + self.renewal_limit();
         match self.cluster_once(ClusterRequest::Servers, deadline).await {
-            Ok(ClusterReply::Servers(members)) => {
-                self.voters.store(members.iter().filter(|member| member.votes).count(), Ordering::Relaxed);
-                self.members.learn(members.into_iter().map(|member| member.endpoint));
-            }
+            Ok(ClusterReply::Servers(servers)) => self.absorb_servers(&servers),
             Ok(_) => {}
             Err(error) => tracing::debug!(%error, "could not fetch the list of namespace servers"),
+        }
+    }
+
+    fn absorb_servers(&self, servers: &[ServerInfo]) {
+        self.voters.store(servers.iter().filter(|server| server.votes).count(), Ordering::Relaxed);
+        self.members.learn(servers.iter().map(|server| server.endpoint));
+    }
+
+    /// Records whether the client holds a write lease or a delegation. Other clients then wait for it to get their recalls.
+    /// Only a request that is late reveals a leader that hangs, so such a client renews its session more often.
+    pub(crate) fn note_grants(&self, has_any: bool) {
+        self.has_grants.store(has_any, Ordering::Relaxed);
+        if has_any && self.members.count() > 1 && self.session.unheard_for() >= RENEW_GRANTS_AFTER {
+            self.session.hurry.notify_one();
         }
     }
 
@@ -232,19 +248,22 @@ impl Rpc {
             // The number is taken first, so that a request with a later number closes each listed file.
             let number = tell.then(|| self.session.take_number());
             let open = self.listener().filter(|_| tell).map(|listener| listener.open_files());
-            let asked = RequestTime::now();
+            let query = (self.map().version() >= RENEWAL_NEWS)
+                .then(|| RenewalQuery { clock_offset_ms: self.clock.offset_ms() });
+            let (asked, system) = (RequestTime::now(), Timestamp::now());
             let deadline = asked.at + self.renewal_limit();
             let call = MetaCall {
                 session: Some(session),
                 seq: CallSeq(number.map_or(0, |number| number.1)),
                 answered_below: self.session.answered_below(),
-                request: MetaRequest::Cluster(ClusterRequest::Renew { map, open }),
+                request: MetaRequest::Cluster(ClusterRequest::Renew { map, open, query: query.into() }),
             };
             match self.meta_once(&call, deadline).await {
                 Ok(MetaReply::Cluster(ClusterReply::Renewed {
                     map: now,
                     send_open_files: tell_open,
                     has_space: has_room,
+                    news,
                 })) => {
                     map = now;
                     self.has_room.store(has_room, Ordering::Relaxed);
@@ -261,7 +280,13 @@ impl Rpc {
                     self.is_led();
                     // If this request carried the list, another demand for it means that it was lost.
                     tell = tell_open && !tell;
-                    tokio::join!(self.learn_members(), self.read_clock());
+                    match news.0 {
+                        Some(RenewalNews { clock, servers }) => {
+                            self.clock.absorb(clock, asked, system);
+                            self.absorb_servers(&servers);
+                        }
+                        None => self.learn_members().await,
+                    }
                 }
                 Ok(_) => tracing::error!("the namespace sent an unexpected reply to a session renewal"),
                 // It was under way when the session was ended.
@@ -285,15 +310,17 @@ impl Rpc {
 
     /// Keeps the map fresh until the client stops.
     pub(crate) async fn keep_map(self: Arc<Self>) {
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut poll) = (Duration::ZERO, LongPoll::new(MAP_POLL));
         while self.sleep_unless_stopping(pause).await {
-            let deadline =
-                Instant::now() + Duration::from_millis(u64::from(MAP_POLL_MS)) + self.config.attempt_timeout;
-            let begun = Instant::now();
+            let (begun, wait) = (Instant::now(), poll.begin());
+            let deadline = begun + wait + self.config.attempt_timeout;
             let fetched = tokio::select! {
-                fetched = self.fetch_map(self.map().epoch, MAP_POLL_MS, deadline) => fetched,
+                fetched = self.fetch_map(self.map().epoch, wait.as_millis() as u32, deadline) => fetched,
                 () = self.stopped() => return,
             };
+            if fetched == Some(false) && !self.has_grants.load(Ordering::Relaxed) {
+                poll.was_quiet(wait);
+            }
             // A server that answers at once without news must not be asked in a tight loop.
             pause = match fetched {
                 Some(false) => Duration::from_millis(100).saturating_sub(begun.elapsed()),

@@ -8,6 +8,7 @@
 //! 4. A poller that found no events is woken when one arrives (`who_polled_is_woken`).
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -15,8 +16,12 @@ use wire::id::{Ino, JournalIndex};
 use wire::meta::Changes;
 
 use super::text;
+use crate::client::LongPoll;
 use crate::locked;
 use crate::saved::{Attachments, HandoverError, Span};
+
+/// The duration of the shortest poll of the namespace.
+const WAIT: Duration = Duration::from_secs(2);
 
 /// An open watch file.
 #[derive(Debug)]
@@ -25,6 +30,7 @@ pub(in crate::mount) struct WatchHandle {
     state: Mutex<State>,
     /// Notified when the file is closed.
     pub(super) closed: Notify,
+    pub(super) polls: Mutex<LongPoll>,
 }
 
 #[derive(Debug)]
@@ -64,7 +70,7 @@ pub(super) enum Polled {
 impl WatchHandle {
     pub(super) fn new(dir: Ino, after: JournalIndex) -> Self {
         let state = State { after, text: Vec::new(), ended: false, polled: None, has_lookout: false };
-        Self { dir, state: Mutex::new(state), closed: Notify::new() }
+        Self { dir, state: Mutex::new(state), closed: Notify::new(), polls: Mutex::new(LongPoll::new(WAIT)) }
     }
 
     /// The journal position.
@@ -147,7 +153,7 @@ impl WatchHandle {
     }
 
     pub(in crate::mount) fn save(&self, attachments: &mut Attachments) -> SavedWatch {
-        let WatchHandle { dir, state, closed: _ } = self;
+        let WatchHandle { dir, state, closed: _, polls: _ } = self;
         let State { after, text, ended, polled, has_lookout: _ } = &*locked(state);
         SavedWatch { dir: *dir, after: *after, text: attachments.add(text), ended: *ended, polled: *polled }
     }
@@ -158,7 +164,12 @@ impl WatchHandle {
     ) -> Result<Self, HandoverError> {
         let SavedWatch { dir, after, text, ended, polled } = *saved;
         let state = State { after, text: attachments.get(text)?.to_vec(), ended, polled, has_lookout: false };
-        Ok(Self { dir, state: Mutex::new(state), closed: Notify::new() })
+        Ok(Self {
+            dir,
+            state: Mutex::new(state),
+            closed: Notify::new(),
+            polls: Mutex::new(LongPoll::new(WAIT)),
+        })
     }
 }
 

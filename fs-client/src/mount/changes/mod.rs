@@ -27,14 +27,13 @@ use super::fs::Adapter;
 use super::kernel::{self, Notifier, Operation, Reply};
 use crate::client::Client;
 use crate::error::Error;
+use crate::locked;
 
 use handle::Polled;
 pub(super) use handle::{SavedWatch, WatchHandle};
 
 /// The node id of a watch is its directory's inode number with this bit, which no inode has.
 const NODE: u64 = 1 << 63;
-/// The duration of one long poll of the namespace.
-const WAIT: Duration = Duration::from_secs(2);
 /// The pause after a failed request.
 const AGAIN: Duration = Duration::from_secs(1);
 /// The time limit of a non-blocking fetch, because the namespace may be down.
@@ -83,9 +82,12 @@ pub(super) fn refused(result: Result<(), Error>) -> Result<(), Error> {
 
 /// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
 async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
-    let after = watch.after();
-    match client.watch(watch.dir, Some(after), WAIT).await {
+    let (after, wait) = (watch.after(), locked(&watch.polls).begin());
+    match client.watch(watch.dir, Some(after), wait).await {
         Ok(told) => {
+            if told.changes.is_empty() {
+                locked(&watch.polls).was_quiet(wait);
+            }
             watch.absorb(after, &told);
             Ok(())
         }

@@ -21,7 +21,7 @@ use crate::coherence::requests::dispatch::RequestHeader;
 use crate::sync::lock;
 
 /// The longest time for which a request waits for recalls.
-const MAX_WAIT_MS: u32 = 5_000;
+const MAX_WAIT_MS: u32 = 30_000;
 /// The most inodes that one mutation can name, and so release.
 const MAX_RELEASED: usize = 4;
 
@@ -295,6 +295,8 @@ impl Coherence {
             // The session may have ended during the wait. The client then has a new one.
             self.session(Some(session))?;
             if !inodes.is_empty() || Instant::now() >= until {
+                // This request may have lost its connection, and have taken the wake-up of its successor.
+                more.notify_waiters();
                 return Ok(FsReply::Recalled { leader_nonce, number, inodes, entries: Default::default() });
             }
             tokio::select! {

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use wire::id::{CallSeq, Ino, MapEpoch, SessionId};
-use wire::meta::{Access, ClusterReply, SessionAttempt, SessionClass, SessionGrant, SessionStatus};
+use wire::meta::{
+    Access, ClusterReply, RenewalNews, SessionAttempt, SessionClass, SessionGrant, SessionStatus,
+};
 use wire::net::Peer;
 use wire::status::Status;
 
@@ -69,6 +71,7 @@ impl Coherence {
         seq: CallSeq,
         map: MapEpoch,
         open: Option<Vec<(Ino, Access)>>,
+        news: Option<RenewalNews>,
     ) -> Result<ClusterReply, Status> {
         let reported_at = open.is_some().then_some(map);
         // The open files are recorded first, because orphans are freed as soon as all sessions have reported.
@@ -91,6 +94,7 @@ impl Coherence {
             map: map.epoch,
             send_open_files,
             has_space: free_space::is_ample(&map, &reports),
+            news: news.into(),
         })
     }
 

@@ -61,7 +61,7 @@ impl Tree {
         max: u32,
         wait_ms: u32,
     ) -> Result<FsReply, Status> {
-        self.ctx.log.read_barrier().await?;
+        self.ctx.log.read_lease().await?;
         self.ctx.metrics.read();
         let max = max.clamp(1, WATCH_ENTRIES) as usize;
         let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(WATCH_WAIT_MS)));

@@ -19,6 +19,6 @@ pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
 pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};
-pub use sessions::{SessionAttempt, SessionClass, SessionGrant, Sharing};
+pub use sessions::{RenewalNews, RenewalQuery, SessionAttempt, SessionClass, SessionGrant, Sharing};
 pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus};
 pub use upgrade::{Process, ProcessVersion, UpgradeRequest, Versions};

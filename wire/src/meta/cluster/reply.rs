@@ -31,6 +31,8 @@ pub enum ClusterReply {
         /// No brick that takes new files is close to full, so a `close` need not wait to report `ENOSPC`.
         #[serde(rename = "has_room")]
         has_space: bool,
+        /// The answer to the request's `query`.
+        news: crate::version::Since<4, Option<crate::meta::RenewalNews>>,
     },
     /// The map.
     Map(ClusterMap),

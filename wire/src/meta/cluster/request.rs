@@ -49,6 +49,8 @@ pub enum ClusterRequest {
         /// All open inodes, if the last renewal's reply asked for them. The request then has a sequence number, which
         /// the client took before it made the list.
         open: Option<Vec<(Ino, Access)>>,
+        /// Asks for the answers to `Clock` and `Servers` too.
+        query: crate::version::Since<4, Option<crate::meta::RenewalQuery>>,
     },
     /// Ends the caller's session. The client has flushed everything. -> `Done`
     CloseSession,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BootId, SessionId};
 use crate::map::ClusterMap;
+use crate::meta::{ClockReading, ServerInfo};
 
 /// Whether a mount shares the cluster with other mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,4 +62,20 @@ pub struct SessionGrant {
     pub renew_ms: u32,
     /// The current map.
     pub map: ClusterMap,
+}
+
+/// The part of a renewal that saves a mount two further requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewalQuery {
+    /// The last measured offset of the caller's system clock: see [`ClockReading::offset_ms`].
+    pub clock_offset_ms: Option<i64>,
+}
+
+/// The answer to a [`RenewalQuery`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewalNews {
+    /// The leader's clocks.
+    pub clock: ClockReading,
+    /// The namespace servers.
+    pub servers: Vec<ServerInfo>,
 }

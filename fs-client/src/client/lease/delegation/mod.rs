@@ -197,6 +197,11 @@ impl Namespace {
         }
     }
 
+    /// Whether the client holds a delegation, or did within the last second.
+    pub(crate) fn has_delegations(&self) -> bool {
+        self.delegations.has_any.load(Ordering::Relaxed)
+    }
+
     /// Whether an inode was made here, and no other machine can have found it yet.
     pub(crate) fn is_own(&self, ino: Ino) -> bool {
         self.delegations.has_any.load(Ordering::Relaxed) && locked(&self.delegations.state).trees.is_own(ino)

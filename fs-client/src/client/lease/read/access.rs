@@ -15,12 +15,13 @@ use wire::status::FsError;
 
 use super::super::Namespace;
 use super::Borrower;
+use crate::client::rpc::LongPoll;
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
 
-/// How long the namespace may hold a poll for recalls, in milliseconds.
-const WAIT_MS: u32 = 800;
+/// The duration of the shortest poll for recalls.
+const WAIT: Duration = Duration::from_millis(800);
 /// The pause after a poll that failed.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -135,7 +136,7 @@ impl Namespace {
     async fn keep_leases(self: Arc<Self>) {
         // The last recall: its session, the leader's term, and its number.
         let mut last = (self.rpc.session.id(), 0, 0);
-        let mut is_unacknowledged = false;
+        let (mut is_unacknowledged, mut poll) = (false, LongPoll::new(WAIT));
         loop {
             if !is_unacknowledged && !self.leases.is_resumable() {
                 tokio::select! {
@@ -144,9 +145,9 @@ impl Namespace {
                 }
             }
             let session = self.rpc.session.id();
-            let call =
-                await_recall(session, if last.0 == session { (last.1, last.2) } else { (0, 0) }, WAIT_MS);
-            let limit = Duration::from_millis(u64::from(WAIT_MS)) + self.rpc.config.attempt_timeout;
+            let (done, wait) = (if last.0 == session { (last.1, last.2) } else { (0, 0) }, poll.begin());
+            let call = await_recall(session, done, wait.as_millis() as u32);
+            let limit = wait + self.rpc.config.attempt_timeout;
             let answer = tokio::select! {
                 answer = self.rpc.meta_once(&call, Instant::now() + limit) => answer,
                 () = self.rpc.stopped() => return,
@@ -154,6 +155,9 @@ impl Namespace {
             if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes, .. })) = answer {
                 self.leases.forget_these(&inodes);
                 (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
+                if !is_unacknowledged {
+                    poll.was_quiet(wait);
+                }
                 continue;
             }
             // A new leader numbers its recalls from the start.
