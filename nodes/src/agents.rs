@@ -5,10 +5,9 @@
 //! 2. A name with a domain does not mean a node whose agent has another domain. `another_domain_means_another_host`
 
 use anyhow::{Context, Result, bail};
+use files::Error;
 use files::layout::Layout;
 use files::names::{HostNames, find_host, same_host, short_name};
-use files::{Error, sealed};
-use queue::message::{HOST, HostStatus};
 use queue::recover;
 use queue::view::HostState;
 
@@ -25,7 +24,7 @@ pub(crate) fn up<'a>(site: &Site, agents: impl IntoIterator<Item = &'a String>) 
     let layout = Layout::new(site.root());
     let (queue, mut up) = (recover::view(&layout)?.queue, HostNames::default());
     for agent in agents {
-        let status: Option<HostStatus> = match sealed::read_json(HOST, &layout.status().join(agent)) {
+        let status = match queue::heartbeat::read(&layout, agent) {
             // A status is not synced, so a crash of its host can damage it.
             Err(Error::Format { .. }) => None,
             other => other?,
@@ -73,6 +72,8 @@ pub(crate) mod tests {
     use super::*;
     use crate::inventory::tests::node;
     use crate::site::tests::site;
+    use files::sealed;
+    use queue::message::{HOST, HostStatus};
 
     /// Writes the heartbeat of an agent that runs, or that has stopped.
     pub(crate) fn beat(site: &Site, host: &str, accepting: bool) {

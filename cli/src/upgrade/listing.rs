@@ -7,10 +7,9 @@ use anyhow::Result;
 use clap::Args;
 use files::layout::Layout;
 use files::names::{HostNames, hostname, same_host};
-use files::{sealed, version};
+use files::version;
 use nodes::image::Program;
 use nodes::{Site, inventory, presence};
-use queue::message::{HOST, HostStatus};
 use queue::view::HostState;
 use serde_json::{Value, json};
 use wire::meta::{Process, ProcessVersion, Versions};
@@ -169,7 +168,7 @@ fn scheduler(root: &Path) -> Result<Vec<Entry>> {
     }
     let queue = queue::recover::view(&layout)?.queue;
     for host in HostNames::of_agents(&layout)?.iter() {
-        let status: Option<HostStatus> = match sealed::read_json(HOST, &layout.status().join(host)) {
+        let status = match queue::heartbeat::read(&layout, host) {
             // A status is not synced, so a crash of its host can damage it.
             Err(files::Error::Format { .. }) => None,
             other => other?,

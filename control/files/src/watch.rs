@@ -6,6 +6,8 @@
 //! 1. A change made after [`Watch::add`] is never missed. `a_change_before_the_wait_is_seen`
 //! 2. A full scan is requested at a fixed interval, however many changes are reported in between.
 //!    `a_stream_of_changes_does_not_put_off_the_scan`
+//! 3. A watch that rests scans less often while nothing changes, and as usual after a change.
+//!    `a_resting_watch_scans_less_often_until_a_change`
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -28,6 +30,8 @@ use crate::disk::{self, UNFINISHED, is_on_fuse};
 pub const POLL: Duration = Duration::from_secs(1);
 /// The interval of scans while the mount reports every change.
 const SCAN_EVERY: Duration = Duration::from_secs(15);
+/// The longest interval of scans of a watch that rests.
+const SCAN_AT_REST: Duration = Duration::from_secs(240);
 /// The special file in every directory of a Brickyard mount.
 const MOUNT_WATCH: &str = ".brickyard.watch";
 
@@ -195,6 +199,9 @@ pub struct Watch<T> {
     /// Whether every directory that other machines may change has a mount's watch.
     complete: bool,
     scanned: Instant,
+    /// The interval of scans while `complete` is set, and the limit to which it grows while nothing changes.
+    interval: Duration,
+    longest_interval: Duration,
 }
 
 impl<T: Ord + Clone + Send + 'static> Watch<T> {
@@ -207,7 +214,17 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
             inbox: None,
             complete: true,
             scanned: Instant::now(),
+            interval: SCAN_EVERY,
+            longest_interval: SCAN_EVERY,
         }
+    }
+
+    /// Makes the scans rarer while nothing changes. For a watch that every host has, and whose owner needs the scans only
+    /// to check its own recent work.
+    #[must_use]
+    pub fn resting_when_quiet(mut self) -> Self {
+        self.longest_interval = SCAN_AT_REST;
+        self
     }
 
     /// Watches a directory that other machines may change. One that cannot be watched is covered by the scans.
@@ -260,12 +277,17 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
 
     /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most 1 s).
     pub fn wait(&mut self, timeout: Duration, also: &[BorrowedFd<'_>]) -> Changes<T> {
-        let interval = if self.complete { SCAN_EVERY } else { POLL };
+        let interval = if self.complete { self.interval } else { POLL };
         let own = [self.inotify.as_ref(), self.inbox.as_ref().map(|inbox| &inbox.filled)];
         let fds: Vec<_> = own.into_iter().flatten().map(AsFd::as_fd).chain(also.iter().copied()).collect();
         self.stop.wait_with(&fds, timeout.min(POLL).min(interval.saturating_sub(self.scanned.elapsed())));
         let mut changes = self.inbox.as_ref().map(|inbox| inbox.take()).unwrap_or_default();
         self.read_inotify(&mut changes);
+        if !changes.is_empty() {
+            self.interval = SCAN_EVERY;
+        } else if self.scanned.elapsed() >= interval {
+            self.interval = (self.interval * 4).min(self.longest_interval);
+        }
         changes.scan |= self.scanned.elapsed() >= interval;
         if changes.scan {
             self.scanned = Instant::now();
@@ -326,6 +348,20 @@ mod tests {
                 break;
             }
         }
+    }
+
+    #[test]
+    fn a_resting_watch_scans_less_often_until_a_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut watch = Watch::new(Stop::new()).resting_when_quiet();
+        watch.add_local(dir.path(), (), Interest::Arrivals);
+        let mut scans_after = |seconds| {
+            watch.scanned = Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap();
+            watch.wait(Duration::ZERO, &[]).scan
+        };
+        assert_eq!([15, 15, 60, 60].map(&mut scans_after), [true, false, true, false]);
+        std::fs::write(dir.path().join("x"), b"").unwrap();
+        assert_eq!([0, 15].map(&mut scans_after), [false, true]);
     }
 
     #[test]

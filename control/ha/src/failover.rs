@@ -59,9 +59,11 @@ impl Default for Failover {
 }
 
 impl Failover {
-    /// The time between two heartbeats of an agent.
-    pub fn host_heartbeat(&self) -> Duration {
-        (self.host_timeout / 6).min(Duration::from_secs(5))
+    /// The time between two heartbeats of an agent. A host without jobs sends fewer, if the timeout leaves room for that.
+    pub fn host_heartbeat(&self, is_idle: bool) -> Duration {
+        const BUSY: Duration = Duration::from_secs(5);
+        const IDLE: Duration = Duration::from_secs(10);
+        if is_idle && self.host_timeout >= 3 * IDLE { IDLE } else { (self.host_timeout / 6).min(BUSY) }
     }
 
     /// Reads the file. A missing one means the defaults.

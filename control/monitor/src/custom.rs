@@ -14,7 +14,6 @@ use files::disk::{self, Disk};
 use files::layout::{self, DROP_BOX, Layout, OURS};
 use files::names::check_host_name;
 use files::{At, Error, Result, refuse, sealed};
-use queue::message::{HOST, HostStatus};
 use queue::paths::QueuePaths;
 use queue::sample::{Reading, Sample};
 use serde::{Deserialize, Serialize};
@@ -211,7 +210,7 @@ pub fn unset(root: &Path, host: &str, name: &str) -> Result<()> {
 pub fn latest(root: &Path, host: &str) -> Result<Sample> {
     directories_of_caller(root, host)?;
     let layout = Layout::new(root);
-    let status: Option<HostStatus> = sealed::read_json(HOST, &layout.status().join(host))?;
+    let status = queue::heartbeat::read(&layout, host)?;
     let (mut sample, mut own) = (status.unwrap_or_default().metrics, Sample::new());
     sample.retain(|name, _| builtin(name).is_some());
     for dir in directories(&layout, host) {

@@ -183,7 +183,13 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub fn add(&mut self, path: &Path, now_s: u64, sample: &Sample) -> Result<()> {
+    #[cfg(test)]
+    fn add(&mut self, path: &Path, now_s: u64, sample: &Sample) -> Result<()> {
+        self.add_all(path, &[(now_s, sample.clone())])
+    }
+
+    /// Adds samples, each with its time, in the order of their times.
+    pub fn add_all(&mut self, path: &Path, samples: &[(u64, Sample)]) -> Result<()> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -196,17 +202,25 @@ impl Writer {
             file.set_len(offset_of(RINGS.len())).at("extend", path)?;
         }
         let rings = Rings { file, path: path.to_owned() };
-        let known = rings.columns()?;
+        let mut known = rings.columns()?;
         if known.is_empty() {
             // Rows without their header belong to unknown metrics.
             let length = offset_of(RINGS.len());
             rings.file.set_len(0).and_then(|()| rings.file.set_len(length)).at("empty", path)?;
         }
-        let mut columns = known.clone();
-        assign(&mut columns, sample, now_s);
-        if columns != known {
-            rings.write_columns(&columns)?;
+        for (now_s, sample) in samples {
+            let mut columns = known.clone();
+            assign(&mut columns, sample, *now_s);
+            if columns != known {
+                rings.write_columns(&columns)?;
+            }
+            self.write_row(&rings, &columns, *now_s, sample)?;
+            known = columns;
         }
+        Ok(())
+    }
+
+    fn write_row(&mut self, rings: &Rings, columns: &[Column], now_s: u64, sample: &Sample) -> Result<()> {
         let last_s = self.consolidated_s.unwrap_or(now_s.saturating_sub(CONSOLIDATE_S));
         let is_due = now_s.abs_diff(last_s) >= CONSOLIDATE_S;
         let coarser = || RINGS.iter().enumerate().skip(1).filter(|_| is_due);

@@ -15,7 +15,8 @@ use crate::now_s;
 /// The rounds of samples that wait while the mount is slow. Later ones become gaps.
 const BACKLOG: usize = 30;
 
-type Round = (u64, Vec<(Source, Sample)>);
+/// The samples of each source, with their times.
+type Round = Vec<(Source, Vec<(u64, Sample)>)>;
 
 /// The thread ends after this is dropped. It is not joined.
 #[derive(Debug)]
@@ -27,21 +28,21 @@ impl Recorder {
         let ((sender, rounds), layout) = (sync_channel::<Round>(BACKLOG), Layout::new(root));
         let record = move || {
             let (mut writers, mut has_failed) = (BTreeMap::<Source, Writer>::new(), false);
-            for (at_s, samples) in rounds {
-                let mut add = |(source, mut sample): (Source, Sample)| {
-                    if source == Source::Cluster {
+            for round in rounds {
+                let mut add = |(source, mut samples): (Source, Vec<(u64, Sample)>)| {
+                    for (_, sample) in samples.iter_mut().filter(|_| source == Source::Cluster) {
                         sample.extend(space(&layout)?);
                     }
                     let path = source.path(&layout)?;
                     let writer = writers.entry(source).or_default();
-                    match writer.add(&path, at_s, &sample) {
+                    match writer.add_all(&path, &samples) {
                         Err(error) if error.is_not_found() => {
-                            make_directories(&layout).and_then(|()| writer.add(&path, at_s, &sample))
+                            make_directories(&layout).and_then(|()| writer.add_all(&path, &samples))
                         }
                         other => other,
                     }
                 };
-                let failure = samples.into_iter().filter_map(|sample| add(sample).err()).last();
+                let failure = round.into_iter().filter_map(|samples| add(samples).err()).last();
                 // The cause is a full or missing mount, which the other threads report as a warning.
                 if let Some(error) = failure.as_ref().filter(|_| !has_failed) {
                     tracing::info!(%error, "the history of the metrics has a gap");
@@ -58,7 +59,17 @@ impl Recorder {
 
     /// Queues samples with the present time. It drops them if the thread is too far behind.
     pub fn record(&self, samples: Vec<(Source, Sample)>) {
-        if let Err(error) = self.0.try_send((now_s(), samples)) {
+        let at_s = now_s();
+        self.send(samples.into_iter().map(|(source, sample)| (source, vec![(at_s, sample)])).collect());
+    }
+
+    /// Queues several samples of one source, each with its time.
+    pub(crate) fn record_series(&self, source: Source, samples: Vec<(u64, Sample)>) {
+        self.send(vec![(source, samples)]);
+    }
+
+    fn send(&self, round: Round) {
+        if let Err(error) = self.0.try_send(round) {
             tracing::debug!(%error, "a sample is not recorded");
         }
     }

@@ -1,6 +1,10 @@
 //! The agent's thread that measures its host.
+//!
+//! 1. An idle host writes its history in batches, because each write costs the servers three log entries and a flush on
+//!    each replica. A busy host and a new metric are recorded at once (`only_an_idle_host_batches_its_history`).
 
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,16 +17,37 @@ use queue::sample::Sample;
 
 use crate::history::Source;
 use crate::recorder::{Recorder, until_next_sample};
-use crate::{custom, export};
+use crate::{custom, export, now_s};
 
 /// Rates need two readings. The first two are so far apart.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const SECTOR_BYTES: u64 = 512;
+/// The samples in one batch of an idle host, which cover two minutes.
+const IDLE_BATCH: usize = 12;
+
+/// The samples that are not in the history yet.
+#[derive(Debug, Default)]
+struct Batch {
+    samples: Vec<(u64, Sample)>,
+    /// The metrics of the last sample.
+    names: Vec<String>,
+}
+
+impl Batch {
+    /// Adds a sample. Returns the batch if it is due.
+    fn add(&mut self, at_s: u64, sample: Sample, is_idle: bool) -> Option<Vec<(u64, Sample)>> {
+        let before = std::mem::replace(&mut self.names, sample.keys().cloned().collect());
+        self.samples.push((at_s, sample));
+        let is_due = !is_idle || before != self.names || self.samples.len() >= IDLE_BATCH;
+        is_due.then(|| std::mem::take(&mut self.samples))
+    }
+}
 
 /// The thread ends after this is dropped. It is not joined, because it may be blocked on the mount.
 #[derive(Debug)]
 pub struct Sampler {
     latest: Arc<Mutex<Sample>>,
+    is_idle: Arc<AtomicBool>,
     done: Stop,
 }
 
@@ -35,11 +60,12 @@ impl Drop for Sampler {
 impl Sampler {
     /// Starts the thread that samples this host and records its history.
     pub fn start(root: &Path, host: &str) -> Result<Sampler> {
-        let sampler = Sampler { latest: Arc::new(Mutex::new(levels())), done: Stop::new() };
+        let sampler =
+            Sampler { latest: Arc::new(Mutex::new(levels())), is_idle: Arc::default(), done: Stop::new() };
         let (latest, done, recorder) = (sampler.latest.clone(), sampler.done.clone(), Recorder::start(root)?);
-        let (layout, host) = (Layout::new(root), host.to_owned());
+        let (layout, host, is_idle) = (Layout::new(root), host.to_owned(), sampler.is_idle.clone());
         let measure = move || {
-            let (mut before, mut pause) = (Counters::read(), FIRST_INTERVAL);
+            let (mut before, mut pause, mut batch) = (Counters::read(), FIRST_INTERVAL, Batch::default());
             while !done.wait(pause) {
                 let now = Counters::read();
                 let mut sample = levels();
@@ -54,12 +80,19 @@ impl Sampler {
                     Err(error) => tracing::debug!(%error, "the custom metrics cannot be read"),
                 }
                 latest.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&sample);
-                recorder.record(vec![(Source::Host(host.clone()), sample)]);
+                if let Some(samples) = batch.add(now_s(), sample, is_idle.load(Ordering::Relaxed)) {
+                    recorder.record_series(Source::Host(host.clone()), samples);
+                }
                 pause = until_next_sample();
             }
         };
         std::thread::Builder::new().name("metrics".into()).spawn(measure).at("start a thread for", root)?;
         Ok(sampler)
+    }
+
+    /// Says whether the host is without jobs.
+    pub fn set_idle(&self, is_idle: bool) {
+        self.is_idle.store(is_idle, Ordering::Relaxed);
     }
 
     /// The most recent sample.
@@ -205,6 +238,17 @@ fn total(class: &str, devices: impl Iterator<Item = (String, [u64; 2])>) -> [u64
 mod tests {
     use super::*;
     use crate::catalog::builtin;
+
+    #[test]
+    fn only_an_idle_host_batches_its_history() {
+        let mut batch = Batch::default();
+        let mut add =
+            |name, is_idle| batch.add(0, sample_of([(name, Some(1.0))]), is_idle).map(|due| due.len());
+        assert_eq!([add("load", true), add("load", true), add("load", false)], [Some(1), None, Some(2)]);
+        assert_eq!([add("load", true), add("new", true)], [None, Some(2)]);
+        let due: Vec<_> = (0..2 * IDLE_BATCH).filter_map(|_| add("new", true)).collect();
+        assert_eq!(due, [IDLE_BATCH; 2]);
+    }
 
     #[test]
     fn rates_come_from_two_readings() {

@@ -10,6 +10,7 @@
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |
 //! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
+//! | `status/HOST` | [`heartbeat`] | agent |
 //! | `master/active`, `master/step-down` | [`masters`] | master; administrator |
 //! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
 //!
@@ -23,6 +24,7 @@
 pub mod claims;
 pub mod editor;
 pub mod grant;
+pub mod heartbeat;
 pub mod inbox;
 pub mod journal;
 pub mod ledger;

@@ -13,13 +13,13 @@ use files::drop_box::Request;
 use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::MESSAGE_MAX;
-use files::{At, Error, Result, disk, sealed, users};
+use files::{At, Error, Result, disk, users};
 use plan::config::settings::Settings;
 use plan::planner::{self, Groups, Host, World};
 use plan::{Actor, Command, Job, JobId, NewJob, Queue, Refusal};
 
 use crate::limits::SUBMISSION_MAX;
-use crate::message::{COMMAND_PREFIX, HOST, HostStatus, JOB_PREFIX};
+use crate::message::{COMMAND_PREFIX, HostStatus, JOB_PREFIX};
 use crate::paths::QueuePaths;
 use crate::submission::{self, Spec};
 use crate::{inbox, local_time, recover, tenants};
@@ -150,7 +150,7 @@ impl View {
         let vms = tenants::read(&self.layout)?;
         self.vms.get_or_init(|| vms);
         let read = |name: String| {
-            let status = if_readable(sealed::read_json(HOST, &self.layout.status().join(&name)))?;
+            let status = if_readable(crate::heartbeat::read(&self.layout, &name))?;
             Ok((name, status.flatten().unwrap_or_default()))
         };
         host_names(&self.layout, &self.settings)?.into_iter().map(read).collect()

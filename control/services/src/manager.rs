@@ -41,7 +41,7 @@ impl Supervisors {
     }
 
     fn run(&mut self, done: &Stop) {
-        let mut watch = Watch::new(done.clone());
+        let mut watch = Watch::new(done.clone()).resting_when_quiet();
         watch.add(&self.layout.services(), (), Interest::Everything);
         let (mut changes, mut outdated, mut warn_once) = (Changes::everything(), true, WarnOnce::default());
         while !done.is_set() {

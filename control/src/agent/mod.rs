@@ -44,7 +44,7 @@ use plan::record::failed;
 use plan::{Exit, Order, RunKey};
 use queue::limits::SUBMISSION_MAX;
 use queue::message::{
-    ASSIGNMENT, Assignment, HOST, HostStatus, LOCK_SUFFIX, PING, REPORT, Report, ReportName, parse_assigned,
+    ASSIGNMENT, Assignment, HostStatus, LOCK_SUFFIX, PING, REPORT, Report, ReportName, parse_assigned,
 };
 use queue::submission;
 
@@ -97,6 +97,7 @@ pub(crate) struct Agent {
     orders: BTreeSet<(RunKey, Order)>,
     deferred: BTreeMap<RunKey, Deferred>,
     beat: u64,
+    heartbeats: queue::heartbeat::Writer,
     /// Someone uses this workstation.
     in_use: bool,
     /// The host shuts down, so no run may begin.
@@ -127,6 +128,7 @@ impl Agent {
             orders,
             deferred,
             beat,
+            heartbeats: Default::default(),
             in_use: false,
             is_closing: false,
             metrics: Default::default(),
@@ -377,12 +379,7 @@ impl Agent {
             protocol: Some(files::version::PROGRAM),
             ..facts
         };
-        self.disk.publish_unsynced(
-            &self.layout.status(),
-            &status.host,
-            &sealed::seal_json(HOST, &status)?,
-            0o644,
-        )
+        self.heartbeats.write(&self.disk, &self.layout, &status)
     }
 }
 

@@ -142,7 +142,7 @@ impl Process<'_> {
 
     /// Returns at `stop`, and at the end of the lock.
     fn work(&mut self, layout: &Layout, held: &HeldLock) -> Result<()> {
-        let mut watch = Watch::new(self.stop.clone());
+        let mut watch = Watch::new(self.stop.clone()).resting_when_quiet();
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
         watch.add(&layout.config(), Dir::Config, Interest::Everything);
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
@@ -159,12 +159,14 @@ impl Process<'_> {
             }
             if changes.touches(&Dir::Config) {
                 workstation.configure(layout, &self.config.hostname)?;
+                failover.reload(layout)?;
+                next_beat = next_beat.min(Instant::now() + failover.now.host_heartbeat(true));
             }
+            sampler.set_idle(agent.runs.is_empty());
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);
                 agent.metrics = sampler.latest();
-                failover.reload(layout)?;
-                next_beat = Instant::now() + failover.now.host_heartbeat();
+                next_beat = Instant::now() + failover.now.host_heartbeat(agent.runs.is_empty());
                 agent.beat(true)?;
                 clock.report_jump();
             }

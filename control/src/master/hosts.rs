@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use files::clock::now_ms;
 use files::names::plain_name;
 use files::watch::{Changes, POLL};
-use files::{Error, Result, disk, sealed, version};
+use files::{Error, Result, disk, version};
 use ha::hook::Event;
 use ha::silence::Silence;
 use plan::planner::Host;
 use plan::{Exit, Phase, Record, Run};
-use queue::message::{HOST, HostStatus, PING};
+use queue::message::{HostStatus, PING};
 use queue::paths::QueuePaths;
 
 use super::{Dir, Master};
@@ -84,7 +84,7 @@ impl Known {
 impl Master {
     /// A damaged status counts as none: it is not synced, and the agent replaces it soon.
     fn status_of(&self, host: &str) -> Result<Option<HostStatus>> {
-        match sealed::read_json(HOST, &self.layout.status().join(host)) {
+        match queue::heartbeat::read(&self.layout, host) {
             Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
                 tracing::debug!(%error, host, "no status");
                 Ok(None)
@@ -260,8 +260,10 @@ impl Master {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use files::disk::Disk;
+    use files::sealed;
     use plan::planner::testing::new_job;
     use plan::{JobId, NewJob, Verdict};
+    use queue::message::HOST;
     use queue::recover;
 
     use super::*;

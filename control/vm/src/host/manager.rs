@@ -62,7 +62,7 @@ fn supervisor_of(local: &Path, run: u64) -> Result<Option<Pid>> {
 
 impl Supervisors {
     fn run(&mut self, done: &Stop) {
-        let (host, mut watch) = (self.config.hostname.clone(), Watch::new(done.clone()));
+        let (host, mut watch) = (self.config.hostname.clone(), Watch::new(done.clone()).resting_when_quiet());
         watch.add(&self.layout.vm_assignments(&host), Dir::Assignments, Interest::Everything);
         watch.add(&self.layout.machines(), Dir::Machines, Interest::Arrivals);
         let (mut changes, mut warnings) = (Changes::everything(), <[WarnOnce; 3]>::default());
