@@ -8,6 +8,7 @@
 //! - [`version`], [`codec`]: protocol versions, and the encoding of messages in them
 //! - [`grant`]: how a restricted client proves its right to a file to a brick
 //! - [`buffer`]: reusable memory for payloads
+//! - [`eager`]: how work starts without waking another thread
 //! - [`join`]: how a machine obtains its certificate
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
@@ -23,6 +24,7 @@ pub mod chunk;
 pub mod codec;
 mod deflated;
 pub mod durability;
+pub mod eager;
 pub mod ended;
 mod endpoint;
 pub mod fingerprint;

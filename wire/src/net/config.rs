@@ -21,10 +21,12 @@ pub struct NetConfig {
     pub backoff_first: Duration,
     /// The longest such pause. Default 500 ms.
     pub backoff_most: Duration,
-    /// The number of TLS connections per peer and service, for bulk transfers and for small calls each. One
-    /// connection carries at most what one core can encrypt. A further one is opened when the others are busy. 1 to
-    /// 16, default 2.
+    /// The most TLS connections per peer and service, for bulk transfers and for small calls each. One connection
+    /// carries at most what one core can encrypt. A second one is opened when the first is busy, and further ones when
+    /// all are crowded. 1 to 16. Default one per core, and at least 2.
     pub tls_connections: usize,
+    /// The connections beyond the second are closed when the first two would have sufficed for this long. Default 10 s.
+    pub extra_connections_linger: Duration,
     /// The number of concurrent calls that a service accepts from one connection. At the limit, it stops reading
     /// until a call ends. Default 1024.
     pub calls_in_progress: usize,
@@ -61,7 +63,8 @@ impl Default for NetConfig {
             idle_timeout: Duration::from_secs(5),
             backoff_first: Duration::from_millis(20),
             backoff_most: Duration::from_millis(500),
-            tls_connections: 2,
+            tls_connections: std::thread::available_parallelism().map_or(2, usize::from).clamp(2, 16),
+            extra_connections_linger: Duration::from_secs(10),
             calls_in_progress: 1024,
             payload_in_progress_bytes: 32 << 20,
             queue_frames: 64,

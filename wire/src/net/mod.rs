@@ -41,6 +41,7 @@ mod error;
 mod holder;
 mod joining;
 mod memory;
+mod outbox;
 pub mod pki;
 mod pool;
 mod presented;

@@ -6,14 +6,16 @@
 //!    `connect_timeout`.
 //! 3. During the backoff after a failed attempt, a call fails at once with the last error, so that a caller with an
 //!    alternative loses no time. The backoff counts from the start of the attempt, so a slow attempt adds little.
+//! 4. A lane has more than two connections only while it is crowded, because a listener accepts a limited number
+//!    (`connections_follow_the_load`).
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
 use crate::endpoint::Endpoint;
@@ -27,6 +29,8 @@ use crate::net::{BULK_BYTES, Context};
 
 /// At this number of entries, the pool evicts those that have been unused for long.
 const MAX_PEERS: usize = 1024;
+/// The connections of a lane that stay open without load.
+const LASTING: usize = 2;
 
 /// One open connection, whatever its transport.
 pub(crate) enum Link {
@@ -114,6 +118,10 @@ enum Slot {
 struct Slots {
     slots: Vec<Slot>,
     last_use: Instant,
+    /// When the lane last had enough calls to crowd its lasting connections.
+    last_crowded: Instant,
+    /// Whether [`close_extra_connections`] runs for the lane.
+    has_extra: bool,
 }
 
 /// Calls in different lanes share no TCP connection, so a small call never waits behind the bytes of a large one.
@@ -129,6 +137,14 @@ impl Lane {
     /// The lane of a call whose request or reply has a payload of this size.
     pub(crate) fn of(payload_bytes: usize) -> Lane {
         if payload_bytes < BULK_BYTES { Lane::Small } else { Lane::Bulk }
+    }
+
+    /// The calls in progress that crowd one connection.
+    fn crowd(self) -> usize {
+        match self {
+            Lane::Small => 64,
+            Lane::Bulk => 4,
+        }
     }
 }
 
@@ -199,7 +215,7 @@ impl Pool {
 
     /// The least busy connection to a peer, or the attempt to open one. It never waits for I/O.
     fn find(&self, key: Key) -> Result<Found, NetError> {
-        let ((to, service, _), now) = (&key, Instant::now());
+        let ((to, service, lane), now) = (&key, Instant::now());
         let mut peers = self.peers();
         if peers.len() >= MAX_PEERS && !peers.contains_key(&key) {
             let unused = 12 * self.context.config.idle_timeout;
@@ -209,7 +225,12 @@ impl Pool {
             Endpoint::Tls(_) => self.context.config.tls_connections.clamp(1, 16),
             Endpoint::Quic(_) | Endpoint::Memory(_) => 1,
         };
-        let entry = peers.entry(key).or_insert_with(|| Slots { slots: Vec::new(), last_use: now });
+        let entry = peers.entry(key).or_insert_with(|| Slots {
+            slots: Vec::new(),
+            last_use: now,
+            last_crowded: now,
+            has_extra: false,
+        });
         entry.last_use = now;
         entry.slots.resize_with(wanted, Slot::default);
 
@@ -219,10 +240,12 @@ impl Pool {
         let mut free: Option<(usize, Duration)> = None;
         let mut dialling: Option<watch::Receiver<Dialled>> = None;
         let mut failure: Option<NetError> = None;
+        let (mut open, mut calls) = (0, 0);
         for (index, slot) in entry.slots.iter_mut().enumerate() {
             match slot {
                 Slot::Open(link) if link.is_open() => {
                     let load = link.in_flight();
+                    (open, calls) = (open + 1, calls + load);
                     if best.as_ref().is_none_or(|(least, _)| load < *least) {
                         best = Some((load, link.clone()));
                     }
@@ -244,12 +267,20 @@ impl Pool {
                 }
             }
         }
+        if calls >= LASTING * lane.crowd() {
+            entry.last_crowded = now;
+        }
+        let needs_more = open < LASTING || calls >= open * lane.crowd();
         match (best, free, dialling, failure) {
             (Some((0, link)), ..) => Ok(Found::Open(link)),
             // More connections help only if the peer is reachable, so no attempt starts while another is in progress
             // or has failed.
-            (Some((_, link)), Some((index, backoff)), None, None) => {
+            (Some((_, link)), Some((index, backoff)), None, None) if needs_more => {
                 self.dial(&mut entry.slots[index], key, backoff);
+                if index >= LASTING && !std::mem::replace(&mut entry.has_extra, true) {
+                    let linger = self.context.config.extra_connections_linger;
+                    tokio::spawn(close_extra_connections(Arc::downgrade(&self.peers), key, linger));
+                }
                 Ok(Found::Open(link))
             }
             (Some((_, link)), ..) => Ok(Found::Open(link)),
@@ -340,6 +371,21 @@ impl Pool {
             sender.send_replace(Some(dialled));
         });
         result
+    }
+}
+
+/// Releases the connections of a lane beyond the lasting ones, once it has not been crowded for `linger`. Each closes when
+/// its calls have ended.
+async fn close_extra_connections(peers: Weak<Mutex<HashMap<Key, Slots>>>, key: Key, linger: Duration) {
+    loop {
+        sleep(linger).await;
+        let Some(peers) = peers.upgrade() else { return };
+        let mut peers = peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(entry) = peers.get_mut(&key) else { return };
+        if entry.last_crowded.elapsed() >= linger {
+            entry.has_extra = false;
+            return entry.slots.truncate(LASTING);
+        }
     }
 }
 

@@ -1,27 +1,20 @@
-//! Framing on a byte stream, for both ends: reading and writing frames, and detecting a dead peer.
+//! Framing on a byte stream, for both ends: reading frames, and detecting a dead peer.
 //!
 //! 1. The reader allocates each part of a frame once, after it has checked the head against the limits.
-//! 2. The writer passes header and payload to the transport separately, without concatenating them.
-//! 3. A connection ends if it receives nothing for `idle_timeout`. While reading is paused, it ends if a write makes
+//! 2. A connection ends if it receives nothing for `idle_timeout`. While reading is paused, it ends if a write makes
 //!    no progress for that long (`unresponsive_peer_is_detected`).
 
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use crate::buffer::{self, Buffer};
-use crate::frame::{Frame, FrameKind, HEAD_BYTES, Head};
+use crate::frame::{Frame, HEAD_BYTES, Head};
 use crate::handshake::MAX_HANDSHAKE_BYTES;
-use crate::net::records::Sealer;
-use crate::net::serving::Work;
-
-/// The most frames in one write to the transport. Batching lets small frames share a TLS record.
-const BATCH_FRAMES: usize = 16;
 
 /// Writes one message of the handshake.
 pub(crate) async fn write_message<W: AsyncWrite + Unpin>(writer: &mut W, message: &[u8]) -> io::Result<()> {
@@ -93,11 +86,11 @@ impl Liveness {
         self.reading.store(true, Ordering::Relaxed);
     }
 
-    fn write_begins(&self) {
+    pub(crate) fn write_begins(&self) {
         self.writing_since_ms.store(self.now_ms() + 1, Ordering::Relaxed);
     }
 
-    fn write_ended(&self) {
+    pub(crate) fn write_ended(&self) {
         self.writing_since_ms.store(0, Ordering::Relaxed);
     }
 
@@ -214,91 +207,4 @@ pub(crate) async fn read_in_pieces<R: AsyncRead + Unpin>(
         }
         on_piece(rest.split_to(read));
     }
-}
-
-/// The state of a queued request, shared by its caller and the writer. Once the writer has begun it, the service may
-/// receive it. Once the caller has withdrawn it, it is never written.
-#[derive(Default)]
-pub(crate) struct Stage(AtomicU8);
-
-const QUEUED: u8 = 0;
-const WRITING: u8 = 1;
-const WITHDRAWN: u8 = 2;
-
-impl Stage {
-    fn advance(&self, to: u8) -> bool {
-        self.0.compare_exchange(QUEUED, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
-    }
-
-    /// Withdraws the request if it is still queued. Returns whether it will certainly never be sent.
-    pub(crate) fn withdraw(&self) -> bool {
-        self.advance(WITHDRAWN) || self.0.load(Ordering::Acquire) == WITHDRAWN
-    }
-}
-
-/// A frame that waits to be written.
-pub(crate) struct Outgoing {
-    pub(crate) kind: FrameKind,
-    pub(crate) call: u64,
-    pub(crate) frame: Frame,
-    /// For requests.
-    pub(crate) stage: Option<std::sync::Arc<Stage>>,
-    /// For replies: the call counts as running until its reply was written.
-    pub(crate) _work: Option<Work>,
-}
-
-/// Writes the queued frames until all senders are dropped. It sends a keepalive after `keepalive` without a frame.
-pub(crate) async fn write_frames<W: AsyncWrite + Unpin>(
-    mut writer: Sealer<W>,
-    mut queue: mpsc::Receiver<Outgoing>,
-    alive: &Liveness,
-    keepalive: Duration,
-) -> io::Result<()> {
-    let mut tick = tokio::time::interval(keepalive.max(Duration::from_millis(1)));
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut batch: Vec<Outgoing> = Vec::with_capacity(BATCH_FRAMES);
-    let mut quiet = false;
-    loop {
-        tokio::select! {
-            biased;
-            received = queue.recv_many(&mut batch, BATCH_FRAMES) => {
-                if received == 0 {
-                    break;
-                }
-                quiet = false;
-            }
-            _ = tick.tick() => {
-                if !std::mem::replace(&mut quiet, true) {
-                    continue;
-                }
-                batch.push(Outgoing {
-                    kind: FrameKind::Alive,
-                    call: 0,
-                    frame: Frame::default(),
-                    stage: None,
-                    _work: None,
-                });
-            }
-        }
-        batch.retain(|item| item.stage.as_ref().is_none_or(|stage| stage.advance(WRITING)));
-        write_batch(&mut writer, &batch, alive).await?;
-        batch.clear();
-    }
-    writer.close().await
-}
-
-async fn write_batch<W: AsyncWrite + Unpin>(
-    writer: &mut Sealer<W>,
-    batch: &[Outgoing],
-    alive: &Liveness,
-) -> io::Result<()> {
-    let heads: Vec<[u8; HEAD_BYTES]> =
-        batch.iter().map(|item| Head::of(item.kind, item.call, &item.frame).encode()).collect();
-    let frames = batch.iter().map(|item| &item.frame).zip(&heads);
-    let parts: Vec<&[u8]> =
-        frames.flat_map(|(frame, head)| [head, &*frame.header, &*frame.payload]).collect();
-    alive.write_begins();
-    writer.write(&parts, || alive.write_begins()).await?;
-    alive.write_ended();
-    Ok(())
 }

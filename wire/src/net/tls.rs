@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -19,15 +19,13 @@ use crate::endpoint::Endpoint;
 use crate::frame::{Frame, FrameKind};
 use crate::handshake::Hello;
 use crate::net::Context;
-use crate::net::config::NetConfig;
 use crate::net::crypto::{Failure, peer_holder};
 use crate::net::error::{Delivery, NetError};
 use crate::net::memory::Decrement;
+use crate::net::outbox::{Outbox, Outgoing, Stage, WriterTask};
 use crate::net::pool::check_answer;
 use crate::net::records::{ByRecord, Opener, Sealer, Secrets, take_over};
-use crate::net::stream::{
-    Liveness, Outgoing, Stage, read_body, read_head, read_message, write_frames, write_message,
-};
+use crate::net::stream::{Liveness, read_body, read_head, read_message, write_message};
 use crate::net::tcp::tune;
 
 /// The interval between parallel attempts to connect. It exceeds a handshake on any link that suits file access.
@@ -44,8 +42,8 @@ pub(crate) fn tls_failure(error: &io::Error) -> Option<Failure> {
 /// Calls that wait for their replies.
 struct Calls {
     waiting: Mutex<Waiting>,
-    /// Whether the service has declined a call because it is stopping.
-    peer_stopping: AtomicBool,
+    /// Whether the connection has ended, or the service has declined a call because it is stopping.
+    is_closing: AtomicBool,
 }
 
 struct Waiting {
@@ -75,6 +73,7 @@ impl Calls {
     }
 
     fn end(&self, why: String) {
+        self.is_closing.store(true, Ordering::Relaxed);
         let calls = {
             let mut waiting = self.waiting();
             waiting.ended.get_or_insert_with(|| why.clone());
@@ -90,9 +89,8 @@ impl Calls {
 pub(crate) struct TlsLink {
     to: Endpoint,
     calls: Arc<Calls>,
-    queue: mpsc::Sender<Outgoing>,
+    outbox: Outbox<OwnedWriteHalf>,
     next_call: AtomicU64,
-    in_flight: AtomicUsize,
     driver: JoinHandle<()>,
 }
 
@@ -151,29 +149,34 @@ impl TlsLink {
         let answer = read_message(&mut stream).await.map_err(broken)?;
         let certified = peer_holder(stream.get_ref().1.peer_certificates())?.identity;
         check_answer(&to, hello, &answer, Some(&certified))?;
-        let halves = take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
+        let (reader, sealer) =
+            take_over(stream.into_inner(), &secrets, TcpStream::into_split).map_err(broken)?;
 
         let calls = Arc::new(Calls {
             waiting: Mutex::new(Waiting { calls: HashMap::new(), ended: None }),
-            peer_stopping: AtomicBool::new(false),
+            is_closing: AtomicBool::new(false),
         });
-        let (queue, queued) = mpsc::channel(context.config.queue_frames.max(1));
-        let driver = tokio::spawn(drive(halves, queued, calls.clone(), context.config.clone()));
-        Ok(TlsLink { to, calls, queue, next_call: AtomicU64::new(1), in_flight: AtomicUsize::new(0), driver })
+        let alive = Arc::new(Liveness::new());
+        let (outbox, writer) = Outbox::open(sealer, alive.clone(), &context.config);
+        let driver = tokio::spawn(drive(reader, writer, calls.clone(), alive, context.config.idle_timeout));
+        Ok(TlsLink { to, calls, outbox, next_call: AtomicU64::new(1), driver })
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        !self.queue.is_closed() && !self.calls.peer_stopping.load(Ordering::Relaxed)
+        self.outbox.is_open() && !self.calls.is_closing.load(Ordering::Relaxed)
     }
 
     pub(crate) fn in_flight(&self) -> usize {
-        self.in_flight.load(Ordering::Relaxed)
+        self.outbox.calls.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn call(&self, request: Frame, deadline: Instant) -> Result<Frame, NetError> {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        let _count = Decrement(&self.in_flight);
+        self.outbox.calls.fetch_add(1, Ordering::Relaxed);
+        let _count = Decrement(&self.outbox.calls);
         let to = self.to;
+        if deadline <= Instant::now() {
+            return Err(NetError::Deadline { to, delivery: Delivery::NotSent });
+        }
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let (waiter, reply) = oneshot::channel();
         {
@@ -197,7 +200,7 @@ impl TlsLink {
             _work: None,
         };
         let exchange = async {
-            if self.queue.send(outgoing).await.is_err() {
+            if self.outbox.send(outgoing).await.is_err() {
                 return Replied::Ended("it ended before the call was sent".to_owned());
             }
             match reply.await {
@@ -233,22 +236,19 @@ impl Drop for PendingCall<'_> {
     }
 }
 
-/// Owns the connection: runs the reader, the writer and the idle timeout until one of them ends.
+/// Owns the connection: reads replies until the stream fails, the writer ends or the idle timeout expires.
 async fn drive(
-    (mut reader, writer): Halves,
-    queue: mpsc::Receiver<Outgoing>,
+    mut reader: Opener<OwnedReadHalf>,
+    mut writer: WriterTask,
     calls: Arc<Calls>,
-    config: NetConfig,
+    alive: Arc<Liveness>,
+    idle_timeout: Duration,
 ) {
-    let alive = Liveness::new();
     let why = tokio::select! {
         error = read_replies(&mut reader, &calls, &alive) => error.to_string(),
-        written = write_frames(writer, queue, &alive, config.keepalive) => match written {
-            Ok(()) => "it is no longer needed".to_owned(),
-            Err(error) => error.to_string(),
-        },
-        () = alive.timed_out(config.idle_timeout) => {
-            format!("nothing was received for {} ms", config.idle_timeout.as_millis())
+        why = writer.ended() => why,
+        () = alive.timed_out(idle_timeout) => {
+            format!("nothing was received for {} ms", idle_timeout.as_millis())
         }
     };
     calls.end(why);
@@ -272,7 +272,7 @@ async fn read_replies<R: tokio::io::AsyncRead + Unpin>(
             Ok((head, frame)) => match head.kind {
                 FrameKind::Reply => calls.answer(head.call, Replied::Reply(frame)),
                 FrameKind::Declined => {
-                    calls.peer_stopping.store(true, Ordering::Relaxed);
+                    calls.is_closing.store(true, Ordering::Relaxed);
                     calls.answer(head.call, Replied::Declined);
                 }
                 FrameKind::Lost => calls.answer(head.call, Replied::Lost),

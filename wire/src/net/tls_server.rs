@@ -3,12 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
@@ -21,13 +23,15 @@ use crate::join::{
     JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRejection, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
 use crate::net::crypto::{ALPN_JOIN, peer_holder};
+use crate::net::memory::Decrement;
+use crate::net::outbox::{Outbox, Outgoing};
 use crate::net::records::{ByRecord, Secrets, take_over};
 use crate::net::serving::{
     Budget, CLOSE_TIMEOUT, ConnectionCount, Outcome, Phase, ServingShared, Share, Work, wait_for_phase,
 };
 use crate::net::stream::{
-    Liveness, Outgoing, read_body, read_head, read_header, read_in_pieces, read_message, read_message_up_to,
-    write_frames, write_message,
+    Liveness, read_body, read_head, read_header, read_in_pieces, read_message, read_message_up_to,
+    write_message,
 };
 use crate::net::tcp::tune;
 use crate::net::tls::Halves;
@@ -275,24 +279,20 @@ async fn linger(mut socket: TcpStream) {
 }
 
 /// Owns the connection until it ends. Returns the reason why it ended.
-async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<Peer>) -> String {
+async fn drive(shared: &Arc<ServingShared>, (reader, sealer): Halves, peer: Arc<Peer>) -> String {
     let config = shared.config();
-    let (replies, queue) = mpsc::channel(config.queue_frames.max(1));
-    let alive = Liveness::new();
+    let alive = Arc::new(Liveness::new());
+    let (replies, mut writer) = Outbox::open(sealer, alive.clone(), config);
     let mut phase = shared.phase();
-    let mut writing = std::pin::pin!(write_frames(writer, queue, &alive, config.keepalive));
     let outdated = shared.until_outdated(peer.version);
-    // The reader and the calls that it starts own all senders of replies.
-    let reading = read_requests(shared, reader, peer, replies, &alive);
+    // The reader and the calls that it starts own the outbox.
+    let reading = read_requests(shared, reader, peer, Arc::new(replies), &alive);
     tokio::select! {
         ended = reading => match ended {
             Ok(()) => return "the peer closed it".to_owned(),
             Err(error) => return error.to_string(),
         },
-        written = &mut writing => match written {
-            Ok(()) => return "it is no longer needed".to_owned(),
-            Err(error) => return error.to_string(),
-        },
+        why = writer.ended() => return why,
         () = alive.timed_out(config.idle_timeout) => {
             return format!("nothing was received for {} ms", config.idle_timeout.as_millis());
         }
@@ -300,7 +300,7 @@ async fn drive(shared: &Arc<ServingShared>, (reader, writer): Halves, peer: Arc<
         () = wait_for_phase(&mut phase, Phase::Closed) => {}
     }
     // Send the queued replies, with a time limit because the peer may be dead.
-    let _ = timeout(CLOSE_TIMEOUT, writing).await;
+    let _ = timeout(CLOSE_TIMEOUT, writer.ended()).await;
     "the service stopped".to_owned()
 }
 
@@ -309,7 +309,7 @@ async fn read_requests<R: AsyncRead + Unpin>(
     shared: &Arc<ServingShared>,
     mut reader: R,
     peer: Arc<Peer>,
-    replies: mpsc::Sender<Outgoing>,
+    replies: Arc<Outbox<OwnedWriteHalf>>,
     alive: &Liveness,
 ) -> io::Result<()> {
     let budget = Budget::new(shared.config());
@@ -349,14 +349,16 @@ async fn read_requests<R: AsyncRead + Unpin>(
     Ok(())
 }
 
-/// Runs a call unless it was declined, and queues the reply.
+/// Runs a call unless it was declined, and sends the reply.
 async fn answer(
     call: u64,
     work: Option<Work>,
     run: impl Future<Output = Outcome>,
-    replies: mpsc::Sender<Outgoing>,
+    replies: Arc<Outbox<OwnedWriteHalf>>,
     _share: Share,
 ) {
+    replies.calls.fetch_add(1, Ordering::Relaxed);
+    let _counted = Decrement(&replies.calls);
     let (kind, frame) = match &work {
         None => (FrameKind::Declined, Frame::default()),
         Some(_) => match run.await {

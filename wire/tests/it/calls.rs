@@ -87,6 +87,27 @@ async fn small_calls_share_no_connection_with_bulk_transfers() {
     assert!(used[0] != used[1] && used[..2] == used[2..], "{used:?}");
 }
 
+/// Each call is held at the server, so the load only grows until the gate opens.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connections_follow_the_load() {
+    let linger = Duration::from_millis(200);
+    let config = NetConfig { tls_connections: 16, extra_connections_linger: linger, ..NetConfig::default() };
+    let pair = pair_with(any_tls(), config).await;
+    let (made, open) = (&pair.client.counters().connections_made, &pair.brick.counters().connections_now);
+    let mut calls = JoinSet::new();
+    while open.get() < 16 {
+        let (client, to) = (pair.client.clone(), pair.to);
+        let request = Frame::new("hold").with_payload(vec![0; BULK_BYTES]);
+        calls.spawn(async move { client.call(&to, Service::Brick, request, deadline()).await });
+        until("the call has begun", || pair.watched.begun() == calls.len()).await;
+        assert!(calls.len() > 8 || made.get() <= 2, "{} connections for {} calls", made.get(), calls.len());
+    }
+    pair.watched.open();
+    assert!(soon("all calls", calls.join_all()).await.iter().all(Result::is_ok));
+    until("the extra connections are closed", || open.get() == 2).await;
+    assert_eq!(pair.client.counters().connections_failed.get(), 0);
+}
+
 /// `Net::apart` opens its own connection, and reuses it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn separate_net_has_its_own_connections() {

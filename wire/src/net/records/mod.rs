@@ -16,7 +16,7 @@ mod keys;
 mod open;
 mod seal;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub(crate) use handover::{ByRecord, Secrets, take_over};
 pub(crate) use open::Opener;

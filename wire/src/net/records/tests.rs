@@ -48,6 +48,14 @@ impl End {
     }
 }
 
+/// The sending half of one end and the receiving half of the other, joined by a pipe with this capacity.
+pub(crate) async fn joined(
+    pipe_bytes: usize,
+) -> (Sealer<WriteHalf<DuplexStream>>, Opener<ReadHalf<DuplexStream>>) {
+    let [client, server] = ends(SUITES[0](), pipe_bytes).await;
+    (client.taken_over().unwrap().1, server.taken_over().unwrap().0)
+}
+
 /// A client and a server, joined by a pipe with this capacity.
 async fn ends(suite: SupportedCipherSuite, pipe_bytes: usize) -> [End; 2] {
     let provider = rustls::crypto::aws_lc_rs::default_provider();
