@@ -25,7 +25,8 @@ pub struct Config {
     pub listen: Endpoint,
     /// The namespace servers.
     pub namespaces: Vec<Endpoint>,
-    /// Threads that wait for the disk, beside one that takes only small jobs. 1 to 64, default 4.
+    /// Threads that wait for the disk, beside one that takes only small jobs. 1 to 64. Default one for every two
+    /// cores, and at least 4.
     pub threads: usize,
     /// How often the brick tells the namespace that it is alive. Default: [`BrickTiming`]'s,
     /// 0.5 s.
@@ -76,7 +77,7 @@ impl Config {
             host,
             listen,
             namespaces,
-            threads: 4,
+            threads: (std::thread::available_parallelism().map_or(0, usize::from) / 2).clamp(4, 64),
             heartbeat: BrickTiming::default().heartbeat,
             fence_after: BrickTiming::default().fence_after,
             farewell: true,

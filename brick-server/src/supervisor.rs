@@ -162,6 +162,7 @@ impl Supervisor {
         );
         let store_id = held.identity.store;
         let disk = Disk {
+            ring: store.start_ring(),
             store,
             committer: committer.map_err(Error::Thread)?,
             pool: Pool::start(&name, self.config.threads, config::POOL_JOBS).map_err(Error::Thread)?,

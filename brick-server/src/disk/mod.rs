@@ -1,9 +1,10 @@
-//! Asynchronous access to one brick's [`store`] and directory: the disk threads, the committer and the chunk
+//! Asynchronous access to one brick's [`store`] and directory: the disk threads, the ring, the committer and the chunk
 //! locks. This module knows nothing of the cluster.
 
 pub mod commit;
 pub mod locks;
 pub mod pool;
+mod reads;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use store::dir::{DirError, IDENTITY_FILE, LockedDir, identify};
 use store::state::incarnations::Incarnations;
-use store::{ChunkStore, Header, StoreError};
+use store::{ChunkStore, Header, ReadRing, StoreError};
 use tokio::time::timeout;
 use wire::brick::{ChunkSummary, WriteOp};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
@@ -44,6 +45,8 @@ pub struct Disk {
     pub store: Arc<dyn ChunkStore>,
     pub committer: Committer,
     pub pool: Pool,
+    /// For small reads. `None` without io_uring.
+    pub ring: Option<ReadRing>,
     pub locks: ChunkLocks,
     /// `None` in a simulation.
     pub directory: Option<Directory>,

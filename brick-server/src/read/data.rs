@@ -5,13 +5,11 @@ use store::StoreError;
 use wire::brick::{BrickReply, ChainRef};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
-use wire::net::BULK_BYTES;
 use wire::status::Status;
 
 use super::{Reads, version_query};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
-use crate::disk::Cost;
 use crate::disk::locks::ChunkGuard;
 use crate::error::status_of;
 use crate::mutex::lock;
@@ -36,8 +34,7 @@ pub async fn read(
     }
     reads.cluster.admit(map, chain, Access::Read).await?;
     let (_lock, view) = lock_confirmed(reads, chain, key).await?;
-    let cost = if (len as usize) < BULK_BYTES { Cost::Small } else { Cost::Bulk };
-    let found = match reads.disk.try_run_as(cost, move |store| store.read(key, offset, len)).await? {
+    let found = match reads.disk.read(key, offset, len).await? {
         Err(StoreError::Corrupt { version, blocks, .. }) => {
             repair_blocks(&reads.repair, &view, (key, version), &blocks, Unanswered::Busy).await?;
             reads.disk.run(move |store| store.read(key, offset, len)).await?

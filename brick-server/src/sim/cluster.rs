@@ -184,6 +184,7 @@ impl Cluster {
                 move || for_commits.disk_delay(id) + for_commits.dice.ms(1, 10),
             ),
             pool: Pool::simulated(move || for_pool.disk_delay(id)),
+            ring: None,
             store: dynamic,
             locks: ChunkLocks::default(),
             directory: None,

@@ -8,6 +8,8 @@ use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
+use crate::disk::aligned::Aligned;
+use crate::disk::read_ring::{ReadRing, Transfer};
 use crate::{Header, PathRewrite, PieceDigest, StoreCounters, StoreError};
 
 /// What shortening a chunk adds to its version. Each replica truncates by itself. A step of one could give a
@@ -27,6 +29,32 @@ pub struct ReadBytes {
     pub version: ChunkVersion,
     /// The bytes. They stop at the end of the chunk.
     pub data: Bytes,
+}
+
+/// Where a lookup may search.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lookup {
+    /// Only in memory. It does not block.
+    InMemory,
+    /// On the disk too.
+    Blocking,
+}
+
+/// A read whose blocks were looked up. Only the store that made it can finish it.
+#[derive(Debug)]
+pub struct PlannedRead {
+    /// The blocks, of which `transfers` are still on the disk.
+    pub(crate) buffer: Aligned,
+    pub(crate) transfers: Vec<Transfer>,
+    pub(crate) plan: Box<dyn Any + Send>,
+}
+
+impl PlannedRead {
+    /// Fetches the blocks. Returns `None` if the ring is full or a transfer fails.
+    pub async fn transfer(self, ring: &ReadRing) -> Option<PlannedRead> {
+        let PlannedRead { buffer, transfers, plan } = self;
+        Some(PlannedRead { buffer: ring.read(buffer, transfers).await?, transfers: Vec::new(), plan })
+    }
 }
 
 /// A write that is ready to be published. Dropping it frees its blocks. Only the store that made it knows its content.
@@ -140,6 +168,23 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Corrupt`], [`StoreError::Failed`].
     fn read(&self, key: ChunkKey, offset: u32, len: u32) -> Result<ReadBytes, StoreError>;
+
+    /// Starts a ring for [`PlannedRead::transfer`] on the current runtime, if the store can use io_uring.
+    fn start_ring(&self) -> Option<ReadRing> {
+        None
+    }
+
+    /// Looks up the blocks of a read of `(offset, len)`. If it returns `None`, [`ChunkStore::read`] gives the bytes or
+    /// the error.
+    fn plan_read(&self, _key: ChunkKey, _range: (u32, u32), _how: Lookup) -> Option<PlannedRead> {
+        None
+    }
+
+    /// Verifies a read after its transfer. It does not block. If it returns `None`, [`ChunkStore::read`] gives the bytes
+    /// or the error.
+    fn finish_read(&self, _read: PlannedRead) -> Option<ReadBytes> {
+        None
+    }
 
     /// Like [`ChunkStore::read`], but returns zeros for corrupt blocks and lists them.
     ///

@@ -60,10 +60,12 @@ pub mod salvage;
 pub mod state;
 
 pub use chunk_store::{
-    ChunkStore, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP, Truncated, Usage, is_clone_range,
+    ChunkStore, Lookup, PlannedRead, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP, Truncated,
+    Usage, is_clone_range,
 };
 pub use counters::StoreCounters;
 pub use disk::Io;
+pub use disk::read_ring::ReadRing;
 pub use engine::open::Medium;
 pub use engine::{Engine, Limits};
 pub use error::StoreError;

@@ -5,6 +5,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use rustix::fs::{AtFlags, FallocateFlags, OFlags, StatxFlags, fallocate, statvfs
 use super::aligned::{Aligned, is_aligned};
 use super::uring::{Part, Rings};
 use super::watchdog::{PendingIo, Watchdog};
-use super::{BLOCK, Disk, Io, ReadPart, Space, WritePart};
+use super::{BLOCK, Disk, Io, ReadPart, ReadRing, Space, Transfer, WritePart};
 
 /// Most bytes of one file: far below the limit of ext4 (16 TiB), and small enough that one
 /// file's extent tree stays shallow.
@@ -80,7 +81,7 @@ enum Access {
 
 #[derive(Debug)]
 struct OpenFile {
-    file: File,
+    file: Arc<File>,
     len: u64,
     /// 0: not opened with O_DIRECT.
     align: usize,
@@ -127,7 +128,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
             Ok(file) => {
                 if let Some(align) = direct_align(&file) {
                     let len = file.metadata()?.len();
-                    return Ok(OpenFile { file, len, align });
+                    return Ok(OpenFile { file: file.into(), len, align });
                 }
             }
             // tmpfs and some network filesystems have no O_DIRECT.
@@ -138,7 +139,7 @@ fn open(path: &Path, access: Access, direct: bool) -> io::Result<OpenFile> {
     }
     let file = options.open(path)?;
     let len = file.metadata()?.len();
-    Ok(OpenFile { file, len, align: 0 })
+    Ok(OpenFile { file: file.into(), len, align: 0 })
 }
 
 impl FileDisk {
@@ -210,7 +211,7 @@ impl FileDisk {
         files: &'f [OpenFile],
         offset: u64,
         len: usize,
-    ) -> io::Result<Vec<(&'f OpenFile, u64, std::ops::Range<usize>)>> {
+    ) -> io::Result<Vec<(&'f OpenFile, u64, Range<usize>)>> {
         let mut out = Vec::with_capacity(1);
         let mut at = 0;
         while at < len {
@@ -227,7 +228,7 @@ impl FileDisk {
 
     fn run(
         &self,
-        pending: &PendingIo<'_>,
+        pending: &PendingIo,
         targets: Vec<(&OpenFile, u64)>,
         mut parts: Vec<Part<'_>>,
     ) -> io::Result<()> {
@@ -267,7 +268,7 @@ impl FileDisk {
     }
 }
 
-fn one(pending: &PendingIo<'_>, target: &OpenFile, part: &mut Part<'_>) -> io::Result<()> {
+fn one(pending: &PendingIo, target: &OpenFile, part: &mut Part<'_>) -> io::Result<()> {
     match part {
         Part::Read(_, at, bytes) => target.file.read_exact_at(bytes, *at)?,
         Part::Write(_, at, bytes) => target.file.write_all_at(bytes, *at)?,
@@ -297,6 +298,26 @@ impl Disk for FileDisk {
             }
         }
         self.run(&pending, targets, parts)
+    }
+
+    fn start_ring(&self) -> Option<ReadRing> {
+        self.backend.rings.as_ref()?;
+        ReadRing::start(self.backend.watchdog.clone())
+            .inspect_err(|error| tracing::info!(%error, "no ring for small reads; using threads"))
+            .ok()
+    }
+
+    fn locate(&self, parts: &[(u64, Range<usize>)]) -> Option<Vec<Transfer>> {
+        // The disk grows under this lock.
+        let files = self.files.try_read().ok()?;
+        let mut transfers = Vec::with_capacity(parts.len());
+        for (position, whole) in parts {
+            for (target, offset, part) in self.split(&files, *position, whole.len()).ok()? {
+                let into = whole.start + part.start..whole.start + part.end;
+                transfers.push(Transfer { file: target.file.clone(), offset, into });
+            }
+        }
+        Some(transfers)
     }
 
     fn write(&self, given: &[WritePart<'_>]) -> io::Result<()> {

@@ -9,15 +9,19 @@ pub(crate) mod aligned;
 #[cfg(test)]
 pub(crate) mod faulty;
 pub mod file;
+pub(crate) mod read_ring;
 #[cfg(test)]
 pub(crate) mod small_fs;
 mod uring;
 pub(crate) mod watchdog;
 
 use std::io;
+use std::ops::Range;
 use std::time::Duration;
 
 use wire::chunk::BLOCK_BYTES;
+
+pub use read_ring::{ReadRing, Transfer};
 
 /// Length of a block as a `usize`.
 pub const BLOCK: usize = BLOCK_BYTES as usize;
@@ -61,6 +65,17 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// Any I/O error, or a range beyond the end.
     fn read(&self, parts: &mut [ReadPart<'_>]) -> io::Result<()>;
+
+    /// Starts a ring for reads on the current runtime, if the disk can use io_uring.
+    fn start_ring(&self) -> Option<ReadRing> {
+        None
+    }
+
+    /// The ring's transfers for these offsets, each with the range of an aligned buffer that it fills. It does not
+    /// block, and returns `None` instead.
+    fn locate(&self, _parts: &[(u64, Range<usize>)]) -> Option<Vec<Transfer>> {
+        None
+    }
 
     /// Writes each part at its offset, within what was allocated, in any order.
     ///

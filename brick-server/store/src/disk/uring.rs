@@ -1,4 +1,4 @@
-//! Batches of reads or writes through io_uring. This is the only file of the crate with `unsafe`.
+//! Blocking batches of reads or writes through io_uring. Only this file and `read_ring.rs` have `unsafe`.
 //!
 //! A call borrows an idle ring, submits its batch, waits for all completions and returns the ring. The calling threads
 //! may block anyway, so a dedicated ring thread would only add two thread switches, or 20 to 25 us a call (see
@@ -119,7 +119,7 @@ fn run_on(
             break;
         }
         // Wait for half of them. Each submission costs a virtual machine one exit, whatever its size.
-        wait(ring, if next < parts.len() { in_flight.div_ceil(2) } else { in_flight });
+        submit_and_wait(ring, if next < parts.len() { in_flight.div_ceil(2) } else { in_flight });
         on_progress();
         for entry in ring.completion() {
             in_flight -= 1;
@@ -152,7 +152,7 @@ fn bytes_done(result: i32) -> io::Result<usize> {
 }
 
 /// Submits, and waits for at least `many` completions.
-fn wait(ring: &mut IoUring, many: usize) {
+pub(super) fn submit_and_wait(ring: &mut IoUring, many: usize) {
     let mut attempts = 0u32;
     while let Err(error) = ring.submit_and_wait(many) {
         attempts += 1;

@@ -2,7 +2,8 @@
 //!
 //! A failed disk returns errors. A hung disk returns nothing, as after a controller reset, with a loose cable or under
 //! a frozen filesystem. A disk is *stalled* while it has outstanding requests and completes none, so a slow disk is not
-//! stalled. Reads and writes count separately, because a frozen filesystem still serves reads.
+//! stalled. Reads and writes count separately, because a frozen filesystem still serves reads. The reads of the ring
+//! count separately too, because lookups in the cached index go on while they hang.
 //!
 //! 1. An idle disk is not stalled, and any completion ends a stall (`only_outstanding_requests_count_as_a_stall`).
 
@@ -10,9 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The outstanding reads, or the outstanding writes.
+#[derive(Debug, Clone, Copy)]
+enum Kind {
+    Read,
+    RingRead,
+    Write,
+}
+
+/// The outstanding requests of one kind.
 #[derive(Debug, Default)]
-struct Kind {
+struct Outstanding {
     pending: AtomicU64,
     /// The time of the last completion, or of the first request after an idle period, in milliseconds since `begun`.
     last: AtomicU64,
@@ -25,42 +33,57 @@ pub struct Watchdog(Arc<Calls>);
 #[derive(Debug)]
 struct Calls {
     begun: Instant,
-    reads: Kind,
-    writes: Kind,
+    /// By [`Kind`].
+    kinds: [Outstanding; 3],
 }
 
 impl Default for Watchdog {
     fn default() -> Watchdog {
-        Watchdog(Arc::new(Calls { begun: Instant::now(), reads: Kind::default(), writes: Kind::default() }))
+        Watchdog(Arc::new(Calls { begun: Instant::now(), kinds: Default::default() }))
     }
 }
 
 /// An outstanding request. Dropping it records its completion.
 #[derive(Debug)]
-pub struct PendingIo<'a> {
-    calls: &'a Calls,
-    kind: &'a Kind,
+pub struct PendingIo {
+    calls: Arc<Calls>,
+    kind: Kind,
 }
 
 impl Watchdog {
     /// Registers a read.
-    pub fn read(&self) -> PendingIo<'_> {
-        self.0.begin(&self.0.reads)
+    pub fn read(&self) -> PendingIo {
+        self.begin(Kind::Read)
+    }
+
+    /// Registers a read of the ring.
+    pub fn ring_read(&self) -> PendingIo {
+        self.begin(Kind::RingRead)
     }
 
     /// Registers a write, a flush or an allocation.
-    pub fn write(&self) -> PendingIo<'_> {
-        self.0.begin(&self.0.writes)
+    pub fn write(&self) -> PendingIo {
+        self.begin(Kind::Write)
+    }
+
+    fn begin(&self, kind: Kind) -> PendingIo {
+        let outstanding = &self.0.kinds[kind as usize];
+        if outstanding.pending.load(Ordering::Acquire) == 0 {
+            // Set the time first, so that `stalled_for` never sees this request with an old time.
+            outstanding.last.fetch_max(self.0.now(), Ordering::AcqRel);
+        }
+        outstanding.pending.fetch_add(1, Ordering::AcqRel);
+        PendingIo { calls: self.0.clone(), kind }
     }
 
     /// How long the disk has been stalled.
     pub fn stalled_for(&self) -> Duration {
         let now = self.0.now();
-        let of = |kind: &Kind| match kind.pending.load(Ordering::Acquire) {
+        let of = |kind: &Outstanding| match kind.pending.load(Ordering::Acquire) {
             0 => 0,
             _ => now.saturating_sub(kind.last.load(Ordering::Acquire)),
         };
-        Duration::from_millis(of(&self.0.reads).max(of(&self.0.writes)))
+        Duration::from_millis(self.0.kinds.iter().map(of).max().unwrap_or(0))
     }
 }
 
@@ -68,29 +91,19 @@ impl Calls {
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
-
-    fn begin<'a>(&'a self, kind: &'a Kind) -> PendingIo<'a> {
-        let now = self.now();
-        if kind.pending.load(Ordering::Acquire) == 0 {
-            // Set the time first, so that `stalled_for` never sees this request with an old time.
-            kind.last.fetch_max(now, Ordering::AcqRel);
-        }
-        kind.pending.fetch_add(1, Ordering::AcqRel);
-        PendingIo { calls: self, kind }
-    }
 }
 
-impl PendingIo<'_> {
+impl PendingIo {
     /// Records that a part of the request has completed.
     pub fn mark_progress(&self) {
-        self.kind.last.fetch_max(self.calls.now(), Ordering::AcqRel);
+        self.calls.kinds[self.kind as usize].last.fetch_max(self.calls.now(), Ordering::AcqRel);
     }
 }
 
-impl Drop for PendingIo<'_> {
+impl Drop for PendingIo {
     fn drop(&mut self) {
         self.mark_progress();
-        self.kind.pending.fetch_sub(1, Ordering::AcqRel);
+        self.calls.kinds[self.kind as usize].pending.fetch_sub(1, Ordering::AcqRel);
     }
 }
 

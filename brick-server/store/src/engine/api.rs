@@ -17,46 +17,11 @@ use crate::index::Index;
 use crate::index::pieces::PieceDigest;
 use crate::index::record::Header;
 use crate::{
-    ChunkStore, PathRewrite, Prepared, Pressure, ReadBytes, Staged, StoreCounters, StoreError,
-    TRUNCATION_STEP, Truncated, Usage, checksum,
+    ChunkStore, Lookup, PathRewrite, PlannedRead, Prepared, Pressure, ReadBytes, ReadRing, Staged,
+    StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
 
 const BLOCK_U32: u32 = BLOCK as u32;
-
-impl<D: Disk, I: Index> Engine<D, I> {
-    /// Reads a range, with zeros for corrupt blocks, and lists those blocks.
-    fn read_verified(
-        &self,
-        key: ChunkKey,
-        offset: u32,
-        len: u32,
-    ) -> Result<(ReadBytes, Vec<LostBlock>), StoreError> {
-        self.check()?;
-        // While the lock is held no block of the chunk can become free.
-        let _shared = self.read_lock(key);
-        let Some(header) = self.header_of(key)? else {
-            return Ok((ReadBytes { version: ChunkVersion(0), data: Bytes::new() }, Vec::new()));
-        };
-        let version = header.version;
-        let end = offset.saturating_add(len).min(header.len);
-        if offset >= end {
-            return Ok((ReadBytes { version, data: Bytes::new() }, Vec::new()));
-        }
-        let (first, last) = (offset / BLOCK_U32, (end - 1) / BLOCK_U32);
-        let slots = self.slots(key, first, last)?;
-        let mut bytes = Aligned::any(slots.len() * BLOCK);
-        let mut lost = Vec::new();
-        for at in self.read_slots(&slots, &mut bytes)? {
-            bytes[at * BLOCK..(at + 1) * BLOCK].fill(0);
-            lost.extend(
-                slots[at].map(|slot| LostBlock { block: first + at as u32, checksum: slot.checksum }),
-            );
-        }
-        let start = first * BLOCK_U32;
-        let data = Bytes::from_owner(bytes).slice((offset - start) as usize..(end - start) as usize);
-        Ok((ReadBytes { version, data }, lost))
-    }
-}
 
 impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
     fn chunk(&self, key: ChunkKey) -> Result<Option<Header>, StoreError> {
@@ -72,6 +37,18 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         }
         let blocks = lost.iter().map(|lost| lost.block).collect();
         Err(StoreError::Corrupt { key, version: found.version, blocks })
+    }
+
+    fn start_ring(&self) -> Option<ReadRing> {
+        self.disk.start_ring()
+    }
+
+    fn plan_read(&self, key: ChunkKey, range: (u32, u32), how: Lookup) -> Option<PlannedRead> {
+        self.plan(key, range, how)
+    }
+
+    fn finish_read(&self, read: PlannedRead) -> Option<ReadBytes> {
+        self.finish(read)
     }
 
     fn read_lossy(

@@ -15,6 +15,7 @@ pub mod open;
 pub mod overlay;
 mod prepare;
 mod publish;
+mod read;
 mod resident;
 mod space;
 mod staging;
@@ -22,7 +23,8 @@ mod staging;
 mod tests;
 mod verify;
 
-use std::sync::atomic::AtomicU64;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use wire::chunk::ChunkKey;
@@ -103,7 +105,7 @@ pub struct Engine<D, I> {
     deferred: Mutex<Deferred>,
     /// Block owners that the owner table must have by the next checkpoint.
     pending_owners: Mutex<PendingOwners>,
-    stripes: Vec<RwLock<()>>,
+    stripes: Vec<Stripe>,
     group_commit: GroupCommit,
     /// The running commit holds this lock.
     journal: Mutex<Journal<D>>,
@@ -116,6 +118,14 @@ pub struct Engine<D, I> {
     reached: OnceLock<HighWaterMark>,
     /// The number of bricks that share the filesystem's free space, for usage reports.
     sharers: Arc<AtomicU64>,
+}
+
+/// The lock of the chunks whose keys hash to it.
+#[derive(Default)]
+struct Stripe {
+    lock: RwLock<()>,
+    /// How often it was locked for a change.
+    changes: AtomicU64,
 }
 
 /// The journal and its spill files.
@@ -161,7 +171,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             overlay: Mutex::default(),
             deferred: Mutex::default(),
             pending_owners: Mutex::new(parts.pending_owners),
-            stripes: (0..STRIPES).map(|_| RwLock::new(())).collect(),
+            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
             group_commit: GroupCommit::default(),
             records: AtomicU64::new(parts.log.last()),
             reached: OnceLock::new(),
@@ -190,19 +200,22 @@ impl<D: Disk, I: Index> Engine<D, I> {
     }
 
     fn read_lock(&self, key: ChunkKey) -> RwLockReadGuard<'_, ()> {
-        self.stripes[Self::stripe_of(key)].read().unwrap_or_else(PoisonError::into_inner)
+        self.stripes[Self::stripe_of(key)].lock.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write_lock(&self, key: ChunkKey) -> RwLockWriteGuard<'_, ()> {
         self.lock_stripe(Self::stripe_of(key))
     }
 
+    /// For a caller that changes nothing.
     fn try_write_lock(&self, key: ChunkKey) -> Option<RwLockWriteGuard<'_, ()>> {
-        self.stripes[Self::stripe_of(key)].try_write().ok()
+        self.stripes[Self::stripe_of(key)].lock.try_write().ok()
     }
 
     fn lock_stripe(&self, number: usize) -> RwLockWriteGuard<'_, ()> {
-        self.stripes[number].write().unwrap_or_else(PoisonError::into_inner)
+        let exclusive = self.stripes[number].lock.write().unwrap_or_else(PoisonError::into_inner);
+        self.stripes[number].changes.fetch_add(1, Ordering::SeqCst);
+        exclusive
     }
 
     /// Rejects every call after a failure.
@@ -248,16 +261,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     /// The slots of a chunk's blocks `first..=last`.
     fn slots(&self, key: ChunkKey, first: u32, last: u32) -> Result<Vec<Option<Slot>>, StoreError> {
-        let mut out = Vec::with_capacity((last - first + 1) as usize);
-        let mut block = first;
-        while block <= last {
-            let group = self.group_of(key, block / GROUP_BLOCKS)?;
-            let stop = last.min(block | (GROUP_BLOCKS - 1));
-            let from = (block % GROUP_BLOCKS) as usize;
-            out.extend_from_slice(&group.slots[from..=from + (stop - block) as usize]);
-            block = stop + 1;
-        }
-        Ok(out)
+        slots_in(first..last + 1, |number| self.group_of(key, number))
     }
 
     /// The chunk's non-empty groups, in order.
@@ -287,8 +291,8 @@ impl<D: Disk, I: Index> Engine<D, I> {
 
     // The disk.
 
-    /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
-    fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
+    /// Fills in the holes and the deferred blocks of `slots`. Returns the disk offset of each remaining range of `into`.
+    fn fill_from_memory(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Vec<(u64, Range<usize>)> {
         // Check the deferred blocks before the disk, because a block moves from there to the disk.
         let deferred: Vec<_> = {
             let deferred = lock(&self.deferred);
@@ -296,8 +300,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             if deferred.is_empty() { Vec::new() } else { slots.iter().map(of).collect() }
         };
         let deferred = |at: usize| deferred.get(at).and_then(Option::as_ref);
-        let mut parts: Vec<ReadPart<'_>> = Vec::new();
-        let mut rest = &mut into[..slots.len() * BLOCK];
+        let mut runs = Vec::new();
         let mut at = 0;
         while at < slots.len() {
             let n = match slots[at] {
@@ -309,22 +312,33 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 }
                 _ => 1,
             };
-            let (here, more) = std::mem::take(&mut rest).split_at_mut(n * BLOCK);
-            rest = more;
+            let here = at * BLOCK..(at + n) * BLOCK;
             match (slots[at], deferred(at)) {
-                (None, _) => here.fill(0),
-                (_, Some(bytes)) => here.copy_from_slice(bytes),
-                (Some(first), None) => parts.push((first.position * BLOCK as u64, here)),
+                (None, _) => into[here].fill(0),
+                (_, Some(bytes)) => into[here].copy_from_slice(bytes),
+                (Some(first), None) => runs.push((first.position * BLOCK as u64, here)),
             }
             at += n;
         }
+        runs
+    }
+
+    /// Reads the blocks of `slots`, with zeros for holes. Returns the indices of the slots that fail their checksum.
+    fn read_slots(&self, slots: &[Option<Slot>], into: &mut [u8]) -> Result<Vec<usize>, StoreError> {
+        let runs = self.fill_from_memory(slots, into);
+        let mut parts: Vec<ReadPart<'_>> = Vec::new();
+        let mut rest = &mut *into;
+        for (offset, range) in runs.into_iter().rev() {
+            let (before, here) = std::mem::take(&mut rest)[..range.end].split_at_mut(range.start);
+            parts.push((offset, here));
+            rest = before;
+        }
+        parts.reverse();
         if !parts.is_empty() {
             add(&self.counters.read_bytes, parts.iter().map(|(_, bytes)| bytes.len() as u64).sum());
             self.disk.read(&mut parts).map_err(|e| self.fail(format!("reading: {e}")))?;
         }
-        let blocks = slots.iter().zip(into.chunks_exact(BLOCK)).enumerate();
-        let bad = blocks.filter(|(_, (slot, bytes))| slot.is_some_and(|s| s.checksum != checksum::of(bytes)));
-        Ok(bad.map(|(at, _)| at).collect())
+        Ok(corrupt_slots(slots, into))
     }
 
     /// One block of a chunk, verified.
@@ -352,4 +366,24 @@ impl<D: Disk, I: Index> Engine<D, I> {
         // A filesystem without preallocation reports a full disk only at the write.
         if is_full(error) { StoreError::NoSpace } else { self.fail(format!("{what}: {error}")) }
     }
+}
+
+/// The slots of a range of blocks. `group` looks up a group by its number.
+fn slots_in<E>(blocks: Range<u32>, group: impl Fn(u32) -> Result<Group, E>) -> Result<Vec<Option<Slot>>, E> {
+    let mut out = Vec::with_capacity(blocks.len());
+    let mut block = blocks.start;
+    while block < blocks.end {
+        let from = block % GROUP_BLOCKS;
+        let count = (GROUP_BLOCKS - from).min(blocks.end - block);
+        out.extend_from_slice(&group(block / GROUP_BLOCKS)?.slots[from as usize..][..count as usize]);
+        block += count;
+    }
+    Ok(out)
+}
+
+/// The indices of the slots whose blocks fail their checksum.
+fn corrupt_slots(slots: &[Option<Slot>], blocks: &[u8]) -> Vec<usize> {
+    let blocks = slots.iter().zip(blocks.chunks_exact(BLOCK)).enumerate();
+    let bad = blocks.filter(|(_, (slot, bytes))| slot.is_some_and(|s| s.checksum != checksum::of(bytes)));
+    bad.map(|(at, _)| at).collect()
 }

@@ -84,8 +84,13 @@ fn readable<T>(parsed: Result<T, RecordError>) -> Result<T, IndexError> {
 }
 
 impl Index for MemIndex {
-    fn is_cached(&self, _: ChunkKey, _: Option<u32>) -> bool {
-        true
+    fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange> {
+        Some(match group {
+            None => IndexChange::Header(key, self.header(key).ok()?),
+            Some(number) => {
+                IndexChange::Group(key, number, self.group(key, number).ok()?.unwrap_or_default())
+            }
+        })
     }
 
     fn header(&self, key: ChunkKey) -> Result<Option<Header>, IndexError> {

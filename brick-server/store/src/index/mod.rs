@@ -52,8 +52,9 @@ pub trait Index: Send + Sync + 'static {
     /// See [`IndexError`].
     fn group(&self, key: ChunkKey, group: u32) -> Result<Option<Group>, IndexError>;
 
-    /// Whether a group, or the header for `None`, can be looked up without the disk. It does not block.
-    fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool;
+    /// A group, or the header for `None`, if it can be looked up without the disk. It does not block. An absent group
+    /// is empty.
+    fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange>;
 
     /// All groups of a chunk, in order.
     ///

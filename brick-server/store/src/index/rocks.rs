@@ -333,14 +333,25 @@ impl Index for RocksIndex {
         self.get(&group_key(key, group))?.map(|bytes| Group::decode(&bytes).map_err(unreadable)).transpose()
     }
 
-    fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
-        let Ok(open) = self.open.try_read() else { return false };
-        let key = group.map_or_else(|| header_key(key).to_vec(), |number| group_key(key, number).to_vec());
+    fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange> {
+        let open = self.open.try_read().ok()?;
         let mut read = ReadOptions::default();
         read.set_read_tier(ReadTier::BlockCache);
-        let found = open.as_ref().map(|open| open.db.get_opt(key, &read));
-        // RocksDB reports a miss as an error, or as an empty value. No record is empty.
-        matches!(found, Some(Ok(value)) if value.as_ref().is_none_or(|value| !value.is_empty()))
+        let get = |key: &[u8]| {
+            let found = open.as_ref()?.db.get_opt(key, &read).ok();
+            // RocksDB reports a miss as an error, or as an empty value. No record is empty.
+            found.filter(|value| value.as_ref().is_none_or(|value| !value.is_empty()))
+        };
+        Some(match group {
+            None => {
+                let header = get(&header_key(key))?.map(|bytes| Header::decode(&bytes));
+                IndexChange::Header(key, header.transpose().ok()?)
+            }
+            Some(number) => {
+                let group = get(&group_key(key, number))?.map(|bytes| Group::decode(&bytes));
+                IndexChange::Group(key, number, group.transpose().ok()?.unwrap_or_default())
+            }
+        })
     }
 
     fn groups(&self, key: ChunkKey) -> Result<Vec<(u32, Group)>, IndexError> {

@@ -223,7 +223,20 @@ impl<I: Index> WriteBuffer<I> {
         }
     }
 
-    /// See [`Index::is_cached`].
+    /// See [`Index::cached`].
+    pub fn cached(&self, key: ChunkKey, group: Option<u32>) -> Option<IndexChange> {
+        let changes = self.changes.try_read().ok()?;
+        let known = changes.get(key, group.map_or(Part::Header, Part::Group)).ok()?;
+        let wiped = || {
+            let number = group.filter(|_| changes.has(key, Part::Wipe))?;
+            Some(IndexChange::Group(key, number, Group::default()))
+        };
+        let known = known.or_else(wiped);
+        drop(changes);
+        known.or_else(|| self.index.cached(key, group))
+    }
+
+    /// Whether [`WriteBuffer::cached`] would find the record. It decodes none of the buffer.
     pub fn is_cached(&self, key: ChunkKey, group: Option<u32>) -> bool {
         let Ok(changes) = self.changes.try_read() else { return false };
         let is_here = match group {
@@ -231,7 +244,7 @@ impl<I: Index> WriteBuffer<I> {
             None => changes.has(key, Part::Header),
         };
         drop(changes);
-        is_here || self.index.is_cached(key, group)
+        is_here || self.index.cached(key, group).is_some()
     }
 
     /// See [`Index::groups`].
