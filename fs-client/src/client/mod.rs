@@ -24,7 +24,6 @@ pub use api::{Client, Created, DirPage, FallocateMode, LockList};
 pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
-#[cfg(test)]
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Listed, OpenDir, SeenLosses, guards};
 pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, Probe};

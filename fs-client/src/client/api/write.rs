@@ -2,6 +2,7 @@
 
 use tokio::time::Instant;
 use wire::chunk::MAX_FILE_BYTES;
+use wire::id::Ino;
 use wire::meta::WriteMode;
 use wire::status::FsError;
 
@@ -92,6 +93,16 @@ impl Client {
         }
         let mut room = Some(self.files.try_reserve(&file.inode, data.len())?);
         self.cache(file, to, data, &mut room).map(|cached| cached.map(drop)).transpose()
+    }
+
+    /// Tells the client how to ask for a call of [`Client::end_append`]. The first mount counts.
+    pub(crate) fn follow_appends(&self, report_end_of_write: impl Fn(Ino) + Send + Sync + 'static) {
+        self.files.report_end_of_write.get_or_init(|| Box::new(report_end_of_write));
+    }
+
+    /// The kernel has no `write` of this file in progress, so no append lacks a part.
+    pub(crate) fn end_append(&self, ino: Ino) {
+        self.files.table.get(ino).inspect(|inode| inode.end_append());
     }
 
     pub(super) fn check_write(&self, file: &File, to: Position, len: usize) -> Result<(), Error> {

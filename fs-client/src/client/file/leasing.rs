@@ -3,6 +3,7 @@
 //! 1. An operation holds the inode's `order` from before it has the lease until it has used it. A release takes `order`
 //!    alone, so each grant serves at least one operation.
 //! 2. A lease is released only when the write-back cache is clean.
+//! 3. A recall releases no lease between two parts of an append (`tests`: `a_writev_of_many_buffers_stays_whole`).
 
 use std::sync::Arc;
 
@@ -75,7 +76,7 @@ impl Files {
         Ok(())
     }
 
-    /// Returns false if the shared lease has to be released first.
+    /// Returns false if the lease has to be released first.
     async fn try_lease(self: &Arc<Self>, inode: &Arc<Inode>, need: Need) -> Result<bool, Error> {
         loop {
             match self.update(inode, |state| state.writeback.lease.next(need, Instant::now())) {
@@ -235,6 +236,7 @@ impl Files {
         loop {
             let changed = inode.changed.notified();
             if let RecallStep::KeepUntil(until) = decide() {
+                self.request_end_of_append(&inode);
                 tokio::select! {
                     () = sleep_until(until) => {}
                     () = changed => {}
@@ -251,6 +253,21 @@ impl Files {
                     return self.namespace.send_notices().await;
                 }
             }
+        }
+    }
+
+    /// Rule 3. No request says whether it is the last part of an append, so the mount has to ask its kernel.
+    pub(super) fn request_end_of_append(&self, inode: &Inode) {
+        let is_open = {
+            let mut state = inode.state();
+            if !state.writeback.lease.request_end_of_append(Instant::now()) {
+                return;
+            }
+            state.writers > 0
+        };
+        match self.report_end_of_write.get().filter(|_| is_open) {
+            Some(report) => report(inode.ino),
+            None => inode.end_append(),
         }
     }
 
@@ -285,6 +302,14 @@ impl Files {
                 .await
                 .map_err(|_| retry.give_up(what, "it does not answer"))?;
         }
+    }
+}
+
+impl Inode {
+    /// No `write` of the file is in progress. The next one waits for a new grant.
+    pub(crate) fn end_append(&self) {
+        self.state().writeback.lease.end_append();
+        self.changed.notify_waiters();
     }
 }
 

@@ -35,7 +35,7 @@ mod window;
 
 use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use tokio::sync::{Notify, RwLock, Semaphore};
 use wire::id::{DataVersion, Ino};
@@ -71,6 +71,8 @@ pub(crate) struct Files {
     pub(crate) creating: RwLock<()>,
     /// The recalls that are being answered.
     recalls: Mutex<HashSet<(Ino, DataVersion)>>,
+    /// Asks the mount to call [`Inode::end_append`].
+    pub(crate) report_end_of_write: OnceLock<Box<dyn Fn(Ino) + Send + Sync>>,
     /// The bytes that may still be written before writers wait.
     window: window::Window,
     /// Limit the bulk writes in flight, and separately the small ones.
@@ -100,6 +102,7 @@ impl Files {
             handles: AtomicU64::new(0),
             creating: RwLock::default(),
             recalls: Mutex::default(),
+            report_end_of_write: OnceLock::new(),
             window: window::Window::new(config.window_bytes),
             flight_slots: Semaphore::new(config.flights.max(1)),
             small_flight_slots: Semaphore::new(config.flights.max(1)),

@@ -216,10 +216,10 @@ impl Files {
         self.locks.is_any_recalled().then_some("the release of a broken lock")
     }
 
-    /// The files on which the rest of an append may be about to arrive.
+    /// The files on which the rest of an append may be about to arrive. It asks the kernel for the end of each.
     pub(crate) fn appending(&self) -> Vec<Ino> {
         let now = tokio::time::Instant::now();
-        let active = self.table.active().into_iter();
+        let active = self.table.active().into_iter().inspect(|inode| self.request_end_of_append(inode));
         active
             .filter(|inode| inode.state().writeback.lease.awaits_next_part(now))
             .map(|inode| inode.ino)
@@ -242,6 +242,7 @@ impl Files {
             backlog: _,
             creating: _,
             recalls: _,
+            report_end_of_write: _,
             window: _,
             flight_slots: _,
             small_flight_slots: _,

@@ -18,8 +18,9 @@ use wire::meta::{RecalledFor, WriteMode};
 
 /// A holder keeps a new lease for so long, so that two writers do not spend all their time on hand-overs.
 const MIN_HOLD: Duration = Duration::from_millis(10);
-/// The kernel splits some appends into several requests. The next part of one arrives within this time.
-const NEXT_PART_WITHIN: Duration = Duration::from_millis(250);
+/// The kernel splits some appends into several requests. Unless it reports the end of one, the next part may follow
+/// within this time.
+const NEXT_PART_WITHIN: Duration = Duration::from_secs(2);
 /// A recall waits at most so long for the end of an append.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 /// For so long after another writer's recall, the file counts as contended.
@@ -51,7 +52,8 @@ pub(crate) enum Next {
     Proceed(Grant),
     /// It has to ask the namespace, and resume a grant if one is given.
     Acquire(WriteMode, Option<DataVersion>),
-    /// It has to release the shared lease first. Two holders that kept theirs would wait for each other.
+    /// It has to release the lease first. Two holders that kept a shared one would wait for each other, and a recall
+    /// would wait for one append after another.
     Release,
 }
 
@@ -86,6 +88,10 @@ pub(crate) struct WriteLease {
     used: Option<Instant>,
     /// The rest of an append may arrive until then.
     next_part_until: Option<Instant>,
+    /// The client has asked the kernel for the end of that append.
+    is_end_requested: bool,
+    /// That end has come, so the grant serves no further operation.
+    is_spent: bool,
     contended_until: Option<Instant>,
     /// The other holders of the shared lease have released it.
     is_alone: bool,
@@ -120,10 +126,23 @@ impl WriteLease {
         self.next_part_until.is_some_and(|until| now < until)
     }
 
+    /// Whether to ask the kernel for the end of an append now. It is true once for a grant, after the minimum hold.
+    pub(crate) fn request_end_of_append(&mut self, now: Instant) -> bool {
+        matches!(self.phase, Phase::Held { since, .. } if since + MIN_HOLD <= now)
+            && self.awaits_next_part(now)
+            && !std::mem::replace(&mut self.is_end_requested, true)
+    }
+
+    /// The kernel is between two calls of `write`.
+    pub(crate) fn end_append(&mut self) {
+        (self.next_part_until, self.is_spent) = (None, true);
+    }
+
     /// What an operation has to do before it may write.
     pub(crate) fn next(&self, need: Need, now: Instant) -> Next {
         let is_contended = self.contended_until.is_some_and(|until| now < until);
         match (self.phase, need) {
+            (Phase::Held { .. }, _) if self.is_spent => Next::Release,
             (Phase::Held { grant, .. }, _) if grant.mode == WriteMode::Exclusive => Next::Proceed(grant),
             (Phase::Held { grant, .. }, Need::Write(_)) if !self.is_alone => Next::Proceed(grant),
             (Phase::Held { .. }, _) => Next::Release,
@@ -162,7 +181,7 @@ impl WriteLease {
         match self.phase {
             Phase::Held { grant, since } if grant.version == version => {
                 let append_ends = self.next_part_until.unwrap_or(since).min(asked + MAX_DELAY);
-                let until = append_ends.max(since + MIN_HOLD);
+                let until = if now < since + MIN_HOLD { since + MIN_HOLD } else { append_ends };
                 if by == RecalledFor::Writer {
                     self.contended_until = Some(now + CONTENDED_FOR);
                 }
@@ -212,6 +231,19 @@ mod tests {
         assert_eq!(recall(&mut lease, start + MIN_HOLD), RecallStep::KeepUntil(start + NEXT_PART_WITHIN));
         lease.used(true, start + MAX_DELAY);
         assert_eq!(recall(&mut lease, start + MAX_DELAY), RecallStep::Release);
+    }
+
+    #[test]
+    fn no_write_follows_the_end_of_an_append_under_a_recalled_grant() {
+        let start = Instant::now();
+        let (mut lease, now) = (held(WriteMode::Exclusive, start), start + MIN_HOLD);
+        assert!(!lease.request_end_of_append(now), "no append is under way");
+        lease.used(true, start);
+        assert_eq!([start, now, now].map(|now| lease.request_end_of_append(now)), [false, true, false]);
+        assert!(matches!(lease.next(Need::Exclusive, now), Next::Proceed(_)), "the next part");
+        lease.end_append();
+        assert_eq!(lease.next(Need::Exclusive, now), Next::Release);
+        assert_eq!(lease.recall(VERSION, RecalledFor::Writer, start, now), RecallStep::Release);
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Drops the kernel's pages of one open file, and corrects its size, before a reply.
 //!
 //! 1. A request that holds a locked page never waits for the turn, and waits only a limited time for the kernel.
+//! 2. A read whose size cannot be corrected fails (`tests`: `reads_are_right_on_mounts_of_an_ordinary_user`).
 
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -40,25 +40,14 @@ pub(crate) struct CachedFile {
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Shared by the requests that wait for the network, and for which the kernel may have locked a page.
     requests: RwLock<()>,
-    /// The reads that are waiting to start.
-    waiting_reads: AtomicUsize,
     /// The thread whose direct write has just failed.
     failed_writer: Mutex<Option<u32>>,
 }
 
 impl CachedFile {
     pub(super) fn new(client: Client, kernel: Arc<dyn Kernel>, inode: Arc<Inode>, mirror: Mirror) -> Self {
-        let (turn, requests, waiting_reads, failed_writer) = Default::default();
-        Self {
-            client,
-            kernel,
-            inode,
-            mirror: Mutex::new(mirror),
-            turn,
-            requests,
-            waiting_reads,
-            failed_writer,
-        }
+        let (turn, requests, failed_writer) = Default::default();
+        Self { client, kernel, inode, mirror: Mutex::new(mirror), turn, requests, failed_writer }
     }
 
     pub(super) fn mirror(&self) -> MutexGuard<'_, Mirror> {
@@ -105,25 +94,41 @@ impl CachedFile {
 
     /// The same after any update that the read needs.
     pub(crate) async fn start_read(self: &Arc<Self>) -> Result<Attr, Error> {
-        self.waiting_reads.fetch_add(1, Ordering::SeqCst);
-        let attr = self.update_for_read().await;
-        self.waiting_reads.fetch_sub(1, Ordering::SeqCst);
-        attr
-    }
-
-    async fn update_for_read(self: &Arc<Self>) -> Result<Attr, Error> {
-        let mut turn = None;
+        let (begun, mut turn) = (Instant::now(), None);
+        let deadline = begun + CORRECTION_LIMIT;
         loop {
             let (attr, content) = self.client.content(&self.inode).await?;
             if self.mirror().may_read(&content, Instant::now()) {
                 return Ok(attr);
             }
-            match turn.or_else(|| self.turn.clone().try_lock_owned().ok()) {
-                Some(turn) => return self.update(turn, attr.size, Some(content)).await.map(|()| attr),
+            let Some(held) = turn.take().or_else(|| self.turn.clone().try_lock_owned().ok()) else {
                 // The running update may be for a newer content.
-                None => turn = Some(self.turn.clone().lock_owned().await),
+                turn = Some(self.turn.clone().lock_owned().await);
+                continue;
+            };
+            match self.update(held, attr.size, Some(content), deadline).await? {
+                Ok(()) => {
+                    self.mirror().size_is_right(&content);
+                    return Ok(attr);
+                }
+                // The probe may have waited for a call that waited for the turn.
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && Instant::now() < deadline => {}
+                Err(error) => return Err(self.uncorrected(begun, &error)),
             }
         }
+    }
+
+    /// Rule 2.
+    fn uncorrected(&self, begun: Instant, error: &io::Error) -> Error {
+        tracing::warn!(inode = %self.inode.ino, %error, "a read fails, because the kernel may have a wrong size of the file");
+        let (what, waited_ms) = ("the kernel to take a file's size".to_owned(), begun.elapsed().as_millis());
+        Error::Deadline { what, waited_ms: waited_ms as u64, last: error.to_string() }
+    }
+
+    /// The attributes for the lookup of a probe. The kernel ignores them, because it would wait for pages otherwise.
+    pub(crate) fn void_lookup(&self) -> Attr {
+        self.kernel.void_replies(self.inode.ino);
+        self.inode.state().view()
     }
 
     /// [`Content::foreign_writes`] for a size from any reply.
@@ -151,37 +156,25 @@ impl CachedFile {
 
     /// Raises the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
     pub(crate) async fn show(self: &Arc<Self>, size: u64) -> Result<(), Error> {
-        if self.try_show(size) {
-            Ok(())
-        } else {
-            self.update(self.turn.clone().lock_owned().await, size, None).await
+        if !self.try_show(size) {
+            let turn = self.turn.clone().lock_owned().await;
+            if let Err(error) = self.update(turn, size, None, Instant::now()).await? {
+                tracing::debug!(%error, "could not raise the kernel's size of a file");
+            }
         }
+        Ok(())
     }
 
     /// Gives the kernel a size, and the pages of `content` if a read is waiting.
     async fn update(
         self: &Arc<Self>,
-        turn: OwnedMutexGuard<()>,
+        _turn: OwnedMutexGuard<()>,
         size: u64,
         content: Option<Content>,
-    ) -> Result<(), Error> {
+        deadline: Instant,
+    ) -> Result<io::Result<()>, Error> {
         self.until_unlocked().await;
-        let begun = Instant::now();
-        let limit = if content.is_some() { CORRECTION_LIMIT } else { Duration::ZERO };
-        let corrected =
-            self.blocking(move |file| file.correct(size, content.as_ref(), begun + limit)).await?;
-        drop(turn);
-        match (corrected, content) {
-            (Ok(()), Some(content)) => self.mirror().size_is_right(&content),
-            (Ok(()), None) => {}
-            (Err(error), None) => tracing::debug!(%error, "could not raise the kernel's size of a file"),
-            (Err(error), Some(_)) => {
-                let (what, waited_ms) =
-                    ("the kernel to take a file's size".to_owned(), begun.elapsed().as_millis());
-                return Err(Error::Deadline { what, waited_ms: waited_ms as u64, last: error.to_string() });
-            }
-        }
-        Ok(())
+        self.blocking(move |file| file.correct(size, content.as_ref(), deadline)).await
     }
 
     fn correct(&self, mut size: u64, content: Option<&Content>, deadline: Instant) -> io::Result<()> {
@@ -193,25 +186,13 @@ impl CachedFile {
             size = if foreign_writes == Some(progress.foreign_writes) { progress.size } else { size };
             mirror.has_size(size, foreign_writes)
         };
+        self.drop_stale_pages(size, content);
         if has_size {
-            self.drop_stale_pages(size, content);
             return Ok(());
         }
-        let Some(probe) = self.probe() else {
-            // A drop would void the reply. The kernel drops its pages itself when it takes a new size.
-            let is_new = self.mirror().allowed() != size;
-            self.mirror().assume(size);
-            if !is_new {
-                self.drop_stale_pages(size, content);
-            }
-            return Ok(());
-        };
+        let probe = self.kernel.probe(self.inode.ino)?;
         let mut has_fetched = false;
-        loop {
-            self.drop_stale_pages(size, content);
-            if self.measure(&*probe)? == size {
-                return Ok(());
-            }
+        while self.measure(&*probe)? != size {
             if std::mem::replace(&mut has_fetched, true) {
                 if Instant::now() >= deadline {
                     return Err(io::Error::other("a write to the file is in progress"));
@@ -219,12 +200,9 @@ impl CachedFile {
                 std::thread::sleep(POLL_PERIOD);
             }
             size = probe.fetch().recv().map_err(io::Error::other)??;
+            self.drop_stale_pages(size, content);
         }
-    }
-
-    fn probe(&self) -> Option<Box<dyn Probe + '_>> {
-        let probe = self.kernel.probe(self.inode.ino);
-        probe.inspect_err(|error| tracing::debug!(%error, "could not open a file through the mount")).ok()
+        Ok(())
     }
 
     /// Returns the kernel's size. No reply changes the bounds meanwhile.
@@ -255,8 +233,7 @@ impl CachedFile {
             return Ok(());
         }
         let (_, content) = self.client.content(&self.inode).await?;
-        // A waiting read drops the pages too, and without a probe it depends on its reply.
-        if !self.mirror().lack_foreign_writes(&content) || self.waiting_reads.load(Ordering::SeqCst) > 0 {
+        if !self.mirror().lack_foreign_writes(&content) {
             return Ok(());
         }
         let _turn = self.turn.lock().await;
@@ -285,7 +262,7 @@ impl CachedFile {
         offset: u64,
         len: usize,
     ) -> Result<Option<Bytes>, Error> {
-        let mut waits = LOWERING_WAITS_MS.into_iter().map(Duration::from_millis);
+        let (begun, mut waits) = (Instant::now(), LOWERING_WAITS_MS.into_iter().map(Duration::from_millis));
         loop {
             let request = self.request().await;
             let bytes = self.client.read_for(Reader::Plain, file, offset, len).await?;
@@ -299,8 +276,11 @@ impl CachedFile {
             }
             let Some(wait) = waits.next() else { return Ok(None) };
             let _turn = self.turn.try_lock().ok();
-            if let Err(error) = self.blocking(move |file| file.lower_size(end, wait)).await? {
-                tracing::debug!(%error, "could not lower the kernel's size of a file");
+            match self.blocking(move |file| file.lower_size(end, wait)).await? {
+                Err(error) if error.kind() != io::ErrorKind::TimedOut => {
+                    return Err(self.uncorrected(begun, &error));
+                }
+                Ok(()) | Err(_) => {}
             }
             if self.mirror().pad(end, Instant::now()) {
                 return Ok(Some(bytes));
@@ -309,14 +289,7 @@ impl CachedFile {
     }
 
     fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
-        let Some(probe) = self.probe() else {
-            // A truncation through this kernel ends meanwhile. Otherwise the short reply lowers the size.
-            std::thread::sleep(wait);
-            if self.inode.state().size() <= end {
-                self.mirror().assume_at_most(end);
-            }
-            return Ok(());
-        };
+        let probe = self.kernel.probe(self.inode.ino)?;
         // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
         let (until, mut fetch) = (Instant::now() + wait, None);
         loop {

@@ -285,17 +285,6 @@ impl Mirror {
         (self.sizes, self.allowed) = (Bounds { low: size, high }, self.allowed.min(size));
     }
 
-    /// The kernel cannot be measured, and is taken to accept this size.
-    pub(super) fn assume(&mut self, size: u64) {
-        (self.sizes, self.allowed) = (Bounds::exactly(size), size);
-    }
-
-    /// The same for a reply to a read that ends early, which lowers the kernel's size.
-    pub(super) fn assume_at_most(&mut self, end: u64) {
-        self.sizes = Bounds { low: self.sizes.low.min(end), high: self.sizes.high.min(end) };
-        self.allowed = self.allowed.min(end);
-    }
-
     /// A write has failed after the kernel copied its data into the pages.
     pub(super) fn write_failed(&mut self) {
         self.changes += 1;
@@ -376,7 +365,6 @@ mod tests {
         mirror
     }
 
-    /// Rule 1.
     #[test]
     fn an_append_past_the_end_waits_for_the_reader_of_a_padded_page() {
         let now = Instant::now();
@@ -388,6 +376,7 @@ mod tests {
         assert_eq!(mirror.reply_time(append, progress(1, 30), now + APPLIED_WITHIN), None);
     }
 
+    /// Rule 1.
     #[test]
     fn a_read_waits_for_the_size_and_the_pages() {
         let now = Instant::now();

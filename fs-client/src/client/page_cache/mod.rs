@@ -38,6 +38,8 @@ const MAX_CLOSED_FILES: usize = 1 << 18;
 const SIZE_SLOTS: usize = 4096;
 /// The pause between two renewals of the leases of open files that have pages.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
+/// A request that a notification has made void gets its reply within this time.
+const REPLY_WITHIN: Duration = Duration::from_secs(60);
 
 /// The means to change the kernel's cache. Each call makes the kernel ignore the attributes in replies to earlier
 /// requests, except in those to `SETATTR`, `LINK` and `CREATE`.
@@ -51,8 +53,11 @@ pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
     /// The same, but it returns if it finds a page locked after `patience`. The drop then ends in the background.
     fn drop_unlocked_pages(&self, ino: Ino, range: Range<u64>, patience: Duration);
 
-    /// Opens a file through the mount. Blocks, and voids no reply.
+    /// Opens a file through the mount. It blocks, and fails with `TimedOut` while the kernel cannot walk the path.
     fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>>;
+
+    /// Has [`Client::end_append`] called when no `write` of the file is in progress. It never blocks.
+    fn report_end_of_write(&self, ino: Ino);
 }
 
 /// A file that the mount has opened through itself.
@@ -70,7 +75,7 @@ struct Table {
     open: HashMap<Ino, (Arc<CachedFile>, usize)>,
     /// The content of which the kernel may have pages.
     closed: HashMap<Ino, ContentToken>,
-    /// The sizes in the last replies about closed files, and the time of the last reply.
+    /// The sizes in the last replies about closed files, and the time until which a new reply only widens them.
     sizes: Vec<Option<(Ino, Bounds, Instant)>>,
 }
 
@@ -92,6 +97,9 @@ pub(crate) struct PageCache {
 impl PageCache {
     pub(crate) fn new(client: Client, kernel: Arc<dyn Kernel>) -> Self {
         let table = Table { open: HashMap::new(), closed: HashMap::new(), sizes: vec![None; SIZE_SLOTS] };
+        // The client outlives the mount, and must not keep its device open.
+        let weak = Arc::downgrade(&kernel);
+        client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| it.report_end_of_write(ino)));
         Self { client, kernel, table: Mutex::new(table) }
     }
 
@@ -117,10 +125,23 @@ impl PageCache {
             return Some(file.clone());
         }
         let slot = table.slot(attr.ino);
-        let crossing = slot.filter(|(ino, _, at)| *ino == attr.ino && now < *at + APPLIED_WITHIN);
-        let sizes = crossing.map_or(Bounds::exactly(attr.size), |(_, sizes, _)| sizes.with(attr.size));
-        *slot = Some((attr.ino, sizes, now));
+        let crossing = slot.filter(|(ino, _, until)| *ino == attr.ino && now < *until);
+        let (_, sizes, until) = crossing.unwrap_or((attr.ino, Bounds::exactly(attr.size), now));
+        *slot = Some((attr.ino, sizes.with(attr.size), until.max(now + APPLIED_WITHIN)));
         None
+    }
+
+    /// Whether the kernel may cache these attributes. It then starts reads without a request.
+    pub(crate) fn may_lend(&self, attr: &Attr) -> bool {
+        self.get(attr.ino).is_none_or(|file| file.try_start_read().is_some_and(|known| known == *attr))
+    }
+
+    /// Records a notification about a file before it is sent. The kernel may ignore the size in the next reply.
+    pub(crate) fn voiding(&self, ino: Ino) {
+        let mut table = locked(&self.table);
+        let slot = table.slot(ino);
+        let sizes = slot.filter(|slot| slot.0 == ino).map_or(Bounds::UNKNOWN, |slot| slot.1);
+        *slot = Some((ino, sizes, Instant::now() + REPLY_WITHIN));
     }
 
     /// Counts a new handle. Returns whether the kernel of a shared mount is to keep its pages, which it never does
@@ -168,7 +189,7 @@ impl PageCache {
             return;
         }
         table.open.remove(&ino);
-        *table.slot(ino) = Some((ino, sizes, Instant::now()));
+        *table.slot(ino) = Some((ino, sizes, Instant::now() + APPLIED_WITHIN));
         if let Some(token) = token.filter(|_| self.client.sharing() == Sharing::Shared) {
             if table.closed.len() >= MAX_CLOSED_FILES {
                 table.closed.clear();

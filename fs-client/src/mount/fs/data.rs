@@ -20,13 +20,10 @@ const MOST_COPIED_BYTES: u64 = 256 << 20;
 const SEEK_DATA: u32 = 3;
 const SEEK_HOLE: u32 = 4;
 
-/// Whether another request may continue the same `write`. The kernel ends a request when it is full, perhaps a page
-/// earlier, and at the end of a partly cached first page. It also ends one at a page fault in the program's buffer,
-/// which cannot be detected here.
-fn may_go_on(offset: u64, len: usize, page_bytes: u64) -> bool {
-    let (len, in_page) = (len as u64, offset % page_bytes);
-    let ends_with_page = in_page != 0 && (in_page + len).is_multiple_of(page_bytes);
-    ends_with_page || len > u64::from(MAX_WRITE_BYTES) - page_bytes
+/// Whether another request may continue the same `write`. Past the pages, the kernel ends a request only when it is
+/// full, and each buffer of a `writev` takes the place of a page. Through the pages, any page fault can end one.
+fn may_go_on(how: kernel::HowToWrite, len: usize) -> bool {
+    !how.past_pages || len >= MAX_WRITE_BYTES as usize / rustix::param::page_size()
 }
 
 impl Adapter {
@@ -77,9 +74,7 @@ impl Adapter {
             (false, _) => Position::At(offset),
             (true, Sharing::Sole) if how.past_pages => Position::Part(offset),
             // On a shared mount the kernel's file size may be stale, and no flag marks the first part of a split write.
-            (true, _) => {
-                Position::End { goes_on: may_go_on(offset, data.len(), rustix::param::page_size() as u64) }
-            }
+            (true, _) => Position::End { goes_on: may_go_on(how, data.len()) },
         };
         let drops = how.drops_privileges && self.client.is_privileged(&file);
         // The kernel does not clear capabilities for a direct write.
@@ -213,29 +208,5 @@ impl Adapter {
             // The count is far below 4 GiB, so both of the kernel's reply formats have the same bytes.
             reply.count(copied as u32);
         });
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_rest_of_a_write_is_waited_for() {
-        const FULL: usize = MAX_WRITE_BYTES as usize;
-        for (offset, len, more) in [
-            (4000, 96, true),
-            (8192 + 4095, 1, true),
-            (4000, 95, false),
-            (4000, 97, false),
-            (0, 4096, false),
-            (4096, FULL, true),
-            (100, FULL - 100, true),
-            (0, FULL - 4096, false),
-        ] {
-            assert_eq!(may_go_on(offset, len, 4096), more, "{len} bytes at {offset}");
-        }
-        assert!(may_go_on(61_440, 4096, 65_536) && may_go_on(8192, FULL - 8192, 65_536));
-        assert!(!may_go_on(4000, 96, 65_536));
     }
 }

@@ -101,6 +101,7 @@ mod flags;
 mod locks;
 mod names;
 mod opening;
+mod private;
 mod saved;
 
 pub(super) use saved::SavedAdapter;
@@ -296,6 +297,9 @@ impl Handler for Adapter {
     }
 
     fn handle(&self, request: &Request<'_>, reply: Reply) {
+        if self.is_private(request) {
+            return self.answer_private(request, reply);
+        }
         let guards = self.guards_of(request);
         if guards.is_empty() {
             return self.dispatch(request, reply);

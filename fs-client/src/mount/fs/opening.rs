@@ -49,8 +49,10 @@ impl Opener {
         } else if may_stream(self.caching) && self.client.make_stream(&file) {
             flags = OPEN_DIRECT;
         }
-        // The kernel would copy an append into its pages at its own size, where readers could see it.
-        if file.options().append && file.options().write && !self.is_mappable_for_writing {
+        // The kernel would copy an append into its pages at its own size, where readers could see it. An older kernel
+        // cannot map a handle that bypasses them.
+        if file.options().append && file.options().write && (self.caching.1 || !self.is_mappable_for_writing)
+        {
             flags |= OPEN_DIRECT;
         }
         (self.files.insert(file), flags)

@@ -151,8 +151,10 @@ impl Mount {
             }
             let is_invalidating = self.server.is_invalidating();
             self.server.admit(|queued| match queued.operation {
-                // A handler or an invalidation may wait for a call that this process makes on its own mount.
-                _ if (!is_idle || is_invalidating) && is_own_thread(queued.pid) => true,
+                // A handler, an invalidation or an append may wait for a call that this process makes on its own mount.
+                _ if (!is_idle || is_invalidating || !appending.is_empty()) && is_own_thread(queued.pid) => {
+                    true
+                }
                 // A request for a lock waits for the release of a closed file.
                 Operation::Release { .. } => true,
                 // An invalidation waits for locked pages.

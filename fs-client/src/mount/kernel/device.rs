@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::thread::JoinHandleExt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -48,28 +48,22 @@ pub(in crate::mount) fn open() -> io::Result<OwnedFd> {
 }
 
 /// Gives the calling thread, and those that it starts, a descriptor table with only the standard streams. They must not
-/// use or drop any descriptor of the other threads afterwards. It needs Linux 5.9.
+/// use or drop any descriptor of the other threads afterwards.
 pub(super) fn leave_descriptors() -> io::Result<()> {
     // SAFETY: the call takes no pointers, and closes descriptors only in the new table.
-    match unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
+    if unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE) } == 0 {
+        return Ok(());
     }
-}
-
-/// Opens a node of the mount that contains `directory`, with `O_PATH`. It needs `CAP_DAC_READ_SEARCH`.
-pub(super) fn open_node(directory: &OwnedFd, node: u64) -> io::Result<OwnedFd> {
-    /// The type of the file handles of FUSE. They hold the node id and the generation.
-    const FILEID_INO64_GEN: u32 = 0x81;
-    let handle: [u32; 5] = [12, FILEID_INO64_GEN, (node >> 32) as u32, node as u32, 0];
-    let flags = libc::O_PATH | libc::O_CLOEXEC;
-    // SAFETY: the kernel reads a `file_handle`, which has 12 bytes after its header and outlives the call.
-    match unsafe { libc::syscall(libc::SYS_open_by_handle_at, directory.as_raw_fd(), handle.as_ptr(), flags) }
-    {
-        ..0 => Err(io::Error::last_os_error()),
-        // SAFETY: the descriptor is new, and nothing else owns it.
-        opened => Ok(unsafe { OwnedFd::from_raw_fd(opened as libc::c_int) }),
+    // Linux has that call from 5.9 on.
+    // SAFETY: the thread gets a copy of the table, and the caller keeps to the rule above.
+    unsafe { rustix::thread::unshare_unsafe(rustix::thread::UnshareFlags::FILES) }?;
+    let names = std::fs::read_dir("/proc/thread-self/fd")?.flatten().map(|entry| entry.file_name());
+    let open: Vec<RawFd> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+    for descriptor in open.into_iter().filter(|descriptor| *descriptor > 2) {
+        // SAFETY: nothing owns the copies in the new table.
+        unsafe { libc::close(descriptor) };
     }
+    Ok(())
 }
 
 /// Makes [`Device::read`] return in these threads, if they wait in it now. Nothing else wakes such a thread.

@@ -28,7 +28,7 @@ pub(super) use device::open as open_device;
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;
 pub(super) use notifier::Notifier;
-pub(super) use pages::KernelPages;
+pub(super) use pages::{KernelPages, PRIVATE_NAME};
 pub(super) use pause::SavedConnection;
 pub(super) use reply::{Listing, Reply, SavedReply};
 pub(super) use request::{HowToWrite, Lock, Operation, Request, SetAttr, When};

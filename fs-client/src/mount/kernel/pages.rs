@@ -1,6 +1,7 @@
-//! Drops the kernel's pages, and reads and refreshes its size of a file.
+//! Drops the kernel's pages, reads and refreshes its size of a file, and finds the end of a `write`.
 //!
-//! FUSE has no notification that sets a size. The mount opens the file through its own mount point, and calls `statx`.
+//! FUSE has no message that lowers a size or ends a call. The mount therefore opens the file through its own private
+//! directory (`fs/private.rs`), and makes system calls on it.
 //!
 //! 1. A thread that calls the mount has a descriptor table of its own. Otherwise it would keep `/dev/fuse` open after
 //!    `kill -9`, and wait for ever for its reply. It can therefore neither log nor wake the runtime.
@@ -8,13 +9,16 @@
 use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, statx};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
+use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 use wire::id::Ino;
 
 use super::device;
@@ -23,7 +27,12 @@ use super::notifier::Notifier;
 use crate::client::{Kernel, Probe};
 use crate::locked;
 use crate::mount::check::MountPoint;
+use crate::mount::table;
 
+/// The name of the private directory.
+pub(in crate::mount) const PRIVATE_NAME: &[u8] = &[b'#'; wire::meta::MAX_NAME_BYTES + 1];
+/// The longest wait for a probe's file. A lookup in the root waits for any call that changes the root.
+const OPEN_LIMIT: Duration = Duration::from_secs(1);
 /// The pause between two checks whether a drop waits for a page.
 const POLL_PERIOD: Duration = Duration::from_micros(200);
 
@@ -33,14 +42,39 @@ pub(in crate::mount) struct KernelPages {
     /// Set before the first request.
     pub(in crate::mount) notifier: OnceLock<Notifier>,
     pub(in crate::mount) point: OnceLock<MountPoint>,
-    /// The threads that run [`Probe::fetch`].
-    fetching: Arc<Mutex<HashSet<u32>>>,
+    threads: OwnThreads,
+}
+
+/// The threads that make calls on the mount.
+#[derive(Debug, Clone, Default)]
+struct OwnThreads(Arc<Mutex<HashSet<u32>>>);
+
+impl OwnThreads {
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+        let threads = self.0.clone();
+        Builder::new().spawn(move || {
+            locked(&threads).insert(this_thread());
+            work();
+            locked(&threads).remove(&this_thread());
+        })
+    }
 }
 
 impl KernelPages {
-    /// Whether a request comes from [`Probe::fetch`]. Such a request must not wait for an update.
+    /// Whether a request comes from the mount itself. Such a request must not wait for an update.
     pub(in crate::mount) fn is_fetching(&self, thread: u32) -> bool {
-        locked(&self.fetching).contains(&thread)
+        locked(&self.threads.0).contains(&thread)
+    }
+
+    /// Opens a file in a new thread, and passes it to `work` there.
+    fn with_file(
+        &self,
+        ino: Ino,
+        work: impl FnOnce(io::Result<OwnedFd>) + Send + 'static,
+    ) -> io::Result<JoinHandle<()>> {
+        let (kernel, point) = self.notifier.get().zip(self.point.get()).ok_or(io::ErrorKind::NotConnected)?;
+        let (device, point) = (kernel.0.as_fd().as_raw_fd(), point.clone());
+        self.threads.spawn(move || work(open(&point, device, ino)))
     }
 }
 
@@ -79,39 +113,65 @@ impl Kernel for KernelPages {
     }
 
     fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>> {
-        let (Some(kernel), Some(point), true) =
-            (self.notifier.get(), self.point.get().cloned(), rustix::process::geteuid().is_root())
-        else {
-            return Err(io::ErrorKind::Unsupported.into());
-        };
         // A fetch can wait for a page, as a notification does.
-        let _running = kernel.0.gate.invalidation();
-        let (fetching, (asks, asked), (opened, outcome)) = (self.fetching.clone(), channel(), channel());
-        let thread = Builder::new().spawn(move || match open(&point, ino) {
-            Ok(file) => drop(opened.send(Ok(())).map(|()| serve(&Arc::new(file), &asked, &fetching))),
+        let _running = self.notifier.get().map(|kernel| kernel.0.gate.invalidation());
+        let (threads, (asks, asked), (opened, outcome)) = (self.threads.clone(), channel(), channel());
+        let thread = self.with_file(ino, move |file| match file {
+            Ok(file) => drop(opened.send(Ok(())).map(|()| serve(&Arc::new(file), &asked, &threads))),
             Err(error) => drop(opened.send(Err(error))),
         })?;
-        outcome.recv().map_err(io::Error::other)??;
+        outcome.recv_timeout(OPEN_LIMIT).map_err(|_| io::ErrorKind::TimedOut)??;
         Ok(Box::new(OwnFile { asks: Some(asks), thread: Some(thread), _running }))
+    }
+
+    fn report_end_of_write(&self, ino: Ino) {
+        // The call needs no permission, and takes the lock that an append holds. The mount always refuses it.
+        let lock = |file: OwnedFd| {
+            Ok(rustix::fs::removexattr(
+                format!("/proc/thread-self/fd/{}", file.as_raw_fd()),
+                "system.brickyard",
+            )?)
+        };
+        if let Err(error) = self.with_file(ino, move |file| drop(file.and_then(lock))) {
+            tracing::warn!(%error, "could not ask the kernel for the end of an append");
+        }
     }
 }
 
-/// Rule 1.
-fn open(point: &MountPoint, ino: Ino) -> io::Result<OwnedFd> {
+/// Rule 1. Opens a file with `O_PATH`, wherever the mount is now.
+fn open(point: &MountPoint, device: RawFd, ino: Ino) -> io::Result<OwnedFd> {
     device::leave_descriptors()?;
-    let root =
-        rustix::fs::open(&*point.path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let found = statx(&root, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
-    if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != point.device() {
-        return Err(io::Error::other("the mount has left its mount point"));
-    }
-    device::open_node(&root, ino.0)
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let below = |root: OwnedFd| {
+        let found = statx(&root, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+        if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != point.device() {
+            return Err(io::Error::other("the mount has left its mount point"));
+        }
+        let path = [PRIVATE_NAME, format!("/{}", ino.0).as_bytes()].concat();
+        Ok(rustix::fs::openat(&root, path.as_slice(), flags, Mode::empty())?)
+    };
+    let at = |path: &Path| below(rustix::fs::open(path, flags, Mode::empty())?);
+    at(&point.path).or_else(|error| {
+        let mut places = table::read().into_iter().filter(|listed| listed.device == point.device());
+        let moved = places.find_map(|listed| at(&listed.path).ok());
+        moved.or_else(|| mount_again(device).and_then(below).ok()).ok_or(error)
+    })
+}
+
+/// The root of a further mount of the connection, which has no mount point. It needs root and Linux 5.15.
+fn mount_again(device: RawFd) -> io::Result<OwnedFd> {
+    let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let process = rustix::process::pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
+    let device = rustix::process::pidfd_getfd(process, device, PidfdGetfdFlags::empty())?;
+    rustix::mount::fsconfig_set_string(&context, "fd", device.as_raw_fd().to_string())?;
+    rustix::mount::fsconfig_create(&context)?;
+    Ok(rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
 }
 
 /// Whether to fetch, and where the size goes.
 type Ask = (bool, Sender<io::Result<u64>>);
 
-fn serve(file: &Arc<OwnedFd>, asked: &Receiver<Ask>, fetching: &Arc<Mutex<HashSet<u32>>>) {
+fn serve(file: &Arc<OwnedFd>, asked: &Receiver<Ask>, threads: &OwnThreads) {
     let size = |file: &OwnedFd, how| -> io::Result<u64> {
         Ok(statx(file, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS)?.stx_size)
     };
@@ -121,11 +181,9 @@ fn serve(file: &Arc<OwnedFd>, asked: &Receiver<Ask>, fetching: &Arc<Mutex<HashSe
             drop(answer.send(size(file, AtFlags::STATX_DONT_SYNC)));
             continue;
         }
-        let (file, fetching) = (file.clone(), fetching.clone());
-        drop(Builder::new().spawn(move || {
-            locked(&fetching).insert(this_thread());
+        let file = file.clone();
+        drop(threads.spawn(move || {
             let size = size(&file, AtFlags::STATX_FORCE_SYNC);
-            locked(&fetching).remove(&this_thread());
             drop(file);
             drop(answer.send(size));
         }));
@@ -136,7 +194,7 @@ fn serve(file: &Arc<OwnedFd>, asked: &Receiver<Ask>, fetching: &Arc<Mutex<HashSe
 struct OwnFile<'a> {
     asks: Option<Sender<Ask>>,
     thread: Option<JoinHandle<()>>,
-    _running: Invalidation<'a>,
+    _running: Option<Invalidation<'a>>,
 }
 
 impl OwnFile<'_> {

@@ -1,0 +1,60 @@
+//! Answers the calls that the mount makes on itself ([`kernel::KernelPages`]).
+//!
+//! The root has a private directory, in which each open file appears under its inode number. No stored name is as long
+//! as that directory's. The kernel caches its entry, so a lookup in it needs no lock that a program can hold.
+//!
+//! 1. Only the mount's own threads find anything in it (`tests`: `programs_find_nothing_in_the_private_directory`).
+
+use std::time::Duration;
+
+use rustix::io::Errno;
+use wire::id::Ino;
+use wire::meta::{Attr, FileKind};
+
+use super::{Adapter, ROOT};
+use crate::client::blank_attr;
+use crate::mount::kernel::{self, Operation, Reply, Request};
+
+/// The directory's node id. No inode and no watch has it.
+const NODE: u64 = u64::MAX >> 1;
+const CACHED_FOR: Duration = Duration::from_secs(365 * 24 * 3600);
+
+fn directory() -> Attr {
+    let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    Attr { kind: FileKind::Directory, mode: 0o100, nlink: 2, uid, gid, ..blank_attr(Ino(NODE)) }
+}
+
+impl Adapter {
+    pub(super) fn is_private(&self, request: &Request<'_>) -> bool {
+        let may_be_own = match request.operation {
+            Operation::Lookup { name } => request.node == ROOT && name == kernel::PRIVATE_NAME,
+            Operation::RemoveXattr { .. } => true,
+            _ => false,
+        };
+        request.node == NODE || (may_be_own && self.kernel.is_fetching(request.pid))
+    }
+
+    pub(super) fn answer_private(&self, request: &Request<'_>, reply: Reply) {
+        match request.operation {
+            Operation::GetAttr { .. } => reply.attr(CACHED_FOR, &directory()),
+            // Rule 1.
+            _ if !self.kernel.is_fetching(request.pid) => reply.error(Errno::ACCESS),
+            Operation::Lookup { .. } if request.node == ROOT => {
+                reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
+            }
+            Operation::Lookup { name } => {
+                let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(NODE));
+                let Some(file) = self.pages.get(ino) else {
+                    self.client.end_append(ino);
+                    return reply.error(Errno::NOENT);
+                };
+                reply.entry(ino.0, Duration::ZERO, Duration::ZERO, &file.void_lookup());
+            }
+            // `removexattr` holds the file's lock.
+            _ => {
+                self.client.end_append(Ino(request.node));
+                reply.error(Errno::OPNOTSUPP);
+            }
+        }
+    }
+}
