@@ -134,9 +134,7 @@ impl Adapter {
     pub(crate) fn new(client: Client, root: Ino, takes_delegations: bool) -> Self {
         let sharing = client.sharing();
         let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::<KernelPages>::default());
-        if sharing == Sharing::Shared {
-            client.take_leases(takes_delegations);
-        }
+        client.take_leases(takes_delegations);
         Self {
             pages: Arc::new(PageCache::new(client.clone(), kernel.clone())),
             kernel,
