@@ -7,6 +7,9 @@ use wire::id::NodeId;
 pub use wire::meta::{SessionClass, Sharing};
 use wire::net::Endpoint;
 
+/// The growing buffers of a mount take at most the memory divided by this.
+const MEMORY_DIVISOR: usize = 16;
+
 /// The settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
@@ -38,6 +41,13 @@ pub struct ClientConfig {
     /// The limit on in-flight writes of at least 64 KiB. Smaller writes have a separate limit of the same size. Default
     /// 64.
     pub flights: usize,
+    /// How many times their configured size the four limits above and the two read-ahead limits may reach. They grow
+    /// while more than 640 MiB or 6,400 small writes complete in a second, and shrink afterwards. Default 1. For a
+    /// mount, the buffers may take a sixteenth of the memory.
+    pub max_growth: u16,
+    /// Whether a write through a direct handle returns when it is buffered, as other writes do. Otherwise it waits until
+    /// the replicas have it. Default false.
+    pub buffers_direct_writes: bool,
     /// The age at which writes are sent, committed and flushed, even without `fsync`. Default 1 s.
     pub flush_age: Duration,
     /// The same for the age of acknowledged data, and the idle time after which an open file releases its write lease.
@@ -77,6 +87,8 @@ impl ClientConfig {
             file_window_bytes: 32 << 20,
             uncommitted_bytes: 64 << 20,
             flights: 64,
+            max_growth: 1,
+            buffers_direct_writes: false,
             flush_age: Duration::from_secs(1),
             commit_age: Duration::from_secs(5),
             closes_every: Duration::ZERO,
@@ -89,7 +101,11 @@ impl ClientConfig {
 
     /// The defaults for a mount, where no program waits until its last close has reached the namespace.
     pub fn for_mount(client: NodeId, namespaces: Vec<Endpoint>) -> Self {
-        Self { closes_every: Duration::from_millis(20), ..Self::new(client, namespaces) }
+        let plain = Self::new(client, namespaces);
+        let buffers = plain.window_bytes + 2 * plain.uncommitted_bytes + plain.readahead_bytes;
+        let growth = crate::memory::limit_bytes() / MEMORY_DIVISOR / buffers;
+        let max_growth = u16::try_from(growth).unwrap_or(u16::MAX).max(1);
+        Self { closes_every: Duration::from_millis(20), max_growth, ..plain }
     }
 }
 
@@ -125,9 +141,11 @@ pub struct MountConfig {
     pub no_symlink_follow: bool,
     /// A directory with entries may be mounted over. Default false.
     pub allow_non_empty: bool,
-    /// The number of threads that read the kernel's requests. Default one per core, from 1 to 16.
+    /// The most threads that read the kernel's requests. Two always do, and the load calls the others. Default one per
+    /// core, and 8 more for streams.
     pub threads: usize,
-    /// The limit on the kernel's background requests (read-ahead, release) in flight. Default 128.
+    /// The limit on the kernel's background requests (read-ahead, asynchronous direct I/O, release) in flight. Default
+    /// 64 per core, and at least 128.
     pub max_background: u16,
     /// The kernel's read-ahead for a sequential reader, in KiB. Default 4096.
     pub kernel_readahead_kib: u32,
@@ -160,8 +178,8 @@ impl Default for MountConfig {
             dir_sync: false,
             no_symlink_follow: false,
             allow_non_empty: false,
-            threads: cores.clamp(1, 16),
-            max_background: 128,
+            threads: cores + 8,
+            max_background: u16::try_from(64 * cores.max(2)).unwrap_or(u16::MAX),
             kernel_readahead_kib: 4096,
             stop_timeout: Duration::from_secs(10),
         }

@@ -16,6 +16,7 @@ mod client;
 mod config;
 mod errno;
 mod error;
+mod memory;
 mod metrics;
 mod mount;
 mod saved;

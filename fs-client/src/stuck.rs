@@ -1,10 +1,10 @@
 //! Tracks running operations, so that the client can report why one hangs.
 //!
 //! Each operation of the library runs inside [`Operations::run`]. The retry loops record the cause of a wait through
-//! [`waiting_for`]. An operation that never waits costs one entry in a map.
+//! [`waiting_for`]. An operation enters the table when it first waits (`only_waiting_operations_are_listed`).
 
-use std::collections::BTreeMap;
-use std::future::Future;
+use std::collections::HashMap;
+use std::future::{Future, poll_fn};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -16,6 +16,8 @@ use crate::locked;
 /// The log's text for an operation that has recorded no cause.
 const UNANSWERED: &str =
     "a first reply, or an earlier operation; `brickyard status` shows which servers are down";
+/// The number of parts of the table, each with its own lock.
+const SHARDS: usize = 32;
 
 tokio::task_local! {
     static CURRENT: Arc<Operation>;
@@ -43,18 +45,20 @@ struct Operation {
     logged: AtomicBool,
 }
 
-/// The running operations.
+type Shard = Mutex<HashMap<u64, Arc<Operation>>>;
+
+/// The operations that have had to wait.
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
     next: AtomicU64,
-    running: Mutex<BTreeMap<u64, Arc<Operation>>>,
+    running: [Shard; SHARDS],
 }
 
-struct Entry<'a>(&'a Operations, u64);
+struct Entry<'a>(&'a Shard, u64);
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        locked(&self.0.running).remove(&self.1);
+        locked(self.0).remove(&self.1);
     }
 }
 
@@ -68,17 +72,40 @@ impl Operations {
             waiting_for: Mutex::default(),
             logged: AtomicBool::new(false),
         });
+        let mut work =
+            std::pin::pin!(wire::trace::request("mount", what, CURRENT.scope(operation.clone(), work)));
+        let mut entry = None;
+        poll_fn(|context| {
+            let polled = work.as_mut().poll(context);
+            if polled.is_pending() {
+                entry.get_or_insert_with(|| self.enter(operation.clone()));
+            }
+            polled
+        })
+        .await
+    }
+
+    fn enter(&self, operation: Arc<Operation>) -> Entry<'_> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        locked(&self.running).insert(id, operation.clone());
-        let _entry = Entry(self, id);
-        wire::trace::request("mount", what, CURRENT.scope(operation, work)).await
+        let shard = &self.running[id as usize % SHARDS];
+        locked(shard).insert(id, operation);
+        Entry(shard, id)
+    }
+
+    /// The operations that have run for at least `least`, oldest first.
+    fn older_than(&self, least: Duration) -> Vec<Arc<Operation>> {
+        let (mut old, now) = (Vec::new(), Instant::now());
+        for shard in &self.running {
+            old.extend(locked(shard).values().filter(|o| now.duration_since(o.since) >= least).cloned());
+        }
+        old.sort_by_key(|operation| operation.since);
+        old
     }
 
     /// Operations that have run longer than `least`, oldest first.
     pub(crate) fn stuck(&self, least: Duration) -> Vec<Stuck> {
-        locked(&self.running)
-            .values()
-            .take_while(|o| o.since.elapsed() >= least)
+        self.older_than(least)
+            .iter()
             .map(|o| Stuck {
                 what: o.what,
                 ino: o.ino,
@@ -90,13 +117,7 @@ impl Operations {
 
     /// Logs each operation that hangs, once.
     pub(crate) fn log_hanging(&self, least: Duration) {
-        let hanging: Vec<_> = locked(&self.running)
-            .values()
-            .take_while(|o| o.since.elapsed() >= least)
-            .filter(|o| !o.logged.swap(true, Ordering::Relaxed))
-            .cloned()
-            .collect();
-        for operation in hanging {
+        for operation in self.older_than(least).iter().filter(|o| !o.logged.swap(true, Ordering::Relaxed)) {
             let noted = locked(&operation.waiting_for).clone();
             let waiting_for = if noted.is_empty() { UNANSWERED } else { &noted };
             tracing::warn!(
@@ -124,4 +145,28 @@ pub(crate) fn part_of_operation<T>(work: impl Future<Output = T>) -> impl Future
 pub(crate) fn waiting_for(what: impl FnOnce() -> String) {
     // Work outside any operation, such as a session renewal, records nothing.
     let _ = CURRENT.try_with(|operation| *locked(&operation.waiting_for) = what());
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::{Context, Waker};
+
+    use super::*;
+
+    #[test]
+    fn only_waiting_operations_are_listed() {
+        let (operations, mut context) = (Operations::default(), Context::from_waker(Waker::noop()));
+        let listed = || Vec::from_iter(operations.stuck(Duration::ZERO).iter().map(|stuck| stuck.ino.0));
+        let at_once = std::pin::pin!(operations.run("read", Ino(0), async { listed() }));
+        assert_eq!(at_once.poll(&mut context), std::task::Poll::Ready(Vec::new()));
+        let mut waiting = Vec::new();
+        for number in 0..100 {
+            let mut operation = Box::pin(operations.run("read", Ino(number), std::future::pending::<()>()));
+            assert!(operation.as_mut().poll(&mut context).is_pending());
+            waiting.push(operation);
+        }
+        assert_eq!(listed(), Vec::from_iter(0..100));
+        drop(waiting);
+        assert!(listed().is_empty());
+    }
 }

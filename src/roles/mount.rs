@@ -159,6 +159,7 @@ fn fail(error: &anyhow::Error) -> ExitCode {
 
 /// The kernel's side of the mount options.
 fn mount_config(options: &MountArgs) -> MountConfig {
+    let defaults = MountConfig::default();
     MountConfig {
         source: options.source.clone(),
         root: options.root.clone(),
@@ -173,7 +174,8 @@ fn mount_config(options: &MountArgs) -> MountConfig {
         no_symlink_follow: options.no_symlink_follow,
         allow_other: options.allow_other,
         allow_non_empty: true,
-        ..MountConfig::default()
+        threads: options.threads.unwrap_or(defaults.threads),
+        ..defaults
     }
 }
 
@@ -343,6 +345,7 @@ fn client_config(options: &MountArgs, credential: &Credential, host: &str, mount
     ClientConfig {
         class: options.class,
         streams: options.streams,
+        buffers_direct_writes: options.buffer_direct,
         host: host.to_owned(),
         mount: mountpoint.to_owned(),
         ..ClientConfig::for_mount(client, namespaces)

@@ -46,6 +46,9 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
   -o streams=N      bypass the page cache for up to N files of 64 MiB or more that one program has open read-only.
                     This saves CPU time for a single sequential read. Data that is read twice may be fetched twice,
                     and io_uring and aio see an append by another machine only after a stat [default: 0]
+  -o bufferdirect   let an O_DIRECT write return when the mount has buffered it, as other writes do. A crash of this
+                    machine can then lose it unless fsync has followed [default: nobufferdirect]
+  -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: cores + 8]
   -o metrics=ADDR   serve metrics for Prometheus
   -o host=NAME      name of this machine [default: the host name]";
 
@@ -151,6 +154,10 @@ pub struct MountArgs {
     /// See [`USAGE`].
     pub streams: u16,
     /// See [`USAGE`].
+    pub buffer_direct: bool,
+    /// See [`USAGE`].
+    pub threads: Option<usize>,
+    /// See [`USAGE`].
     pub metrics: Option<SocketAddr>,
     /// See [`USAGE`].
     pub host: Option<String>,
@@ -235,6 +242,8 @@ impl MountArgs {
             wait: Duration::from_secs(60),
             class: SessionClass::Standard,
             streams: 0,
+            buffer_direct: false,
+            threads: None,
             metrics: None,
             host: None,
         };
@@ -294,6 +303,10 @@ impl MountArgs {
                     .ok()
                     .context("mount option streams needs a number of files, 0 for none")?;
             }
+            "threads" => {
+                let threads = some()?.parse().ok().filter(|threads| (1..=1024).contains(threads));
+                self.threads = Some(threads.context("mount option threads needs a number from 1 to 1024")?);
+            }
             "metrics" => {
                 let address = listen_address(some()?);
                 self.metrics = Some(address.map_err(|why| anyhow!("mount option metrics: {why}"))?);
@@ -318,6 +331,8 @@ impl MountArgs {
             "async" => self.sync = false,
             "dirsync" => self.dir_sync = true,
             "nodirsync" => self.dir_sync = false,
+            "bufferdirect" => self.buffer_direct = true,
+            "nobufferdirect" => self.buffer_direct = false,
             "nosymfollow" => self.no_symlink_follow = true,
             "symfollow" => self.no_symlink_follow = false,
             "allow_other" => self.allow_other = true,
@@ -466,6 +481,9 @@ mod tests {
             let parsed = parse(&format!("10.0.0.1:/ /mnt -o {options}")).unwrap();
             assert_eq!(parsed.dir_sync, dir_sync, "{options}");
         }
+        let parsed = parse("10.0.0.1:/ /mnt -o bufferdirect,threads=40").unwrap();
+        assert_eq!((parsed.buffer_direct, parsed.threads), (true, Some(40)));
+        assert!(!parse("10.0.0.1:/ /mnt -o bufferdirect,nobufferdirect").unwrap().buffer_direct);
         let parsed = parse("10.0.0.1:/ /mnt -o sync,nosymfollow,async,symfollow").unwrap();
         assert!(!parsed.sync && !parsed.no_symlink_follow);
         for (line, word) in [
@@ -477,6 +495,8 @@ mod tests {
             ("10.0.0.1:/ /mnt -o wait=soon", "wait"),
             ("10.0.0.1:/ /mnt -o wait=18446744073709551615", "86400 at most"),
             ("10.0.0.1:/ /mnt -o streams=off", "0 for none"),
+            ("10.0.0.1:/ /mnt -o threads=0", "from 1 to 1024"),
+            ("10.0.0.1:/ /mnt -o bufferdirect=1", "bufferdirect"),
             ("10.0.0.1:/ /mnt -o class=fast", "standard or ha"),
             ("10.0.0.1:/ /mnt -o class", "class"),
             ("10.0.0.1:/ /mnt -o metrics=127.0.0.1", "127.0.0.1:7000"),

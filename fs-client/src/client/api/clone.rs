@@ -210,7 +210,7 @@ impl Client {
         for (index, change) in changes.clone() {
             let (files, key) = (self.files.clone(), ChunkKey { ino: to.ino(), index });
             calls.spawn(part_of_operation(async move {
-                let _slot = files.flight_slots.acquire().await;
+                let _slot = files.flight_slots.permits.acquire().await;
                 let changed = files.rpc.change(
                     (grant.session, || true),
                     (&layout, key),

@@ -76,7 +76,8 @@ impl Client {
 
     /// As [`Client::write_to`], if that needs no waiting; `None` if it does.
     pub(crate) fn try_write_to(&self, file: &File, to: Position, data: &[u8]) -> Option<Result<(), Error>> {
-        if file.options.direct || file.options.sync != SyncMode::None || data.len() as u64 > PIECE_BYTES {
+        if self.writes_through(file) || file.options.sync != SyncMode::None || data.len() as u64 > PIECE_BYTES
+        {
             return None;
         }
         let checked = self.check_write(file, to, data.len());
@@ -103,6 +104,11 @@ impl Client {
     /// The kernel has no `write` of this file in progress, so no append lacks a part.
     pub(crate) fn end_append(&self, ino: Ino) {
         self.files.table.get(ino).inspect(|inode| inode.end_append());
+    }
+
+    /// Whether a write through this handle waits for the bricks.
+    fn writes_through(&self, file: &File) -> bool {
+        file.options.direct && !self.rpc().config.buffers_direct_writes
     }
 
     pub(super) fn check_write(&self, file: &File, to: Position, len: usize) -> Result<(), Error> {
@@ -157,7 +163,7 @@ impl Client {
         } else if is_shared {
             // Another holder may overwrite the range as soon as this write has returned, so it is never replayed later.
             self.files.commit_data(&file.inode).await?;
-        } else if file.options.direct {
+        } else if self.writes_through(file) {
             self.files.send(&file.inode).await?;
         } else {
             return Ok(());

@@ -5,7 +5,7 @@
 //! | `inode`, `table`, `handle` | the state of an inode, the set of inodes, and open files |
 //! | `leasing` | acquires and releases write leases, and answers recalls |
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
-//! | `window` | limits the bytes that are dirty or in flight |
+//! | `window`, `elastic` | limit the bytes that are dirty or in flight, by the measured rate |
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
@@ -18,6 +18,7 @@
 mod backlog;
 mod commit;
 mod current;
+mod elastic;
 mod events;
 mod flush;
 mod guards;
@@ -50,6 +51,7 @@ pub(crate) use pages::PAGE_BYTES;
 pub(crate) use saved::{InUse, SavedFiles};
 pub(crate) use window::Room;
 
+use self::elastic::{BYTES_PER_SECOND, Elastic, SMALL_WRITES_PER_SECOND};
 use super::lease::Namespace;
 use super::readahead::{NextFiles, Streams};
 use super::rpc::Rpc;
@@ -76,8 +78,8 @@ pub(crate) struct Files {
     /// The bytes that may still be written before writers wait.
     window: window::Window,
     /// Limit the bulk writes in flight, and separately the small ones.
-    pub(crate) flight_slots: Semaphore,
-    small_flight_slots: Semaphore,
+    pub(crate) flight_slots: Elastic,
+    small_flight_slots: Elastic,
     /// Limits the flushes in flight. One commit can end the wait of thousands of files.
     flush_slots: Semaphore,
     /// The number of inodes for which [`State::seems_empty`] holds.
@@ -85,7 +87,7 @@ pub(crate) struct Files {
     commit_wanted: Notify,
     /// Unstable data was dropped from memory.
     committed: Notify,
-    pub(crate) readahead_window: Arc<Semaphore>,
+    pub(crate) readahead_window: Elastic,
     pub(crate) streams: Streams,
     pub(crate) next_files: Mutex<NextFiles>,
 }
@@ -103,14 +105,18 @@ impl Files {
             creating: RwLock::default(),
             recalls: Mutex::default(),
             report_end_of_write: OnceLock::new(),
-            window: window::Window::new(config.window_bytes),
-            flight_slots: Semaphore::new(config.flights.max(1)),
-            small_flight_slots: Semaphore::new(config.flights.max(1)),
+            window: window::Window::new(config.window_bytes, config.max_growth),
+            flight_slots: Elastic::new(config.flights.max(1), BYTES_PER_SECOND, config.max_growth),
+            small_flight_slots: Elastic::new(
+                config.flights.max(1),
+                SMALL_WRITES_PER_SECOND,
+                config.max_growth,
+            ),
             flush_slots: Semaphore::new(MAX_FLUSHES),
             seeming_empty: AtomicU64::new(0),
             commit_wanted: Notify::new(),
             committed: Notify::new(),
-            readahead_window: Arc::new(Semaphore::new(config.readahead_bytes)),
+            readahead_window: Elastic::new(config.readahead_bytes, BYTES_PER_SECOND, config.max_growth),
             streams: Streams::new(config.streams),
             next_files: Mutex::default(),
             rpc,

@@ -1,6 +1,6 @@
 //! Sends a file's data to the bricks, within the client's memory limits.
 //!
-//! 1. At most [`ClientConfig::window_bytes`](crate::ClientConfig) are dirty or in flight
+//! 1. At most [`ClientConfig::window_bytes`](crate::ClientConfig) are dirty or in flight, times the window's growth
 //!    (`the_window_is_never_exceeded`).
 //! 2. No brick accepts a write while the namespace is unreachable. The client keeps the data then, however long that
 //!    lasts (`what_nobody_waits_for_is_kept_while_the_namespace_is_silent`).
@@ -28,6 +28,9 @@ use crate::stuck::waiting_for;
 /// How often a thread that waits for the bricks checks whether the namespace still answers.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
+/// A piece to send, with the session of its lease and the layout of its file.
+type Due = ((SessionId, FileLayout), Piece);
+
 /// What keeps the writes up to a barrier from being sent.
 enum Obstacle {
     LostLease,
@@ -45,13 +48,36 @@ impl Files {
     /// Changes an inode's state, and does what follows from the change: it sends data that is due, adjusts the memory
     /// accounts, and wakes waiting threads.
     pub(crate) fn update<T>(self: &Arc<Self>, inode: &Arc<Inode>, change: impl FnOnce(&mut State) -> T) -> T {
+        let (result, due) = self.apply(inode, change);
+        self.spawn_flights(inode, due);
+        result
+    }
+
+    /// The same for a caller that holds no mutex. It sends a single piece itself, which saves waking other threads.
+    fn update_and_send<T>(self: &Arc<Self>, inode: &Arc<Inode>, change: impl FnOnce(&mut State) -> T) -> T {
+        let (result, due) = self.apply(inode, change);
+        match <[Due; 1]>::try_from(due) {
+            Ok([only]) => wire::eager::start(&self.rpc.runtime, self.clone().flight(inode.clone(), only)),
+            Err(due) => self.spawn_flights(inode, due),
+        }
+        result
+    }
+
+    fn spawn_flights(self: &Arc<Self>, inode: &Arc<Inode>, due: Vec<Due>) {
+        for piece in due {
+            self.rpc.runtime.spawn(self.clone().flight(inode.clone(), piece));
+        }
+    }
+
+    /// [`Files::update`], but the caller must send the pieces.
+    fn apply<T>(self: &Arc<Self>, inode: &Arc<Inode>, change: impl FnOnce(&mut State) -> T) -> (T, Vec<Due>) {
         let mut state = inode.state();
         let (version, failures) = (state.version, state.failures.count);
         if state.writeback.lease.grant().is_some_and(|grant| grant.session != self.rpc.session.id()) {
             self.lose_lease(&mut state);
         }
         let result = change(&mut state);
-        self.pump(inode, &mut state);
+        let due = self.take_due(inode, &mut state);
         self.account(&mut state);
         let is_active = !state.writeback.lease.is_none();
         if std::mem::replace(&mut state.upkeep.is_active, is_active) != is_active {
@@ -66,7 +92,7 @@ impl Files {
         if state.version != version {
             inode.changed.notify_waiters();
         }
-        result
+        (result, due)
     }
 
     /// Drops a file's cached writes. Its handles report `error`.
@@ -112,27 +138,25 @@ impl Files {
     /// Whether the unstable data exceeds `times` times the configured amount.
     pub(super) fn has_unstable_beyond(&self, times: u64) -> bool {
         self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed)
-            > times * self.rpc.config.uncommitted_bytes as u64
+            > times * self.window.common.factor() * self.rpc.config.uncommitted_bytes as u64
     }
 
-    fn pump(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) {
-        let (Some(grant), layout) = (state.writeback.lease.grant(), state.stored.attr.layout) else { return };
-        if state.is_restructuring {
-            return;
-        }
+    fn take_due(self: &Arc<Self>, inode: &Arc<Inode>, state: &mut State) -> Vec<Due> {
+        let Some(grant) = state.writeback.lease.grant().filter(|_| !state.is_restructuring) else {
+            return Vec::new();
+        };
+        let layout = state.stored.attr.layout;
         if state.stored.inline.is_some() || !layout.is_valid() {
             if state.writeback.has_due() {
                 self.write_back_later(inode, state);
             }
-            return;
+            return Vec::new();
         }
-        for piece in state.writeback.take_pieces() {
-            let (files, inode) = (self.clone(), inode.clone());
-            self.rpc.runtime.spawn(async move {
-                let flight = files.fly(&inode, (grant.session, layout), piece);
-                files.rpc.operations.run("write-behind", inode.ino, flight).await;
-            });
-        }
+        state.writeback.take_pieces().into_iter().map(|piece| ((grant.session, layout), piece)).collect()
+    }
+
+    async fn flight(self: Arc<Self>, inode: Arc<Inode>, (under, piece): Due) {
+        self.rpc.operations.run("write-behind", inode.ino, self.fly(&inode, under, piece)).await;
     }
 
     async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, under: (SessionId, FileLayout), piece: Piece) {
@@ -180,12 +204,21 @@ impl Files {
             Content::Zeros(_) => (WriteOp::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
         };
         // Without a slot by the deadline, the request fails at once.
-        let slots = if change.1.len() < BULK_BYTES { &self.small_flight_slots } else { &self.flight_slots };
-        let _slot = timeout_at(deadline, slots.acquire()).await;
+        let bytes = change.1.len() as u64;
+        let (slots, work) = if bytes < BULK_BYTES as u64 {
+            (&self.small_flight_slots, 1)
+        } else {
+            (&self.flight_slots, bytes)
+        };
+        let _slot = timeout_at(deadline, slots.permits.acquire()).await;
         add(&metrics.flights_now, 1);
         let result =
             self.rpc.change((session, is_wanted), (&layout, piece.key(inode.ino)), change, deadline).await;
         subtract(&metrics.flights_now, 1);
+        if result.is_ok() {
+            slots.note_completed(work);
+            self.window.common.note_completed(bytes);
+        }
         result
     }
 
@@ -207,7 +240,7 @@ impl Files {
         let (retry, limit) = (self.rpc.retry(), self.rpc.inline_limit());
         loop {
             let changed = inode.changed.notified();
-            match self.update(inode, |state| state.obstacle(barrier, limit)) {
+            match self.update_and_send(inode, |state| state.obstacle(barrier, limit)) {
                 None => return Ok(()),
                 Some(Obstacle::LostLease) => Box::pin(self.resume(inode)).await?,
                 Some(Obstacle::FitInline) => Box::pin(self.store_inline(inode)).await?,
@@ -256,7 +289,8 @@ impl Files {
 
     fn has_room_in_file(&self, state: &State, len: usize) -> bool {
         let taken = state.upkeep.window.bytes;
-        taken == 0 || taken + len as u64 <= self.rpc.config.file_window_bytes as u64
+        taken == 0
+            || taken + len as u64 <= self.window.common.factor() * self.rpc.config.file_window_bytes as u64
     }
 
     /// Reserves window space for a write, if any is free.

@@ -3,6 +3,7 @@
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::elastic::{BYTES_PER_SECOND, Elastic};
 use crate::error::Error;
 
 /// The smallest window, in bytes.
@@ -47,21 +48,23 @@ impl Share {
 /// The window of a client.
 #[derive(Debug)]
 pub(super) struct Window {
-    common: Semaphore,
+    /// All but the reserve.
+    pub(super) common: Elastic,
     reserve: Semaphore,
     bytes: usize,
 }
 
 impl Window {
-    pub(super) fn new(bytes: usize) -> Self {
+    pub(super) fn new(bytes: usize, max_growth: u16) -> Self {
         let bytes = bytes.max(MIN_BYTES);
         let reserve = bytes / RESERVE_DIVISOR;
-        Self { common: Semaphore::new(bytes - reserve), reserve: Semaphore::new(reserve), bytes }
+        let common = Elastic::new(bytes - reserve, BYTES_PER_SECOND, max_growth);
+        Self { common, reserve: Semaphore::new(reserve), bytes }
     }
 
     /// The free bytes outside the reserve.
     pub(super) fn available(&self) -> usize {
-        self.common.available_permits()
+        self.common.permits.available_permits()
     }
 
     /// Whether buffered data should be sent early to free space.
@@ -74,12 +77,12 @@ impl Window {
     }
 
     pub(super) fn try_take(&self, len: usize) -> Option<Room<'_>> {
-        Some(Room { permit: self.common.try_acquire_many(len as u32).ok()?, is_reserved: false })
+        Some(Room { permit: self.common.permits.try_acquire_many(len as u32).ok()?, is_reserved: false })
     }
 
     /// Waits for space, in the order of the calls.
     pub(super) async fn take(&self, len: usize) -> Result<Room<'_>, Error> {
-        let permit = self.common.acquire_many(len as u32).await.map_err(|_| Error::Stopping)?;
+        let permit = self.common.permits.acquire_many(len as u32).await.map_err(|_| Error::Stopping)?;
         Ok(Room { permit, is_reserved: false })
     }
 
@@ -89,6 +92,6 @@ impl Window {
         let reserved = freed.min(share.reserved);
         share.reserved -= reserved;
         self.reserve.add_permits(reserved as usize);
-        self.common.add_permits((freed - reserved) as usize);
+        self.common.release((freed - reserved) as usize);
     }
 }

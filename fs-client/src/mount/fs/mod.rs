@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Waker};
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -187,7 +186,7 @@ impl Adapter {
 
     /// Runs a request that may have to wait. A killed process does not wait for it.
     ///
-    /// It starts on this thread, and becomes a task only if it does wait. Waking a thread costs more than most requests.
+    /// It starts on this thread, and becomes a task only when its wait ends. Waking a thread costs more than most requests.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         reply: Reply,
@@ -195,10 +194,7 @@ impl Adapter {
     ) {
         let (reply, runtime) = (reply.later(&self.interrupts), self.client.runtime());
         let _context = runtime.enter();
-        let mut request = Box::pin(inherit(work(self.client.clone(), reply)));
-        if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-            runtime.spawn(request);
-        }
+        wire::eager::start(runtime, inherit(work(self.client.clone(), reply)));
     }
 
     /// Whether a change by this user may have to clear privileges that the kernel does not know of.

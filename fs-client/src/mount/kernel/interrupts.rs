@@ -11,7 +11,7 @@
 //!    (`a_recalled_wait_is_queued_unless_it_was_signalled`).
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -22,8 +22,10 @@ use crate::locked;
 
 /// The pause between two polls of the signalled processes.
 const PAUSE: Duration = Duration::from_millis(50);
-/// The limit on remembered interrupts for unknown requests. Most are for requests that were already answered.
-const MOST_EARLY: usize = 256;
+/// The number of parts of the table, each with its own lock.
+const SHARDS: usize = 32;
+/// The limit on each part's remembered interrupts for unknown requests. Most are for requests that were already answered.
+const MOST_EARLY: usize = 32;
 /// SIGKILL, as a set of signals.
 const KILL: u64 = 1 << 8;
 /// Signals that end no process by themselves: SIGCHLD, SIGCONT, SIGSTOP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG and SIGWINCH.
@@ -32,7 +34,7 @@ const HARMLESS: u64 = 1 << 16 | 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20 | 1 << 21 
 /// The waiting requests of a mount.
 #[derive(Debug, Default)]
 pub(in crate::mount) struct Interrupts {
-    state: Mutex<State>,
+    shards: [Mutex<State>; SHARDS],
     some: Notify,
 }
 
@@ -66,6 +68,16 @@ impl Waiting {
 }
 
 impl Interrupts {
+    /// The part of the table for a request. The kernel counts requests in steps of two.
+    fn shard(&self, unique: u64) -> MutexGuard<'_, State> {
+        locked(&self.shards[(unique / 2) as usize % SHARDS])
+    }
+
+    /// Locks the parts one after the other.
+    fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, State>> {
+        self.shards.iter().map(locked)
+    }
+
     /// Registers a waiting request. `cancel` is notified at any signal, for an operation that programs expect to be
     /// interruptible.
     pub(super) fn waits(
@@ -75,7 +87,7 @@ impl Interrupts {
         asked: Arc<PendingRequest>,
         cancel: Option<Arc<Notify>>,
     ) {
-        let mut state = locked(&self.state);
+        let mut state = self.shard(unique);
         let early = state.early.iter().position(|other| *other == unique);
         let signalled = early.and_then(|at| state.early.remove(at)).is_some();
         let waiting = state.waiting.entry(unique).or_insert(Waiting {
@@ -94,23 +106,24 @@ impl Interrupts {
 
     /// Lets a handover interrupt and repeat a waiting request.
     pub(super) fn may_repeat(&self, unique: u64, bytes: Vec<u8>) {
-        if let Some(waiting) = locked(&self.state).waiting.get_mut(&unique) {
+        if let Some(waiting) = self.shard(unique).waiting.get_mut(&unique) {
             waiting.repeatable = Some(bytes);
         }
     }
 
     /// Interrupts all requests that can be repeated.
     pub(super) fn recall(&self) {
-        for waiting in locked(&self.state).waiting.values_mut().filter(|waiting| waiting.repeatable.is_some())
-        {
-            waiting.is_recalled = true;
-            waiting.cancel.iter().for_each(|cancel| cancel.notify_one());
+        for mut shard in self.shards() {
+            for waiting in shard.waiting.values_mut().filter(|waiting| waiting.repeatable.is_some()) {
+                waiting.is_recalled = true;
+                waiting.cancel.iter().for_each(|cancel| cancel.notify_one());
+            }
         }
     }
 
     /// Rule 3. Returns whether it has queued and unregistered the request.
     pub(super) fn requeue_if_recalled(&self, unique: u64) -> bool {
-        let mut state = locked(&self.state);
+        let mut state = self.shard(unique);
         let is_recalled =
             state.waiting.get(&unique).is_some_and(|waiting| waiting.is_recalled && !waiting.signalled);
         if is_recalled
@@ -123,27 +136,27 @@ impl Interrupts {
 
     /// Whether a recalled request has yet to end.
     pub(super) fn has_recalled(&self) -> bool {
-        locked(&self.state).waiting.values().any(|waiting| waiting.is_recalled)
+        self.shards().any(|shard| shard.waiting.values().any(|waiting| waiting.is_recalled))
     }
 
     /// Whether no other request waits.
     pub(super) fn has_only(&self, unique: u64) -> bool {
-        locked(&self.state).waiting.keys().all(|other| *other == unique)
+        self.shards().all(|shard| shard.waiting.keys().all(|other| *other == unique))
     }
 
     /// The interrupts for unknown requests.
     pub(super) fn early(&self) -> Vec<u64> {
-        locked(&self.state).early.iter().copied().collect()
+        self.shards().flat_map(|shard| shard.early.clone()).collect()
     }
 
     /// Unregisters an answered request.
     pub(super) fn over(&self, unique: u64) {
-        locked(&self.state).waiting.remove(&unique);
+        self.shard(unique).waiting.remove(&unique);
     }
 
     /// The process that waits for a request was sent a signal.
     pub(super) fn signalled(&self, unique: u64) {
-        let mut state = locked(&self.state);
+        let mut state = self.shard(unique);
         match state.waiting.get_mut(&unique) {
             Some(waiting) => waiting.signal(),
             None => {
@@ -169,11 +182,11 @@ impl Interrupts {
 
     /// Polls once. Returns whether any signalled process still waits.
     fn answer_the_dying(&self) -> bool {
-        let signalled: Vec<(u32, Arc<PendingRequest>)> = {
-            let state = locked(&self.state);
-            let signalled = state.waiting.values().filter(|waiting| waiting.signalled);
-            signalled.map(|waiting| (waiting.pid, waiting.asked.clone())).collect()
-        };
+        let mut signalled: Vec<(u32, Arc<PendingRequest>)> = Vec::new();
+        for shard in self.shards() {
+            let of_shard = shard.waiting.values().filter(|waiting| waiting.signalled);
+            signalled.extend(of_shard.map(|waiting| (waiting.pid, waiting.asked.clone())));
+        }
         let mut left = false;
         for (pid, asked) in signalled {
             if is_dying(pid) {
@@ -289,21 +302,22 @@ mod tests {
     #[test]
     fn an_interruption_may_come_first() {
         let interrupts = Interrupts::default();
-        for unique in 0..=MOST_EARLY as u64 {
+        let last = (SHARDS * MOST_EARLY) as u64;
+        for unique in 0..=last {
             interrupts.signalled(unique * 2);
         }
         let (asked, _other) = asked();
-        for (unique, signalled) in [(0, false), (2, true), (2 * MOST_EARLY as u64, true), (1000, false)] {
+        for (unique, signalled) in [(0, false), (2, true), (2 * last, true), (4 * last, false)] {
             let cancel = Arc::new(Notify::new());
             interrupts.waits(unique, std::process::id(), asked.clone(), Some(cancel.clone()));
             assert_eq!(futures_are_ready(&cancel), signalled, "{unique}");
-            assert_eq!(locked(&interrupts.state).waiting[&unique].signalled, signalled, "{unique}");
+            assert_eq!(interrupts.shard(unique).waiting[&unique].signalled, signalled, "{unique}");
         }
         assert!(interrupts.answer_the_dying());
-        for unique in [0, 2, 2 * MOST_EARLY as u64, 1000] {
+        for unique in [0, 2, 2 * last, 4 * last] {
             interrupts.over(unique);
         }
         assert!(!interrupts.answer_the_dying());
-        assert!(locked(&interrupts.state).waiting.is_empty());
+        assert!(interrupts.shards().all(|shard| shard.waiting.is_empty()));
     }
 }

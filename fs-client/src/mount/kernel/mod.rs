@@ -18,6 +18,7 @@ mod pause;
 mod reply;
 mod request;
 mod serve;
+mod standby;
 
 pub(super) use abi::{
     OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, WATCH_FROM,

@@ -3,9 +3,11 @@
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Instant;
 
 use fuser::InitFlags;
 use rustix::io::Errno;
+use wire::net::BULK_BYTES;
 
 use super::abi;
 use super::attach::{Agreed, Connection};
@@ -15,6 +17,7 @@ use super::interrupts::Interrupts;
 use super::notifier::Notifier;
 use super::reply::Reply;
 use super::request::{Malformed, Operation, Request};
+use super::standby::Standby;
 
 /// Handles requests. The request threads call it, so it must not block.
 pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
@@ -105,33 +108,50 @@ impl Dispatcher {
     pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
         // The mutex only makes it `Sync`.
         let (dispatcher, done) = (Arc::new(self), Arc::new(std::sync::Mutex::new(OnDrop(Some(done)))));
-        let start = |device: &Arc<Device>| {
+        let standby = Arc::new(Standby::new());
+        let start = |(number, device): (usize, &Arc<Device>)| {
+            let standby = standby.clone();
             let (dispatcher, device, done) = (dispatcher.clone(), device.clone(), done.clone());
             device.gate.add_reader();
             std::thread::Builder::new().name("mount".to_owned()).spawn(move || {
                 let (_done, _counted) = (done, OnDrop(Some(|| device.gate.remove_reader())));
-                if let Err(error) = dispatcher.listen(&device) {
+                let _others = OnDrop(Some(|| standby.end()));
+                if let Err(error) = dispatcher.listen(&device, (&standby, number)) {
                     tracing::warn!(%error, "serving the mount ended with an error");
                 }
             })
         };
-        let threads = dispatcher.devices.iter().map(start).collect::<io::Result<_>>()?;
+        let threads = dispatcher.devices.iter().enumerate().map(start).collect::<io::Result<_>>()?;
         Ok(Server { dispatcher, threads })
     }
 
     /// Reads requests until the mount ends.
-    fn listen(&self, device: &Arc<Device>) -> io::Result<()> {
+    fn listen(&self, device: &Arc<Device>, (standby, number): (&Standby, usize)) -> io::Result<()> {
         let mut buffer = vec![0; self.max_write as usize + abi::MOST_ARGUMENTS];
         loop {
+            if standby.is_surplus(number, Instant::now) {
+                device.gate.remove_reader();
+                standby.stand_by();
+                device.gate.add_reader();
+            }
             device.gate.park_if_asked();
-            match device.read(&mut buffer)? {
+            match standby.wait_in(|| device.read(&mut buffer))? {
                 Received::Request(len) => {
+                    standby.took_request(self.is_bulk(&buffer[..len]));
                     let is_holding = device.gate.is_holding();
                     self.dispatch(device, &buffer[..len], *is_holding);
                 }
                 Received::Nothing => {}
                 Received::End => return Ok(()),
             }
+        }
+    }
+
+    /// Whether a request or its reply carries much data.
+    fn is_bulk(&self, bytes: &[u8]) -> bool {
+        match Request::parse(bytes, self.agreed.flags) {
+            Ok(Request { operation: Operation::Read { size, .. }, .. }) => size as usize >= BULK_BYTES,
+            _ => bytes.len() >= BULK_BYTES,
         }
     }
 

@@ -220,7 +220,7 @@ impl Client {
             return;
         }
         let (moment, mut ahead) = (plan.file, locked(&file.readahead));
-        let most = self.rpc().config.readahead_handle_bytes;
+        let most = self.rpc().config.readahead_handle_bytes * self.files.readahead_window.factor();
         let pieces = ahead.note(plan.range.start, plan.range.end - plan.range.start, moment.size, most);
         if !moment.is_settled {
             return ahead.clear();
@@ -233,7 +233,8 @@ impl Client {
             {
                 continue;
             }
-            let room = self.files.readahead_window.clone().try_acquire_many_owned(PIECE_BYTES as u32).ok();
+            let room =
+                self.files.readahead_window.permits.clone().try_acquire_many_owned(PIECE_BYTES as u32).ok();
             if room.is_none() && number >= granted {
                 return;
             }
@@ -241,10 +242,13 @@ impl Client {
             let (done, outcome) = watch::channel::<Outcome>(None);
             ahead.slots.insert(number, Slot::new(outcome, moment.version, len, room));
             add(&self.rpc().metrics.readahead_pieces, 1);
-            let (rpc, ino) = (self.rpc().clone(), file.ino());
+            let (files, ino) = (self.files.clone(), file.ino());
             self.runtime().spawn(async move {
                 tokio::select! {
-                    read = rpc.read_piece(ino, &moment.layout, piece) => drop(done.send_replace(Some(read))),
+                    read = files.rpc.read_piece(ino, &moment.layout, piece) => {
+                        files.readahead_window.note_completed(read.as_ref().map_or(0, Bytes::len) as u64);
+                        done.send_replace(Some(read));
+                    }
                     // The reader has gone elsewhere.
                     () = done.closed() => {}
                 }

@@ -1,0 +1,151 @@
+//! Decides how many threads read the kernel's requests. The others stand by.
+//!
+//! The kernel has one queue, and wakes its readers in turn. With too few, a request for a name waits until a reader has
+//! copied a stream's data. With too many, each request of a single program runs on a cold core.
+//!
+//! 1. A reader that takes a request calls another one if too few are left waiting for the kernel
+//!    (`reader_is_called_when_too_few_are_left`).
+//! 2. All but the first two stand by again when no reader has been lacking for a while (the same test).
+//! 3. No reader stands by after the mount has ended (`end_releases_all_readers`).
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::locked;
+
+/// The readers that never stand by.
+const LASTING: usize = 2;
+/// The readers that should be left waiting when one takes a bulk transfer. The kernel gives a stream's requests to several
+/// at once, and a reader counts as waiting until it has copied its request.
+const SPARE_BESIDE_BULK: usize = 16;
+/// A reader stands by when none has been lacking for this long.
+const LINGER: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+struct Calls {
+    /// The calls that no reader has followed yet.
+    open: usize,
+    has_ended: bool,
+}
+
+/// The readers of one connection.
+#[derive(Debug)]
+pub(super) struct Standby {
+    /// The readers that wait for the kernel.
+    waiting: AtomicUsize,
+    /// The readers that stand by and have not been called. It changes only while `calls` is locked.
+    uncalled: AtomicUsize,
+    created: Instant,
+    /// Until when all readers are needed, in milliseconds since `created`.
+    needed_until_ms: AtomicU64,
+    calls: Mutex<Calls>,
+    called: Condvar,
+}
+
+impl Standby {
+    pub(super) fn new() -> Standby {
+        let (waiting, uncalled, needed_until_ms, calls, called) = Default::default();
+        Standby { waiting, uncalled, created: Instant::now(), needed_until_ms, calls, called }
+    }
+
+    fn ms_at(&self, time: Instant) -> u64 {
+        time.saturating_duration_since(self.created).as_millis() as u64
+    }
+
+    /// Counts the caller as waiting while `read` runs.
+    pub(super) fn wait_in<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let result = read();
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
+    /// Rule 1.
+    pub(super) fn took_request(&self, is_bulk: bool) {
+        if self.waiting.load(Ordering::Relaxed) >= if is_bulk { SPARE_BESIDE_BULK } else { 1 } {
+            return;
+        }
+        self.needed_until_ms.store(self.ms_at(Instant::now() + LINGER), Ordering::Relaxed);
+        if self.uncalled.load(Ordering::Relaxed) > 0 {
+            let mut calls = locked(&self.calls);
+            if self.uncalled.load(Ordering::Relaxed) > 0 {
+                self.uncalled.fetch_sub(1, Ordering::Relaxed);
+                calls.open += 1;
+                self.called.notify_one();
+            }
+        }
+    }
+
+    /// Whether the reader with this number should stand by.
+    pub(super) fn is_surplus(&self, reader: usize, now: impl FnOnce() -> Instant) -> bool {
+        reader >= LASTING && self.ms_at(now()) >= self.needed_until_ms.load(Ordering::Relaxed)
+    }
+
+    /// Blocks until the reader is called, or the mount has ended.
+    pub(super) fn stand_by(&self) {
+        let calls = locked(&self.calls);
+        self.uncalled.fetch_add(1, Ordering::Relaxed);
+        let calls = self.called.wait_while(calls, |calls| calls.open == 0 && !calls.has_ended);
+        let mut calls = calls.unwrap_or_else(PoisonError::into_inner);
+        calls.open = calls.open.saturating_sub(1);
+    }
+
+    /// Rule 3.
+    pub(super) fn end(&self) {
+        locked(&self.calls).has_ended = true;
+        self.called.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn until_standing_by(standby: &Standby, readers: usize) {
+        while standby.uncalled.load(Ordering::Relaxed) < readers {
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn reader_is_called_when_too_few_are_left() {
+        for (waiting, is_bulk, is_called) in
+            [(1, false, false), (0, false, true), (1, true, true), (SPARE_BESIDE_BULK, true, false)]
+        {
+            let (standby, before) = (Standby::new(), Instant::now());
+            standby.waiting.store(waiting, Ordering::Relaxed);
+            let left = std::thread::scope(|scope| {
+                scope.spawn(|| standby.stand_by());
+                until_standing_by(&standby, 1);
+                standby.took_request(is_bulk);
+                let left = standby.uncalled.load(Ordering::Relaxed);
+                if left > 0 {
+                    standby.end();
+                }
+                left
+            });
+            assert_eq!(left == 0, is_called, "{waiting} waiting, bulk: {is_bulk}");
+            assert_eq!(standby.is_surplus(LASTING, || before), !is_called);
+            let later = || Instant::now() + LINGER;
+            assert!(standby.is_surplus(LASTING, later) && !standby.is_surplus(LASTING - 1, later));
+        }
+    }
+
+    #[test]
+    fn end_releases_all_readers() {
+        let (standby, released) = (Standby::new(), AtomicUsize::new(0));
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| {
+                    standby.stand_by();
+                    standby.stand_by();
+                    released.fetch_add(1, Ordering::Relaxed);
+                });
+            }
+            until_standing_by(&standby, 3);
+            standby.end();
+        });
+        assert_eq!(released.into_inner(), 3);
+    }
+}
