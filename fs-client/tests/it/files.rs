@@ -695,3 +695,23 @@ async fn a_small_write_passes_a_full_window() {
         () = small_write => {}
     }
 }
+
+/// The bricks take a second for a write, and the clock is paused.
+#[tokio::test(start_paused = true)]
+async fn a_direct_write_waits_for_the_bricks_unless_it_may_be_buffered() {
+    for buffers_direct_writes in [false, true] {
+        let cluster = Cluster::start().await;
+        let config = ClientConfig { buffers_direct_writes, kept_bytes: 0, ..cluster.config() };
+        let (client, other) = (cluster.client_with(config).await, cluster.client().await);
+        let file =
+            client.create_path(b"f", 0o600, OpenOptions { direct: true, ..read_write() }).await.unwrap();
+        let (slow, begun) = (Duration::from_secs(1), tokio::time::Instant::now());
+        cluster.world.fault(move |_, request| {
+            matches!(request, BrickRequest::Write { .. }).then_some(Fault::Slow(slow))
+        });
+        client.write_at(&file, 0, b"direct").await.unwrap();
+        assert_eq!(begun.elapsed() < slow, buffers_direct_writes);
+        assert_eq!(client.read_at(&file, 0, 9).await.unwrap(), "direct");
+        assert_eq!(crate::operations::text(&other, file.ino()).await, "direct");
+    }
+}

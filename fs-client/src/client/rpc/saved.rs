@@ -109,6 +109,7 @@ impl Rpc {
             members: _,
             leaderless: _,
             grants: _,
+            has_grants: _,
             batches: _,
             writing: _,
             reading: _,
