@@ -21,6 +21,7 @@
 pub mod bare;
 pub mod browser;
 pub mod cluster;
+pub mod crowd;
 pub mod disks;
 pub mod figure;
 pub mod fleet;

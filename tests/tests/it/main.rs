@@ -33,6 +33,7 @@ mod hosts_faults;
 mod hosts_guard;
 mod hosts_handover;
 mod hosts_hostile;
+mod hosts_idle;
 mod hosts_leases;
 mod hosts_linearizable;
 mod hosts_links;

@@ -1,7 +1,10 @@
-//! `./dev bench growth`: how `check` and the starts of a brick and a namespace server grow with the files.
+//! `./dev bench growth`: how `check` and the starts of a brick and a namespace server grow with the files, and how the
+//! servers' work grows with the [`hosts`].
 //!
-//! The cluster has one namespace server and one brick. Each file has one block on the brick, and each directory has
+//! The cluster for the files has one namespace server and one brick. Each file has one block on the brick, and each directory has
 //! 1,000 files.
+
+mod hosts;
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -11,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::{HostCluster, Run, Shape};
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 
 const FILES_A_DIRECTORY: u64 = 1000;
 const WRITERS: u64 = 8;
@@ -23,6 +26,21 @@ struct Options {
     /// The numbers of files at which to measure, in thousands
     #[arg(long, value_delimiter = ',', default_value = "100,1000")]
     thousands: Vec<u64>,
+    /// The numbers of hosts at which to measure, up to 190
+    #[arg(long, value_delimiter = ',', default_value = "10,100")]
+    hosts: Vec<usize>,
+    /// How long to measure the idle hosts, in seconds; they write their histories once in 120 s
+    #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..))]
+    idle_seconds: u64,
+    /// Measure only one of the two
+    #[arg(long)]
+    only: Option<Part>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    Files,
+    Hosts,
 }
 
 fn fill(mount: &Path, directories: std::ops::Range<u64>) -> Result<()> {
@@ -59,10 +77,20 @@ fn memory(process: &Process, field: &str) -> Result<f64> {
 
 fn main() -> Result<()> {
     let options = Options::parse();
+    if options.only != Some(Part::Hosts) {
+        measure_files(&options.thousands)?;
+    }
+    if options.only != Some(Part::Files) {
+        hosts::run(&options.hosts, Duration::from_secs(options.idle_seconds))?;
+    }
+    Ok(())
+}
+
+fn measure_files(steps: &[u64]) -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 1, replicas: 1 })?;
     println!("    files  server start  brick start    check  server memory  growth in check");
     let mut filled = 0;
-    for thousands in options.thousands {
+    for &thousands in steps {
         cluster.start_mount()?;
         fill(cluster.mountpoint(), filled..thousands)?;
         filled = thousands.max(filled);

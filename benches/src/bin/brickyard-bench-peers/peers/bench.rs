@@ -122,3 +122,9 @@ pub fn output_of(command: &mut Command) -> Result<String> {
     ensure!(output.status.success(), "{command:?} ended with {}:\n{stdout}{stderr}", output.status);
     Ok(stdout.into_owned())
 }
+
+/// The median of at least one duration, in milliseconds.
+pub fn median_ms(mut samples: Vec<Duration>) -> f64 {
+    samples.sort_unstable();
+    samples[samples.len() / 2].as_secs_f64() * 1e3
+}

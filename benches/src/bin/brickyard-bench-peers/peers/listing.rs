@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::bench::{Bench, output_of, sync_dir};
+use super::bench::{Bench, median_ms, output_of, sync_dir};
 use super::content::{self, PAGE_BYTES};
 use super::load::Load;
 
@@ -83,9 +83,4 @@ fn sample<T>(duration: Duration, mut take: impl FnMut(u64) -> Result<T>) -> Resu
         std::thread::sleep(PAUSE);
     }
     Ok(samples)
-}
-
-fn median_ms(mut samples: Vec<Duration>) -> f64 {
-    samples.sort_unstable();
-    samples[samples.len() / 2].as_secs_f64() * 1e3
 }

@@ -1,9 +1,9 @@
-//! The same workloads on Brickyard, MooseFS and GlusterFS, one system after the other.
+//! The same workloads on Brickyard, MooseFS, GlusterFS and the local disk, one system after the other.
 //!
 //! | Part | Modules |
 //! |---|---|
-//! | Systems | [`system`] has the trait. [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
-//! | Workloads | [`tree`], [`listing`], [`names`], [`small_io`], [`streams`] and [`stall`] are the groups. [`scale`] has their sizes. |
+//! | Systems | [`system`] has the trait. [`local`], [`brickyard`], [`moosefs`] and [`glusterfs`] implement it, the last two with [`peer_cluster`]. |
+//! | Workloads | [`tree`], [`commands`], [`listing`], [`names`], [`small_io`], [`streams`] and [`stall`] are the groups. [`scale`] has their sizes. |
 //! | Test data | [`content`], [`source_tree`] and [`load`] |
 //! | Measurement | [`mod@bench`] times a step, [`counters`] counts its cost, and [`rows`] defines the rows. |
 //! | Output | [`results`], [`report`] and [`chart`] |
@@ -16,11 +16,13 @@
 mod bench;
 mod brickyard;
 mod chart;
+mod commands;
 mod content;
 mod counters;
 mod glusterfs;
 mod listing;
 mod load;
+mod local;
 mod moosefs;
 mod names;
 mod options;
@@ -81,7 +83,8 @@ fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
     let mut system = kind.start()?;
     let version = system.version()?;
     println!("\n{} {version}", kind.name());
-    for group in options.groups() {
+    // The local disk has no host that could be partitioned.
+    for group in options.groups().into_iter().filter(|group| (kind, *group) != (Kind::Local, Group::Stall)) {
         let mut bench = Bench::new(system.as_mut(), options.scale());
         with_deadline(group, || run_group(group, &mut bench)).with_context(|| format!("group {group:?}"))?;
         results.merge(kind, &version, bench.into_figures());
@@ -95,6 +98,7 @@ fn measure(kind: Kind, options: &Options, results: &mut Results) -> Result<()> {
 fn run_group(group: Group, bench: &mut Bench) -> Result<()> {
     match group {
         Group::Tree => tree::run(bench),
+        Group::Commands => commands::run(bench),
         Group::Names => names::run(bench),
         Group::SmallIo => small_io::run(bench),
         Group::Streams => streams::run(bench),

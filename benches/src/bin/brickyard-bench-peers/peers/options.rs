@@ -7,10 +7,10 @@ use clap::{Parser, ValueEnum};
 use super::scale::Scale;
 use super::system::Kind;
 
-/// Runs the same workloads on Brickyard, MooseFS and GlusterFS, and compares the results.
+/// Runs the same workloads on Brickyard, MooseFS, GlusterFS and the local disk, and compares the results.
 ///
-/// BRICKYARD_BIN names the Brickyard binary. BRICKYARD_MOUNT_OPTIONS adds options to its mounts. The clusters keep their
-/// data in TMPDIR, or in /var/tmp.
+/// BRICKYARD_BIN names the Brickyard binary. BRICKYARD_MOUNT_OPTIONS adds options to its mounts. BRICKYARD_PYTHON names a
+/// Python environment with NumPy. The clusters keep their data in TMPDIR, or in /var/tmp.
 #[derive(Debug, Parser)]
 #[command(name = "brickyard-bench-peers")]
 pub struct Options {
@@ -51,6 +51,8 @@ pub struct Options {
 pub enum Group {
     /// Unpack, stat, read and remove a source tree
     Tree,
+    /// `import numpy`, `git status`, `make` and `stat`, with cold and with warm caches
+    Commands,
     /// Create, stat, read, rename and remove small files and directories
     Names,
     /// Random reads and writes of 4 KiB

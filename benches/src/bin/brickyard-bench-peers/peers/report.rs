@@ -10,7 +10,7 @@ use super::results::{Figure, Results};
 use super::rows::{ROWS, Row, Unit};
 use super::source_tree::SourceTree;
 use super::system::Kind;
-use super::{chart, listing, load};
+use super::{chart, commands, listing, load};
 
 const PAGE: &str = "performance.md";
 const CHART: &str = "pictures/peers.svg";
@@ -19,10 +19,12 @@ const END: &str = "<!-- peers: end -->";
 /// The cell for a figure that was not measured.
 const MISSING: &str = "-";
 /// The rows whose costs the page shows. The results file has the costs of all rows.
-const COST_ROWS: [&str; 10] = [
+const COST_ROWS: [&str; 12] = [
     "tree-unpack",
     "tree-read",
     "tree-remove",
+    "import-warm",
+    "git-warm",
     "list-idle",
     "create-1",
     "stat-1",
@@ -57,10 +59,27 @@ pub fn comparison(results: &Results) -> String {
     let lines = measured.map(|row| {
         let values = Kind::ALL.map(|kind| cell(results.figure(kind, row).map(|figure| figure.value)));
         let (label, unit, ratio) = (row.label, row.unit.symbol(), cell(results.ratio(row)));
-        format!("| {label}, {unit} | {} | {ratio} |\n", values.join(" | "))
+        let ratio = if is_lost(results, row) { format!("**{ratio}**") } else { ratio };
+        let lead = cell(results.lead_of_local_disk(row));
+        format!("| {label}, {unit} | {} | {ratio} | {lead} |\n", values.join(" | "))
     });
     let names = Kind::ALL.map(Kind::name).join(" | ");
-    format!("| workload | {names} | ratio |\n|---|--:|--:|--:|--:|\n{}", lines.collect::<String>())
+    let head = format!("| workload | {names} | ratio | lead of the disk |\n|---|--:|--:|--:|--:|--:|--:|\n");
+    head + &lines.collect::<String>()
+}
+
+fn is_lost(results: &Results, row: &Row) -> bool {
+    results.ratio(row).is_some_and(|ratio| ratio < 1.0)
+}
+
+/// The sentence that names each row in which a peer is better.
+fn losses(results: &Results) -> String {
+    let compared = ROWS.iter().filter(|row| results.ratio(row).is_some()).count();
+    let lost: Vec<&str> = ROWS.iter().filter(|row| is_lost(results, row)).map(|row| row.label).collect();
+    match lost.len() {
+        0 => format!("Brickyard loses none of the {compared} rows."),
+        count => format!("Brickyard loses {count} of the {compared} rows: {}.", lost.join("; ")),
+    }
 }
 
 /// Fails unless the page in `docs` has the markers, so that a long run does not end with that error.
@@ -99,10 +118,13 @@ fn section(results: &Results) -> String {
     let tree = SourceTree::new(results.scale.tree_files);
     format!(
         "Versions: {versions}. Machine: {machine}.\n\n\
-         The ratio says how many times better Brickyard is than the better peer. Below 1, Brickyard loses. \
-         The tree has {files} files and {megabytes:.0} MB.\n\
+         The ratio says how many times better Brickyard is than the better peer. Below 1, Brickyard loses, and the ratio is bold.\n\
+         The last column says how many times better the local disk is, which has one copy and no network.\n\
+         The tree has {files} files and {megabytes:.0} MB. `git` and `make` work on {sources} sources. \
+         A \"user\" does not own the files; other rows run as root.\n\
          `ls -l` lists {listed} files. The load is {streams} streams. Latencies are medians. \
          Links carry 1 Gbit/s unless a row says unlimited.\n\n\
+         {losses}\n\n\
          ![Brickyard's ratio to the better peer, by workload]({CHART})\n\n\
          {comparison}\n\
          Costs are per operation, per file for the tree, and per GB for streams. \
@@ -113,6 +135,8 @@ fn section(results: &Results) -> String {
         machine = results.machine,
         files = tree.files.len(),
         megabytes = tree.bytes() as f64 / 1e6,
+        sources = commands::sources(results.scale).files.len(),
+        losses = losses(results),
         listed = listing::FILES,
         streams = load::STREAMS,
         comparison = comparison(results),
@@ -170,10 +194,12 @@ mod tests {
     /// The table shows a row that Brickyard loses, marks what was not measured, and omits rows without any figure.
     #[test]
     fn a_lost_row_is_reported() {
-        let table =
-            comparison(&Results::example(&[(Brickyard, "mkdir-1", 500.0), (MooseFs, "mkdir-1", 2000.0)]));
+        let figures = [(Brickyard, 500.0), (MooseFs, 2000.0), (Kind::Local, 4000.0)];
+        let results = Results::example(&figures.map(|(kind, value)| (kind, "mkdir-1", value)));
+        let table = comparison(&results);
         let rows: Vec<&str> = table.lines().skip(2).collect();
-        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 0.25 |"]);
+        assert_eq!(rows, ["| mkdir, 1/s | 500 | 2000 | - | 4000 | **0.25** | 8.00 |"]);
+        assert_eq!(losses(&results), "Brickyard loses 1 of the 1 rows: mkdir.");
     }
 
     /// The text outside the markers stays, and the markers stay for the next run.
@@ -193,7 +219,7 @@ mod tests {
         }
     }
 
-    /// The generated part stays under 5 KB when every cell has a wide number.
+    /// The generated part stays under 8 KB when every cell has a wide number.
     #[test]
     fn a_complete_section_is_small() -> Result<()> {
         let wide = 12_345.0;
@@ -210,7 +236,7 @@ mod tests {
         for kind in Kind::ALL {
             results.merge(kind, "10.0.100", ROWS.iter().map(|row| (row.id.to_owned(), figure)).collect());
         }
-        assert!(section(&results).len() < 5000, "{}", section(&results).len());
+        assert!(section(&results).len() < 8000, "{}", section(&results).len());
         COST_ROWS.iter().try_for_each(|id| find(id).map(drop))
     }
 }

@@ -95,6 +95,11 @@ impl Results {
         let peers = [Kind::MooseFs, Kind::GlusterFs].into_iter().filter_map(|peer| self.figure(peer, row));
         peers.map(|theirs| row.unit.ratio(ours, theirs.value)).min_by(f64::total_cmp)
     }
+
+    /// How many times better the local disk is than Brickyard.
+    pub fn lead_of_local_disk(&self, row: &Row) -> Option<f64> {
+        Some(row.unit.ratio(self.figure(Kind::Local, row)?.value, self.figure(Kind::Brickyard, row)?.value))
+    }
 }
 
 fn describe_machine() -> Result<String> {

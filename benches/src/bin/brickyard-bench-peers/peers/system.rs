@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::brickyard::Brickyard;
 use super::glusterfs::GlusterFs;
+use super::local::LocalDisk;
 use super::moosefs::MooseFs;
 
 /// Hosts that store file data.
@@ -28,11 +29,13 @@ pub enum Kind {
     Brickyard,
     MooseFs,
     GlusterFs,
+    /// The disk that the others keep their data on. It is a reference, and no peer.
+    Local,
 }
 
 impl Kind {
     /// All systems, in the order of the report's columns.
-    pub const ALL: [Kind; 3] = [Kind::Brickyard, Kind::MooseFs, Kind::GlusterFs];
+    pub const ALL: [Kind; 4] = [Kind::Brickyard, Kind::MooseFs, Kind::GlusterFs, Kind::Local];
 
     /// The name in reports.
     pub fn name(self) -> &'static str {
@@ -40,6 +43,7 @@ impl Kind {
             Kind::Brickyard => "Brickyard",
             Kind::MooseFs => "MooseFS",
             Kind::GlusterFs => "GlusterFS",
+            Kind::Local => "local disk",
         }
     }
 
@@ -49,6 +53,7 @@ impl Kind {
             Kind::Brickyard => Box::new(Brickyard::start()?),
             Kind::MooseFs => Box::new(MooseFs::start()?),
             Kind::GlusterFs => Box::new(GlusterFs::start()?),
+            Kind::Local => Box::new(LocalDisk::start()?),
         };
         system.set_links(Links::Gigabit)?;
         Ok(system)

@@ -1,0 +1,32 @@
+//! What a host costs the servers while nothing happens.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use brickyard_tests::Shape;
+use brickyard_tests::crowd::Crowd;
+
+/// The long polls have grown to their full length after this time.
+const SETTLE: Duration = Duration::from_secs(17);
+const WINDOW: Duration = Duration::from_secs(20);
+
+/// The bounds are rates, so a slow machine does not break them. The count includes what the brick and the servers ask each
+/// other for the list of servers and the time, which is about one request a second.
+#[test]
+fn an_idle_host_causes_few_requests_and_log_entries() -> Result<()> {
+    let mut crowd = Crowd::start(Shape { bricks: 1, replicas: 1 })?;
+    crowd.add_host()?;
+    // The master's cost does not depend on the hosts, and would hide that of one.
+    crowd.master.stop()?;
+    crowd.storage.mount.stop()?;
+    std::thread::sleep(SETTLE);
+    let cost = crowd.cost_of(|| {
+        std::thread::sleep(WINDOW);
+        Ok(())
+    })?;
+    eprintln!("{cost:?}");
+    ensure!(cost.entries >= 1.0, "the agent has sent no heartbeat: {cost:?}");
+    ensure!(cost.requests / cost.seconds < 3.0, "too many requests: {cost:?}");
+    ensure!(cost.entries / cost.seconds < 0.4, "too many log entries: {cost:?}");
+    crowd.finish()
+}
