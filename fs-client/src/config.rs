@@ -132,11 +132,13 @@ pub struct MountConfig {
     pub no_exec: bool,
     /// A write is durable when it returns, as if every file were opened with `O_SYNC`. Default false.
     pub sync: bool,
-    /// A metadata operation is durable when it returns. `sync`, [`SessionClass::Ha`] and [`Sharing::Sole`] imply this.
+    /// A metadata operation is durable when it returns. `sync` and [`SessionClass::Ha`] imply this.
     /// Otherwise the mount takes delegations of directories that no other machine uses, and changes them without
     /// waiting for the namespace. A machine that crashes may then lose its last operations, unless `fsync` followed
     /// them. Default false.
     pub dir_sync: bool,
+    /// Whether a mount with [`Sharing::Sole`] follows `dir_sync`. Otherwise it acts as if that were set. Default false.
+    pub delegates_when_sole: bool,
     /// Symbolic links on the mount are not followed. Linux before 5.10 ignores this. Default false.
     pub no_symlink_follow: bool,
     /// A directory with entries may be mounted over. Default false.
@@ -156,8 +158,8 @@ pub struct MountConfig {
 
 impl MountConfig {
     /// See [`MountConfig::dir_sync`].
-    pub(crate) fn takes_delegations(&self) -> bool {
-        !self.dir_sync && !self.sync
+    pub(crate) fn takes_delegations(&self, sharing: Sharing) -> bool {
+        !self.dir_sync && !self.sync && (sharing == Sharing::Shared || self.delegates_when_sole)
     }
 }
 
@@ -176,6 +178,7 @@ impl Default for MountConfig {
             no_exec: false,
             sync: false,
             dir_sync: false,
+            delegates_when_sole: false,
             no_symlink_follow: false,
             allow_non_empty: false,
             threads: cores + 8,

@@ -154,6 +154,7 @@ mod tests {
             dashboard_passwords: None,
             no_dashboard: false,
             shared: false,
+            no_dirsync: false,
             replace: Vec::new(),
         };
         let error = check_addresses(&options, 2).unwrap_err().to_string();

@@ -146,7 +146,11 @@ impl Storage {
                 .context("cannot open a session with the namespace")?;
             starting.client = Some(client.clone());
             give_root_directory_to_user(&client).await.context("cannot take over the root directory")?;
-            let mount_config = MountConfig { stop_timeout: UNMOUNT_LIMIT, ..MountConfig::default() };
+            let mount_config = MountConfig {
+                stop_timeout: UNMOUNT_LIMIT,
+                delegates_when_sole: options.no_dirsync,
+                ..MountConfig::default()
+            };
             let mount = Mount::start(client.clone(), &options.mount, mount_config).await?;
             anyhow::Ok((client, mount))
         }

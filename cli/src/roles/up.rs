@@ -63,4 +63,8 @@ pub struct UpOptions {
     /// kernel may cache directory entries and data
     #[arg(long)]
     pub shared: bool,
+    /// Let creates, renames and removals return before they are durable, as they do with --shared; this is several times
+    /// faster, and a crash can lose the last of them unless fsync has followed
+    #[arg(long)]
+    pub no_dirsync: bool,
 }

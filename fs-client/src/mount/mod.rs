@@ -126,11 +126,8 @@ impl Mount {
         let allow_non_empty = config.allow_non_empty;
         let checked = blocking(mountpoint, move || check::prepare(&wanted, allow_non_empty)).await??;
         let (done, ended) = watch::channel(false);
-        let adapter = Arc::new(fs::Adapter::new(
-            client.clone(),
-            root,
-            config.takes_delegations() && client.sharing() == crate::Sharing::Shared,
-        ));
+        let takes_delegations = config.takes_delegations(client.sharing());
+        let adapter = Arc::new(fs::Adapter::new(client, root, takes_delegations));
         let (path, handler) = (checked.clone(), adapter.clone());
         let (stop_timeout, readahead) = (config.stop_timeout, config.kernel_readahead_kib);
         let (point, server) =

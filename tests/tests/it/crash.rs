@@ -156,6 +156,70 @@ fn copied_files_are_whole_or_visibly_short() -> Result<()> {
     cluster.finish()
 }
 
+/// With `--no-dirsync` a crash loses only the last operations: the files that are left are the first ones, and they include
+/// every one before the last `fsync`. Each is whole or visibly short.
+#[test]
+fn without_dirsync_a_crash_loses_only_the_last_operations() -> Result<()> {
+    const WRITERS: u64 = 2;
+    const LENGTH: usize = 6000;
+    let past = std::time::UNIX_EPOCH + Duration::from_secs(1_000_000);
+    let mut rng = Rng::new(seed::of_this_run()?);
+    let options = Options { bricks: Some(2), more: vec!["--no-dirsync".into()], ..Options::default() };
+    let mut cluster = Cluster::start(options)?;
+    for round in 0..setting("BRICKYARD_CRASH_ROUNDS", 3)? {
+        let root = cluster.dir(&format!("round{round}"))?;
+        let path = |writer: u64, number: u64| root.join(format!("{writer}/{}/{number}", number / 20));
+        // For each writer: the files before the last one that it has synced.
+        let (synced, made) = ([const { AtomicU64::new(0) }; WRITERS as usize], AtomicU64::new(0));
+        let unpack = |writer: u64| -> Result<()> {
+            for number in 0.. {
+                let path = path(writer, number);
+                std::fs::create_dir_all(path.parent().context("no parent")?)?;
+                let file = File::create_new(&path)?;
+                file.write_all_at(&seed::bytes(number, 0, LENGTH), 0)?;
+                file.set_modified(past)?;
+                if number % 50 == 49 {
+                    file.sync_all()?;
+                    synced[writer as usize].store(number + 1, Ordering::SeqCst);
+                }
+                made.fetch_add(1, Ordering::SeqCst);
+            }
+            Ok(())
+        };
+        let enough = rng.between(120, 400);
+        std::thread::scope(|scope| {
+            let writers: Vec<_> = (0..WRITERS).map(|writer| scope.spawn(move || unpack(writer))).collect();
+            let waited =
+                wait::until_true("enough files", RECLAIM_LIMIT, || Ok(made.load(Ordering::SeqCst) >= enough));
+            let is_early = writers.iter().any(|writer| writer.is_finished());
+            cluster.kill9()?;
+            let ends: Vec<_> = writers.into_iter().map(|writer| writer.join().ok()).collect();
+            ensure!(!is_early, "a call failed before the crash: {ends:?}");
+            waited
+        })?;
+        cluster.up()?;
+        for (writer, synced) in (0..).zip(synced.map(AtomicU64::into_inner)) {
+            let left = (0..).take_while(|number| path(writer, *number).exists()).count() as u64;
+            ensure!(left >= synced, "writer {writer} had synced file {synced}, and {left} are left");
+            let later = (left..=made.load(Ordering::SeqCst)).find(|number| path(writer, *number).exists());
+            ensure!(later.is_none(), "file {left} of writer {writer} is lost, and {later:?} is not");
+            for number in 0..left {
+                let content = std::fs::read(path(writer, number))?;
+                ensure!(
+                    seed::bytes(number, 0, LENGTH).starts_with(&content),
+                    "file {number} has wrong bytes"
+                );
+                let has_mtime = std::fs::metadata(path(writer, number))?.modified()? == past;
+                let is_synced = number < synced && number % 50 == 49;
+                ensure!(!is_synced || has_mtime, "file {number} was synced, and lacks its mtime");
+                ensure!(!has_mtime || content.len() == LENGTH, "file {number} has its mtime and is short");
+            }
+        }
+        cluster.check()?;
+    }
+    cluster.finish()
+}
+
 /// Every other call that promises durability keeps its promise too: O_DSYNC, O_SYNC, msync, and
 /// fsync through another handle than the writing one.
 #[test]

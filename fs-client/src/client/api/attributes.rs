@@ -155,7 +155,7 @@ impl Client {
     /// As [`Client::lookup`].
     pub async fn setattr_behind(&self, ino: Ino, changes: AttrChanges) -> Result<Attr, Error> {
         self.rpc().may_change()?;
-        let inode = self.files.table.get(ino).filter(|_| can_wait(&changes));
+        let inode = self.files.table.get(ino).filter(|_| can_wait(&changes) && !self.namespace().is_own(ino));
         match inode.filter(|inode| inode.state().writers > 0) {
             Some(inode) if self.defer(&inode, None, &changes)? => Ok(inode.state().view()),
             _ => self.setattr(ino, changes).await,

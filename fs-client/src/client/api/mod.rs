@@ -131,6 +131,8 @@ impl Client {
     /// From now on the client caches under read leases, and perhaps asks for directory delegations.
     pub(crate) fn take_leases(&self, takes_delegations: bool) {
         self.namespace().take_read_leases();
+        // The reply says whether the bricks have free space, without which every `close` waits.
+        self.rpc().session.hurry.notify_one();
         // The namespace checks each operation of a restricted client, so it delegates nothing to one.
         if takes_delegations && !self.rpc().is_restricted() {
             self.namespace().take_delegations();

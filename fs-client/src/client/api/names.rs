@@ -329,6 +329,10 @@ impl Client {
         max: u32,
         with_attrs: bool,
     ) -> Result<DirPage, Error> {
+        if with_attrs {
+            // The request itself follows only the delegated operations on the directory, and not those on its entries.
+            self.namespace().until_all_known().await?;
+        }
         let FsReply::Entries { mut entries, end } =
             self.namespace().fs(FsRequest::ReadDir { ino, after, max, with_attrs }).await?
         else {

@@ -1,4 +1,5 @@
-//! Files that were created under a delegation and closed without waiting. The client sends their data in batches.
+//! New files that were closed without waiting. The client sends their data in batches. No other client can use such a
+//! file yet: it was created under a delegation, or on an exclusive mount.
 //!
 //! 1. A `close` waits as usual unless the write-back is expected to succeed, because no program may see a later error
 //!    (`close_waits_when_a_brick_is_nearly_full`).
@@ -10,10 +11,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::id::Ino;
+use wire::id::{DataVersion, Ino};
 
 use super::Files;
 use super::inode::Inode;
+use crate::config::Sharing;
 use crate::locked;
 
 /// How long a batch gathers files.
@@ -71,15 +73,20 @@ impl Backlog {
 impl Files {
     /// Puts a file that is being closed into the backlog, if rule 1 allows that. Returns whether it did.
     pub(crate) fn write_back_after_close(&self, inode: &Arc<Inode>) -> bool {
-        let is_plain = {
+        let (is_plain, has_first_grant) = {
             let state = inode.state();
-            state.is_exclusive() && state.guards.is_empty() && !state.is_full
+            let has_first_grant =
+                state.writeback.lease.grant().is_some_and(|grant| grant.version == DataVersion(0));
+            (state.is_exclusive() && state.guards.is_empty() && !state.is_full, has_first_grant)
+        };
+        let is_private = || match self.rpc.config.sharing {
+            Sharing::Sole => has_first_grant,
+            Sharing::Shared => self.namespace.works_here() && self.namespace.is_own(inode.ino),
         };
         is_plain
             && self.rpc.has_room()
             && !self.locks.is_any(inode.ino)
-            && self.namespace.works_here()
-            && self.namespace.is_own(inode.ino)
+            && is_private()
             && self.backlog.add(inode)
     }
 

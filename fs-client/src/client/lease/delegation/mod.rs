@@ -192,8 +192,6 @@ impl Namespace {
             locked(&self.delegations.state).session = self.rpc.session.id();
             self.rpc.run_until_stopped(self.clone().keep_delegations());
             self.rpc.run_until_stopped(self.clone().keep_telling_steps());
-            // The reply says whether the bricks have free space.
-            self.rpc.session.hurry.notify_one();
         }
     }
 
