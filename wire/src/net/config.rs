@@ -11,9 +11,10 @@ pub struct NetConfig {
     pub connect_timeout: Duration,
     /// The time that a server allows a caller for the handshake. Default 5 s.
     pub handshake_timeout: Duration,
-    /// The interval between keepalives on an idle connection. Default 1 s.
+    /// The interval between keepalives on an idle QUIC connection. An idle TLS connection sends one at every second
+    /// interval. Default 1 s.
     pub keepalive: Duration,
-    /// A connection that receives nothing for this long is closed. It must be at least twice `keepalive`. Default 5
+    /// A connection that receives nothing for this long is closed. It must be at least four times `keepalive`. Default 5
     /// s.
     pub idle_timeout: Duration,
     /// The pause after the first failed attempt to connect. It doubles with each failure, and calls during the pause

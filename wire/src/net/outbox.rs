@@ -75,7 +75,7 @@ impl Outgoing {
 struct Writer<W> {
     sealer: Sealer<W>,
     alive: Arc<Liveness>,
-    /// Whether a frame other than a keepalive was written since the last tick.
+    /// Whether a frame was written at or since the last tick.
     has_written: bool,
     /// The error of a sender's own write. The writer task ends with it.
     failure: Option<io::Error>,
@@ -86,7 +86,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
     async fn write(&mut self, batch: &mut Vec<Outgoing>) -> io::Result<()> {
         self.failure.take().map_or(Ok(()), Err)?;
         batch.retain(|item| item.stage.as_ref().is_none_or(|stage| stage.advance(WRITING)));
-        self.has_written |= batch.iter().any(|item| item.kind != FrameKind::Alive);
+        self.has_written |= !batch.is_empty();
         let heads: Vec<[u8; HEAD_BYTES]> =
             batch.iter().map(|item| Head::of(item.kind, item.call, &item.frame).encode()).collect();
         let frames = batch.iter().map(|item| &item.frame).zip(&heads);
@@ -180,21 +180,32 @@ impl<W: AsyncWrite + Unpin + Send + 'static> Outbox<W> {
     }
 }
 
-/// Writes the queued frames until all senders are dropped. It sends a keepalive after `keepalive` without a frame.
+/// A timer that fires together with those of all other connections, so that one wake-up of the process serves them all.
+fn common_ticks(period: Duration) -> tokio::time::Interval {
+    use tokio::time::Instant;
+    static ORIGIN: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+    let (period, now) = (period.max(Duration::from_millis(1)), Instant::now());
+    let past = now.saturating_duration_since(*ORIGIN).as_nanos() % period.as_nanos();
+    let mut ticks = tokio::time::interval_at(now + period - Duration::from_nanos(past as u64), period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
+/// Writes the queued frames until all senders are dropped. It sends a keepalive after a whole period of `keepalive` without
+/// a frame, so no pause is longer than two periods.
 async fn write_queued<W: AsyncWrite + Unpin>(
     writer: Arc<Mutex<Writer<W>>>,
     mut frames: mpsc::Receiver<Outgoing>,
     queued: Arc<AtomicUsize>,
     keepalive: Duration,
 ) -> io::Result<()> {
-    let mut tick = tokio::time::interval(keepalive.max(Duration::from_millis(1)));
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut tick = common_ticks(keepalive);
     let mut batch: Vec<Outgoing> = Vec::with_capacity(BATCH_FRAMES);
     loop {
-        let received = tokio::select! {
+        let (received, has_stalled) = tokio::select! {
             biased;
-            received = frames.recv_many(&mut batch, BATCH_FRAMES) => Some(received),
-            _ = tick.tick() => None,
+            received = frames.recv_many(&mut batch, BATCH_FRAMES) => (Some(received), false),
+            due = tick.tick() => (None, due.elapsed() >= keepalive),
         };
         let mut writer = writer.lock().await;
         match received {
@@ -203,7 +214,7 @@ async fn write_queued<W: AsyncWrite + Unpin>(
                 return writer.sealer.close().await;
             }
             Some(count) => _ = queued.fetch_sub(count, Ordering::SeqCst),
-            None if std::mem::take(&mut writer.has_written) => continue,
+            None if std::mem::take(&mut writer.has_written) && !has_stalled => continue,
             None => batch.push(Outgoing::plain(FrameKind::Alive, 0, Frame::default())),
         }
         if let Err(error) = writer.write(&mut batch).await {
