@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use super::history::{Action, History, NEVER, Operation, PAGE};
 
 /// The kernel splits some appends. The mount keeps their parts together if they arrive within this time.
-const WHOLE_APPEND_NANOS: u64 = 250_000_000;
+const WHOLE_APPEND_NANOS: u64 = 2_000_000_000;
 /// A failure prints so many of the changes before it.
 const SHOWN_CHANGES: usize = 25;
 

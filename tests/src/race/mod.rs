@@ -6,12 +6,14 @@
 //! | [`history`] | the operations, their log format, and the content that they write |
 //! | [`judge`] | decides whether every read of a history was right |
 //! | [`crash`] | decides whether the files that a crash has left are right |
+//! | [`names`] | a race of its own, of names and attributes |
 //!
 //! The workers choose the same operations for the same seed. Their timing differs from run to run.
 
 pub mod crash;
 pub mod history;
 pub mod judge;
+pub mod names;
 pub mod worker;
 
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IoSlice, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -29,6 +29,8 @@ const MAPPED: usize = 3;
 const MAPPED_WORDS: u64 = 16 * PAGE;
 /// The length of a read of a whole file, in words.
 const WHOLE: u64 = 128 * PAGE;
+/// The most buffers of one `writev`.
+const MAX_BUFFERS: u64 = 1024;
 
 /// How a file is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -36,6 +38,7 @@ enum Mode {
     Read,
     Update,
     Append,
+    ReadAndAppend,
     Direct,
 }
 
@@ -141,7 +144,8 @@ impl Worker {
         let len = self.rng.between(1, longest);
         let at = if name == SPARSE { self.rng.below(6 * PAGE) } else { 0 };
         match self.rng.below(24) {
-            0..9 => self.open(name, Mode::Append).and_then(|open| self.append(&open, len)),
+            0..5 => self.open(name, Mode::Append).and_then(|open| self.append(&open, len)),
+            5..9 => self.open(name, Mode::ReadAndAppend).and_then(|open| self.append(&open, len)),
             9..14 => self.open(name, Mode::Update).and_then(|open| self.write(&open, at, len)),
             14 => {
                 let open = self.open(name, Mode::Direct)?;
@@ -173,6 +177,7 @@ impl Worker {
             Mode::Read => options.read(true),
             Mode::Update => options.read(true).write(true),
             Mode::Append => options.append(true),
+            Mode::ReadAndAppend => options.read(true).append(true),
             Mode::Direct => options.read(true).write(true).custom_flags(libc::O_DIRECT),
         };
         let open = Rc::new(Open::of(options.open(self.dir.join(NAMES[name])).context("open")?)?);
@@ -213,8 +218,11 @@ impl Worker {
     }
 
     fn append(&mut self, open: &Open, len: u64) -> Result<()> {
+        let words_in_buffer = len.div_ceil(if self.rng.chance(50) { 1 } else { MAX_BUFFERS });
         self.logged(open, Action::Append(len), |id| {
-            ensure!((&open.file).write(&content(id, len))? as u64 == len * WORD, "a short write");
+            let bytes = content(id, len);
+            let buffers: Vec<_> = bytes.chunks((words_in_buffer * WORD) as usize).map(IoSlice::new).collect();
+            ensure!((&open.file).write_vectored(&buffers)? == bytes.len(), "a short write");
             Ok(Vec::new())
         })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Write;
+use std::io::{IoSlice, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
@@ -75,8 +75,8 @@ fn two_machines_append_at_the_same_moment() -> Result<()> {
     cluster.finish()
 }
 
-/// Two machines append in `each` writes of `len` bytes, which are to lie together however the kernel hands them on.
-fn stay_whole(len: usize, each: usize) -> Result<()> {
+/// Two machines append in `each` writes of `len` bytes in so many buffers. The bytes of each write must lie together.
+fn stay_whole(len: usize, buffers: usize, each: usize) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
     std::thread::scope(|scope| -> Result<()> {
@@ -84,8 +84,12 @@ fn stay_whole(len: usize, each: usize) -> Result<()> {
             let path = mounts[mount].join("file");
             scope.spawn(move || -> Result<()> {
                 let mut file = File::options().create(true).append(true).open(path)?;
+                let buffer = vec![letter; len / buffers];
                 for _ in 0..each {
-                    ensure!(file.write(&vec![letter; len])? == len, "a short write");
+                    ensure!(
+                        file.write_vectored(&vec![IoSlice::new(&buffer); buffers])? == len,
+                        "a short write"
+                    );
                 }
                 Ok(())
             })
@@ -107,13 +111,19 @@ fn stay_whole(len: usize, each: usize) -> Result<()> {
 /// The kernel sends no more than a mebibyte at a time.
 #[test]
 fn long_writes_stay_whole() -> Result<()> {
-    stay_whole(2_500_001, 6)
+    stay_whole(2_500_001, 1, 6)
 }
 
 /// It sends by itself what goes to the rest of a page that it does not know whole, and others have written there.
 #[test]
 fn writes_across_pages_stay_whole() -> Result<()> {
-    stay_whole(3_001, 3_000)
+    stay_whole(3_001, 1, 3_000)
+}
+
+/// A request has at most 256 of them, however small they are.
+#[test]
+fn a_writev_of_many_buffers_stays_whole() -> Result<()> {
+    stay_whole(7_000, 1_000, 1_000)
 }
 
 /// A log is emptied while another machine appends to it, as `logrotate` does with `copytruncate`: what is appended later lies where it ends then, and

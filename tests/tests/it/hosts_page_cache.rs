@@ -2,9 +2,10 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use brickyard_tests::{seed, wait};
 use rustix::fs::{
     FallocateFlags, IFlags, OFlags, XattrFlags, fallocate, fcntl_setfl, ioctl_setflags, sendfile, setxattr,
 };
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::Signal;
 
 use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
@@ -113,17 +115,15 @@ fn a_file_that_is_saved_again_is_whole_or_empty() -> Result<()> {
     cluster.finish()
 }
 
-/// The kernel ignores a size that arrives while another thread is writing.
-#[test]
-fn a_read_sees_another_hosts_append_beside_a_busy_writer() -> Result<()> {
+/// Reads the end of a log here, while a thread on each mount appends to it. The kernel ignores a size that arrives
+/// while another thread is writing.
+fn append_and_read(here: &Path, there: &Path) -> Result<()> {
     const RECORD: [u8; 100] = [7; 100];
-    let (cluster, [here, there]) = two_mounts()?;
     fs::write(here.join("log"), "")?;
     let (appended, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     let work = |role: usize| {
         own_files()?;
-        let mut log =
-            File::options().append(true).open(if role == 0 { &there } else { &here }.join("log"))?;
+        let mut log = File::options().append(true).open(if role == 0 { there } else { here }.join("log"))?;
         while role < 2 && !is_over.load(SeqCst) {
             log.write_all(&RECORD)?;
             appended.fetch_add(RECORD.len() as u64, SeqCst);
@@ -142,7 +142,79 @@ fn a_read_sees_another_hosts_append_beside_a_busy_writer() -> Result<()> {
     };
     let (work, is_over) = (&work, &is_over);
     let work = |role| move || work(role).inspect_err(|_| is_over.store(true, SeqCst));
-    wait::together(vec![work(0), work(1), work(2)])?;
+    wait::together(vec![work(0), work(1), work(2)]).map(drop)
+}
+
+#[test]
+fn a_read_sees_another_hosts_append_beside_a_busy_writer() -> Result<()> {
+    let (cluster, [here, there]) = two_mounts()?;
+    append_and_read(&here, &there)?;
+    cluster.finish()
+}
+
+#[test]
+fn reads_are_right_after_a_lazy_unmount() -> Result<()> {
+    let (mut cluster, [here, there]) = two_mounts()?;
+    let root = File::open(&here)?;
+    unmount(&here, UnmountFlags::DETACH)?;
+    let here = PathBuf::from(format!("/proc/self/fd/{}", root.as_raw_fd()));
+    save_and_read(&here.join("file"), &here.join("file")).context("on one mount")?;
+    save_and_read(&there.join("file"), &here.join("file")).context("on two mounts")?;
+    append_and_read(&here, &there)?;
+    drop(root);
+    cluster.mount.wait_end()?;
+    cluster.finish()
+}
+
+/// The kernel chooses the offset of an append before the mount knows of it.
+#[test]
+fn an_appender_that_can_read_shows_nothing_at_a_wrong_offset() -> Result<()> {
+    let (cluster, mounts) = two_mounts()?;
+    let (log, is_over) = (mounts[0].join("log"), AtomicBool::new(false));
+    fs::write(&log, "")?;
+    let append = |mount: usize| {
+        let mut file = File::options().read(true).append(true).open(mounts[mount].join("log"))?;
+        while !is_over.load(SeqCst) {
+            file.write_all(&[mount as u8 + 1; 100])?;
+            std::thread::sleep(Duration::from_micros(300));
+        }
+        Ok(Vec::new())
+    };
+    let follow = || {
+        let (mut file, mut seen, mut buffer) = (File::open(&log)?, Vec::new(), vec![0; 1 << 20]);
+        for _ in 0..100 {
+            let read = wait::until("an append", LIMIT, || {
+                Ok(Some(file.read(&mut buffer)?).filter(|read| *read > 0))
+            })?;
+            seen.extend_from_slice(&buffer[..read]);
+        }
+        Ok(seen)
+    };
+    let work = |role: usize| -> Result<Vec<u8>> {
+        let result = if role < 2 { append(role) } else { follow() };
+        is_over.store(true, SeqCst);
+        result
+    };
+    let work = &work;
+    let seen = wait::together((0..4).map(|role| move || work(role)).collect())?;
+    let stored = fs::read(mounts[1].join("log"))?;
+    seen.iter().try_for_each(|seen| ensure_bytes(seen, &stored[..seen.len().min(stored.len())]))?;
+    cluster.finish()
+}
+
+#[test]
+fn programs_find_nothing_in_the_private_directory() -> Result<()> {
+    let (cluster, [here, there]) = two_mounts()?;
+    let (file, private) = (open(&here.join("file"))?, here.join("#".repeat(256)));
+    let error = |path: &Path| fs::metadata(path).err().and_then(|error| error.raw_os_error());
+    ensure!(error(&private) == Some(libc::ENAMETOOLONG), "a program has found the directory");
+    // The correction of the size leaves both entries in the kernel's cache.
+    fs::write(there.join("file"), "longer")?;
+    file.read_exact_at(&mut [0; 6], 0)?;
+    let inside = error(&private.join(file.metadata()?.ino().to_string()));
+    ensure!(inside.is_some() && fs::read_dir(&private).is_err(), "a program has found a file by its number");
+    ensure!(fs::read_dir(&here)?.count() == 1, "the directory is listed");
+    drop(file);
     cluster.finish()
 }
 

@@ -1,19 +1,24 @@
 //! Every byte that a read returns was written there or lies in a hole, and no read misses a write that had returned.
+//! No query of a name or an attribute misses a change that had returned.
 //!
 //! Several processes on each mount use the same few files at once: see [`brickyard_tests::race`].
 
-use std::fs;
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::hosts::Process;
-use brickyard_tests::race::{Plan, Race, judge};
+use brickyard_tests::race::{Plan, Race, judge, names};
+use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::setting;
-use brickyard_tests::{HostCluster, Run, Shape, TestDir};
-use rustix::process::Signal;
+use brickyard_tests::{HostCluster, Run, Shape, TestDir, wait};
+use rustix::process::{Gid, Signal, Uid};
+
+use crate::unprivileged;
 
 pub const RACER: &str = env!("CARGO_BIN_EXE_brickyard-racer");
 /// The longest pause of a mount, in milliseconds. It outlasts a read lease, and not a session.
@@ -44,27 +49,54 @@ impl Clock {
     }
 }
 
-/// Runs and judges the rounds of a test. `disturb` is called again and again while the workers run.
-fn run_rounds(mounts: &[PathBuf], steps: u64, mut disturb: impl FnMut(&mut Rng) -> Result<()>) -> Result<()> {
-    let (mut rng, workshop) = (Rng::new(seed::of_this_run()?), Workshop::new()?);
+/// Runs the rounds of a test. Each gets a new directory on each mount, and a seed.
+fn run_rounds(mounts: &[PathBuf], mut run: impl FnMut(&[PathBuf], u64) -> Result<()>) -> Result<()> {
+    let mut rng = Rng::new(seed::of_this_run()?);
     for round in 0..setting("BRICKYARD_RACE_ROUNDS", 1)? {
         let name = format!("round-{round}");
         let dirs: Vec<PathBuf> = mounts.iter().map(|mount| mount.join(&name)).collect();
         fs::create_dir(&dirs[0])?;
-        let plan = Plan { seed: rng.below(1 << 40), workers: 4, steps };
-        let (mut race, mut faults) =
-            (Race::start(RACER, &dirs, &workshop.dir(&name)?, plan)?, Rng::new(rng.bits()));
-        while !race.is_over()? {
-            std::thread::sleep(Duration::from_millis(faults.between(200, 1500)));
-            disturb(&mut faults)?;
-        }
-        judge::check_reads(&race.finish(&dirs)?).context(name)?;
+        run(&dirs, rng.below(1 << 40)).context(name)?;
     }
     Ok(())
 }
 
-#[test]
-fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
+/// Something that is done again and again while a race runs.
+trait Fault: FnMut(&mut Rng) -> Result<()> {}
+
+impl<T: FnMut(&mut Rng) -> Result<()>> Fault for T {}
+
+fn after_a_while(fault: &mut impl Fault, rng: &mut Rng) -> Result<()> {
+    std::thread::sleep(Duration::from_millis(rng.between(200, 1500)));
+    fault(rng)
+}
+
+/// Runs and judges races of reads and writes.
+fn race_data(racer: &str, mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
+    run_rounds(mounts, |dirs, seed| {
+        let (logs, mut rng) = (tempfile::tempdir()?, Rng::new(!seed));
+        let mut race = Race::start(racer, dirs, logs.path(), Plan { seed, workers: 4, steps })?;
+        while !race.is_over()? {
+            after_a_while(&mut fault, &mut rng)?;
+        }
+        judge::check_reads(&race.finish(dirs)?)
+    })
+}
+
+/// The same for names and attributes.
+fn race_names(mounts: &[PathBuf], steps: u64, mut fault: impl Fault) -> Result<()> {
+    run_rounds(mounts, |dirs, seed| {
+        let mut rng = Rng::new(!seed);
+        names::run(dirs, Plan { seed, workers: 3, steps }, || after_a_while(&mut fault, &mut rng))
+    })
+}
+
+fn no_fault(_: &mut Rng) -> Result<()> {
+    Ok(())
+}
+
+/// Runs a race on two mounts, with a fault that pauses one of them or shifts its clock.
+fn on_two_mounts(race: impl FnOnce(&[PathBuf], &mut dyn Fault) -> Result<()>) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
     let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
     cluster.allow_log("WARN");
@@ -76,7 +108,7 @@ fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
         process.start()?;
         processes.push((process, clock));
     }
-    run_rounds(&mounts, 250, |rng| {
+    race(&mounts, &mut |rng: &mut Rng| {
         let (process, clock) = &processes[rng.below(2) as usize];
         if rng.chance(50) {
             return clock.shift([-3600, -5, 0, 5, 3600][rng.below(5) as usize]);
@@ -89,10 +121,78 @@ fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
     cluster.finish()
 }
 
+#[test]
+fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
+    on_two_mounts(|mounts, fault| race_data(RACER, mounts, 250, fault))
+}
+
 /// With `BRICKYARD_TEST_DIR`, this checks the judge against a local filesystem.
 #[test]
 fn reads_are_right_on_an_exclusive_mount() -> Result<()> {
     let dir = TestDir::new()?;
-    run_rounds(&[dir.path().to_owned()], 300, |_| Ok(()))?;
+    race_data(RACER, &[dir.path().to_owned()], 300, no_fault)?;
     dir.finish()
+}
+
+/// Runs work in a thread that belongs to `nobody`, as do the processes that it starts.
+fn as_nobody<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    let (uid, gid) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
+    let work = move || {
+        rustix::thread::set_thread_res_gid(gid, gid, gid)?;
+        rustix::thread::set_thread_res_uid(uid, uid, uid)?;
+        work()
+    };
+    wait::together(vec![work])?.pop().context("no result")
+}
+
+/// The second mount has left its mount point too. A mount that is in no mount table cannot correct a size.
+#[test]
+fn reads_are_right_on_mounts_of_an_ordinary_user() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let (workshop, host) = (Workshop::new()?, cluster.new_host()?);
+    let mut machine = unprivileged::machine(&workshop, &host, "666")?;
+    fs::set_permissions(cluster.mountpoint(), Permissions::from_mode(0o777))?;
+    machine.shell(&format!("cd /mnt; mkdir -p first old/second; chown {NOBODY} first old/second"))?;
+    let mut processes = Vec::new();
+    for (name, path) in [("first", "/mnt/first"), ("second", "/mnt/old/second")] {
+        let (user, servers, token) =
+            (unprivileged::become_nobody(), cluster.namespaces(), cluster.token("client", &[])?);
+        let options = format!("host={name},cred=/srv/brickyard/{name}.cred,token={token}");
+        let mut mount =
+            machine.program("setpriv", &format!("{user} brickyard mount {servers}:/ {path} -f -o {options}"));
+        mount.start()?;
+        processes.push(mount);
+    }
+    machine.shell("mv /mnt/old /mnt/new")?;
+    let root = PathBuf::from(format!("/proc/{}/root", processes[0].pid()?));
+    let (mounts, racer) =
+        (["mnt/first", "mnt/new/second"].map(|path| root.join(path)), workshop.path().join("racer"));
+    fs::copy(RACER, &racer)?;
+    as_nobody(|| race_data(&racer.to_string_lossy(), &mounts, 120, no_fault))?;
+
+    let (path, mut bytes) = (cluster.mountpoint().join("file"), [0; 100]);
+    fs::write(&path, "old content")?;
+    let file = as_nobody(|| Ok(File::open(mounts[0].join("file"))?))?;
+    machine.shell("umount --lazy --no-canonicalize --internal-only /mnt/first /mnt/new/second")?;
+    ensure!(file.read_at(&mut bytes, 0)? == 11, "an unchanged file is not whole");
+    fs::write(&path, "new")?;
+    let read = file.read_at(&mut bytes, 0).map_err(|error| error.raw_os_error());
+    ensure!(read == Err(Some(libc::EIO)), "a read with an unchecked size gave {read:?}");
+    drop(file);
+    processes.iter_mut().try_for_each(|mount| mount.wait_end().map(drop))?;
+    cluster.finish()
+}
+
+#[test]
+fn names_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
+    on_two_mounts(|mounts, fault| race_names(mounts, 30, fault))
+}
+
+/// This checks the judge against the local filesystem.
+#[test]
+fn names_are_right_on_two_bind_mounts() -> Result<()> {
+    let workshop = Workshop::new()?;
+    let (disk, mounts) = (workshop.dir("disk")?, [workshop.dir("first")?, workshop.dir("second")?]);
+    mounts.iter().try_for_each(|mount| rustix::mount::mount_bind(&disk, mount))?;
+    race_names(&mounts, 20, no_fault)
 }

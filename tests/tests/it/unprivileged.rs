@@ -6,16 +6,16 @@ use anyhow::{Result, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::hosts::Process;
 use brickyard_tests::machine::Machine;
-use brickyard_tests::netns::World;
+use brickyard_tests::netns::{Host, World};
 use brickyard_tests::run::{self, NOBODY};
 use brickyard_tests::{Run, wait};
 
 const UP: &str = "brickyard up --data /srv/brickyard/data --mount /mnt/link --bricks 2";
 
 /// A machine with a `/dev/fuse` of its own that has this mode, and directories that `nobody` owns.
-fn machine(workshop: &Workshop, world: &mut World, fuse_mode: &str) -> Result<Machine> {
+pub fn machine(workshop: &Workshop, host: &Host, fuse_mode: &str) -> Result<Machine> {
     run::need(&[("fusermount3", "fuse3")])?;
-    let mut machine = Machine::new("laptop", &world.host()?, workshop.path())?;
+    let mut machine = Machine::new("laptop", host, workshop.path())?;
     machine.shell(&format!(
         "mknod -m {fuse_mode} /srv/fuse c 10 229; mount --bind /srv/fuse /dev/fuse
          chown {NOBODY}:{NOBODY} /srv/brickyard /mnt/brickyard; ln -s brickyard /mnt/link"
@@ -23,7 +23,7 @@ fn machine(workshop: &Workshop, world: &mut World, fuse_mode: &str) -> Result<Ma
     Ok(machine)
 }
 
-fn become_nobody() -> String {
+pub fn become_nobody() -> String {
     format!("--reuid={NOBODY} --regid={NOBODY} --clear-groups --pdeathsig KILL")
 }
 
@@ -40,7 +40,7 @@ fn start(machine: &Machine) -> Result<Process> {
 #[test]
 fn an_ordinary_user_mounts_stores_a_tree_and_runs_a_job() -> Result<()> {
     let (workshop, mut world) = (Workshop::new()?, World::new()?);
-    let mut machine = machine(&workshop, &mut world, "666")?;
+    let mut machine = machine(&workshop, &world.host()?, "666")?;
     let mut up = start(&machine)?;
     let job = "cd /mnt/brickyard
         cp -r /usr/include/linux tree; sync -f tree; find tree -type f -exec sync {} +
@@ -76,7 +76,7 @@ fn one_line_says_what_an_ordinary_user_lacks() -> Result<()> {
         ("666", "mount --bind /dev/null $(command -v fusermount3)", "install the package fuse3"),
     ] {
         let (workshop, mut world) = (Workshop::new()?, World::new()?);
-        let mut machine = machine(&workshop, &mut world, fuse_mode)?;
+        let mut machine = machine(&workshop, &world.host()?, fuse_mode)?;
         machine.shell(setup)?;
         let message = as_nobody(&machine, UP).run()?.exited_with(&[1])?.error_text();
         ensure!(message.lines().count() == 1 && message.contains(advice), "{message}");

@@ -230,6 +230,9 @@ impl Files {
             let mut state = file.inode.state();
             state.handles -= 1;
             state.writers -= usize::from(file.options.write);
+            if state.writers == 0 && state.writeback.lease.expect_no_part() {
+                file.inode.changed.notify_waiters();
+            }
         }
         file.stop_hashing_pages();
         self.namespace.notices.closed(file.ino(), file.access);

@@ -258,16 +258,9 @@ impl Files {
 
     /// Rule 3. No request says whether it is the last part of an append, so the mount has to ask its kernel.
     pub(super) fn request_end_of_append(&self, inode: &Inode) {
-        let is_open = {
-            let mut state = inode.state();
-            if !state.writeback.lease.request_end_of_append(Instant::now()) {
-                return;
-            }
-            state.writers > 0
-        };
-        match self.report_end_of_write.get().filter(|_| is_open) {
-            Some(report) => report(inode.ino),
-            None => inode.end_append(),
+        let is_due = inode.state().writeback.lease.request_end_of_append(Instant::now());
+        if let Some(report) = self.report_end_of_write.get().filter(|_| is_due) {
+            report(inode.ino);
         }
     }
 

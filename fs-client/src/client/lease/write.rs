@@ -133,6 +133,11 @@ impl WriteLease {
             && !std::mem::replace(&mut self.is_end_requested, true)
     }
 
+    /// No handle is left that could continue an append. Returns whether a part was expected.
+    pub(crate) fn expect_no_part(&mut self) -> bool {
+        self.next_part_until.take().is_some()
+    }
+
     /// The kernel is between two calls of `write`.
     pub(crate) fn end_append(&mut self) {
         (self.next_part_until, self.is_spent) = (None, true);

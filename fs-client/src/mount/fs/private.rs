@@ -44,10 +44,7 @@ impl Adapter {
             }
             Operation::Lookup { name } => {
                 let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(NODE));
-                let Some(file) = self.pages.get(ino) else {
-                    self.client.end_append(ino);
-                    return reply.error(Errno::NOENT);
-                };
+                let Some(file) = self.pages.get(ino) else { return reply.error(Errno::NOENT) };
                 reply.entry(ino.0, Duration::ZERO, Duration::ZERO, &file.void_lookup());
             }
             // `removexattr` holds the file's lock.
