@@ -229,6 +229,7 @@ impl Mirror {
 
     /// A read into the pages has arrived.
     pub(super) fn read_pages(&mut self, range: Range<u64>) {
+        self.confirm_open();
         self.fill(range.end);
         let before = self.reread.take().unwrap_or(range.clone());
         self.reread = Some(before.start.min(range.start)..before.end.max(range.end));

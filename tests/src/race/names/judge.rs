@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rustix::fs::FileType;
 use rustix::io::Errno;
 
-use super::model::{Id, Node, State, target};
+use super::model::{Change, Id, Node, State, target};
 
 const READ: u32 = 0o4;
 const SEARCH: u32 = 0o1;
@@ -94,11 +94,14 @@ impl Window<'_> {
 
     fn has_attributes(&self, id: Id, seen: &Attributes) -> bool {
         let any = |fits: &dyn Fn(&Node) -> bool| versions(self.states, id).any(fits);
+        // ext4 lowers and then raises the count of a directory in which it renames a subdirectory.
+        let is_renaming = seen.kind == FileType::Directory
+            && self.states[1..].iter().any(|state| matches!(state.change, Some(Change::Rename(..))));
         self.has_number(id, seen.ino)
             && any(&|node| node.kind == seen.kind)
             && any(&|node| node.mode == seen.mode)
             && any(&|node| node.uid == seen.uid)
-            && any(&|node| node.nlink == seen.nlink)
+            && any(&|node| node.nlink == seen.nlink || (is_renaming && node.nlink == seen.nlink + 1))
             && any(&|node| node.size == seen.size || node.is_directory())
             && any(&|node| node.mtime.contains(&seen.mtime))
             && any(&|node| node.ctime <= seen.ctime)
@@ -150,7 +153,7 @@ impl Window<'_> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::super::model::{Change, SECOND, TOP};
+    use super::super::model::{SECOND, TOP};
     use super::*;
 
     /// `a` is a directory, `a/x` and `b` are files, and `c` is a symbolic link. Returns that state and the next.

@@ -32,8 +32,8 @@ use model::{Id, State, TOP};
 /// The directory of each tree.
 const TOPS: [&str; 4] = ["shared", "shared", "second", "third"];
 const QUERIES: [Query; 5] = [Query::Stat, Query::Access, Query::ReadLink, Query::Read, Query::List];
-/// The longest pause between two changes, in milliseconds. A mount gets no leases on what changes all the time.
-const LONGEST_REST_MS: u64 = 400;
+/// The longest pause between two steps, in milliseconds. A mount caches nothing that changes all the time.
+const LONGEST_REST_MS: u64 = 700;
 /// A failure prints so many of the changes before it.
 const SHOWN_CHANGES: usize = 8;
 
@@ -154,13 +154,16 @@ impl Tree {
 
     fn keep_changing(&self, steps: u64, mut rng: Rng, is_over: &AtomicBool) -> Result<()> {
         for _ in (0..steps).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            let mount = rng.below(self.tops.len() as u64) as usize;
-            if rng.chance(15) {
-                (0..6).try_for_each(|_| self.change(mount, true, &mut rng))?;
-            } else {
-                sleep(Duration::from_millis(rng.below(LONGEST_REST_MS)));
+            sleep(Duration::from_millis(rng.below(LONGEST_REST_MS)));
+            let all: Vec<&str> = self.paths.iter().map(String::as_str).collect();
+            (0..self.tops.len()).try_for_each(|mount| self.survey(mount, &all, &mut rng))?;
+            for _ in 0..rng.between(1, 4) {
+                let mount = rng.below(self.tops.len() as u64) as usize;
+                if rng.chance(10) {
+                    (0..6).try_for_each(|_| self.change(mount, true, &mut rng))?;
+                }
+                self.change(mount, false, &mut rng)?;
             }
-            self.change(mount, false, &mut rng)?;
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ pub const TOP: Id = 0;
 const RECENT: RangeInclusive<i128> = 1_000_000_000 * SECOND..=i128::MAX;
 pub const SECOND: i128 = 1_000_000_000;
 
-/// The paths of a tree whose names begin with `prefix`. Only those of the first level can be directories.
+/// The paths of a tree whose names begin with `prefix`. Directories of the second level stay empty.
 pub fn paths(prefix: &str) -> Vec<String> {
     ["a", "b", "c", "a/x", "a/y", "b/x"].map(|path| format!("{prefix}{path}")).into()
 }
@@ -129,8 +129,9 @@ impl State {
         for id in old.into_iter().chain(new).chain([directory]).filter(|id| *id != TOP) {
             let entries = self.nodes.values().flat_map(|node| node.entries.values());
             let names = entries.filter(|entry| **entry == id).count() as u64;
-            let node = self.nodes.get_mut(&id)?;
-            node.nlink = if node.is_directory() { 2 * names } else { names };
+            let below = self.nodes[&id].entries.values().filter(|entry| self.nodes[*entry].is_directory());
+            let nlink = if self.nodes[&id].is_directory() { 2 * names + below.count() as u64 } else { names };
+            self.nodes.get_mut(&id)?.nlink = nlink;
         }
         Some(())
     }
@@ -147,11 +148,12 @@ impl State {
             State { version: self.version + 1, nodes: self.nodes.clone(), change: Some(change.clone()) };
         let is_directory = |id: &Id| self.nodes[id].is_directory();
         let is_empty = |id: &Id| self.nodes[id].entries.is_empty();
-        let fits = |id: &Id, path: &str| !is_directory(id) || !path.contains('/');
+        let fits = |id: &Id, path: &str| {
+            self.place(path).is_some_and(|(parent, _)| parent == TOP || (parent != *id && is_empty(id)))
+        };
         let is_file = |node: &&mut Node| node.kind == FileType::RegularFile;
         match change {
             Change::Create(path) => next.add(path, Node::new(FileType::RegularFile, 0o644, 0))?,
-            Change::Mkdir(path) if path.contains('/') => return None,
             Change::Mkdir(path) => next.add(path, Node::new(FileType::Directory, 0o755, 0))?,
             Change::Symlink(path) => {
                 next.add(path, Node::new(FileType::Symlink, 0o777, target(next.version).len() as u64))?;
