@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use wire::meta::{Process, ProcessVersion, UpgradeRequest, Versions};
 use wire::version::PROTOCOL_VERSION;
 
-use super::listing::{Entry, Kind, Listing, RootOption, UNCHECKED};
+use super::listing::{Entry, Kind, Listing, RootOption};
 use super::versions;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::plain;
@@ -96,21 +96,17 @@ impl Finalized {
         };
         let still_old = before.entries.iter().filter(is_old);
         if as_json {
-            let report = json!({
+            before.print_json(json!({
                 "cluster_version": after,
                 "previous": before.cluster,
                 "evicted": Vec::from_iter(evicted.iter().map(Entry::as_json)),
                 "still_old": Vec::from_iter(still_old.map(Entry::as_json)),
-                "control_directory": before.root.as_ref().map(|root| root.to_string_lossy()),
-            });
-            println!("{report}");
+            }));
             return;
         }
         evicted.iter().for_each(|entry| println!("evicted {}", entry.name));
         still_old.for_each(|entry| println!("still to upgrade: {}", entry.with_version()));
-        if before.root.is_none() {
-            println!("{UNCHECKED}");
-        }
+        before.note_if_unchecked();
         if before.cluster == *after {
             println!("the cluster version is {after} already");
         } else {

@@ -21,10 +21,6 @@ use crate::term::show::plain;
 
 const _: () = assert!(version::PROGRAM == PROTOCOL_VERSION, "the crate `files` has a copy of this number");
 
-/// Says that a listing has only the filesystem's processes.
-pub const UNCHECKED: &str = "No control directory was checked, so the versions of masters, agents, node daemons and system \
-     images are unknown. If the cluster has a scheduler, give --root MNT/.cluster.";
-
 /// The option that names the control directory.
 #[derive(Debug, Clone, Args)]
 pub struct RootOption {
@@ -144,6 +140,22 @@ impl Listing {
             entries.extend(nodes(root)?);
         }
         Ok(Listing { cluster: versions.cluster, entries, root })
+    }
+
+    /// Prints a report, with the control directory that was checked.
+    pub fn print_json(&self, mut report: Value) {
+        report["control_directory"] = json!(self.root.as_ref().map(|root| root.to_string_lossy()));
+        println!("{report}");
+    }
+
+    /// Says so if the listing has only the filesystem's processes.
+    pub fn note_if_unchecked(&self) {
+        if self.root.is_none() {
+            println!(
+                "No control directory was checked, so the versions of masters, agents, node daemons and system images are \
+                 unknown. If the cluster has a scheduler, give --root MNT/.cluster."
+            );
+        }
     }
 
     pub fn blockers(&self) -> impl Iterator<Item = &Entry> {

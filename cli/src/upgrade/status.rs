@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use wire::meta::{Process, Versions};
 use wire::version::PROTOCOL_VERSION;
 
-use super::listing::{Entry, Kind, Listing, RootOption, UNCHECKED};
+use super::listing::{Entry, Kind, Listing, RootOption};
 use super::versions;
 use crate::connect::connection::{Admin, ClusterOptions};
 use crate::term::show::{Table, counted};
@@ -29,14 +29,12 @@ pub async fn run(options: &Options) -> Result<()> {
         let (images, processes): (Vec<_>, Vec<_>) =
             listing.entries.iter().partition(|entry| entry.kind == Kind::Image);
         let as_json = |entries: Vec<&Entry>| entries.into_iter().map(Entry::as_json).collect::<Vec<Value>>();
-        let report = json!({
+        listing.print_json(json!({
             "cluster_version": listing.cluster,
             "protocol": PROTOCOL_VERSION,
             "processes": as_json(processes),
             "images": as_json(images),
-            "control_directory": listing.root.as_ref().map(|root| root.to_string_lossy()),
-        });
-        println!("{report}");
+        }));
         return Ok(());
     }
     let mut table = Table::new(&["process", "version"]);
@@ -48,9 +46,7 @@ pub async fn run(options: &Options) -> Result<()> {
         println!("{note}");
     }
     println!("{}", next_step(&versions, &listing));
-    if listing.root.is_none() {
-        println!("{UNCHECKED}");
-    }
+    listing.note_if_unchecked();
     Ok(())
 }
 
