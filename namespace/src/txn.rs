@@ -1,5 +1,6 @@
 //! The transaction that collects the changes of one batch on top of the state. Each command in it is atomic.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use wire::status::{FsError, Status};
 use crate::command::effects::Effects;
 use crate::error::Error;
 use crate::store::records::{Counters, DelegationHolders, Entry, Inode, Trashes, decode, encode};
-use crate::store::{Changes, Read, Visit, keys};
+use crate::store::{Changes, Footprint, Read, Visit, keys};
 
 /// Why a command failed.
 #[derive(Debug)]
@@ -71,6 +72,10 @@ pub struct Txn<'a> {
     changes: Changes,
     /// The undo log of the current command: each key that it wrote, with the key's earlier entry in `changes`.
     undo: Vec<(Vec<u8>, PriorChange)>,
+    /// The directories that the current command has read.
+    read_dirs: RefCell<Vec<Ino>>,
+    /// The committed commands that have changed an inode.
+    pub footprints: Vec<Footprint>,
     /// The time of the current command.
     pub at: Timestamp,
     /// The next ids, and the object counts.
@@ -116,6 +121,8 @@ impl<'a> Txn<'a> {
             base,
             changes: Changes::new(),
             undo: Vec::new(),
+            read_dirs: RefCell::default(),
+            footprints: Vec::new(),
             at: Timestamp::default(),
             counters,
             journal,
@@ -133,6 +140,7 @@ impl<'a> Txn<'a> {
     pub fn begin(&mut self, at: Timestamp) -> Savepoint {
         self.at = at;
         self.undo.clear();
+        self.read_dirs.get_mut().clear();
         self.map_changed = false;
         Savepoint {
             counters: self.counters.clone(),
@@ -169,8 +177,14 @@ impl<'a> Txn<'a> {
 
     /// Commits the current command to the batch. `session` is the session that sent it.
     pub fn commit(&mut self, savepoint: Savepoint, session: Option<SessionId>) {
-        let touched: Vec<_> = self.changed().map(|ino| (ino, session)).collect();
-        self.effects.touched.extend(touched);
+        let (mut written, mut read) = (self.changed().collect::<Vec<_>>(), self.read_dirs.take());
+        if !written.is_empty() {
+            for inodes in [&mut written, &mut read] {
+                inodes.sort_unstable();
+                inodes.dedup();
+            }
+            self.footprints.push(Footprint { author: session, written, read });
+        }
         self.undo.clear();
         let new = std::mem::replace(&mut self.effects, savepoint.effects);
         self.effects.truncations.extend(new.truncations);
@@ -185,7 +199,6 @@ impl<'a> Txn<'a> {
         self.effects.unlocked.extend(new.unlocked);
         self.effects.recalled.extend(new.recalled);
         self.effects.changed.extend(new.changed);
-        self.effects.touched.extend(new.touched);
         self.effects.lost_chains.extend(new.lost_chains);
     }
 
@@ -300,6 +313,7 @@ impl<'a> Txn<'a> {
 
     /// Reads a directory, which may have been removed.
     pub fn dir(&self, ino: Ino) -> TxnResult<Inode> {
+        self.read_dirs.borrow_mut().push(ino);
         let inode = self.inode(ino)?;
         match inode.kind {
             FileKind::Directory => Ok(inode),

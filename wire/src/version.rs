@@ -43,7 +43,7 @@ pub const ACCESS_GRANTS: u16 = 4;
 /// From this cluster version on, a removal or rename carries a [`KernelCheck`](crate::meta::KernelCheck).
 pub const CHECKED_REMOVALS: u16 = 4;
 /// From this cluster version on, a recall names the [changed entries](crate::meta::ChangedEntries) of a directory, and
-/// a released delegation can become read leases.
+/// a lookup can lease only the entry.
 pub const NAMED_RECALLS: u16 = 4;
 /// From this cluster version on, one request lists or delegates many directories, and a grant leaves the requester its
 /// read lease.

@@ -104,11 +104,9 @@ impl Guard<'_> {
             | F::StatFsAt { ino }
             | F::GetQuota(QuotaOf::Dir(ino))
             | F::ListTrashes { of: Some(ino) } => self.require_reachable(*ino),
-            F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => {
-                self.require(*ino, READ | EXECUTE).map(drop)
-            }
-            F::List(list) => self.require(list.dir, READ | EXECUTE).map(drop),
-            F::ListDirs(dirs) => retain(&mut dirs.0, |dir| self.require(*dir, READ | EXECUTE).map(drop)),
+            F::ReadDir { ino, .. } | F::Watch { dir: ino, .. } => self.require_listable(*ino),
+            F::List(list) => self.require_listable(list.dir),
+            F::ListDirs(dirs) => retain(&mut dirs.0, |dir| self.require_listable(*dir)),
             F::ReadInline { ino } => self.require(*ino, READ).map(drop),
             F::GetInline(files) => retain(files, |ino| self.require(*ino, READ).map(drop)),
             F::GetXattr { ino, name } => self.get_xattr(*ino, name),
@@ -193,6 +191,11 @@ impl Guard<'_> {
     /// Rejects an inode that the client cannot reach.
     pub fn require_reachable(&self, ino: Ino) -> TxnResult<()> {
         self.require(ino, 0).map(drop)
+    }
+
+    /// Rejects a directory whose entries the client may not see.
+    pub fn require_listable(&self, dir: Ino) -> TxnResult<()> {
+        self.require(dir, READ | EXECUTE).map(drop)
     }
 
     fn lease(&self, request: &mut LeaseRequest) -> TxnResult<()> {

@@ -31,8 +31,6 @@ pub struct Effects {
     pub recalled: Vec<SessionId>,
     /// The directories that changed or were removed.
     pub changed: Vec<Ino>,
-    /// The inodes whose attributes or entries changed, each with the session that made the request.
-    pub touched: Vec<(Ino, Option<SessionId>)>,
     /// The new table of delegations, if it changed.
     pub delegations: Option<Arc<DelegationHolders>>,
     /// The delegated directories that other sessions need.

@@ -149,6 +149,7 @@ impl<S: Write> Machine<S> {
         self.map = txn.map.clone();
         let trashes_before = std::mem::replace(&mut self.trashes, txn.trashes.clone());
         let delegations_before = std::mem::replace(&mut self.delegations, txn.delegations.clone());
+        let footprints = std::mem::take(&mut txn.footprints);
         let (mut changes, mut effects) = txn.into_changes();
         effects.time = entries.last().map(|(_, command)| command.at);
         changes.insert(keys::COUNTERS.to_vec(), Some(encode(&self.counters)?));
@@ -166,7 +167,7 @@ impl<S: Write> Machine<S> {
             changes.insert(keys::MAP.to_vec(), Some(encode_map(&self.map)?));
         }
         changes.extend(records.iter().map(|(key, value)| (key.clone(), Some(value.clone()))));
-        store.write(&changes)?;
+        store.write_commands(&changes, &footprints)?;
         Ok(Applied { answers, effects })
     }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use wire::id::{CallSeq, SessionId};
 use wire::meta::{
-    CheckRequest, ClusterReply, ClusterRequest, FsRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest,
-    RenewalNews,
+    CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol, MetaReply,
+    MetaRequest, RenewalNews,
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
@@ -73,7 +73,10 @@ impl Namespace {
             }
             let caller =
                 RequestHeader { session: call.session, seq: call.seq, answered_below: call.answered_below };
-            let (reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
+            let (mut reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
+            if let Ok(FsReply::Recalled { entries, .. }) = &mut reply {
+                self.auth.hide_names(peer, call.session, entries);
+            }
             return (reply.map(MetaReply::Fs), payload);
         }
         (self.serve_cluster(peer, call).await, Bytes::new())
@@ -214,7 +217,7 @@ impl Namespace {
             C::Authority => self.auth.authority(),
             C::Paths(inodes) => {
                 let paths = self.tree.paths(inodes).await;
-                self.coherence.until_recalls_acknowledged(&[]).await;
+                self.coherence.until_all_recalled().await;
                 paths
             }
             C::Holdings { brick, boot, bytes } => Ok(self.bricks.holdings(brick, boot, bytes)),

@@ -3,7 +3,6 @@
 //! 1. The database is in the directory that the file `CURRENT-DB` names, or else in `db`. One rename of that file
 //!    replaces the database, so a crash leaves either the old one or the new one (`installed_snapshot_replaces_the_state`).
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,6 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 use wire::high_water::HighWaterMark;
-use wire::id::Ino;
 use wire::publish::publish;
 
 use crate::config::{BLOCK_CACHE_BYTES, WRITE_BUFFER_BYTES};
@@ -25,7 +23,7 @@ use crate::store::identity::DirFormat;
 use crate::store::maps::decode_map;
 use crate::store::recent::Recent;
 use crate::store::resident::{PAGE_RECORDS, Resident};
-use crate::store::{Changes, Read, Visit, Write, WriteObserver, identity, keys};
+use crate::store::{Batch, Changes, Footprint, Read, Visit, Write, WriteObserver, identity, keys};
 use crate::sync::lock;
 
 /// The file that names the database's directory, if that is not [`identity::DB`].
@@ -371,12 +369,6 @@ impl Read for Db {
     }
 }
 
-/// The inodes whose attributes or entries a batch changes.
-fn touched(changes: &Changes) -> BTreeSet<Ino> {
-    let of = |tag: &[u8]| changes.range(tag.to_vec()..keys::after(tag));
-    of(b"D").chain(of(b"I")).filter_map(|(key, _)| keys::first(key).map(Ino)).collect()
-}
-
 fn batch_of(changes: &Changes) -> WriteBatch {
     let mut batch = WriteBatch::default();
     for (key, value) in changes {
@@ -390,17 +382,21 @@ fn batch_of(changes: &Changes) -> WriteBatch {
 
 impl Write for Db {
     fn write(&self, changes: &Changes) -> Result<(), Error> {
+        self.write_commands(changes, &[])
+    }
+
+    fn write_commands(&self, changes: &Changes, commands: &[Footprint]) -> Result<(), Error> {
         self.admit(changes.get(keys::MAP).and_then(Option::as_deref))?;
-        let touched = self.observer.get().map(|observer| (observer, touched(changes)));
-        if let Some((observer, inodes)) = &touched {
-            observer.changing(inodes);
+        let observed = self.observer.get().map(|observer| (observer, Batch::new(changes, commands)));
+        if let Some((observer, batch)) = &observed {
+            observer.changing(batch);
         }
         let written = match &self.high_water {
             Some(high_water) => self.write_flushed(changes, high_water),
             None => self.write_logged(changes),
         };
-        if let Some((observer, inodes)) = &touched {
-            observer.changed(inodes);
+        if let Some((observer, batch)) = &observed {
+            observer.changed(batch);
         }
         written
     }

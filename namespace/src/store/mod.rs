@@ -68,7 +68,8 @@ mod resident;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-use wire::id::Ino;
+use wire::id::{Ino, SessionId};
+use wire::meta::{ChangedEntries, MAX_RECALLED_NAMES, Name};
 
 use crate::error::Error;
 
@@ -122,13 +123,61 @@ pub trait Read {
     }
 }
 
+/// The inodes that one command has used.
+#[derive(Debug, Clone, Default)]
+pub struct Footprint {
+    /// The session that sent the command. `None` is the namespace itself.
+    pub author: Option<SessionId>,
+    /// The inodes whose attributes or entries it has changed, in ascending order.
+    pub written: Vec<Ino>,
+    /// The directories that it has read, such as the ancestors of a moved directory.
+    pub read: Vec<Ino>,
+}
+
+/// A batch as its observer sees it.
+#[derive(Debug)]
+pub struct Batch<'a> {
+    changes: &'a Changes,
+    /// The inodes whose attributes or entries it changes.
+    pub inodes: BTreeSet<Ino>,
+    /// The commands that change them, in order.
+    pub commands: &'a [Footprint],
+}
+
+impl<'a> Batch<'a> {
+    /// The batch that these commands have produced.
+    pub fn new(changes: &'a Changes, commands: &'a [Footprint]) -> Self {
+        let of = |tag: &[u8]| changes.range(tag.to_vec()..keys::after(tag));
+        let inodes = of(b"D").chain(of(b"I")).filter_map(|(key, _)| keys::first(key).map(Ino)).collect();
+        Self { changes, inodes, commands }
+    }
+
+    /// The author of each command that changes an inode.
+    pub fn authors(&self, ino: Ino) -> impl Iterator<Item = Option<SessionId>> {
+        let commands =
+            self.commands.iter().filter(move |command| command.written.binary_search(&ino).is_ok());
+        commands.map(|command| command.author)
+    }
+
+    /// The entries of a directory that the batch changes, if there are any.
+    pub fn entries(&self, dir: Ino) -> Option<ChangedEntries> {
+        let prefix = keys::names(dir);
+        let changed = self.changes.range(prefix.clone()..keys::after(&prefix)).take(MAX_RECALLED_NAMES + 1);
+        match changed.map(|(key, _)| Name::new(keys::rest(key).to_vec())).collect::<Result<Vec<_>, _>>() {
+            Ok(names) if names.is_empty() => None,
+            Ok(names) if names.len() <= MAX_RECALLED_NAMES => Some(ChangedEntries::Named(names)),
+            _ => Some(ChangedEntries::All),
+        }
+    }
+}
+
 /// Observes which inodes a write changes, in their attributes or their entries.
 pub trait WriteObserver: Send + Sync {
     /// Called before a reader can see the write.
-    fn changing(&self, inodes: &BTreeSet<Ino>);
+    fn changing(&self, batch: &Batch<'_>);
 
     /// Called after the write. It is also called after a failed write, whose outcome is unknown.
-    fn changed(&self, inodes: &BTreeSet<Ino>);
+    fn changed(&self, batch: &Batch<'_>);
 }
 
 /// Writable state. A batch is atomic, and is durable when the write returns.
@@ -138,4 +187,12 @@ pub trait Write: Read {
     /// # Errors
     /// The disk fails. Its content is then unknown.
     fn write(&self, changes: &Changes) -> Result<(), Error>;
+
+    /// Writes a batch, and shows its commands to the store's [`WriteObserver`], if it has one.
+    ///
+    /// # Errors
+    /// See [`Write::write`].
+    fn write_commands(&self, changes: &Changes, _commands: &[Footprint]) -> Result<(), Error> {
+        self.write(changes)
+    }
 }

@@ -42,6 +42,7 @@ mod service_glimpses;
 mod service_helpers;
 mod service_locks;
 mod service_open_files;
+mod service_read_leases;
 mod service_rpc;
 mod service_sessions;
 mod service_truncation;

@@ -54,6 +54,19 @@ async fn revoked_client_loses_its_session_permanently() {
     cluster.assert_consistent().await;
 }
 
+/// The client can lease the directories that lead to its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recall_hides_names_outside_a_restricted_directory() {
+    let cluster = issuing().await;
+    let other = cluster.client(2).await;
+    let restrictions = Restrictions { dir: Some(other.mkdir(Ino::ROOT, "own").await), ..READ_ONLY };
+    let credential = cluster.authority.issue_restricted(NodeId([7; 16]), restrictions).unwrap();
+    let client = connect(&cluster, &credential, NodeId([7; 16])).await;
+    client.leased(FsRequest::GetAttr { ino: Ino::ROOT }).await.1.unwrap();
+    other.create("secret", Access::Read).await;
+    assert_eq!(client.recalled_entries().await, [(Ino::ROOT, ChangedEntries::All)]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewal_keeps_the_holder_and_its_restrictions() {
     let cluster = issuing().await;

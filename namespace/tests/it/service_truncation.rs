@@ -470,6 +470,29 @@ async fn no_brick_frees_far_ahead_of_its_peer() {
     until("the files are freed", async || (freed() > 256 + 600).then_some(())).await;
 }
 
+/// The pauses make the leader free the files in many small commands.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn purges_fill_their_requests() {
+    const FILES: u64 = 40;
+    let cluster = Cluster::new(2, |_| {}).await;
+    let client = cluster.client(1).await;
+    for number in 0..FILES {
+        client.file(&number.to_string(), 10).await;
+    }
+    let begun = tokio::time::Instant::now();
+    for number in 0..FILES {
+        client.unlink(&number.to_string()).await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let brick = &cluster.bricks[0];
+    until("all are purged", async || (brick.truncations.lock().unwrap().len() as u64 >= FILES).then_some(()))
+        .await;
+    // A request is full, or its first purge has waited a quarter of a second.
+    let most = FILES / 32 + begun.elapsed().as_millis() as u64 / 250 + 1;
+    let requests = brick.truncate_requests.load(Ordering::SeqCst);
+    assert!(requests <= most, "{requests} requests");
+}
+
 async fn until_purged(client: &Client, cluster: &Cluster, ino: Ino) {
     until_freed(client, ino).await;
     until_pending(cluster, 0).await;

@@ -4,38 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::Instant;
-use wire::id::{CallSeq, Ino, MapEpoch};
+use wire::id::{Ino, MapEpoch};
 use wire::meta::WriteMode::{Exclusive, Shared};
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::cluster::{Client, Cluster, LONG, until};
+use crate::cluster::{Cluster, until};
 use crate::delegations::create;
 use crate::harness::{ROOT, acquire, empty_flush, file_state, flush, name, new, release, written};
 use crate::raft_harness::RaftCluster;
 use crate::service_helpers::{CREATORS_GRANT, close, mkdir, open, read};
-
-impl Client {
-    /// Sends a request and asks for read leases on the reply.
-    async fn leased(&self, request: FsRequest) -> (FsReply, Option<ReadLeaseGrant>) {
-        let (session, seq, request) = (Some(self.session), CallSeq(self.next()), MetaRequest::Fs(request));
-        let call = MetaCall { session, seq, answered_below: CallSeq(0), request };
-        let lease_request = ReadLeaseRequest::default().to_payload();
-        match self.net.request::<MetaProtocol>(&self.to, &call, lease_request, Instant::now() + LONG).await {
-            Ok((MetaReply::Fs(reply), payload)) => (reply, ReadLeaseGrant::of_payload(&payload).unwrap()),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    /// The inodes whose read leases are recalled from this session.
-    async fn recalled_inodes(&self) -> Vec<Ino> {
-        match self.fs(FsRequest::AwaitRecall { leader_nonce: 0, acknowledged: 0, wait_ms: 0 }).await {
-            Ok(FsReply::Recalled { inodes, .. }) => inodes,
-            other => panic!("{other:?}"),
-        }
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_waits_for_the_writer() {

@@ -56,7 +56,7 @@ pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};
 pub use name::{MAX_NAME_BYTES, Name, NameError};
 pub use read_lease::{
-    ChangedEntries, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, MAX_LISTED_LEASES,
+    ChangedEntries, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload, MAX_DROPPED_LEASES,
     MAX_READ_LEASES, MAX_RECALLED_NAMES, ReadLeaseGrant, ReadLeaseRequest,
 };
 pub use reservation::{MAX_RESERVED_RANGES, Reservation, ReservationChange};

@@ -35,8 +35,8 @@ pub const LEASE_RESUMABLE: Duration = Duration::from_secs(60);
 pub const MAX_READ_LEASES: usize = 1_000_000;
 /// The most names of one directory in a recall.
 pub const MAX_RECALLED_NAMES: usize = 128;
-/// The most inodes in [`ReadLeaseRequest::dropped`], and in [`ReadLeaseRequest::lent`].
-pub const MAX_LISTED_LEASES: usize = 65_536;
+/// The most inodes in [`ReadLeaseRequest::dropped`].
+pub const MAX_DROPPED_LEASES: usize = 65_536;
 
 /// The entries of a recalled directory that were added, removed or replaced.
 ///
@@ -66,9 +66,6 @@ pub struct ReadLeaseRequest {
     /// The leases that the client has dropped from its cache, each with its count of invalidations before that. The
     /// leader ends those that were requested by then, and does not follow them.
     pub dropped: Since<4, Vec<(Ino, u64)>>,
-    /// With `ReleaseDelegation`: the inodes of the delegation that the kernel may still cache. The leader leases them
-    /// before the release. If it cannot, it first waits for [`LEASE_AT_LEADER`], and its reply has no grant.
-    pub lent: Since<4, Vec<Ino>>,
 }
 
 /// The payload of a reply that grants read leases on the inodes that it describes.

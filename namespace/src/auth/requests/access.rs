@@ -2,7 +2,8 @@
 
 use wire::id::{Ino, NodeId, SessionId};
 use wire::meta::{
-    ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, ReadLeaseRequest, Sharing,
+    ChangedEntries, ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, ReadLeaseRequest,
+    Sharing,
 };
 use wire::net::{Peer, Role};
 use wire::status::Status;
@@ -105,6 +106,20 @@ impl Auth {
                 self.restrict_cluster(peer, session, request)
             }
             MetaRequest::Check(_) | MetaRequest::Peer => Err(Status::Denied),
+        }
+    }
+
+    /// Removes from a recall the names in directories that a restricted client may not list.
+    pub(crate) fn hide_names(
+        &self,
+        peer: &Peer,
+        session: Option<SessionId>,
+        entries: &mut [(Ino, ChangedEntries)],
+    ) {
+        for (dir, changed) in entries.iter_mut().filter(|_| peer.restrictions.any()) {
+            if self.guard(peer, session, |guard| guard.require_listable(*dir)).is_err() {
+                *changed = ChangedEntries::All;
+            }
         }
     }
 

@@ -9,13 +9,13 @@ pub mod recall_notifiers;
 pub mod sessions;
 pub mod write_leases;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wire::id::{Ino, MapEpoch, SessionId};
+use wire::id::{MapEpoch, SessionId};
 use wire::map::ClusterMap;
 
 use crate::coherence::leader::closings::Closings;
@@ -31,7 +31,7 @@ use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::Context;
 use crate::error::Error;
-use crate::store::{Read, WriteObserver, keys};
+use crate::store::{Batch, Read, WriteObserver, keys};
 use crate::sync::lock;
 
 /// After the state machine has rejected another session's change to a delegated directory, an unresponsive holder can
@@ -96,6 +96,9 @@ impl State {
             lock(&self.opens).end_session(session);
             lock(&self.write_leases).ended(session);
         }
+        if let Some(map) = &effects.map {
+            lock(&self.read_leases).set_version(map.version());
+        }
         if let Some(holders) = &effects.delegations {
             lock(&self.delegations).set_holders(holders.clone());
         }
@@ -104,7 +107,7 @@ impl State {
         }
     }
 
-    /// Applies a batch's effects on locks, recalls and read leases, after its map is published.
+    /// Applies a batch's effects on locks and recalls, after its map is published.
     pub fn observe_conflicts(&self, effects: &Effects, now: Instant) {
         if !effects.unlocked.is_empty() {
             self.locks_released.send_modify(|n| *n += 1);
@@ -124,7 +127,6 @@ impl State {
                 self.recall_notifiers.notify(holder);
             }
         }
-        lock(&self.read_leases).record_authors(&effects.touched);
     }
 
     pub(super) fn reset(&self, ctx: &Context, map: &ClusterMap, first_number: u64) -> Result<(), Error> {
@@ -140,7 +142,7 @@ impl State {
         *lock(&self.broken_locks) = broken_locks;
         *lock(&self.sessions) = sessions;
         *lock(&self.write_leases) = WriteLeases::new(first_number);
-        lock(&self.read_leases).begin_term(map.reign);
+        lock(&self.read_leases).begin_term(map.reign, map.version());
         lock(&self.delegations).set_holders(Arc::new(replicated::delegations::read(&*ctx.db)?));
         *lock(&self.opens) = Opens::default();
         Ok(())
@@ -148,11 +150,11 @@ impl State {
 }
 
 impl WriteObserver for State {
-    fn changing(&self, inodes: &BTreeSet<Ino>) {
-        lock(&self.read_leases).begin_change(inodes, Instant::now());
+    fn changing(&self, batch: &Batch<'_>) {
+        lock(&self.read_leases).begin_change(batch, Instant::now());
     }
 
-    fn changed(&self, inodes: &BTreeSet<Ino>) {
-        lock(&self.read_leases).end_change(inodes);
+    fn changed(&self, batch: &Batch<'_>) {
+        lock(&self.read_leases).end_change(&batch.inodes);
     }
 }

@@ -10,6 +10,8 @@ mod mutations;
 mod opens;
 mod queries;
 mod read_leases;
+mod recalls;
 pub mod sessions;
+mod shown;
 mod unflushed;
 mod write_leases;

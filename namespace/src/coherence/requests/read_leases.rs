@@ -1,29 +1,31 @@
 //! The entry point of requests about files. It grants and recalls read leases around each request, see
 //! [`crate::coherence::leader::read_leases`].
 //!
-//! 1. A reply waits until no session uses a cached copy from before the changes that the reply may show.
-
-use std::collections::BTreeSet;
-use std::time::Duration;
+//! 1. A reply waits until no session uses a cached copy from before the changes that the reply may show
+//!    (`stopped_holder_delays_only_what_shows_its_inodes`).
+//! 2. A lookup of a contended inode still leases its entry (`lookup_of_a_contended_inode_leases_its_entry`).
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::meta::{
-    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, ReadLeaseGrant,
-    ReadLeaseRequest,
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasePayload, LeaseRequest, MAX_DROPPED_LEASES,
+    ReadLeaseGrant, ReadLeaseRequest,
 };
 use wire::status::Status;
+use wire::version::{NAMED_RECALLS, Since};
 
 use crate::coherence::Coherence;
 use crate::coherence::requests::delegations;
 use crate::coherence::requests::dispatch::RequestHeader;
+use crate::coherence::requests::shown::Shown;
 use crate::sync::lock;
 
-/// The longest time for which a request waits for recalls.
-const MAX_WAIT_MS: u32 = 30_000;
 /// The most inodes that one mutation can name, and so release.
 const MAX_RELEASED: usize = 4;
+
+/// A reply with the leases that it grants.
+pub(super) type Granted = Result<(FsReply, Option<ReadLeaseGrant>), Status>;
 
 /// A session's mutation of the inodes that it has released. It ends when this is dropped.
 struct Mutation<'a> {
@@ -58,7 +60,9 @@ impl Drop for Mutation<'_> {
 /// Decodes the lease request in a payload. A client that caches nothing sends none.
 fn decode_lease_request(payload: &[u8]) -> Result<Option<ReadLeaseRequest>, Status> {
     let request = ReadLeaseRequest::of_payload(payload)?;
-    let too_many = request.as_ref().is_some_and(|request| request.released.len() > MAX_RELEASED);
+    let too_many = request.as_ref().is_some_and(|request| {
+        request.released.len() > MAX_RELEASED || request.dropped.len() > MAX_DROPPED_LEASES
+    });
     if too_many { Err(Status::Malformed) } else { Ok(request) }
 }
 
@@ -80,9 +84,8 @@ impl Coherence {
                 Err(status) => return (Err(status), Bytes::new()),
             };
             let reply = self.await_recall(session, leader_nonce, acknowledged, wait_ms).await;
-            let is_quiet = matches!(&reply, Ok(FsReply::Recalled { inodes, .. }) if inodes.is_empty());
             // Only a request that does not wait asks for a renewal. Waiting for recalls needs no lease.
-            let renewed = if is_quiet && wait_ms == 0 { self.renew_leases(session).await } else { None };
+            let renewed = if reply.is_ok() && wait_ms == 0 { self.renew_leases(session).await } else { None };
             return (reply, renewed.map(|grant| grant.to_payload()).unwrap_or_default());
         }
         if matches!(
@@ -100,14 +103,14 @@ impl Coherence {
         let is_query = !request.is_mutation();
         let lookup = matches!(request, FsRequest::Lookup { .. } | FsRequest::LookupParent { .. })
             .then(|| request.clone());
-        let mut about = match &request {
-            FsRequest::Lookup { parent: ino, .. } | FsRequest::GetAttr { ino } => vec![*ino],
-            FsRequest::Lease(request) => request.inode().into_iter().collect(),
-            _ => Vec::new(),
-        };
+        let mut shown = Shown::by(&request);
         let (mut reply, mut grant) = match (header.session, lease_request) {
             (Some(session), Some(lease_request)) => {
                 self.fs_with_grant(header, session, &lease_request, request).await
+            }
+            // A batch serves only a client that caches.
+            _ if matches!(request, FsRequest::ListDirs(_) | FsRequest::TakeDelegations(_)) => {
+                (Err(Status::Malformed), None)
             }
             _ => (self.fs(header, request).await, None),
         };
@@ -123,23 +126,15 @@ impl Coherence {
         if is_query && let Err(status) = self.still_leads().await {
             return (Err(status), Bytes::new());
         }
-        match &reply {
-            Ok(FsReply::Delegation { attr, .. }) => self.recall_read_leases(attr.ino),
-            Ok(FsReply::Attr(attr)) if !about.is_empty() => about.push(attr.ino),
-            _ => {}
+        if let (Ok(FsReply::Delegation { attr, .. }), Some(session)) = (&reply, header.session) {
+            lock(&self.leader.read_leases).recall_for_delegation(attr.ino, session, Instant::now());
         }
-        self.until_recalls_acknowledged(&about).await;
+        shown.add(&reply, grant.as_ref());
+        self.until_recalled(header.session, &shown).await;
         (reply, grant.map(|grant| grant.to_payload()).unwrap_or_default())
     }
 
-    /// Extends the leases of a session, if it has any.
-    async fn renew_leases(&self, session: SessionId) -> Option<ReadLeaseGrant> {
-        let generation = lock(&self.leader.read_leases).renew(session, Instant::now())?;
-        self.still_leads().await.ok()?;
-        Some(ReadLeaseGrant { generation, ..ReadLeaseGrant::default() })
-    }
-
-    async fn still_leads(&self) -> Result<(), Status> {
+    pub(super) async fn still_leads(&self) -> Result<(), Status> {
         self.ctx.log.read_lease().await?;
         self.ctx.check_leader()
     }
@@ -151,37 +146,83 @@ impl Coherence {
         lease_request: &ReadLeaseRequest,
         request: FsRequest,
     ) -> (Result<FsReply, Status>, Option<ReadLeaseGrant>) {
-        if request.is_mutation() {
-            let mut mutation = Mutation::new(self, session, lease_request);
-            let reply = self.fs(header, request).await;
-            mutation.applied();
-            let Ok(created) = reply.as_ref().map(|reply| reply.attr().map(|attr| attr.ino)) else {
-                return (reply, None);
-            };
-            let grant = self.lease_changed(session, lease_request, created);
-            return (reply, grant);
+        let requester = (session, lease_request.invalidations);
+        if !lease_request.dropped.is_empty() {
+            lock(&self.leader.read_leases).drop_leases(session, &lease_request.dropped);
         }
-        let mut inodes = match &request {
-            FsRequest::Lookup { parent, .. } => vec![*parent],
-            FsRequest::GetAttr { .. } => Vec::new(),
-            FsRequest::List(list) => {
-                return match self.list_under_lease((session, lease_request.invalidations), list).await {
-                    Ok((page, grant)) => (Ok(FsReply::Page(page)), grant),
-                    Err(status) => (Err(status), None),
-                };
+        let granted = match request {
+            FsRequest::List(list) => self.list_under_lease(requester, &list).await,
+            FsRequest::ListDirs(dirs) => self.list_dirs(requester, &dirs.0).await,
+            FsRequest::TakeDelegations(_) => self.delegate_with_listings(header, requester, request).await,
+            _ if request.is_mutation() => {
+                self.mutate_under_lease(header, session, lease_request, request).await
             }
-            FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
-            _ => return (self.fs(header, request).await, None),
+            _ => self.query_under_lease(header, requester, request).await,
+        };
+        match granted {
+            Ok((reply, grant)) => (Ok(reply), grant),
+            Err(status) => (Err(status), None),
+        }
+    }
+
+    async fn mutate_under_lease(
+        &self,
+        header: RequestHeader,
+        session: SessionId,
+        lease_request: &ReadLeaseRequest,
+        request: FsRequest,
+    ) -> Granted {
+        let mut mutation = Mutation::new(self, session, lease_request);
+        let reply = self.fs(header, request).await?;
+        mutation.applied();
+        let grant = self.lease_changed(session, lease_request, reply.attr().map(|attr| attr.ino));
+        Ok((reply, grant))
+    }
+
+    async fn query_under_lease(
+        &self,
+        header: RequestHeader,
+        requester: (SessionId, u64),
+        request: FsRequest,
+    ) -> Granted {
+        let parent = match &request {
+            FsRequest::Lookup { parent, .. } => Some(*parent),
+            FsRequest::GetAttr { .. }
+            | FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => None,
+            _ => return Ok((self.fs(header, request).await?, None)),
         };
         let read = lock(&self.leader.read_leases).change_number();
-        let reply = self.fs(header, request).await;
-        let grant = reply.as_ref().ok().and_then(FsReply::attr).and_then(|attr| {
-            let versions = self.versions_if_leasable(session, attr)?.into_iter().collect();
-            inodes.push(attr.ino);
-            let generation = self.grant_leases((session, lease_request.invalidations), &inodes, read)?;
-            Some(ReadLeaseGrant { generation, versions, ..ReadLeaseGrant::default() })
+        let reply = self.fs(header, request).await?;
+        let Some(attr) = reply.attr() else { return Ok((reply, None)) };
+        let grant = self.versions_if_leasable(requester.0, attr).and_then(|versions| {
+            let inodes: Vec<Ino> = parent.into_iter().chain([attr.ino]).collect();
+            let generation = self.grant_leases(requester, &inodes, read)?;
+            Some(ReadLeaseGrant {
+                generation,
+                versions: versions.into_iter().collect(),
+                ..ReadLeaseGrant::default()
+            })
         });
-        (reply, grant)
+        let grant = grant.or_else(|| self.lease_entry(requester, parent?, attr.ino, read));
+        Ok((reply, grant))
+    }
+
+    /// Invariant 2.
+    fn lease_entry(
+        &self,
+        requester: (SessionId, u64),
+        parent: Ino,
+        ino: Ino,
+        read: u64,
+    ) -> Option<ReadLeaseGrant> {
+        // The lookup of a delegated directory is repeated after its recall, without a grant.
+        if self.ctx.map().version() < NAMED_RECALLS
+            || !lock(&self.leader.delegations).none_held_by_others(requester.0, &[ino])
+        {
+            return None;
+        }
+        let generation = self.grant_leases(requester, &[parent], read)?;
+        Some(ReadLeaseGrant { generation, entry_only: Since(true), ..ReadLeaseGrant::default() })
     }
 
     /// The versions of an inode, if it is a regular file. `None` if another session writes to it, so that it gets no
@@ -210,14 +251,6 @@ impl Coherence {
         let others: Vec<Ino> =
             inodes.iter().copied().filter(|ino| !delegations.is_held_by(requester.0, *ino)).collect();
         lock(&self.leader.read_leases).grant(requester, &others, read, Instant::now())
-    }
-
-    /// Recalls all read leases on a directory that has just been delegated.
-    fn recall_read_leases(&self, dir: Ino) {
-        let dir = BTreeSet::from([dir]);
-        let mut leases = lock(&self.leader.read_leases);
-        leases.begin_change(&dir, Instant::now());
-        leases.end_change(&dir);
     }
 
     /// Leases the inodes that a session has just changed or created, and returns their current attributes.
@@ -252,59 +285,5 @@ impl Coherence {
             }
         }
         grant
-    }
-
-    /// Waits for the recalls of all changes that a reply about these inodes may show. An empty list stands for all
-    /// inodes.
-    pub(crate) async fn until_recalls_acknowledged(&self, about: &[Ino]) {
-        let change = {
-            let mut leases = lock(&self.leader.read_leases);
-            let change = leases.last_change(about);
-            if leases.recall_deadline(change, Instant::now()).is_none() {
-                return;
-            }
-            change
-        };
-        let _wait = wire::trace::wait("lease recall");
-        let mut acknowledged = self.leader.recalls_acknowledged.subscribe();
-        loop {
-            acknowledged.borrow_and_update();
-            let until = lock(&self.leader.read_leases).recall_deadline(change, Instant::now());
-            let Some(until) = until else { return };
-            // A timeout means that the holder's leases have lapsed.
-            let _ = timeout_at(until, acknowledged.changed()).await;
-        }
-    }
-
-    /// Acknowledges earlier recalls. Replies when the session has new ones, or `wait_ms` has passed.
-    async fn await_recall(
-        &self,
-        session: SessionId,
-        leader_nonce: u64,
-        acknowledged: u64,
-        wait_ms: u32,
-    ) -> Result<FsReply, Status> {
-        let until = Instant::now() + Duration::from_millis(u64::from(wait_ms.min(MAX_WAIT_MS)));
-        if lock(&self.leader.read_leases).acknowledge(session, leader_nonce, acknowledged) {
-            self.leader.recalls_acknowledged.send_modify(|n| *n += 1);
-        }
-        let mut leading = self.ctx.leading.subscribe();
-        loop {
-            let (leader_nonce, number, inodes, more) =
-                lock(&self.leader.read_leases).pending_recalls(session, Instant::now());
-            // The session may have ended during the wait. The client then has a new one.
-            self.session(Some(session))?;
-            if !inodes.is_empty() || Instant::now() >= until {
-                // This request may have lost its connection, and have taken the wake-up of its successor.
-                more.notify_waiters();
-                return Ok(FsReply::Recalled { leader_nonce, number, inodes, entries: Default::default() });
-            }
-            tokio::select! {
-                // After a timeout, the next round replies with no inodes.
-                _ = timeout_at(until, more.notified()) => {}
-                _ = leading.wait_for(|is_leader| !is_leader) => return Err(Status::NotLeader(None)),
-                () = self.ctx.stopped() => return Err(Status::Busy),
-            }
-        }
     }
 }

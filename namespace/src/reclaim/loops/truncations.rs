@@ -1,7 +1,8 @@
 //! Sends the pending truncations to the bricks: new ones at once, and the remaining ones every `sweep`. A dead brick
 //! gets its truncations when it returns.
 //!
-//! Each brick purges deleted files independently, several in one request. If another replica copies a chunk back, that
+//! Each brick purges deleted files independently, several in one request. A request that is not full waits for
+//! [`PURGE_DELAY`] (`purges_fill_their_requests`). If another replica copies a chunk back, that
 //! chunk is garbage and is collected later. An existing file is truncated in rounds (see [`truncation_rounds`]). It has
 //! its own rounds, so that it waits for no other file, unless only rejoining bricks have missed it and no request waits
 //! for it. That backlog runs in batches beside the other work (`truncation_does_not_wait_behind_the_backlog`).
@@ -12,14 +13,16 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::warn;
 use wire::brick::{MAX_TRUNCATIONS, Truncation};
 use wire::id::{BrickId, Ino, MapEpoch};
 use wire::map::{BrickInfo, ClusterMap};
 
+use crate::bricks::replicated::membership::is_rejoining;
 use crate::command::Op;
 use crate::command::bricks::{PurgeAck, TruncationAck};
 use crate::config::{
@@ -34,6 +37,9 @@ use crate::store::records::{Inode, PendingTruncation, decode};
 use crate::store::{Read, keys};
 use crate::txn::load;
 
+/// How long the purge of a deleted file waits for others to share its request.
+const PURGE_DELAY: Duration = Duration::from_millis(250);
+
 /// A purge that was sent to a brick, and whether it succeeded.
 struct Attempt {
     ack: PurgeAck,
@@ -42,7 +48,8 @@ struct Attempt {
 
 struct Truncator {
     reclaim: Arc<Reclaim>,
-    waiting: BTreeMap<BrickId, VecDeque<Truncation>>,
+    /// The purges of each brick, each with the time at which it goes out even in a request that is not full.
+    waiting: BTreeMap<BrickId, VecDeque<(Truncation, Instant)>>,
     /// The purges that are waiting or in flight.
     known: HashSet<(Ino, BrickId)>,
     running: BTreeMap<BrickId, usize>,
@@ -93,8 +100,10 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
         batches: JoinSet::new(),
     };
     loop {
+        let due = truncator.next_due();
         let outcome = tokio::select! {
             () = stopped(&mut stop) => return,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Ok(()),
             Some(ino) = queue.recv() => truncator.enqueue_file(ino, Cause::Requested),
             Some(attempt) = truncator.purges.join_next() => {
                 let mut all = vec![attempt];
@@ -129,6 +138,11 @@ pub async fn run(reclaim: Arc<Reclaim>, mut stop: Stop) {
         }
         truncator.start();
     }
+}
+
+/// Whether a brick with so many purges in flight can take a full request.
+fn has_capacity(running: usize) -> bool {
+    running + MAX_TRUNCATIONS <= TRUNCATIONS_PER_BRICK
 }
 
 fn live_bricks(map: &ClusterMap) -> BTreeSet<BrickId> {
@@ -188,10 +202,11 @@ impl Truncator {
             }
             return Ok(());
         }
+        let due = Instant::now() + PURGE_DELAY;
         for (brick, size) in &truncation.pending {
             if alive(brick) && self.known.len() < TRUNCATION_QUEUE && self.known.insert((ino, *brick)) {
                 let truncation = Truncation { ino, chunk_bytes: truncation.chunk_bytes, size: *size };
-                self.waiting.entry(*brick).or_default().push_back(truncation);
+                self.waiting.entry(*brick).or_default().push_back((truncation, due));
             }
         }
         Ok(())
@@ -213,6 +228,15 @@ impl Truncator {
         })
     }
 
+    /// When the next request that is not full goes out. A busy brick's next request follows its reply instead.
+    fn next_due(&self) -> Option<Instant> {
+        let idle = self
+            .waiting
+            .iter()
+            .filter(|(brick, _)| has_capacity(self.running.get(brick).copied().unwrap_or(0)));
+        idle.filter_map(|(_, purges)| Some(purges.front()?.1)).min()
+    }
+
     /// Starts queued work, up to the limits on concurrency.
     fn start(&mut self) {
         if self.reclaim.ctx.is_rolled_back() {
@@ -222,7 +246,7 @@ impl Truncator {
                 self.active.remove(&ino);
             }
             for (brick, truncations) in &mut self.waiting {
-                for truncation in truncations.drain(..) {
+                for (truncation, _) in truncations.drain(..) {
                     self.known.remove(&(truncation.ino, *brick));
                 }
             }
@@ -250,15 +274,20 @@ impl Truncator {
             let running = self.running.entry(*brick).or_default();
             let Some(info) = map.bricks.get(brick).filter(|b| b.alive) else {
                 // The purges are queued again when the brick returns.
-                for truncation in truncations.drain(..) {
+                for (truncation, _) in truncations.drain(..) {
                     self.known.remove(&(truncation.ino, *brick));
                 }
                 continue;
             };
-            while *running < TRUNCATIONS_PER_BRICK && !truncations.is_empty() {
-                let many = truncations.len().min(MAX_TRUNCATIONS).min(TRUNCATIONS_PER_BRICK - *running);
+            // A brick that waits to join a chain has to complete its purges first.
+            let is_urgent = is_rejoining(&map, *brick);
+            while has_capacity(*running)
+                && let Some((_, due)) = truncations.front()
+                && (truncations.len() >= MAX_TRUNCATIONS || is_urgent || *due <= Instant::now())
+            {
+                let many = truncations.len().min(MAX_TRUNCATIONS);
                 *running += many;
-                let truncations = truncations.drain(..many).collect();
+                let truncations = truncations.drain(..many).map(|(truncation, _)| truncation).collect();
                 self.purges.spawn(purge(self.reclaim.clone(), info.clone(), map.epoch, truncations));
             }
         }
