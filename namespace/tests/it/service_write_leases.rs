@@ -9,7 +9,7 @@ use wire::meta::WriteMode::{Exclusive, Shared};
 use wire::meta::*;
 use wire::status::{FsError, Status};
 
-use crate::cluster::{Cluster, until};
+use crate::cluster::{Client, Cluster, until};
 use crate::delegations::create;
 use crate::harness::{ROOT, acquire, empty_flush, file_state, flush, name, new, release, written};
 use crate::raft_harness::RaftCluster;
