@@ -86,8 +86,12 @@ metrics! {
     readahead_files,
     /// Large files opened to be read past the kernel's cache.
     streams,
-    /// Directory attributes that the kernel could cache.
+    /// Attributes that the kernel could cache.
     attributes_lent,
+    /// Names and absent names that the kernel could cache.
+    names_lent,
+    /// Requests of the kernel.
+    fuse_requests,
     /// Sessions opened.
     sessions,
     /// Reads that found a corrupt replica and used another one.

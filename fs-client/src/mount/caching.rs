@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use wire::id::Ino;
-use wire::meta::{Attr, FileKind};
+use wire::meta::FileKind;
 
-use super::fs::node_of;
-use super::kernel::{self, OpenFlags, Reply};
+use super::kernel::{self, OpenFlags};
 use crate::client::OpenOptions;
 use crate::config::Sharing;
 
-/// How long the kernel may cache entries and attributes.
+/// How long the kernel may cache entries and attributes without a [loan](super::lent).
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Validity {
     pub names: Duration,
@@ -31,26 +29,12 @@ impl Validity {
     /// No caching, for inodes that change without the kernel's knowledge.
     pub const NONE: Validity = Validity { names: Duration::ZERO, directories: Duration::ZERO };
 
-    /// The validity of attributes. Those of files are never cached: a write through a mapping changes the block count
+    /// The validity of attributes. Those of files need a loan: a write through a mapping changes the block count
     /// without invalidating them, and `tar --sparse` treats a file without blocks as empty.
     pub fn of(self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.directories,
             _ => Duration::ZERO,
-        }
-    }
-
-    /// Replies with a directory entry.
-    pub fn entry(self, root: Ino, reply: Reply, attr: &Attr) {
-        reply.entry(node_of(attr.ino, root), self.names, self.of(attr.kind), attr);
-    }
-
-    /// Replies with attributes.
-    pub fn attr(self, extended: bool, reply: Reply, attr: &Attr) {
-        if extended {
-            reply.statx(self.of(attr.kind), attr);
-        } else {
-            reply.attr(self.of(attr.kind), attr);
         }
     }
 }

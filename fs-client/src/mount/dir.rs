@@ -1,7 +1,4 @@
 //! Directory listings. The kernel reads small parts, and the mount fetches large pages from the namespace.
-//!
-//! Attributes in a listing must be current, so the mount fetches them for each part. The kernel trusts them: a stale,
-//! smaller size would discard data written to a mapping beyond it (`a_listing_takes_nothing_out_of_a_mapping`).
 
 use serde::{Deserialize, Serialize};
 use wire::id::{DirCookie, Ino};
@@ -10,10 +7,6 @@ use wire::meta::DirEntry;
 use crate::client::{Client, Listed, OpenDir, SeenLosses};
 use crate::error::Error;
 
-/// The most entries with attributes that are asked for at once.
-const PAGE_ENTRIES: u32 = 512;
-/// The minimum size of an entry with its attributes in a reply to the kernel, in bytes.
-const LEAST_BYTES: u32 = 160;
 /// Positions before the first entry: after `.` and after `..`.
 const DOTS: u64 = 2;
 
@@ -94,13 +87,11 @@ impl DirHandle {
     }
 
     /// Passes the entries after `position` to `take`, until it returns `true` (full) or the listing ends. A listing
-    /// from the start never uses the cached page. Neither does one with `with_attrs`, which is the size of the kernel's
-    /// buffer.
+    /// from the start never uses the cached page.
     pub(crate) async fn list(
         &self,
         client: &Client,
         position: u64,
-        with_attrs: Option<u32>,
         mut take: impl FnMut(Line<'_>) -> bool,
     ) -> Result<(), Error> {
         let mut page = self.page.lock().await;
@@ -111,23 +102,12 @@ impl DirHandle {
             }
         }
         if position <= 1 {
-            let parent = match with_attrs {
-                // A directory that was removed while open has no parent any more.
-                Some(_) => client.lookup_parent(self.ino).await.map_or(self.ino, |attr| attr.ino),
-                None => page.fetch(client, self.ino, DirCookie(0)).await?,
-            };
+            let parent = page.fetch(client, self.ino, DirCookie(0)).await?;
             if take(Line { ino: parent, position: DOTS, name: b"..", entry: None }) {
                 return Ok(());
             }
         }
         let mut after = DirCookie(position.saturating_sub(DOTS));
-        if let Some(bytes) = with_attrs {
-            let most = (bytes / LEAST_BYTES).clamp(1, PAGE_ENTRIES);
-            let part = client.readdir(self.ino, after, most, true).await?;
-            // The kernel requests the rest later.
-            let _full = part.entries.iter().any(|entry| take(Line::of(entry)));
-            return Ok(());
-        }
         let mut any = false;
         loop {
             let index = match page.index_after(after) {

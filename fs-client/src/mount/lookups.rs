@@ -1,6 +1,6 @@
 //! The entries that each thread has looked up last. They show on which inodes the kernel has checked a removal or rename.
 //!
-//! Those requests carry only names. On a shared mount, the calling thread looks up each name just before, while it holds
+//! Those requests carry only names. Unless a name is lent, the calling thread looks it up just before, while it holds
 //! the directory's lock, and the kernel checks the permissions on the result. The namespace gets that result as a
 //! [`KernelCheck`].
 //!
@@ -8,22 +8,26 @@
 //! 2. Threads outside the mount's PID namespace all have the number 0. Their result is unknown if their lookups of an
 //!    entry disagree (`threads_without_a_number_must_agree`).
 //! 3. A forgotten result is unknown, which never permits more (`old_threads_are_forgotten`).
+//! 4. A result is unknown once another request has lent the entry. The kernel may have checked that loan instead
+//!    (`a_later_loan_makes_a_result_unknown`).
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind, KernelCheck, SeenEntry};
 
 use super::process;
-use crate::error::Error;
 use crate::locked;
 
 /// The results of at least this many threads are kept, and of at most twice as many.
 const THREADS: usize = 8192;
 /// The most groups that a request carries.
 const MAX_GROUPS: usize = 1024;
+/// The number of counters of loans. A loan of one entry counts for all that share its counter.
+const LOAN_COUNTERS: usize = 1 << 14;
 
 /// The thread and the user behind a request.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +51,8 @@ struct Lookup {
     entry: EntryId,
     seen: SeenEntry,
     is_dir: bool,
+    /// The entry's count of loans, if no other request has lent it since this one began.
+    loans: u32,
 }
 
 /// The last two lookups of each thread, newest first.
@@ -81,29 +87,33 @@ impl Table {
 }
 
 /// The last lookups of the threads that use a mount.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Lookups {
     names: RandomState,
     table: Mutex<Table>,
+    loans: Box<[AtomicU32]>,
+}
+
+impl Default for Lookups {
+    fn default() -> Self {
+        let loans = (0..LOAN_COUNTERS).map(|_| AtomicU32::new(0)).collect();
+        Self { names: RandomState::new(), table: Mutex::default(), loans }
+    }
 }
 
 /// A lookup whose result is to be recorded before the reply. It is empty if no check will need the result.
 #[derive(Default)]
-pub(super) struct PendingLookup(Option<(Arc<Lookups>, u32, EntryId)>);
+pub(super) struct PendingLookup(Option<(Arc<Lookups>, u32, EntryId, u32)>);
 
 impl PendingLookup {
-    /// Records the inode of the entry, or its absence.
-    pub(super) fn found(&self, attr: Option<&Attr>) {
-        let Some((lookups, thread, entry)) = &self.0 else { return };
+    /// Records the inode of the entry, or its absence, and whether the reply lends it. After an error, the kernel has no
+    /// inode.
+    pub(super) fn found(&self, attr: Option<&Attr>, is_lent: bool) {
+        let Some((lookups, thread, entry, loans)) = &self.0 else { return };
+        let loans = loans.wrapping_add(is_lent.into());
         let seen = attr.map_or(SeenEntry::Absent, |attr| SeenEntry::Inode(attr.ino));
         let is_dir = attr.is_some_and(|attr| attr.kind == FileKind::Directory);
-        locked(&lookups.table).record(*thread, Lookup { entry: *entry, seen, is_dir });
-    }
-
-    /// Records the result of a request, and passes it on. After an error, the kernel has no inode.
-    pub(super) fn finish(&self, result: Result<Attr, Error>) -> Result<Attr, Error> {
-        self.found(result.as_ref().ok());
-        result
+        locked(&lookups.table).record(*thread, Lookup { entry: *entry, seen, is_dir, loans });
     }
 }
 
@@ -112,9 +122,19 @@ impl Lookups {
         (parent, self.names.hash_one(name))
     }
 
+    fn loans(&self, (parent, name): EntryId) -> &AtomicU32 {
+        &self.loans[(parent.0 ^ name) as usize % LOAN_COUNTERS]
+    }
+
+    /// Counts a loan of an entry, before its reply.
+    pub(super) fn lent(&self, entry: (Ino, &[u8])) {
+        self.loans(self.id(entry)).fetch_add(1, Ordering::SeqCst);
+    }
+
     /// Begins a lookup.
     pub(super) fn begin(self: &Arc<Self>, caller: Caller, entry: (Ino, &[u8])) -> PendingLookup {
-        PendingLookup(Some((self.clone(), caller.thread, self.id(entry))))
+        let entry = self.id(entry);
+        PendingLookup(Some((self.clone(), caller.thread, entry, self.loans(entry).load(Ordering::SeqCst))))
     }
 
     /// What the kernel has checked for the removal of `source`, or for its rename to `target`.
@@ -135,7 +155,9 @@ impl Lookups {
         let groups = moves_dir.then(|| process::supplementary_groups(caller.thread, caller.uid)).flatten();
         let groups =
             groups.filter(|groups| groups.len() < MAX_GROUPS).map(|more| [vec![caller.gid], more].concat());
-        let [source, target] = lookups.map(|lookup| lookup.map_or(SeenEntry::Unknown, |lookup| lookup.seen));
+        let is_last = |lookup: &Lookup| self.loans(lookup.entry).load(Ordering::SeqCst) == lookup.loans;
+        let [source, target] =
+            lookups.map(|lookup| lookup.filter(is_last).map_or(SeenEntry::Unknown, |lookup| lookup.seen));
         KernelCheck { uid: caller.uid, groups, source, target }
     }
 }
@@ -154,7 +176,9 @@ mod tests {
     }
 
     fn look_up(lookups: &Arc<Lookups>, thread: u32, name: &str, ino: Option<u64>) {
-        lookups.begin(caller(thread), (DIR, name.as_bytes())).found(ino.map(Ino).map(blank_attr).as_ref());
+        lookups
+            .begin(caller(thread), (DIR, name.as_bytes()))
+            .found(ino.map(Ino).map(blank_attr).as_ref(), false);
     }
 
     /// The results for a rename of `a` to `b`.
@@ -184,6 +208,19 @@ mod tests {
         assert_eq!(rename(&lookups, 0), [Unknown, Inode(Ino(7))]);
         look_up(&lookups, 0, "a", Some(6));
         assert_eq!(rename(&lookups, 0)[0], Inode(Ino(6)), "the kernel's retry starts again");
+    }
+
+    #[test]
+    fn a_later_loan_makes_a_result_unknown() {
+        let (lookups, entry) = (Arc::<Lookups>::default(), (DIR, b"a".as_slice()));
+        let lend = |thread, ino| {
+            let pending = lookups.begin(caller(thread), entry);
+            lookups.lent(entry);
+            pending.found(Some(&blank_attr(Ino(ino))), true);
+        };
+        lend(1, 5);
+        lend(2, 6);
+        assert_eq!([1, 2].map(|thread| rename(&lookups, thread)[0]), [Unknown, Inode(Ino(6))]);
     }
 
     #[test]

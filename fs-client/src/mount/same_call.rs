@@ -1,6 +1,6 @@
 //! The attributes that each thread's last lookup returned.
 //!
-//! On a shared mount the kernel caches no attributes. For each component of a path it sends a lookup and then, in the
+//! Without a loan the kernel caches no attributes. For each component of a path it sends a lookup and then, in the
 //! same system call, requests the attributes that the lookup just returned. This module answers the second request.
 //!
 //! 1. A result is used once, by the thread that did the lookup, if it is that thread's next request and arrives within

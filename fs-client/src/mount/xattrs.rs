@@ -1,5 +1,7 @@
 //! Requests about extended attributes: stored ones, and the virtual ones for locks, quotas and the trash.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use rustix::fs::XattrFlags;
 use rustix::io::Errno;
@@ -23,6 +25,14 @@ fn is_foreign(name: &[u8]) -> bool {
 
 fn is_acl(name: &[u8]) -> bool {
     name == ACL_ACCESS || name == ACL_DEFAULT
+}
+
+/// Whether an attribute is the label of SELinux, and the kernel runs without SELinux.
+fn is_unused_label(name: &[u8]) -> bool {
+    static IS_DISABLED: LazyLock<bool> = LazyLock::new(|| {
+        std::fs::read_to_string("/proc/filesystems").is_ok_and(|types| !types.contains("selinuxfs"))
+    });
+    name == b"security.selinux" && *IS_DISABLED
 }
 
 /// Whether `setxattr` has both the create flag and the replace flag.
@@ -138,8 +148,14 @@ impl Adapter {
             let is_absent = (precedes_change || is_acl(attribute)) && self.client.has_no_xattrs(ino);
             is_absent.then(|| Err(FsError::NoAttribute.into()))
         });
+        // After this error, `ls -l` stops asking for the label of each file.
+        let is_unused = is_unused_label(attribute);
+        let answer = move |reply: Reply, value: Result<Bytes, Error>| match value {
+            Err(Error::Fs(FsError::NoAttribute)) if is_unused => reply.error(Errno::OPNOTSUPP),
+            value => answer_xattr(reply, size, value),
+        };
         let known = match known {
-            Some(known) if updating.is_none() => return answer_xattr(reply, size, known),
+            Some(known) if updating.is_none() => return answer(reply, known),
             known => known,
         };
         let attribute = Bytes::copy_from_slice(attribute);
@@ -151,7 +167,7 @@ impl Adapter {
             if let Some(file) = updating {
                 file.until_updated().await;
             }
-            answer_xattr(reply, size, value);
+            answer(reply, value);
         });
     }
 

@@ -18,6 +18,7 @@ use wire::status::FsError;
 
 use super::Client;
 use crate::client::file::{Content, ContentToken, File, Inode};
+use crate::client::lease::Cover;
 use crate::error::Error;
 
 /// Whether the namespace is certain to accept changes, so that they can be sent later.
@@ -56,6 +57,24 @@ impl Client {
     /// Offers cached attributes to a borrower, with the end of their lease. Returns whether it took them.
     pub(crate) fn lend(&self, attr: &Attr, takes: impl FnMut(Instant) -> bool) -> bool {
         self.namespace().lend(attr, takes)
+    }
+
+    /// The same for an entry that names `ino`, or for its absence.
+    pub(crate) fn lend_entry(
+        &self,
+        entry: (Ino, &Name),
+        ino: Option<Ino>,
+        takes: impl FnMut(Cover) -> bool,
+    ) -> bool {
+        self.namespace().lend_entry(entry, ino, takes)
+    }
+
+    /// Whether a file is not open for writing here, and has no unflushed change.
+    pub(crate) fn is_at_rest(&self, ino: Ino) -> bool {
+        self.files.table.get(ino).is_none_or(|inode| {
+            let state = inode.state();
+            state.writers == 0 && !state.writeback.is_unflushed()
+        })
     }
 
     /// Counts this client's attribute flushes and delegated operations.

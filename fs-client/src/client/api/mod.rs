@@ -108,6 +108,11 @@ impl Client {
         self.rpc().metrics.snapshot()
     }
 
+    /// Counts a request of a mount's kernel.
+    pub(crate) fn count_fuse_request(&self) {
+        crate::metrics::add(&self.rpc().metrics.fuse_requests, 1);
+    }
+
     /// Operations that have run for more than a second, and what they wait for.
     pub fn stuck(&self) -> Vec<Stuck> {
         self.rpc().operations.stuck(STUCK)

@@ -24,9 +24,10 @@ use tokio::time::Instant;
 use wire::id::{Ino, SessionId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp};
+use wire::status::FsError;
 
 pub(crate) use delegation::{OpenDir, SeenLosses};
-pub(crate) use read::{Borrower, Listed};
+pub(crate) use read::{Borrower, Cover, Listed};
 pub(crate) use saved::SavedNamespace;
 pub(crate) use write::{Grant, Need, Next, RecallStep, WriteLease};
 
@@ -145,6 +146,9 @@ impl Namespace {
             // Dropping `calling` records that the outcome is unknown.
             _ => {}
         }
+        // No read lease covers a delegated inode, so the request has released none.
+        self.leases
+            .take_back(request.inode().filter(|ino| request.is_mutation() && self.is_own(*ino)).into_iter());
         answer
     }
 
@@ -171,6 +175,9 @@ impl Namespace {
         let mut answer = self.rpc.call((request, beside), deadline, may_send).await;
         if let Ok(Answer { reply: FsReply::Page(page), .. }) = &mut answer {
             self.drop_delegated_attrs(&mut page.entries);
+        }
+        if let (Err(Error::Fs(FsError::NotFound)), Some(asking)) = (&answer, &asking) {
+            asking.not_found(request);
         }
         match (&answer, asking) {
             (Ok(Answer { reply, beside, .. }), Some(asking)) => {

@@ -1,7 +1,7 @@
 //! Dispatches the kernel's requests, each to one call of the library, and runs and answers them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -54,8 +54,7 @@ pub(crate) struct Adapter {
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
     valid: Validity,
-    /// The kernel attribute cache. It is set on a shared mount whose kernel invalidates reliably.
-    lent: OnceLock<Arc<Lent>>,
+    pub(super) lent: Arc<Lent>,
     in_trash: Arc<InTrash>,
     /// The last lookup of each thread, with [`Client::changes`] before it.
     same_call: Arc<SameCall<(Attr, u64)>>,
@@ -134,19 +133,21 @@ impl Adapter {
         let sharing = client.sharing();
         let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::<KernelPages>::default());
         client.take_leases(takes_delegations);
+        let (pages, lookups) =
+            (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         Self {
-            pages: Arc::new(PageCache::new(client.clone(), kernel.clone())),
+            lent: Arc::new(Lent::new(client.clone(), root, pages.clone(), lookups.clone())),
+            pages,
             kernel,
             client,
             root,
             sharing,
             maps_direct: AtomicBool::new(false),
             valid: Validity::new(sharing),
-            lent: OnceLock::new(),
             in_trash: Arc::default(),
             same_call: Arc::default(),
             by_name: Arc::default(),
-            lookups: Arc::default(),
+            lookups,
             removed: Arc::default(),
             shared_memory: Arc::default(),
             files: Arc::default(),
@@ -173,8 +174,8 @@ impl Adapter {
             drops_pages: self.sharing == Sharing::Shared,
             // On an exclusive mount the kernel sees all lock holders.
             asks_for_locks: self.sharing == Sharing::Shared,
-            // On a shared mount the kernel caches no entries, so it would look each one up again.
-            lists_attributes: self.sharing == Sharing::Sole,
+            // A shared mount holds a write back in the request for the capabilities.
+            drops_privileges: self.sharing == Sharing::Sole,
             threads: threads.max(1),
         }
     }
@@ -197,9 +198,14 @@ impl Adapter {
         wire::eager::start(runtime, inherit(work(self.client.clone(), reply)));
     }
 
-    /// Whether a change by this user may have to clear privileges that the kernel does not know of.
+    /// Whether a change by this user may have to clear privileges that the kernel does not know of, or leaves to the
+    /// mount.
     fn may_miss_privileges(&self, uid: u32, file: &File) -> bool {
-        self.sharing == Sharing::Shared && uid != 0 && self.client.may_have_privileges(file)
+        uid != 0
+            && match self.sharing {
+                Sharing::Shared => self.client.may_have_privileges(file),
+                Sharing::Sole => self.client.is_privileged(file),
+            }
     }
 
     /// Runs a request that changes a file's content. It first clears any privileges of `file` that the kernel may miss.
@@ -228,27 +234,12 @@ impl Adapter {
     where
         F: Future<Output = Result<Attr, Error>> + Send + 'static,
     {
-        self.spawn_entry_for(self.valid, errno, reply, work);
-    }
-
-    /// Like [`Self::spawn_entry`], with a given validity. `number` maps an error to its number.
-    fn spawn_entry_for<F>(
-        &self,
-        valid: Validity,
-        number: fn(&Error) -> Errno,
-        reply: Reply,
-        work: impl FnOnce(Client) -> F,
-    ) where
-        F: Future<Output = Result<Attr, Error>> + Send + 'static,
-    {
-        let (root, pages) = (self.root, self.pages.clone());
+        let (lent, valid) = (self.lent.clone(), self.valid);
         self.spawn(reply, |client, reply| {
             let found = work(client);
             async move {
-                match found.await.inspect(|attr| pages.show(attr)) {
-                    Ok(attr) => valid.entry(root, reply, &attr),
-                    Err(error) => reply.error(number(&error)),
-                }
+                let attr = or_reply!(reply, found.await);
+                lent.reply_entry(reply, valid, &attr);
             }
         });
     }
@@ -286,11 +277,15 @@ impl Handler for Adapter {
                     _ = ending.wait_for(|is_ending| *is_ending) => {}
                 }
             });
-            self.client.lend_to(self.lent.get_or_init(|| Arc::new(Lent::new(kernel, self.root))));
+        }
+        if invalidates {
+            self.lent.begin(kernel);
         }
     }
 
     fn handle(&self, request: &Request<'_>, reply: Reply) {
+        self.client.count_fuse_request();
+        self.lent.note_request(request.pid);
         if self.is_private(request) {
             return self.answer_private(request, reply);
         }
@@ -314,8 +309,9 @@ impl Adapter {
         if let Some((attr, changes)) = self.same_call.take(request.pid, asks)
             && self.client.changes() == changes
             && !self.client.is_in_use(ino)
+            && self.lent.is_open(ino)
         {
-            return self.valid(ino).attr(matches!(request.operation, O::StatX), reply, &attr);
+            return self.lent.reply_attr(reply, self.attr_reply(request.pid, ino, &request.operation), &attr);
         }
         if matches!(request.operation, O::Unlink { .. } | O::Rename { .. }) {
             self.by_name.forget(request.pid);
@@ -324,6 +320,7 @@ impl Adapter {
             return self.watch(dir, &request.operation, reply);
         }
         let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
+        let reply = self.follow_change(request, reply);
         match request.operation {
             O::Lookup { name } => self.lookup(caller, ino, name, reply),
             O::GetAttr { .. } | O::StatX => self.getattr(caller, ino, &request.operation, reply),

@@ -3,32 +3,46 @@
 use rustix::fs::RenameFlags;
 use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{Attr, AttrChanges, FileKind, KernelCheck, RenameMode};
+use wire::meta::{AttrChanges, FileKind, KernelCheck, RenameMode};
+use wire::status::FsError;
 
 use super::Adapter;
-use crate::client::{Change, Client};
+use crate::client::Change;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
-use crate::mount::kernel::{Listing, Operation, Reply, SetAttr};
-use crate::mount::lent::LookupKind;
+use crate::mount::kernel::{Listing, Operation, Reply, Request, SetAttr};
+use crate::mount::lent::{AttrReply, LookupKind};
 use crate::mount::lookups::{Caller, PendingLookup};
 use crate::mount::{changes, sqlite};
 
+const STICKY: u16 = 0o1000;
+
 impl Adapter {
-    /// Replies through `answer` with attributes from the client's cache.
-    fn tell_known(&self, attr: &Attr, asked: LookupKind, answer: impl FnOnce(Validity)) {
-        let Some(lent) = self.lent.get() else { return answer(self.valid(attr.ino)) };
-        lent.tell(&self.client, attr, asked, |directories| answer(Validity { directories, ..self.valid }));
+    pub(super) fn attr_reply(&self, thread: u32, ino: Ino, asked: &Operation<'_>) -> AttrReply {
+        let (is_extended, is_own) = (matches!(asked, Operation::StatX), self.kernel.is_fetching(thread));
+        AttrReply { valid: self.valid(ino), is_extended, is_own }
     }
 
-    /// Runs a lookup, and replies with the entry.
-    fn spawn_found<F>(&self, valid: Validity, reply: Reply, work: impl FnOnce(Client) -> F)
-    where
-        F: Future<Output = Result<Attr, Error>> + Send + 'static,
-    {
-        self.spawn_entry_for(valid, Error::errno_of_name, reply, work);
+    /// Has the loans follow a request, if it changes directory entries.
+    pub(super) fn follow_change(&self, request: &Request<'_>, reply: Reply) -> Reply {
+        use Operation as O;
+        let (dir, caller) = (self.ino(request.node), (request.pid, reply));
+        match request.operation {
+            O::Create { name, .. }
+            | O::MkDir { name, .. }
+            | O::MkNod { name, .. }
+            | O::Symlink { name, .. }
+            | O::Link { name, .. }
+            | O::Unlink { name }
+            | O::RmDir { name } => self.lent.follow_change(caller, &[(dir, name)], false),
+            O::Rename { name, new_parent, new_name, flags } => {
+                let exchanges = RenameFlags::from_bits_retain(flags).contains(RenameFlags::EXCHANGE);
+                self.lent.follow_change(caller, &[(dir, name), (self.ino(new_parent), new_name)], exchanges)
+            }
+            _ => caller.1,
+        }
     }
 
     /// Whether another client could change an entry so that the kernel would have rejected this caller.
@@ -52,104 +66,99 @@ impl Adapter {
                 self.spawn_entry(reply, |client| async move { client.lookup_parent(parent).await });
             }
             b"." | b".." => self.spawn_entry(reply, |client| async move { client.getattr(parent).await }),
-            _ => {
-                let is_watch = changes::is_watch(entry);
-                let in_trash = self.in_trash.has_name(parent, entry);
-                let thread = caller.thread;
-                let pending = match self.needs_recheck(caller) {
-                    true => self.lookups.begin(caller, (parent, entry)),
-                    false => PendingLookup::default(),
-                };
-                let shared_memory =
-                    sqlite::is_shared_memory(entry).then(|| (self.shared_memory.clone(), self.files.clone()));
-                let entry = or_reply!(reply, name(entry));
-                let by_name = self.by_name.clone();
-                let note = move |ino| {
-                    by_name.found(thread, ino);
-                    shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
-                };
-                if in_trash && !is_watch {
-                    let known = self.in_trash.clone();
-                    return self.spawn_found(Validity::NONE, reply, |client| async move {
-                        let found = pending.finish(client.lookup(parent, entry).await)?;
-                        note(found.ino);
-                        if found.kind == FileKind::Directory {
-                            known.add(found.ino);
-                        }
-                        Ok(found)
-                    });
-                }
-                match self.client.known_name(parent, &entry) {
-                    Some(Some(attr)) if !is_watch => {
-                        note(attr.ino);
-                        pending.found(Some(&attr));
-                        self.pages.show(&attr);
-                        return self.tell_known(&attr, LookupKind::ByName, |valid| {
-                            valid.entry(self.root, reply, &attr)
-                        });
-                    }
-                    Some(None) if !is_watch => {
-                        pending.found(None);
-                        return reply.error(Errno::NOENT);
-                    }
-                    _ => {}
-                }
-                let same_call = self.same_call.clone();
-                self.spawn_found(self.valid, reply, |client| async move {
-                    if is_watch {
-                        return changes::lookup(&client, parent, entry).await;
-                    }
-                    let changes = client.changes();
-                    let found = pending.finish(client.lookup(parent, entry).await)?;
-                    note(found.ino);
-                    same_call.tell(thread, found.ino, (found.clone(), changes));
-                    Ok(found)
-                });
-            }
+            _ => self.look_up_entry(caller, (parent, entry), reply),
         }
     }
 
+    fn look_up_entry(&self, caller: Caller, (parent, entry): (Ino, &[u8]), reply: Reply) {
+        let (is_watch, thread) = (changes::is_watch(entry), caller.thread);
+        let trash = self.in_trash.has_name(parent, entry).then(|| self.in_trash.clone());
+        let valid = if trash.is_some() { Validity::NONE } else { self.valid };
+        let pending = match self.needs_recheck(caller) {
+            true => self.lookups.begin(caller, (parent, entry)),
+            false => PendingLookup::default(),
+        };
+        let shared_memory =
+            sqlite::is_shared_memory(entry).then(|| (self.shared_memory.clone(), self.files.clone()));
+        let entry = or_reply!(reply, name(entry));
+        let by_name = self.by_name.clone();
+        let note = move |ino| {
+            by_name.found(thread, ino);
+            shared_memory.iter().for_each(|(files, open)| files.add(ino, open));
+        };
+        if !is_watch
+            && trash.is_none()
+            && let Some(found) = self.client.known_name(parent, &entry)
+        {
+            found.iter().for_each(|attr| note(attr.ino));
+            return self.lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
+        }
+        let (lent, same_call) = (self.lent.clone(), self.same_call.clone());
+        self.spawn(reply, |client, reply| async move {
+            if is_watch {
+                return match changes::lookup(&client, parent, entry).await {
+                    Ok(attr) => lent.reply_entry(reply, valid, &attr),
+                    Err(error) => reply.error(error.errno_of_name()),
+                };
+            }
+            let changes = client.changes();
+            let found = match client.lookup(parent, entry.clone()).await {
+                Ok(attr) => Some(attr),
+                Err(Error::Fs(FsError::NotFound)) => None,
+                Err(error) => {
+                    pending.found(None, false);
+                    return reply.error(error.errno_of_name());
+                }
+            };
+            if let Some(attr) = &found {
+                note(attr.ino);
+                same_call.tell(thread, attr.ino, (attr.clone(), changes));
+                trash.filter(|_| attr.kind == FileKind::Directory).inspect(|trash| trash.add(attr.ino));
+            }
+            lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
+        });
+    }
+
     pub(super) fn getattr(&self, caller: Caller, ino: Ino, asked: &Operation<'_>, reply: Reply) {
-        let (valid, extended) = (self.valid(ino), matches!(asked, Operation::StatX));
+        let how = self.attr_reply(caller.thread, ino, asked);
         if self.sharing == Sharing::Shared
             && matches!(asked, Operation::GetAttr { for_itself: true })
             && let Some(cached) = self.pages.get(ino)
         {
-            return match cached.try_start_read() {
-                Some(attr) => valid.attr(false, reply, &attr),
-                None => self.spawn(reply, |_, reply| async move {
-                    let attr = or_reply!(reply, cached.start_read().await);
-                    valid.attr(false, reply, &attr);
-                }),
-            };
+            if let Some(attr) = cached.try_start_read() {
+                return self.lent.reply_attr(reply, how, &attr);
+            }
+            let lent = self.lent.clone();
+            return self.spawn(reply, |_, reply| async move {
+                let attr = or_reply!(reply, cached.start_read().await);
+                lent.reply_attr(reply, how, &attr);
+            });
         }
         let known = self.client.known_inode(ino);
-        let is_shown =
-            |attr: &&Attr| self.pages.show_if_closed(attr).is_none_or(|file| file.try_show(attr.size));
-        if let Some(attr) = known.as_ref().filter(is_shown) {
-            return self.tell_known(attr, LookupKind::ByNumber, |valid| valid.attr(extended, reply, attr));
+        if let Some(attr) = &known
+            && self.pages.show_if_closed(attr).is_none_or(|file| file.try_show(attr.size))
+            && self.lent.is_open(ino)
+        {
+            return self.lent.reply_attr(reply, how, attr);
         }
-        let (removed, pages) = (self.removed.clone(), self.pages.clone());
-        let is_fetching = self.kernel.is_fetching(caller.thread);
+        let (removed, pages, lent) = (self.removed.clone(), self.pages.clone(), self.lent.clone());
         self.spawn(reply, |client, reply| async move {
             let found = match known {
                 Some(attr) => Ok(attr),
                 None => client.getattr(ino).await,
             };
-            match found {
-                Ok(attr) => {
-                    if is_fetching {
-                        pages.show(&attr);
-                    } else if let Some(cached) = pages.show_if_closed(&attr) {
-                        or_reply!(reply, cached.show(attr.size).await);
-                    }
-                    valid.attr(extended, reply, &attr);
-                }
-                Err(error) => match removed.get(ino).filter(|_| error.is_gone()) {
-                    Some(left) => valid.attr(extended, reply, &left),
-                    None => reply.error(errno(&error)),
-                },
+            let attr = or_reply!(
+                reply,
+                found.or_else(|error| removed.get(ino).filter(|_| error.is_gone()).ok_or(error))
+            );
+            if how.is_own {
+                pages.show(&attr);
+            } else if attr.kind == FileKind::Directory {
+                lent.until_open(ino).await;
+            } else if let Some(cached) = pages.show_if_closed(&attr) {
+                or_reply!(reply, cached.show(attr.size).await);
             }
+            lent.reply_attr(reply, how, &attr);
         });
     }
 
@@ -185,9 +194,9 @@ impl Adapter {
     }
 
     pub(super) fn setattr(&self, caller: Caller, ino: Ino, set: SetAttr, reply: Reply) {
-        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle } = set;
+        let SetAttr { mode, uid: owner, gid, size, atime, mtime, handle, drops_privileges } = set;
         let file = handle.and_then(|handle| self.files.get(handle)).filter(|_| size.is_some());
-        let changes = AttrChanges {
+        let mut changes = AttrChanges {
             mode: mode.map(|mode| (mode & 0o7777) as u16),
             uid: owner,
             gid,
@@ -198,7 +207,11 @@ impl Adapter {
         let (sharing, valid, pages) = (self.sharing, self.valid(ino), self.pages.clone());
         let cleans_up =
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
+        let lent = self.lent.clone();
         self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
+            if drops_privileges && changes.mode.is_none() {
+                changes.mode = or_reply!(reply, client.mode_without_privileges(ino).await);
+            }
             let done = match (sharing, file) {
                 _ if cleans_up => client.getattr(ino).await,
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
@@ -210,6 +223,7 @@ impl Adapter {
             if let Some(dropped) = pages.show_if_closed(&attr).and_then(|file| file.changed(change)) {
                 dropped.await;
             }
+            lent.note(&attr, LookupKind::ByNumber);
             reply.attr(valid.of(attr.kind), &attr);
         });
     }
@@ -248,22 +262,26 @@ impl Adapter {
 
     pub(super) fn readdir(&self, handle: u64, offset: u64, size: u32, with_attrs: bool, reply: Reply) {
         let dir = or_bad_handle!(reply, self.dirs.get(handle));
-        let (valid, known) = (self.valid(dir.ino), self.in_trash.clone());
+        let (valid, in_trash, lent) = (self.valid(dir.ino), self.in_trash.clone(), self.lent.clone());
+        // A removal from a sticky directory is quicker if its thread has looked the entry up.
+        let is_sticky = || self.client.known_inode(dir.ino).is_some_and(|attr| attr.mode & STICKY != 0);
+        let offers = with_attrs && !(self.sharing == Sharing::Shared && is_sticky());
         self.spawn(reply, |client, reply| async move {
-            let mut listing = Listing::new(size);
-            let listed = dir.list(&client, offset, with_attrs.then_some(size), |line| {
+            let (mut listing, mut offer) = (Listing::new(size), lent.offer());
+            let listed = dir.list(&client, offset, |line| {
                 // `.` and `..` need no attributes: the kernel looks at their number only.
                 let kind = line.entry.map_or(FileKind::Directory, |entry| entry.kind);
                 if !with_attrs {
                     return listing.add(line.ino.0, line.position, kind, line.name);
                 }
-                let attr = line.entry.and_then(|entry| entry.attr.as_ref());
-                let valid = if known.has_name(dir.ino, line.name) { Validity::NONE } else { valid };
-                let known = attr.map(|attr| (valid.of(attr.kind), attr));
+                let needs_lookup =
+                    in_trash.has_name(dir.ino, line.name) || sqlite::is_shared_memory(line.name);
+                let entry = line.entry.filter(|_| offers && !needs_lookup);
+                let known = || offer.listed((dir.ino, &entry?.name), line.ino, valid);
                 listing.add_with((line.ino.0, line.position), (kind, line.name), known)
             });
             match listed.await {
-                Ok(()) => reply.listing(&listing),
+                Ok(()) => offer.reply_listing(reply, listing),
                 Err(error) => reply.error(errno(&error)),
             }
         });

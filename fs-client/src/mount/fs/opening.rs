@@ -11,13 +11,14 @@ use wire::meta::{Access, FileKind, LockKind, LockRange, NewInode};
 use wire::status::FsError;
 
 use super::Adapter;
-use crate::client::{Client, Created, File, Found, PageCache};
+use crate::client::{Borrower, Client, Created, File, Found, PageCache};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::{Validity, may_stream, open_flags};
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
+use crate::mount::lent::{Lent, LookupKind};
 use crate::mount::sqlite;
 
 /// The flag by which the kernel says that it opens a program for `execve`.
@@ -28,6 +29,7 @@ struct Opener {
     client: Client,
     files: Arc<Handles<File>>,
     pages: Arc<PageCache>,
+    lent: Arc<Lent>,
     valid: Validity,
     /// The mount's sharing, and whether the kernel can map a file that is read past its pages.
     caching: (Sharing, bool),
@@ -59,7 +61,11 @@ impl Opener {
     }
 
     fn opened(&self, file: Arc<File>, reply: Reply) {
+        let (ino, writes) = (file.ino(), file.options().write);
         let (handle, flags) = self.register(file);
+        if writes {
+            self.lent.forget(ino);
+        }
         if !reply.opened(handle, flags) {
             self.unregister(handle);
         }
@@ -70,6 +76,7 @@ impl Opener {
         // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
         let direct = is_write_only && may_stream(self.caching);
         self.pages.show(&attr);
+        self.lent.note(&attr, LookupKind::ByName);
         let (handle, flags) = self.register(file);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
         if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {
@@ -103,6 +110,7 @@ impl Adapter {
             client: self.client.clone(),
             files: self.files.clone(),
             pages: self.pages.clone(),
+            lent: self.lent.clone(),
             valid: self.valid,
             caching: (self.sharing, self.maps_direct.load(Ordering::Relaxed)),
             is_mappable_for_writing: OFlags::from_bits_retain(flags) & OFlags::RWMODE == OFlags::RDWR,

@@ -40,11 +40,6 @@ pub(super) fn is_open_ended(request: &Request<'_>) -> bool {
 }
 
 impl Adapter {
-    /// Ends the kernel's caching of attributes, because a successor would not know what to invalidate.
-    pub(in crate::mount) fn take_back_attributes(&self) {
-        self.lent.get().inspect(|lent| lent.take_back_all());
-    }
-
     /// Makes the kernel poll the open watches again, which starts the search for their events in this process.
     pub(in crate::mount) fn wake_pollers(&self, kernel: &Notifier) {
         self.watches.all().iter().filter_map(|watch| watch.poller()).for_each(|poller| kernel.wake(poller));
@@ -76,8 +71,9 @@ impl Adapter {
             in_trash: _,
             // Without it, the kernel repeats its lookups.
             lookups: _,
-            // Caches.
+            // All loans have ended.
             lent: _,
+            // Caches.
             same_call: _,
             pages: _,
             kernel: _,
@@ -120,6 +116,7 @@ impl Adapter {
         } = saved;
         let (client, in_use) = Client::restore(contact, client, attachments, deadline).await?;
         let adapter = Adapter::new(client.clone(), root, takes_delegations);
+        adapter.lent.inherit();
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
         adapter.files.all().iter().for_each(|file| adapter.pages.adopt(file));
         adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;

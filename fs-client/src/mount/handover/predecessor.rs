@@ -69,8 +69,15 @@ impl Mount {
             self.adapter.handovers.current().ok_or_else(|| HandoverError::invalid("none was requested"))?;
         self.client.may_hand_over()?;
         self.introduce(&channel, origin)?;
-        runtime.block_on(self.client.flush_until((Instant::now() + FLUSH_LIMIT).into()))?;
-        self.pause_and_commit(&channel, request, descriptors).inspect_err(|_| self.server.resume(runtime))?;
+        // A successor would not know what to invalidate.
+        let loans_end = self.adapter.lent.suspend().map_or_else(Instant::now, Instant::from);
+        let flushed = runtime.block_on(self.client.flush_until((Instant::now() + FLUSH_LIMIT).into()));
+        flushed.inspect_err(|_| self.adapter.lent.resume())?;
+        std::thread::sleep(loans_end.saturating_duration_since(Instant::now()));
+        self.pause_and_commit(&channel, request, descriptors).inspect_err(|_| {
+            self.adapter.lent.resume();
+            self.server.resume(runtime);
+        })?;
         self.is_handed_over.store(true, Ordering::Relaxed);
         self.adapter.handovers.pass_on();
         // The end of this process closes the socket, and the successor waits for that.
@@ -108,7 +115,6 @@ impl Mount {
         let (paused_at, until) = (boot_time(), Instant::now() + PAUSE_LIMIT);
         self.server.hold();
         self.drain(request, until)?;
-        self.adapter.take_back_attributes();
         let client = self.client.runtime().block_on(self.client.freeze(until.into()))?;
         self.server.park(until)?;
 

@@ -49,6 +49,10 @@ pub(super) const POLL_WAITS: u32 = 1;
 pub(super) const NOTIFY_POLL: u32 = 1;
 /// The notification that invalidates an inode's cache.
 pub(super) const NOTIFY_INVAL_INODE: u32 = 2;
+/// The notification that invalidates a directory entry.
+pub(super) const NOTIFY_INVAL_ENTRY: u32 = 3;
+/// Its flag that leaves the entry in place until its next use. Linux before 6.2 ignores it.
+pub(super) const ENTRY_EXPIRE_ONLY: u32 = 1;
 /// `FUSE_GETATTR_FH`: attributes are asked for by an open file.
 pub(super) const GETATTR_HANDLE: u32 = 1;
 
@@ -63,7 +67,7 @@ pub(super) const LAST_BYTE: u64 = i64::MAX as u64;
 // The bits that mark the valid fields of `SETATTR`.
 numbers! {
     SET_MODE = 1, SET_UID = 1 << 1, SET_GID = 1 << 2, SET_SIZE = 1 << 3, SET_ATIME = 1 << 4, SET_MTIME = 1 << 5,
-    SET_HANDLE = 1 << 6, SET_ATIME_NOW = 1 << 7, SET_MTIME_NOW = 1 << 8,
+    SET_HANDLE = 1 << 6, SET_ATIME_NOW = 1 << 7, SET_MTIME_NOW = 1 << 8, SET_DROPS_PRIVILEGES = 1 << 11,
 }
 
 /// The mask of a `statx` reply: all fields of `stat`, and the birth time.

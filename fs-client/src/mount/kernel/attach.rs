@@ -62,8 +62,8 @@ pub(in crate::mount) struct InitOptions {
     pub(in crate::mount) drops_pages: bool,
     /// The kernel forwards lock requests instead of handling them locally.
     pub(in crate::mount) asks_for_locks: bool,
-    /// The kernel may ask for listings with attributes.
-    pub(in crate::mount) lists_attributes: bool,
+    /// The mount clears set-ID bits, and the kernel does not ask for a file's capabilities before each write.
+    pub(in crate::mount) drops_privileges: bool,
     /// Threads that read requests.
     pub(in crate::mount) threads: usize,
 }
@@ -81,9 +81,13 @@ impl InitOptions {
             | InitFlags::FUSE_PARALLEL_DIROPS
             | InitFlags::FUSE_POSIX_ACL
             | InitFlags::FUSE_MAX_PAGES
+            | InitFlags::FUSE_DO_READDIRPLUS
+            | InitFlags::FUSE_READDIRPLUS_AUTO
+            // A link's target never changes, and no inode number is used twice.
+            | InitFlags::FUSE_CACHE_SYMLINKS
             | InitFlags::FUSE_SETXATTR_EXT
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP;
-        flags.set(InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO, self.lists_attributes);
+        flags.set(InitFlags::FUSE_HANDLE_KILLPRIV_V2, self.drops_privileges);
         flags.set(InitFlags::FUSE_AUTO_INVAL_DATA, self.drops_pages);
         flags.set(InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_FLOCK_LOCKS, self.asks_for_locks);
         flags

@@ -138,6 +138,25 @@ impl Device {
         Ok(Device::behind(self.gate.clone(), number, device))
     }
 
+    /// Like [`leave_descriptors`], but the thread gets a clone of this descriptor. It needs Linux 5.9.
+    pub(super) fn leave_other_descriptors(&self) -> io::Result<Device> {
+        let close = |first: u32, last: u32| {
+            // SAFETY: the call takes no pointers, and closes descriptors only in the thread's own table.
+            match unsafe { libc::syscall(libc::SYS_close_range, first, last, libc::CLOSE_RANGE_UNSHARE) } {
+                0 => Ok(()),
+                _ => Err(io::Error::last_os_error()),
+            }
+        };
+        // The standard streams have the numbers up to 2.
+        let ours = self.fd.as_raw_fd() as u32;
+        close(ours + 1, u32::MAX)?;
+        if ours > 3 {
+            close(3, ours - 1)?;
+        }
+        let clone = self.another(self.number)?;
+        close(ours, ours).map(|()| clone)
+    }
+
     /// Waits for a request.
     ///
     /// # Errors

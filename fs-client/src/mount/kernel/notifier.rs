@@ -1,11 +1,31 @@
 //! Notifications to the kernel.
 
-use std::io::IoSlice;
+use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Instant;
+
+use rustix::io::Errno;
 
 use super::abi::{self, OUT_HEAD, Output};
 use super::device::Device;
+
+/// A directory entry that the kernel is to drop.
+#[derive(Debug)]
+pub(in crate::mount) struct StaleEntry {
+    pub(in crate::mount) name: Vec<u8>,
+    /// The kernel has it as absent. A lookup may replace it with a directory that must stay attached.
+    pub(in crate::mount) is_absent: bool,
+    /// It has expired by then, and a later notification would hit its successor.
+    pub(in crate::mount) until: Instant,
+}
+
+fn message(code: u32, what: &Output) -> Output {
+    let mut message = Output::default();
+    // At most a name long. No request has number 0.
+    message.u32((OUT_HEAD + what.0.len()) as u32).u32(code).u64(0).0.extend_from_slice(&what.0);
+    message
+}
 
 /// Sends notifications for one mount. The kernel ignores those about objects that it has dropped.
 #[derive(Debug, Clone)]
@@ -17,10 +37,10 @@ impl Notifier {
         self.tell(abi::NOTIFY_POLL, Output::default().u64(polled));
     }
 
-    /// Invalidates the attributes and ACLs of an inode before it returns.
-    pub(in crate::mount) fn forget_attributes(&self, node: u64) {
+    /// Invalidates the attributes and ACLs of an inode before it returns. Returns whether the kernel has the inode.
+    pub(in crate::mount) fn forget_attributes(&self, node: u64) -> bool {
         // A negative offset leaves the pages alone, because dropping them could block.
-        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0));
+        self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(u64::MAX).u64(0))
     }
 
     /// The same, and the kernel drops the pages in a range. It blocks while one of them is locked or being written back.
@@ -31,10 +51,31 @@ impl Notifier {
         self.tell(abi::NOTIFY_INVAL_INODE, Output::default().u64(node).u64(offset).u64(len));
     }
 
-    fn tell(&self, code: u32, what: &Output) {
-        let mut head = Output::default();
-        // A few bytes long. No request has number 0.
-        head.u32((OUT_HEAD + what.0.len()) as u32).u32(code).u64(0);
-        self.0.write(&[IoSlice::new(&head.0), IoSlice::new(&what.0)]);
+    /// Invalidates entries of a directory. It blocks while a call holds the directory's lock.
+    ///
+    /// A thread cannot be killed in that wait. It therefore keeps none of the descriptors from which requests are read,
+    /// and the end of this process fails the request that holds the lock.
+    pub(in crate::mount) fn forget_entries(&self, dir: u64, entries: &[StaleEntry]) -> io::Result<()> {
+        let send = || -> io::Result<()> {
+            let device = self.0.leave_other_descriptors()?;
+            for entry in entries.iter().filter(|entry| Instant::now() < entry.until) {
+                let (mut what, flags) =
+                    (Output::default(), u32::from(entry.is_absent) * abi::ENTRY_EXPIRE_ONLY);
+                what.u64(dir).u32(entry.name.len() as u32).u32(flags).0.extend_from_slice(&entry.name);
+                match rustix::io::write(&device, &message(abi::NOTIFY_INVAL_ENTRY, what.zeros(1)).0) {
+                    Ok(_) | Err(Errno::NOENT) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            Ok(())
+        };
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, send)?;
+            thread.join().map_err(|_| io::Error::other("the thread has panicked"))?
+        })
+    }
+
+    fn tell(&self, code: u32, what: &Output) -> bool {
+        self.0.write(&[IoSlice::new(&message(code, what).0)])
     }
 }

@@ -90,7 +90,7 @@ fn may_be_blocked(thread: u32) -> bool {
 
 impl Kernel for KernelPages {
     fn void_replies(&self, ino: Ino) {
-        self.notifier.get().inspect(|kernel| kernel.forget_attributes(ino.0));
+        self.notifier.get().inspect(|kernel| _ = kernel.forget_attributes(ino.0));
     }
 
     fn drop_pages(&self, ino: Ino, range: Range<u64>) {

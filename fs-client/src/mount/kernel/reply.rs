@@ -61,6 +61,12 @@ pub(in crate::mount) struct SavedReply {
     pub(super) unique: u64,
 }
 
+/// Follows a request. It is dropped just before the reply.
+pub(in crate::mount) trait Observer: std::fmt::Debug + Send + Sync {
+    /// The kernel is about to get a reply without an error.
+    fn succeeded(&mut self);
+}
+
 /// The pending reply to one request. Dropping it replies with `EIO`.
 #[derive(Debug)]
 pub(in crate::mount) struct Reply {
@@ -70,12 +76,18 @@ pub(in crate::mount) struct Reply {
     waits: Option<Arc<Interrupts>>,
     /// The bytes of a request that a handover may interrupt and repeat.
     pub(super) repeatable: Option<Vec<u8>>,
+    observer: Option<Box<dyn Observer>>,
 }
 
 impl Reply {
     pub(super) fn new(unique: u64, pid: u32, device: &Arc<Device>) -> Reply {
         let asked = PendingRequest { unique, device: device.clone(), answered: AtomicBool::new(false) };
-        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None }
+        Reply { asked: Arc::new(asked), pid, waits: None, repeatable: None, observer: None }
+    }
+
+    pub(in crate::mount) fn observed_by(mut self, observer: Box<dyn Observer>) -> Reply {
+        self.observer = Some(observer);
+        self
     }
 
     pub(in crate::mount) fn save(&self) -> SavedReply {
@@ -103,7 +115,13 @@ impl Reply {
         (self, cancel)
     }
 
-    fn send(self, parts: &[&[u8]]) -> bool {
+    fn send(mut self, parts: &[&[u8]]) -> bool {
+        // A killed process has had an error already.
+        if let Some(mut observer) =
+            self.observer.take().filter(|_| !self.asked.answered.load(Ordering::Acquire))
+        {
+            observer.succeeded();
+        }
         self.asked.send(0, parts)
     }
 
@@ -112,6 +130,7 @@ impl Reply {
     }
 
     pub(in crate::mount) fn error(mut self, errno: Errno) {
+        self.observer = None;
         if errno == Errno::INTR {
             self.waits.take_if(|interrupts| interrupts.requeue_if_recalled(self.asked.unique));
         }
@@ -161,6 +180,12 @@ impl Reply {
     /// Replies with a directory entry, its node id, and the validity of the entry and of the attributes.
     pub(in crate::mount) fn entry(self, node: u64, name: Duration, valid: Duration, attr: &Attr) {
         self.give(Output::default().entry(node, name, valid, attr));
+    }
+
+    /// Replies that a name does not exist, and for how long the kernel may rely on that.
+    pub(in crate::mount) fn absent(self, valid: Duration) {
+        let mut output = Output::default();
+        self.give(output.zeros(16).u64(valid.as_secs()).u64(0).u32(valid.subsec_nanos()).zeros(4 + 88));
     }
 
     pub(in crate::mount) fn attr(self, valid: Duration, attr: &Attr) {
@@ -234,6 +259,7 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
+        self.observer = None;
         self.asked.error(Errno::IO);
         if let Some(interrupts) = self.waits.take() {
             interrupts.over(self.asked.unique);
@@ -241,16 +267,26 @@ impl Drop for Reply {
     }
 }
 
+/// The size of a directory entry with its attributes, and that of a line of a listing without its name.
+const ENTRY_BYTES: usize = 128;
+const LINE_BYTES: usize = 24;
+
 /// A part of a listing, limited by the size of the kernel's buffer.
 #[derive(Debug)]
 pub(in crate::mount) struct Listing {
     output: Output,
     most: usize,
+    /// The offsets of the entries with attributes.
+    entries: Vec<usize>,
 }
 
 impl Listing {
     pub(in crate::mount) fn new(most: u32) -> Listing {
-        Listing { output: Output(Vec::with_capacity(most as usize)), most: most as usize }
+        Listing {
+            output: Output(Vec::with_capacity(most as usize)),
+            most: most as usize,
+            entries: Vec::new(),
+        }
     }
 
     /// Adds an entry. Returns `true` if it did not fit.
@@ -260,20 +296,32 @@ impl Listing {
         })
     }
 
-    /// Adds a line with attributes, if they are known, and for how long they may be used.
+    /// Adds a line with an entry. Returns `true` if it did not fit, and does not call `known` then. That function gives
+    /// the attributes, if any, with the validity of the name and of the attributes.
     pub(in crate::mount) fn add_with(
         &mut self,
         (ino, position): (u64, u64),
         (kind, name): (FileKind, &[u8]),
-        known: Option<(Duration, &Attr)>,
+        known: impl FnOnce() -> Option<(Attr, (Duration, Duration))>,
     ) -> bool {
-        self.fill(|output| {
-            match known {
-                Some((valid, attr)) => output.entry(ino, valid, valid, attr),
-                None => output.zeros(128),
-            };
-            output.line(ino, position, kind, name);
-        })
+        let at = self.output.0.len();
+        if at + ENTRY_BYTES + (LINE_BYTES + name.len()).next_multiple_of(8) > self.most {
+            return true;
+        }
+        match known() {
+            Some((attr, valid)) => {
+                self.entries.push(at);
+                self.output.entry(ino, valid.0, valid.1, &attr)
+            }
+            None => self.output.zeros(ENTRY_BYTES),
+        };
+        self.output.line(ino, position, kind, name);
+        false
+    }
+
+    /// The kernel may cache none of the entries.
+    pub(in crate::mount) fn expire(&mut self) {
+        self.entries.iter().for_each(|at| self.output.0[at + 16..at + 40].fill(0));
     }
 
     fn fill(&mut self, add: impl FnOnce(&mut Output)) -> bool {
@@ -406,6 +454,8 @@ pub(super) mod tests {
         let entry = [&[9, 0, 0, 0, 1, 0, 2, 0, 5, 6][..], &attr_words].concat();
         let (name, valid) = (second, Duration::new(2, 6));
         assert_eq!(words(&heard(|reply| reply.entry(9, name, valid, &attr())).1), entry);
+        let absent = [&[0, 0, 0, 0, 1, 0, 0, 0, 5][..], &[0; 23]].concat();
+        assert_eq!(words(&heard(|reply| reply.absent(second)).1), absent);
         let given = words(&heard(|reply| reply.attr(second, &attr())).1);
         assert_eq!(given, [&[1, 0, 5, 0][..], &attr_words].concat());
         let created = heard(|reply| assert!(reply.created(&attr(), (name, valid), 5, OPEN)));
@@ -498,11 +548,13 @@ pub(super) mod tests {
         assert_eq!(&bytes[64..], b"12345678");
         let mut listing = Listing::new(1000);
         let line = ((7, 9), (FileKind::File, &b"x"[..]));
-        assert!(!listing.add_with(line.0, line.1, Some((Duration::ZERO, &attr()))));
-        assert!(!listing.add_with(line.0, line.1, None));
+        assert!(!listing.add_with(line.0, line.1, || Some((attr(), (Duration::MAX, Duration::MAX)))));
+        assert!(!listing.add_with(line.0, line.1, || None));
+        assert!(Listing::new(159).add_with(line.0, line.1, || panic!("an entry that is not sent is lent")));
+        listing.expire();
         let bytes = heard(|reply| reply.listing(&listing)).1;
         assert_eq!(bytes.len(), 2 * (128 + 24 + 8));
-        assert_eq!(words(&bytes[..8]), [7, 0]);
+        assert_eq!(words(&bytes[..44]), [7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 7]);
         assert!(bytes[160..288].iter().all(|byte| *byte == 0));
         assert_eq!(bytes[128..160], bytes[288..]);
     }

@@ -130,6 +130,9 @@ impl Namespace {
     pub(super) async fn give_delegation(&self, dir: Ino) {
         let session = self.rpc.session.id();
         self.until_taken(dir).await;
+        // The leader grants no lease on a directory that it has delegated, even if the client has not used that.
+        self.leases.end_cover([dir].into_iter());
+        self.until_taken_back().await;
         let taken = locked(&self.delegations.state).taken;
         self.until_told(taken).await;
         while self.rpc.session.id() == session && !self.rpc.is_stopping() {

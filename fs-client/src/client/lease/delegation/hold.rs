@@ -360,7 +360,7 @@ impl Namespace {
     /// As [`State::leave`], and has it done.
     fn leave_delegations(&self, state: &mut State, roots: &[Ino], others_need_it: bool) {
         if !roots.is_empty() {
-            self.leases.take_back(state.trees.dirs_of(roots));
+            self.leases.end_cover(state.trees.inodes_of(roots));
         }
         let left = state.leave(roots, others_need_it);
         if !left.is_empty() {

@@ -12,7 +12,7 @@ use wire::meta::{
 };
 use wire::status::FsError;
 
-use super::super::{Listed, guards};
+use super::super::{Cover, Listed, guards};
 use super::{Namespace, State, When};
 use crate::error::Error;
 use crate::locked;
@@ -50,7 +50,7 @@ impl Namespace {
         let done = work(&mut state, when);
         let has_stepped = state.operations != before;
         if let Some(step) = state.steps.back().filter(|_| has_stepped) {
-            self.leases.take_back(step.op.inodes());
+            self.leases.take_back_step(&step.op);
         }
         drop(state);
         if has_stepped {
@@ -404,6 +404,20 @@ impl Namespace {
         // A session that is not in jeopardy outlasts a read lease.
         self.in_delegation(attr.ino, |state, _| {
             Some(state.trees.attr(attr.ino)? == attr && takes(Instant::now() + LEASE))
+        })
+    }
+
+    /// The same for an entry of a delegated directory that names `ino`, or for its absence.
+    pub(crate) fn lend_entry_here(
+        &self,
+        (dir, name): (Ino, &Name),
+        ino: Option<Ino>,
+        takes: impl FnOnce(Cover) -> bool,
+    ) -> Option<bool> {
+        self.in_delegation(dir, |state, _| {
+            let (found, changed_at) = (state.trees.look_up(dir, name)?, state.trees.attr(dir)?.ctime);
+            let cover = Cover { until: Instant::now() + LEASE, changed_at, is_delegation: true };
+            Some(found.map(|child| child.ino) == ino && takes(cover))
         })
     }
 

@@ -71,10 +71,10 @@ impl Trees {
         self.inodes.retain(|_, own| !roots.contains(&own.root));
     }
 
-    /// The directories that belong to these delegations.
-    pub(super) fn dirs_of(&self, roots: &[Ino]) -> impl Iterator<Item = Ino> {
+    /// The inodes that belong to these delegations.
+    pub(super) fn inodes_of(&self, roots: &[Ino]) -> impl Iterator<Item = Ino> {
         let roots: HashSet<Ino> = roots.iter().copied().collect();
-        self.dirs.iter().filter(move |(_, dir)| roots.contains(&dir.root)).map(|(ino, _)| *ino)
+        self.inodes.iter().filter(move |(_, own)| roots.contains(&own.root)).map(|(ino, _)| *ino)
     }
 
     /// Delegations without a name in them, which may be removed as others.

@@ -14,11 +14,8 @@ use wire::meta::{
 use wire::status::FsError;
 
 use super::super::Namespace;
-use super::Borrower;
 use crate::client::rpc::LongPoll;
 use crate::error::Error;
-use crate::locked;
-use crate::metrics::add;
 
 /// The duration of the shortest poll for recalls.
 const WAIT: Duration = Duration::from_millis(800);
@@ -43,22 +40,6 @@ impl Namespace {
         }
     }
 
-    /// Registers a borrower. It is notified of each inode that leaves the cache, before the namespace is.
-    pub(crate) fn lend_to(&self, borrower: &Arc<impl Borrower + 'static>) {
-        let borrower = Arc::downgrade(borrower);
-        locked(&self.leases.state).borrowers.push(borrower);
-    }
-
-    /// Offers cached attributes to a [`Borrower`], with the end of their lease. Returns whether it took them.
-    pub(crate) fn lend(&self, attr: &Attr, mut takes: impl FnMut(Instant) -> bool) -> bool {
-        let is_lent = self.lend_here(attr, &mut takes).unwrap_or_else(|| {
-            let state = locked(&self.leases.state);
-            state.known(attr.ino).is_some_and(|known| known.attr == *attr) && takes(state.until)
-        });
-        add(&self.rpc.metrics.attributes_lent, is_lent.into());
-        is_lent
-    }
-
     /// The inode of a directory entry, or the absence of the entry, if that is known.
     pub(crate) fn known_name(self: &Arc<Self>, parent: Ino, name: &Name) -> Option<Option<Attr>> {
         let known = match self.look_up_here(parent, name) {
@@ -68,7 +49,10 @@ impl Namespace {
                 .used(self.leases.look_up(parent, name))?
                 .map(|attr| self.attr_here(attr.ino).unwrap_or(attr)),
         };
-        locked(&self.leases.scans).hit(parent);
+        // The count only steers the size of pages, so no lookup waits for it.
+        if let Ok(mut scans) = self.leases.scans.try_lock() {
+            scans.hit(parent);
+        }
         Some(known)
     }
 
@@ -79,9 +63,8 @@ impl Namespace {
 
     /// The state of a regular file, if a read lease covers it. No other client holds its write lease then.
     pub(crate) fn known_file(self: &Arc<Self>, ino: Ino) -> Option<(Attr, FileVersions)> {
-        let known = locked(&self.leases.state)
-            .known(ino)
-            .and_then(|known| Some((known.attr.clone(), known.versions?)));
+        let known =
+            self.leases.read().known(ino).and_then(|known| Some((known.attr.clone(), known.versions?)));
         self.used(known)
     }
 
@@ -128,7 +111,7 @@ impl Namespace {
             self.rpc.meta_with_payload(&call, Bytes::new(), asked_at + LEASE).await
             && let Ok(Some(leased)) = ReadLeaseGrant::of_payload(&beside)
         {
-            locked(&self.leases.state).extend(leased.generation, asked_at, Instant::now());
+            self.leases.write().extend(leased.generation, asked_at, Instant::now());
         }
     }
 
@@ -152,8 +135,11 @@ impl Namespace {
                 answer = self.rpc.meta_once(&call, Instant::now() + limit) => answer,
                 () = self.rpc.stopped() => return,
             };
-            if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes, .. })) = answer {
-                self.leases.forget_these(&inodes);
+            if let Ok(MetaReply::Fs(FsReply::Recalled { leader_nonce: reign, number, inodes, entries })) =
+                answer
+            {
+                self.leases.recall(&inodes, &entries.0);
+                self.until_taken_back().await;
                 (last, is_unacknowledged) = ((session, reign, number), !inodes.is_empty());
                 if !is_unacknowledged {
                     poll.was_quiet(wait);

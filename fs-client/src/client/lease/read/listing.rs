@@ -109,7 +109,7 @@ impl State {
 impl Namespace {
     /// The entries of a directory after a cookie, from the cache or from the namespace.
     pub(crate) async fn list(self: &Arc<Self>, dir: Ino, after: DirCookie) -> Result<Listed, Error> {
-        let cached = || locked(&self.leases.state).known(dir)?.listing.as_ref()?.page(after);
+        let cached = || self.leases.read().known(dir)?.listing.as_ref()?.page(after);
         if let Some(listed) = self.list_here(dir, after).or_else(|| self.used(cached())) {
             return Ok(listed);
         }
@@ -145,17 +145,17 @@ impl Namespace {
 
     /// The cached listing of a directory. Its lease may have lapsed.
     pub(in crate::client::lease) fn last_listing(&self, dir: Ino) -> Option<Box<Listing>> {
-        locked(&self.leases.state).inodes.get(&dir)?.listing.clone()
+        self.leases.read().inodes.get(&dir)?.listing.clone()
     }
 
     /// The directory in which a file was listed.
     pub(crate) fn directory_of(&self, file: Ino) -> Option<Ino> {
-        Some(locked(&self.leases.state).known(file)?.position?.dir)
+        Some(self.leases.read().known(file)?.position?.dir)
     }
 
     /// Up to `most` cached regular files that follow one in its listing.
     pub(crate) fn files_after(&self, file: Ino, most: usize) -> Vec<(Attr, FileVersions)> {
-        let state = locked(&self.leases.state);
+        let state = self.leases.read();
         let files =
             std::iter::successors(state.known(file), |known| state.inodes.get(&known.position?.next?));
         files.skip(1).take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()

@@ -13,6 +13,7 @@
 //! The cache has no unflushed writes. The file layer adds them.
 
 mod access;
+mod lending;
 mod listing;
 mod names;
 mod saved;
@@ -20,9 +21,9 @@ mod scans;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, Weak};
+use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,7 +36,8 @@ use wire::meta::{
 };
 
 use crate::client::rpc::slept;
-use crate::locked;
+use lending::Borrowers;
+pub(crate) use lending::{Borrower, Cover};
 use listing::Position;
 pub(crate) use listing::{Listed, Listing};
 use names::{Names, follow};
@@ -48,20 +50,16 @@ const DOUBT: Duration = Duration::from_secs(120);
 const BUCKETS: usize = 1 << 16;
 /// Most inodes and names that are known; then all are forgotten.
 const MOST: usize = 50_000;
-/// A lease in use is renewed when it has less than this time left.
-const RENEWED: Duration = Duration::from_millis(150);
+/// A lease in use is renewed when it has less than this time left. The kernel can cache only under a fresh lease.
+const RENEWED: Duration = Duration::from_millis(240);
 /// Less than clocks differ by when they are read one after the other.
 const NAP: Duration = Duration::from_millis(10);
 /// The most extended attributes that are cached for one inode.
 const MAX_XATTRS: usize = 16;
 /// The longest value that is cached, in bytes.
 const MAX_XATTR_BYTES: usize = 1024;
-
-/// A short-lived cache of this cache's attributes: see [`Namespace::lend`](super::Namespace::lend).
-pub(crate) trait Borrower: Send + Sync {
-    /// Returns when nothing of an inode is used there any more. Nothing here can be asked meanwhile.
-    fn forget(&self, ino: Ino);
-}
+/// The most absent names that are cached for a directory whose listing is not.
+const MAX_ABSENT_NAMES: usize = 1024;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Bucket {
@@ -79,6 +77,8 @@ struct Known {
     versions: Option<FileVersions>,
     /// `None` stands for an attribute that is absent.
     xattrs: HashMap<Bytes, Option<Bytes>>,
+    /// Names that a directory does not have.
+    absent: HashSet<Name>,
     /// The first entries of a directory.
     listing: Option<Box<Listing>>,
     /// Where a listing has shown a regular file.
@@ -88,13 +88,13 @@ struct Known {
 impl Known {
     /// Its share of [`State::count`].
     fn weight(&self) -> usize {
-        1 + self.xattrs.len()
+        1 + self.xattrs.len() + self.absent.len()
     }
 }
 
-/// The state of a cached inode when one of its extended attributes was requested.
+/// The state of a cached inode at a request whose reply brings no lease, and is cached under the inode's.
 #[derive(Debug, Clone, Copy)]
-struct XattrAsked {
+struct AskedUnder {
     ino: Ino,
     ctime: Timestamp,
     forgets: u64,
@@ -119,7 +119,6 @@ struct State {
     before: HashMap<Ino, Names>,
     /// How many names and inodes are known.
     count: usize,
-    borrowers: Vec<Weak<dyn Borrower>>,
     /// When this process took over the leases of a predecessor.
     inherited: Option<Instant>,
 }
@@ -143,12 +142,7 @@ impl State {
             self.before.remove(ino);
             self.take_names(*ino);
             self.count -= self.inodes.remove(ino).map_or(0, |known| known.weight());
-            self.take_back(*ino);
         }
-    }
-
-    fn take_back(&self, ino: Ino) {
-        self.borrowers.iter().filter_map(Weak::upgrade).for_each(|borrower| borrower.forget(ino));
     }
 
     /// Whether the reply to a request from the time `asked` may be cached.
@@ -163,11 +157,11 @@ impl State {
         }
         let before = self.inodes.remove(&attr.ino);
         self.count -= before.as_ref().map_or(0, Known::weight);
-        let (xattrs, listing, position) = before
+        let (xattrs, absent, listing, position) = before
             .filter(|known| known.attr.ctime == attr.ctime)
-            .map(|known| (known.xattrs, known.listing, known.position))
+            .map(|known| (known.xattrs, known.absent, known.listing, known.position))
             .unwrap_or_default();
-        let known = Known { attr: attr.clone(), versions, xattrs, listing, position };
+        let known = Known { attr: attr.clone(), versions, xattrs, absent, listing, position };
         self.count += known.weight();
         self.inodes.entry(attr.ino).insert_entry(known).into_mut()
     }
@@ -212,13 +206,43 @@ impl State {
     fn known(&self, ino: Ino) -> Option<&Known> {
         self.inodes.get(&ino).filter(|_| self.is_valid())
     }
+
+    /// A cached entry, whether the cache is valid or not. `Some(None)` means that it does not exist.
+    fn entry(&self, dir: Ino, name: &Name) -> Option<Option<Ino>> {
+        let names = self.names.get(&dir);
+        if let Some(ino) = names.and_then(|names| names.known.get(name)) {
+            return Some(Some(*ino));
+        }
+        let is_absent = names.is_some_and(|names| names.whole)
+            || self.inodes.get(&dir).is_some_and(|known| known.absent.contains(name));
+        // The trash may come with anything that is removed.
+        (is_absent && name.as_bytes() != TRASH_NAME).then_some(None)
+    }
+
+    fn asked_under(&self, ino: Ino) -> Option<AskedUnder> {
+        self.inodes.get(&ino).map(|known| AskedUnder { ino, ctime: known.attr.ctime, forgets: self.forgets })
+    }
+
+    /// Adds a reply to a cached inode, unless the inode has changed since the request.
+    fn add_under(&mut self, asked: AskedUnder, add: impl FnOnce(&mut Known)) {
+        if self.may_keep(asked.ino, asked.forgets, 0)
+            && let Some(known) =
+                self.inodes.get_mut(&asked.ino).filter(|known| known.attr.ctime == asked.ctime)
+        {
+            let before = known.weight();
+            add(known);
+            self.count += known.weight() - before;
+        }
+    }
 }
 
 /// The read leases of a client.
 #[derive(Debug)]
 pub(crate) struct Leases {
     wanted: AtomicBool,
-    state: Mutex<State>,
+    /// Lookups share it.
+    state: RwLock<State>,
+    borrowers: Borrowers,
     /// Something may be recalled from now on.
     given: Notify,
     is_renewing: AtomicBool,
@@ -239,12 +263,12 @@ impl Default for Leases {
             names: HashMap::new(),
             before: HashMap::new(),
             count: 0,
-            borrowers: Vec::new(),
             inherited: None,
         };
         Self {
             wanted: AtomicBool::new(false),
-            state: Mutex::new(state),
+            state: RwLock::new(state),
+            borrowers: Borrowers::default(),
             given: Notify::new(),
             is_renewing: AtomicBool::new(false),
             scans: Mutex::default(),
@@ -260,10 +284,20 @@ pub(super) struct Asking<'a> {
     asked: u64,
     /// Inodes that it may change.
     changes: Vec<Ino>,
+    /// The cached directory in which it looks a name up.
+    dir: Option<AskedUnder>,
     is_over: bool,
 }
 
 impl Leases {
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Begins the lease part of a request. Returns `None` if leases do not concern the request.
     pub(super) fn ask(&self, request: &FsRequest) -> Option<Asking<'_>> {
         use FsRequest as F;
@@ -271,7 +305,7 @@ impl Leases {
             return None;
         }
         let at = Instant::now();
-        let mut state = locked(&self.state);
+        let mut state = self.write();
         let child = |parent: &Ino, name: &Name| state.names.get(parent)?.known.get(name).copied();
         let known = |ino: &Ino| state.inodes.contains_key(ino).then_some(*ino);
         let mut changes: Vec<Ino> = match request {
@@ -311,81 +345,74 @@ impl Leases {
                 state.bucket(*ino).changing += 1;
             }
         }
-        Some(Asking { leases: self, at, asked: state.forgets, changes, is_over: false })
+        let dir = if let F::Lookup { parent, .. } = request { state.asked_under(*parent) } else { None };
+        let asked = state.forgets;
+        drop(state);
+        self.take_back_for(request, &changes);
+        Some(Asking { leases: self, at, asked, changes, dir, is_over: false })
     }
 
     /// Looks up a cached entry. `Some(None)` means that it is known not to exist.
     fn look_up(&self, parent: Ino, name: &Name) -> Option<Option<Attr>> {
-        let state = locked(&self.state);
-        let names = state.names.get(&parent).filter(|_| state.is_valid())?;
-        match names.known.get(name) {
-            Some(ino) => state.inodes.get(ino).map(|known| Some(known.attr.clone())),
-            // It may come with anything that is removed.
-            None if names.whole && name.as_bytes() != TRASH_NAME => Some(None),
-            None => None,
+        let state = self.read();
+        match state.entry(parent, name).filter(|_| state.is_valid())? {
+            Some(ino) => state.inodes.get(&ino).map(|known| Some(known.attr.clone())),
+            None => Some(None),
         }
     }
 
     /// An inode as the namespace has it, if that is known.
     fn get(&self, ino: Ino) -> Option<Attr> {
-        locked(&self.state).known(ino).map(|known| known.attr.clone())
+        self.read().known(ino).map(|known| known.attr.clone())
     }
 
     /// The value or the absence of an extended attribute, if that is known.
     fn xattr(&self, ino: Ino, name: &[u8]) -> Option<Option<Bytes>> {
-        let state = locked(&self.state);
+        let state = self.read();
         let known = state.known(ino)?;
         if known.attr.xattrs == 0 { Some(None) } else { known.xattrs.get(name).cloned() }
     }
 
-    fn before_xattr(&self, ino: Ino) -> Option<XattrAsked> {
-        let state = locked(&self.state);
-        state.known(ino).map(|known| XattrAsked { ino, ctime: known.attr.ctime, forgets: state.forgets })
+    fn before_xattr(&self, ino: Ino) -> Option<AskedUnder> {
+        let state = self.read();
+        state.asked_under(ino).filter(|_| state.is_valid())
     }
 
-    /// Caches a reply, unless the inode has changed since the request.
-    fn keep_xattr(&self, asked: XattrAsked, name: Bytes, value: Option<Bytes>) {
-        let state = &mut *locked(&self.state);
+    fn keep_xattr(&self, asked: AskedUnder, name: Bytes, value: Option<Bytes>) {
         let is_short = value.as_ref().is_none_or(|value| value.len() <= MAX_XATTR_BYTES);
-        if is_short
-            && state.may_keep(asked.ino, asked.forgets, 0)
-            && let Some(known) = state.inodes.get_mut(&asked.ino)
-            && known.attr.ctime == asked.ctime
-            && known.xattrs.len() < MAX_XATTRS
-        {
-            state.count += usize::from(known.xattrs.insert(name, value).is_none());
-        }
+        self.write().add_under(asked, |known| {
+            if is_short && known.xattrs.len() < MAX_XATTRS {
+                known.xattrs.insert(name, value);
+            }
+        });
     }
 
-    /// Drops inodes that another client or a delegated operation has changed.
+    /// Drops inodes that another client or a delegated operation has changed. The names in a directory stay lent.
     pub(super) fn forget_these(&self, inodes: &[Ino]) {
-        locked(&self.state).forget(inodes);
-    }
-
-    /// Invalidates the borrowers' copies of these inodes.
-    pub(super) fn take_back(&self, inodes: impl Iterator<Item = Ino>) {
-        let state = locked(&self.state);
-        inodes.for_each(|ino| state.take_back(ino));
+        self.write().forget(inodes);
+        self.take_back(inodes.iter().copied());
     }
 
     /// Drops the whole cache, because the granting leader is gone or the session has ended.
     pub(super) fn forget(&self) {
-        let mut state = locked(&self.state);
+        let mut state = self.write();
         state.forgets += 1;
         let forgets = state.forgets;
         state.buckets.iter_mut().for_each(|bucket| bucket.forgotten = forgets);
         state.forget_all();
+        drop(state);
+        self.take_back_all();
     }
 
     /// Whether the caller must renew the leases. Only one caller gets `true`.
     fn is_to_be_renewed(&self) -> bool {
-        let until = locked(&self.state).until;
+        let until = self.read().until;
         until < Instant::now() + RENEWED && !self.is_renewing.swap(true, Ordering::Relaxed)
     }
 
     /// Whether the leader may have leases of this session that are valid, or that it can make valid again.
     fn is_resumable(&self) -> bool {
-        let state = locked(&self.state);
+        let state = self.read();
         let has_inherited =
             state.inherited.is_some_and(|at| at.elapsed() < LEASE_AT_LEADER + LEASE_RESUMABLE);
         has_inherited
@@ -401,12 +428,22 @@ impl Asking<'_> {
             .to_payload()
     }
 
+    /// Records that a lookup has found no entry.
+    pub(super) fn not_found(&self, request: &FsRequest) {
+        let (Some(dir), FsRequest::Lookup { name, .. }) = (self.dir, request) else { return };
+        self.leases.write().add_under(dir, |known| {
+            if known.absent.len() < MAX_ABSENT_NAMES {
+                known.absent.insert(name.clone());
+            }
+        });
+    }
+
     /// Records the reply, which may be a rejection.
     pub(super) fn answered(mut self, request: &FsRequest, reply: Option<&FsReply>, beside: &[u8]) {
         self.is_over = true;
         let leased = ReadLeaseGrant::of_payload(beside).unwrap_or_default();
         let now = Instant::now();
-        let mut state = locked(&self.leases.state);
+        let mut state = self.leases.write();
         if let Some(leased) = leased {
             if state.extend(leased.generation, self.at, now) {
                 self.keep(&mut state, request, reply, &leased);
@@ -452,10 +489,9 @@ impl Asking<'_> {
             return state.keep_page(page, leased, self.asked);
         }
         let Some(attr) = reply.and_then(FsReply::attr) else { return };
-        if !state.may_keep(attr.ino, self.asked, 0) {
-            return;
+        if !leased.entry_only.0 && state.may_keep(attr.ino, self.asked, 0) {
+            state.keep(attr, leased.versions_of(attr.ino));
         }
-        state.keep(attr, leased.versions_of(attr.ino));
         if let FsRequest::Lookup { parent, name } = request
             && state.may_keep(*parent, self.asked, 0)
         {
@@ -484,7 +520,7 @@ impl Drop for Asking<'_> {
         if self.is_over || self.changes.is_empty() {
             return;
         }
-        let mut state = locked(&self.leases.state);
+        let mut state = self.leases.write();
         state.doubt_until = Instant::now() + DOUBT;
         state.forget_all();
         self.end_changes(&mut state);

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{Leases, State};
-use crate::locked;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -19,7 +18,7 @@ pub(crate) struct SavedLeases {
 
 impl Leases {
     pub(crate) fn save(&self) -> SavedLeases {
-        let Leases { state, wanted: _, given: _, is_renewing: _, scans: _ } = self;
+        let Leases { state: _, borrowers: _, wanted: _, given: _, is_renewing: _, scans: _ } = self;
         let State {
             forgets,
             doubt_until,
@@ -32,21 +31,20 @@ impl Leases {
             names: _,
             before: _,
             count: _,
-            borrowers: _,
             inherited: _,
-        } = &*locked(state);
+        } = &*self.read();
         SavedLeases { forgets: *forgets, doubt: doubt_until.saturating_duration_since(Instant::now()) }
     }
 
     pub(crate) fn restore(&self, saved: &SavedLeases) {
-        let (mut state, now) = (locked(&self.state), Instant::now());
+        let (mut state, now) = (self.write(), Instant::now());
         state.forgets = saved.forgets + 1;
         state.doubt_until = now + saved.doubt;
     }
 
     /// Starts to acknowledge the recalls of the predecessor's leases. The leader grants none while one is pending.
     pub(crate) fn inherit(&self) {
-        locked(&self.state).inherited = Some(Instant::now());
+        self.write().inherited = Some(Instant::now());
         self.given.notify_one();
     }
 }

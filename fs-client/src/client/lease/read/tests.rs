@@ -235,6 +235,34 @@ async fn a_change_in_doubt_ends_all_knowledge() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_absent_name_is_cached_under_the_lease_of_its_directory() {
+    let (leases, missing) = (leases(), FsRequest::Lookup { parent: DIR, name: name() });
+    let early = leases.ask(&missing).unwrap();
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    early.not_found(&missing);
+    assert_eq!(leases.look_up(DIR, &name()), None, "the lease is newer than the request");
+    let (first, late) = (leases.ask(&missing).unwrap(), leases.ask(&missing).unwrap());
+    first.not_found(&missing);
+    assert_eq!(leases.look_up(DIR, &name()), Some(None));
+    leases.forget_these(&[DIR]);
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    late.not_found(&missing);
+    assert_eq!(leases.look_up(DIR, &name()), None, "the reply is older than the recall");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_of_the_entry_alone_caches_no_attributes() {
+    let leases = leases();
+    let leased = ReadLeaseGrant { entry_only: wire::version::Since(true), ..ReadLeaseGrant::default() };
+    leases.ask(&lookup()).unwrap().answered(
+        &lookup(),
+        Some(&FsReply::Attr(attr(DIR, 1))),
+        &leased.to_payload(),
+    );
+    assert_eq!((known(&leases), leases.read().entry(ROOT, &name())), (None, Some(Some(DIR))));
+}
+
+#[tokio::test(start_paused = true)]
 async fn extended_attributes_are_cached_until_the_inode_changes() {
     let (leases, color) = (leases(), Bytes::from_static(b"user.color"));
     assert!(leases.before_xattr(DIR).is_none());

@@ -1,0 +1,265 @@
+//! Loans: the names and attributes that the kernel caches under the client's leases and delegations.
+//! `docs/internals/caching.md` has the reasons and the timing assumptions.
+//!
+//! | module | job |
+//! |---|---|
+//! | `replies` | decides what a reply lends |
+//! | `rights` | the permissions that the kernel has |
+//! | `names` | the lent names of one directory; it does no I/O |
+//! | `gate` | holds a directory's attributes back while the kernel may have a wrong name in it |
+//! | `local` | changes of names by this kernel |
+//!
+//! 1. The mount invalidates lent attributes before the client acknowledges their recall. That waits for no lock of the
+//!    kernel (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
+//! 2. The kernel checks a directory's attributes before it uses a name in it. The mount lends and sends them only while
+//!    every lent name is right (the same test, and `hosts_races`).
+//! 3. On a shared mount a loan ends before its lease, so a stopped mount needs no action
+//!    (`a_stopped_mount_shows_nothing_stale`).
+
+mod gate;
+mod local;
+mod names;
+mod replies;
+mod rights;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use wire::id::Ino;
+use wire::meta::{Attr, Name};
+
+use super::fs::node_of;
+use super::kernel::Notifier;
+use super::lookups::Lookups;
+use crate::client::{Borrower, Client, PageCache};
+use crate::locked;
+use local::Returning;
+use names::LentNames;
+pub(super) use replies::AttrReply;
+use rights::KernelRights;
+pub(super) use rights::LookupKind;
+
+/// A loan ends so long before its lease. The kernel starts counting only when the requesting thread runs again, and
+/// rounds up to clock ticks.
+const MARGIN: Duration = Duration::from_millis(120);
+/// The mount takes a loan back for so long after its end, in case the thread took longer.
+const LATE: Duration = Duration::from_secs(1);
+/// The pause between two sweeps of the table, while it has loans.
+const SWEEP_PERIOD: Duration = Duration::from_secs(1);
+const SHARDS: usize = 64;
+
+/// Attributes in the kernel's cache.
+#[derive(Debug, Clone, Copy)]
+struct AttributeLoan {
+    /// The kernel's copy has expired by then.
+    until: Instant,
+    /// Until then, the reply that gives the kernel this inode may be on its way.
+    arrives_by: Option<Instant>,
+    is_file: bool,
+}
+
+#[derive(Debug, Default)]
+struct Shard {
+    attributes: HashMap<Ino, AttributeLoan>,
+    directories: HashMap<Ino, LentNames>,
+}
+
+impl Shard {
+    fn is_open(&self, dir: Ino) -> bool {
+        self.directories.get(&dir).is_none_or(LentNames::is_open)
+    }
+
+    /// Returns whether any loan is left.
+    fn sweep(&mut self, now: Instant) -> bool {
+        self.attributes.retain(|_, loan| now < loan.until + LATE);
+        self.directories.retain(|_, names| {
+            names.sweep(now);
+            !names.is_empty()
+        });
+        self.attributes.shrink_to(2 * self.attributes.len());
+        self.directories.shrink_to(2 * self.directories.len());
+        !self.attributes.is_empty() || !self.directories.is_empty()
+    }
+}
+
+/// The loans of one mount.
+pub(super) struct Lent {
+    client: Client,
+    root: Ino,
+    pages: Arc<PageCache>,
+    lookups: Arc<Lookups>,
+    /// Set if the kernel invalidates reliably. Nothing is lent otherwise.
+    kernel: OnceLock<Notifier>,
+    is_suspended: AtomicBool,
+    rights: KernelRights,
+    /// Locked after the leases and the delegations. An invalidation of attributes runs under this lock, so that a second
+    /// recall does not overtake it.
+    shards: [Mutex<Shard>; SHARDS],
+    is_sweeping: AtomicBool,
+    /// The inodes whose invalidation came before the kernel had them, each with [`AttributeLoan::arrives_by`].
+    arriving: Mutex<Vec<(Ino, Instant)>>,
+    returning: Returning,
+    /// Counts the obstacles of all gates.
+    obstacles: AtomicU64,
+    /// Notified when an obstacle changes.
+    changed: Notify,
+}
+
+impl std::fmt::Debug for Lent {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Lent").field("root", &self.root).finish_non_exhaustive()
+    }
+}
+
+impl Lent {
+    pub(super) fn new(client: Client, root: Ino, pages: Arc<PageCache>, lookups: Arc<Lookups>) -> Lent {
+        Lent {
+            client,
+            root,
+            pages,
+            lookups,
+            kernel: OnceLock::new(),
+            is_suspended: AtomicBool::new(false),
+            rights: KernelRights::new(),
+            shards: std::array::from_fn(|_| Mutex::default()),
+            is_sweeping: AtomicBool::new(false),
+            arriving: Mutex::default(),
+            returning: Returning::default(),
+            obstacles: AtomicU64::new(0),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Begins to lend.
+    pub(super) fn begin(self: &Arc<Self>, kernel: Notifier) {
+        self.client.lend_to(self);
+        self.kernel.get_or_init(|| kernel);
+    }
+
+    /// Another process has served this kernel.
+    pub(super) fn inherit(&self) {
+        self.rights.forget();
+    }
+
+    /// Records attributes before a reply that does not lend them.
+    pub(super) fn note(&self, attr: &Attr, kind: LookupKind) {
+        self.rights.note(attr, kind);
+    }
+
+    /// Lends nothing until [`Lent::resume`]. Returns the time by which all names have expired.
+    pub(super) fn suspend(&self) -> Option<Instant> {
+        self.is_suspended.store(true, Ordering::SeqCst);
+        self.forget_all_attributes();
+        let until =
+            |shard: &Mutex<Shard>| locked(shard).directories.values().filter_map(LentNames::until).max();
+        let arrivals = locked(&self.arriving).iter().map(|(_, arrives_by)| *arrives_by).max();
+        self.shards.iter().map(until).fold(arrivals, Option::max)
+    }
+
+    pub(super) fn resume(&self) {
+        self.is_suspended.store(false, Ordering::SeqCst);
+    }
+
+    fn is_lending(&self) -> bool {
+        self.kernel.get().is_some() && !self.is_suspended.load(Ordering::SeqCst)
+    }
+
+    fn shard(&self, ino: Ino) -> MutexGuard<'_, Shard> {
+        locked(&self.shards[ino.0 as usize % SHARDS])
+    }
+
+    fn next_obstacle(&self) -> u64 {
+        self.obstacles.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns false if the kernel does not have the inode.
+    fn invalidate_attributes(&self, ino: Ino) -> bool {
+        self.kernel.get().is_none_or(|kernel| kernel.forget_attributes(node_of(ino, self.root)))
+    }
+
+    /// Invalidates attributes only if they are lent, because that voids the replies in flight.
+    fn take_back(&self, shard: &mut Shard, ino: Ino) {
+        let Some(loan) = shard.attributes.remove(&ino) else { return };
+        if loan.is_file {
+            self.pages.voiding(ino);
+        }
+        if !self.invalidate_attributes(ino)
+            && let Some(arrives_by) = loan.arrives_by.filter(|arrives_by| Instant::now() < *arrives_by)
+        {
+            locked(&self.arriving).push((ino, arrives_by));
+        }
+    }
+
+    fn forget_all_attributes(&self) {
+        for shard in &self.shards {
+            let mut shard = locked(shard);
+            let inodes: Vec<Ino> = shard.attributes.keys().copied().collect();
+            inodes.into_iter().for_each(|ino| self.take_back(&mut shard, ino));
+        }
+    }
+
+    /// Changes the lent names of a directory, if there are any. The kernel then asks for its attributes if it must.
+    fn change_names(&self, dir: Ino, change: impl FnOnce(&mut LentNames)) {
+        let mut shard = self.shard(dir);
+        let Some(names) = shard.directories.get_mut(&dir) else { return };
+        change(names);
+        if names.is_empty() {
+            shard.directories.remove(&dir);
+        } else if !names.is_open() {
+            self.take_back(&mut shard, dir);
+        }
+    }
+
+    /// Has the table swept until it is empty.
+    fn start_sweeping(self: &Arc<Self>) {
+        if self.is_sweeping.load(Ordering::Relaxed) || self.is_sweeping.swap(true, Ordering::SeqCst) {
+            return;
+        }
+        let lent = Arc::downgrade(self);
+        self.client.runtime().spawn(async move {
+            tokio::time::sleep(SWEEP_PERIOD).await;
+            lent.upgrade().iter().for_each(Lent::sweep);
+        });
+    }
+
+    fn sweep(self: &Arc<Self>) {
+        self.is_sweeping.store(false, Ordering::SeqCst);
+        let now = Instant::now();
+        self.returning.sweep(now);
+        self.settle();
+        if self.shards.iter().filter(|shard| locked(shard).sweep(now)).count() > 0 {
+            self.start_sweeping();
+        }
+    }
+}
+
+impl Borrower for Lent {
+    fn forget(&self, ino: Ino) {
+        self.take_back(&mut self.shard(ino), ino);
+    }
+
+    fn forget_entry(&self, dir: Ino, name: Option<&Name>) {
+        self.change_names(dir, |names| match name {
+            Some(name) => names.changed(name, || self.next_obstacle()),
+            None => names.uncover(Instant::now()),
+        });
+    }
+
+    fn forget_all(&self) {
+        let now = Instant::now();
+        for shard in &self.shards {
+            locked(shard).directories.values_mut().for_each(|names| names.uncover(now));
+        }
+        self.forget_all_attributes();
+    }
+
+    fn settle(&self) -> bool {
+        let (mut arriving, now) = (locked(&self.arriving), Instant::now());
+        arriving.retain(|(ino, arrives_by)| !self.invalidate_attributes(*ino) && now < *arrives_by);
+        arriving.is_empty()
+    }
+}

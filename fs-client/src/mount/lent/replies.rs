@@ -1,0 +1,218 @@
+//! Replies that may lend names and attributes.
+//!
+//! Only `LOOKUP`, `GETATTR`, `STATX` and `READDIRPLUS` lend. No notification voids the attributes in any other reply.
+//!
+//! 1. Nothing is lent of a file that this client may write (`tests`: `a_written_file_is_never_shown_stale`).
+//! 2. A reply that this process was slow to send is taken back, because the kernel counts from its arrival.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::io::Errno;
+use tokio::time::Instant;
+use wire::id::Ino;
+use wire::meta::{Attr, FileKind, LEASE, Name};
+
+use super::names::{Loan, Target};
+use super::{AttributeLoan, Lent, LookupKind, MARGIN};
+use crate::client::Cover;
+use crate::config::Sharing;
+use crate::mount::caching::Validity;
+use crate::mount::fs::node_of;
+use crate::mount::kernel::{Listing, Reply};
+use crate::mount::lookups::PendingLookup;
+
+/// The names of a directory are lent when it has not changed for so long. Taking a name back costs more than a lookup.
+const QUIET_FOR: Duration = Duration::from_millis(250);
+/// On an exclusive mount, attributes stay lent for so long after their lease. The namespace still recalls them then.
+const EXCLUSIVE_EXTENSION: Duration = Duration::from_secs(30);
+
+/// The time for which the kernel may cache a loan that ends at `until`.
+fn time_left(until: Option<Instant>) -> Duration {
+    until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now() + MARGIN))
+}
+
+/// The loans of one reply. It is dropped after the reply.
+pub(in crate::mount) struct Offer<'a> {
+    lent: &'a Arc<Lent>,
+    /// The time of the first loan.
+    begun: Option<Instant>,
+    inodes: Vec<(Ino, bool)>,
+    names: Vec<(Ino, Name, Target)>,
+}
+
+impl Offer<'_> {
+    /// Records attributes before their reply. Returns the end of their loan.
+    fn attributes(&mut self, attr: &Attr, kind: LookupKind) -> Option<Instant> {
+        let (lent, is_file) = (self.lent, attr.kind == FileKind::File);
+        let is_shared = lent.client.sharing() == Sharing::Shared;
+        // Rule 1. A writer that comes after the second check finds the loan.
+        let is_at_rest = || !is_file || lent.client.is_at_rest(attr.ino);
+        let may_lend = lent.rights.note(attr, kind)
+            && is_at_rest()
+            && if is_shared {
+                !is_file || lent.pages.may_lend(attr)
+            } else {
+                attr.kind != FileKind::Directory
+            };
+        let (now, mut until) = (Instant::now(), None);
+        let takes = |covered: Instant| {
+            let end = if is_shared { covered } else { covered + EXCLUSIVE_EXTENSION };
+            let mut shard = lent.shard(attr.ino);
+            if now + MARGIN < end && lent.is_lending() && shard.is_open(attr.ino) {
+                let new = AttributeLoan { until: end, arrives_by: None, is_file };
+                let loan = shard.attributes.entry(attr.ino).or_insert(new);
+                loan.until = loan.until.max(end);
+                loan.arrives_by = loan.arrives_by.max((kind == LookupKind::ByName).then(|| now + MARGIN));
+                until = Some(end);
+            }
+            until.is_some()
+        };
+        if may_lend && lent.client.lend(attr, takes) {
+            self.begun.get_or_insert(now);
+            self.inodes.push((attr.ino, is_file));
+        }
+        until.filter(|_| is_at_rest())
+    }
+
+    /// Returns the end of the loan of a name, or of its absence.
+    fn name(&mut self, (dir, name): (Ino, &Name), target: Target) -> Option<Instant> {
+        let lent = self.lent;
+        if lent.client.sharing() != Sharing::Shared {
+            return None;
+        }
+        let (now, clock, mut until) = (Instant::now(), lent.client.now(), None);
+        let takes = |cover: Cover| {
+            // Programs walk through the directories that they fill.
+            let is_on_path = cover.is_delegation && matches!(target, Target::Directory(_));
+            if now + MARGIN < cover.until && (is_on_path || clock.since(cover.changed_at) >= QUIET_FOR) {
+                let (mut shard, loan) = (lent.shard(dir), Loan { target, until: cover.until });
+                let is_lent = lent.is_lending() && shard.directories.entry(dir).or_default().lend(name, loan);
+                until = is_lent.then_some(cover.until);
+            }
+            until.is_some()
+        };
+        if lent.client.lend_entry((dir, name), target.ino(), takes) {
+            lent.lookups.lent((dir, name.as_bytes()));
+            self.begun.get_or_insert(now);
+            self.names.push((dir, name.clone(), target));
+        }
+        until
+    }
+
+    /// The attributes of a listed entry, with the validity of the name and of the attributes. `None` if the kernel could
+    /// not use them.
+    pub(in crate::mount) fn listed(
+        &mut self,
+        (dir, name): (Ino, &Name),
+        ino: Ino,
+        valid: Validity,
+    ) -> Option<(Attr, (Duration, Duration))> {
+        let attr = self.lent.client.known_name(dir, name)?.filter(|attr| attr.ino == ino)?;
+        // The size of an open file has to pass its mirror.
+        if self.lent.pages.show_if_closed(&attr).is_some() || !self.lent.client.is_at_rest(ino) {
+            return None;
+        }
+        let name_valid = valid.names.max(time_left(self.name((dir, name), Target::of(Some(&attr)))));
+        if name_valid.is_zero() {
+            return None;
+        }
+        let attr_valid = valid.of(attr.kind).max(time_left(self.attributes(&attr, LookupKind::ByName)));
+        Some((attr, (name_valid, attr_valid)))
+    }
+
+    pub(in crate::mount) fn reply_listing(self, reply: Reply, mut listing: Listing) {
+        if self.is_late() {
+            listing.expire();
+        }
+        reply.listing(&listing);
+    }
+
+    fn is_late(&self) -> bool {
+        self.begun.is_some_and(|begun| begun.elapsed() > MARGIN / 2)
+    }
+}
+
+impl Drop for Offer<'_> {
+    /// Rule 2.
+    fn drop(&mut self) {
+        if self.is_late() {
+            let (lent, now) = (self.lent, Instant::now());
+            for (ino, is_file) in self.inodes.drain(..) {
+                let mut shard = lent.shard(ino);
+                shard
+                    .attributes
+                    .insert(ino, AttributeLoan { until: now, arrives_by: Some(now + MARGIN), is_file });
+                lent.take_back(&mut shard, ino);
+            }
+            for (dir, name, target) in self.names.drain(..) {
+                let (mut shard, loan) = (lent.shard(dir), Loan { target, until: now + LEASE });
+                shard.directories.entry(dir).or_default().add_unchecked(name, loan);
+                lent.take_back(&mut shard, dir);
+            }
+        }
+        if self.begun.is_some() {
+            self.lent.start_sweeping();
+        }
+    }
+}
+
+/// How to answer a request for attributes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct AttrReply {
+    pub(in crate::mount) valid: Validity,
+    /// The request is `STATX`.
+    pub(in crate::mount) is_extended: bool,
+    /// One of the mount's own threads has sent it. Those use no lent name, and get no loan.
+    pub(in crate::mount) is_own: bool,
+}
+
+impl Lent {
+    pub(in crate::mount) fn offer(self: &Arc<Self>) -> Offer<'_> {
+        Offer { lent: self, begun: None, inodes: Vec::new(), names: Vec::new() }
+    }
+
+    /// Replies with a directory entry, and lends nothing.
+    pub(in crate::mount) fn reply_entry(&self, reply: Reply, valid: Validity, attr: &Attr) {
+        self.pages.show(attr);
+        self.note(attr, LookupKind::ByName);
+        reply.entry(node_of(attr.ino, self.root), valid.names, valid.of(attr.kind), attr);
+    }
+
+    /// Replies to the lookup of an entry.
+    pub(in crate::mount) fn reply_lookup(
+        self: &Arc<Self>,
+        (reply, pending): (Reply, &PendingLookup),
+        valid: Validity,
+        entry: (Ino, &Name),
+        found: Option<&Attr>,
+    ) {
+        let mut offer = self.offer();
+        let name_until = offer.name(entry, Target::of(found));
+        pending.found(found, name_until.is_some());
+        let Some(attr) = found else {
+            return if name_until.is_some() {
+                reply.absent(time_left(name_until))
+            } else {
+                reply.error(Errno::NOENT)
+            };
+        };
+        self.pages.show(attr);
+        let until = offer.attributes(attr, LookupKind::ByName);
+        let valid = (valid.names.max(time_left(name_until)), valid.of(attr.kind).max(time_left(until)));
+        reply.entry(node_of(attr.ino, self.root), valid.0, valid.1, attr);
+    }
+
+    /// Replies with attributes. The gate of a directory must have let the request pass.
+    pub(in crate::mount) fn reply_attr(self: &Arc<Self>, reply: Reply, how: AttrReply, attr: &Attr) {
+        let mut offer = self.offer();
+        let until = if how.is_own {
+            self.note(attr, LookupKind::ByNumber);
+            None
+        } else {
+            offer.attributes(attr, LookupKind::ByNumber)
+        };
+        let valid = how.valid.of(attr.kind).max(time_left(until));
+        if how.is_extended { reply.statx(valid, attr) } else { reply.attr(valid, attr) }
+    }
+}
