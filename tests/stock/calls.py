@@ -14,6 +14,7 @@ import fcntl
 import mmap
 import os
 import pickle
+import resource
 import shutil
 import struct
 import subprocess
@@ -99,6 +100,25 @@ def as_user(name, *args):
     code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
     if code != 0:
         raise OSError(code, name)
+
+
+def look(*paths):
+    """The mode and the size of each file, or the name of an error."""
+    found = (outcome(os.stat, path) for path in paths)
+    return [
+        one if isinstance(one, str) else (one.st_mode & 0o777, one.st_size)
+        for one in found
+    ]
+
+
+def is_cached(*paths):
+    """Whether the kernel soon answers `look` alone. A request makes the process sleep."""
+    for _ in range(20):
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
+        look(*paths)
+        if resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw == before:
+            return True
+    return False
 
 
 def enter(path):
@@ -217,6 +237,25 @@ def attributes_change_at_once(a, b):
         (seen.st_mode, seen.st_uid, seen.st_gid, seen.st_mtime), (0o100640, USER, 7, 2)
     )
     expect(seen.st_ino, a.stat("file").st_ino)
+
+
+@between_mounts
+def lent_names_and_attributes_are_taken_back(a, b):
+    a.mkdir("dir")
+    paths = [f"dir/{name}" for name in ("new", "old", "changed", "moved", "link")]
+    for path in paths[1:3]:
+        a.put(path, b"text")
+    a.symlink("changed", "dir/link")
+    eventually(True, b.is_cached, *paths)
+    a.put("dir/new", b"x")
+    a.unlink("dir/old")
+    a.chmod("dir/changed", 0o600)
+    changed = (0o600, 4)
+    expect(b.look(*paths), [(0o644, 1), "ENOENT", changed, "ENOENT", changed])
+    eventually(True, b.is_cached, *paths)
+    b.rename("dir/changed", "dir/moved")
+    a.rename("dir/new", "dir/moved")
+    expect(b.look(*paths), ["ENOENT"] * 3 + [(0o644, 1), "ENOENT"])
 
 
 @between_mounts

@@ -37,6 +37,7 @@ mod hosts_idle;
 mod hosts_leases;
 mod hosts_linearizable;
 mod hosts_links;
+mod hosts_loans;
 mod hosts_locks;
 mod hosts_lockstep;
 mod hosts_losses;
