@@ -2,9 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 use wire::id::{DirCookie, Ino};
-use wire::meta::DirEntry;
 
-use crate::client::{Client, Listed, OpenDir, SeenLosses};
+use crate::client::{Client, Listed, ListedEntry, OpenDir, SeenLosses};
 use crate::error::Error;
 
 /// Positions before the first entry: after `.` and after `..`.
@@ -24,7 +23,7 @@ pub(crate) struct DirHandle {
 struct Page {
     /// The cookie after which the page starts. `None` before the first fetch.
     after: Option<DirCookie>,
-    entries: Vec<DirEntry>,
+    entries: Vec<ListedEntry>,
     end: bool,
 }
 
@@ -36,11 +35,11 @@ pub(crate) struct Line<'a> {
     pub(crate) position: u64,
     pub(crate) name: &'a [u8],
     /// The entry, unless it is `.` or `..`.
-    pub(crate) entry: Option<&'a DirEntry>,
+    pub(crate) entry: Option<&'a ListedEntry>,
 }
 
 impl<'a> Line<'a> {
-    fn of(entry: &'a DirEntry) -> Self {
+    fn of(entry: &'a ListedEntry) -> Self {
         let position = entry.cookie.0.saturating_add(DOTS);
         Self { ino: entry.ino, position, name: entry.name.as_bytes(), entry: Some(entry) }
     }
@@ -59,7 +58,7 @@ impl Page {
         if self.after? == cookie {
             return Some(0);
         }
-        self.entries.iter().position(|entry| entry.cookie == cookie).map(|at| at + 1)
+        self.entries.binary_search_by_key(&cookie, |entry| entry.cookie).ok().map(|at| at + 1)
     }
 }
 

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
-    Access, Attr, AttrChanges, DelegatedOp, DelegatedStep, DirEntry, FileKind, FileLease, FsReply, FsRequest,
-    LockHeld, LockKind, LockRecall, LockRequest, Name, NewInode, Page, PageStart, RenameMode, ReservedInodes,
-    SetTime, StatFs, Timestamp, XattrMode,
+    Access, Attr, AttrChanges, DelegatedDirs, DelegatedOp, DelegatedStep, DirEntry, FileKind, FileLease,
+    FsReply, FsRequest, LeasedPage, List, LockHeld, LockKind, LockRecall, LockRequest, Name, NewInode, Page,
+    PageStart, RenameMode, ReservedInodes, SetTime, StatFs, Timestamp, XattrMode,
 };
 use wire::status::{FsError, Status};
 
@@ -405,6 +405,20 @@ impl Inner {
                 self.estates.insert(*dir);
                 let (at, numbers) = (self.now(), self.give_numbers(*numbers));
                 Ok(FsReply::Delegation { attr, at, reserved: numbers, only_uid: None })
+            }
+            FsRequest::TakeDelegations(wanted) => {
+                let mut delegated =
+                    DelegatedDirs { dirs: Vec::new(), has_user_quotas: false, pages: Vec::new() };
+                for &dir in &wanted.0 {
+                    let start = PageStart::After(DirCookie(0));
+                    let list = FsRequest::List(List { dir, start, max: 2, with_attrs: false });
+                    if let (true, Ok(FsReply::Page(page))) = (self.gives_estates, self.look(session, &list)) {
+                        self.estates.insert(dir);
+                        delegated.dirs.push(dir);
+                        delegated.pages.push(LeasedPage { page: *page, grant: None });
+                    }
+                }
+                Ok(FsReply::Delegations(wire::version::Added(Box::new(delegated))))
             }
             // Every directory is everybody's.
             FsRequest::TakeDelegation { dir, .. } => self.attr(*dir),

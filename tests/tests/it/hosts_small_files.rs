@@ -250,6 +250,53 @@ fn an_existing_tree_is_removed_under_delegations() -> Result<()> {
     m.finish()
 }
 
+/// A tree of 259 directories with two files each.
+fn make_deep_tree(top: &Path, depth: u32) -> Result<()> {
+    fs::create_dir(top)?;
+    ["a", "b"].iter().try_for_each(|name| fs::write(top.join(name), name))?;
+    (0..6)
+        .filter(|_| depth > 0)
+        .try_for_each(|number| make_deep_tree(&top.join(number.to_string()), depth - 1))
+}
+
+/// The namespace's count of requests about names and attributes. The counts of flushes, polls and renewals depend on
+/// the machine's speed.
+fn metadata_requests(cluster: &HostCluster) -> Result<u64> {
+    let page = metrics::page(cluster.namespace.host())?;
+    let operations =
+        ["lookup", "get_attr", "list", "list_dirs", "take_estate", "take_delegations", "unlink", "rmdir"];
+    let counts = page.lines().filter_map(|line| line.rsplit_once(' ')).filter(|(name, _)| {
+        name.starts_with("brickyard_request_duration_seconds_count")
+            && operations.iter().any(|operation| name.contains(&format!("\"{operation}\"")))
+    });
+    counts.map(|(_, count)| Ok(count.parse::<u64>()?)).sum()
+}
+
+#[test]
+fn an_existing_tree_is_removed_with_few_requests() -> Result<()> {
+    let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 1 })?;
+    cluster.namespace.stop()?;
+    cluster.namespace.add_args(["--metrics", metrics::ADDRESS]);
+    cluster.namespace.start()?;
+    let mut m = Mounts::of(cluster)?;
+    ["listed", "removed"].iter().try_for_each(|top| make_deep_tree(&m.there.join(top), 3))?;
+    (0..300).try_for_each(|number| fs::create_dir_all(m.there.join(format!("empty/{number}"))))?;
+    m.remount_there()?;
+    let requests = |script: &str| {
+        let before = metadata_requests(&m.cluster)?;
+        Run::sh(script).cwd(&m.here).ok()?;
+        anyhow::Ok(metadata_requests(&m.cluster)? - before)
+    };
+    let walk = requests("test $(find listed -size 1c -type f | wc -l) = 518")?;
+    ensure!((1..60).contains(&walk), "a walk through 259 directories needs {walk} RPCs");
+    let tree = requests("rm -r removed")?;
+    ensure!(tree < 100, "the removal of 259 directories needs {tree} RPCs");
+    let flat = requests("cd empty && rmdir $(seq 0 299)")?;
+    ensure!(flat < 40, "300 calls of rmdir need {flat} RPCs");
+    ensure!(!m.there.join("removed").exists() && fs::read_dir(m.there.join("empty"))?.count() == 0);
+    m.finish()
+}
+
 /// The first mount holds the delegations of directories that it has not reached yet.
 #[test]
 fn a_directory_that_another_mount_fills_is_not_removed() -> Result<()> {

@@ -27,7 +27,7 @@ use wire::meta::{Attr, FileKind, FsReply, FsRequest, Timestamp};
 use wire::status::FsError;
 
 pub(crate) use delegation::{OpenDir, SeenLosses};
-pub(crate) use read::{Borrower, Cover, Listed};
+pub(crate) use read::{Borrower, Cover, Listed, ListedEntry};
 pub(crate) use saved::SavedNamespace;
 pub(crate) use write::{Grant, Need, Next, RecallStep, WriteLease};
 
@@ -173,8 +173,8 @@ impl Namespace {
             if only_in.is_some_and(|only| only != session) { Err(Error::SessionOver) } else { Ok(()) }
         };
         let mut answer = self.rpc.call((request, beside), deadline, may_send).await;
-        if let Ok(Answer { reply: FsReply::Page(page), .. }) = &mut answer {
-            self.drop_delegated_attrs(&mut page.entries);
+        if let Ok(Answer { reply, .. }) = &mut answer {
+            self.drop_delegated_attrs(reply);
         }
         if let (Err(Error::Fs(FsError::NotFound)), Some(asking)) = (&answer, &asking) {
             asking.not_found(request);

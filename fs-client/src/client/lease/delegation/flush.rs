@@ -5,9 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::timeout;
 use wire::id::Ino;
-use wire::meta::{DelegatedOp, DelegatedStep, FsReply, FsRequest, MAX_FLUSH_STEPS};
+use wire::meta::{
+    DelegatedOp, DelegatedStep, FsReply, FsRequest, LeasePayload, MAX_FLUSH_STEPS, ReadLeaseRequest,
+};
+use wire::version::{DIRECTORY_BATCHES, Since};
 
 use super::{Namespace, SeenLosses};
 use crate::client::rpc::RequestTime;
@@ -113,6 +117,7 @@ impl Namespace {
             return false;
         }
         let (life, first) = (self.delegations.life, upto + 1 - steps.len() as u64);
+        let dropped = self.take_dropped_leases();
         let answer = loop {
             let request = FsRequest::FlushDelegated {
                 incarnation: life,
@@ -125,7 +130,7 @@ impl Namespace {
                 if steps.iter().any(|step| may_free_a_file(&step.op)) {
                     self.send_opens().await?;
                 }
-                self.ask_fs(request, until).await
+                self.rpc.call((&request, dropped.clone()), until, |_| Ok(())).await.map(|answer| answer.reply)
             };
             match sent.await {
                 Ok(reply) => {
@@ -176,6 +181,15 @@ impl Namespace {
             self.delegations.untold.notify_one();
         }
         more
+    }
+
+    /// The payload of a flush.
+    fn take_dropped_leases(&self) -> Bytes {
+        let dropped = std::mem::take(&mut locked(&self.delegations.state).dropped);
+        if dropped.is_empty() || self.rpc.map().version() < DIRECTORY_BATCHES {
+            return Bytes::new();
+        }
+        ReadLeaseRequest { dropped: Since(dropped), ..ReadLeaseRequest::default() }.to_payload()
     }
 
     /// Records the loss of a step that a program saw succeed. Other clients changed the directory after the session

@@ -1,11 +1,14 @@
-//! The requests that acquire and release one delegation.
+//! The requests that acquire and release delegations.
 
+use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::timeout;
-use wire::id::{DirCookie, Ino};
-use wire::meta::{Attr, FsReply, FsRequest, List, MAX_DIR_ENTRIES, PageStart};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout, timeout_at};
+use wire::id::{DirCookie, Ino, SessionId};
+use wire::meta::{Attr, FsReply, FsRequest, List, MAX_DIR_ENTRIES, MAX_DIRECTORY_BATCH, Page, PageStart};
+use wire::version::Added;
 
 use super::super::read::Listing;
 use super::Namespace;
@@ -17,6 +20,10 @@ use crate::locked;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Pause before something is tried again.
 const AGAIN: Duration = Duration::from_millis(200);
+/// The entries of the directories in one batch. Their pages fit a reply, whatever their names.
+const BATCH_ENTRIES: u64 = 1024;
+/// The entries that a directory of unknown size counts with.
+const USUAL_ENTRIES: u64 = 16;
 
 /// Why the client asks for a delegation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,12 +46,73 @@ impl Namespace {
     pub(super) async fn take_delegation(&self, dir: Ino, purpose: Purpose) {
         let session = self.rpc.session.id();
         let taken = timeout(PATIENCE, self.ask_for_delegation(dir, purpose)).await;
+        self.end_taking(session, dir, taken.ok().flatten());
+        self.after_taking();
+    }
+
+    /// Splits directories that a program is about to remove into requests.
+    pub(super) fn batches(&self, dirs: Vec<Ino>) -> Vec<Vec<Ino>> {
+        let (mut batches, mut entries): (Vec<Vec<Ino>>, u64) = (Vec::new(), 0);
+        for dir in dirs {
+            let size = self.last_size(dir).unwrap_or(USUAL_ENTRIES);
+            entries = entries.saturating_add(size);
+            match batches.last_mut() {
+                Some(batch) if batch.len() < MAX_DIRECTORY_BATCH && entries <= BATCH_ENTRIES => {
+                    batch.push(dir)
+                }
+                _ => {
+                    batches.push(vec![dir]);
+                    entries = size;
+                }
+            }
+        }
+        batches
+    }
+
+    /// Acquires the delegations of directories that a program is about to remove, with one request.
+    pub(super) async fn take_batch(&self, dirs: Vec<Ino>) {
+        let (session, until) = (self.rpc.session.id(), Instant::now() + PATIENCE);
+        let (mut pages, only_for) =
+            timeout_at(until, self.ask_for_batch(&dirs)).await.ok().flatten().unwrap_or_default();
+        let take = |dir: Ino| {
+            let page = pages.remove(&dir);
+            async move {
+                let granted = async {
+                    let (page, mut listing) = (page?, None);
+                    Listing::extend(&mut listing, &page);
+                    let listing = Some(self.complete_listing(&page.dir, listing, Purpose::Removal).await?);
+                    Some(Granted { attr: page.dir, listing, only_for })
+                };
+                self.end_taking(session, dir, timeout_at(until, granted).await.ok().flatten());
+            }
+        };
+        join_all(dirs.into_iter().map(take)).await;
+        self.after_taking();
+    }
+
+    /// Returns the first page of each delegation, and the only user who may create entries there.
+    async fn ask_for_batch(&self, dirs: &[Ino]) -> Option<(HashMap<Ino, Page>, Option<u32>)> {
+        self.until_quiet(dirs).await?;
+        let request = FsRequest::TakeDelegations(Added(dirs.to_vec()));
+        let Ok(FsReply::Delegations(Added(delegated))) = self.ask_fs(request, self.rpc.deadline()).await
+        else {
+            return None;
+        };
+        let only_for = delegated.has_user_quotas.then_some(0);
+        Some((
+            delegated.pages.into_iter().map(|leased| (leased.page.dir.ino, leased.page)).collect(),
+            only_for,
+        ))
+    }
+
+    /// Starts to use a delegation, or has it released.
+    fn end_taking(&self, session: SessionId, dir: Ino, granted: Option<Granted>) {
         let mut state = locked(&self.delegations.state);
         state.taking.remove(&dir);
         let is_spoiled = state.spoiled.remove(&dir);
         let is_ours = !is_spoiled && state.session == session && !state.giving.contains_key(&dir);
-        match taken {
-            Ok(Some(Granted { attr, listing, only_for })) if is_ours => {
+        match granted {
+            Some(Granted { attr, listing, only_for }) if is_ours => {
                 let entries = listing.iter().flat_map(|listing| &listing.listed.entries);
                 state.trees.add_root(
                     attr,
@@ -53,7 +121,8 @@ impl Namespace {
                 state.roots.insert(dir, Root::new(only_for, listing));
                 self.delegations.has_any.store(true, Ordering::Relaxed);
                 // The delegation replaces the read lease.
-                self.leases.forget_these(&[dir]);
+                self.drop_lease(&mut state, dir);
+                state.note_delegation(dir);
             }
             _ => {
                 // Release it, whatever the request's outcome was.
@@ -65,27 +134,29 @@ impl Namespace {
         self.delegations.settled.notify_waiters();
     }
 
-    /// Asks for a directory in which nothing is being changed from here, and for its names.
-    async fn ask_for_delegation(&self, dir: Ino, purpose: Purpose) -> Option<Granted> {
+    /// Returns when no operation of this client changes the directories. `None` if the client may take no delegation.
+    async fn until_quiet(&self, dirs: &[Ino]) -> Option<()> {
         loop {
             let settled = self.delegations.settled.notified();
-            if locked(&self.delegations.state).is_quiet(dir) {
-                break;
+            {
+                let mut state = locked(&self.delegations.state);
+                if dirs.iter().all(|dir| state.is_quiet(*dir)) {
+                    // The reply includes the earlier changes.
+                    dirs.iter().for_each(|dir| _ = state.spoiled.remove(dir));
+                    // The awaited operation may have ended without a reply.
+                    return state.may_take().then_some(());
+                }
             }
             settled.await;
         }
+    }
+
+    /// Asks for the delegation of a directory, and for its names.
+    async fn ask_for_delegation(&self, dir: Ino, purpose: Purpose) -> Option<Granted> {
+        self.until_quiet(&[dir]).await?;
         let reign = self.rpc.map().reign;
-        let numbers = {
-            let mut state = locked(&self.delegations.state);
-            if !state.may_take() {
-                // The awaited operation ended without a reply.
-                return None;
-            }
-            // The reply includes the earlier changes.
-            state.spoiled.remove(&dir);
-            state.wanted_numbers(reign)
-        };
-        // The grant recalls this client's own read lease.
+        let numbers = locked(&self.delegations.state).wanted_numbers(reign);
+        // An older leader recalls this client's own read lease at the grant.
         let cached = self.last_listing(dir);
         let request = match purpose {
             Purpose::Changes(uid) => FsRequest::TakeDelegation { dir, uid, reserve: numbers },

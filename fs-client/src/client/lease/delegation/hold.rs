@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use wire::id::Ino;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::{Attr, FLAGS_XATTR, FsReply, FsRequest, LeaseRequest};
+use wire::version::DIRECTORY_BATCHES;
 
 use super::super::guards;
 use super::super::read::Listing;
@@ -429,15 +430,29 @@ impl Namespace {
                 self.delegations.has_any.store(!state.roots.is_empty(), Ordering::Relaxed);
                 std::mem::take(&mut state.tasks)
             };
-            for task in tasks {
-                let shared = self.clone();
-                self.rpc.runtime.spawn(async move {
-                    match task {
-                        Task::Take(dir, purpose) => shared.take_delegation(dir, purpose).await,
-                        Task::Give(dir) => shared.give_delegation(dir).await,
-                    }
-                });
+            self.start(tasks);
+        }
+    }
+
+    fn start(self: &Arc<Self>, tasks: Vec<Task>) {
+        let (takes_batches, mut removed) = (self.rpc.map().version() >= DIRECTORY_BATCHES, Vec::new());
+        for task in tasks {
+            let shared = self.clone();
+            match task {
+                Task::Take(dir, Purpose::Removal) if takes_batches && self.leases.are_wanted() => {
+                    removed.push(dir)
+                }
+                Task::Take(dir, purpose) => {
+                    self.rpc.runtime.spawn(async move { shared.take_delegation(dir, purpose).await });
+                }
+                Task::Give(dir) => {
+                    self.rpc.runtime.spawn(async move { shared.give_delegation(dir).await });
+                }
             }
+        }
+        for dirs in self.batches(removed) {
+            let shared = self.clone();
+            self.rpc.runtime.spawn(async move { shared.take_batch(dirs).await });
         }
     }
 }

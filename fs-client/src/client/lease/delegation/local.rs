@@ -228,7 +228,7 @@ impl Namespace {
             match state.trees.unlink(parent, name, when)? {
                 Ok(ino) => {
                     state.step(when, DelegatedOp::Unlink { parent, name: name.clone(), ino });
-                    self.leases.forget_these(&[ino]);
+                    self.drop_lease(state, ino);
                     Some(Ok(()))
                 }
                 Err(error) => failed(error),
@@ -286,11 +286,11 @@ impl Namespace {
                 Ok(ino) => {
                     let (name, new_name) = (name.clone(), new_name.clone());
                     state.step(when, DelegatedOp::Rename { parent, name, ino, new_parent, new_name });
-                    self.leases.forget_these(&[ino]);
+                    self.drop_lease(state, ino);
                     if let Some(replaced) = replaced {
                         // It may have other names, by which it is asked for after this step.
                         state.last_of.insert(replaced.ino, when.1);
-                        self.leases.forget_these(&[replaced.ino]);
+                        self.drop_lease(state, replaced.ino);
                     }
                     Some(Ok(()))
                 }

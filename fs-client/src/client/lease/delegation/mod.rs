@@ -37,8 +37,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use wire::id::{BootId, Ino, SessionId};
 use wire::meta::{
-    DelegatedOp, DelegatedStep, DirEntry, FsReply, FsRequest, MAX_RESERVED_INODES, ReservedInodes,
-    SessionClass,
+    DelegatedOp, DelegatedStep, DirEntry, FsReply, FsRequest, MAX_DROPPED_LEASES, MAX_RESERVED_INODES, Page,
+    ReservedInodes, SessionClass,
 };
 
 use super::Namespace;
@@ -86,6 +86,8 @@ struct State {
     not_before: Option<Instant>,
     tasks: Vec<Task>,
     removals: Removals,
+    /// The read leases that the next flush reports as [dropped](wire::meta::ReadLeaseRequest::dropped).
+    dropped: Vec<(Ino, u64)>,
 }
 
 /// The delegations of a client.
@@ -211,10 +213,24 @@ impl Namespace {
             && locked(&self.delegations.state).trees.root_of(ino).is_some_and(|root| root != ino)
     }
 
+    /// Drops the read lease of an inode that delegated operations change. Their flush then needs no recall of it.
+    fn drop_lease(&self, state: &mut State, ino: Ino) {
+        if state.dropped.len() < MAX_DROPPED_LEASES {
+            state.dropped.push((ino, self.leases.invalidations()));
+        }
+        self.leases.forget_these(&[ino]);
+    }
+
     /// Removes the attributes of listed entries that delegated operations change without a recall.
-    pub(super) fn drop_delegated_attrs(&self, entries: &mut [DirEntry]) {
+    pub(super) fn drop_delegated_attrs(&self, reply: &mut FsReply) {
+        let pages: Vec<&mut Page> = match reply {
+            FsReply::Page(page) => vec![&mut **page],
+            FsReply::Pages(pages) => pages.0.iter_mut().map(|leased| &mut leased.page).collect(),
+            FsReply::Delegations(dirs) => dirs.0.pages.iter_mut().map(|leased| &mut leased.page).collect(),
+            _ => return,
+        };
         let state = locked(&self.delegations.state);
-        for DirEntry { ino, attr, .. } in entries {
+        for DirEntry { ino, attr, .. } in pages.into_iter().flat_map(|page| &mut page.entries) {
             if state.trees.is_own(*ino) || state.last_of.contains_key(ino) || state.giving.contains_key(ino) {
                 *attr = None;
             }

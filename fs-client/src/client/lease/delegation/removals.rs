@@ -3,6 +3,9 @@
 //! A directory is removed locally only if the client holds its delegation and that of its parent. Most directories have
 //! few entries, so the client asks for them before the program gets there. A program that removes a tree keeps the
 //! directories open, which tells it from one that removes single files.
+//!
+//! 1. The requests grow with the number of directories that programs have removed in a row, and reach below the open
+//!    directories only during such a run (`an_existing_tree_is_removed_with_few_requests`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,7 +27,13 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// During a run, so many subdirectories of an open directory are requested ahead.
 const MIN_AHEAD: usize = 4;
 /// The most subdirectories of one directory that are requested ahead.
-const MAX_AHEAD: usize = 32;
+const MAX_AHEAD: usize = 256;
+/// The client requests the subdirectories of directories that are not open yet until it holds this many delegations.
+const MAX_BELOW: usize = 512;
+/// With this many delegations it requests none ahead, because all clients share the namespace's limit.
+const MAX_HELD: usize = 768;
+/// How many directories are requested ahead for each one that was removed.
+const GROWTH: usize = 4;
 
 /// What programs on this client are removing.
 #[derive(Debug, Default)]
@@ -33,6 +42,12 @@ pub(super) struct Removals {
     open: HashMap<Ino, usize>,
     /// The time of the last removal, and the length of its run.
     run: Option<(Instant, u32)>,
+    /// The directories that the run has removed from open ones.
+    removed_dirs: usize,
+    /// The delegations in a tree that is being removed whose subdirectories are not requested yet. The next one is last.
+    unexplored: Vec<Ino>,
+    /// Those that have arrived since the last requests, in order.
+    arrived: Vec<Ino>,
 }
 
 impl Removals {
@@ -57,6 +72,8 @@ pub(super) struct Subdirs {
     wanted: usize,
     /// The subdirectories that programs have removed or renamed.
     used: usize,
+    /// Whether the directory lies below one that a program is emptying.
+    is_doomed: bool,
 }
 
 /// An open directory.
@@ -78,13 +95,54 @@ impl Drop for OpenDir {
 }
 
 impl State {
+    fn held(&self) -> usize {
+        self.roots.len() + self.taking.len()
+    }
+
+    /// Records a new delegation.
+    pub(super) fn note_delegation(&mut self, dir: Ino) {
+        let Some(parent) = self.roots.get(&dir).and_then(|root| Some(root.listing.as_ref()?.listed.parent))
+        else {
+            return;
+        };
+        let is_doomed = self.removals.is_emptying(parent)
+            || self.roots.get(&parent).is_some_and(|root| root.subdirs.is_doomed);
+        if let Some(root) = self.roots.get_mut(&dir).filter(|_| is_doomed && self.removals.run_length() > 0) {
+            root.subdirs.is_doomed = true;
+            self.removals.arrived.push(dir);
+        }
+    }
+
+    /// Requests the subdirectories of the delegations that the removal of a tree will reach next.
+    fn request_below(&mut self) {
+        let Removals { unexplored, arrived, removed_dirs, .. } = &mut self.removals;
+        unexplored.extend(arrived.drain(..).rev());
+        let wanted = (2 * GROWTH * *removed_dirs).min(MAX_BELOW);
+        if self.held() > wanted / 2 {
+            return;
+        }
+        while self.held() < wanted
+            && let Some(&dir) = self.removals.unexplored.last()
+        {
+            if let Some(root) = self.roots.get_mut(&dir) {
+                root.subdirs.wanted = root.subdirs.wanted.max(root.subdirs.requested + 1);
+            }
+            match self.next_subdir(dir) {
+                Some(subdir) => _ = self.request(subdir, Purpose::Removal),
+                None => _ = self.removals.unexplored.pop(),
+            }
+        }
+    }
+
     /// The next subdirectory of a delegation that is to be requested ahead.
     fn next_subdir(&mut self, dir: Ino) -> Option<Ino> {
-        let root = self.roots.get_mut(&dir)?;
+        let has_space = self.held() < MAX_HELD;
+        let root = self.roots.get_mut(&dir).filter(|_| has_space)?;
         let (entries, subdirs) = (&root.listing.as_ref()?.listed.entries, &mut root.subdirs);
-        let least = if self.removals.is_emptying(dir) { MIN_AHEAD } else { 0 };
-        let ahead = (2 * subdirs.used.saturating_sub(1)).clamp(least, MAX_AHEAD);
-        // Requests that go out together share a flush of the namespace's log.
+        let least =
+            if self.removals.is_emptying(dir) { MIN_AHEAD.max(self.removals.removed_dirs) } else { 0 };
+        let ahead = (GROWTH * subdirs.used.saturating_sub(1)).max(least).min(MAX_AHEAD);
+        // Requests that go out together share an entry of the namespace's log.
         if ahead > 0 && subdirs.requested <= subdirs.used + ahead / 2 {
             subdirs.wanted = subdirs.used + ahead;
         }
@@ -118,7 +176,12 @@ impl Namespace {
             return;
         }
         let mut state = locked(&self.delegations.state);
-        state.removals.run = Some((Instant::now(), state.removals.run_length().saturating_add(1)));
+        let length = state.removals.run_length();
+        if length == 0 {
+            state.removals.removed_dirs = 0;
+            state.removals.unexplored.clear();
+        }
+        state.removals.run = Some((Instant::now(), length.saturating_add(1)));
         if state.removals.is_emptying(dir) {
             state.request(dir, Purpose::Changes(0));
         }
@@ -139,6 +202,9 @@ impl Namespace {
             if let Some(root) = state.roots.get_mut(&parent).filter(|_| is_old) {
                 root.subdirs.used += 1;
             }
+            if is_old && state.removals.is_emptying(parent) {
+                state.removals.removed_dirs += 1;
+            }
             state.request(subdir.ino, Purpose::Changes(0));
             self.request_ahead(&mut state, parent);
             subdir.ino
@@ -150,18 +216,32 @@ impl Namespace {
         while let Some(subdir) = state.next_subdir(dir) {
             state.request(subdir, Purpose::Removal);
         }
+        state.request_below();
         if !state.tasks.is_empty() {
             self.delegations.task.notify_one();
         }
     }
 
-    /// Returns when no request for the delegation of a directory is under way.
-    pub(super) async fn until_taken(&self, dir: Ino) {
+    /// Continues below the delegations that have just arrived.
+    pub(super) fn after_taking(&self) {
+        let mut state = locked(&self.delegations.state);
+        if state.removals.run_length() > 0 {
+            state.request_below();
+        }
+        if !state.tasks.is_empty() {
+            self.delegations.task.notify_one();
+        }
+    }
+
+    /// Returns when no request for the delegation of a directory is under way, and whether one was.
+    pub(in crate::client::lease) async fn until_taken(&self, dir: Ino) -> bool {
+        let mut has_waited = false;
         loop {
             let settled = self.delegations.settled.notified();
             if !locked(&self.delegations.state).taking.contains(&dir) {
-                return;
+                return has_waited;
             }
+            has_waited = true;
             settled.await;
         }
     }

@@ -61,6 +61,7 @@ impl Delegations {
             spoiled: _,
             giving: _,
             tasks: _,
+            dropped: _,
             // Predictions.
             changing: _,
             removals: _,

@@ -122,6 +122,7 @@ impl Namespace {
         let (mut is_unacknowledged, mut poll) = (false, LongPoll::new(WAIT));
         loop {
             if !is_unacknowledged && !self.leases.is_resumable() {
+                self.leases.free_expired();
                 tokio::select! {
                     () = self.leases.given.notified() => {}
                     () = self.rpc.stopped() => return,

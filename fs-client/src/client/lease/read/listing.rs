@@ -5,12 +5,15 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use tokio::time::Instant;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, List, Name, Page, PageStart, ReadLeaseGrant,
-    Timestamp,
+    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasedPage, List, Name, Page, PageStart,
+    ReadLeaseGrant, Timestamp,
 };
+use wire::version::{Added, DIRECTORY_BATCHES};
 
 use super::super::Namespace;
 use super::State;
@@ -21,20 +24,36 @@ use crate::locked;
 const FIRST_PAGE: u32 = 256;
 /// The entries of a later page. They get attributes only if a program looks them up.
 const LATER_PAGE: u32 = 1024;
+/// After this time the client stops waiting for a batch of listings, and asks for the one that it needs.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An entry of a listing, without attributes.
+#[derive(Debug, Clone)]
+pub(crate) struct ListedEntry {
+    pub(crate) name: Name,
+    pub(crate) ino: Ino,
+    pub(crate) kind: FileKind,
+    pub(crate) cookie: DirCookie,
+}
 
 /// Consecutive entries of a directory, without attributes.
 #[derive(Debug, Clone)]
 pub(crate) struct Listed {
     pub(crate) parent: Ino,
-    pub(crate) entries: Vec<DirEntry>,
+    pub(crate) entries: Vec<ListedEntry>,
     /// No entry follows.
     pub(crate) end: bool,
 }
 
 impl Listed {
     fn of(page: &Page) -> Self {
-        let bare = |entry: &DirEntry| DirEntry { name: entry.name.clone(), attr: None, ..*entry };
-        Self { parent: page.parent, entries: page.entries.iter().map(bare).collect(), end: page.end }
+        let entries = page.entries.iter().map(|entry| ListedEntry {
+            name: entry.name.clone(),
+            ino: entry.ino,
+            kind: entry.kind,
+            cookie: entry.cookie,
+        });
+        Self { parent: page.parent, entries: entries.collect(), end: page.end }
     }
 }
 
@@ -101,22 +120,73 @@ impl State {
         let listing = &mut self.keep(&page.dir, None).listing;
         Listing::extend(listing, page);
         let is_complete = listing.as_ref().is_some_and(|listing| listing.listed.end);
-        page.entries.iter().for_each(|entry| self.keep_name(dir, &entry.name, entry.ino));
-        self.names.entry(dir).or_default().whole |= is_complete;
+        self.add_names(dir, page.entries.iter().map(|entry| (&entry.name, entry.ino))).whole |= is_complete;
     }
+
+    /// The same for the pages of a batch.
+    pub(super) fn keep_pages(&mut self, pages: &[LeasedPage], asked: u64) {
+        for LeasedPage { page, grant } in pages {
+            if let Some(grant) = grant.as_ref().filter(|grant| grant.generation == self.row) {
+                self.keep_page(page, grant, asked);
+            }
+        }
+    }
+}
+
+fn subdirs(page: &Page) -> impl DoubleEndedIterator<Item = Ino> {
+    page.entries.iter().filter(|entry| entry.kind == FileKind::Directory).map(|entry| entry.ino)
 }
 
 impl Namespace {
     /// The entries of a directory after a cookie, from the cache or from the namespace.
     pub(crate) async fn list(self: &Arc<Self>, dir: Ino, after: DirCookie) -> Result<Listed, Error> {
+        let is_walk = after == DirCookie(0) && locked(&self.leases.walks).enter(dir);
         let cached = || self.leases.read().known(dir)?.listing.as_ref()?.page(after);
         if let Some(listed) = self.list_here(dir, after).or_else(|| self.used(cached())) {
+            return Ok(listed);
+        }
+        // A delegation that is under way brings the listing.
+        if self.until_taken(dir).await
+            && let Some(listed) = self.list_here(dir, after)
+        {
+            return Ok(listed);
+        }
+        if is_walk && let Some(listed) = self.list_with_next_dirs(dir).await {
             return Ok(listed);
         }
         let with_attrs = after == DirCookie(0) && self.caches_entries_of(dir);
         let max = if with_attrs { FIRST_PAGE } else { LATER_PAGE };
         let page = self.fetch_page(List { dir, start: PageStart::After(after), max, with_attrs }).await?;
+        locked(&self.leases.walks).add(subdirs(&page));
         Ok(Listed::of(&page))
+    }
+
+    /// Fetches the first page of a directory, with those of the directories that a walk will reach next. `None` if the
+    /// caller has to ask for that page alone.
+    async fn list_with_next_dirs(&self, dir: Ino) -> Option<Listed> {
+        // The namespace has the present state of a directory, unless this client changes it under a delegation.
+        let is_current = |dir| !self.is_own(dir) && self.is_known(dir);
+        if self.rpc.map().version() < DIRECTORY_BATCHES || !self.leases.read().is_valid() || !is_current(dir)
+        {
+            return None;
+        }
+        let is_cached =
+            |dir| self.leases.read().inodes.get(&dir).is_some_and(|known| known.listing.is_some());
+        let mut dirs = locked(&self.leases.walks).next(|dir| !is_cached(dir) && is_current(dir));
+        if dirs.is_empty() {
+            return None;
+        }
+        dirs.insert(0, dir);
+        let pages =
+            match self.fs_until(FsRequest::ListDirs(Added(dirs)), Instant::now() + BATCH_TIMEOUT).await {
+                Ok(FsReply::Pages(Added(pages))) => pages,
+                answer => {
+                    tracing::debug!(%dir, error = ?answer.err(), "could not list directories ahead");
+                    return None;
+                }
+            };
+        locked(&self.leases.walks).add(pages.iter().flat_map(|leased| subdirs(&leased.page)));
+        pages.first().filter(|leased| leased.page.dir.ino == dir).map(|leased| Listed::of(&leased.page))
     }
 
     /// Fetches the neighbours of a name that is not cached, if programs are going through its directory. Returns whether
@@ -148,6 +218,11 @@ impl Namespace {
         self.leases.read().inodes.get(&dir)?.listing.clone()
     }
 
+    /// The number of entries that a directory had when it was cached.
+    pub(in crate::client::lease) fn last_size(&self, dir: Ino) -> Option<u64> {
+        Some(self.leases.read().inodes.get(&dir)?.attr.size)
+    }
+
     /// The directory in which a file was listed.
     pub(crate) fn directory_of(&self, file: Ino) -> Option<Ino> {
         Some(self.leases.read().known(file)?.position?.dir)
@@ -156,8 +231,9 @@ impl Namespace {
     /// Up to `most` cached regular files that follow one in its listing.
     pub(crate) fn files_after(&self, file: Ino, most: usize) -> Vec<(Attr, FileVersions)> {
         let state = self.leases.read();
-        let files =
-            std::iter::successors(state.known(file), |known| state.inodes.get(&known.position?.next?));
+        let files = std::iter::successors(state.known(file), |known| {
+            state.inodes.get(&known.position?.next?).map(Box::as_ref)
+        });
         files.skip(1).take(most).filter_map(|known| Some((known.attr.clone(), known.versions?))).collect()
     }
 }

@@ -9,10 +9,12 @@
 //!    (`a_change_in_doubt_ends_all_knowledge`).
 //! 4. When this client changes a directory, its other entries stay cached unless another client has changed it
 //!    meanwhile. So does the fact that they are complete (`names_are_known_on_after_a_change_from_here`).
+//! 5. The cache is bounded. It evicts the inodes that it has had longest (`oldest_inodes_are_evicted`).
 //!
 //! The cache has no unflushed writes. The file layer adds them.
 
 mod access;
+mod eviction;
 mod lending;
 mod listing;
 mod names;
@@ -20,8 +22,9 @@ mod saved;
 mod scans;
 #[cfg(test)]
 mod tests;
+mod walks;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
@@ -39,17 +42,16 @@ use crate::client::rpc::slept;
 use lending::Borrowers;
 pub(crate) use lending::{Borrower, Cover};
 use listing::Position;
-pub(crate) use listing::{Listed, Listing};
+pub(crate) use listing::{Listed, ListedEntry, Listing};
 use names::{Names, follow};
 pub(super) use saved::SavedLeases;
 use scans::Scans;
+use walks::Walks;
 
 /// Longer than a call can be under way.
 const DOUBT: Duration = Duration::from_secs(120);
 /// The number of hash buckets. A change of one inode counts as a change of all inodes in its bucket.
 const BUCKETS: usize = 1 << 16;
-/// Most inodes and names that are known; then all are forgotten.
-const MOST: usize = 50_000;
 /// A lease in use is renewed when it has less than this time left. The kernel can cache only under a fresh lease.
 const RENEWED: Duration = Duration::from_millis(240);
 /// Less than clocks differ by when they are read one after the other.
@@ -76,19 +78,23 @@ struct Known {
     /// Only a regular file has them.
     versions: Option<FileVersions>,
     /// `None` stands for an attribute that is absent.
-    xattrs: HashMap<Bytes, Option<Bytes>>,
+    xattrs: BTreeMap<Bytes, Option<Bytes>>,
     /// Names that a directory does not have.
-    absent: HashSet<Name>,
+    absent: BTreeSet<Name>,
     /// The first entries of a directory.
     listing: Option<Box<Listing>>,
     /// Where a listing has shown a regular file.
     position: Option<Position>,
+    /// [`State::replies`] when it was cached.
+    kept: u64,
 }
 
 impl Known {
     /// Its share of [`State::count`].
     fn weight(&self) -> usize {
-        1 + self.xattrs.len() + self.absent.len()
+        let of_xattr =
+            |value: &Option<Bytes>| 1 + value.as_ref().map_or(0, Bytes::len) / eviction::ITEM_BYTES;
+        1 + self.xattrs.values().map(of_xattr).sum::<usize>() + self.absent.len()
     }
 }
 
@@ -112,13 +118,16 @@ struct State {
     doubt_until: Instant,
     forgets: u64,
     buckets: Vec<Bucket>,
-    inodes: HashMap<Ino, Known>,
+    /// The values are boxed so that a large table grows quickly.
+    inodes: HashMap<Ino, Box<Known>>,
     names: HashMap<Ino, Names>,
     /// The earlier entries of directories that this client is changing. They are restored if no other client has
     /// changed them.
     before: HashMap<Ino, Names>,
     /// How many names and inodes are known.
     count: usize,
+    /// Counts the replies that came under a lease.
+    replies: u64,
     /// When this process took over the leases of a predecessor.
     inherited: Option<Instant>,
 }
@@ -129,8 +138,8 @@ impl State {
     }
 
     fn forget_all(&mut self) {
-        self.inodes.clear();
-        self.names.clear();
+        // New tables return the memory of large ones.
+        (self.inodes, self.names) = Default::default();
         self.before.clear();
         self.count = 0;
     }
@@ -140,9 +149,14 @@ impl State {
         for ino in inodes {
             self.bucket(*ino).forgotten = self.forgets;
             self.before.remove(ino);
-            self.take_names(*ino);
-            self.count -= self.inodes.remove(ino).map_or(0, |known| known.weight());
+            self.remove(*ino);
         }
+    }
+
+    /// Removes an inode and its entries together, because a complete listing implies that all its names are cached.
+    fn remove(&mut self, ino: Ino) {
+        self.take_names(ino);
+        self.count -= self.inodes.remove(&ino).map_or(0, |known| known.weight());
     }
 
     /// Whether the reply to a request from the time `asked` may be cached.
@@ -156,19 +170,28 @@ impl State {
             self.names.insert(attr.ino, Names::of_empty());
         }
         let before = self.inodes.remove(&attr.ino);
-        self.count -= before.as_ref().map_or(0, Known::weight);
+        self.count -= before.as_deref().map_or(0, Known::weight);
         let (xattrs, absent, listing, position) = before
             .filter(|known| known.attr.ctime == attr.ctime)
             .map(|known| (known.xattrs, known.absent, known.listing, known.position))
             .unwrap_or_default();
-        let known = Known { attr: attr.clone(), versions, xattrs, absent, listing, position };
+        let kept = self.replies;
+        let known = Box::new(Known { attr: attr.clone(), versions, xattrs, absent, listing, position, kept });
         self.count += known.weight();
         self.inodes.entry(attr.ino).insert_entry(known).into_mut()
     }
 
     fn keep_name(&mut self, dir: Ino, name: &Name, ino: Ino) {
-        let is_new = self.names.entry(dir).or_default().known.insert(name.clone(), ino).is_none();
-        self.count += usize::from(is_new);
+        self.add_names(dir, [(name, ino)].into_iter());
+    }
+
+    fn add_names<'a>(&mut self, dir: Ino, entries: impl Iterator<Item = (&'a Name, Ino)>) -> &mut Names {
+        let names = self.names.entry(dir).or_default();
+        let before = names.known.len();
+        names.known.extend(entries.map(|(name, ino)| (name.clone(), ino)));
+        names.kept = self.replies;
+        self.count += names.known.len() - before;
+        names
     }
 
     fn take_names(&mut self, dir: Ino) -> Option<Names> {
@@ -189,9 +212,11 @@ impl State {
         if now >= until {
             return false;
         }
-        if row != self.row || self.count > MOST {
+        if row != self.row {
             self.forget_all();
         }
+        self.replies += 1;
+        self.evict_above(eviction::MAX_ITEMS);
         self.row = row;
         self.slept = slept();
         self.until = self.until.max(until);
@@ -204,7 +229,7 @@ impl State {
     }
 
     fn known(&self, ino: Ino) -> Option<&Known> {
-        self.inodes.get(&ino).filter(|_| self.is_valid())
+        self.inodes.get(&ino).filter(|_| self.is_valid()).map(Box::as_ref)
     }
 
     /// A cached entry, whether the cache is valid or not. `Some(None)` means that it does not exist.
@@ -231,7 +256,7 @@ impl State {
         {
             let before = known.weight();
             add(known);
-            self.count += known.weight() - before;
+            self.count = self.count + known.weight() - before;
         }
     }
 }
@@ -247,6 +272,7 @@ pub(crate) struct Leases {
     given: Notify,
     is_renewing: AtomicBool,
     scans: Mutex<Scans>,
+    walks: Mutex<Walks>,
 }
 
 impl Default for Leases {
@@ -263,6 +289,7 @@ impl Default for Leases {
             names: HashMap::new(),
             before: HashMap::new(),
             count: 0,
+            replies: 0,
             inherited: None,
         };
         Self {
@@ -272,6 +299,7 @@ impl Default for Leases {
             given: Notify::new(),
             is_renewing: AtomicBool::new(false),
             scans: Mutex::default(),
+            walks: Mutex::default(),
         }
     }
 }
@@ -298,6 +326,11 @@ impl Leases {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the client asks for read leases.
+    pub(super) fn are_wanted(&self) -> bool {
+        self.wanted.load(Ordering::Relaxed)
+    }
+
     /// Begins the lease part of a request. Returns `None` if leases do not concern the request.
     pub(super) fn ask(&self, request: &FsRequest) -> Option<Asking<'_>> {
         use FsRequest as F;
@@ -309,7 +342,9 @@ impl Leases {
         let child = |parent: &Ino, name: &Name| state.names.get(parent)?.known.get(name).copied();
         let known = |ino: &Ino| state.inodes.contains_key(ino).then_some(*ino);
         let mut changes: Vec<Ino> = match request {
-            F::Lookup { .. } | F::GetAttr { .. } | F::List(_) => Vec::new(),
+            F::Lookup { .. } | F::GetAttr { .. } | F::List(_) | F::ListDirs(_) | F::TakeDelegations(_) => {
+                Vec::new()
+            }
             F::Lease(LeaseRequest::Open { .. } | LeaseRequest::Read { .. }) => Vec::new(),
             F::Mkdir { parent, .. } | F::Mknod { parent, .. } | F::Symlink { parent, .. } => vec![*parent],
             F::Create { parent, name, .. }
@@ -391,6 +426,12 @@ impl Leases {
     pub(super) fn forget_these(&self, inodes: &[Ino]) {
         self.write().forget(inodes);
         self.take_back(inodes.iter().copied());
+    }
+
+    /// The count of invalidations. The cache drops every lease that was requested by now at the next invalidation of its
+    /// inode.
+    pub(super) fn invalidations(&self) -> u64 {
+        self.read().forgets
     }
 
     /// Drops the whole cache, because the granting leader is gone or the session has ended.
@@ -485,8 +526,11 @@ impl Asking<'_> {
         reply: Option<&FsReply>,
         leased: &ReadLeaseGrant,
     ) {
-        if let Some(FsReply::Page(page)) = reply {
-            return state.keep_page(page, leased, self.asked);
+        match reply {
+            Some(FsReply::Page(page)) => return state.keep_page(page, leased, self.asked),
+            Some(FsReply::Pages(pages)) => return state.keep_pages(&pages.0, self.asked),
+            Some(FsReply::Delegations(delegated)) => return state.keep_pages(&delegated.0.pages, self.asked),
+            _ => {}
         }
         let Some(attr) = reply.and_then(FsReply::attr) else { return };
         if !leased.entry_only.0 && state.may_keep(attr.ino, self.asked, 0) {

@@ -11,11 +11,13 @@ pub(super) struct Names {
     pub(super) known: HashMap<Name, Ino>,
     /// There are no others.
     pub(super) whole: bool,
+    /// [`State::replies`](super::State::replies) when a reply last added an entry.
+    pub(super) kept: u64,
 }
 
 impl Names {
     pub(super) fn of_empty() -> Self {
-        Self { known: HashMap::new(), whole: true }
+        Self { whole: true, ..Self::default() }
     }
 
     /// A name that is not known any more may stand for something.

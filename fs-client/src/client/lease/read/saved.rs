@@ -18,7 +18,7 @@ pub(crate) struct SavedLeases {
 
 impl Leases {
     pub(crate) fn save(&self) -> SavedLeases {
-        let Leases { state: _, borrowers: _, wanted: _, given: _, is_renewing: _, scans: _ } = self;
+        let Leases { state: _, borrowers: _, wanted: _, given: _, is_renewing: _, scans: _, walks: _ } = self;
         let State {
             forgets,
             doubt_until,
@@ -31,6 +31,7 @@ impl Leases {
             names: _,
             before: _,
             count: _,
+            replies: _,
             inherited: _,
         } = &*self.read();
         SavedLeases { forgets: *forgets, doubt: doubt_until.saturating_duration_since(Instant::now()) }

@@ -276,3 +276,27 @@ async fn extended_attributes_are_cached_until_the_inode_changes() {
     leases.keep_xattr(asked, color.clone(), None);
     assert_eq!(leases.xattr(DIR, &color), None, "the reply is older than the recall");
 }
+
+/// Rule 5.
+#[tokio::test(start_paused = true)]
+async fn oldest_inodes_are_evicted() {
+    let leases = leases();
+    tell(leases.ask(&lookup()).unwrap(), 1);
+    for ino in (100..120).chain([100]).map(Ino) {
+        let (request, reply) = (FsRequest::GetAttr { ino }, FsReply::Attr(attr(ino, 1)));
+        leases.ask(&request).unwrap().answered(
+            &request,
+            Some(&reply),
+            &ReadLeaseGrant::default().to_payload(),
+        );
+    }
+    leases.write().evict_above(22);
+    assert_eq!(known(&leases), Some(1), "the cache is not over its limit");
+    leases.write().evict_above(16);
+    let cached: Vec<u64> = (100..120).filter(|ino| leases.get(Ino(*ino)).is_some()).collect();
+    assert_eq!(cached, [100].into_iter().chain(107..120).collect::<Vec<_>>());
+    assert_eq!((known(&leases), leases.read().count, leases.read().names.len()), (None, 14, 0));
+    tokio::time::advance(LEASE + LEASE_RESUMABLE).await;
+    leases.free_expired();
+    assert_eq!(leases.read().inodes.capacity(), 0);
+}
