@@ -1,6 +1,7 @@
 //! Directory listings. The kernel reads small parts, and the mount fetches large pages from the namespace.
 
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
 use wire::id::{DirCookie, Ino};
 
 use crate::client::{Client, Listed, ListedEntry, OpenDir, SeenLosses};
@@ -25,6 +26,8 @@ struct Page {
     after: Option<DirCookie>,
     entries: Vec<ListedEntry>,
     end: bool,
+    /// The request for the next page, with the cookie after which that starts.
+    next: Option<(DirCookie, JoinHandle<Result<Listed, Error>>)>,
 }
 
 /// One entry of a reply to the kernel.
@@ -48,8 +51,19 @@ impl<'a> Line<'a> {
 impl Page {
     /// Replaces the entries with those after a cookie. Returns the parent of the directory.
     async fn fetch(&mut self, client: &Client, dir: Ino, after: DirCookie) -> Result<Ino, Error> {
-        let Listed { parent, entries, end } = client.list(dir, after).await?;
-        *self = Page { after: Some(after), entries, end };
+        let ahead = match self.next.take().filter(|(start, _)| *start == after) {
+            Some((_, request)) => request.await.ok().and_then(Result::ok),
+            None => None,
+        };
+        // After a failure the program gets the result of a request of its own.
+        let Listed { parent, entries, end } = match ahead {
+            Some(listed) => listed,
+            None => client.list(dir, after).await?,
+        };
+        // Many programs read only the start of a directory.
+        let last = entries.last().filter(|_| !end && after != DirCookie(0));
+        let next = last.map(|last| (last.cookie, client.list_ahead(dir, last.cookie)));
+        *self = Page { after: Some(after), entries, end, next };
         Ok(parent)
     }
 

@@ -1,6 +1,7 @@
 //! Metadata operations on directory entries.
 
 use bytes::Bytes;
+use tokio::task::JoinHandle;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
     Attr, DirEntry, FileKind, FsReply, FsRequest, KernelCheck, Name, NewInode, RenameMode, TRASH_NAME,
@@ -254,6 +255,12 @@ impl Client {
     /// The entries after a cookie, without attributes. The client caches them under a read lease.
     pub(crate) async fn list(&self, ino: Ino, after: DirCookie) -> Result<Listed, Error> {
         self.run("readdir", ino, self.namespace().list(ino, after)).await
+    }
+
+    /// The same in the background, for a page that a program is about to read.
+    pub(crate) fn list_ahead(&self, ino: Ino, after: DirCookie) -> JoinHandle<Result<Listed, Error>> {
+        let client = self.clone();
+        self.rpc().runtime.spawn(async move { client.list(ino, after).await })
     }
 
     /// Records that a program has a directory open.

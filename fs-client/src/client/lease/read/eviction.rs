@@ -9,8 +9,10 @@ use wire::meta::{LEASE_RESUMABLE, MAX_READ_LEASES};
 
 use super::{Leases, State};
 
-/// The most inodes, names and extended attributes. A leased file counts with its inode and its name.
-pub(super) const MAX_ITEMS: usize = 2 * MAX_READ_LEASES;
+/// So many entries of a listing count as one item.
+pub(super) const LISTED_PER_ITEM: usize = 2;
+/// The most inodes, names and extended attributes. A file counts with its inode, its name and its entry in a listing.
+pub(super) const MAX_ITEMS: usize = 2 * MAX_READ_LEASES + MAX_READ_LEASES / LISTED_PER_ITEM;
 /// About the memory of one item. A longer extended attribute counts as several.
 pub(super) const ITEM_BYTES: usize = 256;
 

@@ -24,6 +24,9 @@ use crate::locked;
 const FIRST_PAGE: u32 = 256;
 /// The entries of a later page. They get attributes only if a program looks them up.
 const LATER_PAGE: u32 = 1024;
+/// A page without attributes adds no names to the cache if its directory has more entries. Most programs that list so
+/// many look none up, and a lookup fetches the names with their attributes.
+const MAX_INDEXED_ENTRIES: u64 = 4096;
 /// After this time the client stops waiting for a batch of listings, and asks for the one that it needs.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -117,10 +120,16 @@ impl State {
         if !leased.inodes.contains(&page.dir) || !self.may_keep(dir, asked, 0) {
             return;
         }
-        let listing = &mut self.keep(&page.dir, None).listing;
-        Listing::extend(listing, page);
-        let is_complete = listing.as_ref().is_some_and(|listing| listing.listed.end);
-        self.add_names(dir, page.entries.iter().map(|entry| (&entry.name, entry.ino))).whole |= is_complete;
+        let known = self.keep(&page.dir, None);
+        let before = known.weight();
+        Listing::extend(&mut known.listing, page);
+        let (after, is_complete) =
+            (known.weight(), known.listing.as_ref().is_some_and(|listing| listing.listed.end));
+        self.count = self.count + after - before;
+        if page.dir.size <= MAX_INDEXED_ENTRIES || page.entries.iter().any(|entry| entry.attr.is_some()) {
+            let names = self.add_names(dir, page.entries.iter().map(|entry| (&entry.name, entry.ino)));
+            names.whole |= is_complete && names.known.len() as u64 == page.dir.size;
+        }
     }
 
     /// The same for the pages of a batch.

@@ -94,7 +94,10 @@ impl Known {
     fn weight(&self) -> usize {
         let of_xattr =
             |value: &Option<Bytes>| 1 + value.as_ref().map_or(0, Bytes::len) / eviction::ITEM_BYTES;
-        1 + self.xattrs.values().map(of_xattr).sum::<usize>() + self.absent.len()
+        let listed = self.listing.as_ref().map_or(0, |listing| listing.listed.entries.len());
+        1 + self.xattrs.values().map(of_xattr).sum::<usize>()
+            + self.absent.len()
+            + listed / eviction::LISTED_PER_ITEM
     }
 }
 

@@ -300,3 +300,31 @@ async fn oldest_inodes_are_evicted() {
     leases.free_expired();
     assert_eq!(leases.read().inodes.capacity(), 0);
 }
+
+/// The first page brings the only names that are cached of a large directory.
+#[tokio::test(start_paused = true)]
+async fn complete_listing_without_its_names_proves_no_absence() {
+    use wire::id::DirCookie;
+    use wire::meta::{DirEntry, Page};
+
+    let (leases, dir) = (leases(), attr(DIR, 5000));
+    let name = |number: u64| Name::new(number.to_string().into_bytes()).unwrap();
+    let page = |numbers: std::ops::Range<u64>, with_attrs: bool| {
+        let entry = |number| {
+            let attr = with_attrs.then(|| attr(Ino(100 + number), 1));
+            let (ino, kind) = (Ino(100 + number), FileKind::Directory);
+            DirEntry { name: name(number), ino, kind, cookie: DirCookie(number + 1), attr }
+        };
+        let (after, end) = (DirCookie(numbers.start), numbers.end == dir.size);
+        Page { dir: dir.clone(), parent: ROOT, after, entries: numbers.map(entry).collect(), end }
+    };
+    let grant = ReadLeaseGrant { inodes: vec![dir.clone()], ..ReadLeaseGrant::default() };
+    let mut state = leases.write();
+    for page in [page(0..10, true), page(10..5000, false), page(20..30, true)] {
+        state.keep_page(&page, &grant, 0);
+    }
+    let found = [5, 25, 99].map(|number| state.entry(DIR, &name(number)));
+    assert_eq!(found, [Some(Some(Ino(105))), Some(Some(Ino(125))), None]);
+    (100..130).chain([DIR.0]).for_each(|ino| state.remove(Ino(ino)));
+    assert_eq!(state.count, 0);
+}
