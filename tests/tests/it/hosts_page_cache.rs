@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
@@ -152,15 +152,19 @@ fn a_read_sees_another_hosts_append_beside_a_busy_writer() -> Result<()> {
     cluster.finish()
 }
 
+/// Changes sizes through both directories, and reads here.
+pub fn resize_and_read(here: &Path, there: &Path) -> Result<()> {
+    save_and_read(&here.join("file"), &here.join("file")).context("on one mount")?;
+    save_and_read(&there.join("file"), &here.join("file")).context("on two mounts")?;
+    append_and_read(here, there)
+}
+
 #[test]
 fn reads_are_right_after_a_lazy_unmount() -> Result<()> {
     let (mut cluster, [here, there]) = two_mounts()?;
     let root = File::open(&here)?;
     unmount(&here, UnmountFlags::DETACH)?;
-    let here = PathBuf::from(format!("/proc/self/fd/{}", root.as_raw_fd()));
-    save_and_read(&here.join("file"), &here.join("file")).context("on one mount")?;
-    save_and_read(&there.join("file"), &here.join("file")).context("on two mounts")?;
-    append_and_read(&here, &there)?;
+    resize_and_read(Path::new(&format!("/proc/self/fd/{}", root.as_raw_fd())), &there)?;
     drop(root);
     cluster.mount.wait_end()?;
     cluster.finish()

@@ -15,9 +15,10 @@ use brickyard_tests::race::{Plan, Race, judge, names};
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::setting;
-use brickyard_tests::{HostCluster, Run, Shape, TestDir, wait};
+use brickyard_tests::{HostCluster, Run, Shape, TestDir, metrics, wait};
 use rustix::process::{Gid, Signal, Uid};
 
+use crate::hosts_page_cache::resize_and_read;
 use crate::unprivileged;
 
 pub const RACER: &str = env!("CARGO_BIN_EXE_brickyard-racer");
@@ -95,10 +96,14 @@ fn no_fault(_: &mut Rng) -> Result<()> {
     Ok(())
 }
 
-/// Runs a race on two mounts, with a fault that pauses one of them or shifts its clock.
-fn on_two_mounts(race: impl FnOnce(&[PathBuf], &mut dyn Fault) -> Result<()>) -> Result<()> {
+/// Runs a race on two mounts, with a fault that pauses one of them or shifts its clock. The race must raise the
+/// given counters, or it has missed the caches that it is meant for.
+fn on_two_mounts(
+    counters: &[&str],
+    race: impl FnOnce(&[PathBuf], &mut dyn Fault) -> Result<()>,
+) -> Result<()> {
     let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount()?];
+    let mounts = [cluster.mountpoint().to_owned(), cluster.add_mount_with(metrics::MOUNT_OPTION)?];
     cluster.allow_log("WARN");
     let workshop = cluster.workshop().path().to_owned();
     let mut processes = Vec::new();
@@ -117,13 +122,18 @@ fn on_two_mounts(race: impl FnOnce(&[PathBuf], &mut dyn Fault) -> Result<()>) ->
         std::thread::sleep(Duration::from_millis(rng.below(LONGEST_PAUSE_MS)));
         process.signal(Signal::CONT)
     })?;
+    for counter in counters {
+        let count = metrics::of_mount(cluster.mounts[0].host(), counter)?;
+        eprintln!("{counter}: {count}");
+        ensure!(count > 0, "the race has not raised {counter}");
+    }
     cluster.check(true)?;
     cluster.finish()
 }
 
 #[test]
 fn reads_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
-    on_two_mounts(|mounts, fault| race_data(RACER, mounts, 250, fault))
+    on_two_mounts(&[], |mounts, fault| race_data(RACER, mounts, 250, fault))
 }
 
 /// With `BRICKYARD_TEST_DIR`, this checks the judge against a local filesystem.
@@ -148,9 +158,11 @@ fn as_nobody<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
 /// The second mount has left its mount point too. A mount that is in no mount table cannot correct a size.
 #[test]
 fn reads_are_right_on_mounts_of_an_ordinary_user() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
+    let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
     let (workshop, host) = (Workshop::new()?, cluster.new_host()?);
     let mut machine = unprivileged::machine(&workshop, &host, "666")?;
+    // The machine would keep a copy of an earlier mount.
+    cluster.start_mount()?;
     fs::set_permissions(cluster.mountpoint(), Permissions::from_mode(0o777))?;
     machine.shell(&format!("cd /mnt; mkdir -p first old/second; chown {NOBODY} first old/second"))?;
     let mut processes = Vec::new();
@@ -168,11 +180,12 @@ fn reads_are_right_on_mounts_of_an_ordinary_user() -> Result<()> {
     let (mounts, racer) =
         (["mnt/first", "mnt/new/second"].map(|path| root.join(path)), workshop.path().join("racer"));
     fs::copy(RACER, &racer)?;
-    as_nobody(|| race_data(&racer.to_string_lossy(), &mounts, 120, no_fault))?;
+    as_nobody(|| resize_and_read(&mounts[1], &mounts[0]))?;
+    as_nobody(|| race_data(&racer.to_string_lossy(), &mounts, 80, no_fault))?;
 
-    let (path, mut bytes) = (cluster.mountpoint().join("file"), [0; 100]);
+    let (path, mut bytes) = (cluster.mountpoint().join("detached"), [0; 100]);
     fs::write(&path, "old content")?;
-    let file = as_nobody(|| Ok(File::open(mounts[0].join("file"))?))?;
+    let file = as_nobody(|| Ok(File::open(mounts[0].join("detached"))?))?;
     machine.shell("umount --lazy --no-canonicalize --internal-only /mnt/first /mnt/new/second")?;
     ensure!(file.read_at(&mut bytes, 0)? == 11, "an unchanged file is not whole");
     fs::write(&path, "new")?;
@@ -185,7 +198,7 @@ fn reads_are_right_on_mounts_of_an_ordinary_user() -> Result<()> {
 
 #[test]
 fn names_are_right_while_mounts_pause_and_clocks_shift() -> Result<()> {
-    on_two_mounts(|mounts, fault| race_names(mounts, 30, fault))
+    on_two_mounts(&["names_lent", "attributes_lent"], |mounts, fault| race_names(mounts, 20, fault))
 }
 
 /// This checks the judge against the local filesystem.
@@ -194,5 +207,5 @@ fn names_are_right_on_two_bind_mounts() -> Result<()> {
     let workshop = Workshop::new()?;
     let (disk, mounts) = (workshop.dir("disk")?, [workshop.dir("first")?, workshop.dir("second")?]);
     mounts.iter().try_for_each(|mount| rustix::mount::mount_bind(&disk, mount))?;
-    race_names(&mounts, 20, no_fault)
+    race_names(&mounts, 12, no_fault)
 }

@@ -21,7 +21,7 @@ const STICKY: u16 = 0o1000;
 
 impl Adapter {
     pub(super) fn attr_reply(&self, thread: u32, ino: Ino, asked: &Operation<'_>) -> AttrReply {
-        let (is_extended, is_own) = (matches!(asked, Operation::StatX), self.kernel.is_fetching(thread));
+        let (is_extended, is_own) = (matches!(asked, Operation::StatX), self.kernel.is_own_thread(thread));
         AttrReply { valid: self.valid(ino), is_extended, is_own }
     }
 

@@ -31,14 +31,14 @@ impl Adapter {
             Operation::RemoveXattr { .. } => true,
             _ => false,
         };
-        request.node == NODE || (may_be_own && self.kernel.is_fetching(request.pid))
+        request.node == NODE || (may_be_own && self.kernel.is_own_thread(request.pid))
     }
 
     pub(super) fn answer_private(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::GetAttr { .. } => reply.attr(CACHED_FOR, &directory()),
             // Rule 1.
-            _ if !self.kernel.is_fetching(request.pid) => reply.error(Errno::ACCESS),
+            _ if !self.kernel.is_own_thread(request.pid) => reply.error(Errno::ACCESS),
             Operation::Lookup { .. } if request.node == ROOT => {
                 reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
             }

@@ -62,7 +62,7 @@ impl OwnThreads {
 
 impl KernelPages {
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.
-    pub(in crate::mount) fn is_fetching(&self, thread: u32) -> bool {
+    pub(in crate::mount) fn is_own_thread(&self, thread: u32) -> bool {
         locked(&self.threads.0).contains(&thread)
     }
 
