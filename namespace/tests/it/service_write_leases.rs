@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use wire::id::{Ino, MapEpoch};
+use wire::id::MapEpoch;
 use wire::meta::WriteMode::{Exclusive, Shared};
 use wire::meta::*;
 use wire::status::{FsError, Status};
