@@ -430,11 +430,11 @@ impl Namespace {
                 self.delegations.has_any.store(!state.roots.is_empty(), Ordering::Relaxed);
                 std::mem::take(&mut state.tasks)
             };
-            self.start(tasks);
+            self.start_tasks(tasks);
         }
     }
 
-    fn start(self: &Arc<Self>, tasks: Vec<Task>) {
+    fn start_tasks(self: &Arc<Self>, tasks: Vec<Task>) {
         let (takes_batches, mut removed) = (self.rpc.map().version() >= DIRECTORY_BATCHES, Vec::new());
         for task in tasks {
             let shared = self.clone();
