@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{AtFlags, CWD, MemfdFlags, RenameFlags, linkat, memfd_create, renameat_with};
+use rustix::io::Errno;
 
 use super::history::{Action, Extent, NEVER, Operation, PAGE, WORD, content, now};
 use crate::kernel::Mapping;
@@ -262,13 +263,11 @@ impl Worker {
         let id = self.last_id + 1;
         let Some((link, open)) = self.linked.take() else {
             let (open, link) = (self.open(name, Mode::Read)?, self.dir.join(format!("to-keep.{id}")));
-            linkat(
-                CWD,
-                format!("/proc/self/fd/{}", open.file.as_raw_fd()),
-                CWD,
-                &link,
-                AtFlags::SYMLINK_FOLLOW,
-            )?;
+            let source = format!("/proc/self/fd/{}", open.file.as_raw_fd());
+            // Linux counts a removed link twice if a `stat` has crossed its removal. The next `stat` corrects that.
+            while let Err(error) = linkat(CWD, &source, CWD, &link, AtFlags::SYMLINK_FOLLOW) {
+                ensure!(error == Errno::NOENT && open.file.metadata()?.nlink() > 0, "link: {error}");
+            }
             self.linked = Some((link, open));
             return Ok(());
         };

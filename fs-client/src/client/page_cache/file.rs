@@ -137,29 +137,36 @@ impl CachedFile {
         (size <= progress.size).then_some(progress.foreign_writes)
     }
 
-    pub(super) fn show_or_void(&self, size: u64) {
-        if !self.mirror().show(size) && self.is_shared() {
+    pub(super) fn show_or_void(&self, size: u64, may_shrink: bool) {
+        let progress = self.inode.state().progress();
+        let is_allowed = {
+            let mut mirror = self.mirror();
+            mirror.show(size) && (may_shrink || !mirror.would_shrink(size, progress))
+        };
+        if !is_allowed && self.is_shared() {
             self.kernel.void_replies(self.inode.ino);
         }
     }
 
     /// Records the size for a `stat`. Returns false if that needs [`CachedFile::show`].
     pub(crate) fn try_show(&self, size: u64) -> bool {
-        let foreign_writes = self.foreign_writes(size);
+        let (foreign_writes, progress) = (self.foreign_writes(size), self.inode.state().progress());
         let mut mirror = self.mirror();
         if self.is_shared() {
-            return mirror.reaches(size, foreign_writes) && mirror.show(size);
+            return mirror.reaches(size, foreign_writes)
+                && !mirror.would_shrink(size, progress)
+                && mirror.show(size);
         }
         mirror.show(size);
         true
     }
 
-    /// Raises the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
+    /// Corrects the kernel's size before the reply to a `stat`, unless a write in progress prevents that.
     pub(crate) async fn show(self: &Arc<Self>, size: u64) -> Result<(), Error> {
         if !self.try_show(size) {
             let turn = self.turn.clone().lock_owned().await;
             if let Err(error) = self.update(turn, size, None, Instant::now()).await? {
-                tracing::debug!(%error, "could not raise the kernel's size of a file");
+                tracing::debug!(%error, "could not correct the kernel's size of a file");
             }
         }
         Ok(())
@@ -187,12 +194,13 @@ impl CachedFile {
             mirror.has_size(size, foreign_writes)
         };
         self.drop_stale_pages(size, content);
-        if has_size {
+        if has_size && content.is_some() {
             return Ok(());
         }
         let probe = self.kernel.probe(self.inode.ino)?;
         let mut has_fetched = false;
-        while self.measure(&*probe)? != size {
+        // The waiting reply is void now. If it was for a permission check, the kernel gets the mode from the fetch.
+        while self.measure(&*probe)? != size || (content.is_none() && !has_fetched) {
             if std::mem::replace(&mut has_fetched, true) {
                 if Instant::now() >= deadline {
                     return Err(io::Error::other("a write to the file is in progress"));

@@ -7,6 +7,7 @@
 //! 2. A page is padded only past the upper bound (`a_page_is_padded_only_past_the_largest_size`).
 //! 3. The size rises only after the page at the old end is dropped (`the_last_page_goes_before_the_size_rises`).
 //! 4. A page that is read during its write is dropped (`a_page_that_is_read_during_its_write_is_dropped`).
+//! 5. Only a correction lowers the size after another client's truncation (`only_a_correction_lowers_the_size`).
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -177,6 +178,12 @@ impl Mirror {
     pub(super) fn reaches(&self, size: u64, foreign_writes: Option<u64>) -> bool {
         let was_right = foreign_writes.is_some() && self.size_at == foreign_writes;
         size <= self.sizes.low || (was_right && self.written_to <= self.sizes.low)
+    }
+
+    /// Rule 5. Whether a reply with this size may lower the kernel's. The thread that applies it then clears the rest of
+    /// the last page at an unknown time, when the file may have grown again.
+    pub(super) fn would_shrink(&self, size: u64, file: Progress) -> bool {
+        size < self.sizes.high && (size != file.size || self.size_at != Some(file.foreign_writes))
     }
 
     /// The kernel's size is at least as new as this content.
@@ -464,6 +471,20 @@ mod tests {
                 mirror.changed(Change::Write { offset: 2, end: 5, appends: false }, progress(1, 10), now);
             assert_eq!(purge.map(|purge| purge.from..purge.to), drops.then_some(0..5));
         }
+    }
+
+    /// Rule 5.
+    #[test]
+    fn only_a_correction_lowers_the_size() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        assert!(!mirror.would_shrink(10, progress(2, 10)) && mirror.would_shrink(5, progress(2, 5)));
+        assert!(mirror.would_shrink(5, progress(1, 10)), "the reply is newer than the stored state");
+        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        assert!(
+            !mirror.would_shrink(5, progress(1, 5)),
+            "the kernel applies its own truncation under a lock"
+        );
     }
 
     #[test]

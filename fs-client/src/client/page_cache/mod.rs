@@ -111,7 +111,14 @@ impl PageCache {
     /// Records attributes before a reply that does not wait. The kernel ignores them if it may not take their size yet.
     pub(crate) fn show(&self, attr: &Attr) {
         if let Some(file) = self.show_if_closed(attr) {
-            file.show_or_void(attr.size);
+            file.show_or_void(attr.size, false);
+        }
+    }
+
+    /// The same for the reply to [`Probe::fetch`], which may lower the size.
+    pub(crate) fn show_fetched(&self, attr: &Attr) {
+        if let Some(file) = self.show_if_closed(attr) {
+            file.show_or_void(attr.size, true);
         }
     }
 

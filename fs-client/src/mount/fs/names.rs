@@ -152,7 +152,7 @@ impl Adapter {
                 found.or_else(|error| removed.get(ino).filter(|_| error.is_gone()).ok_or(error))
             );
             if how.is_own {
-                pages.show(&attr);
+                pages.show_fetched(&attr);
             } else if attr.kind == FileKind::Directory {
                 lent.until_open(ino).await;
             } else if let Some(cached) = pages.show_if_closed(&attr) {
