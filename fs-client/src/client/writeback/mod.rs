@@ -91,6 +91,8 @@ pub(crate) struct Writeback {
     pub(crate) lease: WriteLease,
     dirty: Dirty,
     flights: BTreeMap<u64, Flight>,
+    /// The sum of their `window_bytes`. Scattered writes make thousands of flights, and each write needs the sum.
+    flying_bytes: u64,
     unstable: Unstable,
     unflushed: Unflushed,
     /// The size and the number of truncations in the namespace's last reply under the lease.
@@ -168,7 +170,7 @@ impl Writeback {
 
     /// The bytes of new writes that the bricks have not acknowledged.
     pub(crate) fn window_bytes(&self) -> u64 {
-        self.dirty.total() + self.flights.values().map(|flight| flight.window_bytes).sum::<u64>()
+        self.dirty.total() + self.flying_bytes
     }
 
     /// The memory that is kept for replays, in bytes.
@@ -309,6 +311,7 @@ impl Writeback {
     fn launch(&mut self, piece: Piece, write: u64, window_bytes: u64) -> Piece {
         let flight =
             Flight { piece: piece.clone(), write, window_bytes, losses: self.losses, is_discarded: false };
+        self.flying_bytes += window_bytes;
         self.flights.insert(piece.offset, flight);
         piece
     }
@@ -321,7 +324,9 @@ impl Writeback {
     /// Ends a flight. Returns whether data is lost by it.
     pub(crate) fn landed(&mut self, offset: u64, outcome: Outcome) -> bool {
         let is_current = self.is_wanted(offset);
-        let Some(flight) = self.flights.remove(&offset).filter(|flight| !flight.is_discarded) else {
+        let flight = self.flights.remove(&offset);
+        self.flying_bytes -= flight.as_ref().map_or(0, |flight| flight.window_bytes);
+        let Some(flight) = flight.filter(|flight| !flight.is_discarded) else {
             return false;
         };
         let Flight { piece: Piece { content, is_replay, .. }, write, .. } = flight;

@@ -108,7 +108,8 @@ impl Dispatcher {
     pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
         // The mutex only makes it `Sync`.
         let (dispatcher, done) = (Arc::new(self), Arc::new(std::sync::Mutex::new(OnDrop(Some(done)))));
-        let standby = Arc::new(Standby::new());
+        let cores = std::thread::available_parallelism().map_or(2, usize::from);
+        let standby = Arc::new(Standby::new(dispatcher.devices.len().saturating_sub(cores)));
         let start = |(number, device): (usize, &Arc<Device>)| {
             let standby = standby.clone();
             let (dispatcher, device, done) = (dispatcher.clone(), device.clone(), done.clone());

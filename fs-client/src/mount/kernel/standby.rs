@@ -4,7 +4,8 @@
 //! copied a stream's data. With too many, each request of a single program runs on a cold core.
 //!
 //! 1. A reader that takes a request calls another one if too few are left waiting for the kernel
-//!    (`reader_is_called_when_too_few_are_left`).
+//!    (`reader_is_called_when_too_few_are_left`). Only bulk transfers call more readers than there are cores, because
+//!    small requests would gain nothing but thread switches (the same test).
 //! 2. All but the first two stand by again when no reader has been lacking for a while (the same test).
 //! 3. No reader stands by after the mount has ended (`end_releases_all_readers`).
 
@@ -18,7 +19,7 @@ use crate::locked;
 const LASTING: usize = 2;
 /// The readers that should be left waiting when one takes a bulk transfer. The kernel gives a stream's requests to several
 /// at once, and a reader counts as waiting until it has copied its request.
-const SPARE_BESIDE_BULK: usize = 16;
+const SPARE_BESIDE_BULK: usize = 8;
 /// A reader stands by when none has been lacking for this long.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -36,6 +37,8 @@ pub(super) struct Standby {
     waiting: AtomicUsize,
     /// The readers that stand by and have not been called. It changes only while `calls` is locked.
     uncalled: AtomicUsize,
+    /// The readers beyond one for each core.
+    for_bulk: usize,
     created: Instant,
     /// Until when all readers are needed, in milliseconds since `created`.
     needed_until_ms: AtomicU64,
@@ -44,9 +47,9 @@ pub(super) struct Standby {
 }
 
 impl Standby {
-    pub(super) fn new() -> Standby {
+    pub(super) fn new(for_bulk: usize) -> Standby {
         let (waiting, uncalled, needed_until_ms, calls, called) = Default::default();
-        Standby { waiting, uncalled, created: Instant::now(), needed_until_ms, calls, called }
+        Standby { waiting, uncalled, for_bulk, created: Instant::now(), needed_until_ms, calls, called }
     }
 
     fn ms_at(&self, time: Instant) -> u64 {
@@ -63,13 +66,15 @@ impl Standby {
 
     /// Rule 1.
     pub(super) fn took_request(&self, is_bulk: bool) {
-        if self.waiting.load(Ordering::Relaxed) >= if is_bulk { SPARE_BESIDE_BULK } else { 1 } {
+        let (spare, reserved) = if is_bulk { (SPARE_BESIDE_BULK, 0) } else { (1, self.for_bulk) };
+        let uncalled = || self.uncalled.load(Ordering::Relaxed);
+        if self.waiting.load(Ordering::Relaxed) >= spare || uncalled() < reserved {
             return;
         }
         self.needed_until_ms.store(self.ms_at(Instant::now() + LINGER), Ordering::Relaxed);
-        if self.uncalled.load(Ordering::Relaxed) > 0 {
+        if uncalled() > reserved {
             let mut calls = locked(&self.calls);
-            if self.uncalled.load(Ordering::Relaxed) > 0 {
+            if uncalled() > reserved {
                 self.uncalled.fetch_sub(1, Ordering::Relaxed);
                 calls.open += 1;
                 self.called.notify_one();
@@ -110,10 +115,14 @@ mod tests {
 
     #[test]
     fn reader_is_called_when_too_few_are_left() {
-        for (waiting, is_bulk, is_called) in
-            [(1, false, false), (0, false, true), (1, true, true), (SPARE_BESIDE_BULK, true, false)]
-        {
-            let (standby, before) = (Standby::new(), Instant::now());
+        for (for_bulk, waiting, is_bulk, is_called) in [
+            (0, 1, false, false),
+            (0, 0, false, true),
+            (2, 0, false, false),
+            (2, 1, true, true),
+            (0, SPARE_BESIDE_BULK, true, false),
+        ] {
+            let (standby, before) = (Standby::new(for_bulk), Instant::now());
             standby.waiting.store(waiting, Ordering::Relaxed);
             let left = std::thread::scope(|scope| {
                 scope.spawn(|| standby.stand_by());
@@ -134,7 +143,7 @@ mod tests {
 
     #[test]
     fn end_releases_all_readers() {
-        let (standby, released) = (Standby::new(), AtomicUsize::new(0));
+        let (standby, released) = (Standby::new(0), AtomicUsize::new(0));
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
