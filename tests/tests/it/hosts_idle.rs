@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::Shape;
 use brickyard_tests::crowd::Crowd;
+use brickyard_tests::{Shape, wait};
 
 /// The long polls have grown to their full length after this time.
 const SETTLE: Duration = Duration::from_secs(17);
@@ -28,5 +28,10 @@ fn an_idle_host_causes_few_requests_and_log_entries() -> Result<()> {
     ensure!(cost.entries >= 1.0, "the agent has sent no heartbeat: {cost:?}");
     ensure!(cost.requests / cost.seconds < 3.0, "too many requests: {cost:?}");
     ensure!(cost.entries / cost.seconds < 0.4, "too many log entries: {cost:?}");
+    let (host, brick) =
+        (crowd.storage.mounts[0].host(), crowd.storage.bricks[0].host().address().to_string());
+    wait::until_true("the host has no connection to the brick", Duration::from_secs(90), || {
+        Ok(host.run("ss").args(["-Htn", "state", "established", "dst", &brick]).ok()?.stdout.is_empty())
+    })?;
     crowd.finish()
 }

@@ -11,6 +11,7 @@ mod loads;
 mod long_poll;
 mod namespace;
 mod renewal;
+mod resting;
 mod retry;
 mod saved;
 mod session;
@@ -147,6 +148,7 @@ impl Rpc {
         self.run_until_stopped(self.clone().keep_map());
         self.run_until_stopped(self.clone().keep_looking_for_leaders());
         self.run_until_stopped(self.clone().keep_probing());
+        self.run_until_stopped(self.clone().keep_closing_connections());
     }
 
     fn listener(&self) -> Option<Arc<dyn Listener>> {
