@@ -171,7 +171,10 @@ impl Change {
             Change::Mkdir(path) => fs::create_dir(at(path)),
             Change::Unlink(path) => fs::remove_file(at(path)),
             Change::Rmdir(path) => fs::remove_dir(at(path)),
-            Change::Rename(from, to) => fs::rename(at(from), at(to)),
+            // `mv` looks first too. Inside a rename, Linux cannot follow a directory that another machine has moved.
+            Change::Rename(from, to) => {
+                at(from).symlink_metadata().and_then(|_| fs::rename(at(from), at(to)))
+            }
             Change::Exchange(one, other) => {
                 Ok(renameat_with(CWD, at(one), CWD, at(other), RenameFlags::EXCHANGE)?)
             }

@@ -113,6 +113,11 @@ impl LentNames {
         may_lend
     }
 
+    /// The end of a name's loan, if it is covered.
+    pub(super) fn lent_until(&self, name: &Name) -> Option<Instant> {
+        self.covered.get(name).map(|loan| loan.until)
+    }
+
     fn take(&mut self, name: &Name) -> Option<Loan> {
         self.covered.remove(name).or_else(|| self.unchecked.remove(name))
     }

@@ -24,6 +24,8 @@ use crate::mount::lookups::PendingLookup;
 
 /// The names of a directory are lent when it has not changed for so long. Taking a name back costs more than a lookup.
 const QUIET_FOR: Duration = Duration::from_millis(250);
+/// A listing leaves out an entry that stays lent for so long. Sending it again makes the kernel drop its ACLs.
+const STILL_LENT: Duration = Duration::from_millis(40);
 /// On an exclusive mount, attributes stay lent for so long after their lease. The namespace still recalls them then.
 const EXCLUSIVE_EXTENSION: Duration = Duration::from_secs(30);
 
@@ -108,6 +110,11 @@ impl Offer<'_> {
         ino: Ino,
         valid: Validity,
     ) -> Option<(Attr, (Duration, Duration))> {
+        let name_until = self.lent.shard(dir).directories.get(&dir).and_then(|names| names.lent_until(name));
+        let until = self.lent.shard(ino).attributes.get(&ino).map(|loan| loan.until);
+        if time_left(name_until.min(until)) > STILL_LENT {
+            return None;
+        }
         let attr = self.lent.client.known_name(dir, name)?.filter(|attr| attr.ino == ino)?;
         // The size of an open file has to pass its mirror.
         if self.lent.pages.show_if_closed(&attr).is_some() || !self.lent.client.is_at_rest(ino) {
