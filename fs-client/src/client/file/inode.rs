@@ -141,13 +141,14 @@ impl State {
     pub(crate) fn view_of(&self, reply: &Attr) -> Attr {
         let (stored, lease) = (&self.stored.attr, &self.writeback.lease);
         let mut attr = if stored.ctime > reply.ctime { stored.clone() } else { reply.clone() };
+        // The reply's own size tells whether it includes the flush in flight, and so whether the ctime has yet to rise.
+        self.writeback.apply_to(&mut attr);
         if lease.is(WriteMode::Exclusive) {
-            attr.size = stored.size;
+            attr.size = self.size();
         } else if self.stored.others_write && stored.ctime > reply.ctime {
             // Only the reply has the unflushed writes of the others.
             attr.size = attr.size.max(reply.size);
         }
-        self.writeback.apply_to(&mut attr);
         attr
     }
 
@@ -242,6 +243,20 @@ mod tests {
         (truncated.attr.size, truncated.versions.truncations) = (0, 1);
         state.learn(truncated, Some(asked));
         assert_eq!((state.stored.attr.size, state.stored.versions.truncations), (56, 0));
+    }
+
+    /// The ctime would go back at the flush's own reply.
+    #[test]
+    fn a_reply_that_overtakes_a_flush_does_not_raise_the_ctime() {
+        use crate::client::lease::Grant;
+        let (inode, now) = (Inode::new(Ino(5)), Timestamp::now());
+        let mut state = inode.state();
+        let (session, version) = (wire::id::SessionId(1), wire::id::DataVersion(1));
+        state.writeback.lease.granted(Grant { session, version, mode: WriteMode::Exclusive }, Instant::now());
+        state.writeback.write(0, &[1; 100], now);
+        let flushed = Attr { size: 100, mtime: now, ctime: now, ..state.stored.attr.clone() };
+        let view = state.view_of(&flushed);
+        assert_eq!((view.size, view.ctime), (100, now));
     }
 
     #[test]
