@@ -22,6 +22,8 @@ pub const UNSTATED: u16 = 3;
 
 /// Every request needs a proof of its sender, and `jobs/first-id` has format 2.
 pub const PROOFS: u16 = 4;
+/// Format 4 of the scheduler's files: its messages, and every field or variant that release 0.2.0 would misread.
+pub const SCHEDULER: u16 = 4;
 /// The limits `memorylocked`, `descriptors`, `maxproc` and `locks`.
 pub const LOGIN_LIMITS: u16 = 4;
 /// The units `B`, `K` and `P` in `machines.toml`.
