@@ -1,5 +1,6 @@
 //! Reading, replacing and locking small files.
 
+use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
@@ -31,6 +32,7 @@ pub fn text(path: &Path) -> Result<String> {
 
 /// Removes a file, if it exists.
 pub fn remove(path: &Path) -> Result<()> {
+    files::saved::forget(path);
     optional(std::fs::remove_file(path))
         .map(drop)
         .with_context(|| format!("cannot remove {}", path.display()))
@@ -47,9 +49,11 @@ pub fn names(dir: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// The names of the `.toml` files in a directory, without that ending.
+/// The sorted names of the `.toml` files in a directory, without that ending. Those that an editor may be replacing
+/// are among them, so a file can turn out to be missing.
 pub fn toml_names(dir: &Path) -> Result<Vec<String>> {
-    Ok(names(dir)?.iter().filter_map(|name| Some(name.strip_suffix(".toml")?.to_owned())).collect())
+    let all: BTreeSet<String> = names(dir)?.into_iter().chain(files::saved::names_read_in(dir)).collect();
+    Ok(all.iter().filter_map(|name| Some(name.strip_suffix(".toml")?.to_owned())).collect())
 }
 
 /// The key `version` of a stored file. A hand-written file may omit it.
@@ -74,15 +78,29 @@ impl From<Version> for u32 {
 
 /// A TOML file, if it exists.
 pub fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
-    match files::text_file::read(path) {
-        Err(files::Error::Io { why, .. }) if why.kind() == ErrorKind::NotFound => Ok(None),
-        text => Ok(Some(files::text_file::parse(&text?, path)?)),
-    }
+    parse(files::text_file::read(path), path)
+}
+
+/// The same for a file that an administrator may edit: a node, a group or an account.
+pub fn load_saved<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
+    parse(files::saved::read(path), path)
+}
+
+fn parse<T: DeserializeOwned>(text: files::Result<String>, path: &Path) -> Result<Option<T>> {
+    Ok(files::disk::optional(text)?.map(|text| files::text_file::parse(&text, path)).transpose()?)
 }
 
 /// Replaces a TOML file.
 pub fn store(path: &Path, value: &impl Serialize) -> Result<()> {
     Ok(files::publish(path, toml::to_string(value)?.as_bytes(), 0o600)?)
+}
+
+/// Replaces a file that [`load_saved`] reads.
+pub fn store_saved(path: &Path, value: &impl Serialize) -> Result<()> {
+    let text = toml::to_string(value)?;
+    files::publish(path, text.as_bytes(), 0o600)?;
+    files::saved::mark(path, text.as_bytes());
+    Ok(())
 }
 
 fn open_lock(path: &Path) -> Result<File> {

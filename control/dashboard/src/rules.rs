@@ -92,7 +92,7 @@ impl Rules {
     /// # Errors
     /// The file cannot be read, or has a mistake. The message has the line where there is one.
     pub fn load(path: &Path) -> files::Result<Rules> {
-        Rules::parse(&text_file::read(path)?, path)
+        Rules::parse(&files::saved::read(path)?, path)
     }
 
     pub(crate) fn parse(text: &str, path: &Path) -> files::Result<Rules> {

@@ -57,8 +57,12 @@ impl Access {
         if meta.is_dir() {
             return Err(text_file::refuse(path, None, "it is a directory"));
         }
-        let access = Access::new(Ok(meta), |acl| rustix::fs::fgetxattr(&file, ACL, acl)).at("stat", path)?;
-        Ok((access, text_file::read_from(file, path)?))
+        Ok((Access::of_open(&file, path)?, text_file::read_from(file, path)?))
+    }
+
+    /// The access to an open file. `path` is for the error.
+    pub(crate) fn of_open(file: &File, path: &Path) -> Result<Access> {
+        Access::new(file.metadata(), |acl| rustix::fs::fgetxattr(file, ACL, acl)).at("stat", path)
     }
 
     fn new(

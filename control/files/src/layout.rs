@@ -164,6 +164,9 @@ pub fn create_once(disk: &Disk, dir: &Path, name: &str, content: &str, mode: u32
     }
     let own = format!("{}{}", disk::UNFINISHED, disk::unique());
     disk.publish(dir, &own, content.as_bytes(), mode)?;
+    if name.ends_with(".toml") {
+        crate::saved::mark(&dir.join(&own), content.as_bytes());
+    }
     let linked = std::fs::hard_link(dir.join(&own), &path);
     disk.remove(&dir.join(own))?;
     match linked {

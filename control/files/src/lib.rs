@@ -8,6 +8,7 @@
 //! | [`access`] | keeping owner, group, mode and ACL when a file is replaced or copied |
 //! | [`sealed`] | the envelope with kind, version and checksum |
 //! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
+//! | [`saved`] | reading such a file only when it is completely saved |
 //! | [`units`] | parsing and printing sizes and durations |
 //! | [`drop_box`] | knowing who has handed something to a daemon |
 //! | [`tree`] | removing a tree that a user has made |
@@ -37,6 +38,7 @@ pub mod mounts;
 pub mod names;
 pub mod pattern;
 pub mod request;
+pub mod saved;
 pub mod sealed;
 pub mod staging;
 mod stop;

@@ -33,7 +33,7 @@ pub fn read(path: &Path) -> Result<String> {
 }
 
 /// The same for a file that is open.
-pub(crate) fn read_from(file: std::fs::File, path: &Path) -> Result<String> {
+pub(crate) fn read_from(file: impl Read, path: &Path) -> Result<String> {
     // Without spare capacity, `read_to_end` begins with many small reads.
     let mut bytes = Vec::with_capacity(8 << 10);
     file.take(MESSAGE_MAX + 1).read_to_end(&mut bytes).at("read", path)?;
@@ -68,6 +68,18 @@ pub fn parse<T: DeserializeOwned>(text: &str, path: &Path) -> Result<T> {
 pub fn to_toml(value: &impl serde::Serialize) -> Result<String> {
     toml::to_string(value)
         .map_err(|error| Error::Config(format!("a value cannot be written as TOML: {error}")))
+}
+
+/// For `deserialize_with`: a value as text, with or without quotes in the file. It serves dates and numbers with a unit.
+///
+/// # Errors
+/// The value cannot be read.
+pub fn as_text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    Ok(match toml::Value::deserialize(from)? {
+        toml::Value::String(text) => text,
+        toml::Value::Datetime(time) => time.to_string(),
+        other => other.to_string(),
+    })
 }
 
 /// For `deserialize_with`: a duration such as `"30s"` or `"10min"`, of at least `LEAST_MS` milliseconds.

@@ -260,7 +260,7 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
 
     /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most 1 s).
     pub fn wait(&mut self, timeout: Duration, also: &[BorrowedFd<'_>]) -> Changes<T> {
-        let interval = if self.complete { SCAN_EVERY } else { POLL };
+        let interval = if self.complete && !crate::saved::is_awaited() { SCAN_EVERY } else { POLL };
         let own = [self.inotify.as_ref(), self.inbox.as_ref().map(|inbox| &inbox.filled)];
         let fds: Vec<_> = own.into_iter().flatten().map(AsFd::as_fd).chain(also.iter().copied()).collect();
         self.stop.wait_with(&fds, timeout.min(POLL).min(interval.saturating_sub(self.scanned.elapsed())));

@@ -7,7 +7,7 @@ use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::{Layout, create_once};
 use files::text_file::{self, duration};
-use files::{Error, Result, WarnOnce};
+use files::{Error, Result, WarnOnce, saved};
 use serde::Deserialize;
 
 /// Its name in `config/`.
@@ -66,13 +66,13 @@ impl Failover {
 
     /// Reads the file. A missing one means the defaults.
     pub fn load(layout: &Layout) -> Result<Failover> {
-        Ok(read(&layout.config().join(FILE))?.0)
+        Ok(read(&layout.config().join(FILE), saved::read)?.0)
     }
 }
 
 /// The settings in a file, and its text.
-fn read(path: &Path) -> Result<(Failover, String)> {
-    let text = disk::optional(text_file::read(path))?.unwrap_or_default();
+fn read(path: &Path, text_of: fn(&Path) -> Result<String>) -> Result<(Failover, String)> {
+    let text = disk::optional(text_of(path))?.unwrap_or_default();
     Ok((text_file::parse(&text, path)?, text))
 }
 
@@ -88,10 +88,10 @@ pub struct FailoverFile {
 impl FailoverFile {
     /// Reads the file again. A mistake is logged once.
     pub fn reload(&mut self, layout: &Layout) -> Result<()> {
-        (self.now, self.text) = match read(&layout.config().join(FILE)) {
+        (self.now, self.text) = match read(&layout.config().join(FILE), saved::read) {
             Err(error @ Error::Config(_)) => {
                 self.warn_once.warn("the previous settings stay in force", &error);
-                read(&layout.master().join(ACCEPTED))?
+                read(&layout.master().join(ACCEPTED), text_file::read)?
             }
             other => other.inspect(|_| self.warn_once.clear())?,
         };
@@ -135,6 +135,17 @@ mod tests {
         files::publish(&copy, DEFAULT.as_bytes(), 0o644).unwrap();
         settings.reload(&layout).and_then(|()| settings.accept(&layout)).unwrap();
         assert_eq!(Access::with_text(&copy).unwrap(), (Access::private(), DEFAULT.to_owned()));
+    }
+
+    #[test]
+    fn a_file_that_is_being_saved_does_not_apply() {
+        let (_dir, layout) = cluster();
+        let (path, mut settings) = (layout.config().join(FILE), FailoverFile::default());
+        std::fs::write(&path, "host_timeout = '1h'").unwrap();
+        settings.reload(&layout).unwrap();
+        let _saving = std::fs::File::create(&path).unwrap();
+        settings.reload(&layout).unwrap();
+        assert_eq!(settings.now.host_timeout, Duration::from_secs(3600));
     }
 
     #[test]

@@ -20,13 +20,13 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::plain_name;
-use files::{At, Error, Result};
+use files::{At, Error, Result, saved};
 use serde::Serialize;
 
 use crate::paths::ServicePaths;
@@ -183,15 +183,15 @@ impl Files {
 
     /// Reads the definition. A missing file is an error.
     pub fn definition(&self) -> Result<Definition> {
-        let load = |path: PathBuf| -> Result<Valid> {
-            let (access, text) = Access::with_text(&path)?;
+        let load = |path: PathBuf, read: fn(&Path) -> Result<(Access, String)>| -> Result<Valid> {
+            let (access, text) = read(&path)?;
             Ok(Valid { spec: Spec::parse(&text, &path)?, text, access })
         };
-        let mistake = match load(self.file()) {
+        let mistake = match load(self.file(), saved::read_with_access) {
             Err(mistake @ Error::Config(_)) => Some(mistake),
             other => return Ok(Definition { valid: Some(other?), mistake: None }),
         };
-        match disk::optional(load(self.dir().join(ACCEPTED))) {
+        match disk::optional(load(self.dir().join(ACCEPTED), Access::with_text)) {
             Err(Error::Config(_)) => Ok(Definition { valid: None, mistake }),
             other => Ok(Definition { valid: other?, mistake }),
         }
@@ -201,11 +201,14 @@ impl Files {
     pub fn install(&self, text: &str, source: &Access) -> Result<()> {
         let old = disk::optional(Access::of(&self.file()))?;
         if let Some(old) = old.filter(|old| source.is_public() || old.is_closed_to_others()) {
-            return old.publish(&self.file(), text.as_bytes());
+            old.publish(&self.file(), text.as_bytes())?;
+        } else {
+            let (disk, mode) = (Disk::default(), if source.is_public() { 0o644 } else { 0o600 });
+            disk.publish(&self.layout.services(), &self.file_name(), text.as_bytes(), mode)?;
+            disk.sync_dir(&self.layout.services())?;
         }
-        let (disk, mode) = (Disk::default(), if source.is_public() { 0o644 } else { 0o600 });
-        disk.publish(&self.layout.services(), &self.file_name(), text.as_bytes(), mode)?;
-        disk.sync_dir(&self.layout.services())
+        saved::mark(&self.file(), text.as_bytes());
+        Ok(())
     }
 
     /// The access for a file that repeats a part of the definition in force. While the service file has a mistake, a reader
@@ -275,7 +278,6 @@ impl Files {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use std::os::unix::fs::MetadataExt;
-    use std::path::Path;
 
     use super::*;
 
@@ -308,6 +310,17 @@ mod tests {
         let definition = files.definition().unwrap();
         assert_eq!(definition.valid.unwrap().text, "command = 'x'");
         assert!(definition.mistake.unwrap().to_string().contains("web.toml, line 1: unknown field `comand`"));
+    }
+
+    #[test]
+    fn a_definition_that_is_being_saved_does_not_apply() {
+        let (_dir, layout) = cluster();
+        let (files, whole) = (Files::new(&layout, "web").unwrap(), "command = 'x'\nuser = 'nobody'\n");
+        files.install(whole, &Access::private()).unwrap();
+        assert_eq!(files.definition().unwrap().valid.unwrap().text, whole);
+        let mut saving = std::fs::File::create(files.file()).unwrap();
+        saving.write_all(b"command = 'x'\n").unwrap();
+        assert_eq!(files.definition().unwrap().valid.unwrap().text, whole);
     }
 
     #[test]

@@ -95,9 +95,9 @@ impl Cluster {
     /// Replaces a configuration file in one step.
     pub fn configure(&self, name: &str, text: &str) {
         let new = self.dir.path().join(name);
-        std::fs::write(&new, text)
-            .and_then(|()| std::fs::rename(new, self.root().join("config").join(name)))
-            .unwrap();
+        std::fs::write(&new, text).unwrap();
+        files::saved::mark(&new, text.as_bytes());
+        std::fs::rename(new, self.root().join("config").join(name)).unwrap();
     }
 
     /// With a master and an agent of that many slots.

@@ -101,8 +101,8 @@ fn host_key(site: &Site, node: &Node) -> Result<String> {
 
 fn ssh(all: &mut Settings, site: &Site, node: &Node) -> Result<()> {
     all.optional("etc/ssh/ssh_host_ed25519_key", Some(host_key(site, node)?), 0o600);
-    if let Some(keys) = records::read(&site.authorized_keys())? {
-        all.optional("root/.ssh/authorized_keys", Some(String::from_utf8_lossy(&keys).into_owned()), 0o600);
+    if let Some(keys) = files::saved::read_lossy(&site.authorized_keys())? {
+        all.optional("root/.ssh/authorized_keys", Some(keys), 0o600);
     }
     Ok(())
 }

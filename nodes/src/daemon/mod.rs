@@ -100,6 +100,8 @@ impl Daemon {
     fn post_boot(&self) -> Result<()> {
         let Some(node) = Node::load(&self.site, &self.machine.host)? else { return Ok(()) };
         let Some(script) = Group::post_boot(&self.site, &node.group) else { return Ok(()) };
+        // Waits for a save of the script.
+        files::saved::read_lossy(&script)?;
         let mut command = Command::new(script);
         command.env("BRICKYARD_NODE", &*node.name).env("BRICKYARD_GROUP", &*node.group);
         command.env("BRICKYARD_ROLE", node.role.to_string()).env("BRICKYARD_ROOT", self.site.root());
@@ -134,7 +136,8 @@ impl Daemon {
                 .map(|note| (times, note))
         });
         let (synced, error) = match outcome {
-            Ok((times, note)) => (Some(times), note),
+            // A save in place does not change the times of the directories.
+            Ok((times, note)) => (Some(times).filter(|_| !files::saved::is_awaited()), note),
             Err(error) => (None, Some(format!("{error:#}"))),
         };
         if let Some(error) = error.as_ref().filter(|error| Some(*error) != self.boot.sync_error.as_ref()) {

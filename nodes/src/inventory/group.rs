@@ -46,7 +46,7 @@ impl Group {
     /// # Errors
     /// The file is wrong or cannot be read.
     pub fn load(site: &Site, name: &Label) -> Result<Group> {
-        Ok(records::load(&site.group(name))?.unwrap_or_default())
+        Ok(records::load_saved(&site.group(name))?.unwrap_or_default())
     }
 
     /// Changes a group's settings. An image without a version becomes its newest version.
@@ -71,7 +71,7 @@ impl Group {
                 image::check_accepted(site, name)?;
             }
         }
-        records::store(&site.group(name), &group)
+        records::store_saved(&site.group(name), &group)
     }
 
     /// The group's post-boot script, if it has one.
@@ -88,6 +88,8 @@ impl Group {
         let Some(script) = script else { return records::remove(&site.post_boot(name)) };
         let text = files::text_file::read(script)?.replace("\r\n", "\n");
         ensure!(text.starts_with("#!"), "{} must begin with a line such as #!/bin/sh", script.display());
-        Ok(files::publish(&site.post_boot(name), text.as_bytes(), 0o700)?)
+        files::publish(&site.post_boot(name), text.as_bytes(), 0o700)?;
+        files::saved::mark(&site.post_boot(name), text.as_bytes());
+        Ok(())
     }
 }

@@ -106,7 +106,7 @@ impl Node {
     }
 
     pub(crate) fn load(site: &Site, name: &str) -> Result<Option<Node>> {
-        let Some(stored) = records::load(&site.node(name))? else { return Ok(None) };
+        let Some(stored) = records::load_saved(&site.node(name))? else { return Ok(None) };
         let Stored { version: _, mac, address, group, role, image, disk, domain, bmc, wipe } = stored;
         let label: Label = name.parse()?;
         ensure!(*label == *name, "the name of its file must be in lower case");
@@ -116,6 +116,6 @@ impl Node {
     pub(super) fn store(&self, site: &Site) -> Result<()> {
         let Node { name, mac, address, group, role, image, disk, domain, bmc, wipe } = self.clone();
         let stored = Stored { version: Version, mac, address, group, role, image, disk, domain, bmc, wipe };
-        records::store(&site.node(&name), &stored)
+        records::store_saved(&site.node(&name), &stored)
     }
 }

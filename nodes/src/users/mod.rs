@@ -62,7 +62,7 @@ impl Account {
     /// # Errors
     /// Its file is wrong or cannot be read.
     pub fn load(site: &Site, name: &str) -> Result<Option<Account>> {
-        let account: Option<Account> = records::load(&site.users().join(format!("{name}.toml")))?;
+        let account: Option<Account> = records::load_saved(&site.users().join(format!("{name}.toml")))?;
         if let Some(account) = &account {
             ensure!(*account.name == *name, "the file of {name} has the name {}", account.name);
             ensure!(account.uid >= NUMBERS.start, "the file of {name} has the uid of a system account");
@@ -77,7 +77,7 @@ impl Account {
     }
 
     fn store(&self, site: &Site) -> Result<()> {
-        records::store(&site.users().join(format!("{}.toml", self.name)), self)
+        records::store_saved(&site.users().join(format!("{}.toml", self.name)), self)
     }
 
     /// The home directory on this machine.

@@ -89,6 +89,7 @@ impl Directory {
         if !directory.rules().exists() {
             // A webhook's URL is a secret.
             files::publish(&directory.rules(), STOCK.as_bytes(), 0o600)?;
+            files::saved::mark(&directory.rules(), STOCK.as_bytes());
         }
         Ok((directory, lock))
     }

@@ -414,12 +414,12 @@ fn check_resource(resource: &mut Resource) -> Result<(), String> {
     }
 }
 
-/// Reads the files as they are.
+/// Reads the files as they were last saved.
 pub fn read_texts(layout: &Layout) -> Result<Texts> {
     let read = |name: &str| {
         Ok((
             name.to_owned(),
-            disk::optional(text_file::read(&layout.config().join(name)))?.unwrap_or_default(),
+            disk::optional(files::saved::read(&layout.config().join(name)))?.unwrap_or_default(),
         ))
     };
     // Every command reads them, and each costs a round trip to the namespace.

@@ -200,7 +200,9 @@ impl Files {
         })?;
         gates::check_settings(&self.layout, &settings, &self.texts)?;
         // Every user's `qsub` reads a new file, whatever this user's umask is.
-        files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)
+        files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)?;
+        files::saved::mark(&dir.join(self.name), text.as_bytes());
+        Ok(())
     }
 }
 
