@@ -13,6 +13,7 @@
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
+//! hosts/HOST/usage         what its runs have used so far: see `queue::usage`
 //! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename

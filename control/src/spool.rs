@@ -15,6 +15,7 @@
 //! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
 //! runs/RUN/started     durable before the job is started
 //! runs/RUN/exit        how it ended; durable before the end is reported
+//! runs/RUN/usage       what it has used so far
 //! runs/RUN/log         the shepherd's log
 //! ```
 

@@ -196,10 +196,8 @@ fn report_end(finished: &Finished) -> Result<(), Failure> {
                         1
                     }
                     Verdict::Done if end.failed == failed::LIMIT => {
-                        writeln!(
-                            err,
-                            "{what} was killed: it exceeded its limit of time or memory (qacct -j {id} says which)."
-                        )?;
+                        let limit = end.limit.as_deref().unwrap_or("of time or memory");
+                        writeln!(err, "{what} was killed: it exceeded its limit {limit}.")?;
                         1
                     }
                     Verdict::Deleted => {

@@ -14,10 +14,22 @@ fn clean(text: &str) -> String {
 /// Ends the category of an array that begins with 0, because the task number 0 otherwise means "no array".
 pub const FROM_ZERO: &str = "-t 0";
 
+/// In the category, comes before the limit that has ended the run. Grid Engine's line has no field for that.
+const ENDED_BY: &str = "-ended_by ";
+/// The unit of the fields `mem` and `io`.
+pub const GIB: f64 = (1u64 << 30) as f64;
+
+/// Splits the category of a line into the job's requests and the limit that has ended the run.
+pub fn split_category(category: &str) -> (&str, Option<&str>) {
+    let Some(rest) = category.strip_prefix(ENDED_BY) else { return (category, None) };
+    rest.split_once(' ').map_or(("NONE", Some(rest)), |(limit, requests)| (requests, Some(limit)))
+}
+
 /// The job's requests, as options of `qsub`.
-fn category(settings: &Settings, new: &NewJob) -> String {
+fn category(settings: &Settings, new: &NewJob, exit: &Exit) -> String {
     let request = &new.request;
     let options = [
+        exit.limit().map(|limit| format!("{ENDED_BY}{limit}")),
         (!request.queues.is_empty()).then(|| format!("-q {}", request.queues.join(","))),
         (!request.hard.is_empty()).then(|| format!("-l {}", settings.show_requests(&request.hard))),
         request.parallel.as_ref().map(|pe| format!("-pe {} {}", pe.name, pe.range())),
@@ -74,9 +86,9 @@ pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &E
         run.allocation.slots().to_string(),
         task.to_string(),
         format!("{:.6}", usage.utime_s + usage.stime_s),
-        "0.000000".into(), // mem
-        "0.000000".into(), // io
-        clean(&category(settings, new)),
+        format!("{:.6}", usage.memory_gib_s),
+        format!("{:.6}", usage.io_bytes as f64 / GIB),
+        clean(&category(settings, new, exit)),
         "0.000000".into(), // iow
         "NONE".into(),     // pe_taskid
         format!("{:.6}", usage.peak_bytes as f64),
@@ -118,7 +130,7 @@ mod tests {
                 oublock: 16,
                 nvcsw: 14,
                 nivcsw: 5,
-                peak_bytes: 0,
+                ..Usage::default()
             },
             ..Exit::default()
         };
@@ -126,6 +138,15 @@ mod tests {
             line(&bench.settings, &new, TaskId(1), run, &exit),
             "all.q:node1:lab:lab:job.sh:2054:sge:0:1795334857:1795334867:1795334867:0:0:0:0.001970:0.010242:4680.000000:0:0:0:0:509:2:0:\
              1128.000000:16:0:0:0:14:5:NONE:defaultdepartment:NONE:1:0:0.012212:0.000000:0.000000:NONE:0.000000:NONE:0.000000:0:0\n"
+        );
+        let usage = Usage { memory_gib_s: 1.5, io_bytes: 1 << 29, ..Usage::default() };
+        let killed =
+            Exit { reason: format!("on n2: {}", Exit::exceeded("h_rt", "2 s")), usage, ..Exit::default() };
+        let killed = line(&bench.settings, &new, TaskId(1), run, &killed);
+        let fields: Vec<&str> = killed.split(':').collect();
+        assert_eq!(
+            (&fields[37..39], split_category(fields[39])),
+            (&["1.500000", "0.500000"][..], ("NONE", Some("h_rt")))
         );
         new.name = "a:b\nc".into();
         let hostile = line(&bench.settings, &new, TaskId(1), run, &exit);

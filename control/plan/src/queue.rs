@@ -218,8 +218,12 @@ impl Job {
         self.attempts.insert(key.task, key.run);
         match verdict {
             Verdict::Done | Verdict::Deleted | Verdict::Lost => {
-                let end =
-                    TaskEnd { exit_status: exit.exit_status, failed: exit.failed, verdict: verdict.clone() };
+                let end = TaskEnd {
+                    exit_status: exit.exit_status,
+                    failed: exit.failed,
+                    verdict: verdict.clone(),
+                    limit: exit.limit().map(str::to_owned),
+                };
                 self.end_task(key.task, end);
             }
             Verdict::Requeued => self.wait_again(key.task),
@@ -250,7 +254,10 @@ impl Job {
             }
             self.errors.remove(&task);
             self.runs.remove(&task);
-            self.end_task(task, TaskEnd { exit_status: 0, failed: 0, verdict: Verdict::Deleted });
+            self.end_task(
+                task,
+                TaskEnd { exit_status: 0, failed: 0, verdict: Verdict::Deleted, limit: None },
+            );
         }
         Ok(effects)
     }

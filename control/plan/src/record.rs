@@ -128,9 +128,15 @@ pub struct Usage {
     pub nvcsw: i64,
     /// Involuntary context switches.
     pub nivcsw: i64,
-    /// Peak memory of all processes together, in bytes. It is known only for a job with a limit.
+    /// Peak memory of all processes together, in bytes. Release 0.2.0 knew it only for a job with a limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub peak_bytes: u64,
+    /// The mean memory in GiB, multiplied by the CPU time in seconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub memory_gib_s: f64,
+    /// The bytes that its processes have read and written, on files, pipes and sockets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub io_bytes: u64,
 }
 
 impl Usage {
@@ -146,6 +152,8 @@ impl Usage {
         self.nvcsw += other.nvcsw;
         self.nivcsw += other.nivcsw;
         self.peak_bytes += other.peak_bytes;
+        self.memory_gib_s += other.memory_gib_s;
+        self.io_bytes += other.io_bytes;
     }
 }
 
@@ -175,7 +183,21 @@ pub struct Exit {
     pub usage: Usage,
 }
 
+/// Comes before the name of a limit in [`Exit::reason`].
+const EXCEEDED: &str = "it exceeded its limit ";
+
 impl Exit {
+    /// The reason for a run that a limit has ended. `amount` has its unit.
+    pub fn exceeded(limit: &str, amount: &str) -> String {
+        format!("{EXCEEDED}{limit} of {amount}")
+    }
+
+    /// The limit that has ended the run, such as `h_rt`.
+    pub fn limit(&self) -> Option<&'static str> {
+        let name = self.reason.split_once(EXCEEDED)?.1.split(' ').next()?;
+        crate::config::resources::builtin(name).map(|limit| limit.name)
+    }
+
     /// The end of a run whose outcome is unknown.
     #[must_use]
     pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
@@ -471,6 +493,9 @@ pub struct TaskEnd {
     pub failed: u32,
     /// What followed.
     pub verdict: Verdict,
+    /// The limit that has ended it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limit: Option<String>,
 }
 
 /// A job that isn't over.

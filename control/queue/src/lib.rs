@@ -10,6 +10,7 @@
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |
 //! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
+//! | `hosts/HOST/usage` | [`usage`] | agent |
 //! | `master/active`, `master/step-down` | [`masters`] | master; administrator |
 //! | `config/*.toml` | [`editor`] | `qconf`, `brickyard node`, `brickyard user` |
 //!
@@ -41,5 +42,6 @@ pub mod submission;
 pub mod tenants;
 #[cfg(test)]
 mod testing;
+pub mod usage;
 pub mod variables;
 pub mod view;

@@ -18,6 +18,7 @@ mod launch;
 mod orphans;
 mod process;
 mod shutdown;
+mod usage;
 mod workstation;
 
 use std::collections::{BTreeMap, BTreeSet};

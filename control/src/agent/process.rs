@@ -152,6 +152,7 @@ impl Process<'_> {
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let (mut workstation, sampler) =
             (Workstation::default(), Sampler::start(&self.config.root, &self.config.hostname)?);
+        let _usage = super::usage::start(self.spool.clone(), &layout.host(&self.config.hostname))?;
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {

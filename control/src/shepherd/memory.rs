@@ -7,11 +7,13 @@
 
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use files::watch::POLL;
 use ha::descendants;
-use rustix::process::Pid;
+
+use super::meter::Meter;
 
 /// The first word of the line in which the second stage reports its peak memory before `exec`.
 const STAGE: &str = "stage ";
@@ -20,15 +22,22 @@ const MARGIN_KIB: i64 = 512;
 /// The time between the first two samples. It doubles each time.
 const FIRST_GAP: Duration = Duration::from_millis(1);
 
-/// The high-water mark of a live process's resident memory in KiB; 0 if unknown.
-fn high_water(status: &str) -> i64 {
-    let kib = |line: &str| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB")?.parse().ok();
+/// The text of a `status` file in `/proc`. It is empty if the process has ended.
+fn status(path: &str) -> String {
     // The name of a process need not be UTF-8.
-    String::from_utf8_lossy(&std::fs::read(status).unwrap_or_default()).lines().find_map(kib).unwrap_or(0)
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// A size in such a text; 0 if unknown.
+fn kib(status: &str, key: &str) -> i64 {
+    status
+        .lines()
+        .find_map(|line| line.strip_prefix(key)?.trim().strip_suffix(" kB")?.parse().ok())
+        .unwrap_or(0)
 }
 
 fn own() -> i64 {
-    high_water("/proc/self/status")
+    kib(&status("/proc/self/status"), "VmHWM:")
 }
 
 /// Reports this stage's peak memory to the shepherd.
@@ -99,12 +108,14 @@ pub(super) struct MemorySampler {
     seen_kib: i64,
     next: Instant,
     gap: Duration,
+    /// It gets each sample.
+    pub meter: Meter,
 }
 
 impl MemorySampler {
-    /// Nothing was seen yet.
-    pub fn new() -> MemorySampler {
-        MemorySampler { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP }
+    /// Nothing was seen yet. `dir` is the run's directory.
+    pub fn new(dir: &Path) -> MemorySampler {
+        MemorySampler { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP, meter: Meter::new(dir) }
     }
 
     /// The time until the next sample.
@@ -117,15 +128,17 @@ impl MemorySampler {
         if !self.wait().is_zero() {
             return;
         }
-        for pid in descendants::descendants_seen() {
-            self.see(pid);
+        let (processes, mut private_kib, mut shared_kib) = (descendants::descendants_seen(), 0, 0);
+        for status in processes.iter().map(|pid| status(&format!("/proc/{}/status", pid.as_raw_nonzero()))) {
+            self.seen_kib = self.seen_kib.max(kib(&status, "VmHWM:"));
+            private_kib += kib(&status, "RssAnon:");
+            // The processes of a job mostly map the same files and the same shared memory.
+            shared_kib = shared_kib.max(kib(&status, "RssFile:") + kib(&status, "RssShmem:"));
         }
+        let bytes = |kib: i64| u64::try_from(kib).unwrap_or(0) * 1024;
+        self.meter.note(bytes(private_kib + shared_kib), bytes(self.seen_kib), processes);
         self.next = Instant::now() + self.gap;
         self.gap = (self.gap * 2).min(POLL);
-    }
-
-    fn see(&mut self, pid: Pid) {
-        self.seen_kib = self.seen_kib.max(high_water(&format!("/proc/{}/status", pid.as_raw_nonzero())));
     }
 
     /// What is accounted for, where the kernel says `kernel_kib` of all that were waited for.

@@ -23,6 +23,7 @@ mod guard;
 mod in_vm;
 mod login_limits;
 mod memory;
+mod meter;
 mod mount;
 mod processes;
 mod remote;

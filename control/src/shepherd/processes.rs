@@ -69,6 +69,6 @@ pub(super) fn usage() -> Usage {
         oublock: u.block_writes(),
         nvcsw: u.voluntary_context_switches(),
         nivcsw: u.involuntary_context_switches(),
-        peak_bytes: 0,
+        ..Usage::default()
     }
 }

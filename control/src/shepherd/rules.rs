@@ -16,7 +16,9 @@
 
 use std::time::Duration;
 
-use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU};
+use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU, SIGXFSZ};
+use plan::Exit;
+use plan::config::resources::LIMIT_MEMORY;
 use plan::record::failed;
 use queue::grant::Grant;
 use queue::submission::{Dialect, Slurm};
@@ -87,7 +89,10 @@ pub(super) struct Rules<'a> {
     /// The limits of wall-clock time that are still to come.
     hard_time: Option<Duration>,
     soft_time: Option<Duration>,
-    is_over_soft_limit: bool,
+    /// The soft limit for which the job has got `XCPU`.
+    soft_limit: Option<&'static str>,
+    /// Whether the job has lasted until its `s_rt`.
+    is_over_soft_time: bool,
     next_checkpoint: Option<Duration>,
     stop_at: Option<Duration>,
     is_stopped: bool,
@@ -128,7 +133,8 @@ impl<'a> Rules<'a> {
             alarms: alarms.filter(|_| takes_signals).collect(),
             hard_time: time("h_rt"),
             soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
-            is_over_soft_limit: false,
+            soft_limit: None,
+            is_over_soft_time: false,
             next_checkpoint: interval.map(Duration::from_secs),
             stop_at: None,
             is_stopped: false,
@@ -256,8 +262,8 @@ impl<'a> Rules<'a> {
     fn check_limits(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
         let (grant, now, Counters { cpu, anonymous_bytes, out_of_memory }) =
             (self.grant, seen.elapsed, seen.counters);
-        let exceeded =
-            |name: &str| format!("it exceeded its limit {name} of {} s", grant.limit(&[name]).unwrap_or(0));
+        let exceeded = |name: &str| exceeded(grant, &[name]).unwrap_or_default();
+        self.is_over_soft_time |= grant.limit(&["s_rt"]).is_some_and(|limit| now.as_secs() >= limit);
         acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, act)| act));
         if self.hard_time.take_if(|at| *at <= now).is_some() {
             self.warn_and_end(seen, acts, failed::LIMIT, exceeded("h_rt"));
@@ -270,20 +276,42 @@ impl<'a> Rules<'a> {
             self.end(now, failed::LIMIT, exceeded("h_cpu"));
         }
         match grant.memory_limit().zip(out_of_memory) {
-            Some((limit, OutOfMemory::OwnLimit)) => {
-                self.end(now, failed::LIMIT, format!("it exceeded its memory limit of {limit} bytes"));
+            Some((_, OutOfMemory::OwnLimit)) => {
+                self.end(now, failed::LIMIT, self::exceeded(grant, &LIMIT_MEMORY).unwrap_or_default());
             }
             Some((_, OutOfMemory::Host)) => {
                 self.interrupt(now, failed::SIGNALLED, Interruption::HostOutOfMemory)
             }
             None => {}
         }
-        let is_over = is_over_cpu("s_cpu")
-            || grant.limit(&["s_vmem", "s_rss"]).is_some_and(|limit| anonymous_bytes > limit);
-        if is_over && !std::mem::replace(&mut self.is_over_soft_limit, true) {
+        let is_over_memory = |name: &&str| grant.limit(&[name]).is_some_and(|limit| anonymous_bytes > limit);
+        let over =
+            is_over_cpu("s_cpu").then_some("s_cpu").or(["s_vmem", "s_rss"].into_iter().find(is_over_memory));
+        if over.is_some() && self.soft_limit.is_none() {
+            self.soft_limit = over;
             acts.push(Act::Signal(SIGXCPU as i32));
         }
     }
+
+    /// Names the limit whose signal has ended a job with this exit status. The kernel sends some of these signals itself.
+    pub fn limit_behind(&self, status: i32) -> Option<String> {
+        let is = |signal: nix::sys::signal::Signal| status == 128 + signal as i32;
+        match self.soft_limit {
+            Some(name) if is(SIGXCPU) => exceeded(self.grant, &[name]),
+            _ if is(SIGXCPU) => exceeded(self.grant, &["s_cpu", "h_cpu"]),
+            _ if is(SIGXFSZ) => exceeded(self.grant, &["h_fsize", "s_fsize"]),
+            _ if is(SIGUSR1) && self.is_over_soft_time => exceeded(self.grant, &["s_rt"]),
+            _ => None,
+        }
+    }
+}
+
+/// The reason that names the smallest of some limits. `None` if the run has none of them.
+fn exceeded(grant: &Grant, names: &[&str]) -> Option<String> {
+    let limits = names.iter().filter_map(|name| Some((grant.limit(&[name])?, *name)));
+    let (amount, name) = limits.min_by_key(|(amount, _)| *amount)?;
+    let unit = if name.ends_with("_rt") || name.ends_with("_cpu") { "s" } else { "bytes" };
+    Some(Exit::exceeded(name, &format!("{amount} {unit}")))
 }
 
 #[cfg(test)]
@@ -340,6 +368,21 @@ mod tests {
                 "{limits:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_limit_is_named_if_its_signal_has_ended_the_job() {
+        let work = work(&[("s_rt", 10), ("s_vmem", 100), ("h_fsize", 7)], false);
+        let mut rules = Rules::new(&work);
+        let named = |rules: &Rules<'_>| {
+            let reason = |signal| rules.limit_behind(128 + signal as i32).unwrap_or_default();
+            [SIGUSR1, SIGXCPU, SIGXFSZ]
+                .map(|signal| Exit { reason: reason(signal), ..Exit::default() }.limit())
+        };
+        assert_eq!(named(&rules), [None, None, Some("h_fsize")]);
+        let counters = Counters { anonymous_bytes: 101, ..Counters::default() };
+        rules.step(&Seen { elapsed: Duration::from_secs(10), counters, ..Seen::default() });
+        assert_eq!(named(&rules), ["s_rt", "s_vmem", "h_fsize"].map(Some));
     }
 
     #[test]

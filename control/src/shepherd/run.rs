@@ -222,7 +222,7 @@ impl<'a> Run<'a> {
         if role == Role::Job && self.work.grant.hosts.len() > 1 {
             self.start_beside(Role::Tasks)?;
         }
-        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new());
+        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir));
         let mut rules = Rules::new(self.work);
         let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, cgroup.as_mut());
         kill_leftovers();
@@ -234,6 +234,7 @@ impl<'a> Run<'a> {
         }
         let largest_process = u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024;
         usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.peak_bytes(largest_process));
+        sampler.meter.complete(&mut usage);
         if let Some(interruption) =
             rules.interruption.filter(|_| role == Role::Job && self.work.spec.stream.is_none())
         {
@@ -348,7 +349,7 @@ impl<'a> Run<'a> {
 /// The exit of a job whose first process has ended with `status`.
 fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
     let Some(Cause { failed, reason }) = rules.cause.clone().filter(|cause| cause.failed != 0) else {
-        return outcome(code, status, String::new());
+        return outcome(code, status, rules.limit_behind(status).unwrap_or_default());
     };
     let status = match (failed, rules.interruption) {
         // After the kernel's kill of one process, the script may have gone on to an end of its own.

@@ -14,6 +14,7 @@ use files::disk::Disk;
 use files::users;
 use ha::attributes::{self, Reach};
 use plan::Exit;
+use plan::config::queues::split_user;
 use plan::record::failed;
 use queue::submission::Dialect;
 
@@ -24,8 +25,6 @@ use super::stage::{LOCK_VARIABLE, Role};
 use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch};
 use crate::spool::{self, Work};
 
-/// Begins an administrator's command that runs with the agent's rights.
-const AS_ROOT: &str = "root@";
 /// First word of a refusal's text.
 const REFUSED: &str = "refused";
 /// The same where the mount was away.
@@ -108,8 +107,8 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let mut places =
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
     let hook = role.hook(&work);
-    if let Some(line) = hook.and_then(|line| line.strip_prefix(AS_ROOT)) {
-        return run_as_root(&work, dir, &places, role, line);
+    if let Some((user, line)) = hook.and_then(split_user) {
+        return run_as(user, &work, dir, &places, role, line);
     }
     let is_job = matches!(role, Role::Job | Role::Tasks);
     let has_cgroup =
@@ -171,8 +170,10 @@ fn cant_limit(error: impl std::fmt::Display) -> Refusal {
     before(format!("can't set its limits: {error}"))
 }
 
-/// Executes an administrator's command with the agent's rights. It gets no directory that the job's user can change.
-fn run_as_root(
+/// Executes an administrator's command as the user that it names. For `root` that means the agent's rights. The command
+/// gets no directory that the job's user can change.
+fn run_as(
+    user: &str,
     work: &Work,
     dir: &Path,
     places: &JobPaths,
@@ -181,8 +182,20 @@ fn run_as_root(
 ) -> Result<Infallible, Refusal> {
     let tmpdir = dir.join("tmp");
     Disk::default().make_dir(&tmpdir, 0o700).map_err(|e| before(e.to_string()))?;
-    let limits = users::me().and_then(|me| login_limits::read(&me.into())).map_err(cant_limit)?;
-    rlimits::raise(&limits).and_then(|()| rlimits::set(&limits)).map_err(cant_limit)?;
+    // The fault is the queue's, as that of a command that fails.
+    let code = if matches!(role, Role::Before(_)) { failed::PROLOG } else { failed::EPILOG };
+    let refuse = |why: String| Refusal::new(code, format!("can't run `{line}` as {user}: {why}"));
+    let person = if user == "root" { users::me().map(Some) } else { users::by_name(user) };
+    let person =
+        person.map_err(|e| refuse(e.to_string()))?.ok_or_else(|| refuse("there is no such user".into()))?;
+    let person = spool::User::from(person);
+    let limits = login_limits::read(&person).map_err(cant_limit)?;
+    rlimits::raise(&limits).map_err(cant_limit)?;
+    if user != "root" {
+        super::own(&tmpdir, &person).map_err(|e| before(e.to_string()))?;
+        users::become_user(&person.name, person.uid, person.gid, None).map_err(refuse)?;
+    }
+    rlimits::set(&limits).map_err(cant_limit)?;
     let mut command = hook_command(work, places, role, line);
     command.current_dir("/").envs([
         ("HOME", "/"),

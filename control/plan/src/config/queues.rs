@@ -162,6 +162,11 @@ impl QueueConfig {
     }
 }
 
+/// Splits a prolog or a similar command of the form `USER@COMMAND`.
+pub fn split_user(line: &str) -> Option<(&str, &str)> {
+    line.split_once('@').filter(|(user, _)| files::names::plain_name(user))
+}
+
 /// `"QUEUE"` or `"QUEUE=N"`: a queue that yields its slots to the one that names it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]

@@ -1,0 +1,142 @@
+//! Measures the memory, CPU time and I/O of all processes of a job together.
+//!
+//! The memory comes from samples. The CPU time and the I/O come from the kernel, which adds those of each ended process to
+//! its parent's. While the job runs, the meter keeps the file `usage` in the run's directory up to date.
+//!
+//! 1. The shepherd's own thread reads neither `stat` nor `io` of a job's process, because both can wait for a mount that hangs.
+//! 2. The shepherd's own reads do not count as the job's I/O (`usage_is_shown_and_accounted`).
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use files::disk::Disk;
+use files::sealed;
+use plan::Usage;
+use plan::accounting::GIB;
+use queue::usage::{self, Live};
+use rustix::process::Pid;
+
+use super::processes;
+
+const FIRST_REPORT_AFTER: Duration = Duration::from_secs(2);
+const REPORT_EVERY: Duration = Duration::from_secs(4);
+/// The unit of the times in `/proc`, on every architecture that Brickyard runs on.
+const TICKS_PER_S: f64 = 100.0;
+
+/// The I/O of the reporting threads that have ended. The kernel counts it together with that of ended children.
+static REPORTERS_IO: AtomicU64 = AtomicU64::new(0);
+
+#[derive(Debug)]
+pub(super) struct Meter {
+    dir: PathBuf,
+    begun: Instant,
+    sampled: Instant,
+    memory_bytes: u64,
+    peak_bytes: u64,
+    /// The integral of `memory_bytes` over the time from `begun` to `sampled`.
+    byte_seconds: f64,
+    next_report: Instant,
+    reporter: Option<JoinHandle<()>>,
+}
+
+impl Meter {
+    pub fn new(dir: &Path) -> Meter {
+        let now = Instant::now();
+        Meter {
+            dir: dir.to_owned(),
+            begun: now,
+            sampled: now,
+            memory_bytes: 0,
+            peak_bytes: 0,
+            byte_seconds: 0.0,
+            next_report: now + FIRST_REPORT_AFTER,
+            reporter: None,
+        }
+    }
+
+    /// Takes a sample of the memory of the job's `processes`, and reports the usage if that is due.
+    pub fn note(&mut self, memory_bytes: u64, largest_process: u64, processes: Vec<Pid>) {
+        let now = Instant::now();
+        self.byte_seconds += memory_bytes as f64 * (now - self.sampled).as_secs_f64();
+        (self.sampled, self.memory_bytes) = (now, memory_bytes);
+        self.peak_bytes = self.peak_bytes.max(memory_bytes).max(largest_process);
+        if now < self.next_report || self.reporter.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return;
+        }
+        self.next_report = now + REPORT_EVERY;
+        let (dir, mean_gib) = (self.dir.clone(), self.mean_gib());
+        let live = Live { memory_bytes, peak_bytes: self.peak_bytes, ..Live::default() };
+        let started = std::thread::Builder::new().spawn(move || report(&dir, live, mean_gib, &processes));
+        self.reporter =
+            started.inspect_err(|error| eprintln!("shepherd: no report of the usage: {error}")).ok();
+    }
+
+    fn mean_gib(&self) -> f64 {
+        self.byte_seconds / (self.sampled - self.begun).as_secs_f64().max(f64::EPSILON) / GIB
+    }
+
+    /// Adds its figures to those of the kernel, once all processes of the job have ended.
+    pub fn complete(&self, usage: &mut Usage) {
+        if usage.peak_bytes == 0 {
+            usage.peak_bytes = self.peak_bytes.max(u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024);
+        }
+        usage.memory_gib_s = self.mean_gib() * (usage.utime_s + usage.stime_s);
+        usage.io_bytes = io_of_ended();
+    }
+}
+
+fn report(dir: &Path, live: Live, mean_gib: f64, processes: &[Pid]) {
+    let (ended, of) =
+        (processes::usage(), |pid: &Pid| PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero())));
+    let ticks: u64 = processes.iter().map(|pid| cpu_ticks(&read(&of(pid).join("stat")))).sum();
+    let cpu_s = ended.utime_s + ended.stime_s + ticks as f64 / TICKS_PER_S;
+    let io_bytes = io_of_ended() + processes.iter().map(|pid| io_of(&of(pid))).sum::<u64>();
+    let live = Live { cpu_s, memory_gib_s: mean_gib * cpu_s, io_bytes, ..live };
+    let written = sealed::seal_json(usage::USAGE, &live)
+        .and_then(|bytes| Disk::default().publish_unsynced(dir, usage::FILE, &bytes, 0o644));
+    if let Err(error) = written {
+        tracing::debug!(%error, "the usage is not reported");
+    }
+    REPORTERS_IO.fetch_add(io_of(Path::new("/proc/thread-self")), Ordering::Relaxed);
+}
+
+/// Empty for a process that has ended. The name of a process need not be UTF-8.
+fn read(path: &Path) -> String {
+    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+}
+
+/// The CPU time of a process and of the children that it has waited for.
+fn cpu_ticks(stat: &str) -> u64 {
+    // The name can hold any character.
+    let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields).split_whitespace();
+    fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<u64>().ok()).sum()
+}
+
+/// The bytes that a process or a thread has read and written. `dir` is its directory in `/proc`.
+fn io_of(dir: &Path) -> u64 {
+    let bytes =
+        |line: &str| line.strip_prefix("rchar: ").or(line.strip_prefix("wchar: "))?.parse::<u64>().ok();
+    read(&dir.join("io")).lines().filter_map(bytes).sum()
+}
+
+/// The I/O of the children that this process has waited for.
+fn io_of_ended() -> u64 {
+    let all = io_of(Path::new("/proc/self"));
+    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    all.saturating_sub(
+        threads.map(|thread| io_of(&thread.path())).sum::<u64>() + REPORTERS_IO.load(Ordering::Relaxed),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_process_name_changes_the_cpu_time() {
+        assert_eq!(cpu_ticks("7 (a) R 9 9 9) S 1 7 7 0 -1 4194304 90 0 0 0 100 20 3 4 20 0 1 0 5"), 127);
+        assert_eq!(cpu_ticks(""), 0);
+    }
+}
