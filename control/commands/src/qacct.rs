@@ -1,17 +1,17 @@
 //! `qacct`: what finished jobs used, from the accounting file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::{names, pattern};
-use plan::accounting::{FIELDS, FROM_ZERO};
+use plan::accounting::{FIELDS, FROM_ZERO, split_category};
 use plan::ids::plain_number;
-use plan::{JobId, Ledger, TaskRange};
+use plan::{JobId, TaskRange};
 use queue::paths::QueuePaths;
 use queue::{ledger, local_time, recover};
 
@@ -150,93 +150,103 @@ impl Args {
     }
 }
 
-/// The lines that the journal has and the accounting file does not have yet. Their jobs have left `qstat` already.
-fn unwritten(layout: &Layout) -> Result<Vec<Ledger>, Failure> {
-    let mut lines: Vec<Ledger> = recover::view(layout)?.ledgers.into_iter().map(|(_, line)| line).collect();
-    // The master writes them in order.
-    let mut written = lines.len();
-    while written > 0 && !ledger::is_written(layout, &lines[written - 1])? {
-        written -= 1;
-    }
-    Ok(lines.split_off(written))
+/// The lines that the journal has and no file has yet. Their jobs have left `qstat` already.
+fn unwritten(layout: &Layout) -> Result<Vec<String>, Failure> {
+    let ledgers = recover::view(layout)?.ledgers;
+    let unwritten = ledger::unwritten(layout, ledgers.iter().map(|(_, ledger)| ledger).collect())?;
+    Ok(unwritten.into_iter().map(|ledger| ledger.line.clone()).collect())
 }
 
-/// Gives every line of a file to `take`, and then the `unwritten` ones. Lines that aren't whole are left out: the last one may be in the making.
+/// Gives every line of a file to `take`, and then the `unwritten` ones that the file has not gained meanwhile. Lines that
+/// aren't whole are left out: the last one may be in the making. Returns whether the file exists.
 fn each(
     path: &Path,
-    unwritten: &[Ledger],
+    unwritten: &[String],
     mut take: impl FnMut(Line) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let file = match std::fs::File::open(path) {
-        Ok(file) => file,
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            return Err(Failure::new(format!(
-                "no accounting file {}: no job has finished yet",
-                path.display()
-            )));
-        }
-        Err(e) => return Err(Failure::new(format!("can't read {}: {e}", path.display()))),
+) -> Result<bool, Failure> {
+    let cannot = |e| Failure::new(format!("can't read {}: {e}", path.display()));
+    let mut file = match std::fs::File::open(path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => None,
+        other => Some(BufReader::with_capacity(1 << 18, other.map_err(cannot)?)),
     };
-    let rest: String = unwritten.iter().map(|ledger| ledger.line.as_str()).collect();
-    let file = file.take(unwritten.first().map_or(u64::MAX, |first| first.offset)).chain(rest.as_bytes());
-    for text in BufReader::new(file).split(b'\n') {
-        let text = text.map_err(|e| Failure::new(format!("can't read {}: {e}", path.display())))?;
-        let text = String::from_utf8_lossy(&text);
-        if text.starts_with('#') {
-            continue;
+    let mut give = |text: &str| match Line::parse(text.trim_end_matches('\n')) {
+        Some(line) if !text.starts_with('#') => take(line),
+        _ => Ok(()),
+    };
+    let (mut missing, mut bytes) = (BTreeSet::from_iter(unwritten.iter().map(String::as_str)), Vec::new());
+    while let Some(file) = &mut file
+        && file.read_until(b'\n', &mut bytes).map_err(cannot)? > 0
+    {
+        let text = String::from_utf8_lossy(&bytes);
+        if text.ends_with('\n') || !missing.iter().any(|line| line.starts_with(&*text)) {
+            missing.remove(&*text);
+            give(&text)?;
         }
-        if let Some(line) = Line::parse(&text) {
-            take(line)?;
-        }
+        bytes.clear();
     }
-    Ok(())
+    unwritten.iter().filter(|line| missing.contains(line.as_str())).try_for_each(|line| give(line))?;
+    Ok(file.is_some())
+}
+
+/// Gives the lines that `take` may want to it. If it returns true for none, the last rotated file is read too, because a
+/// workflow tool asks for a job that may have ended just before a rotation. Returns whether it has wanted any.
+fn search(layout: &Layout, mut take: impl FnMut(Line) -> Result<bool, Failure>) -> Result<bool, Failure> {
+    let mut read = |path: &Path, unwritten: &[String]| {
+        let mut found = false;
+        each(path, unwritten, |line| take(line).map(|is_wanted| found |= is_wanted)).map(|_| found)
+    };
+    if read(&layout.accounting(), &unwritten(layout)?)? {
+        return Ok(true);
+    }
+    let last =
+        ledger::rotated(layout)?.into_iter().next().filter(|(path, _)| std::fs::File::open(path).is_ok());
+    last.map_or(Ok(false), |(path, _)| read(&path, &[]))
+}
+
+fn no_file(path: &Path) -> Failure {
+    Failure::new(format!("no accounting file {}: no job has finished yet", path.display()))
 }
 
 /// Exit statuses of a job's runs, for `qsub -sync y` when the queue forgot the job.
 pub(crate) fn exit_statuses(layout: &Layout, id: JobId) -> Result<Vec<i32>, Failure> {
-    let mut found = Vec::new();
-    let path = layout.accounting();
-    if path.exists() {
-        each(&path, &[], |line| {
-            if line.field(6) == id.to_string() {
-                found.extend(line.field(13).parse::<i32>());
-            }
-            Ok(())
-        })?;
-    }
+    let (mut found, id) = (Vec::new(), id.to_string());
+    search(layout, |line| {
+        found.extend(line.field(13).parse::<i32>().ok().filter(|_| line.field(6) == id));
+        Ok(line.field(6) == id)
+    })?;
     Ok(found)
 }
 
 fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = parse(args)?;
-    let (path, unwritten) = match &asked.file {
-        Some(path) => (path.clone(), Vec::new()),
-        None => {
-            let layout = find::layout()?;
-            (layout.accounting(), if asked.job.is_some() { unwritten(&layout)? } else { Vec::new() })
-        }
-    };
-    if let Some(job) = &asked.job {
-        let mut found = false;
-        let read = each(&path, &unwritten, |line| {
-            if asked.wants(&line) {
-                found = true;
-                show(out, &line)?;
-            }
-            Ok(())
-        });
-        if path.exists() || asked.file.is_some() {
-            read?;
-        }
-        return match job {
-            Some(job) if !found && plain_number(job).is_some() => {
-                Err(Failure::new(format!("error: job id {job} not found")))
-            }
-            Some(job) if !found => Err(Failure::new(format!("error: job name {job} not found"))),
-            _ => Ok(()),
+    let Some(job) = &asked.job else {
+        return match &asked.file {
+            Some(path) => totals(out, path, &[], &asked),
+            None => find::layout()
+                .and_then(|layout| totals(out, &layout.accounting(), &unwritten(&layout)?, &asked)),
         };
+    };
+    let mut take = |line: Line| if asked.wants(&line) { show(out, &line).map(|()| true) } else { Ok(false) };
+    let mut found = false;
+    match (&asked.file, job) {
+        (Some(path), _) => {
+            if !each(path, &[], |line| take(line).map(|is_wanted| found |= is_wanted))? {
+                return Err(no_file(path));
+            }
+        }
+        (None, Some(_)) => found = search(&find::layout()?, take)?,
+        (None, None) => {
+            let layout = find::layout()?;
+            each(&layout.accounting(), &unwritten(&layout)?, |line| take(line).map(drop))?;
+        }
     }
-    totals(out, &path, &asked)
+    match job {
+        Some(job) if !found && plain_number(job).is_some() => {
+            Err(Failure::new(format!("error: job id {job} not found")))
+        }
+        Some(job) if !found => Err(Failure::new(format!("error: job name {job} not found"))),
+        _ => Ok(()),
+    }
 }
 
 fn failed_text(code: &str) -> &'static str {
@@ -272,6 +282,7 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
     let seconds = |n: usize| format!("{:.3}s", line.number(n));
     let task = line.task().map_or("undefined".to_owned(), |task| task.to_string());
     let failed = format!("{:<4}{}", line.field(12), failed_text(line.field(12)));
+    let (category, limit) = split_category(line.field(40));
     let fields: [(&str, String); 44] = [
         ("qname", plain(1)),
         ("hostname", plain(2)),
@@ -316,22 +327,22 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
         ("maxvmem", if line.number(43) > 0.0 { kib(line.number(43) / 1024.0) } else { "0.000B".into() }),
         ("arid", if line.field(44) == "0" { "undefined".into() } else { plain(44) }),
         ("ar_sub_time", if line.field(45) == "0" { "undefined".into() } else { line.time(45) }),
-        ("category", plain(40)),
+        ("category", category.to_owned()),
     ];
-    for (key, value) in &fields {
+    for (key, value) in fields.into_iter().chain(limit.map(|limit| ("ended_by", limit.to_owned()))) {
         writeln!(out, "{key:<12} {value:<20}")?;
     }
     Ok(())
 }
 
 /// Adds up by the keys, or all together.
-fn totals(out: &mut impl Write, path: &Path, asked: &Args) -> Result<(), Failure> {
+fn totals(out: &mut impl Write, path: &Path, unwritten: &[String], asked: &Args) -> Result<(), Failure> {
     let keys: Vec<(&str, usize)> = asked.keys.keys().map(|key| (KEYS[*key].1, KEYS[*key].2)).collect();
     let mut sums: BTreeMap<Vec<String>, [f64; 7]> = BTreeMap::new();
     if keys.is_empty() {
         sums.insert(Vec::new(), [0.0; 7]);
     }
-    each(path, &[], |line| {
+    let exists = each(path, unwritten, |line| {
         if asked.wants(&line) {
             let key = keys.iter().map(|(_, n)| line.field(*n).to_owned()).collect();
             let sum = sums.entry(key).or_default();
@@ -341,6 +352,9 @@ fn totals(out: &mut impl Write, path: &Path, asked: &Args) -> Result<(), Failure
         }
         Ok(())
     })?;
+    if !exists {
+        return Err(no_file(path));
+    }
     let mut head = String::new();
     for (title, _) in &keys {
         head.push_str(&format!("{title:<20} "));

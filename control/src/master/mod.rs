@@ -222,6 +222,9 @@ impl Master {
         self.needs_plan = true;
         let more = self.dispatch()?;
         self.commit()?;
+        if self.ledger.notice_rotation()? {
+            self.snapshot()?;
+        }
         if more { Ok(()) } else { self.scale_queues(now) }
     }
 

@@ -76,7 +76,6 @@ impl Master {
         if let Record::Ended { exit, ledger, half_life_s, .. } = &mut record
             && (exit.started_ms.is_some() || exit.lost)
         {
-            self.ledger.refresh(&self.layout)?;
             *ledger =
                 Some(self.ledger.place(accounting::line(&self.settings, &job.new, key.task, run, exit)));
             *half_life_s = self.settings.policy.half_life.as_secs();
