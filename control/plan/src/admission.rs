@@ -50,25 +50,24 @@ pub fn is_listed(list: &[String], name: &str) -> bool {
     list.iter().any(|entry| pattern::matches(entry, name))
 }
 
-/// Why the user has no right to run the job in this queue.
+/// Why the user has no right to run the job in a queue or on a host. The lists are those of [`QueueConfig::access`].
 pub(crate) fn closed_to(
     settings: &Settings,
-    queue: &QueueConfig,
+    [user_lists, xuser_lists, projects, xprojects]: [&[String]; 4],
     request: &Request,
     member: Member<'_>,
 ) -> Option<&'static str> {
-    if !settings.admits(&queue.user_lists, &queue.xuser_lists, member) {
+    if !settings.admits(user_lists, xuser_lists, member) {
         return Some("the user has no permission for it");
     }
     let Some(name) = &request.project else {
-        return (!queue.projects.is_empty()).then_some("it takes only the jobs of certain projects");
+        return (!projects.is_empty()).then_some("it takes only the jobs of certain projects");
     };
     let project = settings.projects.get(name);
     if !project.is_some_and(|project| settings.admits(&project.user_lists, &project.xuser_lists, member)) {
         return Some("the user is not in the job's project");
     }
-    let is_welcome =
-        (queue.projects.is_empty() || is_listed(&queue.projects, name)) && !is_listed(&queue.xprojects, name);
+    let is_welcome = (projects.is_empty() || is_listed(projects, name)) && !is_listed(xprojects, name);
     (!is_welcome).then_some("it does not take the job's project")
 }
 
@@ -138,9 +137,11 @@ pub fn admit(
         }
     }
     let named = settings.queues.iter().filter(|queue| is_named(settings, request, queue));
-    let reasons: Option<Vec<String>> = named
-        .map(|queue| Some(format!("\"{}\" ({})", queue.name, closed_to(settings, queue, request, member)?)))
-        .collect();
+    let closed_everywhere = |queue: &QueueConfig| {
+        let causes = queue.forms().map(|form| closed_to(settings, form.access(), request, member));
+        Some(format!("\"{}\" ({})", queue.name, causes.collect::<Option<Vec<_>>>()?.first()?))
+    };
+    let reasons: Option<Vec<String>> = named.map(closed_everywhere).collect();
     match reasons {
         Some(reasons) if !reasons.is_empty() => reject(
             request.queues.first().map_or("", String::as_str),

@@ -8,6 +8,7 @@ use files::names::plain_name;
 use serde::{Deserialize, Serialize};
 
 use crate::allocation::Switch;
+use crate::config::queues::QueueConfig;
 use crate::config::settings::Settings;
 use crate::ids::{JobId, RunKey};
 use crate::queue::{Queue, is_meant};
@@ -178,8 +179,17 @@ impl Queue {
             }
             Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
             Command::Switch { queue, host, switch } => {
+                let is_owner =
+                    settings.queues.iter().position(|known| known.name == *queue).is_some_and(|index| {
+                        let owns =
+                            |form: std::borrow::Cow<'_, QueueConfig>| form.owners.contains(&actor.name);
+                        host.as_ref().map_or_else(
+                            || settings.queues[index].forms().all(owns),
+                            |host| owns(settings.queue_on(index, host)),
+                        )
+                    });
                 require(
-                    actor.is_operator && !matches!(switch, Switch::Error(Some(_))),
+                    (actor.is_operator || is_owner) && !matches!(switch, Switch::Error(Some(_))),
                     Refusal::NotPermitted,
                 )?;
                 let exists = settings.queues.iter().any(|known| known.name == *queue)

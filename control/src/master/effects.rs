@@ -52,8 +52,9 @@ impl Master {
         let Some((job, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(host)) else { return Ok(()) };
         // The queue may have been removed since the run was planned.
         let removed = QueueConfig { name: run.allocation.queue().to_owned(), ..QueueConfig::default() };
-        let queue =
-            self.settings.queue_index(&removed.name).map_or(&removed, |index| &self.settings.queues[index]);
+        let on_host =
+            self.settings.queue_index(&removed.name).map(|index| self.settings.queue_on(index, host));
+        let queue = on_host.as_deref().unwrap_or(&removed);
         let dir = self.layout.assign(host);
         let name = key.to_string();
         let assignment = Assignment {

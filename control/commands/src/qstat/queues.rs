@@ -21,8 +21,8 @@ fn instances(view: &View, hosts: &Hosts, asked: &Args) -> Vec<InstanceView> {
     instances
 }
 
-pub(crate) fn queue_type(instance: &InstanceView) -> &'static str {
-    if instance.interactive { "BIP" } else { "BP" }
+pub(crate) fn queue_type(instance: &InstanceView) -> &str {
+    &instance.kinds
 }
 
 /// What an instance has left of the consumables that are `wanted`, or of all: Grid Engine's prefix, name and value.

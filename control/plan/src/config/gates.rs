@@ -8,9 +8,23 @@ use files::{Result, text_file, version};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::machines;
+use super::queues::split_user;
 use super::resources::replaces_login_limit;
 use super::settings::{Settings, Texts};
+use super::{hosts, machines, policy, queues};
+
+/// The keys that release 0.2.0 refuses: the file, its array of tables, and the keys in those. No key means the array itself.
+const NEW_KEYS: [(&str, &str, &[&str]); 5] = [
+    (
+        queues::FILE,
+        "queue",
+        &["batch", "owners", "load_thresholds", "suspend_thresholds", "subordinate_slots", "on"],
+    ),
+    (hosts::FILE, "host", &["user_lists", "xuser_lists", "projects", "xprojects"]),
+    (hosts::FILE, "resource", &["shortcut", "relop"]),
+    (hosts::FILE, "maintenance", &[]),
+    (policy::FILE, "quota_set", &[]),
+];
 
 /// A part of a TOML file, with its strings as they are written.
 #[derive(Deserialize)]
@@ -23,6 +37,15 @@ enum Item {
 }
 
 impl Item {
+    /// The values of a key in a table, or in a list of tables.
+    fn values_of(&self, key: &str) -> Vec<&Item> {
+        match self {
+            Item::Table(items) => items.get(key).into_iter().collect(),
+            Item::List(items) => items.iter().flat_map(|item| item.values_of(key)).collect(),
+            Item::Text(_) | Item::Other(_) => Vec::new(),
+        }
+    }
+
     /// The first value of a key `memory` whose unit is not `M`, `G` or `T`.
     fn size_with_new_unit(&self, key: &str) -> Option<&str> {
         match self {
@@ -49,9 +72,40 @@ pub fn check_resources<'a>(
     }
 }
 
+/// Describes a key or a value of the queues, hosts and quota sets that release 0.2.0 lacks.
+fn new_setting(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<Option<String>> {
+    for (name, table, keys) in NEW_KEYS {
+        let text = texts.get(name).map_or("", String::as_str);
+        // Every command comes here, and most files need no second parse.
+        if !text.contains(table) {
+            continue;
+        }
+        let file: Item = text_file::parse(text, &layout.config().join(name))?;
+        let Some(tables) = file.values_of(table).pop() else { continue };
+        if let Some(key) =
+            keys.iter().find(|key| !tables.values_of(key).is_empty()).or(keys.is_empty().then_some(&table))
+        {
+            return Ok(Some(format!("the key {key} in {name}")));
+        }
+    }
+    let is_consumed =
+        |name: &&String| settings.resources.get(*name).is_none_or(|resource| resource.per.is_some());
+    if let Some(name) = settings.queues.iter().flat_map(|queue| queue.resources.keys()).find(is_consumed) {
+        return Ok(Some(format!("a queue's amount of {name}")));
+    }
+    let of_queues = settings.queues.iter().flat_map(|queue| [&queue.prolog, &queue.epilog]);
+    let commands =
+        of_queues.chain(settings.parallel_environments.values().flat_map(|pe| [&pe.start, &pe.stop]));
+    let mut users = commands.flatten().filter_map(|line| split_user(line));
+    Ok(users.find(|(user, _)| *user != "root").map(|(user, _)| format!("a command that runs as {user}")))
+}
+
 /// Refuses valid settings that need a newer cluster version. `texts` are their files.
 pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<()> {
     check_resources(layout, settings, settings.queues.iter().flat_map(|queue| queue.limits.keys()))?;
+    if let Some(what) = new_setting(layout, settings, texts)? {
+        version::require(layout.root(), version::SCHEDULER, &what)?;
+    }
     let text = texts.get(machines::FILE).map_or("", String::as_str);
     let file: Item = text_file::parse(text, &layout.config().join(machines::FILE))?;
     file.size_with_new_unit("").map_or(Ok(()), |size| {
@@ -70,6 +124,10 @@ mod tests {
     fn new_settings_wait_for_the_cluster_version() {
         for (file, text, named) in [
             ("queues.toml", "[[queue]]\nname = 'a.q'\nlimits = { h_locks = 9 }\n", "the limit h_locks"),
+            ("queues.toml", "[[queue]]\nname = 'a.q'\nbatch = true\n", "the key batch in queues.toml"),
+            ("queues.toml", "[[queue]]\nname = 'a.q'\nresources = { h_vmem = '9G' }\n", "amount of h_vmem"),
+            ("queues.toml", "[[queue]]\nname = 'a.q'\nprolog = 'bin@/x'\n", "runs as bin"),
+            ("scheduler.toml", "[[quota_set]]\nname = 's'\n", "the key quota_set"),
             ("machines.toml", "[limits]\ncpus = 2\nmemory = '4096K'\n", "the unit of \"4096K\""),
         ] {
             let dir = tempfile::tempdir().unwrap();
@@ -79,6 +137,7 @@ mod tests {
             let before = InForce::load(&layout).unwrap();
             before.accept(&layout).unwrap();
             std::fs::write(layout.config().join(file), text).unwrap();
+            files::saved::mark(&layout.config().join(file), text.as_bytes());
             let held = InForce::load(&layout).unwrap();
             assert_eq!(held.settings, before.settings);
             let mistake = held.mistake.unwrap().to_string();

@@ -8,6 +8,7 @@ use files::pattern::WILDCARDS;
 use files::text_file::duration;
 use serde::Deserialize;
 
+use super::maintenance::Window;
 use super::resources::{Resource, Value};
 
 /// The machine's architecture in Grid Engine's words.
@@ -30,6 +31,7 @@ pub(super) struct HostsFile {
     pub host: Vec<HostConfig>,
     pub host_group: Vec<HostGroup>,
     pub resource: Vec<Resource>,
+    pub maintenance: Vec<Window>,
 }
 
 /// What differs on one host from what its agent reports. A host needs no entry.
@@ -44,6 +46,14 @@ pub struct HostConfig {
     pub memory: Option<Value>,
     /// The host's resources, by name.
     pub resources: BTreeMap<String, Value>,
+    /// The access lists that may use it. Empty means all users.
+    pub user_lists: Vec<String>,
+    /// The access lists that may not use it.
+    pub xuser_lists: Vec<String>,
+    /// The projects that may use it. Empty means all.
+    pub projects: Vec<String>,
+    /// The projects that may not use it.
+    pub xprojects: Vec<String>,
     /// The host runs no jobs while someone uses it.
     pub workstation: bool,
     /// How long a workstation stays out after its last use.
@@ -53,6 +63,13 @@ pub struct HostConfig {
     pub in_use_command: Option<String>,
 }
 
+impl HostConfig {
+    /// Its `user_lists`, `xuser_lists`, `projects` and `xprojects`.
+    pub fn access(&self) -> [&[String]; 4] {
+        [&self.user_lists, &self.xuser_lists, &self.projects, &self.xprojects]
+    }
+}
+
 impl Default for HostConfig {
     fn default() -> Self {
         HostConfig {
@@ -60,6 +77,10 @@ impl Default for HostConfig {
             slots: None,
             memory: None,
             resources: BTreeMap::new(),
+            user_lists: Vec::new(),
+            xuser_lists: Vec::new(),
+            projects: Vec::new(),
+            xprojects: Vec::new(),
             workstation: false,
             idle_after: Duration::from_secs(900),
             in_use_command: None,

@@ -5,13 +5,17 @@ pub mod gates;
 pub mod hosts;
 pub mod machines;
 pub mod mail;
+pub mod maintenance;
 pub mod networks;
+pub mod overrides;
 pub mod policy;
 pub mod queues;
+pub mod quota_sets;
 pub mod resources;
 pub mod settings;
 pub mod size;
 pub mod testing;
+pub mod thresholds;
 pub mod users;
 
 /// Most tasks of one array job, as Grid Engine's `max_aj_tasks`.

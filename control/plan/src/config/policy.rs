@@ -6,6 +6,7 @@ use files::text_file::duration;
 use serde::Deserialize;
 
 use crate::config::mail::MailConfig;
+use crate::config::quota_sets::QuotaSetEntry;
 
 /// The file's name in `config/`.
 pub const FILE: &str = "scheduler.toml";
@@ -41,6 +42,8 @@ pub struct Policy {
     pub reservations: usize,
     /// How the master sends mail.
     pub mail: MailConfig,
+    /// The resource quota sets as they are written. The settings also have their parsed rules.
+    pub quota_set: Vec<QuotaSetEntry>,
 }
 
 impl Default for Policy {
@@ -59,6 +62,7 @@ impl Default for Policy {
             window: 10_000,
             reservations: 32,
             mail: MailConfig::default(),
+            quota_set: Vec::new(),
         }
     }
 }

@@ -9,7 +9,9 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::SLOTS_MAX;
+use super::overrides::Override;
 use super::resources::{Value, whole};
+use super::thresholds::Thresholds;
 
 /// The file's name in `config/`.
 pub const FILE: &str = "queues.toml";
@@ -60,8 +62,12 @@ pub struct QueueConfig {
     pub seq_no: u32,
     /// Its state until `qmod` changes it.
     pub initial_state: InitialState,
+    /// Whether it takes batch jobs that have neither `-pe` nor `-ckpt`.
+    pub batch: bool,
     /// Whether it takes `qrsh` and `qlogin`.
     pub interactive: bool,
+    /// The users who may disable and suspend it, beside the operators.
+    pub owners: Vec<String>,
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
     /// The access lists that may not use it.
@@ -80,11 +86,17 @@ pub struct QueueConfig {
     pub load_threshold: Option<f64>,
     /// Load average per core above which its jobs are suspended or moved.
     pub suspend_threshold: Option<f64>,
+    /// Further bounds beyond which a host takes no jobs.
+    pub load_thresholds: Thresholds,
+    /// Further bounds beyond which its jobs are suspended or moved.
+    pub suspend_thresholds: Thresholds,
     /// The queues that yield to it.
     pub subordinates: Vec<Subordinate>,
+    /// The most slots of a host in which its jobs and those of its subordinates run at a time.
+    pub subordinate_slots: Option<u32>,
     /// Upper bounds of requests, which also apply to jobs without such a request.
     pub limits: BTreeMap<String, Value>,
-    /// Resources that are not consumables.
+    /// Its values of resources. That of a consumable or of memory is the amount that its jobs can take on each host.
     pub resources: BTreeMap<String, Value>,
     /// The default shell of its jobs.
     pub shell: String,
@@ -103,6 +115,8 @@ pub struct QueueConfig {
     pub prolog: Option<String>,
     /// A command that runs after each job.
     pub epilog: Option<String>,
+    /// What differs on some hosts, by a name, a pattern or a `@group`.
+    pub on: BTreeMap<String, Override>,
 }
 
 impl Default for QueueConfig {
@@ -115,7 +129,9 @@ impl Default for QueueConfig {
             host_slots: BTreeMap::new(),
             seq_no: 0,
             initial_state: InitialState::Enabled,
+            batch: true,
             interactive: true,
+            owners: Vec::new(),
             user_lists: Vec::new(),
             xuser_lists: Vec::new(),
             projects: Vec::new(),
@@ -125,7 +141,10 @@ impl Default for QueueConfig {
             max_slots_per_user: None,
             load_threshold: None,
             suspend_threshold: None,
+            load_thresholds: Thresholds::default(),
+            suspend_thresholds: Thresholds::default(),
             subordinates: Vec::new(),
+            subordinate_slots: None,
             limits: BTreeMap::new(),
             resources: BTreeMap::new(),
             shell: "/bin/sh".into(),
@@ -136,11 +155,17 @@ impl Default for QueueConfig {
             notify: Duration::from_secs(60),
             prolog: None,
             epilog: None,
+            on: BTreeMap::new(),
         }
     }
 }
 
 impl QueueConfig {
+    /// Its `user_lists`, `xuser_lists`, `projects` and `xprojects`.
+    pub fn access(&self) -> [&[String]; 4] {
+        [&self.user_lists, &self.xuser_lists, &self.projects, &self.xprojects]
+    }
+
     /// Checks the values that refer to nothing else.
     pub(super) fn check(&self) -> Result<(), String> {
         for (key, value) in [("shell", &self.shell), ("tmpdir", &self.tmpdir)] {
@@ -150,6 +175,9 @@ impl QueueConfig {
         }
         if let Some(slots) = self.host_slots.values().chain([&self.slots]).find(|slots| **slots > SLOTS_MAX) {
             return Err(format!("slots = {slots} is more than {SLOTS_MAX}"));
+        }
+        if self.subordinate_slots == Some(0) {
+            return Err("subordinate_slots must be at least 1".into());
         }
         if !(-20..=19).contains(&self.nice) {
             return Err(format!("nice = {} is not between -20 and 19", self.nice));

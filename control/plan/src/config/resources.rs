@@ -159,12 +159,53 @@ pub enum Scope {
     Job,
 }
 
+/// How a requested number must compare with the value of a host or a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Relation(usize);
+
+impl Relation {
+    /// Each operator, and whether it holds for a request that is less than, equal to and greater than the value.
+    const ALL: [(&str, [bool; 3]); 6] = [
+        ("<=", [true, true, false]),
+        ("<", [true, false, false]),
+        ("==", [false, true, false]),
+        ("!=", [true, false, true]),
+        (">=", [false, true, true]),
+        (">", [false, false, true]),
+    ];
+
+    /// The operator.
+    pub fn symbol(self) -> &'static str {
+        Relation::ALL[self.0].0
+    }
+
+    /// Whether a value meets a request.
+    pub fn holds(self, asked: u64, offered: u64) -> bool {
+        Relation::ALL[self.0].1[usize::from(asked >= offered) + usize::from(asked > offered)]
+    }
+}
+
+impl TryFrom<String> for Relation {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let place = Relation::ALL.iter().position(|(symbol, _)| *symbol == text);
+        place.map(Relation).ok_or_else(|| format!("{text:?} is not <=, <, ==, !=, >= or >"))
+    }
+}
+
 /// A `[[resource]]` of `hosts.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Resource {
     /// The name that `qsub -l` gives.
     pub name: String,
+    /// Another name for it.
+    pub shortcut: Option<String>,
+    /// For a number that is not a consumable.
+    #[serde(default)]
+    pub relop: Relation,
     /// The type of its values.
     #[serde(default, rename = "type")]
     pub kind: Kind,

@@ -17,9 +17,11 @@ use files::{Error, Result, text_file};
 use super::SLOTS_MAX;
 use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
 use super::machines::{self, MachinesConfig};
+use super::maintenance::Window;
 use super::policy::{self, Policy};
 use super::queues::{self, Checkpoint, ParallelEnvironment, QueueConfig, QueuesFile};
-use super::resources::{self, Kind, Resource, Value};
+use super::quota_sets::QuotaSet;
+use super::resources::{self, Kind, Relation, Resource, Value};
 use super::users::{self, Project, UserConfig, UsersFile};
 
 /// The files, each with its text in a new cluster.
@@ -75,6 +77,10 @@ pub struct Settings {
     pub policy: Policy,
     /// `machines.toml`.
     pub machines: MachinesConfig,
+    /// The enabled resource quota sets.
+    pub quota_sets: Vec<QuotaSet>,
+    /// The maintenance windows, by their starts.
+    pub maintenance: Vec<Window>,
     /// For each queue: its hosts.
     pub queue_hosts: Vec<HostSet>,
     /// For each queue: the queues that yield to it, directly or through others.
@@ -126,7 +132,20 @@ impl Settings {
         settings.add_queues(queues, &groups).map_err(within(queues::FILE))?;
         let machines = text_file::parse(text(machines::FILE), &dir.join(machines::FILE))?;
         settings.add_machines(machines).map_err(within(machines::FILE))?;
+        settings.add_quota_sets().map_err(within(policy::FILE))?;
         Ok(settings)
+    }
+
+    fn add_quota_sets(&mut self) -> Result<(), String> {
+        let entries = by_name("quota set", self.policy.quota_set.clone(), |set| &set.name)?;
+        let sets = entries.values().filter_map(|entry| entry.resolve(self).transpose());
+        self.quota_sets = sets.collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    /// Whether a maintenance window or a resource quota set can keep a job from starting in a free slot.
+    pub fn has_deadlines_or_quotas(&self) -> bool {
+        !self.quota_sets.is_empty() || !self.maintenance.is_empty()
     }
 
     fn add_machines(&mut self, mut file: MachinesConfig) -> Result<(), String> {
@@ -202,6 +221,7 @@ impl Settings {
         for (name, resource) in &mut self.resources {
             check_resource(resource).map_err(|why| format!("resource {name}: {why}"))?;
         }
+        self.check_shortcuts()?;
         let mut hosts = by_name("host", file.host, |host| &host.name)?;
         for (name, host) in &mut hosts {
             self.check_host(host).map_err(|why| format!("host {name}: {why}"))?;
@@ -217,13 +237,43 @@ impl Settings {
                 HostSet::resolve(entries, &groups).map_err(|why| format!("host group {name}: {why}"))?;
             self.host_groups.insert(name.clone(), set);
         }
+        for window in by_name("maintenance window", file.maintenance, |window| &window.name)?.into_values() {
+            let within = |why: String| format!("maintenance window {}: {why}", window.name);
+            HostSet::resolve(&window.hosts, &groups).map_err(within)?;
+            if window.end.ms <= window.start.ms {
+                return Err(within("its end is not after its start".into()));
+            }
+            self.maintenance.push(window);
+        }
+        self.maintenance.sort_by_key(|window| window.start.ms);
         Ok(groups)
+    }
+
+    fn check_shortcuts(&self) -> Result<(), String> {
+        for (name, short) in
+            self.resources.values().filter_map(|own| Some((&own.name, own.shortcut.as_ref()?)))
+        {
+            let others = self.resources.values().filter(|other| other.name != *name);
+            let is_taken = others
+                .flat_map(|other| other.shortcut.iter().chain([&other.name]))
+                .any(|other| other.eq_ignore_ascii_case(short));
+            if !plain_name(short) || is_taken || resources::builtin_called(short).is_some() {
+                return Err(format!("resource {name}: the shortcut {short:?} is taken, or is not a name"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_access(&self, [allowed, denied, projects, xprojects]: [&[String]; 4]) -> Result<(), String> {
+        self.check_lists(allowed, denied)?;
+        [projects, xprojects].into_iter().try_for_each(|names| check_known("project", names, &self.projects))
     }
 
     fn check_host(&self, host: &mut HostConfig) -> Result<(), String> {
         if host.slots.is_some_and(|slots| slots > SLOTS_MAX) {
             return Err(format!("it has more than {SLOTS_MAX} slots"));
         }
+        self.check_access(host.access())?;
         normalize("memory", Kind::Memory, &mut host.memory)?;
         if host.memory.as_ref().and_then(Value::amount).is_some_and(|bytes| bytes < 1 << 20) {
             return Err("memory is less than 1M: write it with its unit, such as \"64G\"".into());
@@ -279,26 +329,39 @@ impl Settings {
         queue: &mut QueueConfig,
         groups: &BTreeMap<String, Vec<String>>,
     ) -> Result<HostSet, String> {
-        queue.check()?;
-        self.check_lists(&queue.user_lists, &queue.xuser_lists)?;
-        check_known("project", &queue.projects, &self.projects)?;
-        check_known("project", &queue.xprojects, &self.projects)?;
-        check_known("parallel environment", &queue.pe_list, &self.parallel_environments)?;
-        check_known("checkpoint", &queue.ckpt_list, &self.checkpoints)?;
-        HostSet::resolve(&queue.host_slots.keys().cloned().collect::<Vec<_>>(), groups)?;
-        queue.limits = self.values(&queue.limits, "limits are h_rt, h_vmem and their like", |name| {
-            resources::builtin(name).is_some_and(|builtin| builtin.is_limit)
-        })?;
-        queue.resources = self.values(&queue.resources, "it needs a [[resource]] without `per`", |name| {
-            self.resources.get(name).is_some_and(|resource| resource.per.is_none())
-        })?;
+        let limits = |given: &BTreeMap<String, Value>| {
+            self.values(given, "limits are h_rt, h_vmem and their like", |name| {
+                resources::builtin(name).is_some_and(|builtin| builtin.is_limit)
+            })
+        };
+        let values = |given: &BTreeMap<String, Value>| {
+            self.values(given, "only memory and what a [[resource]] defines can", |name| {
+                self.resources.contains_key(name) || resources::RESERVE_MEMORY.contains(&name)
+            })
+        };
+        (queue.limits, queue.resources) = (limits(&queue.limits)?, values(&queue.resources)?);
+        for own in queue.on.values_mut() {
+            (own.limits, own.resources) =
+                (limits(&own.limits)?, own.resources.as_ref().map(values).transpose()?);
+        }
+        for form in queue.forms() {
+            form.check()?;
+            self.check_access(form.access())?;
+            check_known("parallel environment", &form.pe_list, &self.parallel_environments)?;
+            check_known("checkpoint", &form.ckpt_list, &self.checkpoints)?;
+        }
+        HostSet::resolve(
+            &queue.host_slots.keys().chain(queue.on.keys()).cloned().collect::<Vec<_>>(),
+            groups,
+        )?;
         HostSet::resolve(&queue.hosts, groups)
     }
 
     fn find_below(&self, top: usize) -> Result<BTreeSet<usize>, String> {
         let (mut below, mut open) = (BTreeSet::new(), vec![top]);
         while let Some(queue) = open.pop().map(|index| &self.queues[index]) {
-            for subordinate in &queue.subordinates {
+            let on_some_hosts = queue.on.values().flat_map(|own| own.subordinates.iter().flatten());
+            for subordinate in queue.subordinates.iter().chain(on_some_hosts) {
                 let (name, other) = (&queue.name, &subordinate.queue);
                 match self.queue_index(other) {
                     None => return Err(format!("queue {name}: there is no queue {other:?}")),
@@ -325,7 +388,11 @@ impl Settings {
 
     /// The proper name and the type of a resource, which may be given by an alias and in any case.
     pub fn resource(&self, name: &str) -> Option<(&str, Kind)> {
-        let own = self.resources.values().find(|resource| resource.name.eq_ignore_ascii_case(name));
+        let is_it = |known: &String| known.eq_ignore_ascii_case(name);
+        let own = self
+            .resources
+            .values()
+            .find(|resource| is_it(&resource.name) || resource.shortcut.iter().any(is_it));
         own.map(|resource| (resource.name.as_str(), resource.kind))
             .or_else(|| resources::builtin_called(name).map(|builtin| (builtin.name, builtin.kind)))
     }
@@ -350,15 +417,20 @@ impl Settings {
 
     /// Whether access lists let a user in. Any list keeps out a user whom the database does not know.
     pub fn admits(&self, allowed: &[String], denied: &[String], member: Member<'_>) -> bool {
-        let Some(groups) = member.groups else { return allowed.is_empty() && denied.is_empty() };
+        if member.groups.is_none() {
+            return allowed.is_empty() && denied.is_empty();
+        }
+        let is_in = |lists: &[String]| lists.iter().any(|list| self.is_in_list(list, member));
+        (allowed.is_empty() || is_in(allowed)) && !is_in(denied)
+    }
+
+    /// Whether an access list has a user, or one of the user's Unix groups.
+    pub(crate) fn is_in_list(&self, list: &str, member: Member<'_>) -> bool {
         let is_entry = |entry: &String| match entry.strip_prefix('@') {
-            Some(group) => groups.iter().any(|own| own == group),
+            Some(group) => member.groups.into_iter().flatten().any(|own| own == group),
             None => entry == member.name,
         };
-        let is_in = |lists: &[String]| {
-            lists.iter().filter_map(|list| self.access_lists.get(list)).flatten().any(is_entry)
-        };
-        (allowed.is_empty() || is_in(allowed)) && !is_in(denied)
+        self.access_lists.get(list).into_iter().flatten().any(is_entry)
     }
 
     /// A limit for one user: the user's own, or else the general one. `None`: there is none.
@@ -393,6 +465,10 @@ fn check_resource(resource: &mut Resource) -> Result<(), String> {
     normalize("default", resource.kind, &mut resource.default)?;
     if resource.per.is_some() && matches!(resource.kind, Kind::Bool | Kind::String) {
         return Err("only numbers and sizes can be consumed".into());
+    }
+    let is_compared = resource.per.is_none() && !matches!(resource.kind, Kind::Bool | Kind::String);
+    if resource.relop != Relation::default() && !is_compared {
+        return Err("only a number that is not consumed can have a relop".into());
     }
     if resource.per.is_none()
         && (resource.default.is_some() || resource.variable.is_some() || resource.total.is_some())
@@ -558,6 +634,18 @@ mod tests {
             (hosts::FILE, "[[resource]]\nname = 'Exclusive'", "has this resource already, as excl"),
             (hosts::FILE, "[[host]]\nname = 'n'\nmemory = 64", "with its unit"),
             (hosts::FILE, "[[resource]]\nname = 'h_rt'", "every cluster has"),
+            (queues::FILE, "[[queue]]\nname = 'a'\non.n1.pe_list = ['x']", "no parallel environment \"x\""),
+            (
+                queues::FILE,
+                "[[queue]]\nname = 'a'\nload_thresholds = { cpu = 9 }",
+                "not among the load values",
+            ),
+            (hosts::FILE, "[[resource]]\nname = 'a'\nshortcut = 'h'", "shortcut \"h\" is taken"),
+            (
+                hosts::FILE,
+                "[[maintenance]]\nname = 'm'\nstart = 2027-03-01T08:00:00",
+                "line 3: 2027-03-01T08:00:00 is not a time with",
+            ),
             (users::FILE, "[[user]]\nname = 'ann'\ndefault_project = 'x'", "no project \"x\""),
             (policy::FILE, "weight_ticket = –1", "not a hyphen"),
         ] {

@@ -1,16 +1,19 @@
 //! The hosts and queue instances of one moment, numbered so that a pass can work on vectors.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use files::names::find_host;
 
-use super::load::{Holding, Load};
+use super::load::{Holding, Load, end_ms};
 use super::{Host, World};
 use crate::admission::selects_host;
 use crate::allocation::MEMORY;
 use crate::config::hosts::HostConfig;
+use crate::config::maintenance::Window;
 use crate::config::queues::{InitialState, QueueConfig};
-use crate::config::resources::Value;
+use crate::config::resources::{RESERVE_MEMORY, Value};
+use crate::config::thresholds::{LoadValue, Thresholds};
 
 /// What keeps a queue instance from taking jobs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +22,8 @@ pub struct State {
     pub unreachable: bool,
     /// The queue is disabled on this host.
     pub disabled: bool,
+    /// The host is in a maintenance window.
+    pub in_maintenance: bool,
     /// `qmod` has suspended it.
     pub suspended: bool,
     /// The reason for its error state.
@@ -34,13 +39,14 @@ pub struct State {
 }
 
 impl State {
-    fn flags(&self) -> [(bool, char, &'static str); 8] {
+    fn flags(&self) -> [(bool, char, &'static str); 9] {
         [
             (self.load_alarm, 'a', "the host's load is above load_threshold"),
             (self.suspend_alarm, 'A', "the host's load is above suspend_threshold"),
             (self.in_use, 'C', "someone is using the workstation"),
             (self.suspended, 's', "it is suspended"),
             (self.subordinated, 'S', "it yields to a superior queue"),
+            (self.in_maintenance, 'D', "its host is in a maintenance window"),
             (self.disabled, 'd', "it is disabled"),
             (self.unreachable, 'u', "the host's agent does not answer"),
             (self.error.is_some(), 'E', "it is in error state"),
@@ -77,9 +83,23 @@ pub(super) struct Site<'a> {
     /// For each consumable.
     pub capacities: Vec<Option<u64>>,
     pub instances: Vec<usize>,
+    /// Its maintenance windows that are not over, by their starts.
+    pub windows: Vec<&'a Window>,
 }
 
 impl Site<'_> {
+    fn is_beyond(&self, per_core: Option<f64>, thresholds: &Thresholds) -> bool {
+        let Host { load_avg, memory_bytes, available_bytes, up, .. } = *self.host;
+        let mut bounds =
+            thresholds.0.iter().copied().chain(per_core.map(|most| (LoadValue::LoadPerCore, most)));
+        up && bounds.any(|(value, bound)| match value {
+            LoadValue::Load => load_avg > bound,
+            LoadValue::LoadPerCore => self.load_per_core() > bound,
+            LoadValue::FreeMemory => (available_bytes as f64) < bound,
+            LoadValue::UsedMemory => memory_bytes.saturating_sub(available_bytes) as f64 > bound,
+        })
+    }
+
     pub fn load_per_core(&self) -> f64 {
         self.host.load_avg / f64::from(self.host.cores.max(1))
     }
@@ -89,8 +109,12 @@ impl Site<'_> {
 #[derive(Debug)]
 pub(super) struct Instance {
     pub queue: usize,
+    /// The place of its settings among the queue's [`Cluster::variants`].
+    pub variant: usize,
     pub site: usize,
     pub slots: u32,
+    /// The queue's own amount of each consumable. Empty if it has none.
+    pub capacities: Vec<Option<u64>>,
     pub state: State,
     /// The gravest cause in `state`.
     pub closed: Option<&'static str>,
@@ -110,6 +134,17 @@ pub(super) struct Cluster<'a> {
     pub instances: Vec<Instance>,
     /// The instances of each queue.
     pub by_queue: Vec<Vec<usize>>,
+    /// The different settings that each queue has on its hosts. The first are those without a table of `on`.
+    pub variants: Vec<Vec<Variant<'a>>>,
+    /// The sites that only some users or projects may use.
+    pub restricted: Vec<usize>,
+}
+
+/// A queue's settings with some of its tables of `on` applied.
+#[derive(Debug)]
+pub(super) struct Variant<'a> {
+    keys: Vec<&'a String>,
+    pub config: Cow<'a, QueueConfig>,
 }
 
 impl<'a> Cluster<'a> {
@@ -127,6 +162,13 @@ impl<'a> Cluster<'a> {
             sites: Vec::with_capacity(world.hosts.len()),
             instances: Vec::new(),
             by_queue: vec![Vec::new(); world.settings.queues.len()],
+            variants: world
+                .settings
+                .queues
+                .iter()
+                .map(|queue| vec![Variant { keys: Vec::new(), config: Cow::Borrowed(queue) }])
+                .collect(),
+            restricted: Vec::new(),
         };
         for (name, host) in world.hosts {
             cluster.add_site(name, host);
@@ -137,6 +179,7 @@ impl<'a> Cluster<'a> {
     /// Assumes that every instance takes jobs.
     pub fn opened(mut self) -> Cluster<'a> {
         self.instances.iter_mut().for_each(|instance| instance.closed = None);
+        self.sites.iter_mut().for_each(|site| site.windows.clear());
         self
     }
 
@@ -150,9 +193,19 @@ impl<'a> Cluster<'a> {
         let capacities = [Some(memory)].into_iter().chain(others).collect();
         let fixed_slots = config.and_then(|config| config.slots);
         let slots = fixed_slots.unwrap_or(host.slots);
-        let mut site = Site { name, host, config, slots, capacities, instances: Vec::new() };
+        let is_coming = |window: &&Window| {
+            window.end.ms > self.world.now_ms
+                && window.hosts.iter().any(|entry| settings.means_host(entry, name))
+        };
+        let windows = settings.maintenance.iter().filter(is_coming).collect();
+        let mut site = Site { name, host, config, slots, capacities, instances: Vec::new(), windows };
+        if config.is_some_and(|config| config.access().iter().any(|list| !list.is_empty())) {
+            self.restricted.push(self.sites.len());
+        }
         for queue in (0..settings.queues.len()).filter(|queue| settings.is_queue_on(*queue, name)) {
-            let state = self.state(&settings.queues[queue], &site);
+            let variant = self.variant(queue, name);
+            let own = &self.variants[queue][variant].config;
+            let (state, capacities) = (self.state(own, &site), self.capacities(own));
             let closed = state.causes().next_back().map(|(_, cause)| cause);
             let slots = self.slots(&settings.queues[queue], name).unwrap_or(slots);
             // A queue may give a host more slots than it has cores.
@@ -162,8 +215,10 @@ impl<'a> Cluster<'a> {
             let (below, above) = Default::default();
             self.instances.push(Instance {
                 queue,
+                variant,
                 site: self.sites.len(),
                 slots,
+                capacities,
                 state,
                 closed,
                 below,
@@ -172,6 +227,24 @@ impl<'a> Cluster<'a> {
         }
         self.link_subordinates(&site.instances);
         self.sites.push(site);
+    }
+
+    fn variant(&mut self, queue: usize, host: &str) -> usize {
+        let (settings, variants) = (self.world.settings, &mut self.variants[queue]);
+        let keys = settings.overrides_on(queue, host);
+        variants.iter().position(|variant| variant.keys == keys).unwrap_or_else(|| {
+            variants.push(Variant { config: settings.queues[queue].with(&keys), keys });
+            variants.len() - 1
+        })
+    }
+
+    fn capacities(&self, queue: &QueueConfig) -> Vec<Option<u64>> {
+        let amount = |name: &str| queue.resources.get(name)?.amount();
+        let memory = RESERVE_MEMORY.into_iter().filter_map(amount).min();
+        let all = [memory]
+            .into_iter()
+            .chain(self.consumables[1..].iter().map(|consumable| amount(consumable.name)));
+        if all.clone().any(|amount| amount.is_some()) { all.collect() } else { Vec::new() }
     }
 
     fn slots(&self, queue: &QueueConfig, host: &str) -> Option<u32> {
@@ -191,17 +264,15 @@ impl<'a> Cluster<'a> {
     fn state(&self, queue: &QueueConfig, site: &Site<'_>) -> State {
         let switches =
             self.world.queue.switches.get(&queue.name).map(|all| all.of(site.name)).unwrap_or_default();
-        let is_above = |threshold: Option<f64>| {
-            site.host.up && threshold.is_some_and(|most| site.load_per_core() > most)
-        };
         State {
             unreachable: !site.host.up,
             disabled: switches.disabled.unwrap_or(queue.initial_state == InitialState::Disabled),
+            in_maintenance: site.windows.first().is_some_and(|window| window.start.ms <= self.world.now_ms),
             suspended: switches.suspended.unwrap_or(false),
             error: switches.error,
             in_use: site.host.in_use && site.config.is_some_and(|config| config.workstation),
-            load_alarm: is_above(queue.load_threshold),
-            suspend_alarm: is_above(queue.suspend_threshold),
+            load_alarm: site.is_beyond(queue.load_threshold, &queue.load_thresholds),
+            suspend_alarm: site.is_beyond(queue.suspend_threshold, &queue.suspend_thresholds),
             subordinated: false,
         }
     }
@@ -212,23 +283,50 @@ impl<'a> Cluster<'a> {
             instances.iter().flat_map(|upper| instances.iter().map(move |lower| (*upper, *lower)))
         {
             let (superior, inferior) = (self.instances[upper].queue, self.instances[lower].queue);
-            if settings.below[superior].contains(&inferior) {
-                let mut entries = settings.queues[superior].subordinates.iter();
-                let entry = entries.find(|entry| entry.queue == settings.queues[inferior].name);
-                let threshold =
-                    entry.and_then(|entry| entry.threshold).unwrap_or(self.instances[upper].slots.max(1));
+            if settings.below[superior].contains(&inferior) && self.yields_on(instances, inferior, superior) {
+                let config = self.queue_of(upper);
+                let entry =
+                    config.subordinates.iter().find(|entry| entry.queue == settings.queues[inferior].name);
+                let threshold = entry.and_then(|entry| entry.threshold).or(config.subordinate_slots);
+                let threshold = threshold.unwrap_or(self.instances[upper].slots.max(1));
                 self.instances[upper].below.push(lower);
                 self.instances[lower].above.push((upper, threshold));
             }
         }
     }
 
+    /// Whether a queue yields to another, directly or through others, on the host that has these instances.
+    fn yields_on(&self, instances: &[usize], inferior: usize, superior: usize) -> bool {
+        let settings = self.world.settings;
+        let here = instances.iter().find(|instance| self.instances[**instance].queue == superior);
+        let config = here.map_or(&settings.queues[superior], |instance| self.queue_of(*instance));
+        let mut next = config.subordinates.iter().filter_map(|entry| settings.queue_index(&entry.queue));
+        next.any(|next| {
+            next == inferior
+                || settings.below[next].contains(&inferior) && self.yields_on(instances, inferior, next)
+        })
+    }
+
+    /// The first maintenance window that a run in an instance could reach into. Its warning signal delays its end.
+    pub fn window_within(
+        &self,
+        instance: usize,
+        start_ms: i64,
+        duration_s: Option<u64>,
+    ) -> Option<&'a Window> {
+        let notify_s = self.queue_of(instance).notify.as_secs();
+        let end_ms = end_ms(start_ms, duration_s.map(|seconds| seconds.saturating_add(notify_s)));
+        self.site_of(instance).windows.iter().copied().find(|window| window.overlaps(start_ms, end_ms))
+    }
+
     pub fn site_of(&self, instance: usize) -> &Site<'a> {
         &self.sites[self.instances[instance].site]
     }
 
-    pub fn queue_of(&self, instance: usize) -> &'a QueueConfig {
-        &self.world.settings.queues[self.instances[instance].queue]
+    /// The settings of an instance's queue on its host.
+    pub fn queue_of(&self, instance: usize) -> &QueueConfig {
+        let instance = &self.instances[instance];
+        &self.variants[instance.queue][instance.variant].config
     }
 
     /// The site and the instance of a share, as far as they still exist.
@@ -255,10 +353,12 @@ pub struct InstanceView {
     pub free: u32,
     /// What keeps it from taking jobs.
     pub state: State,
-    /// Whether it takes `qrsh` and `qlogin`.
-    pub interactive: bool,
-    /// What is left of each consumable, with `g` for one of the cluster and `h` for one of the host.
+    /// What it takes: `B` batch jobs, `I` interactive ones and `P` parallel ones. `N` if none of them.
+    pub kinds: String,
+    /// What is left of each consumable, with `g` for one of the cluster, `h` for one of the host and `q` for its own.
     pub left: BTreeMap<String, (char, u64)>,
+    /// The same without its own.
+    pub left_on_host: BTreeMap<String, (char, u64)>,
 }
 
 /// All queue instances, by queue and then by host.
@@ -269,12 +369,22 @@ pub fn instances(world: World<'_>) -> Vec<InstanceView> {
     let load = Load::now(&cluster, &holdings);
     let view = |index: &usize| {
         let (instance, site) = (&cluster.instances[*index], cluster.site_of(*index));
-        let left = cluster.consumables.iter().enumerate().filter_map(|(number, consumable)| {
-            let on_host = load.left_on_host(&cluster, instance.site, number).map(|left| (left, 'h'));
-            let in_cluster = load.left_in_cluster(&cluster, number).map(|left| (left, 'g'));
-            let (left, scope) = on_host.into_iter().chain(in_cluster).min()?;
-            Some((consumable.name.to_owned(), (scope, left)))
-        });
+        let left = |counts_own: bool| {
+            let least = |(number, consumable): (usize, &Consumable<'_>)| {
+                let on_host = load.left_on_host(&cluster, instance.site, number).map(|left| (left, 'h'));
+                let in_cluster = load.left_in_cluster(&cluster, number).map(|left| (left, 'g'));
+                let own = load
+                    .left_in_queue(&cluster, *index, number)
+                    .filter(|_| counts_own)
+                    .map(|left| (left, 'q'));
+                let (left, scope) = [on_host, in_cluster, own].into_iter().flatten().min()?;
+                Some((consumable.name.to_owned(), (scope, left)))
+            };
+            cluster.consumables.iter().enumerate().filter_map(least).collect()
+        };
+        let queue = cluster.queue_of(*index);
+        let kinds = [(queue.batch, 'B'), (queue.interactive, 'I'), (!queue.pe_list.is_empty(), 'P')];
+        let kinds: String = kinds.into_iter().filter_map(|(takes, letter)| takes.then_some(letter)).collect();
         InstanceView {
             queue: cluster.queue_of(*index).name.clone(),
             host: site.name.to_owned(),
@@ -282,8 +392,9 @@ pub fn instances(world: World<'_>) -> Vec<InstanceView> {
             used: load.used(*index),
             free: load.free_slots(&cluster, *index).unwrap_or(0),
             state: State { subordinated: load.is_subordinated(instance), ..instance.state.clone() },
-            interactive: cluster.queue_of(*index).interactive,
-            left: left.collect(),
+            kinds: if kinds.is_empty() { "N".into() } else { kinds },
+            left: left(true),
+            left_on_host: left(false),
         }
     };
     cluster.by_queue.iter().flatten().map(view).collect()

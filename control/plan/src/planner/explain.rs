@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use super::cluster::Cluster;
 use super::load::{Load, NEVER};
 use super::need::{Need, Obstacle};
-use super::place::{self, Bounds, least_per_host, room};
+use super::place::{self, Bounds, least_per_host, room, window_in_the_way};
 use super::quota::Quota;
+use super::quota_sets::Budget;
 use super::{Pass, World};
 use crate::config::elastic::Elastic;
+use crate::config::maintenance::Window;
 use crate::config::queues::AllocationRule;
 use crate::{Job, NewJob};
 
@@ -114,6 +116,15 @@ pub fn verify(world: World<'_>, new: &NewJob, assume: Assume) -> Vec<String> {
     )
 }
 
+fn about_window(Window { name, start, end, .. }: &Window, now_ms: i64, duration_s: Option<u64>) -> String {
+    let span = format!("the maintenance window \"{name}\" from {} to {}", start.text, end.text);
+    match duration_s {
+        _ if start.ms <= now_ms => format!("its host is in {span}"),
+        Some(_) => format!("the job could not end before {span}; a shorter h_rt may fit in before"),
+        None => format!("the job has no h_rt, and so could not end before {span}"),
+    }
+}
+
 fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
     let queues = &cluster.world.settings.queues;
     let name = |queue: usize, instance: Option<usize>| match instance {
@@ -138,13 +149,26 @@ fn obstacles(cluster: &Cluster<'_>, bounds: &Bounds<'_>) -> Vec<String> {
             continue;
         }
         let (least, mut offered) = (least_per_host(&need, choice), 0);
-        for candidate in choice.candidates.iter() {
-            match room(cluster, &need, bounds.load, candidate.instance, least) {
-                Ok(slots) => offered += slots,
-                Err(obstacle) => note(name(choice.queue, Some(candidate.instance)), obstacle.to_string()),
+        let (mut budget, mut tightest) =
+            (Budget::new(cluster, &bounds.quota.counters, bounds.new, &need, choice), None);
+        for instance in choice.candidates.iter().map(|candidate| candidate.instance) {
+            let (quota, here) = (budget.tightest(instance), name(choice.queue, Some(instance)));
+            match (window_in_the_way(cluster, bounds.new, choice, instance), quota) {
+                (Some(window), _) => {
+                    note(here, about_window(window, cluster.world.now_ms, choice.duration_s))
+                }
+                (None, Some((slots, why))) if slots < least => note(here, why),
+                (None, quota) => match room(cluster, &need, bounds.load, instance, least) {
+                    Ok(slots) => {
+                        (offered, tightest) = (offered + slots, tightest.into_iter().chain(quota).min())
+                    }
+                    Err(obstacle) => note(here, obstacle.to_string()),
+                },
             }
         }
-        if offered > 0 {
+        if let Some((_, why)) = tightest.filter(|(slots, _)| *slots < need.min && offered >= need.min) {
+            note(name(choice.queue, None), why);
+        } else if offered > 0 {
             let rule = match choice.rule {
                 AllocationRule::PerHost(slots) => format!(" with {slots} on each host"),
                 _ if bounds.new.request.master_queues.is_empty() => String::new(),

@@ -66,6 +66,8 @@ pub(super) struct Load {
     sites: Vec<Occupancy>,
     /// For each site and consumable.
     amounts: Vec<i64>,
+    /// For each instance and consumable. Empty if no queue has an amount of its own.
+    in_queues: Vec<i64>,
     totals: Vec<i64>,
     /// For each site: the memory that its kernel has available, less the reservations that it has not seen yet.
     available: Vec<i64>,
@@ -74,7 +76,9 @@ pub(super) struct Load {
 impl Load {
     /// That of a cluster in which nothing runs.
     pub fn idle(cluster: &Cluster<'_>) -> Load {
+        let has_own = cluster.instances.iter().any(|instance| !instance.capacities.is_empty());
         Load {
+            in_queues: vec![0; if has_own { cluster.instances.len() * cluster.consumables.len() } else { 0 }],
             instances: vec![Occupancy::default(); cluster.instances.len()],
             sites: vec![Occupancy::default(); cluster.sites.len()],
             amounts: vec![0; cluster.sites.len() * cluster.consumables.len()],
@@ -108,6 +112,9 @@ impl Load {
             for (consumable, amount) in &claim.amounts {
                 let amount = sign * amount.cast_signed();
                 self.totals[*consumable] = self.totals[*consumable].saturating_add(amount);
+                if let Some(instance) = claim.instance.filter(|_| !self.in_queues.is_empty()) {
+                    self.in_queues[instance * self.totals.len() + consumable] += amount;
+                }
                 if let Some(site) = claim.site {
                     self.amounts[site * self.totals.len() + consumable] += amount;
                     self.available[site] -= if *consumable == 0 { amount } else { 0 };
@@ -156,7 +163,12 @@ impl Load {
         if beside.exclusive_runs > 0 {
             return Err("an exclusive job has the host");
         }
-        let in_queue = i64::from(instance.slots) - self.instances[index].slots;
+        let shared = instance.above.iter().filter_map(|(upper, _)| {
+            let most = i64::from(cluster.queue_of(*upper).subordinate_slots?);
+            let tree = cluster.instances[*upper].below.iter().chain([upper]);
+            Some(most - tree.map(|member| self.instances[*member].slots).sum::<i64>())
+        });
+        let in_queue = shared.fold(i64::from(instance.slots) - self.instances[index].slots, i64::min);
         let on_host = i64::from(cluster.sites[instance.site].slots) - beside.slots;
         u32::try_from(in_queue.min(on_host)).ok().filter(|free| *free > 0).ok_or("all its slots are in use")
     }
@@ -166,6 +178,15 @@ impl Load {
         let used = self.amounts[site * self.totals.len() + consumable];
         cluster.sites[site].capacities[consumable]
             .map(|capacity| capacity.saturating_sub(used.cast_unsigned()))
+    }
+
+    /// `None` if the instance's queue has no amount of its own.
+    pub fn left_in_queue(&self, cluster: &Cluster<'_>, instance: usize, consumable: usize) -> Option<u64> {
+        let capacity = (*cluster.instances[instance].capacities.get(consumable)?)?;
+        Some(
+            capacity
+                .saturating_sub(self.in_queues[instance * self.totals.len() + consumable].cast_unsigned()),
+        )
     }
 
     /// `None` if the consumable has no total.

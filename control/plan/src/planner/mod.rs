@@ -15,6 +15,7 @@ mod need;
 mod order;
 mod place;
 mod quota;
+mod quota_sets;
 mod reserve;
 mod suspend;
 pub mod testing;
@@ -23,13 +24,17 @@ mod vms;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
+mod restrictions;
+#[cfg(test)]
 mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
+pub use need::{hosts_offering, instances_offering};
 pub use order::{Rank, ranks};
+pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;
 pub use vms::{Applicant, Tenant, place_vm};
 
@@ -158,7 +163,7 @@ impl<'a> Pass<'a> {
         let (mut holdings, mut quota, mut devices) =
             (Vec::new(), Quota::new(world.settings), BTreeSet::new());
         for job in world.queue.running() {
-            job.runs.values().for_each(|run| quota.add(job.new.uid, &run.allocation));
+            job.runs.values().for_each(|run| quota.add(world, &job.new, &run.allocation));
         }
         for (allocation, since_ms) in world.allocations() {
             holdings.push(Holding::new(cluster, allocation, since_ms));
@@ -237,10 +242,11 @@ impl<'a> Pass<'a> {
 
     fn allocation(&self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Allocation {
         let (cluster, choice) = (self.cluster, &need.choices[placement.choice]);
-        let queue = &cluster.world.settings.queues[choice.queue];
+        // The first host has the script, and with it the limit of time.
+        let queue = cluster.queue_of(placement.shares[0].0);
         let share = |(place, (instance, slots)): (usize, &(usize, u32))| {
             let site = cluster.site_of(*instance);
-            let amounts = need.demands_on(cluster, site).map(|demand| {
+            let amounts = need.demands_on(cluster, *instance).map(|demand| {
                 (cluster.consumables[demand.consumable].name.to_owned(), demand.amount(*slots, place == 0))
             });
             Share {
@@ -256,7 +262,7 @@ impl<'a> Pass<'a> {
             shares: placement.shares.iter().enumerate().map(share).collect(),
             parallel: choice.environment.map(|pe| pe.name.clone()),
             exclusive: need.exclusive,
-            duration_s: choice.duration_s,
+            duration_s: need::duration_s(&new.request, queue),
             rerun: !new.request.interactive && new.rerun.unwrap_or(queue.rerun || checkpoint.is_some()),
             movable: checkpoint.is_some_and(|ckpt| ckpt.movable),
         }
@@ -285,7 +291,7 @@ impl<'a> Pass<'a> {
             reservation.note_start(&holding);
         }
         self.holdings.push(holding);
-        self.quota.add(job.new.uid, &allocation);
+        self.quota.add(self.cluster.world, &job.new, &allocation);
         let task = job.new.tasks().task(index);
         let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
         let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());

@@ -1,17 +1,18 @@
 //! What a job needs, and which queue instances could give it when they are idle.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::rc::Rc;
 
 use files::pattern;
 
+use super::World;
 use super::cluster::{Cluster, Site};
 use crate::admission::{self, any_selects, is_listed, selects_host};
 use crate::allocation::MEMORY;
 use crate::config::machines::DEFAULT_MEMORY;
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
-use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value};
+use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value, builtin};
 use crate::config::settings::Settings;
 use crate::{NewJob, Request};
 
@@ -52,7 +53,7 @@ pub(super) struct Demand {
     pub per_host: u64,
     pub per_job: u64,
     /// It comes from the resource's `default`, so a host without the resource will do.
-    is_default: bool,
+    pub is_default: bool,
 }
 
 impl Demand {
@@ -104,6 +105,7 @@ pub(super) struct Choice<'a> {
     pub queue: usize,
     pub environment: Option<&'a ParallelEnvironment>,
     pub rule: AllocationRule,
+    /// The longest time that the job can run on any of the candidates.
     pub duration_s: Option<u64>,
     pub candidates: Rc<[Candidate]>,
 }
@@ -137,29 +139,66 @@ impl<'a> Need<'a> {
     ) -> Need<'a> {
         let (request, settings) = (&*new.request, cluster.world.settings);
         let mut choices = Vec::new();
-        for (queue, config) in settings.queues.iter().enumerate() {
-            let environments = match environments(cluster, new, config) {
-                Ok(environments) => environments,
-                Err(obstacle) => {
-                    excluded(queue, None, obstacle);
-                    continue;
-                }
-            };
+        let closed_to = |site: &usize| {
+            let access = cluster.sites[*site].config?.access();
+            Some((*site, admission::closed_to(settings, access, request, cluster.world.member(new))?))
+        };
+        let closed_sites: BTreeMap<usize, &'static str> =
+            cluster.restricted.iter().filter_map(closed_to).collect();
+        for (queue, variants) in cluster.variants.iter().enumerate() {
+            let verdicts: Vec<_> =
+                variants.iter().map(|variant| environments(cluster, new, &variant.config)).collect();
+            if let [Err(obstacle)] | [Err(obstacle @ Obstacle::NotRequested), ..] = &verdicts[..] {
+                excluded(queue, None, *obstacle);
+                continue;
+            }
             let judge = |instance: &usize| {
                 candidate(cluster, request, *instance)
                     .map_err(|why| excluded(queue, Some(*instance), why))
                     .ok()
             };
-            let candidates = known
+            let candidates: &Rc<[Candidate]> = known
                 .entry((request, queue))
                 .or_insert_with(|| cluster.by_queue[queue].iter().filter_map(judge).collect());
-            choices.extend(environments.into_iter().map(|environment| Choice {
-                queue,
-                environment,
-                rule: rule(request, environment),
-                duration_s: duration_s(request, config),
-                candidates: candidates.clone(),
-            }));
+            // In most queues, what holds for one host holds for all.
+            let is_uniform = variants.len() == 1 && closed_sites.is_empty();
+            let verdict = |candidate: &Candidate| {
+                let instance = &cluster.instances[candidate.instance];
+                let closed = closed_sites.get(&instance.site).map(|cause| Err(Obstacle::Plain(cause)));
+                closed.unwrap_or_else(|| verdicts[instance.variant].as_ref().map_err(|obstacle| *obstacle))
+            };
+            if !is_uniform {
+                for candidate in candidates.iter() {
+                    verdict(candidate)
+                        .err()
+                        .into_iter()
+                        .for_each(|why| excluded(queue, Some(candidate.instance), why));
+                }
+            }
+            let mut offered: Vec<_> = verdicts.iter().flatten().flatten().copied().collect();
+            offered.sort_by_key(|environment| environment.map(|pe| &pe.name));
+            offered.dedup();
+            for environment in offered {
+                let (candidates, duration_s) = if is_uniform {
+                    (candidates.clone(), duration_s(request, &variants[0].config))
+                } else {
+                    let offers = |candidate: &Candidate| {
+                        verdict(candidate).is_ok_and(|all| all.contains(&environment))
+                    };
+                    let own: Rc<[Candidate]> = candidates.iter().copied().filter(offers).collect();
+                    let durations =
+                        own.iter().map(|candidate| duration_s(request, cluster.queue_of(candidate.instance)));
+                    let longest = durations.max_by_key(|seconds| seconds.unwrap_or(u64::MAX)).flatten();
+                    (own, longest)
+                };
+                choices.push(Choice {
+                    queue,
+                    environment,
+                    rule: rule(request, environment),
+                    duration_s,
+                    candidates,
+                });
+            }
         }
         let (min, max) = request.slots();
         Need {
@@ -173,10 +212,13 @@ impl<'a> Need<'a> {
         }
     }
 
-    /// The demands that count on a host.
-    pub fn demands_on(&self, cluster: &Cluster<'_>, site: &Site<'_>) -> impl Iterator<Item = &Demand> {
-        let has = |consumable: usize| {
-            site.capacities[consumable].or(cluster.consumables[consumable].total).is_some()
+    /// The demands that count in an instance.
+    pub fn demands_on(&self, cluster: &Cluster<'_>, instance: usize) -> impl Iterator<Item = &Demand> {
+        let has = move |consumable: usize| {
+            let own = cluster.instances[instance].capacities.get(consumable).copied().flatten();
+            own.or(cluster.site_of(instance).capacities[consumable])
+                .or(cluster.consumables[consumable].total)
+                .is_some()
         };
         self.demands.iter().filter(move |demand| !demand.is_default || has(demand.consumable))
     }
@@ -212,7 +254,7 @@ fn rule(request: &Request, environment: Option<&ParallelEnvironment>) -> Allocat
 }
 
 /// The longest time that the job can run in a queue.
-fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
+pub(super) fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
     let limit = |name: &str| {
         let both = request.amount(name).into_iter().chain(queue.limits.get(name).and_then(Value::amount));
         both.filter(|seconds| *seconds > 0).min()
@@ -224,17 +266,20 @@ fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
 fn environments<'a>(
     cluster: &Cluster<'a>,
     new: &'a NewJob,
-    queue: &'a QueueConfig,
+    queue: &QueueConfig,
 ) -> Result<Vec<Option<&'a ParallelEnvironment>>, Obstacle<'a>> {
     let (request, settings, member) = (&*new.request, cluster.world.settings, cluster.world.member(new));
     if !admission::is_named(settings, request, queue) {
         return Err(Obstacle::NotRequested);
     }
-    if let Some(cause) = admission::closed_to(settings, queue, request, member) {
+    if let Some(cause) = admission::closed_to(settings, queue.access(), request, member) {
         return Err(Obstacle::Plain(cause));
     }
     if request.interactive && !queue.interactive {
         return Err(Obstacle::Plain("it takes no interactive jobs"));
+    }
+    if !queue.batch && !request.interactive && request.parallel.is_none() && request.checkpoint.is_none() {
+        return Err(Obstacle::Plain("it takes no serial batch jobs"));
     }
     let is_offered =
         |name: &str| is_listed(&queue.ckpt_list, name) && settings.checkpoints.contains_key(name);
@@ -258,7 +303,7 @@ fn environments<'a>(
         }
     };
     if let Some((name, _)) = queue.limits.iter().find(is_exceeded) {
-        return Err(Obstacle::Limit(name));
+        return Err(Obstacle::Limit(builtin(name).map_or("", |limit| limit.name)));
     }
     if request.parallel.is_none() {
         return Ok(vec![None]);
@@ -273,7 +318,7 @@ fn environments<'a>(
 }
 
 /// Whether the value that a host or queue has meets a request.
-fn covers(offered: &Value, asked: &Value) -> bool {
+pub(super) fn covers(offered: &Value, asked: &Value) -> bool {
     match (offered, asked) {
         (Value::Amount(offered), Value::Amount(asked)) => asked <= offered,
         (Value::Text(offered), Value::Text(asked)) => pattern::meets(asked, offered),
@@ -299,11 +344,16 @@ fn offers(settings: &Settings, queue: &QueueConfig, site: &Site<'_>, name: &str,
                 let on_host = site.config.and_then(|config| config.resources.get(name));
                 let offered = queue.resources.get(name).or(on_host).or(resource.total.as_ref());
                 offered.map_or(matches!(asked, Value::Flag(false) | Value::Amount(0)), |offered| {
-                    covers(offered, asked)
+                    match (offered, asked) {
+                        (Value::Amount(offered), Value::Amount(asked)) => {
+                            resource.relop.holds(*asked, *offered)
+                        }
+                        _ => covers(offered, asked),
+                    }
                 })
             }
             // A resource that was removed from the settings is offered nowhere.
-            None => crate::config::resources::builtin(name).is_some(),
+            None => builtin(name).is_some(),
         },
     }
 }
@@ -330,13 +380,53 @@ fn candidate<'a>(
     if request.interactive && site.config.is_some_and(|config| config.workstation) {
         return Err(Obstacle::Plain("workstations take no interactive jobs"));
     }
-    let mut own =
+    let own =
         queue.resources.keys().chain(site.config.into_iter().flat_map(|config| config.resources.keys()));
-    let is_forced = |name: &&String| settings.resources.get(*name).is_some_and(|resource| resource.forced);
-    if let Some(name) = own.find(|name| is_forced(name) && !request.hard.contains_key(*name)) {
+    let mut forced = own.filter_map(|name| settings.resources.get(name)).filter(|resource| resource.forced);
+    if let Some(name) =
+        forced.find(|resource| !request.hard.contains_key(&resource.name)).map(|resource| &resource.name)
+    {
         return Err(Obstacle::Forced(name));
     }
     let misses =
         request.soft.iter().filter(is_unmet).count() as u32 + u32::from(!is_among(&request.soft_queues));
     Ok(Candidate { instance, misses, may_lead: is_among(&request.master_queues) })
+}
+
+/// The queue instances that could meet these requests when idle, each as its queue and its host.
+pub fn instances_offering(
+    world: World<'_>,
+    requests: &BTreeMap<String, Value>,
+) -> BTreeSet<(String, String)> {
+    let cluster = Cluster::new(world);
+    let offers_all = |index: &usize| {
+        let (instance, queue) = (&cluster.instances[*index], cluster.queue_of(*index));
+        requests.iter().all(|(name, asked)| {
+            let is_memory = RESERVE_MEMORY.contains(&name.as_str());
+            let is_its_limit = |limit: &str| limit == name || is_memory && LIMIT_MEMORY.contains(&limit);
+            let limits = queue
+                .limits
+                .iter()
+                .filter(|(limit, _)| is_its_limit(limit))
+                .filter_map(|(_, most)| most.amount());
+            let memory = instance.capacities.first().copied().flatten().filter(|_| is_memory);
+            let bounds = limits
+                .filter(|most| *most > 0)
+                .chain(memory)
+                .chain((name == "slots").then_some(instance.slots.into()));
+            bounds.min().is_none_or(|most| covers(&Value::Amount(most), asked))
+                && offers(world.settings, queue, cluster.site_of(*index), name, asked)
+        })
+    };
+    let name = |index: usize| (cluster.queue_of(index).name.clone(), cluster.site_of(index).name.to_owned());
+    (0..cluster.instances.len()).filter(offers_all).map(name).collect()
+}
+
+/// The hosts that could meet these requests when idle, whatever their queues have.
+pub fn hosts_offering(world: World<'_>, requests: &BTreeMap<String, Value>) -> BTreeSet<String> {
+    let (cluster, plain) = (Cluster::new(world), QueueConfig::default());
+    let offers_all = |site: &&Site<'_>| {
+        requests.iter().all(|(name, asked)| offers(world.settings, &plain, site, name, asked))
+    };
+    cluster.sites.iter().filter(offers_all).map(|site| site.name.to_owned()).collect()
 }

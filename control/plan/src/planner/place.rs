@@ -4,10 +4,12 @@ use std::cmp::Reverse;
 
 use super::cluster::Cluster;
 use super::load::{Load, end_ms};
-use super::need::{Candidate, Choice, Need, Obstacle};
+use super::need::{Candidate, Choice, Need, Obstacle, duration_s};
 use super::quota::Quota;
+use super::quota_sets::Budget;
 use super::reserve::Reservation;
 use crate::NewJob;
+use crate::config::maintenance::Window;
 use crate::config::queues::AllocationRule;
 
 /// What a job has to fit into.
@@ -31,6 +33,7 @@ pub(super) struct Placement {
 #[derive(Debug, Clone, Copy)]
 struct Offer {
     candidate: Candidate,
+    seq_no: u32,
     slots: u32,
     /// The slots of its host that nothing uses, not even a job that would be suspended.
     idle: i64,
@@ -54,15 +57,34 @@ pub(super) fn room<'a>(
     if need.exclusive && !load.is_host_empty(&cluster.instances[instance]) {
         return Err(Obstacle::Plain("other jobs run on the host"));
     }
-    for demand in need.demands_on(cluster, &cluster.sites[site]) {
-        let on_host = load.left_on_host(cluster, site, demand.consumable);
-        let left =
-            on_host.into_iter().chain(load.left_in_cluster(cluster, demand.consumable)).min().unwrap_or(0);
+    for demand in need.demands_on(cluster, instance) {
+        let amounts = [
+            load.left_on_host(cluster, site, demand.consumable),
+            load.left_in_queue(cluster, instance, demand.consumable),
+            load.left_in_cluster(cluster, demand.consumable),
+        ];
+        let left = amounts.into_iter().flatten().min().unwrap_or(0);
         let name = cluster.consumables[demand.consumable].name;
         slots = enough(slots.min(demand.slots_within(left)), Obstacle::Short(name))?;
     }
     let within = need.available_memory.slots_within(load.available_memory(site));
     enough(slots.min(within), Obstacle::Plain("its mem_free is below the request"))
+}
+
+/// The maintenance window that keeps a job from starting in an instance now.
+pub(super) fn window_in_the_way<'a>(
+    cluster: &Cluster<'a>,
+    new: &NewJob,
+    choice: &Choice<'_>,
+    instance: usize,
+) -> Option<&'a Window> {
+    cluster.site_of(instance).windows.first()?;
+    // A job on several hosts has the time limit of its first one, which may be any of them.
+    let duration_s = match choice.rule {
+        AllocationRule::OneHost => duration_s(&new.request, cluster.queue_of(instance)),
+        _ => choice.duration_s,
+    };
+    cluster.window_within(instance, cluster.world.now_ms, duration_s)
 }
 
 /// The fewest slots that are of use on one host.
@@ -81,8 +103,11 @@ pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>)
         let shares = place_in(cluster, need, choice, bounds)?;
         let (first, total) = (shares.first()?, shares.iter().map(|offer| offer.slots).sum::<u32>());
         let yields = !cluster.instances[first.candidate.instance].above.is_empty();
-        let seq_no = cluster.world.settings.queues[choice.queue].seq_no;
-        Some(((first.candidate.misses, seq_no, yields, Reverse(total), Reverse(first.idle)), index, shares))
+        Some((
+            (first.candidate.misses, first.seq_no, yields, Reverse(total), Reverse(first.idle)),
+            index,
+            shares,
+        ))
     });
     let (_, choice, shares) = placed.min_by_key(|(rank, ..)| *rank)?;
     Some(Placement {
@@ -122,22 +147,39 @@ fn place_in(
             Some(slots.min(room(cluster, need, load, candidate.instance, least).ok()?))
         };
         let (now, here) = (room(max, bounds.load)?, cluster.instances[candidate.instance].site);
+        if window_in_the_way(cluster, bounds.new, choice, candidate.instance).is_some() {
+            return None;
+        }
         let own = reserved[reserved.partition_point(|(site, _)| *site < here)..]
             .iter()
             .take_while(|(site, _)| *site == here);
         let slots = own.map(|(_, load)| *load).try_fold(now, room)?;
         let site = cluster.site_of(candidate.instance);
         let busy: i64 = site.instances.iter().map(|instance| i64::from(bounds.load.used(*instance))).sum();
-        Some(Offer { candidate: *candidate, slots, idle: i64::from(site.slots) - busy })
+        Some(Offer {
+            candidate: *candidate,
+            seq_no: cluster.queue_of(candidate.instance).seq_no,
+            slots,
+            idle: i64::from(site.slots) - busy,
+        })
     });
-    let preference = |offer: &Offer| (offer.candidate.misses, Reverse(offer.slots), Reverse(offer.idle));
+    let preference =
+        |offer: &Offer| (offer.candidate.misses, offer.seq_no, Reverse(offer.slots), Reverse(offer.idle));
+    let mut budget = Budget::new(cluster, &bounds.quota.counters, bounds.new, need, choice);
+    let mut within_quotas = |offer: Offer| {
+        let slots = offer.slots.min(budget.more(offer.candidate.instance, 0, true));
+        (slots >= least).then_some(Offer { slots, ..offer })
+    };
     if choice.rule == AllocationRule::OneHost {
-        return offers
-            .filter(|offer| offer.candidate.may_lead)
-            .min_by_key(preference)
-            .map(|offer| vec![offer]);
+        // Matching the rules takes time, and can only make an offer worse.
+        let best =
+            offers.filter(|offer| offer.candidate.may_lead).fold(None, |best: Option<Offer>, offer| {
+                let is_better = |offer: &Offer| best.is_none_or(|best| preference(offer) < preference(&best));
+                Some(offer).filter(is_better).and_then(&mut within_quotas).filter(is_better).or(best)
+            });
+        return best.map(|offer| vec![offer]);
     }
-    let mut offers: Vec<Offer> = offers.collect();
+    let mut offers: Vec<Offer> = offers.filter_map(within_quotas).collect();
     offers.sort_by_key(preference);
     let leader = offers.iter().position(|offer| offer.candidate.may_lead)?;
     offers[..=leader].rotate_right(1);
@@ -145,18 +187,29 @@ fn place_in(
     let hosts =
         need.demands.iter().filter_map(|demand| left(demand.consumable)?.checked_div(demand.per_host)).min();
     offers.truncate(hosts.and_then(|hosts| usize::try_from(hosts).ok()).unwrap_or(usize::MAX));
-    let shares = spread(choice.rule, offers, least, max);
+    let shares = spread(choice.rule, offers, least, max, &mut budget);
     (shares.iter().map(|offer| offer.slots).sum::<u32>() >= need.min).then_some(shares)
 }
 
 /// Takes up to `max` slots from the offers, in portions of `unit`.
-fn spread(rule: AllocationRule, mut offers: Vec<Offer>, unit: u32, max: u32) -> Vec<Offer> {
+fn spread(
+    rule: AllocationRule,
+    mut offers: Vec<Offer>,
+    unit: u32,
+    max: u32,
+    budget: &mut Budget<'_>,
+) -> Vec<Offer> {
     let per_visit = if rule == AllocationRule::FillUp { u32::MAX } else { 1 };
     let (mut wanted, mut taken) = (max / unit, vec![0; offers.len()]);
     loop {
         let before = wanted;
-        for (offer, taken) in offers.iter().zip(&mut taken) {
-            let portions = (offer.slots / unit - *taken).min(per_visit).min(wanted);
+        for (place, (offer, taken)) in offers.iter().zip(&mut taken).enumerate() {
+            let (instance, mut portions) =
+                (offer.candidate.instance, (offer.slots / unit - *taken).min(per_visit).min(wanted));
+            if portions > 0 {
+                portions = portions.min(budget.more(instance, *taken * unit, place == 0) / unit);
+                budget.take(instance, *taken * unit, (*taken + portions) * unit, place == 0);
+            }
             (*taken, wanted) = (*taken + portions, wanted - portions);
         }
         if rule != AllocationRule::RoundRobin || wanted == before {

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use super::World;
 use super::need::Choice;
+use super::quota_sets::Counters;
 use crate::config::settings::Settings;
 use crate::{Allocation, NewJob};
 
@@ -19,15 +21,23 @@ pub(super) struct Quota<'a> {
     settings: &'a Settings,
     users: BTreeMap<u32, OfUser>,
     environments: BTreeMap<String, u32>,
+    /// Those of the resource quota sets.
+    pub counters: Counters,
 }
 
 impl<'a> Quota<'a> {
     pub fn new(settings: &'a Settings) -> Quota<'a> {
-        Quota { settings, users: BTreeMap::new(), environments: BTreeMap::new() }
+        Quota {
+            settings,
+            users: BTreeMap::new(),
+            environments: BTreeMap::new(),
+            counters: Counters::default(),
+        }
     }
 
-    pub fn add(&mut self, uid: u32, allocation: &Allocation) {
-        let (user, slots) = (self.users.entry(uid).or_default(), allocation.slots());
+    pub fn add(&mut self, world: World<'_>, new: &NewJob, allocation: &Allocation) {
+        self.counters.add(world, new, allocation);
+        let (user, slots) = (self.users.entry(new.uid).or_default(), allocation.slots());
         user.runs += 1;
         user.slots += slots;
         if let Some(queue) = self.settings.queue_index(allocation.queue()) {

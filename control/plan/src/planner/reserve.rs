@@ -81,8 +81,16 @@ impl Pass<'_> {
             if place(&load).is_some() { high = middle } else { low = middle + 1 }
         }
         let_end(&mut load, low);
-        let allocation = self.allocation(&job.new, need, &place(&load)?);
+        let placement = place(&load)?;
+        let allocation = self.allocation(&job.new, need, &placement);
         let start_ms = ending[..low].last().map_or(self.cluster.world.now_ms, |last| last.end_ms);
+        // Slots would stay idle for a job that could not start then.
+        let mut instances = placement.shares.iter().map(|(instance, _)| *instance);
+        if instances
+            .any(|instance| self.cluster.window_within(instance, start_ms, allocation.duration_s).is_some())
+        {
+            return None;
+        }
         let holding = Holding::new(self.cluster, &allocation, start_ms);
         load.add(&holding);
         Some(Reservation { job: job.new.id, start_ms, load, holding })

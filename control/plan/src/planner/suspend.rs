@@ -84,9 +84,15 @@ fn yielding(cluster: &Cluster<'_>, site: usize, mut parts: Vec<Part<'_>>) -> Vec
         let has_yielded = part.run.evicting || part.run.suspension.is_some();
         Reverse((is_over_threshold(part), above(part).len(), has_yielded, part.key))
     });
-    let mut yielding = Vec::new();
+    let (mut yielding, mut unsuspended) = (Vec::new(), busy.clone());
     for part in parts.iter().filter(|part| above(part).iter().any(|(upper, _)| busy.contains_key(upper))) {
-        if is_over_threshold(part) || is_exclusive || running > cluster.sites[site].slots {
+        let is_crowded = above(part).iter().any(|(upper, _)| {
+            let tree = cluster.instances[*upper].below.iter().chain([upper]);
+            let slots: u32 = tree.filter_map(|member| unsuspended.get(member)).sum();
+            cluster.queue_of(*upper).subordinate_slots.is_some_and(|most| slots > most)
+        });
+        if is_over_threshold(part) || is_exclusive || is_crowded || running > cluster.sites[site].slots {
+            unsuspended.entry(part.instance).and_modify(|slots| *slots -= part.slots);
             running -= part.slots;
             yielding.push(part.key);
         }
