@@ -29,8 +29,8 @@ static VERSION: LazyLock<String> =
     version = VERSION.as_str(),
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
-         qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qrsh, qlogin. Each has its own \
-         --help.",
+         qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin. \
+         Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true
 )]

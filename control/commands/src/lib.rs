@@ -17,6 +17,7 @@
 mod find;
 mod job_command;
 mod options;
+mod places;
 mod qacct;
 mod qalter;
 mod qconf;
@@ -24,11 +25,14 @@ mod qdel;
 mod qhold;
 mod qhost;
 mod qmod;
+mod qquota;
 mod qresub;
 mod qrsh;
+mod qselect;
 mod qstat;
 mod qsub;
 mod request;
+mod resources;
 mod select;
 mod submit;
 mod view;
@@ -45,7 +49,7 @@ use files::{Error, Result};
 pub type Main = fn(Vec<OsString>) -> ExitCode;
 
 /// The commands by their names.
-pub const COMMANDS: [(&str, Main); 13] = [
+pub const COMMANDS: [(&str, Main); 15] = [
     ("qsub", qsub::main),
     ("qstat", qstat::main),
     ("qdel", qdel::main),
@@ -57,6 +61,8 @@ pub const COMMANDS: [(&str, Main); 13] = [
     ("qresub", qresub::main),
     ("qhost", qhost::main),
     ("qconf", qconf::main),
+    ("qquota", qquota::main),
+    ("qselect", qselect::main),
     ("qrsh", qrsh::qrsh),
     ("qlogin", qrsh::qlogin),
 ];

@@ -10,12 +10,13 @@ use files::clock::now_ms;
 use files::layout::Layout;
 use files::{names, pattern};
 use plan::accounting::{FIELDS, FROM_ZERO, split_category};
+use plan::config::settings::InForce;
 use plan::ids::plain_number;
 use plan::{JobId, TaskRange};
 use queue::paths::QueuePaths;
 use queue::{ledger, local_time, recover};
 
-use crate::{Failure, Output, find, run, unknown_option, value_of};
+use crate::{Failure, Output, find, run, unknown_option, value_of, view};
 
 const HELP: &str = "\
 usage: qacct [options]
@@ -31,7 +32,7 @@ Shows what finished jobs used. Without -j: totals.
   -b TIME, -e TIME    only jobs begun from or up to [[CC]YY]MMDDhhmm[.SS]
   -E              -b, -e and -d mean the jobs' ends
   -d DAYS         only jobs begun in the last DAYS days
-  -f FILE         read FILE instead of the cluster's accounting file
+  -f FILE         read FILE instead of the cluster's accounting file; - is the standard input
   --help          this text
 ";
 
@@ -123,7 +124,10 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-b" => asked.since_s = time(value_of(&arg, &mut args)?)?,
             "-e" => asked.until_s = time(value_of(&arg, &mut args)?)?,
             "-E" => asked.by_end = true,
-            "-f" => asked.file = Some(value_of(&arg, &mut args)?.into()),
+            "-f" => {
+                let name = value_of(&arg, &mut args)?;
+                asked.file = Some(if name == "-" { "/dev/stdin".into() } else { name.into() });
+            }
             other => return Err(unknown_option("qacct", other)),
         }
     }
@@ -226,7 +230,12 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                 .and_then(|layout| totals(out, &layout.accounting(), &unwritten(&layout)?, &asked)),
         };
     };
-    let mut take = |line: Line| if asked.wants(&line) { show(out, &line).map(|()| true) } else { Ok(false) };
+    // A file that is named can be read without a cluster.
+    let settings = find::layout().ok().and_then(|layout| InForce::load(&layout).ok());
+    let as_grid_engine = settings.is_some_and(|in_force| view::has_grid_engine_output(&in_force.settings));
+    let mut take = |line: Line| {
+        if asked.wants(&line) { show(out, &line, as_grid_engine).map(|()| true) } else { Ok(false) }
+    };
     let mut found = false;
     match (&asked.file, job) {
         (Some(path), _) => {
@@ -240,13 +249,13 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
             each(&layout.accounting(), &unwritten(&layout)?, |line| take(line).map(drop))?;
         }
     }
-    match job {
-        Some(job) if !found && plain_number(job).is_some() => {
-            Err(Failure::new(format!("error: job id {job} not found")))
-        }
-        Some(job) if !found => Err(Failure::new(format!("error: job name {job} not found"))),
-        _ => Ok(()),
+    let Some(job) = job.as_ref().filter(|_| !found) else { return Ok(()) };
+    let text =
+        format!("error: job {} {job} not found", if plain_number(job).is_some() { "id" } else { "name" });
+    if as_grid_engine {
+        writeln!(std::io::stderr(), "{text}")?;
     }
+    Err(if as_grid_engine { Failure::silent(1) } else { Failure::new(text) })
 }
 
 fn failed_text(code: &str) -> &'static str {
@@ -276,12 +285,26 @@ fn kib(value: f64) -> String {
     }
 }
 
-fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
+/// The C library's description of the signal that an exit status stands for.
+fn signal_text(status: &str) -> Option<&'static str> {
+    const TEXTS: &str = "Hangup,Interrupt,Quit,Illegal instruction,Trace/breakpoint trap,Aborted,Bus error,\
+        Floating point exception,Killed,User defined signal 1,Segmentation fault,User defined signal 2,Broken pipe,\
+        Alarm clock,Terminated,Stack fault,Child exited,Continued,Stopped (signal),Stopped,Stopped (tty input),\
+        Stopped (tty output),Urgent I/O condition,CPU time limit exceeded,File size limit exceeded";
+    TEXTS.split(',').nth(status.parse::<usize>().ok()?.checked_sub(129)?)
+}
+
+fn show(out: &mut impl Write, line: &Line, as_grid_engine: bool) -> Result<(), Failure> {
     writeln!(out, "{}", "=".repeat(62))?;
     let plain = |n: usize| line.field(n).to_owned();
     let seconds = |n: usize| format!("{:.3}s", line.number(n));
     let task = line.task().map_or("undefined".to_owned(), |task| task.to_string());
-    let failed = format!("{:<4}{}", line.field(12), failed_text(line.field(12)));
+    let failed = match line.field(12) {
+        "30" if as_grid_engine => "30  : application error returned".to_owned(),
+        code => format!("{code:<width$}{}", failed_text(code), width = if as_grid_engine { 3 } else { 4 }),
+    };
+    let signal = signal_text(line.field(13)).filter(|_| as_grid_engine);
+    let exit_status = signal.map_or(plain(13), |signal| format!("{:<20} ({signal})", line.field(13)));
     let (category, limit) = split_category(line.field(40));
     let fields: [(&str, String); 44] = [
         ("qname", plain(1)),
@@ -301,7 +324,7 @@ fn show(out: &mut impl Write, line: &Line) -> Result<(), Failure> {
         ("granted_pe", plain(34)),
         ("slots", plain(35)),
         ("failed", failed.trim_end().to_owned()),
-        ("exit_status", plain(13)),
+        ("exit_status", exit_status),
         ("ru_wallclock", format!("{}s", line.field(14))),
         ("ru_utime", seconds(15)),
         ("ru_stime", seconds(16)),

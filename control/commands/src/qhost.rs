@@ -11,7 +11,8 @@ use queue::local_time;
 use queue::message::HostStatus;
 use queue::rows::{Row, running_rows};
 
-use crate::qstat::{queue_type, resources_left};
+use crate::places::parse_requests;
+use crate::resources::{self, Resource};
 use crate::xml::Xml;
 use crate::{Failure, Output, find, run, unknown_option, value_of, view};
 
@@ -21,10 +22,12 @@ usage: qhost [options]
 Shows the hosts with their processors, load and memory. A host without a running agent shows - for its load.
 
   -h HOST,...     only these hosts: names, patterns or @GROUP
+  -l NAME=VALUE   only those that could meet these requests when idle
   -q              with their queues
   -j              with their jobs
   -u USER,...     with the jobs of these users
-  -F [NAME,...]   with what is left of their consumables
+  -F [NAME,...]   with their resources and what is left of the consumables
+  -ncb            without the columns of sockets, cores and threads
   -xml            as XML
   --help          this text
 ";
@@ -56,6 +59,23 @@ struct Args {
     users: Vec<String>,
     resources: Option<Vec<String>>,
     xml: bool,
+    /// The entries of `-l`.
+    requests: Vec<String>,
+    hides_topology: bool,
+    has_grid_engine_output: bool,
+}
+
+impl Args {
+    /// The columns that are shown, each with its value.
+    fn columns<'a>(
+        &self,
+        values: &'a [String; 10],
+    ) -> impl Iterator<Item = ((&'static str, &'static str, usize), &'a String)> {
+        COLUMNS
+            .into_iter()
+            .zip(values)
+            .filter(|((_, name, _), _)| !(self.hides_topology && name.starts_with("m_")))
+    }
 }
 
 fn parse(args: Vec<String>) -> Result<Args, Failure> {
@@ -63,6 +83,8 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "-h" => asked.hosts.extend(list(&value_of(&arg, &mut args)?)),
+            "-l" => asked.requests.extend(list(&value_of(&arg, &mut args)?)),
+            "-ncb" => asked.hides_topology = true,
             "-q" => asked.queues = true,
             "-j" => asked.users.extend(asked.users.is_empty().then(|| "*".to_owned())),
             "-u" => asked.users = list(&value_of(&arg, &mut args)?),
@@ -79,7 +101,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
 struct Entry<'a> {
     name: &'a str,
     values: [String; 10],
-    resources: Vec<(String, String, String)>,
+    resources: Vec<Resource>,
     queues: Vec<&'a InstanceView>,
     jobs: Vec<&'a Row<'a>>,
 }
@@ -111,7 +133,8 @@ fn values(status: &HostStatus, is_up: bool) -> [String; 10] {
 }
 
 fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
-    let (asked, view) = (parse(args)?, view::load(find::layout()?)?);
+    let (mut asked, view) = (parse(args)?, view::load(find::layout()?)?);
+    asked.has_grid_engine_output = view::has_grid_engine_output(&view.settings);
     let statuses = view.statuses()?;
     let (hosts, rows) = (view.hosts_from(&statuses), running_rows(&view));
     let instances = planner::instances(view.world(&hosts, &Groups::new()));
@@ -120,19 +143,34 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     {
         return Err(Failure::new(format!("there is no host \"{unknown}\"")));
     }
-    let mut entries =
-        vec![Entry { name: "global", values: values(&HostStatus::default(), false), ..Entry::default() }];
-    for (name, status) in statuses
-        .iter()
-        .filter(|(name, _)| asked.hosts.is_empty() || asked.hosts.iter().any(|wanted| is_meant(wanted, name)))
-    {
+    let offering = planner::hosts_offering(
+        view.world(&hosts, &Groups::new()),
+        &parse_requests(&view.settings, &asked.requests)?,
+    );
+    let resources_of = |name: &str, status: &HostStatus, instance: Option<&InstanceView>| {
+        let listed = asked
+            .resources
+            .as_ref()
+            .map(|wanted| resources::of_host(&view.settings, name, status, instance, wanted));
+        listed.unwrap_or_default()
+    };
+    let mut entries = Vec::new();
+    if asked.requests.is_empty() {
+        let mut resources = resources_of("global", &HostStatus::default(), instances.first());
+        resources.retain(|(prefix, ..)| prefix.starts_with('g') && asked.has_grid_engine_output);
+        entries.push(Entry {
+            name: "global",
+            values: values(&HostStatus::default(), false),
+            resources,
+            ..Entry::default()
+        });
+    }
+    for (name, status) in statuses.iter().filter(|(name, _)| {
+        offering.contains(*name)
+            && (asked.hosts.is_empty() || asked.hosts.iter().any(|wanted| is_meant(wanted, name)))
+    }) {
         let own: Vec<&InstanceView> = instances.iter().filter(|instance| instance.host == *name).collect();
-        let mut resources = own
-            .first()
-            .zip(asked.resources.as_ref())
-            .map(|(first, wanted)| resources_left(&view, first, wanted))
-            .unwrap_or_default();
-        resources.retain(|(prefix, ..)| !prefix.starts_with('q'));
+        let resources = resources_of(name, status, own.first().copied());
         let is_here = |row: &&Row<'_>| row.place.split_once('@').is_some_and(|(_, host)| host == name);
         entries.push(Entry {
             name,
@@ -144,56 +182,61 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     }
     if asked.xml {
         return Ok(Xml::document(out, "qhost", |xml| {
-            entries.iter().try_for_each(|entry| entry.as_xml(xml))
+            entries.iter().try_for_each(|entry| entry.as_xml(xml, &asked))
         })?);
+    }
+    if entries.is_empty() {
+        return Ok(());
     }
     let head =
         Entry { name: "HOSTNAME", values: COLUMNS.map(|(title, ..)| title.to_owned()), ..Entry::default() };
-    head.as_text(out).and_then(|()| writeln!(out, "{}", "-".repeat(94)))?;
-    Ok(entries.iter().try_for_each(|entry| entry.as_text(out))?)
+    head.as_text(out, &asked)?;
+    writeln!(out, "{}", "-".repeat(if asked.hides_topology { 79 } else { 94 }))?;
+    Ok(entries.iter().try_for_each(|entry| entry.as_text(out, &asked))?)
 }
 
 impl Entry<'_> {
-    fn as_text(&self, out: &mut impl Write) -> io::Result<()> {
+    fn as_text(&self, out: &mut impl Write, asked: &Args) -> io::Result<()> {
         write!(out, "{:<23} {:<12}", self.name, self.values[0])?;
-        COLUMNS
-            .iter()
-            .zip(&self.values)
+        asked
+            .columns(&self.values)
             .skip(1)
             .try_for_each(|((_, _, width), value)| write!(out, " {value:>width$}"))?;
         writeln!(out)?;
-        self.resources
-            .iter()
-            .try_for_each(|(prefix, name, left)| writeln!(out, "   {prefix}:{name}={left}"))?;
+        let has_title =
+            asked.has_grid_engine_output && asked.resources.as_ref().is_some_and(|names| !names.is_empty());
+        for (number, (prefix, name, value)) in self.resources.iter().enumerate() {
+            let title = if has_title && number == 0 { "    Host Resource(s):   " } else { "" };
+            writeln!(out, "{title}   {prefix}:{name}={value}")?;
+        }
         for queue in &self.queues {
             let used = format!("0/{}/{}", queue.used, queue.slots);
-            writeln!(
-                out,
-                "   {:<20} {:<5} {used:<14} {}",
-                queue.queue,
-                queue_type(queue),
-                queue.state.letters()
-            )?;
+            writeln!(out, "   {:<20} {:<5} {used:<14} {}", queue.queue, queue.kinds, queue.state.letters())?;
         }
         if !self.jobs.is_empty() {
-            writeln!(
-                out,
-                "   job-ID  prior   name       user         state submit/start at     queue      slots ja-task-ID"
-            )?;
-            writeln!(out, "   {}", "-".repeat(93))?;
+            let title = if asked.has_grid_engine_output { "master" } else { "slots" };
+            let titles = format!(
+                "job-ID  prior   name       user         state submit/start at     queue      {title} ja-task-ID"
+            );
+            writeln!(out, "   {titles}\n   {}", "-".repeat(titles.len()))?;
         }
-        for Row { new, rank, state, at_ms, place, slots, tasks, .. } in &self.jobs {
+        for Row { new, rank, state, at_ms, place, slots, tasks, is_master, .. } in &self.jobs {
             write!(
                 out,
                 "   {:>7} {:7.5} {:<10.10} {:<12.12} {state:<5} ",
                 new.id.0, rank.priority, new.name, new.owner
             )?;
-            writeln!(out, "{} {place:<10.10} {slots:>5} {tasks}", local_time::short(*at_ms))?;
+            let share = match (asked.has_grid_engine_output, is_master) {
+                (true, true) => "MASTER".to_owned(),
+                (true, false) => "SLAVE ".to_owned(),
+                (false, _) => format!("{slots:>5}"),
+            };
+            writeln!(out, "{} {place:<10.10} {share} {tasks}", local_time::short(*at_ms))?;
         }
         Ok(())
     }
 
-    fn as_xml<W: Write>(&self, xml: &mut Xml<W>) -> io::Result<()> {
+    fn as_xml<W: Write>(&self, xml: &mut Xml<W>, asked: &Args) -> io::Result<()> {
         let named = |xml: &mut Xml<W>, element: &str, values: &[(&str, String)]| {
             values.iter().try_for_each(|(name, value)| xml.text_with(element, &[("name", name)], value))
         };
@@ -201,14 +244,17 @@ impl Entry<'_> {
             named(
                 xml,
                 "hostvalue",
-                &COLUMNS.iter().map(|(_, name, _)| *name).zip(self.values.clone()).collect::<Vec<_>>(),
+                &asked
+                    .columns(&self.values)
+                    .map(|((_, name, _), value)| (name, value.clone()))
+                    .collect::<Vec<_>>(),
             )?;
             for (prefix, name, left) in &self.resources {
                 xml.text_with("resourcevalue", &[("name", name), ("dominance", prefix)], left)?;
             }
             for queue in &self.queues {
                 let values = [
-                    ("qtype_string", queue_type(queue).to_owned()),
+                    ("qtype_string", queue.kinds.clone()),
                     ("slots_used", queue.used.to_string()),
                     ("slots", queue.slots.to_string()),
                     ("state_string", queue.state.letters()),

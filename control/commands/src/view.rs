@@ -23,6 +23,11 @@ pub(crate) fn settings(layout: &Layout) -> Result<Settings, Failure> {
     Ok(in_force.settings)
 }
 
+/// Whether the commands print Grid Engine's forms where release 0.2.0 had others.
+pub(crate) fn has_grid_engine_output(settings: &Settings) -> bool {
+    settings.queues.is_empty()
+}
+
 /// Whether the cluster takes a job of `owner`.
 pub(crate) fn admit(
     layout: &Layout,

@@ -3,10 +3,10 @@
 use std::io::Write;
 
 use plan::config::settings::Settings;
-use plan::{Job, JobId, NewJob, planner};
-use queue::local_time;
+use plan::{Job, JobId, NewJob, RunKey, planner};
 use queue::submission::Spec;
 use queue::view::View;
+use queue::{local_time, usage};
 
 use crate::Failure;
 use crate::select::{self, Target};
@@ -66,9 +66,9 @@ pub(super) fn gather(view: &View, targets: &[Target]) -> Result<(Vec<Facts>, Vec
     } else {
         Default::default()
     };
-    let (mut all, mut explained) = (Vec::new(), 0);
+    let (mut all, mut explained, mut usage) = (Vec::new(), 0, usage::Reader::default());
     for job in jobs {
-        let mut facts = of_job(view, job)?;
+        let mut facts = of_job(view, job, &mut usage)?;
         let mut reasons = Vec::from_iter(
             view.incoming.contains(&job.new.id).then(|| "submitted, not yet accepted by a master".to_owned()),
         );
@@ -126,7 +126,7 @@ pub(crate) fn describe_submission(
     Ok(facts.write(out)?)
 }
 
-fn of_job(view: &View, job: &Job) -> Result<Facts, Failure> {
+fn of_job(view: &View, job: &Job, usage: &mut usage::Reader) -> Result<Facts, Failure> {
     let (new, mut facts) = (&job.new, Facts::default());
     facts.add("job_number", "JB_job_number", new.id);
     facts.add("exec_file", "JB_exec_file", format!("job_scripts/{}", new.id));
@@ -139,13 +139,24 @@ fn of_job(view: &View, job: &Job) -> Result<Facts, Failure> {
     let successors = view.queue.jobs.values().filter(|other| other.new.waits.jobs.contains(&new.id));
     facts.list("jid_successor_list", "JB_jid_successor_list", successors.map(|other| other.new.id));
     for (task, run) in &job.runs {
-        let text = format!("run {} on {} since {}", run.run, run.host, local_time::short(run.since_ms));
+        let live = usage
+            .of_run(&view.layout, RunKey { job: new.id, task: *task, run: run.run }, run)?
+            .unwrap_or_default();
+        let text = match crate::view::has_grid_engine_output(&view.settings) {
+            true => live.to_string(),
+            false => {
+                format!("run {} on {} since {}, {live}", run.run, run.host, local_time::short(run.since_ms))
+            }
+        };
         facts.add(&format!("usage {task:>4}"), "JAT_usage", text);
         let shares = run.allocation.shares.iter();
         let shares = shares.map(|share| {
             format!("{}@{}={}", view.settings.queue_name(&share.queue), share.host, share.slots)
         });
         facts.list(&format!("exec_host_list {task:>4}"), "JAT_granted_destin_identifier_list", shares);
+    }
+    for (task, end) in &job.bad_ends {
+        facts.some(&format!("ended_by {task:>4}"), "JAT_ended_by", end.limit.as_ref());
     }
     job.errors
         .iter()

@@ -1,5 +1,7 @@
 //! Selects the rows that the options of `qstat` ask for.
 
+use std::collections::BTreeSet;
+
 use files::pattern;
 use plan::admission::{any_selects, is_listed, is_named};
 use plan::planner::Rank;
@@ -7,6 +9,8 @@ use plan::{NewJob, Share, Verdict};
 use queue::rows::{Kind, Row, of_jobs};
 use queue::view::View;
 
+use crate::Failure;
+use crate::places::Places;
 use crate::qstat::Args;
 
 /// The rows that the options ask for.
@@ -28,7 +32,7 @@ pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
         let rank = Rank { priority: f64::from(finished.new.priority + 1024) / 2048.0, ..Rank::default() };
         rows.push(Row { at_ms: finished.ended_ms, rank, ..row });
     }
-    rows.retain(|row| has_state(row, states) && is_in(view, row, &asked.queues));
+    rows.retain(|row| has_state(row, states) && is_in(view, row, &asked.places.queues));
     if asked.each_task {
         rows = rows.into_iter().flat_map(Row::each_task).collect();
     }
@@ -36,6 +40,28 @@ pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
         rows = rows.into_iter().flat_map(|row| row.each_host(view)).collect();
     }
     rows
+}
+
+/// Keeps the jobs that run in the instances that `-l`, `-U` and `-qs` select, or that wait and may use their queues.
+pub(super) fn keep_in_places(view: &View, places: &Places, rows: &mut Vec<Row<'_>>) -> Result<(), Failure> {
+    if !places.need_hosts() {
+        return Ok(());
+    }
+    let (settings, instances) = (&view.settings, places.in_any_state(view, &view.hosts()?)?);
+    let queues: BTreeSet<usize> =
+        instances.iter().filter_map(|instance| settings.queue_index(&instance.queue)).collect();
+    let in_state = instances.iter().filter(|instance| places.has_state(instance));
+    let in_state: BTreeSet<(&str, &str)> =
+        in_state.map(|instance| (&*instance.queue, &*instance.host)).collect();
+    rows.retain(|row| match row.run {
+        Some(run) => run
+            .allocation
+            .shares
+            .iter()
+            .any(|share| in_state.contains(&(settings.queue_name(&share.queue), &*share.host))),
+        None => queues.iter().any(|queue| is_named(settings, &row.new.request, &settings.queues[*queue])),
+    });
+    Ok(())
 }
 
 fn has_state(row: &Row<'_>, states: &str) -> bool {

@@ -12,9 +12,47 @@ use super::Args;
 use crate::Failure;
 use crate::xml::Xml;
 
-const HEAD: &str = "job-ID  prior   name       user         state submit/start at     ";
-const EXTENDED_HEAD: &str = "job-ID  prior   ntckts  name       user         project          department state cpu        mem     io      \
-                             tckts ovrts otckt ftckt stckt share ";
+const EXTENDED_HEAD: &str =
+    "project          department state cpu        mem     io      tckts ovrts otckt ftckt stckt share ";
+
+/// The titles of the columns before the queue.
+fn titles(asked: &Args) -> String {
+    let columns = [
+        (true, "job-ID  prior   "),
+        (asked.priorities || asked.urgency, "nurg    "),
+        (asked.priorities, "npprior "),
+        (asked.priorities || asked.extended, "ntckts  "),
+        (asked.urgency, "urg      rrcontr  wtcontr  dlcontr  "),
+        (asked.priorities, " ppri "),
+        (true, "name       user         "),
+        (asked.extended, EXTENDED_HEAD),
+        (!asked.extended, "state submit/start at     "),
+        (asked.urgency, " deadline           "),
+    ];
+    columns.into_iter().filter_map(|(is_shown, titles)| is_shown.then_some(titles)).collect()
+}
+
+/// The normalised urgency. Grid Engine shows this while all jobs have the same.
+const URGENCY: f64 = 0.5;
+
+/// The job's `-p` as a number from 0 to 1.
+fn normalized_priority(row: &Row<'_>) -> f64 {
+    f64::from(row.new.priority + 1024) / 2048.0
+}
+
+/// Writes the columns between the priority and the name.
+fn parts_of_priority(out: &mut impl Write, asked: &Args, row: &Row<'_>) -> io::Result<()> {
+    let parts = [
+        (asked.priorities || asked.urgency, URGENCY),
+        (asked.priorities, normalized_priority(row)),
+        (asked.priorities || asked.extended, row.rank.normalized),
+    ];
+    parts.iter().filter(|(is_shown, _)| *is_shown).try_for_each(|(_, part)| write!(out, "{part:7.5} "))?;
+    if asked.urgency {
+        write!(out, "{}", "       0 ".repeat(4))?;
+    }
+    if asked.priorities { write!(out, "{:5} ", row.new.priority) } else { Ok(()) }
+}
 
 pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<'_>]) -> Result<(), Failure> {
     if asked.xml {
@@ -30,7 +68,7 @@ pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<
     if rows.is_empty() {
         return Ok(());
     }
-    let start = if asked.extended { EXTENDED_HEAD } else { HEAD };
+    let start = titles(asked);
     let head =
         format!("{start}{:<30} {} ja-task-ID ", "queue", if asked.each_host { "master" } else { "slots" });
     writeln!(out, "{head}\n{}", "-".repeat(head.len() - 1))?;
@@ -41,13 +79,14 @@ pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<
 pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
     let (new, rank) = (row.new, row.rank);
     write!(out, "{:>7} {:7.5} ", new.id.0, rank.priority)?;
+    parts_of_priority(out, asked, row)?;
     if asked.extended {
         let (project, tickets) =
             (new.request.project.as_deref().unwrap_or("NA"), rank.functional + rank.fair_share);
         write!(
             out,
-            "{:7.5} {:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
-            rank.normalized, new.name, new.owner, row.state
+            "{:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
+            new.name, new.owner, row.state
         )?;
         write!(out, "{:<10} {:<7} {:<7} {tickets:5.0} {:5} {:5} ", "NA", "NA", "NA", 0, 0)?;
         write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
@@ -60,6 +99,9 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             row.state,
             local_time::short(row.at_ms)
         )?;
+    }
+    if asked.urgency {
+        write!(out, "{:20}", "")?;
     }
     if !asked.full {
         write!(out, "{:<30} ", row.place)?;
@@ -135,6 +177,21 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
     let (new, rank) = (row.new, row.rank);
     xml.text("JB_job_number", new.id)?;
     xml.text("JAT_prio", format_args!("{:.5}", rank.priority))?;
+    if asked.priorities || asked.extended {
+        xml.text("JAT_ntix", format_args!("{:.5}", rank.normalized))?;
+    }
+    if asked.priorities {
+        xml.text("JB_nppri", format_args!("{:.5}", normalized_priority(row)))?;
+    }
+    if asked.priorities || asked.urgency {
+        xml.text("JB_nurg", format_args!("{URGENCY:.5}"))?;
+    }
+    if asked.urgency {
+        ["JB_rrcontr", "JB_wtcontr", "JB_dlcontr"].iter().try_for_each(|part| xml.text(part, 0))?;
+    }
+    if asked.priorities {
+        xml.text("JB_priority", new.priority)?;
+    }
     xml.text("JB_name", &new.name)?;
     xml.text("JB_owner", &new.owner)?;
     xml.text("state", &row.state)?;
@@ -143,7 +200,6 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
         local_time::iso(row.at_ms),
     )?;
     if asked.extended {
-        xml.text("JAT_ntix", format_args!("{:.5}", rank.normalized))?;
         xml.text("JB_project", new.request.project.as_deref().unwrap_or_default())?;
         let tickets = [
             ("tickets", rank.functional + rank.fair_share),

@@ -9,12 +9,12 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 pub(crate) use details::describe_submission;
-pub(crate) use queues::{queue_type, resources_left};
 
 use files::users;
 use plan::admission::selects;
 use queue::lists::list;
 
+use crate::places::Places;
 use crate::select::{self, Target};
 use crate::{Failure, Output, find, run, unknown_option, value_of, view};
 
@@ -26,9 +26,12 @@ Shows jobs: yours, or those of the users given.
   -u USER,...     jobs of these users; '*' for all
   -s p|r|s|h|z|a  only pending, running, suspended, held, finished jobs; a: all that aren't finished
   -q QUEUE,...    only these queues, and the pending jobs that may use them
+  -l NAME=VALUE   the same for the queues that could meet these requests when idle
+  -U USER,...     the same for the queues that these users may use
+  -qs LETTERS     only the queues in one of these states
   -pe NAME,...    only jobs that request these parallel environments
   -f              by queue and host
-  -F [NAME,...]   the same, with what is left of the consumables
+  -F [NAME,...]   the same, with their resources and what is left of the consumables
   -ne             with -f: leave out queues without jobs
   -explain a|E    with -f: say why a queue takes no jobs
   -g c            cluster queues with their slots
@@ -36,6 +39,7 @@ Shows jobs: yours, or those of the users given.
   -g t            one line for each host of a parallel job
   -r              with full names and requests
   -ext            with projects and tickets
+  -pri, -urg      with the parts of the priority. The urgency is always 0
   -j [JOB,...]    details of jobs, and why they wait
   -xml            as XML
   --help          this text
@@ -43,7 +47,8 @@ Shows jobs: yours, or those of the users given.
 Jobs: qw waits, hqw is held or waits for another job, Eqw error (qstat -j says why), t on its way, r runs, Rr runs again,
 s S T suspended by its user, its queue or its host's load, dr is being deleted, u its host is down, z finished,
 lost: its host vanished while it ran.
-Queues: d disabled, s suspended, S yields to another queue, a A overloaded, C workstation in use, u no agent, E error.
+Queues: d disabled, s suspended, S yields to another queue, a A overloaded, C workstation in use, D maintenance,
+u no agent, E error.
 ";
 
 /// The exit code of `qstat -j` when the cluster cannot be read. Workflow tools take 1 for the end of the job.
@@ -58,7 +63,7 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 struct Args {
     users: Vec<String>,
     states: Option<String>,
-    queues: Vec<String>,
+    places: Places,
     environments: Vec<String>,
     full: bool,
     /// `-F`. Empty means all.
@@ -70,6 +75,8 @@ struct Args {
     each_host: bool,
     requests: bool,
     extended: bool,
+    priorities: bool,
+    urgency: bool,
     xml: bool,
     jobs: Option<Vec<Target>>,
 }
@@ -80,7 +87,6 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "-u" => asked.users.extend(list(&value_of(&arg, &mut args)?)),
-            "-q" => asked.queues.extend(list(&value_of(&arg, &mut args)?)),
             "-pe" => asked.environments.extend(list(&value_of(&arg, &mut args)?)),
             "-s" => {
                 let given = value_of(&arg, &mut args)?;
@@ -111,8 +117,13 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-t" => asked.each_host = true,
             "-r" => asked.requests = true,
             "-ext" => asked.extended = true,
+            "-pri" => asked.priorities = true,
+            "-urg" => asked.urgency = true,
+            // No job is bound to cores.
+            "-ncb" => {}
             "-xml" => asked.xml = true,
             "-j" => asked.jobs = Some(select::parse_list(args.next_if(|a| !a.starts_with('-')).as_slice())?),
+            option if asked.places.take(option, &mut args)? => {}
             other => return Err(unknown_option("qstat", other)),
         }
     }
@@ -136,7 +147,7 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let is_known = |entry: &&String| {
         view.settings.queues.iter().any(|queue| selects(&view.settings, entry, &queue.name, None))
     };
-    if let Some(unknown) = asked.queues.iter().find(|entry| !is_known(entry)) {
+    if let Some(unknown) = asked.places.queues.iter().find(|entry| !is_known(entry)) {
         return Err(Failure::new(format!("there is no queue \"{unknown}\"")));
     }
     if asked.clusters {
@@ -146,7 +157,8 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if asked.users.is_empty() {
         asked.users.push(if asked.full { "*".into() } else { users::me()?.name });
     }
-    let rows = filter::select(&view, &asked);
+    let mut rows = filter::select(&view, &asked);
+    filter::keep_in_places(&view, &asked.places, &mut rows)?;
     let shown = if asked.full {
         queues::with_jobs(out, &view, &asked, &rows)
     } else {

@@ -4,47 +4,14 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use plan::admission::any_selects;
-use plan::allocation::MEMORY;
-use plan::config::resources::{self, Value};
-use plan::planner::{self, Groups, InstanceView};
+use plan::planner::InstanceView;
 use queue::rows::{Kind, Row};
-use queue::view::{Hosts, View};
+use queue::view::View;
 
 use super::{Args, jobs};
 use crate::Failure;
+use crate::resources::{self, Resource};
 use crate::xml::Xml;
-
-fn instances(view: &View, hosts: &Hosts, asked: &Args) -> Vec<InstanceView> {
-    let mut instances = planner::instances(view.world(hosts, &Groups::new()));
-    instances
-        .retain(|instance| any_selects(&view.settings, &asked.queues, &instance.queue, Some(&instance.host)));
-    instances
-}
-
-pub(crate) fn queue_type(instance: &InstanceView) -> &str {
-    &instance.kinds
-}
-
-/// What an instance has left of the consumables that are `wanted`, or of all: Grid Engine's prefix, name and value.
-pub(crate) fn resources_left(
-    view: &View,
-    instance: &InstanceView,
-    wanted: &[String],
-) -> Vec<(String, String, String)> {
-    let mut lines = vec![("qc".to_owned(), "slots".to_owned(), instance.free.to_string())];
-    for (name, (scope, left)) in &instance.left {
-        let name = if name == MEMORY { "h_vmem" } else { name };
-        let kind = view.settings.resource(name).map_or(resources::Kind::Int, |(_, kind)| kind);
-        lines.push((format!("{scope}c"), name.to_owned(), kind.show(&Value::Amount(*left))));
-    }
-    lines.retain(|(_, name, _)| {
-        wanted.is_empty()
-            || wanted
-                .iter()
-                .any(|wanted| view.settings.resource(wanted).is_some_and(|(known, _)| known == name))
-    });
-    lines
-}
 
 /// An instance with its running jobs.
 struct Section<'a> {
@@ -52,6 +19,7 @@ struct Section<'a> {
     instance: InstanceView,
     load: String,
     arch: &'a str,
+    resources: Vec<Resource>,
     rows: Vec<&'a Row<'a>>,
 }
 
@@ -61,7 +29,8 @@ pub(super) fn with_jobs(
     asked: &Args,
     rows: &[Row<'_>],
 ) -> Result<(), Failure> {
-    let hosts = view.hosts()?;
+    let statuses = view.statuses()?;
+    let hosts = view.hosts_from(&statuses);
     let mut running: BTreeMap<&str, Vec<&Row<'_>>> = BTreeMap::new();
     rows.iter()
         .filter(|row| row.kind == Kind::Running)
@@ -71,9 +40,23 @@ pub(super) fn with_jobs(
         let load = if host.up { format!("{:.2}", host.load_avg) } else { "-NA-".into() };
         let rows = running.remove(name.as_str()).unwrap_or_default();
         let arch = if host.arch.is_empty() { "-NA-" } else { &host.arch };
-        (!asked.hide_empty || !rows.is_empty()).then_some(Section { name, instance, load, arch, rows })
+        let status = statuses.get(&instance.host)?;
+        let resources = asked
+            .resources
+            .as_ref()
+            .map(|wanted| resources::of_instance(&view.settings, status, &instance, wanted));
+        let resources = resources.unwrap_or_default();
+        (!asked.hide_empty || !rows.is_empty()).then_some(Section {
+            name,
+            instance,
+            load,
+            arch,
+            resources,
+            rows,
+        })
     };
-    let sections: Vec<Section<'_>> = instances(view, &hosts, asked).into_iter().filter_map(section).collect();
+    let sections: Vec<Section<'_>> =
+        asked.places.select(view, &hosts)?.into_iter().filter_map(section).collect();
     if asked.xml {
         return Ok(Xml::document(out, "job_info", |xml| {
             xml.element("queue_info", &[], |xml| {
@@ -83,6 +66,9 @@ pub(super) fn with_jobs(
                 jobs::as_xml(xml, view, asked, rows.iter().filter(|row| row.kind != Kind::Running))
             })
         })?);
+    }
+    if sections.is_empty() && rows.is_empty() && asked.places.need_hosts() {
+        return Ok(());
     }
     writeln!(out, "queuename                      qtype resv/used/tot. load_avg arch          states")?;
     sections.iter().try_for_each(|section| section.as_text(out, view, asked))?;
@@ -97,14 +83,6 @@ pub(super) fn with_jobs(
 }
 
 impl Section<'_> {
-    fn resources(&self, view: &View, asked: &Args) -> Vec<(String, String, String)> {
-        asked
-            .resources
-            .as_ref()
-            .map(|wanted| resources_left(view, &self.instance, wanted))
-            .unwrap_or_default()
-    }
-
     fn causes(&self, asked: &Args) -> Vec<String> {
         let state = &self.instance.state;
         let cause = |(letter, cause): (char, &str)| match &state.error {
@@ -115,8 +93,8 @@ impl Section<'_> {
     }
 
     fn as_text(&self, out: &mut impl Write, view: &View, asked: &Args) -> io::Result<()> {
-        let Section { name, instance, load, arch, rows } = self;
-        let (kind, used) = (queue_type(instance), format!("0/{}/{}", instance.used, instance.slots));
+        let Section { name, instance, load, arch, resources, rows } = self;
+        let (kind, used) = (&instance.kinds, format!("0/{}/{}", instance.used, instance.slots));
         writeln!(
             out,
             "{}\n{name:<30} {kind:<5} {used:<14} {load:<8} {arch:<13} {}",
@@ -124,9 +102,7 @@ impl Section<'_> {
             instance.state.letters()
         )?;
         self.causes(asked).iter().try_for_each(|cause| writeln!(out, "\t{cause}"))?;
-        self.resources(view, asked)
-            .iter()
-            .try_for_each(|(prefix, name, left)| writeln!(out, "\t{prefix}:{name}={left}"))?;
+        resources.iter().try_for_each(|(prefix, name, left)| writeln!(out, "\t{prefix}:{name}={left}"))?;
         rows.iter().try_for_each(|row| jobs::line(out, view, asked, row))
     }
 
@@ -134,7 +110,7 @@ impl Section<'_> {
         let instance = &self.instance;
         xml.element("Queue-List", &[], |xml| {
             xml.text("name", &self.name)?;
-            xml.text("qtype", queue_type(instance))?;
+            xml.text("qtype", &instance.kinds)?;
             for (name, slots) in
                 [("slots_used", instance.used), ("slots_resv", 0), ("slots_total", instance.slots)]
             {
@@ -149,8 +125,8 @@ impl Section<'_> {
                 .filter(|state| !state.is_empty())
                 .try_for_each(|state| xml.text("state", state))?;
             self.causes(asked).iter().try_for_each(|cause| xml.text("message", cause))?;
-            for (prefix, name, left) in self.resources(view, asked) {
-                xml.text_with("resource", &[("name", &name), ("type", &prefix)], left)?;
+            for (prefix, name, left) in &self.resources {
+                xml.text_with("resource", &[("name", name), ("type", prefix)], left)?;
             }
             jobs::as_xml(xml, view, asked, self.rows.iter().copied())
         })
@@ -176,10 +152,10 @@ pub(super) fn summary(out: &mut impl Write, view: &View, asked: &Args) -> Result
         .settings
         .queues
         .iter()
-        .filter(|queue| any_selects(&view.settings, &asked.queues, &queue.name, None));
+        .filter(|queue| any_selects(&view.settings, &asked.places.queues, &queue.name, None));
     let mut totals: BTreeMap<&str, Totals> =
         queues.map(|queue| (queue.name.as_str(), Totals::default())).collect();
-    for instance in instances(view, &hosts, asked) {
+    for instance in asked.places.select(view, &hosts)? {
         let (Some(sum), Some(host)) = (totals.get_mut(instance.queue.as_str()), hosts.get(&instance.host))
         else {
             continue;
