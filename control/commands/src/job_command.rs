@@ -7,8 +7,8 @@ use std::io::Write;
 
 use files::users;
 use plan::{Actor, Command, JobId, Ranges, Refusal, TaskRange};
-use queue::inbox;
 use queue::view::View;
+use queue::{inbox, lists};
 
 use crate::select::{self, Target};
 use crate::{Failure, Output, find, view};
@@ -23,6 +23,32 @@ pub(crate) struct SelectedJob {
 impl SelectedJob {
     pub fn tasks(&self) -> Option<Ranges> {
         self.range.as_ref().map(select::numbers)
+    }
+}
+
+/// The jobs on a command line, and its `-t` options.
+#[derive(Debug, Default)]
+pub(crate) struct JobList {
+    pub words: Vec<String>,
+    pub users: Vec<String>,
+    /// The tasks of each `-t`, with the number of words before it.
+    ranges: Vec<(usize, TaskRange)>,
+}
+
+impl JobList {
+    pub fn add_tasks(&mut self, value: &str) -> Result<(), Failure> {
+        self.ranges.push((self.words.len(), lists::tasks(value, 0).map_err(Failure::new)?));
+        Ok(())
+    }
+
+    /// The tasks that `-t` selects of a job in the word at `index`. In Grid Engine the option belongs to the last job
+    /// before it. In release 0.2.0, and before the first job, a single `-t` belongs to all jobs.
+    fn tasks_of(&self, index: usize, is_last_in_word: bool, like_grid_engine: bool) -> Option<TaskRange> {
+        let (before, range) = match self.ranges[..] {
+            [(before, range)] if before == 0 || !like_grid_engine => return Some(range),
+            _ => *self.ranges.iter().find(|(before, _)| *before > index)?,
+        };
+        (!like_grid_engine || (before == index + 1 && is_last_in_word)).then_some(range)
     }
 }
 
@@ -44,13 +70,40 @@ impl Changes {
 
     /// Begins with the jobs that `words` and the patterns of `-u` name. A name means only jobs that the user may change.
     pub fn of_jobs(words: &[String], users: &[String]) -> Result<(Changes, Vec<SelectedJob>), Failure> {
-        let targets = select::parse_list(words)?;
-        if targets.is_empty() && users.is_empty() {
+        Changes::of_list(&JobList { words: words.to_vec(), users: users.to_vec(), ranges: Vec::new() })
+    }
+
+    /// The same with `-t`.
+    pub fn of_list(list: &JobList) -> Result<(Changes, Vec<SelectedJob>), Failure> {
+        let targets = list.words.chunks(1).map(select::parse_list).collect::<Result<Vec<_>, _>>()?;
+        if targets.is_empty() && list.users.is_empty() {
             return Err(Failure::new("no job given: give its number or name (see --help)"));
         }
         let mut changes = Changes::begin()?;
-        let meant = changes.resolve(targets, users);
+        if list.ranges.len() > 1 && list.ranges[0].0 == 0 {
+            return Err(Failure::new("each of several options -t must follow its job"));
+        }
+        let (mut meant, like_grid_engine) = (Vec::new(), changes.like_grid_engine());
+        let mut add = |jobs: Vec<SelectedJob>, tasks: Option<TaskRange>| {
+            meant.extend(jobs.into_iter().map(|job| SelectedJob { range: job.range.or(tasks), ..job }));
+        };
+        add(changes.resolve(Vec::new(), &list.users), list.ranges.first().map(|(_, range)| *range));
+        for (index, of_word) in targets.into_iter().enumerate() {
+            for (left, target) in (0..of_word.len()).rev().zip(of_word) {
+                add(changes.resolve(vec![target], &[]), list.tasks_of(index, left == 0, like_grid_engine));
+            }
+        }
         Ok((changes, meant))
+    }
+
+    /// Whether the answers are Grid Engine's where those of release 0.2.0 differ.
+    pub fn like_grid_engine(&self) -> bool {
+        self.view.settings.compatibility.grid_engine_output
+    }
+
+    /// Picks the answer for this cluster.
+    pub fn wording(&self, of_grid_engine: String, released: String) -> String {
+        if self.like_grid_engine() { of_grid_engine } else { released }
     }
 
     pub fn resolve(&mut self, targets: Vec<Target>, users: &[String]) -> Vec<SelectedJob> {
@@ -59,7 +112,10 @@ impl Changes {
             let before = meant.len();
             meant.extend(select::of_user(&self.view.queue, user).map(whole));
             if meant.len() == before {
-                self.fail(format!("There are no jobs of user {user:?}"));
+                self.fail(self.wording(
+                    format!("There is no job registered for the following users: {user}"),
+                    format!("There are no jobs of user {user:?}"),
+                ));
             }
         }
         for target in targets {
@@ -71,7 +127,10 @@ impl Changes {
                     meant
                         .extend(named.filter(|job| actor.is_operator || job.new.uid == actor.uid).map(whole));
                     if meant.len() == before {
-                        self.fail(format!("denied: job \"{name}\" does not exist"));
+                        self.fail(self.wording(
+                            format!("The job {name} of user(s) {} does not exist", self.actor.name),
+                            format!("denied: job \"{name}\" does not exist"),
+                        ));
                     }
                 }
             }
@@ -110,16 +169,21 @@ impl Changes {
         let job = meant.job;
         let changes =
             letters.chars().map(|letter| (letter.is_lowercase() && letter != 'n', !"uUn".contains(letter)));
+        let before = self.commands.len();
         for (hold, system) in changes {
             match self.attempt(Command::Hold { job, hold, system, tasks: meant.tasks() }) {
                 Ok(()) | Err(Refusal::AlreadyDone) => {}
                 Err(refusal) => return self.refuse(job, "modify", refusal, ""),
             }
         }
-        self.say(match meant.range {
-            Some(range) => format!("modified hold of job-array tasks {job}.{range}"),
-            None => format!("modified hold of job {job}"),
-        });
+        match meant.range {
+            _ if self.like_grid_engine() && self.commands.len() == before => {}
+            Some(range) if self.like_grid_engine() => (0..range.count()).for_each(|index| {
+                self.say(format!("modified hold of job-array task {job}.{}", range.task(index)))
+            }),
+            Some(range) => self.say(format!("modified hold of job-array tasks {job}.{range}")),
+            None => self.say(format!("modified hold of job {job}")),
+        }
     }
 
     pub fn finish(self, out: &mut Output) -> Result<(), Failure> {

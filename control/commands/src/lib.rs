@@ -14,6 +14,7 @@
 //! 3. The result for each job is one line on standard output, even if the job does not exist or belongs to another user.
 //!    The command still handles the other jobs (`answers_about_single_jobs_are_grid_engines`).
 
+mod feasible;
 mod find;
 mod job_command;
 mod options;
@@ -37,6 +38,7 @@ mod select;
 mod submit;
 mod view;
 mod wait;
+mod warnings;
 mod xml;
 
 use std::ffi::OsString;
@@ -44,6 +46,8 @@ use std::io::{BufWriter, StdoutLock, Write};
 use std::process::ExitCode;
 
 use files::{Error, Result};
+
+use warnings::warn;
 
 /// A command's entry point. It takes the arguments behind the command's name.
 pub type Main = fn(Vec<OsString>) -> ExitCode;
@@ -93,6 +97,14 @@ impl Failure {
     pub(crate) fn silent(code: u8) -> Failure {
         Failure { text: String::new(), code }
     }
+
+    /// Prints a message as it is, without the command's name.
+    pub(crate) fn verbatim(text: &str, code: u8) -> Failure {
+        warnings::release();
+        // If standard error is closed, the exit code still reports the failure.
+        let _told = writeln!(std::io::stderr(), "{text}");
+        Failure::silent(code)
+    }
 }
 
 impl From<Error> for Failure {
@@ -113,6 +125,7 @@ impl From<std::io::Error> for Failure {
 
 /// Runs a command's body and turns its result into text and exit code.
 pub(crate) fn finish(name: &str, result: std::result::Result<(), Failure>) -> ExitCode {
+    warnings::release();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -180,12 +193,6 @@ fn wants_help(args: &[String]) -> bool {
 /// There is none; the text says what to do.
 pub fn control_directory() -> Result<std::path::PathBuf> {
     find::layout().map(|layout| layout.root().to_owned()).map_err(|failure| Error::Config(failure.text))
-}
-
-/// Says something on standard error that does not stop the command.
-pub(crate) fn warn(text: &str) {
-    // A closed standard error is no reason to fail.
-    let _told = writeln!(std::io::stderr(), "warning: {text}");
 }
 
 /// The failure for an option that a command does not have.

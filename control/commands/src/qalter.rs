@@ -17,7 +17,7 @@ usage: qalter [options] JOB,... | -u USER,...
 Changes jobs: by number, name or pattern. Tasks that run keep their resources and limits.
 
 It takes the options of qsub, except -t, -b, -shell, -C, -V, -now and -sync. An option replaces the job's value whole,
-so -l drops the requests that it does not repeat. -v adds variables, whose values all users can read.
+so -l drops the requests that it does not repeat. All users can read the values of -v.
 
   -h u|o|s        set a hold, as qhold does
   -h U|O|S        release it
@@ -34,7 +34,11 @@ fn qalter(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let (options, words) = options::parse(Tool::Alter, args).map_err(Failure::new)?;
     let (mut changes, jobs) = Changes::of_jobs(&words, &options.users)?;
     request::warn_of_pitfalls(&options, &changes.view.settings);
-    let overrides = request::overrides(&options, &find::working_directory()?);
+    let mut overrides = request::overrides(&options, &find::working_directory()?);
+    if changes.view.settings.compatibility.grid_engine_variables && !options.variables.is_empty() {
+        options.variables.keys().for_each(|name| _ = overrides.environment.entry(name.clone()).or_default());
+        overrides.is_whole_environment = true;
+    }
     for meant in jobs {
         match meant.range {
             Some(_) => changes.fail(format!("denied: single tasks of job {} cannot be changed", meant.job)),
@@ -70,11 +74,14 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
     {
         return Ok(());
     }
-    let changed = differences(&old, &new);
+    let changed = match changes.like_grid_engine() {
+        true => answers_of_grid_engine(changes, &new, options),
+        false => differences(&old, &new).iter().map(|what| format!("modified {what} of job {job}")).collect(),
+    };
     if !changed.is_empty() || options.hold_changes.is_empty() {
         match changes.attempt(Command::Alter(Box::new(new))) {
             Ok(()) if changed.is_empty() => changes.say(format!("job {job} is unchanged")),
-            Ok(()) => changed.iter().for_each(|what| changes.say(format!("modified {what} of job {job}"))),
+            Ok(()) => changed.into_iter().for_each(|answer| changes.say(answer)),
             Err(refusal) => changes.refuse(job, "modify", refusal, ""),
         }
     }
@@ -82,6 +89,54 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
         changes.change_holds(SelectedJob { job, range: None }, &options.hold_changes);
     }
     Ok(())
+}
+
+/// One answer for each option, whether or not it changes the value.
+fn answers_of_grid_engine(changes: &Changes, new: &NewJob, o: &Options) -> Vec<String> {
+    let (job, user) = (new.id, format!("{}@{}", changes.actor.name, files::names::hostname()));
+    let given = [
+        ("job name", o.name.is_some()),
+        ("account", o.account.is_some()),
+        ("task concurrency", o.task_limit.is_some()),
+        ("restart behaviour", o.rerun.is_some()),
+        ("hard resource list", !o.hard.is_empty()),
+        ("soft resource list", !o.soft.is_empty()),
+        ("hard queue list", o.queues.is_some()),
+        ("soft queue list", o.soft_queues.is_some()),
+        ("master hard queue list", o.master_queues.is_some()),
+        ("parallel environment", o.parallel.is_some()),
+        ("slot range", o.parallel.is_some()),
+        ("project", o.project.is_some()),
+        ("checkpointing", o.checkpoint.is_some() || o.occasions.is_some()),
+        ("reservation behaviour", o.reserve.is_some()),
+        ("start time", o.start_ms.is_some()),
+        ("mail options", o.mail_at.is_some()),
+        ("mail list", o.mail_to.is_some()),
+        ("context", !o.context.is_empty()),
+        ("working directory", o.directory.is_some()),
+        ("stdin path list", o.stdin.is_some()),
+        ("stdout path list", o.stdout.is_some()),
+        ("stderr path list", o.stderr.is_some()),
+        ("output merge behaviour", o.join.is_some()),
+        ("shell list", o.interpreter.is_some()),
+        ("notify behaviour", o.notify.is_some()),
+        ("environment", !o.variables.is_empty()),
+        ("job id hold list", !o.after.is_empty() || !o.after_arrays.is_empty()),
+    ];
+    let given = given.into_iter().filter(|(_, is_given)| *is_given);
+    let mut answers: Vec<String> = given.map(|(what, _)| format!("modified {what} of job {job}")).collect();
+    for (title, is_there) in
+        [("blocking jobs:", true), ("exited jobs:", false)].into_iter().filter(|_| !o.after.is_empty())
+    {
+        let jobs = new.waits.jobs.iter().filter(|id| changes.view.queue.jobs.contains_key(id) == is_there);
+        let jobs = jobs.map(JobId::to_string).collect::<Vec<_>>().join(",");
+        answers.push(format!("   {title:<14} {}", if jobs.is_empty() { "NONE" } else { &jobs }));
+    }
+    answers.extend(
+        o.priority.map(|priority| format!("{user} sets scheduling priority of job {job} to {priority}")),
+    );
+    answers.extend(o.job_share.map(|share| format!("{user} sets job share of job {job} to {share}")));
+    answers
 }
 
 fn differences(old: &NewJob, new: &NewJob) -> Vec<&'static str> {

@@ -97,8 +97,17 @@ fn change_job(changes: &mut Changes, verb: &str, meant: SelectedJob, force: bool
             "is being rescheduled already",
         ),
     };
+    let hosts = changes.view.queue.jobs.get(&job).into_iter().flat_map(|job| job.runs.values());
+    let host =
+        hosts.map(|run| run.host.clone()).next().filter(|_| verb == "-r" && changes.like_grid_engine());
     match changes.attempt(command) {
-        Ok(()) => changes.say(done),
+        Ok(()) => changes.say(host.map_or(done.clone(), |host| format!("{done} on host {host}"))),
+        Err(Refusal::AlreadyDone) if verb == "-s" && changes.like_grid_engine() => {
+            changes.say(format!("{} - job {job} {already}", changes.actor.name));
+        }
+        Err(Refusal::NoSuchJob) if changes.like_grid_engine() => {
+            changes.fail(format!("invalid queue or job \"{job}\""))
+        }
         Err(refusal) => changes.refuse(job, "modify", refusal, &format!("job {job} {already}")),
     }
 }
@@ -106,8 +115,10 @@ fn change_job(changes: &mut Changes, verb: &str, meant: SelectedJob, force: bool
 fn change_queues(changes: &mut Changes, verb: &str, entry: &str, force: bool) -> Result<(), Failure> {
     let (settings, user) = (&changes.view.settings, changes.actor.name.clone());
     let hosts = host_names(&changes.view.layout, settings)?;
-    let mut places: Vec<(String, Option<String>)> = Vec::new();
+    let (mut places, mut instances) = (Vec::<(String, Option<String>)>::new(), Vec::new());
     for (queue, own) in settings.queues.iter().map(|queue| &queue.name).zip(&settings.queue_hosts) {
+        instances
+            .extend(hosts.iter().filter(|host| own.contains(host)).map(|host| (queue.clone(), host.clone())));
         let meant =
             hosts.iter().filter(|host| own.contains(host) && selects(settings, entry, queue, Some(host)));
         match entry.contains('@') {
@@ -133,10 +144,15 @@ fn change_queues(changes: &mut Changes, verb: &str, entry: &str, force: bool) ->
                 continue;
             }
         };
+        // Grid Engine answers for each host of a whole queue.
+        let each =
+            instances.iter().filter(|(of, _)| *of == queue && host.is_none() && changes.like_grid_engine());
+        let mut shown: Vec<String> = each.map(|(queue, host)| format!("{queue}@{host}")).collect();
+        shown.extend(shown.is_empty().then(|| name.clone()));
         match changes.attempt(Command::Switch { queue, host, switch }) {
-            Ok(()) => {
+            Ok(()) => shown.iter().for_each(|name| {
                 changes.say(format!("{user}@{} changed state of \"{name}\" ({state})", names::hostname()))
-            }
+            }),
             Err(Refusal::Invalid(why)) => changes.fail(why),
             Err(_) => changes.fail(format!(
                 "{user} - you do not have the necessary privileges to modify the queue \"{name}\""

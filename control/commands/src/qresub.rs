@@ -43,6 +43,9 @@ fn qresub(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
             Ok((mut spec, script)) => {
                 (spec.hold, spec.array) =
                     (options.hold_changes.contains('u'), spec.array.map(|all| meant.range.unwrap_or(all)));
+                if meant.range.is_some() {
+                    (spec.omitted, spec.written_last) = Default::default();
+                }
                 submitter.complete(&mut spec, &options)?;
                 if submitter.validate(&spec, &options)? {
                     submitter.submit(&mut spec, &script)?;

@@ -7,15 +7,17 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use files::version;
 use plan::admission;
 use plan::config::queues::{QueueConfig, ShellStartMode};
 use queue::limits::SUBMISSION_MAX;
 use queue::submission::Spec;
+use queue::variables::placeholder;
 
 use crate::options::{self, Options, Tool, directives, text};
 use crate::submit::{Submitter, announce};
 use crate::wait::{self, Progress};
-use crate::{Failure, finish, qstat, text_args, warn};
+use crate::{Failure, UNABLE, finish, qstat, text_args, warn, warnings};
 
 const HELP: &str = "\
 usage: qsub [options] [script | command] [arguments]
@@ -67,7 +69,8 @@ Control
 This command
   -sync y|n       wait for the end; the exit code is the job's
   -terse          print only the number
-  -w e|w|n|v|p    if the job could never start: refuse, warn or accept; v, p: only verify, for an idle cluster or now
+  -w e|w|n|v|p    if the job could never start: refuse, warn (default) or say nothing;
+                  v, p: only verify, for an idle cluster or now
   -verify         print what would be submitted
   -C PREFIX       begins lines with options, instead of #$
   -@ FILE         read options from FILE
@@ -84,7 +87,7 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 
 /// Where the job's text comes from.
 enum Source {
-    Script { name: String, bytes: Vec<u8> },
+    Script { path: String, bytes: Vec<u8> },
     Command(String),
 }
 
@@ -93,10 +96,22 @@ fn qsub(args: Vec<OsString>) -> Result<(), Failure> {
     if command_line.help {
         return Ok(std::io::stdout().write_all(HELP.as_bytes())?);
     }
+    warnings::hold();
     let submitter = Submitter::find()?;
-    let (mut spec, script, options) = gather(&submitter, command_line, rest)?;
+    submit(&submitter, command_line, rest).map_err(|failure| {
+        // Release 0.2.0 ends the reason with a full stop.
+        match submitter.settings.compatibility.grid_engine_output && failure.text.starts_with(UNABLE) {
+            true => Failure::verbatim(&format!("{}\nExiting.", failure.text), failure.code),
+            false => failure,
+        }
+    })
+}
+
+fn submit(submitter: &Submitter, command_line: Options, rest: Vec<String>) -> Result<(), Failure> {
+    let (mut spec, script, options) = gather(submitter, command_line, rest)?;
     submitter.complete(&mut spec, &options)?;
-    warn_of_ignored_first_line(&submitter, &spec, &script);
+    check_cluster_version(submitter, &spec)?;
+    warn_of_ignored_first_line(submitter, &spec, &script);
     if options.verify {
         return qstat::describe_submission(&mut std::io::stdout().lock(), &submitter.settings, &spec);
     }
@@ -106,12 +121,34 @@ fn qsub(args: Vec<OsString>) -> Result<(), Failure> {
     // From here on, Ctrl-C must not leave a job behind without the user's knowledge.
     let signals = (options.sync == Some(true)).then(wait::interrupts).transpose()?;
     submitter.submit(&mut spec, &script)?;
+    let tell = || {
+        if options.terse {
+            warnings::release();
+        }
+        announce(&spec, options.terse).inspect(|()| warnings::release())
+    };
+    // Release 0.2.0 announces a job with `-now y` only once it has started.
+    let tells_first = spec.compatibility.grid_engine_output;
+    tells_first.then(tell).transpose()?;
     let mut start = wait::Start::new(&submitter.layout, spec.id, true);
     while options.now == Some(true) && start.progress()? == Progress::Waiting {
         std::thread::sleep(Duration::from_millis(50));
     }
-    announce(&spec, options.terse)?;
-    signals.map_or(Ok(()), |signals| wait::wait_for(&submitter.layout, &spec, &signals))
+    (!tells_first).then(tell).transpose()?;
+    signals.map_or(Ok(()), |signals| wait::wait_for(&submitter.layout, &spec, &signals, options.terse))
+}
+
+/// Refuses the directives that a master or an agent of release 0.2.0 would misread.
+fn check_cluster_version(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
+    let paths = [&spec.stdin, &spec.stdout, &spec.stderr].into_iter().flatten();
+    let mut placeholders =
+        paths.flat_map(|path| path.split('$').skip(1)).filter_map(|rest| placeholder(rest, false));
+    let what = match (spec.omitted.is_empty(), placeholders.any(|found| found.width > 0)) {
+        (false, _) => "an array whose tasks are not evenly spaced",
+        (_, true) => "a padded number in a file name",
+        _ => return Ok(()),
+    };
+    Ok(version::require(submitter.layout.root(), version::SCHEDULER, what)?)
 }
 
 /// Reads the script, and merges the options of all sources.
@@ -126,10 +163,13 @@ fn gather(
     outside.merge(command_line.clone());
     let mut rest = rest.into_iter();
     let (mut spec, script) = match read_source(rest.next(), outside.binary == Some(true))? {
-        Source::Script { name, bytes } => {
+        Source::Script { path, bytes } => {
             let script = text::clean_script(&bytes, &mut options.warnings).map_err(Failure::new)?;
             options.merge(directives::read(&script, &outside, &submitter.here).map_err(Failure::new)?);
-            (submitter.blank(name.clone(), name), script)
+            let name =
+                Path::new(&path).file_name().map_or(path.clone(), |name| name.to_string_lossy().into_owned());
+            let shown = if submitter.settings.compatibility.grid_engine_output { path } else { name.clone() };
+            (submitter.blank(name, shown), script)
         }
         Source::Command(command) => {
             let spec = submitter.blank(name_of_command(&command).to_owned(), command.clone());
@@ -178,7 +218,7 @@ fn read_source(word: Option<String>, binary: bool) -> Result<Source, Failure> {
                 return Err(Failure::new("the script on standard input is empty"));
             }
             check_size(&bytes)?;
-            Ok(Source::Script { name: "STDIN".into(), bytes })
+            Ok(Source::Script { path: "STDIN".into(), bytes })
         }
         Some(path) => {
             let cant = |e: &dyn std::fmt::Display| Failure::new(format!("can't read script {path}: {e}"));
@@ -189,10 +229,7 @@ fn read_source(word: Option<String>, binary: bool) -> Result<Source, Failure> {
             let mut bytes = Vec::new();
             File::open(path).and_then(|f| f.take(limit + 1).read_to_end(&mut bytes)).map_err(|e| cant(&e))?;
             check_size(&bytes)?;
-            let name = Path::new(path)
-                .file_name()
-                .map_or_else(|| path.to_owned(), |n| n.to_string_lossy().into_owned());
-            Ok(Source::Script { name, bytes })
+            Ok(Source::Script { path: path.to_owned(), bytes })
         }
     }
 }

@@ -11,10 +11,14 @@ use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::request::{Checkpointing, Overrides};
 use plan::{JobId, NewJob, Queue, Request};
-use queue::variables::PLACEHOLDERS;
+use queue::submission::Spec;
+use queue::variables::{PLACEHOLDERS, placeholder};
 
 use crate::options::{ContextEdit, Options, ResourceRequest};
 use crate::warn;
+
+/// Nextflow writes the whole memory of a task under both names.
+const MEMORY_PAIR: [&str; 2] = ["h_rss", "mem_free"];
 
 fn set<T: Clone>(field: &mut T, given: Option<&T>) {
     if let Some(given) = given {
@@ -47,6 +51,21 @@ pub(crate) fn overrides(options: &Options, here: &str) -> Overrides {
         interpreter: options.interpreter.clone(),
         notify: options.notify,
         environment: options.variables.iter().filter_map(variable).collect(),
+        is_whole_environment: false,
+    }
+}
+
+/// Puts the options that only a submission has into a job. Its `environment` is complete.
+pub(crate) fn apply_to_submission(options: &Options, spec: &mut Spec, settings: &Settings) {
+    if let Some(tasks) = options.array.clone() {
+        (spec.array, spec.omitted, spec.written_last) =
+            (Some(tasks.range), tasks.omitted, tasks.written_last);
+    }
+    if spec.dialect.is_some() {
+        // A script for another scheduler gets neither Grid Engine's login nor its variables.
+        (spec.compatibility.login_shells, spec.compatibility.grid_engine_variables) = (Vec::new(), false);
+    } else if settings.compatibility.grid_engine_variables {
+        options.variables.keys().for_each(|name| _ = spec.environment.entry(name.clone()).or_default());
     }
 }
 
@@ -64,6 +83,11 @@ pub(crate) fn apply(
     set(&mut new.task_limit, options.task_limit.as_ref());
     new.rerun = options.rerun.or(new.rerun);
     apply_request(options, Arc::make_mut(&mut new.request), settings)?;
+    set(&mut new.notes.job_share, options.job_share.as_ref());
+    set(
+        &mut new.notes.reserve,
+        options.reserve.as_ref().filter(|_| settings.compatibility.grid_engine_output),
+    );
     set(&mut new.notes.mail_at, options.mail_at.as_ref());
     set(&mut new.notes.mail_to, options.mail_to.as_ref());
     for edit in options.context.iter().cloned() {
@@ -121,7 +145,13 @@ fn requests(
     for asked in asked {
         let parsed = settings.parse_request(&asked.name, &asked.value);
         let (name, value) = parsed.map_err(|text| Rejection { text, subject: asked.name.clone() })?;
-        all.insert(name, (value, asked));
+        all.insert(name, (value, asked.clone()));
+    }
+    let own_amount = |name: &str| all.get(name).filter(|(_, asked)| !asked.is_default)?.0.amount();
+    let [limit, free] = MEMORY_PAIR.map(own_amount);
+    if settings.compatibility.memory_pair_counts_once && limit.is_some() && limit == free {
+        let pair = all.iter_mut().filter(|(name, _)| MEMORY_PAIR.contains(&name.as_str()));
+        pair.for_each(|(_, (_, asked))| asked.per_host = true);
     }
     // Memory has several names. What the job asks for under any of them replaces a default under another.
     let own = RESERVE_MEMORY.iter().filter_map(|name| all.get(*name)).filter(|(_, asked)| !asked.is_default);
@@ -147,16 +177,21 @@ pub(crate) fn warn_of_pitfalls(options: &Options, settings: &Settings) {
     }
     let is_unset =
         |(name, value): &(&String, &Option<String>)| value.is_none() && std::env::var(name).is_err();
+    let like_grid_engine = settings.compatibility.grid_engine_variables && options.dialect.is_none();
     for (name, _) in options.variables.iter().filter(is_unset) {
-        warn(&format!("-v {name} has no effect: it is not set here (a comma in a value is written \\,)"));
+        let effect = if like_grid_engine { "gives an empty value" } else { "has no effect" };
+        warn(&format!("-v {name} {effect}: it is not set here (a comma in a value is written \\,)"));
     }
     for path in [&options.stdin, &options.stdout, &options.stderr].into_iter().flatten() {
-        let names = path.split('$').skip(1).filter_map(|rest| {
-            rest.trim_start_matches('{')
-                .split(|char: char| !char.is_ascii_alphanumeric() && char != '_')
-                .next()
-        });
-        for name in names.filter(|name| !name.is_empty() && !PLACEHOLDERS.contains(name)) {
+        let names =
+            path.split('$').skip(1).filter(|rest| placeholder(rest, like_grid_engine).is_none()).filter_map(
+                |rest| {
+                    rest.trim_start_matches('{')
+                        .split(|char: char| !char.is_ascii_alphanumeric() && char != '_')
+                        .next()
+                },
+            );
+        for name in names.filter(|name| !name.is_empty()) {
             warn(&format!(
                 "${name} stays as it is in {path}; these are replaced: ${}",
                 PLACEHOLDERS.join(" $")

@@ -65,18 +65,26 @@ impl Submitter {
     /// A job with nothing but the defaults.
     pub fn blank(&self, name: String, script_file: String) -> Spec {
         let (me, var) = (&self.me, |name: &str| std::env::var(name).unwrap_or_default());
+        let compatibility = self.settings.compatibility.clone();
+        let var_or = |name: &str, of_user: &String| {
+            std::env::var(name)
+                .ok()
+                .filter(|_| compatibility.grid_engine_variables)
+                .unwrap_or_else(|| of_user.clone())
+        };
         let origin = Origin {
-            home: me.home.clone(),
+            home: var_or("HOME", &me.home),
             host: names::hostname(),
-            log_name: me.name.clone(),
+            log_name: var_or("LOGNAME", &me.name),
             mail: var("MAIL"),
             path: var("PATH"),
-            shell: me.shell.clone(),
+            shell: var_or("SHELL", &me.shell),
             tz: var("TZ"),
             term: var("TERM"),
             workdir: self.here.clone(),
         };
-        let mut spec = Spec { name, script_file, origin, account: "sge".into(), ..Spec::default() };
+        let mut spec =
+            Spec { name, script_file, origin, compatibility, account: "sge".into(), ..Spec::default() };
         spec.request.project =
             self.settings.users.get(&me.name).and_then(|user| user.default_project.clone());
         spec
@@ -90,7 +98,6 @@ impl Submitter {
     pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
         request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
-        spec.array = options.array.or(spec.array);
         spec.hold |= options.hold;
         spec.dialect = options.dialect.clone().or(spec.dialect.take());
         spec.no_shell |= options.shell == Some(false);
@@ -98,6 +105,7 @@ impl Submitter {
             spec.environment.extend(exported());
         }
         spec.apply(&request::overrides(options, &self.here));
+        request::apply_to_submission(options, spec, &self.settings);
         let mut new = self.job(spec);
         let reject = |rejection: Rejection| unable(options.locate(&rejection));
         let view = options
@@ -119,8 +127,13 @@ impl Submitter {
 
     /// Does what `-w` asks for. False if the job is not to be submitted.
     pub fn validate(&self, spec: &Spec, options: &Options) -> Result<bool, Failure> {
-        let Some(validation) = options.validation.filter(|validation| *validation != Validation::None) else {
-            return Ok(true);
+        let validation = match options.validation {
+            Some(Validation::None) => return Ok(true),
+            Some(validation) => validation,
+            None => {
+                crate::feasible::warn_if_impossible(&self.layout, &self.settings, &self.job(spec), &self.me);
+                return Ok(true);
+            }
         };
         validate(&View::with(self.layout.clone(), self.settings.clone())?, &self.job(spec), validation)
     }
@@ -169,6 +182,11 @@ pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Res
     match (validation, reasons.is_empty()) {
         (Validation::Verify | Validation::Poke, true) => {
             writeln!(out, "verification: found suitable queue(s)")?
+        }
+        (Validation::Verify | Validation::Poke, false)
+            if view.settings.compatibility.grid_engine_output && new.digest.is_empty() =>
+        {
+            return Err(unable(format!("{}\nverification: no suitable queues", reasons.join("\n"))));
         }
         (Validation::Verify | Validation::Poke, false) => {
             writeln!(out, "{}\nverification: no suitable queues", reasons.join("\n"))?;
@@ -254,7 +272,8 @@ fn store(
 
 pub(crate) fn announce(spec: &Spec, terse: bool) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    match (&spec.array, terse) {
+    let array = if spec.compatibility.grid_engine_output { spec.written_array() } else { spec.array };
+    match (array, terse) {
         (None, true) => writeln!(out, "{}", spec.id)?,
         (Some(array), true) => writeln!(out, "{}.{array}", spec.id)?,
         (None, false) => writeln!(out, "Your job {} (\"{}\") has been submitted", spec.id, spec.name)?,

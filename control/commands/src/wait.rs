@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use files::Stop;
 use files::layout::{Layout, exists};
 use files::watch::{Interest, POLL, Watch};
+use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
-use plan::record::failed;
+use plan::record::{BAD_ENDS_MAX, failed};
 use plan::{Command, Finished, Job, JobId, Ranges, TaskEnd, TaskId, Verdict};
 use queue::message::JOB_PREFIX;
 use queue::paths::QueuePaths;
@@ -62,7 +63,9 @@ impl<'a> Start<'a> {
         let (job, now) = (queue.jobs.get(&self.job), Instant::now());
         let why = match job {
             None if queue.accepted.contains(self.job.0) => return Ok(Progress::Over),
-            Some(job) if !job.runs.is_empty() || job.over > 0 => return Ok(Progress::Dispatched),
+            Some(job) if !job.runs.is_empty() || job.over > job.new.omitted.len() => {
+                return Ok(Progress::Dispatched);
+            }
             Some(Job { errors, .. }) if !errors.is_empty() => {
                 errors.values().next().cloned().unwrap_or_default()
             }
@@ -133,7 +136,7 @@ impl ErrorNews {
 }
 
 /// Waits for the job's end and makes its exit code ours.
-pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Result<(), Failure> {
+pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd, terse: bool) -> Result<(), Failure> {
     let mut watch = Watch::new(Stop::new());
     watch.add(&layout.journal(), (), Interest::Everything);
     watch.add(layout.root(), (), Interest::Everything);
@@ -154,7 +157,7 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Resu
                 let mut lines = found.ledgers.iter().filter(|(job, _)| *job == spec.id);
                 let is_late = ended.get_or_insert_with(Instant::now).elapsed() >= LINE_WAIT;
                 if is_late || lines.all(|(_, line)| ledger::is_written(layout, line).unwrap_or(false)) {
-                    return report_end(finished);
+                    return report_end(finished, spec.compatibility.grid_engine_output, terse);
                 }
             }
             if let Some(job) = found.queue.jobs.get(&spec.id) {
@@ -178,12 +181,15 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd) -> Resu
     }
 }
 
-fn report_end(finished: &Finished) -> Result<(), Failure> {
+fn report_end(finished: &Finished, like_grid_engine: bool, terse: bool) -> Result<(), Failure> {
     let id = finished.new.id;
     let mut err = std::io::stderr().lock();
     let mut code = 0u8;
     let mut tell = |what: String, end: Option<&TaskEnd>| -> std::io::Result<()> {
         match end {
+            None if like_grid_engine && terse => {}
+            // A reader that has left must not hide the failure of another task.
+            None if like_grid_engine => _ = writeln!(std::io::stdout(), "{what} exited with exit code 0."),
             None => writeln!(err, "{what} exited with exit code 0.")?,
             Some(end) => {
                 let this = match end.verdict {
@@ -192,7 +198,10 @@ fn report_end(finished: &Finished) -> Result<(), Failure> {
                         u8::try_from(end.exit_status).unwrap_or(1)
                     }
                     Verdict::Done if end.failed == failed::SIGNALLED => {
-                        writeln!(err, "{what} exited because of signal {}.", end.exit_status - 128)?;
+                        let number = end.exit_status - 128;
+                        let name = Signal::try_from(number).ok().filter(|_| like_grid_engine);
+                        let signal = name.map_or(format!("{number}."), |name| name.to_string());
+                        writeln!(err, "{what} exited because of signal {signal}")?;
                         1
                     }
                     Verdict::Done if end.failed == failed::LIMIT => {
@@ -218,6 +227,13 @@ fn report_end(finished: &Finished) -> Result<(), Failure> {
     };
     match finished.new.array {
         None => tell(format!("Job {id}"), finished.bad_ends.values().next())?,
+        // A full list may lack some of the tasks that have failed.
+        Some(array) if like_grid_engine && finished.bad_ends.len() < BAD_ENDS_MAX => {
+            let places = (0..array.count()).filter(|place| !finished.new.omitted.contains(*place));
+            for task in places.map(|place| array.task(place)) {
+                tell(format!("Job {id}.{task}"), finished.bad_ends.get(&task))?;
+            }
+        }
         Some(array) => {
             let bad: Vec<_> = finished.bad_ends.iter().collect();
             for (task, end) in &bad {

@@ -124,8 +124,9 @@ impl Job {
     pub(crate) fn new(new: NewJob) -> Job {
         let mut waiting = Ranges::default();
         waiting.insert_range(0, new.tasks().count() - 1);
-        let (held, runs, errors, attempts, bad_ends) = Default::default();
-        Job { new, waiting, held, runs, errors, attempts, over: 0, bad_ends, reserved: false }
+        new.omitted.intervals().for_each(|(first, last)| waiting.remove_range(first, last));
+        let ((held, runs, errors, attempts, bad_ends), over) = (Default::default(), new.omitted.len());
+        Job { new, waiting, held, runs, errors, attempts, over, bad_ends, reserved: false }
     }
 
     /// Its runs that a command means.

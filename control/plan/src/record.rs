@@ -30,6 +30,9 @@ pub struct NewJob {
     /// Tasks; `None` for a job that isn't an array.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<TaskRange>,
+    /// The places in `array` that have no task, as in Slurm's `--array=1,5,9-12`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub omitted: Ranges,
     /// Most tasks at once; 0 = no limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task_limit: u32,
@@ -63,6 +66,9 @@ pub struct NewJob {
     pub overrides: Option<Box<Overrides>>,
 }
 
+/// The most gaps in the list of an array's tasks.
+const GAPS_MAX: usize = 1_024;
+
 impl NewJob {
     /// The tasks, also of a job that isn't an array.
     #[must_use]
@@ -90,6 +96,12 @@ impl NewJob {
             {
                 return Some(format!("an array job may have {ARRAY_TASKS_MAX} tasks"));
             }
+        }
+        let is_inside = |(first, last): (u64, u64)| first > 0 && last < self.tasks().count() - 1;
+        if !self.omitted.intervals().all(is_inside) || self.omitted.intervals().count() > GAPS_MAX {
+            return Some(format!(
+                "a list of tasks may have {GAPS_MAX} gaps between its first task and its last"
+            ));
         }
         if !(-1023..=1024).contains(&self.priority) {
             return Some("the priority must be from -1023 to 1024".into());
@@ -517,7 +529,7 @@ pub struct Job {
     /// For tasks that have run and may run again: number of their last run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attempts: BTreeMap<TaskId, u32>,
-    /// The number of tasks that have ended, with any result.
+    /// The number of tasks that have ended, with any result, and of those that are omitted.
     #[serde(default)]
     pub over: u64,
     /// The first `BAD_ENDS_MAX` tasks that didn't end with status 0.
@@ -529,7 +541,7 @@ pub struct Job {
 }
 
 /// How many bad ends of one job are remembered.
-pub(crate) const BAD_ENDS_MAX: usize = 1_000;
+pub const BAD_ENDS_MAX: usize = 1_000;
 
 /// A job that is over, remembered for a while.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -184,7 +184,7 @@ impl Waits {
     }
 }
 
-/// A job's mail options and context variables. They do not affect its scheduling.
+/// A job's mail options, context variables, and options that are only shown. They do not affect its scheduling.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Notes {
@@ -197,6 +197,12 @@ pub struct Notes {
     /// `-ac`.
     #[serde(skip_serializing_if = "is_default")]
     pub context: BTreeMap<String, String>,
+    /// `-js`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub job_share: u32,
+    /// `-R y` was given. A job without it gets a reservation too.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reserve: bool,
 }
 
 impl Notes {
@@ -231,14 +237,27 @@ pub struct Overrides {
     pub notify: Option<bool>,
     /// Variables that are added or replaced.
     pub environment: BTreeMap<String, String>,
+    /// `environment` replaces all variables of the submission.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_whole_environment: bool,
 }
 
 impl Overrides {
     /// Adds later changes, which win.
     pub fn add(&mut self, later: &Overrides) {
-        let Overrides { cwd, stdin, stdout, stderr, join, interpreter, notify, mut environment } =
-            std::mem::take(self);
+        let Overrides {
+            cwd,
+            stdin,
+            stdout,
+            stderr,
+            join,
+            interpreter,
+            notify,
+            mut environment,
+            is_whole_environment,
+        } = std::mem::take(self);
         let later = later.clone();
+        environment.retain(|_, _| !later.is_whole_environment);
         environment.extend(later.environment);
         *self = Overrides {
             cwd: later.cwd.or(cwd),
@@ -249,6 +268,7 @@ impl Overrides {
             interpreter: later.interpreter.or(interpreter),
             notify: later.notify.or(notify),
             environment,
+            is_whole_environment: is_whole_environment || later.is_whole_environment,
         };
     }
 

@@ -9,8 +9,9 @@ use std::path::Path;
 use files::disk::Found;
 use files::sealed::{self, Kind};
 use files::{Error, Result, shown, users};
+use plan::config::compatibility::Compatibility;
 use plan::request::{Notes, Overrides, Waits, is_default};
-use plan::{JobId, NewJob, Request, TaskRange};
+use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
 /// Version 2 adds the fields from `request` on.
@@ -102,6 +103,15 @@ pub struct Spec {
     /// An interactive job gets its command from the stream `ID.TOKEN`. This is the token.
     #[serde(default, skip_serializing_if = "is_default")]
     pub stream: Option<String>,
+    /// See [`NewJob::omitted`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub omitted: Ranges,
+    /// The end of `-t` as it was written, if that is no task: 20 in `1-20:2`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub written_last: Option<u64>,
+    /// The cluster's settings at the time of the submission.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub compatibility: Compatibility,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.
@@ -148,6 +158,11 @@ impl Spec {
         self.array.unwrap_or(TaskRange::SINGLE)
     }
 
+    /// The array with the end that its user wrote. Scripts that work in steps stop there.
+    pub fn written_array(&self) -> Option<TaskRange> {
+        self.array.map(|array| TaskRange { last: self.written_last.unwrap_or(array.last), ..array })
+    }
+
     /// The reverse of [`Spec::job`], for what `qalter` can change.
     pub fn take_over(&mut self, new: &NewJob) {
         let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
@@ -160,8 +175,17 @@ impl Spec {
 
     /// Takes over the changes to how the job is started.
     pub fn apply(&mut self, overrides: &Overrides) {
-        let Overrides { cwd, stdin, stdout, stderr, join, interpreter, notify, environment } =
-            overrides.clone();
+        let Overrides {
+            cwd,
+            stdin,
+            stdout,
+            stderr,
+            join,
+            interpreter,
+            notify,
+            environment,
+            is_whole_environment,
+        } = overrides.clone();
         self.cwd = cwd.or(self.cwd.take());
         self.stdin = stdin.or(self.stdin.take());
         self.stdout = stdout.or(self.stdout.take());
@@ -169,6 +193,7 @@ impl Spec {
         self.interpreter = interpreter.or(self.interpreter.take());
         self.join = join.unwrap_or(self.join);
         self.notify = notify.unwrap_or(self.notify);
+        self.environment.retain(|_, _| !is_whole_environment);
         self.environment.extend(environment);
     }
 
@@ -238,6 +263,7 @@ impl Spec {
             group,
             submitted_ms: self.submitted_ms,
             array: self.array,
+            omitted: self.omitted.clone(),
             task_limit: self.task_limit,
             priority: self.priority,
             rerun: self.rerun,
@@ -295,7 +321,8 @@ mod tests {
 
     #[test]
     fn impossible_jobs_are_refused_whoever_wrote_them() {
-        let changes: [fn(&mut Spec); 11] = [
+        let changes: [fn(&mut Spec); 12] = [
+            |s| s.omitted = Ranges::from(vec![(0, 0)]),
             |s| s.stream = Some("../x".into()),
             |s| s.notes.mail_to = vec!["-oQ/tmp".into()],
             |s| s.request.parallel = Some(plan::request::Parallel::new("mpi", 0, 0)),

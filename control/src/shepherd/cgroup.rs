@@ -67,7 +67,8 @@ impl Dirs {
         }
     }
 
-    fn make(&self, limit: Option<u64>) -> io::Result<()> {
+    /// With `kills_all`, version 2 kills every process at the limit, and otherwise the largest.
+    fn make(&self, limit: Option<u64>, kills_all: bool) -> io::Result<()> {
         if let Dirs::V2(dir) = self {
             enable_memory(dir.parent().unwrap_or(dir))?;
         }
@@ -78,7 +79,7 @@ impl Dirs {
         match (self, limit.map(|limit| limit.to_string())) {
             (Dirs::V2(dir), Some(limit)) => {
                 fs::write(dir.join("memory.max"), limit)?;
-                fs::write(dir.join("memory.oom.group"), "1")?;
+                fs::write(dir.join("memory.oom.group"), if kills_all { "1" } else { "0" })?;
                 set_if_there(dir.join("memory.swap.max"), "0")
             }
             (Dirs::V1 { memory, .. }, Some(limit)) => {
@@ -185,7 +186,8 @@ impl Cgroup {
     /// `None` if the run needs none, or if this host cannot make one.
     pub fn new(work: &Work) -> Option<Cgroup> {
         let mut cgroup = Cgroup { dirs: Dirs::of(work)?, alarms: None, sampled_peak_bytes: 0 };
-        if let Err(error) = cgroup.dirs.make(work.grant.memory_limit()) {
+        let kills_all = !work.spec.compatibility.memory_limit_kills_one_process;
+        if let Err(error) = cgroup.dirs.make(work.grant.memory_limit(), kills_all) {
             eprintln!("shepherd: no cgroup, so the limits apply to each process: {error}");
             return None;
         }
@@ -285,11 +287,11 @@ mod tests {
     fn nothing_is_changed_above_a_delegated_cgroup() {
         let root = tempfile::tempdir().unwrap();
         let (unit, dirs) = (root.path().join("unit"), Dirs::V2(root.path().join("unit/run")));
-        assert!(dirs.make(Some(1000)).is_err() && !unit.exists());
+        assert!(dirs.make(Some(1000), true).is_err() && !unit.exists());
         fs::create_dir_all(unit.join("run")).unwrap();
         fs::write(unit.join("cgroup.procs"), "77\n").unwrap();
         fs::write(unit.join("run/memory.swap.max"), "max").unwrap();
-        dirs.make(Some(1000)).unwrap();
+        dirs.make(Some(1000), true).unwrap();
         let files = [
             "main/cgroup.procs",
             "cgroup.subtree_control",
@@ -302,8 +304,10 @@ mod tests {
             ["77", "+memory", "1000", "1", "0"]
         );
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
+        dirs.make(Some(1000), false).unwrap();
+        assert_eq!(fs::read_to_string(unit.join("run/memory.oom.group")).unwrap(), "0");
 
-        Dirs::V2(root.path().join(UNDELEGATED).join("run")).make(None).unwrap();
+        Dirs::V2(root.path().join(UNDELEGATED).join("run")).make(None, true).unwrap();
         for dir in ["", UNDELEGATED] {
             assert_eq!(
                 fs::read_to_string(root.path().join(dir).join("cgroup.subtree_control")).unwrap(),

@@ -79,7 +79,7 @@ fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
         ("SLURM_ARRAY_TASK_MIN", spec.array.map(|array| array.first)),
         ("SLURM_ARRAY_TASK_MAX", spec.array.map(|array| array.last)),
         ("SLURM_ARRAY_TASK_STEP", spec.array.map(|array| array.step)),
-        ("SLURM_ARRAY_TASK_COUNT", spec.array.map(|array| array.count())),
+        ("SLURM_ARRAY_TASK_COUNT", spec.array.map(|array| array.count() - spec.omitted.len())),
     ];
     all.extend(optional.into_iter().filter_map(|(name, value)| Some((name, value?.to_string()))));
     all

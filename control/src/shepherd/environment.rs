@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 use files::layout::Layout;
 use plan::config::hosts::ARCH;
 use queue::paths::QueuePaths;
-use queue::variables::{PLACEHOLDERS, RUN};
+use queue::variables::{self, RUN};
 
 use super::{dialects, scratch};
 use crate::spool::Work;
 
 /// Where programs are found when the job doesn't say otherwise.
 pub(super) const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin";
+
+/// The same in Grid Engine.
+const GRID_ENGINE_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
 
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
@@ -34,6 +37,22 @@ pub(crate) fn build(
     places: &JobPaths,
     exported: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
+    if !work.spec.compatibility.grid_engine_variables || work.grant.machine.is_some() {
+        return common(work, places, exported);
+    }
+    let defaults =
+        [("PATH", GRID_ENGINE_PATH), ("TERM", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let mut env = common(work, places, defaults.into_iter().chain(exported).collect());
+    // The start command of a parallel environment can put programs there.
+    env.entry("PATH".into()).and_modify(|path| *path = format!("{}:{path}", places.tmpdir));
+    env.extend(work.spec.stream.is_none().then(|| ("SHELL".to_owned(), super::script::shell(work))));
+    env.extend(work.spec.written_last.map(|last| ("SGE_TASK_LAST".to_owned(), last.to_string())));
+    env.remove("SGE_BINDING");
+    env
+}
+
+/// The variables that do not depend on `compatibility.toml`.
+fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let (spec, grant, hosts) = (&work.spec, &work.grant, work.hosts());
     // What the user exported comes first, so that it can't pretend to be another job.
     let mut env = exported;
@@ -130,7 +149,7 @@ pub(crate) fn build(
 /// The environment of an administrator's command. It has nothing that the user has exported, and the lower-case
 /// variables that Grid Engine replaces in such commands.
 pub(crate) fn for_hook(work: &Work, places: &JobPaths) -> BTreeMap<String, String> {
-    let mut env = build(work, places, BTreeMap::new());
+    let mut env = common(work, places, BTreeMap::new());
     for (name, same_as) in [
         ("host", "HOSTNAME"),
         ("job_owner", "USER"),
@@ -148,32 +167,24 @@ pub(crate) fn for_hook(work: &Work, places: &JobPaths) -> BTreeMap<String, Strin
     env
 }
 
-/// Replaces the [`PLACEHOLDERS`] and a leading `~` in a path.
+/// Replaces the [placeholders](variables::PLACEHOLDERS) and a leading `~` or `~USER` in a path.
 pub(crate) fn expand(path: &str, work: &Work) -> String {
     let task = if work.spec.array.is_some() { work.key.task.0 } else { 0 };
     let (id, task) = (work.key.job.to_string(), task.to_string());
     let values = [work.person.home.as_str(), &work.person.name, &id, &work.spec.name, &work.host, &task];
-    let mut out = String::new();
-    let mut rest = path;
-    if let Some(after) = path.strip_prefix('~')
-        && (after.is_empty() || after.starts_with('/'))
-    {
-        out.push_str(&work.person.home);
-        rest = after;
-    }
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        let tail = &rest[at + 1..];
-        let braced = tail.starts_with('{');
-        let name_start = &tail[usize::from(braced)..];
-        let len =
-            name_start.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(name_start.len());
-        let name = &name_start[..len];
-        let closed = !braced || name_start[len..].starts_with('}');
-        match PLACEHOLDERS.into_iter().zip(values).find(|(known, _)| *known == name).filter(|_| closed) {
-            Some((_, value)) => {
-                out.push_str(value);
-                rest = &name_start[len + usize::from(braced)..];
+    let (first, below) = path.split_at(path.find('/').unwrap_or(path.len()));
+    let home = first.strip_prefix('~').and_then(|user| match user {
+        "" => Some(work.person.home.clone()),
+        // As in a shell, the name of an unknown user stays.
+        _ => Some(files::users::by_name(user).ok()??.home),
+    });
+    let (mut out, mut rest) = home.map_or((String::new(), path), |home| (home, below));
+    while let Some((before, tail)) = rest.split_once('$') {
+        out.push_str(before);
+        match variables::placeholder(tail, work.spec.compatibility.grid_engine_variables) {
+            Some(found) => {
+                out.push_str(&format!("{:0>1$}", values[found.index], found.width));
+                rest = found.rest;
             }
             None => {
                 out.push('$');
@@ -181,8 +192,7 @@ pub(crate) fn expand(path: &str, work: &Work) -> String {
             }
         }
     }
-    out.push_str(rest);
-    out
+    out + rest
 }
 
 #[cfg(test)]
@@ -238,7 +248,9 @@ pub(crate) mod tests {
         }
         work.spec.array = TaskRange::new(1, 9, 1);
         work.key.task = TaskId(4);
-        assert_eq!(expand("$TASK_ID", &work), "4");
+        assert_eq!(expand("$TASK_ID ${TASK_ID%3} ${TASK_ID%99}", &work), "4 004 ${TASK_ID%99}");
+        work.spec.compatibility.grid_engine_variables = true;
+        assert_eq!(expand("$USERS_$JOB_ID_x", &work), "annS_7_x");
     }
 
     #[test]

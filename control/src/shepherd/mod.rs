@@ -32,6 +32,7 @@ mod rules;
 mod run;
 pub(crate) mod scratch;
 mod script;
+mod shell;
 mod stage;
 pub(crate) mod starter;
 

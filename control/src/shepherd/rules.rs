@@ -12,6 +12,9 @@
 //! | the host is out of memory | | at once | 100 |
 //! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
 //!
+//! With `memory_limit_kills_one_process`, the kernel's kill at the memory limit ends no job. The job has `failed` 37 only if
+//! its own status then is that of a killed process.
+//!
 //! At a shutdown, the time between the first signal and `TERM` is at most one more grace period.
 
 use std::time::Duration;
@@ -61,11 +64,13 @@ pub(super) struct Cause {
     pub reason: String,
 }
 
-/// A cause that lies with the host, and not with the job or its user.
+/// An event that the job's error file gets a line about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Interruption {
     Shutdown,
     HostOutOfMemory,
+    /// The kernel has killed a process at the job's memory limit, and the job has gone on.
+    MemoryLimit,
 }
 
 impl Interruption {
@@ -73,7 +78,14 @@ impl Interruption {
         match self {
             Interruption::Shutdown => "its host was shut down",
             Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
+            Interruption::MemoryLimit => "the job reached its memory limit",
         }
+    }
+
+    pub fn notice(self) -> String {
+        let event =
+            if self == Interruption::MemoryLimit { "a process was killed" } else { "the job was ended" };
+        format!("{event} because {}", self.reason())
     }
 }
 
@@ -84,6 +96,7 @@ pub(super) struct Rules<'a> {
     is_movable: bool,
     /// `-notify`.
     warns: bool,
+    outlives_memory_kill: bool,
     /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
     alarms: Vec<(Duration, Act)>,
     /// The limits of wall-clock time that are still to come.
@@ -101,7 +114,7 @@ pub(super) struct Rules<'a> {
     terminate_at: Option<Duration>,
     pub has_terminated: bool,
     pub cause: Option<Cause>,
-    /// Set if `cause` is one.
+    /// The last such event.
     pub interruption: Option<Interruption>,
 }
 
@@ -130,6 +143,7 @@ impl<'a> Rules<'a> {
             is_rerunnable: work.rerun,
             is_movable: work.is_movable(),
             warns: work.spec.notify && takes_signals,
+            outlives_memory_kill: work.spec.compatibility.memory_limit_kills_one_process,
             alarms: alarms.filter(|_| takes_signals).collect(),
             hard_time: time("h_rt"),
             soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
@@ -276,6 +290,9 @@ impl<'a> Rules<'a> {
             self.end(now, failed::LIMIT, exceeded("h_cpu"));
         }
         match grant.memory_limit().zip(out_of_memory) {
+            Some((_, OutOfMemory::OwnLimit)) if self.outlives_memory_kill => {
+                self.interruption.get_or_insert(Interruption::MemoryLimit);
+            }
             Some((_, OutOfMemory::OwnLimit)) => {
                 self.end(now, failed::LIMIT, self::exceeded(grant, &LIMIT_MEMORY).unwrap_or_default());
             }
@@ -291,6 +308,12 @@ impl<'a> Rules<'a> {
             self.soft_limit = over;
             acts.push(Act::Signal(SIGXCPU as i32));
         }
+    }
+
+    /// Names the memory limit, if a process was killed there and nothing else has ended the job.
+    pub fn memory_kill(&self) -> Option<String> {
+        let is_only_event = self.interruption == Some(Interruption::MemoryLimit) && self.cause.is_none();
+        exceeded(self.grant, &LIMIT_MEMORY).filter(|_| is_only_event)
     }
 
     /// Names the limit whose signal has ended a job with this exit status. The kernel sends some of these signals itself.

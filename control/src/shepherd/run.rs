@@ -348,6 +348,9 @@ impl<'a> Run<'a> {
 
 /// The exit of a job whose first process has ended with `status`.
 fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
+    if let Some(reason) = rules.memory_kill().filter(|_| status != 0) {
+        return outcome(if status == KILLED { failed::LIMIT } else { code }, status, reason);
+    }
     let Some(Cause { failed, reason }) = rules.cause.clone().filter(|cause| cause.failed != 0) else {
         return outcome(code, status, rules.limit_behind(status).unwrap_or_default());
     };

@@ -95,6 +95,15 @@ fn open_file(options: &mut OpenOptions, path: &Path, waits: bool) -> Result<File
         .map_err(|e| cant_open(path, &e))
 }
 
+/// The interpreter of `-S`, or else the default one.
+pub(super) fn shell(work: &Work) -> String {
+    match (&work.spec.interpreter, &work.spec.dialect) {
+        (Some(asked), _) => expand(local_part(asked, &work.host), work),
+        (None, Some(Dialect::Pbs(_))) => work.login_shell().to_owned(),
+        (None, _) => work.queue.shell.clone(),
+    }
+}
+
 /// Program, arguments and what `JOB_SCRIPT` says.
 pub(super) fn command_line(
     work: &Work,
@@ -102,20 +111,23 @@ pub(super) fn command_line(
     script_file: Option<File>,
 ) -> Result<(String, Vec<String>, String), Refusal> {
     let spec = &work.spec;
-    let asked = spec.interpreter.as_deref().map(|s| expand(local_part(s, &work.host), work));
-    let default =
-        if matches!(spec.dialect, Some(Dialect::Pbs(_))) { work.login_shell() } else { &work.queue.shell };
-    let shell = || asked.clone().unwrap_or_else(|| default.to_owned());
     let (Some(script), Some(file)) = (script, script_file) else {
         let command = spec.command.clone().unwrap_or_default();
         if spec.no_shell {
             return Ok((command.clone(), spec.args.clone(), command));
         }
+        if spec.compatibility.shell_reads_arguments {
+            return Ok((
+                shell(work),
+                vec!["-c".to_owned(), super::shell::line(&command, &spec.args)],
+                command,
+            ));
+        }
         // The command is the shell's to read; the arguments stay the words they were at submission.
         let line = if spec.args.is_empty() { command.clone() } else { format!("{command} \"$@\"") };
         let mut args = vec!["-c".to_owned(), line, command.clone()];
         args.extend(spec.args.iter().cloned());
-        return Ok((shell(), args, command));
+        return Ok((shell(work), args, command));
     };
     let mut name = script.to_string_lossy().into_owned();
     if File::open(script).is_err() {
@@ -127,8 +139,10 @@ pub(super) fn command_line(
     }
     let reads_first_line =
         spec.dialect.is_some() || work.queue.shell_start_mode == ShellStartMode::UnixBehavior;
-    let own = (asked.is_none() && reads_first_line).then(|| interpreter_of(&first_line(&name)?)).flatten();
-    let (program, mut args) = own.unwrap_or_else(|| (shell(), Vec::new()));
+    let own = (spec.interpreter.is_none() && reads_first_line)
+        .then(|| interpreter_of(&first_line(&name)?))
+        .flatten();
+    let (program, mut args) = own.unwrap_or_else(|| (shell(work), Vec::new()));
     args.push(name.clone());
     args.extend(spec.args.iter().cloned());
     Ok((program, args, name))

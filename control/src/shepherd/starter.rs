@@ -133,9 +133,9 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let mount = MountProbe::now(Path::new(&work.root));
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
-        change_directory(&mut places, role)?;
+        change_directory(&work, &mut places, role)?;
         if let Role::Notice(interruption) = role {
-            let line = format!("brickyard: the job was ended because {}\n", interruption.reason());
+            let line = format!("brickyard: {}\n", interruption.notice());
             let mut stderr = open_files(&work, &mut places, role)?.stderr;
             stderr
                 .write_all(line.as_bytes())
@@ -207,15 +207,15 @@ fn run_as(
     Err(exec(command.stderr(Stdio::null()), None))
 }
 
-fn change_directory(places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
+fn change_directory(work: &Work, places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
     match std::env::set_current_dir(&places.cwd) {
         // A job need not use its other hosts' files at all.
         Err(_) if role == Role::Tasks => places.cwd.clone_from(&places.tmpdir),
         Err(e) => {
-            return Err(Refusal::new(
-                failed::CHDIR,
-                format!("can't change to directory {}: {e}", places.cwd),
-            ));
+            // Snakemake looks for Grid Engine's words.
+            let act =
+                if work.spec.compatibility.grid_engine_output { "chdir to" } else { "change to directory" };
+            return Err(Refusal::new(failed::CHDIR, format!("can't {act} {}: {e}", places.cwd)));
         }
         Ok(()) => {}
     }
@@ -241,9 +241,7 @@ fn batch_command(
 ) -> Result<Command, Refusal> {
     let (program, args, script_name) = script::command_line(work, script, file)?;
     places.script = script_name;
-    let mut command = Command::new(program);
-    command.args(args);
-    Ok(command)
+    Ok(super::shell::command(&work.spec, program, args))
 }
 
 /// Connects a command to the job's files. An interactive job has none.

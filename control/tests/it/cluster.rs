@@ -72,6 +72,8 @@ impl Cluster {
         std::fs::create_dir_all(cluster.work()).unwrap();
         let status = Command::new(exe()).arg("init").arg(cluster.root()).status().unwrap();
         assert!(status.success());
+        // These tests hold the commands to what release 0.2.0 did. The comparison with Grid Engine covers a new cluster.
+        std::fs::remove_file(cluster.root().join("config").join(plan::config::compatibility::FILE)).unwrap();
         // Clusters of other tests count their jobs from 1 too: each has its own place for TMPDIR.
         let tmp = cluster.dir.path().join("tmp");
         std::fs::create_dir(&tmp).unwrap();
@@ -90,6 +92,11 @@ impl Cluster {
         let stock = include_str!("../../plan/src/config/stock/queues.toml");
         cluster.configure("queues.toml", &stock.replace("\"/tmp\"", &format!("{:?}", cluster.tmp())));
         cluster
+    }
+
+    /// Gives it the `compatibility.toml` of a new cluster.
+    pub fn follow_grid_engine(&self) {
+        self.configure(plan::config::compatibility::FILE, plan::config::compatibility::STOCK);
     }
 
     /// Replaces a configuration file in one step.

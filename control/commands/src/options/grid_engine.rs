@@ -6,7 +6,7 @@ use files::clock::now_ms;
 use files::{text_file, typography};
 use plan::config::resources::Kind;
 use plan::request::Parallel;
-use queue::lists::{self, list};
+use queue::lists::list;
 use queue::local_time;
 
 use super::values::{self, filled, number, yes_no};
@@ -162,7 +162,7 @@ impl Parser {
                 o.warnings.push("-binding has no effect: jobs are not bound to cores".into());
             }
             "-js" => {
-                number::<u32>(option, &value()?)?;
+                o.job_share = Some(number(option, &value()?)?);
                 o.warnings.push("-js has no effect: -p orders your own jobs".into());
             }
             _ => return Ok(false),
@@ -199,7 +199,7 @@ impl Parser {
         let o = &mut self.options;
         match (option, self.tool) {
             ("-help" | "--help", _) => o.help = true,
-            ("-clear", _) => *o = Options { clear: true, ..Options::default() },
+            ("-clear", _) => *o = Options { clear: true, terse: o.terse, ..Options::default() },
             ("-@", _) => self.file(Path::new(&value_of(option, words)?))?,
             ("-terse", _) => o.terse = true,
             ("-h", Tool::Alter) => {
@@ -217,7 +217,7 @@ impl Parser {
             ("-shell", _) => o.shell = Some(yes_no(option, &value_of(option, words)?)?),
             ("-now", _) => o.now = Some(yes_no(option, &value_of(option, words)?)?),
             ("-verify", _) => o.verify = true,
-            ("-t", Tool::Submit) => o.array = Some(lists::tasks(&value_of(option, words)?, 1)?),
+            ("-t", Tool::Submit) => o.array = Some(values::array(&value_of(option, words)?)?),
             ("-C", Tool::Submit) => o.prefix = Some(words.next().ok_or("option -C needs a value")?),
             ("-sync", Tool::Submit) => o.sync = Some(yes_no(option, &value_of(option, words)?)?),
             ("-pty", Tool::Submit) if !yes_no(option, &value_of(option, words)?)? => {}

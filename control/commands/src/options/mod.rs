@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use files::layout::Layout;
-use plan::TaskRange;
 use plan::admission::Rejection;
 use plan::ids::plain_number;
 use plan::request::Parallel;
+use plan::{Ranges, TaskRange};
 use queue::submission::Dialect;
 
 use grid_engine::Parser;
@@ -63,6 +63,16 @@ impl ResourceRequest {
     }
 }
 
+/// The tasks of an array as they were written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Tasks {
+    pub range: TaskRange,
+    /// The places in `range` that a list leaves out.
+    pub omitted: Ranges,
+    /// The end of the range, if that is no task.
+    pub written_last: Option<u64>,
+}
+
 /// `-w`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Validation {
@@ -96,7 +106,7 @@ pub(crate) struct Options {
     pub interpreter: Option<String>,
     /// `-C`.
     pub prefix: Option<String>,
-    pub array: Option<TaskRange>,
+    pub array: Option<Tasks>,
     pub task_limit: Option<u32>,
     /// `-v`: names with the values given; `None`: the value of the submitter's environment.
     pub variables: BTreeMap<String, Option<String>>,
@@ -110,6 +120,7 @@ pub(crate) struct Options {
     pub project: Option<String>,
     pub account: Option<String>,
     pub priority: Option<i32>,
+    pub job_share: Option<u32>,
     pub reserve: Option<bool>,
     pub hold: bool,
     /// The letters of `qalter -h`.
@@ -165,7 +176,7 @@ impl Options {
         }
         let or = |own: &mut bool, later: bool| *own |= later;
         each!(replace: name directory stdout stderr stdin join binary shell interpreter prefix array task_limit queues
-            soft_queues master_queues parallel project account priority reserve start_ms now rerun notify checkpoint
+            soft_queues master_queues parallel project account priority job_share reserve start_ms now rerun notify checkpoint
             occasions mail_at mail_to dialect sync validation terminal);
         each!(add: variables hard soft after after_arrays context users warnings lines);
         each!(or: all_variables hold singleton terse verify inherit no_stdin verbose help clear);

@@ -8,6 +8,7 @@ use plan::request::Parallel;
 use queue::lists::list;
 use queue::local_time;
 use queue::submission::{Dialect, Slurm};
+use queue::variables::WIDTH_MAX;
 
 use super::values::{self, count};
 use super::{ContextEdit, Options, ResourceRequest, Translator};
@@ -21,7 +22,7 @@ enum Takes {
 }
 
 /// The options that are known, with their letters.
-const OPTIONS: [(&str, Option<char>, Takes); 51] = [
+const OPTIONS: [(&str, Option<char>, Takes); 54] = [
     ("account", Some('A'), Takes::Value),
     ("array", Some('a'), Takes::Value),
     ("begin", Some('b'), Takes::Value),
@@ -44,6 +45,7 @@ const OPTIONS: [(&str, Option<char>, Takes); 51] = [
     ("hold", Some('H'), Takes::Nothing),
     ("input", Some('i'), Takes::Value),
     ("job-name", Some('J'), Takes::Value),
+    ("kill-on-invalid-dep", None, Takes::Value),
     ("licenses", Some('L'), Takes::Value),
     ("mail-type", None, Takes::Value),
     ("mail-user", None, Takes::Value),
@@ -51,6 +53,7 @@ const OPTIONS: [(&str, Option<char>, Takes); 51] = [
     ("mem-bind", None, Takes::Value),
     ("mem-per-cpu", None, Takes::Value),
     ("nice", None, Takes::Optional),
+    ("no-kill", Some('k'), Takes::Optional),
     ("no-requeue", None, Takes::Nothing),
     ("nodelist", Some('w'), Takes::Value),
     ("nodes", Some('N'), Takes::Value),
@@ -72,11 +75,12 @@ const OPTIONS: [(&str, Option<char>, Takes); 51] = [
     ("time-min", None, Takes::Value),
     ("verbose", Some('v'), Takes::Nothing),
     ("wait", Some('W'), Takes::Nothing),
+    ("wckey", None, Takes::Value),
     ("workdir", None, Takes::Value),
 ];
 
-/// Stands for `%j` until it is known whether the job is an array.
-const TASK_JOB_ID: &str = "${SLURM_JOB_ID}";
+/// Follows the number of `%j` until it is known whether the job is an array.
+const TASK_SUFFIX: &str = "${SLURM_TASK_SUFFIX}";
 
 #[derive(Debug, Default)]
 pub(super) struct SlurmScript {
@@ -88,6 +92,8 @@ pub(super) struct SlurmScript {
     excluded: Vec<String>,
     /// `--export` has named the variables.
     exports_some: bool,
+    /// `--no-kill`.
+    outlives_hosts: bool,
 }
 
 /// Finds an option by its letter, its name or an unambiguous beginning of that, and takes its value.
@@ -141,7 +147,10 @@ impl Translator for SlurmScript {
             }
             "partition" => o.queues = Some(list(&value)),
             "account" => o.account = Some(value),
-            "comment" => o.context.push(ContextEdit::Set("comment".into(), value)),
+            "comment" | "wckey" => o.context.push(ContextEdit::Set(name.into(), value)),
+            "no-kill" if value.is_empty() || value == "off" => self.outlives_hosts = value.is_empty(),
+            // The dependencies that are accepted can always be met.
+            "kill-on-invalid-dep" if value == "yes" || value == "no" => {}
             "mail-user" => o.mail_to = Some(values::mail_addresses(&value)?),
             "mail-type" => {
                 o.mail_at.get_or_insert_default().push_str(&mail_occasions(&value, &mut o.warnings)?)
@@ -179,6 +188,13 @@ impl Translator for SlurmScript {
             ));
         }
         o.parallel = parallel(&self.slurm, nodes, self.gpus.is_some());
+        if self.outlives_hosts
+            && o.parallel.as_ref().is_some_and(|pe| pe.name != ParallelEnvironment::ONE_HOST)
+        {
+            return Err(
+                "--no-kill cannot be honoured on several nodes: a job ends when one of them is lost".into()
+            );
+        }
         if let Some(gpus) = self.gpus {
             let nodes = o.parallel.as_ref().and_then(|pe| Some(pe.min / pe.per_host?)).unwrap_or(1).max(1);
             if gpus % nodes != 0 {
@@ -191,10 +207,10 @@ impl Translator for SlurmScript {
             wanted.into_iter().chain(self.excluded.iter().map(|host| format!("!{host}"))).collect();
         o.hard.extend((!hosts.is_empty()).then(|| ResourceRequest::new("hostname", hosts.join("&"))));
 
-        let job_id = if o.array.or(outside.array).is_some() { "${JOB_ID}_${TASK_ID}" } else { "${JOB_ID}" };
-        o.stdout.get_or_insert_with(|| format!("slurm-{TASK_JOB_ID}.out"));
+        let suffix = if o.array.is_some() || outside.array.is_some() { "_${TASK_ID}" } else { "" };
+        o.stdout.get_or_insert_with(|| format!("slurm-${{JOB_ID}}{TASK_SUFFIX}.out"));
         for path in [&mut o.stdout, &mut o.stderr, &mut o.stdin].into_iter().flatten() {
-            *path = path.replace(TASK_JOB_ID, job_id);
+            *path = path.replace(TASK_SUFFIX, suffix);
         }
         o.join = Some(o.stderr.is_none() && outside.stderr.is_none());
         o.directory.get_or_insert_with(|| ".".into());
@@ -323,22 +339,25 @@ fn bytes(value: &str) -> Option<u64> {
 
 /// Turns the `%` patterns of a file name into placeholders.
 fn path(value: &str) -> Result<String, String> {
-    let (mut path, mut chars) = (String::new(), value.chars());
+    let (mut path, mut chars) = (String::new(), value.chars().peekable());
     while let Some(char) = chars.next() {
         if char != '%' {
             path.push(char);
             continue;
         }
-        path += match chars.next() {
-            Some('%') => "%",
-            Some('j' | 'J') => TASK_JOB_ID,
-            Some('A') => "${JOB_ID}",
-            Some('a') => "${TASK_ID}",
-            Some('x') => "${JOB_NAME}",
-            Some('u') => "${USER}",
-            Some('N') => "${HOSTNAME}",
-            Some('n' | 't') => "0",
-            Some('s') => "batch",
+        let digits: String = std::iter::from_fn(|| chars.next_if(char::is_ascii_digit)).collect();
+        let width = whole(&digits).map_or(0, |width| width.min(WIDTH_MAX as u64) as usize);
+        let padding = if width > 0 { format!("%{width}") } else { String::new() };
+        path += &match chars.next() {
+            Some('%') => "%".to_owned(),
+            Some('j' | 'J') => format!("${{JOB_ID{padding}}}{TASK_SUFFIX}"),
+            Some('A') => format!("${{JOB_ID{padding}}}"),
+            Some('a') => format!("${{TASK_ID{padding}}}"),
+            Some('x') => "${JOB_NAME}".to_owned(),
+            Some('u') => "${USER}".to_owned(),
+            Some('N') => "${HOSTNAME}".to_owned(),
+            Some('n' | 't') => "0".repeat(width.max(1)),
+            Some('s') => "batch".to_owned(),
             other => {
                 return Err(format!("the pattern %{} in {value} is not supported", String::from_iter(other)));
             }

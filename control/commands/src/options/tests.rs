@@ -29,7 +29,7 @@ fn the_documented_options_are_understood() {
     assert_eq!(rest, ["s.sh", "a", "-N"]);
     assert_eq!((o.name.as_deref(), o.directory.as_deref(), o.join), (Some("x"), Some("."), Some(true)));
     assert_eq!(
-        (o.array, o.hold, o.all_variables, o.priority),
+        (o.array.map(|tasks| tasks.range), o.hold, o.all_variables, o.priority),
         (TaskRange::new(2, 10, 2), true, true, Some(-5))
     );
     assert_eq!(
@@ -58,6 +58,7 @@ fn wrong_options_are_named_in_one_line() {
         ("-t 5-3", "valid range"),
         ("-t 1-3:0", "valid range"),
         ("-t 1-", "valid range"),
+        ("-t 1,2,4", "evenly spaced"),
         ("-t -3", "valid range"),
         ("-t 1-99999999999999999999", "valid range"),
         ("-t 1-75001", "at most 75000"),
@@ -108,8 +109,8 @@ fn what_cannot_be_honoured_is_refused_by_name_and_line() {
         ("#SBATCH --mem=4 GB", "\"GB\" isn't an option"),
         ("#SBATCH --reservation=x", "--reservation"),
         ("#SBATCH --dependency=afterok:7", "afterok"),
-        ("#SBATCH --array=1,2,4", "evenly spaced"),
-        ("#SBATCH -o x%4a", "%4"),
+        ("#SBATCH --array=1,2,400000", "several arrays"),
+        ("#SBATCH -o x%4q", "%q"),
         ("#SBATCH -C a|b", "--constraint"),
         ("#PBS -l nodes=1:ppn=2+2", "nodes=1:ppn=2+2"),
         ("#PBS -l mem=2gw", "mem=2gw"),
@@ -144,6 +145,7 @@ fn output_files_have_the_names_of_their_dialect() {
     for (line, stdout, join) in [
         ("#SBATCH -J x", "slurm-${JOB_ID}.out", Some(true)),
         ("#SBATCH -a 0-9:3 -e e", "slurm-${JOB_ID}_${TASK_ID}.out", Some(false)),
+        ("#SBATCH -a 1 -o %3j.%40a.%2t", "${JOB_ID%3}_${TASK_ID}.${TASK_ID%10}.00", Some(true)),
         ("#PBS -N x", "/here/", None),
         ("#PBS -t 1-2 -o login:x.log -joe", "/here/x.log-${TASK_ID}", Some(true)),
         ("#PBS -j eo -e $PBS_JOBID.err", "/here/${JOB_ID}.err", Some(true)),
@@ -207,4 +209,25 @@ fn a_node_list_names_all_nodes_and_a_start_may_be_relative() {
         let in_ms = script(line).unwrap().start_ms.unwrap() - now_ms;
         assert!((0..=25 * 3_600_000).contains(&in_ms), "{line}");
     }
+}
+
+#[test]
+fn a_list_of_tasks_is_a_range_with_gaps() {
+    for (list, range, gaps) in [
+        ("1,5,9-12", "1-12:1", &[(1, 3), (5, 7)][..]),
+        ("30,0,10,10", "0-30:10", &[(2, 2)]),
+        ("7", "7-7:1", &[]),
+    ] {
+        let tasks = values::foreign_tasks(list).unwrap().0;
+        assert_eq!(
+            (tasks.range.to_string(), Vec::from_iter(tasks.omitted.intervals())),
+            (range.into(), gaps.to_vec())
+        );
+    }
+}
+
+#[test]
+fn a_job_outlives_no_host() {
+    assert!(script("#SBATCH --no-kill -c 4").is_ok_and(|o| o.warnings.is_empty()));
+    assert!(script("#SBATCH --no-kill -N 2").unwrap_err().contains("--no-kill"));
 }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plan::TaskRange;
 use plan::config::mail::is_mail_address;
 use plan::config::resources::whole;
-use plan::config::{ENTRY_MAX, SLOTS_MAX};
+use plan::config::{ARRAY_TASKS_MAX, ENTRY_MAX, SLOTS_MAX};
+use plan::{Ranges, TaskRange};
 use queue::lists::{list, tasks};
 
-use super::ResourceRequest;
+use super::{ResourceRequest, Tasks};
 
 pub(super) fn filled(option: &str, value: String) -> Result<String, String> {
     if value.is_empty() { Err(format!("option {option} needs a value that isn't empty")) } else { Ok(value) }
@@ -44,26 +44,53 @@ pub(super) fn interpreter(value: &str) -> Result<String, String> {
     }
 }
 
-/// The array of Slurm or PBS: `0-15:4%2`, or a list such as `1,3,5`. Returns its tasks and the limit after the `%`.
-pub(super) fn foreign_tasks(value: &str) -> Result<(TaskRange, Option<u32>), String> {
-    let (list, limit) = value.split_once('%').map_or((value, None), |(list, limit)| (list, Some(limit)));
-    let limit = limit.map(|limit| number("%", limit)).transpose()?;
+/// The ranges between commas as one array. The first task is at least `least`.
+fn task_list(list: &str, least: u64) -> Result<Tasks, String> {
     let mut numbers = BTreeSet::new();
-    for part in list.split(',').take(ENTRY_MAX) {
-        let range = tasks(part, 0)?;
+    for (count, part) in list.split(',').enumerate() {
+        let range = tasks(part, least)?;
         numbers.extend((0..range.count()).map(|index| range.task(index).0));
+        if count == ENTRY_MAX || numbers.len() as u64 > ARRAY_TASKS_MAX {
+            return Err(format!("a list of tasks may have {ENTRY_MAX} entries and {ARRAY_TASKS_MAX} tasks"));
+        }
     }
-    let numbers: Vec<u64> = numbers.into_iter().collect();
-    let step = numbers.get(1).map_or(1, |second| second - numbers[0]);
-    let is_even =
-        numbers.windows(2).all(|pair| pair[1] - pair[0] == step) && list.split(',').count() <= ENTRY_MAX;
-    let range = TaskRange::new(numbers[0], numbers[numbers.len() - 1], step).filter(|_| is_even);
-    Ok((
-        range.ok_or_else(|| {
-            format!("the tasks {list} are not evenly spaced: submit them as several arrays")
-        })?,
-        limit,
-    ))
+    let numbers = Vec::from_iter(numbers);
+    let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+    let step = numbers.iter().fold(0, |step, number| common_divisor(step, number - first)).max(1);
+    let range = TaskRange { first, last, step };
+    if range.count() > ARRAY_TASKS_MAX {
+        return Err(format!(
+            "the tasks {list} span more than {ARRAY_TASKS_MAX} steps: submit them as several arrays"
+        ));
+    }
+    let mut omitted = Ranges::default();
+    for pair in numbers.windows(2).filter(|pair| pair[1] - pair[0] > step) {
+        omitted.insert_range((pair[0] - first) / step + 1, (pair[1] - first) / step - 1);
+    }
+    Ok(Tasks { range, omitted, written_last: None })
+}
+
+fn common_divisor(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { common_divisor(b, a % b) }
+}
+
+/// The array of `-t`: a range, or a list that makes one.
+pub(super) fn array(value: &str) -> Result<Tasks, String> {
+    if value.contains(',') {
+        let even = Some(task_list(value, 1)?).filter(|tasks| tasks.omitted.is_empty());
+        return even.ok_or_else(|| {
+            format!("the tasks {value} are not evenly spaced: submit them as several arrays")
+        });
+    }
+    let range = tasks(value, 1)?;
+    let written_last = value.split(['-', ':']).nth(1).and_then(whole).filter(|last| *last != range.last);
+    Ok(Tasks { range, omitted: Ranges::default(), written_last })
+}
+
+/// The array of Slurm or PBS: `0-15:4%2`, or a list such as `1,5,9-12`. Returns its tasks and the limit after the `%`.
+pub(super) fn foreign_tasks(value: &str) -> Result<(Tasks, Option<u32>), String> {
+    let (list, limit) = value.split_once('%').map_or((value, None), |(list, limit)| (list, Some(limit)));
+    Ok((task_list(list, 0)?, limit.map(|limit| number("%", limit)).transpose()?))
 }
 
 /// A positive number of slots, hosts or tasks.
@@ -151,7 +178,7 @@ fn assignments(mut list: &str) -> Vec<String> {
 /// `NAME[=VALUE],...`.
 pub(super) fn variables(list: &str) -> Result<BTreeMap<String, Option<String>>, String> {
     let mut out = BTreeMap::new();
-    for entry in assignments(list) {
+    for entry in assignments(list).into_iter().filter(|entry| !entry.is_empty()) {
         let (name, value) = match entry.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (entry.as_str(), None),

@@ -106,6 +106,9 @@ pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Re
     if let Some(what) = new_setting(layout, settings, texts)? {
         version::require(layout.root(), version::SCHEDULER, &what)?;
     }
+    if !crate::request::is_default(&settings.compatibility) {
+        version::require(layout.root(), version::SCHEDULER, super::compatibility::FILE)?;
+    }
     let text = texts.get(machines::FILE).map_or("", String::as_str);
     let file: Item = text_file::parse(text, &layout.config().join(machines::FILE))?;
     file.size_with_new_unit("").map_or(Ok(()), |size| {
@@ -128,6 +131,7 @@ mod tests {
             ("queues.toml", "[[queue]]\nname = 'a.q'\nresources = { h_vmem = '9G' }\n", "amount of h_vmem"),
             ("queues.toml", "[[queue]]\nname = 'a.q'\nprolog = 'bin@/x'\n", "runs as bin"),
             ("scheduler.toml", "[[quota_set]]\nname = 's'\n", "the key quota_set"),
+            ("compatibility.toml", "grid_engine_output = true\n", "compatibility.toml"),
             ("machines.toml", "[limits]\ncpus = 2\nmemory = '4096K'\n", "the unit of \"4096K\""),
         ] {
             let dir = tempfile::tempdir().unwrap();

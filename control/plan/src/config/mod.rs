@@ -1,5 +1,6 @@
 //! The scheduler's settings and limits: meaning, unit, default, range.
 
+pub mod compatibility;
 pub mod elastic;
 pub mod gates;
 pub mod hosts;

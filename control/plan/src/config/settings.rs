@@ -1,4 +1,4 @@
-//! The scheduler's five configuration files as one checked whole.
+//! The scheduler's configuration files as one checked whole.
 //!
 //! 1. Every name that one object gives for another exists. `mistakes_are_named_with_their_file`
 //! 2. While the files have a mistake, the last version that a master accepted stays in force, for masters and commands
@@ -15,6 +15,7 @@ use files::sealed::{self, MESSAGE_MAX};
 use files::{Error, Result, text_file};
 
 use super::SLOTS_MAX;
+use super::compatibility::{self, Compatibility};
 use super::hosts::{self, ALL_HOSTS, HostConfig, HostSet, HostsFile};
 use super::machines::{self, MachinesConfig};
 use super::maintenance::Window;
@@ -75,6 +76,8 @@ pub struct Settings {
     pub(crate) projects: BTreeMap<String, Project>,
     /// `scheduler.toml`.
     pub policy: Policy,
+    /// `compatibility.toml`.
+    pub compatibility: Compatibility,
     /// `machines.toml`.
     pub machines: MachinesConfig,
     /// The enabled resource quota sets.
@@ -124,6 +127,8 @@ impl Settings {
         let policy: Policy = text_file::parse(text(policy::FILE), &dir.join(policy::FILE))?;
         policy.check().map_err(within(policy::FILE))?;
         let mut settings = Settings { policy, ..Settings::default() };
+        settings.compatibility = text_file::parse(text(compatibility::FILE), &dir.join(compatibility::FILE))?;
+        settings.compatibility.check().map_err(within(compatibility::FILE))?;
         let users = text_file::parse(text(users::FILE), &dir.join(users::FILE))?;
         settings.add_users(users).map_err(within(users::FILE))?;
         let hosts = text_file::parse(text(hosts::FILE), &dir.join(hosts::FILE))?;
@@ -500,7 +505,8 @@ pub fn read_texts(layout: &Layout) -> Result<Texts> {
     };
     // Every command reads them, and each costs a round trip to the namespace.
     std::thread::scope(|scope| {
-        let readers = STOCK.map(|(name, _)| scope.spawn(move || read(name)));
+        let names = STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]);
+        let readers: Vec<_> = names.map(|name| scope.spawn(move || read(name))).collect();
         readers
             .into_iter()
             .map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -568,6 +574,7 @@ impl InForce {
 
 /// Creates the stock files that are missing.
 pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
+    compatibility::create(disk, layout)?;
     STOCK.into_iter().try_for_each(|(name, text)| create_once(disk, &layout.config(), name, text, 0o644))
 }
 

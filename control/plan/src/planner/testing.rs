@@ -149,6 +149,7 @@ pub fn job(id: u64, uid: u32, owner: &str) -> NewJob {
         group: "staff".into(),
         submitted_ms: 0,
         array: None,
+        omitted: Default::default(),
         task_limit: 0,
         priority: 0,
         rerun: None,

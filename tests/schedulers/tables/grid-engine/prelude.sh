@@ -17,8 +17,10 @@ clean_up() {
 trap 'clean_up >/dev/null 2>&1' EXIT
 
 submit() { id=$(qsub -terse "$@") && id=${id%%.*}; }
-# A held job that would do nothing.
-held() { submit -h -N job "$@" -b y true; }
+# A held job that would do nothing. Grid Engine warns of a second -N.
+held() { if [ "${1:-}" = -N ]; then submit -h "$@" -b y true; else submit -h -N job "$@" -b y true; fi; }
+# The same without a hold. It waits for the year 2099.
+later() { submit -a 209901010000 -N job "$@" -b y true; }
 # A job that runs until it is deleted.
 running() { submit -N job -cwd "$@" -b y -shell n sleep 600 && await is r; }
 # Waits for a job. Returns the exit code of qsub.

@@ -1,0 +1,56 @@
+//! Points out a request that no host can ever meet (`an_impossible_request_waits_with_its_reason`).
+//!
+//! This runs at every submission with a request. So it does not read the queue, and it reads the statuses of the hosts only
+//! until they suffice.
+
+use files::clock::now_ms;
+use files::layout::Layout;
+use files::users::{self, Person};
+use files::{Result, disk, sealed};
+use plan::config::settings::Settings;
+use plan::planner::{self, Assume, Groups, Host, World};
+use plan::request::is_default;
+use plan::{NewJob, Queue};
+use queue::message::{HOST, HostStatus};
+use queue::paths::QueuePaths;
+use queue::view::Hosts;
+
+use crate::warn;
+
+pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &NewJob, owner: &Person) {
+    // An elastic queue has hosts that do not exist yet.
+    if is_default(&*new.request) || !settings.machines.elastic.is_empty() {
+        return;
+    }
+    match obstacles(layout, settings, new, owner) {
+        Ok(reasons) if reasons.is_empty() => {}
+        Ok(reasons) => warn(&format!(
+            "no host of the cluster can meet the job's request, so it waits until qalter changes that: {}",
+            reasons.join("; ")
+        )),
+        Err(error) => warn(&format!("can't tell whether a host can meet the job's request: {error}")),
+    }
+}
+
+/// Why the job could not start if all hosts were up and idle. Nothing in a cluster without hosts.
+fn obstacles(layout: &Layout, settings: &Settings, new: &NewJob, owner: &Person) -> Result<Vec<String>> {
+    let own_groups = (!settings.access_lists.is_empty()).then(|| users::groups_of(owner)).transpose()?;
+    let groups: Groups = own_groups.map(|groups| (new.uid, groups)).into_iter().collect();
+    let mut names = disk::names(&layout.status())?;
+    names.retain(|name| files::names::plain_name(name) && !name.starts_with(disk::UNFINISHED));
+    let (queue, mut hosts, mut reasons) = (Queue::default(), Hosts::new(), Vec::new());
+    for (read, name) in (1..).zip(&names) {
+        let status: Option<HostStatus> = sealed::read_json(HOST, &layout.status().join(name))?;
+        let idle = |host: Host| Host { up: true, available_bytes: host.memory_bytes, ..host };
+        hosts.extend(status.map(|status| (name.clone(), idle(status.for_planner(true)))));
+        if usize::is_power_of_two(read) || read == names.len() {
+            let world =
+                World { queue: &queue, settings, hosts: &hosts, vms: &[], groups: &groups, now_ms: now_ms() };
+            reasons = planner::verify(world, new, Assume::Idle);
+            if reasons.is_empty() {
+                break;
+            }
+        }
+    }
+    Ok(reasons)
+}
