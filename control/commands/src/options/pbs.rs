@@ -105,7 +105,7 @@ impl Translator for PbsScript {
             _ => ResourceRequest::new("h_vmem", bytes.div_ceil(slots.into())),
         }));
 
-        let task = if (o.array.is_some() || outside.array.is_some()) { ".${TASK_ID}" } else { "" };
+        let task = if o.array.is_some() || outside.array.is_some() { ".${TASK_ID}" } else { "" };
         if self.join_into_errors {
             o.stdout = o.stderr.take().or_else(|| Some(format!("${{JOB_NAME}}.e${{JOB_ID}}{task}")));
         }

@@ -15,7 +15,14 @@ use crate::qstat::Args;
 
 /// The rows that the options ask for.
 pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
-    let states = asked.states.as_deref().unwrap_or("a");
+    let like_grid_engine = view.settings.compatibility.grid_engine_output;
+    let (mut states, mut holds) = split_states(asked.states.as_deref().unwrap_or("a"));
+    if !like_grid_engine {
+        // Release 0.2.0 shows all kinds of holds alike, and reads `ha` as two letters.
+        states.extend(holds.drain(..).flat_map(|kind| if kind == 'a' { "ha" } else { "h" }.chars()));
+    } else if states.contains('h') {
+        holds.push('a');
+    }
     let is_meant = |new: &NewJob| {
         let requests =
             |name: &String| new.request.parallel.as_ref().is_some_and(|pe| pattern::matches(name, &pe.name));
@@ -32,9 +39,15 @@ pub(super) fn select<'a>(view: &'a View, asked: &Args) -> Vec<Row<'a>> {
         let rank = Rank { priority: f64::from(finished.new.priority + 1024) / 2048.0, ..Rank::default() };
         rows.push(Row { at_ms: finished.ended_ms, rank, ..row });
     }
-    rows.retain(|row| has_state(row, states) && is_in(view, row, &asked.places.queues));
+    rows.retain(|row| {
+        (has_state(row, &states) || holds.chars().any(|kind| has_hold(view, row, kind)))
+            && is_in(view, row, &asked.places.queues)
+    });
     if asked.each_task {
         rows = rows.into_iter().flat_map(Row::each_task).collect();
+    }
+    if like_grid_engine {
+        rows.iter_mut().for_each(respell);
     }
     if asked.each_host || asked.full {
         rows = rows.into_iter().flat_map(|row| row.each_host(view)).collect();
@@ -62,6 +75,51 @@ pub(super) fn keep_in_places(view: &View, places: &Places, rows: &mut Vec<Row<'_
         None => queues.iter().any(|queue| is_named(settings, &row.new.request, &settings.queues[*queue])),
     });
     Ok(())
+}
+
+/// Separates the value of `-s` into the states, and the letters that follow an `h` as a kind of hold.
+fn split_states(given: &str) -> (String, String) {
+    let (mut states, mut holds, mut letters) = (String::new(), String::new(), given.chars().peekable());
+    while let Some(letter) = letters.next() {
+        match letters.next_if(|kind| letter == 'h' && "uosjda".contains(*kind)) {
+            Some(kind) => holds.push(kind),
+            None => states.push(letter),
+        }
+    }
+    (states, holds)
+}
+
+pub(super) fn are_states(given: &str) -> bool {
+    !given.is_empty() && split_states(given).0.chars().all(|letter| "prshza".contains(letter))
+}
+
+fn has_hold(view: &View, row: &Row<'_>, kind: char) -> bool {
+    let (new, is_held) = (row.new, row.state.contains('h'));
+    let any_exists = |jobs: &[plan::JobId]| jobs.iter().any(|id| view.queue.jobs.contains_key(id));
+    row.kind == Kind::Pending
+        && match kind {
+            'u' => {
+                is_held && (new.hold || view.queue.jobs.get(&new.id).is_some_and(|job| !job.held.is_empty()))
+            }
+            'j' => any_exists(&new.waits.jobs),
+            'd' => is_held && any_exists(&new.waits.arrays),
+            'a' => new.waits.until_ms.is_some_and(|until_ms| until_ms > files::clock::now_ms()),
+            _ => new.system_hold,
+        }
+}
+
+/// Grid Engine shows the hold of a running job, and writes a range of two tasks as a list.
+fn respell(row: &mut Row<'_>) {
+    if row.kind == Kind::Running && row.new.is_held() {
+        row.state.insert(usize::from(row.state.starts_with('d')), 'h');
+    }
+    if row.tasks.contains('-') {
+        let respelled = row.tasks.split(',').map(|part| match queue::lists::tasks(part, 0) {
+            Ok(range) if range.count() == 2 => format!("{},{}", range.first, range.last),
+            _ => part.to_owned(),
+        });
+        row.tasks = respelled.collect::<Vec<_>>().join(",");
+    }
 }
 
 fn has_state(row: &Row<'_>, states: &str) -> bool {

@@ -32,6 +32,8 @@ fn titles(asked: &Args) -> String {
     columns.into_iter().filter_map(|(is_shown, titles)| is_shown.then_some(titles)).collect()
 }
 
+/// What a request adds to the urgency.
+const CONTRIBUTION: &str = "0.000000";
 /// The normalised urgency. Grid Engine shows this while all jobs have the same.
 const URGENCY: f64 = 0.5;
 
@@ -77,7 +79,7 @@ pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<
 
 /// Writes one row. Under its queue it has no column for that.
 pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
-    let (new, rank) = (row.new, row.rank);
+    let (new, rank, like_grid_engine) = (row.new, row.rank, view.settings.compatibility.grid_engine_output);
     write!(out, "{:>7} {:7.5} ", new.id.0, rank.priority)?;
     parts_of_priority(out, asked, row)?;
     if asked.extended {
@@ -88,7 +90,8 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             "{:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
             new.name, new.owner, row.state
         )?;
-        write!(out, "{:<10} {:<7} {:<7} {tickets:5.0} {:5} {:5} ", "NA", "NA", "NA", 0, 0)?;
+        let usage = if like_grid_engine && row.run.is_none() { "" } else { "NA" };
+        write!(out, "{usage:<10} {usage:<7} {usage:<7} {tickets:5.0} {:5} {:5} ", 0, 0)?;
         write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
     } else {
         write!(
@@ -108,9 +111,16 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
     }
     match (asked.each_host, row.run) {
         (true, Some(_)) => write!(out, "{:<6}", role(row))?,
+        (true, None) if like_grid_engine => write!(out, "{:6}", "")?,
         _ => write!(out, "{:>5}", row.slots)?,
     }
     writeln!(out, " {:<7}", row.tasks)?;
+    if like_grid_engine && asked.each_host && row.run.is_some() {
+        // Grid Engine has a line for each slot.
+        let place = if asked.full { String::new() } else { format!("{:<30} ", row.place) };
+        let indent = titles(asked).len();
+        (1..row.slots).try_for_each(|_| writeln!(out, "{:indent$}{place}SLAVE  {}", "", row.tasks))?;
+    }
     if asked.requests {
         requests(view, row)
             .iter()
@@ -138,6 +148,12 @@ fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static st
         .run
         .and_then(|run| Some(format!("{} {}", run.allocation.parallel.as_ref()?, run.allocation.slots())));
     let resources = |requests| view.settings.show_requests(requests).replace(',', &format!("\n{:25}", ""));
+    let like_grid_engine = view.settings.compatibility.grid_engine_output;
+    let only_there = |text: String| if like_grid_engine { text } else { String::new() };
+    let mut hard = resources(&request.hard);
+    if like_grid_engine && !hard.is_empty() {
+        hard = hard.replace('\n', &format!(" ({CONTRIBUTION})\n")) + &format!(" ({CONTRIBUTION})");
+    }
     let lines = [
         ("Full jobname", Some("full_job_name"), new.name.clone()),
         ("Master Queue", Some("master_queue"), row.run.map(|_| row.place.clone()).unwrap_or_default()),
@@ -147,12 +163,14 @@ fn requests(view: &View, row: &Row<'_>) -> Vec<(&'static str, Option<&'static st
             request.parallel.as_ref().map(|pe| format!("{} {}", pe.name, pe.range())).unwrap_or_default(),
         ),
         ("Granted PE", None, granted.unwrap_or_default()),
-        ("Hard Resources", None, resources(&request.hard)),
+        ("Hard Resources", None, hard),
         ("Soft Resources", None, resources(&request.soft)),
         ("Hard requested queues", Some("hard_req_queue"), request.queues.join(",")),
         ("Soft requested queues", Some("soft_req_queue"), request.soft_queues.join(",")),
+        ("Predecessor Jobs (request)", Some("predecessor_jobs_req"), only_there(ids(&new.waits.jobs))),
         ("Predecessor Jobs", Some("predecessor_jobs"), ids(&new.waits.jobs)),
         ("Predecessor Array Jobs", Some("ad_predecessor_jobs"), ids(&new.waits.arrays)),
+        ("Binding", Some("binding"), only_there("NONE".into())),
     ];
     lines.into_iter().filter(|(title, _, text)| !text.is_empty() || title.ends_with("Resources")).collect()
 }
@@ -194,21 +212,31 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
     }
     xml.text("JB_name", &new.name)?;
     xml.text("JB_owner", &new.owner)?;
-    xml.text("state", &row.state)?;
-    xml.text(
-        if row.run.is_some() { "JAT_start_time" } else { "JB_submission_time" },
-        local_time::iso(row.at_ms),
-    )?;
+    let like_grid_engine = view.settings.compatibility.grid_engine_output;
     if asked.extended {
         xml.text("JB_project", new.request.project.as_deref().unwrap_or_default())?;
+        xml.text("JB_department", "defaultdepartment")?;
+    }
+    xml.text("state", &row.state)?;
+    if !(like_grid_engine && asked.extended) {
+        let name = if row.run.is_some() { "JAT_start_time" } else { "JB_submission_time" };
+        xml.text(name, local_time::iso(row.at_ms))?;
+    }
+    if asked.extended {
         let tickets = [
             ("tickets", rank.functional + rank.fair_share),
+            ("JB_override_tickets", 0.0),
+            ("JB_jobshare", new.notes.job_share.into()),
+            ("otickets", 0.0),
             ("ftickets", rank.functional),
             ("stickets", rank.fair_share),
         ];
         tickets.iter().try_for_each(|(name, count)| xml.text(name, format_args!("{count:.0}")))?;
+        xml.text("JAT_share", format_args!("{:.5}", share(view, row)))?;
     }
-    xml.text("queue_name", &row.place)?;
+    if !(like_grid_engine && asked.full) {
+        xml.text("queue_name", &row.place)?;
+    }
     if asked.each_host && row.run.is_some() {
         xml.text("master", role(row))?;
     }
@@ -221,9 +249,12 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
 
 fn requests_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, row: &Row<'_>) -> io::Result<()> {
     let request = &row.new.request;
-    requests(view, row)
-        .iter()
-        .try_for_each(|(_, element, text)| element.map_or(Ok(()), |element| xml.text(element, text)))?;
+    let mut lines = requests(view, row);
+    if view.settings.compatibility.grid_engine_output {
+        lines.retain(|(_, element, _)| *element != Some("master_queue"));
+    }
+    let mut plain = lines.iter().filter_map(|(_, element, text)| element.map(|element| (element, text)));
+    plain.next().into_iter().try_for_each(|(element, text)| xml.text(element, text))?;
     request
         .parallel
         .iter()
@@ -234,8 +265,11 @@ fn requests_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, row: &Row<'_>) -> io
     for (element, list) in [("hard_request", &request.hard), ("soft_request", &request.soft)] {
         for (name, value) in list {
             let kind = view.settings.resource(name).map_or(resources::Kind::String, |(_, kind)| kind);
-            xml.text_with(element, &[("name", name)], kind.show(value))?;
+            let attributes = [("name", name.as_str()), ("resource_contribution", CONTRIBUTION)];
+            let has_contribution =
+                element == "hard_request" && view.settings.compatibility.grid_engine_output;
+            xml.text_with(element, &attributes[..1 + usize::from(has_contribution)], kind.show(value))?;
         }
     }
-    Ok(())
+    plain.try_for_each(|(element, text)| xml.text(element, text))
 }

@@ -1,5 +1,6 @@
 //! `qstat`: shows jobs and queues as the files say they are. It works without a master.
 
+mod defaults;
 mod details;
 mod filter;
 mod jobs;
@@ -25,6 +26,7 @@ Shows jobs: yours, or those of the users given.
 
   -u USER,...     jobs of these users; '*' for all
   -s p|r|s|h|z|a  only pending, running, suspended, held, finished jobs; a: all that aren't finished
+  -s hu|hs|hj|hd|ha   only jobs held by their user, an operator, -hold_jid, -hold_jid_ad or -a
   -q QUEUE,...    only these queues, and the pending jobs that may use them
   -l NAME=VALUE   the same for the queues that could meet these requests when idle
   -U USER,...     the same for the queues that these users may use
@@ -90,14 +92,10 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-pe" => asked.environments.extend(list(&value_of(&arg, &mut args)?)),
             "-s" => {
                 let given = value_of(&arg, &mut args)?;
-                // All kinds of holds are shown alike.
-                let states = ["hu", "ho", "hs", "hj", "hd"]
-                    .iter()
-                    .fold(given.clone(), |states, kind| states.replace(kind, "h"));
-                if states.is_empty() || states.chars().any(|c| !"prshza".contains(c)) {
+                if !filter::are_states(&given) {
                     return Err(Failure::new(format!("option -s takes letters of prshza, not {given:?}")));
                 }
-                asked.states = Some(states);
+                asked.states = Some(given);
             }
             "-f" => asked.full = true,
             "-F" => {
@@ -131,7 +129,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
 }
 
 fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
-    let mut asked = parse(args)?;
+    let mut asked = parse(args.clone())?;
     let view = find::layout().and_then(view::load);
     if let Some(targets) = &asked.jobs {
         // Kaldi waits and asks again if the text has this word.
@@ -141,9 +139,13 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         };
         let view = view.map_err(unreadable)?;
         let (jobs, missing) = details::gather(&view, targets).map_err(unreadable)?;
-        return details::write(out, &jobs, &missing, asked.xml);
+        return details::write(out, &view.settings, &jobs, &missing, asked.xml);
     }
     let view = view?;
+    let like_grid_engine = view.settings.compatibility.grid_engine_output;
+    if like_grid_engine {
+        asked = parse(defaults::add(&view.layout, args, parse)?)?;
+    }
     let is_known = |entry: &&String| {
         view.settings.queues.iter().any(|queue| selects(&view.settings, entry, &queue.name, None))
     };
@@ -153,9 +155,9 @@ fn qstat(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if asked.clusters {
         return queues::summary(out, &view, &asked);
     }
-    // Without `-u`, `qstat -f` shows the jobs of all users, and `qstat` those of the caller.
+    // Without `-u`, `qstat -f` of release 0.2.0 shows the jobs of all users.
     if asked.users.is_empty() {
-        asked.users.push(if asked.full { "*".into() } else { users::me()?.name });
+        asked.users.push(if asked.full && !like_grid_engine { "*".into() } else { users::me()?.name });
     }
     let mut rows = filter::select(&view, &asked);
     filter::keep_in_places(&view, &asked.places, &mut rows)?;

@@ -1,23 +1,19 @@
-//! `qstat -j`: the details of single jobs.
+//! The details as release 0.2.0 prints them. Programs parse this form, so lines may only be added.
 
 use std::io::Write;
 
 use plan::config::settings::Settings;
-use plan::{Job, JobId, NewJob, RunKey, planner};
+use plan::{JobId, NewJob};
+use queue::local_time;
 use queue::submission::Spec;
-use queue::view::View;
-use queue::{local_time, usage};
 
+use super::{Details, joined, one_line, write_rule};
 use crate::Failure;
-use crate::select::{self, Target};
 use crate::xml::Xml;
-
-/// Waiting jobs that get their reasons in one call. Each takes a planning pass.
-const EXPLAINED_MAX: usize = 100;
 
 /// Grid Engine's key, its XML element, and the value.
 #[derive(Debug, Default)]
-pub(super) struct Facts(Vec<(String, &'static str, String)>);
+struct Facts(Vec<(String, &'static str, String)>);
 
 impl Facts {
     fn add(&mut self, key: &str, element: &'static str, value: impl ToString) {
@@ -31,65 +27,26 @@ impl Facts {
     }
 
     fn list<T: ToString>(&mut self, key: &str, element: &'static str, values: impl IntoIterator<Item = T>) {
-        self.some(
-            key,
-            element,
-            Some(values.into_iter().map(|value| value.to_string()).collect::<Vec<_>>().join(",")),
-        );
+        self.some(key, element, Some(joined(values)));
     }
 
-    fn write(&self, out: &mut impl Write) -> std::io::Result<()> {
+    fn write(&self, out: &mut dyn Write) -> std::io::Result<()> {
         for (key, _, value) in &self.0 {
             let key = if key.is_empty() { String::new() } else { format!("{key}:") };
-            // A value must not be able to begin a line of its own.
-            writeln!(out, "{key:<27} {}", value.replace('\n', "\\n").replace(char::is_control, " "))?;
+            writeln!(out, "{key:<27} {}", one_line(value))?;
         }
         Ok(())
     }
 }
 
-/// The facts of the jobs that exist, and the names of the others.
-pub(super) fn gather(view: &View, targets: &[Target]) -> Result<(Vec<Facts>, Vec<String>), Failure> {
-    let (mut jobs, mut missing) =
-        (Vec::from_iter(view.queue.jobs.values().filter(|_| targets.is_empty())), Vec::new());
-    for target in targets {
-        let (found, name): (Vec<&Job>, String) = match target {
-            Target::Job(id, _) => (view.queue.jobs.get(id).into_iter().collect(), id.to_string()),
-            Target::Name(name) => (select::of_name(&view.queue, name).collect(), name.clone()),
-        };
-        missing.extend(found.is_empty().then_some(name));
-        jobs.extend(found);
-    }
-    let any_waits = jobs.iter().any(|job| !job.waiting.is_empty());
-    let (hosts, groups) = if any_waits {
-        (view.hosts()?, view.groups_of(view.queue.counts().keys().copied()))
-    } else {
-        Default::default()
-    };
-    let (mut all, mut explained, mut usage) = (Vec::new(), 0, usage::Reader::default());
-    for job in jobs {
-        let mut facts = of_job(view, job, &mut usage)?;
-        let mut reasons = Vec::from_iter(
-            view.incoming.contains(&job.new.id).then(|| "submitted, not yet accepted by a master".to_owned()),
-        );
-        if !job.waiting.is_empty() && explained < EXPLAINED_MAX {
-            explained += 1;
-            reasons.extend(planner::explain(view.world(&hosts, &groups), job, local_time::short));
-        }
-        for (number, reason) in reasons.iter().enumerate() {
-            facts.add(if number == 0 { "scheduling info" } else { "" }, "MES_message", reason);
-        }
-        all.push(facts);
-    }
-    Ok((all, missing))
-}
-
 pub(super) fn write(
     out: &mut impl Write,
-    jobs: &[Facts],
+    settings: &Settings,
+    jobs: &[Details<'_>],
     missing: &[String],
     as_xml: bool,
 ) -> Result<(), Failure> {
+    let jobs: Vec<Facts> = jobs.iter().map(|details| of_job(settings, details)).collect();
     if as_xml && jobs.is_empty() && !missing.is_empty() {
         Xml::document(&mut *out, "unknown_jobs", |xml| {
             missing.iter().try_for_each(|name| xml.element("element", &[], |xml| xml.text("ST_name", name)))
@@ -104,8 +61,7 @@ pub(super) fn write(
             xml.element("djob_info", &[], |xml| jobs.iter().try_for_each(|facts| job(xml, facts)))
         })?;
     } else {
-        jobs.iter()
-            .try_for_each(|facts| writeln!(out, "{}", "=".repeat(62)).and_then(|()| facts.write(out)))?;
+        jobs.iter().try_for_each(|facts| write_rule(out).and_then(|()| facts.write(out)))?;
     }
     if missing.is_empty() {
         Ok(())
@@ -114,54 +70,48 @@ pub(super) fn write(
     }
 }
 
-/// For `-verify`.
-pub(crate) fn describe_submission(
-    out: &mut impl Write,
+pub(super) fn write_submission(
+    out: &mut dyn Write,
     settings: &Settings,
+    new: &NewJob,
     spec: &Spec,
-) -> Result<(), Failure> {
+) -> std::io::Result<()> {
     let mut facts = Facts::default();
-    of_request(&mut facts, settings, &spec.job(0, Default::default(), String::new()));
+    of_request(&mut facts, settings, new);
     of_submission(&mut facts, spec);
-    Ok(facts.write(out)?)
+    facts.write(out)
 }
 
-fn of_job(view: &View, job: &Job, usage: &mut usage::Reader) -> Result<Facts, Failure> {
-    let (new, mut facts) = (&job.new, Facts::default());
+fn of_job(settings: &Settings, details: &Details<'_>) -> Facts {
+    let (job, new, mut facts) = (details.job, &details.job.new, Facts::default());
     facts.add("job_number", "JB_job_number", new.id);
     facts.add("exec_file", "JB_exec_file", format!("job_scripts/{}", new.id));
     facts.add("submission_time", "JB_submission_time", local_time::long(new.submitted_ms / 1000));
     facts.add("owner", "JB_owner", &new.owner);
     facts.add("uid", "JB_uid", new.uid);
     facts.add("group", "JB_group", &new.group);
-    of_request(&mut facts, &view.settings, new);
-    view.submission(new)?.iter().for_each(|(spec, _)| of_submission(&mut facts, spec));
-    let successors = view.queue.jobs.values().filter(|other| other.new.waits.jobs.contains(&new.id));
-    facts.list("jid_successor_list", "JB_jid_successor_list", successors.map(|other| other.new.id));
-    for (task, run) in &job.runs {
-        let live = usage
-            .of_run(&view.layout, RunKey { job: new.id, task: *task, run: run.run }, run)?
-            .unwrap_or_default();
-        let text = match crate::view::has_grid_engine_output(&view.settings) {
-            true => live.to_string(),
-            false => {
-                format!("run {} on {} since {}, {live}", run.run, run.host, local_time::short(run.since_ms))
-            }
-        };
+    of_request(&mut facts, settings, new);
+    details.spec().into_iter().for_each(|spec| of_submission(&mut facts, spec));
+    facts.list("jid_successor_list", "JB_jid_successor_list", &details.successors);
+    for (task, run, live) in &details.runs {
+        let text =
+            format!("run {} on {} since {}, {live}", run.run, run.host, local_time::short(run.since_ms));
         facts.add(&format!("usage {task:>4}"), "JAT_usage", text);
         let shares = run.allocation.shares.iter();
-        let shares = shares.map(|share| {
-            format!("{}@{}={}", view.settings.queue_name(&share.queue), share.host, share.slots)
-        });
+        let shares = shares
+            .map(|share| format!("{}@{}={}", settings.queue_name(&share.queue), share.host, share.slots));
         facts.list(&format!("exec_host_list {task:>4}"), "JAT_granted_destin_identifier_list", shares);
     }
     for (task, end) in &job.bad_ends {
         facts.some(&format!("ended_by {task:>4}"), "JAT_ended_by", end.limit.as_ref());
     }
-    job.errors
-        .iter()
-        .for_each(|(task, reason)| facts.add(&format!("error reason {task:>4}"), "QIM_message", reason));
-    Ok(facts)
+    for (task, reason) in &job.errors {
+        facts.add(&format!("error reason {task:>4}"), "QIM_message", reason);
+    }
+    for (number, reason) in details.reasons.iter().enumerate() {
+        facts.add(if number == 0 { "scheduling info" } else { "" }, "MES_message", reason);
+    }
+    facts
 }
 
 /// What every user may see.
