@@ -36,6 +36,14 @@ pub fn parse_iso(text: &str) -> Option<i64> {
     Some(text.parse::<DateTime>().ok()?.to_zoned_datetime(ZONE.clone()).ok()?.timestamp().as_millisecond())
 }
 
+/// Adds the local offset from UTC to a time such as `2027-03-01 08:00`, unless it has one.
+pub fn with_offset(text: &str) -> Option<String> {
+    if text.parse::<Timestamp>().is_ok() {
+        return Some(text.to_owned());
+    }
+    Some(local(parse_iso(text)?.div_euclid(1000), "%Y-%m-%dT%H:%M:%S%:z"))
+}
+
 /// Reads `[[CC]YY]MMDDhhmm[.SS]`. The default year is that of `now_ms`.
 pub fn parse_compact(text: &str, now_ms: i64) -> Result<i64, String> {
     let (digits, seconds) = text.split_once('.').unwrap_or((text, "00"));

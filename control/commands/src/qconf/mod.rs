@@ -2,8 +2,13 @@
 //!
 //! A change is written only if the whole configuration is valid with it. The master applies it at once.
 
+mod attributes;
+mod cluster;
+mod complexes;
+mod lines;
+mod quota_sets;
+mod resolved;
 mod sheet;
-mod spelling;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -12,23 +17,23 @@ use std::process::ExitCode;
 
 use files::disk::Disk;
 use files::layout::Layout;
-use files::names::{self, HostNames};
-use plan::config::resources::{BUILTINS, RESERVE_MEMORY};
+use files::names::{self, HostNames, plain_name};
 use plan::config::settings::InForce;
-use plan::config::{policy, users};
+use plan::config::{hosts, policy, users};
 use queue::editor::document::{Files, new_object};
-use queue::editor::forms::{self, Form, combine};
-use queue::editor::kinds::{self, Kind};
+use queue::editor::forms;
+use queue::editor::kinds::{self, Kind, QUOTA_SET};
 use queue::editor::membership;
 use queue::lists::list;
 use queue::view::host_names;
-use toml_edit::Array;
+use toml_edit::{Array, Table};
 
 use crate::{Failure, Output, find, run, unknown_option, view, warn};
-use sheet::Sheet;
+use lines::{Findings, Line};
+use sheet::{Resolved, Sheet};
 
 const HELP: &str = "\
-usage: qconf OPTION [ARGUMENTS]
+usage: qconf [-force] OPTION [ARGUMENTS]
 
 Shows and changes the files in .cluster/config. Changing takes root, and applies at once.
 
@@ -41,15 +46,24 @@ Shows and changes the files in .cluster/config. Changing takes root, and applies
   project               -sprjl   -sprj   -aprj   -Aprj      -mprj   -Mprj      -dprj
   parallel environment  -spl     -sp     -ap     -Ap        -mp     -Mp        -dp
   checkpointing         -sckptl  -sckpt  -ackpt  -Ackpt     -mckpt  -Mckpt     -dckpt
+  resource quota set    -srqsl   -srqs   -arqs   -Arqs      -mrqs   -Mrqs      -drqs
+  maintenance window    -smwl    -smw    -amw    -Amw       -mmw    -Mmw       -dmw
+  resources                      -sc                        -mc     -Mc
 
-Show, add, edit and delete take a name. Add and edit start $EDITOR. A FILE has the form that show prints.
+Show, add, edit and delete take a name. Add and edit start $EDITOR. A FILE has the form that show prints, here or in
+Grid Engine. Each line that cannot be honoured is named. If one is refused, nothing is changed, unless -force is given.
+Without a name, -srqs, -mrqs and -Mrqs mean all sets. The host global has the resources of the whole cluster.
 
   -mattr OBJECT ATTRIBUTE VALUE NAME,...   change one attribute; -rattr replaces a list, -aattr adds to it, -dattr removes
-                        OBJECT: queue, exechost, hostgroup, user, userset, project, pe, ckpt
+                        OBJECT: queue, exechost, hostgroup, user, userset, project, pe, ckpt, resource_quota, maintenance
+                        NAME can be QUEUE@HOST, QUEUE@@GROUP, or SET/RULE for the attribute limit
+  -purge queue ATTRIBUTE,... QUEUE@HOST    remove the values that a queue has for one host or group; '*' for all
   -au USER,... LIST,...     add users or @groups to access lists; -du removes them
   -so, -ao USER,..., -do USER,...    show, add and remove operators
   -shgrp_resolved @GROUP    the hosts of a group
-  -sc                   the resources that jobs can request
+  -sconf                the parameters of the whole cluster
+  -sh, -ss              the hosts that are known to have a mount, which is all that it takes to administer and submit
+  -sss                  the host of the master
   -ssconf               the scheduling policy
   --help                this text
 ";
@@ -61,10 +75,17 @@ pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
 
 fn qconf(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    let Some((option, values)) = words.split_first() else {
+    let force = words.first() == Some(&"-force");
+    let Some((option, values)) = words[usize::from(force)..].split_first() else {
         return Err(Failure::new("no option given (qconf --help lists them)"));
     };
-    let mut qconf = Qconf { layout: find::layout()?, out };
+    let layout = find::layout()?;
+    let in_force = InForce::load(&layout);
+    let as_grid_engine =
+        in_force.as_ref().is_ok_and(|in_force| view::has_grid_engine_output(&in_force.settings));
+    let mistake =
+        in_force.map_or_else(Some, |in_force| in_force.mistake).filter(|mistake| !mistake.is_denied());
+    let mut qconf = Qconf { layout, out, force, as_grid_engine, mistake };
     match (*option, values) {
         ("-aattr" | "-mattr" | "-rattr" | "-dattr", [object, attribute, value, names @ ..])
             if !names.is_empty() =>
@@ -79,13 +100,34 @@ fn qconf(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         ("-ao" | "-do", [names]) => qconf.change_operators(*option == "-ao", names),
         ("-so", []) => qconf.lines(view::settings(&qconf.layout)?.operators),
         ("-sm", []) => qconf.lines(["root".to_owned()]),
-        ("-sc", []) => qconf.resources(),
+        ("-sc", []) => {
+            let show = if as_grid_engine { complexes::show_as_grid_engine } else { complexes::show };
+            Ok(write!(qconf.out, "{}", show(&view::settings(&qconf.layout)?))?)
+        }
+        ("-mc", []) => {
+            let text = complexes::show_as_grid_engine(&Files::read(&qconf.layout, hosts::FILE)?.check()?);
+            qconf.load_complexes(&lines::edit("complex", &text)?)
+        }
+        ("-Mc", [file]) => qconf.load_complexes(&lines::read(Path::new(file))?),
+        ("-purge", ["queue", attributes, instance]) => qconf.purge(&list(attributes), instance),
+        ("-sconf", [] | ["global"]) => {
+            qconf.lines(cluster::configuration(&qconf.layout, &view::settings(&qconf.layout)?)?)
+        }
+        ("-sconf", [host]) => Err(Failure::new(format!("configuration {host} not defined"))),
+        ("-sconfl", []) => Err(Failure::new("no config defined")),
+        ("-sh" | "-ss", []) => qconf.lines(cluster::mounting_hosts(&qconf.layout)?),
+        ("-sss", []) => match queue::masters::active(&qconf.layout)? {
+            Some(active) => qconf.lines([active.host]),
+            None => Err(Failure::new("no master has run yet")),
+        },
+        ("-ah" | "-as", [_]) => qconf
+            .say(["nothing is changed: every host that has a mount can administer and submit".to_owned()]),
         ("-ssconf", []) => Ok(write!(qconf.out, "{}", Files::read(&qconf.layout, policy::FILE)?.document)?),
         ("-shgrp_resolved", [name]) => qconf.resolved_group(name),
         ("-dul", [names]) => qconf.delete(&kinds::ACCESS_LIST, names),
         (
             "-aattr" | "-mattr" | "-rattr" | "-dattr" | "-au" | "-du" | "-ao" | "-do" | "-dul"
-            | "-shgrp_resolved",
+            | "-shgrp_resolved" | "-sc" | "-mc" | "-Mc" | "-purge",
             _,
         ) => Err(usage(option)),
         _ => qconf.on_object(option, values),
@@ -99,11 +141,24 @@ fn usage(option: &str) -> Failure {
 struct Qconf<'a> {
     layout: Layout,
     out: &'a mut Output,
+    /// A refused line is left out, and the others are loaded.
+    force: bool,
+    as_grid_engine: bool,
+    /// Why the files are not in force.
+    mistake: Option<files::Error>,
 }
 
 impl Qconf<'_> {
     fn lines(&mut self, lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
         Ok(lines.into_iter().try_for_each(|line| writeln!(self.out, "{line}"))?)
+    }
+
+    /// Reports changes. Grid Engine does that on standard error.
+    fn say(&mut self, lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
+        if self.as_grid_engine {
+            return Ok(lines.into_iter().try_for_each(|line| writeln!(std::io::stderr(), "{line}"))?);
+        }
+        self.lines(lines)
     }
 
     /// Reports changes in Grid Engine's words.
@@ -114,18 +169,20 @@ impl Qconf<'_> {
             "removed" => "from",
             _ => "in",
         };
-        self.lines(
-            names.iter().map(|name| format!("{user}@{host} {verb} \"{name}\" {to} {} list", kind.noun)),
-        )
+        let noun = if self.as_grid_engine && ["exechost", "userset"].contains(&kind.object) {
+            kind.object
+        } else {
+            kind.noun
+        };
+        let lines = names.iter().map(|name| format!("{user}@{host} {verb} \"{name}\" {to} {noun} list"));
+        // Grid Engine reports only these on standard output.
+        if kind.table == QUOTA_SET.table && verb != "removed" { self.lines(lines) } else { self.say(lines) }
     }
 
     fn on_object(&mut self, option: &str, values: &[&str]) -> Result<(), Failure> {
         let unknown = || unknown_option("qconf", option);
         let (verb, suffix) = option.split_at_checked(2).ok_or_else(unknown)?;
-        if let Some(mistake) = InForce::load(&self.layout)
-            .map_or_else(Some, |in_force| in_force.mistake)
-            .filter(|mistake| verb == "-s" && !mistake.is_denied())
-        {
+        if let Some(mistake) = self.mistake.as_ref().filter(|_| verb == "-s") {
             warn(&format!("these settings are from the files, and are not in force: {mistake}"));
         }
         let find = |suffix: &str| kinds::ALL.into_iter().find(|kind| kind.suffix == suffix);
@@ -133,52 +190,176 @@ impl Qconf<'_> {
             return self.lines(Files::read(&self.layout, kind.file)?.names(kind)?);
         }
         let kind = find(suffix).ok_or_else(unknown)?;
-        let text_of = |name: &str| {
-            Ok::<_, Failure>(sheet::show(
-                kind,
-                name,
-                &Files::read(&self.layout, kind.file)?.find(kind, name)?,
-            ))
+        if kind.table == QUOTA_SET.table {
+            return self.on_quota_sets(option, verb, values);
+        }
+        let read = |file: &str| Sheet::new(kind, lines::read(Path::new(file))?, file);
+        let edit = |name: &str, table: &Table| {
+            Sheet::new(kind, lines::edit(kind.object, &sheet::show(kind.of(name), name, table))?, "the text")
         };
         match (verb, values) {
-            ("-s", [names]) => {
-                list(names).iter().try_for_each(|name| Ok(self.out.write_all(text_of(name)?.as_bytes())?))
-            }
+            ("-s", [names]) => list(names).iter().try_for_each(|name| self.show(kind.of(name), name)),
             ("-a", [] | [_]) => {
                 let name = values.first().unwrap_or(&"template");
-                self.add(kind, &Sheet::edit(kind, &sheet::show(kind, name, &new_object(kind, name)))?)
+                self.load(kind, &edit(name, &new_object(kind, name))?, true, false)
             }
-            ("-A", [file]) => self.add(kind, &Sheet::read(kind, Path::new(file))?),
-            ("-m", [name]) => match Sheet::edit(kind, &text_of(name)?)? {
-                sheet if kind.spell(&sheet.name) == kind.spell(name) => self.modify(kind, &sheet),
-                _ => Err(Failure::new(format!("nothing is changed: a {} cannot be renamed", kind.noun))),
-            },
-            ("-M", [file]) => self.modify(kind, &Sheet::read(kind, Path::new(file))?),
+            ("-A", [file]) => self.load(kind, &read(file)?, true, false),
+            ("-m", [name]) => {
+                match edit(name, &Files::read(&self.layout, kind.file)?.find(kind.of(name), name)?)? {
+                    sheet if kind.spell(&sheet.name) == kind.spell(name) => {
+                        self.load(kind, &sheet, false, false)
+                    }
+                    _ => Err(Failure::new(format!("nothing is changed: a {} cannot be renamed", kind.noun))),
+                }
+            }
+            ("-M", [file]) => self.load(kind, &read(file)?, false, self.as_grid_engine),
             ("-d", [names]) => self.delete(kind, names),
             ("-s" | "-a" | "-A" | "-m" | "-M" | "-d", _) => Err(usage(option)),
             _ => Err(unknown()),
         }
     }
 
-    fn add(&mut self, kind: &Kind, sheet: &Sheet) -> Result<(), Failure> {
-        let mut files = Files::lock(&self.layout, kind.file)?;
-        if files.entry(kind, &sheet.name).is_some() {
-            return Err(Failure::new(format!("the {} \"{}\" exists already", kind.noun, sheet.name)));
-        }
-        let mut table = new_object(kind, &sheet.name);
-        sheet.apply(kind, &mut table)?;
-        files.put(kind, &sheet.name, Some(table));
-        files.commit()?;
-        self.done(kind, "added", std::slice::from_ref(&sheet.name))
+    fn show(&mut self, kind: &Kind, name: &str) -> Result<(), Failure> {
+        let table = Files::read(&self.layout, kind.file)?.find(kind, name)?;
+        let text = match self.as_grid_engine {
+            true => sheet::show_as_grid_engine(
+                kind,
+                name,
+                &table,
+                &resolved::of(&self.layout, kind, name, &table)?,
+            ),
+            false => sheet::show(kind, name, &table),
+        };
+        Ok(self.out.write_all(text.as_bytes())?)
     }
 
-    fn modify(&mut self, kind: &Kind, sheet: &Sheet) -> Result<(), Failure> {
-        let mut files = Files::lock(&self.layout, kind.file)?;
-        let mut table = files.find(kind, &sheet.name)?;
-        sheet.apply(kind, &mut table)?;
-        files.put(kind, &sheet.name, Some(table));
+    /// Adds or changes an object. If the sheet `may_be_shown`, a value that `-s` shows for another one stands for that.
+    fn load(&mut self, kind: &Kind, sheet: &Sheet, is_new: bool, may_be_shown: bool) -> Result<(), Failure> {
+        let (kind, name) = (kind.of(&sheet.name), &sheet.name);
+        let (mut files, mut findings) = (Files::lock(&self.layout, kind.file)?, Findings::default());
+        if is_new && files.entry(kind, name).is_some() {
+            return Err(Failure::new(format!("the {} \"{name}\" exists already", kind.noun)));
+        }
+        let base = if is_new { new_object(kind, name) } else { files.find(kind, name)? };
+        let shown =
+            if may_be_shown { resolved::of(&self.layout, kind, name, &base)? } else { Resolved::new() };
+        sheet.load(&mut files, kind, &base, &mut findings, |table, line| {
+            match shown.get(line.name.as_str()) {
+                Some(value) if *value == line.value => Ok(None),
+                _ => sheet::set(kind, table, line),
+            }
+        });
+        findings.report(self.force)?;
         files.commit()?;
-        self.done(kind, "modified", std::slice::from_ref(&sheet.name))
+        self.warn_of_unknown_hosts(kind, name)?;
+        self.done(kind, if is_new { "added" } else { "modified" }, std::slice::from_ref(name))
+    }
+
+    /// Names the hosts for which a queue has values, and which the cluster does not know.
+    fn warn_of_unknown_hosts(&self, kind: &Kind, name: &str) -> Result<(), Failure> {
+        if kind.table != kinds::QUEUE.table {
+            return Ok(());
+        }
+        let settings = view::settings(&self.layout)?;
+        let known: HostNames = host_names(&self.layout, &settings)?.iter().collect();
+        let queues = settings.queues.iter().filter(|queue| queue.name == name);
+        let named: std::collections::BTreeSet<_> =
+            queues.flat_map(|queue| queue.host_slots.keys().chain(queue.on.keys())).collect();
+        for host in named.into_iter().filter(|host| plain_name(host) && !known.contains(host)) {
+            warn(&format!("the queue {name} has values for {host}, but the cluster has no such host yet"));
+        }
+        Ok(())
+    }
+
+    fn load_complexes(&mut self, lines: &[Line]) -> Result<(), Failure> {
+        if lines.is_empty() {
+            return Err(Failure::new("nothing is changed: the file has no resource"));
+        }
+        let (mut files, mut findings) = (Files::lock(&self.layout, hosts::FILE)?, Findings::default());
+        let changes = complexes::load(&mut files, lines, &mut findings)?;
+        findings.report(self.force)?;
+        files.commit()?;
+        if changes.is_empty() {
+            return self.say(["Complex attribute configuration has not been changed".to_owned()]);
+        }
+        changes.into_iter().try_for_each(|(verb, name)| self.done(&kinds::RESOURCE, verb, &[name]))
+    }
+
+    fn on_quota_sets(&mut self, option: &str, verb: &str, values: &[&str]) -> Result<(), Failure> {
+        let text_of = |names: &[&str]| {
+            let files = Files::read(&self.layout, QUOTA_SET.file)?;
+            let names = if names.is_empty() { files.names(&QUOTA_SET)? } else { list(&names.join(",")) };
+            names
+                .iter()
+                .map(|name| Ok(quota_sets::show(name, &files.find(&QUOTA_SET, name)?)))
+                .collect::<Result<String, Failure>>()
+        };
+        let (lines, names) = match (verb, values) {
+            ("-s", names) => {
+                let text = Some(text_of(names)?).filter(|text| !text.is_empty());
+                return Ok(write!(
+                    self.out,
+                    "{}",
+                    text.ok_or_else(|| Failure::new("No resource quota set found"))?
+                )?);
+            }
+            ("-d", [names]) => return self.delete(&QUOTA_SET, names),
+            ("-a", [] | [_]) => {
+                let mut template = Table::from_iter([("enabled", false)]);
+                template["rules"] = toml_edit::value(Array::from_iter(["to slots=0"]));
+                (
+                    lines::edit("rqs", &quota_sets::show(values.first().unwrap_or(&"template"), &template))?,
+                    None,
+                )
+            }
+            ("-A", [file]) => (lines::read(Path::new(file))?, None),
+            ("-m", names) => (lines::edit("rqs", &text_of(names)?)?, Some(list(&names.join(",")))),
+            ("-M", [file, names @ ..]) => (lines::read(Path::new(file))?, Some(list(&names.join(",")))),
+            ("-a" | "-A" | "-M" | "-d", _) => return Err(usage(option)),
+            _ => return Err(unknown_option("qconf", option)),
+        };
+        self.load_quota_sets(quota_sets::split(lines)?, names)
+    }
+
+    /// Adds the sets, or replaces those of some names. An empty list of names replaces all sets.
+    fn load_quota_sets(
+        &mut self,
+        mut sets: Vec<Sheet>,
+        replaced: Option<Vec<String>>,
+    ) -> Result<(), Failure> {
+        let (kind, mut findings, mut changes) = (&QUOTA_SET, Findings::default(), Vec::new());
+        let mut files = Files::lock(&self.layout, kind.file)?;
+        if sets.is_empty() {
+            return Err(Failure::new("nothing is changed: the file has no resource quota set"));
+        }
+        let has = |sets: &[Sheet], name: &String| sets.iter().any(|set| set.name == *name);
+        match &replaced {
+            Some(names) if names.is_empty() => {
+                for name in files.names(kind)?.into_iter().filter(|name| !has(&sets, name)) {
+                    files.put(kind, &name, None);
+                    changes.push(("removed", name));
+                }
+            }
+            Some(names) => {
+                if let Some(name) = names.iter().find(|name| !has(&sets, name)) {
+                    return Err(Failure::new(format!("nothing is changed: the file has no set \"{name}\"")));
+                }
+                sets.retain(|set| names.contains(&set.name));
+            }
+            None => {}
+        }
+        for set in sets {
+            let old = files.entry(kind, &set.name);
+            if old.is_some() && replaced.is_none() {
+                return Err(Failure::new(format!("the {} \"{}\" exists already", kind.noun, set.name)));
+            }
+            changes.push((if old.is_some() { "modified" } else { "added" }, set.name.clone()));
+            let base = old.map_or_else(|| new_object(kind, &set.name), quota_sets::emptied);
+            set.load(&mut files, kind, &base, &mut findings, quota_sets::set);
+        }
+        findings.report(self.force)?;
+        files.commit()?;
+        changes.into_iter().try_for_each(|(verb, name)| self.done(kind, verb, &[name]))
     }
 
     fn delete(&mut self, kind: &Kind, names: &str) -> Result<(), Failure> {
@@ -234,37 +415,58 @@ impl Qconf<'_> {
         value: &str,
         names: &[String],
     ) -> Result<(), Failure> {
-        let (mut files, attribute) =
-            (Files::lock(&self.layout, kind.file)?, kind.attribute(attribute).map_err(Failure::new)?);
-        for name in names {
-            let instance = name.split_once('@').filter(|_| kind.table == kinds::QUEUE.table);
-            let name = instance.map_or(name.as_str(), |(queue, _)| queue);
-            let mut table = files.find(kind, name)?;
-            let old = forms::show(&table, attribute);
-            let combined = |given: &str| {
-                spelling::as_listed(attribute, &old, given).map(|given| combine(option, &old, &given))
-            };
-            let text = match (instance, attribute.form) {
-                (Some((_, host)), Form::Slots) => combined(&format!("[{host}={value}]"))?,
-                (Some(_), _) => {
-                    return Err(Failure::new(
-                        "only slots can differ from host to host; use a queue of its own",
-                    ));
+        let mut files = Files::lock(&self.layout, kind.file)?;
+        let separator =
+            [(&kinds::QUEUE, '@'), (&QUOTA_SET, '/')].into_iter().find(|(own, _)| own.table == kind.table);
+        let split = |given: &'_ String| match separator.and_then(|(_, separator)| given.split_once(separator))
+        {
+            Some((name, part)) => (name.to_owned(), Some(part.to_owned())),
+            None => (given.clone(), None),
+        };
+        for (name, part) in names.iter().map(split) {
+            let (kind, about) = (kind.of(&name), |why: String| Failure::new(format!("{attribute}: {why}")));
+            let mut table = files.find(kind, &name)?;
+            if kind.table == QUOTA_SET.table && attribute == "limit" {
+                quota_sets::change_limits(&mut table, &part.unwrap_or_default(), option, value)
+                    .map_err(about)?;
+            } else {
+                let attribute = kind.attribute(attribute).map_err(Failure::new)?;
+                let mut old = forms::show(&table, attribute);
+                if option == "-dattr" && attribute.name == "pe_list" && old == attribute.default {
+                    old = resolved::names_in(&old, files.check()?.parallel_environments.keys());
                 }
-                (None, Form::Slots) if option == "-mattr" && !value.contains(['[', ',']) => {
-                    old.split_once(',').map_or(value.to_owned(), |(_, others)| format!("{value},{others}"))
+                let text = attributes::changed(attribute, option, &old, part.as_deref(), value)?;
+                if let Some(caveat) = forms::set(&mut table, attribute, &text).map_err(about)? {
+                    warn(&format!("{}: {caveat}", attribute.name));
                 }
-                (None, Form::Values | Form::HostValues) if option != "-rattr" => combine(option, &old, value),
-                (None, form) if form.is_list() && matches!(option, "-aattr" | "-dattr") => combined(value)?,
-                (None, _) if option == "-dattr" => attribute.default.to_owned(),
-                (None, _) => value.to_owned(),
-            };
-            forms::set(&mut table, attribute, &text)
-                .map_err(|why| Failure::new(format!("{}: {why}", attribute.name)))?;
-            files.put(kind, name, Some(table));
+            }
+            files.put(kind, &name, Some(table));
         }
         files.commit()?;
-        self.done(kind, "modified", names)
+        let objects: Vec<String> = names.iter().map(|given| split(given).0).collect();
+        objects.iter().try_for_each(|name| self.warn_of_unknown_hosts(kind, name))?;
+        self.done(kind, "modified", if self.as_grid_engine { &objects } else { names })
+    }
+
+    fn purge(&mut self, attributes: &[String], instance: &str) -> Result<(), Failure> {
+        let (kind, (name, hosts)) = (&kinds::QUEUE, instance.split_once('@').ok_or_else(|| usage("-purge"))?);
+        let mut files = Files::lock(&self.layout, kind.file)?;
+        let mut table = files.find(kind, name)?;
+        let attributes = match attributes {
+            [all] if all == "*" => kind.attributes.iter().collect(),
+            _ => attributes
+                .iter()
+                .map(|name| kind.attribute(name))
+                .collect::<Result<Vec<_>, _>>()
+                .map_err(Failure::new)?,
+        };
+        for attribute in attributes.into_iter().filter(|attribute| attribute.is_per_host) {
+            let text = attributes::purged(&forms::show(&table, attribute), hosts)?;
+            forms::set(&mut table, attribute, &text).map_err(Failure::new)?;
+        }
+        files.put(kind, name, Some(table));
+        files.commit()?;
+        self.done(kind, "modified", &[name.to_owned()])
     }
 
     fn change_members(&mut self, add: bool, entries: &str, lists: &str) -> Result<(), Failure> {
@@ -277,7 +479,9 @@ impl Qconf<'_> {
         }
         files.commit()?;
         let (verb, to) = if add { ("added", "to") } else { ("deleted", "from") };
-        self.lines(list(lists).iter().map(|name| format!("{verb} \"{entries}\" {to} access list \"{name}\"")))
+        let entries = if self.as_grid_engine { list(entries) } else { vec![entries.to_owned()] };
+        let line = |entry: &String, name: &String| format!("{verb} \"{entry}\" {to} access list \"{name}\"");
+        self.say(list(lists).iter().flat_map(|name| entries.iter().map(move |entry| line(entry, name))))
     }
 
     fn change_operators(&mut self, add: bool, names: &str) -> Result<(), Failure> {
@@ -289,7 +493,7 @@ impl Qconf<'_> {
         files.document["operators"] = toml_edit::value(Array::from_iter(operators));
         files.commit()?;
         let (verb, to) = if add { ("added", "to") } else { ("removed", "from") };
-        self.lines([format!("{verb} \"{names}\" {to} operator list")])
+        self.say([format!("{verb} \"{names}\" {to} operator list")])
     }
 
     fn resolved_group(&mut self, name: &str) -> Result<(), Failure> {
@@ -298,35 +502,5 @@ impl Qconf<'_> {
         let group = group.ok_or_else(|| Failure::new(format!("the host group \"{name}\" does not exist")))?;
         let hosts = host_names(&self.layout, &settings)?.into_iter().filter(|host| group.contains(host));
         self.lines([hosts.collect::<Vec<_>>().join(" ")])
-    }
-
-    fn resources(&mut self) -> Result<(), Failure> {
-        let settings = view::settings(&self.layout)?;
-        let line = |name: &str, shortcut: &str, kind: String, consumable: String| {
-            format!("{name:<20} {shortcut:<12} {:<8} {}", kind.to_uppercase(), consumable.to_uppercase())
-        };
-        let builtins = BUILTINS.iter().map(|known| {
-            let is_consumed = RESERVE_MEMORY.contains(&known.name) || known.name == "slots";
-            let per = if is_consumed { "slot" } else { "no" };
-            line(
-                known.name,
-                known.aliases.first().unwrap_or(&known.name),
-                format!("{:?}", known.kind),
-                per.into(),
-            )
-        });
-        let own = settings.resources.values().map(|known| {
-            line(
-                &known.name,
-                &known.name,
-                format!("{:?}", known.kind),
-                known.per.map_or("no".into(), |per| format!("{per:?}")),
-            )
-        });
-        let mut lines: Vec<String> = builtins.chain(own).collect();
-        lines.sort_unstable();
-        self.lines(
-            [format!("{:<20} {:<12} {:<8} consumable", "#name", "shortcut", "type")].into_iter().chain(lines),
-        )
     }
 }

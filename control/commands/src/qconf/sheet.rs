@@ -1,108 +1,120 @@
 //! An object in Grid Engine's text form: one `attribute value` on each line.
 
-use std::path::Path;
-use std::process::Command;
+use std::collections::BTreeMap;
 
-use files::disk::{self, Disk};
-use files::{pattern, text_file, typography};
-use queue::editor::forms;
-use queue::editor::kinds::Kind;
+use queue::editor::document::Files;
+use queue::editor::forms::{self, Caveat, Form, NONE};
+use queue::editor::kinds::{self, Kind};
 use toml_edit::Table;
 
+use super::lines::{Findings, Line};
 use crate::Failure;
 
+/// The width of the names in release 0.2.0.
+const WIDTH: usize = 21;
+
+/// What is shown for some attributes in place of their values in the file, by their names.
+pub(super) type Resolved = BTreeMap<&'static str, String>;
+
+/// Shows the attributes that have an effect, with their values as the file has them.
 pub(super) fn show(kind: &Kind, name: &str, table: &Table) -> String {
-    let lines = kind.attributes.iter().map(|attribute| (attribute.name, forms::show(table, attribute)));
+    let attributes =
+        kind.attributes.iter().filter(|attribute| !matches!(attribute.form, Form::Unsupported { .. }));
+    let lines = attributes.map(|attribute| (attribute.name, forms::show(table, attribute)));
     [(kind.name, kind.spell(name))]
         .into_iter()
         .chain(lines)
-        .map(|(name, value)| format!("{name:<21} {value}\n"))
+        .map(|(name, value)| format!("{name:<WIDTH$} {value}\n"))
         .collect()
+}
+
+/// Shows Grid Engine's attributes, and the others that are set.
+pub(super) fn show_as_grid_engine(kind: &Kind, name: &str, table: &Table, resolved: &Resolved) -> String {
+    let lines = kind.attributes.iter().filter_map(|attribute| {
+        let value = resolved.get(attribute.name).cloned().unwrap_or_else(|| forms::show(table, attribute));
+        let value = if kind.table == kinds::ACCESS_LIST.table { value.replace(' ', ",") } else { value };
+        (!attribute.is_own || value != attribute.default).then_some((attribute.name, value))
+    });
+    let line = |(name, value): (&str, String)| format!("{name:<width$} {value}\n", width = kind.width);
+    [(kind.name, kind.spell(name))].into_iter().chain(lines).map(line).collect()
 }
 
 /// What a file says about an object.
 #[derive(Debug)]
 pub(super) struct Sheet {
     pub name: String,
-    /// Each with its place, for messages.
-    lines: Vec<(String, String, String)>,
+    pub lines: Vec<Line>,
 }
 
 impl Sheet {
-    pub fn read(kind: &Kind, path: &Path) -> Result<Sheet, Failure> {
-        let (text, mut lines, mut is_continued) = (
-            text_file::read(path)?.replace("\r\n", "\n").replace('\r', "\n"),
-            Vec::<(String, String, String)>::new(),
-            false,
-        );
-        for (number, line) in text
-            .lines()
-            .map(str::trim)
-            .enumerate()
-            .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
-        {
-            let part = line.trim_end_matches('\\');
-            match lines.last_mut().filter(|_| is_continued) {
-                Some((.., value)) => *value = format!("{} {}", value.trim_end(), part.trim_end()),
-                None => {
-                    let (name, value) = part.split_once(char::is_whitespace).unwrap_or((part, ""));
-                    lines.push((
-                        format!("{}, line {}", path.display(), number + 1),
-                        name.to_ascii_lowercase(),
-                        value.trim().to_owned(),
-                    ));
-                }
-            }
-            is_continued = line.ends_with('\\');
+    /// `source` names the file in a message.
+    pub fn new(kind: &Kind, mut lines: Vec<Line>, source: &str) -> Result<Sheet, Failure> {
+        lines.iter_mut().for_each(|line| line.name.make_ascii_lowercase());
+        let mut names = lines.extract_if(.., |line| line.name == kind.name).collect::<Vec<_>>().into_iter();
+        let name = names
+            .next()
+            .ok_or_else(|| Failure::new(format!("{source} has no line with {}", kind.name)))?
+            .value;
+        match names.find(|line| line.value != name) {
+            Some(other) => Err(Failure::new(format!(
+                "{}: a second {} begins here; give each a file of its own",
+                other.place, kind.noun
+            ))),
+            None => Ok(Sheet { name, lines }),
         }
-        let name = lines.extract_if(.., |(_, name, _)| name == kind.name).last().map(|(.., name)| name);
-        Ok(Sheet {
-            name: name
-                .ok_or_else(|| Failure::new(format!("{} has no line with {}", path.display(), kind.name)))?,
-            lines,
-        })
     }
 
-    /// Lets the user change a text in `$EDITOR`.
-    pub fn edit(kind: &Kind, text: &str) -> Result<Sheet, Failure> {
-        let (disk, dir) = (Disk::default(), std::env::temp_dir().join(format!("qconf.{}", disk::unique())));
-        if !disk.make_dir(&dir, 0o700)? {
-            return Err(Failure::new(format!("{} exists already", dir.display())));
-        }
-        let path = dir.join(kind.object);
-        let edited =
-            disk.publish_unsynced(&dir, kind.object, text.as_bytes(), 0o600).map_err(Failure::from).and_then(
-                |()| match Command::new("/bin/sh")
-                    .args(["-c", "exec ${VISUAL:-${EDITOR:-vi}} \"$1\"", "sh"])
-                    .arg(&path)
-                    .status()
-                {
-                    Ok(status) if status.success() => Sheet::read(kind, &path),
-                    Ok(status) => {
-                        Err(Failure::new(format!("nothing is changed: the editor has ended with {status}")))
-                    }
-                    Err(error) => Err(Failure::new(format!("can't start the editor: {error}"))),
-                },
-            );
-        disk.remove_tree(&dir)?;
-        edited
-    }
-
-    /// Sets the attributes that it has. The others stay.
-    pub fn apply(&self, kind: &Kind, table: &mut Table) -> Result<(), Failure> {
-        for (place, name, value) in &self.lines {
-            let set = match kind.without_effect.iter().find(|(known, _)| known == name) {
-                _ if value.is_empty() => Err("it has no value".to_owned()),
-                Some((_, harmless))
-                    if pattern::meets(&harmless.to_ascii_lowercase(), &value.to_ascii_lowercase()) =>
-                {
-                    Ok(())
+    /// Puts the object into `files`: `base` with the attributes that the sheet has. `set` applies one line.
+    pub fn load(
+        &self,
+        files: &mut Files,
+        kind: &Kind,
+        base: &Table,
+        findings: &mut Findings,
+        set: impl Fn(&mut Table, &Line) -> Result<Caveat, String>,
+    ) {
+        let put = |files: &mut Files, table: &Table| files.put(kind, &self.name, Some(table.clone()));
+        let is_valid = |files: &mut Files, table: &Table| {
+            put(files, table);
+            files.check().is_ok()
+        };
+        let mut table = base.clone();
+        // A line that is refused changes nothing, and is named below.
+        self.lines.iter().for_each(|line| _ = try_on(&mut table, |table| set(table, line)));
+        // Checking after each line takes time, so it is done only to find the lines that make the result invalid.
+        let checks_each = !is_valid(files, &table) && is_valid(files, base);
+        table = base.clone();
+        for line in &self.lines {
+            let outcome = try_on(&mut table, |table| {
+                let caveat = set(table, line)?;
+                if checks_each {
+                    put(files, table);
+                    files.check().map_err(|error| error.to_string())?;
                 }
-                Some(_) => Err(format!("{value} is not supported")),
-                None => kind.attribute(name).and_then(|attribute| forms::set(table, attribute, value)),
-            };
-            set.map_err(|why| Failure::new(format!("{place}: {name}: {}", typography::explain(why, value))))?;
+                Ok(caveat)
+            });
+            findings.note(line, outcome);
         }
-        Ok(())
+        put(files, &table);
+    }
+}
+
+/// Changes a table, unless the change fails.
+fn try_on(
+    table: &mut Table,
+    change: impl FnOnce(&mut Table) -> Result<Caveat, String>,
+) -> Result<Caveat, String> {
+    let mut changed = table.clone();
+    change(&mut changed).inspect(|_| *table = changed)
+}
+
+/// Sets the attribute of a line.
+pub(super) fn set(kind: &Kind, table: &mut Table, line: &Line) -> Result<Caveat, String> {
+    match kind.attribute(&line.name) {
+        _ if line.value.is_empty() => Err("it has no value".into()),
+        Ok(attribute) => forms::set(table, attribute, &line.value),
+        // Later Grid Engines have more attributes.
+        Err(why) if [NONE, "INFINITY"].contains(&line.value.as_str()) => Ok(Some(why)),
+        Err(why) => Err(why),
     }
 }

@@ -9,9 +9,11 @@ use files::{At, Error, Result, text_file};
 use plan::config::gates;
 use plan::config::hosts::{self, ALL_HOSTS};
 use plan::config::queues::ParallelEnvironment;
+use plan::config::resources::Resource;
 use plan::config::settings::{self, InForce, Settings, Texts};
 use toml_edit::{Array, ArrayOfTables, DocumentMut, Item, Table};
 
+use super::forms;
 use super::kinds::{self, Kind};
 use crate::view;
 
@@ -73,7 +75,8 @@ impl Files {
         Ok(Files { _lock: Some(lock), ..Files::read(layout, name)? })
     }
 
-    fn tables(&self, kind: &Kind) -> ArrayOfTables {
+    /// The entries of a kind.
+    pub fn tables(&self, kind: &Kind) -> ArrayOfTables {
         self.document
             .get(kind.table)
             .and_then(|item| item.clone().into_array_of_tables().ok())
@@ -147,11 +150,39 @@ impl Files {
     /// An object with or without an entry.
     pub fn find(&self, kind: &Kind, name: &str) -> Result<Table> {
         let found = match self.entry(kind, name) {
+            None if kind.table == kinds::GLOBAL.table => Some(self.global_host()),
             None if kind.table == kinds::HOST.table => self.implicit_host(name)?,
             None => self.implicit(kind)?.into_iter().find(|table| is_named(table, name)),
             entry => entry,
         };
         found.ok_or_else(|| Error::Refused(format!("the {} \"{name}\" does not exist", kind.noun)))
+    }
+
+    /// The totals of the resources, in the form of a host.
+    fn global_host(&self) -> Table {
+        let (resources, mut table) = (self.tables(&kinds::RESOURCE), blank(kinds::GLOBAL_NAME));
+        let totals =
+            resources.iter().filter_map(|own| Some((name_of(own)?, own.get("total")?.as_value()?.clone())));
+        table["resources"] = toml_edit::value(toml_edit::InlineTable::from_iter(totals));
+        table
+    }
+
+    fn put_global_host(&mut self, host: &Table) {
+        let (kind, totals) = (&kinds::RESOURCE, host.get("resources").and_then(Item::as_inline_table));
+        let old: Vec<String> = self.tables(kind).iter().filter_map(name_of).map(str::to_owned).collect();
+        for name in old
+            .iter()
+            .map(String::as_str)
+            .chain(totals.into_iter().flat_map(|all| all.iter().map(|(name, _)| name)))
+        {
+            let mut table = self.entry(kind, name).unwrap_or_else(|| new_object(kind, name));
+            forms::put(
+                &mut table,
+                "total",
+                totals.and_then(|all| all.get(name)).map(|total| total.clone().decorated(" ", "")),
+            );
+            self.put(kind, name, Some(table));
+        }
     }
 
     fn trailing(&self) -> &str {
@@ -160,6 +191,9 @@ impl Files {
 
     /// Adds, replaces or removes an entry.
     pub fn put(&mut self, kind: &Kind, name: &str, table: Option<Table>) {
+        if kind.table == kinds::GLOBAL.table {
+            return self.put_global_host(&table.unwrap_or_default());
+        }
         let mut tables = self.tables(kind);
         let place = self.position(kind, &tables, name);
         match (place, table) {
@@ -191,14 +225,23 @@ impl Files {
         self.document[kind.table] = Item::ArrayOfTables(tables);
     }
 
+    /// Checks the whole configuration with the changes so far.
+    pub fn check(&self) -> Result<Settings> {
+        let mut texts = self.texts.clone();
+        texts.insert(self.name.to_owned(), self.document.to_string());
+        let settings = Settings::parse(&texts, &self.layout.config())?;
+        gates::check_settings(&self.layout, &settings, &texts).map(|()| settings)
+    }
+
     /// Writes the file if the configuration is valid with it.
-    pub fn commit(mut self) -> Result<()> {
+    pub fn commit(self) -> Result<()> {
         let (text, dir) = (self.document.to_string(), self.layout.config());
-        self.texts.insert(self.name.to_owned(), text.clone());
-        let settings = Settings::parse(&self.texts, &dir).map_err(|error| {
-            Error::Refused(format!("nothing is changed, because the result would be invalid: {error}"))
+        self.check().map_err(|error| match error {
+            Error::Config(why) => {
+                Error::Refused(format!("nothing is changed, because the result would be invalid: {why}"))
+            }
+            other => other,
         })?;
-        gates::check_settings(&self.layout, &settings, &self.texts)?;
         // Every user's `qsub` reads a new file, whatever this user's umask is.
         files::access::replace(&dir.join(self.name), text.as_bytes(), 0o644)?;
         files::saved::mark(&dir.join(self.name), text.as_bytes());
@@ -222,11 +265,13 @@ impl Kind {
     }
 }
 
-/// A new queue honours `#!` lines, as the one of a new cluster does.
+/// A new queue honours `#!` lines, as the one of a new cluster does. The resource `gpu` is as it was without an entry.
 pub fn new_object(kind: &Kind, name: &str) -> Table {
     let mut table = blank(&kind.spell(name));
     if kind.table == kinds::QUEUE.table {
         table["shell_start_mode"] = toml_edit::value("unix_behavior");
+    } else if kind.table == kinds::RESOURCE.table && name == Resource::GPU {
+        table["per"] = toml_edit::value("host");
     }
     table
 }

@@ -6,3 +6,4 @@ pub mod document;
 pub mod forms;
 pub mod kinds;
 pub mod membership;
+pub mod per_host;
