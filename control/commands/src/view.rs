@@ -25,7 +25,7 @@ pub(crate) fn settings(layout: &Layout) -> Result<Settings, Failure> {
 
 /// Whether the commands print Grid Engine's forms where release 0.2.0 had others.
 pub(crate) fn has_grid_engine_output(settings: &Settings) -> bool {
-    settings.queues.is_empty()
+    settings.compatibility.grid_engine_output
 }
 
 /// Whether the cluster takes a job of `owner`.

@@ -225,6 +225,13 @@ impl LedgerFile {
     }
 }
 
+/// Whether the file has reached the end of a journaled line, or was moved away. It reads no line.
+pub fn is_written(layout: &Layout, ledger: &Ledger) -> Result<bool> {
+    let (path, end) = (layout.accounting(), ledger.offset + ledger.line.len() as u64);
+    let meta = disk::optional(path.symlink_metadata().at("stat", &path))?;
+    Ok(meta.is_none_or(|meta| meta.ino() != ledger.ino || meta.len() >= end))
+}
+
 /// Those lines of the journal's tail that neither the accounting file nor a rotated file has.
 pub fn unwritten<'a>(layout: &Layout, mut ledgers: Vec<&'a Ledger>) -> Result<Vec<&'a Ledger>> {
     let Some(first) = ledgers.iter().map(|ledger| ledger.offset).min() else { return Ok(ledgers) };

@@ -19,12 +19,12 @@ const LONG_QUEUE: &str = "qname long.q\r\nhostlist @big \\\r\n   node9\r\nseq_no
     processors UNDEFINED\r\nqtype BATCH\r\npe_list smp\r\nrerun TRUE\r\nslots 2,[node1=3]\r\nnotify 00:00:30\r\nuser_lists lab\r\n\
     subordinate_list all.q=2\r\ncalendar NONE\r\ninitial_state default\r\ns_rt INFINITY\r\nh_rt 48:00:00\r\nh_vmem 4G\r\n";
 
-fn squeezed(text: &str) -> String {
+pub fn squeezed(text: &str) -> String {
     text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") + "\n").collect()
 }
 
 #[track_caller]
-fn assert_has(text: &str, lines: &[&str]) {
+pub fn assert_has(text: &str, lines: &[&str]) {
     lines.iter().for_each(|line| assert!(squeezed(text).contains(line), "{line:?} in\n{text}"));
 }
 
@@ -104,9 +104,9 @@ fn qconf_changes_nothing_that_would_be_wrong() {
         ("qconf -mattr queue user_lists nosuch all.q", "no access list \"nosuch\""),
         ("qconf -mattr queue h_rt 2h all.q", "h_rt takes seconds"),
         ("qconf -mattr queue slots many all.q", "not a whole number"),
-        ("qconf -mattr queue shell /bin/bash all.q@node1", "only slots"),
+        ("qconf -mattr queue hostlist node1 all.q@node1", "cannot differ from host to host"),
         ("printf 'qname x\\ncalendar night\\n' >q; qconf -Aq q", "line 2: calendar: night is not supported"),
-        ("printf 'qname x\\ntmpdir /tmp,[node1=/scratch]\\n' >q; qconf -Aq q", "line 2: tmpdir: only slots"),
+        ("printf 'qname x\\ntmpdir /tmp,[node1=scratch]\\n' >q; qconf -Aq q", "line 2: tmpdir: "),
         ("printf 'qname a\"]]\\n' >q; qconf -Aq q", "queue name"),
         ("printf 'qname x\\rqtype BATCH INTERACTIV\\r' >q; qconf -Aq q", "line 2: qtype"),
         (": >q; qconf -Aq q", "has no line with qname"),

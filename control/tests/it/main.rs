@@ -15,9 +15,11 @@ mod job_control;
 mod jobs;
 mod limits;
 mod login;
+mod moving_in;
 mod parallel;
 mod reference;
 mod shutdown;
+mod usage;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -33,6 +35,7 @@ fn tests() -> Vec<(&'static str, fn())> {
     [jobs::TESTS, hostile::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
         .into_iter()
         .chain(features)
+        .chain([moving_in::TESTS, usage::TESTS])
         .flatten()
         .copied()
         .collect()

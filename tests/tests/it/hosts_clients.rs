@@ -1,4 +1,4 @@
-//! Unchanged workflow tools and Open MPI on a stock cluster, and `qrsh` between two mounts.
+//! Unchanged workflow tools, Open MPI and logrotate on a stock cluster, and `qrsh` between two mounts.
 //!
 //! The hosts are network namespaces with no route out. The workloads are in `tests/clients`.
 
@@ -23,10 +23,13 @@ fn start(machines: usize, agents: &[usize]) -> Result<Fleet> {
     Ok(fleet)
 }
 
-/// Runs a workload of the Python tools, and returns the accounting's job count.
+fn tools() -> Result<String> {
+    std::env::var("BRICKYARD_TOOLS").context("BRICKYARD_TOOLS is not set: run `./dev test`")
+}
+
+/// Runs a workload of the tools, and returns the accounting's job count.
 fn run(script: &str, expected: &str) -> Result<usize> {
-    let tools = std::env::var("BRICKYARD_TOOLS").context("BRICKYARD_TOOLS is not set: run `./dev test`")?;
-    let fleet = start(1, &[0])?;
+    let (tools, fleet) = (tools()?, start(1, &[0])?);
     let script = format!("export PATH={tools}/../clients/bin:$PATH HOME=$PWD; cp {WORKLOADS}/* .; {script}");
     let output = fleet.nodes[0].script(&script).limit(WORKLOAD_LIMIT).ok()?.text();
     ensure!(output.ends_with(expected), "it printed: {output}");
@@ -56,6 +59,44 @@ fn snakemake_completes_a_workflow_with_either_executor() -> Result<()> {
                   cat total";
     ensure!(run(script, "sum 13 in all.q\nsum 13 in all.q")? == 6);
     Ok(())
+}
+
+#[test]
+fn toil_completes_a_workflow_in_which_a_job_fails_once() -> Result<()> {
+    let script = format!(
+        "PATH={}/../toil/bin:$PATH python with_toil.py store --batchSystem grid_engine --workDir $PWD \
+           --retryCount 1 --defaultMemory 1G --statePollingWait 1",
+        tools()?
+    );
+    ensure!(run(&script, "sum 13 in all.q")? >= 5);
+    Ok(())
+}
+
+#[test]
+fn batchtools_completes_jobs_and_kills_one() -> Result<()> {
+    ensure!(run("USER=root Rscript with_batchtools.R | xargs", "sum 13 in all.q")? == 3);
+    Ok(())
+}
+
+#[test]
+fn logrotate_loses_and_doubles_no_accounting_line_in_either_mode() -> Result<()> {
+    let (tools, fleet) = (tools()?, start(2, &[0])?);
+    for (node, mode) in [(0, "copytruncate"), (1, "copytruncate"), (0, "create"), (1, "create")] {
+        let script = format!(
+            "printf '%s\\n' '{ROOT}/accounting {{' {mode} 'rotate 999' compress delaycompress '}}' >/srv/rotate.conf
+             job=$(qsub -terse -o /dev/null -j y -t 1-300 -b y sleep 0.05); job=${{job%%.*}}
+             lines() {{ zcat -f {ROOT}/accounting* | awk -F: -v job=$job '$6 == job {{ print NF, $36 }}'; }}
+             while qstat -j $job >/dev/null 2>&1; do sleep 2; {tools}/logrotate -f -s /srv/rotate.state /srv/rotate.conf; done
+             for try in $(seq 30); do [ $(lines | wc -l) -lt 300 ] || break; sleep 1; done
+             echo $(lines | wc -l) $(lines | sort -u | grep -c '^45 ') $(zcat -f {ROOT}/accounting* | tr -dc '\\0' | wc -c)"
+        );
+        let counts = fleet.nodes[node].script(&script).limit(WORKLOAD_LIMIT).ok()?.text();
+        ensure!(
+            counts == "300 300 0",
+            "{mode} on node {node}: lines, whole tasks and zero bytes are {counts}"
+        );
+    }
+    fleet.finish()
 }
 
 #[test]
