@@ -14,6 +14,8 @@ pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
     let dir = tempfile::tempdir().unwrap();
     crate::init(dir.path()).unwrap();
     let layout = Layout::new(dir.path());
+    // Some tests lower the cluster version, at which this file does not exist.
+    std::fs::remove_file(layout.config().join(plan::config::compatibility::FILE)).unwrap();
     (dir, layout)
 }
 

@@ -1,4 +1,4 @@
-//! Points out a request that no host can ever meet (`an_impossible_request_waits_with_its_reason`).
+//! Points out a request that no host can ever meet (`an_impossible_request_is_pointed_out`).
 //!
 //! This runs at every submission with a request. So it does not read the queue, and it reads the statuses of the hosts only
 //! until they suffice.
@@ -12,7 +12,6 @@ use plan::planner::{self, Assume, Groups, Host, World};
 use plan::request::is_default;
 use plan::{NewJob, Queue};
 use queue::message::{HOST, HostStatus};
-use queue::paths::QueuePaths;
 use queue::view::Hosts;
 
 use crate::warn;

@@ -9,6 +9,7 @@
 mod cases;
 mod cluster;
 mod commands;
+mod compatibility;
 mod crash;
 mod hostile;
 mod job_control;
@@ -32,7 +33,7 @@ use libtest_mimic::{Arguments, Trial};
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
         [cases::TESTS, commands::TESTS, job_control::TESTS, limits::TESTS, parallel::TESTS, reference::TESTS];
-    [jobs::TESTS, hostile::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
+    [jobs::TESTS, hostile::TESTS, compatibility::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
         .into_iter()
         .chain(features)
         .chain([moving_in::TESTS, usage::TESTS])

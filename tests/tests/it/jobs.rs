@@ -161,7 +161,7 @@ fn options_do_what_users_know() -> Result<()> {
     ensure!(lab.read("joined")? == "out\nerr\n");
     let done = lab
         .q("qsub")
-        .args(["-cwd", "-sync", "y", "-b", "y", "-o", "bin.out", "printf", "%s|", "a b", "c"])
+        .args(["-cwd", "-sync", "y", "-b", "y", "-o", "bin.out", "printf", "'%s|'", "'a b'", "c"])
         .run()?;
     ensure!(done.status.success(), "{}", done.error_text());
     ensure!(lab.read("bin.out")? == "a b|c|", "arguments were torn: {:?}", lab.read("bin.out")?);

@@ -79,6 +79,7 @@ mod processors;
 mod quotas;
 mod released;
 mod salvage;
+mod schedulers;
 mod sparse;
 mod suites;
 mod trash;

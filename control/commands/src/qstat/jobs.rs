@@ -2,10 +2,11 @@
 
 use std::io::{self, Write};
 
-use plan::JobId;
 use plan::config::resources;
+use plan::{JobId, RunKey, TaskId};
 use queue::local_time;
 use queue::rows::{Kind, Row};
+use queue::usage::Live;
 use queue::view::View;
 
 use super::Args;
@@ -90,8 +91,18 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             "{:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
             new.name, new.owner, row.state
         )?;
-        let usage = if like_grid_engine && row.run.is_none() { "" } else { "NA" };
-        write!(out, "{usage:<10} {usage:<7} {usage:<7} {tickets:5.0} {:5} {:5} ", 0, 0)?;
+        let [cpu, memory, io] = match usage(view, asked, row)? {
+            Some(live) => {
+                let (days, time) = live.cpu_time();
+                [
+                    format!("{days}:{time}"),
+                    format!("{:.5}", live.memory_gib_s),
+                    format!("{:.5}", live.io_gib()),
+                ]
+            }
+            None => [if like_grid_engine && row.run.is_none() { "" } else { "NA" }; 3].map(str::to_owned),
+        };
+        write!(out, "{cpu:<10} {memory:<7} {io:<7} {tickets:5.0} {:5} {:5} ", 0, 0)?;
         write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
     } else {
         write!(
@@ -127,6 +138,17 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             .try_for_each(|(title, _, text)| writeln!(out, "       {:<17} {text}", format!("{title}:")))?;
     }
     Ok(())
+}
+
+/// What a running task has used. `None` until its host has reported that.
+fn usage(view: &View, asked: &Args, row: &Row<'_>) -> io::Result<Option<Live>> {
+    let Some(run) = row.run else { return Ok(None) };
+    let key = RunKey { job: row.new.id, task: TaskId(row.tasks.parse().unwrap_or(1)), run: run.run };
+    asked
+        .usage
+        .borrow_mut()
+        .of_run(&view.layout, key, run)
+        .map_err(|error| io::Error::other(error.to_string()))
 }
 
 fn role(row: &Row<'_>) -> &'static str {
@@ -223,6 +245,11 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
         xml.text(name, local_time::iso(row.at_ms))?;
     }
     if asked.extended {
+        if let Some(live) = usage(view, asked, row)? {
+            let parts =
+                [("cpu_usage", live.cpu_s), ("mem_usage", live.memory_gib_s), ("io_usage", live.io_gib())];
+            parts.iter().try_for_each(|(name, amount)| xml.text(name, format_args!("{amount:.5}")))?;
+        }
         let tickets = [
             ("tickets", rank.functional + rank.fair_share),
             ("JB_override_tickets", 0.0),

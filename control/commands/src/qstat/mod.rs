@@ -81,6 +81,8 @@ struct Args {
     urgency: bool,
     xml: bool,
     jobs: Option<Vec<Target>>,
+    /// Reads what the running jobs of `-ext` have used.
+    usage: std::cell::RefCell<queue::usage::Reader>,
 }
 
 fn parse(args: Vec<String>) -> Result<Args, Failure> {

@@ -135,9 +135,9 @@ mod tests {
             ("machines.toml", "[limits]\ncpus = 2\nmemory = '4096K'\n", "the unit of \"4096K\""),
         ] {
             let dir = tempfile::tempdir().unwrap();
+            version::simulate(dir.path(), 3).unwrap();
             files::layout::create(dir.path(), &[settings::create]).unwrap();
             let layout = Layout::new(dir.path());
-            version::simulate(dir.path(), 3).unwrap();
             let before = InForce::load(&layout).unwrap();
             before.accept(&layout).unwrap();
             std::fs::write(layout.config().join(file), text).unwrap();

@@ -1,0 +1,127 @@
+//! `compatibility.toml`, memory as workflow tools mean it, and the directives that need the new formats.
+//!
+//! `tests/schedulers` compares a new cluster with Grid Engine.
+
+use crate::cluster::{Cluster, eventually, is_root};
+
+pub const TESTS: &[(&str, fn())] = &[
+    ("compatibility::a_job_keeps_the_rules_of_its_submission", a_job_keeps_the_rules_of_its_submission),
+    ("compatibility::released_output_stays_without_the_file", released_output_stays_without_the_file),
+    ("compatibility::a_wrapper_outlives_a_child_that_is_killed", a_wrapper_outlives_a_child_that_is_killed),
+    ("compatibility::only_nextflows_pair_counts_once", only_nextflows_pair_counts_once),
+    ("compatibility::an_impossible_request_is_pointed_out", an_impossible_request_is_pointed_out),
+    ("compatibility::a_list_of_tasks_runs_those_tasks", a_list_of_tasks_runs_those_tasks),
+];
+
+fn a_job_keeps_the_rules_of_its_submission() {
+    let c = Cluster::stock(4);
+    c.script("login", "#!/bin/bash\nshopt -q login_shell && echo login >$1 || echo plain >$1\n");
+    let submit = |name: &str| {
+        c.ok(&format!(
+            "qsub -h -cwd -o {name}.words -b y -S /bin/dash echo 'a  b' '|' tr a x
+             qsub -h -cwd -o {name}.shell -b y -S /bin/dash sh -c 'echo a; echo b'
+             qsub -h -cwd login $PWD/{name}.login"
+        ))
+    };
+    submit("old");
+    c.follow_grid_engine();
+    submit("new");
+    c.ok("qrls -u '*'");
+    c.wait_text("old.words", "a  b | tr a x\n");
+    c.wait_text("new.words", "x b\n");
+    c.wait_text("old.login", "plain\n");
+    c.wait_text("new.login", "login\n");
+    ["old.shell", "new.shell"].iter().for_each(|name| c.wait_text(name, "a\nb\n"));
+}
+
+fn released_output_stays_without_the_file() {
+    let c = Cluster::stock(1);
+    assert_eq!(c.ok("qsub -terse -h -t 1-4:2 -tc 1 -l h_rt=5 -b y true"), "1.1-3:2\n");
+    let shown = c.ok("qstat -j 1; qstat -j 1 -xml; qstat -r; qstat -s ha");
+    for part in [
+        "\ntask_concurrency:           1\n",
+        "<JB_hard_resource_list>h_rt=5</JB_hard_resource_list>",
+        "Hard Resources:   h_rt=5\n",
+        " 1 1-3:2",
+    ] {
+        assert!(shown.contains(part), "{part:?} in {shown}");
+    }
+    let missing = c.sh("qstat -j 1,9");
+    assert_eq!((missing.code, missing.err.as_str()), (1, "qstat: Following jobs do not exist: 9\n"));
+    c.ok("qsub -h -t 1-3 -b y true; qdel 1 2 -t 1");
+    assert_eq!(c.ok("qstat | awk 'NR > 2 { print $1, $NF }'"), "1 3\n2 2-3:1\n");
+}
+
+fn a_wrapper_outlives_a_child_that_is_killed() {
+    if !is_root() {
+        println!("skipped: needs root");
+        return;
+    }
+    let c = Cluster::stock(1);
+    c.follow_grid_engine();
+    for (last_line, failed, status) in
+        [("exit 0", "0", "0"), ("exit 3", "0", "3"), ("exit $code", "37", "137")]
+    {
+        let script = format!(
+            "dd if=/dev/zero of=/dev/null bs=200M count=1\ncode=$?\necho $code >$JOB_ID.code\n{last_line}\n"
+        );
+        let id = c.submit(&["-S", "/bin/dash", "-e", "$JOB_ID.errors", "-l", "h_vmem=50M"], &script);
+        assert_eq!(c.wait_accounted(id, 1)[0][11..13], [failed, status]);
+        assert_eq!(c.text(&format!("{id}.code")).unwrap(), "137\n");
+        let errors = c.text(&format!("{id}.errors")).unwrap();
+        assert!(errors.contains("a process was killed because the job reached its memory limit"), "{errors}");
+        assert_eq!(c.ok(&format!("qacct -j {id}")).contains("ended_by"), status != "0");
+    }
+}
+
+fn only_nextflows_pair_counts_once() {
+    let c = Cluster::new(1);
+    let counts_once = |requests: &str| {
+        let shown = c.ok(&format!("qsub -verify -pe smp 4 -l {requests} -b y true"));
+        shown.lines().find_map(|line| Some(line.strip_prefix("counted per host:")?.trim().to_owned()))
+    };
+    assert_eq!(counts_once("h_rss=8G,mem_free=8G"), None);
+    c.follow_grid_engine();
+    assert_eq!(counts_once("h_rss=8G,mf=8192M").as_deref(), Some("h_rss,mem_free"));
+    for requests in ["h_rss=8G", "h_rss=8G,mem_free=4G", "h_vmem=8G,mem_free=8G"] {
+        assert_eq!(counts_once(requests), None, "{requests}");
+    }
+    c.configure("sge_request", "-l h_rss=1G,h_vmem=1G\n");
+    assert_eq!(counts_once("mem_free=1G"), None);
+    assert_eq!(counts_once("h_rss=8G,mem_free=8G").as_deref(), Some("h_rss,h_vmem,mem_free"));
+}
+
+fn an_impossible_request_is_pointed_out() {
+    let mut c = Cluster::new(1);
+    let warning = |c: &Cluster, options: &str| c.sh(&format!("qsub -h {options} -b y true")).err;
+    assert_eq!(warning(&c, "-l h_vmem=900T"), "", "no host is known yet");
+    ["a", "b", "c"].iter().for_each(|host| c.start_host(host, 1));
+    for options in ["-l h_vmem=900T", "-pe smp 2", "-pe mpi 4"] {
+        assert!(warning(&c, options).contains("no host of the cluster can meet"), "{options}");
+    }
+    c.kill_host("c");
+    for options in ["-l h_vmem=1M", "-pe mpi 3", "-l h=a", "-l h=b", "-l h=c", "-w n -pe smp 2"] {
+        assert_eq!(warning(&c, options), "", "{options}");
+    }
+    let both = c.ok("qsub -pe smp 2 -b y true 2>&1; qsub -terse -pe smp 2 -b y true 2>&1");
+    let starts: Vec<&str> = both.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(starts, ["Your", "warning:", "warning:", "12"]);
+}
+
+fn a_list_of_tasks_runs_those_tasks() {
+    let c = Cluster::stock(4);
+    let directives =
+        "--array=1,5,9-10 --output=log_%4a.out --no-kill --wckey=submitit --kill-on-invalid-dep=yes";
+    c.script("job", &format!("#!/bin/sh\n#SBATCH {directives}\necho $SLURM_ARRAY_TASK_COUNT\n"));
+    c.ok("qsub -sync y job");
+    assert_eq!(c.ok("grep '' log_*"), "log_0001.out:4\nlog_0005.out:4\nlog_0009.out:4\nlog_0010.out:4\n");
+    eventually("the job is over", || c.states(1).is_empty().then_some(()));
+    assert_eq!(c.wait_accounted(1, 4).len(), 4);
+
+    let old = Cluster::new(1);
+    files::version::simulate(&old.root(), 3).unwrap();
+    for directive in ["--array=1,2,4", "--output=%3j"] {
+        old.script("job", &format!("#SBATCH {directive}\ntrue\n"));
+        assert!(old.sh("qsub job").err.contains("upgrade finalize"), "{directive}");
+    }
+}
