@@ -62,7 +62,7 @@ pub struct AgentConfig {
     pub address: Option<std::net::Ipv4Addr>,
     /// Local directory, not on the mount, for what must survive the agent: accepted runs and how they ended.
     pub spool: PathBuf,
-    /// The command that becomes a run's supervisor; the run's directory is added as its last argument.
+    /// The command that forks the supervisors of runs. It gets one more argument.
     pub shepherd_command: Vec<OsString>,
     /// Arguments of this program that come before [`services::supervisor::NAME`],
     /// such as its log options.
@@ -70,6 +70,8 @@ pub struct AgentConfig {
     /// A run is reported as started once it has lasted this long, in milliseconds; default 200. A shorter one only
     /// reports its end.
     pub report_start_after_ms: u64,
+    /// How long a run that is offered ahead waits for a place before it is returned, in milliseconds; default 2,000.
+    pub ahead_wait_ms: u64,
     /// How long a run waits for the user database to know its owner, in milliseconds; default ten minutes.
     pub user_wait_ms: u64,
 }
@@ -88,6 +90,7 @@ impl AgentConfig {
             shepherd_command: vec!["/proc/self/exe".into(), "shepherd".into()],
             supervisor_options: Vec::new(),
             report_start_after_ms: 200,
+            ahead_wait_ms: 2_000,
             user_wait_ms: 600_000,
         }
     }

@@ -14,7 +14,8 @@
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
 //! hosts/HOST/usage         what its runs have used so far: see `queue::usage`
-//! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
+//! hosts/HOST/assign/       runs: the mailbox; ping: send a heartbeat                     (from the master)
+//!                          below cluster version 4: RUN: run this; RUN.kill, .evict, .suspend
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`
@@ -23,15 +24,16 @@
 //! images/, vms/, clusters/ 1777: see `vm::image`, `vm::client::create` and `vm::cluster`
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::messages`
 //! streams/                 1777: see `ha::stream`
-//! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
-//! jobs/ids/                1777: one empty file for each claimed job number, owned by the submitter
-//! jobs/closed/             one empty directory for each number from first-id on that no new claim may take
+//! jobs/reports/            UNIQUE@HOST.batch; below version 4 RUN@HOST.started, .ended   (to the master)
+//! jobs/ids/                1777: one file for each claimed job number, with the submission; owned by the submitter
+//! jobs/keys/               1777: UID/key, with which that user signs submissions
+//! jobs/closed/             ranges, and an empty directory for each other number that no new claim may take
 //! jobs/first-id            numbers below this are used up
-//! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, each with its proof
+//! jobs/incoming/           1777: cmd.UNIQUE commands, and job.ID below cluster version 4; each with its proof
 //! jobs/rejected/           the incoming files that the master has rejected
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
-//! jobs/spool/ID            the submission of an accepted job, until it is accounted for
+//! jobs/spool/ID            the submission of a job that has outlasted its claim
 //! accounting               one line per finished run
 //! ```
 //!

@@ -12,7 +12,7 @@
 //!
 //! 1. A job that `qsub` has accepted (exit 0) runs to an accounted end exactly once, whichever process is killed. It runs
 //!    again only if it asked to (`master::simulation`, `tests/it`).
-//! 2. The submitter of a job is the owner of its file (`tests/it`).
+//! 2. The submitter of a job is the owner of its file, who has signed it (`tests/it`).
 //! 3. No file that a user puts into the writable directories stops the master or passes for another kind (`tests/it`).
 
 pub mod agent;

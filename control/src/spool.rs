@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cluster              id of the cluster it belongs to
+//! boot                 id of the boot that has written the unsynced files
 //! lock                 flock'ed by the agent
 //! agent                the options of the last agent, for the host's shutdown
 //! services/NAME.log    the output of a service
@@ -13,11 +14,14 @@
 //! runs/RUN/suspend     the run is to be stopped while this exists
 //! runs/RUN/shutdown    the host shuts down; the grace period in milliseconds
 //! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
-//! runs/RUN/started     durable before the job is started
-//! runs/RUN/exit        how it ended; durable before the end is reported
+//! runs/RUN/started     written before the job is started
+//! runs/RUN/exit        how it ended
 //! runs/RUN/usage       what it has used so far
 //! runs/RUN/log         the shepherd's log
 //! ```
+//!
+//! The files of an offered run are not synced, because the report of its taking is on the mount. A power failure can thus
+//! lose or damage them. The files of a run that was assigned below cluster version 4 are durable before they count.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::OpenOptionsExt;
@@ -42,6 +46,9 @@ const WORK: Kind = Kind { name: "work", version: 3 };
 const STARTED: Kind = Kind { name: "started", version: 1 };
 /// Version 2 adds `peak_bytes`.
 const EXIT: Kind = Kind { name: "exit", version: 2 };
+
+/// Changes with each boot of the host.
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// The name of the order that a host's shutdown gives to each run.
 const SHUTDOWN: &str = "shutdown";
@@ -82,9 +89,17 @@ pub(crate) struct Work {
     #[serde(default)]
     pub grant: Grant,
     pub spec: Spec,
+    /// The host reports that it has taken the run before it begins it.
+    #[serde(default, skip_serializing_if = "plan::request::is_default")]
+    pub is_offered: bool,
 }
 
 impl Work {
+    /// The earlier runs of its task that its user knows of.
+    pub fn restarts(&self) -> u32 {
+        self.key.run.saturating_sub(1 + self.grant.returns)
+    }
+
     /// Whether the script runs on this host. The other hosts of a parallel job only serve `qrsh -inherit`.
     pub fn is_first_host(&self) -> bool {
         self.grant.hosts.first().is_none_or(|(host, _)| *host == self.host)
@@ -286,28 +301,37 @@ impl Spool {
         Ok(disk::names(&self.path.join("runs"))?.iter().filter_map(|n| n.parse().ok()).collect())
     }
 
-    /// Accepts a run: durable when this returns.
+    /// Accepts a run.
     pub fn add(&self, disk: &Disk, key: RunKey, work: &Work, script: &[u8]) -> Result<()> {
         let mut content = serde_json::to_vec(work)
             .map_err(|e| Error::Config(format!("a run can't be written as JSON: {e}")))?;
         content.push(b'\n');
         content.extend_from_slice(script);
-        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content))
+        self.add_dir(disk, key, "work", &sealed::seal(WORK, &content), !work.is_offered)
     }
 
     /// Accepts a run that is over before it began.
     pub fn add_ended(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
-        self.add_dir(disk, key, "exit", &sealed::seal_json(EXIT, exit)?)
+        self.add_dir(disk, key, "exit", &sealed::seal_json(EXIT, exit)?, true)
     }
 
-    fn add_dir(&self, disk: &Disk, key: RunKey, name: &str, bytes: &[u8]) -> Result<()> {
+    fn add_dir(&self, disk: &Disk, key: RunKey, name: &str, bytes: &[u8], is_durable: bool) -> Result<()> {
         let runs = self.path.join("runs");
         let tmp = runs.join(format!("{}{key}.{}", disk::UNFINISHED, disk::unique()));
         disk.make_dir(&tmp, 0o711)?;
-        disk.publish(&tmp, name, bytes, 0o600)?;
-        disk.sync_dir(&tmp)?;
+        write(disk, &tmp, name, bytes, is_durable)?;
         disk.rename(&tmp, &runs.join(key.to_string()))?;
-        disk.sync_dir(&runs)
+        if is_durable { disk.sync_dir(&runs) } else { Ok(()) }
+    }
+
+    /// Calls `distrust` if the host has booted since the last call, and may so have lost unsynced files.
+    pub fn after_boot(&self, disk: &Disk, distrust: impl FnOnce() -> Result<()>) -> Result<()> {
+        let (path, now) = (self.path.join("boot"), std::fs::read(BOOT_ID).at("read", Path::new(BOOT_ID))?);
+        if disk::optional(std::fs::read(&path).at("read", &path))?.as_ref() == Some(&now) {
+            return Ok(());
+        }
+        distrust()?;
+        disk.publish_unsynced(&self.path, "boot", &now, 0o644)
     }
 
     /// When the run was started, if it was.
@@ -322,7 +346,7 @@ impl Spool {
 
     /// Writes the end of a run in the place of its supervisor.
     pub fn set_exit(&self, disk: &Disk, key: RunKey, exit: &Exit) -> Result<()> {
-        write_exit(disk, &self.dir(key), exit)
+        write_exit(disk, &self.dir(key), exit, true)
     }
 
     /// Removes all about a run.
@@ -351,34 +375,36 @@ pub(crate) fn read_work(dir: &Path) -> Result<(Work, Vec<u8>)> {
     Ok((work, content[end + 1..].to_vec()))
 }
 
-/// When the run in `dir` was started, if it was.
+fn write(disk: &Disk, dir: &Path, name: &str, bytes: &[u8], is_durable: bool) -> Result<()> {
+    if !is_durable {
+        return disk.publish_unsynced(dir, name, bytes, 0o600);
+    }
+    disk.publish(dir, name, bytes, 0o600)?;
+    disk.sync_dir(dir)
+}
+
+/// When the run in `dir` was started, if it was. A damaged record stands for a start at an unknown time.
 pub(crate) fn read_started(dir: &Path) -> Result<Option<i64>> {
-    let path = dir.join("started");
-    match disk::read_bounded(&path, MESSAGE_MAX) {
-        Err(e) if e.is_not_found() => Ok(None),
-        Err(e) => Err(e),
-        Ok(found) => Ok(Some(sealed::open_json(STARTED, &found.bytes, &path)?)),
+    match sealed::read_json(STARTED, &dir.join("started")) {
+        Err(Error::Format { .. }) => Ok(Some(files::clock::now_ms())),
+        other => other,
     }
 }
 
-/// Notes durably that the run in `dir` is started now.
-pub(crate) fn write_started(disk: &Disk, dir: &Path, at_ms: i64) -> Result<()> {
-    disk.publish(dir, "started", &sealed::seal_json(STARTED, &at_ms)?, 0o600)?;
-    disk.sync_dir(dir)
+/// Notes that the run in `dir` is started now.
+pub(crate) fn write_started(disk: &Disk, dir: &Path, at_ms: i64, is_durable: bool) -> Result<()> {
+    write(disk, dir, "started", &sealed::seal_json(STARTED, &at_ms)?, is_durable)
 }
 
-/// How the run in `dir` ended, if it did.
+/// How the run in `dir` ended, if it did. A damaged record counts as none.
 pub(crate) fn read_exit(dir: &Path) -> Result<Option<Exit>> {
-    let path = dir.join("exit");
-    match disk::read_bounded(&path, MESSAGE_MAX) {
-        Err(e) if e.is_not_found() => Ok(None),
-        Err(e) => Err(e),
-        Ok(found) => Ok(Some(sealed::open_json(EXIT, &found.bytes, &path)?)),
+    match sealed::read_json(EXIT, &dir.join("exit")) {
+        Err(Error::Format { .. }) => Ok(None),
+        other => other,
     }
 }
 
-/// Notes durably how the run in `dir` ended.
-pub(crate) fn write_exit(disk: &Disk, dir: &Path, exit: &Exit) -> Result<()> {
-    disk.publish(dir, "exit", &sealed::seal_json(EXIT, exit)?, 0o600)?;
-    disk.sync_dir(dir)
+/// Notes how the run in `dir` ended.
+pub(crate) fn write_exit(disk: &Disk, dir: &Path, exit: &Exit, is_durable: bool) -> Result<()> {
+    write(disk, dir, "exit", &sealed::seal_json(EXIT, exit)?, is_durable)
 }

@@ -4,6 +4,7 @@
 use files::disk::Disk;
 use files::drop_box;
 use files::layout::Layout;
+use files::user_key::UserKey;
 use plan::JobId;
 use queue::claims;
 use queue::paths::QueuePaths;
@@ -19,8 +20,20 @@ pub(crate) fn cluster() -> (tempfile::TempDir, Layout) {
     (dir, layout)
 }
 
-/// Submits a script as `qsub` does, but syncs nothing.
+/// A signed submission.
+pub(crate) fn signed(layout: &Layout, spec: &Spec) -> Vec<u8> {
+    submission::encode_signed(spec, b"true\n", &UserKey::own(&layout.keys()).unwrap()).unwrap()
+}
+
+/// Submits a script as `qsub` does.
 pub(crate) fn submit(layout: &Layout) -> JobId {
+    let claim = claims::Claim::new(layout).unwrap();
+    claim.fill(&Disk::default(), layout, &signed(layout, &spec(claim.id.0))).unwrap();
+    claim.id
+}
+
+/// Submits a script as `qsub` does below cluster version 4, but syncs nothing.
+pub(crate) fn submit_unsigned(layout: &Layout) -> JobId {
     let id = claims::claim(layout).unwrap();
     let bytes = submission::encode(&spec(id.0), b"true\n").unwrap();
     assert!(drop_box::publish(&Disk::default(), &layout.submitted(id), &bytes, |_| Ok(())).unwrap());

@@ -2,7 +2,7 @@
 //!
 //! A command finds the control directory through `BRICKYARD_ROOT`, which names a mount point or the directory itself.
 //! Without that variable it uses the Brickyard mount of the working directory, or else the one mounted last. It contacts
-//! no server: a submission is a rename into `jobs/incoming`, and a query reads the snapshot and the journal's tail.
+//! no server: a submission is one file in `jobs/ids`, and a query reads the snapshot and the journal's tail.
 //!
 //! Scripts parse the output and the exit codes, so both follow Grid Engine:
 //!

@@ -1,4 +1,4 @@
-//! From options to a submission in `jobs/incoming`, for `qsub`, `qrsh` and `qresub`.
+//! From options to a submission, for `qsub`, `qrsh` and `qresub`.
 //!
 //! When [`Submitter::submit`] returns, the submission and the claim of its number are on stable storage. No master
 //! needs to be running.
@@ -11,13 +11,15 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
+use files::user_key::UserKey;
 use files::users::{self, Person};
-use files::{At, drop_box, names};
+use files::{At, drop_box, names, version};
 use plan::admission::Rejection;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::planner::{self, Assume};
 use plan::{Actor, JobId, NewJob};
+use queue::claims::Claim;
 use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
 use queue::submission::{self, Origin, Spec};
@@ -159,7 +161,7 @@ impl Submitter {
             disk::names(&self.layout.ids())?.iter().filter_map(|name| plain_number(name)).collect();
         let queue = recover::view(&self.layout)?.queue;
         let is_own = |id: &&u64| {
-            let claim = self.layout.ids().join(id.to_string()).symlink_metadata();
+            let claim = self.layout.claim(JobId(**id)).symlink_metadata();
             claim.is_ok_and(|claim| claim.uid() == self.me.uid && claim.mode() & 0o777 != VOID_CLAIM_MODE)
         };
         let on_the_way =
@@ -215,8 +217,34 @@ fn boot_seconds() -> i64 {
 
 /// Keeps a claim from counting as one of the user's jobs.
 fn void_claim(layout: &Layout, id: JobId) -> Result<(), Failure> {
-    let claim = layout.ids().join(id.to_string());
+    let claim = layout.claim(id);
     Ok(std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE)).at("give up", &claim)?)
+}
+
+/// The user's key. `None` while the master may be one of release 0.2.0, which neither makes nor reads that directory.
+fn own_key(layout: &Layout) -> Result<Option<UserKey>, Failure> {
+    if !version::allows(layout.root(), version::SCHEDULER)? {
+        return Ok(None);
+    }
+    Ok(disk::optional(UserKey::own(&layout.keys()))?)
+}
+
+/// Hands in a submission beside its claim, as such a master needs it. False if another user has taken its name.
+fn publish_unsigned(layout: &Layout, id: JobId, bytes: &[u8]) -> Result<bool, Failure> {
+    // The claim must be durable before the submission can be seen; both are made so at the same time.
+    let sync = |file: &File| {
+        std::thread::scope(|scope| {
+            let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
+            file.sync_all()?;
+            claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    };
+    let disk = Disk::default();
+    if !drop_box::publish(&disk, &layout.submitted(id), bytes, sync)? {
+        return void_claim(layout, id).map(|()| false);
+    }
+    disk.sync_dir(&layout.incoming())?;
+    Ok(true)
 }
 
 /// `within_limit` is asked once the job has its number.
@@ -226,13 +254,16 @@ fn store(
     script: &[u8],
     within_limit: impl Fn(JobId) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let disk = Disk::default();
-    let incoming = layout.incoming();
+    let key = own_key(layout)?;
     for _ in 0..CLAIMS_MAX {
         let begin = boot_seconds();
-        spec.id = claims::claim(layout)?;
+        let claim = key.as_ref().map(|_| Claim::new(layout)).transpose()?;
+        spec.id = claim.as_ref().map_or_else(|| claims::claim(layout), |claim| Ok(claim.id))?;
         within_limit(spec.id)?;
-        let bytes = submission::encode(spec, script)?;
+        let bytes = match &key {
+            Some(key) => submission::encode_signed(spec, script, key)?,
+            None => submission::encode(spec, script)?,
+        };
         if bytes.len() as u64 > SUBMISSION_MAX {
             return Err(Failure::new(format!(
                 "script, arguments and environment have more than {} MiB",
@@ -242,20 +273,11 @@ fn store(
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             continue;
         }
-        // The claim must be durable before the submission can be seen; both are made so at the same time.
-        let sync = |file: &File| {
-            std::thread::scope(|scope| {
-                let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
-                file.sync_all()?;
-                claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-        };
-        if !drop_box::publish(&disk, &layout.submitted(spec.id), &bytes, sync)? {
-            // Another user has taken the name since the claim.
-            void_claim(layout, spec.id)?;
-            continue;
+        match claim {
+            Some(claim) => claim.fill(&Disk::default(), layout, &bytes)?,
+            None if publish_unsigned(layout, spec.id, &bytes)? => {}
+            None => continue,
         }
-        disk.sync_dir(&incoming)?;
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             return Err(Failure::new(format!(
                 "this host stalled while job {} was submitted; check with qstat whether it was accepted",
@@ -266,7 +288,7 @@ fn store(
     }
     Err(Failure::new(format!(
         "none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling, or {} is full of other users' files",
-        incoming.display()
+        layout.incoming().display()
     )))
 }
 

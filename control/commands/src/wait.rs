@@ -6,16 +6,15 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use files::Stop;
-use files::layout::{Layout, exists};
+use files::layout::Layout;
 use files::watch::{Interest, POLL, Watch};
 use nix::sys::signal::Signal;
 use nix::sys::signalfd::SignalFd;
 use plan::record::{BAD_ENDS_MAX, failed};
 use plan::{Command, Finished, Job, JobId, Ranges, TaskEnd, TaskId, Verdict};
-use queue::message::JOB_PREFIX;
 use queue::paths::QueuePaths;
 use queue::submission::Spec;
-use queue::{inbox, ledger, recover};
+use queue::{claims, inbox, ledger, recover};
 
 use crate::{Failure, view};
 
@@ -63,7 +62,7 @@ impl<'a> Start<'a> {
         let (job, now) = (queue.jobs.get(&self.job), Instant::now());
         let why = match job {
             None if queue.accepted.contains(self.job.0) => return Ok(Progress::Over),
-            Some(job) if !job.runs.is_empty() || job.over > job.new.omitted.len() => {
+            Some(job) if job.runs_among(None).next().is_some() || job.over > job.new.omitted.len() => {
                 return Ok(Progress::Dispatched);
             }
             Some(Job { errors, .. }) if !errors.is_empty() => {
@@ -168,11 +167,11 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd, terse: 
             }
             let pending = finished.is_some()
                 || found.queue.jobs.contains_key(&spec.id)
-                || exists(&layout.incoming().join(format!("{JOB_PREFIX}{}", spec.id)))?;
+                || claims::is_handed_in(layout, spec.id)?;
             if !pending {
                 vanished += 1;
             }
-            // One miss proves nothing: the master may accept the job between the reads of the queue and of `incoming`.
+            // One miss proves nothing: the master may accept the job between the reads of the queue and of the claim.
             if vanished > 2 {
                 return from_accounting(layout, spec);
             }

@@ -124,6 +124,12 @@ impl Disk {
         std::fs::rename(from, to).at("rename", from)
     }
 
+    /// Makes a symbolic link.
+    pub(crate) fn symlink(&self, target: &[u8], path: &Path) -> Result<()> {
+        self.before("symlink")?;
+        rustix::fs::symlink(target, path).at("create", path)
+    }
+
     /// Makes the names in `dir` durable as they are now.
     pub fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.before("sync_dir")?;

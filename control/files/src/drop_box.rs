@@ -8,7 +8,8 @@
 //! | what a user hands in | its proof |
 //! |---|---|
 //! | a VM, a cluster, an image | the directory itself, opened as a [`UserDir`](crate::user_dir::UserDir) |
-//! | a submission, a command, a VM request | an empty directory, named after the hash of the file's name and content |
+//! | a command, a VM request | an empty directory, named after the hash of the file's name and content |
+//! | a submission | a signature by the [key](crate::user_key) in such a directory. Below cluster version 4, as for a command. |
 //!
 //! The commands of release 0.2.0 make no proof. A control directory accepts their files until the master calls
 //! [`Layout::require_proofs`], after the upgrade is finalized. The daemons of that release take a proof for an unfinished file.
@@ -31,13 +32,18 @@ use crate::layout::Layout;
 use crate::{At, Error, Result, refuse, shown};
 
 /// No ordinary directory is both private and sticky, so one that a user has made for another purpose is no proof.
-const PROOF_MODE: u32 = 0o1700;
+pub(crate) const PROOF_MODE: u32 = 0o1700;
 /// How many names [`send`] tries.
 const NAMES_MAX: usize = 10;
 
 /// Whether only the owner can write. With an ACL the group's bits are its mask, so they cover all named users.
 pub fn only_owner_writes(mode: u32) -> bool {
     mode & 0o022 == 0
+}
+
+/// Whether an entry of a drop box can only have been made by `uid`, and for this purpose.
+pub(crate) fn is_proof_of(entry: &Metadata, uid: u32) -> bool {
+    entry.is_dir() && entry.uid() == uid && entry.mode() & 0o1077 == PROOF_MODE & 0o1077
 }
 
 /// Whether a file has one link and no access for others, as every request of release 0.2.0 has.
@@ -122,9 +128,7 @@ impl Request {
     /// The same for a file that was published at `path`, and has been read already.
     pub fn authenticate(layout: &Layout, path: &Path, file: Found) -> Result<Request> {
         let proof = proof_path(path, &file.bytes);
-        let is_proof = |dir: Metadata| {
-            dir.is_dir() && dir.uid() == file.uid && dir.mode() & 0o1077 == PROOF_MODE & 0o1077
-        };
+        let is_proof = |dir: Metadata| is_proof_of(&dir, file.uid);
         if disk::optional(proof.symlink_metadata().at("stat", &proof))?.is_some_and(is_proof) {
             return Ok(Request { file, proof: Some(proof) });
         }

@@ -6,11 +6,12 @@
 //! | [`layout`] | the root of the control directory, and its creation |
 //! | [`disk`], [`staging`] | publishing a file or a directory by one rename |
 //! | [`access`] | keeping owner, group, mode and ACL when a file is replaced or copied |
+//! | [`message`] | a small message as a symbolic link |
 //! | [`sealed`] | the envelope with kind, version and checksum |
 //! | [`text_file`], [`typography`] | files that people edit, and their common typing mistakes |
 //! | [`saved`] | reading such a file only when it is completely saved |
 //! | [`units`] | parsing and printing sizes and durations |
-//! | [`drop_box`] | knowing who has handed something to a daemon |
+//! | [`drop_box`], [`user_key`] | knowing who has handed something to a daemon |
 //! | [`tree`] | removing a tree that a user has made |
 //! | [`user_dir`] | reading a directory that a user controls |
 //! | [`watch`] | waiting for a change in a directory |
@@ -34,6 +35,7 @@ pub mod disk;
 pub mod drop_box;
 mod error;
 pub mod layout;
+pub mod message;
 pub mod mounts;
 pub mod names;
 pub mod pattern;
@@ -47,6 +49,7 @@ pub mod tree;
 pub mod typography;
 pub mod units;
 pub mod user_dir;
+pub mod user_key;
 pub mod users;
 pub mod version;
 pub mod watch;

@@ -36,6 +36,8 @@ const MOUNT_WATCH: &str = ".brickyard.watch";
 pub enum Interest {
     /// Names that appear. For a directory that the watcher itself empties.
     Arrivals,
+    /// Files that are written. For a directory whose files are created empty.
+    Writes,
     /// Names that appear or vanish, and files that are written.
     Everything,
 }
@@ -180,7 +182,11 @@ impl<T: Ord + Clone> MountWatch<T> {
     }
 
     fn matters(&self, what: &str) -> bool {
-        self.interest == Interest::Everything || !matches!(what, "unlink" | "rmdir" | "rename_from")
+        match self.interest {
+            Interest::Arrivals => !matches!(what, "unlink" | "rmdir" | "rename_from"),
+            Interest::Writes => what == "write",
+            Interest::Everything => true,
+        }
     }
 }
 
@@ -241,10 +247,15 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
 
     /// Watches a directory that only this machine changes.
     pub fn add_local(&mut self, dir: &Path, tag: T, interest: Interest) {
-        let mut what = WatchFlags::ONLYDIR | WatchFlags::MOVED_TO | WatchFlags::CREATE;
-        if interest == Interest::Everything {
-            what |= WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MODIFY;
-        }
+        let arrivals = WatchFlags::MOVED_TO | WatchFlags::CREATE;
+        let what = WatchFlags::ONLYDIR
+            | match interest {
+                Interest::Arrivals => arrivals,
+                Interest::Writes => WatchFlags::MODIFY,
+                Interest::Everything => {
+                    arrivals | WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MODIFY
+                }
+            };
         let fd = self
             .inotify
             .take()

@@ -3,14 +3,15 @@
 //! This program opens every descriptor with close-on-exec, but a library may not. Such a descriptor would keep a dead
 //! server's lock or a dead mount's device open while a job runs. So a supervisor first closes all but the standard three.
 
-/// Closes all descriptors beyond stderr. Only for the very beginning of a process.
+/// Closes all descriptors beyond stderr. Only for the very beginning of a process, or of a [copy](crate::fork) that uses
+/// none of its parent's files.
 #[allow(unsafe_code)]
 pub fn close() {
     let Ok(entries) = std::fs::read_dir("/proc/self/fd") else { return };
     let open: Vec<i32> =
         entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse().ok()).filter(|fd| *fd > 2).collect();
     for fd in open {
-        // SAFETY: nothing in this process owns a descriptor yet: this runs before any file is opened, the standard library keeps
+        // SAFETY: nothing in this process uses or drops one of these descriptors from here on. The standard library keeps
         // none beyond the standard three, and the one that listed the directory is closed above (closing its number again is
         // refused with EBADF, as no other thread could have got it meanwhile).
         unsafe { rustix::io::close(fd) };

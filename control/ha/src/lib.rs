@@ -10,6 +10,7 @@
 //! | [`failover`] | `config/failover.toml`: the timeouts and the notification command |
 //! | [`command`], [`process_tree`], [`stage`] | start a command under the guard, and kill all of it when the lock may be lost |
 //! | [`Children`] | starts, reaps and stops the supervisors of an agent |
+//! | [`fork`] | starts a process as a copy of this one |
 //! | [`presence`] | shows to any user which processes are alive |
 //! | [`run()`], [`hook`] | run a command, or an administrator's shell line, with a time limit |
 //! | [`stream`] | byte streams between hosts, through files |
@@ -29,6 +30,7 @@ pub mod contender;
 pub mod descendants;
 pub mod exclusive;
 pub mod failover;
+pub mod fork;
 pub mod held;
 pub mod hook;
 pub mod inherited;

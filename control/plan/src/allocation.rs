@@ -10,7 +10,7 @@ use crate::request::is_default;
 pub const MEMORY: &str = "*memory";
 
 /// A run's part of one host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Share {
     /// The host's name.
@@ -28,7 +28,7 @@ pub struct Share {
 }
 
 /// What the planner has granted. Later changes of the job or the settings leave it as it is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Allocation {
     /// One for each host. The script runs on the first.
@@ -81,8 +81,39 @@ pub enum Suspension {
     Threshold,
 }
 
-/// The master's instruction to a host about a run. Each is a file beside the assignment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// How a run gets to its hosts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Delivery {
+    /// As below cluster version 4: a host may begin it without a word.
+    #[default]
+    Assigned,
+    /// A host reports that it has taken the run before it begins it.
+    Offered,
+    /// The same, but it holds no resources yet. Its host takes it in the place of a run of its [`Lane`] that has ended.
+    Ahead,
+}
+
+/// Runs of one lane count alike against every capacity and limit, so one can take the place of another.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+pub struct Lane {
+    uid: u32,
+    project: Option<String>,
+    allocation: Allocation,
+}
+
+impl Lane {
+    /// The lane of a job's run. A run on several hosts has none.
+    pub fn of(new: &crate::NewJob, allocation: &Allocation) -> Option<Lane> {
+        let lane =
+            || Lane { uid: new.uid, project: new.request.project.clone(), allocation: allocation.clone() };
+        (allocation.shares.len() == 1).then(lane)
+    }
+}
+
+/// The master's instruction to a host about a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Order {
     /// Kill it.
     Kill,

@@ -254,7 +254,7 @@ fn has_task_to_delete(job: &Job, tasks: Option<&Ranges>, force: bool) -> bool {
         .map(|index| range.task(index))
         .chain(job.errors.keys().copied())
         .any(|task| is_meant(task, tasks))
-        || job.runs_among(tasks).any(|(_, run)| force || !run.deleting)
+        || job.all_runs_among(tasks).any(|(_, run)| force || !run.deleting)
 }
 
 /// The runs that a command changes. There is at least one.

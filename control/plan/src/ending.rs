@@ -59,7 +59,7 @@ fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
         exit.failed = failed::NO_STATUS;
         return if run.allocation.rerun { Verdict::Requeued } else { Verdict::Lost };
     }
-    if exit.unbegun && run.run < UNBEGUN_RUNS_MAX {
+    if exit.is_returned() || (exit.unbegun && run.restarts() + 1 < UNBEGUN_RUNS_MAX) {
         return Verdict::Requeued;
     }
     match (exit.failed, exit.exit_status) {

@@ -20,6 +20,7 @@ pub mod config;
 pub mod elastic;
 mod ending;
 pub mod ids;
+mod offers;
 pub mod planner;
 mod queue;
 mod ranges;
@@ -30,9 +31,10 @@ pub mod request;
 #[cfg(test)]
 mod invariants;
 
-pub use allocation::{Allocation, Order, Share, Suspension, Switch};
+pub use allocation::{Allocation, Delivery, Lane, Order, Share, Suspension, Switch};
 pub use command::{Actor, Command, Refusal};
 pub use ids::{JobId, RunKey, TaskId, TaskRange};
+pub use offers::turn;
 pub use queue::{Effect, Queue};
 pub use ranges::Ranges;
 pub use record::{Exit, Finished, Job, Ledger, NewJob, Phase, Record, Run, TaskEnd, Usage, Verdict};

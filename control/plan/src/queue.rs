@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::allocation::{Allocation, History, Order, QueueSwitches};
+use crate::allocation::{Allocation, Delivery, History, Order, QueueSwitches};
 use crate::config::FINISHED_MAX;
 use crate::ids::{JobId, RunKey, TaskId};
 use crate::ranges::Ranges;
@@ -22,6 +22,8 @@ pub enum Effect {
     Fence(RunKey, String),
     /// The run is over on this host: its assignment and orders go.
     Withdraw(RunKey, String),
+    /// The state of an offer to this host has changed.
+    Refresh(String),
     /// The job is over: its submission goes from the spool.
     Drop(JobId),
 }
@@ -125,12 +127,38 @@ impl Job {
         let mut waiting = Ranges::default();
         waiting.insert_range(0, new.tasks().count() - 1);
         new.omitted.intervals().for_each(|(first, last)| waiting.remove_range(first, last));
-        let ((held, runs, errors, attempts, bad_ends), over) = (Default::default(), new.omitted.len());
-        Job { new, waiting, held, runs, errors, attempts, over, bad_ends, reserved: false }
+        let ((held, runs, errors, attempts, returns, bad_ends), over) =
+            (Default::default(), new.omitted.len());
+        Job { new, waiting, held, runs, errors, attempts, returns, over, bad_ends, reserved: false }
     }
 
-    /// Its runs that a command means.
+    /// Its runs that a command means. To a user, the task of a run that is offered ahead still waits.
     pub fn runs_among<'a>(&'a self, tasks: Option<&'a Ranges>) -> impl Iterator<Item = (RunKey, &'a Run)> {
+        self.all_runs_among(tasks).filter(|(_, run)| !run.is_ahead())
+    }
+
+    /// Its tasks without a run that have had one before, as far as its user knows.
+    pub fn restarted(&self) -> impl Iterator<Item = TaskId> {
+        let has_run =
+            |(task, last): &(&TaskId, &u32)| self.returns.get(*task).is_none_or(|returns| returns < *last);
+        self.attempts.iter().filter(has_run).map(|(task, _)| *task)
+    }
+
+    /// Revokes the offers that were made ahead, because the job has changed since.
+    fn recall_ahead(&mut self) -> Vec<Effect> {
+        let ahead = self.runs.values_mut().filter(|run| run.is_ahead());
+        ahead
+            .map(|run| {
+                run.recalled = true;
+                Effect::Refresh(run.host.clone())
+            })
+            .collect()
+    }
+
+    pub(crate) fn all_runs_among<'a>(
+        &'a self,
+        tasks: Option<&'a Ranges>,
+    ) -> impl Iterator<Item = (RunKey, &'a Run)> {
         let runs = self.runs.iter().filter(move |(task, _)| is_meant(**task, tasks));
         runs.map(|(task, run)| (RunKey { job: self.new.id, task: *task, run: run.run }, run))
     }
@@ -156,6 +184,7 @@ impl Job {
     fn end_task(&mut self, task: TaskId, end: TaskEnd) {
         self.over += 1;
         self.attempts.remove(&task);
+        self.returns.remove(&task);
         let good = end.exit_status == 0 && end.failed == 0 && end.verdict == Verdict::Done;
         if !good && self.bad_ends.len() < BAD_ENDS_MAX {
             self.bad_ends.insert(task, end);
@@ -168,7 +197,14 @@ impl Job {
         }
     }
 
-    fn dispatch(&mut self, key: RunKey, host: &str, mut allocation: Allocation, at_ms: i64) -> Applied {
+    fn dispatch(
+        &mut self,
+        key: RunKey,
+        host: &str,
+        mut allocation: Allocation,
+        at_ms: i64,
+        delivery: Delivery,
+    ) -> Applied {
         let index = self.new.tasks().index(key.task);
         let index =
             index.ok_or_else(|| Contradiction(format!("job {} has no task {}", key.job, key.task)))?;
@@ -193,6 +229,10 @@ impl Job {
             suspended_by_operator: false,
             suspension: None,
             ended_on: Vec::new(),
+            delivery,
+            taken_by: BTreeSet::new(),
+            recalled: false,
+            returns: self.returns.get(&key.task).copied().unwrap_or(0),
         };
         self.runs.insert(key.task, run);
         self.reserved = false;
@@ -217,6 +257,9 @@ impl Job {
         let effects = run.hosts().flat_map(|host| release(key, host, fence)).collect();
         self.runs.remove(&key.task);
         self.attempts.insert(key.task, key.run);
+        if exit.is_returned() {
+            *self.returns.entry(key.task).or_default() += 1;
+        }
         match verdict {
             Verdict::Done | Verdict::Deleted | Verdict::Lost => {
                 let end = TaskEnd {
@@ -239,7 +282,7 @@ impl Job {
         let mut over: Vec<TaskId> =
             waiting.chain(self.errors.keys().copied()).filter(|task| is_meant(*task, tasks)).collect();
         let mut effects = Vec::new();
-        for key in self.runs_among(tasks).map(|(key, _)| key).collect::<Vec<_>>() {
+        for key in self.all_runs_among(tasks).map(|(key, _)| key).collect::<Vec<_>>() {
             let run = self.run_mut(key)?;
             run.deleting = true;
             if force {
@@ -293,7 +336,12 @@ impl Queue {
         self.index.running.iter().filter_map(|id| self.jobs.get(id))
     }
 
-    /// All live runs.
+    /// All live runs, with those that are offered ahead.
+    pub fn all_runs(&self) -> impl Iterator<Item = (RunKey, &Job, &Run)> {
+        self.running().flat_map(|job| job.all_runs_among(None).map(move |(key, run)| (key, job, run)))
+    }
+
+    /// The live runs that hold resources.
     pub fn runs(&self) -> impl Iterator<Item = (RunKey, &Run)> {
         self.running().flat_map(|job| job.runs_among(None))
     }
@@ -326,7 +374,7 @@ impl Queue {
     /// Everything that must hold outside for the queue as it is: carried out after a crash.
     pub fn outstanding(&self) -> Vec<Effect> {
         let mut effects = Vec::new();
-        for (key, run) in self.runs() {
+        for (key, _, run) in self.all_runs() {
             for host in run.hosts() {
                 effects.push(Effect::Assign(key, host.to_owned()));
                 let in_force = Order::ALL.into_iter().filter(|order| run.has_order(*order, host));
@@ -348,17 +396,23 @@ impl Queue {
                 Ok(vec![Effect::Accept(new.id)])
             }
             Record::Abandoned { job } => self.use_up(*job).map(|()| Vec::new()),
-            Record::Altered(new) => self.edit(new.id, |job| (job.new, job.reserved) = (new.clone(), false)),
-            Record::Held { job, hold, tasks } => {
-                self.edit(*job, |job| (job.new.hold, job.held) = job.holds_after(*hold, tasks.as_ref()))
-            }
+            Record::Altered(new) => self.change(new.id, 0, |job| {
+                (job.new, job.reserved) = (new.clone(), false);
+                Ok(job.recall_ahead())
+            }),
+            Record::Held { job, hold, tasks } => self.change(*job, 0, |job| {
+                (job.new.hold, job.held) = job.holds_after(*hold, tasks.as_ref());
+                Ok(if *hold { job.recall_ahead() } else { Vec::new() })
+            }),
             Record::Cleared { job, tasks } => self.edit(*job, |job| job.clear(tasks.as_ref())),
             Record::Reserved { job } => self.edit(*job, |job| job.reserved = true),
             Record::OwnerNamed { job, owner, group } => {
                 self.edit(*job, |job| (job.new.owner, job.new.group) = (owner.clone(), group.clone()))
             }
-            Record::Dispatched { key, host, allocation, at_ms } => {
-                self.change(key.job, *at_ms, |job| job.dispatch(*key, host, allocation.clone(), *at_ms))
+            Record::Dispatched { key, host, allocation, at_ms, delivery } => {
+                self.change(key.job, *at_ms, |job| {
+                    job.dispatch(*key, host, allocation.clone(), *at_ms, *delivery)
+                })
             }
             Record::EndedOn { key, host, exit } => {
                 self.change(key.job, 0, |job| job.end_on(*key, host, exit))
@@ -380,6 +434,15 @@ impl Queue {
                 self.edit_runs(&[*key], Some(Order::Suspend), |run| run.suspension = *cause)
             }
             Record::Evicted { keys } => self.edit_runs(keys, Some(Order::Evict), |run| run.evicting = true),
+            Record::Taken { keys, host } => {
+                self.edit_runs(keys, None, |run| {
+                    run.delivery = Delivery::Offered;
+                    run.taken_by.insert(host.clone());
+                })?;
+                Ok(vec![Effect::Refresh(host.clone())])
+            }
+            Record::Promoted { key } => self.edit_offers(&[*key], |run| run.delivery = Delivery::Offered),
+            Record::Recalled { keys } => self.edit_offers(keys, |run| run.recalled = true),
             Record::Switched { queue, host, switch } => {
                 self.switches.entry(queue.clone()).or_default().set(host.as_deref(), switch);
                 Ok(Vec::new())
@@ -434,6 +497,12 @@ impl Queue {
             })?);
         }
         Ok(effects)
+    }
+
+    /// A change to the offers of runs on one host each.
+    fn edit_offers(&mut self, keys: &[RunKey], edit: impl Fn(&mut Run)) -> Applied {
+        self.edit_runs(keys, None, edit)?;
+        Ok(keys.iter().filter_map(|key| Some(Effect::Refresh(self.live(*key)?.1.host.clone()))).collect())
     }
 
     /// Adds a run that ends to the past usage of its user and its project.

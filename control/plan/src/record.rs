@@ -1,11 +1,11 @@
 //! The stored description of a job, and the journal records that change the queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::allocation::{Allocation, Order, Suspension, Switch};
+use crate::allocation::{Allocation, Delivery, Order, Suspension, Switch};
 use crate::config::ARRAY_TASKS_MAX;
 use crate::ids::{JobId, RunKey, TaskId, TaskRange};
 use crate::ranges::Ranges;
@@ -210,6 +210,17 @@ impl Exit {
         crate::config::resources::builtin(name).map(|limit| limit.name)
     }
 
+    /// The end of an offered run that goes back to the queue as if it had never been planned.
+    #[must_use]
+    pub fn returned(ended_ms: i64) -> Exit {
+        Exit { ended_ms, unbegun: true, ..Exit::default() }
+    }
+
+    /// Whether it is such an end.
+    pub fn is_returned(&self) -> bool {
+        self.unbegun && self.failed == 0
+    }
+
     /// The end of a run whose outcome is unknown.
     #[must_use]
     pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
@@ -314,6 +325,9 @@ pub enum Record {
         allocation: Allocation,
         /// When, ms since 1970.
         at_ms: i64,
+        /// How it gets there.
+        #[serde(default, skip_serializing_if = "is_default")]
+        delivery: Delivery,
     },
     /// The host says that the run began.
     Started {
@@ -423,6 +437,23 @@ pub enum Record {
         /// The user's primary group.
         group: String,
     },
+    /// A host has taken offered runs, and may begin them.
+    Taken {
+        /// The runs.
+        keys: Vec<RunKey>,
+        /// The host.
+        host: String,
+    },
+    /// A run that was offered ahead holds its resources now.
+    Promoted {
+        /// The run.
+        key: RunKey,
+    },
+    /// The offers of these runs are revoked, unless their host has taken them meanwhile.
+    Recalled {
+        /// The runs.
+        keys: Vec<RunKey>,
+    },
 }
 
 /// Where a run is.
@@ -467,9 +498,31 @@ pub struct Run {
     /// The hosts on which it is over, in the order of their reports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ended_on: Vec<(String, Exit)>,
+    /// How it gets to its hosts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub delivery: Delivery,
+    /// The hosts that have taken its offer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub taken_by: BTreeSet<String>,
+    /// See [`Record::Recalled`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recalled: bool,
+    /// How many earlier runs of its task were [returned](Exit::returned).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub returns: u32,
 }
 
 impl Run {
+    /// Whether it was offered ahead, and holds no resources.
+    pub fn is_ahead(&self) -> bool {
+        self.delivery == Delivery::Ahead
+    }
+
+    /// The earlier runs of its task that its user knows of.
+    pub fn restarts(&self) -> u32 {
+        self.run.saturating_sub(1 + self.returns)
+    }
+
     /// The hosts on which it is not over.
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.allocation.shares.iter().map(|share| share.host.as_str());
@@ -529,6 +582,9 @@ pub struct Job {
     /// For tasks that have run and may run again: number of their last run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attempts: BTreeMap<TaskId, u32>,
+    /// For the same tasks: how many of their runs were [returned](Exit::returned).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub returns: BTreeMap<TaskId, u32>,
     /// The number of tasks that have ended, with any result, and of those that are omitted.
     #[serde(default)]
     pub over: u64,

@@ -2,7 +2,7 @@
 //!
 //! `jobs/ids/` has mode 1777. A submitter claims a number by creating the file of that name exclusively, so exactly one
 //! submitter succeeds, and it owns the file. The claim stays until the number is durably used, so no crash lets a number
-//! be allocated twice.
+//! be allocated twice. From cluster version 4 on, the submitter then writes the submission into that file.
 //!
 //! Only the holder of the master's lock writes `jobs/first-id`. All numbers below it are used: the journal records them as accepted, or as
 //! abandoned because the claim was older than an hour. The master removes only claims below it, which keeps the directory
@@ -10,7 +10,9 @@
 //! again after creating its claim, and retries if its number is lower.
 //!
 //! A user can remove their own claim. So the master closes a number in `jobs/closed/` before it uses it, and only then
-//! looks at the claim. A submitter looks there after creating its claim, so at least one of the two sees the other.
+//! reads the claim. A submitter looks there after creating its claim, so at least one of the two sees the other. From
+//! cluster version 4 on, the message `closed/ranges` closes all numbers of a round at once, and repeats `first-id`. A
+//! number that does not fit into it is closed by an empty directory.
 //!
 //! A hostile user can fill the disk, and can claim numbers. Other submitters skip those in logarithmic time, and the
 //! claims expire. That user cannot take another user's number, move the counter back, make it jump (a number must be
@@ -20,7 +22,9 @@
 //! 2. A number that is closed or below `first-id` is never claimed. `a_used_up_number_is_never_claimed_again`,
 //!    `closed_numbers_and_taken_names_are_stepped_over`
 //! 3. A few claims cannot use up the window. `claims_on_every_probe_do_not_end_the_search`
+//! 4. Scattered numbers close no number between them. `scattered_numbers_are_closed_exactly`
 
+use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -29,9 +33,10 @@ use std::path::Path;
 use files::disk::{self, Disk};
 use files::drop_box::{self, Request};
 use files::layout::{Layout, exists};
-use files::{At, Error, Result, shown, version};
-use plan::JobId;
+use files::sealed::{self, Kind};
+use files::{At, Error, Result, message, shown, version};
 use plan::ids::plain_number;
+use plan::{JobId, Ranges};
 
 use crate::limits::ID_WINDOW;
 use crate::paths::QueuePaths;
@@ -41,6 +46,11 @@ const FIRST_ID: &str = "first-id";
 /// Follows the number in that file once requests need proofs. The `qsub` of release 0.2.0 then fails, where it would
 /// otherwise report a job that the master rejects. A master of that release, which checks no proofs, fails too.
 const FORMAT_2: &str = "format 2\n";
+/// The name in `closed` of the message with the closed numbers.
+pub const RANGES: &str = "ranges";
+const RANGES_KIND: Kind = Kind { name: "closed", version: 1 };
+/// The most intervals in that message. Every submitter reads it twice.
+const INTERVALS_MAX: usize = 100;
 /// How often a claim is tried before giving up.
 const ATTEMPTS_MAX: u32 = 10_000;
 /// How many searches may reach the end of the window.
@@ -77,19 +87,73 @@ pub fn set_first_id(disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
     disk.sync_dir(&layout.jobs())
 }
 
-/// Claims an unused number. The claim is durable once `jobs/ids` is synced.
+fn below_first_id(layout: &Layout) -> Result<Ranges> {
+    Ok(Ranges::from(vec![(1, first_id(layout)?.saturating_sub(1))]))
+}
+
+/// The numbers in `closed/ranges`, or those below `first-id` without it.
+fn closed_ranges(layout: &Layout) -> Result<Ranges> {
+    let bytes = message::read_latest(&layout.closed_ids(), RANGES)?;
+    match bytes.map(|bytes| sealed::open_json(RANGES_KIND, &bytes, &layout.closed_ids().join(RANGES))) {
+        // A power failure can damage it. The claims from `first-id` on are still there.
+        None | Some(Err(Error::Format { .. })) => below_first_id(layout),
+        Some(read) => read,
+    }
+}
+
+/// A claimed number, whose file takes the submission.
+#[derive(Debug)]
+pub struct Claim {
+    /// The number.
+    pub id: JobId,
+    file: File,
+}
+
+impl Claim {
+    /// Claims an unused number. For cluster version 4.
+    ///
+    /// # Errors
+    /// When the directory can't be written, or all numbers of the window are claimed.
+    pub fn new(layout: &Layout) -> Result<Claim> {
+        search(layout, closed_ranges, |id| is_there(&layout.closed_ids().join(id.to_string())))
+    }
+
+    /// Writes the signed submission, durably. After an error the file is empty again, as far as it can be changed.
+    pub fn fill(&self, disk: &Disk, layout: &Layout, bytes: &[u8]) -> Result<()> {
+        let path = layout.claim(self.id);
+        let written =
+            disk.write_at(&self.file, &path, 0, bytes).and_then(|()| disk.sync_data(&self.file, &path));
+        if matches!(written, Err(Error::Io { .. })) {
+            let _the_first_error_counts = self.file.set_len(0);
+        }
+        written.and_then(|()| disk.sync_dir(&layout.ids()))
+    }
+}
+
+/// Claims an unused number for a submission in `incoming`. The claim is durable once `jobs/ids` is synced.
 ///
 /// # Errors
-/// When the directory can't be written, or all numbers of the window are claimed.
+/// As for [`Claim::new`].
 pub fn claim(layout: &Layout) -> Result<JobId> {
-    let claim_of = |id: u64| layout.ids().join(id.to_string());
     let is_unusable = |id: u64| -> Result<bool> {
         Ok(is_there(&layout.closed_ids().join(id.to_string()))? || is_there(&layout.submitted(JobId(id)))?)
     };
-    let mut first = first_id(layout)?;
+    search(layout, below_first_id, is_unusable).map(|claim| claim.id)
+}
+
+fn search(
+    layout: &Layout,
+    read_closed: fn(&Layout) -> Result<Ranges>,
+    is_unusable: impl Fn(u64) -> Result<bool>,
+) -> Result<Claim> {
+    let claim_of = |id: u64| layout.claim(JobId(id));
+    let mut closed = read_closed(layout)?;
+    let mut first = closed.first_gap(1);
     let (mut from, mut searches, mut has_met_unusable) = (first, 0, false);
     for _ in 0..ATTEMPTS_MAX {
-        let is_taken = |id| Ok(is_there(&claim_of(id))? || (has_met_unusable && is_unusable(id)?));
+        let is_taken = |id| {
+            Ok(closed.contains(id) || is_there(&claim_of(id))? || (has_met_unusable && is_unusable(id)?))
+        };
         let Some(id) = find_free(from..first.saturating_add(ID_WINDOW), is_taken)? else {
             searches += 1;
             if searches == SEARCHES_MAX {
@@ -104,13 +168,14 @@ pub fn claim(layout: &Layout) -> Result<JobId> {
             continue;
         };
         let path = claim_of(id);
-        match std::fs::OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path) {
-            Ok(_) => {
-                // In this order, because the master forgets a closed number once `first-id` has passed it.
+        match File::options().write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(file) => {
+                // In this order, because the master removes a number's directory once `first-id` has passed it.
                 let is_usable = !is_unusable(id)?;
-                first = first_id(layout)?;
-                if is_usable && id >= first {
-                    return Ok(JobId(id));
+                closed = read_closed(layout)?;
+                first = closed.first_gap(1);
+                if is_usable && !closed.contains(id) {
+                    return Ok(Claim { id: JobId(id), file });
                 }
                 has_met_unusable |= !is_usable;
                 Disk::default().remove(&path)?;
@@ -156,9 +221,69 @@ pub fn close(disk: &Disk, layout: &Layout, id: JobId) -> Result<()> {
     disk.make_dir(&layout.closed_ids().join(id.to_string()), 0o755).map(drop)
 }
 
-/// Whether the sender of a submission has claimed its number.
+/// The master's copy of `closed/ranges`. For cluster version 4.
+#[derive(Debug, Default)]
+pub struct Closed {
+    /// `None` until it is first needed.
+    ranges: Option<Ranges>,
+}
+
+impl Closed {
+    /// The numbers in the message, as far as this master has read it.
+    pub fn ranges(&self) -> Ranges {
+        self.ranges.clone().unwrap_or_default()
+    }
+
+    /// Publishes the message if `change` changes it.
+    fn update(&mut self, disk: &Disk, layout: &Layout, change: impl FnOnce(&mut Ranges)) -> Result<()> {
+        let before = self.ranges.take().map_or_else(|| closed_ranges(layout), Ok)?;
+        let mut ranges = before.clone();
+        change(&mut ranges);
+        if ranges != before {
+            message::replace(disk, &layout.closed_ids(), RANGES, &sealed::seal_json(RANGES_KIND, &ranges)?)?;
+        }
+        self.ranges = Some(ranges);
+        Ok(())
+    }
+
+    /// Closes as many of the numbers as fit into the message.
+    pub fn close_many(&mut self, disk: &Disk, layout: &Layout, ids: &[JobId]) -> Result<()> {
+        self.update(disk, layout, |ranges| {
+            for id in ids {
+                if ranges.insert(id.0) && ranges.intervals().nth(INTERVALS_MAX).is_some() {
+                    ranges.remove(id.0);
+                }
+            }
+        })
+    }
+
+    /// Closes one number, as [`close`] does.
+    pub fn close(&mut self, disk: &Disk, layout: &Layout, id: JobId) -> Result<()> {
+        self.close_many(disk, layout, &[id])?;
+        if self.ranges.as_ref().is_some_and(|ranges| ranges.contains(id.0)) {
+            Ok(())
+        } else {
+            close(disk, layout, id)
+        }
+    }
+
+    /// Closes all numbers below `first`, durably. This precedes [`set_first_id`].
+    pub fn close_below(&mut self, disk: &Disk, layout: &Layout, first: u64) -> Result<()> {
+        self.update(disk, layout, |ranges| ranges.insert_range(1, first - 1))?;
+        disk.sync_dir(&layout.closed_ids())
+    }
+}
+
+/// Whether a submission with this number lies where the master takes it from.
+pub fn is_handed_in(layout: &Layout, id: JobId) -> Result<bool> {
+    let path = layout.claim(id);
+    let claim = disk::optional(path.symlink_metadata().at("stat", &path))?;
+    Ok(claim.is_some_and(|claim| claim.size() > 0) || exists(&layout.submitted(id))?)
+}
+
+/// Whether the sender of a submission in `incoming` has claimed its number.
 pub fn is_claimed_by(layout: &Layout, id: JobId, submission: &Request) -> Result<bool> {
-    let path = layout.ids().join(id.to_string());
+    let path = layout.claim(id);
     let Some(claim) = disk::optional(path.symlink_metadata().at("stat", &path))? else { return Ok(false) };
     let is_untouched = claim.is_file()
         && claim.size() == 0
@@ -182,7 +307,9 @@ mod tests {
         let threads: Vec<_> = (0..4)
             .map(|_| {
                 let layout = layout.clone();
-                std::thread::spawn(move || (0..50).map(|_| claim(&layout).unwrap().0).collect::<Vec<_>>())
+                std::thread::spawn(move || {
+                    (0..50).map(|_| Claim::new(&layout).unwrap().id.0).collect::<Vec<_>>()
+                })
             })
             .collect();
         let all: Vec<u64> = threads.into_iter().flat_map(|t| t.join().unwrap()).collect();
@@ -235,6 +362,21 @@ mod tests {
         (0..21).for_each(|power| std::fs::write(layout.ids().join((1 << power).to_string()), "").unwrap());
         let id = claim(&layout).unwrap().0;
         assert!(!id.is_power_of_two() && id <= ID_WINDOW, "{id}");
+    }
+
+    #[test]
+    fn scattered_numbers_are_closed_exactly() {
+        let (_dir, layout) = cluster();
+        let (disk, mut closed, count) = (Disk::default(), Closed::default(), 2 * INTERVALS_MAX as u64);
+        (1..=count).for_each(|half| closed.close(&disk, &layout, JobId(2 * half)).unwrap());
+        assert_eq!(disk::names(&layout.closed_ids()).unwrap().len(), INTERVALS_MAX + 1);
+        let claimed: BTreeSet<u64> = (0..count).map(|_| Claim::new(&layout).unwrap().id.0).collect();
+        assert!(
+            claimed.iter().all(|id| id % 2 == 1 || *id > 2 * count) && claimed.contains(&1),
+            "{claimed:?}"
+        );
+        closed.close_below(&disk, &layout, 1000).unwrap();
+        assert!(Claim::new(&layout).unwrap().id.0 >= 1000);
     }
 
     #[test]

@@ -53,6 +53,9 @@ pub struct Grant {
     /// The VM in which the job runs.
     #[serde(skip_serializing_if = "is_default")]
     pub machine: Option<Box<JobVm>>,
+    /// See [`Run::returns`](plan::Run::returns).
+    #[serde(skip_serializing_if = "is_default")]
+    pub returns: u32,
     /// As they are after `qalter`.
     pub name: Option<String>,
     /// The account string, as it is after `qalter`.
@@ -128,6 +131,7 @@ impl Grant {
             nice: queue.nice,
             notify_s: queue.notify.as_secs(),
             checkpoint: saving(settings, &new.request),
+            returns: 0,
             name: Some(new.name.clone()),
             account: Some(new.account.clone()),
             overrides: new.overrides.clone(),

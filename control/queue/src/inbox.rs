@@ -5,8 +5,8 @@ use std::path::Path;
 
 use files::disk::{Disk, Found};
 use files::layout::Layout;
-use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, drop_box, shown};
+use files::sealed::{self, Kind, MESSAGE_MAX};
+use files::{Error, Result, drop_box, shown, version};
 use plan::Command;
 
 use crate::limits::COMMANDS_MAX;
@@ -18,12 +18,13 @@ pub fn hand_in(layout: &Layout, commands: &[Command]) -> Result<()> {
     if commands.is_empty() {
         return Ok(());
     }
-    publish(&layout.incoming(), commands)?;
+    let kind = COMMAND.in_cluster(version::of_cluster(layout.root())?, 2);
+    publish(&layout.incoming(), kind, commands)?;
     Disk::default().sync_dir(&layout.incoming())
 }
 
-fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
-    let bytes = sealed::seal_json(COMMAND, &commands)?;
+fn publish(dir: &Path, kind: Kind, commands: &[Command]) -> Result<()> {
+    let bytes = sealed::seal_json(kind, &commands)?;
     if commands.len() <= COMMANDS_MAX && bytes.len() as u64 <= MESSAGE_MAX {
         return drop_box::send(dir, COMMAND_PREFIX, &bytes, File::sync_all).map(drop);
     }
@@ -31,7 +32,7 @@ fn publish(dir: &Path, commands: &[Command]) -> Result<()> {
         return Err(Error::Config("the command has more than 1 MiB".into()));
     }
     let (first, second) = commands.split_at(commands.len() / 2);
-    publish(dir, first).and_then(|()| publish(dir, second))
+    publish(dir, kind, first).and_then(|()| publish(dir, kind, second))
 }
 
 /// The commands in a file. `path` is for the error only.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! jobs/journal/TERM.PART      ten and six digits
-//! CRC32C {"journal":3,"term":3,"first":121}
+//! CRC32C {"journal":4,"term":3,"first":121}
 //! CRC32C {"seq":121,"record":{...}}
 //! ```
 //!
@@ -20,14 +20,17 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use files::disk::{self, Disk};
-use files::{At, Error, Result, shown};
+use files::{At, Error, Result, shown, version};
 use plan::Record;
 use serde::{Deserialize, Serialize};
 
 use crate::limits::JOURNAL_PART_MAX;
 
 /// Version 2 adds the records `host_state` and `owner_named`. Version 3 adds requests, allocations and their records.
-const VERSION: u32 = 3;
+/// Version 4 adds offers.
+const VERSION: u32 = 4;
+/// What release 0.2.0 reads.
+const RELEASED: u32 = 3;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -225,21 +228,33 @@ pub struct Journal {
     len: u64,
     part: Part,
     next: u64,
+    /// The cluster version for which the part was begun.
+    cluster: u16,
 }
 
 impl Journal {
-    /// Begins a part whose first record will be `first`.
-    pub fn create(disk: &Disk, dir: &Path, part: Part, first: u64) -> Result<Journal> {
+    /// Begins a part whose first record will be `first`, in the format for a cluster version.
+    pub fn create(disk: &Disk, dir: &Path, part: Part, first: u64, cluster: u16) -> Result<Journal> {
         let path = dir.join(part.name());
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o644).open(&path).at("create", &path)?;
         let mut header = Vec::new();
-        push_line(&mut header, &Header { journal: VERSION, term: part.term, first })?;
+        let journal = if cluster >= version::SCHEDULER { VERSION } else { RELEASED };
+        push_line(&mut header, &Header { journal, term: part.term, first })?;
         disk.write_at(&file, &path, 0, &header)?;
         disk.sync_data(&file, &path)?;
         disk.sync_dir(dir)?;
         let len = header.len() as u64;
-        Ok(Journal { disk: disk.clone(), dir: dir.to_path_buf(), path, file, len, part, next: first })
+        Ok(Journal {
+            disk: disk.clone(),
+            dir: dir.to_path_buf(),
+            path,
+            file,
+            len,
+            part,
+            next: first,
+            cluster,
+        })
     }
 
     /// Appends records; they are on stable storage when this returns. After an error this part must not be written again.
@@ -259,8 +274,20 @@ impl Journal {
 
     /// Begins the next part of the same term.
     pub fn next_part(&self) -> Result<Journal> {
+        self.next_part_for(self.cluster)
+    }
+
+    fn next_part_for(&self, cluster: u16) -> Result<Journal> {
         let part = Part { term: self.part.term, part: self.part.part + 1 };
-        Journal::create(&self.disk, &self.dir, part, self.next)
+        Journal::create(&self.disk, &self.dir, part, self.next, cluster)
+    }
+
+    /// Goes on in a new part if the cluster version has risen.
+    pub fn follow_version(&mut self, cluster: u16) -> Result<()> {
+        if cluster > self.cluster {
+            *self = self.next_part_for(cluster)?;
+        }
+        Ok(())
     }
 
     /// Which part this is.
@@ -295,7 +322,7 @@ mod tests {
     #[test]
     fn the_format_keeps_its_bytes() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 121, 3).unwrap();
         journal.append(&[abandoned(121), abandoned(122)]).unwrap();
         let text = std::fs::read_to_string(dir.path().join("0000000003.000001")).unwrap();
         let lines: Vec<&str> = text.lines().collect();
@@ -309,7 +336,7 @@ mod tests {
     #[test]
     fn a_torn_tail_is_cut_and_damage_before_it_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
         let mut ends = vec![journal.len];
         for n in 1..=4 {
             journal.append(&[abandoned(n)]).unwrap();
@@ -336,7 +363,7 @@ mod tests {
     #[test]
     fn a_record_out_of_order_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
+        let mut journal = Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
         journal.append(&[abandoned(1)]).unwrap();
         journal.next = 3;
         journal.append(&[abandoned(3)]).unwrap();
@@ -346,7 +373,7 @@ mod tests {
     #[test]
     fn names_of_others_are_no_parts() {
         let dir = tempfile::tempdir().unwrap();
-        Journal::create(&Disk::default(), dir.path(), FIRST, 1).unwrap();
+        Journal::create(&Disk::default(), dir.path(), FIRST, 1, 3).unwrap();
         for other in ["README", "3.1", "0000000003.000001~", ".tmp.x"] {
             std::fs::write(dir.path().join(other), b"x").unwrap();
         }

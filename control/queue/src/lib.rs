@@ -3,10 +3,12 @@
 //!
 //! | file | format | written by |
 //! |---|---|---|
-//! | `jobs/incoming/job.ID` | [`submission`] | `qsub` |
+//! | `jobs/ids/N`, `jobs/spool/N`; below cluster version 4 `jobs/incoming/job.N` | [`submission`] | `qsub` |
 //! | `jobs/incoming/cmd.UNIQUE` | [`inbox`] | `q` commands |
-//! | `jobs/ids/N`; `jobs/closed/N`, `jobs/first-id` | [`claims`] | `qsub`; master |
+//! | `jobs/ids/N`; `jobs/closed/`, `jobs/first-id` | [`claims`] | `qsub`; master |
 //! | `jobs/journal/TERM.PART` | [`journal`] | master |
+//! | `hosts/HOST/assign/runs` | [`mailbox`] | master |
+//! | `jobs/reports/` | [`reports`] | agent |
 //! | `jobs/state` | [`snapshot`] | master |
 //! | `accounting` | [`ledger`] | master |
 //! | assignments, reports, host statuses | [`message`], [`grant`] | master, agent |
@@ -30,10 +32,12 @@ pub mod ledger;
 pub mod limits;
 pub mod lists;
 pub mod local_time;
+pub mod mailbox;
 pub mod masters;
 pub mod message;
 pub mod paths;
 pub mod recover;
+pub mod reports;
 pub mod rows;
 pub mod sample;
 pub mod snapshot;

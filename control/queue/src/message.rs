@@ -23,8 +23,8 @@ pub const PING: &str = "ping";
 pub const ASSIGNMENT: Kind = Kind { name: "assignment", version: 3 };
 /// Version 2 adds `peak_bytes`.
 pub const REPORT: Kind = Kind { name: "report", version: 2 };
-/// Version 2 is a list, and has more kinds of commands.
-pub(crate) const COMMAND: Kind = Kind { name: "command", version: 2 };
+/// Version 2 is a list, and has more kinds of commands. Version 4 is that of cluster version 4.
+pub(crate) const COMMAND: Kind = Kind { name: "command", version: 4 };
 /// Version 2 adds the fields from `cores` on.
 pub const HOST: Kind = Kind { name: "host", version: 2 };
 /// The format of [`Active`].
@@ -247,7 +247,10 @@ mod tests {
         );
         let delete = Command::Delete { job: JobId(7), tasks: Some(Ranges::from(vec![(1, 3)])), force: false };
         let first = r#"{"delete":{"job":7,"tasks":[[1,3]],"force":false}}"#;
-        assert_eq!(text("command 2", seal_json(COMMAND, &[&delete]).unwrap()), format!("[{first}]"));
+        assert_eq!(
+            text("command 2", seal_json(COMMAND.in_cluster(3, 2), &[&delete]).unwrap()),
+            format!("[{first}]")
+        );
         let first = seal(Kind { version: 1, ..COMMAND }, first.as_bytes());
         assert_eq!(
             open_json::<Commands>(COMMAND, &first, std::path::Path::new("cmd")).unwrap().into_vec(),

@@ -64,12 +64,22 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("reports")
     }
 
-    /// One empty file for each claimed job number.
+    /// One file for each claimed job number.
     fn ids(&self) -> PathBuf {
         self.jobs().join("ids")
     }
 
-    /// One empty directory for each job number that no new claim may take.
+    /// The claim of a job's number. From cluster version 4 on, it holds the submission.
+    fn claim(&self, job: JobId) -> PathBuf {
+        self.ids().join(job.to_string())
+    }
+
+    /// The keys with which users sign their submissions.
+    fn keys(&self) -> PathBuf {
+        self.jobs().join("keys")
+    }
+
+    /// The job numbers that no new claim may take.
     fn closed_ids(&self) -> PathBuf {
         self.jobs().join("closed")
     }
@@ -79,7 +89,7 @@ pub trait QueuePaths: Borrow<Layout> {
         self.jobs().join("incoming")
     }
 
-    /// A job's submission until the master takes it.
+    /// Below cluster version 4: a job's submission until the master takes it.
     fn submitted(&self, job: JobId) -> PathBuf {
         self.incoming().join(format!("{JOB_PREFIX}{job}"))
     }
@@ -97,6 +107,11 @@ pub trait QueuePaths: Borrow<Layout> {
     /// The submissions of accepted jobs.
     fn spool(&self) -> PathBuf {
         self.jobs().join("spool")
+    }
+
+    /// A job's submission once its claim is gone.
+    fn spooled(&self, job: JobId) -> PathBuf {
+        self.spool().join(job.to_string())
     }
 
     /// The accounting file.
@@ -130,7 +145,7 @@ pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
     ] {
         make(disk, &dir, OURS, false)?;
     }
-    for dir in [layout.ids(), layout.incoming(), layout.streams()] {
+    for dir in [layout.ids(), layout.keys(), layout.incoming(), layout.streams()] {
         make(disk, &dir, DROP_BOX, true)?;
     }
     for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {

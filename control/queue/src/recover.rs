@@ -132,13 +132,13 @@ mod tests {
         let (_dir, layout) = cluster();
         let disk = Disk::default();
         let dir = layout.journal();
-        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1).unwrap();
+        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1, 4).unwrap();
         one.append(&[abandoned(1), abandoned(2)]).unwrap();
         let path = dir.join("0000000001.000001");
         let mut bytes = std::fs::read(&path).unwrap();
         bytes.extend_from_slice(b"0badc0de {\"seq\":3,\"rec");
         std::fs::write(&path, bytes).unwrap();
-        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 3).unwrap();
+        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 3, 4).unwrap();
         two.append(&[abandoned(7)]).unwrap();
         let mut three = two.next_part().unwrap();
         three.append(&[abandoned(8)]).unwrap();
@@ -156,14 +156,14 @@ mod tests {
         let (_dir, layout) = cluster();
         let (disk, dir, mut follower) = (Disk::default(), layout.journal(), Follower::default());
         let mut accepted = || follower.catch_up(&layout).unwrap().queue.accepted.iter().collect::<Vec<_>>();
-        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1).unwrap();
+        let mut one = Journal::create(&disk, &dir, Part { term: 1, part: 1 }, 1, 4).unwrap();
         one.append(&[abandoned(1)]).unwrap();
         assert_eq!(accepted(), [1]);
         let durable = std::fs::read(dir.join(one.part().name())).unwrap();
         one.append(&[abandoned(2)]).unwrap();
         assert_eq!(accepted(), [1, 2]);
         std::fs::write(dir.join(one.part().name()), durable).unwrap();
-        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 2).unwrap();
+        let mut two = Journal::create(&disk, &dir, Part { term: 2, part: 1 }, 2, 4).unwrap();
         two.append(&[abandoned(5)]).unwrap();
         assert_eq!(accepted(), [1, 5]);
         two.append(&[abandoned(6)]).unwrap();
@@ -177,7 +177,7 @@ mod tests {
     fn a_missing_part_is_noticed() {
         let (_dir, layout) = cluster();
         let disk = Disk::default();
-        let mut one = Journal::create(&disk, &layout.journal(), Part { term: 1, part: 1 }, 1).unwrap();
+        let mut one = Journal::create(&disk, &layout.journal(), Part { term: 1, part: 1 }, 1, 4).unwrap();
         one.append(&[abandoned(1)]).unwrap();
         let mut two = one.next_part().unwrap();
         two.append(&[abandoned(2)]).unwrap();

@@ -118,11 +118,14 @@ fn of_run<'a>(view: &View, new: &'a NewJob, task: TaskId, run: &'a Run) -> Row<'
             't'
         }
         (_, Phase::Transferring) => {
-            return Row::new(Kind::Pending, new, if run.run > 1 { "Rq" } else { "qw" }, tasks);
+            return Row::new(Kind::Pending, new, if run.restarts() > 0 { "Rq" } else { "qw" }, tasks);
         }
     };
-    let state =
-        format!("{}{}{letter}", if run.deleting { "d" } else { "" }, if run.run > 1 { "R" } else { "" });
+    let state = format!(
+        "{}{}{letter}",
+        if run.deleting { "d" } else { "" },
+        if run.restarts() > 0 { "R" } else { "" }
+    );
     Row {
         run: Some(run),
         at_ms: run.since_ms,
@@ -148,7 +151,7 @@ fn of_job<'a>(view: &View, job: &'a Job, rows: &mut Vec<Row<'a>>) {
     for (mut first_time, state, state_again) in [(free, "qw", "Rq"), (held, "hqw", "hRwq")] {
         // Tasks that ran before are shown on their own.
         let mut again = Ranges::default();
-        for place in job.attempts.keys().filter_map(|task| range.index(*task)) {
+        for place in job.restarted().filter_map(|task| range.index(task)) {
             if first_time.remove(place) {
                 again.insert(place);
             }

@@ -2,14 +2,17 @@
 //!
 //! The first line has the number of the last journal record included, and the used job numbers. One line follows for each
 //! unfinished job, and then one for each finished job that is still remembered.
+//!
+//! Most jobs have a request that another has too, and a request is the slowest part of a job to read. From format 4 on, the
+//! first line has each request once. The line of an unfinished job then begins with the place of its request there.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::{Arc, mpsc};
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, Kind};
-use files::{Error, Result, shown};
+use files::{Error, Result, shown, version};
 use plan::allocation::{History, QueueSwitches};
 use plan::{Job, Queue, Ranges, Request};
 use serde::{Deserialize, Serialize};
@@ -17,8 +20,11 @@ use serde::{Deserialize, Serialize};
 use crate::limits::STATE_MAX;
 use crate::paths::QueuePaths;
 
-/// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`.
-const KIND: Kind = Kind { name: "state", version: 3 };
+/// Version 2 adds `down`. Version 3 adds requests, allocations, `switches` and `history`. Version 4 adds offers and
+/// `requests`.
+const KIND: Kind = Kind { name: "state", version: 4 };
+/// The lines that a thread parses at a time.
+const CHUNK: usize = 500;
 /// Its name in `jobs/`.
 pub const NAME: &str = "state";
 
@@ -35,6 +41,8 @@ struct Head {
     switches: BTreeMap<String, QueueSwitches>,
     #[serde(default)]
     history: History,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    requests: Vec<Arc<Request>>,
 }
 
 /// A queue as it was after a journal record.
@@ -50,6 +58,14 @@ pub struct Snapshot {
 
 /// Publishes a snapshot, durably.
 pub fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &Queue) -> Result<()> {
+    let kind = KIND.in_cluster(version::of_cluster(layout.root())?, 3);
+    let (mut requests, mut places) = (Vec::new(), HashMap::new());
+    for job in queue.jobs.values().filter(|_| kind.version == KIND.version) {
+        places.entry(&*job.new.request).or_insert_with(|| {
+            requests.push(Arc::clone(&job.new.request));
+            requests.len() - 1
+        });
+    }
     let mut out = Vec::with_capacity(1024 + queue.jobs.len() * 384);
     let head = Head {
         term,
@@ -60,15 +76,24 @@ pub fn publish(disk: &Disk, layout: &Layout, term: u64, seq: u64, queue: &Queue)
         down: queue.down.clone(),
         switches: queue.switches.clone(),
         history: queue.history.clone(),
+        requests,
     };
     push(&mut out, &head)?;
     for job in queue.jobs.values() {
-        push(&mut out, job)?;
+        match places.get(&*job.new.request) {
+            Some(place) => {
+                let mut job = job.clone();
+                job.new.request = Arc::default();
+                out.extend_from_slice(format!("{place} ").as_bytes());
+                push(&mut out, &job)?;
+            }
+            None => push(&mut out, job)?,
+        }
     }
     for finished in &queue.finished {
         push(&mut out, finished)?;
     }
-    disk.publish(&layout.jobs(), NAME, &sealed::seal(KIND, &out), 0o644)?;
+    disk.publish(&layout.jobs(), NAME, &sealed::seal(kind, &out), 0o644)?;
     disk.sync_dir(&layout.jobs())
 }
 
@@ -88,27 +113,66 @@ pub fn load(layout: &Layout) -> Result<Snapshot> {
     };
     let wrong = |reason: String| Error::Format { path: shown(&path), reason };
     let content = sealed::open(KIND, &found.bytes, &path)?;
-    let mut lines = std::str::from_utf8(content).map_err(|error| wrong(error.to_string()))?.lines();
-    let mut next = || lines.next().ok_or_else(|| wrong("it ends too early".into()));
+    let lines: Vec<&str> =
+        std::str::from_utf8(content).map_err(|error| wrong(error.to_string()))?.lines().collect();
+    let short = || wrong("it ends too early".into());
     let bad = |e: serde_json::Error| wrong(e.to_string());
-    let head: Head = serde_json::from_str(next()?).map_err(bad)?;
+    let (head, lines) = lines.split_first().ok_or_else(short)?;
+    let head: Head = serde_json::from_str(head).map_err(bad)?;
+    let (jobs, finished) = lines.split_at_checked(head.jobs).ok_or_else(short)?;
     let mut queue = Queue::default();
     (queue.accepted, queue.down, queue.switches, queue.history) =
         (head.accepted, head.down, head.switches, head.history);
-    // Most jobs have a request that another has too, and a request takes more memory than the rest of a job.
-    let mut requests = HashSet::<Arc<Request>>::new();
-    for _ in 0..head.jobs {
-        let mut job: Job = serde_json::from_str(next()?).map_err(bad)?;
-        match requests.get(&job.new.request) {
-            Some(same) => job.new.request = Arc::clone(same),
-            None => _ = requests.insert(Arc::clone(&job.new.request)),
+    // An older format repeats the requests, and a request takes more memory than the rest of a job.
+    let mut repeated = HashSet::<Arc<Request>>::new();
+    let restore = |mut job: Job| {
+        if head.requests.is_empty() {
+            match repeated.get(&job.new.request) {
+                Some(same) => job.new.request = Arc::clone(same),
+                None => _ = repeated.insert(Arc::clone(&job.new.request)),
+            }
         }
         queue.restore(job);
-    }
-    for _ in 0..head.finished {
-        queue.finished.push_back(serde_json::from_str(next()?).map_err(bad)?);
+    };
+    parse_jobs(jobs, &head.requests, restore).map_err(wrong)?;
+    for line in finished.get(..head.finished).ok_or_else(short)? {
+        queue.finished.push_back(serde_json::from_str(line).map_err(bad)?);
     }
     Ok(Snapshot { term: head.term, seq: head.seq, queue })
+}
+
+fn parse_job(line: &str, requests: &[Arc<Request>]) -> Result<Job, String> {
+    let numbered = line.split_once(' ').filter(|_| !requests.is_empty());
+    let mut job: Job =
+        serde_json::from_str(numbered.map_or(line, |(_, json)| json)).map_err(|e| e.to_string())?;
+    if let Some((place, _)) = numbered {
+        let request = place.parse().ok().and_then(|place: usize| requests.get(place));
+        job.new.request = Arc::clone(request.ok_or_else(|| format!("job {} has no request", job.new.id))?);
+    }
+    Ok(job)
+}
+
+/// Gives each job to `take`, in any order. A second thread parses most of a long queue meanwhile.
+fn parse_jobs(lines: &[&str], requests: &[Arc<Request>], mut take: impl FnMut(Job)) -> Result<(), String> {
+    let chunks = std::sync::Mutex::new(lines.chunks(CHUNK));
+    let parse_next = || {
+        let chunk = chunks.lock().ok()?.next()?;
+        Some(chunk.iter().map(|line| parse_job(line, requests)).collect::<Result<Vec<Job>, String>>())
+    };
+    std::thread::scope(|scope| {
+        let (sender, parsed) = mpsc::sync_channel(2);
+        let help = move || _ = std::iter::from_fn(parse_next).try_for_each(|jobs| sender.send(jobs));
+        if lines.len() > CHUNK {
+            // Without the thread, this one parses everything.
+            _ = std::thread::Builder::new().spawn_scoped(scope, help);
+        } else {
+            drop(help);
+        }
+        while let Some(jobs) = parsed.try_recv().ok().or_else(parse_next).or_else(|| parsed.recv().ok()) {
+            jobs?.into_iter().for_each(&mut take);
+        }
+        Ok(())
+    })
 }
 
 #[cfg(test)]
@@ -134,9 +198,15 @@ mod tests {
         }
         let switch = Switch::Disabled(true);
         bench.command(0, &Command::Switch { queue: "all.q".into(), host: Some("h".into()), switch }).unwrap();
-        publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
-        let loaded = load(&layout).unwrap();
-        assert_eq!((loaded.term, loaded.seq, loaded.queue), (4, 17, bench.queue));
+        (0..3 * CHUNK).for_each(|count| _ = bench.ask(0, &format!("h_rt={}", 1 + count % 7)));
+        for cluster in [3, 4] {
+            version::simulate(dir.path(), cluster).unwrap();
+            publish(&Disk::default(), &layout, 4, 17, &bench.queue).unwrap();
+            let text = std::fs::read_to_string(layout.jobs().join(NAME)).unwrap();
+            assert!(text.starts_with(&format!("brickyard state {cluster} ")));
+            let loaded = load(&layout).unwrap();
+            assert_eq!((loaded.term, loaded.seq, &loaded.queue), (4, 17, &bench.queue));
+        }
     }
 
     #[test]

@@ -1,21 +1,31 @@
-//! A submission: one sealed file `job.ID` with everything that the job needs, so later edits of the script have no effect.
+//! A submission: one sealed file with everything that the job needs, so later edits of the script have no effect.
 //!
 //! It holds one line of JSON ([`Spec`]), and then the script (none for `-b y`). It does not name the submitter, who is the
-//! file's owner.
+//! file's owner. From format 4 on, a line `KEY SIGNATURE` comes first, by which the owner [signs](files::user_key) the rest.
+//!
+//! 1. A signature holds for one content and one owner (`a_signature_holds_for_one_content_and_one_owner`). The content has
+//!    the job's number, which the master accepts once.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use files::disk::Found;
+use files::disk::{self, Found};
+use files::layout::Layout;
 use files::sealed::{self, Kind};
+use files::user_key::UserKey;
 use files::{Error, Result, shown, users};
 use plan::config::compatibility::Compatibility;
 use plan::request::{Notes, Overrides, Waits, is_default};
 use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
-/// Version 2 adds the fields from `request` on.
-const KIND: Kind = Kind { name: "submission", version: 2 };
+use crate::limits::SUBMISSION_MAX;
+use crate::paths::QueuePaths;
+
+/// Version 2 adds the fields from `request` on, and version 4 the signature.
+const KIND: Kind = Kind { name: "submission", version: 4 };
+/// What release 0.2.0 reads.
+const UNSIGNED: Kind = Kind { version: 2, ..KIND };
 
 /// Where the job was submitted; becomes the `SGE_O_*` variables.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,19 +235,91 @@ impl Spec {
     }
 }
 
-/// The file's bytes.
-pub fn encode(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
+fn content(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
     let mut content = serde_json::to_vec(spec)
         .map_err(|e| Error::Config(format!("the job can't be written as JSON: {e}")))?;
     content.push(b'\n');
     content.extend_from_slice(script);
-    Ok(sealed::seal(KIND, &content))
+    Ok(content)
+}
+
+/// The file's bytes without a signature, as release 0.2.0 reads them.
+pub fn encode(spec: &Spec, script: &[u8]) -> Result<Vec<u8>> {
+    Ok(sealed::seal(UNSIGNED, &content(spec, script)?))
+}
+
+/// The file's bytes with a signature.
+pub fn encode_signed(spec: &Spec, script: &[u8], key: &UserKey) -> Result<Vec<u8>> {
+    let content = content(spec, script)?;
+    let line = format!("{} {}\n", key.name, key.sign(&content));
+    Ok(sealed::seal(KIND, &[line.as_bytes(), &content].concat()))
+}
+
+/// The line with the signature, which is empty if there is none, and the rest.
+fn split_signature(content: &[u8]) -> (&[u8], &[u8]) {
+    match content.iter().position(|byte| *byte == b'\n') {
+        Some(end) if !content.starts_with(b"{") => (&content[..end], &content[end + 1..]),
+        _ => (&[], content),
+    }
+}
+
+/// Whether its writer has finished the file. A file of a newer release counts as finished.
+pub fn is_complete(file: &Found) -> bool {
+    !matches!(sealed::open(KIND, &file.bytes, Path::new("")), Err(Error::Format { .. }))
+}
+
+/// The keys that a reader has looked up, by uid and name.
+#[derive(Debug, Default)]
+pub struct Keys(BTreeMap<(u32, String), UserKey>);
+
+impl Keys {
+    /// Checks that a file's owner has signed it.
+    ///
+    /// # Errors
+    /// [`Error::Format`] if nothing proves that, and [`Error::Io`] if the key cannot be read.
+    pub fn authenticate(&mut self, layout: &Layout, file: &Found, path: &Path) -> Result<()> {
+        let unproven = || Error::Format {
+            path: shown(path),
+            reason: format!(
+                "nothing proves that uid {} has sent it: its signature is missing or wrong",
+                file.uid
+            ),
+        };
+        let (line, content) = split_signature(sealed::open(KIND, &file.bytes, path)?);
+        let words = std::str::from_utf8(line).ok().and_then(|line| line.split_once(' '));
+        let (name, signature) = words.ok_or_else(unproven)?;
+        let signature = blake3::Hash::from_hex(signature).map_err(|_| unproven())?;
+        let id = (file.uid, name.to_owned());
+        if !self.0.contains_key(&id) {
+            let key = disk::optional(UserKey::read(&layout.keys(), name, file.uid))?;
+            self.0.extend(key.map(|key| (id.clone(), key)));
+        }
+        let is_signed = self.0.get(&id).is_some_and(|key| key.sign(content) == signature);
+        if is_signed { Ok(()) } else { Err(unproven()) }
+    }
+}
+
+/// Reads a job's submission with this digest, wherever it is. `None` if it is missing or has changed.
+///
+/// # Errors
+/// The file in the spool cannot be read, or the mount has an outage.
+pub fn find(layout: &Layout, job: JobId, wanted: &str) -> Result<Option<Found>> {
+    // In the order in which the file moves. Any user can take the name of a claim that is gone.
+    for (path, is_public) in [(layout.claim(job), true), (layout.spooled(job), false)] {
+        match disk::read_bounded(&path, SUBMISSION_MAX) {
+            Ok(found) if digest(&found.bytes) == wanted => return Ok(Some(found)),
+            Ok(_) | Err(Error::Format { .. }) => {}
+            Err(error) if error.is_not_found() || (is_public && error.is_denied()) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
 }
 
 /// Reads a file's bytes and checks all they say.
 pub fn decode(bytes: &[u8], path: &Path) -> Result<(Spec, Vec<u8>)> {
     let refuse = |reason: String| Error::Format { path: shown(path), reason };
-    let content = sealed::open(KIND, bytes, path)?;
+    let (_, content) = split_signature(sealed::open(KIND, bytes, path)?);
     let end =
         content.iter().position(|b| *b == b'\n').ok_or_else(|| refuse("it has no script part".into()))?;
     let spec: Spec = serde_json::from_slice(&content[..end]).map_err(|e| refuse(e.to_string()))?;
@@ -317,6 +399,25 @@ mod tests {
         );
         let (again, script) = decode(golden, Path::new("f")).unwrap();
         assert_eq!((again, script.as_slice()), (spec(7), b"#!/bin/sh\n\xff\n".as_slice()));
+    }
+
+    #[test]
+    fn a_signature_holds_for_one_content_and_one_owner() {
+        let (_dir, layout) = crate::testing::cluster();
+        let (key, me) = (UserKey::own(&layout.keys()).unwrap(), rustix::process::geteuid().as_raw());
+        let is_proven = |bytes: &[u8], uid| {
+            let file = Found { bytes: bytes.to_vec(), uid, mode: 0o600, links: 1, mtime_s: 0 };
+            Keys::default().authenticate(&layout, &file, Path::new("f")).is_ok()
+        };
+        let signed = encode_signed(&spec(7), b"true\n", &key).unwrap();
+        assert_eq!(decode(&signed, Path::new("f")).unwrap(), (spec(7), b"true\n".to_vec()));
+        assert!(is_proven(&signed, me) && !is_proven(&signed, me + 1));
+        let content =
+            String::from_utf8_lossy(sealed::open(KIND, &signed, Path::new("f")).unwrap()).into_owned();
+        for (old, new) in [("\"id\":7", "\"id\":8"), ("true\n", "evil\n")] {
+            assert!(!is_proven(&sealed::seal(KIND, content.replace(old, new).as_bytes()), me), "{new}");
+        }
+        assert!(!is_proven(&encode(&spec(7), b"true\n").unwrap(), me));
     }
 
     #[test]

@@ -15,13 +15,14 @@ use files::names::HostNames;
 use files::sealed::MESSAGE_MAX;
 use files::{At, Error, Result, disk, sealed, users};
 use plan::config::settings::Settings;
+use plan::ids::plain_number;
 use plan::planner::{self, Groups, Host, World};
 use plan::{Actor, Command, Job, JobId, NewJob, Queue, Refusal};
 
 use crate::limits::SUBMISSION_MAX;
 use crate::message::{COMMAND_PREFIX, HOST, HostStatus, JOB_PREFIX};
 use crate::paths::QueuePaths;
-use crate::submission::{self, Spec};
+use crate::submission::{self, Keys, Spec};
 use crate::{inbox, local_time, recover, tenants};
 
 /// The hosts as the planner sees them, by name.
@@ -50,22 +51,43 @@ fn if_readable<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Reads and decodes a request of the caller. Root gets those of all users.
+/// Calls `read` if the entry is the caller's and has content. Root gets those of all users.
+fn if_own<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<Option<T>> {
+    let me = rustix::process::geteuid();
+    let read = path.symlink_metadata().at("stat", path).and_then(|entry| {
+        let is_own = me.is_root() || entry.uid() == me.as_raw();
+        (is_own && entry.size() > 0).then(read).transpose()
+    });
+    match read {
+        Err(error) if error.may_be_users_fault() => Ok(None),
+        other => if_readable(other).map(Option::flatten),
+    }
+}
+
+/// Reads and decodes a request of the caller.
 fn read_own<T>(
     layout: &Layout,
     path: &Path,
     max: u64,
     decode: impl FnOnce(&disk::Found) -> Result<T>,
 ) -> Result<Option<T>> {
-    let me = rustix::process::geteuid();
-    let read = path.symlink_metadata().at("stat", path).and_then(|entry| {
-        let is_own = me.is_root() || entry.uid() == me.as_raw();
-        is_own.then(|| decode(&Request::read(layout, path, max)?.file)).transpose()
-    });
-    match read {
-        Err(error) if error.may_be_users_fault() => Ok(None),
-        other => if_readable(other).map(Option::flatten),
+    if_own(path, || decode(&Request::read(layout, path, max)?.file))
+}
+
+/// The caller's job in the claim of a number.
+fn read_claim(layout: &Layout, keys: &mut Keys, id: JobId) -> Result<Option<NewJob>> {
+    // The master may have accepted it since the queue was read.
+    for path in [layout.claim(id), layout.spooled(id)] {
+        let read = || {
+            let file = disk::read_bounded(&path, SUBMISSION_MAX)?;
+            keys.authenticate(layout, &file, &path)?;
+            submission::describe(&file, &path)
+        };
+        if let Some(new) = if_own(&path, read)?.filter(|new| new.id == id) {
+            return Ok(Some(new));
+        }
     }
+    Ok(None)
 }
 
 /// The queue and the settings at one moment.
@@ -99,6 +121,7 @@ impl View {
                 commands.extend(read_own(&layout, &path, MESSAGE_MAX, decode)?);
             }
         }
+        let claims = disk::names(&layout.ids())?;
         let mut view = View {
             queue: recover::view(&layout)?.queue,
             layout,
@@ -106,6 +129,13 @@ impl View {
             incoming: BTreeSet::new(),
             vms: OnceCell::new(),
         };
+        view.queue.hide_ahead(now_ms()).map_err(|contradiction| Error::Refused(contradiction.0))?;
+        let mut keys = Keys::default();
+        for id in claims.iter().filter_map(|name| plain_number(name)) {
+            if !view.queue.accepted.contains(id) {
+                jobs.extend(read_claim(&view.layout, &mut keys, JobId(id))?);
+            }
+        }
         for new in jobs {
             if let Some(record) = view.queue.submit(new.clone()) {
                 view.incoming.insert(new.id);
@@ -134,15 +164,16 @@ impl View {
     /// A job's submission with the changes of `qalter`, and its script. `None` if this user may not read it.
     pub fn submission(&self, new: &NewJob) -> Result<Option<(Spec, Vec<u8>)>> {
         // In the order in which the file moves.
-        for path in [self.layout.submitted(new.id), self.layout.spool().join(new.id.to_string())] {
-            let found = if_readable(disk::read_bounded(&path, SUBMISSION_MAX))?;
-            if let Some(found) = found.filter(|found| submission::digest(&found.bytes) == new.digest) {
-                let (mut spec, script) = submission::decode(&found.bytes, &path)?;
-                spec.take_over(new);
-                return Ok(Some((spec, script)));
-            }
-        }
-        Ok(None)
+        let path = self.layout.submitted(new.id);
+        let incoming = if_readable(disk::read_bounded(&path, SUBMISSION_MAX))?;
+        let found = match incoming.filter(|found| submission::digest(&found.bytes) == new.digest) {
+            None => if_readable(submission::find(&self.layout, new.id, &new.digest))?.flatten(),
+            found => found,
+        };
+        let Some(found) = found else { return Ok(None) };
+        let (mut spec, script) = submission::decode(&found.bytes, &self.layout.spooled(new.id))?;
+        spec.take_over(new);
+        Ok(Some((spec, script)))
     }
 
     /// The last status of each host. A host that has never had an agent has an empty one.

@@ -1,12 +1,13 @@
 //! The agent: starts the runs that the master assigns to its host, under shepherds that outlive it.
 //!
-//! An assignment becomes a directory in the agent's local spool before anything is started. From then on the spool records
+//! A run becomes a directory in the agent's local spool before anything is started. From then on the spool records
 //! whether the run was started and how it ended, even if agent, master or mount fail. The agent removes the directory only
-//! when the removal of the assignment is durable, so it remembers a run for as long as the master could send it again.
+//! when the run's withdrawal is durable, so it remembers a run for as long as the master could send it again.
 //!
-//! 1. A run is started at most once. The shepherd locks the run's directory and writes `started` durably before it starts
-//!    the job, and never starts a run that has this file (`every_job_ends_once_whatever_crashes_where`).
-//! 2. A run is accepted only after its assignment is durable, and forgotten only after the assignment's removal is.
+//! 1. A run is started at most once. The shepherd locks the run's directory and writes `started` before it starts the job,
+//!    and never starts a run that has this file. An offered run is started only after the report of its taking is durable,
+//!    and the mailbox still has it then (`every_job_ends_once_whatever_crashes_where`).
+//! 2. A run is accepted only after its assignment is durable, and forgotten only after its withdrawal is.
 //! 3. A submission runs only if it has the digest that the master accepted (`a_changed_submission_is_not_run`).
 //! 4. A started run with neither shepherd nor exit record is cleaned up and reported as lost. It is never started again
 //!    (`a_lost_run_leaves_nothing_behind`).
@@ -14,14 +15,16 @@
 //! [`end_jobs`] ends the runs when the host shuts down.
 
 pub(crate) mod host;
+mod inbox;
 mod launch;
+mod offers;
 mod orphans;
 mod process;
 mod shutdown;
 mod usage;
 mod workstation;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -36,17 +39,16 @@ pub use shutdown::{end_jobs, end_jobs_within};
 pub use crate::spool::SHUTDOWN_GRACE;
 
 use files::clock::now_ms;
-use files::disk::{self, Disk};
+use files::disk::Disk;
 use files::layout::{Layout, exists};
 use files::users::{self, Person};
 use files::watch::{Changes, POLL};
 use files::{At, Error, Result, sealed, shown};
 use plan::record::failed;
 use plan::{Exit, Order, RunKey};
-use queue::limits::SUBMISSION_MAX;
-use queue::message::{
-    ASSIGNMENT, Assignment, HOST, HostStatus, LOCK_SUFFIX, PING, REPORT, Report, ReportName, parse_assigned,
-};
+use queue::mailbox::State;
+use queue::message::{Assignment, HOST, HostStatus, PING, Report};
+use queue::reports::{self, Batch, End};
 use queue::submission;
 
 use crate::config::AgentConfig;
@@ -72,7 +74,10 @@ struct Local {
     /// When this agent last started a shepherd for it.
     launched: Option<Instant>,
     start_reported: bool,
-    end_reported: bool,
+    /// The name of the report with its end.
+    end_report: Option<String>,
+    /// The lane of a run that this agent has taken, until another run has its place.
+    lane: Option<String>,
     /// The orders in its directory, once they are known.
     orders: Option<Orders>,
     exit: Option<Exit>,
@@ -93,9 +98,15 @@ pub(crate) struct Agent {
     disk: Disk,
     spool: Spool,
     runs: BTreeMap<RunKey, Local>,
-    /// The assignments and orders as last seen.
-    assigned: BTreeSet<RunKey>,
-    orders: BTreeSet<(RunKey, Order)>,
+    inbox: inbox::Inbox,
+    /// The spool has been compared with the reports of earlier agents.
+    is_recovered: bool,
+    /// The mount makes each change of a name durable at once, because this process has a guarded lock.
+    is_guarded: bool,
+    /// When each run that is offered ahead was first seen.
+    ahead_since: BTreeMap<RunKey, Instant>,
+    /// The last submission that was read, with its digest. The tasks of an array share it.
+    submission: Option<(String, files::disk::Found)>,
     deferred: BTreeMap<RunKey, Deferred>,
     beat: u64,
     /// Someone uses this workstation.
@@ -114,18 +125,21 @@ impl Agent {
         if !runs.is_empty() {
             tracing::info!(runs = runs.len(), "runs found in the spool");
         }
-        let (assigned, orders, deferred) = Default::default();
+        let (ahead_since, submission, deferred) = Default::default();
         // Only changes of the number count, and the time makes it differ from that of the last agent.
         let beat =
             u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(0);
         Ok(Agent {
+            inbox: inbox::Inbox::new(layout.assign(&config.hostname)),
             layout,
             config,
             disk,
             spool,
             runs,
-            assigned,
-            orders,
+            is_recovered: false,
+            is_guarded: false,
+            ahead_since,
+            submission,
             deferred,
             beat,
             in_use: false,
@@ -134,96 +148,107 @@ impl Agent {
         })
     }
 
-    /// One round: ends of runs, new assignments, orders and withdrawals. Returns when the next round is due.
+    /// One round: ends of runs, new runs, orders and withdrawals. Returns when the next round is due.
     pub fn step(&mut self, launch: &mut dyn Launch, changes: &Changes<Dir>) -> Result<Duration> {
-        let dir = self.layout.assign(&self.config.hostname);
-        self.read_assignments(&dir, changes)?;
-        let is_due =
-            |key: &RunKey| self.deferred.get(key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL);
-        let new: Vec<RunKey> =
-            self.assigned.iter().copied().filter(|k| !self.runs.contains_key(k) && is_due(k)).collect();
-        if !new.is_empty() {
-            // Only what can't vanish in a power failure is acted upon.
-            self.disk.sync_dir(&dir)?;
+        // Before the mailbox, because the master removes a report only when the mailbox has its effect.
+        let pending = (!self.is_recovered).then(|| self.pending_reports()).transpose()?;
+        if self.inbox.update(changes)? {
+            self.disk.remove(&self.inbox.dir.join(PING))?;
+            self.beat(!self.is_closing)?;
         }
-        for key in new {
-            self.accept(key)?;
-            self.pass_orders(key)?;
-            self.look_after(key, launch)?;
+        if !self.inbox.is_known() {
+            return Ok(POLL);
         }
-        let (mut forget, mut next) = (Vec::new(), POLL);
-        for key in self.runs.keys().copied().collect::<Vec<_>>() {
-            let withdrawn = !self.assigned.contains(&key);
-            self.pass_orders(key)?;
-            self.look_after(key, launch)?;
-            if !withdrawn {
-                next = next.min(self.report(key, changes.scan)?);
-            } else if self.runs.get(&key).is_some_and(|local| local.exit.is_some()) {
-                forget.push(key);
+        if let Some(pending) = pending {
+            self.recover(pending)?;
+            self.is_recovered = true;
+        }
+        self.accept_assigned()?;
+        self.attend(&self.runs.keys().copied().collect::<Vec<_>>(), launch)?;
+        let taken = self.take_offers()?;
+        let mut next = self.report(taken.clone(), changes.scan)?;
+        if !taken.is_empty() {
+            self.sync_names(&self.layout.reports())?;
+            // After the report: see `master::offers`.
+            self.inbox.read_mailbox()?;
+            if !self.inbox.is_known() {
+                return Ok(POLL);
             }
+            self.attend(&taken, launch)?;
+            next = next.min(Duration::from_millis(self.config.report_start_after_ms));
         }
-        if !forget.is_empty() {
-            self.disk.sync_dir(&dir)?;
-            for key in forget {
-                self.spool.forget(&self.disk, key)?;
-                self.runs.remove(&key);
-            }
-        }
+        self.forget_withdrawn()?;
         Ok(next)
     }
 
-    fn read_assignments(&mut self, dir: &Path, changes: &Changes<Dir>) -> Result<()> {
-        let names = changes.names_in(&Dir::Assignments, dir)?;
-        if changes.scan {
-            (self.assigned, self.orders) = Default::default();
+    fn sync_names(&self, dir: &Path) -> Result<()> {
+        if self.is_guarded { Ok(()) } else { self.disk.sync_dir(dir) }
+    }
+
+    /// Passes on the orders of some runs, starts their shepherds, and notes their ends.
+    fn attend(&mut self, keys: &[RunKey], launch: &mut dyn Launch) -> Result<()> {
+        keys.iter().try_for_each(|key| self.pass_orders(*key).and_then(|()| self.look_after(*key, launch)))
+    }
+
+    fn forget_withdrawn(&mut self) -> Result<()> {
+        let is_over = |(key, local): &(&RunKey, &Local)| local.exit.is_some() && !self.inbox.has(**key);
+        let over: Vec<RunKey> = self.runs.iter().filter(is_over).map(|(key, _)| *key).collect();
+        if !over.is_empty() {
+            self.sync_names(&self.inbox.dir)?;
         }
-        for name in names.iter().filter(|name| !name.ends_with(LOCK_SUFFIX)) {
-            let is_there = changes.scan || exists(&dir.join(name))?;
-            match parse_assigned(name) {
-                Some((key, None)) if is_there => _ = self.assigned.insert(key),
-                Some((key, None)) => _ = self.assigned.remove(&key),
-                Some((key, Some(order))) if is_there => _ = self.orders.insert((key, order)),
-                Some((key, Some(order))) => _ = self.orders.remove(&(key, order)),
-                None if is_there && name == PING => {
-                    self.disk.remove(&dir.join(PING))?;
-                    self.beat(!self.is_closing)?;
-                }
-                None => {}
-            }
-        }
-        self.deferred.retain(|key, _| self.assigned.contains(key));
+        over.into_iter().try_for_each(|key| self.forget(key))?;
+        self.deferred.retain(|key, _| self.inbox.has(*key));
+        self.ahead_since.retain(|key, _| self.inbox.has(*key));
+        self.submission.take_if(|_| self.runs.is_empty());
         Ok(())
     }
 
-    /// Puts an assignment into the spool; what can't be run is put there as ended.
-    fn accept(&mut self, key: RunKey) -> Result<()> {
-        let path = self.layout.assign(&self.config.hostname).join(key.to_string());
-        let assignment = match sealed::read_json::<Assignment>(ASSIGNMENT, &path) {
-            Ok(Some(assignment)) if assignment.key == key => assignment,
-            // Withdrawn since it was listed.
-            Ok(None) => return Ok(()),
-            Ok(Some(_)) | Err(Error::Format { .. } | Error::Newer { .. }) => {
-                // The next master replaces one that a crash has damaged. One of a newer release is not for this agent.
-                tracing::error!(path = %shown(&path).display(), "an invalid assignment is ignored");
-                self.assigned.remove(&key);
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
-        if self.orders.contains(&(key, Order::Kill)) {
-            self.spool.add_ended(&self.disk, key, &refused(0, "deleted before it began".to_owned()))?;
-        } else {
-            let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
-            match owner.and_then(|owner| self.prepare(assignment, owner)) {
-                Ok((work, script)) => self.spool.add(&self.disk, key, &work, &script)?,
-                Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
-                    tracing::warn!(run = %key, %error, "can't be run here");
-                    self.spool.add_ended(&self.disk, key, &refused(failed::BEFORE_JOB, error.to_string()))?;
-                }
-                Err(error) => return Err(error),
+    fn forget(&mut self, key: RunKey) -> Result<()> {
+        self.spool.forget(&self.disk, key)?;
+        self.runs.remove(&key);
+        Ok(())
+    }
+
+    /// False during the pause of a run that waits for the user database.
+    fn is_due(&self, key: RunKey) -> bool {
+        self.deferred.get(&key).is_none_or(|deferred| deferred.tried.elapsed() >= POLL)
+    }
+
+    /// Accepts the new runs that have a file of their own.
+    fn accept_assigned(&mut self) -> Result<()> {
+        let new: Vec<RunKey> =
+            self.inbox.assigned().filter(|key| !self.runs.contains_key(key) && self.is_due(*key)).collect();
+        if !new.is_empty() {
+            // Only what can't vanish in a power failure is acted upon.
+            self.disk.sync_dir(&self.inbox.dir)?;
+        }
+        for key in new {
+            if let Some(assignment) = self.inbox.read_assignment(key)? {
+                self.accept(assignment, false)?;
             }
         }
-        self.runs.insert(key, Local::default());
+        Ok(())
+    }
+
+    /// Puts a run into the spool; what can't be run is put there as ended.
+    fn accept(&mut self, assignment: Assignment, is_offered: bool) -> Result<()> {
+        let key = assignment.key;
+        if self.inbox.has_order(key, Order::Kill) {
+            return self.end_here(key, &refused(0, "deleted before it began".to_owned()));
+        }
+        if self.is_closing {
+            return self.end_here(key, &shepherd::unbegun_at_shutdown());
+        }
+        let Some(owner) = self.owner(key, assignment.uid) else { return Ok(()) };
+        match owner.and_then(|owner| self.prepare(assignment, owner)) {
+            Ok((work, script)) => self.spool.add(&self.disk, key, &Work { is_offered, ..work }, &script)?,
+            Err(error @ (Error::Format { .. } | Error::Newer { .. } | Error::Config(_))) => {
+                tracing::warn!(run = %key, %error, "can't be run here");
+                return self.end_here(key, &refused(failed::BEFORE_JOB, error.to_string()));
+            }
+            Err(error) => return Err(error),
+        }
+        self.runs.insert(key, Local { orders: Some(Orders::default()), ..Local::default() });
         Ok(())
     }
 
@@ -245,16 +270,18 @@ impl Agent {
     }
 
     /// Gathers all a run needs, so that its supervisor needs nothing of the mount.
-    fn prepare(&self, assignment: Assignment, person: Person) -> Result<(Work, Vec<u8>)> {
+    fn prepare(&mut self, assignment: Assignment, person: Person) -> Result<(Work, Vec<u8>)> {
         let key = assignment.key;
-        let path = self.layout.spool().join(key.job.to_string());
+        let path = self.layout.spooled(key.job);
         let refuse = |reason: &str| Error::Format { path: shown(&path), reason: reason.to_owned() };
-        let found = disk::read_bounded(&path, SUBMISSION_MAX).map_err(|e| {
-            if e.is_not_found() { refuse("the submission is missing from the spool") } else { e }
-        })?;
-        if found.uid != assignment.uid || submission::digest(&found.bytes) != assignment.digest {
-            return Err(refuse("it isn't the submission that was accepted"));
+        if self.submission.as_ref().is_none_or(|(digest, _)| *digest != assignment.digest) {
+            let found = submission::find(&self.layout, key.job, &assignment.digest)?;
+            self.submission = found.map(|found| (assignment.digest.clone(), found));
         }
+        let found =
+            self.submission.as_ref().map(|(_, found)| found).filter(|found| found.uid == assignment.uid);
+        let found =
+            found.ok_or_else(|| refuse("it is missing, or it isn't the submission that was accepted"))?;
         let (mut spec, script) = submission::decode(&found.bytes, &path)?;
         assignment.grant.alter(&mut spec);
         if spec.tasks().index(key.task).is_none() {
@@ -279,6 +306,7 @@ impl Agent {
             rerun: assignment.rerun,
             grant: assignment.grant,
             spec,
+            is_offered: false,
         };
         Ok((work, script))
     }
@@ -286,8 +314,8 @@ impl Agent {
     /// Copies the master's orders into the run's directory, where its shepherd finds them.
     fn pass_orders(&mut self, key: RunKey) -> Result<()> {
         let Some(local) = self.runs.get_mut(&key).filter(|local| local.exit.is_none()) else { return Ok(()) };
-        let has = |order| self.orders.contains(&(key, order));
-        let withdrawn = (!self.assigned.contains(&key)).then_some(Kill::Now);
+        let has = |order| self.inbox.has_order(key, order);
+        let withdrawn = (!self.inbox.has(key)).then_some(Kill::Now);
         let orders = Orders {
             kill: withdrawn.or(has(Order::Kill).then_some(Kill::AfterWarning)),
             evict: has(Order::Evict),
@@ -317,6 +345,8 @@ impl Agent {
                         "the supervisor vanished without an exit record".into(),
                     );
                     self.spool.set_exit(&self.disk, key, &exit)?;
+                } else if self.inbox.state(key) == Some(&State::Recalled) || !self.inbox.has(key) {
+                    self.spool.set_exit(&self.disk, key, &Exit::returned(now_ms()))?;
                 } else if self.is_closing {
                     self.spool.set_exit(&self.disk, key, &shepherd::unbegun_at_shutdown())?;
                 } else if local.launches >= LAUNCHES_MAX {
@@ -335,31 +365,43 @@ impl Agent {
         Ok(())
     }
 
-    /// Reports the start or the end of a run that is assigned. Returns when there may be something to report next.
-    fn report(&mut self, key: RunKey, verify: bool) -> Result<Duration> {
-        let Some(local) = self.runs.get_mut(&key) else { return Ok(POLL) };
-        let name =
-            ReportName { ended: local.exit.is_some(), key, host: self.config.hostname.clone() }.to_string();
-        let dir = self.layout.reports();
-        let send =
-            |report| self.disk.publish_unsynced(&dir, &name, &sealed::seal_json(REPORT, &report)?, 0o644);
-        if let Some(exit) = &local.exit {
-            // Sent again while the assignment is there, because a crash of the storage may lose a report.
-            if !local.end_reported || (verify && !exists(&dir.join(&name))?) {
-                send(Report::Ended { key, exit: exit.clone() })?;
-                local.end_reported = true;
+    /// Reports the runs that are taken, have begun or are over. Returns when there may be something to report next.
+    fn report(&mut self, taken: Vec<RunKey>, verify: bool) -> Result<Duration> {
+        let (dir, host) = (self.layout.reports(), &self.config.hostname);
+        let after = Duration::from_millis(self.config.report_start_after_ms);
+        let (mut batch, mut next) = (Batch { taken, ..Batch::default() }, POLL);
+        for (&key, local) in self.runs.iter_mut().filter(|(key, _)| self.inbox.has(**key)) {
+            let is_offered = self.inbox.state(key).is_some();
+            if let Some(exit) = local.exit.clone() {
+                // Sent again while the run is not withdrawn, because a crash of the storage may lose a report.
+                match &local.end_report {
+                    Some(name) if !verify || exists(&dir.join(name))? => {}
+                    _ if is_offered => batch.ended.push(End { key, exit, is_vacant: local.is_vacant() }),
+                    _ => {
+                        local.end_report =
+                            Some(reports::send_single(&self.disk, &dir, host, &Report::Ended { key, exit })?)
+                    }
+                }
+            } else if !local.start_reported {
+                let early = local.launched.map_or(Duration::ZERO, |at| after.saturating_sub(at.elapsed()));
+                let started = if early.is_zero() { self.spool.started(key)? } else { None };
+                match started {
+                    None => next = next.min(if early.is_zero() { after } else { early }),
+                    Some(at_ms) if is_offered => batch.started.push((key, at_ms)),
+                    Some(at_ms) => {
+                        _ = reports::send_single(&self.disk, &dir, host, &Report::Started { key, at_ms })?
+                    }
+                }
+                local.start_reported = started.is_some();
             }
-        } else if !local.start_reported {
-            let after = Duration::from_millis(self.config.report_start_after_ms);
-            let early = local.launched.map_or(Duration::ZERO, |at| after.saturating_sub(at.elapsed()));
-            if !early.is_zero() {
-                return Ok(early);
-            }
-            let Some(at_ms) = self.spool.started(key)? else { return Ok(after) };
-            send(Report::Started { key, at_ms })?;
-            local.start_reported = true;
         }
-        Ok(POLL)
+        if batch != Batch::default() {
+            let name = batch.send(&self.disk, &dir, host)?;
+            for End { key, .. } in &batch.ended {
+                self.runs.entry(*key).or_default().end_report = Some(name.clone());
+            }
+        }
+        Ok(next)
     }
 
     /// Publishes the host's status as a heartbeat.

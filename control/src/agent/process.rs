@@ -88,7 +88,7 @@ pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Resu
     disk.remove(&layout.host(host).join("status"))?;
     disk::sweep_unfinished_if(disk, &layout.status(), |name| name == host)?;
     disk::sweep_unfinished_if(disk, &layout.reports(), |name| {
-        queue::message::ReportName::parse(name).is_some_and(|report| report.host == host)
+        queue::reports::sender(name).as_deref() == Some(host)
     })
 }
 
@@ -148,6 +148,7 @@ impl Process<'_> {
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
         let mut agent =
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
+        agent.is_guarded = held.is_guarded();
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let (mut workstation, sampler) =

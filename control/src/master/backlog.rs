@@ -31,6 +31,8 @@ const LISTING_PAUSE: u32 = 3;
 #[derive(Debug)]
 pub(super) struct Backlog {
     dir: PathBuf,
+    /// An empty file is no request yet.
+    skips_empty: bool,
     listing: Option<Listing>,
     is_listing_due: bool,
     next_listing: Instant,
@@ -66,6 +68,7 @@ impl Backlog {
     pub fn new(dir: PathBuf) -> Backlog {
         Backlog {
             dir,
+            skips_empty: false,
             listing: None,
             is_listing_due: false,
             next_listing: Instant::now(),
@@ -80,6 +83,11 @@ impl Backlog {
         }
     }
 
+    /// The same for the claims, which are requests once they have content.
+    pub fn of_claims(dir: PathBuf) -> Backlog {
+        Backlog { skips_empty: true, ..Backlog::new(dir) }
+    }
+
     /// Whether the next round should begin at once.
     pub fn has_more(&self) -> bool {
         self.listing.is_some() || !self.unexamined.is_empty() || !self.by_owner.is_empty()
@@ -87,14 +95,26 @@ impl Backlog {
 
     /// Finds the new requests. `tag` is that of this drop box in `changes`.
     pub fn begin_round(&mut self, changes: &Changes<Dir>, tag: Dir) -> Result<()> {
+        self.begin_round_among(changes, tag, |_| true)
+    }
+
+    /// The same for the names that `matters` accepts.
+    pub fn begin_round_among(
+        &mut self,
+        changes: &Changes<Dir>,
+        tag: Dir,
+        matters: impl Fn(&str) -> bool,
+    ) -> Result<()> {
         self.is_crowded = !self.by_owner.is_empty();
         self.is_listing_due |= changes.scan;
         let mut names = self.list()?;
         names.retain(|name| !self.waiting.contains(name));
         // A reported name may have another owner by now, so it is examined even if it waits already.
         names.extend(changes.names.get(&tag).into_iter().flatten().cloned());
+        names.retain(|name| matters(name));
         // Submissions by number, and then the other names, which begin with their time.
-        names.sort_by_cached_key(|name| (job_of(name).unwrap_or(JobId(u64::MAX)), name.clone()));
+        let number = |name: &str| job_of(name).map(|job| job.0).or_else(|| plain_number(name));
+        names.sort_by_cached_key(|name| (number(name).unwrap_or(u64::MAX), name.clone()));
         names.into_iter().for_each(|name| self.add(name));
         self.examine()?;
         (self.taken, self.round_begun) = (0, Instant::now());
@@ -113,6 +133,11 @@ impl Backlog {
     pub fn add(&mut self, name: String) {
         self.waiting.insert(name.clone());
         self.unexamined.push_back(name);
+    }
+
+    /// About as many examined names as one round takes.
+    pub fn upcoming(&self) -> impl Iterator<Item = &str> {
+        self.by_owner.values().flatten().take(INTAKE_MAX).map(|(_, name)| name.as_str())
     }
 
     /// Notes that a request was taken out of turn.
@@ -144,6 +169,7 @@ impl Backlog {
             let Some(name) = self.unexamined.pop_front() else { break };
             let path = self.dir.join(&name);
             match path.symlink_metadata().at("stat", &path) {
+                Ok(entry) if self.skips_empty && !(entry.is_file() && entry.size() > 0) => self.forget(&name),
                 Ok(entry) => {
                     self.arrivals += 1;
                     self.by_owner.entry(entry.uid()).or_default().push_back((self.arrivals, name));

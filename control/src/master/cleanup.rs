@@ -2,6 +2,7 @@
 //!
 //! A user decides how long a pass takes, so each has a thread and the master never waits for it.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -11,9 +12,10 @@ use files::{Error, Result};
 use plan::JobId;
 use queue::claims;
 use queue::paths::QueuePaths;
+use queue::submission::Keys;
 
 use super::Master;
-use super::sweeper::{Pass, STREAMS_EVERY, Sweeper};
+use super::sweeper::{Outcome, Pass, STREAMS_EVERY, Sweeper};
 
 /// How often the directories of VMs and images are swept.
 const MACHINES_EVERY: Duration = Duration::from_secs(5);
@@ -24,14 +26,25 @@ pub(super) struct Cleanup {
     first_id: u64,
     streams_due: Instant,
     machines_due: Instant,
-    /// The last pass. It returns the sweeper, and the numbers that have expired.
-    pass: Option<JoinHandle<(Sweeper, Vec<JobId>)>>,
+    /// The jobs in the queue whose submission may still be in their claim.
+    pub unspooled: BTreeSet<JobId>,
+    /// The jobs that have ended since the last pass began.
+    dropped: Vec<JobId>,
+    /// The last pass.
+    pass: Option<JoinHandle<(Sweeper, Outcome)>>,
 }
 
 impl Cleanup {
     pub fn new(layout: &Layout) -> Result<Cleanup> {
         let now = Instant::now();
-        Ok(Cleanup { first_id: claims::first_id(layout)?, streams_due: now, machines_due: now, pass: None })
+        let (first_id, (unspooled, dropped, pass)) = (claims::first_id(layout)?, Default::default());
+        Ok(Cleanup { first_id, streams_due: now, machines_due: now, unspooled, dropped, pass })
+    }
+
+    /// Leaves the submission of a job that is over to the next pass.
+    pub fn drop_job(&mut self, job: JobId) {
+        self.unspooled.remove(&job);
+        self.dropped.push(job);
     }
 
     pub fn is_sweeping(&self) -> bool {
@@ -61,6 +74,9 @@ impl Master {
         self.commit()?;
         let first = self.queue.accepted.first_gap(1);
         if first > self.cleanup.first_id {
+            if self.has_new_formats()? {
+                self.closed.close_below(&self.disk, &self.layout, first)?;
+            }
             claims::set_first_id(&self.disk, &self.layout, first)?;
             self.cleanup.first_id = first;
         }
@@ -70,8 +86,12 @@ impl Master {
     /// Abandons the numbers that the last pass has found expired.
     fn end_pass(&mut self) -> Result<Sweeper> {
         let Some(pass) = self.cleanup.pass.take() else { return Ok(Sweeper::new(self.layout.clone())) };
-        let (sweeper, expired) = pass.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        for id in expired {
+        let (sweeper, outcome) = pass.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        outcome.spooled.iter().for_each(|job| _ = self.cleanup.unspooled.remove(job));
+        for id in outcome.expired {
+            // A flood may have kept the master from a complete submission.
+            let taken = self.take_claim(id, &mut Keys::default());
+            self.go_on_after(taken, "an expired claim cannot be read")?;
             let is_submitted = match exists(&self.layout.submitted(id)) {
                 Err(error) if error.is_denied() => false,
                 other => other?,
@@ -90,15 +110,38 @@ impl Master {
         let pass = Pass {
             now,
             used: self.queue.accepted.clone(),
+            closed: self.closed.ranges(),
+            unspooled: self.cleanup.unspooled.clone(),
+            dropped: std::mem::take(&mut self.cleanup.dropped),
             jobs: has_streams.then(|| self.queue.jobs.keys().copied().collect()),
             vm_leftovers: has_machines.then(|| self.vm_leftovers()).transpose()?,
         };
         let thread = std::thread::Builder::new().name("sweeper".into()).spawn(move || {
-            let expired = sweeper.run(pass);
-            (sweeper, expired)
+            let outcome = sweeper.run(pass);
+            (sweeper, outcome)
         });
         self.cleanup.pass = Some(thread.map_err(|error| Error::Config(format!("no thread: {error}")))?);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+impl Master {
+    /// Runs one whole pass of the sweeper at the time `now`.
+    pub(super) fn sweep(&mut self, now: Instant) -> Result<()> {
+        self.cleanup.wait();
+        self.clean_up(now)?;
+        self.cleanup.wait();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+impl Cleanup {
+    pub fn wait(&self) {
+        while self.is_sweeping() {
+            std::thread::sleep(Duration::from_micros(200));
+        }
     }
 }
 
@@ -116,7 +159,7 @@ mod tests {
         let sweeper = Sweeper::new(layout.clone());
         master.cleanup.pass = Some(std::thread::spawn(move || {
             end.recv().unwrap_err();
-            (sweeper, Vec::new())
+            (sweeper, Outcome::default())
         }));
         submit(&layout);
         master.scan().unwrap();

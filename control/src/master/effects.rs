@@ -5,34 +5,49 @@ use std::io::ErrorKind::{NotFound, PermissionDenied, ResourceBusy, StaleNetworkF
 use std::path::Path;
 
 use files::sealed::{self, MESSAGE_MAX};
-use files::{Error, Result, disk};
+use files::{Error, Result, disk, version};
 use ha::contender;
 use plan::config::queues::QueueConfig;
-use plan::{Effect, JobId, Order, RunKey};
+use plan::{Delivery, Effect, Job, JobId, Order, Run, RunKey};
 use queue::grant::Grant;
+use queue::mailbox;
 use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, QueueView, order_name, parse_assigned};
 use queue::paths::QueuePaths;
 
 use super::Master;
 
 impl Master {
+    /// The mailboxes come last. So each is replaced once, and a run is fenced before its task's next run is offered.
     pub(super) fn carry_out(&mut self, effects: Vec<Effect>) -> Result<()> {
+        let mut mailboxes = BTreeSet::new();
         for effect in effects {
+            let has_file = |key, host: &String| self.assigned.contains(&(key, host.clone()));
+            let is_offered =
+                |key| self.queue.live(key).is_some_and(|(_, run)| run.delivery != Delivery::Assigned);
             match effect {
+                Effect::Accept(job) if self.cleanup.unspooled.contains(&job) => {}
                 Effect::Accept(job) => self.accept(job)?,
-                Effect::Assign(key, host) => self.assign(key, &host)?,
-                Effect::Order(key, host, order) => self.order(key, host, order)?,
                 Effect::Fence(key, host) => self.fence(key, &host)?,
-                Effect::Withdraw(key, host) => self.withdraw(key, &host)?,
-                Effect::Drop(job) => self.discard(&self.layout.spool().join(job.to_string()))?,
+                Effect::Drop(job) => self.cleanup.drop_job(job),
+                Effect::Assign(key, host) if !is_offered(key) => self.assign(key, &host)?,
+                Effect::Order(key, host, order) if has_file(key, &host) => self.order(key, host, order)?,
+                Effect::Withdraw(key, host) if has_file(key, &host) => self.withdraw(key, &host)?,
+                Effect::Assign(_, host)
+                | Effect::Order(_, host, _)
+                | Effect::Withdraw(_, host)
+                | Effect::Refresh(host) => _ = mailboxes.insert(host),
             }
         }
-        Ok(())
+        if self.hosts.cluster_version >= version::SCHEDULER {
+            self.publish_mailboxes(mailboxes)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Moves an accepted submission into the spool.
+    /// Moves an accepted submission from `incoming` into the spool.
     pub(super) fn accept(&self, job: JobId) -> Result<()> {
-        match self.disk.rename(&self.layout.submitted(job), &self.layout.spool().join(job.to_string())) {
+        match self.disk.rename(&self.layout.submitted(job), &self.layout.spooled(job)) {
             // Its owner has removed it, replaced it or mounted over it. The agent reports that it is missing.
             Err(Error::Io { why, .. })
                 if matches!(
@@ -47,25 +62,33 @@ impl Master {
         }
     }
 
-    fn assign(&self, key: RunKey, host: &str) -> Result<()> {
-        // A run that ended or was forced out in the same round needs no assignment any more.
-        let Some((job, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(host)) else { return Ok(()) };
+    /// What a host needs for its part of a run.
+    pub(super) fn assignment(&self, key: RunKey, job: &Job, run: &Run, host: &str) -> Assignment {
         // The queue may have been removed since the run was planned.
         let removed = QueueConfig { name: run.allocation.queue().to_owned(), ..QueueConfig::default() };
         let on_host =
             self.settings.queue_index(&removed.name).map(|index| self.settings.queue_on(index, host));
         let queue = on_host.as_deref().unwrap_or(&removed);
-        let dir = self.layout.assign(host);
-        let name = key.to_string();
-        let assignment = Assignment {
+        Assignment {
             key,
             uid: job.new.uid,
             digest: job.new.digest.clone(),
             queue: QueueView::from(queue),
             rerun: run.allocation.rerun,
-            grant: Grant::new(&self.settings, queue, &job.new, &run.allocation, host),
-        };
-        let bytes = sealed::seal_json(ASSIGNMENT, &assignment)?;
+            grant: Grant {
+                returns: run.returns,
+                ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host)
+            },
+        }
+    }
+
+    /// Gives a host a run as a file of its own, which release 0.2.0 reads. The run's orders are then files too.
+    fn assign(&mut self, key: RunKey, host: &str) -> Result<()> {
+        // A run that ended or was forced out in the same round needs no assignment any more.
+        let Some((job, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(host)) else { return Ok(()) };
+        let (dir, name) = (self.layout.assign(host), key.to_string());
+        let bytes = sealed::seal_json(ASSIGNMENT, &self.assignment(key, job, run, host))?;
+        self.assigned.insert((key, host.to_owned()));
         // After a crash it may be there, whole or not: it isn't synced when it is written. (The agent syncs the directory before it
         // acts on a name in it, and then keeps its own copy.)
         let there = self.recovering
@@ -98,7 +121,8 @@ impl Master {
     /// The shepherd takes its lock and then looks for its assignment. This removes the assignment and then looks for
     /// the lock, so at least one of the two sees the other.
     fn fence(&mut self, key: RunKey, host: &str) -> Result<()> {
-        self.withdraw(key, host)?;
+        self.disk.remove(&self.layout.assign(host).join(key.to_string()))?;
+        self.prune_mailbox(host)?;
         let lock = self.layout.run_lock(host, key);
         contender::fence(&lock)?;
         self.disk.remove(&lock)
@@ -107,13 +131,16 @@ impl Master {
     /// The agent keeps what it knows of a run for as long as the assignment is there.
     fn withdraw(&mut self, key: RunKey, host: &str) -> Result<()> {
         let assign = self.layout.assign(host);
+        self.assigned.remove(&(key, host.to_owned()));
         self.disk.remove(&assign.join(key.to_string()))?;
         Order::ALL.into_iter().try_for_each(|order| self.order(key, host.to_owned(), order))
     }
 
     /// Removes what a crash kept from being removed: a master before us decided it and could not carry it out.
-    pub(super) fn clean_up_after_crash(&mut self) -> Result<()> {
-        for dir in [self.layout.jobs(), self.layout.master()] {
+    /// Returns the hosts that have a mailbox.
+    pub(super) fn clean_up_after_crash(&mut self) -> Result<Vec<String>> {
+        let mut with_mailbox = Vec::new();
+        for dir in [self.layout.jobs(), self.layout.closed_ids(), self.layout.master()] {
             disk::sweep_unfinished(&self.disk, &dir)?;
         }
         for host in disk::names(&self.layout.hosts())? {
@@ -121,7 +148,13 @@ impl Master {
             if disk::optional(disk::sweep_unfinished(&self.disk, &dir))?.is_none() {
                 continue;
             }
+            // Before the listing, which must find the lock of each run that could still begin.
+            self.prune_mailbox(&host)?;
             for name in disk::names(&dir)? {
+                if name == mailbox::NAME {
+                    with_mailbox.push(host.clone());
+                    continue;
+                }
                 let Some((key, order)) = parse_assigned(name.strip_suffix(LOCK_SUFFIX).unwrap_or(&name))
                 else {
                     self.discard(&dir.join(name))?;
@@ -135,7 +168,7 @@ impl Master {
                 self.disk.remove(&dir.join(name))?;
             }
         }
-        self.clean_up_spool()
+        self.clean_up_spool().map(|()| with_mailbox)
     }
 
     /// The spool has what is accepted and nothing else, before anything is assigned again: an agent reads a submission as soon as it
@@ -150,6 +183,10 @@ impl Master {
         }
         let waiting: Vec<JobId> =
             self.queue.jobs.keys().filter(|job| !spooled.contains(job)).copied().collect();
-        waiting.into_iter().try_for_each(|job| self.taken_before(job))
+        for job in waiting {
+            self.taken_before(job)?;
+            self.cleanup.unspooled.insert(job);
+        }
+        Ok(())
     }
 }

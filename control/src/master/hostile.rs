@@ -19,7 +19,7 @@ use vm::state::Machines;
 
 use super::{Dir, Master};
 use crate::config::{CLAIM_AGE_MAX_S, UNFINISHED_AGE_MAX_S};
-use crate::testing::{cluster, spec, submit};
+use crate::testing::{cluster, signed, spec, submit, submit_unsigned};
 
 fn master_of(layout: &Layout) -> Master {
     Master::for_test(layout, Disk::default()).unwrap()
@@ -32,14 +32,7 @@ fn settle(master: &mut Master) {
 
 /// Runs one whole pass of the sweeper at the time `now`.
 fn sweep(master: &mut Master, now: Instant) {
-    let wait = |master: &Master| {
-        while master.cleanup.is_sweeping() {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    };
-    wait(master);
-    master.clean_up(now).unwrap();
-    wait(master);
+    master.sweep(now).unwrap();
 }
 
 fn entries(dir: &Path) -> usize {
@@ -71,6 +64,58 @@ fn a_submission_without_a_proof_is_rejected() {
     settle(&mut master);
     assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [honest]);
     assert_eq!([layout.incoming(), layout.rejected()].map(|dir| entries(&dir)), [0, 1]);
+}
+
+#[test]
+fn a_claim_counts_only_with_its_owners_signature_for_its_number() {
+    let (_dir, layout) = cluster();
+    let fill = |content: &dyn Fn(u64) -> Vec<u8>| {
+        let claim = claims::Claim::new(&layout).unwrap();
+        claim.fill(&Disk::default(), &layout, &content(claim.id.0)).unwrap();
+        claim.id
+    };
+    let honest = submit(&layout);
+    fill(&|id| submission::encode(&spec(id), b"true\n").unwrap());
+    fill(&|_| fs::read(layout.claim(honest)).unwrap());
+    let borrowed = fill(&|id| signed(&layout, &spec(id)));
+    chown(layout.claim(borrowed), Some(1), None).unwrap();
+    let mut master = master_of(&layout);
+    settle(&mut master);
+    assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [honest]);
+    assert_eq!((entries(&layout.rejected()), master.queue.accepted.first_gap(1)), (3, 5));
+}
+
+#[test]
+fn an_incomplete_submission_is_a_claim() {
+    let (_dir, layout) = cluster();
+    let [finished, removed] = [(); 2].map(|()| claims::Claim::new(&layout).unwrap());
+    let (bytes, disk) = (signed(&layout, &spec(finished.id.0)), Disk::default());
+    [&finished, &removed].iter().for_each(|claim| claim.fill(&disk, &layout, &bytes[..99]).unwrap());
+    let (mut master, start) = (master_of(&layout), Instant::now());
+    settle(&mut master);
+    assert!(master.queue.accepted.is_empty() && entries(&layout.rejected()) == 0);
+    finished.fill(&disk, &layout, &bytes).unwrap();
+    fs::remove_file(layout.claim(removed.id)).unwrap();
+    settle(&mut master);
+    assert!(master.queue.jobs.contains_key(&finished.id));
+    for seconds in [0, CLAIM_AGE_MAX_S, CLAIM_AGE_MAX_S + 1] {
+        sweep(&mut master, start + Duration::from_secs(seconds));
+    }
+    assert_eq!(claims::first_id(&layout).unwrap(), 3, "the closed number has expired");
+}
+
+#[test]
+fn a_file_under_the_name_of_a_moved_claim_replaces_no_submission() {
+    let (_dir, layout) = cluster();
+    let (job, mut master) = (submit(&layout), master_of(&layout));
+    settle(&mut master);
+    (0..2).for_each(|_| sweep(&mut master, Instant::now()));
+    fs::File::create_new(layout.claim(job)).unwrap();
+    // As if the pass that has moved it had not told this master.
+    master.cleanup.unspooled.insert(job);
+    (0..3).for_each(|_| sweep(&mut master, Instant::now()));
+    assert!(submission::find(&layout, job, &master.queue.jobs[&job].new.digest).unwrap().is_some());
+    assert_eq!(entries(&layout.ids()), 0);
 }
 
 #[test]
@@ -155,7 +200,7 @@ fn removing_a_claim_does_not_give_its_number_to_the_next_submitter() {
 #[test]
 fn a_submission_that_has_replaced_a_bad_file_is_not_rejected_in_its_place() {
     let (_dir, layout) = cluster();
-    let (job, mut master) = (submit(&layout), master_of(&layout));
+    let (job, mut master) = (submit_unsigned(&layout), master_of(&layout));
     master.reject_submission(job, "the file before this one was bad").unwrap();
     settle(&mut master);
     assert!(master.queue.jobs.contains_key(&job));
@@ -165,7 +210,7 @@ fn a_submission_that_has_replaced_a_bad_file_is_not_rejected_in_its_place() {
 #[test]
 fn files_swapped_for_directories_during_intake_stop_no_master() {
     let (_dir, layout) = cluster();
-    let (job, mut master) = (submit(&layout), master_of(&layout));
+    let (job, mut master) = (submit_unsigned(&layout), master_of(&layout));
     master.take_in(&Changes::everything()).unwrap();
     swap_for_a_directory(&layout.submitted(job));
     master.commit().unwrap();
@@ -189,14 +234,15 @@ fn entries_that_cannot_be_moved_stop_no_master() {
     let (_dir, layout) = cluster();
     let (job, mut master) = (submit(&layout), master_of(&layout));
     hold(&layout, job, true);
+    submit_unsigned(&layout);
     fs::write(layout.incoming().join("junk"), "").unwrap();
-    let pinned = disk::paths(&layout.incoming()).unwrap();
+    let pinned = [layout.incoming(), layout.ids()].map(|dir| disk::paths(&dir).unwrap()).concat();
     pinned.iter().for_each(|path| rustix::mount::mount_bind(path, path).unwrap());
     submit(&layout);
     let rounds = [master.scan(), master.scan(), Master::for_test(&layout, Disk::default()).map(|_| false)];
     pinned.iter().for_each(|path| rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH).unwrap());
     assert!(rounds.iter().all(Result::is_ok), "{rounds:?}");
-    assert_eq!(master.queue.jobs.len(), 2);
+    assert_eq!(master.queue.jobs.len(), 3);
 }
 
 #[test]
@@ -238,7 +284,10 @@ fn a_claim_is_closed_after_half_an_hour_and_abandoned_after_an_hour() {
         (2 * half + 4, 0, true),
     ] {
         sweep(&mut master, start + Duration::from_secs(seconds));
-        let found = (entries(&layout.closed_ids()), master.queue.accepted.contains(id.0));
+        let found = (
+            usize::from(layout.closed_ids().join(id.to_string()).exists()),
+            master.queue.accepted.contains(id.0),
+        );
         assert_eq!(found, (closed, abandoned), "after {seconds} s");
     }
 }

@@ -3,7 +3,7 @@
 //! | silent for | effect |
 //! |---|---|
 //! | half of `host_timeout` | The host gets no new runs. |
-//! | `host_timeout` | It is down. Its rerunnable runs are fenced and queued again, and the others are unknown. |
+//! | `host_timeout` | It is down. The runs that it has not taken wait again. Its rerunnable runs are fenced and queued again, and the others are unknown. |
 //! | `lost_after` | The other runs are accounted as lost. |
 //!
 //! Silence is measured on this master's monotonic clock, from the start of its term. A host gets runs only after this
@@ -40,7 +40,7 @@ pub(super) struct Hosts {
     /// Hosts that are yet to be asked for a heartbeat.
     to_ping: Vec<String>,
     /// The cluster version as last read.
-    cluster_version: u16,
+    pub cluster_version: u16,
 }
 
 #[derive(Debug)]
@@ -99,8 +99,8 @@ impl Master {
         let mut names = disk::names(&self.layout.status())?;
         names.extend(
             self.queue
-                .runs()
-                .flat_map(|(_, run)| run.hosts())
+                .all_runs()
+                .flat_map(|(_, _, run)| run.hosts())
                 .map(str::to_owned)
                 .chain(self.queue.down.iter().cloned()),
         );
@@ -126,6 +126,12 @@ impl Master {
             }
         }
         Ok(())
+    }
+
+    /// Whether the cluster has the version that the scheduler's format 4 needs.
+    pub(super) fn has_new_formats(&mut self) -> Result<bool> {
+        self.exclude_old_agents()?;
+        Ok(self.hosts.cluster_version >= version::SCHEDULER)
     }
 
     /// Asks some hosts for a heartbeat. True when more are left.
@@ -204,6 +210,7 @@ impl Master {
                 down.insert(name, silent);
             }
         }
+        self.take_back_offers()?;
         self.give_up_runs(&down)
     }
 
@@ -220,7 +227,7 @@ impl Master {
     }
 
     pub(super) fn runs_on(&self, host: &str) -> usize {
-        self.queue.runs().filter(|(_, run)| run.is_on(host)).count()
+        self.queue.all_runs().filter(|(_, _, run)| run.is_on(host)).count()
     }
 
     fn declare_down(&mut self, host: &str) -> Result<()> {
@@ -262,7 +269,9 @@ mod tests {
     use files::disk::Disk;
     use plan::planner::testing::new_job;
     use plan::{JobId, NewJob, Verdict};
+    use queue::mailbox::Mailbox;
     use queue::recover;
+    use queue::reports::Batch;
 
     use super::*;
     use crate::testing::cluster;
@@ -286,6 +295,31 @@ mod tests {
         master.scan().unwrap();
     }
 
+    fn listed(master: &Master) -> Vec<String> {
+        Mailbox::read(&master.layout.assign("n")).unwrap().runs.keys().map(ToString::to_string).collect()
+    }
+
+    /// Reports that the host has taken the first runs of some jobs.
+    fn take(master: &Master, jobs: &[u64]) {
+        let taken = jobs.iter().map(|job| format!("{job}.1.1").parse().unwrap()).collect();
+        Batch { taken, ..Batch::default() }.send(&Disk::default(), &master.layout.reports(), "n").unwrap();
+    }
+
+    #[test]
+    fn a_dead_host_keeps_only_the_runs_that_it_has_taken() {
+        let (_dir, layout) = cluster();
+        std::fs::create_dir_all(layout.assign("n")).unwrap();
+        let mut master = Master::for_test(&layout, Disk::default()).unwrap();
+        (1..=2).for_each(|id| master.decide(Record::Submitted(new_job(id, None))).unwrap());
+        beat(&mut master, 1);
+        // No round reads this report.
+        take(&master, &[1]);
+        wait(&mut master, &mut Instant::now(), 31);
+        assert_eq!(listed(&master), ["1.1.1"]);
+        let returned = &master.queue.jobs[&JobId(2)];
+        assert!(returned.runs.is_empty() && returned.restarted().next().is_none());
+    }
+
     /// Lets so many seconds pass on the master's clock.
     fn wait(master: &mut Master, now: &mut Instant, seconds: u64) {
         for _ in 0..seconds {
@@ -304,18 +338,19 @@ mod tests {
             master.decide(Record::Submitted(NewJob { rerun: Some(rerun), ..new_job(id, None) })).unwrap();
         }
         beat(&mut master, 1);
+        take(&master, &[1, 2]);
         let mut now = Instant::now();
         wait(&mut master, &mut now, 20);
         assert_eq!((master.runs_on("n"), master.hosts.planned["n"].up), (2, false));
         wait(&mut master, &mut now, 11);
         let queue = recover::view(&layout).unwrap().queue;
         assert!(queue.down.contains("n") && !queue.jobs[&JobId(1)].waiting.is_empty());
-        assert_eq!(disk::names(&layout.assign("n")).unwrap(), ["2.1.1"]);
+        assert_eq!(listed(&master), ["2.1.1"]);
         wait(&mut master, &mut now, 570);
         assert!(master.queue.finished[0].bad_ends.values().map(|end| &end.verdict).eq([&Verdict::Lost]));
         beat(&mut master, 2);
         assert!(master.queue.down.is_empty());
-        assert_eq!(disk::names(&layout.assign("n")).unwrap(), ["1.1.2"]);
+        assert_eq!(listed(&master), ["1.1.2"]);
     }
 
     #[test]
@@ -336,7 +371,7 @@ mod tests {
         assert!(master.queue.down.is_empty() && master.hosts.known["n"].is_reported_old);
 
         beat(&mut master, 3);
-        assert_eq!(master.runs_on("n"), 2);
+        assert!(layout.assign("n").join("1.1.1").exists() && listed(&master) == ["2.1.1"]);
     }
 
     #[test]

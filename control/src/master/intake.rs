@@ -1,18 +1,21 @@
-//! Accepts or rejects the files in `incoming`. They are untrusted input.
+//! Accepts or rejects the submissions in `ids` and the files in `incoming`. They are untrusted input.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use files::clock::now_ms;
+use files::disk::Found;
 use files::drop_box::Request;
 use files::layout::exists;
 use files::sealed::MESSAGE_MAX;
 use files::watch::Changes;
 use files::{At, Error, Result, disk, shown};
-use plan::{Actor, Command, JobId, NewJob, Refusal};
+use plan::ids::plain_number;
+use plan::{Actor, Command, JobId, NewJob, Queue, Refusal};
 use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
 use queue::message::{COMMAND_PREFIX, JOB_PREFIX};
 use queue::paths::QueuePaths;
+use queue::submission::Keys;
 use queue::{claims, inbox, submission};
 
 use super::backlog::job_of;
@@ -41,9 +44,15 @@ fn job_named_by(command: &Command) -> Option<JobId> {
     }
 }
 
+/// Whether a submission with this number can still be accepted.
+fn is_open(queue: &Queue, id: JobId) -> bool {
+    !queue.accepted.contains(id.0) && id.0 < queue.accepted.first_gap(1).saturating_add(ID_WINDOW)
+}
+
 impl Master {
     /// Takes one round's submissions and commands.
     pub(super) fn take_in(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        self.take_claims(changes)?;
         self.incoming.begin_round(changes, Dir::Incoming)?;
         while let Some(name) = self.incoming.take() {
             let path = self.layout.incoming().join(&name);
@@ -68,6 +77,49 @@ impl Master {
         }
     }
 
+    /// Takes the claims that hold a submission.
+    fn take_claims(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        let queue = &self.queue;
+        let is_open = |name: &str| plain_number(name).is_some_and(|id| is_open(queue, JobId(id)));
+        self.claims.begin_round_among(changes, Dir::Claims, is_open)?;
+        let upcoming: Vec<JobId> = self.claims.upcoming().filter_map(plain_number).map(JobId).collect();
+        if !upcoming.is_empty() && self.has_new_formats()? {
+            self.closed.close_many(&self.disk, &self.layout, &upcoming)?;
+        }
+        let mut keys = Keys::default();
+        while let Some(name) = self.claims.take() {
+            let taken = plain_number(&name).map_or(Ok(()), |id| self.take_claim(JobId(id), &mut keys));
+            self.go_on_after(taken, "a submission stays until the next scan")?;
+        }
+        Ok(())
+    }
+
+    /// Closes a number whose claim has content, and takes that content if it is complete.
+    pub(super) fn take_claim(&mut self, id: JobId, keys: &mut Keys) -> Result<()> {
+        if !is_open(&self.queue, id) || !self.has_new_formats()? {
+            return Ok(());
+        }
+        self.closed.close(&self.disk, &self.layout, id)?;
+        let path = self.layout.claim(id);
+        let read = disk::optional(verdict(disk::read_bounded(&path, SUBMISSION_MAX)))?;
+        // Anything else is a claim, whose owner may still be writing.
+        let Some(file) = read.and_then(Result::ok).filter(submission::is_complete) else { return Ok(()) };
+        let judged =
+            keys.authenticate(&self.layout, &file, &path).and_then(|()| self.judge(id, &file, &path));
+        let record = match verdict(judged)? {
+            Ok(new) => {
+                self.cleanup.unspooled.insert(id);
+                self.queue.submit(new)
+            }
+            Err(reason) => {
+                self.reject(&path, &reason)?;
+                self.queue.abandon(id)
+            }
+        };
+        record.map_or(Ok(()), |record| self.decide(record))
+    }
+
+    /// Takes a submission in `incoming`, which is how `qsub` hands it in below cluster version 4.
     fn take_submission(&mut self, id: JobId) -> Result<()> {
         if self.queue.accepted.contains(id.0) {
             return self.taken_before(id);
@@ -78,7 +130,7 @@ impl Master {
             Some(Err(reason)) => return self.reject_submission(id, &reason),
             None => return Ok(()),
         };
-        match verdict(self.judge(id, &request))? {
+        match verdict(self.judge_incoming(id, &request))? {
             Ok(new) => self.queue.submit(new).map_or(Ok(()), |record| self.decide(record))?,
             Err(reason) => self.reject_submission(id, &reason)?,
         }
@@ -92,7 +144,7 @@ impl Master {
         let Some(job) = self.queue.jobs.get(&id) else {
             return self.reject(&path, "its number is used up").map(drop);
         };
-        if exists(&self.layout.spool().join(id.to_string()))? {
+        if self.cleanup.unspooled.contains(&id) || exists(&self.layout.spooled(id))? {
             return self.reject(&path, "the job of this number was accepted before").map(drop);
         }
         match disk::optional(verdict(disk::read_bounded(&path, SUBMISSION_MAX)))? {
@@ -107,21 +159,27 @@ impl Master {
         }
     }
 
-    /// Validates a submission, and closes its number.
-    fn judge(&mut self, id: JobId, request: &Request) -> Result<NewJob> {
-        let (path, file) = (self.layout.submitted(id), &request.file);
+    /// Validates a submission in `incoming`, and closes its number.
+    fn judge_incoming(&mut self, id: JobId, request: &Request) -> Result<NewJob> {
+        let path = self.layout.submitted(id);
         let refuse = |reason: String| Error::Format { path: shown(&path), reason };
-        let first = self.queue.accepted.first_gap(1);
-        if id.0 >= first.saturating_add(ID_WINDOW) {
+        if !is_open(&self.queue, id) {
             return Err(refuse("its number is out of bounds".into()));
         }
-        let (spec, _) = submission::decode(&file.bytes, &path)?;
-        if spec.id != id {
-            return Err(refuse(format!("its content has the job number {}", spec.id)));
-        }
+        let new = self.judge(id, &request.file, &path)?;
         claims::close(&self.disk, &self.layout, id)?;
         if !claims::is_claimed_by(&self.layout, id, request)? {
             return Err(refuse(format!("number {id} wasn't claimed by its owner")));
+        }
+        Ok(new)
+    }
+
+    /// Validates the content of a submission whose sender is known.
+    fn judge(&mut self, id: JobId, file: &Found, path: &Path) -> Result<NewJob> {
+        let refuse = |reason: String| Error::Format { path: shown(path), reason };
+        let (spec, _) = submission::decode(&file.bytes, path)?;
+        if spec.id != id {
+            return Err(refuse(format!("its content has the job number {}", spec.id)));
         }
         if spec.priority > 0 && !self.actor(file.uid).is_operator {
             return Err(refuse("only an operator may raise a priority".into()));
@@ -170,19 +228,26 @@ impl Master {
     fn take_submissions_named_by(&mut self, commands: &[Command], actor: &Actor) -> Result<()> {
         let mut taken = 0;
         for id in commands.iter().filter_map(job_named_by) {
-            if self.queue.accepted.contains(id.0) {
-                continue;
-            }
-            let path = self.layout.submitted(id);
-            let owner = match path.symlink_metadata().at("stat", &path) {
-                Err(error) if error.may_be_users_fault() => continue,
-                other => other?.uid(),
-            };
-            if actor.is_operator || (owner == actor.uid && taken < OUT_OF_TURN_MAX) {
+            for (path, is_claim) in [(self.layout.claim(id), true), (self.layout.submitted(id), false)] {
+                if self.queue.accepted.contains(id.0) {
+                    break;
+                }
+                let entry = match path.symlink_metadata().at("stat", &path) {
+                    Err(error) if error.may_be_users_fault() => continue,
+                    other => other?,
+                };
+                let is_allowed = actor.is_operator || (entry.uid() == actor.uid && taken < OUT_OF_TURN_MAX);
+                if !is_allowed || entry.size() == 0 {
+                    continue;
+                }
                 taken += 1;
-                self.incoming.forget(&format!("{JOB_PREFIX}{id}"));
-                let outcome = self.take_submission(id);
-                self.go_on_after(outcome, "an incoming file stays until the next scan")?;
+                let outcome = if is_claim {
+                    self.take_claim(id, &mut Keys::default())
+                } else {
+                    self.incoming.forget(&format!("{JOB_PREFIX}{id}"));
+                    self.take_submission(id)
+                };
+                self.go_on_after(outcome, "a submission stays until the next scan")?;
             }
         }
         Ok(())
@@ -195,7 +260,7 @@ impl Master {
         let Some(moved) = self.reject(&path, reason)? else { return Ok(()) };
         let read = disk::read_bounded(&moved, SUBMISSION_MAX);
         let request = read.and_then(|file| Request::authenticate(&self.layout, &path, file));
-        if verdict(request.and_then(|request| self.judge(id, &request)))?.is_err() {
+        if verdict(request.and_then(|request| self.judge_incoming(id, &request)))?.is_err() {
             return Ok(());
         }
         tracing::info!(job = %id, "the rejected file is a newer, valid submission, and is moved back");

@@ -5,7 +5,7 @@
 //! outside follows from the journal, so the next master repairs a crash between any two steps.
 //!
 //! 1. Nothing is carried out that isn't on stable storage in the journal. `every_job_ends_once_whatever_crashes_where`
-//! 2. A file in `incoming` is validated by its proof, its claim and its content. No such file stops the master.
+//! 2. A submission or a command is validated by its proof, its claim and its content. No such file stops the master.
 //!    `hostile_incoming_files_are_moved_aside`, and the tests in `hostile`
 //! 3. The master holds a guarded lock, so the mount rejects all its changes once another master can be active.
 //! 4. A submission, command or report that can't be read is not taken for a bad one: it stays, and is read again.
@@ -19,6 +19,7 @@ mod hosts;
 mod intake;
 mod mail;
 mod metrics;
+mod offers;
 mod owners;
 mod process;
 mod proofs;
@@ -49,13 +50,13 @@ use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
 use files::layout::Layout;
 use files::watch::{Changes, POLL};
-use files::{Error, Result, WarnOnce, sealed};
+use files::{Error, Result, WarnOnce, sealed, version};
 use ha::failover::FailoverFile;
 use ha::hook::{self, Event};
 use plan::config::DISPATCH_MAX;
 use plan::config::settings::{InForce, Settings};
 use plan::planner::{self, World};
-use plan::{Effect, Order, Queue, Record, RunKey};
+use plan::{Delivery, Effect, Order, Queue, Record, RunKey};
 use queue::journal::{self, Journal, Part};
 use queue::ledger::LedgerFile;
 use queue::message::{Active, MASTER};
@@ -67,9 +68,13 @@ use crate::config::{MasterConfig, SNAPSHOT_EVERY};
 /// How often that file is replaced.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(5);
 
+/// Submissions that follow each other within this time are a load.
+const BURST_GAP: Duration = Duration::from_millis(100);
+
 /// The directories that the master watches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Dir {
+    Claims,
     Incoming,
     Reports,
     Status,
@@ -110,6 +115,8 @@ pub(crate) struct Master {
     effects: Vec<Effect>,
     /// Files to remove once the round's decisions are durable, in this order.
     handled: Vec<PathBuf>,
+    claims: backlog::Backlog,
+    closed: queue::claims::Closed,
     incoming: backlog::Backlog,
     proofs: proofs::Proofs,
     /// About a user's entry that cannot be read, moved or removed.
@@ -118,7 +125,14 @@ pub(crate) struct Master {
     has_more_reports: bool,
     /// The effects being carried out may have been carried out by the previous master.
     recovering: bool,
-    /// The orders that are in the hosts' directories.
+    /// The mount makes each change of a name durable at once, because this process has a guarded lock.
+    is_guarded: bool,
+    streaks: offers::Streaks,
+    /// When the last two submissions were accepted.
+    last_submissions: [Option<Instant>; 2],
+    /// The runs that have a file of their own in a host's directory.
+    assigned: BTreeSet<(RunKey, String)>,
+    /// The orders that are files in the hosts' directories.
     ordered: BTreeSet<(RunKey, String, Order)>,
     /// Something has changed since the last planning pass.
     needs_plan: bool,
@@ -135,7 +149,13 @@ impl Master {
         let mut ledger = LedgerFile::open(&disk, &layout)?;
         ledger.redo(&layout, recovered.ledgers.iter().map(|(_, ledger)| ledger))?;
         let part = Part { term: recovered.term + 1, part: 1 };
-        let journal = Journal::create(&disk, &layout.journal(), part, recovered.seq + 1)?;
+        let journal = Journal::create(
+            &disk,
+            &layout.journal(),
+            part,
+            recovered.seq + 1,
+            version::of_cluster(layout.root())?,
+        )?;
         let now = Instant::now();
         let mut master = Master {
             owners: owners::Owners::new(&recovered.queue),
@@ -144,6 +164,8 @@ impl Master {
             nodes: elastic::Nodes::read(&layout)?,
             mail: mail::Outbox::default(),
             administrator: layout.administrator()?,
+            claims: backlog::Backlog::of_claims(layout.ids()),
+            closed: Default::default(),
             incoming: backlog::Backlog::new(layout.incoming()),
             proofs: proofs::Proofs::Optional,
             layout,
@@ -165,6 +187,10 @@ impl Master {
             stuck_entry: WarnOnce::default(),
             has_more_reports: false,
             recovering: true,
+            is_guarded: false,
+            streaks: offers::Streaks::default(),
+            last_submissions: [None; 2],
+            assigned: BTreeSet::new(),
             ordered: BTreeSet::new(),
             needs_plan: true,
             next_announcement: now,
@@ -172,9 +198,12 @@ impl Master {
             config,
         };
         master.read_settings()?;
-        master.clean_up_after_crash()?;
+        let with_mailbox = master.clean_up_after_crash()?;
         master.meet_hosts()?;
-        let outstanding = master.queue.outstanding();
+        let mut outstanding = master.queue.outstanding();
+        // A mailbox without runs is replaced only if it is damaged, so that a takeover does not write to every host.
+        let is_damaged = |host: &String| queue::mailbox::Mailbox::read(&master.layout.assign(host)).is_err();
+        outstanding.extend(with_mailbox.into_iter().filter(is_damaged).map(Effect::Refresh));
         master.carry_out(outstanding)?;
         master.recovering = false;
         master.announce_takeover()?;
@@ -193,6 +222,7 @@ impl Master {
             self.take_reports(if self.has_more_reports { &everything } else { changes })?;
         self.step_vms(changes)?;
         let mut more = self.has_more_reports || self.incoming.has_more() || self.vms.requests.has_more();
+        more |= self.claims.has_more();
         more |= self.dispatch()?;
         self.commit()?;
         more |= self.ping_hosts()?;
@@ -204,6 +234,12 @@ impl Master {
             self.snapshot()?;
         }
         Ok(more)
+    }
+
+    /// Whether more work is on its way, and no slot waits for the next round. That round can then serve a whole group.
+    pub fn is_loaded(&self) -> bool {
+        self.last_submissions[0].is_some_and(|at| at.elapsed() < BURST_GAP)
+            || self.queue.all_runs().any(|(_, _, run)| run.is_ahead())
     }
 
     /// The work that depends on time and not on changes.
@@ -222,6 +258,8 @@ impl Master {
         self.needs_plan = true;
         let more = self.dispatch()?;
         self.commit()?;
+        // The write lease shows the lines to other hosts at once, and the journal restores them after a crash.
+        self.ledger.sync()?;
         if self.ledger.notice_rotation()? {
             self.snapshot()?;
         }
@@ -280,10 +318,19 @@ impl Master {
         if !self.settings.access_lists.is_empty() {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
-        let starts = planner::plan(self.world());
+        let mut starts = planner::plan(self.world());
+        let is_offering = self.hosts.cluster_version >= version::SCHEDULER;
+        for record in &mut starts {
+            if let (Record::Dispatched { delivery, .. }, true) = (record, is_offering) {
+                *delivery = Delivery::Offered;
+            }
+        }
         let more = starts.len() >= DISPATCH_MAX;
         starts.into_iter().try_for_each(|record| self.decide(record))?;
         planner::interventions(self.world()).into_iter().try_for_each(|record| self.decide(record))?;
+        if is_offering && !more {
+            self.plan_ahead()?;
+        }
         self.needs_plan = more;
         Ok(more)
     }
@@ -291,7 +338,10 @@ impl Master {
     /// Takes a record into the queue; it is journaled with the round's others.
     fn decide(&mut self, record: Record) -> Result<()> {
         self.seq += 1;
-        self.needs_plan |= !matches!(record, Record::Started { .. });
+        self.needs_plan |= !matches!(record, Record::Started { .. } | Record::Taken { .. });
+        if matches!(record, Record::Submitted(_)) {
+            self.last_submissions = [self.last_submissions[1], Some(Instant::now())];
+        }
         self.mail.note(&record, &self.queue, &self.settings);
         let effects =
             self.queue.apply(&record).map_err(|c| Error::InvalidRecord { seq: self.seq, reason: c.0 })?;
@@ -300,22 +350,19 @@ impl Master {
         Ok(())
     }
 
-    /// Makes the round's decisions durable, then carries them out. Those that start jobs come before the clean-up.
+    /// Makes the round's decisions durable, then carries them out.
     fn commit(&mut self) -> Result<()> {
         let batch = std::mem::take(&mut self.batch);
+        self.journal.follow_version(self.hosts.cluster_version)?;
         self.journal.append(&batch)?;
         self.tail += batch.len() as u64;
-        let is_clean_up = |effect: &Effect| matches!(effect, Effect::Withdraw(..) | Effect::Drop(_));
-        let (clean_up, urgent) = std::mem::take(&mut self.effects).into_iter().partition(is_clean_up);
-        self.carry_out(urgent)?;
+        let effects = std::mem::take(&mut self.effects);
+        self.carry_out(effects)?;
         self.ledger.write(batch.iter().filter_map(|r| match r {
             Record::Ended { ledger, .. } => ledger.as_ref(),
             _ => None,
         }))?;
-        // Other hosts see the lines only after the sync, and a user who has waited for a job may run `qacct` next.
-        self.ledger.sync()?;
         self.mail.send(&self.settings.policy.mail, &self.config.hostname);
-        self.carry_out(clean_up)?;
         std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }
 

@@ -33,6 +33,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 pub(super) const LOCK_POLL: Duration = Duration::from_millis(100);
 /// How long a master that has stepped down leaves the lock to the others.
 const STEP_DOWN_PAUSE: Duration = Duration::from_secs(3);
+/// Under load, the rounds begin this far apart, so that each commits a group of decisions.
+const GROUP_EVERY: Duration = Duration::from_millis(40);
 /// A master whose round takes longer than this stops its heartbeat, so that a standby takes over.
 const ROUND_MAX: Duration = Duration::from_secs(30);
 
@@ -145,6 +147,7 @@ fn lead(
     stop: &Stop,
 ) -> Result<()> {
     let mut watch = Watch::new(stop.clone());
+    watch.add(&layout.ids(), Dir::Claims, Interest::Writes);
     watch.add(&layout.incoming(), Dir::Incoming, Interest::Arrivals);
     watch.add(&layout.reports(), Dir::Reports, Interest::Arrivals);
     watch.add(&layout.status(), Dir::Status, Interest::Arrivals);
@@ -153,6 +156,7 @@ fn lead(
     watch.add(&layout.vm_requests(), Dir::VmRequests, Interest::Arrivals);
     watch.add(&layout.vm_reports(), Dir::VmReports, Interest::Arrivals);
     let mut master = Master::open(config.clone(), layout.clone(), Disk::default(), follower)?;
+    master.is_guarded = held.is_guarded();
     let mut metrics = Metrics::start(&master)?;
     let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
     let (mut changes, mut asked) = (Changes::everything(), Instant::now());
@@ -161,6 +165,7 @@ fn lead(
             return Ok(());
         }
         held.note_progress();
+        let begun = Instant::now();
         let more = export::MASTER_ROUNDS.observe_closure_duration(|| master.step(&changes))?;
         metrics.sample(&master);
         if asked.elapsed() >= POLL {
@@ -169,6 +174,9 @@ fn lead(
                 tracing::info!(term = master.term(), "stepping down");
                 break;
             }
+        }
+        if !more && master.is_loaded() {
+            stop.wait(GROUP_EVERY.saturating_sub(begun.elapsed()));
         }
         changes = watch.wait(if more { Duration::ZERO } else { POLL }, &lost);
     }

@@ -119,6 +119,8 @@ fn describe(record: &Record) -> String {
         | Record::OwnerNamed { job, .. } => format!("job {job} was modified"),
         Record::EndedOn { key, host, .. } => format!("run {key} ended on {host}"),
         Record::SuspensionAsked { .. } | Record::Suspended { .. } => "a run was suspended or resumed".into(),
+        Record::Taken { host, .. } => format!("{host} took runs"),
+        Record::Promoted { .. } | Record::Recalled { .. } => "the offer of a run changed".into(),
         Record::Evicted { .. } => "a run was rescheduled".into(),
         Record::Switched { queue, .. } => format!("the queue {queue} changed its state"),
         Record::HostState { host, .. } => format!("the host {host} changed its state"),
@@ -173,15 +175,24 @@ impl Merge {
         Ok(())
     }
 
-    /// Queues the submissions in the spool that no record has accepted.
+    /// Queues the submissions in the spool and in the claims that no record has accepted.
     fn adopt_spooled(&mut self, layout: &Layout) -> Result<()> {
-        let queue = &mut self.state.queue;
-        let spooled: BTreeSet<u64> =
-            disk::names(&layout.spool())?.iter().filter_map(|name| plain_number(name)).collect();
-        for id in spooled {
-            let path = layout.spool().join(id.to_string());
-            let job = disk::read_bounded(&path, SUBMISSION_MAX)
-                .and_then(|found| Ok((submission::describe(&found, &path)?, drop_box::is_private(&found))));
+        let (queue, mut keys, mut files) =
+            (&mut self.state.queue, submission::Keys::default(), BTreeSet::new());
+        for (is_claim, dir) in [(false, layout.spool()), (true, layout.ids())] {
+            files.extend(disk::names(&dir)?.iter().filter_map(|name| Some((plain_number(name)?, is_claim))));
+        }
+        for (id, is_claim) in files {
+            let path = if is_claim { layout.claim(JobId(id)) } else { layout.spooled(JobId(id)) };
+            let job = disk::read_bounded(&path, SUBMISSION_MAX).and_then(|found| {
+                let job = submission::describe(&found, &path)?;
+                let is_proven = match keys.authenticate(layout, &found, &path) {
+                    Ok(()) => job.id.0 == id,
+                    Err(Error::Format { .. }) if !is_claim => drop_box::is_private(&found),
+                    Err(error) => return Err(error),
+                };
+                Ok((job, is_proven))
+            });
             let record = match job {
                 Ok((job, true)) => queue.submit(NewJob { id: JobId(id), hold: true, ..job }),
                 // The proof is gone, and the submitter may have swapped the file for another user's.
@@ -191,6 +202,7 @@ impl Merge {
                     None
                 }
                 Err(Error::Format { .. }) => None,
+                Err(error) if is_claim && !error.is_outage() => None,
                 Err(error) => return Err(error),
             };
             if record.is_some_and(|record| queue.apply(&record).is_ok()) {
@@ -210,7 +222,7 @@ impl Merge {
         let (disk, Snapshot { term, seq, queue }) = (Disk::default(), &self.state);
         LedgerFile::open(&disk, layout)?.redo(layout, self.ledgers.iter())?;
         let part = Part { term: term + 1, part: 1 };
-        Journal::create(&disk, &layout.journal(), part, seq + 1)?;
+        Journal::create(&disk, &layout.journal(), part, seq + 1, files::version::of_cluster(layout.root())?)?;
         snapshot::publish(&disk, layout, part.term, *seq, queue)?;
         journal::remove_before(&disk, &layout.journal(), part)?;
         disk.sync_dir(&layout.journal())
@@ -232,11 +244,17 @@ mod tests {
     }
 
     fn sent(job: u64) -> Record {
-        Record::Dispatched { key: key(job), host: "n".into(), allocation: Default::default(), at_ms: 0 }
+        Record::Dispatched {
+            key: key(job),
+            host: "n".into(),
+            allocation: Default::default(),
+            at_ms: 0,
+            delivery: Default::default(),
+        }
     }
 
     fn write(layout: &Layout, term: u64, first: u64, records: &[Record]) {
-        Journal::create(&Disk::default(), &layout.journal(), Part { term, part: 1 }, first)
+        Journal::create(&Disk::default(), &layout.journal(), Part { term, part: 1 }, first, 4)
             .unwrap()
             .append(records)
             .unwrap();

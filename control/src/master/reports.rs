@@ -1,11 +1,13 @@
 //! Applies the agents' reports.
 
+use std::collections::BTreeSet;
+
 use files::watch::Changes;
-use files::{Error, Result, sealed};
+use files::{Error, Result, disk};
 use plan::record::failed;
-use plan::{Effect, Exit, Record, RunKey, Switch, accounting};
-use queue::message::{REPORT, Report, ReportName};
+use plan::{Exit, Record, RunKey, Switch, accounting};
 use queue::paths::QueuePaths;
+use queue::reports::{self, End};
 
 use super::{Dir, Master};
 use crate::config::INTAKE_MAX;
@@ -13,46 +15,53 @@ use crate::config::INTAKE_MAX;
 impl Master {
     /// Takes the reports of all hosts; true when there are more than one round takes.
     pub(super) fn take_reports(&mut self, changes: &Changes<Dir>) -> Result<bool> {
-        let mut reports = Vec::new();
-        for name in changes.names_in(&Dir::Reports, &self.layout.reports())? {
-            match ReportName::parse(&name) {
-                Some(report) => reports.push(report),
-                None => self.drop_report(&name, "it is not a report"),
-            }
-        }
-        reports.sort_unstable();
-        let more = reports.len() > INTAKE_MAX;
-        reports.iter().take(INTAKE_MAX).try_for_each(|name| self.take_report(name))?;
-        Ok(more)
+        let mut names = changes.names_in(&Dir::Reports, &self.layout.reports())?;
+        reports::sort(&mut names);
+        names.iter().take(INTAKE_MAX).try_for_each(|name| self.take_report(name))?;
+        Ok(names.len() > INTAKE_MAX)
     }
 
-    fn take_report(&mut self, name: &ReportName) -> Result<()> {
-        let (key, path) = (name.key, self.layout.reports().join(name.to_string()));
-        let report = match sealed::read_json::<Report>(REPORT, &path) {
+    /// Takes every report that some hosts have sent before this call.
+    pub(super) fn take_all_reports_of(&mut self, hosts: &BTreeSet<String>) -> Result<()> {
+        let mut names = disk::names(&self.layout.reports())?;
+        names.retain(|name| reports::sender(name).is_some_and(|host| hosts.contains(&host)));
+        reports::sort(&mut names);
+        names.iter().try_for_each(|name| self.take_report(name))
+    }
+
+    fn take_report(&mut self, name: &str) -> Result<()> {
+        let Some(host) = reports::sender(name) else {
+            self.drop_report(name, "it is not a report");
+            return Ok(());
+        };
+        let batch = match reports::read(&self.layout.reports(), name) {
             Ok(None) => return Ok(()),
-            Ok(Some(report)) => report,
+            Ok(Some(batch)) => batch,
             Err(error @ (Error::Format { .. } | Error::Newer { .. })) => {
-                // The agent writes it again as long as the assignment is there.
-                self.drop_report(&name.to_string(), &error.to_string());
+                // The agent reports an end again as long as the run is not withdrawn.
+                self.drop_report(name, &error.to_string());
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        let Some((_, run)) = self.queue.live(key).filter(|(_, run)| run.is_on(&name.host)) else {
-            // A crash has kept its files, or its host was down.
-            self.effects.push(Effect::Withdraw(key, name.host.clone()));
-            self.handled.push(path);
-            return Ok(());
-        };
-        match report {
-            Report::Started { key: said, at_ms } if said == key => {
-                let started = self.queue.report_started(key, at_ms).filter(|_| run.host == name.host);
-                started.map_or(Ok(()), |record| self.decide(record))?;
-            }
-            Report::Ended { key: said, exit } if said == key => self.end_run(key, &name.host, exit)?,
-            _ => tracing::warn!(report = %name, "a report about another run is removed"),
+        // A run that has begun was taken. The takings come first: a torn journal then counts a slot twice, and not never.
+        let taken = batch.taken.iter().copied().chain(batch.started.iter().map(|(key, _)| *key));
+        let taken = self.queue.report_taken(&host, &taken.collect::<Vec<_>>());
+        taken.map_or(Ok(()), |record| self.decide(record))?;
+        for (key, at_ms) in batch.started {
+            let is_first_host =
+                self.queue.live(key).is_some_and(|(_, run)| run.host == host && run.is_on(&host));
+            let started = self.queue.report_started(key, at_ms).filter(|_| is_first_host);
+            started.map_or(Ok(()), |record| self.decide(record))?;
         }
-        self.handled.push(path);
+        for End { key, exit, is_vacant } in batch.ended {
+            let Some((job, _)) = self.queue.live(key).filter(|(_, run)| run.is_on(&host)) else { continue };
+            self.streaks.note(&job.new, &exit);
+            let successor = is_vacant.then(|| self.queue.succession(key)).flatten();
+            self.end_run(key, &host, exit)?;
+            successor.map_or(Ok(()), |record| self.decide(record))?;
+        }
+        self.handled.push(self.layout.reports().join(name));
         Ok(())
     }
 

@@ -1,21 +1,25 @@
 //! The real master and the real agent, one step at a time, with a crash between any two acts on the disk.
 //!
 //! Supervisors are played here (a run is a counter), users and time by a seeded generator; everything else is the code that
-//! serves. First anything may crash; then all is healed, and everything accepted must come to an end. A failure prints its seed;
+//! serves. The master also takes steps between two acts of the agent, and declares the host down while it works. A power
+//! failure damages the unsynced files of the spool. Every second cluster begins at version 3, and is finalized on the way.
+//!
+//! First anything may crash; then all is healed, and everything accepted must come to an end. A failure prints its seed;
 //! `BRICKYARD_SEED=n` plays that one alone, `BRICKYARD_SEEDS=n` so many instead of ten.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use fastrand::Rng;
 use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
-use files::{Error, Result, drop_box};
-use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
+use files::{Error, Result, drop_box, version};
+use plan::{Command, Exit, JobId, Record, RunKey, TaskId, TaskRange};
+use queue::mailbox::Mailbox;
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, recover, submission};
 
@@ -32,20 +36,30 @@ struct Crasher {
     left: AtomicI64,
     salt: AtomicU64,
     layout: Layout,
+    /// What happens elsewhere just before the next report.
+    interlude: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Crasher {
     fn new(layout: &Layout) -> Arc<Crasher> {
         let layout = layout.clone();
-        Arc::new(Crasher { left: AtomicI64::new(-1), salt: AtomicU64::new(0), layout })
+        Arc::new(Crasher {
+            left: AtomicI64::new(-1),
+            salt: AtomicU64::new(0),
+            layout,
+            interlude: Mutex::default(),
+        })
     }
 
     /// An agent may read at any moment, so every assigned run must have its submission.
     fn judge_assignments(&self) {
         let Ok(names) = files::disk::names(&self.layout.assign(HOST)) else { return };
         for key in names.iter().filter_map(|n| n.parse::<RunKey>().ok()) {
-            let spooled = self.layout.spool().join(key.job.to_string());
-            assert!(spooled.exists(), "{key} is assigned and job {} isn't in the spool", key.job);
+            assert!(
+                self.layout.spooled(key.job).exists(),
+                "{key} is assigned and job {} isn't in the spool",
+                key.job
+            );
         }
     }
 
@@ -56,7 +70,10 @@ impl Crasher {
 }
 
 impl Faults for Crasher {
-    fn crash(&self, _act: &'static str, len: usize) -> Option<usize> {
+    fn crash(&self, act: &'static str, len: usize) -> Option<usize> {
+        if let Some(interlude) = self.interlude.lock().unwrap().take_if(|_| act == "symlink") {
+            interlude();
+        }
         self.judge_assignments();
         if self.left.load(Ordering::SeqCst) < 0 {
             return None;
@@ -83,6 +100,8 @@ struct Shepherds {
     started: BTreeMap<RunKey, u32>,
     /// Tasks that came to an end with status 0 or 1, or lost without a right to be run again.
     done: BTreeSet<(JobId, TaskId)>,
+    /// The runs that a power failure has hit between their taking and their start. They may be accounted as lost.
+    hit: BTreeSet<RunKey>,
     healed: bool,
 }
 
@@ -114,12 +133,13 @@ impl Shepherds {
                 if spool::read_exit(&dir).unwrap().is_some() || spool::read_started(&dir).unwrap().is_some() {
                     self.live.remove(&key);
                 } else if killed {
-                    spool::write_exit(&disk, &dir, &Exit { ended_ms: now_ms(), ..Exit::default() }).unwrap();
+                    spool::write_exit(&disk, &dir, &Exit { ended_ms: now_ms(), ..Exit::default() }, false)
+                        .unwrap();
                     self.live.remove(&key);
                 } else if !self.healed && rng.u64(..12) == 0 {
                     self.live.remove(&key);
                 } else {
-                    spool::write_started(&disk, &dir, now_ms()).unwrap();
+                    spool::write_started(&disk, &dir, now_ms(), false).unwrap();
                     let times = self.started.entry(key).or_default();
                     *times += 1;
                     assert_eq!(*times, 1, "{key} was started twice");
@@ -138,7 +158,7 @@ impl Shepherds {
             JobState::Running => {
                 self.live.remove(&key);
                 if !self.healed && rng.u64(..15) == 0 {
-                    // The machine's power failed: no word is left.
+                    // The shepherd was killed: no word is left.
                     if !rerun.contains(&key.job) {
                         self.done.insert(task);
                     }
@@ -153,7 +173,7 @@ impl Shepherds {
                     exit_status: status,
                     ..Exit::default()
                 };
-                spool::write_exit(&disk, &dir, &exit).unwrap();
+                spool::write_exit(&disk, &dir, &exit, false).unwrap();
                 if status != 99 && status != 100 {
                     self.done.insert(task);
                 }
@@ -175,6 +195,16 @@ struct World {
     rerun: BTreeSet<JobId>,
     deleted: BTreeSet<JobId>,
     crashes: u32,
+    /// How many steps of the master have left runs offered ahead.
+    ahead: u32,
+}
+
+/// The master declares the host down, and takes back what it can. A live agent does not notice that.
+fn declare_down(master: &mut Master) -> Result<()> {
+    master.decide(Record::HostState { host: HOST.into(), down: true })?;
+    master.take_back_offers()?;
+    master.decide(Record::HostState { host: HOST.into(), down: false })?;
+    master.commit()
 }
 
 /// A crash is expected; anything else is a finding.
@@ -192,6 +222,9 @@ impl World {
         let shm = Path::new("/dev/shm");
         let dir = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() }.unwrap();
         let root = dir.path().join("root");
+        std::fs::create_dir(&root).unwrap();
+        // An older kernel has no extended attributes there, and the cluster then begins at the newest version.
+        let _unsupported_is_fine = seed.is_multiple_of(2).then(|| version::simulate(&root, 3));
         crate::init(&root).unwrap();
         let layout = Layout::new(&root);
         World {
@@ -207,6 +240,7 @@ impl World {
             rerun: BTreeSet::new(),
             deleted: BTreeSet::new(),
             crashes: 0,
+            ahead: 0,
         }
     }
 
@@ -223,17 +257,20 @@ impl World {
             self.master = crashed(Master::for_test(&self.layout, Disk::faulty(crasher)));
         }
         let (snapshot, cleanup) = (self.rng.u64(..12) == 0, self.rng.u64(..6) == 0);
+        let is_silent = !self.shepherds.healed && self.rng.u64(..10) == 0;
         let Some(master) = &mut self.master else {
             self.crashes += 1;
             return;
         };
-        let mut result = master.scan().map(|_| ());
+        let mut result = if is_silent { declare_down(master) } else { master.scan().map(drop) };
+        self.ahead += u32::from(master.queue.all_runs().any(|(_, _, run)| run.is_ahead()));
         if result.is_ok() && cleanup {
-            result = master.clean_up(std::time::Instant::now());
+            result = master.sweep(std::time::Instant::now());
         }
         if result.is_ok() && snapshot {
             result = master.snapshot();
         }
+        master.cleanup.wait();
         if crashed(result).is_none() {
             self.master = None;
             self.crashes += 1;
@@ -250,6 +287,7 @@ impl World {
             config.hostname = HOST.into();
             config.slots = Some(SLOTS);
             config.report_start_after_ms = 0;
+            config.ahead_wait_ms = if self.shepherds.healed || self.rng.u64(..4) == 0 { 0 } else { u64::MAX };
             let open = || {
                 let spool = Spool::open(&disk, &path)?;
                 spool.bind(&disk, &self.layout)?;
@@ -264,29 +302,89 @@ impl World {
             self.crashes += 1;
             return;
         };
-        if crashed(agent.step(&mut self.shepherds, &files::watch::Changes::everything())).is_none() {
+        let master = Arc::new(Mutex::new(self.master.take()));
+        if !self.shepherds.healed && self.rng.u64(..6) == 0 {
+            let master = master.clone();
+            let interlude = move || {
+                master.lock().unwrap().take_if(|master| crashed(declare_down(master)).is_none());
+            };
+            *self.agent_crash.interlude.lock().unwrap() = Some(Box::new(interlude));
+        }
+        // A new master gives no runs to a host before its next heartbeat.
+        let beat = if self.rng.u64(..3) == 0 { agent.beat(true) } else { Ok(()) };
+        if crashed(beat.and_then(|()| agent.step(&mut self.shepherds, &files::watch::Changes::everything())))
+            .is_none()
+        {
             self.agent = None;
             self.crashes += 1;
         }
+        self.agent_crash.interlude.lock().unwrap().take();
+        self.master = master.lock().unwrap().take();
+    }
+
+    /// Ends all processes of the host, and loses or empties some of the files that were not synced.
+    fn power_failure(&mut self) {
+        self.agent = None;
+        let spool = self.dir.path().join("spool");
+        let mailbox = Mailbox::read(&self.layout.assign(HOST)).unwrap();
+        let running = std::mem::take(&mut self.shepherds.live)
+            .into_iter()
+            .filter(|(_, (state, _))| *state == JobState::Running);
+        let mut hit: Vec<RunKey> = running.map(|(key, _)| key).collect();
+        for dir in spool::run_dirs(&spool).unwrap() {
+            let key: RunKey = dir.file_name().unwrap().to_str().unwrap().parse().unwrap();
+            if !spool::read_work(&dir).is_ok_and(|(work, _)| work.is_offered) {
+                continue;
+            }
+            hit.extend(mailbox.runs.contains_key(&key).then_some(key));
+            for path in
+                ["work", "started", "exit"].map(|name| dir.join(name)).iter().filter(|path| path.exists())
+            {
+                match self.rng.u64(..3) {
+                    0 => std::fs::remove_file(path).unwrap(),
+                    1 => std::fs::write(path, "").unwrap(),
+                    _ => {}
+                }
+            }
+            if self.rng.bool() {
+                std::fs::remove_dir_all(dir).unwrap();
+            }
+        }
+        self.shepherds.hit.extend(hit);
+        Disk::default().remove(&spool.join("boot")).unwrap();
+        // A rerunnable task whose exit is lost runs again.
+        self.shepherds.done.retain(|(job, task)| {
+            !(self.rerun.contains(job) && mailbox.runs.keys().any(|key| (key.job, key.task) == (*job, *task)))
+        });
     }
 
     /// As `qsub` does; it may die anywhere, then nothing was promised.
     fn submit(&mut self) {
-        let id = claims::claim(&self.layout).unwrap();
+        let is_signed = version::allows(self.layout.root(), version::SCHEDULER).unwrap();
+        let claim = is_signed.then(|| claims::Claim::new(&self.layout).unwrap());
+        let id = claim.as_ref().map_or_else(|| claims::claim(&self.layout).unwrap(), |claim| claim.id);
         assert!(!self.accepted.contains_key(&id), "number {id} given out twice");
         let mut spec = crate::testing::spec(id.0);
-        spec.array = if self.rng.u64(..3) == 0 { TaskRange::new(1, 1 + self.rng.u64(..5), 2) } else { None };
+        spec.array = if self.rng.u64(..3) == 0 { TaskRange::new(1, 1 + self.rng.u64(..15), 2) } else { None };
         spec.rerun = Some(self.rng.bool());
         spec.hold = self.rng.u64(..8) == 0;
         let crasher = Crasher::new(&self.layout);
         let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..5));
         crasher.arm(acts, self.rng.u64(..) >> 8);
-        let bytes = submission::encode(&spec, b"true\n").unwrap();
         let (disk, path) = (Disk::faulty(crasher), self.layout.submitted(id));
-        let done = drop_box::publish(&disk, &path, &bytes, std::fs::File::sync_all)
-            .and_then(|_| disk.sync_dir(&self.layout.incoming()));
-        // Renamed and then dead before the answer: it may run, and it must run once if it does.
-        if done.is_ok() || path.exists() {
+        // Complete and then dead before the answer: it may run, and it must run once if it does.
+        let is_complete = match claim {
+            Some(claim) => {
+                let bytes = crate::testing::signed(&self.layout, &spec);
+                claim.fill(&disk, &self.layout, &bytes).is_ok()
+                    || std::fs::read(self.layout.claim(id)).unwrap() == bytes
+            }
+            None => {
+                let bytes = submission::encode(&spec, b"true\n").unwrap();
+                drop_box::publish(&disk, &path, &bytes, std::fs::File::sync_all).is_ok() || path.exists()
+            }
+        };
+        if is_complete {
             self.accepted.insert(id, spec.array.unwrap_or(TaskRange::SINGLE));
             if spec.rerun == Some(true) {
                 self.rerun.insert(id);
@@ -318,8 +416,11 @@ impl World {
     }
 
     fn turmoil(&mut self, steps: u32) {
-        for _ in 0..steps {
-            match self.rng.u64(..20) {
+        for step in 0..steps {
+            if step == steps / 3 {
+                let _unsupported_is_fine = version::simulate(self.layout.root(), version::PROGRAM);
+            }
+            match self.rng.u64(..26) {
                 0 | 1 => self.submit(),
                 2 => self.command(),
                 3..=8 => self.master_step(),
@@ -329,6 +430,8 @@ impl World {
                         self.master = None;
                     } else if self.rng.u64(..3) == 0 {
                         self.agent = None;
+                    } else if self.rng.u64(..3) == 0 {
+                        self.power_failure();
                     }
                 }
                 _ => self.shepherds.progress(&mut self.rng, &self.rerun),
@@ -365,7 +468,8 @@ impl World {
                     .all(|e| e.unwrap().file_name().to_string_lossy().starts_with(".tmp."))
                 && std::fs::read_dir(self.dir.path().join("spool/runs")).unwrap().next().is_none();
             if quiet && round > 3 {
-                return;
+                let master = self.master.as_mut().unwrap();
+                return (0..2).for_each(|_| master.sweep(std::time::Instant::now()).unwrap());
             }
             for command in &stuck {
                 self.say(command);
@@ -391,7 +495,8 @@ impl World {
             assert!(queue.accepted.contains(id.0), "job {id} was accepted and is unknown");
             for index in 0..range.count() {
                 let task = range.task(index);
-                let over = self.shepherds.done.contains(&(*id, task));
+                let is_hit = self.shepherds.hit.iter().any(|key| (key.job, key.task) == (*id, task));
+                let over = self.shepherds.done.contains(&(*id, task)) || is_hit;
                 assert!(
                     over || self.deleted.contains(id),
                     "task {id}.{task} was accepted and never ran to an end"
@@ -411,23 +516,31 @@ impl World {
         for key in self.shepherds.started.keys() {
             *runs.entry((key.job.0, key.task.0)).or_default() += 1;
         }
+        for key in self.shepherds.hit.iter().filter(|key| !self.shepherds.started.contains_key(key)) {
+            let task = (key.job.0, key.task.0);
+            if lines.get(&task) > runs.get(&task) {
+                *runs.entry(task).or_default() += 1;
+            }
+        }
         assert_eq!(lines, runs, "accounting lines and runs disagree");
+        assert_eq!(Mailbox::read(&self.layout.assign(HOST)).unwrap(), Mailbox::default());
         let found = recover::view(&self.layout).unwrap().queue;
         let (a, b) = (&found, &self.master.as_ref().unwrap().queue);
         assert_eq!((&a.jobs, &a.accepted, &a.finished), (&b.jobs, &b.accepted, &b.finished));
         for dir in [self.layout.spool(), self.layout.assign(HOST), self.layout.reports()] {
-            let left: Vec<_> = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name()).collect();
+            let names = std::fs::read_dir(&dir).unwrap().map(|e| e.unwrap().file_name());
+            let left: Vec<_> = names.filter(|name| name != queue::mailbox::NAME).collect();
             assert!(left.is_empty(), "left in {}: {left:?}", dir.display());
         }
     }
 }
 
-fn play(seed: u64) -> (usize, usize, u32) {
+fn play(seed: u64) -> (usize, usize, u32, u32) {
     let mut world = World::new(seed);
-    world.turmoil(350);
+    world.turmoil(450);
     world.heal();
     world.judge();
-    (world.accepted.len(), world.shepherds.started.len(), world.crashes)
+    (world.accepted.len(), world.shepherds.started.len(), world.crashes, world.ahead)
 }
 
 #[test]
@@ -438,17 +551,18 @@ fn every_job_ends_once_whatever_crashes_where() {
     }
     let begin: u64 = 20_261_122;
     let seeds: u64 = std::env::var("BRICKYARD_SEEDS").ok().and_then(|s| s.parse().ok()).unwrap_or(10);
-    let (mut jobs, mut runs, mut crashes) = (0, 0, 0);
+    let (mut jobs, mut runs, mut crashes, mut ahead) = (0, 0, 0, 0);
     for seed in begin..begin + seeds {
         let result = std::panic::catch_unwind(|| play(seed));
-        let Ok((j, r, c)) = result else { panic!("failed with BRICKYARD_SEED={seed}") };
+        let Ok((j, r, c, a)) = result else { panic!("failed with BRICKYARD_SEED={seed}") };
         jobs += j;
         runs += r;
         crashes += c;
+        ahead += a;
     }
-    println!("{jobs} jobs, {runs} runs, {crashes} crashes");
+    println!("{jobs} jobs, {runs} runs, {crashes} crashes, {ahead} steps with runs offered ahead");
     assert!(
-        jobs.min(runs) as u64 > 10 * seeds && u64::from(crashes) > 10 * seeds,
-        "too tame: {jobs} jobs, {runs} runs, {crashes} crashes"
+        jobs.min(runs) as u64 > 10 * seeds && u64::from(crashes.min(ahead)) > 10 * seeds,
+        "too tame: {jobs} jobs, {runs} runs, {crashes} crashes, {ahead} ahead"
     );
 }

@@ -1,5 +1,5 @@
 //! Finds and removes what users leave behind: claims of job numbers, unfinished files, rejected ones, streams, and the
-//! directories of deleted VMs.
+//! directories of deleted VMs. It also moves the submissions of jobs that last into the spool, which keeps `ids` small.
 //!
 //! Ages are measured from when this master first saw a name. A file's timestamps would turn a jump of the clock into
 //! the loss of a submission that is just being written.
@@ -22,6 +22,8 @@ use plan::{JobId, Ranges};
 use queue::claims;
 use queue::limits::ID_WINDOW;
 use queue::paths::QueuePaths;
+use rustix::fs::{CWD, RenameFlags};
+use rustix::io::Errno;
 use vm::paths::VmPaths;
 
 use crate::config::{CLAIM_AGE_MAX_S, INTAKE_MAX, REJECTED_MAX, UNFINISHED_AGE_MAX_S};
@@ -40,10 +42,25 @@ pub(super) struct Pass {
     pub now: Instant,
     /// The job numbers that the journal has. `first-id` is its first gap.
     pub used: Ranges,
+    /// The numbers in `closed/ranges`.
+    pub closed: Ranges,
+    /// The jobs whose claim holds their submission.
+    pub unspooled: BTreeSet<JobId>,
+    /// The jobs whose submission is no longer needed.
+    pub dropped: Vec<JobId>,
     /// The jobs in the queue, if the streams are due.
     pub jobs: Option<BTreeSet<JobId>>,
     /// The files of VMs' runs that are over, if the directories of VMs are due.
     pub vm_leftovers: Option<Vec<PathBuf>>,
+}
+
+/// What a pass has found and done.
+#[derive(Debug, Default)]
+pub(super) struct Outcome {
+    /// The numbers that have been closed for long, and are not used.
+    pub expired: Vec<JobId>,
+    /// The jobs whose submission is in the spool now.
+    pub spooled: Vec<JobId>,
 }
 
 #[derive(Debug)]
@@ -52,6 +69,10 @@ pub(super) struct Sweeper {
     layout: Layout,
     /// When each name in each directory was first seen.
     seen: BTreeMap<PathBuf, BTreeMap<OsString, Instant>>,
+    /// When each unused number in `closed/ranges` was first seen.
+    gaps: BTreeMap<JobId, Instant>,
+    /// The files in the spool that are yet to be removed.
+    dropped: BTreeSet<PathBuf>,
     /// The unfinished directories whose lock was free at the last look.
     unlocked: BTreeSet<PathBuf>,
     /// What this pass removes.
@@ -76,15 +97,20 @@ pub(super) fn set_aside(disk: &Disk, layout: &Layout, path: &Path) -> Result<()>
 
 impl Sweeper {
     pub fn new(layout: Layout) -> Sweeper {
-        let (seen, unlocked, litter, cursor, failed, warn_once) = Default::default();
-        Sweeper { layout, seen, unlocked, litter, cursor, failed, warn_once }
+        let (seen, gaps, dropped, unlocked, litter, cursor, failed, warn_once) = Default::default();
+        Sweeper { layout, seen, gaps, dropped, unlocked, litter, cursor, failed, warn_once }
     }
 
-    /// One pass. Returns the job numbers that have expired.
-    pub fn run(&mut self, Pass { now, used, jobs, vm_leftovers }: Pass) -> Vec<JobId> {
-        let mut expired = Vec::new();
+    /// One pass.
+    pub fn run(
+        &mut self,
+        Pass { now, used, closed, unspooled, dropped, jobs, vm_leftovers }: Pass,
+    ) -> Outcome {
+        let mut outcome = Outcome { expired: self.find_gaps(closed, &used, now), spooled: Vec::new() };
+        self.dropped.extend(dropped.into_iter().map(|job| self.layout.spooled(job)));
+        self.litter.extend(self.dropped.iter().cloned());
         let searches = [
-            self.find_claims(&used, now).map(|found| expired = found),
+            self.find_claims(&used, &unspooled, now, &mut outcome),
             self.find_unfinished_requests(&self.layout.incoming(), now),
             self.find_rejected(),
             jobs.map_or(Ok(()), |jobs| self.find_streams(&jobs, now)),
@@ -94,7 +120,7 @@ impl Sweeper {
             self.warn_once.warn("the clean-up is incomplete", &error);
         }
         self.remove_litter(now);
-        expired
+        outcome
     }
 
     /// The names in a directory, with their ages.
@@ -110,28 +136,76 @@ impl Sweeper {
         Ok(seen.iter().map(|(name, since)| (name.clone(), now.duration_since(*since))).collect())
     }
 
-    /// The unused numbers in a directory, each with its age in seconds. Names outside the window are litter.
-    fn unused_numbers(&mut self, dir: &Path, used: &Ranges, now: Instant) -> Result<BTreeMap<JobId, u64>> {
+    /// The unused numbers among a directory's entries, each with its age in seconds. Names outside the window are litter.
+    fn unused_numbers(
+        &mut self,
+        dir: &Path,
+        entries: Vec<(OsString, Duration)>,
+        used: &Ranges,
+    ) -> BTreeMap<JobId, u64> {
         let first = used.first_gap(1);
         let (window, mut unused) = (first..first.saturating_add(ID_WINDOW), BTreeMap::new());
-        for (name, age) in self.list(dir, now)? {
+        for (name, age) in entries {
             match name.to_str().and_then(plain_number).filter(|id| window.contains(id)) {
                 Some(id) => unused.extend((!used.contains(id)).then_some((JobId(id), age.as_secs()))),
                 None => _ = self.litter.insert(dir.join(name)),
             }
         }
-        Ok(unused)
+        unused
     }
 
-    /// Closes the numbers of old claims, and returns the numbers that have been closed for long.
-    fn find_claims(&mut self, used: &Ranges, now: Instant) -> Result<Vec<JobId>> {
-        let claimed = self.unused_numbers(&self.layout.ids(), used, now)?;
-        let closed = self.unused_numbers(&self.layout.closed_ids(), used, now)?;
+    /// The unused numbers that have been in `closed/ranges` for long.
+    fn find_gaps(&mut self, mut closed: Ranges, used: &Ranges, now: Instant) -> Vec<JobId> {
+        used.intervals().for_each(|(first, last)| closed.remove_range(first, last));
+        let since = |id: JobId| (id, self.gaps.get(&id).copied().unwrap_or(now));
+        self.gaps = closed.iter().take(INTAKE_MAX).map(JobId).map(since).collect();
+        let is_old = |since: &Instant| now.duration_since(*since).as_secs() > CLAIM_AGE_MAX_S / 2;
+        self.gaps.iter().filter(|(_, since)| is_old(since)).map(|(id, _)| *id).collect()
+    }
+
+    /// Moves submissions into the spool, closes the numbers of old claims, and finds those that have been closed for long.
+    fn find_claims(
+        &mut self,
+        used: &Ranges,
+        unspooled: &BTreeSet<JobId>,
+        now: Instant,
+        outcome: &mut Outcome,
+    ) -> Result<()> {
+        let (ids, closed_ids, begun) = (self.layout.ids(), self.layout.closed_ids(), Instant::now());
+        let mut others = Vec::new();
+        for (name, age) in self.list(&ids, now)? {
+            match name.to_str().and_then(plain_number).map(JobId).filter(|job| unspooled.contains(job)) {
+                // A job that ends before the next pass needs no move.
+                Some(job) if job.0 >= used.first_gap(1) || age.is_zero() || begun.elapsed() >= REMOVE_FOR => {
+                }
+                Some(job) => outcome.spooled.extend(self.spool(job)?.then_some(job)),
+                None => others.push((name, age)),
+            }
+        }
+        let claimed = self.unused_numbers(&ids, others, used);
+        let mut entries = self.list(&closed_ids, now)?;
+        entries.retain(|(name, _)| {
+            name != claims::RANGES && !name.as_bytes().starts_with(UNFINISHED.as_bytes())
+        });
+        let closed = self.unused_numbers(&closed_ids, entries, used);
         let if_old = |(id, age_s): (&JobId, &u64)| (*age_s > CLAIM_AGE_MAX_S / 2).then_some(*id);
         for id in claimed.iter().filter_map(if_old).filter(|id| !closed.contains_key(id)).take(INTAKE_MAX) {
             claims::close(&Disk::default(), &self.layout, id)?;
         }
-        Ok(closed.iter().filter_map(if_old).take(INTAKE_MAX).collect())
+        outcome.expired.extend(closed.iter().filter_map(if_old).take(INTAKE_MAX));
+        Ok(())
+    }
+
+    /// Moves a claim into the spool. It replaces nothing, because any user can take the name of a claim that has moved.
+    fn spool(&self, job: JobId) -> Result<bool> {
+        let (claim, spooled) = (self.layout.claim(job), self.layout.spooled(job));
+        match rustix::fs::renameat_with(CWD, &claim, CWD, &spooled, RenameFlags::NOREPLACE) {
+            Ok(()) | Err(Errno::EXIST) => Ok(true),
+            Err(errno) => match Err(errno).at("rename", &claim) {
+                Err(error) if error.may_be_users_fault() => Ok(false),
+                failed => failed,
+            },
+        }
     }
 
     fn find_unfinished_requests(&mut self, dir: &Path, now: Instant) -> Result<()> {
@@ -193,9 +267,13 @@ impl Sweeper {
         let done_before = paths.partition_point(|path| *path <= self.cursor);
         paths.rotate_left(done_before);
         for path in paths {
-            if let Err(error) = tree::remove_litter(&path, Instant::now() + TREE_FOR) {
-                tracing::debug!(%error, "left for a later clean-up");
-                self.failed.insert(path.clone(), now);
+            match tree::remove_litter(&path, Instant::now() + TREE_FOR) {
+                Ok(true) => _ = self.dropped.remove(&path),
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "left for a later clean-up");
+                    self.failed.insert(path.clone(), now);
+                }
             }
             self.cursor = path;
             if begun.elapsed() >= REMOVE_FOR {

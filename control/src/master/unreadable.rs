@@ -12,7 +12,7 @@ use queue::paths::QueuePaths;
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use super::Master;
-use crate::testing::{cluster, submit};
+use crate::testing::{cluster, submit, submit_unsigned};
 
 fn one_round(layout: &Layout) -> Result<bool> {
     Master::for_test(layout, Disk::default())?.scan()
@@ -42,17 +42,17 @@ fn assert_stays_while_unreadable(layout: &Layout, path: &Path) {
 fn a_new_submission_that_cannot_be_read_stays_and_holds_up_no_other() {
     let (_dir, layout) = cluster();
     let jobs = [submit(&layout), submit(&layout)];
-    let spooled = || jobs.map(|id| layout.spool().join(id.to_string()).exists());
-    round_while_unreadable(&layout, &layout.submitted(jobs[0])).unwrap();
-    assert_eq!(spooled(), [false, true]);
+    let accepted = || jobs.map(|id| queue::recover::view(&layout).unwrap().queue.jobs.contains_key(&id));
+    round_while_unreadable(&layout, &layout.claim(jobs[0])).unwrap();
+    assert_eq!(accepted(), [false, true]);
     one_round(&layout).unwrap();
-    assert_eq!(spooled(), [true, true]);
+    assert_eq!(accepted(), [true, true]);
 }
 
 #[test]
 fn an_accepted_submission_that_cannot_be_read_stays() {
     let (_dir, layout) = cluster();
-    let id = submit(&layout);
+    let id = submit_unsigned(&layout);
     let (incoming, spooled) = (layout.submitted(id), layout.spool().join(id.to_string()));
     one_round(&layout).unwrap();
     // As a crash leaves it that comes between the journal and the move.

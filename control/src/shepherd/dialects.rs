@@ -73,7 +73,7 @@ fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
         ("SLURM_CPUS_PER_TASK", slurm.cpus_per_task.map(u64::from)),
         ("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node.map(u64::from)),
         ("SLURM_MEM_PER_NODE", work.grant.memory_limit().map(|bytes| bytes >> 20)),
-        ("SLURM_RESTART_COUNT", (work.key.run > 1).then(|| u64::from(work.key.run - 1))),
+        ("SLURM_RESTART_COUNT", (work.restarts() > 0).then(|| u64::from(work.restarts()))),
         ("SLURM_ARRAY_JOB_ID", spec.array.map(|_| work.key.job.0)),
         ("SLURM_ARRAY_TASK_ID", spec.array.map(|_| work.key.task.0)),
         ("SLURM_ARRAY_TASK_MIN", spec.array.map(|array| array.first)),

@@ -88,7 +88,7 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
     set("HOSTNAME", &work.host);
     set("SGE_ACCOUNT", &spec.account);
     let restarted = if grant.checkpoint.is_some() { "2" } else { "1" };
-    set("RESTARTED", if work.key.run > 1 { restarted } else { "0" });
+    set("RESTARTED", if work.restarts() > 0 { restarted } else { "0" });
     set("NSLOTS", &hosts.iter().map(|(_, slots)| slots).sum::<u32>().to_string());
     set("NHOSTS", &hosts.len().to_string());
     set("NQUEUES", &hosts.len().to_string());
@@ -208,6 +208,7 @@ pub(crate) mod tests {
     pub(crate) fn work() -> Work {
         Work {
             rerun: false,
+            is_offered: true,
             grant: Default::default(),
             key: RunKey { job: JobId(7), task: TaskId(1), run: 1 },
             person: User {

@@ -12,6 +12,7 @@ use files::{Error, Result};
 use ha::attributes::Reach;
 use ha::contender::Contender;
 use ha::held::{HeldLock, Loss, Terms};
+use queue::mailbox::Mailbox;
 use queue::paths::QueuePaths;
 
 use crate::spool::Work;
@@ -40,10 +41,14 @@ impl RunLock {
         let held =
             Contender::new(&file, Duration::ZERO)?.try_take(Terms::without_heartbeat(Reach::Descendants))?;
         let held = held.ok_or_else(|| Error::Config("the run's lock is held by another process".into()))?;
-        let assignment = layout.assign(&work.host).join(work.key.to_string());
+        let assign = layout.assign(&work.host);
         let lock = RunLock { held: Some(held), file, _layout: layout };
         // After the lock: see `Master::fence`.
-        if !exists(&assignment)? {
+        let is_listed = match work.is_offered {
+            true => Mailbox::read(&assign)?.runs.contains_key(&work.key),
+            false => exists(&assign.join(work.key.to_string()))?,
+        };
+        if !is_listed {
             return Err(Error::Config("the run was withdrawn before it began".into()));
         }
         Ok(Some(lock))

@@ -1,12 +1,12 @@
-//! The supervisor of one run: `brickyard shepherd DIR`.
+//! The supervisor of one run. The agent's [`server`] forks it, and `ps` shows it as `brickyard shepherd DIR`.
 //!
 //! The shepherd is a small process in its own session, and needs neither agent nor master. It reads and writes only the
 //! run's directory in the agent's local spool. A rerunnable run also holds a lock on the mount ([`guard`]). The job starts
 //! through a short-lived second stage ([`starter`]), which switches to the user and executes the job.
 //!
 //! 1. The shepherd holds the directory's lock until it exits. A second shepherd for the same run exits at once.
-//! 2. `started` is durable before the job exists. A directory with `started` or `exit` is never started again.
-//! 3. `exit` is durable before the end is reported.
+//! 2. `started` is written before the job exists. A directory with `started` or `exit` is never started again.
+//! 3. `exit` is durable before the end is reported, unless the run was offered and took less than a second.
 //! 4. A job that could not start because the mount was down is reported as not begun, so that it runs again. Any other
 //!    cause is the job's error (`a_job_that_finds_the_mount_away_runs_later`, `what_cannot_begin_is_in_error_with_a_reason`).
 //! 5. When the job's first process ends, its remaining processes are killed, which frees the slot.
@@ -32,6 +32,7 @@ mod rules;
 mod run;
 pub(crate) mod scratch;
 mod script;
+pub(crate) mod server;
 mod shell;
 mod stage;
 pub(crate) mod starter;
@@ -48,7 +49,6 @@ use files::clock::now_ms;
 use files::disk::Disk;
 use files::watch::{Interest, POLL, Watch};
 use files::{At, Result, Stop};
-use ha::inherited;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use plan::Exit;
@@ -62,37 +62,40 @@ use scratch::Remover;
 
 /// Longest wait for the lock while the agent is just looking at it.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
+/// The exit of a run that has taken this long is worth a sync.
+const SYNCED_AFTER_MS: i64 = 1_000;
 /// The argument that makes the second stage.
 const STAGE: &str = "--start";
 
-/// Runs the supervisor. `args` are those after `shepherd`: the run's directory.
+/// Runs the server of shepherds, or a second stage. `args` are those after `shepherd`.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let mut args = args.into_iter();
     match (args.next(), args.next(), args.next()) {
-        (Some(stage), Some(dir), None) if stage == STAGE => starter::main(Path::new(&dir)),
-        (Some(dir), None, None) => match supervise(Path::new(&dir)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => {
-                // Goes to the run's log.
-                eprintln!("shepherd: {error}");
-                ExitCode::FAILURE
+        (Some(stage), Some(dir), None) if stage == STAGE => {
+            starter::main(Path::new(&dir), stage::Role::own()).into()
+        }
+        (Some(word), None, None) if word.to_string_lossy().trim_end() == server::SERVE => {
+            match server::serve() {
+                Ok(()) => ExitCode::SUCCESS,
+                Err(error) => {
+                    eprintln!("shepherd: {error}");
+                    ExitCode::FAILURE
+                }
             }
-        },
+        }
         _ => {
-            eprintln!("shepherd: this is started by the agent, with the directory of a run as its argument");
+            eprintln!("shepherd: this is started by the agent");
             ExitCode::FAILURE
         }
     }
 }
 
-fn supervise(dir: &Path) -> Result<()> {
-    inherited::close();
+fn supervise(dir: &Path, lock: File) -> Result<()> {
     // This fails only for a process group leader, which is already detached from any terminal's signals.
     if let Err(error) = rustix::process::setsid() {
         eprintln!("shepherd: no session of its own: {error}");
     }
     rustix::process::umask(0o022.into());
-    let Some(lock) = lock(dir)? else { return Ok(()) };
     if spool::read_exit(dir)?.is_some() || spool::read_started(dir)?.is_some() {
         return Ok(());
     }
@@ -119,7 +122,9 @@ fn supervise(dir: &Path) -> Result<()> {
     };
     // The outcome exists only in this process, so a full disk is waited out.
     let mut warned = false;
-    while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit) {
+    let is_durable =
+        !work.is_offered || exit.started_ms.is_some_and(|at| exit.ended_ms - at >= SYNCED_AFTER_MS);
+    while let Err(error) = spool::write_exit(&Disk::default(), dir, &exit, is_durable) {
         if error.is_not_found() {
             return Err(error);
         }

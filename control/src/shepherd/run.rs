@@ -92,7 +92,9 @@ impl<'a> Run<'a> {
     /// Runs the job until it ends.
     pub fn supervise(mut self, script: &[u8], remover: &mut Remover) -> Exit {
         let started_ms = self.clock.now_ms();
-        if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms) {
+        if let Err(error) =
+            spool::write_started(&Disk::default(), self.dir, started_ms, !self.work.is_offered)
+        {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
         let exit = scratch::make(self.work, remover)
@@ -146,14 +148,12 @@ impl<'a> Run<'a> {
         let (reader, writer) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).at("make a pipe for", self.dir)?;
         let words = Words::new(reader).at("read a pipe for", self.dir)?;
-        let child =
-            role.command(self.lock.as_ref())?.stderr(writer).spawn().at("start a stage of", self.dir)?;
-        Ok((Pid::from_child(&child), words))
+        Ok((role.start(self.dir, self.lock.as_ref(), Some(writer))?, words))
     }
 
     /// Starts a stage that runs beside the job and ends with it. Its errors go to the run's log.
     fn start_beside(&self, role: Role) -> Result<Pid> {
-        Ok(Pid::from_child(&role.command(self.lock.as_ref())?.spawn().at("start a stage of", self.dir)?))
+        role.start(self.dir, self.lock.as_ref(), None)
     }
 
     /// Reads the orders, and notes a shutdown.

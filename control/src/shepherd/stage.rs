@@ -1,11 +1,13 @@
 //! The roles of the processes that the shepherd starts.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use files::{Error, Result};
+use files::{At, Error, Result};
 use ha::held::HeldLock;
+use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::STAGE;
@@ -52,10 +54,30 @@ impl Role {
         line.map(String::as_str)
     }
 
+    /// Starts it in the run in `dir`. Its errors go to `errors`, or else to the run's log.
+    pub fn start(self, dir: &Path, lock: Option<&RunLock>, errors: Option<OwnedFd>) -> Result<Pid> {
+        let stage = || {
+            if errors.as_ref().is_some_and(|errors| nix::unistd::dup2_stderr(errors).is_err()) {
+                return 1;
+            }
+            ha::inherited::close();
+            super::starter::main(dir, Some(self)).into()
+        };
+        // A run's lock has threads, and the stage inherits that lock through the command.
+        let forked = if lock.is_none() { ha::fork::fork(stage).at("start a stage of", dir)? } else { None };
+        if let Some(pid) = forked {
+            return Ok(pid);
+        }
+        let mut command = self.command(dir, lock)?;
+        command.stderr(errors.map_or_else(Stdio::inherit, Stdio::from));
+        Ok(Pid::from_child(&command.spawn().at("start a stage of", dir)?))
+    }
+
     /// The command that starts it: this same program, even if its file was replaced meanwhile.
-    pub fn command(self, lock: Option<&RunLock>) -> Result<Command> {
+    fn command(self, dir: &Path, lock: Option<&RunLock>) -> Result<Command> {
         let mut args: Vec<OsString> = std::env::args_os().skip(1).collect();
-        args.insert(args.len().saturating_sub(1), STAGE.into());
+        args.pop();
+        args.extend([STAGE.into(), dir.into()]);
         let role = serde_json::to_string(&self).map_err(|error| Error::Config(error.to_string()))?;
         let mut command = Command::new(Path::new("/proc/self/exe"));
         command

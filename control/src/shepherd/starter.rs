@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 
 use files::disk::Disk;
 use files::users;
@@ -79,16 +79,16 @@ pub(super) fn before(reason: String) -> Refusal {
 }
 
 /// Takes on its role in the run in `dir`; returns only when that fails, after saying why on stderr.
-pub(super) fn main(dir: &Path) -> ExitCode {
+pub(super) fn main(dir: &Path, role: Option<Role>) -> u8 {
     // Kept aside, as stderr itself becomes the job's.
     let mut supervisor = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 3).ok().map(File::from);
-    let Err(refusal) = enter(dir, &mut supervisor);
+    let Err(refusal) = enter(dir, role, &mut supervisor);
     let is_told = supervisor.is_some_and(|mut pipe| pipe.write_all(refusal.text().as_bytes()).is_ok());
-    if is_told { ExitCode::FAILURE } else { ExitCode::from(2) }
+    if is_told { 1 } else { 2 }
 }
 
-fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
-    let role = Role::own().ok_or_else(|| before("this stage has no role".into()))?;
+fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
+    let role = role.ok_or_else(|| before("this stage has no role".into()))?;
     let (work, _) = spool::read_work(dir).map_err(|e| before(e.to_string()))?;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -266,7 +266,7 @@ fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, R
         .as_ref()
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
-    Files::open(work, places, replaces && is_first_stage && work.key.run == 1, role == Role::Job)
+    Files::open(work, places, replaces && is_first_stage && work.restarts() == 0, role == Role::Job)
 }
 
 /// Closes the pipe to the shepherd, which takes that for the start of the job.

@@ -50,6 +50,8 @@ fn nobody_submits_for_somebody_else() {
         return;
     }
     let mut c = Cluster::new(1);
+    // `master::hostile` tests the signed submissions of later versions.
+    files::version::simulate(&c.root(), 3).unwrap();
     let incoming = c.root().join("jobs/incoming");
     // A real submission of root's, as a template.
     let id = c.submit(&["-o", "out"], "id -u >> ran\n");

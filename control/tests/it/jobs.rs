@@ -717,7 +717,7 @@ fn the_users_page_is_true() {
     // A number is given without a master; -verify gives none and hands nothing in.
     let said = c.say(&["qsub", "-verify", "-N", "looked_at", "-b", "y", "true"]);
     assert!(said.code == 0 && said.out.contains("looked_at"), "{said:?}");
-    assert_eq!(std::fs::read_dir(c.root().join("jobs/incoming")).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(c.root().join("jobs/ids")).unwrap().count(), 0);
     // Without -cwd in the home directory; outputs by absolute paths, one directory for both.
     let said = c.say(&["qsub", "-terse", "-N", "home", "-o", &dir, "-e", &dir, "-b", "y", "pwd; echo $HOME"]);
     assert_eq!((said.code, said.out.as_str()), (0, "1\n"), "{said:?}");

@@ -19,6 +19,7 @@ mod login;
 mod moving_in;
 mod parallel;
 mod reference;
+mod short_tasks;
 mod shutdown;
 mod usage;
 
@@ -33,13 +34,21 @@ use libtest_mimic::{Arguments, Trial};
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
         [cases::TESTS, commands::TESTS, job_control::TESTS, limits::TESTS, parallel::TESTS, reference::TESTS];
-    [jobs::TESTS, hostile::TESTS, compatibility::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
-        .into_iter()
-        .chain(features)
-        .chain([moving_in::TESTS, usage::TESTS])
-        .flatten()
-        .copied()
-        .collect()
+    [
+        jobs::TESTS,
+        hostile::TESTS,
+        compatibility::TESTS,
+        crash::TESTS,
+        login::TESTS,
+        short_tasks::TESTS,
+        shutdown::TESTS,
+    ]
+    .into_iter()
+    .chain(features)
+    .chain([moving_in::TESTS, usage::TESTS])
+    .flatten()
+    .copied()
+    .collect()
 }
 
 fn main() -> ExitCode {

@@ -41,7 +41,8 @@ fn jobs_get_their_signals_and_are_reported() {
     c.kill_agent();
     let late = c.submit(&["-o", "late"], "echo job\n");
     eventually("it is assigned", || {
-        c.root().join(format!("hosts/node1/assign/{late}.1.1")).exists().then_some(())
+        let mailbox = queue::mailbox::Mailbox::read(&c.root().join("hosts/node1/assign")).unwrap();
+        mailbox.runs.keys().any(|key| key.job.0 == late).then_some(())
     });
 
     end_jobs(&c, 60);

@@ -8,6 +8,7 @@
 //! 2. The same state gives the same plan. `the_same_state_gives_the_same_plan`
 //! 3. Narrow jobs do not starve a wide one. `a_wide_job_is_not_starved`
 
+mod ahead;
 mod cluster;
 pub mod explain;
 mod load;
@@ -30,6 +31,7 @@ mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+pub use ahead::{ahead, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
 pub use need::{hosts_offering, instances_offering};
@@ -40,7 +42,7 @@ pub use vms::{Applicant, Tenant, place_vm};
 
 use crate::config::DISPATCH_MAX;
 use crate::config::settings::{Member, Settings};
-use crate::{Allocation, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
+use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
 use cluster::Cluster;
 use load::{Holding, Load};
 use need::{KnownCandidates, Need};
@@ -97,7 +99,19 @@ pub struct World<'a> {
 impl<'a> World<'a> {
     /// What the runs of jobs and the VMs hold, and since when.
     fn allocations(&self) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
-        let runs = self.queue.runs().map(|(_, run)| (&run.allocation, run.since_ms));
+        self.allocations_without(BTreeSet::new())
+    }
+
+    /// The same if some runs had ended.
+    fn allocations_without(
+        &self,
+        ended: BTreeSet<RunKey>,
+    ) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
+        let runs = self
+            .queue
+            .runs()
+            .filter(move |(key, _)| !ended.contains(key))
+            .map(|(_, run)| (&run.allocation, run.since_ms));
         runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
     }
 
@@ -159,13 +173,19 @@ impl Startable {
 
 impl<'a> Pass<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Pass<'a> {
+        Pass::without(cluster, BTreeSet::new())
+    }
+
+    /// A pass as if some runs had ended.
+    fn without(cluster: &'a Cluster<'a>, ended: BTreeSet<RunKey>) -> Pass<'a> {
         let world = cluster.world;
         let (mut holdings, mut quota, mut devices) =
             (Vec::new(), Quota::new(world.settings), BTreeSet::new());
         for job in world.queue.running() {
-            job.runs.values().for_each(|run| quota.add(world, &job.new, &run.allocation));
+            let runs = job.runs_among(None).filter(|(key, _)| !ended.contains(key));
+            runs.for_each(|(_, run)| quota.add(world, &job.new, &run.allocation));
         }
-        for (allocation, since_ms) in world.allocations() {
+        for (allocation, since_ms) in world.allocations_without(ended) {
             holdings.push(Holding::new(cluster, allocation, since_ms));
             for share in &allocation.shares {
                 for (name, numbers) in &share.devices {
@@ -295,7 +315,7 @@ impl<'a> Pass<'a> {
         let task = job.new.tasks().task(index);
         let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
         let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());
-        self.records.push(Record::Dispatched { key, host, allocation, at_ms });
+        self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Assigned });
         slots
     }
 }

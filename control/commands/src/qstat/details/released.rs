@@ -94,8 +94,12 @@ fn of_job(settings: &Settings, details: &Details<'_>) -> Facts {
     details.spec().into_iter().for_each(|spec| of_submission(&mut facts, spec));
     facts.list("jid_successor_list", "JB_jid_successor_list", &details.successors);
     for (task, run, live) in &details.runs {
-        let text =
-            format!("run {} on {} since {}, {live}", run.run, run.host, local_time::short(run.since_ms));
+        let text = format!(
+            "run {} on {} since {}, {live}",
+            run.restarts() + 1,
+            run.host,
+            local_time::short(run.since_ms)
+        );
         facts.add(&format!("usage {task:>4}"), "JAT_usage", text);
         let shares = run.allocation.shares.iter();
         let shares = shares

@@ -1,0 +1,172 @@
+//! Offers short tasks to their hosts before a slot is free, so that a slot does not wait for the master between two.
+//!
+//! An ordinary pass plans as if the short runs had ended. Its starts count for as long as each takes exactly the place of
+//! one of those runs.
+//!
+//! 1. A run that is offered ahead holds nothing, and is in the lane of one that does (`short_runs_get_successors`).
+//! 2. No job is passed over for one that is offered ahead (`another_users_turn_ends_the_offers`).
+//! 3. A hold, a change or a closed queue revokes the offers, and the task does not count as restarted
+//!    (`offers_are_revoked_and_leave_no_trace`).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::cluster::Cluster;
+use super::{Pass, World};
+use crate::config::DISPATCH_MAX;
+use crate::{Delivery, Job, Lane, Record, Run, RunKey};
+
+/// The most runs that wait behind one short run.
+const DEPTH: usize = 4;
+
+/// The short runs of one lane.
+#[derive(Default)]
+struct Holders {
+    keys: Vec<RunKey>,
+    /// The runs that are offered ahead in the lane.
+    waiting: usize,
+}
+
+impl Holders {
+    /// Those that get one more successor.
+    fn open(&self) -> &[RunKey] {
+        &self.keys[..(DEPTH * self.keys.len()).saturating_sub(self.waiting).min(self.keys.len())]
+    }
+}
+
+/// The runs to offer ahead, after those of [`plan`](super::plan) have been applied.
+pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Record> {
+    // A run that waits on its host could begin too late for a maintenance window.
+    if world.queue.pending().is_empty() || !world.settings.maintenance.is_empty() {
+        return Vec::new();
+    }
+    let mut lanes: HashMap<Lane, Holders> = HashMap::new();
+    for (key, job, run) in world.queue.all_runs().filter(|(_, job, run)| run.is_ahead() || is_short(job, run))
+    {
+        let Some(lane) = Lane::of(&job.new, &run.allocation) else { continue };
+        let holders = lanes.entry(lane).or_default();
+        match run.delivery {
+            Delivery::Ahead => holders.waiting += 1,
+            Delivery::Offered if !run.is_doomed() && run.suspension.is_none() => holders.keys.push(key),
+            Delivery::Offered | Delivery::Assigned => {}
+        }
+    }
+    if lanes.values().all(|holders| holders.open().is_empty()) {
+        return Vec::new();
+    }
+    let cluster = Cluster::new(world);
+    let (mut startable, mut records) = (BTreeMap::new(), Vec::new());
+    for _ in 0..DEPTH {
+        let mut places: HashMap<Lane, usize> =
+            lanes.iter().map(|(lane, holders)| (lane.clone(), holders.open().len())).collect();
+        let ended: BTreeSet<RunKey> = lanes.values().flat_map(Holders::open).copied().collect();
+        if ended.is_empty() || records.len() >= DISPATCH_MAX {
+            break;
+        }
+        let mut pass = Pass { startable, ..Pass::without(&cluster, ended) };
+        pass.run(None);
+        startable = pass.startable;
+        for record in pass.records {
+            let Record::Dispatched { key, host, allocation, at_ms, .. } = record else { return records };
+            let job = world.queue.jobs.get(&key.job).filter(|job| !job.new.request.interactive);
+            let Some(lane) = job.and_then(|job| Lane::of(&job.new, &allocation)) else { return records };
+            let Some(left) = places.get_mut(&lane).filter(|left| **left > 0) else { return records };
+            *left -= 1;
+            lanes.entry(lane).or_default().waiting += 1;
+            records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Ahead });
+        }
+        // A place that stays empty is reserved for another job, or nothing else waits.
+        if places.values().any(|left| *left > 0) {
+            break;
+        }
+    }
+    records
+}
+
+/// Revokes the offers ahead to queue instances that take no jobs any more.
+pub fn recalls(world: World<'_>) -> Option<Record> {
+    let ahead: Vec<_> =
+        world.queue.all_runs().filter(|(_, _, run)| run.is_ahead() && !run.recalled).collect();
+    let cluster = (!ahead.is_empty()).then(|| Cluster::new(world))?;
+    let is_closed = |run: &Run| {
+        let (_, instance) = cluster.locate(&run.host, run.allocation.queue());
+        instance.is_none_or(|instance| cluster.instances[instance].closed.is_some())
+    };
+    let keys: Vec<RunKey> =
+        ahead.into_iter().filter(|(_, _, run)| is_closed(run)).map(|(key, ..)| key).collect();
+    (!keys.is_empty()).then_some(Record::Recalled { keys })
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::planner::testing::Bench;
+    use crate::planner::{instances, plan};
+    use crate::{Command, Exit, JobId, NewJob, Switch, TaskRange};
+
+    /// Two slots, with the first two tasks of an array on them.
+    fn busy(task_limit: u32) -> (Bench, JobId) {
+        let mut bench = Bench::with_hosts(&[], &[("n", 2)]);
+        let job = bench.submit(NewJob { array: TaskRange::new(1, 20, 1), task_limit, ..bench.job(0, "") });
+        for mut record in plan(bench.world()) {
+            if let Record::Dispatched { delivery, .. } = &mut record {
+                *delivery = Delivery::Offered;
+            }
+            bench.apply(record);
+        }
+        (bench, job)
+    }
+
+    /// Offers ahead, and returns the tasks that are then ahead and not recalled.
+    fn offer(bench: &mut Bench) -> Vec<u64> {
+        ahead(bench.world(), |_, _| true).into_iter().for_each(|record| _ = bench.apply(record));
+        let open = bench.queue.all_runs().filter(|(_, _, run)| run.is_ahead() && !run.recalled);
+        open.map(|(key, ..)| key.task.0).collect()
+    }
+
+    fn key(task: u64) -> RunKey {
+        format!("1.{task}.1").parse().unwrap()
+    }
+
+    #[test]
+    fn short_runs_get_successors() {
+        let (mut bench, _) = busy(0);
+        assert_eq!(ahead(bench.world(), |_, _| false), []);
+        assert_eq!(offer(&mut bench), Vec::from_iter(3..=10));
+        // The host takes one in the place of the first task. The master gives away the place of the second.
+        bench.apply(bench.queue.report_taken("n", &[key(3)]).unwrap());
+        bench.end(key(1), 0);
+        bench.apply(bench.queue.succession(key(2)).unwrap());
+        bench.end(key(2), 0);
+        assert_eq!(Vec::from_iter(bench.queue.runs().map(|(key, _)| key.task.0)), [3, 4]);
+        assert_eq!((instances(bench.world())[0].used, plan(bench.world())), (2, Vec::new()));
+        assert_eq!(offer(&mut bench), Vec::from_iter(5..=12));
+        assert_eq!(offer(&mut busy(3).0), [3], "-tc counts them");
+    }
+
+    #[test]
+    fn another_users_turn_ends_the_offers() {
+        let (mut bench, _) = busy(0);
+        bench.submit(NewJob { priority: 1, ..bench.job(1, "") });
+        assert!(offer(&mut bench).is_empty());
+    }
+
+    #[test]
+    fn offers_are_revoked_and_leave_no_trace() {
+        let disable = Command::Switch { queue: "all.q".into(), host: None, switch: Switch::Disabled(true) };
+        let alter =
+            Command::Alter(Box::new(NewJob { task_limit: 1, ..busy(0).0.queue.jobs[&JobId(1)].new.clone() }));
+        for command in
+            [Command::Hold { job: JobId(1), hold: true, system: false, tasks: None }, alter, disable]
+        {
+            let (mut bench, job) = busy(0);
+            offer(&mut bench);
+            bench.command(0, &command).unwrap();
+            recalls(bench.world()).into_iter().for_each(|record| _ = bench.apply(record));
+            assert!(offer(&mut bench).is_empty() && bench.queue.succession(key(1)).is_none(), "{command:?}");
+            (3..=10).for_each(|task| bench.end_with(key(task), &Exit::returned(0)));
+            let job = &bench.queue.jobs[&job];
+            assert_eq!((job.waiting.len(), job.restarted().count()), (18, 0));
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! A host's mailbox, `hosts/HOST/assign/runs`: the master's message with all runs that the host is to have.
+//!
+//! The master replaces it at most once a round, so it carries a round's offers, orders and withdrawals together. A run
+//! that is missing from it is withdrawn. Below cluster version 4, each run and order is a file beside it instead.
+//!
+//! 1. Offers share the equal parts of their assignments, so that a mailbox of short tasks fits into a link
+//!    (`the_offers_of_a_small_host_fit_into_a_link`).
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use files::disk::Disk;
+use files::sealed::{self, Kind};
+use files::{Error, Result, message, shown};
+use plan::request::is_default;
+use plan::{JobId, Lane, Order, RunKey, TaskId};
+use serde::{Deserialize, Serialize};
+
+use crate::message::Assignment;
+
+/// Its name among the host's assignments.
+pub const NAME: &str = "runs";
+const KIND: Kind = Kind { name: "mailbox", version: 4 };
+
+/// The runs of one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Mailbox {
+    /// By their names.
+    pub runs: BTreeMap<RunKey, Entry>,
+}
+
+/// One run in a mailbox.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// What the master knows of it.
+    pub state: State<Box<Offer>>,
+    /// The orders in force.
+    pub orders: Vec<Order>,
+}
+
+/// How far a run has come on its way to its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum State<O> {
+    /// The host may take it.
+    Offered(O),
+    /// The host must not begin it, and returns it unless it has begun.
+    Recalled,
+    /// The journal says that the host has taken it.
+    Taken,
+}
+
+/// A run that a host may take.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Offer {
+    /// What to run.
+    pub assignment: Assignment,
+    /// The [`lane_name`] of a run on one host.
+    pub lane: Option<String>,
+    /// Set if it is offered ahead: its place in the order in which the host takes such runs.
+    pub turn: Option<u32>,
+}
+
+/// A short text that is equal for equal lanes.
+pub fn lane_name(lane: &Lane) -> Option<String> {
+    Some(format!("{:.24}", blake3::hash(&serde_json::to_vec(lane).ok()?).to_hex().as_str()))
+}
+
+/// The content of the message.
+#[derive(Default, Serialize, Deserialize)]
+struct Stored {
+    /// Assignments without their run, digest and job name, each with its lane.
+    shared: Vec<(Assignment, Option<String>)>,
+    /// The digests and names of the jobs.
+    jobs: Vec<(String, Option<String>)>,
+    runs: Vec<(String, State<StoredOffer>, Vec<Order>)>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredOffer {
+    shared: usize,
+    job: usize,
+    #[serde(default, skip_serializing_if = "is_default")]
+    turn: Option<u32>,
+}
+
+/// The place of a value in a table, to which it is added if need be.
+fn place_in<T: PartialEq>(table: &mut Vec<T>, value: T) -> usize {
+    table.iter().rposition(|known| *known == value).unwrap_or_else(|| {
+        table.push(value);
+        table.len() - 1
+    })
+}
+
+impl Stored {
+    fn add(&mut self, Offer { mut assignment, lane, turn }: Offer) -> StoredOffer {
+        assignment.key = RunKey { job: JobId(0), task: TaskId(0), run: 0 };
+        let job =
+            place_in(&mut self.jobs, (std::mem::take(&mut assignment.digest), assignment.grant.name.take()));
+        StoredOffer { shared: place_in(&mut self.shared, (assignment, lane)), job, turn }
+    }
+
+    fn offer(&self, key: RunKey, stored: &StoredOffer) -> Option<Offer> {
+        let (mut assignment, lane) = self.shared.get(stored.shared)?.clone();
+        (assignment.digest, assignment.grant.name) = self.jobs.get(stored.job)?.clone();
+        Some(Offer { assignment: Assignment { key, ..assignment }, lane, turn: stored.turn })
+    }
+
+    fn into_mailbox(self) -> Option<Mailbox> {
+        let entry = |(name, state, orders): &(String, State<StoredOffer>, Vec<Order>)| {
+            let key = name.parse().ok()?;
+            let state = match state {
+                State::Offered(stored) => State::Offered(Box::new(self.offer(key, stored)?)),
+                State::Recalled => State::Recalled,
+                State::Taken => State::Taken,
+            };
+            Some((key, Entry { state, orders: orders.clone() }))
+        };
+        Some(Mailbox { runs: self.runs.iter().map(entry).collect::<Option<_>>()? })
+    }
+}
+
+impl Mailbox {
+    /// Reads the mailbox in a host's directory of assignments. A missing one is empty.
+    pub fn read(dir: &Path) -> Result<Mailbox> {
+        let Some(bytes) = message::read_latest(dir, NAME)? else { return Ok(Mailbox::default()) };
+        let path = dir.join(NAME);
+        let wrong = || Error::Format { path: shown(&path), reason: "one of its runs is incomplete".into() };
+        sealed::open_json::<Stored>(KIND, &bytes, &path)?.into_mailbox().ok_or_else(wrong)
+    }
+
+    /// Replaces the mailbox in `dir`. That is durable after the next [`Disk::sync_dir`].
+    pub fn publish(self, disk: &Disk, dir: &Path) -> Result<()> {
+        let mut stored = Stored::default();
+        for (key, Entry { state, orders }) in self.runs {
+            let state = match state {
+                State::Offered(offer) => State::Offered(stored.add(*offer)),
+                State::Recalled => State::Recalled,
+                State::Taken => State::Taken,
+            };
+            stored.runs.push((key.to_string(), state, orders));
+        }
+        message::replace(disk, dir, NAME, &sealed::seal_json(KIND, &stored)?)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::config::queues::QueueConfig;
+
+    use super::*;
+    use crate::grant::Grant;
+    use crate::message::QueueView;
+
+    #[test]
+    fn the_offers_of_a_small_host_fit_into_a_link() {
+        let (dir, mut mailbox) = (tempfile::tempdir().unwrap(), Mailbox::default());
+        assert_eq!(Mailbox::read(dir.path()).unwrap(), mailbox);
+        for number in 0..22 {
+            let key = RunKey { job: JobId(1_000_000 + u64::from(number)), task: TaskId(1), run: 1 };
+            let assignment = Assignment {
+                key,
+                uid: 1000,
+                digest: format!("{number:064}"),
+                queue: QueueView::from(&QueueConfig::default()),
+                rerun: false,
+                grant: Grant { name: Some(format!("sample{number}")), ..Grant::default() },
+            };
+            let (state, orders) = match number {
+                0 => (State::Recalled, Vec::new()),
+                1..4 => (State::Taken, vec![Order::Suspend]),
+                _ => {
+                    let offer = Offer { assignment, lane: Some("0".repeat(24)), turn: Some(number) };
+                    (State::Offered(Box::new(offer)), Vec::new())
+                }
+            };
+            mailbox.runs.insert(key, Entry { state, orders });
+        }
+        mailbox.clone().publish(&Disk::default(), dir.path()).unwrap();
+        assert!(dir.path().join(NAME).is_symlink());
+        assert_eq!(Mailbox::read(dir.path()).unwrap(), mailbox);
+    }
+}
