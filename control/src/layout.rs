@@ -4,12 +4,13 @@
 //! id                       which cluster this is: 32 hex digits, made once
 //! bin/ARCH/qrsh            where Open MPI looks for `qrsh`
 //! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `plan::config::settings`
+//! config/compatibility.toml  where the cluster follows Grid Engine, and where release 0.2.0
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            the identity of the active master; replaced by rename every few seconds
 //! master/processes/        HOST.PID and HOST.PID.vPROTOCOL: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
-//! master/settings.accepted the last valid version of the other five
+//! master/settings.accepted the last valid version of the other settings
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent

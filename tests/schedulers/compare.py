@@ -7,7 +7,8 @@ The table of a scheduler is the directory `tables/SCHEDULER`, and the script `SC
     TOPIC.recorded  the real scheduler's answers, written by `record`
     TOPIC.differs   Brickyard's answers where they are others, written by `accept`
 
-A row runs in the empty home directory of a user who has no jobs. With `== NAME root` it runs as root, and alone.
+A row runs in the empty home directory of a user of its own. With `== NAME root` it runs as root, alone and
+in the order of the file.
 An answer is the standard output and the exit code. It also says whether a row that failed has written to standard error.
 
 `check` passes if Brickyard gives the recorded answers, except in the rows that the manual lists. In those it must give the
@@ -18,7 +19,6 @@ import argparse
 import difflib
 import fnmatch
 import os
-import queue
 import re
 import shutil
 import subprocess
@@ -32,20 +32,23 @@ HERE = Path(__file__).resolve().parent
 MANUAL = HERE.parents[1] / "docs" / "user"
 FIRST_JOB = 700_001
 """No other number in an answer looks like a job's."""
-USERS = [f"usr{number}" for number in range(8)]
-"""One for each row that runs at the same time."""
+FIRST_UID = 7100
+AT_ONCE = 8
 SLOTS = 64
 """No row waits for the slots of another."""
-ROW_SECONDS = 90
+ROW_SECONDS = 120
 PASSED_ON = ("PATH", "SGE_ROOT", "SGE_CELL", "BRICKYARD_ROOT")
 MASKS = [
-    (r"usr\d", "user"),
+    (r"u\d{3}", "user"),
     (r"\d\d/\d\d/20(?!99)\d\d \d\d:\d\d:\d\d", "MM/DD/YYYY hh:mm:ss"),
     (r"20(?!99)\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "YYYY-MM-DDThh:mm:ss"),
-    (r"[A-Z][a-z]{2} [A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d 20(?!99)\d\d", "Day Mon DD hh:mm:ss YYYY"),
+    (
+        r"[A-Z][a-z]{2} [A-Z][a-z]{2} [ \d]\d \d\d:\d\d:\d\d 20(?!99)\d\d",
+        "Day Mon DD hh:mm:ss YYYY",
+    ),
     (r"(?<![\d.])(1[789]|2[0-9])\d{8}(?![\d.])", "SECONDS"),
     (r"\b\d\.\d{5}\b", "p.ppppp"),
-    (r"\b710\d\b", "UID"),
+    (r"\b7[1-9]\d\d\b", "UID"),
     (r"(?m)[ \t]+$", ""),
 ]
 """What differs from run to run. Times in 2099 come from the rows, and stay."""
@@ -77,14 +80,20 @@ def read_rows(table: Path) -> list[Row]:
 
 
 def read_answers(table: Path, suffix: str) -> dict[str, str]:
-    return {name: text for path in table.glob(f"*.{suffix}") for name, text in sections(path).items()}
+    return {
+        name: text
+        for path in table.glob(f"*.{suffix}")
+        for name, text in sections(path).items()
+    }
 
 
 def write_answers(table: Path, suffix: str, answers: dict[str, str]) -> None:
     rows = read_rows(table)
     for topic in {row.topic for row in rows}:
         names = [row.name for row in rows if row.topic == topic and row.name in answers]
-        (table / f"{topic}.{suffix}").write_text("".join(f"== {name}\n{answers[name]}" for name in names))
+        (table / f"{topic}.{suffix}").write_text(
+            "".join(f"== {name}\n{answers[name]}" for name in names)
+        )
 
 
 def masked(text: str) -> str:
@@ -97,13 +106,13 @@ def masked(text: str) -> str:
     return text if text.endswith("\n") or not text else text + "\n"
 
 
-def add_users() -> None:
+def add_users(count: int) -> list[str]:
+    names = [f"u{number:03}" for number in range(count)]
     with open("/etc/passwd", "a") as users, open("/etc/group", "a") as groups:
-        for number, name in enumerate(USERS, 7100):
-            users.write(f"{name}:x:{number}:{number}::/srv/{name}:/bin/bash\n")
-            groups.write(f"{name}:x:{number}:\n")
-    # The users may not be able to reach the checkout.
-    shutil.copy(HERE / "outline.py", "/run")
+        for uid, name in enumerate(names, FIRST_UID):
+            users.write(f"{name}:x:{uid}:{uid}::/srv/{name}:/bin/bash\n")
+            groups.write(f"{name}:x:{uid}:\n")
+    return names
 
 
 def answer(row: Row, user: str, prelude: str) -> str:
@@ -112,7 +121,13 @@ def answer(row: Row, user: str, prelude: str) -> str:
     home.mkdir()
     shutil.chown(home, user, user)
     environment = {name: os.environ[name] for name in PASSED_ON if name in os.environ}
-    environment |= {"HOME": str(home), "USER": user, "LOGNAME": user, "SHELL": "/bin/bash", "TZ": "UTC"}
+    environment |= {
+        "HOME": str(home),
+        "USER": user,
+        "LOGNAME": user,
+        "SHELL": "/bin/bash",
+        "TZ": "UTC",
+    }
     # Files, because a process that the row leaves behind would keep a pipe open.
     with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
         code = subprocess.call(
@@ -134,23 +149,17 @@ def answer(row: Row, user: str, prelude: str) -> str:
 
 
 def run_rows(table: Path, rows: list[Row]) -> dict[str, str]:
-    add_users()
     prelude = (table / "prelude.sh").read_text()
-    idle: queue.Queue[str] = queue.Queue()
-    for user in USERS:
-        idle.put(user)
-
-    def as_idle_user(row: Row) -> str:
-        user = idle.get()
-        try:
-            return answer(row, user, prelude)
-        finally:
-            idle.put(user)
-
+    # The users may not be able to reach the checkout.
+    shutil.copy(HERE / "outline.py", "/run")
     ordinary = [row for row in rows if not row.is_root]
-    with ThreadPoolExecutor(len(USERS)) as pool:
-        answers = dict(zip((row.name for row in ordinary), pool.map(as_idle_user, ordinary), strict=True))
-    return answers | {row.name: answer(row, "root", prelude) for row in rows if row.is_root}
+    users = add_users(len(ordinary))
+    with ThreadPoolExecutor(AT_ONCE) as pool:
+        given = pool.map(lambda row, user: answer(row, user, prelude), ordinary, users)
+        answers = {row.name: text for row, text in zip(ordinary, given, strict=True)}
+    return answers | {
+        row.name: answer(row, "root", prelude) for row in rows if row.is_root
+    }
 
 
 def listed_in_manual(scheduler: str) -> set[str]:
@@ -167,9 +176,18 @@ def listed_in_manual(scheduler: str) -> set[str]:
 def check(scheduler: str, table: Path, answers: dict[str, str]) -> list[str]:
     recorded, accepted = read_answers(table, "recorded"), read_answers(table, "differs")
     listed = listed_in_manual(scheduler)
-    faults = [f"{name}: the manual lists it, but it does not differ\n" for name in sorted(listed - set(accepted))]
-    faults += [f"{name}: it differs, but the manual does not list it\n" for name in sorted(set(accepted) - listed)]
-    faults += [f"{name}: there is no such row\n" for name in set(accepted) - {row.name for row in read_rows(table)}]
+    faults = [
+        f"{name}: the manual lists it, but it does not differ\n"
+        for name in sorted(listed - set(accepted))
+    ]
+    faults += [
+        f"{name}: it differs, but the manual does not list it\n"
+        for name in sorted(set(accepted) - listed)
+    ]
+    faults += [
+        f"{name}: there is no such row\n"
+        for name in set(accepted) - {row.name for row in read_rows(table)}
+    ]
     for name, given in answers.items():
         if name not in recorded:
             faults.append(f"{name}: it has no recorded answer\n")
@@ -177,36 +195,62 @@ def check(scheduler: str, table: Path, answers: dict[str, str]) -> list[str]:
             faults.append(f"{name}: its accepted answer is the recorded one\n")
         elif given != (wanted := accepted.get(name, recorded[name])):
             source = "accepted" if name in accepted else scheduler
-            lines = difflib.unified_diff(wanted.splitlines(True), given.splitlines(True), n=1)
-            faults.append(f"{name}: - {source}, + Brickyard\n" + "".join(list(lines)[2:]))
+            lines = difflib.unified_diff(
+                wanted.splitlines(True), given.splitlines(True), n=1
+            )
+            faults.append(
+                f"{name}: - {source}, + Brickyard\n" + "".join(list(lines)[2:])
+            )
     return faults
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("action", choices=["record", "check", "accept"])
-    parser.add_argument("scheduler", choices=[path.name for path in (HERE / "tables").iterdir()])
-    parser.add_argument("patterns", nargs="*", default=["*"], help="only these rows or topics")
+    parser.add_argument(
+        "scheduler", choices=[path.name for path in (HERE / "tables").iterdir()]
+    )
+    parser.add_argument(
+        "patterns", nargs="*", default=["*"], help="only these rows or topics"
+    )
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     table = HERE / "tables" / args.scheduler
     everything = read_rows(table)
     if len({row.name for row in everything}) < len(everything):
         sys.exit(f"two rows of {table} have the same name")
-    rows = [row for row in everything if any(fnmatch.filter([row.name, row.topic], p) for p in args.patterns)]
+    rows = [
+        row
+        for row in everything
+        if any(fnmatch.filter([row.name, row.topic], p) for p in args.patterns)
+    ]
     if not rows:
         sys.exit("no row has such a name")
     if not args.inside:
         start = HERE / (args.scheduler if args.action == "record" else "brickyard")
-        environment = os.environ | {"SLOTS": str(SLOTS), "FIRST_JOB": str(FIRST_JOB), "TZ": "UTC"}
-        os.execve(start, [start, "/usr/bin/python3", __file__, *sys.argv[1:], "--inside"], environment)
+        environment = os.environ | {
+            "SLOTS": str(SLOTS),
+            "FIRST_JOB": str(FIRST_JOB),
+            "TZ": "UTC",
+        }
+        os.execve(
+            start,
+            [start, "/usr/bin/python3", __file__, *sys.argv[1:], "--inside"],
+            environment,
+        )
     answers = run_rows(table, rows)
     recorded = read_answers(table, "recorded")
     if args.action == "record":
         write_answers(table, "recorded", recorded | answers)
     elif args.action == "accept":
         ours = read_answers(table, "differs") | answers
-        write_answers(table, "differs", {name: text for name, text in ours.items() if text != recorded.get(name)})
+        write_answers(
+            table,
+            "differs",
+            {name: text for name, text in ours.items() if text != recorded.get(name)},
+        )
     elif faults := check(args.scheduler, table, answers):
         sys.exit("".join(faults) + f"{len(faults)} faults in {len(rows)} rows")
     print(f"{args.action}: {len(rows)} rows")

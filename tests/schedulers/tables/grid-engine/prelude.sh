@@ -2,19 +2,18 @@
 # Functions for the rows. Those that submit a job leave its number in $id.
 
 # Runs a command until it succeeds.
-await() { until "$@" >/dev/null 2>&1; do sleep 0.2; done; }
-state() { qstat -u '*' | awk -v id="${1:-$id}" '$1 == id { print $5 }'; }
-is() { [ "$(state "${2:-}")" = "$1" ]; }
-has_no_jobs() { [ -z "$(qstat -u "$1")" ]; }
+await() { until sleep 0.2 && "$@" >/dev/null 2>&1; do :; done; }
+owners=$USER
+[ "$USER" != root ] || owners='*'
+state() { qstat -u "$owners" | awk -v id="$id" '$1 == id { print $5 }'; }
+is() { [ "$(state)" = "$1" ]; }
+has_no_jobs() { [ -z "$(qstat -u "$owners")" ]; }
 
-# The next row of this user must find no job.
-clean_up() {
-  local code=$? users=$USER
-  [ "$USER" != root ] || users='*'
-  has_no_jobs "$users" || { qdel -u "$users"; await has_no_jobs "$users"; }
-  exit "$code"
-}
-trap 'clean_up >/dev/null 2>&1' EXIT
+# Root's rows see the whole cluster, so they begin without jobs.
+if [ "$USER" = root ] && ! has_no_jobs; then
+  qdel -u '*' >/dev/null 2>&1
+  await has_no_jobs
+fi
 
 submit() { id=$(qsub -terse "$@") && id=${id%%.*}; }
 # A held job that would do nothing. Grid Engine warns of a second -N.
@@ -22,7 +21,10 @@ held() { if [ "${1:-}" = -N ]; then submit -h "$@" -b y true; else submit -h -N 
 # The same without a hold. It waits for the year 2099.
 later() { submit -a 209901010000 -N job "$@" -b y true; }
 # A job that runs until it is deleted.
-running() { submit -N job -cwd "$@" -b y -shell n sleep 600 && await is r; }
+running() {
+  trap 'qdel -u "$USER" >/dev/null 2>&1' EXIT
+  submit -N job -cwd "$@" -b y -shell n sleep 600 && await is r
+}
 # Waits for a job. Returns the exit code of qsub.
 finish() {
   local said code
