@@ -1,6 +1,7 @@
-//! The scheduler with large queues: planning passes, `qstat`, and the master's memory.
+//! The scheduler beside Grid Engine, and with large queues: planning passes, `qstat`, and the master's memory.
 
 mod monitoring;
+mod peers;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ const SAMPLES: usize = 11;
 const MASTER_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Parser)]
-#[command(about = "The scheduler with large queues")]
+#[command(about = "The scheduler beside Grid Engine, and with large queues")]
 struct Options {
     /// The `brickyard` program
     #[arg(long)]
@@ -27,6 +28,15 @@ struct Options {
     /// Measure the agent's metrics and the dashboard instead
     #[arg(long)]
     monitoring: bool,
+    /// Compare with Grid Engine first, with the scripts in this directory (tests/schedulers); needs root
+    #[arg(long, value_name = "DIR")]
+    compare: Option<PathBuf>,
+    /// The jobs that wait in that comparison; a tenth of them make each rate
+    #[arg(long, default_value_t = 10_000)]
+    waiting: usize,
+    /// Measure only this scheduler of the comparison, on its made-up host
+    #[arg(long, hide = true)]
+    side: Option<peers::Side>,
 }
 
 /// A role of the program. It is stopped in good order when this is dropped.
@@ -58,13 +68,15 @@ impl Options {
         command
     }
 
-    fn mount(&self) -> Result<(Role, PathBuf)> {
-        let mount = self.dir.join("mnt");
+    /// Starts a cluster without a scheduler in `dir`, with more options of `up`.
+    fn mount_with(&self, dir: &Path, more: &[&str]) -> Result<(Role, PathBuf)> {
+        let mount = dir.join("mnt");
         std::fs::create_dir_all(&mount)?;
         let mut up = self.command(&["up", "--shared", "--no-scheduler", "--bricks", "2"]);
         let mut up = Role(
-            up.arg("--data")
-                .arg(self.dir.join("data"))
+            up.args(more)
+                .arg("--data")
+                .arg(dir.join("data"))
                 .arg("--mount")
                 .arg(&mount)
                 .stdout(Stdio::piped())
@@ -120,7 +132,13 @@ fn report(value: f64, unit: &str, what: &str) {
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let (_up, mount) = options.mount()?;
+    if let Some(side) = options.side {
+        return peers::measure(&options, side);
+    }
+    if let Some(scripts) = &options.compare {
+        peers::compare(&options, scripts)?;
+    }
+    let (_up, mount) = options.mount_with(&options.dir, &[])?;
     if options.monitoring {
         return monitoring::agent(&options, &mount).and_then(|()| monitoring::dashboard(&options, &mount));
     }
