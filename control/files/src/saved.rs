@@ -19,6 +19,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -27,7 +28,7 @@ use rustix::fs::XattrFlags;
 use rustix::io::Errno;
 
 use crate::access::Access;
-use crate::{At, Result, disk, shown, text_file};
+use crate::{At, Result, clock, disk, shown, text_file};
 
 /// How long a changed file must stay unchanged.
 pub const QUIET: Duration = Duration::from_secs(1);
@@ -54,13 +55,14 @@ struct Version {
 #[derive(Debug, Clone, Default)]
 struct Known {
     saved: Option<Version>,
-    /// When a reader first found the save that is under way.
+    /// When a reader first found the save that is under way. It is set once that reader has gone on.
     saving_since: Option<Instant>,
-    /// When a reader last went on without the new version.
-    deferred: Option<Instant>,
 }
 
 static KNOWN: Mutex<BTreeMap<PathBuf, Known>> = Mutex::new(BTreeMap::new());
+
+/// The uptime in milliseconds until which [`is_awaited`] is true. It needs no lock, because a forked process asks too.
+static AWAITED_UNTIL_MS: AtomicU64 = AtomicU64::new(0);
 
 fn known() -> MutexGuard<'static, BTreeMap<PathBuf, Known>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
@@ -119,7 +121,7 @@ pub fn names_read_in(dir: &Path) -> Vec<String> {
 
 /// Whether this process should soon read its files again, because one of them is being saved.
 pub fn is_awaited() -> bool {
-    known().values().any(|file| file.deferred.is_some_and(|at| at.elapsed() < RETRY_FOR))
+    (clock::uptime().as_millis() as u64) < AWAITED_UNTIL_MS.load(Ordering::Relaxed)
 }
 
 fn wait_for(path: &Path, wants_access: bool) -> Result<Version> {
@@ -128,7 +130,7 @@ fn wait_for(path: &Path, wants_access: bool) -> Result<Version> {
     let sign = loop {
         match examine(path, before.saved.as_ref(), wants_access)? {
             Found::Saved(Ok(version)) => {
-                known().insert(path.to_owned(), Known { saved: Some(version.clone()), ..Known::default() });
+                known().insert(path.to_owned(), Known { saved: Some(version.clone()), saving_since: None });
                 return Ok(version);
             }
             Found::Saved(Err(error)) => {
@@ -139,14 +141,12 @@ fn wait_for(path: &Path, wants_access: bool) -> Result<Version> {
             Found::Saving(_) => std::thread::sleep(PAUSE),
         }
     };
-    if before.deferred.is_none() {
+    if before.saving_since.is_none() {
         tracing::warn!(path = %shown(path).display(), sign, "the file is being saved, and applies after that");
     }
-    let saved = before.saved.clone();
-    known().insert(
-        path.to_owned(),
-        Known { saving_since: Some(since), deferred: Some(Instant::now()), ..before },
-    );
+    AWAITED_UNTIL_MS.store((clock::uptime() + RETRY_FOR).as_millis() as u64, Ordering::Relaxed);
+    let saved = before.saved;
+    known().insert(path.to_owned(), Known { saved: saved.clone(), saving_since: Some(since) });
     saved.ok_or_else(|| text_file::refuse(path, None, &format!("it is being saved: {sign}")))
 }
 

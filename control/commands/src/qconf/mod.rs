@@ -163,6 +163,12 @@ impl Qconf<'_> {
 
     /// Reports changes in Grid Engine's words.
     fn done(&mut self, kind: &Kind, verb: &str, names: &[String]) -> Result<(), Failure> {
+        let lines = self.report(kind, verb, names)?;
+        // Grid Engine has these on standard output, and those of `-mattr` and its kin.
+        if kind.table == QUOTA_SET.table && verb != "removed" { self.lines(lines) } else { self.say(lines) }
+    }
+
+    fn report(&self, kind: &Kind, verb: &str, names: &[String]) -> Result<Vec<String>, Failure> {
         let (user, host) = (files::users::me()?.name, names::hostname());
         let to = match verb {
             "added" => "to",
@@ -174,9 +180,7 @@ impl Qconf<'_> {
         } else {
             kind.noun
         };
-        let lines = names.iter().map(|name| format!("{user}@{host} {verb} \"{name}\" {to} {noun} list"));
-        // Grid Engine reports only these on standard output.
-        if kind.table == QUOTA_SET.table && verb != "removed" { self.lines(lines) } else { self.say(lines) }
+        Ok(names.iter().map(|name| format!("{user}@{host} {verb} \"{name}\" {to} {noun} list")).collect())
     }
 
     fn on_object(&mut self, option: &str, values: &[&str]) -> Result<(), Failure> {
@@ -445,7 +449,7 @@ impl Qconf<'_> {
         files.commit()?;
         let objects: Vec<String> = names.iter().map(|given| split(given).0).collect();
         objects.iter().try_for_each(|name| self.warn_of_unknown_hosts(kind, name))?;
-        self.done(kind, "modified", if self.as_grid_engine { &objects } else { names })
+        self.lines(self.report(kind, "modified", if self.as_grid_engine { &objects } else { names })?)
     }
 
     fn purge(&mut self, attributes: &[String], instance: &str) -> Result<(), Failure> {

@@ -13,9 +13,6 @@ use super::Args;
 use crate::Failure;
 use crate::xml::Xml;
 
-const EXTENDED_HEAD: &str =
-    "project          department state cpu        mem     io      tckts ovrts otckt ftckt stckt share ";
-
 /// The titles of the columns before the queue.
 fn titles(asked: &Args) -> String {
     let columns = [
@@ -26,9 +23,11 @@ fn titles(asked: &Args) -> String {
         (asked.urgency, "urg      rrcontr  wtcontr  dlcontr  "),
         (asked.priorities, " ppri "),
         (true, "name       user         "),
-        (asked.extended, EXTENDED_HEAD),
-        (!asked.extended, "state submit/start at     "),
+        (asked.extended, "project          department "),
+        (true, "state "),
+        (!asked.extended || asked.urgency, "submit/start at     "),
         (asked.urgency, " deadline           "),
+        (asked.extended, "cpu        mem     io      tckts ovrts otckt ftckt stckt share "),
     ];
     columns.into_iter().filter_map(|(is_shown, titles)| is_shown.then_some(titles)).collect()
 }
@@ -91,6 +90,9 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             "{:<10.10} {:<12.12} {project:<16.16} defaultdep {:<5} ",
             new.name, new.owner, row.state
         )?;
+        if asked.urgency {
+            write!(out, "{:<40}", local_time::short(row.at_ms))?;
+        }
         let [cpu, memory, io] = match usage(view, asked, row)? {
             Some(live) => {
                 let (days, time) = live.cpu_time();
@@ -114,7 +116,7 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
             local_time::short(row.at_ms)
         )?;
     }
-    if asked.urgency {
+    if asked.urgency && !asked.extended {
         write!(out, "{:20}", "")?;
     }
     if !asked.full {
@@ -240,7 +242,7 @@ fn row_as_xml<W: Write>(xml: &mut Xml<W>, view: &View, asked: &Args, row: &Row<'
         xml.text("JB_department", "defaultdepartment")?;
     }
     xml.text("state", &row.state)?;
-    if !(like_grid_engine && asked.extended) {
+    if !(like_grid_engine && asked.extended) || asked.urgency {
         let name = if row.run.is_some() { "JAT_start_time" } else { "JB_submission_time" };
         xml.text(name, local_time::iso(row.at_ms))?;
     }

@@ -198,7 +198,11 @@ impl Files {
         let place = self.position(kind, &tables, name);
         match (place, table) {
             (Some(place), Some(table)) => {
-                tables.get_mut(place).into_iter().for_each(|old| *old = table.clone())
+                if let Some(old) = tables.get_mut(place) {
+                    // The comments above it stay, also for a table that was not made from it.
+                    let above = std::mem::replace(old, table).decor().clone();
+                    *old.decor_mut() = above;
+                }
             }
             (Some(place), None) => {
                 // The comments above an entry may be about the whole file.

@@ -275,7 +275,7 @@ fn set_one(
                 *bound = plain(bound)
                     .parse::<f64>()
                     .ok()
-                    .filter(|_| name.contains("load"))
+                    .filter(|_| name.contains("load") && bound.is_str())
                     .map_or(bound.clone(), Value::from);
             }
             let is_alone = !is_for_hosts && matches!(&bounds[..], [(name, _)] if name == "np_load_avg");
