@@ -33,6 +33,9 @@ Shows each limit of a resource quota set that running jobs count against, as USE
   --help           this text
 ";
 
+/// The XML namespace of Grid Engine's `qquota`. A parser finds the elements only under this name.
+const NAMESPACE: &str =
+    "http://arc.liv.ac.uk/repos/darcs/sge/source/source/dist/util/resources/schemas/qquota/qquota.xsd";
 /// The option for each of [`FILTERS`].
 const OPTIONS: [&str; 5] = ["-u", "-P", "-pe", "-q", "-h"];
 
@@ -75,7 +78,7 @@ fn qquota(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let mut lines = lines(view.world(&hosts, &groups), &wanted)?;
     lines.retain(|line| resources.is_empty() || resources.iter().any(|(name, _)| *name == line.resource));
     if as_xml {
-        return Ok(Xml::document(out, "qquota_result", |xml| {
+        return Ok(Xml::document_with(out, "qquota_result", &[("xmlns", NAMESPACE)], |xml| {
             lines.iter().try_for_each(|line| line.as_xml(xml))
         })?);
     }

@@ -25,9 +25,19 @@ impl<W: Write> Xml<W> {
         root: &str,
         content: impl FnOnce(&mut Xml<W>) -> io::Result<()>,
     ) -> io::Result<()> {
+        Xml::document_with(out, root, &[], content)
+    }
+
+    /// The same for a root with attributes.
+    pub fn document_with(
+        out: W,
+        root: &str,
+        attributes: &[(&str, &str)],
+        content: impl FnOnce(&mut Xml<W>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut xml = Xml(Writer::new_with_indent(out, ' ', 2));
         xml.0.write_event(Event::Decl(BytesDecl::new("1.0", None, None)))?;
-        xml.element(root, &[], content)?;
+        xml.element(root, attributes, content)?;
         writeln!(xml.0.get_mut())
     }
 
