@@ -18,6 +18,8 @@ pub struct Forger {
     /// The kind and version in a submission's first line.
     kind: String,
     spec: Value,
+    /// The player's own key, which it also passes off as that of others.
+    pub key: blake3::Hash,
     /// The other user's held job.
     held: u64,
 }
@@ -40,20 +42,27 @@ pub fn proof_of(path: &Path, content: &str) -> PathBuf {
 }
 
 impl Forger {
-    /// `genuine` is a submission that `qsub -h -b y` has written.
-    pub fn new(genuine: &str, held: u64) -> Result<Forger> {
+    /// `genuine` is a submission that `qsub -h -b y` has written, and signed with `key`.
+    pub fn new(genuine: &str, key: &str, held: u64) -> Result<Forger> {
         let (header, content) = genuine.split_once('\n').context("the submission has no header")?;
         let kind = Vec::from_iter(header.split(' ').skip(1).take(2)).join(" ");
         ensure!(seal(&kind, content) == genuine, "the forger does not seal as qsub does: {header}");
+        let (signature, content) = content.split_once('\n').context("the submission has no signature")?;
+        let key = blake3::Hash::from_hex(key)?;
+        let expected = blake3::keyed_hash(key.as_bytes(), content.as_bytes());
+        ensure!(signature.ends_with(expected.to_hex().as_str()), "the forger does not sign as qsub does");
         let mut spec: Value = serde_json::from_str(content)?;
         spec["hold"] = false.into();
-        Ok(Forger { kind, spec, held })
+        Ok(Forger { kind, spec, key, held })
     }
 
-    pub fn submission(&self, id: u64) -> String {
+    /// A submission that names the key `key_name`, and is signed with the player's.
+    pub fn submission(&self, id: u64, key_name: &str) -> String {
         let mut spec = self.spec.clone();
         spec["id"] = id.into();
-        seal(&self.kind, &format!("{spec}\n"))
+        let content = format!("{spec}\n");
+        let signature = blake3::keyed_hash(self.key.as_bytes(), content.as_bytes());
+        seal(&self.kind, &format!("{key_name} {signature}\n{content}"))
     }
 
     pub fn release(&self) -> String {

@@ -129,7 +129,8 @@ impl Site {
         let recordings = vec![(Path::new(WORK).join("release"), release.into())];
         let submit = qsub(&format!("-h -N {JOB_NAME}"), &traces.join(format!("{JOB_NAME}.$JOB_ID")));
         let own = node.sh(&as_user("nobody", &submit))?;
-        let genuine = fs::read_to_string(node.machine.path(&format!("{ROOT}/jobs/incoming/job.{own}")))?;
+        let genuine = fs::read_to_string(node.machine.path(&format!("{ROOT}/jobs/ids/{own}")))?;
+        let key = node.sh(&format!("readlink {ROOT}/jobs/keys/{NOBODY}/key"))?;
 
         fleet.start_masters(&[0, 1], LONG_TIMEOUTS)?;
         let node = &fleet.nodes[0];
@@ -142,7 +143,7 @@ impl Site {
             "brickyard metric set {METRIC} 1; echo \"command = 'sleep 100000'\" >idle.toml; brickyard service add idle.toml"
         ))?;
         fleet.start_agents(&[1])?;
-        Ok((Site { fleet, traces, held, jobs: 0 }, Forger::new(&genuine, held)?, recordings))
+        Ok((Site { fleet, traces, held, jobs: 0 }, Forger::new(&genuine, &key, held)?, recordings))
     }
 
     /// The other user runs a job on a machine. Every second job needs a command too.

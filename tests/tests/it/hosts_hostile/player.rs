@@ -48,9 +48,11 @@ const REFUSALS: [Errno; 13] = [
 type Move = fn(&mut Player) -> io::Result<()>;
 
 /// The moves. A player makes each one before it repeats any.
-const MOVES: [(&str, Move); 16] = [
+const MOVES: [(&str, Move); 18] = [
     ("forge a job", Player::forge_job),
     ("submit a job of its own", Player::submit),
+    ("forge a signed job", Player::forge_signed_job),
+    ("submit a job beside its claim", Player::submit_beside_claim),
     ("forge a command", Player::forge_command),
     ("forge a VM request", Player::forge_vm_request),
     ("forge a metric", Player::forge_metric),
@@ -328,17 +330,46 @@ impl Player {
 
     /// Hands in a job of its own as `qsub` does, after `prepare` has seen the file.
     fn submit_with(&mut self, prepare: fn(&mut Player, &Path) -> io::Result<()>) -> io::Result<()> {
-        let (file, id) = (self.at_home(), self.next_number()?);
-        let (path, content) = (control(&format!("jobs/incoming/job.{id}")), self.forger.submission(id));
-        write_new(&control(&format!("jobs/ids/{id}")), "", 0o644)?;
-        make_directory(&proof_of(&path, &content), PROOF)?;
-        write_new(&file, &content, 0o600)?;
-        prepare(self, &file)?;
-        fs::rename(file, path)
+        let id = self.next_number()?;
+        let path = control(&format!("jobs/ids/{id}"));
+        let mut claim = open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        claim.write_all(self.forger.submission(id, &NOBODY.to_string()).as_bytes())?;
+        drop(claim);
+        prepare(self, &path)
     }
 
     fn submit(&mut self) -> io::Result<()> {
         self.submit_with(|_, _| Ok(()))
+    }
+
+    /// The same as `qsub` does it below cluster version 4.
+    fn submit_beside_claim(&mut self) -> io::Result<()> {
+        let (file, id) = (self.at_home(), self.next_number()?);
+        let path = control(&format!("jobs/incoming/job.{id}"));
+        let content = self.forger.submission(id, &NOBODY.to_string());
+        write_new(&control(&format!("jobs/ids/{id}")), "", 0o644)?;
+        make_directory(&proof_of(&path, &content), PROOF)?;
+        write_new(&file, &content, 0o600)?;
+        fs::rename(file, path)
+    }
+
+    /// Signs a job in the name of root or of the other user, with an imitation of that user's key.
+    fn forge_signed_job(&mut self) -> io::Result<()> {
+        let (owner, id) = (self.choose(&[0, VICTIM])?, self.next_number()?);
+        let imitation = format!("{owner}.{}", self.unique());
+        let (dir, bait) = (control(&format!("jobs/keys/{imitation}")), self.bait_directory(owner)?);
+        let key = self.forger.key.to_string();
+        as_root(|| symlink(&key, bait.join("key")))?;
+        attempt(match self.rng.below(4) {
+            0 => make_directory(&dir, PROOF).and_then(|()| symlink(&key, dir.join("key"))),
+            1 => symlink(&bait, &dir),
+            2 => fs::create_dir(&dir).and_then(|()| exchange(&bait, &dir)),
+            _ => fs::rename(&bait, &dir),
+        })?;
+        let outside = format!("{imitation}/../../../..{}", bait.display());
+        let name =
+            self.choose(&[imitation.clone(), imitation, outside, owner.to_string(), NOBODY.to_string()])?;
+        self.plant(owner, &self.forger.submission(id, &name), &control(&format!("jobs/ids/{id}")))
     }
 
     /// Submits a job of its own, unless another player takes the number first.
@@ -354,7 +385,11 @@ impl Player {
         } else {
             self.plant(owner, "", &claim)?;
         }
-        self.forge(owner, &self.forger.submission(id), &control(&format!("jobs/incoming/job.{id}")))
+        self.forge(
+            owner,
+            &self.forger.submission(id, &owner.to_string()),
+            &control(&format!("jobs/incoming/job.{id}")),
+        )
     }
 
     fn forge_command(&mut self) -> io::Result<()> {
