@@ -647,7 +647,7 @@ mod tests {
                 "[[queue]]\nname = 'a'\nload_thresholds = { cpu = 9 }",
                 "not among the load values",
             ),
-            (hosts::FILE, "[[resource]]\nname = 'a'\nshortcut = 'h'", "shortcut \"h\" is taken"),
+            (hosts::FILE, "[[resource]]\nname = 'x'\nshortcut = 'h'", "shortcut \"h\" is taken"),
             (
                 hosts::FILE,
                 "[[maintenance]]\nname = 'm'\nstart = 2027-03-01T08:00:00",
@@ -669,7 +669,7 @@ mod tests {
         assert!(InForce::load(&layout).is_err());
         std::fs::write(&path, "\u{feff}# saved on Windows\r\n[[queue]]\r\nname = 'new.q'\r\n").unwrap();
         InForce::load(&layout).unwrap().accept(&layout).unwrap();
-        std::fs::write(&path, "").unwrap();
+        std::fs::write(&path, "# no queue").unwrap();
         let in_force = InForce::load(&layout).unwrap();
         assert!(in_force.mistake.is_some() && in_force.settings.queues[0].name == "new.q");
     }
