@@ -145,6 +145,13 @@ mod tests {
     }
 
     #[test]
+    fn each_of_many_jobs_is_offered_once() {
+        let (mut bench, _) = busy(2);
+        (0..5).for_each(|_| _ = bench.ask(0, ""));
+        assert_eq!(offer(&mut bench), [1; 5]);
+    }
+
+    #[test]
     fn another_users_turn_ends_the_offers() {
         let (mut bench, _) = busy(0);
         bench.submit(NewJob { priority: 1, ..bench.job(1, "") });

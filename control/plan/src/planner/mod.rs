@@ -147,7 +147,7 @@ struct Pass<'a> {
     /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
     needs: HashMap<(u32, &'a Request), Option<Need<'a>>>,
     candidates: KnownCandidates<'a>,
-    /// The tasks of each job that may still start.
+    /// The tasks that may still start, of each job that has had a start.
     startable: BTreeMap<JobId, Startable>,
     records: Vec<Record>,
 }
@@ -214,17 +214,19 @@ impl<'a> Pass<'a> {
                 order.skip_holder();
                 continue;
             }
-            let mut startable =
-                self.startable.remove(&job.new.id).unwrap_or_else(|| Startable::of(world, job));
-            let Some(index) = startable.next() else {
+            let fresh = (!self.startable.contains_key(&job.new.id)).then(|| Startable::of(world, job));
+            let Some(index) = fresh.as_ref().or(self.startable.get(&job.new.id)).and_then(Startable::next)
+            else {
                 order.skip_job();
                 continue;
             };
             match self.start_or_reserve(job, index) {
                 Some(slots) => {
-                    startable.tasks.remove(index);
-                    startable.allowance -= 1;
-                    self.startable.insert(job.new.id, startable);
+                    self.startable.extend(fresh.map(|fresh| (job.new.id, fresh)));
+                    self.startable.entry(job.new.id).and_modify(|startable| {
+                        startable.tasks.remove(index);
+                        startable.allowance -= 1;
+                    });
                     order.charge(slots);
                     is_open = self.has_free_slot();
                 }
