@@ -121,12 +121,13 @@ impl Claim {
     /// Writes the signed submission, durably. After an error the file is empty again, as far as it can be changed.
     pub fn fill(&self, disk: &Disk, layout: &Layout, bytes: &[u8]) -> Result<()> {
         let path = layout.claim(self.id);
-        let written =
-            disk.write_at(&self.file, &path, 0, bytes).and_then(|()| disk.sync_data(&self.file, &path));
+        // On a mount, as on ext4 and XFS, this also makes the name of a new file durable.
+        let sync = |()| self.file.sync_all().at("sync", &path);
+        let written = disk.write_at(&self.file, &path, 0, bytes).and_then(sync);
         if matches!(written, Err(Error::Io { .. })) {
             let _the_first_error_counts = self.file.set_len(0);
         }
-        written.and_then(|()| disk.sync_dir(&layout.ids()))
+        written
     }
 }
 

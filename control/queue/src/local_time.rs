@@ -1,5 +1,6 @@
 //! Times as users read them: in their own time zone.
 
+use std::cell::RefCell;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
@@ -18,7 +19,15 @@ fn local(seconds: i64, format: &str) -> String {
 
 /// `MM/DD/YYYY HH:MM:SS`.
 pub fn short(ms: i64) -> String {
-    local(ms.div_euclid(1000), "%m/%d/%Y %H:%M:%S")
+    thread_local! {
+        /// The last result. In a long list, most jobs were submitted in the same second as the one before.
+        static LAST: RefCell<Option<(i64, String)>> = const { RefCell::new(None) };
+    }
+    let seconds = ms.div_euclid(1000);
+    LAST.with_borrow_mut(|last| {
+        last.take_if(|(known, _)| *known != seconds);
+        last.get_or_insert_with(|| (seconds, local(seconds, "%m/%d/%Y %H:%M:%S"))).1.clone()
+    })
 }
 
 /// As `ctime`: `Sun Nov 22 08:07:25 2026`.

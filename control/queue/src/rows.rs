@@ -140,7 +140,7 @@ fn of_job<'a>(view: &View, job: &'a Job, rows: &mut Vec<Row<'a>>) {
     let (new, range) = (&job.new, job.new.tasks());
     rows.extend(job.runs.iter().map(|(task, run)| of_run(view, new, *task, run)));
     let free = if new.is_held() { Ranges::default() } else { view.queue.unblocked(job) };
-    let mut held = job.waiting.clone();
+    let mut held = if free == job.waiting { Ranges::default() } else { job.waiting.clone() };
     free.intervals().for_each(|(first, last)| held.remove_range(first, last));
     let mut add = |state: &str, places: &Ranges| {
         if !places.is_empty() {
@@ -165,7 +165,7 @@ fn of_job<'a>(view: &View, job: &'a Job, rows: &mut Vec<Row<'a>>) {
 
 /// The rows of some jobs: the running ones, and then the pending ones in the order of their turns.
 pub fn of_jobs<'a>(view: &'a View, jobs: impl Iterator<Item = &'a Job>) -> Vec<Row<'a>> {
-    let mut rows = Vec::new();
+    let mut rows = Vec::with_capacity(jobs.size_hint().1.unwrap_or(0));
     jobs.for_each(|job| of_job(view, job, &mut rows));
     let ranks: BTreeMap<_, _> = if rows.is_empty() {
         BTreeMap::new()

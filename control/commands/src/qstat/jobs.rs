@@ -77,6 +77,13 @@ pub(super) fn list(out: &mut impl Write, view: &View, asked: &Args, rows: &[Row<
     Ok(rows.iter().try_for_each(|row| line(out, view, asked, row))?)
 }
 
+/// Writes a text, blanks up to `width`, and one more. `write!` pads with one call for each blank.
+fn column(out: &mut impl Write, text: &str, width: usize) -> io::Result<()> {
+    const BLANKS: [u8; 32] = [b' '; 32];
+    out.write_all(text.as_bytes())?;
+    out.write_all(&BLANKS[..=width.saturating_sub(text.chars().count())])
+}
+
 /// Writes one row. Under its queue it has no column for that.
 pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_>) -> io::Result<()> {
     let (new, rank, like_grid_engine) = (row.new, row.rank, view.settings.compatibility.grid_engine_output);
@@ -107,20 +114,17 @@ pub(super) fn line(out: &mut impl Write, view: &View, asked: &Args, row: &Row<'_
         write!(out, "{cpu:<10} {memory:<7} {io:<7} {tickets:5.0} {:5} {:5} ", 0, 0)?;
         write!(out, "{:5.0} {:5.0} {:<5.2} ", rank.functional, rank.fair_share, share(view, row))?;
     } else {
-        write!(
-            out,
-            "{:<10.10} {:<12.12} {:<5.5} {} ",
-            new.name,
-            new.owner,
-            row.state,
-            local_time::short(row.at_ms)
-        )?;
+        for (text, width) in [(&new.name, 10), (&new.owner, 12), (&row.state, 5)] {
+            let end = text.char_indices().nth(width).map_or(text.len(), |(end, _)| end);
+            column(out, &text[..end], width)?;
+        }
+        column(out, &local_time::short(row.at_ms), 0)?;
     }
     if asked.urgency && !asked.extended {
         write!(out, "{:20}", "")?;
     }
     if !asked.full {
-        write!(out, "{:<30} ", row.place)?;
+        column(out, &row.place, 30)?;
     }
     match (asked.each_host, row.run) {
         (true, Some(_)) => write!(out, "{:<6}", role(row))?,

@@ -102,6 +102,10 @@ fn new_setting(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<Op
 
 /// Refuses valid settings that need a newer cluster version. `texts` are their files.
 pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<()> {
+    // Every command comes here, and the checks parse the files again.
+    if version::allows(layout.root(), version::PROGRAM)? {
+        return Ok(());
+    }
     check_resources(layout, settings, settings.queues.iter().flat_map(|queue| queue.limits.keys()))?;
     if let Some(what) = new_setting(layout, settings, texts)? {
         version::require(layout.root(), version::SCHEDULER, &what)?;

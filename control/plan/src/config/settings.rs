@@ -503,15 +503,7 @@ pub fn read_texts(layout: &Layout) -> Result<Texts> {
             disk::optional(files::saved::read(&layout.config().join(name)))?.unwrap_or_default(),
         ))
     };
-    // Every command reads them, and each costs a round trip to the namespace.
-    std::thread::scope(|scope| {
-        let names = STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]);
-        let readers: Vec<_> = names.map(|name| scope.spawn(move || read(name))).collect();
-        readers
-            .into_iter()
-            .map(|reader| reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
-            .collect()
-    })
+    STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]).map(read).collect()
 }
 
 fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {
