@@ -164,7 +164,7 @@ impl Qconf<'_> {
     /// Reports changes in Grid Engine's words.
     fn done(&mut self, kind: &Kind, verb: &str, names: &[String]) -> Result<(), Failure> {
         let lines = self.report(kind, verb, names)?;
-        // Grid Engine has these on standard output, and those of `-mattr` and its kin.
+        // Grid Engine has these on standard output, and those of `-mattr`, its kin and `-purge`.
         if kind.table == QUOTA_SET.table && verb != "removed" { self.lines(lines) } else { self.say(lines) }
     }
 
@@ -470,7 +470,7 @@ impl Qconf<'_> {
         }
         files.put(kind, name, Some(table));
         files.commit()?;
-        self.done(kind, "modified", &[name.to_owned()])
+        self.lines(self.report(kind, "modified", &[name.to_owned()])?)
     }
 
     fn change_members(&mut self, add: bool, entries: &str, lists: &str) -> Result<(), Failure> {
