@@ -148,11 +148,6 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether a maintenance window or a resource quota set can keep a job from starting in a free slot.
-    pub fn has_deadlines_or_quotas(&self) -> bool {
-        !self.quota_sets.is_empty() || !self.maintenance.is_empty()
-    }
-
     fn add_machines(&mut self, mut file: MachinesConfig) -> Result<(), String> {
         super::networks::complete(&mut file.networks)?;
         for network in &file.networks {

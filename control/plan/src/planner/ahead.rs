@@ -36,7 +36,9 @@ impl Holders {
 /// The runs to offer ahead, after those of [`plan`](super::plan) have been applied.
 pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Record> {
     // A run that waits on its host could begin too late for a maintenance window.
-    if world.queue.pending().is_empty() || !world.settings.maintenance.is_empty() {
+    if world.queue.pending().is_empty()
+        || world.settings.maintenance.iter().any(|window| window.end.ms > world.now_ms)
+    {
         return Vec::new();
     }
     let mut lanes: HashMap<Lane, Holders> = HashMap::new();

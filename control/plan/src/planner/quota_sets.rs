@@ -79,7 +79,7 @@ impl Counters {
     pub fn now(world: World<'_>) -> Counters {
         let mut counters = Counters::default();
         for job in world.queue.running() {
-            job.runs.values().for_each(|run| counters.add(world, &job.new, &run.allocation));
+            job.runs_among(None).for_each(|(_, run)| counters.add(world, &job.new, &run.allocation));
         }
         counters
     }
