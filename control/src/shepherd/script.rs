@@ -117,11 +117,11 @@ pub(super) fn command_line(
             return Ok((command.clone(), spec.args.clone(), command));
         }
         if spec.compatibility.shell_reads_arguments {
-            return Ok((
-                shell(work),
-                vec!["-c".to_owned(), super::shell::line(&command, &spec.args)],
-                command,
-            ));
+            let (shell, line) = (shell(work), super::shell::line(&command, &spec.args));
+            let exported = spec.environment.get("PATH").filter(|_| super::shell::is_login(spec, &shell));
+            let before =
+                exported.and_then(|path| super::shell::keeping_path(&shell, path)).unwrap_or_default();
+            return Ok((shell, vec!["-c".to_owned(), before + &line], command));
         }
         // The command is the shell's to read; the arguments stay the words they were at submission.
         let line = if spec.args.is_empty() { command.clone() } else { format!("{command} \"$@\"") };

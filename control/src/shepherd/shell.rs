@@ -3,6 +3,8 @@
 //! 1. The shell reads all words of `-b y`, joined by blanks. The command of `sh -c` and its parameters stay the words that
 //!    they were (`the_command_of_a_shell_stays_one_word`).
 //! 2. The options of a `#!` line do not apply to the profile (the row `first-line-stops-no-profile` of the comparison).
+//! 3. The command of `-b y` is found on an exported `PATH`, even if the profile replaces that
+//!    (`an_exported_path_outlasts_a_profile_that_replaces_it`).
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -16,10 +18,22 @@ fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+/// Whether a program is among the job's `login_shells`.
+pub(super) fn is_login(spec: &Spec, program: &str) -> bool {
+    spec.compatibility.login_shells.iter().any(|name| name == file_name(program))
+}
+
+/// The start of a line that appends `exported` to `PATH` if the profile has dropped it. Debian's profile does, and Toil
+/// submits its worker with `-V` and by its bare name. `None` for a C shell.
+pub(super) fn keeping_path(shell: &str, exported: &str) -> Option<String> {
+    let path = format!("'{}'", exported.replace('\'', "'\\''"));
+    (!shell.ends_with("csh")).then(|| format!("case $PATH in *{path}*) ;; *) PATH=$PATH:{path} ;; esac; "))
+}
+
 /// Starts `program` as a login shell if it is among the job's `login_shells`.
 pub(super) fn command(spec: &Spec, mut program: String, mut args: Vec<String>) -> Command {
     let is_script = spec.command.is_none();
-    let is_listed = |path: &str| spec.compatibility.login_shells.iter().any(|name| name == file_name(path));
+    let is_listed = |path: &str| is_login(spec, path);
     if is_script && file_name(&program) == "env" && args.first().is_some_and(|shell| is_listed(shell)) {
         program = args.remove(0);
     }
@@ -93,6 +107,18 @@ fn is_several_words(text: &str) -> bool {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_exported_path_outlasts_a_profile_that_replaces_it() {
+        let line = keeping_path("/bin/sh", "/it's/bin:/bin").unwrap() + "echo $PATH";
+        for (after_profile, expected) in
+            [("/usr/bin", "/usr/bin:/it's/bin:/bin\n"), ("/a:/it's/bin:/bin", "/a:/it's/bin:/bin\n")]
+        {
+            let said =
+                Command::new("/bin/sh").args(["-c", &line]).env("PATH", after_profile).output().unwrap();
+            assert_eq!(String::from_utf8(said.stdout).unwrap(), expected);
+        }
+    }
 
     #[test]
     fn the_command_of_a_shell_stays_one_word() {
