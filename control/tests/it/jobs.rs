@@ -795,11 +795,19 @@ fn every_command_has_help() {
 fn the_agent_leaves_no_zombies() {
     let c = Cluster::running(2);
     c.wait_accounted(c.submit(&["-t", "1-10"], "true\n"), 10);
-    let agent = c.agent.as_ref().unwrap().id().to_string();
-    eventually("the agent has no child", || {
-        let mut statuses =
-            std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path().join("status"));
-        let is_child = |status: String| status.contains(&format!("\nPPid:\t{agent}\n"));
-        (!statuses.any(|status| std::fs::read_to_string(status).is_ok_and(is_child))).then_some(())
-    });
+    let children = |parent: &str| -> Vec<String> {
+        let is_child = |status: String| status.contains(&format!("\nPPid:\t{parent}\n"));
+        let all = std::fs::read_dir("/proc").unwrap().flatten();
+        all.filter(|entry| std::fs::read_to_string(entry.path().join("status")).is_ok_and(is_child))
+            .map(|entry| entry.file_name().to_string_lossy().into_owned())
+            .collect()
+    };
+    let [server] = &children(&c.agent.as_ref().unwrap().id().to_string())[..] else {
+        panic!("the server of shepherds is not the agent's only child");
+    };
+    eventually("the server has no child", || children(server).is_empty().then_some(()));
+    // The agent replaces a server that has died.
+    c.ok(&format!("kill -KILL {server}"));
+    assert_eq!(c.wait_accounted(c.submit(&[], "true\n"), 1)[0][11], "0");
+    assert!(!std::path::Path::new("/proc").join(server).exists());
 }
