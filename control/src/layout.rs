@@ -4,16 +4,19 @@
 //! id                       which cluster this is: 32 hex digits, made once
 //! bin/ARCH/qrsh            where Open MPI looks for `qrsh`
 //! config/                  queues.toml, hosts.toml, users.toml, scheduler.toml, machines.toml: see `plan::config::settings`
+//! config/compatibility.toml  where the cluster follows Grid Engine, and where release 0.2.0
 //! config/failover.toml     timeouts and the notification command
 //! master/lock              0600: the active master's guarded lock
 //! master/active            the identity of the active master; replaced by rename every few seconds
 //! master/processes/        HOST.PID and HOST.PID.vPROTOCOL: locked by each master process, active or standby
 //! master/failover.accepted the last valid failover.toml
-//! master/settings.accepted the last valid version of the other five
+//! master/settings.accepted the last valid version of the other settings
 //! master/require-proofs    requests need a proof of their sender: see `files::drop_box`
 //! master/step-down         the term that is asked to end
 //! hosts/HOST/lock          0600: the guarded lock of the host's agent
-//! hosts/HOST/assign/       RUN: run this; RUN.kill, .evict, .suspend; ping: send a heartbeat (from the master)
+//! hosts/HOST/usage         what its runs have used so far: see `queue::usage`
+//! hosts/HOST/assign/       runs: the mailbox; ping: send a heartbeat                     (from the master)
+//!                          below cluster version 4: RUN: run this; RUN.kill, .evict, .suspend
 //!                          RUN.lock: the guarded lock of a rerunnable run                (from its shepherd)
 //! status/HOST              what the host has, and its heartbeat; replaced by rename
 //! metrics/                 see `monitor`
@@ -22,15 +25,16 @@
 //! images/, vms/, clusters/ 1777: see `vm::image`, `vm::client::create` and `vm::cluster`
 //! machines/, hosts/HOST/vms/  see `vm::state` and `vm::messages`
 //! streams/                 1777: see `ha::stream`
-//! jobs/reports/            RUN@HOST.started, RUN@HOST.ended                             (to the master)
-//! jobs/ids/                1777: one empty file for each claimed job number, owned by the submitter
-//! jobs/closed/             one empty directory for each number from first-id on that no new claim may take
+//! jobs/reports/            UNIQUE@HOST.batch; below version 4 RUN@HOST.started, .ended   (to the master)
+//! jobs/ids/                1777: one file for each claimed job number, with the submission; owned by the submitter
+//! jobs/keys/               1777: UID/key, with which that user signs submissions
+//! jobs/closed/             ranges, and an empty directory for each other number that no new claim may take
 //! jobs/first-id            numbers below this are used up
-//! jobs/incoming/           1777: job.ID submissions and cmd.UNIQUE commands, each with its proof
+//! jobs/incoming/           1777: cmd.UNIQUE commands, and job.ID below cluster version 4; each with its proof
 //! jobs/rejected/           the incoming files that the master has rejected
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
-//! jobs/spool/ID            the submission of an accepted job, until it is accounted for
+//! jobs/spool/ID            the submission of a job that has outlasted its claim
 //! accounting               one line per finished run
 //! ```
 //!

@@ -1,4 +1,4 @@
-//! From options to a submission in `jobs/incoming`, for `qsub`, `qrsh` and `qresub`.
+//! From options to a submission, for `qsub`, `qrsh` and `qresub`.
 //!
 //! When [`Submitter::submit`] returns, the submission and the claim of its number are on stable storage. No master
 //! needs to be running.
@@ -11,13 +11,15 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
+use files::user_key::UserKey;
 use files::users::{self, Person};
-use files::{At, drop_box, names};
+use files::{At, drop_box, names, version};
 use plan::admission::Rejection;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::planner::{self, Assume};
 use plan::{Actor, JobId, NewJob};
+use queue::claims::Claim;
 use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
 use queue::submission::{self, Origin, Spec};
@@ -65,18 +67,26 @@ impl Submitter {
     /// A job with nothing but the defaults.
     pub fn blank(&self, name: String, script_file: String) -> Spec {
         let (me, var) = (&self.me, |name: &str| std::env::var(name).unwrap_or_default());
+        let compatibility = self.settings.compatibility.clone();
+        let var_or = |name: &str, of_user: &String| {
+            std::env::var(name)
+                .ok()
+                .filter(|_| compatibility.grid_engine_variables)
+                .unwrap_or_else(|| of_user.clone())
+        };
         let origin = Origin {
-            home: me.home.clone(),
+            home: var_or("HOME", &me.home),
             host: names::hostname(),
-            log_name: me.name.clone(),
+            log_name: var_or("LOGNAME", &me.name),
             mail: var("MAIL"),
             path: var("PATH"),
-            shell: me.shell.clone(),
+            shell: var_or("SHELL", &me.shell),
             tz: var("TZ"),
             term: var("TERM"),
             workdir: self.here.clone(),
         };
-        let mut spec = Spec { name, script_file, origin, account: "sge".into(), ..Spec::default() };
+        let mut spec =
+            Spec { name, script_file, origin, compatibility, account: "sge".into(), ..Spec::default() };
         spec.request.project =
             self.settings.users.get(&me.name).and_then(|user| user.default_project.clone());
         spec
@@ -90,7 +100,6 @@ impl Submitter {
     pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
         request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
-        spec.array = options.array.or(spec.array);
         spec.hold |= options.hold;
         spec.dialect = options.dialect.clone().or(spec.dialect.take());
         spec.no_shell |= options.shell == Some(false);
@@ -98,6 +107,7 @@ impl Submitter {
             spec.environment.extend(exported());
         }
         spec.apply(&request::overrides(options, &self.here));
+        request::apply_to_submission(options, spec, &self.settings);
         let mut new = self.job(spec);
         let reject = |rejection: Rejection| unable(options.locate(&rejection));
         let view = options
@@ -119,8 +129,13 @@ impl Submitter {
 
     /// Does what `-w` asks for. False if the job is not to be submitted.
     pub fn validate(&self, spec: &Spec, options: &Options) -> Result<bool, Failure> {
-        let Some(validation) = options.validation.filter(|validation| *validation != Validation::None) else {
-            return Ok(true);
+        let validation = match options.validation {
+            Some(Validation::None) => return Ok(true),
+            Some(validation) => validation,
+            None => {
+                crate::feasible::warn_if_impossible(&self.layout, &self.settings, &self.job(spec), &self.me);
+                return Ok(true);
+            }
         };
         validate(&View::with(self.layout.clone(), self.settings.clone())?, &self.job(spec), validation)
     }
@@ -146,7 +161,7 @@ impl Submitter {
             disk::names(&self.layout.ids())?.iter().filter_map(|name| plain_number(name)).collect();
         let queue = recover::view(&self.layout)?.queue;
         let is_own = |id: &&u64| {
-            let claim = self.layout.ids().join(id.to_string()).symlink_metadata();
+            let claim = self.layout.claim(JobId(**id)).symlink_metadata();
             claim.is_ok_and(|claim| claim.uid() == self.me.uid && claim.mode() & 0o777 != VOID_CLAIM_MODE)
         };
         let on_the_way =
@@ -169,6 +184,11 @@ pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Res
     match (validation, reasons.is_empty()) {
         (Validation::Verify | Validation::Poke, true) => {
             writeln!(out, "verification: found suitable queue(s)")?
+        }
+        (Validation::Verify | Validation::Poke, false)
+            if view.settings.compatibility.grid_engine_output && new.digest.is_empty() =>
+        {
+            return Err(unable(format!("{}\nverification: no suitable queues", reasons.join("\n"))));
         }
         (Validation::Verify | Validation::Poke, false) => {
             writeln!(out, "{}\nverification: no suitable queues", reasons.join("\n"))?;
@@ -197,8 +217,34 @@ fn boot_seconds() -> i64 {
 
 /// Keeps a claim from counting as one of the user's jobs.
 fn void_claim(layout: &Layout, id: JobId) -> Result<(), Failure> {
-    let claim = layout.ids().join(id.to_string());
+    let claim = layout.claim(id);
     Ok(std::fs::set_permissions(&claim, PermissionsExt::from_mode(VOID_CLAIM_MODE)).at("give up", &claim)?)
+}
+
+/// The user's key. `None` while the master may be one of release 0.2.0, which neither makes nor reads that directory.
+fn own_key(layout: &Layout) -> Result<Option<UserKey>, Failure> {
+    if !version::allows(layout.root(), version::SCHEDULER)? {
+        return Ok(None);
+    }
+    Ok(disk::optional(UserKey::own(&layout.keys()))?)
+}
+
+/// Hands in a submission beside its claim, as such a master needs it. False if another user has taken its name.
+fn publish_unsigned(layout: &Layout, id: JobId, bytes: &[u8]) -> Result<bool, Failure> {
+    // The claim must be durable before the submission can be seen; both are made so at the same time.
+    let sync = |file: &File| {
+        std::thread::scope(|scope| {
+            let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
+            file.sync_all()?;
+            claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    };
+    let disk = Disk::default();
+    if !drop_box::publish(&disk, &layout.submitted(id), bytes, sync)? {
+        return void_claim(layout, id).map(|()| false);
+    }
+    disk.sync_dir(&layout.incoming())?;
+    Ok(true)
 }
 
 /// `within_limit` is asked once the job has its number.
@@ -208,13 +254,16 @@ fn store(
     script: &[u8],
     within_limit: impl Fn(JobId) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let disk = Disk::default();
-    let incoming = layout.incoming();
+    let key = own_key(layout)?;
     for _ in 0..CLAIMS_MAX {
         let begin = boot_seconds();
-        spec.id = claims::claim(layout)?;
+        let claim = key.as_ref().map(|_| Claim::new(layout)).transpose()?;
+        spec.id = claim.as_ref().map_or_else(|| claims::claim(layout), |claim| Ok(claim.id))?;
         within_limit(spec.id)?;
-        let bytes = submission::encode(spec, script)?;
+        let bytes = match &key {
+            Some(key) => submission::encode_signed(spec, script, key)?,
+            None => submission::encode(spec, script)?,
+        };
         if bytes.len() as u64 > SUBMISSION_MAX {
             return Err(Failure::new(format!(
                 "script, arguments and environment have more than {} MiB",
@@ -224,20 +273,11 @@ fn store(
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             continue;
         }
-        // The claim must be durable before the submission can be seen; both are made so at the same time.
-        let sync = |file: &File| {
-            std::thread::scope(|scope| {
-                let claim = scope.spawn(|| File::open(layout.ids())?.sync_all());
-                file.sync_all()?;
-                claim.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            })
-        };
-        if !drop_box::publish(&disk, &layout.submitted(spec.id), &bytes, sync)? {
-            // Another user has taken the name since the claim.
-            void_claim(layout, spec.id)?;
-            continue;
+        match claim {
+            Some(claim) => claim.fill(&Disk::default(), layout, &bytes)?,
+            None if publish_unsigned(layout, spec.id, &bytes)? => {}
+            None => continue,
         }
-        disk.sync_dir(&incoming)?;
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             return Err(Failure::new(format!(
                 "this host stalled while job {} was submitted; check with qstat whether it was accepted",
@@ -248,13 +288,14 @@ fn store(
     }
     Err(Failure::new(format!(
         "none of {CLAIMS_MAX} job numbers could be used: this host keeps stalling, or {} is full of other users' files",
-        incoming.display()
+        layout.incoming().display()
     )))
 }
 
 pub(crate) fn announce(spec: &Spec, terse: bool) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    match (&spec.array, terse) {
+    let array = if spec.compatibility.grid_engine_output { spec.written_array() } else { spec.array };
+    match (array, terse) {
         (None, true) => writeln!(out, "{}", spec.id)?,
         (Some(array), true) => writeln!(out, "{}.{array}", spec.id)?,
         (None, false) => writeln!(out, "Your job {} (\"{}\") has been submitted", spec.id, spec.name)?,

@@ -24,6 +24,8 @@ pub const UNSTATED: u16 = 3;
 pub const PROOFS: u16 = 4;
 /// A host's heartbeat can be an extended attribute of its status file.
 pub const STATUS_ATTRIBUTE: u16 = 4;
+/// Format 4 of the scheduler's files: its messages, and every field or variant that release 0.2.0 would misread.
+pub const SCHEDULER: u16 = 4;
 /// The limits `memorylocked`, `descriptors`, `maxproc` and `locks`.
 pub const LOGIN_LIMITS: u16 = 4;
 /// The units `B`, `K` and `P` in `machines.toml`.

@@ -40,6 +40,8 @@ const MOUNT_WATCH: &str = ".brickyard.watch";
 pub enum Interest {
     /// Names that appear. For a directory that the watcher itself empties.
     Arrivals,
+    /// Files that are written. For a directory whose files are created empty.
+    Writes,
     /// Names that appear or vanish, and files that are written.
     Everything,
 }
@@ -184,7 +186,11 @@ impl<T: Ord + Clone> MountWatch<T> {
     }
 
     fn matters(&self, what: &str) -> bool {
-        self.interest == Interest::Everything || !matches!(what, "unlink" | "rmdir" | "rename_from")
+        match self.interest {
+            Interest::Arrivals => !matches!(what, "unlink" | "rmdir" | "rename_from"),
+            Interest::Writes => what == "write",
+            Interest::Everything => true,
+        }
     }
 }
 
@@ -258,10 +264,15 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
 
     /// Watches a directory that only this machine changes.
     pub fn add_local(&mut self, dir: &Path, tag: T, interest: Interest) {
-        let mut what = WatchFlags::ONLYDIR | WatchFlags::MOVED_TO | WatchFlags::CREATE;
-        if interest == Interest::Everything {
-            what |= WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MODIFY;
-        }
+        let arrivals = WatchFlags::MOVED_TO | WatchFlags::CREATE;
+        let what = WatchFlags::ONLYDIR
+            | match interest {
+                Interest::Arrivals => arrivals,
+                Interest::Writes => WatchFlags::MODIFY,
+                Interest::Everything => {
+                    arrivals | WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::MODIFY
+                }
+            };
         let fd = self
             .inotify
             .take()
@@ -277,7 +288,7 @@ impl<T: Ord + Clone + Send + 'static> Watch<T> {
 
     /// Waits for a change, for the stop token, for one of `also` to be readable, or for `timeout` (at most 1 s).
     pub fn wait(&mut self, timeout: Duration, also: &[BorrowedFd<'_>]) -> Changes<T> {
-        let interval = if self.complete { self.interval } else { POLL };
+        let interval = if self.complete && !crate::saved::is_awaited() { self.interval } else { POLL };
         let own = [self.inotify.as_ref(), self.inbox.as_ref().map(|inbox| &inbox.filled)];
         let fds: Vec<_> = own.into_iter().flatten().map(AsFd::as_fd).chain(also.iter().copied()).collect();
         self.stop.wait_with(&fds, timeout.min(POLL).min(interval.saturating_sub(self.scanned.elapsed())));

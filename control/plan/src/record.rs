@@ -1,11 +1,11 @@
 //! The stored description of a job, and the journal records that change the queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::allocation::{Allocation, Order, Suspension, Switch};
+use crate::allocation::{Allocation, Delivery, Order, Suspension, Switch};
 use crate::config::ARRAY_TASKS_MAX;
 use crate::ids::{JobId, RunKey, TaskId, TaskRange};
 use crate::ranges::Ranges;
@@ -30,6 +30,9 @@ pub struct NewJob {
     /// Tasks; `None` for a job that isn't an array.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub array: Option<TaskRange>,
+    /// The places in `array` that have no task, as in Slurm's `--array=1,5,9-12`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub omitted: Ranges,
     /// Most tasks at once; 0 = no limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub task_limit: u32,
@@ -63,6 +66,9 @@ pub struct NewJob {
     pub overrides: Option<Box<Overrides>>,
 }
 
+/// The most gaps in the list of an array's tasks.
+const GAPS_MAX: usize = 1_024;
+
 impl NewJob {
     /// The tasks, also of a job that isn't an array.
     #[must_use]
@@ -90,6 +96,12 @@ impl NewJob {
             {
                 return Some(format!("an array job may have {ARRAY_TASKS_MAX} tasks"));
             }
+        }
+        let is_inside = |(first, last): (u64, u64)| first > 0 && last < self.tasks().count() - 1;
+        if !self.omitted.intervals().all(is_inside) || self.omitted.intervals().count() > GAPS_MAX {
+            return Some(format!(
+                "a list of tasks may have {GAPS_MAX} gaps between its first task and its last"
+            ));
         }
         if !(-1023..=1024).contains(&self.priority) {
             return Some("the priority must be from -1023 to 1024".into());
@@ -128,9 +140,15 @@ pub struct Usage {
     pub nvcsw: i64,
     /// Involuntary context switches.
     pub nivcsw: i64,
-    /// Peak memory of all processes together, in bytes. It is known only for a job with a limit.
+    /// Peak memory of all processes together, in bytes. Release 0.2.0 knew it only for a job with a limit.
     #[serde(default, skip_serializing_if = "is_default")]
     pub peak_bytes: u64,
+    /// The mean memory in GiB, multiplied by the CPU time in seconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub memory_gib_s: f64,
+    /// The bytes that its processes have read and written, on files, pipes and sockets.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub io_bytes: u64,
 }
 
 impl Usage {
@@ -146,6 +164,8 @@ impl Usage {
         self.nvcsw += other.nvcsw;
         self.nivcsw += other.nivcsw;
         self.peak_bytes += other.peak_bytes;
+        self.memory_gib_s += other.memory_gib_s;
+        self.io_bytes += other.io_bytes;
     }
 }
 
@@ -175,7 +195,32 @@ pub struct Exit {
     pub usage: Usage,
 }
 
+/// Comes before the name of a limit in [`Exit::reason`].
+const EXCEEDED: &str = "it exceeded its limit ";
+
 impl Exit {
+    /// The reason for a run that a limit has ended. `amount` has its unit.
+    pub fn exceeded(limit: &str, amount: &str) -> String {
+        format!("{EXCEEDED}{limit} of {amount}")
+    }
+
+    /// The limit that has ended the run, such as `h_rt`.
+    pub fn limit(&self) -> Option<&'static str> {
+        let name = self.reason.split_once(EXCEEDED)?.1.split(' ').next()?;
+        crate::config::resources::builtin(name).map(|limit| limit.name)
+    }
+
+    /// The end of an offered run that goes back to the queue as if it had never been planned.
+    #[must_use]
+    pub fn returned(ended_ms: i64) -> Exit {
+        Exit { ended_ms, unbegun: true, ..Exit::default() }
+    }
+
+    /// Whether it is such an end.
+    pub fn is_returned(&self) -> bool {
+        self.unbegun && self.failed == 0
+    }
+
     /// The end of a run whose outcome is unknown.
     #[must_use]
     pub fn lost(started_ms: Option<i64>, ended_ms: i64, reason: String) -> Exit {
@@ -280,6 +325,9 @@ pub enum Record {
         allocation: Allocation,
         /// When, ms since 1970.
         at_ms: i64,
+        /// How it gets there.
+        #[serde(default, skip_serializing_if = "is_default")]
+        delivery: Delivery,
     },
     /// The host says that the run began.
     Started {
@@ -389,6 +437,23 @@ pub enum Record {
         /// The user's primary group.
         group: String,
     },
+    /// A host has taken offered runs, and may begin them.
+    Taken {
+        /// The runs.
+        keys: Vec<RunKey>,
+        /// The host.
+        host: String,
+    },
+    /// A run that was offered ahead holds its resources now.
+    Promoted {
+        /// The run.
+        key: RunKey,
+    },
+    /// The offers of these runs are revoked, unless their host has taken them meanwhile.
+    Recalled {
+        /// The runs.
+        keys: Vec<RunKey>,
+    },
 }
 
 /// Where a run is.
@@ -433,9 +498,31 @@ pub struct Run {
     /// The hosts on which it is over, in the order of their reports.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ended_on: Vec<(String, Exit)>,
+    /// How it gets to its hosts.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub delivery: Delivery,
+    /// The hosts that have taken its offer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub taken_by: BTreeSet<String>,
+    /// See [`Record::Recalled`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub recalled: bool,
+    /// How many earlier runs of its task were [returned](Exit::returned).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub returns: u32,
 }
 
 impl Run {
+    /// Whether it was offered ahead, and holds no resources.
+    pub fn is_ahead(&self) -> bool {
+        self.delivery == Delivery::Ahead
+    }
+
+    /// The earlier runs of its task that its user knows of.
+    pub fn restarts(&self) -> u32 {
+        self.run.saturating_sub(1 + self.returns)
+    }
+
     /// The hosts on which it is not over.
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
         let hosts = self.allocation.shares.iter().map(|share| share.host.as_str());
@@ -471,6 +558,9 @@ pub struct TaskEnd {
     pub failed: u32,
     /// What followed.
     pub verdict: Verdict,
+    /// The limit that has ended it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub limit: Option<String>,
 }
 
 /// A job that isn't over.
@@ -492,7 +582,10 @@ pub struct Job {
     /// For tasks that have run and may run again: number of their last run.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attempts: BTreeMap<TaskId, u32>,
-    /// The number of tasks that have ended, with any result.
+    /// For the same tasks: how many of their runs were [returned](Exit::returned).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub returns: BTreeMap<TaskId, u32>,
+    /// The number of tasks that have ended, with any result, and of those that are omitted.
     #[serde(default)]
     pub over: u64,
     /// The first `BAD_ENDS_MAX` tasks that didn't end with status 0.
@@ -504,7 +597,7 @@ pub struct Job {
 }
 
 /// How many bad ends of one job are remembered.
-pub(crate) const BAD_ENDS_MAX: usize = 1_000;
+pub const BAD_ENDS_MAX: usize = 1_000;
 
 /// A job that is over, remembered for a while.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

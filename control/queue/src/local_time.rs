@@ -1,5 +1,6 @@
 //! Times as users read them: in their own time zone.
 
+use std::cell::RefCell;
 use std::sync::LazyLock;
 
 use jiff::Timestamp;
@@ -18,7 +19,15 @@ fn local(seconds: i64, format: &str) -> String {
 
 /// `MM/DD/YYYY HH:MM:SS`.
 pub fn short(ms: i64) -> String {
-    local(ms.div_euclid(1000), "%m/%d/%Y %H:%M:%S")
+    thread_local! {
+        /// The last result. In a long list, most jobs were submitted in the same second as the one before.
+        static LAST: RefCell<Option<(i64, String)>> = const { RefCell::new(None) };
+    }
+    let seconds = ms.div_euclid(1000);
+    LAST.with_borrow_mut(|last| {
+        last.take_if(|(known, _)| *known != seconds);
+        last.get_or_insert_with(|| (seconds, local(seconds, "%m/%d/%Y %H:%M:%S"))).1.clone()
+    })
 }
 
 /// As `ctime`: `Sun Nov 22 08:07:25 2026`.
@@ -34,6 +43,14 @@ pub fn iso(ms: i64) -> String {
 /// Reads what [`iso`] writes, and returns milliseconds since 1970. The time of day may be shorter or missing.
 pub fn parse_iso(text: &str) -> Option<i64> {
     Some(text.parse::<DateTime>().ok()?.to_zoned_datetime(ZONE.clone()).ok()?.timestamp().as_millisecond())
+}
+
+/// Adds the local offset from UTC to a time such as `2027-03-01 08:00`, unless it has one.
+pub fn with_offset(text: &str) -> Option<String> {
+    if text.parse::<Timestamp>().is_ok() {
+        return Some(text.to_owned());
+    }
+    Some(local(parse_iso(text)?.div_euclid(1000), "%Y-%m-%dT%H:%M:%S%:z"))
 }
 
 /// Reads `[[CC]YY]MMDDhhmm[.SS]`. The default year is that of `now_ms`.

@@ -88,7 +88,7 @@ pub(crate) fn make_directories(disk: &Disk, layout: &Layout, host: &str) -> Resu
     disk.remove(&layout.host(host).join("status"))?;
     disk::sweep_unfinished_if(disk, &layout.status(), |name| name == host)?;
     disk::sweep_unfinished_if(disk, &layout.reports(), |name| {
-        queue::message::ReportName::parse(name).is_some_and(|report| report.host == host)
+        queue::reports::sender(name).as_deref() == Some(host)
     })
 }
 
@@ -148,10 +148,12 @@ impl Process<'_> {
         watch.add_local(&self.spool.events(), Dir::Events, Interest::Arrivals);
         let mut agent =
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
+        agent.is_guarded = held.is_guarded();
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let (mut workstation, sampler) =
             (Workstation::default(), Sampler::start(&self.config.root, &self.config.hostname)?);
+        let _usage = super::usage::start(self.spool.clone(), &layout.host(&self.config.hostname))?;
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {

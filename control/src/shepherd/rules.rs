@@ -12,11 +12,16 @@
 //! | the host is out of memory | | at once | 100 |
 //! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
 //!
+//! With `memory_limit_kills_one_process`, the kernel's kill at the memory limit ends no job. The job has `failed` 37 only if
+//! its own status then is that of a killed process.
+//!
 //! At a shutdown, the time between the first signal and `TERM` is at most one more grace period.
 
 use std::time::Duration;
 
-use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU};
+use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU, SIGXFSZ};
+use plan::Exit;
+use plan::config::resources::LIMIT_MEMORY;
 use plan::record::failed;
 use queue::grant::Grant;
 use queue::submission::{Dialect, Slurm};
@@ -59,11 +64,13 @@ pub(super) struct Cause {
     pub reason: String,
 }
 
-/// A cause that lies with the host, and not with the job or its user.
+/// An event that the job's error file gets a line about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Interruption {
     Shutdown,
     HostOutOfMemory,
+    /// The kernel has killed a process at the job's memory limit, and the job has gone on.
+    MemoryLimit,
 }
 
 impl Interruption {
@@ -71,7 +78,14 @@ impl Interruption {
         match self {
             Interruption::Shutdown => "its host was shut down",
             Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
+            Interruption::MemoryLimit => "the job reached its memory limit",
         }
+    }
+
+    pub fn notice(self) -> String {
+        let event =
+            if self == Interruption::MemoryLimit { "a process was killed" } else { "the job was ended" };
+        format!("{event} because {}", self.reason())
     }
 }
 
@@ -82,12 +96,16 @@ pub(super) struct Rules<'a> {
     is_movable: bool,
     /// `-notify`.
     warns: bool,
+    outlives_memory_kill: bool,
     /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
     alarms: Vec<(Duration, Act)>,
     /// The limits of wall-clock time that are still to come.
     hard_time: Option<Duration>,
     soft_time: Option<Duration>,
-    is_over_soft_limit: bool,
+    /// The soft limit for which the job has got `XCPU`.
+    soft_limit: Option<&'static str>,
+    /// Whether the job has lasted until its `s_rt`.
+    is_over_soft_time: bool,
     next_checkpoint: Option<Duration>,
     stop_at: Option<Duration>,
     is_stopped: bool,
@@ -96,7 +114,7 @@ pub(super) struct Rules<'a> {
     terminate_at: Option<Duration>,
     pub has_terminated: bool,
     pub cause: Option<Cause>,
-    /// Set if `cause` is one.
+    /// The last such event.
     pub interruption: Option<Interruption>,
 }
 
@@ -125,10 +143,12 @@ impl<'a> Rules<'a> {
             is_rerunnable: work.rerun,
             is_movable: work.is_movable(),
             warns: work.spec.notify && takes_signals,
+            outlives_memory_kill: work.spec.compatibility.memory_limit_kills_one_process,
             alarms: alarms.filter(|_| takes_signals).collect(),
             hard_time: time("h_rt"),
             soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
-            is_over_soft_limit: false,
+            soft_limit: None,
+            is_over_soft_time: false,
             next_checkpoint: interval.map(Duration::from_secs),
             stop_at: None,
             is_stopped: false,
@@ -256,8 +276,8 @@ impl<'a> Rules<'a> {
     fn check_limits(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
         let (grant, now, Counters { cpu, anonymous_bytes, out_of_memory }) =
             (self.grant, seen.elapsed, seen.counters);
-        let exceeded =
-            |name: &str| format!("it exceeded its limit {name} of {} s", grant.limit(&[name]).unwrap_or(0));
+        let exceeded = |name: &str| exceeded(grant, &[name]).unwrap_or_default();
+        self.is_over_soft_time |= grant.limit(&["s_rt"]).is_some_and(|limit| now.as_secs() >= limit);
         acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, act)| act));
         if self.hard_time.take_if(|at| *at <= now).is_some() {
             self.warn_and_end(seen, acts, failed::LIMIT, exceeded("h_rt"));
@@ -270,20 +290,51 @@ impl<'a> Rules<'a> {
             self.end(now, failed::LIMIT, exceeded("h_cpu"));
         }
         match grant.memory_limit().zip(out_of_memory) {
-            Some((limit, OutOfMemory::OwnLimit)) => {
-                self.end(now, failed::LIMIT, format!("it exceeded its memory limit of {limit} bytes"));
+            Some((_, OutOfMemory::OwnLimit)) if self.outlives_memory_kill => {
+                self.interruption.get_or_insert(Interruption::MemoryLimit);
+            }
+            Some((_, OutOfMemory::OwnLimit)) => {
+                self.end(now, failed::LIMIT, self::exceeded(grant, &LIMIT_MEMORY).unwrap_or_default());
             }
             Some((_, OutOfMemory::Host)) => {
                 self.interrupt(now, failed::SIGNALLED, Interruption::HostOutOfMemory)
             }
             None => {}
         }
-        let is_over = is_over_cpu("s_cpu")
-            || grant.limit(&["s_vmem", "s_rss"]).is_some_and(|limit| anonymous_bytes > limit);
-        if is_over && !std::mem::replace(&mut self.is_over_soft_limit, true) {
+        let is_over_memory = |name: &&str| grant.limit(&[name]).is_some_and(|limit| anonymous_bytes > limit);
+        let over =
+            is_over_cpu("s_cpu").then_some("s_cpu").or(["s_vmem", "s_rss"].into_iter().find(is_over_memory));
+        if over.is_some() && self.soft_limit.is_none() {
+            self.soft_limit = over;
             acts.push(Act::Signal(SIGXCPU as i32));
         }
     }
+
+    /// Names the memory limit, if a process was killed there and nothing else has ended the job.
+    pub fn memory_kill(&self) -> Option<String> {
+        let is_only_event = self.interruption == Some(Interruption::MemoryLimit) && self.cause.is_none();
+        exceeded(self.grant, &LIMIT_MEMORY).filter(|_| is_only_event)
+    }
+
+    /// Names the limit whose signal has ended a job with this exit status. The kernel sends some of these signals itself.
+    pub fn limit_behind(&self, status: i32) -> Option<String> {
+        let is = |signal: nix::sys::signal::Signal| status == 128 + signal as i32;
+        match self.soft_limit {
+            Some(name) if is(SIGXCPU) => exceeded(self.grant, &[name]),
+            _ if is(SIGXCPU) => exceeded(self.grant, &["s_cpu", "h_cpu"]),
+            _ if is(SIGXFSZ) => exceeded(self.grant, &["h_fsize", "s_fsize"]),
+            _ if is(SIGUSR1) && self.is_over_soft_time => exceeded(self.grant, &["s_rt"]),
+            _ => None,
+        }
+    }
+}
+
+/// The reason that names the smallest of some limits. `None` if the run has none of them.
+fn exceeded(grant: &Grant, names: &[&str]) -> Option<String> {
+    let limits = names.iter().filter_map(|name| Some((grant.limit(&[name])?, *name)));
+    let (amount, name) = limits.min_by_key(|(amount, _)| *amount)?;
+    let unit = if name.ends_with("_rt") || name.ends_with("_cpu") { "s" } else { "bytes" };
+    Some(Exit::exceeded(name, &format!("{amount} {unit}")))
 }
 
 #[cfg(test)]
@@ -340,6 +391,21 @@ mod tests {
                 "{limits:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_limit_is_named_if_its_signal_has_ended_the_job() {
+        let work = work(&[("s_rt", 10), ("s_vmem", 100), ("h_fsize", 7)], false);
+        let mut rules = Rules::new(&work);
+        let named = |rules: &Rules<'_>| {
+            let reason = |signal| rules.limit_behind(128 + signal as i32).unwrap_or_default();
+            [SIGUSR1, SIGXCPU, SIGXFSZ]
+                .map(|signal| Exit { reason: reason(signal), ..Exit::default() }.limit())
+        };
+        assert_eq!(named(&rules), [None, None, Some("h_fsize")]);
+        let counters = Counters { anonymous_bytes: 101, ..Counters::default() };
+        rules.step(&Seen { elapsed: Duration::from_secs(10), counters, ..Seen::default() });
+        assert_eq!(named(&rules), ["s_rt", "s_vmem", "h_fsize"].map(Some));
     }
 
     #[test]

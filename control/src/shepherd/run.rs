@@ -92,7 +92,9 @@ impl<'a> Run<'a> {
     /// Runs the job until it ends.
     pub fn supervise(mut self, script: &[u8], remover: &mut Remover) -> Exit {
         let started_ms = self.clock.now_ms();
-        if let Err(error) = spool::write_started(&Disk::default(), self.dir, started_ms) {
+        if let Err(error) =
+            spool::write_started(&Disk::default(), self.dir, started_ms, !self.work.is_offered)
+        {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
         let exit = scratch::make(self.work, remover)
@@ -146,14 +148,12 @@ impl<'a> Run<'a> {
         let (reader, writer) =
             rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).at("make a pipe for", self.dir)?;
         let words = Words::new(reader).at("read a pipe for", self.dir)?;
-        let child =
-            role.command(self.lock.as_ref())?.stderr(writer).spawn().at("start a stage of", self.dir)?;
-        Ok((Pid::from_child(&child), words))
+        Ok((role.start(self.dir, self.lock.as_ref(), Some(writer))?, words))
     }
 
     /// Starts a stage that runs beside the job and ends with it. Its errors go to the run's log.
     fn start_beside(&self, role: Role) -> Result<Pid> {
-        Ok(Pid::from_child(&role.command(self.lock.as_ref())?.spawn().at("start a stage of", self.dir)?))
+        role.start(self.dir, self.lock.as_ref(), None)
     }
 
     /// Reads the orders, and notes a shutdown.
@@ -222,7 +222,7 @@ impl<'a> Run<'a> {
         if role == Role::Job && self.work.grant.hosts.len() > 1 {
             self.start_beside(Role::Tasks)?;
         }
-        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new());
+        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir));
         let mut rules = Rules::new(self.work);
         let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, cgroup.as_mut());
         kill_leftovers();
@@ -234,6 +234,7 @@ impl<'a> Run<'a> {
         }
         let largest_process = u64::try_from(usage.maxrss_kib).unwrap_or(0) * 1024;
         usage.peak_bytes = cgroup.map_or(0, |cgroup| cgroup.peak_bytes(largest_process));
+        sampler.meter.complete(&mut usage);
         if let Some(interruption) =
             rules.interruption.filter(|_| role == Role::Job && self.work.spec.stream.is_none())
         {
@@ -347,8 +348,11 @@ impl<'a> Run<'a> {
 
 /// The exit of a job whose first process has ended with `status`.
 fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
+    if let Some(reason) = rules.memory_kill().filter(|_| status != 0) {
+        return outcome(if status == KILLED { failed::LIMIT } else { code }, status, reason);
+    }
     let Some(Cause { failed, reason }) = rules.cause.clone().filter(|cause| cause.failed != 0) else {
-        return outcome(code, status, String::new());
+        return outcome(code, status, rules.limit_behind(status).unwrap_or_default());
     };
     let status = match (failed, rules.interruption) {
         // After the kernel's kill of one process, the script may have gone on to an end of its own.

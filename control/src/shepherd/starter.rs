@@ -8,12 +8,13 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, Stdio};
 
 use files::disk::Disk;
 use files::users;
 use ha::attributes::{self, Reach};
 use plan::Exit;
+use plan::config::queues::split_user;
 use plan::record::failed;
 use queue::submission::Dialect;
 
@@ -24,8 +25,6 @@ use super::stage::{LOCK_VARIABLE, Role};
 use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch};
 use crate::spool::{self, Work};
 
-/// Begins an administrator's command that runs with the agent's rights.
-const AS_ROOT: &str = "root@";
 /// First word of a refusal's text.
 const REFUSED: &str = "refused";
 /// The same where the mount was away.
@@ -80,16 +79,16 @@ pub(super) fn before(reason: String) -> Refusal {
 }
 
 /// Takes on its role in the run in `dir`; returns only when that fails, after saying why on stderr.
-pub(super) fn main(dir: &Path) -> ExitCode {
+pub(super) fn main(dir: &Path, role: Option<Role>) -> u8 {
     // Kept aside, as stderr itself becomes the job's.
     let mut supervisor = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), 3).ok().map(File::from);
-    let Err(refusal) = enter(dir, &mut supervisor);
+    let Err(refusal) = enter(dir, role, &mut supervisor);
     let is_told = supervisor.is_some_and(|mut pipe| pipe.write_all(refusal.text().as_bytes()).is_ok());
-    if is_told { ExitCode::FAILURE } else { ExitCode::from(2) }
+    if is_told { 1 } else { 2 }
 }
 
-fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
-    let role = Role::own().ok_or_else(|| before("this stage has no role".into()))?;
+fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Result<Infallible, Refusal> {
+    let role = role.ok_or_else(|| before("this stage has no role".into()))?;
     let (work, _) = spool::read_work(dir).map_err(|e| before(e.to_string()))?;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
     // Opened while we still may: the spool's parents needn't be open to the user.
@@ -108,8 +107,8 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let mut places =
         JobPaths { cwd, spool: text(dir), tmpdir: text(&scratch::path(&work)), ..JobPaths::default() };
     let hook = role.hook(&work);
-    if let Some(line) = hook.and_then(|line| line.strip_prefix(AS_ROOT)) {
-        return run_as_root(&work, dir, &places, role, line);
+    if let Some((user, line)) = hook.and_then(split_user) {
+        return run_as(user, &work, dir, &places, role, line);
     }
     let is_job = matches!(role, Role::Job | Role::Tasks);
     let has_cgroup =
@@ -134,9 +133,9 @@ fn enter(dir: &Path, supervisor: &mut Option<File>) -> Result<Infallible, Refusa
     let mount = MountProbe::now(Path::new(&work.root));
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
-        change_directory(&mut places, role)?;
+        change_directory(&work, &mut places, role)?;
         if let Role::Notice(interruption) = role {
-            let line = format!("brickyard: the job was ended because {}\n", interruption.reason());
+            let line = format!("brickyard: {}\n", interruption.notice());
             let mut stderr = open_files(&work, &mut places, role)?.stderr;
             stderr
                 .write_all(line.as_bytes())
@@ -171,8 +170,10 @@ fn cant_limit(error: impl std::fmt::Display) -> Refusal {
     before(format!("can't set its limits: {error}"))
 }
 
-/// Executes an administrator's command with the agent's rights. It gets no directory that the job's user can change.
-fn run_as_root(
+/// Executes an administrator's command as the user that it names. For `root` that means the agent's rights. The command
+/// gets no directory that the job's user can change.
+fn run_as(
+    user: &str,
     work: &Work,
     dir: &Path,
     places: &JobPaths,
@@ -181,8 +182,20 @@ fn run_as_root(
 ) -> Result<Infallible, Refusal> {
     let tmpdir = dir.join("tmp");
     Disk::default().make_dir(&tmpdir, 0o700).map_err(|e| before(e.to_string()))?;
-    let limits = users::me().and_then(|me| login_limits::read(&me.into())).map_err(cant_limit)?;
-    rlimits::raise(&limits).and_then(|()| rlimits::set(&limits)).map_err(cant_limit)?;
+    // The fault is the queue's, as that of a command that fails.
+    let code = if matches!(role, Role::Before(_)) { failed::PROLOG } else { failed::EPILOG };
+    let refuse = |why: String| Refusal::new(code, format!("can't run `{line}` as {user}: {why}"));
+    let person = if user == "root" { users::me().map(Some) } else { users::by_name(user) };
+    let person =
+        person.map_err(|e| refuse(e.to_string()))?.ok_or_else(|| refuse("there is no such user".into()))?;
+    let person = spool::User::from(person);
+    let limits = login_limits::read(&person).map_err(cant_limit)?;
+    rlimits::raise(&limits).map_err(cant_limit)?;
+    if user != "root" {
+        super::own(&tmpdir, &person).map_err(|e| before(e.to_string()))?;
+        users::become_user(&person.name, person.uid, person.gid, None).map_err(refuse)?;
+    }
+    rlimits::set(&limits).map_err(cant_limit)?;
     let mut command = hook_command(work, places, role, line);
     command.current_dir("/").envs([
         ("HOME", "/"),
@@ -194,15 +207,15 @@ fn run_as_root(
     Err(exec(command.stderr(Stdio::null()), None))
 }
 
-fn change_directory(places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
+fn change_directory(work: &Work, places: &mut JobPaths, role: Role) -> Result<(), Refusal> {
     match std::env::set_current_dir(&places.cwd) {
         // A job need not use its other hosts' files at all.
         Err(_) if role == Role::Tasks => places.cwd.clone_from(&places.tmpdir),
         Err(e) => {
-            return Err(Refusal::new(
-                failed::CHDIR,
-                format!("can't change to directory {}: {e}", places.cwd),
-            ));
+            // Snakemake looks for Grid Engine's words.
+            let act =
+                if work.spec.compatibility.grid_engine_output { "chdir to" } else { "change to directory" };
+            return Err(Refusal::new(failed::CHDIR, format!("can't {act} {}: {e}", places.cwd)));
         }
         Ok(()) => {}
     }
@@ -228,9 +241,7 @@ fn batch_command(
 ) -> Result<Command, Refusal> {
     let (program, args, script_name) = script::command_line(work, script, file)?;
     places.script = script_name;
-    let mut command = Command::new(program);
-    command.args(args);
-    Ok(command)
+    Ok(super::shell::command(&work.spec, program, args))
 }
 
 /// Connects a command to the job's files. An interactive job has none.
@@ -255,7 +266,7 @@ fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, R
         .as_ref()
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
-    Files::open(work, places, replaces && is_first_stage && work.key.run == 1, role == Role::Job)
+    Files::open(work, places, replaces && is_first_stage && work.restarts() == 0, role == Role::Job)
 }
 
 /// Closes the pipe to the shepherd, which takes that for the start of the job.

@@ -72,6 +72,8 @@ impl Cluster {
         std::fs::create_dir_all(cluster.work()).unwrap();
         let status = Command::new(exe()).arg("init").arg(cluster.root()).status().unwrap();
         assert!(status.success());
+        // These tests hold the commands to what release 0.2.0 did. The comparison with Grid Engine covers a new cluster.
+        std::fs::remove_file(cluster.root().join("config").join(plan::config::compatibility::FILE)).unwrap();
         // Clusters of other tests count their jobs from 1 too: each has its own place for TMPDIR.
         let tmp = cluster.dir.path().join("tmp");
         std::fs::create_dir(&tmp).unwrap();
@@ -92,12 +94,17 @@ impl Cluster {
         cluster
     }
 
+    /// Gives it the `compatibility.toml` of a new cluster.
+    pub fn follow_grid_engine(&self) {
+        self.configure(plan::config::compatibility::FILE, plan::config::compatibility::STOCK);
+    }
+
     /// Replaces a configuration file in one step.
     pub fn configure(&self, name: &str, text: &str) {
         let new = self.dir.path().join(name);
-        std::fs::write(&new, text)
-            .and_then(|()| std::fs::rename(new, self.root().join("config").join(name)))
-            .unwrap();
+        std::fs::write(&new, text).unwrap();
+        files::saved::mark(&new, text.as_bytes());
+        std::fs::rename(new, self.root().join("config").join(name)).unwrap();
     }
 
     /// With a master and an agent of that many slots.

@@ -9,15 +9,19 @@
 mod cases;
 mod cluster;
 mod commands;
+mod compatibility;
 mod crash;
 mod hostile;
 mod job_control;
 mod jobs;
 mod limits;
 mod login;
+mod moving_in;
 mod parallel;
 mod reference;
+mod short_tasks;
 mod shutdown;
+mod usage;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -30,12 +34,21 @@ use libtest_mimic::{Arguments, Trial};
 fn tests() -> Vec<(&'static str, fn())> {
     let features =
         [cases::TESTS, commands::TESTS, job_control::TESTS, limits::TESTS, parallel::TESTS, reference::TESTS];
-    [jobs::TESTS, hostile::TESTS, crash::TESTS, login::TESTS, shutdown::TESTS]
-        .into_iter()
-        .chain(features)
-        .flatten()
-        .copied()
-        .collect()
+    [
+        jobs::TESTS,
+        hostile::TESTS,
+        compatibility::TESTS,
+        crash::TESTS,
+        login::TESTS,
+        short_tasks::TESTS,
+        shutdown::TESTS,
+    ]
+    .into_iter()
+    .chain(features)
+    .chain([moving_in::TESTS, usage::TESTS])
+    .flatten()
+    .copied()
+    .collect()
 }
 
 fn main() -> ExitCode {

@@ -8,6 +8,7 @@
 //! 2. The same state gives the same plan. `the_same_state_gives_the_same_plan`
 //! 3. Narrow jobs do not starve a wide one. `a_wide_job_is_not_starved`
 
+mod ahead;
 mod cluster;
 pub mod explain;
 mod load;
@@ -15,6 +16,7 @@ mod need;
 mod order;
 mod place;
 mod quota;
+mod quota_sets;
 mod reserve;
 mod suspend;
 pub mod testing;
@@ -23,19 +25,24 @@ mod vms;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
+mod restrictions;
+#[cfg(test)]
 mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+pub use ahead::{ahead, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
+pub use need::{hosts_offering, instances_offering};
 pub use order::{Rank, ranks};
+pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;
 pub use vms::{Applicant, Tenant, place_vm};
 
 use crate::config::DISPATCH_MAX;
 use crate::config::settings::{Member, Settings};
-use crate::{Allocation, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
+use crate::{Allocation, Delivery, Job, JobId, NewJob, Queue, Ranges, Record, Request, RunKey, Share};
 use cluster::Cluster;
 use load::{Holding, Load};
 use need::{KnownCandidates, Need};
@@ -92,7 +99,19 @@ pub struct World<'a> {
 impl<'a> World<'a> {
     /// What the runs of jobs and the VMs hold, and since when.
     fn allocations(&self) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
-        let runs = self.queue.runs().map(|(_, run)| (&run.allocation, run.since_ms));
+        self.allocations_without(BTreeSet::new())
+    }
+
+    /// The same if some runs had ended.
+    fn allocations_without(
+        &self,
+        ended: BTreeSet<RunKey>,
+    ) -> impl Iterator<Item = (&'a Allocation, i64)> + use<'a> {
+        let runs = self
+            .queue
+            .runs()
+            .filter(move |(key, _)| !ended.contains(key))
+            .map(|(_, run)| (&run.allocation, run.since_ms));
         runs.chain(self.vms.iter().map(|vm| (&vm.allocation, vm.since_ms)))
     }
 
@@ -128,7 +147,7 @@ struct Pass<'a> {
     /// What each request needs. `None`: it did not fit, and nothing is freed within a pass.
     needs: HashMap<(u32, &'a Request), Option<Need<'a>>>,
     candidates: KnownCandidates<'a>,
-    /// The tasks of each job that may still start.
+    /// The tasks that may still start, of each job that has had a start.
     startable: BTreeMap<JobId, Startable>,
     records: Vec<Record>,
 }
@@ -154,13 +173,19 @@ impl Startable {
 
 impl<'a> Pass<'a> {
     fn new(cluster: &'a Cluster<'a>) -> Pass<'a> {
+        Pass::without(cluster, BTreeSet::new())
+    }
+
+    /// A pass as if some runs had ended.
+    fn without(cluster: &'a Cluster<'a>, ended: BTreeSet<RunKey>) -> Pass<'a> {
         let world = cluster.world;
         let (mut holdings, mut quota, mut devices) =
             (Vec::new(), Quota::new(world.settings), BTreeSet::new());
         for job in world.queue.running() {
-            job.runs.values().for_each(|run| quota.add(job.new.uid, &run.allocation));
+            let runs = job.runs_among(None).filter(|(key, _)| !ended.contains(key));
+            runs.for_each(|(_, run)| quota.add(world, &job.new, &run.allocation));
         }
-        for (allocation, since_ms) in world.allocations() {
+        for (allocation, since_ms) in world.allocations_without(ended) {
             holdings.push(Holding::new(cluster, allocation, since_ms));
             for share in &allocation.shares {
                 for (name, numbers) in &share.devices {
@@ -189,17 +214,19 @@ impl<'a> Pass<'a> {
                 order.skip_holder();
                 continue;
             }
-            let mut startable =
-                self.startable.remove(&job.new.id).unwrap_or_else(|| Startable::of(world, job));
-            let Some(index) = startable.next() else {
+            let fresh = (!self.startable.contains_key(&job.new.id)).then(|| Startable::of(world, job));
+            let Some(index) = fresh.as_ref().or(self.startable.get(&job.new.id)).and_then(Startable::next)
+            else {
                 order.skip_job();
                 continue;
             };
             match self.start_or_reserve(job, index) {
                 Some(slots) => {
-                    startable.tasks.remove(index);
-                    startable.allowance -= 1;
-                    self.startable.insert(job.new.id, startable);
+                    self.startable.extend(fresh.map(|fresh| (job.new.id, fresh)));
+                    self.startable.entry(job.new.id).and_modify(|startable| {
+                        startable.tasks.remove(index);
+                        startable.allowance -= 1;
+                    });
                     order.charge(slots);
                     is_open = self.has_free_slot();
                 }
@@ -237,10 +264,11 @@ impl<'a> Pass<'a> {
 
     fn allocation(&self, new: &NewJob, need: &Need<'_>, placement: &Placement) -> Allocation {
         let (cluster, choice) = (self.cluster, &need.choices[placement.choice]);
-        let queue = &cluster.world.settings.queues[choice.queue];
+        // The first host has the script, and with it the limit of time.
+        let queue = cluster.queue_of(placement.shares[0].0);
         let share = |(place, (instance, slots)): (usize, &(usize, u32))| {
             let site = cluster.site_of(*instance);
-            let amounts = need.demands_on(cluster, site).map(|demand| {
+            let amounts = need.demands_on(cluster, *instance).map(|demand| {
                 (cluster.consumables[demand.consumable].name.to_owned(), demand.amount(*slots, place == 0))
             });
             Share {
@@ -256,7 +284,7 @@ impl<'a> Pass<'a> {
             shares: placement.shares.iter().enumerate().map(share).collect(),
             parallel: choice.environment.map(|pe| pe.name.clone()),
             exclusive: need.exclusive,
-            duration_s: choice.duration_s,
+            duration_s: need::duration_s(&new.request, queue),
             rerun: !new.request.interactive && new.rerun.unwrap_or(queue.rerun || checkpoint.is_some()),
             movable: checkpoint.is_some_and(|ckpt| ckpt.movable),
         }
@@ -285,11 +313,11 @@ impl<'a> Pass<'a> {
             reservation.note_start(&holding);
         }
         self.holdings.push(holding);
-        self.quota.add(job.new.uid, &allocation);
+        self.quota.add(self.cluster.world, &job.new, &allocation);
         let task = job.new.tasks().task(index);
         let key = RunKey { job: job.new.id, task, run: job.attempts.get(&task).map_or(1, |last| last + 1) };
         let (host, slots) = (allocation.shares[0].host.clone(), allocation.slots());
-        self.records.push(Record::Dispatched { key, host, allocation, at_ms });
+        self.records.push(Record::Dispatched { key, host, allocation, at_ms, delivery: Delivery::Assigned });
         slots
     }
 }
