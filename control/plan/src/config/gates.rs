@@ -110,7 +110,7 @@ pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Re
     if let Some(what) = new_setting(layout, settings, texts)? {
         version::require(layout.root(), version::SCHEDULER, &what)?;
     }
-    if !crate::request::is_default(&settings.compatibility) {
+    if settings.compatibility != Default::default() {
         version::require(layout.root(), version::SCHEDULER, super::compatibility::FILE)?;
     }
     let text = texts.get(machines::FILE).map_or("", String::as_str);
