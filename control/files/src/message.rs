@@ -6,7 +6,6 @@
 //! 2. A reader never finds a message missing while it is replaced (`a_message_is_never_missing_while_it_is_replaced`).
 
 use std::io::ErrorKind;
-use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use crate::disk::{self, Disk, UNFINISHED};
@@ -47,11 +46,10 @@ pub fn replace(disk: &Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> 
 
 /// Reads a message that is never replaced. `None` if it is missing.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    let read = match std::fs::read_link(path) {
-        Err(error) if error.kind() == ErrorKind::InvalidInput => {
-            disk::read_bounded(path, FILE_MAX).map(|found| found.bytes)
-        }
-        other => other.map(|target| target.into_os_string().into_vec()).at("read", path),
+    // The standard library begins with a small buffer, and each longer try would be another request to the namespace.
+    let read = match rustix::fs::readlink(path, Vec::<u8>::with_capacity(TARGET_MAX + 1)) {
+        Err(rustix::io::Errno::INVAL) => disk::read_bounded(path, FILE_MAX).map(|found| found.bytes),
+        other => other.map(std::ffi::CString::into_bytes).at("read", path),
     };
     match read {
         Err(Error::Io { why, .. }) if why.kind() == ErrorKind::StaleNetworkFileHandle => Ok(None),
