@@ -144,7 +144,7 @@ pub struct MountConfig {
     /// A directory with entries may be mounted over. Default false.
     pub allow_non_empty: bool,
     /// The most threads that read the kernel's requests. Two always do, and the load calls the others. Default one per
-    /// core, and 8 more for streams.
+    /// core.
     pub threads: usize,
     /// The limit on the kernel's background requests (read-ahead, asynchronous direct I/O, release) in flight. Default
     /// 64 per core, and at least 128.
@@ -181,7 +181,7 @@ impl Default for MountConfig {
             delegates_when_sole: false,
             no_symlink_follow: false,
             allow_non_empty: false,
-            threads: cores + 8,
+            threads: cores,
             max_background: u16::try_from(64 * cores.max(2)).unwrap_or(u16::MAX),
             kernel_readahead_kib: 4096,
             stop_timeout: Duration::from_secs(10),

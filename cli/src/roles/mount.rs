@@ -48,7 +48,7 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
                     and io_uring and aio see an append by another machine only after a stat [default: 0]
   -o bufferdirect   let an O_DIRECT write return when the mount has buffered it, as other writes do. A crash of this
                     machine can then lose it unless fsync has followed [default: nobufferdirect]
-  -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: cores + 8]
+  -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: one per core]
   -o metrics=ADDR   serve metrics for Prometheus
   -o host=NAME      name of this machine [default: the host name]";
 

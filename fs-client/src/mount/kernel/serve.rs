@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use fuser::InitFlags;
 use rustix::io::Errno;
-use wire::net::BULK_BYTES;
 
 use super::abi;
 use super::attach::{Agreed, Connection};
@@ -108,8 +107,7 @@ impl Dispatcher {
     pub(super) fn start_readers(self, done: impl FnOnce() + Send + 'static) -> io::Result<Server> {
         // The mutex only makes it `Sync`.
         let (dispatcher, done) = (Arc::new(self), Arc::new(std::sync::Mutex::new(OnDrop(Some(done)))));
-        let cores = std::thread::available_parallelism().map_or(2, usize::from);
-        let standby = Arc::new(Standby::new(dispatcher.devices.len().saturating_sub(cores)));
+        let standby = Arc::new(Standby::new());
         let start = |(number, device): (usize, &Arc<Device>)| {
             let standby = standby.clone();
             let (dispatcher, device, done) = (dispatcher.clone(), device.clone(), done.clone());
@@ -138,21 +136,13 @@ impl Dispatcher {
             device.gate.park_if_asked();
             match standby.wait_in(|| device.read(&mut buffer))? {
                 Received::Request(len) => {
-                    standby.took_request(self.is_bulk(&buffer[..len]));
+                    standby.took_request();
                     let is_holding = device.gate.is_holding();
                     self.dispatch(device, &buffer[..len], *is_holding);
                 }
                 Received::Nothing => {}
                 Received::End => return Ok(()),
             }
-        }
-    }
-
-    /// Whether a request or its reply carries much data.
-    fn is_bulk(&self, bytes: &[u8]) -> bool {
-        match Request::parse(bytes, self.agreed.flags) {
-            Ok(Request { operation: Operation::Read { size, .. }, .. }) => size as usize >= BULK_BYTES,
-            _ => bytes.len() >= BULK_BYTES,
         }
     }
 

@@ -3,9 +3,8 @@
 //! The kernel has one queue, and wakes its readers in turn. With too few, a request for a name waits until a reader has
 //! copied a stream's data. With too many, each request of a single program runs on a cold core.
 //!
-//! 1. A reader that takes a request calls another one if too few are left waiting for the kernel
-//!    (`reader_is_called_when_too_few_are_left`). Only bulk transfers call more readers than there are cores, because
-//!    small requests would gain nothing but thread switches (the same test).
+//! 1. A reader that takes a request calls another one if none is left waiting for the kernel
+//!    (`reader_is_called_when_none_is_left`).
 //! 2. All but the first two stand by again when no reader has been lacking for a while (the same test).
 //! 3. No reader stands by after the mount has ended (`end_releases_all_readers`).
 
@@ -17,9 +16,6 @@ use crate::locked;
 
 /// The readers that never stand by.
 const LASTING: usize = 2;
-/// The readers that should be left waiting when one takes a bulk transfer. The kernel gives a stream's requests to several
-/// at once, and a reader counts as waiting until it has copied its request.
-const SPARE_BESIDE_BULK: usize = 8;
 /// A reader stands by when none has been lacking for this long.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -37,8 +33,6 @@ pub(super) struct Standby {
     waiting: AtomicUsize,
     /// The readers that stand by and have not been called. It changes only while `calls` is locked.
     uncalled: AtomicUsize,
-    /// The readers beyond one for each core.
-    for_bulk: usize,
     created: Instant,
     /// Until when all readers are needed, in milliseconds since `created`.
     needed_until_ms: AtomicU64,
@@ -47,9 +41,9 @@ pub(super) struct Standby {
 }
 
 impl Standby {
-    pub(super) fn new(for_bulk: usize) -> Standby {
+    pub(super) fn new() -> Standby {
         let (waiting, uncalled, needed_until_ms, calls, called) = Default::default();
-        Standby { waiting, uncalled, for_bulk, created: Instant::now(), needed_until_ms, calls, called }
+        Standby { waiting, uncalled, created: Instant::now(), needed_until_ms, calls, called }
     }
 
     fn ms_at(&self, time: Instant) -> u64 {
@@ -65,16 +59,15 @@ impl Standby {
     }
 
     /// Rule 1.
-    pub(super) fn took_request(&self, is_bulk: bool) {
-        let (spare, reserved) = if is_bulk { (SPARE_BESIDE_BULK, 0) } else { (1, self.for_bulk) };
+    pub(super) fn took_request(&self) {
         let uncalled = || self.uncalled.load(Ordering::Relaxed);
-        if self.waiting.load(Ordering::Relaxed) >= spare || uncalled() < reserved {
+        if self.waiting.load(Ordering::Relaxed) > 0 {
             return;
         }
         self.needed_until_ms.store(self.ms_at(Instant::now() + LINGER), Ordering::Relaxed);
-        if uncalled() > reserved {
+        if uncalled() > 0 {
             let mut calls = locked(&self.calls);
-            if uncalled() > reserved {
+            if uncalled() > 0 {
                 self.uncalled.fetch_sub(1, Ordering::Relaxed);
                 calls.open += 1;
                 self.called.notify_one();
@@ -114,27 +107,21 @@ mod tests {
     }
 
     #[test]
-    fn reader_is_called_when_too_few_are_left() {
-        for (for_bulk, waiting, is_bulk, is_called) in [
-            (0, 1, false, false),
-            (0, 0, false, true),
-            (2, 0, false, false),
-            (2, 1, true, true),
-            (0, SPARE_BESIDE_BULK, true, false),
-        ] {
-            let (standby, before) = (Standby::new(for_bulk), Instant::now());
+    fn reader_is_called_when_none_is_left() {
+        for (waiting, is_called) in [(1, false), (0, true)] {
+            let (standby, before) = (Standby::new(), Instant::now());
             standby.waiting.store(waiting, Ordering::Relaxed);
             let left = std::thread::scope(|scope| {
                 scope.spawn(|| standby.stand_by());
                 until_standing_by(&standby, 1);
-                standby.took_request(is_bulk);
+                standby.took_request();
                 let left = standby.uncalled.load(Ordering::Relaxed);
                 if left > 0 {
                     standby.end();
                 }
                 left
             });
-            assert_eq!(left == 0, is_called, "{waiting} waiting, bulk: {is_bulk}");
+            assert_eq!(left == 0, is_called, "{waiting} waiting");
             assert_eq!(standby.is_surplus(LASTING, || before), !is_called);
             let later = || Instant::now() + LINGER;
             assert!(standby.is_surplus(LASTING, later) && !standby.is_surplus(LASTING - 1, later));
@@ -143,7 +130,7 @@ mod tests {
 
     #[test]
     fn end_releases_all_readers() {
-        let (standby, released) = (Standby::new(0), AtomicUsize::new(0));
+        let (standby, released) = (Standby::new(), AtomicUsize::new(0));
         std::thread::scope(|scope| {
             for _ in 0..3 {
                 scope.spawn(|| {
