@@ -13,8 +13,8 @@ use crate::{HostCluster, Shape, metrics, wait};
 const LIMIT: Duration = Duration::from_secs(120);
 /// The unit of the CPU times in `/proc`. Linux fixes it at 100 on x86-64 and ARM.
 const TICKS_PER_S: f64 = 100.0;
-/// The requests that only bricks and other namespace servers send.
-const OF_SERVERS: [&str; 4] = ["peer", "heartbeat", "holdings", "next_map"];
+/// The requests of bricks, of other namespace servers and of the exporter. A mount sends `members` and `clock` only at its start.
+const OF_SERVERS: [&str; 7] = ["peer", "heartbeat", "holdings", "next_map", "members", "clock", "status"];
 
 /// Three namespace servers, bricks, a master on a mount of class `ha`, and the hosts.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ pub struct Cost {
     pub seconds: f64,
     /// Their CPU time.
     pub cpu_s: f64,
-    /// Requests that the namespace servers have answered, other than Raft's messages and the bricks' reports.
+    /// Requests that the namespace servers have answered for mounts.
     pub requests: f64,
     /// Commands in the log.
     pub entries: f64,

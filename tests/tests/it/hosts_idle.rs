@@ -10,8 +10,7 @@ use brickyard_tests::{Shape, wait};
 const SETTLE: Duration = Duration::from_secs(17);
 const WINDOW: Duration = Duration::from_secs(20);
 
-/// The bounds are rates, so a slow machine does not break them. The count includes what the brick and the servers ask each
-/// other for the list of servers and the time, which is about one request a second.
+/// The bounds are rates, so a slow machine does not break them.
 #[test]
 fn an_idle_host_causes_few_requests_and_log_entries() -> Result<()> {
     let mut crowd = Crowd::start(Shape { bricks: 1, replicas: 1 })?;
