@@ -18,7 +18,7 @@ use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
 use files::{Error, Result, drop_box, version};
-use plan::{Command, Exit, JobId, Record, RunKey, TaskId, TaskRange};
+use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
 use queue::mailbox::Mailbox;
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, recover, submission};
@@ -199,11 +199,13 @@ struct World {
     ahead: u32,
 }
 
-/// The master declares the host down, and takes back what it can. A live agent does not notice that.
+/// The master takes back its offers, as from a host that is down. A live agent does not notice that.
+///
+/// The host's state is not journaled. After a crash the next master would fence its runs, which is not simulated.
 fn declare_down(master: &mut Master) -> Result<()> {
-    master.decide(Record::HostState { host: HOST.into(), down: true })?;
+    master.queue.down.insert(HOST.into());
     master.take_back_offers()?;
-    master.decide(Record::HostState { host: HOST.into(), down: false })?;
+    master.queue.down.clear();
     master.commit()
 }
 
