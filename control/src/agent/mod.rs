@@ -43,7 +43,7 @@ use files::disk::Disk;
 use files::layout::{Layout, exists};
 use files::users::{self, Person};
 use files::watch::{Changes, POLL};
-use files::{At, Error, Result, sealed, shown};
+use files::{At, Error, Result, shown};
 use plan::record::failed;
 use plan::{Exit, Order, RunKey};
 use queue::mailbox::State;

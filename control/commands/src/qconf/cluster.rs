@@ -26,7 +26,7 @@ pub(super) fn configuration(layout: &Layout, settings: &Settings) -> Result<Vec<
         .extend(["user_lists", "xuser_lists", "projects", "xprojects"].map(|name| (name, "none".to_owned())));
     values.push(("enforce_project", "false".into()));
     if let Some(failover) = failover {
-        values.push(("load_report_time", time(failover.host_heartbeat())));
+        values.push(("load_report_time", time(failover.host_heartbeat(false))));
         values.extend(["max_unheard", "reschedule_unknown"].map(|name| (name, time(failover.host_timeout))));
     }
     values.extend([
