@@ -1,6 +1,7 @@
 //! The replicated state of the tree, and the metadata operations that change it.
 
 pub mod acl;
+mod ascent;
 pub mod dirs;
 pub mod files;
 pub mod flags;

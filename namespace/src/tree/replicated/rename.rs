@@ -9,6 +9,7 @@ use wire::meta::{FileKind, FsReply, Name, NewInode, RenameMode, What};
 use wire::status::FsError;
 
 use crate::store::records::{Entry, Inode};
+use crate::tree::replicated::ascent::Ascent;
 use crate::tree::replicated::dirs::{
     self, MAX_DIR_LINKS, add_entry, drop_link, put_entry, remove_back_link, remove_entry,
 };
@@ -70,7 +71,9 @@ pub fn record_to(txn: &mut Txn<'_>, from: (Ino, &Name), source: Entry, to: (Ino,
 
 /// Whether `dir` is `top` or below it.
 fn is_within(txn: &Txn<'_>, mut dir: Ino, top: Ino) -> TxnResult<bool> {
+    let mut ascent = Ascent::default();
     while dir != top {
+        ascent.visit(dir)?;
         if dir == Ino::ROOT {
             return Ok(false);
         }

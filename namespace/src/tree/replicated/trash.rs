@@ -33,6 +33,7 @@ use crate::config::{TRASH_DEPTH, TRASHES};
 use crate::error::Error;
 use crate::store::records::{BackLink, Entry, Inode, Listed, Trash, Trashes, decode};
 use crate::store::{Read, keys};
+use crate::tree::replicated::ascent::Ascent;
 use crate::tree::replicated::dirs::{FIRST_COOKIE, MAX_DIR_LINKS, add_entry, drop_link, remove_entry};
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
 use crate::tree::replicated::queries::path;
@@ -208,7 +209,9 @@ fn free(txn: &mut Txn<'_>, parent: Ino, name: &Name, entry: &Entry) -> TxnResult
 
 /// Whether a directory is a `.trash` or below one.
 pub fn is_in_trash(txn: &Txn<'_>, mut at: Ino) -> TxnResult<bool> {
+    let mut ascent = Ascent::default();
     while at != Ino::ROOT {
+        ascent.visit(at)?;
         let parent = txn.dir(at)?.parent;
         if is_trash_dir(txn, at, parent) {
             return Ok(true);
@@ -592,10 +595,14 @@ fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> TxnResult<O
 
 /// Whether a directory is in `known` or below one that is. If so, the directories in between are added to `known`.
 fn is_within(txn: &Txn<'_>, from: Ino, known: &mut BTreeSet<Ino>) -> TxnResult<bool> {
-    let (mut at, mut visited) = (from, Vec::new());
+    let (mut at, mut visited, mut ascent) = (from, Vec::new(), Ascent::default());
     while !known.contains(&at) {
         let Some(inode) = txn.load::<Inode>(&keys::inode(at))? else { return Ok(false) };
-        if at == Ino::ROOT || inode.kind != FileKind::Directory || inode.nlink == 0 {
+        if at == Ino::ROOT
+            || inode.kind != FileKind::Directory
+            || inode.nlink == 0
+            || ascent.visit(at).is_err()
+        {
             return Ok(false);
         }
         visited.push(at);
