@@ -6,12 +6,11 @@
 use files::clock::now_ms;
 use files::layout::Layout;
 use files::users::{self, Person};
-use files::{Result, disk, sealed};
+use files::{Result, disk};
 use plan::config::settings::Settings;
 use plan::planner::{self, Assume, Groups, Host, World};
 use plan::request::is_default;
 use plan::{NewJob, Queue};
-use queue::message::{HOST, HostStatus};
 use queue::view::Hosts;
 
 use crate::warn;
@@ -39,7 +38,7 @@ fn obstacles(layout: &Layout, settings: &Settings, new: &NewJob, owner: &Person)
     names.retain(|name| files::names::plain_name(name) && !name.starts_with(disk::UNFINISHED));
     let (queue, mut hosts, mut reasons) = (Queue::default(), Hosts::new(), Vec::new());
     for (read, name) in (1..).zip(&names) {
-        let status: Option<HostStatus> = sealed::read_json(HOST, &layout.status().join(name))?;
+        let status = queue::heartbeat::read(layout, name)?;
         let idle = |host: Host| Host { up: true, available_bytes: host.memory_bytes, ..host };
         hosts.extend(status.map(|status| (name.clone(), idle(status.for_planner(true)))));
         if usize::is_power_of_two(read) || read == names.len() {

@@ -141,7 +141,7 @@ fn what_is_shown_has_grid_engines_form_and_loads_again() {
         &["node1 BIP 0/0/4 ", "n2.a.org BIP 0/0/3 ", "h_rt 600,[n3=60]\n", "pe_list smp\n"],
     );
     assert_eq!(
-        c.ok("qselect -l h_rt=61; qconf -purge queue '*' all.q@N3; qselect -l h_rt=61 | wc -l"),
+        c.ok("qselect -l h_rt=61; qconf -purge queue '*' all.q@N3 >/dev/null; qselect -l h_rt=61 | wc -l"),
         "all.q@n2.a.org\nall.q@node1\n3\n"
     );
     assert!(
