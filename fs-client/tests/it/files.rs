@@ -696,7 +696,7 @@ async fn a_small_write_passes_a_full_window() {
     }
 }
 
-/// The bricks take a second for a write, and the clock is paused.
+/// The bricks take 300 ms for a write, and the clock is paused.
 #[tokio::test(start_paused = true)]
 async fn a_direct_write_waits_for_the_bricks_unless_it_may_be_buffered() {
     for buffers_direct_writes in [false, true] {
@@ -705,7 +705,7 @@ async fn a_direct_write_waits_for_the_bricks_unless_it_may_be_buffered() {
         let (client, other) = (cluster.client_with(config).await, cluster.client().await);
         let file =
             client.create_path(b"f", 0o600, OpenOptions { direct: true, ..read_write() }).await.unwrap();
-        let (slow, begun) = (Duration::from_secs(1), tokio::time::Instant::now());
+        let (slow, begun) = (Duration::from_millis(300), tokio::time::Instant::now());
         cluster.world.fault(move |_, request| {
             matches!(request, BrickRequest::Write { .. }).then_some(Fault::Slow(slow))
         });
