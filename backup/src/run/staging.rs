@@ -121,12 +121,19 @@ impl Staging {
         if !source.meta.is_file() && !is_linked {
             return Ok(None);
         }
+        // A link with an up-to-date copy keeps it, so the others must take that one, even if their own has the same data
+        // (`a_link_that_is_made_during_a_run_joins_the_others`).
         for other in known {
-            let Some(copy) = mirror.root.find(other)? else { continue };
-            // A scan renews the stamp of the links that it has not passed yet.
-            let may_stay = is_linked && (!self.is_scan || other.as_path() < path);
-            if mirror.is_copy_of(source, other, &copy)?
-                || (may_stay && has_same_data(source, &copy, &mirror.overflow.attributes(other, &copy)?)?)
+            if let Some(copy) = mirror.root.find(other)?
+                && mirror.is_copy_of(source, other, &copy)?
+            {
+                return Ok(Some((copy, mirror.overflow.get(other).cloned())));
+            }
+        }
+        // A scan renews the stamp of the links that it has not passed yet.
+        for other in known.iter().filter(|other| is_linked && (!self.is_scan || other.as_path() < path)) {
+            if let Some(copy) = mirror.root.find(other)?
+                && has_same_data(source, &copy, &mirror.overflow.attributes(other, &copy)?)?
             {
                 return Ok(Some((copy, mirror.overflow.get(other).cloned())));
             }

@@ -74,6 +74,25 @@ fn links_stay_together_after_a_rename_replaced_one_of_them() -> Result<()> {
 }
 
 #[test]
+fn equal_special_files_keep_their_own_links() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    let time = rustix::fs::Timespec { tv_sec: 7, tv_nsec: 0 };
+    let times = rustix::fs::Timestamps { last_access: time, last_modification: time };
+    for name in ["a", "other"] {
+        fixture.journal.fifo(&fixture.path(name))?;
+        rustix::fs::utimensat(rustix::fs::CWD, fixture.path(name), &times, rustix::fs::AtFlags::empty())?;
+    }
+    fixture.journal.link(&fixture.path("a"), &fixture.path("b"))?;
+    fixture.backup()?;
+    // The index goes on listing `a` for the inode of `b`.
+    fixture.journal.rename(&fixture.path("other"), &fixture.path("a"))?;
+    fixture.backup()?;
+    fixture.journal.link(&fixture.path("b"), &fixture.path("c"))?;
+    fixture.backup()?;
+    fixture.verify()
+}
+
+#[test]
 fn a_run_scans_when_the_journal_cannot_serve() -> Result<()> {
     let mut fixture = hundred_files()?;
     fixture.journal.write(&fixture.path("0/0"), "new")?;

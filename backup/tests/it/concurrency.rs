@@ -148,6 +148,50 @@ fn files_that_are_saved_by_rename_cause_no_further_pass() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_link_that_is_made_during_a_run_joins_the_others() -> Result<()> {
+    let kinds: [Move; 3] = [
+        |fixture| fixture.journal.fifo(&fixture.path("a/first")),
+        |fixture| fixture.journal.symlink(Path::new("target"), &fixture.path("a/first")),
+        |fixture| fixture.journal.write(&fixture.path("a/first"), "content"),
+    ];
+    for mode in [Mode::Journal, Mode::Scan, Mode::NoJournal] {
+        for (number, create) in kinds.iter().enumerate() {
+            link_during_run(*create, mode).with_context(|| format!("{mode:?}, kind {number}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// The run copies `a/first` while it has one link, and then finds the second.
+fn link_during_run(create: Move, mode: Mode) -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    fixture.backup()?;
+    for name in ["a", "z"] {
+        fixture.journal.mkdir(&fixture.path(name))?;
+    }
+    create(&mut fixture)?;
+    let fixture = Mutex::new(fixture);
+    let mut passed = 0;
+    let mut monitor = hook(|| {
+        passed += 1;
+        // The first three checkpoints precede `a`, `a/first` and `z`.
+        if passed == 3 {
+            let mut fixture = lock(&fixture);
+            let (first, second) = (fixture.path("a/first"), fixture.path("z/second"));
+            fixture.journal.link(&first, &second)?;
+        }
+        Ok(())
+    });
+    let report = run(&fixture, mode, &mut monitor)?;
+    ensure!(monitor.failures.is_empty(), "{:?}", monitor.failures);
+
+    let mut fixture = lock(&fixture);
+    fixture.options.full = false;
+    fixture.backup()?;
+    fixture.verify_except(Some(report.version))
+}
+
 fn setting(name: &str, default: u64) -> Result<u64> {
     std::env::var(name)
         .map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is not a number")))
