@@ -9,16 +9,17 @@
 //! 3. A future that is woken after its runtime has stopped is dropped, but not by the waking thread, which may hold
 //!    locks (`stopped_runtime_drops_future_on_another_thread`).
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Wake, Waker};
 
 use tokio::runtime::Handle;
 
-use crate::net::BoxFuture;
+type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum State {
     Polling,
-    Waiting(BoxFuture<'static, ()>),
+    Waiting(Work),
     Woken,
 }
 
@@ -32,7 +33,7 @@ impl Started {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn spawn(&self, work: BoxFuture<'static, ()>) {
+    fn spawn(&self, work: Work) {
         self.runtime.spawn(Unpolled(Some(work)).run());
     }
 }
@@ -47,7 +48,7 @@ impl Wake for Started {
 }
 
 /// A future on its way to its task. A stopped runtime drops it inside `spawn`.
-struct Unpolled(Option<BoxFuture<'static, ()>>);
+struct Unpolled(Option<Work>);
 
 impl Unpolled {
     async fn run(mut self) {
@@ -73,7 +74,7 @@ pub fn start(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) 
     start_boxed(runtime, Box::pin(work));
 }
 
-fn start_boxed(runtime: &Handle, mut work: BoxFuture<'static, ()>) {
+fn start_boxed(runtime: &Handle, mut work: Work) {
     let _context = runtime.enter();
     let started = Arc::new(Started { runtime: runtime.clone(), state: Mutex::new(State::Polling) });
     if work.as_mut().poll(&mut Context::from_waker(&Waker::from(started.clone()))).is_ready() {

@@ -223,7 +223,7 @@ fn jobs_are_listed_and_deleted() -> Result<()> {
     lab.q("qdel").arg(&first).ok()?;
     let records = lab.wait_for(&first, 1)?;
     ensure!(field(&records[0], "failed").starts_with("100"), "{:?}", records[0]);
-    ensure!(field(&records[0], "exit_status") == "137", "{:?}", records[0]);
+    ensure!(field(&records[0], "exit_status") == "137                  (Killed)", "{:?}", records[0]);
     wait::until_true("nothing is listed", JOB_LIMIT, || Ok(lab.q("qstat").ok()?.text().is_empty()))?;
     // Another user's job is not to be deleted by who has no right to.
     let run = Run::new(lab.bin.join("qsub")).args(["-terse", "-cwd", "-b", "y", "sleep", "300"]);
