@@ -90,25 +90,8 @@ pub enum Delivery {
     Assigned,
     /// A host reports that it has taken the run before it begins it.
     Offered,
-    /// The same, but it holds no resources yet. Its host takes it in the place of a run of its [`Lane`] that has ended.
+    /// The same, but it holds no resources yet. Its host takes it in the place of a run of its lane that has ended.
     Ahead,
-}
-
-/// Runs of one lane count alike against every capacity and limit, so one can take the place of another.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
-pub struct Lane {
-    uid: u32,
-    project: Option<String>,
-    allocation: Allocation,
-}
-
-impl Lane {
-    /// The lane of a job's run. A run on several hosts has none.
-    pub fn of(new: &crate::NewJob, allocation: &Allocation) -> Option<Lane> {
-        let lane =
-            || Lane { uid: new.uid, project: new.request.project.clone(), allocation: allocation.clone() };
-        (allocation.shares.len() == 1).then(lane)
-    }
 }
 
 /// The master's instruction to a host about a run.

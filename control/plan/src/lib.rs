@@ -20,6 +20,7 @@ pub mod config;
 pub mod elastic;
 mod ending;
 pub mod ids;
+mod lane;
 mod offers;
 pub mod planner;
 mod queue;
@@ -31,9 +32,10 @@ pub mod request;
 #[cfg(test)]
 mod invariants;
 
-pub use allocation::{Allocation, Delivery, Lane, Order, Share, Suspension, Switch};
+pub use allocation::{Allocation, Delivery, Order, Share, Suspension, Switch};
 pub use command::{Actor, Command, Refusal};
 pub use ids::{JobId, RunKey, TaskId, TaskRange};
+pub use lane::Lane;
 pub use offers::turn;
 pub use queue::{Effect, Queue};
 pub use ranges::Ranges;

@@ -2,8 +2,9 @@
 //!
 //! The tests of these rules are in `planner::ahead`.
 
-use crate::allocation::{Delivery, Lane};
+use crate::allocation::Delivery;
 use crate::ids::RunKey;
+use crate::lane::Lane;
 use crate::queue::{Contradiction, Queue};
 use crate::record::{Exit, Job, Record, Run};
 

@@ -9,13 +9,10 @@ use plan::{Command, Exit, Order, RunKey};
 use serde::{Deserialize, Serialize};
 
 use crate::grant::Grant;
+pub use crate::paths::{JOB_PREFIX, LOCK_SUFFIX};
 
-/// Start of a submission's name in `incoming`, before its number.
-pub const JOB_PREFIX: &str = "job.";
 /// Start of a command's name in `incoming`.
 pub const COMMAND_PREFIX: &str = "cmd.";
-/// End of the name of a rerunnable run's lock file, after the run.
-pub const LOCK_SUFFIX: &str = ".lock";
 /// A file among a host's assignments that asks its agent for a heartbeat.
 pub const PING: &str = "ping";
 

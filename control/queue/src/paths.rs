@@ -10,7 +10,10 @@ use ha::failover;
 use plan::config::settings;
 use plan::{JobId, RunKey};
 
-use crate::message::{JOB_PREFIX, LOCK_SUFFIX};
+/// Start of a submission's name in `incoming`, before its number.
+pub const JOB_PREFIX: &str = "job.";
+/// End of the name of a rerunnable run's lock file, after the run.
+pub const LOCK_SUFFIX: &str = ".lock";
 
 /// The paths of the scheduler.
 pub trait QueuePaths: Borrow<Layout> {
