@@ -246,9 +246,12 @@ async fn sessions_survive_the_loss_of_the_quorum() {
     for other in (0..3).filter(|other| *other != leader) {
         servers.kill(other).await;
     }
-    let (to, deadline) = (Endpoint::Memory(address(leader)), Instant::now() + TTL * 2);
+    let to = Endpoint::Memory(address(leader));
+    let renew = async || caller.call_once(to, 0, MetaRequest::Cluster(renewal.clone())).await;
+    until("the leader's lease has lapsed", async || renew().await.err()).await;
+    let deadline = Instant::now() + TTL * 2;
     until("renewals have failed for twice the TTL", async || {
-        assert!(caller.call_once(to, 0, MetaRequest::Cluster(renewal.clone())).await.is_err());
+        assert!(renew().await.is_err());
         (Instant::now() > deadline).then_some(())
     })
     .await;
