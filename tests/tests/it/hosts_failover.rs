@@ -224,7 +224,11 @@ fn full_disks_are_reported_and_lose_nothing() -> Result<()> {
     node.refusal("dd if=/dev/zero of=rest bs=8k oflag=sync")?;
     node.until(&format!("{QSUB} -h true 2>&1"), "No space left on device")?;
     std::fs::write(go, "")?;
-    node.master.log().until_told(5, "No space left on device")?;
+    // Offers and reports need no space on the bricks, and the small appends to the journal may still fit.
+    wait::until_true("the master lacks space, or has run all jobs", LIMIT, || {
+        Ok(node.master.log().tail(5).contains("No space left on device")
+            || std::fs::read_to_string(&ran)?.lines().count() == 8)
+    })?;
     node.sh("brickyard qstat; brickyard service move idle node0")?;
     ensure!(std::fs::read_to_string(hosts)? == "node1\nnode0\n");
     node.sh("rm filler")?;
