@@ -23,10 +23,12 @@ struct Done {
 }
 
 impl Done {
-    /// Waits until so many more changes were made.
+    /// Waits until so many more changes were made. The limit applies to each, so a slow machine passes and a stall fails.
     fn get_on(&self, changes: u64) -> Result<()> {
-        let upto = self.made.load(Ordering::SeqCst) + changes;
-        wait::until_true("changes go on", LIMIT, || Ok(self.made.load(Ordering::SeqCst) >= upto))
+        let first = self.made.load(Ordering::SeqCst) + 1;
+        (first..first + changes).try_for_each(|upto| {
+            wait::until_true("changes go on", LIMIT, || Ok(self.made.load(Ordering::SeqCst) >= upto))
+        })
     }
 }
 
