@@ -188,7 +188,8 @@ fn an_appender_that_can_read_shows_nothing_at_a_wrong_offset() -> Result<()> {
         let (mut file, mut seen, mut buffer) = (File::open(&log)?, Vec::new(), vec![0; 1 << 20]);
         for _ in 0..100 {
             let read = wait::until("an append", LIMIT, || {
-                Ok(Some(file.read(&mut buffer)?).filter(|read| *read > 0))
+                // The appenders stop when the first follower has seen enough.
+                Ok(Some(file.read(&mut buffer)?).filter(|read| *read > 0 || is_over.load(SeqCst)))
             })?;
             seen.extend_from_slice(&buffer[..read]);
         }
