@@ -18,6 +18,7 @@
 //! | [`request`] | waiting for the effect of a request |
 //! | [`version`] | the cluster version, which gates new formats |
 //! | [`mounts`] | the kernel's mount table |
+//! | [`host_list`] | expanding and compressing lists such as `n[01-64]` |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
 //!
 //! This crate knows the filesystem only through POSIX calls and the watch file, so its tests run in a temporary directory.
@@ -34,6 +35,7 @@ pub mod clock;
 pub mod disk;
 pub mod drop_box;
 mod error;
+pub mod host_list;
 pub mod layout;
 pub mod message;
 pub mod mounts;
