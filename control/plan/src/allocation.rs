@@ -130,6 +130,40 @@ pub enum Switch {
     Suspended(bool),
     /// Sets the error state with its reason, or clears it.
     Error(Option<String>),
+    /// Disables it with a reason. It needs cluster version 4.
+    Drained(Drain),
+}
+
+/// The longest reason of a drain, in bytes.
+pub const DRAIN_REASON_MAX: usize = 256;
+
+/// Why a host was drained with `scontrol update`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
+    /// The operator's text.
+    pub reason: String,
+    /// The operator's name.
+    pub by: String,
+    /// When, ms since 1970.
+    pub at_ms: i64,
+}
+
+impl Switch {
+    /// The switch as it is journaled. A drain gets its user and its time here, and not from its sender.
+    ///
+    /// # Errors
+    /// The reason of a drain is empty or too long.
+    pub fn given_by(&self, user: &str, at_ms: i64) -> Result<Switch, String> {
+        match self {
+            Switch::Drained(Drain { reason, .. }) if !(1..=DRAIN_REASON_MAX).contains(&reason.len()) => {
+                Err(format!("the reason must have 1 to {DRAIN_REASON_MAX} bytes"))
+            }
+            Switch::Drained(Drain { reason, .. }) => {
+                Ok(Switch::Drained(Drain { reason: reason.clone(), by: user.to_owned(), at_ms }))
+            }
+            other => Ok(other.clone()),
+        }
+    }
 }
 
 /// The state that `qmod` or a failed prolog has given to a queue or a queue instance.
@@ -140,6 +174,9 @@ pub struct Switches {
     pub(crate) suspended: Option<bool>,
     /// The reason for its error state.
     pub error: Option<String>,
+    /// Why it is disabled, if an operator has given a reason.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drain: Option<Drain>,
 }
 
 /// The switches of one queue.
@@ -154,7 +191,11 @@ impl QueueSwitches {
     /// A change to the whole queue replaces those to its instances.
     pub(crate) fn set(&mut self, host: Option<&str>, switch: &Switch) {
         let set = |switches: &mut Switches| match switch {
-            Switch::Disabled(on) => switches.disabled = Some(*on),
+            Switch::Disabled(on) => {
+                switches.disabled = Some(*on);
+                switches.drain.take_if(|_| !*on);
+            }
+            Switch::Drained(drain) => (switches.disabled, switches.drain) = (Some(true), Some(drain.clone())),
             Switch::Suspended(on) => switches.suspended = Some(*on),
             Switch::Error(error) => switches.error.clone_from(error),
         };
@@ -164,13 +205,15 @@ impl QueueSwitches {
         }
     }
 
-    /// The state on one host. Its own switches override those of the whole queue. Only a host has an error state.
+    /// The state on one host. Its own switches override those of the whole queue. Only a host has an error state or
+    /// a drain.
     pub fn of(&self, host: &str) -> Switches {
         let own = self.hosts.get(host).cloned().unwrap_or_default();
         Switches {
             disabled: own.disabled.or(self.all.disabled),
             suspended: own.suspended.or(self.all.suspended),
             error: own.error,
+            drain: own.drain,
         }
     }
 }

@@ -254,7 +254,7 @@ fn rule(request: &Request, environment: Option<&ParallelEnvironment>) -> Allocat
 }
 
 /// The longest time that the job can run in a queue.
-pub(super) fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
+pub fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> {
     let limit = |name: &str| {
         let both = request.amount(name).into_iter().chain(queue.limits.get(name).and_then(Value::amount));
         both.filter(|seconds| *seconds > 0).min()
