@@ -1,8 +1,17 @@
 //! One line of the accounting file: 45 fields, separated by colons, as Grid Engine's accounting(5).
+//!
+//! The line of a Slurm job has one more field, with its [`Details`]. Each of its tasks gets a last line, even if it has never
+//! run. The tasks that one command deletes while they wait share a line.
 
+mod entry;
+
+pub use entry::{Details, Entry};
+
+use crate::allocation::Allocation;
 use crate::config::settings::Settings;
 use crate::ids::TaskId;
-use crate::record::{Exit, NewJob, Run};
+use crate::ranges::Ranges;
+use crate::record::{Exit, Job, NewJob, Run, Verdict};
 
 /// How many fields a line has.
 pub const FIELDS: usize = 45;
@@ -40,17 +49,56 @@ fn category(settings: &Settings, new: &NewJob, exit: &Exit) -> String {
     if options.is_empty() { "NONE".into() } else { options.join(" ") }
 }
 
-/// The line, with its newline, for a run that began. Times are whole seconds since 1970, memory is in bytes, CPU in seconds.
+/// The line of a run, with its newline. `None` if the run has not begun, unless it is the last run of a Slurm job's task.
 #[must_use]
-pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &Exit) -> String {
-    let started_s = exit.started_ms.unwrap_or(exit.ended_ms) / 1000;
-    let ended_s = exit.ended_ms / 1000;
+pub fn line(
+    settings: &Settings,
+    new: &NewJob,
+    (task, run): (TaskId, &Run),
+    exit: &Exit,
+    verdict: &Verdict,
+) -> Option<String> {
+    let details = Details::of_run(new, run, exit, verdict);
+    let is_last = details.as_ref().is_some_and(|details| details.is_final);
+    (exit.started_ms.is_some() || exit.lost || is_last)
+        .then(|| fields(settings, new, task, &run.allocation, exit, details))
+}
+
+/// The line of the tasks of a Slurm job that a deletion is about to end at once. `uid` is `None` for the master.
+#[must_use]
+pub fn deletion_line(
+    settings: &Settings,
+    job: &Job,
+    (tasks, force): (Option<&Ranges>, bool),
+    uid: Option<u32>,
+    ended_ms: i64,
+) -> Option<String> {
+    let (new, dropped) = (&job.new, job.new.slurm.as_ref().map(|_| job.dropped_by_deletion(tasks, force))?);
+    let places = dropped.iter().filter_map(|task| new.tasks().index(*task)).collect();
+    let (details, exit) = (Details::of_deletion(new, places, uid), Exit { ended_ms, ..Exit::default() });
+    Some(fields(settings, new, *dropped.first()?, &Allocation::default(), &exit, details))
+}
+
+/// Times are whole seconds since 1970, memory is in bytes, CPU in seconds. As in Grid Engine, a task that has not begun has
+/// the start time 0.
+fn fields(
+    settings: &Settings,
+    new: &NewJob,
+    task: TaskId,
+    allocation: &Allocation,
+    exit: &Exit,
+    details: Option<Details>,
+) -> String {
+    let started_s =
+        exit.started_ms.or(exit.lost.then_some(exit.ended_ms)).map(|started_ms| started_ms / 1000);
+    let (first, ended_s) = (allocation.shares.first(), exit.ended_ms / 1000);
+    let asked = new.request.queues.first().filter(|_| first.is_none());
     let or_none = |name: &Option<String>| clean(name.as_deref().unwrap_or("NONE"));
     let usage = &exit.usage;
     let task = if new.array.is_some() { task.0 } else { 0 };
     let mut out = [
-        clean(settings.queue_name(run.allocation.queue())),
-        clean(&run.host),
+        clean(asked.map_or(settings.queue_name(allocation.queue()), String::as_str)),
+        clean(first.map_or("UNKNOWN", |share| &share.host)),
         clean(&new.group),
         clean(&new.owner),
         clean(&new.name),
@@ -58,11 +106,11 @@ pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &E
         clean(&new.account),
         new.priority.to_string(),
         (new.submitted_ms / 1000).to_string(),
-        started_s.to_string(),
+        started_s.unwrap_or(0).to_string(),
         ended_s.to_string(),
         exit.failed.to_string(),
         exit.exit_status.to_string(),
-        (ended_s - started_s).max(0).to_string(),
+        (ended_s - started_s.unwrap_or(ended_s)).max(0).to_string(),
         format!("{:.6}", usage.utime_s),
         format!("{:.6}", usage.stime_s),
         format!("{:.6}", usage.maxrss_kib as f64),
@@ -82,8 +130,8 @@ pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &E
         usage.nivcsw.to_string(),
         or_none(&new.request.project),
         "defaultdepartment".into(),
-        or_none(&run.allocation.parallel),
-        run.allocation.slots().to_string(),
+        or_none(&allocation.parallel),
+        first.map_or(new.request.slots().0, |_| allocation.slots()).to_string(),
         task.to_string(),
         format!("{:.6}", usage.utime_s + usage.stime_s),
         format!("{:.6}", usage.memory_gib_s),
@@ -96,6 +144,7 @@ pub fn line(settings: &Settings, new: &NewJob, task: TaskId, run: &Run, exit: &E
         "0".into(), // ar_submission_time
     ]
     .join(":");
+    out.extend(details.and_then(|details| details.field()).map(|field| format!(":{field}")));
     out.push('\n');
     out
 }
@@ -135,21 +184,21 @@ mod tests {
             ..Exit::default()
         };
         assert_eq!(
-            line(&bench.settings, &new, TaskId(1), run, &exit),
+            line(&bench.settings, &new, (TaskId(1), run), &exit, &Verdict::Done).unwrap(),
             "all.q:node1:lab:lab:job.sh:2054:sge:0:1795334857:1795334867:1795334867:0:0:0:0.001970:0.010242:4680.000000:0:0:0:0:509:2:0:\
              1128.000000:16:0:0:0:14:5:NONE:defaultdepartment:NONE:1:0:0.012212:0.000000:0.000000:NONE:0.000000:NONE:0.000000:0:0\n"
         );
         let usage = Usage { memory_gib_s: 1.5, io_bytes: 1 << 29, ..Usage::default() };
         let killed =
             Exit { reason: format!("on n2: {}", Exit::exceeded("h_rt", "2 s")), usage, ..Exit::default() };
-        let killed = line(&bench.settings, &new, TaskId(1), run, &killed);
+        let killed = line(&bench.settings, &new, (TaskId(1), run), &killed, &Verdict::Done).unwrap();
         let fields: Vec<&str> = killed.split(':').collect();
         assert_eq!(
             (&fields[37..39], split_category(fields[39])),
             (&["1.500000", "0.500000"][..], ("NONE", Some("h_rt")))
         );
         new.name = "a:b\nc".into();
-        let hostile = line(&bench.settings, &new, TaskId(1), run, &exit);
+        let hostile = line(&bench.settings, &new, (TaskId(1), run), &exit, &Verdict::Done).unwrap();
         assert_eq!(hostile.trim_end().split(':').count(), FIELDS);
         assert_eq!(hostile.matches('\n').count(), 1);
     }

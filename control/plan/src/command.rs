@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use files::names::plain_name;
 use serde::{Deserialize, Serialize};
 
-use crate::allocation::Switch;
+use crate::allocation::{Delivery, Switch};
 use crate::config::queues::QueueConfig;
 use crate::config::settings::Settings;
 use crate::ids::{JobId, RunKey};
@@ -15,6 +15,7 @@ use crate::queue::{Queue, is_meant};
 use crate::ranges::Ranges;
 use crate::record::{Job, NewJob, Record, Run};
 use crate::request::is_default;
+use crate::slurm::Signal;
 
 /// A user's command to the master. The owner of its file is the sender. `tasks: None` means all tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,6 +79,15 @@ pub enum Command {
         /// The change.
         switch: Switch,
     },
+    /// `scancel --signal`.
+    Signal {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// What its running tasks get.
+        signal: Signal,
+    },
 }
 
 /// The user who gives a command.
@@ -128,16 +138,16 @@ impl Queue {
             Command::Delete { job, tasks, force } => {
                 // Forcing frees a slot that may still be in use.
                 let force = *force && actor.is_operator;
-                require(
-                    has_task_to_delete(self.job_of(actor, *job)?, tasks.as_ref(), force),
-                    Refusal::AlreadyDone,
-                )?;
+                let found = self.job_of(actor, *job)?;
+                require(has_task_to_delete(found, tasks.as_ref(), force), Refusal::AlreadyDone)?;
                 Ok(Record::Deleted {
                     job: *job,
                     tasks: tasks.clone(),
                     by: actor.name.clone(),
                     force,
                     at_ms: now_ms,
+                    uid: found.new.slurm.as_ref().map(|_| actor.uid),
+                    ledger: None,
                 })
             }
             Command::Hold { job, hold, system: false, tasks } => {
@@ -177,6 +187,23 @@ impl Queue {
                 require(may_rerun && !job.new.request.interactive, Refusal::Invalid(not_rerunnable))?;
                 Ok(Record::Evicted { keys: runs(job, tasks.as_ref(), |run| !run.evicting)? })
             }
+            Command::Signal { job, tasks, signal } => {
+                let job = self.job_of(actor, *job)?;
+                let is_known = nix::sys::signal::Signal::try_from(signal.number).is_ok();
+                require(is_known, Refusal::Invalid(format!("there is no signal {}", signal.number)))?;
+                // SIGCONT would undo a suspension.
+                let is_free = job.runs_among(tasks.as_ref()).all(|(_, run)| run.suspension.is_none());
+                require(
+                    is_free || actor.is_operator,
+                    Refusal::Invalid(format!("job {} is suspended", job.new.id)),
+                )?;
+                let has_mailbox =
+                    job.runs_among(tasks.as_ref()).all(|(_, run)| run.delivery != Delivery::Assigned);
+                let too_old =
+                    format!("job {} has started before the upgrade, and takes no signals", job.new.id);
+                require(has_mailbox, Refusal::Invalid(too_old))?;
+                Ok(Record::Signalled { keys: runs(job, tasks.as_ref(), |_| true)?, signal: *signal })
+            }
             Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
             Command::Switch { queue, host, switch } => {
                 let is_owner =
@@ -195,7 +222,8 @@ impl Queue {
                 let exists = settings.queues.iter().any(|known| known.name == *queue)
                     && host.as_deref().is_none_or(plain_name);
                 require(exists, Refusal::Invalid(format!("there is no queue {queue:?}")))?;
-                Ok(Record::Switched { queue: queue.clone(), host: host.clone(), switch: switch.clone() })
+                let switch = switch.given_by(&actor.name, now_ms).map_err(Refusal::Invalid)?;
+                Ok(Record::Switched { queue: queue.clone(), host: host.clone(), switch })
             }
         }
     }
@@ -207,8 +235,19 @@ impl Queue {
 
     fn alter(&self, actor: &Actor, wanted: &NewJob) -> Result<NewJob, Refusal> {
         let old = &self.job_of(actor, wanted.id)?.new;
-        let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
-            wanted.clone();
+        let NewJob {
+            name,
+            task_limit,
+            priority,
+            rerun,
+            account,
+            request,
+            waits,
+            notes,
+            overrides,
+            slurm,
+            ..
+        } = wanted.clone();
         let new = NewJob {
             name,
             task_limit,
@@ -219,6 +258,7 @@ impl Queue {
             waits,
             notes,
             overrides,
+            slurm: old.slurm.as_ref().and(slurm).or_else(|| old.slurm.clone()),
             ..old.clone()
         };
         require(actor.is_operator || new.priority <= old.priority, Refusal::NotPermitted)?;
@@ -236,8 +276,9 @@ impl Queue {
     fn waits_for_itself(&self, new: &NewJob) -> bool {
         let (mut open, mut seen) = (vec![&new.waits], BTreeSet::new());
         while let Some(waits) = open.pop() {
-            let unseen = waits.jobs.iter().chain(&waits.arrays).filter(|id| seen.insert(**id));
-            open.extend(unseen.filter_map(|id| self.jobs.get(id)).map(|job| &job.new.waits));
+            let others = waits.jobs.iter().chain(&waits.arrays).copied().chain(waits.conditions.unsettled());
+            let unseen = others.filter(|id| seen.insert(*id));
+            open.extend(unseen.filter_map(|id| self.jobs.get(&id)).map(|job| &job.new.waits));
         }
         seen.contains(&new.id)
     }

@@ -62,8 +62,16 @@ fn judge(new: &NewJob, run: &Run, exit: &mut Exit) -> Verdict {
     if exit.is_returned() || (exit.unbegun && run.restarts() + 1 < UNBEGUN_RUNS_MAX) {
         return Verdict::Requeued;
     }
+    let is_slurm = new.slurm.is_some();
+    // A job that requeues itself may exit before the order reaches its host.
+    if is_slurm && run.evicting {
+        exit.failed = failed::RESCHEDULE;
+        return Verdict::Requeued;
+    }
     match (exit.failed, exit.exit_status) {
         (failed::PROLOG | failed::MIGRATING | failed::RESCHEDULE, _) => Verdict::Requeued,
+        // Slurm has no error state, and no exit status with a meaning.
+        _ if is_slurm => Verdict::Done,
         // The status of an interactive command belongs to the user's shell.
         (0, 99) if !new.request.interactive => {
             exit.failed = failed::RESCHEDULE;

@@ -5,6 +5,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ranges::Ranges;
+
 /// A job's number, as users see it. Never given out twice.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JobId(pub u64);
@@ -105,6 +107,23 @@ impl TaskRange {
     #[must_use]
     pub fn task(&self, index: u64) -> TaskId {
         TaskId(self.first + index * self.step)
+    }
+
+    /// The numbers of the tasks in some places.
+    #[must_use]
+    pub fn numbers(&self, places: &Ranges) -> Ranges {
+        if self.step > 1 {
+            return places.iter().map(|place| self.task(place).0).collect();
+        }
+        let spans = places.intervals().map(|(first, last)| (self.task(first).0, self.task(last).0));
+        Ranges::from(spans.collect::<Vec<_>>())
+    }
+
+    /// The places of the tasks that have some numbers.
+    #[must_use]
+    pub fn places_of(&self, numbers: &Ranges) -> Ranges {
+        let spans = numbers.intervals().filter_map(|(first, last)| self.places(first, last));
+        Ranges::from(spans.collect::<Vec<_>>())
     }
 
     /// Which one, counted from 0, a task is.

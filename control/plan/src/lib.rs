@@ -17,6 +17,7 @@ pub mod admission;
 pub mod allocation;
 mod command;
 pub mod config;
+pub mod dependency;
 pub mod elastic;
 mod ending;
 pub mod ids;
@@ -28,6 +29,7 @@ mod ranges;
 mod readiness;
 pub mod record;
 pub mod request;
+pub mod slurm;
 
 #[cfg(test)]
 mod invariants;

@@ -2,12 +2,14 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::allocation::{Allocation, Delivery, History, Order, QueueSwitches};
 use crate::config::FINISHED_MAX;
 use crate::ids::{JobId, RunKey, TaskId};
 use crate::ranges::Ranges;
 use crate::record::{BAD_ENDS_MAX, Exit, Finished, Job, NewJob, Phase, Record, Run, TaskEnd, Verdict};
+use crate::slurm::State;
 
 /// What must be done outside because of a record. All are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,9 +63,34 @@ struct Index {
     reserved: BTreeSet<JobId>,
     /// The number of jobs of each uid.
     counts: BTreeMap<u32, u32>,
+    /// Each job after the [`name_key`] of its owner and name.
+    named: BTreeSet<(u64, JobId)>,
+    /// Each job whose outcome another job waits for, and that other job.
+    awaited: BTreeSet<(JobId, JobId)>,
+    /// The jobs whose tasks are deleted if their conditions can never be met.
+    cancelling: BTreeSet<JobId>,
+}
+
+fn name_key(new: &NewJob) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (new.uid, &new.name).hash(&mut hasher);
+    hasher.finish()
 }
 
 impl Index {
+    /// Adds what only `qalter` changes.
+    fn register(&mut self, new: &NewJob) {
+        self.named.insert((name_key(new), new.id));
+        self.awaited.extend(new.waits.conditions.unsettled().map(|other| (other, new.id)));
+        self.cancelling.extend(new.waits.conditions.cancels.then_some(new.id));
+    }
+
+    fn unregister(&mut self, new: &NewJob) {
+        self.named.remove(&(name_key(new), new.id));
+        new.waits.conditions.unsettled().for_each(|other| _ = self.awaited.remove(&(other, new.id)));
+        self.cancelling.remove(&new.id);
+    }
+
     fn add(&mut self, job: &Job) {
         let new = &job.new;
         *self.counts.entry(new.uid).or_default() += 1;
@@ -127,9 +154,21 @@ impl Job {
         let mut waiting = Ranges::default();
         waiting.insert_range(0, new.tasks().count() - 1);
         new.omitted.intervals().for_each(|(first, last)| waiting.remove_range(first, last));
-        let ((held, runs, errors, attempts, returns, bad_ends), over) =
+        let ((held, runs, errors, attempts, returns, bad_ends, more_failed), over) =
             (Default::default(), new.omitted.len());
-        Job { new, waiting, held, runs, errors, attempts, returns, over, bad_ends, reserved: false }
+        Job {
+            new,
+            waiting,
+            held,
+            runs,
+            errors,
+            attempts,
+            returns,
+            over,
+            bad_ends,
+            more_failed,
+            reserved: false,
+        }
     }
 
     /// Its runs that a command means. To a user, the task of a run that is offered ahead still waits.
@@ -188,6 +227,10 @@ impl Job {
         let good = end.exit_status == 0 && end.failed == 0 && end.verdict == Verdict::Done;
         if !good && self.bad_ends.len() < BAD_ENDS_MAX {
             self.bad_ends.insert(task, end);
+        } else if let Some(place) = self.new.tasks().index(task)
+            && State::of_end(&end) != State::Completed
+        {
+            self.more_failed.insert(place);
         }
     }
 
@@ -233,6 +276,8 @@ impl Job {
             taken_by: BTreeSet::new(),
             recalled: false,
             returns: self.returns.get(&key.task).copied().unwrap_or(0),
+            deleted_by: None,
+            signals: Default::default(),
         };
         self.runs.insert(key.task, run);
         self.reserved = false;
@@ -262,13 +307,7 @@ impl Job {
         }
         match verdict {
             Verdict::Done | Verdict::Deleted | Verdict::Lost => {
-                let end = TaskEnd {
-                    exit_status: exit.exit_status,
-                    failed: exit.failed,
-                    verdict: verdict.clone(),
-                    limit: exit.limit().map(str::to_owned),
-                };
-                self.end_task(key.task, end);
+                self.end_task(key.task, TaskEnd::new(exit, verdict));
             }
             Verdict::Requeued => self.wait_again(key.task),
             Verdict::Error(reason) => _ = self.errors.insert(key.task, reason.clone()),
@@ -276,18 +315,22 @@ impl Job {
         Ok(effects)
     }
 
-    fn delete(&mut self, tasks: Option<&Ranges>, force: bool) -> Applied {
+    /// The tasks that a deletion ends at once.
+    pub(crate) fn dropped_by_deletion(&self, tasks: Option<&Ranges>, force: bool) -> Vec<TaskId> {
         let range = self.new.tasks();
         let waiting = self.waiting.iter().map(|index| range.task(index));
-        let mut over: Vec<TaskId> =
-            waiting.chain(self.errors.keys().copied()).filter(|task| is_meant(*task, tasks)).collect();
+        let others = self.errors.keys().chain(self.runs.keys().filter(|_| force));
+        waiting.chain(others.copied()).filter(|task| is_meant(*task, tasks)).collect()
+    }
+
+    fn delete(&mut self, tasks: Option<&Ranges>, force: bool, uid: Option<u32>) -> Applied {
+        let (range, over) = (self.new.tasks(), self.dropped_by_deletion(tasks, force));
         let mut effects = Vec::new();
         for key in self.all_runs_among(tasks).map(|(key, _)| key).collect::<Vec<_>>() {
             let run = self.run_mut(key)?;
-            run.deleting = true;
+            (run.deleting, run.deleted_by) = (true, run.deleted_by.or(uid));
             if force {
                 effects.extend(run.hosts().flat_map(|host| release(key, host, true)));
-                over.push(key.task);
             } else {
                 effects.extend(orders(key, run, Order::Kill));
             }
@@ -321,6 +364,7 @@ impl Queue {
             run.allocation.complete(&run.host, job.new.rerun);
         }
         self.index.add(&job);
+        self.index.register(&job.new);
         self.jobs.insert(job.new.id, job);
     }
 
@@ -354,6 +398,20 @@ impl Queue {
     /// Those that have a reservation.
     pub(crate) fn reserved(&self) -> impl Iterator<Item = &Job> {
         self.index.reserved.iter().filter_map(|id| self.jobs.get(id))
+    }
+
+    /// The other jobs that have the owner and the name of a job, by number.
+    pub(crate) fn namesakes<'a>(&'a self, new: &'a NewJob) -> impl Iterator<Item = &'a Job> {
+        let key = name_key(new);
+        let candidates = self.index.named.range((key, JobId(0))..=(key, JobId(u64::MAX)));
+        candidates.filter_map(|(_, id)| self.jobs.get(id)).filter(move |other| {
+            other.new.id != new.id && other.new.uid == new.uid && other.new.full_name() == new.full_name()
+        })
+    }
+
+    /// The jobs for which the master has to ask [`Queue::cancel_barred`].
+    pub fn cancelling(&self) -> Vec<JobId> {
+        self.index.cancelling.iter().copied().collect()
     }
 
     /// The number of jobs of each uid that has some.
@@ -392,14 +450,21 @@ impl Queue {
         match record {
             Record::Submitted(new) => {
                 self.use_up(new.id)?;
-                self.restore(Job::new(new.clone()));
+                self.restore(Job::new(self.settled(new)));
                 Ok(vec![Effect::Accept(new.id)])
             }
             Record::Abandoned { job } => self.use_up(*job).map(|()| Vec::new()),
-            Record::Altered(new) => self.change(new.id, 0, |job| {
-                (job.new, job.reserved) = (new.clone(), false);
-                Ok(job.recall_ahead())
-            }),
+            Record::Altered(new) => {
+                let new = self.settled(new);
+                if let Some(old) = self.jobs.get(&new.id) {
+                    self.index.unregister(&old.new);
+                    self.index.register(&new);
+                }
+                self.change(new.id, 0, |job| {
+                    (job.new, job.reserved) = (new, false);
+                    Ok(job.recall_ahead())
+                })
+            }
             Record::Held { job, hold, tasks } => self.change(*job, 0, |job| {
                 (job.new.hold, job.held) = job.holds_after(*hold, tasks.as_ref());
                 Ok(if *hold { job.recall_ahead() } else { Vec::new() })
@@ -421,8 +486,8 @@ impl Queue {
                 self.charge(*key, exit, *half_life_s);
                 self.change(key.job, exit.ended_ms, |job| job.end(*key, exit, verdict))
             }
-            Record::Deleted { job, tasks, force, at_ms, .. } => {
-                self.change(*job, *at_ms, |job| job.delete(tasks.as_ref(), *force))
+            Record::Deleted { job, tasks, force, at_ms, uid, .. } => {
+                self.change(*job, *at_ms, |job| job.delete(tasks.as_ref(), *force, *uid))
             }
             Record::Started { key, at_ms } => {
                 self.edit_runs(&[*key], None, |run| (run.phase, run.since_ms) = (Phase::Running, *at_ms))
@@ -443,6 +508,11 @@ impl Queue {
             }
             Record::Promoted { key } => self.edit_offers(&[*key], |run| run.delivery = Delivery::Offered),
             Record::Recalled { keys } => self.edit_offers(keys, |run| run.recalled = true),
+            Record::Signalled { keys, signal } => {
+                self.edit_runs(keys, None, |run| run.signals.push(*signal))?;
+                let hosts = keys.iter().filter_map(|key| self.live(*key)).flat_map(|(_, run)| run.hosts());
+                Ok(hosts.map(|host| Effect::Refresh(host.to_owned())).collect())
+            }
             Record::Switched { queue, host, switch } => {
                 self.switches.entry(queue.clone()).or_default().set(host.as_deref(), switch);
                 Ok(Vec::new())
@@ -471,11 +541,57 @@ impl Queue {
             self.index.add(job);
             return effects;
         }
-        if let Some(job) = self.jobs.remove(&id) {
-            self.finished.push_back(Finished { new: job.new, ended_ms: at_ms, bad_ends: job.bad_ends });
+        if let Some(Job { new, bad_ends, more_failed, .. }) = self.jobs.remove(&id) {
+            self.index.unregister(&new);
+            let finished = Finished { new, ended_ms: at_ms, bad_ends, more_failed };
+            self.pass_on_outcome(&finished);
+            self.finished.push_back(finished);
             self.finished.drain(..self.finished.len().saturating_sub(FINISHED_MAX));
         }
         Ok(effects?.into_iter().chain([Effect::Drop(id)]).collect())
+    }
+
+    /// Notes the outcome of a job in the jobs that wait for it, because the queue will forget it.
+    fn pass_on_outcome(&mut self, finished: &Finished) {
+        let id = finished.new.id;
+        let pairs: Vec<_> =
+            self.index.awaited.range((id, JobId(0))..=(id, JobId(u64::MAX))).copied().collect();
+        if pairs.is_empty() {
+            return;
+        }
+        let outcome = finished.outcome();
+        for pair in pairs {
+            self.index.awaited.remove(&pair);
+            let Some(Job { new, .. }) = self.jobs.get_mut(&pair.1) else { continue };
+            for dependency in new.waits.conditions.list.iter_mut().filter(|dependency| dependency.job == id) {
+                dependency.settle(&outcome, new.array);
+            }
+        }
+    }
+
+    /// A job with the outcomes that the queue has of the jobs which it waits for.
+    fn settled(&self, new: &NewJob) -> NewJob {
+        let mut new = new.clone();
+        if new.waits.conditions.unsettled().all(|other| self.jobs.contains_key(&other)) {
+            return new;
+        }
+        let finished: BTreeMap<_, _> =
+            self.finished.iter().map(|finished| (finished.new.id, finished)).collect();
+        // The sender of a change may have read the job before another one ended.
+        let before = self.jobs.get(&new.id).into_iter().flat_map(|old| &old.new.waits.conditions.list);
+        let noted: BTreeMap<_, _> = before.map(|old| ((old.kind, old.job, old.task), &old.barred)).collect();
+        let mut outcomes = BTreeMap::new();
+        for dependency in
+            new.waits.conditions.list.iter_mut().filter(|dependency| dependency.barred.is_none())
+        {
+            if let Some(finished) = finished.get(&dependency.job) {
+                let outcome = outcomes.entry(dependency.job).or_insert_with(|| finished.outcome());
+                dependency.settle(outcome, new.array);
+            } else if let Some(barred) = noted.get(&(dependency.kind, dependency.job, dependency.task)) {
+                dependency.barred.clone_from(barred);
+            }
+        }
+        new
     }
 
     /// A change without effects.

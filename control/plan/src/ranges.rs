@@ -27,6 +27,14 @@ impl From<Ranges> for Vec<(u64, u64)> {
     }
 }
 
+impl FromIterator<u64> for Ranges {
+    fn from_iter<I: IntoIterator<Item = u64>>(numbers: I) -> Self {
+        let mut out = Ranges::default();
+        numbers.into_iter().for_each(|number| out.insert_range(number, number));
+        out
+    }
+}
+
 impl Ranges {
     /// True without any number in it.
     #[must_use]
@@ -108,6 +116,23 @@ impl Ranges {
                 self.0.insert(last + 1, end);
             }
         }
+    }
+
+    /// Adds all numbers of `other`.
+    pub fn unite(&mut self, other: &Ranges) {
+        other.intervals().for_each(|(first, last)| self.insert_range(first, last));
+    }
+
+    /// Takes all numbers of `other` out.
+    pub fn subtract(&mut self, other: &Ranges) {
+        other.intervals().for_each(|(first, last)| self.remove_range(first, last));
+    }
+
+    /// Keeps only the numbers that `other` has too.
+    pub fn intersect(&mut self, other: &Ranges) {
+        let mut only_own = self.clone();
+        only_own.subtract(other);
+        self.subtract(&only_own);
     }
 
     /// All numbers, rising.

@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::allocation::{Allocation, Delivery, Order, Suspension, Switch};
 use crate::config::ARRAY_TASKS_MAX;
+use crate::dependency::{Outcome, all_places};
 use crate::ids::{JobId, RunKey, TaskId, TaskRange};
 use crate::ranges::Ranges;
 use crate::request::{Notes, Overrides, Request, Waits, is_default, name_fault};
+use crate::slurm::{NO_ACCOUNT, Signal, Signals, SlurmJob, State};
 
 /// What the queue knows of a job from its submission on. Script, arguments and environment stay in the submission
 /// file; this is what is read to list ten thousand of them.
@@ -64,6 +66,9 @@ pub struct NewJob {
     /// The changes by `qalter` to how it is started.
     #[serde(default, skip_serializing_if = "is_default")]
     pub overrides: Option<Box<Overrides>>,
+    /// Set for a job of `sbatch`, `srun` or `salloc`, which then follows Slurm's rules.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub slurm: Option<Box<SlurmJob>>,
 }
 
 /// The most gaps in the list of an array's tasks.
@@ -74,6 +79,21 @@ impl NewJob {
     #[must_use]
     pub fn tasks(&self) -> TaskRange {
         self.array.unwrap_or(TaskRange::SINGLE)
+    }
+
+    /// The number of its tasks.
+    pub fn task_count(&self) -> u64 {
+        self.tasks().count() - self.omitted.len()
+    }
+
+    /// Its name for Slurm's commands, which may hold any character.
+    pub fn full_name(&self) -> &str {
+        self.slurm.as_ref().map_or(&self.name, |slurm| slurm.full_name(&self.name))
+    }
+
+    /// Its account for Slurm's commands: its project, or else its account string.
+    pub fn slurm_account(&self) -> Option<&str> {
+        self.request.project.as_deref().or((self.account != NO_ACCOUNT).then_some(self.account.as_str()))
     }
 
     /// Whether it was accepted under a bare uid, and the user database has not named its owner since.
@@ -116,6 +136,7 @@ impl NewJob {
             .or_else(|| self.waits.fault())
             .or_else(|| self.notes.fault())
             .or_else(|| self.overrides.as_ref()?.fault())
+            .or_else(|| self.slurm.as_ref()?.fault())
     }
 }
 
@@ -199,6 +220,9 @@ pub struct Exit {
 const EXCEEDED: &str = "it exceeded its limit ";
 
 impl Exit {
+    /// The reason for a run that the shutdown of its host has ended.
+    pub const SHUT_DOWN: &str = "its host was shut down";
+
     /// The reason for a run that a limit has ended. `amount` has its unit.
     pub fn exceeded(limit: &str, amount: &str) -> String {
         format!("{EXCEEDED}{limit} of {amount}")
@@ -402,6 +426,12 @@ pub enum Record {
         force: bool,
         /// When, ms since 1970.
         at_ms: i64,
+        /// For a Slurm job: that user's uid.
+        #[serde(default, skip_serializing_if = "is_default")]
+        uid: Option<u32>,
+        /// For a Slurm job: the accounting line of the tasks that end without the end of a run.
+        #[serde(default, skip_serializing_if = "is_default")]
+        ledger: Option<Ledger>,
     },
     /// The user hold was set or taken away.
     Held {
@@ -454,6 +484,25 @@ pub enum Record {
         /// The runs.
         keys: Vec<RunKey>,
     },
+    /// `scancel --signal`.
+    Signalled {
+        /// The runs.
+        keys: Vec<RunKey>,
+        /// What they get.
+        signal: Signal,
+    },
+}
+
+impl Record {
+    /// Its accounting line, and the job that the line is about.
+    pub fn ledger(&self) -> Option<(JobId, &Ledger)> {
+        match self {
+            Record::Ended { key: RunKey { job, .. }, ledger, .. } | Record::Deleted { job, ledger, .. } => {
+                Some((*job, ledger.as_ref()?))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// Where a run is.
@@ -510,6 +559,12 @@ pub struct Run {
     /// How many earlier runs of its task were [returned](Exit::returned).
     #[serde(default, skip_serializing_if = "is_default")]
     pub returns: u32,
+    /// The uid that has deleted the run of a Slurm job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deleted_by: Option<u32>,
+    /// The signals of `scancel`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub signals: Signals,
 }
 
 impl Run {
@@ -563,6 +618,30 @@ pub struct TaskEnd {
     pub limit: Option<String>,
 }
 
+impl TaskEnd {
+    /// What is remembered of the end of a run.
+    pub fn new(exit: &Exit, verdict: &Verdict) -> TaskEnd {
+        let limit = exit.limit().map(str::to_owned);
+        TaskEnd { exit_status: exit.exit_status, failed: exit.failed, verdict: verdict.clone(), limit }
+    }
+}
+
+impl State {
+    /// Slurm's name for the end of a task. Only [`State::Completed`] is a success for a dependency.
+    pub fn of_end(end: &TaskEnd) -> State {
+        match (&end.verdict, &end.limit) {
+            (Verdict::Deleted, _) => State::Cancelled,
+            _ if end.failed == failed::NO_STATUS => State::NodeFail,
+            (Verdict::Requeued, _) => State::Requeued,
+            (_, Some(limit)) => State::at_limit(limit),
+            // Release 0.2.0 did not name the limit.
+            _ if end.failed == failed::LIMIT => State::Timeout,
+            _ if end.exit_status == 0 && matches!(end.failed, 0 | failed::EPILOG) => State::Completed,
+            _ => State::Failed,
+        }
+    }
+}
+
 /// A job that isn't over.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Job {
@@ -591,6 +670,9 @@ pub struct Job {
     /// The first `BAD_ENDS_MAX` tasks that didn't end with status 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bad_ends: BTreeMap<TaskId, TaskEnd>,
+    /// The places of the tasks that have not succeeded, and for which `bad_ends` had no space.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub more_failed: Ranges,
     /// See [`Record::Reserved`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub reserved: bool,
@@ -609,4 +691,49 @@ pub struct Finished {
     /// Tasks that didn't end with status 0 (the first `BAD_ENDS_MAX`).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub bad_ends: BTreeMap<TaskId, TaskEnd>,
+    /// See [`Job::more_failed`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub more_failed: Ranges,
+}
+
+/// The outcome of a job if none of its tasks were left.
+fn outcome(new: &NewJob, bad_ends: &BTreeMap<TaskId, TaskEnd>, more_failed: &Ranges) -> Outcome {
+    let bad = bad_ends.iter().filter(|(_, end)| State::of_end(end) != State::Completed);
+    let mut failed: Ranges = bad.filter_map(|(task, _)| new.tasks().index(*task)).collect();
+    failed.unite(more_failed);
+    let mut succeeded = all_places(new.array);
+    succeeded.subtract(&new.omitted);
+    succeeded.subtract(&failed);
+    Outcome { array: new.array, succeeded, failed }
+}
+
+impl Finished {
+    /// How its tasks have ended.
+    pub fn outcome(&self) -> Outcome {
+        outcome(&self.new, &self.bad_ends, &self.more_failed)
+    }
+}
+
+impl Job {
+    /// How its tasks have ended so far.
+    pub(crate) fn outcome(&self) -> Outcome {
+        let mut outcome = outcome(&self.new, &self.bad_ends, &self.more_failed);
+        outcome.succeeded.subtract(&self.waiting);
+        for place in
+            self.runs.keys().chain(self.errors.keys()).filter_map(|task| self.new.tasks().index(*task))
+        {
+            outcome.succeeded.remove(place);
+        }
+        outcome
+    }
+
+    /// Whether one of its tasks has succeeded. `None` until that task is over.
+    pub(crate) fn has_succeeded(&self, task: TaskId) -> Option<bool> {
+        let place = self.new.tasks().index(task).filter(|place| !self.new.omitted.contains(*place));
+        let Some(place) = place else { return Some(false) };
+        let is_left =
+            self.waiting.contains(place) || self.runs.contains_key(&task) || self.errors.contains_key(&task);
+        let is_good = self.bad_ends.get(&task).is_none_or(|end| State::of_end(end) == State::Completed);
+        (!is_left).then_some(is_good && !self.more_failed.contains(place))
+    }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::mail::is_mail_address;
 use crate::config::resources::{IMAGE, Value};
 use crate::config::{DEPENDENCIES_MAX, ENTRIES_MAX, ENTRY_MAX, SLOTS_MAX};
+use crate::dependency::Conditions;
 use crate::ids::JobId;
 
 /// For `skip_serializing_if`.
@@ -118,7 +119,8 @@ impl Request {
         }
     }
 
-    pub(crate) fn is_exclusive(&self) -> bool {
+    /// Whether it asks for whole hosts.
+    pub fn is_exclusive(&self) -> bool {
         self.hard.get("excl") == Some(&Value::Flag(true))
     }
 
@@ -174,13 +176,17 @@ pub struct Waits {
     /// `-a`, in milliseconds since 1970.
     #[serde(skip_serializing_if = "is_default")]
     pub until_ms: Option<i64>,
+    /// Slurm's `--dependency` and PBS's `depend`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub conditions: Conditions,
 }
 
 impl Waits {
     /// Describes a limit that it exceeds.
     pub fn fault(&self) -> Option<String> {
-        (self.jobs.len() + self.arrays.len() > DEPENDENCIES_MAX)
+        (self.jobs.len() + self.arrays.len() + self.conditions.list.len() > DEPENDENCIES_MAX)
             .then(|| format!("a job may wait for at most {DEPENDENCIES_MAX} jobs"))
+            .or_else(|| self.conditions.fault())
     }
 }
 
@@ -281,10 +287,15 @@ impl Overrides {
     }
 }
 
+/// The longest job name, in bytes. Nextflow's names have up to 256 characters.
+pub(crate) const NAME_MAX: usize = 512;
+
+pub(crate) fn is_forbidden_in_name(char: char) -> bool {
+    char.is_control() || "/:@\\*?'\"".contains(char)
+}
+
 /// Why a job cannot have this name.
 pub fn name_fault(name: &str) -> Option<String> {
-    /// Nextflow's names have up to 256 characters.
-    const NAME_MAX: usize = 512;
     if name.is_empty() || name.len() > NAME_MAX {
         return Some(format!("a job name must have 1 to {NAME_MAX} bytes"));
     }
@@ -293,7 +304,7 @@ pub fn name_fault(name: &str) -> Option<String> {
     {
         return Some(format!("\"{name}\" is not a valid object name (it would be read as a job number)"));
     }
-    let bad = name.chars().find(|char| char.is_control() || "/:@\\*?'\"".contains(*char));
+    let bad = name.chars().find(|char| is_forbidden_in_name(*char));
     bad.map(|char| {
         let char = if char.is_control() { char.escape_debug().to_string() } else { char.to_string() };
         format!("denied: \"{char}\" is not allowed in the job name \"{}\"", name.escape_debug())

@@ -56,6 +56,9 @@ pub struct Grant {
     /// See [`Run::returns`](plan::Run::returns).
     #[serde(skip_serializing_if = "is_default")]
     pub returns: u32,
+    /// For an exclusive Slurm job: all slots of each of its hosts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub whole_hosts: Vec<u32>,
     /// As they are after `qalter`.
     pub name: Option<String>,
     /// The account string, as it is after `qalter`.
@@ -132,6 +135,7 @@ impl Grant {
             notify_s: queue.notify.as_secs(),
             checkpoint: saving(settings, &new.request),
             returns: 0,
+            whole_hosts: Vec::new(),
             name: Some(new.name.clone()),
             account: Some(new.account.clone()),
             overrides: new.overrides.clone(),

@@ -42,6 +42,7 @@ pub mod recover;
 pub mod reports;
 pub mod rows;
 pub mod sample;
+pub mod slurm;
 pub mod snapshot;
 pub mod streams;
 pub mod submission;

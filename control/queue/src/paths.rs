@@ -57,6 +57,11 @@ pub trait QueuePaths: Borrow<Layout> {
         self.borrow().root().join("bin").join(arch)
     }
 
+    /// The directory in which a Slurm job finds Slurm's commands, if its host has them on no `PATH`.
+    fn slurm_bin(&self) -> PathBuf {
+        self.bin("slurm")
+    }
+
     /// The parent of the queue's files.
     fn jobs(&self) -> PathBuf {
         self.borrow().root().join("jobs")
@@ -127,8 +132,14 @@ impl QueuePaths for Layout {}
 
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
+/// The commands in [`QueuePaths::slurm_bin`].
+pub const SLURM_COMMANDS: [&str; 8] =
+    ["sacct", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"];
+
 /// The program's path differs between hosts, so the script takes it from the job's `BRICKYARD_PROGRAM`.
-const QRSH: &str = "#!/bin/sh\nexec \"${BRICKYARD_PROGRAM:-brickyard}\" qrsh \"$@\"\n";
+fn script_for(command: &str) -> String {
+    format!("#!/bin/sh\nexec \"${{BRICKYARD_PROGRAM:-brickyard}}\" {command} \"$@\"\n")
+}
 
 /// Creates the scheduler's directories and the stock configuration files. It also resets the modes of the directories
 /// that users write to.
@@ -153,7 +164,11 @@ pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
     }
     for dir in ARCHITECTURES.map(|arch| layout.bin(arch)) {
         make(disk, &dir, OURS, false)?;
-        create_once(disk, &dir, "qrsh", QRSH, 0o755)?;
+        create_once(disk, &dir, "qrsh", &script_for("qrsh"), 0o755)?;
+    }
+    make(disk, &layout.slurm_bin(), OURS, false)?;
+    for name in SLURM_COMMANDS {
+        create_once(disk, &layout.slurm_bin(), name, &script_for(name), 0o755)?;
     }
     settings::create(disk, layout)?;
     failover::create(disk, layout)?;

@@ -107,9 +107,7 @@ impl Recovered {
         }
         self.queue.apply(&record).map_err(|c| Error::InvalidRecord { seq, reason: c.0 })?;
         (self.seq, self.tail) = (seq, self.tail + 1);
-        if let Record::Ended { key, ledger: Some(ledger), .. } = record {
-            self.ledgers.push((key.job, ledger));
-        }
+        self.ledgers.extend(record.ledger().map(|(job, ledger)| (job, ledger.clone())));
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use files::user_key::UserKey;
 use files::{Error, Result, shown, users};
 use plan::config::compatibility::Compatibility;
 use plan::request::{Notes, Overrides, Waits, is_default};
+use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
@@ -122,6 +123,9 @@ pub struct Spec {
     /// The cluster's settings at the time of the submission.
     #[serde(default, skip_serializing_if = "is_default")]
     pub compatibility: Compatibility,
+    /// See [`NewJob::slurm`]. The paths of such a job are [Slurm's patterns](crate::slurm::file_name).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub slurm: Option<Box<SlurmJob>>,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.
@@ -149,6 +153,12 @@ pub struct Slurm {
     pub signal: Option<(i32, u64)>,
     /// Its `B:`: the signal is for the script's shell, and not for the programs that it runs.
     pub signals_shell: bool,
+    /// The job begins with the variables of a login, as after `--export=NONE`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_login_environment: bool,
+    /// The umask of `sbatch`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub umask: Option<u32>,
 }
 
 /// The options of a PBS script that its variables depend on.
@@ -173,6 +183,11 @@ impl Spec {
         self.array.map(|array| TaskRange { last: self.written_last.unwrap_or(array.last), ..array })
     }
 
+    /// See [`NewJob::full_name`].
+    pub fn full_name(&self) -> &str {
+        self.slurm.as_ref().map_or(&self.name, |slurm| slurm.full_name(&self.name))
+    }
+
     /// The reverse of [`Spec::job`], for what `qalter` can change.
     pub fn take_over(&mut self, new: &NewJob) {
         let NewJob { name, task_limit, priority, rerun, account, request, waits, notes, overrides, .. } =
@@ -180,6 +195,7 @@ impl Spec {
         (self.name, self.task_limit, self.priority, self.rerun, self.account) =
             (name, task_limit, priority, rerun, account);
         (self.request, self.waits, self.notes) = (Request::clone(&request), waits, notes);
+        self.slurm.clone_from(&new.slurm);
         overrides.iter().for_each(|overrides| self.apply(overrides));
     }
 
@@ -217,6 +233,9 @@ impl Spec {
             || self.stream.is_some() != self.request.interactive
         {
             return Some("an interactive job needs a stream, and cannot be an array".into());
+        }
+        if self.slurm.is_some() && self.tasks().last > TASK_NUMBER_MAX {
+            return Some(format!("the tasks of a Slurm job may have numbers up to {TASK_NUMBER_MAX}"));
         }
         if self.command.as_ref().is_some_and(String::is_empty) {
             return Some("the command is empty".into());
@@ -357,6 +376,7 @@ impl Spec {
             waits: self.waits.clone(),
             notes: self.notes.clone(),
             overrides: None,
+            slurm: self.slurm.clone(),
         }
     }
 }

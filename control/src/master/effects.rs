@@ -8,7 +8,7 @@ use files::sealed::{self, MESSAGE_MAX};
 use files::{Error, Result, disk, version};
 use ha::contender;
 use plan::config::queues::QueueConfig;
-use plan::{Delivery, Effect, Job, JobId, Order, Run, RunKey};
+use plan::{Delivery, Effect, Job, JobId, Order, Run, RunKey, Share};
 use queue::grant::Grant;
 use queue::mailbox;
 use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, QueueView, order_name, parse_assigned};
@@ -69,6 +69,11 @@ impl Master {
         let on_host =
             self.settings.queue_index(&removed.name).map(|index| self.settings.queue_on(index, host));
         let queue = on_host.as_deref().unwrap_or(&removed);
+        let all_slots = |share: &Share| {
+            let fixed = self.settings.host(&share.host).and_then(|host| host.slots);
+            fixed.or(self.hosts.planned.get(&share.host).map(|host| host.slots)).unwrap_or(0).max(share.slots)
+        };
+        let has_whole_hosts = job.new.slurm.is_some() && job.new.request.is_exclusive();
         Assignment {
             key,
             uid: job.new.uid,
@@ -77,6 +82,13 @@ impl Master {
             rerun: run.allocation.rerun,
             grant: Grant {
                 returns: run.returns,
+                whole_hosts: run
+                    .allocation
+                    .shares
+                    .iter()
+                    .filter(|_| has_whole_hosts)
+                    .map(all_slots)
+                    .collect(),
                 ..Grant::new(&self.settings, queue, &job.new, &run.allocation, host)
             },
         }

@@ -38,6 +38,7 @@ fn job_named_by(command: &Command) -> Option<JobId> {
         | Command::Hold { job, .. }
         | Command::Clear { job, .. }
         | Command::Suspend { job, .. }
+        | Command::Signal { job, .. }
         | Command::Reschedule { job, .. } => Some(*job),
         Command::Alter(new) => Some(new.id),
         Command::Switch { .. } => None,

@@ -56,7 +56,7 @@ use ha::hook::{self, Event};
 use plan::config::DISPATCH_MAX;
 use plan::config::settings::{InForce, Settings};
 use plan::planner::{self, World};
-use plan::{Delivery, Effect, Order, Queue, Record, RunKey};
+use plan::{Delivery, Effect, Order, Queue, Record, RunKey, accounting};
 use queue::journal::{self, Journal, Part};
 use queue::ledger::LedgerFile;
 use queue::message::{Active, MASTER};
@@ -318,6 +318,10 @@ impl Master {
         if !self.settings.access_lists.is_empty() {
             self.owners.refresh_groups(self.queue.counts().keys().copied());
         }
+        // In the order of their numbers, so that one pass follows a chain of jobs to its end.
+        for job in self.queue.cancelling() {
+            self.queue.cancel_barred(job, now_ms()).map_or(Ok(()), |record| self.decide(record))?;
+        }
         let mut starts = planner::plan(self.world());
         let is_offering = self.hosts.cluster_version >= version::SCHEDULER;
         for record in &mut starts {
@@ -336,7 +340,13 @@ impl Master {
     }
 
     /// Takes a record into the queue; it is journaled with the round's others.
-    fn decide(&mut self, record: Record) -> Result<()> {
+    fn decide(&mut self, mut record: Record) -> Result<()> {
+        if let Record::Deleted { job, tasks, force, at_ms, uid, ledger, .. } = &mut record
+            && let Some(job) = self.queue.jobs.get(job)
+        {
+            let line = accounting::deletion_line(&self.settings, job, (tasks.as_ref(), *force), *uid, *at_ms);
+            *ledger = line.map(|line| self.ledger.place(line));
+        }
         self.seq += 1;
         self.needs_plan |= !matches!(record, Record::Started { .. } | Record::Taken { .. });
         if matches!(record, Record::Submitted(_)) {
@@ -358,10 +368,7 @@ impl Master {
         self.tail += batch.len() as u64;
         let effects = std::mem::take(&mut self.effects);
         self.carry_out(effects)?;
-        self.ledger.write(batch.iter().filter_map(|r| match r {
-            Record::Ended { ledger, .. } => ledger.as_ref(),
-            _ => None,
-        }))?;
+        self.ledger.write(batch.iter().filter_map(|record| Some(record.ledger()?.1)))?;
         self.mail.send(&self.settings.policy.mail, &self.config.hostname);
         std::mem::take(&mut self.handled).iter().try_for_each(|path| self.discard(path))
     }

@@ -93,7 +93,8 @@ impl Master {
                 turn: run.is_ahead().then_some(turn),
             })),
         };
-        Entry { state, orders: Order::ALL.into_iter().filter(|order| run.has_order(*order, host)).collect() }
+        let orders = Order::ALL.into_iter().filter(|order| run.has_order(*order, host)).collect();
+        Entry { state, orders, signals: run.signals.clone() }
     }
 
     fn publish_mailbox(&self, host: &str, mailbox: Mailbox) -> Result<()> {

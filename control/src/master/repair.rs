@@ -121,6 +121,7 @@ fn describe(record: &Record) -> String {
         Record::SuspensionAsked { .. } | Record::Suspended { .. } => "a run was suspended or resumed".into(),
         Record::Taken { host, .. } => format!("{host} took runs"),
         Record::Promoted { .. } | Record::Recalled { .. } => "the offer of a run changed".into(),
+        Record::Signalled { .. } => "a run got a signal".into(),
         Record::Evicted { .. } => "a run was rescheduled".into(),
         Record::Switched { queue, .. } => format!("the queue {queue} changed its state"),
         Record::HostState { host, .. } => format!("the host {host} changed its state"),
@@ -164,11 +165,7 @@ impl Merge {
                         describe(&record),
                         why.0
                     )),
-                    Ok(_) => {
-                        if let Record::Ended { ledger: Some(ledger), .. } = record {
-                            self.ledgers.push(ledger);
-                        }
-                    }
+                    Ok(_) => self.ledgers.extend(record.ledger().map(|(_, ledger)| ledger.clone())),
                 }
             }
         }

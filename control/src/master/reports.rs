@@ -70,7 +70,7 @@ impl Master {
         self.handled.push(self.layout.reports().join(name));
     }
 
-    /// Ends a live run on one host. On its last host it gets an accounting line if it may have begun.
+    /// Ends a live run on one host. On its last host it gets its accounting line.
     pub(super) fn end_run(&mut self, key: RunKey, host: &str, exit: Exit) -> Result<()> {
         let Some((job, run)) = self.queue.live(key) else { return Ok(()) };
         let breaks_queue = matches!(exit.failed, failed::PROLOG | failed::EPILOG).then(|| {
@@ -82,11 +82,10 @@ impl Master {
             }
         });
         let Some(mut record) = self.queue.report_ended(key, host, exit) else { return Ok(()) };
-        if let Record::Ended { exit, ledger, half_life_s, .. } = &mut record
-            && (exit.started_ms.is_some() || exit.lost)
+        if let Record::Ended { exit, ledger, half_life_s, verdict, .. } = &mut record
+            && let Some(line) = accounting::line(&self.settings, &job.new, (key.task, run), exit, verdict)
         {
-            *ledger =
-                Some(self.ledger.place(accounting::line(&self.settings, &job.new, key.task, run, exit)));
+            *ledger = Some(self.ledger.place(line));
             *half_life_s = self.settings.policy.half_life.as_secs();
         }
         // In this order, a crash between the two cannot send the job to the same failing prolog again.

@@ -88,6 +88,14 @@ fn own_reasons(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec
     if jobs.is_empty() && queue.unblocked(job).is_empty() {
         jobs.extend(new.waits.arrays.iter().map(ToString::to_string));
     }
+    let open = (!new.waits.conditions.is_empty() && queue.unblocked(job).is_empty()).then(|| {
+        let (mut left, list) = (job.waiting.clone(), queue.open_dependencies(job));
+        left.subtract(&queue.standing(job).barred);
+        let text = some_of(list.split(',').map(str::to_owned).collect());
+        let is_barred = left.is_empty() && !job.waiting.is_empty();
+        let verb = if is_barred { "can never start because of" } else { "waits for" };
+        (!list.is_empty()).then(|| format!("{verb} {text}"))
+    });
     let until_ms = new.waits.until_ms.filter(|until_ms| *until_ms > world.now_ms);
     let is_throttled = new.task_limit > 0 && job.runs.len() >= new.task_limit as usize;
     let is_each_held = !job.held.is_empty() && job.waiting.iter().all(|place| job.held.contains(place));
@@ -97,6 +105,7 @@ fn own_reasons(world: World<'_>, job: &Job, show_time: fn(i64) -> String) -> Vec
             "held by an operator or by the limit of jobs per user (qrls -h s releases it)".to_owned()
         }),
         (!jobs.is_empty()).then(|| format!("waits for job {}", some_of(jobs))),
+        open.flatten(),
         until_ms.map(|until_ms| format!("may not start before {} (-a)", show_time(until_ms))),
         is_throttled.then(|| format!("not more than {} tasks at once (-tc)", new.task_limit)),
     ];

@@ -161,6 +161,7 @@ pub fn job(id: u64, uid: u32, owner: &str) -> NewJob {
         waits: Default::default(),
         notes: Default::default(),
         overrides: None,
+        slurm: None,
     }
 }
 
