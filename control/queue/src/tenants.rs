@@ -17,8 +17,8 @@ use crate::paths::QueuePaths;
 
 /// The record's name in `machines/`.
 pub const FILE: &str = "state";
-/// The record's format.
-pub const KIND: Kind = Kind { name: "machines", version: 1 };
+/// The record's format. Version 2 is that of cluster version 4.
+pub const KIND: Kind = Kind { name: "machines", version: 2 };
 
 #[derive(Deserialize)]
 struct Record {

@@ -7,6 +7,7 @@
 //! | [`cluster`], [`lab`] | the user | groups of VMs |
 //! | `state`, `rules` | the master | the record of each VM and its transitions, without I/O |
 //! | `messages` | all | what the master and the hosts exchange |
+//! | `versions` | all | which format version each file gets |
 //! | [`host`] | root, then the owner | the processes around one QEMU |
 //! | `card`, `network` | root | bridges, VXLANs and packet filters |
 //! | `qemu`, `seed`, `guest` | the owner | QEMU's command line, the cloud-init seed, and commands inside a guest |
@@ -38,6 +39,7 @@ pub mod spec;
 pub mod state;
 #[cfg(test)]
 mod testing;
+mod versions;
 
 pub use client::Client;
 pub use client::create::Blueprint;

@@ -17,8 +17,9 @@ use std::time::Duration;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::sealed::{self, Kind};
-use files::{At, Result};
-use plan::config::machines::Hypervisor;
+use files::{At, Result, version};
+use plan::config::machines::{Accelerator, Hypervisor};
+use plan::request::is_default;
 use serde::{Deserialize, Serialize};
 
 use crate::card::Card;
@@ -28,9 +29,9 @@ use crate::state::Phase;
 
 /// The format of a file of [`Request`]s.
 pub const REQUESTS: Kind = Kind { name: "vm-requests", version: 1 };
-/// The format of an [`Assignment`].
-pub const ASSIGNMENT: Kind = Kind { name: "vm-assignment", version: 1 };
-const REPORT: Kind = Kind { name: "vm-report", version: 1 };
+/// The newest format of an [`Assignment`]. The master writes [`Assignment::kind`].
+pub const ASSIGNMENT: Kind = Kind { name: "vm-assignment", version: 2 };
+const REPORT: Kind = Kind { name: "vm-report", version: 2 };
 const INVITATION: Kind = Kind { name: "vm-invitation", version: 1 };
 /// The most VMs of one command.
 pub const REQUESTS_MAX: usize = 1000;
@@ -140,6 +141,15 @@ pub struct Report {
     pub phase: Phase,
     /// QEMU's versioned machine type.
     pub machine: Option<String>,
+    /// KVM or TCG.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub accelerator: Option<Accelerator>,
+    /// Why the run has fallen back to emulation.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub emulation_reason: Option<String>,
+    /// The supervisor is newer than release 0.2.0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_current: bool,
     /// Set once the run is over.
     pub end: Option<End>,
 }
@@ -191,7 +201,8 @@ impl RunFiles<'_> {
 
     /// Replaces its report.
     pub fn send(&self, report: &Report) -> Result<()> {
-        let bytes = sealed::seal_json(REPORT, report)?;
+        let kind = REPORT.in_cluster(version::of_cluster(self.layout.root())?, 1);
+        let bytes = sealed::seal_json(kind, report)?;
         Disk::default().publish(&self.layout.vm_reports(), &self.number.to_string(), &bytes, 0o644)
     }
 

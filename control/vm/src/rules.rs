@@ -170,10 +170,13 @@ impl Vm {
         })
     }
 
-    /// Takes the phase and the machine type from the report of run `number`.
+    /// Takes the phase and the facts about QEMU from the report of run `number`.
     pub fn reported(&mut self, number: u64, report: &Report) {
         for run in self.run.iter_mut().chain(&mut self.incoming).filter(|run| run.number == number) {
             (run.phase, run.machine) = (report.phase, report.machine.clone());
+            run.accelerator = report.accelerator.or(run.accelerator);
+            run.emulation_reason = report.emulation_reason.clone().or(run.emulation_reason.take());
+            run.is_current |= report.is_current;
             self.has_run |= report.phase == Phase::Running;
         }
     }
@@ -184,7 +187,8 @@ impl Vm {
         match handover {
             Handover::Target => self.run = Some(incoming),
             Handover::Source(reason) => {
-                self.note = format!("the migration to {} failed: {reason}", incoming.host)
+                self.note = format!("the migration to {} failed: {reason}", incoming.host);
+                self.avoid = Some(incoming.host);
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use files::names::check_label;
+use files::names::{check_label, plain_name};
 use files::user_dir::UserDir;
 use files::{Error, Result, refuse, text_file};
 use plan::Request;
@@ -12,14 +12,17 @@ use plan::config::resources::Value;
 use plan::config::settings::Settings;
 use plan::config::size::Size;
 use plan::config::{ENTRIES_MAX, ENTRY_MAX};
+use plan::request::is_default;
 use serde::{Deserialize, Serialize};
 
-use crate::image::{Format, Image};
+use crate::image::{Firmware, Format, Image};
+use crate::qemu::{CDROMS_MAX, processor};
 
 pub(crate) const FILE: &str = "vm.toml";
-/// The format version of `vm.toml`.
-pub(crate) const VERSION: u32 = 1;
+/// The newest format version of `vm.toml`. See `versions`.
+pub(crate) const VERSION: u32 = 2;
 const MEMORY_MIN: Size = Size::mib(64);
+const UEFI_MEMORY_MIN: Size = Size::mib(128);
 const CPUS_MAX: u32 = 255;
 const CARDS_MAX: usize = 8;
 /// Ten years.
@@ -35,6 +38,14 @@ pub struct Template {
     pub count: Option<u32>,
     /// Virtual processors. Each takes one slot of its host.
     pub cpus: Option<u32>,
+    /// The model of its processors.
+    pub cpu: Option<String>,
+    /// The firmware, if it is not the one that the image or the first CD needs.
+    pub firmware: Option<Firmware>,
+    /// Whether it has a display adapter.
+    pub display: Option<bool>,
+    /// One CD drive for each: an ISO file, or the name of an imported one.
+    pub cdroms: Option<Vec<PathBuf>>,
     /// The guest's memory.
     pub memory: Option<Size>,
     /// The disk grows to this size.
@@ -85,7 +96,10 @@ impl Template {
             _ => file.with_file_name("").join(path),
         };
         let ssh_keys = self.ssh_keys.map(|paths| paths.into_iter().map(resolve).collect());
-        Template { user_data: self.user_data.map(resolve), ssh_keys, ..self }
+        // A CD that is no file there is the name of an image.
+        let cdrom = |path: PathBuf| Some(resolve(path.clone())).filter(|file| file.exists()).unwrap_or(path);
+        let cdroms = self.cdroms.map(|paths| paths.into_iter().map(cdrom).collect());
+        Template { user_data: self.user_data.map(resolve), ssh_keys, cdroms, ..self }
     }
 
     /// Fills the options that are not given from `other`.
@@ -95,6 +109,10 @@ impl Template {
             image: self.image.or(other.image),
             count: self.count.or(other.count),
             cpus: self.cpus.or(other.cpus),
+            cpu: self.cpu.or(other.cpu),
+            firmware: self.firmware.or(other.firmware),
+            display: self.display.or(other.display),
+            cdroms: self.cdroms.or(other.cdroms),
             memory: self.memory.or(other.memory),
             disk: self.disk.or(other.disk),
             hours: self.hours.or(other.hours),
@@ -117,7 +135,7 @@ impl Template {
 pub struct Spec {
     /// The file's format version.
     pub version: u32,
-    /// The image that the disk is a clone of.
+    /// The image that the disk or the first CD is a clone of. Empty for a VM that was installed from a file.
     pub image: String,
     /// See `Image::identity`.
     #[serde(default)]
@@ -153,6 +171,18 @@ pub struct Spec {
     pub lab: Option<String>,
     /// The cluster that it belongs to.
     pub cluster: Option<String>,
+    /// The model of its processors, if it is not the cluster's.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cpu: Option<String>,
+    /// What it boots with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub firmware: Firmware,
+    /// Whether it has a display adapter and a tablet, and its BIOS writes to the serial console.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub display: bool,
+    /// The file in each CD drive, by its name in the VM's directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub cdroms: Vec<String>,
 }
 
 impl Spec {
@@ -173,6 +203,7 @@ impl Spec {
     /// Checks the values that do not depend on the settings.
     pub(crate) fn check(&self) -> Result<()> {
         check_label("guest", &self.hostname)?;
+        self.cpu.as_deref().map_or(Ok(()), processor::check)?;
         let optional = [&self.append, &self.host, &self.lab, &self.cluster].into_iter().flatten();
         let mut texts =
             optional.chain([&self.image, &self.image_identity]).chain(&self.networks).chain(&self.requires);
@@ -182,6 +213,15 @@ impl Spec {
             (
                 self.hours.is_some_and(|hours| !(hours > 0.0 && hours <= HOURS_MAX)),
                 format!("a lifetime must be above 0 and at most {HOURS_MAX} hours"),
+            ),
+            (
+                self.firmware == Firmware::Uefi && self.memory < UEFI_MEMORY_MIN,
+                format!("a VM that boots by UEFI needs at least {UEFI_MEMORY_MIN} of memory"),
+            ),
+            (self.cdroms.len() > CDROMS_MAX, format!("a VM may have {CDROMS_MAX} CD drives")),
+            (
+                !self.cdroms.iter().all(|name| plain_name(name) && name.ends_with(".iso")),
+                "each of cdroms has to be a file NAME.iso in the VM's directory".to_owned(),
             ),
             (self.networks.len() > CARDS_MAX, format!("a VM may have {CARDS_MAX} network cards")),
             (self.requires.len() > ENTRIES_MAX, format!("a VM may have {ENTRIES_MAX} requirements")),
@@ -233,6 +273,10 @@ pub(crate) mod tests {
         full.check().unwrap();
         for wrong in [
             Spec { cpus: 0, ..spec() },
+            Spec { cpu: Some("host,model-id=x".into()), ..spec() },
+            Spec { firmware: Firmware::Uefi, memory: Size::mib(64), ..spec() },
+            Spec { cdroms: vec!["../other/a.iso".into()], ..spec() },
+            Spec { cdroms: vec!["disk".into()], ..spec() },
             Spec { hours: Some(f64::NAN), ..spec() },
             Spec { hostname: "a,b".into(), ..spec() },
             Spec { append: Some("a\nb".into()), ..spec() },

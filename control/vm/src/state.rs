@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 
 use files::disk::{self, Disk};
 use files::layout::Layout;
-use files::{Result, sealed};
+use files::{Result, sealed, version};
 use plan::Allocation;
-use plan::config::machines::Hypervisor;
+use plan::config::machines::{Accelerator, Hypervisor};
 use plan::config::networks::Network;
 use plan::planner::Tenant;
+use plan::request::is_default;
 use queue::limits::STATE_MAX;
 use queue::paths::QueuePaths;
 use queue::tenants::{FILE, KIND};
@@ -70,6 +71,15 @@ pub struct Run {
     pub phase: Phase,
     /// QEMU's versioned machine type, which the target of a migration has to use too.
     pub machine: Option<String>,
+    /// KVM or TCG, which the target of a migration has to use too. Release 0.2.0 does not report it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub accelerator: Option<Accelerator>,
+    /// Why it has fallen back to emulation.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub emulation_reason: Option<String>,
+    /// Its supervisor and runner are newer than release 0.2.0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_current: bool,
 }
 
 /// The master's record of one VM.
@@ -101,7 +111,7 @@ pub struct Vm {
     pub last_run: u64,
     /// The guest has run since the owner last started it.
     pub has_run: bool,
-    /// The host of the last run that ended by a fault.
+    /// The host of the last run or migration that ended by a fault.
     pub avoid: Option<String>,
     /// It is not placed before this time.
     pub not_before_ms: i64,
@@ -150,7 +160,8 @@ impl Machines {
 
     /// Replaces the file durably.
     pub fn write(&self, disk: &Disk, layout: &Layout) -> Result<()> {
-        disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, self)?, 0o644)?;
+        let kind = KIND.in_cluster(version::of_cluster(layout.root())?, 1);
+        disk.publish(&layout.machines(), FILE, &sealed::seal_json(kind, self)?, 0o644)?;
         disk.sync_dir(&layout.machines())
     }
 

@@ -38,6 +38,41 @@ pub enum Accelerator {
     Tcg,
 }
 
+impl std::fmt::Display for Accelerator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// What a host with QEMU can offer a guest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Virtualization {
+    /// Why KVM does not work there.
+    pub kvm_fault: Option<String>,
+    /// The newest machine type of its QEMU, such as `pc-q35-10.0`.
+    pub machine: Option<String>,
+    /// Whether it has UEFI firmware for guests.
+    pub has_uefi: bool,
+    /// The vendor of its processors.
+    pub vendor: String,
+    /// Their family, model and stepping.
+    pub model: String,
+    /// Their level of x86-64, from 1 to 4.
+    pub level: u8,
+}
+
+impl Virtualization {
+    /// What a guest gets there if the settings ask for `wanted`. `None` if it cannot start.
+    pub fn accelerator(&self, wanted: Accelerator) -> Option<Accelerator> {
+        match (wanted, &self.kvm_fault) {
+            (Accelerator::Kvm, Some(_)) => None,
+            (Accelerator::Tcg, _) | (Accelerator::Auto, Some(_)) => Some(Accelerator::Tcg),
+            (_, None) => Some(Accelerator::Kvm),
+        }
+    }
+}
+
 /// What one user may have. A missing key means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -122,6 +122,7 @@ impl Master {
 
     fn define(&mut self, name: &str, dir: &UserDir, start: bool) -> Result<()> {
         let (spec, uid, (owner, _)) = (Spec::read(dir)?, dir.uid, self.owners.names(dir.uid));
+        spec.check_cluster(self.layout.root())?;
         self.owners.refresh_groups([uid]);
         let is_exempt = uid == 0 || uid == self.administrator;
         let limits = if is_exempt { Limits::default() } else { self.settings.machines.limits_of(&owner) };

@@ -17,6 +17,7 @@ use std::process::{Command, Stdio};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::staging::{self, Staging};
+use files::version::{self, VMS};
 use files::{At, Error, Result, refuse, text_file, users};
 use plan::config::machines::DEFAULT_MEMORY;
 use plan::config::settings::InForce;
@@ -114,7 +115,7 @@ impl Blueprint {
             ));
         }
         let spec = Spec {
-            version: spec::VERSION,
+            version: 1,
             image,
             image_identity,
             format: description.format,
@@ -129,10 +130,13 @@ impl Blueprint {
             requires: template.requires.clone().unwrap_or_default(),
             placement: template.placement,
             ha: template.ha.unwrap_or(false),
-            lab: None,
-            cluster: None,
+            cpu: template.cpu.clone(),
+            firmware: template.firmware.unwrap_or_default(),
+            display: template.display.map_or_else(|| version::allows(client.layout().root(), VMS), Ok)?,
+            ..Spec::default()
         };
         spec.check()?;
+        spec.check_cluster(client.layout().root())?;
         if !spec.requires.is_empty() {
             let settings = InForce::load(client.layout())?.settings;
             let name = |entry: &String| entry.split('=').next().unwrap_or_default().trim().to_lowercase();
@@ -176,8 +180,7 @@ impl Blueprint {
         if self.spec.lab.is_some() {
             keys += &make_key(&staging, LOGIN_KEY, &self.name)?;
         }
-        let (spec, on_change) =
-            (text_file::to_toml(&self.spec)?, self.on_change.as_deref().unwrap_or_default());
+        let (spec, on_change) = (self.spec.to_toml()?, self.on_change.as_deref().unwrap_or_default());
         let texts = [
             (spec::FILE, &spec[..]),
             (USER_DATA, &self.user_data),

@@ -30,8 +30,8 @@ use crate::{Client, Condition, Status};
 use members::role_of;
 
 const ROLES: &str = "roles.toml";
-/// The format version of `roles.toml`.
-const VERSION: u32 = 1;
+/// The newest format version of `roles.toml`. It follows that of the `vm.toml` in it.
+const VERSION: u32 = crate::spec::VERSION;
 
 /// The file that a user writes.
 #[derive(Debug, Deserialize)]
@@ -130,6 +130,11 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
                 "a member's first card needs a network that is not isolated".into(),
             )));
         }
+        if !first.spec.cdroms.is_empty() {
+            return Err(within(Error::Refused(
+                "a member cannot have a CD: install a VM, and save an image".into(),
+            )));
+        }
         first.spec.cluster = Some(name.clone());
         let numbers = 1..=check_count(template.count.unwrap_or(1)).map_err(within)?;
         all.extend(numbers.map(|number| member(&name, &first, number)));
@@ -139,7 +144,8 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
         return Err(text_file::refuse(path, None, "it has no [role.NAME]"));
     }
     let staging = Staging::new(&client.layout().clusters())?;
-    staging.write(ROLES, text_file::to_toml(&Roles { version: VERSION, roles })?.as_bytes(), 0o600)?;
+    let version = roles.values().map(|role| role.member.spec.lowest_version()).max().unwrap_or(VERSION);
+    staging.write(ROLES, text_file::to_toml(&Roles { version, roles })?.as_bytes(), 0o600)?;
     staging.publish("cluster", &name, 0o700)?;
     let cluster = Cluster::open(client, &name).or_else(|error| remove(client, &name).and(Err(error)))?;
     match cluster.add(&all, deadline) {

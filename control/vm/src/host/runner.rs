@@ -19,10 +19,10 @@ use super::streams;
 use crate::client::session::STREAMS;
 use crate::cluster::members;
 use crate::guest::Guest;
-use crate::image::{DISK, Format, INITRD, KERNEL};
+use crate::image::{DISK, Format, INITRD, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::messages::{Assignment, Order};
 use crate::paths::VmPaths;
-use crate::qemu::{Qemu, ROOT_DISK};
+use crate::qemu::{Firmware, Qemu, ROOT_DISK, firmware};
 use crate::seed::{self, Seed};
 
 /// The hidden subcommand that calls [`main`].
@@ -53,7 +53,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
     let Assignment { vm, spec, cards, hypervisor, machine, order, .. } = &setup.assignment;
-    let mut qemu = Qemu::new(vm, spec.cpus, spec.memory, machine.as_deref(), hypervisor)?;
+    let mut qemu =
+        Qemu::new(vm, (spec.cpus, spec.cpu.as_deref()), spec.memory, machine.as_deref(), hypervisor)?;
     let monitor = qemu.socket(setup.qmp);
     qemu.args(["-S", "-mon", &format!("chardev={monitor},mode=control")]);
     if let Order::Receive(_) = order {
@@ -74,6 +75,16 @@ fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
         spec.append.as_deref(),
     )?;
     cards.iter().zip(&setup.taps).for_each(|(card, tap)| qemu.card(card, *tap));
+    if spec.firmware == Firmware::Uefi {
+        if !matches!(order, Order::Receive(_)) {
+            firmware::provide(&dir.path())?;
+        }
+        qemu.uefi(dir.file(UEFI_CODE)?, dir.file_with(UEFI_VARS, OFlags::RDWR | OFlags::DIRECT)?)?;
+    }
+    spec.cdroms.iter().enumerate().try_for_each(|(index, name)| qemu.cdrom(index, dir.file(name)?))?;
+    if spec.display {
+        qemu.display();
+    }
     Ok(qemu)
 }
 

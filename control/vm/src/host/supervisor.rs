@@ -30,7 +30,7 @@ use crate::messages::{ASSIGNMENT, Assignment, End, Order, Report, RunFiles};
 use crate::network::bridge;
 use crate::network::tap::Tap;
 use crate::paths::VmPaths;
-use crate::qemu::{self, ROOT_DISK};
+use crate::qemu::{self, ROOT_DISK, accelerator};
 use crate::state::Phase;
 
 /// The hidden subcommand that calls [`run`].
@@ -149,11 +149,16 @@ impl<'a> Supervisor<'a> {
         let (uid, local) = (assignment.uid, context.local);
         let owner = users::by_uid(uid)?
             .ok_or_else(|| Error::Refused(format!("uid {uid} is not a known user there")))?;
+        let mut for_runner = assignment.clone();
+        let user = if uid == 0 { &assignment.hypervisor.user } else { &owner.name };
+        let (accelerator, emulation_reason) = accelerator::choose(assignment.hypervisor.accelerator, user)?;
+        emulation_reason.iter().for_each(|reason| tracing::warn!(reason, "the guest is emulated"));
+        for_runner.hypervisor.accelerator = accelerator;
         let (taps, keys) = (attach_cards(context, &assignment)?, KeyDir::new(local)?);
         let ((qmp, far), errors) = (Qmp::new()?, qemu::memory_file()?);
         let setup = Setup {
             root: context.config.root.clone(),
-            assignment: assignment.clone(),
+            assignment: for_runner,
             qmp: qemu::pass_on(&far)?,
             taps: taps.iter().map(|tap| qemu::pass_on(&tap.file)).collect::<Result<_>>()?,
         };
@@ -165,9 +170,14 @@ impl<'a> Supervisor<'a> {
         let runner = Supervised::start(context.held, tree, &launch, |command| {
             command.env_clear().env("PATH", qemu::search_path()).stdin(wait).stderr(stderr);
         })?;
-        let (report, warn_once) =
-            (Report { phase: Phase::Starting, ..Report::default() }, WarnOnce::default());
-        let (is_outdated, is_reported) = (false, true);
+        let report = Report {
+            phase: Phase::Starting,
+            accelerator: Some(accelerator),
+            emulation_reason,
+            is_current: true,
+            ..Report::default()
+        };
+        let (is_outdated, is_reported, warn_once) = (false, true, WarnOnce::default());
         Ok(Supervisor {
             runner,
             _taps: taps,

@@ -16,6 +16,7 @@
 //! | `copy` | copies with holes, checksums and progress |
 //! | `publish` | `import` and `save` |
 
+mod boot;
 mod copy;
 pub(crate) mod format;
 mod publish;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::paths::VmPaths;
 
+pub use boot::Firmware;
 pub use copy::Progress;
 pub use format::Format;
 pub use publish::{Import, import};
@@ -44,6 +46,10 @@ pub const DISK: &str = "disk";
 pub const KERNEL: &str = "kernel";
 /// The name of its initramfs.
 pub const INITRD: &str = "initrd";
+/// The name of the UEFI code, which a VM gets at its first start and passes on to its images.
+pub const UEFI_CODE: &str = "uefi-code";
+/// The name of the UEFI variables, which hold the guest's boot entries.
+pub const UEFI_VARS: &str = "uefi-vars";
 const DESCRIPTION: &str = "image.toml";
 /// The format version of `image.toml`.
 const VERSION: u32 = 1;

@@ -157,7 +157,7 @@ impl Job<'_> {
                 .and_then(|()| output.try_clone())
         };
         let shared = { shared }().at("write a disk in", self.scratch)?;
-        let mut qemu = Qemu::new(&self.hostname, *cpus, *memory, None, hypervisor)?;
+        let mut qemu = Qemu::new(&self.hostname, (*cpus, None), *memory, None, hypervisor)?;
         qemu.disk(ROOT_DISK, clone, image.description.format)?;
         for (name, file) in
             [(seed::DISK, seed), ("job", self.pack_job()?), ("input", packed), ("output", shared)]
@@ -165,6 +165,7 @@ impl Job<'_> {
             qemu.disk(name, file, Format::Raw)?;
         }
         qemu.kernel(image.file(KERNEL)?, image.file(INITRD)?, image.description.append.as_deref())?;
+        qemu.display();
         qemu.args(["-no-reboot"]);
         let (guest, messages) = (Guest::attach(&mut qemu)?, unnamed_file(self.scratch)?);
         let start = || {
