@@ -1,25 +1,31 @@
-"""Sums squares in a block that Parsl submits."""
+"""Sums squares in a block that Parsl submits. The argument is `grid-engine` or `slurm`."""
 
+import sys
 import sysconfig
 
 import parsl
 from parsl.executors import HighThroughputExecutor
-from parsl.providers import GridEngineProvider
+from parsl.launchers import SrunLauncher
+from parsl.providers import GridEngineProvider, SlurmProvider
 
 
 @parsl.python_app
 def square(n):
     import os
 
-    return n * n, os.environ["JOB_NAME"]
+    return n * n, os.environ.get("SLURM_JOB_NAME") or os.environ["JOB_NAME"]
 
 
 def main():
-    provider = GridEngineProvider(
-        init_blocks=1,
-        max_blocks=1,
-        worker_init=f"PATH={sysconfig.get_path('scripts')}:$PATH",
-    )
+    block = {
+        "init_blocks": 1,
+        "max_blocks": 1,
+        "worker_init": f"PATH={sysconfig.get_path('scripts')}:$PATH",
+    }
+    if sys.argv[1] == "slurm":
+        provider = SlurmProvider(launcher=SrunLauncher(), **block)
+    else:
+        provider = GridEngineProvider(**block)
     executor = HighThroughputExecutor(
         address="127.0.0.1", max_workers_per_node=2, provider=provider
     )

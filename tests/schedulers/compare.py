@@ -36,7 +36,7 @@ FIRST_UID = 7100
 AT_ONCE = 8
 SLOTS = 64
 """No row waits for the slots of another."""
-ROW_SECONDS = 120
+ROW_SECONDS = 180
 PASSED_ON = ("PATH", "SGE_ROOT", "SGE_CELL", "BRICKYARD_ROOT")
 MASKS = [
     (r"u\d{3}", "user"),
@@ -215,6 +215,7 @@ def main() -> None:
     parser.add_argument(
         "patterns", nargs="*", default=["*"], help="only these rows or topics"
     )
+    parser.add_argument("--except", dest="left_out", help="not this topic")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     table = HERE / "tables" / args.scheduler
@@ -225,12 +226,14 @@ def main() -> None:
         row
         for row in everything
         if any(fnmatch.filter([row.name, row.topic], p) for p in args.patterns)
+        and row.topic != args.left_out
     ]
     if not rows:
         sys.exit("no row has such a name")
     if not args.inside:
         start = HERE / (args.scheduler if args.action == "record" else "brickyard")
         environment = os.environ | {
+            "LIKE": args.scheduler,
             "SLOTS": str(SLOTS),
             "FIRST_JOB": str(FIRST_JOB),
             "TZ": "UTC",

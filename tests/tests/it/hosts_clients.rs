@@ -15,7 +15,9 @@ fn start(machines: usize, agents: &[usize]) -> Result<Fleet> {
     let mut fleet = Fleet::start(&vec!["standard"; machines])?;
     for node in &fleet.nodes {
         node.sh(
-            "for name in qsub qstat qdel qacct qmod qrsh; do ln -s brickyard /usr/local/bin/$name; done",
+            "for name in qsub qstat qdel qacct qmod qrsh sbatch squeue scancel sacct sinfo scontrol srun; do
+               ln -s brickyard /usr/local/bin/$name
+             done",
         )?;
     }
     fleet.start_masters(&[0], "")?;
@@ -46,7 +48,28 @@ fn dask_completes_a_workload() -> Result<()> {
 
 #[test]
 fn parsl_completes_a_workload() -> Result<()> {
-    ensure!(run("python with_parsl.py", "sum 2470 in 1 job")? == 1);
+    ensure!(run("python with_parsl.py grid-engine", "sum 2470 in 1 job")? == 1);
+    Ok(())
+}
+
+#[test]
+fn parsl_completes_a_workload_with_its_slurm_provider() -> Result<()> {
+    ensure!(run("python with_parsl.py slurm", "sum 2470 in 1 job")? == 1);
+    Ok(())
+}
+
+/// The accounting has the five tasks, and both runs of the other job.
+#[test]
+fn submitit_completes_an_array_and_requeues_a_job_at_its_time_limit() -> Result<()> {
+    ensure!(run("python with_submitit.py", "sum 30 on slurm, run 2 after 1 restart")? == 7);
+    Ok(())
+}
+
+#[test]
+fn snakemake_completes_a_workflow_with_its_slurm_plugin() -> Result<()> {
+    let script = "snakemake -j 2 --seconds-between-status-checks 1 --executor slurm --slurm-init-seconds-before-status-checks 1 >&2
+                  cat total";
+    ensure!(run(script, "sum 13 in all.q")? == 3);
     Ok(())
 }
 

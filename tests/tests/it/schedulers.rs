@@ -9,10 +9,26 @@ use brickyard_tests::cluster::binary;
 const COMPARE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/schedulers/compare.py");
 const LIMIT: Duration = Duration::from_secs(330);
 
+fn check(arguments: &[&str]) -> Result<()> {
+    let check = Run::new("/usr/bin/python3").args([COMPARE, "check"]).args(arguments);
+    check.env("BRICKYARD_BIN", binary()?).limit(LIMIT).ok().map(drop)
+}
+
 /// The record names the architecture on which it was made.
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the record is from x86-64")]
 fn the_answers_are_grid_engines_unless_the_manual_lists_them() -> Result<()> {
-    let check = Run::new("/usr/bin/python3").args([COMPARE, "check", "grid-engine"]);
-    check.env("BRICKYARD_BIN", binary()?).limit(LIMIT).ok().map(drop)
+    check(&["grid-engine"])
+}
+
+/// The topic `tools` replays the calls of Nextflow, Open OnDemand and others.
+#[test]
+fn the_answers_are_slurms_unless_the_manual_lists_them() -> Result<()> {
+    check(&["slurm", "--except", "limit"])
+}
+
+/// The shortest time limit is a minute, so only the soak tier runs these rows.
+#[test]
+fn slurms_time_limits_and_their_signals_are_the_recorded_ones() -> Result<()> {
+    check(&["slurm", "limit"])
 }
