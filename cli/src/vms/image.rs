@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use files::units;
 use nodes::image::{Built, Source};
 use nodes::values::ImageName;
-use vm::image::{self, Image, Import};
+use vm::image::{self, Firmware, Image, Import};
 
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::progress::Progress;
@@ -43,7 +43,10 @@ enum Command {
         #[arg(long, value_name = "DIR", conflicts_with_all = ["include", "kernel"])]
         from: Option<PathBuf>,
     },
-    /// Copy a raw or qcow2 disk into the repository
+    /// Copy a disk or an ISO into the repository
+    ///
+    /// The disk may be raw, qcow2, VMDK, VHD, VHDX or VDI. The file may be an OVA, a tar or zip archive, or compressed
+    /// with gzip, bzip2, xz or zstd.
     Import {
         /// The disk, or - for standard input
         file: PathBuf,
@@ -59,6 +62,18 @@ enum Command {
         /// That kernel's command line [default: console=ttyS0 root=/dev/vda]
         #[arg(long, value_name = "TEXT", requires = "kernel")]
         append: Option<String>,
+        /// The firmware of its guests: bios or uefi [default: uefi if BIOS cannot boot the disk]
+        #[arg(long, value_name = "KIND")]
+        firmware: Option<Firmware>,
+        /// The file to take from an archive or an OVA with several disks
+        #[arg(long, value_name = "NAME")]
+        member: Option<String>,
+        /// The most that a packed or converted disk may hold [default: 256G]
+        #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
+        max_size: Option<u64>,
+        /// Take the file as a raw disk, whatever it looks like
+        #[arg(long, conflicts_with_all = ["member", "max_size"])]
+        raw: bool,
         /// Keep other users from reading and using the image
         #[arg(long)]
         private: bool,
@@ -72,7 +87,7 @@ enum Command {
     /// Copy an image's disk to a new file
     Export {
         name: String,
-        /// The file to write [default: NAME.raw or NAME.qcow2]
+        /// The file to write [default: NAME.raw, NAME.qcow2 or NAME.iso]
         file: Option<PathBuf>,
         /// Also copy its kernel to this file
         #[arg(long, value_name = "FILE")]
@@ -96,7 +111,7 @@ enum Command {
 }
 
 /// Shows the progress on standard error, and interrupts the work at SIGINT and SIGTERM.
-fn with_progress<T, E: Into<anyhow::Error>>(
+pub(super) fn with_progress<T, E: Into<anyhow::Error>>(
     work: impl FnOnce(&mut image::Progress<'_>) -> Result<T, E>,
 ) -> Result<T> {
     let (interrupts, is_terminal) = (files::Interrupts::catch()?, std::io::stderr().is_terminal());
@@ -130,10 +145,11 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let root = control.root()?;
     let summary = |image: &Image, done: &str| {
         let line = format!(
-            "{}: {done}, {}, {}",
+            "{}: {done}, {}, {}{}",
             image.name,
-            image.description.format,
-            units::size(image.description.virtual_size)
+            image.description.kind(),
+            units::size(image.description.virtual_size),
+            if image.description.firmware == Firmware::Uefi { ", UEFI" } else { "" }
         );
         control.print(image, |_| println!("{line}"))
     };
@@ -144,9 +160,21 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
                 Built::from(&from.map_or(Source::Debian { kernel, packages: include }, Source::Directory))?;
             summary(&with_progress(|progress| built.publish(&site, &name, progress))?, "built")?;
         }
-        Command::Import { file, name, kernel, initrd, append, private } => {
+        Command::Import { file, name, kernel, initrd, append, firmware, member, max_size, raw, private } => {
             let file = if file.as_os_str() == "-" { "/dev/stdin".into() } else { file };
-            let import = Import { name, disk: file, kernel, initrd, append, origin: None, private };
+            let import = Import {
+                name,
+                disk: file,
+                raw,
+                member,
+                size_max: max_size,
+                firmware,
+                kernel,
+                initrd,
+                append,
+                origin: None,
+                private,
+            };
             summary(&with_progress(|progress| image::import(&root, &import, progress))?, "imported")?;
         }
         Command::List => {
@@ -162,7 +190,7 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
         }
         Command::Export { name, file, kernel, initrd } => {
             let image = Image::find(&root, &name)?;
-            let file = file.unwrap_or_else(|| format!("{}.{}", image.name, image.description.format).into());
+            let file = file.unwrap_or_else(|| format!("{}.{}", image.name, image.description.kind()).into());
             with_progress(|progress| {
                 image.export([Some(&file), kernel.as_deref(), initrd.as_deref()], progress)
             })?;
@@ -191,7 +219,7 @@ fn access(image: &Image) -> &'static str {
 fn table(images: &[Image]) {
     let mut table = Table::new(&["image", "format", ">size", "owner", "access", "created"]);
     for image @ Image { name, owner, description, .. } in images {
-        let (format, size) = (description.format.to_string(), units::size(description.virtual_size));
+        let (format, size) = (description.kind(), units::size(description.virtual_size));
         table.row([name, &format, &size, owner, access(image), &description.created].map(plain));
     }
     print!("{table}");
@@ -205,7 +233,8 @@ fn details(image: &Image) {
         ("owner", Some(format!("{owner}, {}", access(image)))),
         ("created", Some(about.created.clone())),
         ("origin", Some(about.origin.clone())),
-        ("format", Some(format!("{}, {}", about.format, units::size(about.virtual_size)))),
+        ("format", Some(format!("{}, {}", about.kind(), units::size(about.virtual_size)))),
+        ("firmware", Some(about.firmware.to_string())),
         ("disk", Some(part(&about.disk))),
         ("kernel", about.kernel.as_ref().map(part)),
         ("initrd", about.initrd.as_ref().map(part)),

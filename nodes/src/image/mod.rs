@@ -182,6 +182,8 @@ impl Built {
             append: Some(MARK.to_owned()),
             origin: Some(self.origin.clone()),
             private: true,
+            raw: true,
+            ..Import::default()
         };
         Ok(image::import(site.root(), &import, progress)?)
     }

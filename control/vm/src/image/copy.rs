@@ -27,12 +27,28 @@ pub(super) fn copy(
     progress: &mut Progress<'_>,
 ) -> Result<Part> {
     let total = from.metadata().at("stat", path)?.len();
+    copy_from(|buffer| read_soon(from, buffer), total, path, to, progress)
+}
+
+/// Turns the answer of a [`Progress`] into a result.
+pub(super) fn interrupted(goes_on: bool) -> Result<()> {
+    if goes_on { Ok(()) } else { refuse("interrupted".into()) }
+}
+
+/// Like [`copy`], from a function that returns `None` if it has nothing yet.
+pub(super) fn copy_from(
+    mut read: impl FnMut(&mut [u8]) -> std::io::Result<Option<usize>>,
+    total: u64,
+    path: &Path,
+    to: Option<&File>,
+    progress: &mut Progress<'_>,
+) -> Result<Part> {
     let (mut hasher, mut buffer, mut size) = (blake3::Hasher::new(), vec![0; BUFFER_BYTES], 0);
-    let mut go_on = |size| if progress(size, total) { Ok(()) } else { refuse("interrupted".into()) };
+    let mut go_on = |size| interrupted(progress(size, total));
     let (mut filled, mut is_over) = (0, false);
     while !is_over {
         go_on(size + filled as u64)?;
-        let Some(length) = read_soon(from, &mut buffer[filled..]).at("read", path)? else { continue };
+        let Some(length) = read(&mut buffer[filled..]).at("read", path)? else { continue };
         (filled, is_over) = (filled + length, length == 0);
         if is_over || filled == BUFFER_BYTES {
             let bytes = &buffer[..std::mem::take(&mut filled)];
@@ -47,7 +63,7 @@ pub(super) fn copy(
 }
 
 /// `None` if a pipe has had nothing to read for a moment.
-fn read_soon(from: &mut File, buffer: &mut [u8]) -> std::io::Result<Option<usize>> {
+pub(super) fn read_soon(from: &mut File, buffer: &mut [u8]) -> std::io::Result<Option<usize>> {
     let moment = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
     let ready = rustix::io::retry_on_intr(|| poll(&mut [PollFd::new(&*from, PollFlags::IN)], Some(&moment)))?;
     (ready > 0).then(|| from.read(buffer)).transpose()

@@ -3,8 +3,9 @@
 //! ```text
 //! images/NAME/        0755, or 0700 for a private image
 //!   image.toml        a [`Description`]
-//!   disk              raw or qcow2
+//!   disk              raw, qcow2 or an ISO
 //!   kernel, initrd    optional
+//!   uefi-code, uefi-vars    in the image of a VM that boots by UEFI
 //! ```
 //!
 //! 1. An image appears by one rename, and no command changes it afterwards.
@@ -12,27 +13,44 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `format` | recognizes a disk's format, and refuses damaged and unsafe disks |
+//! | `format` | raw and qcow2; refuses damaged and unsafe disks |
+//! | `recognize` | tells what an imported file is |
+//! | `unpack` | takes it apart, with `archive`, `ovf` and `convert` |
+//! | `tool` | runs the programs that parse it |
+//! | `boot` | tells which firmware a disk or a CD needs |
+//! | `cd` | the CDs of new VMs |
 //! | `copy` | copies with holes, checksums and progress |
 //! | `publish` | `import` and `save` |
 
+mod archive;
 mod boot;
+mod cd;
+mod convert;
 mod copy;
 pub(crate) mod format;
+#[cfg(test)]
+mod import_tests;
+mod ovf;
 mod publish;
+mod recognize;
+mod tool;
+mod unpack;
 
 use std::fs::File;
 use std::path::Path;
 
+use plan::request::is_default;
 use serde::{Deserialize, Serialize};
 
 use crate::paths::VmPaths;
 
 pub use boot::Firmware;
+pub use cd::Cd;
 pub use copy::Progress;
 pub use format::Format;
 pub use publish::{Import, import};
 pub(crate) use publish::{Source, save};
+pub use unpack::UNPACKED_MAX;
 
 use files::disk::{self, Disk, UNFINISHED};
 use files::layout::Layout;
@@ -51,8 +69,10 @@ pub const UEFI_CODE: &str = "uefi-code";
 /// The name of the UEFI variables, which hold the guest's boot entries.
 pub const UEFI_VARS: &str = "uefi-vars";
 const DESCRIPTION: &str = "image.toml";
-/// The format version of `image.toml`.
-const VERSION: u32 = 1;
+/// The newest format version of `image.toml`. Only an ISO and an image that boots by UEFI have it.
+const VERSION: u32 = 2;
+/// The mode of an image's files. The directory's mode decides who reaches them.
+const READ_ONLY: u32 = 0o444;
 
 /// The size and checksum of one file of an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +89,12 @@ pub struct Description {
     version: u32,
     /// The disk's format.
     pub format: Format,
+    /// The disk is a CD. A VM gets it in a drive, beside an empty disk.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub iso: bool,
+    /// What a guest boots with.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub firmware: Firmware,
     /// The bytes that a guest sees.
     pub virtual_size: u64,
     /// The name of its creator, for display. [`Image::owner`] is the authority.
@@ -85,6 +111,20 @@ pub struct Description {
     pub kernel: Option<Part>,
     /// That kernel's initramfs.
     pub initrd: Option<Part>,
+    /// The UEFI code of the VM that it was saved from.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uefi_code: Option<Part>,
+    /// That VM's UEFI variables.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uefi_vars: Option<Part>,
+}
+
+impl Description {
+    /// `raw`, `qcow2` or `iso`.
+    #[must_use]
+    pub fn kind(&self) -> String {
+        if self.iso { "iso".into() } else { self.format.to_string() }
+    }
 }
 
 /// An image that the caller can read.
@@ -173,10 +213,11 @@ impl Image {
     }
 
     fn parts(&self) -> impl Iterator<Item = (&'static str, &Part)> {
-        let Description { disk, kernel, initrd, .. } = &self.description;
-        [(DISK, Some(disk)), (KERNEL, kernel.as_ref()), (INITRD, initrd.as_ref())]
+        let Description { disk, kernel, initrd, uefi_code, uefi_vars, .. } = &self.description;
+        let optional = [(KERNEL, kernel), (INITRD, initrd), (UEFI_CODE, uefi_code), (UEFI_VARS, uefi_vars)];
+        [(DISK, disk)]
             .into_iter()
-            .filter_map(|(name, part)| Some((name, part?)))
+            .chain(optional.into_iter().filter_map(|(name, part)| Some((name, part.as_ref()?))))
     }
 
     fn damaged<T>(&self, what: String) -> Result<T> {

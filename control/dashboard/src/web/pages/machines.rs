@@ -86,7 +86,7 @@ pub(in crate::web) fn images(context: &Context) -> Page {
         row![
             name,
             owner,
-            description.format,
+            description.kind(),
             bytes(description.virtual_size),
             &description.created,
             Text::link(users, "/vms")
