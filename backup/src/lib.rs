@@ -10,6 +10,8 @@
 //! 2. A run on a quiet tree makes up for all that earlier runs missed (`one_quiet_run_makes_up_for_concurrent_changes`).
 //! 3. An attribute that the backup's filesystem rejects is kept in `state.json`
 //!    (`attributes_that_the_backup_disk_rejects_are_restored`).
+//! 4. The copies of a VM's disks show one moment, or the run reports a failure
+//!    (`a_disk_that_changes_fails_and_keeps_its_previous_copy`, `all_disks_come_from_one_snapshot`).
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 

@@ -1,5 +1,8 @@
 //! How the caller follows a backup or a restore.
 
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::path::Path;
 
 /// Receives the problems that do not end a run. Paths are relative to the top of the tree.
@@ -7,8 +10,18 @@ pub trait Monitor {
     /// The run could not copy an entry, and continues without it.
     fn failed(&mut self, path: &Path, error: &anyhow::Error);
 
-    /// A file changed during its copy, which can therefore mix old and new data.
+    /// A file that is not a disk changed during its copy, which can therefore mix old and new data.
     fn changed_during_copy(&mut self, path: &Path);
+
+    /// Whether an entry is a disk of a virtual machine. The disks in one directory must be copied as of one moment.
+    fn is_disk(&self, _directory: &Path, _name: &OsStr) -> bool {
+        false
+    }
+
+    /// The disks in a directory as of one moment, by name. A disk that is missing here fails if it changes.
+    fn snapshot_disks(&mut self, _directory: &Path) -> BTreeMap<OsString, File> {
+        BTreeMap::new()
+    }
 
     /// Called between the steps of a backup. An error ends the run without any cleanup, as a crash does.
     fn checkpoint(&mut self) -> anyhow::Result<()> {

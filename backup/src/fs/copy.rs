@@ -17,14 +17,7 @@ pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Res
     match kind {
         FileType::RegularFile => {
             let from = source.open().context("cannot open the file")?;
-            let to = directory.create(name).context("cannot create the copy")?;
-            if let Err(error) = copy_data(&from, &to, source.meta.len()) {
-                directory
-                    .remove(name)
-                    .with_context(|| format!("cannot remove a partial copy after: {error}"))?;
-                return Err(error).context("cannot copy the data");
-            }
-            return Ok(Node::new(to)?);
+            return copy_file(&from, source.meta.len(), directory, name);
         }
         FileType::Symlink => fs::symlinkat(source.link_target()?, &directory.fd, name),
         _ => fs::mknodat(&directory.fd, name, kind, Mode::RUSR | Mode::WUSR, source.meta.rdev()),
@@ -35,6 +28,16 @@ pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Res
     let is_new = copy.meta.file_type() == source.meta.file_type() && copy.meta.nlink() == 1;
     ensure!(is_new, "another process replaced the copy");
     Ok(copy)
+}
+
+/// Creates a regular file with the first `size` bytes of `from`. The name must be free.
+pub(crate) fn copy_file(from: &File, size: u64, directory: &Node, name: &OsStr) -> Result<Node> {
+    let to = directory.create(name).context("cannot create the copy")?;
+    if let Err(error) = copy_data(from, &to, size) {
+        directory.remove(name).with_context(|| format!("cannot remove a partial copy after: {error}"))?;
+        return Err(error).context("cannot copy the data");
+    }
+    Ok(Node::new(to)?)
 }
 
 /// Copies the first `size` bytes and keeps the holes. If the source shrinks meanwhile, the copy ends in zeros.

@@ -7,7 +7,7 @@ mod node;
 mod sync;
 
 pub(crate) use attributes::{Attributes, STAMP_XATTR};
-pub(crate) use copy::copy_content;
+pub(crate) use copy::{copy_content, copy_file};
 pub(crate) use flags::Flags;
 pub(crate) use node::{Node, split};
 pub(crate) use sync::{Syncer, sync_unless_local};

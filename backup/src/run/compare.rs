@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, anyhow};
 
+use super::disks::{self, Disk};
 use super::listings::Listings;
 use super::selection::Selection;
 use super::source::{self, child};
@@ -97,6 +98,11 @@ impl<'a> Comparison<'a> {
             },
             Selection::Entries(entries) => entries.keys().cloned().collect(),
         };
+        let disks = match disks::find(self.monitor, path, source, &names) {
+            Ok(disks) => disks,
+            Err(error) => return Ok(Err(error).context("cannot list the directory")),
+        };
+        names.extend(disks.keys().cloned());
         let old_attributes =
             mirror.map(|mirror| self.mirror.overflow.attributes(path, mirror)).transpose()?;
         let attributes = match Attributes::of_source(source) {
@@ -116,7 +122,7 @@ impl<'a> Comparison<'a> {
         }
         let steps_before = self.plan.steps();
         for name in names {
-            self.entry(&path.join(&name), source, mirror, &name, selection.below(&name))?;
+            self.entry(&path.join(&name), source, mirror, &name, selection.below(&name), disks.get(&name))?;
         }
         let has_changed = old_attributes.as_ref() != Some(&attributes);
         if has_changed {
@@ -139,6 +145,7 @@ impl<'a> Comparison<'a> {
         mirror: Option<&Node>,
         name: &OsStr,
         selection: &Selection,
+        disk: Option<&Disk>,
     ) -> Result<()> {
         self.monitor.checkpoint()?;
         self.outcome.examined += 1;
@@ -155,7 +162,7 @@ impl<'a> Comparison<'a> {
             } else if source.meta.is_dir() {
                 self.directory(path, &source, old.as_ref(), selection)?
             } else {
-                self.file(path, &source, old.as_ref())?
+                self.file(path, &source, old.as_ref(), disk.filter(|_| source.meta.is_file()))?
             };
             let Err(error) = attempt else { return Ok(()) };
             attempts += 1;
@@ -166,10 +173,14 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    fn file(&mut self, path: &Path, source: &Node, old: Option<&Node>) -> Attempt {
+    fn file(&mut self, path: &Path, source: &Node, old: Option<&Node>, disk: Option<&Disk>) -> Attempt {
         let inode = source.meta.ino();
         self.index.add(inode, path)?;
-        let is_equal = match old.map_or(Ok(false), |old| self.mirror.is_copy_of(source, path, old)) {
+        if let Some(torn @ Err(_)) = disk.map(|disk| disk.ensure_unchanged(&source.meta)) {
+            return Ok(torn);
+        }
+        let comparable = old.filter(|_| !matches!(disk, Some(Disk::Snapshot(_))));
+        let is_equal = match comparable.map_or(Ok(false), |old| self.mirror.is_copy_of(source, path, old)) {
             Ok(is_equal) => is_equal,
             Err(error) => return Ok(Err(error)),
         };
@@ -189,7 +200,7 @@ impl<'a> Comparison<'a> {
         if let Some((position, _)) = shared {
             known.swap(0, position);
         }
-        let staged = match self.staging.stage(source, path, self.mirror, &known) {
+        let staged = match self.staging.stage(source, path, self.mirror, &known, disk) {
             Ok(staged) => staged,
             Err(error) => return Ok(Err(error)),
         };

@@ -2,6 +2,7 @@
 
 mod changes;
 mod compare;
+mod disks;
 mod listings;
 mod moves;
 mod selection;

@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use rustix::fs::{self, XattrFlags};
 
-use super::stamp::{Mirror, has_same_data, is_still_copy, stamp};
-use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content};
+use super::disks::Disk;
+use super::stamp::{Mirror, has_same_data, is_still_copy, snapshot_stamp, stamp};
+use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file};
 use crate::repository::{FILES, staged_place};
 
 /// Holds this pass's copies of files with several links, named by the inode numbers of their sources.
@@ -54,12 +55,15 @@ impl Staging {
         path: &Path,
         mirror: Mirror<'_>,
         known: &[PathBuf],
+        disk: Option<&Disk>,
     ) -> Result<Staged> {
         let number = self.next;
         self.next += 1;
         let (directory, name) = staged_place(number);
         let directory = self.files.ensure_directory(directory)?;
-        if let Some((copy, overflow)) = self.existing_copy(source, path, mirror, known)? {
+        if !matches!(disk, Some(Disk::Snapshot(_)))
+            && let Some((copy, overflow)) = self.existing_copy(source, path, mirror, known)?
+        {
             match copy.link_into(&directory, &name) {
                 // Old versions add to the links of a copy. A new copy takes over when the filesystem allows no more.
                 Err(error) if error.kind() == ErrorKind::TooManyLinks => {}
@@ -70,9 +74,20 @@ impl Staging {
             }
         }
         let attributes = Attributes::of_source(source)?;
-        let copy = copy_content(source, &directory, name.as_ref())?;
+        let (copy, stamp) = match disk {
+            Some(Disk::Snapshot(clone)) => {
+                let copy = copy_file(clone, clone.metadata()?.len(), &directory, name.as_ref())?;
+                (copy, snapshot_stamp(&source.meta))
+            }
+            _ => (copy_content(source, &directory, name.as_ref())?, stamp(&source.meta)),
+        };
+        let now = source.fd.metadata()?;
+        if let Some(Err(torn)) = disk.map(|disk| disk.ensure_unchanged(&now)) {
+            directory.remove(&name)?;
+            return Err(torn);
+        }
         if source.meta.is_file() {
-            fs::setxattr(copy.handle(), STAMP_XATTR, stamp(&source.meta).as_bytes(), XattrFlags::empty())
+            fs::setxattr(copy.handle(), STAMP_XATTR, stamp.as_bytes(), XattrFlags::empty())
                 .context("cannot stamp the copy")?;
         }
         let overflow = attributes.store(&copy).is_err().then_some(attributes);
@@ -82,9 +97,8 @@ impl Staging {
         if source.meta.nlink() > 1 {
             self.remember(source.meta.ino(), &copy, overflow.as_ref())?;
         }
-        let now = source.fd.metadata()?;
         let changed_during_copy =
-            (now.len(), now.modified()?) != (source.meta.len(), source.meta.modified()?);
+            disk.is_none() && (now.len(), now.modified()?) != (source.meta.len(), source.meta.modified()?);
         Ok(Staged { number, is_copied: true, changed_during_copy, overflow })
     }
 

@@ -19,7 +19,12 @@ pub(super) fn stamp(meta: &Metadata) -> String {
     format!("{}{}.{:09}", without_ctime(meta), meta.ctime(), meta.ctime_nsec())
 }
 
-fn without_ctime(meta: &Metadata) -> String {
+/// The stamp of a copy that was read from a snapshot. It names the inode, and matches none of its states.
+pub(super) fn snapshot_stamp(meta: &Metadata) -> String {
+    format!("{} snapshot", meta.ino())
+}
+
+pub(super) fn without_ctime(meta: &Metadata) -> String {
     format!("{} {} {}.{:09} ", meta.ino(), meta.len(), meta.mtime(), meta.mtime_nsec())
 }
 

@@ -3,6 +3,7 @@
 mod attributes;
 mod cases;
 mod concurrency;
+mod disks;
 mod fixture;
 mod interruption;
 mod operations;

@@ -2,7 +2,11 @@
 
 mod clock;
 mod journal;
+mod vms;
 
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -34,6 +38,11 @@ pub struct BackupOptions {
     /// Remove the versions that were superseded longer ago than this, such as 90d [default: keep all]
     #[arg(long, value_name = "DURATION", value_parser = units::parse_seconds, allow_hyphen_values = true)]
     pub keep: Option<Duration>,
+    /// Copy the disks of each running VM from a temporary snapshot, for which its guest pauses
+    ///
+    /// Without this option, a disk that its guest writes during the backup counts as a failure.
+    #[arg(long)]
+    pub snapshot_vms: bool,
     #[command(flatten)]
     pub cluster: ClusterOptions,
 }
@@ -82,7 +91,10 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
         now: Timestamp::now(),
     };
     let journal = journal.as_ref().map(|journal| journal as &dyn backup::Journal);
-    let report = backup::backup(&request, journal, &mut Messages { top: &options.dir })?;
+    let real_top = options.dir.canonicalize()?;
+    let mut messages =
+        Messages { top: &options.dir, real_top: &real_top, snapshot_vms: options.snapshot_vms };
+    let report = backup::backup(&request, journal, &mut messages)?;
     warn_if_in_future(report.version);
     if options.cluster.json {
         let object = json!({
@@ -145,7 +157,8 @@ pub fn run_restore(options: &RestoreOptions) -> Result<ExitCode> {
     {
         warn_if_in_future(newest);
     }
-    let report = backup::restore(&request, &mut Messages { top: Path::new("") })?;
+    let top = Path::new("");
+    let report = backup::restore(&request, &mut Messages { top, real_top: top, snapshot_vms: false })?;
     if options.json {
         println!(
             "{}",
@@ -175,9 +188,13 @@ fn exit_code(failed: u64) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Prints the problems of a run on standard error.
+/// Prints the problems of a run on standard error, and answers its questions about VMs.
 struct Messages<'a> {
+    /// The top of the tree, as the user has named it.
     top: &'a Path,
+    /// The same as an absolute path.
+    real_top: &'a Path,
+    snapshot_vms: bool,
 }
 
 impl Messages<'_> {
@@ -193,6 +210,24 @@ impl backup::Monitor for Messages<'_> {
 
     fn changed_during_copy(&mut self, path: &Path) {
         self.say(path, "the file changed during its copy; the next backup copies it again");
+    }
+
+    fn is_disk(&self, directory: &Path, name: &OsStr) -> bool {
+        vms::is_disk(self.real_top, directory, name)
+    }
+
+    fn snapshot_disks(&mut self, directory: &Path) -> BTreeMap<OsString, File> {
+        if !self.snapshot_vms {
+            return BTreeMap::new();
+        }
+        vms::snapshot(&self.real_top.join(directory)).unwrap_or_else(|error| {
+            let why = errors::one_line(&error);
+            self.say(
+                directory,
+                &format!("no snapshot of the VM, so its disks are copied as they are: {why}"),
+            );
+            BTreeMap::new()
+        })
     }
 }
 

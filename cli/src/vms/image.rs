@@ -124,7 +124,7 @@ pub(super) fn with_progress<T, E: Into<anyhow::Error>>(
         }
         if shown.elapsed() >= every {
             shown = Instant::now();
-            let line = if total < done {
+            let line = if total < done || total == 0 {
                 units::size(done)
             } else {
                 Progress { total, done, elapsed: begun.elapsed() }.to_string()

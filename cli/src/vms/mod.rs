@@ -1,10 +1,13 @@
 //! The commands for images and virtual machines. They work through a mount and need no credential.
 
 pub mod cluster;
+mod copy;
 pub mod host;
 pub mod image;
 pub mod lab;
 mod options;
+mod set;
+mod snapshot;
 pub mod vm;
 
 use ::vm::Client;

@@ -7,13 +7,23 @@ use clap::{Args, ValueEnum};
 use plan::config::machines::Placement;
 use plan::config::size::Size;
 use vm::Template;
+use vm::disks::DataDisk;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Policy {
+pub(super) enum Policy {
     /// The host with the fewest VMs
     Spread,
     /// The fullest host that fits
     Pack,
+}
+
+impl From<Policy> for Placement {
+    fn from(policy: Policy) -> Placement {
+        match policy {
+            Policy::Spread => Placement::Spread,
+            Policy::Pack => Placement::Pack,
+        }
+    }
 }
 
 /// Options of `vm run` and `lab create`.
@@ -28,6 +38,12 @@ pub struct VmOptions {
     /// Grow the disk to this size
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     disk: Option<Size>,
+    /// Add an empty disk; repeat it for several
+    #[arg(long, value_name = "NAME=SIZE")]
+    data_disk: Option<Vec<DataDisk>>,
+    /// Refuse to delete the VM; the end of its lifetime only stops it
+    #[arg(long)]
+    protect: bool,
     /// Delete the VM and its disk after this many hours
     #[arg(long, value_name = "H")]
     hours: Option<f64>,
@@ -72,14 +88,13 @@ impl VmOptions {
             cpus: self.cpus,
             memory: self.memory,
             disk: self.disk,
+            data_disks: self.data_disk,
+            protected: self.protect.then_some(true),
             hours: self.hours,
             networks: self.network,
             host: self.host,
             requires: self.requires,
-            placement: self.placement.map(|policy| match policy {
-                Policy::Spread => Placement::Spread,
-                Policy::Pack => Placement::Pack,
-            }),
+            placement: self.placement.map(Into::into),
             ha: self.ha.then_some(true),
             user_data: self.user_data,
             ssh_keys: self.ssh_key,

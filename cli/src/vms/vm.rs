@@ -3,13 +3,15 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
+use files::clock::now_ms;
 use files::units;
 use vm::Status;
 
-use super::client;
+use super::image::with_progress;
 use super::options::VmOptions;
+use super::{client, copy, set, snapshot};
 use crate::connect::control_directory::{ControlOptions, print_done};
 use crate::term::show::{Table, plain, print_fields};
 
@@ -50,16 +52,21 @@ enum Command {
     },
     /// Run a command as root in a guest
     ///
-    /// One argument is a line for the guest's shell, and several are a program with its arguments. The command gets no
-    /// input. The exit code is the command's, or 255 if it could not be run to its end.
+    /// One argument is a line for the guest's shell, and several are a program with its arguments. The command gets input
+    /// only with -i. The exit code is the command's, or 255 if it could not be run to its end.
     Exec {
         name: String,
+        /// Pass standard input to the command
+        #[arg(short, long)]
+        input: bool,
         /// How long the guest may take to boot
         #[arg(long, value_name = "TIME", default_value = "5m", value_parser = units::parse_nonzero_seconds)]
         timeout: Duration,
         #[arg(required = true, trailing_var_arg = true)]
         command: Vec<String>,
     },
+    /// Copy a file or a directory into a guest or out of it
+    Cp(copy::Options),
     /// Power VMs off and keep their disks
     Stop {
         #[arg(required = true, value_name = "NAME")]
@@ -76,6 +83,27 @@ enum Command {
         #[arg(long)]
         wait: bool,
     },
+    /// Power VMs off and start them with the settings in their vm.toml
+    Restart {
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Stop them at once, like a power failure
+        #[arg(long)]
+        force: bool,
+        /// If no host fits, wait for one instead of failing
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Change a VM's settings
+    ///
+    /// The lifetime and the protection change at once. A guest that runs gets the rest at its next start.
+    Set(Box<set::Options>),
+    /// Save the state of a VM's disks; a guest that runs pauses for a moment
+    Snapshot(snapshot::Options),
+    /// Show a VM's snapshots
+    Snapshots { name: String },
+    /// Replace a VM's disks by those of a snapshot; a guest that runs loses its power and boots from them
+    Rollback { name: String, snapshot: String },
     /// Move a running VM to another host without stopping it
     Migrate {
         name: String,
@@ -85,7 +113,7 @@ enum Command {
         #[arg(long, value_name = "HOST", alias = "host", conflicts_with = "host")]
         to: Option<String>,
     },
-    /// Stop VMs at once and delete their disks
+    /// Stop VMs at once and delete their disks and snapshots
     Delete {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
@@ -108,26 +136,44 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
             summaries(client.run(&name, &vm.template(image)?, wait)?)?;
         }
         Command::List => control.print(&client.list()?, |vms| table(vms))?,
-        Command::Show { name } => {
-            client.statuses(&[name])?.iter().try_for_each(|vm| control.print(vm, details))?
-        }
+        Command::Show { name } => control.print(&client.show(&name)?, details)?,
         Command::Console { name } => client.console(&name)?,
         Command::Logs { name, follow } => {
             // A signal ends this process, so nothing sets the token.
             client.logs(&name, crate::term::output::Raw, follow.then(files::Stop::new).as_ref())?;
         }
-        Command::Exec { name, timeout, command } => {
+        Command::Exec { name, input, timeout, command } => {
             let code = client
-                .exec(&name, command, timeout)
+                .exec(&name, command, input, timeout)
                 .map_err(|error| crate::term::errors::report(&error.into()));
             return Ok(code.unwrap_or(EXEC_FAILED).into());
         }
+        Command::Cp(options) => copy::run(&client, &control, &options)?,
         Command::Stop { names, force } => {
-            client.stop(&names, force)?;
+            client.stop(&names, force)?.iter().for_each(|name| report_power_cut(name));
             print_done(&control, "stopped", &names)?;
         }
         Command::Start { names, wait } => {
             client.start(&names, wait)?;
+            summaries(client.statuses(&names)?)?;
+        }
+        Command::Restart { names, force, wait } => {
+            client.restart(&names, force, wait, report_power_cut)?;
+            summaries(client.statuses(&names)?)?;
+        }
+        Command::Set(options) => set::run(&client, &control, *options)?,
+        Command::Snapshot(options) => snapshot::run(&client, &control, options)?,
+        Command::Snapshots { name } => {
+            control.print(&client.snapshots(&name)?, |all| snapshot::table(all))?
+        }
+        Command::Rollback { name, snapshot } => {
+            let was_running = with_progress(|progress| client.rollback(&name, &snapshot, progress))?;
+            let names = [name];
+            if was_running {
+                client
+                    .start(&names, false)
+                    .context("the disks are rolled back, but the VM has not started")?;
+            }
             summaries(client.statuses(&names)?)?;
         }
         Command::Migrate { name, host, to } => {
@@ -145,6 +191,20 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn report_power_cut(name: &str) {
+    eprintln!("brickyard: {name}: {}", vm::rules::POWER_CUT);
+}
+
+/// The rest of a VM's lifetime, if it has one.
+fn time_left(vm: &Status) -> Option<String> {
+    let left_ms = vm.expires_ms?.saturating_sub(now_ms());
+    Some(u64::try_from(left_ms).map_or("over".into(), |ms| units::duration(ms / 1000)))
+}
+
+fn lifetime(vm: &Status) -> String {
+    time_left(vm).into_iter().chain(vm.protected.then(|| "protected".into())).collect::<Vec<_>>().join(", ")
+}
+
 fn addresses(vm: &Status) -> String {
     vm.interfaces.iter().map(|card| card.address.to_string()).collect::<Vec<_>>().join(",")
 }
@@ -154,10 +214,14 @@ fn summary(vm: &Status) {
     let address =
         if vm.interfaces.is_empty() { String::new() } else { format!(", address {}", addresses(vm)) };
     println!("{}: {}{host}{address}", vm.name, vm.state);
+    if let Some(left) = time_left(vm).filter(|_| !vm.protected) {
+        eprintln!("{}: its lifetime ends in {left}, and it is then deleted", vm.name);
+    }
 }
 
 pub(super) fn table(vms: &[Status]) {
-    let mut table = Table::new(&["vm", "owner", "state", "host", ">cpus", ">memory", "address", "image"]);
+    let mut table =
+        Table::new(&["vm", "owner", "state", "host", ">cpus", ">memory", "address", "image", "lifetime"]);
     for vm in vms {
         let (state, cpus, memory) = (vm.state.to_string(), vm.cpus.to_string(), vm.memory.to_string());
         let cells = [
@@ -169,6 +233,7 @@ pub(super) fn table(vms: &[Status]) {
             &memory,
             &addresses(vm),
             &vm.image,
+            &lifetime(vm),
         ];
         table.row(cells.map(|cell| if cell.is_empty() { "-".into() } else { plain(cell) }));
     }
@@ -189,8 +254,10 @@ fn details(vm: &Status) {
         ("image", Some(vm.image.clone())),
         ("cpus", Some(vm.cpus.to_string())),
         ("memory", Some(vm.memory.to_string())),
+        ("disk", vm.disk.map(|size| size.to_string())),
         ("ha", Some(if vm.ha { "yes" } else { "no" }.to_owned())),
         ("expires", expires.map(|time| format!("{time:.0}"))),
+        ("protected", vm.protected.then(|| "yes".to_owned())),
         ("lab", vm.lab.clone()),
         ("cluster", vm.cluster.clone()),
         ("host key", vm.host_key.clone()),
@@ -199,5 +266,6 @@ fn details(vm: &Status) {
         .interfaces
         .iter()
         .map(|card| ("network", Some(format!("{}, {}, {}", card.network, card.address, card.mac))));
-    print_fields(fields.into_iter().chain(cards));
+    let disks = vm.data_disks.iter().map(|disk| ("data disk", Some(format!("{}, {}", disk.name, disk.size))));
+    print_fields(fields.into_iter().chain(disks).chain(cards));
 }

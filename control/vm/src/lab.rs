@@ -83,13 +83,14 @@ pub fn seats(client: &Client, lab: &str) -> Result<Vec<Seat>> {
 /// Gives VMs of a lab a fresh clone of the image and starts them. They keep their addresses and keys.
 ///
 /// # Errors
-/// One of `only` is not in the lab, or the image is gone. An empty `only` means all.
+/// One of `only` is not in the lab or is protected, or the image is gone. An empty `only` means all.
 pub fn reset(client: &Client, lab: &str, only: &[String]) -> Result<Vec<String>> {
     let mut names = members(client, lab)?;
     if let Some(stranger) = only.iter().find(|name| !names.contains(name)) {
         return refuse(format!("{stranger} is not a VM of the lab {lab}"));
     }
     names.retain(|name| only.is_empty() || only.contains(name));
+    names.iter().try_for_each(|name| client.check_unprotected(name))?;
     // All clones exist before any VM is stopped.
     let (disk, fresh) = (Disk::default(), format!("{DISK}.new"));
     for name in &names {
@@ -105,6 +106,12 @@ pub fn reset(client: &Client, lab: &str, only: &[String]) -> Result<Vec<String>>
     client.stop(&names, true)?;
     for name in &names {
         let dir = client.directory(name)?;
+        let _lock = crate::snapshot::lock(&dir)?;
+        // The next start makes them again.
+        Spec::read(&dir)?
+            .data_disks
+            .iter()
+            .try_for_each(|data| disk.remove(&dir.path().join(data.file())))?;
         disk.rename(&dir.path().join(&fresh), &dir.path().join(DISK))?;
         disk.sync_dir(&dir.path())?;
     }

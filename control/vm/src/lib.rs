@@ -11,6 +11,8 @@
 //! | [`host`] | root, then the owner | the processes around one QEMU |
 //! | `card`, `network` | root | bridges, VXLANs and packet filters |
 //! | `qemu`, `seed`, `guest` | the owner | QEMU's command line, the cloud-init seed, and commands inside a guest |
+//! | [`disks`], `snapshot` | the owner | which files are disks; their snapshots and rollbacks |
+//! | `archive`, `stream_kind` | the user | directories on their way into a guest and back; what a stream is for |
 //! | `job` | the owner | a batch job inside a VM |
 //!
 //! 1. At most one QEMU can write a VM's disk. Each run has a guarded lock, and the master fences a run before it
@@ -18,9 +20,11 @@
 //! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
 //! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
 
+mod archive;
 mod card;
 mod client;
 pub mod cluster;
+pub mod disks;
 mod guest;
 pub mod host;
 pub mod image;
@@ -35,15 +39,20 @@ mod port;
 pub mod qemu;
 pub mod rules;
 mod seed;
+mod snapshot;
 pub mod spec;
 pub mod state;
+mod stream_kind;
 #[cfg(test)]
 mod testing;
 mod versions;
 
 pub use client::Client;
+pub use client::copy::{Copied, GuestPath};
 pub use client::create::Blueprint;
+pub use client::set::Change;
 pub use client::status::{Condition, Status};
+pub use snapshot::{GuestState, Snapshot};
 pub use spec::Template;
 
 /// Makes one word for a POSIX shell.

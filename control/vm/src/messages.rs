@@ -40,7 +40,7 @@ pub const REQUESTS_MAX: usize = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Reads `vm.toml` and allocates addresses.
+    /// Reads `vm.toml` and allocates addresses. A VM that has a run takes only its lifetime and its protection.
     Define,
     /// The same, and runs the VM.
     Start,
@@ -56,6 +56,11 @@ pub enum Action {
     },
     /// Ends QEMU and removes the VM.
     Delete,
+    /// Stops the guest and starts it with its `vm.toml`, before a job can take its slots. It needs `version::VMS`.
+    Restart {
+        /// As for a stop.
+        force: bool,
+    },
 }
 
 /// User to master: one action on one VM.
@@ -126,6 +131,8 @@ pub enum End {
     Lost(String),
     /// Its host never took it up.
     Unanswered,
+    /// The guest has not powered off in time. Below `version::VMS` this is reported as `Stopped`.
+    PowerCut,
 }
 
 impl From<files::Error> for End {

@@ -2,6 +2,9 @@
 //!
 //! 1. No address is given out twice. `addresses_are_unique_and_come_back`
 //! 2. A VM restarts by itself only if it has `ha`, has run, and has ended by a fault. `only_ha_restarts_after_a_fault`
+//! 3. No start and no new setting ends a lifetime. `a_start_never_deletes_a_vm`
+//! 4. The end of a lifetime deletes no protected VM. `a_protected_vm_outlives_its_lifetime`
+//! 5. A restart stops a guest only if its new settings are accepted. `a_refused_restart_leaves_the_guest_running`
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -20,7 +23,9 @@ use crate::state::{Goal, Machines, Phase, Refusal, Run, Vm};
 /// The pause before a VM whose QEMU has failed is started again.
 const RETRY_AFTER_MS: i64 = 5_000;
 const REFUSALS_KEPT: usize = 64;
-const MS_PER_HOUR: f64 = 3_600_000.0;
+pub(crate) const MS_PER_HOUR: f64 = 3_600_000.0;
+/// The note of a VM that has ignored the power button.
+pub const POWER_CUT: &str = "its power was cut, because the guest did not power off in time";
 
 /// A VM's directory as the master has read it.
 #[derive(Debug)]
@@ -38,7 +43,10 @@ pub struct Definition<'a> {
 }
 
 impl Machines {
-    /// Records a VM, or the new `vm.toml` of one that has no run. Sets the goal if `start` is true.
+    /// Records a VM or its new `vm.toml`, and sets the goal if `start` is true.
+    ///
+    /// A VM that has a run keeps its hardware. Without `start`, it takes the new lifetime and protection if the whole
+    /// file would be accepted at its next start.
     ///
     /// # Errors
     /// Why the VM is refused. Nothing is changed then.
@@ -55,19 +63,67 @@ impl Machines {
         if vm.goal == Goal::Deleted || (vm.uid, vm.directory) != (new.uid, new.directory) {
             return Err("a VM of this name is being deleted".into());
         }
-        if vm.run.is_none() {
-            new.spec.request(settings, None).map_err(|error| error.to_string())?;
-            vm.cards = self.allocate(name, &new, settings)?;
-            vm.expires_ms = lifetime(&new)?.map(|hours| vm.created_ms + (hours * MS_PER_HOUR) as i64);
-            (vm.owner, vm.hypervisor) = (new.owner.name.to_owned(), settings.machines.hypervisor());
-            vm.spec = new.spec;
+        let limits = new.limits;
+        if vm.run.is_some() && !start {
+            let next = self.redefined(name, vm.clone(), new, settings, now_ms)?;
+            self.check_limits(name, &next, limits)?;
+            (vm.expires_ms, vm.is_expired, vm.protected) = (next.expires_ms, next.is_expired, next.protected);
+        } else {
+            if vm.run.is_none() {
+                vm = self.redefined(name, vm, new, settings, now_ms)?;
+            }
+            if start && vm.goal != Goal::Running {
+                check_lifetime(vm.expires_ms, now_ms)?;
+                (vm.goal, vm.has_run, vm.failed, vm.avoid) = (Goal::Running, false, false, None);
+                vm.restart = false;
+                vm.note.clear();
+            }
+            self.check_limits(name, &vm, limits)?;
         }
-        if start && vm.goal != Goal::Running {
-            (vm.goal, vm.has_run, vm.failed, vm.avoid) = (Goal::Running, false, false, None);
-            vm.note.clear();
-        }
-        self.check_limits(name, &vm, new.limits)?;
         self.vms.insert(name.to_owned(), vm);
+        Ok(())
+    }
+
+    /// The record that a VM gets from its `vm.toml` when it has no run.
+    fn redefined(
+        &self,
+        name: &str,
+        mut vm: Vm,
+        new: Definition<'_>,
+        settings: &Settings,
+        now_ms: i64,
+    ) -> Result<Vm, String> {
+        new.spec.request(settings, None).map_err(|error| error.to_string())?;
+        vm.cards = self.allocate(name, &new, settings)?;
+        let expires_ms = expiry(&vm, &new, now_ms)?;
+        if expires_ms != vm.expires_ms {
+            check_lifetime(expires_ms, now_ms)?;
+            (vm.expires_ms, vm.is_expired) = (expires_ms, false);
+        }
+        (vm.owner, vm.hypervisor) = (new.owner.name.to_owned(), settings.machines.hypervisor());
+        (vm.protected, vm.spec) = (new.spec.protected, new.spec);
+        Ok(vm)
+    }
+
+    /// Stops a VM, and marks it for a start. One that has no run is started at once.
+    ///
+    /// # Errors
+    /// Why the start would be refused. The guest goes on then.
+    pub fn restart(
+        &mut self,
+        name: &str,
+        new: Definition<'_>,
+        force: bool,
+        settings: &Settings,
+        now_ms: i64,
+    ) -> Result<(), String> {
+        let has_run = self.vms.get(name).is_some_and(|vm| vm.run.is_some());
+        self.define(name, new, !has_run, settings, now_ms)?;
+        if let Some(vm) = self.vms.get_mut(name).filter(|_| has_run) {
+            check_lifetime(vm.expires_ms, now_ms)?;
+            vm.halt(if force { Goal::Killed } else { Goal::Stopped });
+            vm.restart = true;
+        }
         Ok(())
     }
 
@@ -135,10 +191,27 @@ impl Machines {
     }
 }
 
-fn lifetime(new: &Definition<'_>) -> Result<Option<f64>, String> {
+/// When a VM's lifetime ends. A limit that is new to a VM leaves it that much time from now on.
+fn expiry(vm: &Vm, new: &Definition<'_>, now_ms: i64) -> Result<Option<i64>, String> {
+    let after = |since_ms: i64, hours: f64| since_ms + (hours * MS_PER_HOUR) as i64;
     match (new.spec.hours, new.limits.hours.map(f64::from)) {
         (Some(hours), Some(most)) if hours > most => Err(format!("a VM may live for at most {most} hours")),
-        (hours, most) => Ok(hours.or(most)),
+        (Some(hours), _) => Ok(Some(after(vm.created_ms, hours))),
+        (None, Some(most)) => {
+            let latest = after(now_ms, most).min(vm.expires_ms.unwrap_or(i64::MAX));
+            Ok(Some(latest.max(after(vm.created_ms, most))))
+        }
+        (None, None) => Ok(None),
+    }
+}
+
+fn check_lifetime(expires_ms: Option<i64>, now_ms: i64) -> Result<(), String> {
+    match expires_ms {
+        Some(expires_ms) if expires_ms <= now_ms => Err(format!(
+            "its lifetime has been over for {}, and it is kept; `brickyard vm set NAME --hours H` extends it",
+            files::units::duration((now_ms - expires_ms).unsigned_abs() / 1000)
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -153,7 +226,18 @@ impl Vm {
         if self.goal == Goal::Running {
             self.note.clear();
         }
-        self.goal = self.goal.max(goal);
+        (self.goal, self.restart) = (self.goal.max(goal), false);
+    }
+
+    /// Deletes it if its lifetime is over. A protected VM is only stopped.
+    pub fn expire(&mut self, now_ms: i64) {
+        if self.is_expired || self.expires_ms.is_none_or(|expires_ms| expires_ms > now_ms) {
+            return;
+        }
+        self.halt(if self.protected { Goal::Stopped } else { Goal::Deleted });
+        if self.protected {
+            (self.is_expired, self.note) = (true, "its lifetime is over, and it is protected".into());
+        }
     }
 
     /// Each run with what its supervisor is to do.
@@ -196,8 +280,12 @@ impl Vm {
     /// Ends its run. No migration may be under way.
     pub fn ended(&mut self, end: &End, now_ms: i64) {
         let Some(Run { host, number, .. }) = self.run.take() else { return };
-        self.last_run = number;
+        (self.last_run, self.power_cut) = (number, *end == End::PowerCut);
         let (note, pause_ms) = match end {
+            End::PowerCut => {
+                self.note = POWER_CUT.into();
+                return;
+            }
             _ if self.goal != Goal::Running => return,
             End::Stopped => return,
             End::PoweredOff => {
@@ -269,6 +357,77 @@ mod tests {
             assert_eq!(start(&mut machines, &config, "b", spec()).is_ok(), is_free_when_stopped);
             assert!(start(&mut machines, &config, "a", Spec { hours: Some(3.0), ..spec() }).is_err());
         }
+    }
+
+    const HOUR: i64 = 3_600_000;
+
+    /// Calls a transition with a definition, for the VM `a`.
+    fn with<T>(config: &str, spec: Spec, call: impl FnOnce(Definition<'_>, &Settings) -> T) -> T {
+        let settings = parse(&[("machines.toml", config)]).unwrap();
+        let (owner, limits) = (Member { name: "ann", groups: Some(&[]) }, settings.machines.limits_of("ann"));
+        call(Definition { uid: 1000, owner, directory: 7, spec, limits }, &settings)
+    }
+
+    fn only(machines: &mut Machines) -> &mut Vm {
+        machines.vms.get_mut("a").unwrap()
+    }
+
+    #[test]
+    fn a_start_never_deletes_a_vm() {
+        let mut machines = Machines::default();
+        start(&mut machines, "", "a", spec()).unwrap();
+        let mut start_at = |config: &str, hours, now_ms| {
+            only(&mut machines).halt(Goal::Stopped);
+            let spec = Spec { hours, ..spec() };
+            with(config, spec, |new, settings| machines.define("a", new, true, settings, now_ms))?;
+            only(&mut machines).expire(now_ms);
+            assert_eq!(only(&mut machines).goal, Goal::Running);
+            Ok::<_, String>(only(&mut machines).expires_ms)
+        };
+        assert!(start_at("", Some(1.0), 10 * HOUR).unwrap_err().contains("over for 9 h"));
+        // A new limit counts from the first start under it, and later starts do not extend it.
+        for now_ms in [10 * HOUR, 11 * HOUR] {
+            assert_eq!(start_at("[limits]\nhours = 2", None, now_ms), Ok(Some(12 * HOUR)));
+        }
+        assert_eq!(start_at("[limits]\nhours = 20", None, 11 * HOUR), Ok(Some(20 * HOUR)));
+    }
+
+    #[test]
+    fn a_protected_vm_outlives_its_lifetime() {
+        let mut machines = Machines::default();
+        let define = |machines: &mut Machines, hours, protected, start| {
+            let spec = Spec { hours: Some(hours), protected, ..spec() };
+            let defined =
+                with("", spec, |new, settings| machines.define("a", new, start, settings, 2 * HOUR));
+            only(machines).expire(2 * HOUR);
+            defined.map(|()| only(machines).goal)
+        };
+        start(&mut machines, "", "a", Spec { hours: Some(1.0), protected: true, ..spec() }).unwrap();
+        only(&mut machines).expire(HOUR);
+        assert!(define(&mut machines, 1.0, true, true).is_err());
+        assert_eq!(define(&mut machines, 1.0, false, false), Ok(Goal::Stopped));
+        assert_eq!(define(&mut machines, 3.0, false, true), Ok(Goal::Running));
+        only(&mut machines).expire(3 * HOUR);
+        assert_eq!(only(&mut machines).goal, Goal::Deleted);
+    }
+
+    #[test]
+    fn a_refused_restart_leaves_the_guest_running() {
+        let (mut machines, config) = (Machines::default(), "[limits]\ncpus = 2");
+        start(&mut machines, config, "a", spec()).unwrap();
+        only(&mut machines).run = Some(Run::default());
+        for (cpus, goal) in [(3, Goal::Running), (2, Goal::Stopped)] {
+            let new = Spec { cpus, protected: true, ..spec() };
+            let is_accepted =
+                with(config, new, |new, settings| machines.restart("a", new, false, settings, 0)).is_ok();
+            let vm = only(&mut machines);
+            assert_eq!((vm.goal, &vm.spec), (goal, &spec()));
+            assert_eq!([is_accepted, vm.restart, vm.protected], [cpus == 2; 3]);
+        }
+        only(&mut machines).halt(Goal::Stopped);
+        only(&mut machines).ended(&End::PowerCut, 0);
+        let vm = only(&mut machines);
+        assert_eq!((vm.restart, vm.power_cut, vm.note.as_str()), (false, true, POWER_CUT));
     }
 
     #[test]

@@ -1,12 +1,16 @@
 //! The NoCloud seed: a FAT disk from which a guest configures itself (`docs/user/images.md`).
 //!
 //! cloud-init reads YAML, of which JSON is a subset. So no user's text can change a document's structure.
+//!
+//! cloud-init repeats its first boot for each new instance ID, so each seed of a VM takes over the ID of the one before
+//! (`a_guest_keeps_its_instance_id`).
 
-use std::io::{Cursor, Write};
+use std::fs::File;
+use std::io::{self, Cursor, Read, Write};
 use std::path::Path;
 
 use files::user_dir::UserDir;
-use files::{At, Result, disk};
+use files::{At, Error, Result, disk};
 use serde_json::{Map, Value, json};
 
 use crate::card::Card;
@@ -18,6 +22,10 @@ pub(crate) const HOST_KEY: &str = "ssh_host_ed25519_key";
 pub(crate) const PUBLIC_HOST_KEY: &str = "ssh_host_ed25519_key.pub";
 pub(crate) const MEMBERS: &str = "members.sh";
 pub(crate) const ON_CHANGE: &str = "on-change";
+/// The seed's own name in a VM's directory.
+pub(crate) const FILE: &str = "seed.img";
+/// More than any seed has.
+const BYTES_MAX: u64 = 16 << 20;
 /// The disk's serial number.
 pub(crate) const DISK: &str = "seed";
 
@@ -25,6 +33,8 @@ pub(crate) const DISK: &str = "seed";
 pub(crate) struct Seed<'a> {
     /// Distinguishes this VM from other clones of the same disk.
     pub identity: String,
+    /// The ID that the guest already knows.
+    pub instance_id: Option<String>,
     pub hostname: &'a str,
     pub cards: &'a [Card],
     pub user_data: String,
@@ -33,11 +43,27 @@ pub(crate) struct Seed<'a> {
     pub members: Option<String>,
 }
 
+/// The instance ID in a seed.
+fn instance_id_in(seed: File) -> io::Result<String> {
+    let (mut bytes, mut text) = (Vec::new(), Vec::new());
+    seed.take(BYTES_MAX).read_to_end(&mut bytes)?;
+    let filesystem = fatfs::FileSystem::new(Cursor::new(bytes), fatfs::FsOptions::new())?;
+    filesystem.root_dir().open_file("meta-data")?.take(BYTES_MAX).read_to_end(&mut text)?;
+    let meta_data: Value = serde_json::from_slice(&text)?;
+    meta_data["instance-id"].as_str().map(str::to_owned).ok_or_else(|| io::Error::other("it has none"))
+}
+
 impl<'a> Seed<'a> {
     pub fn read(dir: &UserDir, hostname: &'a str, cards: &'a [Card]) -> Result<Seed<'a>> {
         let text = |name| disk::optional(dir.text(name));
+        let instance_id = disk::optional(dir.file(FILE))?.map(instance_id_in).transpose().map_err(|why| {
+            Error::Refused(format!(
+                "can't read the instance ID in {FILE}: {why}; without that file the guest repeats its first boot"
+            ))
+        })?;
         Ok(Seed {
             identity: dir.inode.to_string(),
+            instance_id,
             hostname,
             cards,
             user_data: text(USER_DATA)?.unwrap_or_default(),
@@ -74,7 +100,9 @@ impl<'a> Seed<'a> {
 
     /// The user's own cloud-config overrides these keys.
     fn vendor_data(&self) -> Value {
-        let mut config = json!({ "disable_root": false });
+        // By default cloud-init applies the network configuration only at the first boot.
+        let updates = json!({ "network": { "when": ["boot-new-instance", "boot"] } });
+        let mut config = json!({ "disable_root": false, "updates": updates });
         if let Some((private, public)) = &self.host_key {
             config["ssh_keys"] = json!({ "ed25519_private": private, "ed25519_public": public });
         }
@@ -86,13 +114,11 @@ impl<'a> Seed<'a> {
 
     fn files(&self) -> Vec<(&'static str, String)> {
         let network = self.network_config().to_string();
-        // cloud-init applies a new network configuration only to a new instance.
-        let instance = format!(
-            "{}-{}-{:.8}",
-            self.hostname,
-            self.identity,
-            blake3::hash(network.as_bytes()).to_hex().as_str()
-        );
+        // Release 0.2.0 derives the ID in this way at every start, and may start the VM next.
+        let instance = self.instance_id.clone().unwrap_or_else(|| {
+            let digest = blake3::hash(network.as_bytes()).to_hex();
+            format!("{}-{}-{:.8}", self.hostname, self.identity, digest.as_str())
+        });
         let keys: Vec<_> = self.authorized_keys.lines().collect();
         let meta_data =
             json!({ "instance-id": instance, "local-hostname": self.hostname, "public-keys": keys });
@@ -142,6 +168,21 @@ impl<'a> Seed<'a> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_guest_keeps_its_instance_id() {
+        let ids = |dir: &Path, hostname| {
+            let dir = UserDir::open(dir).unwrap();
+            let image = Seed::read(&dir, hostname, &[]).unwrap().image().unwrap();
+            disk::Disk::default().publish(&dir.path(), FILE, &image, 0o600).unwrap();
+            instance_id_in(dir.file(FILE).unwrap()).unwrap()
+        };
+        let [vm, restored, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let first = ids(vm.path(), "a");
+        std::fs::copy(vm.path().join(FILE), restored.path().join(FILE)).unwrap();
+        assert_eq!([ids(vm.path(), "renamed"), ids(restored.path(), "a")], [first.as_str(); 2]);
+        assert_ne!(ids(other.path(), "a"), first);
+    }
 
     #[test]
     fn the_disk_has_cloud_inits_label_and_keeps_text_as_text() {

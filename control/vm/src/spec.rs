@@ -1,6 +1,6 @@
 //! What a VM is made of: the options that a user gives, and `vm.toml`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use files::names::{check_label, plain_name};
@@ -15,6 +15,7 @@ use plan::config::{ENTRIES_MAX, ENTRY_MAX};
 use plan::request::is_default;
 use serde::{Deserialize, Serialize};
 
+use crate::disks::{DATA_DISKS_MAX, DataDisk};
 use crate::image::{Firmware, Format, Image};
 use crate::qemu::{CDROMS_MAX, processor};
 
@@ -50,6 +51,10 @@ pub struct Template {
     pub memory: Option<Size>,
     /// The disk grows to this size.
     pub disk: Option<Size>,
+    /// Further disks, which are empty at first.
+    pub data_disks: Option<Vec<DataDisk>>,
+    /// Neither a command nor the end of its lifetime deletes it.
+    pub protected: Option<bool>,
     /// The VM is deleted this long after its creation.
     pub hours: Option<f64>,
     /// One card for each.
@@ -115,6 +120,8 @@ impl Template {
             cdroms: self.cdroms.or(other.cdroms),
             memory: self.memory.or(other.memory),
             disk: self.disk.or(other.disk),
+            data_disks: self.data_disks.or(other.data_disks),
+            protected: self.protected.or(other.protected),
             hours: self.hours.or(other.hours),
             networks: self.networks.or(other.networks),
             host: self.host.or(other.host),
@@ -183,6 +190,12 @@ pub struct Spec {
     /// The file in each CD drive, by its name in the VM's directory.
     #[serde(default, skip_serializing_if = "is_default")]
     pub cdroms: Vec<String>,
+    /// Its further disks, in the order in which the guest finds them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub data_disks: Vec<DataDisk>,
+    /// Whether it is protected from deletion.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protected: bool,
 }
 
 impl Spec {
@@ -190,6 +203,16 @@ impl Spec {
     pub fn read(dir: &UserDir) -> Result<Spec> {
         let spec: Spec = dir.toml(FILE, VERSION)?;
         spec.check().map(|()| spec)
+    }
+
+    /// Refuses the deletion of the VM in `dir` if it is protected. `recorded` counts if `vm.toml` cannot be read.
+    pub fn check_unprotected(dir: &Path, recorded: bool) -> Result<()> {
+        match UserDir::open(dir).and_then(|dir| Spec::read(&dir)).map(|spec| spec.protected) {
+            Err(error) if error.is_outage() => Err(error),
+            Ok(false) => Ok(()),
+            Err(_) if !recorded => Ok(()),
+            _ => refuse("it is protected; `brickyard vm set NAME --unprotect` ends that".into()),
+        }
     }
 
     /// The very image that the VM was first made from.
@@ -222,6 +245,12 @@ impl Spec {
             (
                 !self.cdroms.iter().all(|name| plain_name(name) && name.ends_with(".iso")),
                 "each of cdroms has to be a file NAME.iso in the VM's directory".to_owned(),
+            ),
+            (self.data_disks.len() > DATA_DISKS_MAX, format!("a VM may have {DATA_DISKS_MAX} data disks")),
+            (
+                BTreeSet::from_iter(self.data_disks.iter().map(|disk| &disk.name)).len()
+                    < self.data_disks.len(),
+                "two data disks have the same name".to_owned(),
             ),
             (self.networks.len() > CARDS_MAX, format!("a VM may have {CARDS_MAX} network cards")),
             (self.requires.len() > ENTRIES_MAX, format!("a VM may have {ENTRIES_MAX} requirements")),

@@ -101,8 +101,20 @@ pub struct Vm {
     pub created_ms: i64,
     /// When the master deletes it.
     pub expires_ms: Option<i64>,
+    /// The end of its lifetime stops it, and does not delete it. Unlike `spec`, this can change during a run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protected: bool,
+    /// Its lifetime has ended while it was protected. Only a command deletes it now.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_expired: bool,
     /// What the owner has asked for.
     pub goal: Goal,
+    /// The master starts it again when its run has ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub restart: bool,
+    /// Its last run has ended because the guest did not power off in time.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub power_cut: bool,
     /// Its present run.
     pub run: Option<Run>,
     /// The target of a migration that is under way.

@@ -93,6 +93,7 @@ impl Master {
         self.settle_vms()?;
         let handled = self.take_vm_requests(changes)?;
         self.settle_vms()?;
+        self.restart_vms()?;
         self.place_vms();
         self.vms.state.overlays = network::plan(&self.vms.state, &self.settings, &self.hosts.planned);
         if self.vms.state != self.vms.saved {
@@ -109,10 +110,10 @@ impl Master {
         let changed = changes.names.get(&Dir::Vms);
         for (name, vm) in &mut self.vms.state.vms {
             let may_be_gone = changes.scan || changed.is_some_and(|names| names.contains(name));
-            let is_gone = may_be_gone && !has_directory(&self.layout, name, vm)?;
-            if is_gone || vm.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms()) {
+            if may_be_gone && !has_directory(&self.layout, name, vm)? {
                 vm.halt(Goal::Deleted);
             }
+            vm.expire(now_ms());
         }
         Ok(())
     }

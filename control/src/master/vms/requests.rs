@@ -106,21 +106,45 @@ impl Master {
         };
         recorded.iter().map(|vm| vm.uid).chain([entry.uid()]).try_for_each(check_owner)?;
         match (action, recorded) {
-            (action @ (Action::Define | Action::Start), _) => {
+            (action @ (Action::Define | Action::Start | Action::Restart { .. }), _) => {
                 let dir = UserDir::open(&path)?;
                 check_owner(dir.uid)?;
-                self.define(name, &dir, action == Action::Start)?
+                self.define(name, &dir, &action)?
             }
             (Action::Migrate { to }, _) => self.migrate(name, to.as_deref()).map_err(Error::Refused)?,
             (Action::Stop { force }, Some(vm)) => vm.halt(if force { Goal::Killed } else { Goal::Stopped }),
             (Action::Stop { .. }, None) => {}
-            (Action::Delete, Some(vm)) => vm.halt(Goal::Deleted),
-            (Action::Delete, None) => self.set_aside(&path)?,
+            (Action::Delete, vm) => {
+                Spec::check_unprotected(&path, vm.as_ref().is_some_and(|vm| vm.protected))?;
+                match vm {
+                    Some(vm) => vm.halt(Goal::Deleted),
+                    None => self.set_aside(&path)?,
+                }
+            }
         }
         Ok(())
     }
 
-    fn define(&mut self, name: &str, dir: &UserDir, start: bool) -> Result<()> {
+    /// Starts the VMs that have stopped for a restart.
+    pub(super) fn restart_vms(&mut self) -> Result<()> {
+        let stopped = self.vms.state.vms.iter().filter(|(_, vm)| vm.restart && vm.run.is_none());
+        for name in stopped.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            let dir = UserDir::open(&self.layout.vms().join(&name));
+            match (
+                dir.and_then(|dir| self.define(&name, &dir, &Action::Start)),
+                self.vms.state.vms.get_mut(&name),
+            ) {
+                (Err(error), _) if error.is_outage() => return Err(error),
+                (Err(error), Some(vm)) => {
+                    (vm.restart, vm.failed, vm.note) = (false, true, format!("{:.500}", error.to_string()))
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn define(&mut self, name: &str, dir: &UserDir, action: &Action) -> Result<()> {
         let (spec, uid, (owner, _)) = (Spec::read(dir)?, dir.uid, self.owners.names(dir.uid));
         spec.check_cluster(self.layout.root())?;
         self.owners.refresh_groups([uid]);
@@ -128,7 +152,12 @@ impl Master {
         let limits = if is_exempt { Limits::default() } else { self.settings.machines.limits_of(&owner) };
         let owner = Member { name: &owner, groups: self.owners.groups.get(&uid).map(Vec::as_slice) };
         let definition = Definition { uid, owner, directory: dir.inode, spec, limits };
-        self.vms.state.define(name, definition, start, &self.settings, now_ms()).map_err(Error::Refused)
+        let (state, settings) = (&mut self.vms.state, &self.settings);
+        match action {
+            Action::Restart { force } => state.restart(name, definition, *force, settings, now_ms()),
+            _ => state.define(name, definition, *action == Action::Start, settings, now_ms()),
+        }
+        .map_err(Error::Refused)
     }
 
     fn migrate(&mut self, name: &str, to: Option<&str>) -> Result<(), String> {

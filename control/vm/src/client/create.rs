@@ -5,6 +5,8 @@
 //!   vm.toml                     see `spec`
 //!   disk, kernel, initrd        clones of the image's files
 //!   user-data, authorized_keys, ssh_host_ed25519_key, seed.img      see `seed`
+//!   disk-NAME                   see `disks`
+//!   snapshots/, rollback/, lock see `snapshot`
 //!   console.log, streams/       see `session`
 //!   login_key                   in a lab: the student's key
 //!   members.sh, on-change, members.applied                          see `cluster`
@@ -124,6 +126,8 @@ impl Blueprint {
             cpus: template.cpus.unwrap_or(1),
             memory: template.memory.unwrap_or(DEFAULT_MEMORY),
             disk: template.disk,
+            data_disks: template.data_disks.clone().unwrap_or_default(),
+            protected: template.protected.unwrap_or(false),
             hours: template.hours,
             networks,
             host: template.host.clone(),

@@ -1,7 +1,12 @@
 //! The users' operations on VMs. Each sends a request to the master, and waits for its effect in the records.
 
+pub(crate) mod copy;
 pub(crate) mod create;
+mod exec;
+mod owner;
 pub(crate) mod session;
+pub(crate) mod set;
+mod snapshots;
 pub(crate) mod status;
 
 use std::path::Path;
@@ -11,7 +16,7 @@ use files::disk::{self, Disk, UNFINISHED};
 use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::user_dir::UserDir;
-use files::{Error, Result, drop_box, refuse, request, sealed, users};
+use files::{Error, Result, drop_box, refuse, request, sealed, users, version};
 use plan::config::settings::InForce;
 use plan::{Actor, Command, Switch};
 use queue::paths::QueuePaths;
@@ -236,6 +241,10 @@ impl Client {
             Ok(vm.is_none_or(|vm| vm.goal == Goal::Running || vm.run.is_none()))
         })?;
         self.ask(names, &Action::Start)?;
+        self.wait_until_started(names, is_patient)
+    }
+
+    fn wait_until_started(&self, names: &[String], is_patient: bool) -> Result<()> {
         let (begun, mut homeless) = (Instant::now(), Vec::new());
         let started = self.wait_for_each(names, |name, vm| match vm {
             None => missing(name),
@@ -257,27 +266,62 @@ impl Client {
         refuse(format!("{name}: {}", vm.note))
     }
 
-    /// Powers VMs off, or with `force` ends their QEMU at once.
-    ///
-    /// # Errors
-    /// One is another user's.
-    pub fn stop(&self, names: &[String], force: bool) -> Result<()> {
-        self.ask(names, &Action::Stop { force })?;
-        self.wait_for_each(
-            names,
-            |_, vm| Ok(vm.is_none_or(|vm| vm.run.is_none() || vm.goal == Goal::Running)),
-        )
+    /// Asks for an action that ends the VMs' runs, and waits for that. Returns those that did not power off in time.
+    fn end_runs(&self, names: &[String], action: &Action) -> Result<Vec<String>> {
+        let before = self.machines()?;
+        self.ask(names, action)?;
+        self.wait_for_each(names, |_, vm| {
+            Ok(vm.is_none_or(|vm| vm.goal == Goal::Running || (vm.run.is_none() && !vm.restart)))
+        })?;
+        let after = self.machines()?;
+        let was_cut = |name: &&String| {
+            let records = before.vms.get(*name).zip(after.vms.get(*name));
+            records.is_some_and(|(before, after)| after.power_cut && after.last_run != before.last_run)
+        };
+        Ok(names.iter().filter(was_cut).cloned().collect())
     }
 
-    /// Ends VMs at once and removes their disks.
+    /// Powers VMs off, or with `force` ends their QEMU at once. Returns those that have lost their power unasked.
     ///
     /// # Errors
     /// One is another user's.
+    pub fn stop(&self, names: &[String], force: bool) -> Result<Vec<String>> {
+        self.end_runs(names, &Action::Stop { force })
+    }
+
+    /// Stops VMs and starts them with their `vm.toml`. `power_cut` gets each that did not power off in time.
+    ///
+    /// # Errors
+    /// As for [`Client::start`]. A VM whose settings are refused keeps running.
+    pub fn restart(
+        &self,
+        names: &[String],
+        force: bool,
+        is_patient: bool,
+        mut power_cut: impl FnMut(&str),
+    ) -> Result<()> {
+        version::require(self.layout.root(), version::VMS, "`vm restart`")?;
+        self.end_runs(names, &Action::Restart { force })?.iter().for_each(|name| power_cut(name));
+        self.wait_until_started(names, is_patient)
+    }
+
+    /// Refuses a VM that is protected, or is another user's.
+    pub(crate) fn check_unprotected(&self, name: &str) -> Result<()> {
+        self.directory(name)?;
+        let recorded = self.machines()?.vms.get(name).is_some_and(|vm| vm.protected);
+        Spec::check_unprotected(&self.layout.vms().join(name), recorded)
+            .map_err(|error| Error::Refused(format!("{name}: {error}")))
+    }
+
+    /// Ends VMs at once and removes their disks and snapshots.
+    ///
+    /// # Errors
+    /// One is protected, or is another user's.
     pub fn delete(&self, names: &[String]) -> Result<()> {
         match self.ask(names, &Action::Delete) {
             // A request takes space, and deleting is how a user gets some.
             Err(error) if error.is_full() => {
-                names.iter().try_for_each(|name| self.directory(name).map(drop))?;
+                names.iter().try_for_each(|name| self.check_unprotected(name))?;
                 return self.discard(names);
             }
             other => other?,

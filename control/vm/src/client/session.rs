@@ -1,19 +1,23 @@
-//! The user's end of `vm console`, `vm exec` and `vm logs`.
+//! The user's end of a stream to a VM's runner.
+//!
+//! A stream's owner is its authentication, so root acts as the VM's owner in each call on it.
 
-use std::fs::File;
-use std::io::{IsTerminal, Read, Seek, SeekFrom, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, Write};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use files::user_dir::UserDir;
 use files::watch::POLL;
-use files::{At, Result, Stop, disk, refuse, users};
-use ha::stream::terminal::Raw;
-use ha::stream::{Frame, Received, Sender, Start, Stream};
+use files::{At, Error, Result, refuse};
+use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender, Start, Stream};
 
 use super::Client;
-use crate::state::{Goal, Vm};
+use super::owner::Owner;
+use crate::state::{Goal, Run, Vm};
+use crate::stream_kind::Kind;
 
 // Names in a VM's directory.
 pub(crate) const STREAMS: &str = "streams";
@@ -23,137 +27,214 @@ pub(crate) const LOGS: [&str; 2] = ["console.log.1", "console.log"];
 pub(crate) const LOST: u8 = 255;
 /// A VM's runner takes up a stream at once, also while the guest boots.
 const HOST_WITHIN: Duration = Duration::from_secs(20);
-/// Ctrl-], which ends a console session.
-const ESCAPE: u8 = 0x1d;
+/// The bytes that are kept of the errors of a command that the user has not written.
+const ERRORS_MAX: usize = 4096;
 
-fn print(mut to: impl Write, bytes: &[u8]) -> Result<()> {
-    to.write_all(bytes).and_then(|()| to.flush()).at("write to", Path::new("the output"))
+/// An open stream to one run of a VM. Dropping it ends what the runner does for it.
+#[derive(Debug)]
+pub(crate) struct Session<'a> {
+    client: &'a Client,
+    vm: String,
+    run: u64,
+    owner: Owner,
+    /// The stream's name.
+    name: String,
+    /// `None` only while this is dropped.
+    stream: Option<Stream>,
+    receiver: Receiver,
+    /// When the runner has to have started, with the error for that. `None` once it has.
+    deadline: Option<(Instant, String)>,
+    opened: Instant,
+    /// When the VM's record was last read.
+    checked: Instant,
+    feeder: Option<JoinHandle<Result<()>>>,
+    /// The bytes of input that have been sent.
+    fed: Arc<AtomicU64>,
+    /// The stream's paths lead through this descriptor.
+    dir: Arc<UserDir>,
+}
+
+/// Sends what is written to it as input.
+struct Feed {
+    sender: Sender,
+    owner: Owner,
+    fed: Arc<AtomicU64>,
+    _dir: Arc<UserDir>,
+}
+
+impl Feed {
+    fn send(&mut self, frame: &Frame) -> Result<()> {
+        self.owner.act(|| self.sender.send(frame))
+    }
+}
+
+impl Write for Feed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        self.send(&Frame::Input(bytes.to_vec())).map_err(io::Error::other)?;
+        self.fed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 impl Client {
-    /// Connects the terminal to a VM's serial console until Ctrl-] or the end of the input.
+    /// Waits at most `patience` until QEMU runs a VM that is starting, and returns that run.
     ///
     /// # Errors
-    /// The VM is not running or is another user's, or the connection is lost.
-    pub fn console(&self, name: &str) -> Result<()> {
-        self.converse(name, Vec::new(), Duration::from_secs(30)).map(drop)
-    }
-
-    /// Runs a command as root in a guest, and returns its exit code. The guest has `patience` to boot.
-    ///
-    /// # Errors
-    /// As for [`Client::console`], or the guest has no agent.
-    pub fn exec(&self, name: &str, words: Vec<String>, patience: Duration) -> Result<u8> {
-        Ok(u8::try_from(self.converse(name, words, patience)?).unwrap_or(LOST))
-    }
-
-    /// Root becomes the VM's owner for good, because a stream's owner is its authentication.
-    fn converse(&self, name: &str, words: Vec<String>, patience: Duration) -> Result<i32> {
-        let (dir, is_console, begun) = (self.directory(name)?, words.is_empty(), Instant::now());
-        let run = self.wait(|| match self.machines()?.vms.get(name).map(|vm| (vm.goal, &vm.run)) {
-            Some((_, Some(run))) if run.phase.has_guest() => Ok(Some(run.number)),
+    /// The VM is another user's, or is not running.
+    pub fn wait_for_run(&self, vm: &str, patience: Duration) -> Result<Run> {
+        let begun = Instant::now();
+        self.directory(vm)?;
+        self.wait(|| match self.machines()?.vms.get(vm).map(|vm| (vm.goal, &vm.run)) {
+            Some((_, Some(run))) if run.phase.has_guest() => Ok(Some(run.clone())),
             Some((Goal::Running, _)) if begun.elapsed() < patience => Ok(None),
-            _ => refuse(format!("the VM {name} is not running")),
-        })?;
-        let is_same_run = |vm: &Vm| vm.run.as_ref().is_some_and(|now| now.number == run);
-        users::become_uid(dir.uid)?;
-        let (streams, own, made) = (dir.path().join(STREAMS), disk::unique(), Instant::now());
-        let (stream, sender) = Stream::create(&streams, &own, Start { words, ..Start::default() })?;
-        let (mut receiver, mut sender, mut checked) = (stream.receiver(), Some(sender), Instant::now());
-        let (detached, mut raw) = (Stop::new(), None);
-        let mut talk = || loop {
-            match receiver.receive()? {
-                _ if detached.is_set() => return Ok(0),
-                Received::Frame(Frame::Started) => {
-                    if let Some(sender) = sender.take().filter(|_| is_console) {
-                        raw = start_input(name, sender, detached.clone())?;
-                    }
-                }
-                Received::Frame(Frame::Output(bytes)) => print(std::io::stdout(), &bytes)?,
-                Received::Frame(Frame::Errors(bytes)) => print(std::io::stderr(), &bytes)?,
-                Received::Frame(Frame::Exit(status)) => return Ok(status),
-                Received::Nothing if sender.is_some() && begun.elapsed() > patience => {
-                    let needs = if is_console { "" } else { ": its guest has to run qemu-guest-agent" };
-                    return refuse(format!(
-                        "the VM {name} has not answered within {} s{needs}",
-                        patience.as_secs()
-                    ));
-                }
-                Received::Nothing if checked.elapsed() < POLL => {}
-                Received::Nothing
-                    if sender.is_some()
-                        && made.elapsed() > HOST_WITHIN
-                        && !Stream::is_accepted(&streams, &own)? =>
-                {
-                    return refuse(format!("the host of the VM {name} does not answer"));
-                }
-                Received::Nothing if self.machines()?.vms.get(name).is_some_and(is_same_run) => {
-                    checked = Instant::now()
-                }
-                Received::Frame(_) => {}
-                Received::Nothing | Received::End => {
-                    return refuse(format!("the VM {name} has stopped or moved"));
-                }
-            }
-        };
-        let status = talk();
-        stream.remove();
-        status
+            _ => refuse(format!("the VM {vm} is not running")),
+        })
     }
 
-    /// Copies a VM's console log to `to`. With `follow` it goes on until that is set.
-    ///
-    /// # Errors
-    /// The VM does not exist or is another user's.
-    pub fn logs(&self, name: &str, mut to: impl Write, follow: Option<&Stop>) -> Result<()> {
-        let dir = self.directory(name)?;
-        // The inode of the last file that was read, and the position in it.
-        let mut place = None;
-        loop {
-            let logs = LOGS.iter().filter_map(|log| disk::optional(dir.file(log)).transpose());
-            let mut logs = logs
-                .map(|log| log.and_then(|log| Ok((log.metadata().at("stat", &dir.path())?.ino(), log))))
-                .collect::<Result<Vec<_>>>()?;
-            let first =
-                logs.iter().position(|(inode, _)| place.is_some_and(|(last, _)| last == *inode)).unwrap_or(0);
-            for (inode, log) in &mut logs[first..] {
-                let (offset, mut bytes) =
-                    (place.filter(|(last, _)| last == inode).map_or(0, |(_, offset)| offset), Vec::new());
-                log.seek(SeekFrom::Start(offset))
-                    .and_then(|_| log.read_to_end(&mut bytes))
-                    .at("read the log in", &dir.path())?;
-                print(&mut to, &bytes)?;
-                place = Some((*inode, offset + bytes.len() as u64));
-            }
-            if follow.is_none_or(|stop| stop.wait(POLL / 4)) {
-                return Ok(());
-            }
+    /// Opens a stream to a VM. The VM has `patience` to start, and its guest to answer.
+    pub(crate) fn open_session(
+        &self,
+        vm: &str,
+        kind: Kind,
+        words: Vec<String>,
+        patience: Duration,
+    ) -> Result<(Session<'_>, Sender)> {
+        let (dir, begun) = (Arc::new(self.directory(vm)?), Instant::now());
+        let run = self.wait_for_run(vm, patience)?;
+        if kind != Kind::Plain && !run.is_current {
+            return refuse(format!(
+                "release 0.2.0 has started the VM {vm}, and cannot do this: migrate the VM, or stop and start it"
+            ));
         }
+        let needs = match kind {
+            Kind::Plain | Kind::Input | Kind::Download if !words.is_empty() => {
+                ": its guest has to run qemu-guest-agent"
+            }
+            _ => "",
+        };
+        let late = format!("the VM {vm} has not answered within {} s{needs}", patience.as_secs());
+        let (owner, name, start) = (Owner::of(&dir)?, kind.new_name(), Start { words, ..Start::default() });
+        let (receiver, stream, sender) = owner.act(|| {
+            let (stream, sender) = Stream::create(&dir.path().join(STREAMS), &name, start)?;
+            Ok((stream.receiver(), stream, sender))
+        })?;
+        let session = Session {
+            client: self,
+            vm: vm.to_owned(),
+            run: run.number,
+            owner,
+            name,
+            stream: Some(stream),
+            receiver,
+            deadline: Some((begun + patience, late)),
+            opened: Instant::now(),
+            checked: Instant::now(),
+            feeder: None,
+            fed: Arc::default(),
+            dir,
+        };
+        Ok((session, sender))
     }
 }
 
-/// Passes standard input to the console, and sets `detached` at the escape key.
-fn start_input(name: &str, mut sender: Sender, detached: Stop) -> Result<Option<Raw>> {
-    let (what, is_terminal) = (Path::new("standard input"), std::io::stdin().is_terminal());
-    if is_terminal {
-        eprintln!("Connected to the console of {name}. Ctrl-] disconnects.");
-    }
-    let (raw, mut input) = (
-        Raw::enter().at("set up", what)?,
-        File::from(std::io::stdin().as_fd().try_clone_to_owned().at("read", what)?),
-    );
-    // If sending fails, the stream is broken, and the receiver reports that.
-    let pass = move || -> Result<()> {
-        let mut buffer = [0; 4096];
-        while let Ok(length @ 1..) = input.read(&mut buffer) {
-            if is_terminal && buffer[..length].contains(&ESCAPE) {
-                detached.set();
-                return Ok(());
+impl Session<'_> {
+    /// Waits a short time for the runner's next frame.
+    ///
+    /// # Errors
+    /// The runner does not answer or has ended, or the source of the input has failed.
+    pub fn next(&mut self) -> Result<Option<Frame>> {
+        match self.owner.act(|| self.receiver.receive())? {
+            Received::Frame(frame) => {
+                self.deadline.take_if(|_| frame == Frame::Started);
+                Ok(Some(frame))
             }
-            sender.send(&Frame::Input(buffer[..length].to_vec()))?;
+            Received::Nothing => self.check().map(|()| None),
+            Received::End => self.lost(),
         }
-        sender.send(&Frame::InputEnd)
-    };
-    std::thread::Builder::new().name("input".into()).spawn(pass).at("start a thread for", what)?;
-    Ok(raw)
+    }
+
+    fn lost<T>(&self) -> Result<T> {
+        refuse(format!("the VM {} has stopped or moved", self.vm))
+    }
+
+    fn check(&mut self) -> Result<()> {
+        if let Some(feeder) = self.feeder.take_if(|feeder| feeder.is_finished()) {
+            feeder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        if let Some((_, late)) = self.deadline.take_if(|(deadline, _)| Instant::now() > *deadline) {
+            return refuse(late);
+        }
+        if self.checked.elapsed() < POLL {
+            return Ok(());
+        }
+        self.checked = Instant::now();
+        if self.deadline.is_some()
+            && self.opened.elapsed() > HOST_WITHIN
+            && !self.owner.act(|| Stream::is_accepted(&self.dir.path().join(STREAMS), &self.name))?
+        {
+            return refuse(format!("the host of the VM {} does not answer", self.vm));
+        }
+        let is_same_run = |vm: &Vm| vm.run.as_ref().is_some_and(|run| run.number == self.run);
+        if self.client.machines()?.vms.get(&self.vm).is_some_and(is_same_run) { Ok(()) } else { self.lost() }
+    }
+
+    /// Calls `source` in a thread, and sends what it writes as input. Only its success ends the input.
+    pub fn feed(
+        &mut self,
+        sender: Sender,
+        source: impl FnOnce(&mut dyn Write) -> Result<()> + Send + 'static,
+    ) -> Result<()> {
+        let mut feed = Feed { sender, owner: self.owner, fed: self.fed.clone(), _dir: self.dir.clone() };
+        let work = move || {
+            source(&mut feed)?;
+            feed.send(&Frame::InputEnd)
+        };
+        let thread = std::thread::Builder::new().name("input".into()).spawn(work);
+        self.feeder = Some(thread.at("start a thread for", Path::new("the input"))?);
+        Ok(())
+    }
+
+    /// The bytes of input that have been sent.
+    pub fn fed(&self) -> u64 {
+        self.fed.load(Ordering::Relaxed)
+    }
+
+    /// Waits a short time for the next output. It gathers the errors in `errors`, and fails with them.
+    ///
+    /// `None` means that the work has succeeded. The output is empty if nothing has arrived.
+    pub fn next_output(&mut self, errors: &mut Vec<u8>) -> Result<Option<Vec<u8>>> {
+        match self.next()? {
+            Some(Frame::Output(bytes)) => return Ok(Some(bytes)),
+            Some(Frame::Errors(bytes)) => {
+                errors.extend(bytes.into_iter().take(ERRORS_MAX.saturating_sub(errors.len())))
+            }
+            Some(Frame::Exit(0)) => return Ok(None),
+            Some(Frame::Exit(status)) => {
+                let said = String::from_utf8_lossy(errors);
+                let lines: Vec<_> = said.lines().map(|line| line.trim_start_matches("brickyard: ")).collect();
+                let why = if lines.is_empty() { format!("exit status {status}") } else { lines.join("; ") };
+                return Err(Error::Refused(format!("{}: {}", self.vm, why.replace(char::is_control, " "))));
+            }
+            _ => {}
+        }
+        Ok(Some(Vec::new()))
+    }
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        let stream = self.stream.take();
+        let removed = self.owner.act(|| {
+            stream.into_iter().for_each(Stream::remove);
+            Ok(())
+        });
+        if let Err(error) = removed {
+            tracing::debug!(%error, "the runner removes the stream");
+        }
+    }
 }

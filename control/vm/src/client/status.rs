@@ -10,7 +10,9 @@ use plan::config::size::Size;
 use queue::{masters, recover};
 use serde::Serialize;
 
+use super::set::root_disk_bytes;
 use super::{Client, missing};
+use crate::disks::DataDisk;
 use crate::paths::VmPaths;
 use crate::seed::PUBLIC_HOST_KEY;
 use crate::state::{Goal, Phase, Vm};
@@ -81,8 +83,14 @@ pub struct Status {
     pub ha: bool,
     /// Its cards.
     pub interfaces: Vec<Interface>,
-    /// When it will be deleted, in milliseconds since 1970.
+    /// When its lifetime ends, in milliseconds since 1970.
     pub expires_ms: Option<i64>,
+    /// Whether it is protected from deletion.
+    pub protected: bool,
+    /// The size of its root disk. Lists have it only if it was set, and only the owner and root can read the rest.
+    pub disk: Option<Size>,
+    /// Its further disks.
+    pub data_disks: Vec<DataDisk>,
     /// The lab that it belongs to.
     pub lab: Option<String>,
     /// The cluster that it belongs to.
@@ -124,6 +132,9 @@ impl Status {
             ha: vm.spec.ha,
             interfaces: interfaces.collect(),
             expires_ms: vm.expires_ms,
+            protected: vm.protected,
+            disk: vm.spec.disk,
+            data_disks: vm.spec.data_disks.clone(),
             lab: vm.spec.lab.clone(),
             cluster: vm.spec.cluster.clone(),
             host_key: None,
@@ -183,6 +194,20 @@ impl Client {
             Ok(Status { host_key, ..status.clone() })
         };
         names.iter().map(complete).collect()
+    }
+
+    /// One VM, with all that the caller can read of it.
+    ///
+    /// # Errors
+    /// It does not exist.
+    pub fn show(&self, name: &str) -> Result<Status> {
+        let Some(status) = self.statuses(&[name.to_owned()])?.pop() else { return missing(name) };
+        // A VM whose files are closed to the caller, or damaged, is still shown.
+        let bytes = || {
+            let dir = self.directory(name).ok()?;
+            root_disk_bytes(&dir, &crate::spec::Spec::read(&dir).ok()?).ok()
+        };
+        Ok(Status { disk: status.disk.or_else(|| bytes().map(Size::of_bytes)), ..status })
     }
 
     /// The names of the caller's own VMs that `is_meant` selects.

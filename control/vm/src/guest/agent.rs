@@ -13,6 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use files::disk;
 use serde_json::{Value, json};
 
+use super::command::UPLOAD_BYTES;
 use crate::port::Port;
 
 /// A guest that is slower than this counts as not answering.
@@ -102,9 +103,24 @@ impl Agent {
 
     /// The output of a line that has to succeed.
     pub fn shell(&mut self, line: &str) -> io::Result<String> {
-        let (line, deadline) = (format!("exec 2>&1 </dev/null; {line}"), Instant::now() + ANSWER_WITHIN);
+        self.shell_with(line, &[])
+    }
+
+    /// Gives bytes to a line that appends its input to a file. The line may run several times.
+    pub fn append(&mut self, line: &str, bytes: &[u8]) -> io::Result<()> {
+        let most = if self.protocol == Some(Protocol::Json) { usize::MAX } else { UPLOAD_BYTES };
+        bytes.chunks(most).try_for_each(|input| self.shell_with(line, input).map(drop))
+    }
+
+    fn shell_with(&mut self, line: &str, input: &[u8]) -> io::Result<String> {
+        let (input, deadline) = (BASE64_STANDARD.encode(input), Instant::now() + ANSWER_WITHIN);
+        let line = match self.protocol {
+            _ if input.is_empty() => format!("exec 2>&1 </dev/null; {line}"),
+            Some(Protocol::Json) => format!("exec 2>&1; {line}"),
+            _ => format!("exec 2>&1; echo {input} | base64 -d | {{ {line}; }}"),
+        };
         let answer = match self.protocol.ok_or_else(silent)? {
-            Protocol::Json => self.through_json(&line, deadline),
+            Protocol::Json => self.through_json(&line, input, deadline),
             Protocol::Lines => self.through_lines(&line, deadline),
         };
         let (has_succeeded, output) =
@@ -128,12 +144,13 @@ impl Agent {
         }
     }
 
-    fn through_json(&mut self, line: &str, deadline: Instant) -> io::Result<(bool, Vec<u8>)> {
-        let started = self.call(
-            "guest-exec",
-            json!({ "path": "/bin/sh", "arg": ["-c", line], "capture-output": true }),
-            deadline,
-        )?;
+    /// `input` is in Base64.
+    fn through_json(&mut self, line: &str, input: String, deadline: Instant) -> io::Result<(bool, Vec<u8>)> {
+        let mut arguments = json!({ "path": "/bin/sh", "arg": ["-c", line], "capture-output": true });
+        if !input.is_empty() {
+            arguments["input-data"] = input.into();
+        }
+        let started = self.call("guest-exec", arguments, deadline)?;
         let mut pause = Duration::from_millis(5);
         while Instant::now() < deadline {
             std::thread::sleep(pause);

@@ -21,6 +21,7 @@
 mod console;
 mod manager;
 mod migration;
+mod pause;
 mod qmp;
 pub mod runner;
 mod streams;

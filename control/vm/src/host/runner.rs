@@ -1,8 +1,7 @@
 //! The process that opens a VM's files with its owner's rights and starts QEMU: `brickyard vm-runner SETUP`.
 
 use std::ffi::OsString;
-use std::io::Read;
-use std::os::fd::RawFd;
+use std::os::fd::{AsFd, RawFd};
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::sync::Arc;
@@ -15,7 +14,8 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::console::Console;
-use super::streams;
+use super::pause::Pauser;
+use super::streams::Server;
 use crate::client::session::STREAMS;
 use crate::cluster::members;
 use crate::guest::Guest;
@@ -24,11 +24,10 @@ use crate::messages::{Assignment, Order};
 use crate::paths::VmPaths;
 use crate::qemu::{Firmware, Qemu, ROOT_DISK, firmware};
 use crate::seed::{self, Seed};
+use crate::snapshot;
 
 /// The hidden subcommand that calls [`main`].
 pub const NAME: &str = "vm-runner";
-/// The seed's name in the VM's directory.
-const SEED: &str = "seed.img";
 
 /// The argument, as JSON. The descriptors are inherited.
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,21 +59,28 @@ fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
     if let Order::Receive(_) = order {
         qemu.args(["-incoming", "defer"]);
     } else {
+        // A command that is replacing the disks finishes first.
+        let _lock = snapshot::lock(dir)?;
+        spec.data_disks.iter().try_for_each(|disk| disk.prepare(dir))?;
         let (disk, image) = (Disk::default(), Seed::read(dir, &spec.hostname, cards)?.image()?);
-        disk.publish(&dir.path(), SEED, &image, 0o600)?;
+        disk.publish(&dir.path(), seed::FILE, &image, 0o600)?;
         disk.remove(&dir.path().join(members::OUTCOME))?;
         disk.remove_tree(&dir.path().join(STREAMS))?;
         disk.make_dir(&dir.path().join(STREAMS), 0o700)?;
     }
     // The guest has a cache of its own, and a second one on the host would only take memory.
     qemu.disk(ROOT_DISK, dir.file_with(DISK, OFlags::RDWR | OFlags::DIRECT)?, spec.format)?;
-    qemu.disk(seed::DISK, dir.file(SEED)?, Format::Raw)?;
+    qemu.disk(seed::DISK, dir.file(seed::FILE)?, Format::Raw)?;
     qemu.kernel(
         disk::optional(dir.file(KERNEL))?,
         disk::optional(dir.file(INITRD))?,
         spec.append.as_deref(),
     )?;
     cards.iter().zip(&setup.taps).for_each(|(card, tap)| qemu.card(card, *tap));
+    // They follow the cards, whose names in the guest depend on their PCI slots.
+    for disk in &spec.data_disks {
+        qemu.disk(&disk.serial(), dir.file_with(&disk.file(), OFlags::RDWR | OFlags::DIRECT)?, Format::Raw)?;
+    }
     if spec.firmware == Firmware::Uefi {
         if !matches!(order, Order::Receive(_)) {
             firmware::provide(&dir.path())?;
@@ -106,12 +112,12 @@ fn run(setup: Setup) -> Result<ExitCode> {
         Box::new(move || console.record(&dir))
     })?;
     let is_member = spec.cluster.is_some();
+    let supervisor = std::io::stdin().as_fd().try_clone_to_owned().at("find the supervisor of", &path)?;
     let serve = move || {
-        // Until then the guest may still run on the source of a migration.
-        if std::io::stdin().read_exact(&mut [0]).is_ok() {
+        if let Ok(pauser) = Pauser::wait_for_guest(supervisor.into()) {
             std::thread::scope(|scope| {
                 is_member.then(|| scope.spawn(|| members::keep_current(&dir, &guest)));
-                streams::serve(&dir, &guest, &console);
+                Server { dir: &dir, guest: &guest, console: &console, pauser: &pauser }.serve();
             });
         }
     };

@@ -5,7 +5,8 @@
 //! 3. The end is reported after QEMU has ended, and before the lock is released.
 
 use std::fs::File;
-use std::io::{PipeWriter, Write};
+use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::names::plain_name;
 use files::watch::{Interest, POLL, Watch};
-use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users};
+use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users, version};
 use ha::ProcessTree;
 use ha::command::Supervised;
 use ha::contender::Contender;
@@ -23,6 +24,7 @@ use ha::stage::Launch;
 use serde_json::json;
 
 use super::migration::KeyDir;
+use super::pause::Requests;
 use super::qmp::Qmp;
 use super::runner::{self, Setup};
 use super::{PID, local_dir};
@@ -95,6 +97,8 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let loss = held.confirm();
     let end = loss.map_or(end, |loss| End::Lost(loss.to_string()));
     tracing::info!(?end, "the run has ended");
+    let is_known = || version::allows(layout.root(), version::VMS).unwrap_or(false);
+    let end = if end == End::PowerCut && !is_known() { End::Stopped } else { end };
     // After a loss, only the release lets this process write again.
     let _held = loss.is_none().then_some(held);
     files.send(&Report { phase: Phase::Starting, end: Some(end), ..Report::default() })
@@ -119,8 +123,8 @@ pub(super) struct Supervisor<'a> {
     pub keys: KeyDir,
     /// What the runner and QEMU have written to standard error.
     errors: File,
-    /// A byte on this pipe tells the runner that the guest runs here.
-    go: PipeWriter,
+    /// The runner's requests to pause the guest.
+    pauses: Requests,
     watch: Watch<()>,
     /// The assignment could not be read after its last change.
     is_outdated: bool,
@@ -165,10 +169,16 @@ impl<'a> Supervisor<'a> {
         let setup = serde_json::to_string(&setup).map_err(|error| Error::Config(error.to_string()))?;
         let words = ["/proc/self/exe", runner::NAME, &setup].map(Into::into).into();
         let launch = Launch { words, user: Some(owner.name), group: qemu::kvm_group(), directory: None };
-        let ((wait, go), stderr) =
-            (std::io::pipe().at("make a pipe in", local)?, errors.try_clone().at("share a file in", local)?);
+        let ((pauses, runners_end), stderr) = (
+            Requests::new().at("make a socket in", local)?,
+            errors.try_clone().at("share a file in", local)?,
+        );
         let runner = Supervised::start(context.held, tree, &launch, |command| {
-            command.env_clear().env("PATH", qemu::search_path()).stdin(wait).stderr(stderr);
+            command
+                .env_clear()
+                .env("PATH", qemu::search_path())
+                .stdin(OwnedFd::from(runners_end))
+                .stderr(stderr);
         })?;
         let report = Report {
             phase: Phase::Starting,
@@ -186,7 +196,7 @@ impl<'a> Supervisor<'a> {
             qmp,
             keys,
             errors,
-            go,
+            pauses,
             watch,
             is_outdated,
             report,
@@ -217,7 +227,8 @@ impl<'a> Supervisor<'a> {
             _ => self.grow_disk()?,
         }
         self.qmp.order("cont")?;
-        Ok(self.go.write_all(b"\n").at("write to the runner in", self.context.local)?)
+        self.pauses.begin();
+        Ok(())
     }
 
     fn grow_disk(&mut self) -> Result<()> {
@@ -234,6 +245,9 @@ impl<'a> Supervisor<'a> {
     fn keep_running(&mut self) -> Result<std::convert::Infallible, End> {
         let (mut last_target, mut resumed) = (None, None::<Instant>);
         loop {
+            if self.pauses.is_paused {
+                self.sit_out_pause()?;
+            }
             match self.assignment.order {
                 _ if self.context.stop.is_set() => return self.power_off(POWER_OFF_AT_SIGNAL),
                 Order::PowerOff => return self.power_off(self.assignment.stop_timeout),
@@ -244,10 +258,16 @@ impl<'a> Supervisor<'a> {
                 _ => {}
             }
             // QEMU stops the guest at a disk error, which may pass, and after a migration that has failed late.
-            if !self.qmp.events.is_running && resumed.is_none_or(|at| at.elapsed() >= POLL) {
+            if !self.qmp.events.is_running
+                && !self.pauses.is_paused
+                && resumed.is_none_or(|at| at.elapsed() >= POLL)
+            {
                 resumed = Some(Instant::now());
                 self.try_order("cont");
                 self.wait(POLL / 5)?;
+            }
+            if self.pauses.is_paused {
+                continue;
             }
             let phase = if self.qmp.events.is_running { Phase::Running } else { Phase::Paused };
             self.is_reported &= std::mem::replace(&mut self.report.phase, phase) == phase;
@@ -264,7 +284,22 @@ impl<'a> Supervisor<'a> {
             }
             self.wait(POLL).map_err(|end| if end == End::PoweredOff { End::Stopped } else { end })?;
         }
-        Err(End::Stopped)
+        Err(End::PowerCut)
+    }
+
+    /// Resumes the guest when the runner ends its pause, or when an order does.
+    fn sit_out_pause(&mut self) -> Result<(), End> {
+        while self.pauses.is_paused && self.may_pause() {
+            self.wait(POLL)?;
+        }
+        self.pauses.is_paused = false;
+        self.try_order("cont");
+        Ok(())
+    }
+
+    /// Whether the runner may have the guest stopped.
+    fn may_pause(&self) -> bool {
+        self.assignment.order == Order::Run && !self.context.stop.is_set()
     }
 
     /// A guest that runs is not ended because QEMU refuses a command.
@@ -287,6 +322,7 @@ impl<'a> Supervisor<'a> {
         let fds = [
             Some(self.qmp.fd()),
             Some(self.runner.exit_fd()),
+            self.pauses.fd(),
             held.tenure().ended().fd(),
             stop.fd().filter(|_| !stop.is_set()),
         ];
@@ -317,6 +353,11 @@ impl<'a> Supervisor<'a> {
                 }
             }
         }
+        let may_pause = self.may_pause();
+        self.pauses.serve(|| {
+            let stop = may_pause.then(|| self.qmp.order("stop"));
+            stop.is_some_and(|stop| stop.inspect_err(|error| self.warn_once.warn("no pause", error)).is_ok())
+        });
         if self.assignment.order == Order::Kill { Err(End::Stopped) } else { Ok(()) }
     }
 }

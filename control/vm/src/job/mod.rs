@@ -8,8 +8,6 @@
 //! | `job` | a tar archive with the script and standard input |
 //! | `input`, `output` | tar archives of the job's directory, before and after |
 
-mod archive;
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
@@ -25,13 +23,13 @@ use ha::hook;
 use ha::stream::Frame;
 use queue::grant::JobVm;
 
+use crate::archive::{self, Digests, Omissions, Packer};
 use crate::guest::Guest;
 use crate::image::{DISK, Format, INITRD, Image, KERNEL};
 use crate::paths::VmPaths;
 use crate::qemu::{self, Qemu, ROOT_DISK};
 use crate::quote;
 use crate::seed::{self, Seed};
-use archive::{Digests, Packer};
 
 /// Where the job's files lie in the guest.
 const HOME: &str = "/var/tmp/job";
@@ -40,6 +38,8 @@ pub const SCRIPT: &str = "/var/tmp/job/script";
 const BOOT_WITHIN: Duration = Duration::from_secs(600);
 /// The size of the sparse disk for the output.
 const OUTPUT_MAX: u64 = 1 << 40;
+/// The space that is kept free in a job's standard error.
+const MESSAGE_BYTES: u64 = 4096;
 /// These variables describe the host, so the guest keeps its own.
 const OF_THE_HOST: [&str; 6] = ["PATH", "HOME", "SHELL", "PWD", "TMPDIR", "TMP"];
 
@@ -87,6 +87,16 @@ fn unnamed_file(dir: &Path) -> Result<File> {
     std::os::unix::fs::OpenOptionsExt::mode(options.read(true).write(true).create_new(true), 0o600);
     let file = options.open(&path).at("create", &path)?;
     Disk::default().remove(&path).map(|()| file)
+}
+
+/// Reserves quota behind the end of a job's standard error, so that a full quota can still be reported there.
+fn reserve_space(stderr: &File) {
+    let reserve = |found: std::fs::Metadata| {
+        Ok(rustix::fs::fallocate(stderr, rustix::fs::FallocateFlags::KEEP_SIZE, found.len(), MESSAGE_BYTES)?)
+    };
+    if let Err(error) = stderr.metadata().and_then(reserve) {
+        tracing::debug!(%error, "no space is reserved for messages");
+    }
 }
 
 /// Shell code for the device of a disk.
@@ -184,19 +194,23 @@ impl Job<'_> {
 }
 
 impl Booting {
-    /// Runs the job and returns its exit status.
-    pub fn finish(mut self, stdout: &File, stderr: &File) -> Result<i32> {
+    /// Runs the job and returns its exit status. It names each entry that does not come back on `stderr`.
+    pub fn finish(mut self, stdout: &File, mut stderr: &File) -> Result<i32> {
+        reserve_space(stderr);
         let status = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
         self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
         let (status, what) = (status?, "copy the job's files to");
-        match &archive::extract_changes(&self.output, &self.input, &self.directory)
-            .at(what, &self.directory)?[..]
-        {
-            [] => Ok(status),
-            failures => refuse(format!(
-                "the job has ended with {status}, but these files did not come back: {}",
-                failures.join("; ")
-            )),
+        let Omissions { failed, skipped } =
+            archive::extract_changes(&self.output, &self.input, &self.directory).at(what, &self.directory)?;
+        for line in failed.iter().chain(&skipped) {
+            let line = format!("brickyard: not copied back: {line}\n");
+            stderr.write_all(line.as_bytes()).at("write the job's output in", &self.directory)?;
+        }
+        match failed.len() {
+            0 => Ok(status),
+            count => {
+                refuse(format!("the job has ended with {status}, but {count} of its files did not come back"))
+            }
         }
     }
 
@@ -217,7 +231,7 @@ impl Booting {
             self.guest.run(script, |frame| {
                 match frame {
                     Some(Frame::Output(bytes)) => stdout.write_all(&bytes),
-                    Some(Frame::Errors(bytes)) => stderr.write_all(&bytes),
+                    Some(Frame::Errors(bytes)) => stderr.write_all(&bytes).map(|()| reserve_space(stderr)),
                     _ => Ok(()),
                 }
                 .at("write the job's output in", &self.directory)
