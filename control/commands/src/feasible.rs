@@ -16,10 +16,6 @@ use queue::view::Hosts;
 use crate::warn;
 
 pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &NewJob, owner: &Person) {
-    // An elastic queue has hosts that do not exist yet.
-    if is_default(&*new.request) || !settings.machines.elastic.is_empty() {
-        return;
-    }
     match obstacles(layout, settings, new, owner) {
         Ok(reasons) if reasons.is_empty() => {}
         Ok(reasons) => warn(&format!(
@@ -31,7 +27,16 @@ pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &New
 }
 
 /// Why the job could not start if all hosts were up and idle. Nothing in a cluster without hosts.
-fn obstacles(layout: &Layout, settings: &Settings, new: &NewJob, owner: &Person) -> Result<Vec<String>> {
+pub(crate) fn obstacles(
+    layout: &Layout,
+    settings: &Settings,
+    new: &NewJob,
+    owner: &Person,
+) -> Result<Vec<String>> {
+    // An elastic queue has hosts that do not exist yet.
+    if is_default(&*new.request) || !settings.machines.elastic.is_empty() {
+        return Ok(Vec::new());
+    }
     let own_groups = (!settings.access_lists.is_empty()).then(|| users::groups_of(owner)).transpose()?;
     let groups: Groups = own_groups.map(|groups| (new.uid, groups)).into_iter().collect();
     let mut names = disk::names(&layout.status())?;

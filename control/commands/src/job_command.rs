@@ -186,8 +186,13 @@ impl Changes {
         }
     }
 
+    /// Gives the changes to the master, durably.
+    pub fn hand_in(&self) -> Result<(), Failure> {
+        Ok(inbox::hand_in(&self.view.layout, &self.commands)?)
+    }
+
     pub fn finish(self, out: &mut Output) -> Result<(), Failure> {
-        inbox::hand_in(&self.view.layout, &self.commands)?;
+        self.hand_in()?;
         self.answers.iter().try_for_each(|answer| writeln!(out, "{answer}"))?;
         if self.has_failed { Err(Failure::silent(1)) } else { Ok(()) }
     }

@@ -4,7 +4,8 @@
 //! Without that variable it uses the Brickyard mount of the working directory, or else the one mounted last. It contacts
 //! no server: a submission is one file in `jobs/ids`, and a query reads the snapshot and the journal's tail.
 //!
-//! Scripts parse the output and the exit codes, so both follow Grid Engine:
+//! The module `slurm` has Slurm's commands. Scripts parse the output and the exit codes of the others, so both follow Grid
+//! Engine:
 //!
 //! 1. Every error gives exit code 1, including a usage error, because `qsub -sync y` passes on the job's own code. There
 //!    are two exceptions: 25 for a user with too many jobs, and 2 if `qstat -j` cannot read the cluster
@@ -18,6 +19,7 @@ mod feasible;
 mod find;
 mod job_command;
 mod options;
+mod outcomes;
 mod places;
 mod qacct;
 mod qalter;
@@ -35,6 +37,7 @@ mod qsub;
 mod request;
 mod resources;
 mod select;
+mod slurm;
 mod submit;
 mod view;
 mod wait;
@@ -47,12 +50,13 @@ use std::process::ExitCode;
 
 use files::{Error, Result};
 
+pub use slurm::COMMANDS as SLURM_COMMANDS;
 use warnings::warn;
 
 /// A command's entry point. It takes the arguments behind the command's name.
 pub type Main = fn(Vec<OsString>) -> ExitCode;
 
-/// The commands by their names.
+/// Grid Engine's commands by their names.
 pub const COMMANDS: [(&str, Main); 15] = [
     ("qsub", qsub::main),
     ("qstat", qstat::main),
@@ -74,7 +78,7 @@ pub const COMMANDS: [(&str, Main); 15] = [
 /// The command that a program name or a subcommand means, if it means one.
 pub fn called(name: &OsString) -> Option<Main> {
     let name = std::path::Path::new(name).file_name()?;
-    COMMANDS.iter().find(|(known, _)| name == *known).map(|(_, main)| *main)
+    COMMANDS.iter().chain(SLURM_COMMANDS).find(|(known, _)| name == *known).map(|(_, main)| *main)
 }
 
 /// Begins Grid Engine's own message when a job isn't accepted; it is followed by a line "Exiting.".

@@ -45,6 +45,8 @@ fn qresub(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                     (options.hold_changes.contains('u'), spec.array.map(|all| meant.range.unwrap_or(all)));
                 if meant.range.is_some() {
                     (spec.omitted, spec.written_last) = Default::default();
+                    // They are noted by the places in the old array.
+                    spec.waits.conditions.list.iter_mut().for_each(|dependency| dependency.barred = None);
                 }
                 submitter.complete(&mut spec, &options)?;
                 if submitter.validate(&spec, &options)? {

@@ -234,7 +234,7 @@ fn read_source(word: Option<String>, binary: bool) -> Result<Source, Failure> {
     }
 }
 
-fn check_size(bytes: &[u8]) -> Result<(), Failure> {
+pub(crate) fn check_size(bytes: &[u8]) -> Result<(), Failure> {
     if bytes.len() as u64 > SUBMISSION_MAX {
         return Err(Failure::new(format!("the script has more than {} MiB", SUBMISSION_MAX >> 20)));
     }

@@ -10,6 +10,7 @@ use plan::config::resources::{self, RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::request::{Checkpointing, Overrides};
+use plan::slurm::SlurmJob;
 use plan::{JobId, NewJob, Queue, Request};
 use queue::submission::Spec;
 use queue::variables::{PLACEHOLDERS, placeholder};
@@ -61,6 +62,11 @@ pub(crate) fn apply_to_submission(options: &Options, spec: &mut Spec, settings: 
         (spec.array, spec.omitted, spec.written_last) =
             (Some(tasks.range), tasks.omitted, tasks.written_last);
     }
+    if let Some(slurm) = &options.slurm {
+        let (work_dir, submit_host) = (spec.cwd.clone().unwrap_or_default(), spec.origin.host.clone());
+        spec.slurm = Some(Box::new(SlurmJob { work_dir, submit_host, ..SlurmJob::clone(slurm) }));
+        spec.compatibility.memory_limit_kills_one_process = true;
+    }
     if spec.dialect.is_some() {
         // A script for another scheduler gets neither Grid Engine's login nor its variables.
         (spec.compatibility.login_shells, spec.compatibility.grid_engine_variables) = (Vec::new(), false);
@@ -103,6 +109,7 @@ pub(crate) fn apply(
     if !after.is_empty() {
         new.waits.jobs = resolve(&after, new, queue);
     }
+    set(&mut new.waits.conditions, options.conditions.as_ref());
     if !options.after_arrays.is_empty() {
         new.waits.arrays = resolve(&options.after_arrays, new, queue);
         check_arrays(new, queue)?;
@@ -169,6 +176,9 @@ fn requests(
 /// Warns of the options that are taken, but do not do what their user probably expects.
 pub(crate) fn warn_of_pitfalls(options: &Options, settings: &Settings) {
     options.warnings.iter().for_each(|warning| warn(warning));
+    if options.slurm.is_some() {
+        return;
+    }
     for (name, _) in options.soft.iter().filter_map(|asked| settings.resource(&asked.name)) {
         let is_consumed = settings.resources.get(name).is_some_and(|resource| resource.per.is_some());
         if is_consumed || resources::builtin(name).is_some_and(|builtin| builtin.is_limit) {

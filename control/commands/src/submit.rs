@@ -28,7 +28,7 @@ use queue::{claims, recover};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::options::{Options, Validation};
-use crate::{Failure, UNABLE, find, request, view, warn};
+use crate::{Failure, UNABLE, find, outcomes, request, view, warn};
 
 /// A claimed number older than this is not used, because the master abandons a claim after an hour.
 const CLAIM_USE_MAX_S: i64 = 600;
@@ -38,6 +38,9 @@ const CLAIMS_MAX: u32 = 100;
 const TOO_MANY_JOBS: u8 = 25;
 /// Marks a claim that will never become a job.
 const VOID_CLAIM_MODE: u32 = 0o444;
+
+/// The subject of the rejection of a priority.
+pub(crate) const PRIORITY: &str = "the priority";
 
 /// The cluster doesn't take the job as it is asked for; what can't even be asked is a plain [`Failure`].
 pub(crate) fn unable(reason: impl std::fmt::Display) -> Failure {
@@ -92,12 +95,17 @@ impl Submitter {
         spec
     }
 
-    fn job(&self, spec: &Spec) -> NewJob {
+    pub fn job(&self, spec: &Spec) -> NewJob {
         spec.job(self.me.uid, (self.me.name.clone(), self.me.group.clone()), String::new())
     }
 
     /// Puts the options into a job, and checks it.
     pub fn complete(&self, spec: &mut Spec, options: &Options) -> Result<(), Failure> {
+        self.try_complete(spec, options)?.map_err(|rejection| unable(options.locate(&rejection)))
+    }
+
+    /// The same for a caller that has its own words for a rejection.
+    pub fn try_complete(&self, spec: &mut Spec, options: &Options) -> Result<Result<(), Rejection>, Failure> {
         request::warn_of_pitfalls(options, &self.settings);
         spec.submitted_ms = now_ms();
         spec.hold |= options.hold;
@@ -109,22 +117,30 @@ impl Submitter {
         spec.apply(&request::overrides(options, &self.here));
         request::apply_to_submission(options, spec, &self.settings);
         let mut new = self.job(spec);
-        let reject = |rejection: Rejection| unable(options.locate(&rejection));
         let view = options
             .needs_queue()
             .then(|| View::with(self.layout.clone(), self.settings.clone()))
             .transpose()?;
-        request::apply(options, &mut new, &self.settings, view.as_ref().map(|view| &view.queue))
-            .map_err(reject)?;
-        view::admit(&self.layout, &self.settings, &new, &self.me)?.map_err(reject)?;
+        let mut checked =
+            request::apply(options, &mut new, &self.settings, view.as_ref().map(|view| &view.queue));
+        if let Some(view) = view.as_ref().filter(|_| checked.is_ok() && options.conditions.is_some()) {
+            checked = outcomes::note(view, &mut new)?;
+        }
+        if checked.is_ok() {
+            checked = view::admit(&self.layout, &self.settings, &new, &self.me)?;
+        }
+        if checked.is_err() {
+            return Ok(checked);
+        }
         if new.priority > 0
             && !Actor::new(new.uid, new.owner.clone(), &self.settings, self.layout.administrator()?)
                 .is_operator
         {
-            return Err(unable("only an operator may raise a priority above 0"));
+            let text = "only an operator may raise a priority above 0".into();
+            return Ok(Err(Rejection { text, subject: PRIORITY.into() }));
         }
         spec.take_over(&new);
-        spec.fault().map_or(Ok(()), |fault| Err(unable(fault)))
+        Ok(spec.fault().map_or(Ok(()), |text| Err(Rejection { text, subject: "the job".into() })))
     }
 
     /// Does what `-w` asks for. False if the job is not to be submitted.

@@ -136,6 +136,18 @@ impl ErrorNews {
 
 /// Waits for the job's end and makes its exit code ours.
 pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd, terse: bool) -> Result<(), Failure> {
+    match until_over(layout, spec.id, Some(signals))? {
+        Some(finished) => report_end(&finished, spec.compatibility.grid_engine_output, terse),
+        None => from_accounting(layout, spec),
+    }
+}
+
+/// Waits for a job's end. `None` if the queue has forgotten or refused it. One of `signals` deletes the job.
+pub(crate) fn until_over(
+    layout: &Layout,
+    id: JobId,
+    signals: Option<&SignalFd>,
+) -> Result<Option<Finished>, Failure> {
     let mut watch = Watch::new(Stop::new());
     watch.add(&layout.journal(), (), Interest::Everything);
     watch.add(layout.root(), (), Interest::Everything);
@@ -144,39 +156,38 @@ pub(crate) fn wait_for(layout: &Layout, spec: &Spec, signals: &SignalFd, terse: 
     let mut ended: Option<Instant> = None;
     let mut news = ErrorNews::default();
     loop {
-        if let Ok(Some(_)) = signals.read_signal() {
-            delete(layout, spec.id)?;
-            return Err(Failure::new(format!("interrupted: job {} is deleted", spec.id)));
+        if let Some(Ok(Some(_))) = signals.map(SignalFd::read_signal) {
+            delete(layout, id)?;
+            return Err(Failure::new(format!("interrupted: job {id} is deleted")));
         }
         // The mount may be away for a moment; the job isn't.
         if let Ok(found) = follower.catch_up(layout) {
-            let finished = found.queue.finished.iter().find(|f| f.new.id == spec.id);
+            let finished = found.queue.finished.iter().find(|f| f.new.id == id);
             if let Some(finished) = finished {
                 // The caller may run `qacct` next. The job's line follows shortly, unless the master has died or the file is truncated.
-                let mut lines = found.ledgers.iter().filter(|(job, _)| *job == spec.id);
+                let mut lines = found.ledgers.iter().filter(|(job, _)| *job == id);
                 let is_late = ended.get_or_insert_with(Instant::now).elapsed() >= LINE_WAIT;
                 if is_late || lines.all(|(_, line)| ledger::is_written(layout, line).unwrap_or(false)) {
-                    return report_end(finished, spec.compatibility.grid_engine_output, terse);
+                    return Ok(Some(finished.clone()));
                 }
             }
-            if let Some(job) = found.queue.jobs.get(&spec.id) {
+            if let Some(job) = found.queue.jobs.get(&id) {
                 for line in news.lines(job) {
                     // If standard error is closed, keep waiting for the exit code.
                     let _told = writeln!(std::io::stderr(), "qsub: {line}");
                 }
             }
-            let pending = finished.is_some()
-                || found.queue.jobs.contains_key(&spec.id)
-                || claims::is_handed_in(layout, spec.id)?;
+            let pending =
+                finished.is_some() || found.queue.jobs.contains_key(&id) || claims::is_handed_in(layout, id)?;
             if !pending {
                 vanished += 1;
             }
             // One miss proves nothing: the master may accept the job between the reads of the queue and of the claim.
             if vanished > 2 {
-                return from_accounting(layout, spec);
+                return Ok(None);
             }
         }
-        watch.wait(POLL, &[signals.as_fd()]);
+        watch.wait(POLL, signals.map(AsFd::as_fd).as_slice());
     }
 }
 

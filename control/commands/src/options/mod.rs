@@ -5,10 +5,12 @@
 //!
 //! An option is honoured, or refused by name. One that cannot change the job's result gives a warning.
 
+pub(crate) mod dependency;
 pub(crate) mod directives;
+pub(crate) mod getopt;
 mod grid_engine;
 mod pbs;
-mod slurm;
+pub(crate) mod slurm;
 pub(crate) mod text;
 pub(crate) mod values;
 
@@ -16,12 +18,14 @@ pub(crate) mod values;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use files::layout::Layout;
 use plan::admission::Rejection;
+use plan::dependency::Conditions;
 use plan::ids::plain_number;
 use plan::request::Parallel;
+use plan::slurm::SlurmJob;
 use plan::{Ranges, TaskRange};
 use queue::submission::Dialect;
 
@@ -130,6 +134,8 @@ pub(crate) struct Options {
     pub after_arrays: Vec<String>,
     /// Slurm's `--dependency=singleton`: wait for the user's jobs of the same name.
     pub singleton: bool,
+    /// The dependencies that `-hold_jid` cannot express.
+    pub conditions: Option<Conditions>,
     pub start_ms: Option<i64>,
     pub now: Option<bool>,
     pub rerun: Option<bool>,
@@ -141,6 +147,8 @@ pub(crate) struct Options {
     pub mail_to: Option<Vec<String>>,
     pub context: Vec<ContextEdit>,
     pub dialect: Option<Dialect>,
+    /// Set for `sbatch`, `srun` and `salloc`.
+    pub slurm: Option<Box<SlurmJob>>,
     pub sync: Option<bool>,
     pub terse: bool,
     pub verify: bool,
@@ -177,7 +185,7 @@ impl Options {
         let or = |own: &mut bool, later: bool| *own |= later;
         each!(replace: name directory stdout stderr stdin join binary shell interpreter prefix array task_limit queues
             soft_queues master_queues parallel project account priority job_share reserve start_ms now rerun notify checkpoint
-            occasions mail_at mail_to dialect sync validation terminal);
+            occasions mail_at mail_to conditions dialect slurm sync validation terminal);
         each!(add: variables hard soft after after_arrays context users warnings lines);
         each!(or: all_variables hold singleton terse verify inherit no_stdin verbose help clear);
         self.hold_changes += &later.hold_changes;
@@ -186,6 +194,7 @@ impl Options {
     /// Whether the dependencies can be resolved only with the queue at hand.
     pub fn needs_queue(&self) -> bool {
         self.singleton
+            || self.conditions.is_some()
             || !self.after_arrays.is_empty()
             || self.after.iter().any(|job| plain_number(job).is_none())
     }
@@ -234,6 +243,16 @@ pub(crate) fn defaults(layout: &Layout, home: &str, here: &str) -> Result<Option
     let mut paths = vec![layout.config().join("sge_request")];
     paths.extend([home, here].map(|dir| Path::new(dir).join(".sge_request")));
     paths.dedup();
+    defaults_in(&paths)
+}
+
+/// The options of the cluster's `sge_request` that decide where a job runs. They hold for Slurm's commands too.
+pub(crate) fn site_defaults(layout: &Layout) -> Result<Options, String> {
+    let Options { hard, queues, project, .. } = defaults_in(&[layout.config().join("sge_request")])?;
+    Ok(Options { hard, queues, project, ..Options::default() })
+}
+
+fn defaults_in(paths: &[PathBuf]) -> Result<Options, String> {
     let mut all = Options::default();
     for path in paths.iter().filter(|path| path.exists()) {
         let mut parser = Parser::new(Tool::Submit);

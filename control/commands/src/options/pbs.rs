@@ -5,13 +5,14 @@ use std::path::Path;
 use files::clock::now_ms;
 use plan::config::queues::ParallelEnvironment;
 use plan::config::resources::{Resource, scaled, whole};
+use plan::dependency::Conditions;
 use plan::request::Parallel;
 use queue::lists::list;
 use queue::local_time;
 use queue::submission::{Dialect, Pbs};
 
 use super::values::{self, count, yes_no};
-use super::{Options, ResourceRequest, Translator};
+use super::{Options, ResourceRequest, Translator, dependency};
 
 #[derive(Debug, Default)]
 pub(super) struct PbsScript {
@@ -215,18 +216,32 @@ impl PbsScript {
     }
 }
 
-/// One entry of `-W`.
+/// One entry of `-W`. The dependencies after the first have no `depend=`.
 fn attribute(entry: &str, o: &mut Options) -> Result<(), String> {
-    let number = |id: &str| id.split(['.', '[']).next().filter(|id| whole(id).is_some()).map(str::to_owned);
-    let jobs = entry
-        .strip_prefix("depend=afterany:")
-        .and_then(|ids| ids.split(':').map(number).collect::<Option<Vec<_>>>());
-    match (entry, jobs) {
-        (_, Some(jobs)) => o.after.extend(jobs),
-        ("block=true" | "block=false", _) => o.sync = Some(entry == "block=true"),
-        _ => return Err(format!("-W {entry} cannot be honoured: only depend=afterany and block can")),
+    let wrong = |why: String| format!("-W {entry} cannot be honoured: {why}");
+    if let Some(block) = entry.strip_prefix("block=").filter(|block| ["true", "false"].contains(block)) {
+        o.sync = Some(block == "true");
+        return Ok(());
     }
-    Ok(())
+    let list = entry.strip_prefix("depend=").unwrap_or(entry);
+    if list.contains('=') {
+        return Err(wrong("only depend and block can".into()));
+    }
+    // `7[].server` is an array, and Torque's `afterokarray` waits for one.
+    let word = |word: &str| {
+        let bare = word.split('.').next().unwrap_or(word).trim_end_matches("array");
+        match bare.trim_end_matches(']').split_once('[') {
+            Some((job, task)) if !task.is_empty() && !list.starts_with("afterany:") => {
+                format!("{job}_{task}")
+            }
+            Some((job, _)) => job.to_owned(),
+            None => bare.to_owned(),
+        }
+    };
+    let conditions =
+        dependency::parse(&list.split(':').map(word).collect::<Vec<_>>().join(":")).map_err(wrong)?;
+    // PBS deletes a job whose dependency can never be met.
+    dependency::add(Conditions { cancels: true, ..conditions }, o).map_err(wrong)
 }
 
 /// `hhmm[.SS]` within the next 24 hours, or Grid Engine's forms.

@@ -108,13 +108,13 @@ fn what_cannot_be_honoured_is_refused_by_name_and_line() {
         ("#SBATCH --time=1:2:3:4", "--time=1:2:3:4"),
         ("#SBATCH --mem=4 GB", "\"GB\" isn't an option"),
         ("#SBATCH --reservation=x", "--reservation"),
-        ("#SBATCH --dependency=afterok:7", "afterok"),
+        ("#SBATCH --dependency=afterburstbuffer:7", "afterburstbuffer"),
         ("#SBATCH --array=1,2,400000", "several arrays"),
         ("#SBATCH -o x%4q", "%q"),
         ("#SBATCH -C a|b", "--constraint"),
         ("#PBS -l nodes=1:ppn=2+2", "nodes=1:ppn=2+2"),
         ("#PBS -l mem=2gw", "mem=2gw"),
-        ("#PBS -W depend=afterok:7", "afterok"),
+        ("#PBS -W depend=beforeok:7", "beforeok"),
         ("#PBS -I", "-I"),
     ] {
         let error = script(&format!("#!/bin/sh\n{line}\n")).unwrap_err();
@@ -230,4 +230,25 @@ fn a_list_of_tasks_is_a_range_with_gaps() {
 fn a_job_outlives_no_host() {
     assert!(script("#SBATCH --no-kill -c 4").is_ok_and(|o| o.warnings.is_empty()));
     assert!(script("#SBATCH --no-kill -N 2").unwrap_err().contains("--no-kill"));
+}
+
+#[test]
+fn scripts_wait_for_outcomes_and_only_pbs_cancels_by_default() {
+    for (line, list, cancels) in [
+        ("#SBATCH -d afterok:7,afternotok:8_2", "afterok:7 afternotok:8_2", false),
+        ("#SBATCH -d aftercorr:7 --kill-on-invalid-dep=yes", "aftercorr:7", true),
+        (
+            "#PBS -W depend=afterok:7.server:8[2].server,afternotokarray:9[]",
+            "afterok:7 afterok:8_2 afternotok:9",
+            true,
+        ),
+    ] {
+        let conditions = script(line).unwrap().conditions.unwrap();
+        let shown: Vec<String> = conditions.list.iter().map(ToString::to_string).collect();
+        assert_eq!((shown.join(" ").as_str(), conditions.cancels), (list, cancels));
+    }
+    for line in ["#SBATCH -d afterany:7:8", "#PBS -W depend=afterany:7.server:8[]"] {
+        let options = script(line).unwrap();
+        assert_eq!((options.after.join(" ").as_str(), options.conditions), ("7 8", None));
+    }
 }

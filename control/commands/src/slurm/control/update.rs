@@ -1,0 +1,197 @@
+//! `scontrol update JobId=...`.
+
+use std::sync::Arc;
+
+use files::clock::now_ms;
+use files::users;
+use plan::config::resources::{RESERVE_MEMORY, Value};
+use plan::config::settings::Settings;
+use plan::slurm::{NO_ACCOUNT, QOS, clean_name};
+use plan::{Command, NewJob, Refusal};
+use queue::lists::list;
+use queue::view::View;
+
+use super::each;
+use crate::options::dependency;
+use crate::options::slurm::{begin, bytes, mail_occasions, priority, time_limit};
+use crate::slurm::submit::project_of;
+use crate::{Failure, outcomes, view};
+
+/// The keys. Of several that begin alike, an abbreviation means the first.
+const KEYS: [&str; 23] = [
+    "JobId",
+    "JobName",
+    "Name",
+    "Account",
+    "ArrayTaskThrottle",
+    "Comment",
+    "Dependency",
+    "EligibleTime",
+    "StartTime",
+    "MailType",
+    "MailUser",
+    "MinMemoryNode",
+    "MinMemoryCPU",
+    "Nice",
+    "Partition",
+    "QOS",
+    "Requeue",
+    "StdErr",
+    "StdIn",
+    "StdOut",
+    "TimeLimit",
+    "WCKey",
+    "WorkDir",
+];
+/// The keys that also matter to a job which has no waiting task.
+const OF_RUNNING_JOBS: [&str; 6] = ["JobName", "Name", "Comment", "MailType", "MailUser", "WCKey"];
+
+/// The whole key, and the value. `TimeLimit+=5` is the same as `TimeLimit=+5`.
+fn read((written, value): &(String, String)) -> Result<(&'static str, String), Failure> {
+    let (start, sign) = written.split_at(written.trim_end_matches(['+', '-']).len());
+    let begins = |key: &&str| {
+        start.len() >= 3 && key.get(..start.len()).is_some_and(|own| own.eq_ignore_ascii_case(start))
+    };
+    let key = KEYS.into_iter().find(begins).filter(|key| sign.is_empty() || *key == "TimeLimit");
+    let unknown = || format!("Update of this parameter is not supported: {written}={value}\nRequest aborted");
+    Ok((key.ok_or_else(|| Failure::verbatim(&unknown(), 1))?, format!("{sign}{value}")))
+}
+
+fn changed_time(new: &NewJob, value: &str) -> Option<u64> {
+    let before = || new.request.amount("h_rt").filter(|limit| *limit > 0);
+    match value.split_at_checked(1)? {
+        ("+", more) => before()?.checked_add(time_limit(more)?),
+        ("-", less) => before()?.checked_sub(time_limit(less)?).filter(|limit| *limit > 0),
+        _ => time_limit(value),
+    }
+}
+
+fn set_amount(new: &mut NewJob, name: &str, amount: u64, settings: &Settings) -> Result<(), String> {
+    let (name, value): (String, Value) = settings.parse_request(name, &amount.to_string())?;
+    Arc::make_mut(&mut new.request).hard.insert(name, value);
+    Ok(())
+}
+
+fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<(), String> {
+    let (wrong, text) = (|| format!("Invalid {key} value: {value}"), value.to_owned());
+    match (key, &mut new.slurm) {
+        ("JobName" | "Name", Some(slurm)) => (new.name, slurm.name) = (clean_name(value), text),
+        ("JobName" | "Name", None) => new.name = text,
+        ("Comment", Some(slurm)) => slurm.comment = text,
+        ("WCKey", Some(slurm)) => slurm.wckey = text,
+        ("Comment" | "WCKey", None) => _ = new.notes.context.insert(key.to_ascii_lowercase(), text),
+        ("Account", _) if value.is_empty() => {
+            (new.account, Arc::make_mut(&mut new.request).project) = (NO_ACCOUNT.into(), None)
+        }
+        ("Account", _) => {
+            (new.account, Arc::make_mut(&mut new.request).project) = (text, project_of(value, settings))
+        }
+        ("ArrayTaskThrottle", _) => new.task_limit = value.parse().map_err(|_| wrong())?,
+        ("Dependency", _) => {
+            let (cancels, until_ms) = (new.waits.conditions.cancels, new.waits.until_ms);
+            new.waits = Default::default();
+            new.waits.conditions = dependency::parse(if value == "0" { "" } else { value })?;
+            (new.waits.conditions.cancels, new.waits.until_ms) = (cancels, until_ms);
+        }
+        ("EligibleTime" | "StartTime", _) => {
+            new.waits.until_ms = Some(begin(value, now_ms()).ok_or_else(wrong)?)
+        }
+        ("MailType", _) => new.notes.mail_at = mail_occasions(value, &mut Vec::new())?,
+        ("MailUser", _) => new.notes.mail_to = list(value),
+        ("MinMemoryNode" | "MinMemoryCPU", _) => {
+            let amount = bytes(value).filter(|amount| *amount > 0).ok_or_else(wrong)?;
+            let request = Arc::make_mut(&mut new.request);
+            request.hard.retain(|name, _| !RESERVE_MEMORY.contains(&name.as_str()));
+            request.per_host.retain(|name| !RESERVE_MEMORY.contains(&name.as_str()));
+            request.per_host.extend((key == "MinMemoryNode").then(|| "h_vmem".to_owned()));
+            set_amount(new, "h_vmem", amount, settings)?;
+        }
+        ("Nice", _) => new.priority = priority(value)?,
+        ("Partition", _) => Arc::make_mut(&mut new.request).queues = list(value),
+        ("QOS", _) if value == QOS => {}
+        ("Requeue", _) if ["0", "1"].contains(&value) => new.rerun = Some(value == "1"),
+        ("StdErr", _) => {
+            let overrides = new.overrides.get_or_insert_default();
+            (overrides.stderr, overrides.join) = (Some(text), Some(false));
+        }
+        ("StdIn", _) => new.overrides.get_or_insert_default().stdin = Some(text),
+        ("StdOut", _) => new.overrides.get_or_insert_default().stdout = Some(text),
+        ("WorkDir", _) if value.starts_with('/') => new.overrides.get_or_insert_default().cwd = Some(text),
+        ("TimeLimit", _) => {
+            let limit = changed_time(new, value).ok_or_else(wrong)?;
+            set_amount(new, "h_rt", limit, settings)?;
+        }
+        _ => return Err(wrong()),
+    }
+    Ok(())
+}
+
+/// The checks of a submission, for what has changed. A job whose queue has been removed can still be renamed.
+fn check(view: &View, old: &NewJob, new: &mut NewJob) -> Result<(), Failure> {
+    if new.waits.conditions != old.waits.conditions && !new.waits.conditions.is_empty() {
+        outcomes::note(view, new)?.map_err(|rejection| Failure::new(rejection.text))?;
+    }
+    if let Some(owner) = users::by_uid(new.uid)?.filter(|_| new.request != old.request) {
+        view::admit(&view.layout, &view.settings, new, &owner)?
+            .map_err(|rejection| Failure::new(rejection.text))?;
+    }
+    Ok(())
+}
+
+/// Changes the jobs that `JobId` names. The keys may have any case, and may be abbreviated.
+pub(crate) fn update(pairs: &[(String, String)]) -> Result<(), Failure> {
+    let pairs = pairs.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+    let (jobs, pairs): (Vec<_>, Vec<_>) = pairs.into_iter().partition(|(key, _)| *key == "JobId");
+    if pairs.is_empty() {
+        return Err(Failure::new("No changes specified"));
+    }
+    let words: Vec<String> = jobs.into_iter().map(|(_, list)| list).collect();
+    let done = each(&words, |changes, id, tasks| {
+        let job = changes.view.queue.jobs.get(&id).ok_or(Refusal::NoSuchJob)?;
+        if tasks.is_some() {
+            return Err(Refusal::Invalid("Single tasks of an array cannot be changed".into()));
+        }
+        let has_waiting = !job.waiting.is_empty() || !job.errors.is_empty();
+        if let Some((key, _)) = pairs.iter().find(|(key, _)| !has_waiting && !OF_RUNNING_JOBS.contains(key)) {
+            return Err(Refusal::Invalid(format!(
+                "Job is no longer pending execution, so {key} cannot be changed"
+            )));
+        }
+        let mut new = job.new.clone();
+        for (key, value) in &pairs {
+            set(&mut new, key, value, &changes.view.settings).map_err(Refusal::Invalid)?;
+        }
+        check(&changes.view, &job.new, &mut new).map_err(|failure| Refusal::Invalid(failure.text))?;
+        changes.attempt(Command::Alter(Box::new(new)))
+    });
+    done.map(drop)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::planner::testing::Bench;
+
+    use super::*;
+
+    #[test]
+    fn a_key_changes_only_its_own_part_of_the_job() {
+        let bench = Bench::with_hosts(&[], &[]);
+        let mut new = NewJob { slurm: Some(Box::default()), ..bench.job(0, "h_rt=600 h_rss=1G excl=true") };
+        for (key, value) in [("name", "a/b"), ("timelimit+", "5"), ("TimeL", "-0:30"), ("MinMemoryNode", "2")]
+        {
+            let (key, value) = read(&(key.to_owned(), value.to_owned())).unwrap();
+            set(&mut new, key, &value, &bench.settings).unwrap();
+        }
+        assert_eq!((new.full_name(), new.name.as_str()), ("a/b", "a_b"));
+        assert_eq!(
+            ["h_rt", "h_vmem", "h_rss"].map(|name| new.request.amount(name)),
+            [Some(840), Some(2 << 20), None]
+        );
+        assert!(new.request.is_exclusive() && new.request.per_host.contains("h_vmem"));
+        for (key, value) in [("TimeLimit", "-99"), ("QOS", "high"), ("WorkDir", "relative"), ("Requeue", "2")]
+        {
+            assert!(set(&mut new, key, value, &bench.settings).unwrap_err().contains(key));
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! From Slurm's options to a submission, for `sbatch`, `srun` and `salloc`.
+
+use std::sync::Arc;
+
+use files::version;
+use plan::NewJob;
+use plan::admission::Rejection;
+use plan::config::resources::Resource;
+use plan::config::settings::Settings;
+use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
+use queue::submission::{Dialect, Spec};
+use queue::variables::RUN;
+
+use super::USAGE_ERROR;
+use crate::options::getopt::Given;
+use crate::options::slurm::{MEMORY, Refused, for_job};
+use crate::options::{self, Options};
+use crate::submit::{PRIORITY, Submitter};
+use crate::{Failure, UNABLE, feasible, outcomes, warn};
+
+/// The input variables without their prefix, and their options.
+const VARIABLES: [(&str, &str); 26] = [
+    ("ACCOUNT", "account"),
+    ("ARRAY_INX", "array"),
+    ("CLUSTERS", "clusters"),
+    ("CONSTRAINT", "constraint"),
+    ("CPUS_PER_GPU", "cpus-per-gpu"),
+    ("ERROR", "error"),
+    ("EXCLUSIVE", "exclusive"),
+    ("EXPORT", "export"),
+    ("GPUS", "gpus"),
+    ("GPUS_PER_NODE", "gpus-per-node"),
+    ("GPUS_PER_TASK", "gpus-per-task"),
+    ("GRES", "gres"),
+    ("INPUT", "input"),
+    ("JOB_NAME", "job-name"),
+    ("MEM_PER_CPU", "mem-per-cpu"),
+    ("MEM_PER_GPU", "mem-per-gpu"),
+    ("MEM_PER_NODE", "mem"),
+    ("NO_REQUEUE", "no-requeue"),
+    ("OPEN_MODE", "open-mode"),
+    ("OUTPUT", "output"),
+    ("PARTITION", "partition"),
+    ("QOS", "qos"),
+    ("RESERVATION", "reservation"),
+    ("SIGNAL", "signal"),
+    ("TIMELIMIT", "time"),
+    ("WCKEY", "wckey"),
+];
+/// The variables of a job that a job which it submits must not inherit. `SLURM_*` are among them.
+const OF_A_JOB: [&str; 7] = ["TMPDIR", "SLURMD_NODENAME", "SGE_ROOT", "ARC", "JOB_ID", "PE", "PE_HOSTFILE"];
+
+/// The options that variables such as `SBATCH_PARTITION` give.
+pub(crate) fn from_environment(prefix: &str) -> Vec<Given> {
+    let given = |(name, option): (&str, &'static str)| {
+        Some((option, std::env::var(format!("{prefix}_{name}")).ok()?))
+    };
+    VARIABLES.into_iter().filter_map(given).collect()
+}
+
+/// Refuses the options of one source that exclude each other. Between sources, the later one wins.
+pub(crate) fn check_together(given: &[Given]) -> Result<(), Failure> {
+    match MEMORY.into_iter().filter(|name| given.iter().any(|(option, _)| option == name)).count() {
+        0 | 1 => Ok(()),
+        _ => Err(Failure::new("--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive.")),
+    }
+}
+
+/// Our reason, and then Slurm's words, which clients look for.
+fn refusal(spec: &Spec, reason: &str, words: &str) -> Failure {
+    let act =
+        if spec.request.interactive { "Unable to allocate resources" } else { "Batch job submission failed" };
+    Failure::new(if words.is_empty() {
+        format!("{act}: {reason}")
+    } else {
+        format!("{reason}\n{act}: {words}")
+    })
+}
+
+const BAD_ARRAY: &str = "Invalid job array specification";
+const BAD_DEPENDENCY: &str = "Job dependency problem";
+
+/// Slurm's words for a rejection. Empty if it has none.
+fn words_for(Rejection { subject, .. }: &Rejection, options: &Options) -> &'static str {
+    let job = options.slurm.clone().unwrap_or_default();
+    let is_in = |list: &str| list.split([',', ':', '&']).any(|name| name == subject);
+    match subject.as_str() {
+        "" => "",
+        outcomes::SUBJECT => BAD_DEPENDENCY,
+        PRIORITY => "Invalid --nice value",
+        "hostname" => "Invalid node name specified",
+        _ if options.queues.iter().flatten().any(|queue| queue == subject) => {
+            "Invalid partition name specified"
+        }
+        _ if options.project.as_ref() == Some(subject) => {
+            "Invalid account or account/partition combination specified"
+        }
+        _ if is_in(&job.features) => "Invalid feature specification",
+        _ if is_in(&job.licenses) => "Invalid license specification",
+        _ if is_in(&job.gres) || subject == Resource::GPU => "Invalid generic resource (gres) specification",
+        _ => "",
+    }
+}
+
+/// The project of an account. In a cluster without projects, as in a Slurm without accounts, it is only a label.
+pub(super) fn project_of(account: &str, settings: &Settings) -> Option<String> {
+    (!settings.projects.is_empty()).then(|| account.to_owned())
+}
+
+/// Puts options into a job, and checks it. `spec` has the job's default name, and its command for `scontrol show job`.
+pub(crate) fn prepare(
+    submitter: &Submitter,
+    mut spec: Spec,
+    given: &[Given],
+) -> Result<(Spec, Options), Failure> {
+    let own = for_job(given, &spec.name).map_err(|Refused { option, text }| match option {
+        "array" => refusal(&spec, &text, BAD_ARRAY),
+        "dependency" => refusal(&spec, &text, BAD_DEPENDENCY),
+        "time" | "begin" | "signal" | "mem" | "mem-per-cpu" | "mem-per-gpu" => {
+            Failure { text, code: USAGE_ERROR }
+        }
+        _ => Failure::new(text),
+    })?;
+    version::require(submitter.layout.root(), version::SCHEDULER, "a job of Slurm's commands")?;
+    let mut options = options::site_defaults(&submitter.layout).map_err(Failure::new)?;
+    options.merge(own);
+    if options.array.as_ref().is_some_and(|tasks| tasks.range.last > TASK_NUMBER_MAX) {
+        return Err(refusal(
+            &spec,
+            &format!("--array takes task numbers up to {TASK_NUMBER_MAX}"),
+            BAD_ARRAY,
+        ));
+    }
+    let project = options.account.as_ref().and_then(|account| project_of(account, &submitter.settings));
+    options.project = project.or(options.project.take());
+    if let Some(Dialect::Slurm(slurm)) = &mut options.dialect {
+        slurm.umask = Some(umask());
+    }
+    if let Some(job) = &mut options.slurm {
+        let words = [&spec.script_file].into_iter().chain(&spec.args).map(String::as_str);
+        job.command = words.collect::<Vec<_>>().join(" ");
+        while job.command.len() > PATH_MAX {
+            job.command.pop();
+        }
+    }
+    if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
+        return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options)));
+    }
+    if std::env::var_os(RUN).is_some() {
+        let is_stale = |name: &str| name.starts_with("SLURM_") || OF_A_JOB.contains(&name);
+        spec.environment.retain(|name, _| !is_stale(name) || options.variables.contains_key(name));
+    }
+    check_feasible(submitter, &spec)?;
+    Ok((spec, options))
+}
+
+/// This process's umask. It has no other thread that makes a file meanwhile.
+fn umask() -> u32 {
+    let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
+    rustix::process::umask(mask);
+    mask.as_raw_mode()
+}
+
+/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs or too much time.
+fn check_feasible(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
+    let obstacles =
+        |new: &NewJob| feasible::obstacles(&submitter.layout, &submitter.settings, new, &submitter.me);
+    let mut new = submitter.job(spec);
+    let reasons = obstacles(&new)?.join("; ");
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    let smallest = Arc::make_mut(&mut new.request);
+    smallest.parallel = None;
+    smallest.hard.remove("h_rt");
+    if !smallest.hard.is_empty() && !obstacles(&new)?.is_empty() {
+        return Err(refusal(spec, &reasons, "Requested node configuration is not available"));
+    }
+    warn(&format!("no host of the cluster can meet the job's request, so it waits: {reasons}"));
+    Ok(())
+}
+
+/// Gives the job its number, and stores it.
+pub(crate) fn store(submitter: &Submitter, spec: &mut Spec, script: &[u8]) -> Result<(), Failure> {
+    let stored = submitter.submit(spec, script);
+    stored.map_err(|failure| refusal(spec, failure.text.trim_start_matches(UNABLE), ""))
+}
