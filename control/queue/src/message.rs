@@ -180,6 +180,9 @@ pub struct HostStatus {
     pub in_use: bool,
     /// Whether it can run VMs.
     pub has_qemu: bool,
+    /// What it offers a guest, once its agent has found out. Release 0.2.0 neither writes nor reads it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub virtualization: Option<plan::config::machines::Virtualization>,
     /// Where other hosts reach it for VXLANs and migrations.
     pub address: Option<std::net::Ipv4Addr>,
     /// The agent's latest sample.
@@ -201,6 +204,7 @@ impl HostStatus {
             available_bytes: self.mem_available_bytes,
             in_use: self.in_use,
             has_qemu: self.has_qemu,
+            virtualization: self.virtualization.clone(),
             address: self.address,
         }
     }

@@ -116,6 +116,8 @@ pub(crate) struct Agent {
     is_closing: bool,
     /// The host's latest sample.
     metrics: queue::sample::Sample,
+    /// What the host offers a guest.
+    virtualization: Option<plan::config::machines::Virtualization>,
 }
 
 impl Agent {
@@ -147,6 +149,7 @@ impl Agent {
             in_use: false,
             is_closing: false,
             metrics: Default::default(),
+            virtualization: None,
         })
     }
 
@@ -418,6 +421,7 @@ impl Agent {
             in_use: self.in_use,
             metrics: self.metrics.clone(),
             has_qemu: vm::qemu::is_installed(),
+            virtualization: self.virtualization.clone(),
             address: self.config.address.or_else(host::address),
             protocol: Some(files::version::PROGRAM),
             ..facts

@@ -20,6 +20,7 @@ use queue::paths::QueuePaths;
 use rustix::thread::CapabilitySet;
 use services::paths::ServicePaths;
 use vm::paths::VmPaths;
+use vm::qemu::Surveyor;
 
 use super::launch::Processes;
 use super::workstation::Workstation;
@@ -53,6 +54,7 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
         shepherds: Processes::new(config.shepherd_command.clone()),
         spool,
         managers: None,
+        surveyor: Surveyor::default(),
         warn_once: WarnOnce::default(),
     };
     while !stop.is_set() {
@@ -120,6 +122,7 @@ struct Process<'a> {
     shepherds: Processes,
     /// The threads for services and VMs. They are started once this agent has had its host's lock.
     managers: Option<[Background; 2]>,
+    surveyor: Surveyor,
     warn_once: WarnOnce,
 }
 
@@ -165,6 +168,10 @@ impl Process<'_> {
                 next_beat = next_beat.min(Instant::now() + failover.now.host_heartbeat(true));
             }
             sampler.set_idle(agent.runs.is_empty());
+            let virtualization = self.surveyor.latest();
+            if virtualization != agent.virtualization.as_ref() {
+                (agent.virtualization, next_beat) = (virtualization.cloned(), Instant::now());
+            }
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);
                 agent.metrics = sampler.latest();

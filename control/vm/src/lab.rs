@@ -56,6 +56,7 @@ pub fn create(client: &Client, name: &str, template: Template, is_patient: bool)
     {
         return refuse(format!("a lab needs isolated networks, and {} is not one", open.name));
     }
+    first.check_no_cd("lab")?;
     first.spec.lab = Some(name.to_owned());
     let width = count.to_string().len().max(2);
     let names = (1..=count).map(|number| format!("{name}-{number:0width$}"));

@@ -6,6 +6,7 @@
 //! | `spec`, `client` | the user | `vm.toml`, new VMs, requests to the master, console and `exec` |
 //! | [`cluster`], [`lab`] | the user | groups of VMs |
 //! | `state`, `rules` | the master | the record of each VM and its transitions, without I/O |
+//! | `fitness` | the master | which hosts can run a VM's hardware |
 //! | `messages` | all | what the master and the hosts exchange |
 //! | `versions` | all | which format version each file gets |
 //! | [`host`] | root, then the owner | the processes around one QEMU |
@@ -25,6 +26,7 @@ mod card;
 mod client;
 pub mod cluster;
 pub mod disks;
+mod fitness;
 mod guest;
 pub mod host;
 pub mod image;
@@ -50,6 +52,7 @@ mod versions;
 pub use client::Client;
 pub use client::copy::{Copied, GuestPath};
 pub use client::create::Blueprint;
+pub use client::display::Display;
 pub use client::set::Change;
 pub use client::status::{Condition, Status};
 pub use snapshot::{GuestState, Snapshot};

@@ -4,14 +4,20 @@
 use plan::NewJob;
 use plan::config::machines::Placement as Policy;
 use plan::planner::testing::{Bench, new_job};
-use plan::planner::{Applicant, Tenant, place_vm, plan};
+use plan::planner::{Applicant, Fitness, Tenant, place_vm, plan};
 
 use crate::spec::tests::spec;
 
 /// Places one more VM, and returns its host.
 fn add(bench: &mut Bench, policy: Policy) -> Result<String, String> {
+    add_with(bench, policy, &[])
+}
+
+fn add_with(bench: &mut Bench, policy: Policy, fitness: &[(&str, Fitness)]) -> Result<String, String> {
+    let fitness = &fitness.iter().map(|(host, fitness)| ((*host).to_owned(), *fitness)).collect();
     let job = NewJob { request: spec().request(&bench.settings, None).unwrap().into(), ..new_job(0, None) };
-    let allocation = place_vm(bench.world(), Applicant { job: &job, policy, avoid: None, leaving: None })?;
+    let allocation =
+        place_vm(bench.world(), Applicant { job: &job, policy, avoid: None, leaving: None, fitness })?;
     bench.vms.push(Tenant { allocation: allocation.clone(), since_ms: 0 });
     Ok(allocation.shares[0].host.clone())
 }
@@ -32,6 +38,14 @@ fn spread_prefers_hosts_without_vms_and_pack_the_fullest() {
             "no host fits (all.q@c: QEMU is not installed there; all.q@a, all.q@b: all its slots are in use)"
         );
     }
+}
+
+#[test]
+fn a_host_with_kvm_comes_first_and_an_unfit_one_never() {
+    let mut bench = bench();
+    let mut add = |fitness| add_with(&mut bench, Policy::Spread, &[fitness]);
+    assert_eq!([(); 3].map(|()| add(("b", Fitness::Preferred)).unwrap()), ["b", "b", "a"]);
+    assert!(add(("a", Fitness::Unfit("it is too old"))).unwrap_err().contains("all.q@a: it is too old"));
 }
 
 #[test]

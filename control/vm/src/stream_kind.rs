@@ -13,10 +13,12 @@ pub(crate) enum Kind {
     Download,
     /// A snapshot, whose name is the only word. Each output frame has the bytes done and the total.
     Snapshot,
+    /// One VNC connection.
+    Display,
 }
 
 impl Kind {
-    const ALL: &[Kind] = &[Kind::Input, Kind::Download, Kind::Snapshot];
+    const ALL: &[Kind] = &[Kind::Input, Kind::Download, Kind::Snapshot, Kind::Display];
 
     fn suffix(self) -> &'static str {
         match self {
@@ -24,6 +26,7 @@ impl Kind {
             Kind::Input => ".input",
             Kind::Download => ".download",
             Kind::Snapshot => ".snapshot",
+            Kind::Display => ".display",
         }
     }
 

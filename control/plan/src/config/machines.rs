@@ -112,7 +112,7 @@ pub struct MachinesConfig {
     /// How long a guest has to power off.
     #[serde(deserialize_with = "duration::<1000, _>")]
     pub stop_timeout: Duration,
-    /// The time limit of a migration.
+    /// The time limit of a migration, for each 16 GiB of the guest's memory.
     #[serde(deserialize_with = "duration::<1000, _>")]
     pub migration_timeout: Duration,
     limits: Limits,

@@ -38,7 +38,7 @@ pub use need::{duration_s, hosts_offering, instances_offering};
 pub use order::{Rank, ranks};
 pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;
-pub use vms::{Applicant, Tenant, place_vm};
+pub use vms::{Applicant, Fitness, Tenant, place_vm};
 
 use crate::config::DISPATCH_MAX;
 use crate::config::settings::{Member, Settings};
@@ -72,6 +72,8 @@ pub struct Host {
     pub in_use: bool,
     /// Whether it can run VMs.
     pub has_qemu: bool,
+    /// What it offers a guest, once its agent has found out.
+    pub virtualization: Option<crate::config::machines::Virtualization>,
     /// Where other hosts reach it.
     pub address: Option<std::net::Ipv4Addr>,
 }

@@ -19,6 +19,17 @@ pub struct Tenant {
     pub since_ms: i64,
 }
 
+/// How well a host suits a VM's hardware.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fitness {
+    /// It runs the guest under KVM.
+    Preferred,
+    /// It emulates the guest, or has not said what it offers.
+    Usable,
+    /// With the reason.
+    Unfit(&'static str),
+}
+
 /// A VM that needs a host.
 #[derive(Debug, Clone, Copy)]
 pub struct Applicant<'a> {
@@ -30,6 +41,8 @@ pub struct Applicant<'a> {
     pub avoid: Option<&'a str>,
     /// The host that it is leaving.
     pub leaving: Option<&'a str>,
+    /// By host. One that is missing is [`Fitness::Usable`].
+    pub fitness: &'a BTreeMap<String, Fitness>,
 }
 
 /// Chooses a host. A VM is never suspended, so it goes neither to a workstation nor into a subordinate queue.
@@ -59,6 +72,7 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
     for (index, choice) in need.choices.iter().enumerate() {
         for instance in choice.candidates.iter().map(|candidate| candidate.instance) {
             let site = cluster.site_of(instance);
+            let fitness = vm.fitness.get(site.name).copied().unwrap_or(Fitness::Usable);
             let fits = if vm.leaving == Some(site.name) {
                 Err(Obstacle::Plain("the VM is there already"))
             } else if world.settings.machines.elastic_of(site.name).is_some() {
@@ -67,6 +81,8 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
                 || !cluster.instances[instance].above.is_empty()
             {
                 Err(Obstacle::Plain("workstations and subordinate queues take no VMs"))
+            } else if let Fitness::Unfit(reason) = fitness {
+                Err(Obstacle::Plain(reason))
             } else {
                 room(&cluster, &need, &pass.load, instance, need.min)
             };
@@ -76,7 +92,13 @@ pub fn place_vm(world: World<'_>, vm: Applicant<'_>) -> Result<Allocation, Strin
                 Policy::Pack => (free, 0),
             };
             match fits {
-                Ok(_) => ranked.push((vm.avoid == Some(site.name), preference, index, instance)),
+                Ok(_) => ranked.push((
+                    vm.avoid == Some(site.name),
+                    fitness != Fitness::Preferred,
+                    preference,
+                    index,
+                    instance,
+                )),
                 Err(obstacle) => note(choice.queue, Some(instance), obstacle),
             }
         }

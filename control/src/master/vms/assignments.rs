@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use files::layout::Layout;
 use files::{Result, disk, sealed};
 use ha::contender;
+use plan::config::machines::Hypervisor;
 use queue::paths::QueuePaths;
 use vm::messages::{Assignment, RunFiles};
 use vm::network;
@@ -27,19 +28,20 @@ impl Master {
         let (config, mut wanted) = (&self.settings.machines, BTreeMap::new());
         for (name, vm) in &self.vms.saved.vms {
             for (run, order) in vm.orders() {
+                let accelerator = run.accelerator.unwrap_or(vm.hypervisor.accelerator);
                 let assignment = Assignment {
                     vm: name.clone(),
                     uid: vm.uid,
                     directory: vm.directory,
                     spec: vm.spec.clone(),
                     cards: vm.cards.clone(),
-                    hypervisor: vm.hypervisor.clone(),
+                    hypervisor: Hypervisor { accelerator, ..vm.hypervisor.clone() },
                     machine: run.machine.clone(),
                     address: self.hosts.planned.get(&run.host).and_then(|host| host.address),
                     order,
                     lock_timeout: self.failover.now.lock_timeout,
                     stop_timeout: config.stop_timeout,
-                    migration_timeout: config.migration_timeout,
+                    migration_timeout: vm.migration_timeout(config.migration_timeout),
                 };
                 wanted.insert((run.host.clone(), run.number), assignment);
             }

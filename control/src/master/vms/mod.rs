@@ -153,7 +153,8 @@ impl Master {
         let job = NewJob { request, ..plan::planner::testing::job(0, vm.uid, &vm.owner) };
         let policy = vm.spec.placement.unwrap_or(self.settings.machines.placement);
         let leaving = vm.run.as_ref().map(|run| run.host.as_str());
-        place_vm(self.world(), Applicant { job: &job, policy, avoid: vm.avoid.as_deref(), leaving })
+        let fitness = &vm.fitness(&self.hosts.planned);
+        place_vm(self.world(), Applicant { job: &job, policy, avoid: vm.avoid.as_deref(), leaving, fitness })
     }
 
     /// The files of runs that are over.

@@ -168,9 +168,8 @@ impl Master {
             return Err("it is migrating already".into());
         }
         let allocation = self.find_host(&vm, to)?;
-        let machine = vm.run.as_ref().and_then(|run| run.machine.clone());
-        vm.incoming = Some(vm::state::Run { machine, ..self.new_run(allocation) });
-        vm.note.clear();
+        let target = self.new_run(allocation);
+        vm.migrate_to(target, &self.hosts.planned);
         self.vms.state.vms.insert(name.to_owned(), vm);
         Ok(())
     }

@@ -4,6 +4,8 @@
 //! vms/NAME/                     0700. Its owner is the VM's.
 //!   vm.toml                     see `spec`
 //!   disk, kernel, initrd        clones of the image's files
+//!   cd-N.iso                    clones of the CDs
+//!   uefi-code, uefi-vars        see `qemu::firmware`
 //!   user-data, authorized_keys, ssh_host_ed25519_key, seed.img      see `seed`
 //!   disk-NAME                   see `disks`
 //!   snapshots/, rollback/, lock see `snapshot`
@@ -20,14 +22,15 @@ use files::layout::{Layout, exists};
 use files::names::check_label;
 use files::staging::{self, Staging};
 use files::version::{self, VMS};
-use files::{At, Error, Result, refuse, text_file, users};
+use files::{At, Result, refuse, text_file, users};
 use plan::config::machines::DEFAULT_MEMORY;
 use plan::config::settings::InForce;
+use plan::config::size::Size;
 use plan::config::{gates, networks};
 use serde::{Deserialize, Serialize};
 
 use super::Client;
-use crate::image::Image;
+use crate::image::{Cd, DISK, Description, Image};
 use crate::paths::VmPaths;
 use crate::seed::{AUTHORIZED_KEYS, HOST_KEY, ON_CHANGE, USER_DATA};
 use crate::spec::{self, Spec, Template};
@@ -44,6 +47,9 @@ pub struct Blueprint {
     pub user_data: String,
     pub(crate) authorized_keys: String,
     pub(crate) on_change: Option<String>,
+    /// The ISO files for its last CD drives.
+    #[serde(skip)]
+    cds: Vec<PathBuf>,
     /// The content of its `vm.toml`.
     pub spec: Spec,
 }
@@ -96,32 +102,48 @@ fn make_key(staging: &Staging, name: &str, comment: &str) -> Result<String> {
     text_file::read(&public)
 }
 
+/// The keys of a new `vm.toml` that follow from the image and the CDs.
+fn media(root: &Path, name: &str, template: &Template, cds: &[PathBuf]) -> Result<Spec> {
+    let image = template.image.as_deref().map(|image| Image::find(root, image)).transpose()?;
+    let of_cds = cds.iter().map(|path| Cd::examine(path)).collect::<Result<Vec<_>>>()?;
+    let drives = cds.len() + usize::from(image.as_ref().is_some_and(|image| image.description.iso));
+    let cdroms = (1..=drives).map(|number| format!("cd-{number}.iso")).collect();
+    match (image.as_ref().map(|image| &image.description).filter(|about| !about.iso), template.disk) {
+        (None, _) if drives == 0 => return refuse(format!("{name} needs an image")),
+        (None, None) => {
+            return refuse(format!("{name} boots from a CD, and needs an empty disk: give --disk SIZE"));
+        }
+        (Some(about), Some(size)) if size.bytes() < about.virtual_size => {
+            let image = image.as_ref().map_or("", |image| &image.name);
+            return refuse(format!(
+                "the disk of {image} has {} bytes, and it cannot shrink",
+                about.virtual_size
+            ));
+        }
+        _ => {}
+    }
+    let Some(image) = image else {
+        return Ok(Spec { firmware: of_cds.first().copied().unwrap_or_default(), cdroms, ..Spec::default() });
+    };
+    let (image_identity, Image { name: image, description, .. }) = (image.identity(), image);
+    let Description { format, append, firmware, .. } = description;
+    Ok(Spec { image, image_identity, format, append, firmware, cdroms, ..Spec::default() })
+}
+
 impl Blueprint {
     /// Reads the files that a template names, and fills in the defaults.
     pub fn new(client: &Client, name: &str, template: &Template) -> Result<Blueprint> {
         check_label("VM", name)?;
-        let image =
-            template.image.as_deref().ok_or_else(|| Error::Refused(format!("{name} needs an image")))?;
-        let found = Image::find(client.layout().root(), image)?;
-        let (image_identity, Image { name: image, description, .. }) = (found.identity(), found);
+        let cds = template.cdroms.clone().unwrap_or_default();
+        let media = media(client.layout().root(), name, template, &cds)?;
         let networks = match &template.networks {
             Some(names) if *names == [networks::NONE] => Vec::new(),
             Some(names) => names.clone(),
             None if client.has_networks()? => vec![networks::DEFAULT.into()],
             None => Vec::new(),
         };
-        if template.disk.is_some_and(|size| size.bytes() < description.virtual_size) {
-            return refuse(format!(
-                "the disk of {image} has {} bytes, and it cannot shrink",
-                description.virtual_size
-            ));
-        }
         let spec = Spec {
             version: 1,
-            image,
-            image_identity,
-            format: description.format,
-            append: description.append,
             hostname: name.to_owned(),
             cpus: template.cpus.unwrap_or(1),
             memory: template.memory.unwrap_or(DEFAULT_MEMORY),
@@ -135,9 +157,9 @@ impl Blueprint {
             placement: template.placement,
             ha: template.ha.unwrap_or(false),
             cpu: template.cpu.clone(),
-            firmware: template.firmware.unwrap_or_default(),
+            firmware: template.firmware.unwrap_or(media.firmware),
             display: template.display.map_or_else(|| version::allows(client.layout().root(), VMS), Ok)?,
-            ..Spec::default()
+            ..media
         };
         spec.check()?;
         spec.check_cluster(client.layout().root())?;
@@ -155,6 +177,7 @@ impl Blueprint {
             user_data: template.user_data.as_deref().map(user_data).transpose()?.unwrap_or_default(),
             authorized_keys: authorized_keys(template.ssh_keys.as_deref())?,
             on_change: template.on_change.clone(),
+            cds,
             spec,
         })
     }
@@ -169,14 +192,47 @@ impl Blueprint {
         if exists(&layout.vms().join(&self.name))? { Err(staging::taken("VM", &self.name)) } else { Ok(()) }
     }
 
+    /// Refuses a CD for the members of a `group`, which are made again from their image alone.
+    pub(crate) fn check_no_cd(&self, group: &str) -> Result<()> {
+        match self.spec.cdroms.is_empty() {
+            true => Ok(()),
+            false => refuse(format!(
+                "a {group} cannot boot from a CD: install one VM, and use `brickyard image save`"
+            )),
+        }
+    }
+
+    /// Clones the image and the CDs. A VM without the image of a disk gets an empty one.
+    fn add_media(&self, root: &Path, staging: &Staging) -> Result<()> {
+        let add = |name: &str, fill: &dyn Fn(&mut File) -> Result<()>| {
+            let mut file = staging.create(name, 0o600)?;
+            fill(&mut file).and_then(|()| file.sync_all().at("sync", &staging.path().join(name)))
+        };
+        let image = (!self.spec.image.is_empty()).then(|| self.spec.find_image(root)).transpose()?;
+        match image.as_ref().filter(|image| !image.description.iso) {
+            Some(image) => {
+                image.files().try_for_each(|name| add(name, &|file| image.clone_file(name, file)))?
+            }
+            None => {
+                let bytes = self.spec.disk.map_or(0, Size::bytes);
+                add(DISK, &|file| file.set_len(bytes).at("make a disk in", staging.path()))?
+            }
+        }
+        let mut drives = self.spec.cdroms.iter();
+        for (image, name) in image.iter().filter(|image| image.description.iso).zip(&mut drives) {
+            add(name, &|file| image.clone_file(DISK, file))?;
+        }
+        self.cds.iter().zip(drives).try_for_each(|(path, name)| {
+            add(name, &|file| {
+                File::open(path).and_then(|mut cd| std::io::copy(&mut cd, file)).map(drop).at("clone", path)
+            })
+        })
+    }
+
     /// Makes the VM's directory.
     pub(super) fn build(&self, layout: &Layout) -> Result<()> {
-        let (image, staging) = (self.spec.find_image(layout.root())?, Staging::new(&layout.vms())?);
-        for name in image.files() {
-            let mut file = staging.create(name, 0o600)?;
-            image.clone_file(name, &mut file)?;
-            file.sync_all().at("sync", &staging.path().join(name))?;
-        }
+        let staging = Staging::new(&layout.vms())?;
+        self.add_media(layout.root(), &staging)?;
         let mut keys = self.authorized_keys.clone();
         if !self.spec.networks.is_empty() {
             make_key(&staging, HOST_KEY, "")?;

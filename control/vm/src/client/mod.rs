@@ -2,6 +2,7 @@
 
 pub(crate) mod copy;
 pub(crate) mod create;
+pub(crate) mod display;
 mod exec;
 mod owner;
 pub(crate) mod session;
@@ -113,8 +114,10 @@ impl Client {
     /// The VM is not stopped or is another user's, the name is taken, or `progress` interrupts.
     pub fn save(&self, vm: &str, name: &str, private: bool, progress: &mut Progress<'_>) -> Result<Image> {
         let (dir, before) = (self.directory(vm)?, self.runs_of_stopped(vm)?);
-        let Spec { format, append, image, .. } = Spec::read(&dir)?;
-        let source = Source { dir: &dir, format, append, origin: format!("VM {vm}, from the image {image}") };
+        let Spec { format, firmware, append, image, .. } = Spec::read(&dir)?;
+        let origin =
+            if image.is_empty() { format!("VM {vm}") } else { format!("VM {vm}, from the image {image}") };
+        let source = Source { dir: &dir, format, firmware, append, origin };
         image::save(self.layout.root(), source, (name, private), progress, || {
             match self.runs_of_stopped(vm)? == before {
                 true => Ok(()),

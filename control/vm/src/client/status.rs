@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use files::user_dir::UserDir;
 use files::{Result, disk, users};
+use plan::config::machines::Accelerator;
 use plan::config::size::Size;
 use queue::{masters, recover};
 use serde::Serialize;
@@ -13,6 +14,7 @@ use serde::Serialize;
 use super::set::root_disk_bytes;
 use super::{Client, missing};
 use crate::disks::DataDisk;
+use crate::image::Firmware;
 use crate::paths::VmPaths;
 use crate::seed::PUBLIC_HOST_KEY;
 use crate::state::{Goal, Phase, Vm};
@@ -79,6 +81,18 @@ pub struct Status {
     pub cpus: u32,
     /// Its memory.
     pub memory: Size,
+    /// KVM or TCG, while it runs. A run that release 0.2.0 has started does not say.
+    pub accelerator: Option<Accelerator>,
+    /// Why it has fallen back to emulation.
+    pub emulation_reason: Option<String>,
+    /// The model of its processors, if it is not the cluster's.
+    pub cpu: Option<String>,
+    /// What it boots with.
+    pub firmware: Firmware,
+    /// Whether it has a display adapter.
+    pub display: bool,
+    /// The files in its CD drives.
+    pub cdroms: Vec<String>,
     /// Whether it restarts after a fault.
     pub ha: bool,
     /// Its cards.
@@ -129,6 +143,12 @@ impl Status {
             image: vm.spec.image.clone(),
             cpus: vm.spec.cpus,
             memory: vm.spec.memory,
+            accelerator: vm.run.as_ref().and_then(|run| run.accelerator),
+            emulation_reason: vm.run.as_ref().and_then(|run| run.emulation_reason.clone()),
+            cpu: vm.spec.cpu.clone(),
+            firmware: vm.spec.firmware,
+            display: vm.spec.display,
+            cdroms: vm.spec.cdroms.clone(),
             ha: vm.spec.ha,
             interfaces: interfaces.collect(),
             expires_ms: vm.expires_ms,

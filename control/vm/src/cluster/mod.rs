@@ -130,11 +130,7 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
                 "a member's first card needs a network that is not isolated".into(),
             )));
         }
-        if !first.spec.cdroms.is_empty() {
-            return Err(within(Error::Refused(
-                "a member cannot have a CD: install a VM, and save an image".into(),
-            )));
-        }
+        first.check_no_cd("cluster").map_err(within)?;
         first.spec.cluster = Some(name.clone());
         let numbers = 1..=check_count(template.count.unwrap_or(1)).map_err(within)?;
         all.extend(numbers.map(|number| member(&name, &first, number)));

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | a thread of the agent: `manager` | root | starts a supervisor for each assignment, and keeps the overlays current |
 //! | [`supervisor`] | root | holds the run's lock, makes the taps, and drives QEMU through `qmp` and `migration` |
-//! | [`runner`] | the owner | opens the VM's files, starts QEMU, and serves the `console` and `streams` |
+//! | [`runner`] | the owner | opens the VM's files, starts QEMU, and serves the `console`, the `display` and `streams` |
 //! | QEMU | the owner, or for root an unprivileged account | |
 //!
 //! Each dies with its parent, except that a supervisor outlives the agent.
@@ -19,6 +19,7 @@
 //! ```
 
 mod console;
+mod display;
 mod manager;
 mod migration;
 mod pause;

@@ -14,6 +14,7 @@ use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
 use super::console::Console;
+use super::display::Display;
 use super::pause::Pauser;
 use super::streams::Server;
 use crate::client::session::STREAMS;
@@ -88,9 +89,6 @@ fn hardware(setup: &Setup, dir: &UserDir) -> Result<Qemu> {
         qemu.uefi(dir.file(UEFI_CODE)?, dir.file_with(UEFI_VARS, OFlags::RDWR | OFlags::DIRECT)?)?;
     }
     spec.cdroms.iter().enumerate().try_for_each(|(index, name)| qemu.cdrom(index, dir.file(name)?))?;
-    if spec.display {
-        qemu.display();
-    }
     Ok(qemu)
 }
 
@@ -103,6 +101,7 @@ fn run(setup: Setup) -> Result<ExitCode> {
     }
     let mut qemu = hardware(&setup, &dir)?;
     let (guest, console) = (Arc::new(Guest::attach(&mut qemu)?), Arc::new(Console::attach(&mut qemu)?));
+    let display = spec.display.then(|| Display::attach(&mut qemu)).transpose()?;
     let mut child = qemu.spawn(Stdio::inherit())?;
     let start = |name: &str, work: Box<dyn FnOnce() + Send>| {
         std::thread::Builder::new().name(name.into()).spawn(work).at("start a thread for", &path)
@@ -117,7 +116,14 @@ fn run(setup: Setup) -> Result<ExitCode> {
         if let Ok(pauser) = Pauser::wait_for_guest(supervisor.into()) {
             std::thread::scope(|scope| {
                 is_member.then(|| scope.spawn(|| members::keep_current(&dir, &guest)));
-                Server { dir: &dir, guest: &guest, console: &console, pauser: &pauser }.serve();
+                Server {
+                    dir: &dir,
+                    guest: &guest,
+                    console: &console,
+                    display: display.as_ref(),
+                    pauser: &pauser,
+                }
+                .serve();
             });
         }
     };

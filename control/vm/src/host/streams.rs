@@ -10,6 +10,7 @@ use files::{Result, Stop, refuse};
 use ha::stream::{Frame, Received, Receiver, Sender, Stream};
 
 use super::console::Console;
+use super::display::Display;
 use super::pause::Pauser;
 use crate::client::session::{LOST, STREAMS};
 use crate::guest::{Guest, Input, PIECE_BYTES, Pipes};
@@ -23,6 +24,7 @@ pub(super) struct Server<'a> {
     pub dir: &'a UserDir,
     pub guest: &'a Guest,
     pub console: &'a Console,
+    pub display: Option<&'a Display>,
     pub pauser: &'a Pauser,
 }
 
@@ -59,6 +61,10 @@ impl Server<'_> {
                     let pipes = Pipes { input: Some(&mut input), is_paced: false };
                     self.execute(&stream, &start.words, pipes, &mut sender)
                 }
+                Kind::Display => match self.display {
+                    Some(display) => display.serve(receiver, &mut sender),
+                    None => refuse("it has no display".into()),
+                },
                 Kind::Snapshot => self.snapshot(&stream, &start.words.concat(), &mut sender),
             },
             _ => disconnected(),

@@ -25,7 +25,7 @@ use queue::grant::JobVm;
 
 use crate::archive::{self, Digests, Omissions, Packer};
 use crate::guest::Guest;
-use crate::image::{DISK, Format, INITRD, Image, KERNEL};
+use crate::image::{DISK, Firmware, Format, INITRD, Image, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::paths::VmPaths;
 use crate::qemu::{self, Qemu, ROOT_DISK};
 use crate::quote;
@@ -156,6 +156,9 @@ impl Job<'_> {
         let JobVm { image, cpus, memory, hypervisor } = self.machine;
         let (image, mut clone) =
             (Image::find(self.root, image)?, unnamed_file(&Layout::new(self.root).vms())?);
+        if image.description.iso {
+            return refuse(format!("the image {} is an ISO, and a job needs a disk", image.name));
+        }
         image.clone_file(DISK, &mut clone)?;
         let (mut seed, output, (packed, input)) =
             (qemu::memory_file()?, unnamed_file(self.scratch)?, self.pack_input()?);
@@ -175,6 +178,9 @@ impl Job<'_> {
             qemu.disk(name, file, Format::Raw)?;
         }
         qemu.kernel(image.file(KERNEL)?, image.file(INITRD)?, image.description.append.as_deref())?;
+        if image.description.firmware == Firmware::Uefi {
+            qemu.temporary_uefi(image.file(UEFI_CODE)?.zip(image.file(UEFI_VARS)?))?;
+        }
         qemu.display();
         qemu.args(["-no-reboot"]);
         let (guest, messages) = (Guest::attach(&mut qemu)?, unnamed_file(self.scratch)?);
