@@ -90,6 +90,8 @@ mod tutorial;
 mod unprivileged;
 mod upgrade;
 mod vms;
+mod vms_booted;
 mod vms_by_hand;
+mod vms_daily;
 mod vms_figures;
 mod watch;
