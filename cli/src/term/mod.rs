@@ -3,6 +3,7 @@
 #[macro_use]
 pub mod output;
 pub mod errors;
+pub mod guest_text;
 pub mod logging;
 pub mod progress;
 pub mod show;

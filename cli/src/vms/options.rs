@@ -8,6 +8,7 @@ use plan::config::machines::Placement;
 use plan::config::size::Size;
 use vm::Template;
 use vm::disks::DataDisk;
+use vm::image::Firmware;
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Policy {
@@ -32,10 +33,22 @@ pub struct VmOptions {
     /// Virtual processors; each takes one slot of the host [default: 1]
     #[arg(long, value_name = "N")]
     cpus: Option<u32>,
+    /// Their model: x86-64-v2, x86-64-v3, x86-64-v4, host, or a model of QEMU [default: the cluster's]
+    #[arg(long, value_name = "MODEL")]
+    cpu: Option<String>,
+    /// The firmware: bios or uefi [default: what the image or the first CD needs]
+    #[arg(long, value_name = "KIND")]
+    firmware: Option<Firmware>,
+    /// Leave out the display adapter
+    #[arg(long)]
+    no_display: bool,
+    /// Add a CD drive with this ISO, which is a file or an imported image; repeat it for several
+    #[arg(long, value_name = "ISO")]
+    cdrom: Option<Vec<PathBuf>>,
     /// Memory, such as 512M or 4G [default: 512M]
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     memory: Option<Size>,
-    /// Grow the disk to this size
+    /// Grow the disk to this size; with an ISO, the size of the empty disk
     #[arg(long, value_name = "SIZE", allow_hyphen_values = true)]
     disk: Option<Size>,
     /// Add an empty disk; repeat it for several
@@ -86,6 +99,10 @@ impl VmOptions {
             image,
             count: self.count,
             cpus: self.cpus,
+            cpu: self.cpu,
+            firmware: self.firmware,
+            display: self.no_display.then_some(false),
+            cdroms: self.cdrom,
             memory: self.memory,
             disk: self.disk,
             data_disks: self.data_disk,

@@ -1,5 +1,7 @@
 //! `brickyard vm`.
 
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -8,11 +10,14 @@ use clap::{Args, Subcommand};
 use files::clock::now_ms;
 use files::units;
 use vm::Status;
+use vm::image::Cd;
 
 use super::image::with_progress;
 use super::options::VmOptions;
 use super::{client, copy, set, snapshot};
 use crate::connect::control_directory::{ControlOptions, print_done};
+use crate::term::guest_text::GuestText;
+use crate::term::output::Raw;
 use crate::term::show::{Table, plain, print_fields};
 
 /// Options of `brickyard vm`.
@@ -26,10 +31,10 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create a VM from an image, and wait until it runs
+    /// Create a VM from an image or an ISO, and wait until it runs
     Run {
-        /// The image, unless the template names it
-        #[arg(required_unless_present = "template")]
+        /// The image, unless the template names it or the VM is installed from --cdrom
+        #[arg(required_unless_present_any = ["template", "cdrom"])]
         image: Option<String>,
         /// The VM's name, which is also the guest's host name
         #[arg(long)]
@@ -43,7 +48,16 @@ enum Command {
     Show { name: String },
     /// Connect this terminal to a guest's serial console; Ctrl-] disconnects
     Console { name: String },
-    /// Print what a guest has written to its console
+    /// Offer a guest's screen by VNC on this machine's loopback, until Ctrl-C
+    ///
+    /// Only your own processes can connect, and they need no password. From another machine, forward the port with ssh -L.
+    Display {
+        name: String,
+        /// The TCP port [default: the first free one from 5900]
+        #[arg(long)]
+        port: Option<u16>,
+    },
+    /// Print what a guest and its firmware have written to the console
     Logs {
         name: String,
         /// Keep printing new output
@@ -129,18 +143,49 @@ const EXEC_FAILED: u8 = 255;
 /// The control directory cannot be used, or the command is rejected.
 pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
     let client = client(&control)?;
-    let summaries = |vms: Vec<Status>| control.print(&vms, |vms| vms.iter().for_each(summary));
+    let summaries = |vms: Vec<Status>| {
+        control.print(&vms, |vms| {
+            vms.iter().for_each(summary);
+            fallbacks(vms).iter().for_each(|line| eprintln!("brickyard: {line}"));
+        })
+    };
     match command {
         Command::Run { image, name, vm } => {
-            let wait = vm.wait;
-            summaries(client.run(&name, &vm.template(image)?, wait)?)?;
+            let (wait, mut template, root) = (vm.wait, vm.template(image)?, control.root()?);
+            let load =
+                |given: &std::path::PathBuf| with_progress(|progress| Cd::load(&root, given, progress));
+            let cds = template.cdroms.iter().flatten().map(load).collect::<Result<Vec<_>>>()?;
+            template.cdroms = Some(cds.iter().map(Cd::path).collect());
+            summaries(client.run(&name, &template, wait)?)?;
         }
         Command::List => control.print(&client.list()?, |vms| table(vms))?,
         Command::Show { name } => control.print(&client.show(&name)?, details)?,
-        Command::Console { name } => client.console(&name)?,
+        Command::Console { name } => {
+            let ended = client.console(&name);
+            if std::io::stdout().is_terminal() {
+                // SeaBIOS turns off the wrapping of lines.
+                print!("\x1b[?7h");
+            }
+            ended?
+        }
+        Command::Display { name, port } => {
+            let display = client.display(&name, port)?;
+            let (address, port) = (display.address.ip(), display.address.port());
+            control.print(&serde_json::json!({ "vm": name, "address": address, "port": port }), |_| {
+                println!(
+                    "{name}: VNC on {address}:{port} until Ctrl-C; for example: vncviewer {address}::{port}"
+                )
+            })?;
+            display.serve(|error| eprintln!("brickyard: {}", plain(&error.to_string())))?;
+            eprintln!("{name} has stopped");
+        }
         Command::Logs { name, follow } => {
             // A signal ends this process, so nothing sets the token.
-            client.logs(&name, crate::term::output::Raw, follow.then(files::Stop::new).as_ref())?;
+            let follow = follow.then(files::Stop::new);
+            match std::io::stdout().is_terminal() {
+                true => client.logs(&name, GuestText::new(Raw), follow.as_ref())?,
+                false => client.logs(&name, Raw, follow.as_ref())?,
+            }
         }
         Command::Exec { name, input, timeout, command } => {
             let code = client
@@ -205,6 +250,15 @@ fn lifetime(vm: &Status) -> String {
     time_left(vm).into_iter().chain(vm.protected.then(|| "protected".into())).collect::<Vec<_>>().join(", ")
 }
 
+/// One line for each host and reason of a fallback to emulation.
+fn fallbacks(vms: &[Status]) -> BTreeSet<String> {
+    let line = |vm: &Status| {
+        let (host, reason) = (vm.host.as_ref()?, vm.emulation_reason.as_ref()?);
+        Some(plain(&format!("slow emulation on {host}: {reason}")))
+    };
+    vms.iter().filter_map(line).collect()
+}
+
 fn addresses(vm: &Status) -> String {
     vm.interfaces.iter().map(|card| card.address.to_string()).collect::<Vec<_>>().join(",")
 }
@@ -220,8 +274,9 @@ fn summary(vm: &Status) {
 }
 
 pub(super) fn table(vms: &[Status]) {
-    let mut table =
-        Table::new(&["vm", "owner", "state", "host", ">cpus", ">memory", "address", "image", "lifetime"]);
+    let mut table = Table::new(&[
+        "vm", "owner", "state", "host", ">cpus", ">memory", "address", "image", "accel", "lifetime",
+    ]);
     for vm in vms {
         let (state, cpus, memory) = (vm.state.to_string(), vm.cpus.to_string(), vm.memory.to_string());
         let cells = [
@@ -233,6 +288,7 @@ pub(super) fn table(vms: &[Status]) {
             &memory,
             &addresses(vm),
             &vm.image,
+            &vm.accelerator.map(|used| used.to_string()).unwrap_or_default(),
             &lifetime(vm),
         ];
         table.row(cells.map(|cell| if cell.is_empty() { "-".into() } else { plain(cell) }));
@@ -241,6 +297,7 @@ pub(super) fn table(vms: &[Status]) {
     vms.iter()
         .filter(|vm| !vm.note.is_empty())
         .for_each(|vm| println!("{}: {}", plain(&vm.name), plain(&vm.note)));
+    fallbacks(vms).iter().for_each(|line| println!("{line}"));
 }
 
 fn details(vm: &Status) {
@@ -251,8 +308,14 @@ fn details(vm: &Status) {
         ("state", Some(vm.state.to_string())),
         ("note", Some(vm.note.clone()).filter(|note| !note.is_empty())),
         ("host", vm.host.clone()),
-        ("image", Some(vm.image.clone())),
+        ("accel", vm.accelerator.map(|used| used.to_string())),
+        ("no KVM", vm.emulation_reason.clone()),
+        ("image", Some(vm.image.clone()).filter(|image| !image.is_empty())),
+        ("firmware", Some(vm.firmware.to_string())),
+        ("display", Some(if vm.display { "yes" } else { "no" }.to_owned())),
+        ("cdroms", Some(vm.cdroms.join(", ")).filter(|names| !names.is_empty())),
         ("cpus", Some(vm.cpus.to_string())),
+        ("cpu", vm.cpu.clone()),
         ("memory", Some(vm.memory.to_string())),
         ("disk", vm.disk.map(|size| size.to_string())),
         ("ha", Some(if vm.ha { "yes" } else { "no" }.to_owned())),

@@ -1,7 +1,8 @@
 //! `qhost`: shows the hosts.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
 
 use plan::admission::{is_listed, selects_host};
@@ -28,6 +29,7 @@ Shows the hosts with their processors, load and memory. A host without a running
   -u USER,...     with the jobs of these users
   -F [NAME,...]   with their resources and what is left of the consumables
   -ncb            without the columns of sockets, cores and threads
+  -vm             with the accelerator of VMs, and why KVM does not work; a terminal gets this if a host has QEMU
   -xml            as XML
   --help          this text
 ";
@@ -62,6 +64,7 @@ struct Args {
     /// The entries of `-l`.
     requests: Vec<String>,
     hides_topology: bool,
+    shows_accelerator: bool,
     has_grid_engine_output: bool,
 }
 
@@ -85,6 +88,7 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
             "-h" => asked.hosts.extend(list(&value_of(&arg, &mut args)?)),
             "-l" => asked.requests.extend(list(&value_of(&arg, &mut args)?)),
             "-ncb" => asked.hides_topology = true,
+            "-vm" => asked.shows_accelerator = true,
             "-q" => asked.queues = true,
             "-j" => asked.users.extend(asked.users.is_empty().then(|| "*".to_owned())),
             "-u" => asked.users = list(&value_of(&arg, &mut args)?),
@@ -101,6 +105,8 @@ fn parse(args: Vec<String>) -> Result<Args, Failure> {
 struct Entry<'a> {
     name: &'a str,
     values: [String; 10],
+    /// What a new VM gets, and why KVM does not work.
+    accelerator: Option<(String, Option<String>)>,
     resources: Vec<Resource>,
     queues: Vec<&'a InstanceView>,
     jobs: Vec<&'a Row<'a>>,
@@ -136,6 +142,9 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let (mut asked, view) = (parse(args)?, view::load(find::layout()?)?);
     asked.has_grid_engine_output = view::has_grid_engine_output(&view.settings);
     let statuses = view.statuses()?;
+    // Programs expect Grid Engine's columns.
+    let has_qemu = statuses.values().any(|status| status.virtualization.is_some());
+    asked.shows_accelerator |= has_qemu && !asked.xml && io::stdout().is_terminal();
     let (hosts, rows) = (view.hosts_from(&statuses), running_rows(&view));
     let instances = planner::instances(view.world(&hosts, &Groups::new()));
     let is_meant = |wanted: &String, host: &String| selects_host(&view.settings, wanted, host);
@@ -175,6 +184,7 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         entries.push(Entry {
             name,
             values: values(status, hosts.get(name).is_some_and(|host| host.up)),
+            accelerator: resources::accelerator(&view.settings, status),
             resources,
             queues: if asked.queues { own } else { Vec::new() },
             jobs: rows.iter().filter(is_here).filter(|row| is_listed(&asked.users, &row.new.owner)).collect(),
@@ -188,11 +198,21 @@ fn qhost(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if entries.is_empty() {
         return Ok(());
     }
-    let head =
-        Entry { name: "HOSTNAME", values: COLUMNS.map(|(title, ..)| title.to_owned()), ..Entry::default() };
+    let (values, accelerator) = (COLUMNS.map(|(title, ..)| title.to_owned()), Some(("ACCEL".into(), None)));
+    let head = Entry { name: "HOSTNAME", values, accelerator, ..Entry::default() };
     head.as_text(out, &asked)?;
-    writeln!(out, "{}", "-".repeat(if asked.hides_topology { 79 } else { 94 }))?;
-    Ok(entries.iter().try_for_each(|entry| entry.as_text(out, &asked))?)
+    let width = if asked.hides_topology { 79 } else { 94 } + if asked.shows_accelerator { 6 } else { 0 };
+    writeln!(out, "{}", "-".repeat(width))?;
+    entries.iter().try_for_each(|entry| entry.as_text(out, &asked))?;
+    let mut faults: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for entry in entries.iter().filter(|_| asked.shows_accelerator) {
+        if let Some((_, Some(fault))) = &entry.accelerator {
+            faults.entry(fault).or_default().push(entry.name);
+        }
+    }
+    Ok(faults
+        .iter()
+        .try_for_each(|(fault, hosts)| writeln!(out, "no KVM on {}: {fault}", hosts.join(", ")))?)
 }
 
 impl Entry<'_> {
@@ -202,6 +222,9 @@ impl Entry<'_> {
             .columns(&self.values)
             .skip(1)
             .try_for_each(|((_, _, width), value)| write!(out, " {value:>width$}"))?;
+        if asked.shows_accelerator {
+            write!(out, " {:>5}", self.accelerator.as_ref().map_or("-", |(used, _)| used))?;
+        }
         writeln!(out)?;
         let has_title =
             asked.has_grid_engine_output && asked.resources.as_ref().is_some_and(|names| !names.is_empty());
@@ -249,6 +272,9 @@ impl Entry<'_> {
                     .map(|((_, name, _), value)| (name, value.clone()))
                     .collect::<Vec<_>>(),
             )?;
+            if let Some((used, _)) = self.accelerator.as_ref().filter(|_| asked.shows_accelerator) {
+                named(xml, "hostvalue", &[("vm_accelerator", used.clone())])?;
+            }
             for (prefix, name, left) in &self.resources {
                 xml.text_with("resourcevalue", &[("name", name), ("dominance", prefix)], left)?;
             }

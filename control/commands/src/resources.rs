@@ -37,6 +37,13 @@ pub(crate) fn load_values(status: &HostStatus) -> Vec<(&'static str, String)> {
     values.into_iter().filter(|_| !status.arch.is_empty()).collect()
 }
 
+/// What a new VM gets on a host with QEMU: `kvm`, `tcg` or `none`. With it comes the reason if KVM does not work there.
+pub(crate) fn accelerator(settings: &Settings, status: &HostStatus) -> Option<(String, Option<String>)> {
+    let host = status.virtualization.as_ref()?;
+    let used = host.accelerator(settings.machines.hypervisor().accelerator);
+    Some((used.map_or("none".into(), |used| used.to_string()), host.kvm_fault.clone()))
+}
+
 /// Collects the resources that are `wanted`, or all.
 struct Listing<'a> {
     settings: &'a Settings,
@@ -89,6 +96,10 @@ pub(crate) fn of_host(
 ) -> Vec<Resource> {
     let mut listing = Listing { settings, wanted, has_decimals: true, lines: Vec::new() };
     listing.host(name, status);
+    if let Some((used, fault)) = accelerator(settings, status) {
+        listing.text("hl", "vm_accelerator", used);
+        fault.into_iter().for_each(|fault| listing.text("hl", "vm_kvm_fault", fault));
+    }
     for (name, (scope, left)) in instance.into_iter().flat_map(|instance| &instance.left_on_host) {
         listing.value(&format!("{scope}c"), name, &Value::Amount(*left));
     }
