@@ -48,13 +48,13 @@ fn settings_change_and_nothing_is_destroyed_by_the_way() -> Result<()> {
     let sizes = node.sh(&format!("cd {ROOT}/vms/a; stat -c %U.%s disk disk-one disk-two"))?;
     ensure!(sizes == "nobody.3145728\nnobody.2097152\nnobody.1048576", "{sizes}");
 
-    user("brickyard vm set a --hours 0.0005")?;
+    user("brickyard vm set a --hours 0.003")?;
     node.until("brickyard vm list", "a: its power was cut")?;
     user("brickyard vm set a --unprotect --remove-disk one")?;
     refused("brickyard vm start a", "its lifetime has been over")?;
     ensure!(node.sh(&format!("cd {ROOT}/vms/a; echo disk*"))? == "disk disk-two");
     user("brickyard vm set a --hours none; brickyard vm start a")?;
-    user("brickyard vm set a --hours 0.0005")?;
+    user("brickyard vm set a --hours 0.003")?;
     node.until_nothing_is_left()?;
     single.finish()
 }

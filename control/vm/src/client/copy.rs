@@ -156,7 +156,7 @@ fn store(output: impl Read, to: &Path) -> Result<Omissions> {
     match (header.get(..1), mode, found) {
         (Some("d"), Some(mode), found) => {
             if found.is_none() {
-                DirBuilder::new().mode(mode & 0o777 | 0o700).create(to).at("make directory", to)?;
+                DirBuilder::new().mode((mode & 0o777) | 0o700).create(to).at("make directory", to)?;
             } else if !found.is_some_and(|found| found.is_dir()) {
                 return refuse(format!("{} is not a directory", to.display()));
             }
