@@ -29,7 +29,8 @@ static VERSION: LazyLock<String> =
     version = VERSION.as_str(),
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
-         qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin. \
+         qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin; \
+         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc. \
          Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true
@@ -390,6 +391,9 @@ mod tests {
             assert!(help.contains(name), "{name} is not in the help");
             assert!(page.contains(&format!("`{name}`")), "{name} is not on the page");
             assert!(page.lines().any(|l| l.starts_with(&format!("{name} "))), "{name} has no example");
+        }
+        for (name, _) in commands::SLURM_COMMANDS {
+            assert!(help.contains(name), "{name} is not in the help");
         }
     }
 }

@@ -23,7 +23,7 @@ pub fn all(definition: clap::Command) -> Result<Vec<File>> {
     definition.build();
     let mut files = vec![verbatim(mount::PROGRAM, "8", "mount a Brickyard filesystem", mount::USAGE)];
     add_pages(&definition, &mut files)?;
-    for (name, _) in commands::COMMANDS {
+    for (name, _) in commands::COMMANDS.iter().chain(commands::SLURM_COMMANDS) {
         // The name of the page leaves `qsub.1` to Grid Engine.
         files.push(verbatim(
             &format!("brickyard-{name}"),
@@ -48,7 +48,7 @@ fn add_pages(command: &clap::Command, files: &mut Vec<File>) -> Result<()> {
     command.get_subcommands().filter(|sub| !sub.is_hide_set()).try_for_each(|sub| add_pages(sub, files))
 }
 
-/// The scheduler's commands have Grid Engine's syntax and their own parser.
+/// The scheduler's commands have the syntax of Grid Engine or Slurm, and their own parsers.
 fn help_of(name: &str) -> Result<String> {
     let output =
         Command::new("/proc/self/exe").args([name, "--help"]).output().context("cannot start a process")?;

@@ -13,12 +13,13 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rustix::fs::Mode;
 
+use self::commands::{GRID_ENGINE, SLURM};
 use crate::roles::mount;
 
 /// The program's path in the units of `dist/systemd`.
 const PROGRAM_IN_UNITS: &str = "/usr/local/bin/brickyard";
 /// Directories below the prefix that hold only installed files, the deepest first.
-const OWN_DIRS: [&str; 3] = [commands::OWN_DIR, "lib/brickyard", "share/brickyard"];
+const OWN_DIRS: [&str; 4] = [GRID_ENGINE.own_dir, SLURM.own_dir, "lib/brickyard", "share/brickyard"];
 
 /// The names and contents of files in a directory of `dist`.
 macro_rules! dist {
@@ -57,6 +58,9 @@ pub struct Options {
     /// Install only qsub and the other links in the prefix's bin
     #[arg(long, conflicts_with = "destdir")]
     commands_only: bool,
+    /// Also link sbatch and Slurm's other commands in the prefix's bin. Only a first installation does that by itself
+    #[arg(long, conflicts_with_all = ["destdir", "remove"])]
+    slurm: bool,
     /// Remove the installed files
     #[arg(long)]
     remove: bool,
@@ -105,7 +109,8 @@ impl Options {
         let unit =
             |text: &str| Content::Bytes(text.replace(PROGRAM_IN_UNITS, &program.to_string_lossy()).into());
         let helpers = mount::NAMES.into_iter().chain([mount::UMOUNT_PROGRAM]).map(|name| sbin.join(name));
-        let links = helpers.chain(commands::in_dir(&prefix.join(commands::OWN_DIR)));
+        let own = [GRID_ENGINE, SLURM].map(|family| family.in_dir(&prefix.join(family.own_dir)));
+        let links = helpers.chain(own.into_iter().flatten());
 
         let mut files = vec![(program.clone(), Content::Program)];
         files.extend(links.map(|path| (path, Content::Link)));
@@ -119,6 +124,16 @@ impl Options {
         let manuals = manuals::all(definition)?.into_iter();
         files.extend(manuals.map(|(path, bytes)| (prefix.join("share").join(path), Content::Bytes(bytes))));
         Ok(files)
+    }
+
+    /// The links in the prefix's `bin` to make or to remove.
+    fn links(&self) -> Vec<PathBuf> {
+        let prefix = &self.prefix;
+        if self.remove {
+            return [GRID_ENGINE.installed(prefix), SLURM.installed(prefix)].concat();
+        }
+        let has_slurm = self.slurm || !self.program().exists() || !SLURM.installed(prefix).is_empty();
+        [GRID_ENGINE.free(prefix), if has_slurm { SLURM.free(prefix) } else { Vec::new() }].concat()
     }
 
     /// Replaces a file in one step, so a program that is running keeps its old one.
@@ -162,12 +177,7 @@ pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     let mut files = if options.commands_only { Vec::new() } else { options.files(definition)? };
     if options.destdir.is_none() {
-        let links = if options.remove {
-            commands::installed(&options.prefix)
-        } else {
-            commands::free(&options.prefix)
-        };
-        files.extend(links.into_iter().map(|path| (path, Content::Link)));
+        files.extend(options.links().into_iter().map(|path| (path, Content::Link)));
     }
     for (path, content) in &files {
         let path = options.staged(path);
@@ -198,6 +208,25 @@ pub fn run(options: &Options, definition: clap::Command) -> Result<ExitCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_upgrade_adds_no_slurm_command_to_the_path() -> Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (prefix, bin) = (dir.path().to_owned(), dir.path().join("bin"));
+        let plain = Options { prefix, destdir: None, commands_only: false, slurm: false, remove: false };
+        let (asked, links_sbatch) = (Options { slurm: true, ..plain.clone() }, |options: &Options| {
+            options.links().contains(&bin.join("sbatch"))
+        });
+        // This machine may have a Slurm.
+        let is_free = !SLURM.free(&plain.prefix).is_empty();
+        assert_eq!(links_sbatch(&plain), is_free);
+        fs::create_dir(&bin)?;
+        fs::write(plain.program(), "")?;
+        assert_eq!((links_sbatch(&plain), links_sbatch(&asked)), (false, is_free));
+        fs::write(bin.join("scancel"), "Slurm's own")?;
+        assert!(!links_sbatch(&asked));
+        Ok(())
+    }
 
     #[test]
     fn generator_orders_jobs_after_all_mounts_and_a_daemon_after_its_own() -> Result<()> {

@@ -9,7 +9,12 @@ fn parent(status: &[u8]) -> Option<i32> {
     str::from_utf8(number).ok()?.trim().parse().ok()
 }
 
-/// All descendants of this process.
+/// The number of a process's parent. `None` if the process is gone.
+pub fn parent_of(pid: Pid) -> Option<i32> {
+    parent(&std::fs::read(format!("/proc/{}/status", pid.as_raw_nonzero())).ok()?)
+}
+
+/// All descendants of this process, each after its parent.
 pub fn descendants() -> Vec<Pid> {
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use files::layout::exists;
 use files::watch::Changes;
 use files::{Error, Result, WarnOnce, sealed, shown};
+use plan::slurm::Signals;
 use plan::{Order, RunKey};
 use queue::mailbox::{self, Mailbox, Offer, State};
 use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, PING, parse_assigned};
@@ -89,6 +90,10 @@ impl Inbox {
     pub fn has_order(&self, key: RunKey, order: Order) -> bool {
         let entry = self.mailbox.as_ref().and_then(|mailbox| mailbox.runs.get(&key));
         entry.is_some_and(|entry| entry.orders.contains(&order)) || self.order_files.contains(&(key, order))
+    }
+
+    pub fn signals(&self, key: RunKey) -> Option<&Signals> {
+        Some(&self.mailbox.as_ref()?.runs.get(&key)?.signals)
     }
 
     /// Reads a run's file. `None` if it has been withdrawn since it was listed, or is invalid.

@@ -80,6 +80,8 @@ struct Local {
     lane: Option<String>,
     /// The orders in its directory, once they are known.
     orders: Option<Orders>,
+    /// The number of signals that this agent has written into its directory.
+    signal_count: u64,
     exit: Option<Exit>,
 }
 
@@ -329,6 +331,10 @@ impl Agent {
         let dir = self.spool.dir(key);
         orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
         local.orders = Some(orders);
+        if let Some(signals) = self.inbox.signals(key).filter(|signals| signals.count > local.signal_count) {
+            crate::spool::write_signals(&self.disk, &dir, signals)?;
+            local.signal_count = signals.count;
+        }
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use crate::shepherd::environment::SPOOL_DIR;
+use crate::shepherd::environment::{SLURM_SPOOL_DIR, SPOOL_DIR};
 use crate::shepherd::{cgroup, scratch};
 use crate::spool::{self, Work};
 
@@ -51,7 +51,7 @@ fn kill_all(dir: &Path, work: &Work) {
 
 /// Kills the processes of the user `uid` that have the run's directory in their environment, and returns their number.
 fn kill(dir: &Path, uid: u32) -> usize {
-    let mark = format!("{SPOOL_DIR}={}", dir.display());
+    let marks = [SPOOL_DIR, SLURM_SPOOL_DIR].map(|name| format!("{name}={}", dir.display()));
     let Ok(entries) = std::fs::read_dir("/proc") else { return 0 };
     let mut found = 0;
     for entry in entries.flatten() {
@@ -61,7 +61,9 @@ fn kill(dir: &Path, uid: u32) -> usize {
         let Ok(held) = pidfd_open(pid, PidfdFlags::empty()) else { continue };
         let environment = || std::fs::read(entry.path().join("environ")).unwrap_or_default();
         let theirs = entry.metadata().is_ok_and(|meta| meta.uid() == uid)
-            && environment().split(|b| *b == 0).any(|variable| variable == mark.as_bytes());
+            && environment()
+                .split(|b| *b == 0)
+                .any(|variable| marks.iter().any(|mark| variable == mark.as_bytes()));
         if theirs {
             found += 1;
             // The process may have exited meanwhile. The caller scans again.

@@ -3,6 +3,7 @@
 //! Supervisors are played here (a run is a counter), users and time by a seeded generator; everything else is the code that
 //! serves. The master also takes steps between two acts of the agent, and declares the host down while it works. A power
 //! failure damages the unsynced files of the spool. Every second cluster begins at version 3, and is finalized on the way.
+//! From then on some jobs are Slurm's, and some depend on the outcome of others.
 //!
 //! First anything may crash; then all is healed, and everything accepted must come to an end. A failure prints its seed;
 //! `BRICKYARD_SEED=n` plays that one alone, `BRICKYARD_SEEDS=n` so many instead of ten.
@@ -18,9 +19,12 @@ use files::clock::now_ms;
 use files::disk::{Disk, Faults};
 use files::layout::Layout;
 use files::{Error, Result, drop_box, version};
+use plan::accounting::{Details, Entry};
+use plan::dependency::{Dependency, Kind};
 use plan::{Command, Exit, JobId, RunKey, TaskId, TaskRange};
 use queue::mailbox::Mailbox;
 use queue::paths::QueuePaths;
+use queue::submission::Spec;
 use queue::{claims, inbox, recover, submission};
 
 use crate::agent::{Agent, Launch};
@@ -30,6 +34,7 @@ use crate::spool::{self, Spool};
 
 const SLOTS: u32 = 3;
 const HOST: &str = "node1";
+const NO_SUPERVISOR: &str = "the supervisor didn't begin in 3 tries";
 
 /// Crashes at the n-th disk operation from now on, or never if n is negative. Before each one it checks the assignments.
 struct Crasher {
@@ -103,6 +108,11 @@ struct Shepherds {
     /// The runs that a power failure has hit between their taking and their start. They may be accounted as lost.
     hit: BTreeSet<RunKey>,
     healed: bool,
+    /// The complete submissions.
+    jobs: BTreeMap<JobId, Spec>,
+    deleted: BTreeSet<JobId>,
+    /// The tasks whose last run has exited with status 0.
+    succeeded: BTreeSet<(JobId, TaskId)>,
 }
 
 impl Launch for Shepherds {
@@ -118,6 +128,51 @@ impl Launch for Shepherds {
 }
 
 impl Shepherds {
+    /// The dependency of a task, and the tasks that it waits for.
+    fn awaited(&self, job: JobId, task: TaskId) -> Option<(Kind, Vec<(JobId, TaskId)>)> {
+        let own = &self.jobs[&job];
+        let dependency = own.waits.conditions.list.first()?;
+        let other = &self.jobs[&dependency.job];
+        let is_by_task = dependency.kind == Kind::Corresponding
+            && own.array.and(other.array).is_some_and(|array| array.index(task).is_some());
+        let all = (0..other.tasks().count()).map(|place| (other.id, other.tasks().task(place)));
+        Some((dependency.kind, all.filter(|(_, theirs)| !is_by_task || *theirs == task).collect()))
+    }
+
+    /// Whether the master may count some tasks as successes, and whether it may count one as a failure. Both hold if a power
+    /// failure or a deletion has come between an exit and its report.
+    fn may_be(&self, tasks: &[(JobId, TaskId)]) -> (bool, bool) {
+        let is_good = tasks.iter().all(|task| self.succeeded.contains(task));
+        let is_hit = self.hit.iter().any(|key| tasks.contains(&(key.job, key.task)));
+        (is_good, !is_good || is_hit || tasks.iter().any(|(job, _)| self.deleted.contains(job)))
+    }
+
+    /// Whether the dependency of a task may have turned out to be one that can never be met.
+    fn may_be_barred(&self, job: JobId, task: TaskId) -> bool {
+        self.awaited(job, task).is_some_and(|(kind, tasks)| {
+            let (may_be_good, may_be_bad) = self.may_be(&tasks);
+            kind.needs_outcome() && if kind == Kind::NotOk { may_be_good } else { may_be_bad }
+        })
+    }
+
+    fn judge_start(&self, key: RunKey) {
+        let running = self.live.iter().filter(|(_, (state, _))| *state == JobState::Running);
+        let running: Vec<_> = running.map(|(key, _)| (key.job, key.task)).collect();
+        let is_singleton = |job: &JobId| self.jobs[job].waits.conditions.singleton;
+        assert!(
+            !is_singleton(&key.job) || !running.iter().any(|(job, _)| is_singleton(job)),
+            "{key} is not alone"
+        );
+        let Some((kind, tasks)) = self.awaited(key.job, key.task) else { return };
+        assert!(
+            !tasks.iter().any(|task| running.contains(task)),
+            "{key} begins before the end that it waits for"
+        );
+        let (may_be_good, may_be_bad) = self.may_be(&tasks);
+        let is_met = if kind == Kind::NotOk { may_be_bad } else { may_be_good };
+        assert!(is_met || !kind.needs_outcome(), "{key} begins although {kind:?} is not met");
+    }
+
     fn progress(&mut self, rng: &mut Rng, rerun: &BTreeSet<JobId>) {
         let keys: Vec<RunKey> = self.live.keys().copied().collect();
         if keys.is_empty() {
@@ -144,6 +199,8 @@ impl Shepherds {
                     *times += 1;
                     assert_eq!(*times, 1, "{key} was started twice");
                     assert!(!self.done.contains(&task), "{key} was started after its task was over");
+                    self.judge_start(key);
+                    self.succeeded.remove(&task);
                     self.live.insert(key, (JobState::Running, dir));
                     let running = self.live.iter().filter(|(_, (l, _))| *l == JobState::Running);
                     let running: Vec<_> = running.map(|(k, _)| *k).collect();
@@ -174,9 +231,10 @@ impl Shepherds {
                     ..Exit::default()
                 };
                 spool::write_exit(&disk, &dir, &exit, false).unwrap();
-                if status != 99 && status != 100 {
+                if (status != 99 && status != 100) || self.jobs[&key.job].slurm.is_some() {
                     self.done.insert(task);
                 }
+                self.succeeded.extend((status == 0).then_some(task));
             }
         }
     }
@@ -193,7 +251,6 @@ struct World {
     shepherds: Shepherds,
     accepted: BTreeMap<JobId, TaskRange>,
     rerun: BTreeSet<JobId>,
-    deleted: BTreeSet<JobId>,
     crashes: u32,
     /// How many steps of the master have left runs offered ahead.
     ahead: u32,
@@ -240,7 +297,6 @@ impl World {
             shepherds: Shepherds::default(),
             accepted: BTreeMap::new(),
             rerun: BTreeSet::new(),
-            deleted: BTreeSet::new(),
             crashes: 0,
             ahead: 0,
         }
@@ -370,6 +426,9 @@ impl World {
         spec.array = if self.rng.u64(..3) == 0 { TaskRange::new(1, 1 + self.rng.u64(..15), 2) } else { None };
         spec.rerun = Some(self.rng.bool());
         spec.hold = self.rng.u64(..8) == 0;
+        if is_signed {
+            self.add_slurms_rules(&mut spec);
+        }
         let crasher = Crasher::new(&self.layout);
         let acts = (self.rng.u64(..5) == 0).then(|| self.rng.u64(..5));
         crasher.arm(acts, self.rng.u64(..) >> 8);
@@ -391,6 +450,19 @@ impl World {
             if spec.rerun == Some(true) {
                 self.rerun.insert(id);
             }
+            self.shepherds.jobs.insert(id, spec);
+        }
+    }
+
+    fn add_slurms_rules(&mut self, spec: &mut Spec) {
+        spec.slurm = (self.rng.u64(..3) == 0).then(Box::default);
+        let other = self.accepted.keys().rev().take(4).nth(self.rng.usize(..12));
+        let kind = [Kind::Any, Kind::Ok, Kind::NotOk, Kind::Corresponding][self.rng.usize(..4)];
+        let conditions = &mut spec.waits.conditions;
+        conditions.list.extend(other.map(|other| Dependency::on(kind, *other)));
+        (conditions.cancels, conditions.singleton) = (true, self.rng.u64(..6) == 0);
+        if conditions.singleton {
+            spec.name = "singleton".into();
         }
     }
 
@@ -406,7 +478,7 @@ impl World {
         let job = ids[self.rng.usize(..ids.len())];
         let command = match self.rng.u64(..8) {
             0 | 1 => {
-                self.deleted.insert(job);
+                self.shepherds.deleted.insert(job);
                 Command::Delete { job, tasks: None, force: false }
             }
             2 => Command::Hold { job, hold: true, system: false, tasks: None },
@@ -484,32 +556,47 @@ impl World {
     fn judge_errors(&self) {
         for job in self.master.iter().flat_map(|m| m.queue.jobs.values()) {
             for (task, reason) in &job.errors {
-                let expected =
-                    ["the job ended with exit status 100", "the supervisor didn't begin in 3 tries"];
-                assert!(expected.contains(&reason.as_str()), "task {}.{task}: {reason}", job.new.id);
+                let expected = ["the job ended with exit status 100", NO_SUPERVISOR];
+                assert!(
+                    expected.contains(&reason.as_str()) && job.new.slurm.is_none(),
+                    "task {}.{task}: {reason}",
+                    job.new.id
+                );
             }
         }
     }
 
     fn judge(&mut self) {
         let queue = &self.master.as_ref().unwrap().queue;
+        let text = std::fs::read_to_string(self.layout.accounting()).unwrap();
+        let entries: Vec<Entry> = text.lines().map(|line| Entry::parse(line).unwrap()).collect();
         for (id, range) in &self.accepted {
             assert!(queue.accepted.contains(id.0), "job {id} was accepted and is unknown");
             for index in 0..range.count() {
                 let task = range.task(index);
                 let is_hit = self.shepherds.hit.iter().any(|key| (key.job, key.task) == (*id, task));
-                let over = self.shepherds.done.contains(&(*id, task)) || is_hit;
+                let is_own = |entry: &&Entry| {
+                    entry.job == *id && entry.tasks.as_ref().is_none_or(|tasks| tasks.contains(task.0))
+                };
+                let last: Vec<&Details> = entries
+                    .iter()
+                    .filter(is_own)
+                    .filter_map(|entry| entry.slurm.as_ref().filter(|_| entry.is_final))
+                    .collect();
+                let is_slurm = self.shepherds.jobs[id].slurm.is_some();
+                assert_eq!(last.len(), usize::from(is_slurm), "the last lines of task {id}.{task}");
+                let cannot_start = last.iter().any(|details| details.reason == NO_SUPERVISOR);
+                let over = self.shepherds.done.contains(&(*id, task)) || is_hit || cannot_start;
                 assert!(
-                    over || self.deleted.contains(id),
+                    over || self.shepherds.deleted.contains(id) || self.shepherds.may_be_barred(*id, task),
                     "task {id}.{task} was accepted and never ran to an end"
                 );
             }
         }
         let mut lines: BTreeMap<(u64, u64), u32> = BTreeMap::new();
-        let text = std::fs::read_to_string(self.layout.accounting()).unwrap();
-        for line in text.lines() {
+        for (line, entry) in text.lines().zip(&entries).filter(|(_, entry)| entry.started_s.is_some()) {
             let fields: Vec<&str> = line.split(':').collect();
-            assert_eq!(fields.len(), 45, "{line:?}");
+            assert_eq!(fields.len(), 45 + usize::from(entry.slurm.is_some()), "{line:?}");
             *lines
                 .entry((fields[5].parse().unwrap(), fields[35].parse::<u64>().unwrap().max(1)))
                 .or_default() += 1;

@@ -13,13 +13,18 @@ pub(super) const PREFIXES: [&str; 2] = ["SLURM_", "PBS_"];
 pub(super) fn variables(work: &Work) -> Variables {
     let own = match &work.spec.dialect {
         None => return Vec::new(),
+        Some(Dialect::Slurm(slurm)) if work.spec.slurm.is_some() => super::slurm::variables(work, slurm),
         Some(Dialect::Slurm(slurm)) => of_slurm(work, slurm),
         Some(Dialect::Pbs(pbs)) => of_pbs(work, pbs),
     };
-    // These variables would make Open MPI look for the other scheduler's launcher instead of `qrsh`.
+    own.into_iter().chain(without_launchers()).collect()
+}
+
+/// Keeps Open MPI from looking for the other scheduler's launcher instead of `qrsh`.
+pub(super) fn without_launchers() -> Variables {
     let open_mpi =
         ["OMPI_MCA_ras", "OMPI_MCA_plm", "OMPI_MCA_ess", "PRTE_MCA_ras", "PRTE_MCA_plm", "PRTE_MCA_ess"];
-    own.into_iter().chain(open_mpi.map(|name| (name, "^slurm,tm,pbs".to_owned()))).collect()
+    open_mpi.map(|name| (name, "^slurm,tm,pbs".to_owned())).to_vec()
 }
 
 fn own_slots(work: &Work) -> u32 {

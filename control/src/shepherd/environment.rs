@@ -1,13 +1,14 @@
 //! What a job finds in its environment: the documented variables and what was exported at submission, nothing of the agent's.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use files::layout::Layout;
 use plan::config::hosts::ARCH;
 use queue::paths::QueuePaths;
 use queue::variables::{self, RUN};
 
-use super::{dialects, scratch};
+use super::{dialects, scratch, slurm};
 use crate::spool::Work;
 
 /// Where programs are found when the job doesn't say otherwise.
@@ -18,6 +19,8 @@ const GRID_ENGINE_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
 
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
+/// The same in a Slurm job.
+pub(crate) const SLURM_SPOOL_DIR: &str = "BRICKYARD_SPOOL_DIR";
 
 /// Paths that are known only when the job is about to begin.
 #[derive(Debug, Clone, Default)]
@@ -37,6 +40,9 @@ pub(crate) fn build(
     places: &JobPaths,
     exported: BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
+    if let Some(options) = slurm::options(work) {
+        return slurm::environment(work, options, places, exported);
+    }
     if !work.spec.compatibility.grid_engine_variables || work.grant.machine.is_some() {
         return common(work, places, exported);
     }
@@ -57,7 +63,7 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
     // What the user exported comes first, so that it can't pretend to be another job.
     let mut env = exported;
     let is_stale = |name: &str| {
-        matches!(name, "PE" | "PE_HOSTFILE" | "SGE_CKPT_ENV" | "SGE_CKPT_DIR")
+        matches!(name, "PE" | "PE_HOSTFILE" | "SGE_CKPT_ENV" | "SGE_CKPT_DIR" | SLURM_SPOOL_DIR)
             || (spec.dialect.is_some() && dialects::PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
     };
     env.retain(|name, _| !is_stale(name));
@@ -139,11 +145,17 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
     set("SGE_CELL", "default");
     set("SGE_ARCH", ARCH);
     set("ARC", ARCH);
-    let program = std::env::current_exe().unwrap_or_else(|_| "/usr/bin/brickyard".into());
-    set("SGE_BINARY_PATH", &program.parent().unwrap_or(&program).to_string_lossy());
-    // The kernel adds these words after an upgrade has replaced the file.
-    set("BRICKYARD_PROGRAM", program.to_string_lossy().trim_end_matches(" (deleted)"));
+    let program = program();
+    set("SGE_BINARY_PATH", &Path::new(&program).parent().unwrap_or(Path::new("/")).to_string_lossy());
+    set("BRICKYARD_PROGRAM", &program);
     env
+}
+
+/// The path of this program.
+pub(super) fn program() -> String {
+    let program = std::env::current_exe().unwrap_or_else(|_| "/usr/bin/brickyard".into());
+    // The kernel adds these words after an upgrade has replaced the file.
+    program.to_string_lossy().trim_end_matches(" (deleted)").to_owned()
 }
 
 /// The environment of an administrator's command. It has nothing that the user has exported, and the lower-case

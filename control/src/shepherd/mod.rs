@@ -34,8 +34,10 @@ pub(crate) mod scratch;
 mod script;
 pub(crate) mod server;
 mod shell;
+mod slurm;
 mod stage;
 pub(crate) mod starter;
+mod steps;
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions, TryLockError};

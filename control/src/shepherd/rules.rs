@@ -12,6 +12,8 @@
 //! | the host is out of memory | | at once | 100 |
 //! | shutdown | as for an eviction, and then `TERM` | the shutdown's grace period | 24 with `-ckpt`, 25 if rerunnable, or 100 |
 //!
+//! A Slurm job gets `CONT` and `TERM` in place of `USR2`, and is killed 30 s later (`a_slurm_job_gets_term_and_time`).
+//!
 //! With `memory_limit_kills_one_process`, the kernel's kill at the memory limit ends no job. The job has `failed` 37 only if
 //! its own status then is that of a killed process.
 //!
@@ -23,12 +25,18 @@ use nix::sys::signal::Signal::{SIGUSR1, SIGUSR2, SIGXCPU, SIGXFSZ};
 use plan::Exit;
 use plan::config::resources::LIMIT_MEMORY;
 use plan::record::failed;
+use plan::slurm::KILL_WAIT_S;
 use queue::grant::Grant;
+use queue::local_time;
 use queue::submission::{Dialect, Slurm};
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::{Counters, OutOfMemory};
+use super::slurm;
 use crate::spool::{Kill, Orders, Work};
+
+/// The latest time for a `--signal` that is due before the job's start. Slurm checks for it at this interval.
+const EARLY_SIGNAL_AT: Duration = Duration::from_secs(30);
 
 /// What the shepherd sees.
 #[derive(Debug, Clone, Copy, Default)]
@@ -49,6 +57,8 @@ pub(super) enum Act {
     /// To its first process alone, or to the rest of the group.
     SignalShell(i32),
     SignalPrograms(i32),
+    /// To the processes that `srun` has started on this host.
+    SignalSteps(i32),
     Checkpoint,
     /// These four go to all its processes. The first and the last are repeated at every step.
     Stop,
@@ -71,21 +81,44 @@ pub(super) enum Interruption {
     HostOutOfMemory,
     /// The kernel has killed a process at the job's memory limit, and the job has gone on.
     MemoryLimit,
+    /// These three are only for a Slurm job.
+    Cancelled,
+    TimeLimit,
+    Requeued,
 }
 
 impl Interruption {
     pub fn reason(self) -> &'static str {
         match self {
-            Interruption::Shutdown => "its host was shut down",
+            Interruption::Shutdown => Exit::SHUT_DOWN,
             Interruption::HostOutOfMemory => "its host ran out of memory; the job was within its own limit",
             Interruption::MemoryLimit => "the job reached its memory limit",
+            Interruption::Cancelled => "it was cancelled",
+            Interruption::TimeLimit => "the job reached its time limit",
+            Interruption::Requeued => "it was rescheduled",
         }
     }
 
-    pub fn notice(self) -> String {
-        let event =
-            if self == Interruption::MemoryLimit { "a process was killed" } else { "the job was ended" };
-        format!("{event} because {}", self.reason())
+    /// The line for the job's error file. Tools search the output of a Slurm job for Slurm's words.
+    pub fn notice(self, work: &Work) -> String {
+        let (id, host) = (slurm::job_id(work), &work.host);
+        let cancelled = |why: &str| {
+            let at = local_time::iso(files::clock::now_ms());
+            format!("slurmstepd: error: *** JOB {id} ON {host} CANCELLED AT {at}{why} ***")
+        };
+        match self {
+            Interruption::Cancelled => cancelled(""),
+            Interruption::TimeLimit => cancelled(" DUE TO TIME LIMIT"),
+            Interruption::Requeued => cancelled(" DUE TO JOB REQUEUE"),
+            Interruption::MemoryLimit if work.spec.slurm.is_some() => {
+                format!(
+                    "slurmstepd: error: Detected 1 oom-kill event(s) in StepId={id}.batch: {}",
+                    self.reason()
+                )
+            }
+            Interruption::MemoryLimit => format!("brickyard: a process was killed because {}", self.reason()),
+            _ => format!("brickyard: the job was ended because {}", self.reason()),
+        }
     }
 }
 
@@ -94,6 +127,7 @@ pub(super) struct Rules<'a> {
     grant: &'a Grant,
     is_rerunnable: bool,
     is_movable: bool,
+    pub is_slurm: bool,
     /// `-notify`.
     warns: bool,
     outlives_memory_kill: bool,
@@ -125,26 +159,18 @@ impl<'a> Rules<'a> {
         let time = |name| grant.limit(&[name]).filter(|_| is_first).map(Duration::from_secs);
         // A signal would end the relay of an interactive job instead of reaching the command.
         let takes_signals = is_first && work.spec.stream.is_none();
-        let slurm = match (&work.spec.dialect, time("h_rt")) {
-            (
-                Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), signals_shell, .. })),
-                Some(limit),
-            ) => {
-                let act = if *signals_shell { Act::SignalShell } else { Act::SignalPrograms };
-                Some((limit.saturating_sub(Duration::from_secs(*before_s)), act(*signal)))
-            }
-            _ => None,
-        };
-        let alarms = time("s_rt").map(|at| (at, Act::Signal(SIGUSR1 as i32))).into_iter().chain(slurm);
+        let soft = time("s_rt").map(|at| (at, Act::Signal(SIGUSR1 as i32)));
+        let alarms = soft.into_iter().chain(slurm_alarm(work));
         let interval =
             grant.checkpoint.as_ref().map(|saving| saving.interval_s).filter(|s| *s > 0 && takes_signals);
         Rules {
             grant,
             is_rerunnable: work.rerun,
             is_movable: work.is_movable(),
+            is_slurm: work.spec.slurm.is_some(),
             warns: work.spec.notify && takes_signals,
             outlives_memory_kill: work.spec.compatibility.memory_limit_kills_one_process,
-            alarms: alarms.filter(|_| takes_signals).collect(),
+            alarms: alarms.filter(|(_, act)| takes_signals || matches!(act, Act::SignalSteps(_))).collect(),
             hard_time: time("h_rt"),
             soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
             soft_limit: None,
@@ -216,10 +242,24 @@ impl<'a> Rules<'a> {
         self.cause.get_or_insert(Cause { failed, reason });
     }
 
-    fn warn_and_end(&mut self, seen: &Seen, acts: &mut Vec<Act>, failed: u32, reason: String) {
-        if self.kill_at.is_none() {
-            self.end(seen.elapsed + self.warn(SIGUSR2 as i32, acts), failed, reason);
+    fn warn_and_end(
+        &mut self,
+        seen: &Seen,
+        acts: &mut Vec<Act>,
+        event: Interruption,
+        Cause { failed, reason }: Cause,
+    ) {
+        if self.kill_at.is_some() {
+            return;
         }
+        let wait = if self.is_slurm {
+            acts.extend([Act::Continue, Act::Terminate]);
+            (self.has_terminated, self.interruption) = (true, Some(event));
+            Duration::from_secs(KILL_WAIT_S)
+        } else {
+            self.warn(SIGUSR2 as i32, acts)
+        };
+        self.end(seen.elapsed + wait, failed, reason);
     }
 
     fn interrupt(&mut self, at: Duration, failed: u32, interruption: Interruption) {
@@ -256,14 +296,20 @@ impl<'a> Rules<'a> {
     fn check_orders(&mut self, seen: &Seen, acts: &mut Vec<Act>) {
         match seen.orders.kill {
             Some(Kill::Now) => self.end(seen.elapsed, 0, String::new()),
-            Some(Kill::AfterWarning) => self.warn_and_end(seen, acts, 0, String::new()),
+            Some(Kill::AfterWarning) => self.warn_and_end(
+                seen,
+                acts,
+                Interruption::Cancelled,
+                Cause { failed: 0, reason: String::new() },
+            ),
             None => {}
         }
         if !seen.orders.evict || self.kill_at.is_some() {
             return;
         }
         let Some(saving) = &self.grant.checkpoint else {
-            return self.warn_and_end(seen, acts, failed::RESCHEDULE, "it was rescheduled".into());
+            let cause = Cause { failed: failed::RESCHEDULE, reason: Interruption::Requeued.reason().into() };
+            return self.warn_and_end(seen, acts, Interruption::Requeued, cause);
         };
         acts.push(Act::Checkpoint);
         self.end(
@@ -280,7 +326,8 @@ impl<'a> Rules<'a> {
         self.is_over_soft_time |= grant.limit(&["s_rt"]).is_some_and(|limit| now.as_secs() >= limit);
         acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, act)| act));
         if self.hard_time.take_if(|at| *at <= now).is_some() {
-            self.warn_and_end(seen, acts, failed::LIMIT, exceeded("h_rt"));
+            let cause = Cause { failed: failed::LIMIT, reason: exceeded("h_rt") };
+            self.warn_and_end(seen, acts, Interruption::TimeLimit, cause);
         }
         if self.soft_time.take_if(|at| *at <= now).is_some() {
             self.end(now, failed::LIMIT, exceeded("s_rt"));
@@ -327,6 +374,23 @@ impl<'a> Rules<'a> {
             _ => None,
         }
     }
+}
+
+/// The time and the recipients of `--signal`.
+fn slurm_alarm(work: &Work) -> Option<(Duration, Act)> {
+    let Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), signals_shell, .. })) =
+        &work.spec.dialect
+    else {
+        return None;
+    };
+    let limit = Duration::from_secs(work.grant.limit(&["h_rt"])?);
+    let (at, is_slurm) = (limit.saturating_sub(Duration::from_secs(*before_s)), work.spec.slurm.is_some());
+    let act = match (*signals_shell, is_slurm) {
+        (true, _) => Act::SignalShell(*signal),
+        (false, true) => Act::SignalSteps(*signal),
+        (false, false) => Act::SignalPrograms(*signal),
+    };
+    Some((if is_slurm && at.is_zero() { EARLY_SIGNAL_AT.min(limit / 2) } else { at }, act))
 }
 
 /// The reason that names the smallest of some limits. `None` if the run has none of them.
@@ -391,6 +455,24 @@ mod tests {
                 "{limits:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_slurm_job_gets_term_and_time() {
+        let (signal, ended) = (SIGUSR2 as i32, |at| [(at, Act::Continue), (at, Act::Terminate)]);
+        for (before_s, warned_at) in [(3, 7), (90, 5)] {
+            let mut work = slurm::tests::work(Slurm { signal: Some((signal, before_s)), ..Slurm::default() });
+            work.grant.limits.insert("h_rt".into(), 10);
+            let acts = [&[(warned_at, Act::SignalSteps(signal))][..], &ended(10)[..]].concat();
+            assert_eq!(play(&work, |_| Orders::default()), (acts, Some(failed::LIMIT)));
+        }
+        let work = slurm::tests::work(Slurm::default());
+        let (mut rules, orders) =
+            (Rules::new(&work), Orders { kill: Some(Kill::AfterWarning), ..Orders::default() });
+        let acts = [0, 29, 30].map(|second| {
+            rules.step(&Seen { elapsed: Duration::from_secs(second), orders, ..Seen::default() })
+        });
+        assert_eq!(acts, [vec![Act::Continue, Act::Terminate], vec![], vec![Act::Kill]]);
     }
 
     #[test]

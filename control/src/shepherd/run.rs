@@ -16,6 +16,7 @@ use ha::process_tree::signal_all;
 use nix::sys::signalfd::SignalFd;
 use plan::Exit;
 use plan::record::failed;
+use plan::slurm::Reach;
 use rustix::process::{Pid, Signal};
 
 use super::cgroup::Cgroup;
@@ -26,7 +27,7 @@ use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
 use super::stage::Role;
 use super::starter::Refusal;
-use super::{own, scratch, script_path, unbegun, unbegun_at_shutdown};
+use super::{own, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
 use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
 /// Pause between two rounds of killing.
@@ -55,6 +56,8 @@ pub(super) struct Run<'a> {
     shutdown: Option<Shutdown>,
     /// The shepherd has got SIGTERM. The job's processes have probably got it at the same time.
     is_signalled: bool,
+    /// How many signals of `scancel` it has passed on.
+    signals_passed: u64,
 }
 
 /// The host's shutdown, as this shepherd has learnt of it.
@@ -86,6 +89,7 @@ impl<'a> Run<'a> {
             clock: SteadyClock::start(),
             shutdown: None,
             is_signalled: false,
+            signals_passed: 0,
         }
     }
 
@@ -268,6 +272,7 @@ impl<'a> Run<'a> {
             let has_begun = words.ended();
             if has_begun {
                 sampler.sample();
+                self.pass_signals(job);
             }
             end = end.or(reap(job));
             if end.is_some() {
@@ -298,6 +303,26 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Passes on the new signals of `scancel`.
+    fn pass_signals(&mut self, job: Pid) {
+        let Some(signals) = spool::read_signals(self.dir) else { return };
+        // The first process is a relay on the other hosts, and in an interactive job.
+        let script = (self.work.is_first_host() && self.work.spec.stream.is_none()).then_some(job);
+        for plan::slurm::Signal { number, reach } in signals.after(self.signals_passed).iter().copied() {
+            match (reach, script) {
+                (Reach::Steps, _) | (Reach::All, None) => steps::signal(None, number, None),
+                (Reach::Step(step), _) => steps::signal(Some(step), number, None),
+                (Reach::Script, Some(script)) => signal_members(script, number, |pid| pid == script),
+                (Reach::Script, None) => {}
+                (Reach::All, Some(script)) => {
+                    steps::signal(None, number, Some(script));
+                    signal_members(script, number, |_| true);
+                }
+            }
+        }
+        self.signals_passed = signals.count;
+    }
+
     fn carry_out(&self, act: Act, job: Pid, checkpointer: &mut Option<Pid>) {
         let signal = |number: i32| {
             // It fails only if the job has just ended.
@@ -308,6 +333,7 @@ impl<'a> Run<'a> {
             (Act::Signal(number), _) => signal(number),
             (Act::SignalShell(number), _) => signal_members(job, number, |pid| pid == job),
             (Act::SignalPrograms(number), _) => signal_members(job, number, |pid| pid != job),
+            (Act::SignalSteps(number), _) => steps::signal(None, number, None),
             // The rules repeat this act, so the cheap listing is enough.
             (Act::Stop, _) => _ = signal_all(&descendants::descendants_seen(), Signal::STOP),
             (Act::Continue, _) => signal_descendants(Signal::CONT),
@@ -348,13 +374,16 @@ impl<'a> Run<'a> {
 
 /// The exit of a job whose first process has ended with `status`.
 fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
-    if let Some(reason) = rules.memory_kill().filter(|_| status != 0) {
-        return outcome(if status == KILLED { failed::LIMIT } else { code }, status, reason);
+    // A Slurm job that has lost a process there has failed, whatever its script says.
+    if let Some(reason) = rules.memory_kill().filter(|_| status != 0 || rules.is_slurm) {
+        return outcome(if status == KILLED || status == 0 { failed::LIMIT } else { code }, status, reason);
     }
     let Some(Cause { failed, reason }) = rules.cause.clone().filter(|cause| cause.failed != 0) else {
         return outcome(code, status, rules.limit_behind(status).unwrap_or_default());
     };
     let status = match (failed, rules.interruption) {
+        // It has had time to exit by itself.
+        (_, Some(Interruption::TimeLimit)) => status,
         // After the kernel's kill of one process, the script may have gone on to an end of its own.
         (failed::LIMIT, _) | (_, Some(Interruption::HostOutOfMemory)) if code == 0 => KILLED,
         // A job that has saved its state and left has not succeeded.

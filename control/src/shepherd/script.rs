@@ -13,6 +13,7 @@ use rustix::fs::OFlags;
 use rustix::io::FdFlags;
 
 use super::environment::{JobPaths, expand};
+use super::slurm;
 use super::starter::Refusal;
 use crate::spool::Work;
 
@@ -31,6 +32,15 @@ fn local_part<'a>(list: &'a str, host: &str) -> &'a str {
     ours.map_or(list, |(_, path)| path)
 }
 
+/// The path on this host that the text of an option stands for.
+fn local_path(asked: &str, work: &Work) -> String {
+    if work.spec.slurm.is_some() {
+        slurm::path(work, asked)
+    } else {
+        expand(local_part(asked, &work.host), work)
+    }
+}
+
 /// The job's standard input, output and error.
 pub(super) struct Files {
     pub stdin: File,
@@ -44,9 +54,8 @@ impl Files {
     /// Only the job itself `waits` for the other end of a FIFO. A prolog that waited until its limit would close the queue.
     pub fn open(work: &Work, places: &mut JobPaths, replace: bool, waits: bool) -> Result<Files, Refusal> {
         let (spec, cwd) = (&work.spec, PathBuf::from(&places.cwd));
-        let stdin_path = cwd.join(
-            spec.stdin.as_ref().map_or("/dev/null".into(), |path| expand(local_part(path, &work.host), work)),
-        );
+        let stdin_path =
+            cwd.join(spec.stdin.as_ref().map_or("/dev/null".into(), |path| local_path(path, work)));
         let stdin = open_file(OpenOptions::new().read(true), &stdin_path, waits)?;
         let (stdout_path, stdout) = open_output(work, spec.stdout.as_deref(), 'o', &cwd, waits)?;
         let (stderr_path, stderr) = if spec.join {
@@ -78,8 +87,9 @@ fn open_output(
     if spec.array.is_some() {
         default = format!("{default}.{}", work.key.task);
     }
-    let mut path = cwd.join(asked.map_or(default.clone(), |a| expand(local_part(a, &work.host), work)));
-    if asked.is_some_and(|a| a.ends_with('/')) || path.is_dir() {
+    let asked = asked.or(spec.slurm.as_ref().map(|_| queue::slurm::default_output(spec.array.is_some())));
+    let mut path = cwd.join(asked.map_or(default.clone(), |asked| local_path(asked, work)));
+    if spec.slurm.is_none() && (asked.is_some_and(|a| a.ends_with('/')) || path.is_dir()) {
         path.push(default);
     }
     let file = open_file(OpenOptions::new().append(true).create(true).mode(0o666), &path, waits)?;

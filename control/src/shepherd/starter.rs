@@ -22,7 +22,7 @@ use super::environment::{self, DEFAULT_PATH, JobPaths};
 use super::mount::MountProbe;
 use super::script::{self, Files};
 use super::stage::{LOCK_VARIABLE, Role};
-use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch};
+use super::{cgroup, in_vm, login_limits, remote, rlimits, scratch, slurm};
 use crate::spool::{self, Work};
 
 /// First word of a refusal's text.
@@ -130,12 +130,15 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|e| before(format!("can't be tied to the supervisor: {e}")))?;
 
+    if let Some(umask) = slurm::options(&work).and_then(|options| options.umask) {
+        rustix::process::umask((umask & 0o777).into());
+    }
     let mount = MountProbe::now(Path::new(&work.root));
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
         change_directory(&work, &mut places, role)?;
         if let Role::Notice(interruption) = role {
-            let line = format!("brickyard: {}\n", interruption.notice());
+            let line = format!("{}\n", interruption.notice(&work));
             let mut stderr = open_files(&work, &mut places, role)?.stderr;
             stderr
                 .write_all(line.as_bytes())
@@ -158,7 +161,9 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
         };
         redirect(&mut command, &work, &mut places, role)?;
         if hook.is_none() {
-            command.env_clear().envs(environment::build(&work, &places, work.spec.environment.clone()));
+            let exported =
+                slurm::exported(&work).map_err(|e| before(format!("can't run the login shell: {e}")))?;
+            command.env_clear().envs(environment::build(&work, &places, exported));
         }
         limit()?;
         Err(exec(&mut command, supervisor.as_ref()))
@@ -259,14 +264,15 @@ fn redirect(command: &mut Command, work: &Work, places: &mut JobPaths, role: Rol
 }
 
 fn open_files(work: &Work, places: &mut JobPaths, role: Role) -> Result<Files, Refusal> {
-    // Grid Engine appends to output files. The other two replace them, and a rerun keeps what is there.
+    // Grid Engine appends to output files. The other two replace them, and a rerun of `qsub` keeps what is there.
     let replaces = work
         .spec
         .dialect
         .as_ref()
         .is_some_and(|dialect| !matches!(dialect, Dialect::Slurm(slurm) if slurm.append));
     let is_first_stage = role == if work.grant.before.is_empty() { Role::Job } else { Role::Before(0) };
-    Files::open(work, places, replaces && is_first_stage && work.restarts() == 0, role == Role::Job)
+    let is_fresh = work.restarts() == 0 || work.spec.slurm.is_some();
+    Files::open(work, places, replaces && is_first_stage && is_fresh, role == Role::Job)
 }
 
 /// Closes the pipe to the shepherd, which takes that for the start of the job.

@@ -790,6 +790,10 @@ fn every_command_has_help() {
             assert!(said.out.starts_with(&format!("usage: {name}")), "{said:?}");
         }
     }
+    for (name, _) in commands::SLURM_COMMANDS {
+        let said = c.say(&[name, "--help"]);
+        assert!(said.code == 0 && said.out.starts_with(&format!("usage: {name}")), "{said:?}");
+    }
 }
 
 fn the_agent_leaves_no_zombies() {

@@ -19,6 +19,7 @@ mod login;
 mod moving_in;
 mod parallel;
 mod reference;
+mod sbatch;
 mod short_tasks;
 mod shutdown;
 mod usage;
@@ -40,6 +41,7 @@ fn tests() -> Vec<(&'static str, fn())> {
         compatibility::TESTS,
         crash::TESTS,
         login::TESTS,
+        sbatch::TESTS,
         short_tasks::TESTS,
         shutdown::TESTS,
     ]

@@ -146,7 +146,7 @@ pub(crate) fn prepare(
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
         return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options)));
     }
-    if std::env::var_os(RUN).is_some() {
+    if [RUN, "SLURM_JOB_ID"].into_iter().any(|name| std::env::var_os(name).is_some()) {
         let is_stale = |name: &str| name.starts_with("SLURM_") || OF_A_JOB.contains(&name);
         spec.environment.retain(|name, _| !is_stale(name) || options.variables.contains_key(name));
     }
