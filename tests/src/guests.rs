@@ -134,6 +134,14 @@ impl Single {
     }
 }
 
+/// A script that prints the machine, the processor and the devices of the VM's QEMU, in their order.
+pub fn hardware_of(vm: &str) -> String {
+    format!(
+        r"tr '\0' '\n' </proc/$(pgrep --ns $$ --nslist uts -f '^qemu-system.* -name {vm} ')/cmdline |
+          sed -En '/^-(machine|cpu|device)$/ {{ n; s/^pc-(q35)-.*/\1/; s/(tap|socket)[0-9]+/\1/; p }}'"
+    )
+}
+
 /// A script that runs under an unprivileged account, with its own directory on the mount as home.
 pub fn as_user(user: &str, script: &str) -> String {
     let script = script.replace('\'', r"'\''");

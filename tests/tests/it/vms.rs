@@ -139,7 +139,7 @@ fn a_bad_or_interrupted_import_leaves_nothing() -> Result<()> {
         &[
             (&format!("head -c 8M '{disk}' >bad; {import}"), "it is truncated"),
             (&format!("head -c 8M whole.qcow2 >bad; {import}"), "truncated or corrupt"),
-            (&format!("head -c 1M '{disk}' | gzip >bad; {import}"), "decompress"),
+            (&format!("head -c 1M '{disk}' | gzip >bad; {import}"), "it is truncated"),
             (&format!(": >bad; {import}"), "it is empty"),
             (&format!("rm bad; {import}"), "No such file"),
             ("brickyard image import whole.qcow2 --name whole", "exists already"),

@@ -1,6 +1,7 @@
 //! Upgrades from the last release, whose program `BRICKYARD_RELEASED_BIN` names. `./dev test --upgrade` runs them.
 
 mod load;
+mod vms;
 
 use std::path::{Path, PathBuf};
 
