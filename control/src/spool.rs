@@ -12,7 +12,7 @@
 //! runs/RUN/kill        the run is to end; after a warning signal if the file is not empty
 //! runs/RUN/evict       the run is to save its state and end
 //! runs/RUN/suspend     the run is to be stopped while this exists
-//! runs/RUN/signals     the signals of `scancel`
+//! runs/RUN/amendments  the signals of `scancel`, and a new time limit
 //! runs/RUN/shutdown    the host shuts down; the grace period in milliseconds
 //! runs/RUN/tmp/        `TMPDIR` of the commands that begin with `root@`
 //! runs/RUN/started     written before the job is started
@@ -35,7 +35,7 @@ use files::layout::Layout;
 use files::sealed::{self, Kind, MESSAGE_MAX};
 use files::users::Person;
 use files::{At, Error, Result, shown};
-use plan::slurm::Signals;
+use plan::slurm::Amendments;
 use plan::{Exit, Order, RunKey};
 use queue::grant::Grant;
 use queue::limits::SUBMISSION_MAX;
@@ -48,7 +48,7 @@ const WORK: Kind = Kind { name: "work", version: 3 };
 const STARTED: Kind = Kind { name: "started", version: 1 };
 /// Version 2 adds `peak_bytes`.
 const EXIT: Kind = Kind { name: "exit", version: 2 };
-const SIGNALS: Kind = Kind { name: "signals", version: 1 };
+const AMENDMENTS: Kind = Kind { name: "amendments", version: 1 };
 
 /// Changes with each boot of the host.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -169,14 +169,14 @@ impl Orders {
     }
 }
 
-/// Gives the run in `dir` all signals that it has been sent.
-pub(crate) fn write_signals(disk: &Disk, dir: &Path, signals: &Signals) -> Result<()> {
-    disk.publish_unsynced(dir, SIGNALS.name, &sealed::seal_json(SIGNALS, signals)?, 0o600)
+/// Gives the run in `dir` all its amendments.
+pub(crate) fn write_amendments(disk: &Disk, dir: &Path, amendments: &Amendments) -> Result<()> {
+    disk.publish_unsynced(dir, AMENDMENTS.name, &sealed::seal_json(AMENDMENTS, amendments)?, 0o600)
 }
 
 /// Reads them. `None` if it has none, or if they cannot be read now: its shepherd tries again every second.
-pub(crate) fn read_signals(dir: &Path) -> Option<Signals> {
-    sealed::read_json(SIGNALS, &dir.join(SIGNALS.name)).ok().flatten()
+pub(crate) fn read_amendments(dir: &Path) -> Option<Amendments> {
+    sealed::read_json(AMENDMENTS, &dir.join(AMENDMENTS.name)).ok().flatten()
 }
 
 /// Orders the run in `dir` to end because its host shuts down.

@@ -88,6 +88,15 @@ pub enum Command {
         /// What its running tasks get.
         signal: Signal,
     },
+    /// Changes the time limit of running tasks. Only an operator may extend it.
+    LimitTime {
+        /// The job.
+        job: JobId,
+        /// Its task numbers.
+        tasks: Option<Ranges>,
+        /// From their start; 0 means no limit.
+        limit_s: u64,
+    },
 }
 
 /// The user who gives a command.
@@ -197,12 +206,20 @@ impl Queue {
                     is_free || actor.is_operator,
                     Refusal::Invalid(format!("job {} is suspended", job.new.id)),
                 )?;
-                let has_mailbox =
-                    job.runs_among(tasks.as_ref()).all(|(_, run)| run.delivery != Delivery::Assigned);
-                let too_old =
-                    format!("job {} has started before the upgrade, and takes no signals", job.new.id);
-                require(has_mailbox, Refusal::Invalid(too_old))?;
-                Ok(Record::Signalled { keys: runs(job, tasks.as_ref(), |_| true)?, signal: *signal })
+                Ok(Record::Signalled { keys: amendable(job, tasks.as_ref())?, signal: *signal })
+            }
+            Command::LimitTime { job, tasks, limit_s } => {
+                let job = self.job_of(actor, *job)?;
+                let is_longer = |(_, run): (RunKey, &Run)| {
+                    run.allocation.duration_s.is_some_and(|before| *limit_s == 0 || *limit_s > before)
+                };
+                require(
+                    actor.is_operator || !job.runs_among(tasks.as_ref()).any(is_longer),
+                    Refusal::NotPermitted,
+                )?;
+                let too_long = format!("a time limit may have {} s", u32::MAX);
+                require(*limit_s <= u32::MAX.into(), Refusal::Invalid(too_long))?;
+                Ok(Record::TimeLimited { keys: amendable(job, tasks.as_ref())?, limit_s: *limit_s })
             }
             Command::Alter(wanted) => self.alter(actor, wanted).map(Record::Altered),
             Command::Switch { queue, host, switch } => {
@@ -296,6 +313,13 @@ fn has_task_to_delete(job: &Job, tasks: Option<&Ranges>, force: bool) -> bool {
         .chain(job.errors.keys().copied())
         .any(|task| is_meant(task, tasks))
         || job.all_runs_among(tasks).any(|(_, run)| force || !run.deleting)
+}
+
+/// The runs that get an amendment. Only a mailbox can carry one.
+fn amendable(job: &Job, tasks: Option<&Ranges>) -> Result<Vec<RunKey>, Refusal> {
+    let too_old = format!("job {} has started before the upgrade was finalized", job.new.id);
+    let has_mailbox = job.runs_among(tasks).all(|(_, run)| run.delivery != Delivery::Assigned);
+    require(has_mailbox, Refusal::Invalid(too_old)).and_then(|()| runs(job, tasks, |_| true))
 }
 
 /// The runs that a command changes. There is at least one.

@@ -290,3 +290,26 @@ fn an_owner_cannot_undo_what_an_operator_has_done() {
         assert!(bench.command(0, &command).is_ok());
     }
 }
+
+#[test]
+fn only_an_operator_extends_a_run_and_only_its_owner_signals_it() {
+    let mut bench = Bench::with_hosts(&[], &[("a", 1)]);
+    let job = bench.ask(0, "h_rt=600");
+    for mut record in planner::plan(bench.world()) {
+        if let Record::Dispatched { delivery, .. } = &mut record {
+            *delivery = Delivery::Offered;
+        }
+        bench.apply(record);
+    }
+    let limit = |limit_s| Command::LimitTime { job, tasks: None, limit_s };
+    let signal =
+        Command::Signal { job, tasks: None, signal: slurm::Signal { number: 10, reach: slurm::Reach::All } };
+    for (uid, command) in [(1000, limit(601)), (1000, limit(0)), (1001, limit(60)), (1001, signal.clone())] {
+        assert_eq!(bench.command(uid, &command), Err(Refusal::NotPermitted));
+    }
+    for (uid, command) in [(1000, limit(60)), (0, limit(900)), (1000, signal)] {
+        assert_eq!(bench.command(uid, &command), Ok(vec![Effect::Refresh("a".into())]));
+    }
+    let run = &bench.queue.jobs[&job].runs[&TaskId(1)];
+    assert_eq!((run.allocation.duration_s, run.amendments.signals.count), (Some(900), 1));
+}

@@ -277,7 +277,7 @@ impl Job {
             recalled: false,
             returns: self.returns.get(&key.task).copied().unwrap_or(0),
             deleted_by: None,
-            signals: Default::default(),
+            amendments: Default::default(),
         };
         self.runs.insert(key.task, run);
         self.reserved = false;
@@ -509,10 +509,12 @@ impl Queue {
             Record::Promoted { key } => self.edit_offers(&[*key], |run| run.delivery = Delivery::Offered),
             Record::Recalled { keys } => self.edit_offers(keys, |run| run.recalled = true),
             Record::Signalled { keys, signal } => {
-                self.edit_runs(keys, None, |run| run.signals.push(*signal))?;
-                let hosts = keys.iter().filter_map(|key| self.live(*key)).flat_map(|(_, run)| run.hosts());
-                Ok(hosts.map(|host| Effect::Refresh(host.to_owned())).collect())
+                self.edit_offers(keys, |run| run.amendments.signals.push(*signal))
             }
+            Record::TimeLimited { keys, limit_s } => self.edit_offers(keys, |run| {
+                run.amendments.time_limit_s = Some(*limit_s);
+                run.allocation.duration_s = Some(*limit_s).filter(|limit_s| *limit_s > 0);
+            }),
             Record::Switched { queue, host, switch } => {
                 self.switches.entry(queue.clone()).or_default().set(host.as_deref(), switch);
                 Ok(Vec::new())
@@ -615,10 +617,11 @@ impl Queue {
         Ok(effects)
     }
 
-    /// A change to the offers of runs on one host each.
+    /// A change to runs that their hosts learn from their mailboxes.
     fn edit_offers(&mut self, keys: &[RunKey], edit: impl Fn(&mut Run)) -> Applied {
         self.edit_runs(keys, None, edit)?;
-        Ok(keys.iter().filter_map(|key| Some(Effect::Refresh(self.live(*key)?.1.host.clone()))).collect())
+        let hosts = keys.iter().filter_map(|key| self.live(*key)).flat_map(|(_, run)| run.hosts());
+        Ok(hosts.map(|host| Effect::Refresh(host.to_owned())).collect())
     }
 
     /// Adds a run that ends to the past usage of its user and its project.

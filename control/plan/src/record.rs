@@ -11,7 +11,7 @@ use crate::dependency::{Outcome, all_places};
 use crate::ids::{JobId, RunKey, TaskId, TaskRange};
 use crate::ranges::Ranges;
 use crate::request::{Notes, Overrides, Request, Waits, is_default, name_fault};
-use crate::slurm::{NO_ACCOUNT, Signal, Signals, SlurmJob, State};
+use crate::slurm::{Amendments, NO_ACCOUNT, Signal, SlurmJob, State};
 
 /// What the queue knows of a job from its submission on. Script, arguments and environment stay in the submission
 /// file; this is what is read to list ten thousand of them.
@@ -491,6 +491,13 @@ pub enum Record {
         /// What they get.
         signal: Signal,
     },
+    /// Runs have a new limit of wall-clock time.
+    TimeLimited {
+        /// The runs.
+        keys: Vec<RunKey>,
+        /// From their start; 0 means no limit.
+        limit_s: u64,
+    },
 }
 
 impl Record {
@@ -562,9 +569,9 @@ pub struct Run {
     /// The uid that has deleted the run of a Slurm job.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deleted_by: Option<u32>,
-    /// The signals of `scancel`.
+    /// Its signals, and a new time limit.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub signals: Signals,
+    pub amendments: Amendments,
 }
 
 impl Run {

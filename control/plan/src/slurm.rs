@@ -252,6 +252,18 @@ impl Signals {
     }
 }
 
+/// What has changed about a run since it was offered. Its hosts get all of it with each change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Amendments {
+    /// Those of `scancel`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub signals: Signals,
+    /// Replaces its `h_rt`; 0 means no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub time_limit_s: Option<u64>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,7 @@ use files::disk::Disk;
 use files::sealed::{self, Kind};
 use files::{Error, Result, message, shown};
 use plan::request::is_default;
-use plan::slurm::Signals;
+use plan::slurm::Amendments;
 use plan::{JobId, Lane, Order, RunKey, TaskId};
 use serde::{Deserialize, Serialize};
 
@@ -37,8 +37,8 @@ pub struct Entry {
     pub state: State<Box<Offer>>,
     /// The orders in force.
     pub orders: Vec<Order>,
-    /// The signals of `scancel`.
-    pub signals: Signals,
+    /// Its signals, and a new time limit.
+    pub amendments: Amendments,
 }
 
 /// How far a run has come on its way to its host.
@@ -79,7 +79,7 @@ struct Stored {
     runs: Vec<(String, State<StoredOffer>, Vec<Order>)>,
     /// For the runs that have some.
     #[serde(default, skip_serializing_if = "is_default")]
-    signals: BTreeMap<String, Signals>,
+    amendments: BTreeMap<String, Amendments>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,8 +120,8 @@ impl Stored {
                 State::Recalled => State::Recalled,
                 State::Taken => State::Taken,
             };
-            let signals = self.signals.get(name).cloned().unwrap_or_default();
-            Some((key, Entry { state, orders: orders.clone(), signals }))
+            let amendments = self.amendments.get(name).cloned().unwrap_or_default();
+            Some((key, Entry { state, orders: orders.clone(), amendments }))
         };
         Some(Mailbox { runs: self.runs.iter().map(entry).collect::<Option<_>>()? })
     }
@@ -139,8 +139,8 @@ impl Mailbox {
     /// Replaces the mailbox in `dir`. That is durable after the next [`Disk::sync_dir`].
     pub fn publish(self, disk: &Disk, dir: &Path) -> Result<()> {
         let mut stored = Stored::default();
-        for (key, Entry { state, orders, signals }) in self.runs {
-            stored.signals.extend((signals.count > 0).then(|| (key.to_string(), signals)));
+        for (key, Entry { state, orders, amendments }) in self.runs {
+            stored.amendments.extend((!is_default(&amendments)).then(|| (key.to_string(), amendments)));
             let state = match state {
                 State::Offered(offer) => State::Offered(stored.add(*offer)),
                 State::Recalled => State::Recalled,
@@ -183,11 +183,11 @@ mod tests {
                     (State::Offered(Box::new(offer)), Vec::new())
                 }
             };
-            let mut signals = Signals::default();
+            let mut amendments = Amendments::default();
             if number == 1 {
-                signals.push(plan::slurm::Signal { number: 10, reach: plan::slurm::Reach::Steps });
+                amendments.signals.push(plan::slurm::Signal { number: 10, reach: plan::slurm::Reach::Steps });
             }
-            mailbox.runs.insert(key, Entry { state, orders, signals });
+            mailbox.runs.insert(key, Entry { state, orders, amendments });
         }
         mailbox.clone().publish(&Disk::default(), dir.path()).unwrap();
         assert!(dir.path().join(NAME).is_symlink());

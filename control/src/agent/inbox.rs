@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use files::layout::exists;
 use files::watch::Changes;
 use files::{Error, Result, WarnOnce, sealed, shown};
-use plan::slurm::Signals;
+use plan::slurm::Amendments;
 use plan::{Order, RunKey};
 use queue::mailbox::{self, Mailbox, Offer, State};
 use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, PING, parse_assigned};
@@ -92,8 +92,8 @@ impl Inbox {
         entry.is_some_and(|entry| entry.orders.contains(&order)) || self.order_files.contains(&(key, order))
     }
 
-    pub fn signals(&self, key: RunKey) -> Option<&Signals> {
-        Some(&self.mailbox.as_ref()?.runs.get(&key)?.signals)
+    pub fn amendments(&self, key: RunKey) -> Option<&Amendments> {
+        Some(&self.mailbox.as_ref()?.runs.get(&key)?.amendments)
     }
 
     /// Reads a run's file. `None` if it has been withdrawn since it was listed, or is invalid.

@@ -80,8 +80,8 @@ struct Local {
     lane: Option<String>,
     /// The orders in its directory, once they are known.
     orders: Option<Orders>,
-    /// The number of signals that this agent has written into its directory.
-    signal_count: u64,
+    /// Those that this agent has written into its directory.
+    amendments: plan::slurm::Amendments,
     exit: Option<Exit>,
 }
 
@@ -331,9 +331,9 @@ impl Agent {
         let dir = self.spool.dir(key);
         orders.write(&self.disk, &dir, local.orders.unwrap_or_else(|| Orders::read(&dir)))?;
         local.orders = Some(orders);
-        if let Some(signals) = self.inbox.signals(key).filter(|signals| signals.count > local.signal_count) {
-            crate::spool::write_signals(&self.disk, &dir, signals)?;
-            local.signal_count = signals.count;
+        if let Some(amendments) = self.inbox.amendments(key).filter(|new| **new != local.amendments) {
+            crate::spool::write_amendments(&self.disk, &dir, amendments)?;
+            local.amendments.clone_from(amendments);
         }
         Ok(())
     }

@@ -39,6 +39,7 @@ fn job_named_by(command: &Command) -> Option<JobId> {
         | Command::Clear { job, .. }
         | Command::Suspend { job, .. }
         | Command::Signal { job, .. }
+        | Command::LimitTime { job, .. }
         | Command::Reschedule { job, .. } => Some(*job),
         Command::Alter(new) => Some(new.id),
         Command::Switch { .. } => None,

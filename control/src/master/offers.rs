@@ -94,7 +94,7 @@ impl Master {
             })),
         };
         let orders = Order::ALL.into_iter().filter(|order| run.has_order(*order, host)).collect();
-        Entry { state, orders, signals: run.signals.clone() }
+        Entry { state, orders, amendments: run.amendments.clone() }
     }
 
     fn publish_mailbox(&self, host: &str, mailbox: Mailbox) -> Result<()> {

@@ -121,6 +121,7 @@ fn describe(record: &Record) -> String {
         Record::SuspensionAsked { .. } | Record::Suspended { .. } => "a run was suspended or resumed".into(),
         Record::Taken { host, .. } => format!("{host} took runs"),
         Record::Promoted { .. } | Record::Recalled { .. } => "the offer of a run changed".into(),
+        Record::TimeLimited { .. } => "the time limit of a run changed".into(),
         Record::Signalled { .. } => "a run got a signal".into(),
         Record::Evicted { .. } => "a run was rescheduled".into(),
         Record::Switched { queue, .. } => format!("the queue {queue} changed its state"),

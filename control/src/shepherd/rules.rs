@@ -131,8 +131,10 @@ pub(super) struct Rules<'a> {
     /// `-notify`.
     warns: bool,
     outlives_memory_kill: bool,
-    /// Signals that are due at a time: `s_rt` and Slurm's `--signal`.
-    alarms: Vec<(Duration, Act)>,
+    /// The signal of `s_rt` and that of Slurm's `--signal`, each with its time, until it is sent.
+    alarms: [Option<(Duration, Act)>; 2],
+    /// `h_rt`; 0 for none.
+    limit_s: u64,
     /// The limits of wall-clock time that are still to come.
     hard_time: Option<Duration>,
     soft_time: Option<Duration>,
@@ -159,8 +161,8 @@ impl<'a> Rules<'a> {
         let time = |name| grant.limit(&[name]).filter(|_| is_first).map(Duration::from_secs);
         // A signal would end the relay of an interactive job instead of reaching the command.
         let takes_signals = is_first && work.spec.stream.is_none();
-        let soft = time("s_rt").map(|at| (at, Act::Signal(SIGUSR1 as i32)));
-        let alarms = soft.into_iter().chain(slurm_alarm(work));
+        let soft = time("s_rt").filter(|_| takes_signals).map(|at| (at, Act::Signal(SIGUSR1 as i32)));
+        let limit_s = grant.limit(&["h_rt"]).unwrap_or(0);
         let interval =
             grant.checkpoint.as_ref().map(|saving| saving.interval_s).filter(|s| *s > 0 && takes_signals);
         Rules {
@@ -170,7 +172,8 @@ impl<'a> Rules<'a> {
             is_slurm: work.spec.slurm.is_some(),
             warns: work.spec.notify && takes_signals,
             outlives_memory_kill: work.spec.compatibility.memory_limit_kills_one_process,
-            alarms: alarms.filter(|(_, act)| takes_signals || matches!(act, Act::SignalSteps(_))).collect(),
+            alarms: [soft, slurm_alarm(work, limit_s)],
+            limit_s,
             hard_time: time("h_rt"),
             soft_time: time("s_rt").map(|at| at + Duration::from_secs(grant.notify_s)),
             soft_limit: None,
@@ -183,6 +186,14 @@ impl<'a> Rules<'a> {
             has_terminated: false,
             cause: None,
             interruption: None,
+        }
+    }
+
+    /// Replaces `h_rt`. `--signal` comes again before a new limit.
+    pub fn limit_time(&mut self, work: &Work, limit_s: u64) {
+        if std::mem::replace(&mut self.limit_s, limit_s) != limit_s {
+            self.hard_time = (limit_s > 0 && work.is_first_host()).then(|| Duration::from_secs(limit_s));
+            self.alarms[1] = slurm_alarm(work, limit_s);
         }
     }
 
@@ -199,7 +210,7 @@ impl<'a> Rules<'a> {
         times
             .into_iter()
             .flatten()
-            .chain(self.alarms.iter().map(|(at, _)| *at))
+            .chain(self.alarms.iter().flatten().map(|(at, _)| *at))
             .filter(|at| *at > elapsed)
             .min()
     }
@@ -324,9 +335,12 @@ impl<'a> Rules<'a> {
             (self.grant, seen.elapsed, seen.counters);
         let exceeded = |name: &str| exceeded(grant, &[name]).unwrap_or_default();
         self.is_over_soft_time |= grant.limit(&["s_rt"]).is_some_and(|limit| now.as_secs() >= limit);
-        acts.extend(self.alarms.extract_if(.., |(at, _)| *at <= now).map(|(_, act)| act));
+        acts.extend(self.alarms.iter_mut().filter_map(|alarm| Some(alarm.take_if(|(at, _)| *at <= now)?.1)));
         if self.hard_time.take_if(|at| *at <= now).is_some() {
-            let cause = Cause { failed: failed::LIMIT, reason: exceeded("h_rt") };
+            let cause = Cause {
+                failed: failed::LIMIT,
+                reason: Exit::exceeded("h_rt", &format!("{} s", self.limit_s)),
+            };
             self.warn_and_end(seen, acts, Interruption::TimeLimit, cause);
         }
         if self.soft_time.take_if(|at| *at <= now).is_some() {
@@ -377,20 +391,22 @@ impl<'a> Rules<'a> {
 }
 
 /// The time and the recipients of `--signal`.
-fn slurm_alarm(work: &Work) -> Option<(Duration, Act)> {
+fn slurm_alarm(work: &Work, limit_s: u64) -> Option<(Duration, Act)> {
     let Some(Dialect::Slurm(Slurm { signal: Some((signal, before_s)), signals_shell, .. })) =
         &work.spec.dialect
     else {
         return None;
     };
-    let limit = Duration::from_secs(work.grant.limit(&["h_rt"])?);
+    let limit = Duration::from_secs(limit_s);
     let (at, is_slurm) = (limit.saturating_sub(Duration::from_secs(*before_s)), work.spec.slurm.is_some());
     let act = match (*signals_shell, is_slurm) {
         (true, _) => Act::SignalShell(*signal),
         (false, true) => Act::SignalSteps(*signal),
         (false, false) => Act::SignalPrograms(*signal),
     };
-    Some((if is_slurm && at.is_zero() { EARLY_SIGNAL_AT.min(limit / 2) } else { at }, act))
+    let has_script = work.is_first_host() && work.spec.stream.is_none();
+    let is_due = limit_s > 0 && (has_script || matches!(act, Act::SignalSteps(_)));
+    is_due.then_some((if is_slurm && at.is_zero() { EARLY_SIGNAL_AT.min(limit / 2) } else { at }, act))
 }
 
 /// The reason that names the smallest of some limits. `None` if the run has none of them.
@@ -473,6 +489,20 @@ mod tests {
             rules.step(&Seen { elapsed: Duration::from_secs(second), orders, ..Seen::default() })
         });
         assert_eq!(acts, [vec![Act::Continue, Act::Terminate], vec![], vec![Act::Kill]]);
+    }
+
+    #[test]
+    fn a_new_time_limit_moves_the_end_and_its_signal() {
+        let mut work = slurm::tests::work(Slurm { signal: Some((10, 5)), ..Slurm::default() });
+        work.grant.limits.insert("h_rt".into(), 10);
+        let mut rules = Rules::new(&work);
+        let mut step = |limit_s, second| {
+            rules.limit_time(&work, limit_s);
+            rules.step(&Seen { elapsed: Duration::from_secs(second), ..Seen::default() })
+        };
+        let acts = [step(60, 10), step(60, 55), step(60, 56), step(0, 60), step(3, 61)];
+        let ended = vec![Act::SignalSteps(10), Act::Continue, Act::Terminate];
+        assert_eq!(acts, [vec![], vec![Act::SignalSteps(10)], vec![], vec![], ended]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use ha::process_tree::signal_all;
 use nix::sys::signalfd::SignalFd;
 use plan::Exit;
 use plan::record::failed;
-use plan::slurm::Reach;
+use plan::slurm::{Reach, Signals};
 use rustix::process::{Pid, Signal};
 
 use super::cgroup::Cgroup;
@@ -272,7 +272,13 @@ impl<'a> Run<'a> {
             let has_begun = words.ended();
             if has_begun {
                 sampler.sample();
-                self.pass_signals(job);
+                if let Some(amendments) = spool::read_amendments(self.dir) {
+                    amendments
+                        .time_limit_s
+                        .into_iter()
+                        .for_each(|limit_s| rules.limit_time(self.work, limit_s));
+                    self.pass_signals(job, &amendments.signals);
+                }
             }
             end = end.or(reap(job));
             if end.is_some() {
@@ -304,8 +310,7 @@ impl<'a> Run<'a> {
     }
 
     /// Passes on the new signals of `scancel`.
-    fn pass_signals(&mut self, job: Pid) {
-        let Some(signals) = spool::read_signals(self.dir) else { return };
+    fn pass_signals(&mut self, job: Pid, signals: &Signals) {
         // The first process is a relay on the other hosts, and in an interactive job.
         let script = (self.work.is_first_host() && self.work.spec.stream.is_none()).then_some(job);
         for plan::slurm::Signal { number, reach } in signals.after(self.signals_passed).iter().copied() {

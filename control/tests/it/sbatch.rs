@@ -48,8 +48,12 @@ fn a_slurm_job_ends_in_slurms_states() {
     let array =
         submit(&c, "-a 0,99-100%2 -o %A_%a.%x -J a:b", "echo $SLURM_JOB_ID; exit $SLURM_ARRAY_TASK_ID");
     let no_output = submit(&c, "-o missing/out", "true");
-    let late = submit(&c, "-H -t 1", "exec sleep 600");
-    c.ok(&format!("qalter -l h_rt=1 -h U {late}"));
+    let late = submit(&c, "-t 10", "echo >up; exec sleep 600");
+    c.wait_text("up", "\n");
+    // `scontrol update` counts in minutes.
+    let shorten = plan::Command::LimitTime { job: plan::JobId(late), tasks: None, limit_s: 1 };
+    ok(&c, &format!("scontrol update JobId={late} TimeLimit=-5"));
+    queue::inbox::hand_in(&files::layout::Layout::new(&c.root()), &[shorten]).unwrap();
     assert_eq!(ends(&c, array, 3), "COMPLETED 0:0, FAILED 100:0, FAILED 99:0");
     assert_eq!(
         c.text(&format!("{array}_99.a:b")).unwrap(),

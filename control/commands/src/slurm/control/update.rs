@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use files::clock::now_ms;
-use files::users;
+use files::{users, version};
 use plan::config::resources::{RESERVE_MEMORY, Value};
 use plan::config::settings::Settings;
 use plan::slurm::{NO_ACCOUNT, QOS, clean_name};
-use plan::{Command, NewJob, Refusal};
+use plan::{Command, NewJob, Ranges, Refusal, RunKey};
 use queue::lists::list;
 use queue::view::View;
 
@@ -44,7 +44,8 @@ const KEYS: [&str; 23] = [
     "WorkDir",
 ];
 /// The keys that also matter to a job which has no waiting task.
-const OF_RUNNING_JOBS: [&str; 6] = ["JobName", "Name", "Comment", "MailType", "MailUser", "WCKey"];
+const OF_RUNNING_JOBS: [&str; 7] =
+    ["TimeLimit", "JobName", "Name", "Comment", "MailType", "MailUser", "WCKey"];
 
 /// The whole key, and the value. `TimeLimit+=5` is the same as `TimeLimit=+5`.
 fn read((written, value): &(String, String)) -> Result<(&'static str, String), Failure> {
@@ -57,8 +58,9 @@ fn read((written, value): &(String, String)) -> Result<(&'static str, String), F
     Ok((key.ok_or_else(|| Failure::verbatim(&unknown(), 1))?, format!("{sign}{value}")))
 }
 
-fn changed_time(new: &NewJob, value: &str) -> Option<u64> {
-    let before = || new.request.amount("h_rt").filter(|limit| *limit > 0);
+/// The limit after `TimeLimit=VALUE`. 0 means none.
+fn changed_time(before: Option<u64>, value: &str) -> Option<u64> {
+    let before = || before.filter(|limit| *limit > 0);
     match value.split_at_checked(1)? {
         ("+", more) => before()?.checked_add(time_limit(more)?),
         ("-", less) => before()?.checked_sub(time_limit(less)?).filter(|limit| *limit > 0),
@@ -118,7 +120,7 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         ("StdOut", _) => new.overrides.get_or_insert_default().stdout = Some(text),
         ("WorkDir", _) if value.starts_with('/') => new.overrides.get_or_insert_default().cwd = Some(text),
         ("TimeLimit", _) => {
-            let limit = changed_time(new, value).ok_or_else(wrong)?;
+            let limit = changed_time(new.request.amount("h_rt"), value).ok_or_else(wrong)?;
             set_amount(new, "h_rt", limit, settings)?;
         }
         _ => return Err(wrong()),
@@ -157,12 +159,40 @@ pub(crate) fn update(pairs: &[(String, String)]) -> Result<(), Failure> {
                 "Job is no longer pending execution, so {key} cannot be changed"
             )));
         }
-        let mut new = job.new.clone();
+        let (mut new, mut commands) = (job.new.clone(), Vec::new());
         for (key, value) in &pairs {
-            set(&mut new, key, value, &changes.view.settings).map_err(Refusal::Invalid)?;
+            let running: Vec<_> = job.runs_among(None).filter(|_| *key == "TimeLimit").collect();
+            for (RunKey { task, .. }, run) in &running {
+                let limit_s = changed_time(run.allocation.duration_s, value);
+                let limit_s =
+                    limit_s.ok_or_else(|| Refusal::Invalid(format!("Invalid {key} value: {value}")))?;
+                commands.push(Command::LimitTime {
+                    job: id,
+                    tasks: Some(Ranges::from_iter([task.0])),
+                    limit_s,
+                });
+            }
+            // A limit that only its queue has given stays with the run.
+            if has_waiting || running.is_empty() || new.request.amount("h_rt").is_some() {
+                set(&mut new, key, value, &changes.view.settings).map_err(Refusal::Invalid)?;
+            }
         }
         check(&changes.view, &job.new, &mut new).map_err(|failure| Refusal::Invalid(failure.text))?;
-        changes.attempt(Command::Alter(Box::new(new)))
+        if !commands.is_empty() {
+            let allowed = version::require(
+                changes.view.layout.root(),
+                version::SCHEDULER,
+                "a new time limit for a run",
+            );
+            allowed.map_err(|error| Refusal::Invalid(error.to_string()))?;
+        }
+        commands.push(Command::Alter(Box::new(new)));
+        // All or nothing.
+        let View { queue, settings, .. } = &changes.view;
+        commands
+            .iter()
+            .try_for_each(|command| queue.decide(command, &changes.actor, settings, now_ms()).map(drop))?;
+        commands.into_iter().try_for_each(|command| changes.attempt(command))
     });
     done.map(drop)
 }
