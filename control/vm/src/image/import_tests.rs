@@ -60,7 +60,7 @@ impl Bench {
 
     fn refuses(&self, script: &str, options: Import, expected: &str) {
         let error =
-            self.import(script, options).map(|image| image.description).expect_err(script).to_string();
+            self.import(script, options).map_or_else(|error| error.to_string(), |_| "imported".into());
         assert!(error.contains(expected), "{script}: {error}");
         assert_eq!(std::fs::read_dir(self.layout.images()).unwrap().count(), 0, "{script}");
     }
@@ -131,7 +131,7 @@ fn no_foreign_file_becomes_a_raw_disk() {
         ("ovf d; cp a.ovf f", "an OVF descriptor"),
         ("echo x >x; tar -cf f x d", "none of its files looks like a disk"),
         ("tar --format=pax -Scf f d", "PAX"),
-        ("zip -q -P secret - d >f", "unzip says"),
+        ("zip -q -P secret - d >f", "with a password"),
         ("gzip <d | gzip | gzip | gzip | gzip | gzip >f", "more than 6 layers"),
     ]);
     let script = "printf 'QED\\0' | dd of=d conv=notrunc status=none; cp d f";
@@ -197,7 +197,10 @@ fn a_size_past_the_limit_is_refused() {
     bench.accepts("gzip <d >f", limit(2 << 20));
     bench.refuses_all(&[
         ("truncate -s 1T huge; tar -Scf f huge", "--max-size"),
-        ("qemu-img create -f vmdk -o subformat=streamOptimized v 1T; ovf v; tar -cf f a.ovf v", "--max-size"),
+        (
+            "qemu-img create -f vmdk -o subformat=streamOptimized v 257G; ovf v; tar -cf f a.ovf v",
+            "--max-size",
+        ),
     ]);
 }
 

@@ -83,6 +83,9 @@ pub(super) fn recognize(file: &File) -> io::Result<Content> {
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Content::Compressed(Compression::Zstd(zstd_size(&head))),
         // `pzstd` begins with a skippable frame.
         [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Content::Compressed(Compression::Zstd(None)),
+        [b'P', b'K', 3, 4, _, _, flags, ..] if flags & 1 != 0 => {
+            refused("a zip archive with a password: extract the disk first")
+        }
         [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] | [b'P', b'K', 7, 8, ..] => Content::Zip,
         _ if head.has(257, b"ustar") => Content::Tar,
         _ if head.has(0, b"KDMV") => vmdk(&head),

@@ -1,7 +1,7 @@
 //! Runs the programs that parse imported files. They never run as root, and get their files as descriptors.
 
 use std::fs::File;
-use std::io::{Read, Seek};
+use std::io::{ErrorKind, Read, Seek};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -56,9 +56,12 @@ impl Tool {
         command.stdin(input.rewind().and_then(|()| input.try_clone()).at("pass a file to", name)?);
         command.args(args).stdout(output).stderr(errors.try_clone().at("pass a file to", name)?);
         match command.spawn() {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Err(Error::Refused(format!(
-                "this import needs the program {program}, which is not installed here"
-            ))),
+            // The search is denied if root's `PATH` has a private directory.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+                Err(Error::Refused(format!(
+                    "this import needs the program {program}, which is not installed for all users here"
+                )))
+            }
             child => Ok(Tool { name, child: child.at("run", name)?, errors }),
         }
     }
@@ -79,8 +82,7 @@ impl Tool {
 
     /// The reading end of its standard output, which has to be a pipe.
     pub fn pipe(&mut self) -> Result<File> {
-        let pipe =
-            self.child.stdout.take().ok_or(std::io::ErrorKind::BrokenPipe).at("read from", self.name)?;
+        let pipe = self.child.stdout.take().ok_or(ErrorKind::BrokenPipe).at("read from", self.name)?;
         Ok(std::os::fd::OwnedFd::from(pipe).into())
     }
 
