@@ -14,6 +14,7 @@ use plan::config::settings::InForce;
 use plan::planner::testing::{host, job};
 use plan::planner::{self, Groups, World};
 use plan::request::Parallel;
+use plan::slurm::SlurmJob;
 use plan::{NewJob, Queue, Record, Request};
 use queue::message::{HOST, HostStatus};
 use queue::sample::Sample;
@@ -23,7 +24,7 @@ const USERS: u64 = 20;
 const HOST_SLOTS: u32 = 16;
 
 /// Adds jobs of 20 users, with 10 time limits and 4 memory sizes. One job in seven has 8 slots, and one in 101 has 64.
-fn add_jobs(queue: &mut Queue, count: u64) -> Result<()> {
+fn add_jobs(queue: &mut Queue, count: u64, slurm: Option<&SlurmJob>) -> Result<()> {
     let first = queue.accepted.first_gap(1);
     for id in first..first + count {
         let hard = [("h_rt", 3600 * (1 + id / USERS % 10)), ("h_vmem", 1 << (30 + id / 3 % 4))];
@@ -34,7 +35,8 @@ fn add_jobs(queue: &mut Queue, count: u64) -> Result<()> {
             ..Request::default()
         };
         let user = id % USERS;
-        let new = job(id, 60_000 + user as u32, &format!("user{user}"));
+        let mut new = job(id, 60_000 + user as u32, &format!("user{user}"));
+        new.slurm = slurm.map(|options| Box::new(SlurmJob { name: new.name.clone(), ..options.clone() }));
         apply(
             queue,
             &Record::Submitted(NewJob { request: Arc::new(request), submitted_ms: now_ms(), ..new }),
@@ -55,12 +57,31 @@ fn apply(queue: &mut Queue, record: &Record) -> Result<()> {
 /// # Errors
 /// The directory has been used, or cannot be written.
 pub fn fill(root: &Path, jobs: u64) -> Result<()> {
+    fill_with(root, jobs, None)
+}
+
+/// Like [`fill`], with jobs that also have what `sbatch` adds.
+///
+/// # Errors
+/// As for [`fill`].
+pub fn fill_as_sbatch(root: &Path, jobs: u64) -> Result<()> {
+    let options = SlurmJob {
+        work_dir: "/home/user/project/run".into(),
+        command: "/home/user/project/run/job.sh".into(),
+        submit_host: "login1".into(),
+        stdout: "logs/%j.out".into(),
+        ..SlurmJob::default()
+    };
+    fill_with(root, jobs, Some(&options))
+}
+
+fn fill_with(root: &Path, jobs: u64, slurm: Option<&SlurmJob>) -> Result<()> {
     let layout = Layout::new(root);
     let mut found = recover::view(&layout)?;
     if found.term > 0 || !found.queue.accepted.is_empty() {
         return Err(Error::Config(format!("{} has been used by a master", root.display())));
     }
-    add_jobs(&mut found.queue, jobs)?;
+    add_jobs(&mut found.queue, jobs, slurm)?;
     snapshot::publish(&Disk::default(), &layout, 0, 0, &found.queue)
 }
 
@@ -124,7 +145,7 @@ pub fn time_passes(root: &Path, jobs: u64, hosts: u32) -> Result<Vec<Duration>> 
     let (mut queue, groups, mut times) = (Queue::default(), Groups::new(), Vec::new());
     let mut missing = jobs;
     while missing > 0 {
-        add_jobs(&mut queue, missing)?;
+        add_jobs(&mut queue, missing, None)?;
         let begun = Instant::now();
         let world = World {
             queue: &queue,

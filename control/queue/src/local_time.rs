@@ -35,6 +35,11 @@ pub fn long(seconds: i64) -> String {
     local(seconds, "%a %b %e %H:%M:%S %Y")
 }
 
+/// As above a listing of `squeue -l`: `Sun Nov 02 08:07:25 2026`.
+pub fn stamp(seconds: i64) -> String {
+    local(seconds, "%a %b %d %H:%M:%S %Y")
+}
+
 /// As in XML: `2026-11-22T08:07:25`.
 pub fn iso(ms: i64) -> String {
     local(ms.div_euclid(1000), "%Y-%m-%dT%H:%M:%S")

@@ -216,6 +216,7 @@ mod tests {
             settings: bench.settings,
             queue: bench.queue,
             incoming: Default::default(),
+            lines: Vec::new(),
         };
         let shown: Vec<String> = of_jobs(&view, view.queue.jobs.values())
             .iter()

@@ -14,10 +14,11 @@ use files::layout::Layout;
 use files::names::HostNames;
 use files::sealed::MESSAGE_MAX;
 use files::{At, Error, Result, disk, users};
+use plan::accounting::deletion_line;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
 use plan::planner::{self, Groups, Host, World};
-use plan::{Actor, Command, Job, JobId, NewJob, Queue, Refusal};
+use plan::{Actor, Command, Job, JobId, NewJob, Queue, Record, Refusal};
 
 use crate::limits::SUBMISSION_MAX;
 use crate::message::{COMMAND_PREFIX, HostStatus, JOB_PREFIX};
@@ -103,6 +104,8 @@ pub struct View {
     pub incoming: BTreeSet<JobId>,
     /// What the VMs take. It is read with the hosts.
     pub vms: OnceCell<Vec<planner::Tenant>>,
+    /// The newest accounting lines that belong to this queue, oldest first. The accounting file may lack them so far.
+    pub lines: Vec<String>,
 }
 
 impl View {
@@ -122,8 +125,10 @@ impl View {
             }
         }
         let claims = disk::names(&layout.ids())?;
+        let recovered = recover::view(&layout)?;
         let mut view = View {
-            queue: recover::view(&layout)?.queue,
+            queue: recovered.queue,
+            lines: recovered.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect(),
             layout,
             settings,
             incoming: BTreeSet::new(),
@@ -158,6 +163,11 @@ impl View {
     /// Does to this view what the master will do.
     pub fn foresee(&mut self, command: &Command, actor: &Actor) -> Result<(), Refusal> {
         let record = self.queue.decide(command, actor, &self.settings, now_ms())?;
+        if let Record::Deleted { job, tasks, force, at_ms, uid, .. } = &record
+            && let Some(job) = self.queue.jobs.get(job)
+        {
+            self.lines.extend(deletion_line(&self.settings, job, (tasks.as_ref(), *force), *uid, *at_ms));
+        }
         self.queue.apply(&record).map(drop).map_err(|contradiction| Refusal::Invalid(contradiction.0))
     }
 

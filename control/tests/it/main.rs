@@ -22,6 +22,7 @@ mod reference;
 mod sbatch;
 mod short_tasks;
 mod shutdown;
+mod slurm_views;
 mod usage;
 
 use std::ffi::OsString;
@@ -44,6 +45,7 @@ fn tests() -> Vec<(&'static str, fn())> {
         sbatch::TESTS,
         short_tasks::TESTS,
         shutdown::TESTS,
+        slurm_views::TESTS,
     ]
     .into_iter()
     .chain(features)

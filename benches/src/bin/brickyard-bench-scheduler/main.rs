@@ -1,7 +1,8 @@
-//! The scheduler beside Grid Engine, and with large queues: planning passes, `qstat`, and the master's memory.
+//! The scheduler beside Grid Engine, and with large queues: planning passes, `qstat`, Slurm's commands, and the master's memory.
 
 mod monitoring;
 mod peers;
+mod slurm;
 
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -28,6 +29,9 @@ struct Options {
     /// Measure the agent's metrics and the dashboard instead
     #[arg(long)]
     monitoring: bool,
+    /// Measure only Slurm's commands
+    #[arg(long)]
+    slurm: bool,
     /// Compare with Grid Engine first, with the scripts in this directory (tests/schedulers); needs root
     #[arg(long, value_name = "DIR")]
     compare: Option<PathBuf>,
@@ -141,6 +145,10 @@ fn main() -> Result<()> {
     let (_up, mount) = options.mount_with(&options.dir, &[])?;
     if options.monitoring {
         return monitoring::agent(&options, &mount).and_then(|()| monitoring::dashboard(&options, &mount));
+    }
+    slurm::measure(&options, &mount)?;
+    if options.slurm {
+        return Ok(());
     }
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
     let root = control_directory(mount.join("small"), 10_000)?;

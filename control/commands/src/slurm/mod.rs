@@ -7,8 +7,13 @@
 
 mod control;
 mod job_ref;
+mod listing;
+mod sacct;
 mod sbatch;
 mod scancel;
+mod scontrol;
+mod sinfo;
+mod squeue;
 mod submit;
 
 use std::ffi::OsString;
@@ -25,6 +30,11 @@ pub const COMMANDS: &[(&str, Main)] = &[
     ("sbatch", sbatch::main),
     // Control.
     ("scancel", scancel::main),
+    ("scontrol", scontrol::main),
+    // Listings.
+    ("squeue", squeue::main),
+    ("sacct", sacct::main),
+    ("sinfo", sinfo::main),
 ];
 
 /// The answer to `--version`. Clients choose their options by the number, which is that of the Slurm that they get.

@@ -1,0 +1,182 @@
+//! Finds the ends of jobs in the accounting. It reads from the newest line back, so the cost of a question about recent
+//! jobs does not grow with the file.
+//!
+//! 1. A line that the journal and a file both have comes once (`each_line_comes_once_across_journal_and_rotation`).
+//! 2. Lines are nearly in the order of their ends. The search stops after [`OLD_LINES_MAX`] lines in a row that are too
+//!    old (`a_search_stops_where_the_lines_are_too_old`).
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use files::layout::Layout;
+use files::{At, disk};
+use plan::JobId;
+use plan::accounting::Entry;
+use queue::paths::QueuePaths;
+use queue::{ledger, recover};
+
+use crate::Failure;
+
+/// A host that was partitioned reports fewer old ends at once.
+const OLD_LINES_MAX: usize = 1_000;
+/// How much earlier than a job with a lower number a job may seem to be submitted, by the clocks of two hosts.
+const CLOCK_MARGIN_S: i64 = 600;
+const BLOCK: u64 = 256 << 10;
+/// No line is this long, so a file with one is no accounting file.
+const LINE_MAX: u64 = 16 << 20;
+const COMPRESSED: [&str; 4] = ["gz", "xz", "zst", "bz2"];
+
+/// The lines that a caller wants. An empty set selects all.
+#[derive(Debug, Default)]
+pub(crate) struct Wanted {
+    /// The earliest end.
+    pub since_s: i64,
+    pub jobs: BTreeSet<JobId>,
+    pub owners: BTreeSet<String>,
+}
+
+struct Search<'a> {
+    wanted: &'a Wanted,
+    /// No wanted line ends before this.
+    bound_s: i64,
+    old_lines: usize,
+    found: Vec<Entry>,
+}
+
+/// A line's owner, job, time of submission and time of end.
+fn head(line: &str) -> Option<(&str, JobId, i64, i64)> {
+    let mut fields = line.split(':');
+    let (owner, job) = (fields.nth(3)?, fields.nth(1)?.parse().ok()?);
+    Some((owner, JobId(job), fields.nth(2)?.parse().ok()?, fields.nth(1)?.parse().ok()?))
+}
+
+impl Search<'_> {
+    fn take(&mut self, line: &str) -> ControlFlow<()> {
+        let Some((owner, job, submitted_s, ended_s)) = head(line) else { return ControlFlow::Continue(()) };
+        let Wanted { since_s, jobs, owners } = self.wanted;
+        if jobs.first().is_some_and(|first| job <= *first) {
+            self.bound_s = self.bound_s.max(submitted_s.min(ended_s).saturating_sub(CLOCK_MARGIN_S));
+        }
+        if ended_s >= *since_s
+            && (jobs.is_empty() || jobs.contains(&job))
+            && (owners.is_empty() || owners.contains(owner))
+        {
+            self.found.extend(Entry::parse(line));
+        }
+        self.old_lines = if ended_s < self.bound_s { self.old_lines + 1 } else { 0 };
+        if self.old_lines < OLD_LINES_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    }
+}
+
+/// Gives the whole lines of a file to `take`, the last one first. A missing file has none.
+fn read_backwards(
+    path: &Path,
+    mut take: impl FnMut(&str) -> ControlFlow<()>,
+) -> files::Result<ControlFlow<()>> {
+    let Some(mut file) = disk::optional(File::open(path).at("open", path))? else {
+        return Ok(ControlFlow::Continue(()));
+    };
+    let (mut end, mut size) = (file.metadata().at("stat", path)?.len(), BLOCK);
+    while end > 0 && size <= LINE_MAX {
+        let start = end.saturating_sub(size);
+        let mut block = Vec::with_capacity((end - start) as usize);
+        file.seek(SeekFrom::Start(start)).at("read", path)?;
+        (&file).take(end - start).read_to_end(&mut block).at("read", path)?;
+        let after_break = block.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
+        let first = if start == 0 { Some(0) } else { after_break.filter(|first| *first < block.len()) };
+        let Some(first) = first else {
+            size *= 2;
+            continue;
+        };
+        let text = String::from_utf8_lossy(&block[first..]);
+        if text
+            .split_inclusive('\n')
+            .rev()
+            .filter(|line| line.ends_with('\n'))
+            .try_for_each(&mut take)
+            .is_break()
+        {
+            return Ok(ControlFlow::Break(()));
+        }
+        end = start + first as u64;
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+/// The wanted entries, the newest first. `recent` has the lines of the journal's tail, which a file may lack so far.
+/// Rotated files count unless they are compressed or closed to this user.
+pub(crate) fn search(layout: &Layout, recent: &[String], wanted: &Wanted) -> Result<Vec<Entry>, Failure> {
+    let mut search = Search { wanted, bound_s: wanted.since_s, old_lines: 0, found: Vec::new() };
+    if recent.iter().rev().try_for_each(|line| search.take(line)).is_break() {
+        return Ok(search.found);
+    }
+    let recent: HashSet<&str> = recent.iter().map(String::as_str).collect();
+    let mut take =
+        |line: &str| if recent.contains(line) { ControlFlow::Continue(()) } else { search.take(line) };
+    if read_backwards(&layout.accounting(), &mut take)?.is_continue() {
+        for (path, _) in ledger::rotated(layout)? {
+            if path.extension().is_some_and(|ending| COMPRESSED.iter().any(|known| ending == *known)) {
+                continue;
+            }
+            match read_backwards(&path, &mut take) {
+                Ok(ControlFlow::Break(())) => break,
+                Err(error) if !error.is_denied() => return Err(error.into()),
+                _ => {}
+            }
+        }
+    }
+    Ok(search.found)
+}
+
+/// All entries of some jobs, the oldest first.
+pub(crate) fn entries_of(layout: &Layout, jobs: &BTreeSet<JobId>) -> Result<Vec<Entry>, Failure> {
+    let recent: Vec<String> =
+        recover::view(layout)?.ledgers.into_iter().map(|(_, ledger)| ledger.line).collect();
+    let mut entries = search(layout, &recent, &Wanted { jobs: jobs.clone(), ..Wanted::default() })?;
+    entries.reverse();
+    Ok(entries)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// A job that was submitted, has started and has ended at `at_s`.
+    fn line(job: u64, at_s: i64) -> String {
+        format!("q:n:g:ann:name:{job}:sge:0:{at_s}:{at_s}:{at_s}{}\n", ":0".repeat(34))
+    }
+
+    fn jobs(dir: &Path, recent: &[String], wanted: &Wanted) -> Vec<u64> {
+        search(&Layout::new(dir), recent, wanted).unwrap().iter().map(|entry| entry.job.0).collect()
+    }
+
+    #[test]
+    fn each_line_comes_once_across_journal_and_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let long = line(2, 9).replace("name", &"n".repeat(3 * BLOCK as usize));
+        std::fs::write(dir.path().join("accounting.2.gz"), line(9, 9)).unwrap();
+        std::fs::write(dir.path().join("accounting.1"), line(1, 9) + &long).unwrap();
+        let torn = line(5, 9);
+        let current = line(3, 9) + "damaged\n" + &line(4, 9) + torn.trim_end();
+        std::fs::write(dir.path().join("accounting"), current).unwrap();
+        assert_eq!(jobs(dir.path(), &[line(4, 9), line(5, 9)], &Wanted::default()), [5, 4, 3, 2, 1]);
+    }
+
+    #[test]
+    fn a_search_stops_where_the_lines_are_too_old() {
+        let dir = tempfile::tempdir().unwrap();
+        // The first line is out of order, and shows whether the search has come that far.
+        let lines: String = (1..=6_000).map(|job| line(job, job as i64 * 10)).collect();
+        std::fs::write(dir.path().join("accounting"), line(5_000, 70_000) + &lines + &line(7, 70)).unwrap();
+        let found = |wanted: Wanted| jobs(dir.path(), &[], &wanted);
+        assert_eq!(found(Wanted::default()).len(), 6_002);
+        assert_eq!(found(Wanted { since_s: 59_990, ..Wanted::default() }), [6_000, 5_999]);
+        assert_eq!(found(Wanted { jobs: [JobId(5_000)].into(), ..Wanted::default() }), [5_000]);
+        assert_eq!(found(Wanted { jobs: [JobId(7)].into(), ..Wanted::default() }), [7, 7]);
+        assert!(found(Wanted { owners: ["bob".to_owned()].into(), ..Wanted::default() }).is_empty());
+    }
+}

@@ -1,0 +1,827 @@
+//! The queue and the accounting as Slurm's jobs: one row for a task that runs or has ended, and one for the tasks of an
+//! array that wait for the same reason.
+//!
+//! 1. Each task has exactly one row. The queue wins over the accounting, which is read later and may be ahead of it
+//!    (`each_task_has_one_row`).
+//! 2. A reason is one word (`a_waiting_task_has_slurms_reason`).
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use files::clock::now_ms;
+use files::names::HostNames;
+use files::{host_list, users};
+use plan::accounting::Entry;
+use plan::admission::is_named;
+use plan::config::queues::QueueConfig;
+use plan::config::resources::{LIMIT_MEMORY, Resource, Value};
+use plan::planner::{self, Groups};
+use plan::slurm::{SlurmJob, State, raw_id};
+use plan::{Job, JobId, NewJob, Ranges, Run, TaskId, Verdict};
+use queue::slurm::{FileNames, default_output, file_name};
+use queue::view::{Hosts, View};
+
+use super::forms::{Units, task_list};
+use super::nodes::{is_down, time_limit_s};
+use crate::Failure;
+use crate::accounting::{self, Wanted};
+use crate::slurm::JobRef;
+
+/// The options of a job of `qsub`.
+static NO_OPTIONS: LazyLock<SlurmJob> = LazyLock::new(SlurmJob::default);
+/// The planner's priorities are fractions, and Slurm's are whole numbers.
+const PRIORITY_SCALE: f64 = 1e6;
+/// The reason of a task that only waits for its turn. The first of them in each partition has `Resources`.
+const PRIORITY: &str = "Priority";
+const NO_REASON: &str = "None";
+
+/// The names and codes of Slurm's states. Tools ask for all of them, also for those that no job has here.
+const STATES: [(&str, &str); 24] = [
+    ("PENDING", "PD"),
+    ("RUNNING", "R"),
+    ("SUSPENDED", "S"),
+    ("COMPLETING", "CG"),
+    ("COMPLETED", "CD"),
+    ("CANCELLED", "CA"),
+    ("FAILED", "F"),
+    ("TIMEOUT", "TO"),
+    ("NODE_FAIL", "NF"),
+    ("OUT_OF_MEMORY", "OOM"),
+    ("REQUEUED", "RQ"),
+    ("PREEMPTED", "PR"),
+    ("BOOT_FAIL", "BF"),
+    ("DEADLINE", "DL"),
+    ("CONFIGURING", "CF"),
+    ("RESIZING", "RS"),
+    ("RESV_DEL_HOLD", "RD"),
+    ("REQUEUE_FED", "RF"),
+    ("REQUEUE_HOLD", "RH"),
+    ("REVOKED", "RV"),
+    ("SIGNALING", "SI"),
+    ("SPECIAL_EXIT", "SE"),
+    ("STAGE_OUT", "SO"),
+    ("STOPPED", "ST"),
+];
+
+/// The codes of the states in a list of names and codes.
+pub(crate) fn state_codes(list: &[&str]) -> Result<Vec<&'static str>, Failure> {
+    let mut codes = Vec::new();
+    for word in list {
+        let is_meant = |(name, code): &&(&str, &str)| {
+            [*name, *code, "all"].iter().any(|known| known.eq_ignore_ascii_case(word))
+        };
+        let before = codes.len();
+        codes.extend(STATES.iter().filter(is_meant).map(|(_, code)| *code));
+        if codes.len() == before {
+            let valid = STATES.map(|(name, _)| name).join(",");
+            return Err(Failure::new(format!(
+                "Invalid job state specified: {word}. Valid states are {valid}"
+            )));
+        }
+    }
+    Ok(codes)
+}
+
+/// Where a task is in its life.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stage {
+    Pending,
+    Running,
+    Suspended,
+    /// Its processes are being ended.
+    Completing,
+    Ended(State),
+}
+
+impl Stage {
+    pub fn name(self) -> &'static str {
+        self.words().0
+    }
+
+    pub fn code(self) -> &'static str {
+        self.words().1
+    }
+
+    fn words(self) -> (&'static str, &'static str) {
+        match self {
+            Stage::Pending => STATES[0],
+            Stage::Running => STATES[1],
+            Stage::Suspended => STATES[2],
+            Stage::Completing => STATES[3],
+            Stage::Ended(state) => (state.name(), state.code()),
+        }
+    }
+}
+
+/// The jobs that a command line names. Without any, it means all.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The task numbers of each job; `None` for all.
+    jobs: BTreeMap<JobId, Option<Ranges>>,
+    /// The words that named them, with repetitions.
+    pub count: usize,
+    /// The steps that they name.
+    pub steps: Vec<String>,
+}
+
+impl Selection {
+    pub fn parse(lists: &[&str]) -> Result<Selection, Failure> {
+        let mut selection = Selection::default();
+        for word in lists.iter().flat_map(|list| JobRef::split(list)) {
+            let JobRef { job, tasks, step } =
+                JobRef::parse(word).ok_or_else(|| Failure::new(format!("Invalid job id: {word}")))?;
+            match (selection.jobs.entry(job).or_insert_with(|| Some(Ranges::default())), tasks) {
+                (Some(known), Some(tasks)) => known.unite(&tasks),
+                (known, _) => *known = None,
+            }
+            selection.count += 1;
+            selection.steps.extend(step);
+        }
+        Ok(selection)
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = JobId> {
+        self.jobs.keys().copied()
+    }
+
+    /// Keeps the rows that are meant. A task that is named gets a row of its own.
+    pub fn apply<'a>(&self, rows: Vec<JobRow<'a>>) -> Vec<JobRow<'a>> {
+        if self.jobs.is_empty() {
+            return rows;
+        }
+        let mut kept = Vec::new();
+        for mut row in rows {
+            match (self.jobs.get(&row.id), &mut row.tasks) {
+                (Some(None), _) => kept.push(row),
+                (Some(Some(wanted)), Some(tasks)) => {
+                    tasks.intersect(wanted);
+                    kept.extend(row.each_task());
+                }
+                _ => {}
+            }
+        }
+        kept
+    }
+}
+
+/// What the rows are made of.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub view: View,
+    pub now_s: i64,
+    pub units: Units,
+    /// The newest first.
+    entries: Vec<Entry>,
+    /// The earliest end that is shown; `None` shows no task that has ended.
+    since_s: Option<i64>,
+    /// The numbers of users and groups, which may each cost a request to a directory service.
+    numbers: RefCell<BTreeMap<(bool, String), Option<u32>>>,
+}
+
+impl Listing {
+    /// The tasks that have not ended, and those whose ends are `wanted`.
+    pub fn new(view: View, wanted: Option<&Wanted>, units: Units) -> Result<Listing, Failure> {
+        let entries =
+            wanted.map(|wanted| accounting::search(&view.layout, &view.lines, wanted)).transpose()?;
+        Ok(Listing {
+            view,
+            now_s: now_ms() / 1000,
+            units,
+            entries: entries.unwrap_or_default(),
+            since_s: wanted.map(|wanted| wanted.since_s),
+            numbers: RefCell::default(),
+        })
+    }
+
+    /// All rows, by job and task. `has_earlier_runs` adds the runs after which a task has run again.
+    pub fn rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
+        let mut rows = self.ended_rows(has_earlier_runs);
+        rows.append(&mut self.live_rows());
+        rows.sort_by_cached_key(|row| (row.id, row.tasks.as_ref().and_then(Ranges::first)));
+        rows
+    }
+
+    fn live_rows(&self) -> Vec<JobRow<'_>> {
+        let (view, mut rows) = (&self.view, Vec::with_capacity(self.view.queue.jobs.len()));
+        let ranks = match view.settings.policy.has_tickets() {
+            true => planner::ranks(view.world(&Hosts::new(), &Groups::new())),
+            false => BTreeMap::new(),
+        };
+        for job in view.queue.jobs.values() {
+            let mut blank = JobRow { job: Some(job), ..JobRow::of_job(self, &job.new) };
+            blank.priority = ranks.get(&job.new.id).map_or(blank.priority, |rank| scaled(rank.priority));
+            rows.extend(job.runs.iter().map(|(task, run)| blank.clone().running(*task, run)));
+            blank.add_waiting(job, &mut rows);
+        }
+        let mut firsts: BTreeMap<String, (u32, Reverse<usize>)> = BTreeMap::new();
+        for (place, row) in rows.iter().enumerate().filter(|(_, row)| row.reason == PRIORITY) {
+            let own = (row.priority, Reverse(place));
+            if firsts.get(&row.partition).is_none_or(|first| own > *first) {
+                firsts.insert(row.partition.clone(), own);
+            }
+        }
+        firsts.into_values().for_each(|(_, Reverse(place))| rows[place].reason = "Resources");
+        rows
+    }
+
+    /// The oldest first.
+    fn ended_rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
+        let Some(since_s) = self.since_s else { return Vec::new() };
+        let (mut rows, mut shown) = (Vec::new(), BTreeMap::<JobId, Ranges>::new());
+        for entry in &self.entries {
+            let live = || self.view.queue.jobs.get(&entry.job).map(tasks_left).unwrap_or_default();
+            let mut tasks = entry.tasks.clone().unwrap_or_else(|| Ranges::from_iter([1]));
+            if entry.is_final {
+                let shown = shown.entry(entry.job).or_insert_with(live);
+                tasks.subtract(shown);
+                shown.unite(&tasks);
+            }
+            if !tasks.is_empty() && (entry.is_final || has_earlier_runs) {
+                rows.push(JobRow::of_entry(self, entry, tasks));
+            }
+        }
+        rows.reverse();
+        // The tasks of a job of `qsub` that were deleted while they waited have no accounting line.
+        for job in self.view.queue.finished.iter().filter(|job| job.new.slurm.is_none()) {
+            let deleted = job.bad_ends.iter().filter(|(_, end)| end.verdict == Verdict::Deleted);
+            let mut tasks: Ranges = deleted.map(|(task, _)| task.0).collect();
+            shown.get(&job.new.id).into_iter().for_each(|shown| tasks.subtract(shown));
+            if !tasks.is_empty() && job.ended_ms / 1000 >= since_s {
+                let row = JobRow::of_job(self, &job.new);
+                rows.push(JobRow {
+                    stage: Stage::Ended(State::Cancelled),
+                    ended_s: Some(job.ended_ms / 1000),
+                    is_group: tasks.len() > 1,
+                    tasks: job.new.array.map(|_| tasks),
+                    ..row
+                });
+            }
+        }
+        rows
+    }
+
+    fn number(&self, is_group: bool, name: &str) -> Option<u32> {
+        let look_up = || if is_group { users::number_of_group(name) } else { users::number_of(name) };
+        *self.numbers.borrow_mut().entry((is_group, name.to_owned())).or_insert_with(look_up)
+    }
+
+    /// The priority of a job before any tickets.
+    fn plain_priority(&self, priority: i32) -> u32 {
+        scaled(self.view.settings.policy.weight_priority * (f64::from(priority) + 1024.0) / 2048.0)
+    }
+}
+
+/// Only a held job has the priority 0.
+fn scaled(priority: f64) -> u32 {
+    ((priority * PRIORITY_SCALE) as u32).max(1)
+}
+
+/// The numbers of the tasks that are not over.
+fn tasks_left(job: &Job) -> Ranges {
+    let mut tasks = job.new.tasks().numbers(&job.waiting);
+    tasks.unite(&job.runs.keys().chain(job.errors.keys()).map(|task| task.0).collect());
+    tasks
+}
+
+/// The queues that a job has named. That is all of them if it has named none.
+fn partitions<'a>(view: &'a View, new: &'a NewJob) -> impl Iterator<Item = &'a QueueConfig> {
+    view.settings.queues.iter().filter(move |queue| is_named(&view.settings, &new.request, queue))
+}
+
+/// One task, or several of one array.
+#[derive(Debug, Clone)]
+pub(crate) struct JobRow<'a> {
+    pub listing: &'a Listing,
+    pub id: JobId,
+    /// Task numbers; `None` for a job that is no array.
+    pub tasks: Option<Ranges>,
+    /// Its tasks are written in brackets.
+    pub is_group: bool,
+    pub stage: Stage,
+    pub reason: &'static str,
+    pub name: &'a str,
+    pub owner: &'a str,
+    pub group: &'a str,
+    pub account: Option<&'a str>,
+    /// Several for a job that waits for any of them.
+    pub partition: String,
+    pub hosts: Vec<&'a str>,
+    pub cpus: u32,
+    pub nodes: u32,
+    /// On all its hosts.
+    pub gpus: u64,
+    /// Bytes, and whether they count for each host and not for each CPU.
+    pub memory: Option<(u64, bool)>,
+    pub time_limit_s: Option<u64>,
+    pub priority: u32,
+    pub nice: i32,
+    pub restarts: u32,
+    /// The number after the `%` of its array; 0 for none.
+    pub task_limit: u32,
+    pub submitted_s: i64,
+    pub started_s: Option<i64>,
+    pub ended_s: Option<i64>,
+    pub options: &'a SlurmJob,
+    /// Set unless the row comes from the accounting.
+    pub new: Option<&'a NewJob>,
+    /// Set until the task has ended.
+    pub job: Option<&'a Job>,
+    pub run: Option<&'a Run>,
+    pub entry: Option<&'a Entry>,
+}
+
+impl<'a> JobRow<'a> {
+    /// A job as it was submitted, without its tasks.
+    fn of_job(listing: &'a Listing, new: &'a NewJob) -> JobRow<'a> {
+        let (request, options) = (&*new.request, new.slurm.as_deref().unwrap_or(&NO_OPTIONS));
+        let queues: Vec<&QueueConfig> = partitions(&listing.view, new).collect();
+        // Tools expect one partition of a job that has named none, so it gets the default.
+        let names_none = request.queues.is_empty() && !request.hard.contains_key("qname");
+        let shown = queues.iter().take(if names_none { 1 } else { usize::MAX });
+        let partition = shown.map(|queue| queue.name.as_str()).collect::<Vec<_>>().join(",");
+        let longest = || {
+            let limits = queues.iter().map(|queue| planner::duration_s(request, queue));
+            limits.max_by_key(|limit| limit.unwrap_or(u64::MAX)).flatten()
+        };
+        let spread = request.parallel.as_ref().and_then(|pe| pe.min.checked_div(pe.per_host?));
+        let nodes = options.nodes.or(spread).unwrap_or(1).max(1);
+        let memory = LIMIT_MEMORY.into_iter().find_map(|name| Some((request.amount(name)?, name)));
+        JobRow {
+            listing,
+            id: new.id,
+            tasks: None,
+            is_group: false,
+            stage: Stage::Pending,
+            reason: NO_REASON,
+            name: new.full_name(),
+            owner: &new.owner,
+            group: &new.group,
+            account: new.slurm_account(),
+            partition,
+            hosts: Vec::new(),
+            cpus: request.slots().0,
+            nodes,
+            gpus: request.amount(Resource::GPU).unwrap_or(0).saturating_mul(nodes.into()),
+            memory: memory.map(|(bytes, name)| (bytes, request.per_host.contains(name))),
+            time_limit_s: request.amount("h_rt").filter(|limit| *limit > 0).or_else(longest),
+            priority: listing.plain_priority(new.priority),
+            nice: -new.priority,
+            restarts: 0,
+            task_limit: new.task_limit,
+            submitted_s: new.submitted_ms / 1000,
+            started_s: None,
+            ended_s: None,
+            options,
+            new: Some(new),
+            job: None,
+            run: None,
+            entry: None,
+        }
+    }
+
+    fn running(self, task: TaskId, run: &'a Run) -> JobRow<'a> {
+        let stage = if run.deleting || run.evicting || !run.ended_on.is_empty() {
+            Stage::Completing
+        } else if run.suspension_asked || run.suspension.is_some() {
+            Stage::Suspended
+        } else {
+            Stage::Running
+        };
+        let shares = &run.allocation.shares;
+        JobRow {
+            tasks: self.new.and_then(|new| new.array).map(|_| Ranges::from_iter([task.0])),
+            stage,
+            partition: self.listing.view.settings.queue_name(run.allocation.queue()).to_owned(),
+            hosts: shares.iter().map(|share| share.host.as_str()).collect(),
+            cpus: run.allocation.slots(),
+            nodes: shares.len() as u32,
+            gpus: shares.iter().filter_map(|share| share.consumed.get(Resource::GPU)).sum(),
+            time_limit_s: run.allocation.duration_s,
+            restarts: run.restarts(),
+            started_s: Some(run.since_ms / 1000),
+            run: Some(run),
+            ..self
+        }
+    }
+
+    /// Why the tasks that nothing holds do not start.
+    fn reason_when_free(&self, job: &Job) -> &'static str {
+        let (view, new) = (&self.listing.view, &job.new);
+        let is_too_short = |queue: &QueueConfig| {
+            let asked = new.request.amount("h_rt").unwrap_or(0);
+            queue.forms().all(|form| time_limit_s(&form).is_some_and(|limit| limit < asked))
+        };
+        if new.waits.until_ms.is_some_and(|until_ms| until_ms / 1000 > self.listing.now_s) {
+            "BeginTime"
+        } else if new.task_limit > 0 && job.runs.len() >= new.task_limit as usize {
+            "JobArrayTaskLimit"
+        } else if view.incoming.contains(&new.id) {
+            NO_REASON
+        } else if new.slurm.is_some() && partitions(view, new).all(|queue| is_down(view, queue)) {
+            "PartitionDown"
+        } else if new.slurm.is_some() && partitions(view, new).all(is_too_short) {
+            "PartitionTimeLimit"
+        } else {
+            PRIORITY
+        }
+    }
+
+    /// The places of the waiting tasks by their reasons.
+    fn reasons(&self, job: &Job) -> Vec<(&'static str, Ranges)> {
+        let (queue, new) = (&self.listing.view.queue, &job.new);
+        if new.is_held() {
+            return vec![(if new.system_hold { "JobHeldAdmin" } else { "JobHeldUser" }, job.waiting.clone())];
+        }
+        let free = queue.unblocked(job);
+        if free == job.waiting {
+            return vec![(self.reason_when_free(job), free)];
+        }
+        let mut left = job.waiting.clone();
+        let causes = [
+            (self.reason_when_free(job), free),
+            ("JobHeldUser", job.held.clone()),
+            ("DependencyNeverSatisfied", queue.standing(job).barred),
+            ("Dependency", job.waiting.clone()),
+        ];
+        let each = causes.map(|(reason, mut places)| {
+            places.intersect(&left);
+            left.subtract(&places);
+            (reason, places)
+        });
+        each.into()
+    }
+
+    fn add_waiting(&self, job: &Job, rows: &mut Vec<JobRow<'a>>) {
+        let (array, range) = (job.new.array, job.new.tasks());
+        let row = |reason: &'static str, places: &Ranges, restarts: u32| JobRow {
+            tasks: array.map(|array| array.numbers(places)),
+            is_group: restarts == 0,
+            reason,
+            restarts,
+            priority: if reason.starts_with("JobHeld") { 0 } else { self.priority },
+            ..self.clone()
+        };
+        let errors = job.errors.keys().filter_map(|task| range.index(*task)).collect();
+        for (reason, mut places) in self.reasons(job).into_iter().chain([("ErrorState", errors)]) {
+            // A task that has run before is shown on its own.
+            for task in job.restarted() {
+                if let Some(place) = range.index(task).filter(|place| places.remove(*place)) {
+                    let count = |counts: &BTreeMap<TaskId, u32>| counts.get(&task).copied().unwrap_or(0);
+                    let restarts = count(&job.attempts).saturating_sub(count(&job.returns));
+                    rows.push(row(reason, &Ranges::from_iter([place]), restarts));
+                }
+            }
+            if !places.is_empty() {
+                rows.push(row(reason, &places, 0));
+            }
+        }
+    }
+
+    fn of_entry(listing: &'a Listing, entry: &'a Entry, tasks: Ranges) -> JobRow<'a> {
+        let details = entry.slurm.as_ref();
+        let options = details.map_or(&*NO_OPTIONS, |details| &details.job);
+        let reason = match entry.state {
+            State::Failed if entry.signal != 0 || entry.started_s.is_none() => "JobLaunchFailure",
+            State::Failed => "NonZeroExitCode",
+            State::Timeout => "TimeLimit",
+            State::OutOfMemory => "OutOfMemory",
+            State::NodeFail => "NodeDown",
+            State::Completed | State::Cancelled | State::Requeued => NO_REASON,
+        };
+        JobRow {
+            listing,
+            id: entry.job,
+            is_group: tasks.len() > 1,
+            tasks: entry.tasks.as_ref().map(|_| tasks),
+            stage: Stage::Ended(entry.state),
+            reason,
+            name: &entry.name,
+            owner: &entry.owner,
+            group: &entry.group,
+            account: entry.account.as_deref(),
+            partition: entry.queue.clone(),
+            hosts: entry.hosts.iter().map(String::as_str).collect(),
+            cpus: entry.slots,
+            nodes: if entry.hosts.is_empty() { options.nodes.unwrap_or(1) } else { entry.hosts.len() as u32 },
+            gpus: details.map_or(0, |details| details.gpus),
+            memory: details.and_then(|details| Some((details.memory_bytes?, details.is_memory_per_host))),
+            time_limit_s: details.and_then(|details| details.time_limit_s),
+            priority: listing.plain_priority(entry.priority),
+            nice: entry.priority.saturating_neg(),
+            restarts: details.map_or(0, |details| details.restarts),
+            task_limit: details.map_or(0, |details| details.task_limit),
+            submitted_s: entry.submitted_s,
+            started_s: entry.started_s,
+            ended_s: Some(entry.ended_s),
+            options,
+            new: None,
+            job: None,
+            run: None,
+            entry: Some(entry),
+        }
+    }
+
+    /// A row for each of its tasks.
+    pub fn each_task(mut self) -> Vec<JobRow<'a>> {
+        let Some(tasks) = self.tasks.take() else { return vec![self] };
+        let single =
+            |task| JobRow { tasks: Some(Ranges::from_iter([task])), is_group: false, ..self.clone() };
+        tasks.iter().map(single).collect()
+    }
+
+    /// Its only task, unless it is a group or no array.
+    pub fn task(&self) -> Option<TaskId> {
+        self.tasks.as_ref().filter(|_| !self.is_group)?.first().map(TaskId)
+    }
+
+    /// `3`, or `1-9%2` for a group.
+    pub fn task_text(&self) -> Option<String> {
+        self.tasks.as_ref().map(|tasks| task_list(tasks, if self.is_group { self.task_limit } else { 0 }))
+    }
+
+    /// `12`, `12_3` or `12_[1-9%2]`.
+    pub fn id_text(&self) -> String {
+        match self.task_text() {
+            Some(tasks) if self.is_group => format!("{}_[{tasks}]", self.id),
+            Some(task) => format!("{}_{task}", self.id),
+            None => self.id.to_string(),
+        }
+    }
+
+    pub fn raw_id(&self) -> u64 {
+        raw_id(self.id, self.task())
+    }
+
+    pub fn uid(&self) -> Option<u32> {
+        let known = self.new.map(|new| new.uid).or_else(|| Some(self.entry?.slurm.as_ref()?.uid));
+        known.or_else(|| self.listing.number(false, self.owner))
+    }
+
+    pub fn gid(&self) -> Option<u32> {
+        self.listing.number(true, self.group).or_else(|| self.group.parse().ok())
+    }
+
+    pub fn node_list(&self) -> String {
+        host_list::compress(&self.hosts)
+    }
+
+    /// Whether it has a host that one of the names can mean. Without names, every row has.
+    pub fn is_on(&self, hosts: &HostNames) -> bool {
+        hosts.iter().next().is_none() || self.hosts.iter().any(|host| hosts.contains(host))
+    }
+
+    pub fn is_in(&self, partitions: &[&str]) -> bool {
+        partitions.is_empty() || self.partition.split(',').any(|own| partitions.contains(&own))
+    }
+
+    pub fn elapsed_s(&self) -> u64 {
+        let until_s = self.ended_s.unwrap_or(self.listing.now_s);
+        self.started_s.map_or(0, |started_s| until_s.saturating_sub(started_s).max(0).unsigned_abs())
+    }
+
+    /// From its submission until its start.
+    pub fn waited_s(&self) -> u64 {
+        let until_s = self.started_s.or(self.ended_s).unwrap_or(self.listing.now_s);
+        until_s.saturating_sub(self.submitted_s).max(0).unsigned_abs()
+    }
+
+    /// The time of `--begin`, while it is to come.
+    fn begin_s(&self) -> Option<i64> {
+        Some(self.job?.new.waits.until_ms? / 1000).filter(|begin_s| *begin_s > self.listing.now_s)
+    }
+
+    /// Since when it may start. `None` while a hold or another job keeps it.
+    pub fn eligible_s(&self) -> Option<i64> {
+        let is_kept = ["JobHeld", "Dependency"].iter().any(|cause| self.reason.starts_with(cause));
+        (!is_kept).then(|| self.begin_s().unwrap_or(self.submitted_s))
+    }
+
+    /// Its start, or the earliest that is known. A task that has ended without running starts at its end.
+    pub fn expected_start_s(&self) -> Option<i64> {
+        self.started_s.or(self.ended_s).or_else(|| self.begin_s())
+    }
+
+    /// Its end, or the end of its time limit.
+    pub fn expected_end_s(&self) -> Option<i64> {
+        self.ended_s.or_else(|| self.started_s?.checked_add_unsigned(self.time_limit_s?))
+    }
+
+    /// The exit status and the signal.
+    pub fn exit(&self) -> (i32, i32) {
+        match self.entry {
+            // Slurm has this number in the place of the signal.
+            Some(entry) if entry.state == State::OutOfMemory => (0, 125),
+            Some(entry) => (entry.code, entry.signal),
+            None => (0, 0),
+        }
+    }
+
+    /// Why it has failed or is in error state, in words.
+    pub fn remark(&self) -> &'a str {
+        let first = TaskId(self.tasks.as_ref().and_then(Ranges::first).unwrap_or(1));
+        let error = self.job.and_then(|job| job.errors.get(&first));
+        error.or_else(|| Some(&self.entry?.slurm.as_ref()?.reason)).map_or("", String::as_str)
+    }
+
+    pub fn dependencies(&self) -> String {
+        let waiting = self.job.filter(|_| self.stage == Stage::Pending);
+        waiting.map(|job| self.listing.view.queue.open_dependencies(job)).unwrap_or_default()
+    }
+
+    pub fn cpus_per_task(&self) -> u32 {
+        self.options.cpus_per_task.unwrap_or(1).max(1)
+    }
+
+    pub fn task_count(&self) -> u32 {
+        let spread = || self.options.tasks_per_node.unwrap_or(1).saturating_mul(self.nodes);
+        if *self.options == *NO_OPTIONS { self.cpus } else { self.options.tasks.unwrap_or_else(spread) }
+    }
+
+    pub fn min_cpus_per_node(&self) -> u32 {
+        self.cpus_per_task().saturating_mul(self.options.tasks_per_node.unwrap_or(1))
+    }
+
+    /// The memory for each host or each CPU, as it was requested.
+    pub fn min_memory(&self) -> String {
+        self.listing.units.mib(self.memory.map_or(0, |(bytes, _)| bytes))
+    }
+
+    /// The requested memory on all its hosts.
+    pub fn total_memory(&self) -> Option<String> {
+        let (bytes, is_per_host) = self.memory?;
+        let times = if is_per_host { self.nodes } else { self.cpus };
+        Some(self.listing.units.mib(bytes.saturating_mul(times.into())))
+    }
+
+    /// Its trackable resources, in the order of `squeue`.
+    pub fn resources(&self) -> Vec<String> {
+        let each = [
+            Some(format!("cpu={}", self.cpus)),
+            self.total_memory().map(|memory| format!("mem={memory}")),
+            Some(format!("node={}", self.nodes)),
+            Some(format!("billing={}", self.cpus)),
+            (self.gpus > 0).then(|| format!("gres/gpu={}", self.gpus)),
+        ];
+        each.into_iter().flatten().collect()
+    }
+
+    /// Such as `gres:gpu:2`.
+    pub fn resources_per_node(&self) -> Option<String> {
+        let gpus = (self.gpus > 0).then(|| format!("gres:gpu:{}", self.gpus / u64::from(self.nodes.max(1))));
+        let typed: Vec<String> =
+            super::entries(&self.options.gres).map(|one| format!("gres:{one}")).collect();
+        if typed.is_empty() { gpus } else { Some(typed.join(",")) }
+    }
+
+    pub fn is_batch(&self) -> bool {
+        self.new.is_none_or(|new| !new.request.interactive)
+    }
+
+    pub fn may_be_requeued(&self) -> bool {
+        let asked = |new: &NewJob| {
+            new.rerun.unwrap_or_else(|| partitions(&self.listing.view, new).any(|queue| queue.rerun))
+        };
+        self.run.map_or_else(|| self.new.is_some_and(asked), |run| run.allocation.rerun)
+    }
+
+    pub fn sharing(&self) -> &'static str {
+        let is_exclusive =
+            self.new.is_some_and(|new| new.request.hard.get("excl") == Some(&Value::Flag(true)));
+        if is_exclusive { "NO" } else { "OK" }
+    }
+
+    /// Empty for a job of `qsub`, whose directory only its owner may read.
+    pub fn work_dir(&self) -> &'a str {
+        let changed = self.new.and_then(|new| new.overrides.as_ref()?.cwd.as_deref());
+        changed.unwrap_or(&self.options.work_dir)
+    }
+
+    /// The paths of its standard input, output and error. They are empty where its directory is.
+    pub fn paths(&self) -> [String; 3] {
+        let options = self.options;
+        let or = |own: &'a str, default: &'a str| if own.is_empty() { default } else { own };
+        let stdout = or(&options.stdout, default_output(self.tasks.is_some()));
+        let recorded = (or(&options.stdin, "/dev/null"), stdout, or(&options.stderr, stdout));
+        let (stdin, stdout, stderr) = self.new.map_or(recorded, queue::slurm::output);
+        let names = FileNames {
+            job: self.id,
+            task: self.task(),
+            name: self.name,
+            user: self.owner,
+            host: self.hosts.first().copied().unwrap_or("%N"),
+            step: None,
+            node: 0,
+            rank: 0,
+        };
+        [stdin, stdout, stderr].map(|pattern| match options.work_dir.is_empty() || !self.is_batch() {
+            true => String::new(),
+            false => {
+                std::path::Path::new(self.work_dir()).join(file_name(pattern, &names)).display().to_string()
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::layout::Layout;
+    use plan::planner::testing::{Bench, new_job};
+    use plan::{Command, Exit, TaskRange};
+
+    use super::*;
+
+    /// The rows of a queue, with the accounting lines of its journal.
+    fn rows(bench: Bench, lines: Vec<String>, has_earlier_runs: bool) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let view = View {
+            layout: Layout::new(dir.path()),
+            settings: bench.settings,
+            queue: bench.queue,
+            incoming: Default::default(),
+            vms: Default::default(),
+            lines,
+        };
+        let listing = Listing::new(view, Some(&Wanted::default()), Units::default()).unwrap();
+        let show = |row: &JobRow<'_>| format!("{} {} {}", row.id_text(), row.stage.code(), row.reason);
+        listing.rows(has_earlier_runs).iter().map(show).collect()
+    }
+
+    #[test]
+    fn each_task_has_one_row() {
+        let listed = |has_earlier_runs| {
+            let mut bench = Bench::with_hosts(&[], &[("n", 3)]);
+            let new = NewJob { slurm: Some(Box::default()), ..new_job(7, TaskRange::new(0, 5, 1)) };
+            bench.submit(new.clone());
+            let keys = bench.dispatch();
+            let line = |place: usize, exit_status: i32, verdict: Verdict| {
+                let exit = Exit { started_ms: Some(5_000), ended_ms: 6_000, exit_status, ..Exit::default() };
+                let run = (keys[place].task, bench.queue.live(keys[place]).unwrap().1);
+                plan::accounting::line(&bench.settings, &new, run, &exit, &verdict).unwrap()
+            };
+            // The end of task 2 is in the accounting, and not yet in this queue.
+            let lines = [
+                (0, 0, Verdict::Requeued),
+                (0, 0, Verdict::Done),
+                (1, 3, Verdict::Done),
+                (2, 0, Verdict::Done),
+            ];
+            let lines = lines.map(|(place, status, verdict)| line(place, status, verdict));
+            bench.end(keys[0], 0);
+            bench.end(keys[1], 3);
+            let job = bench.submit(new_job(8, None));
+            bench.command(1000, &Command::Delete { job, tasks: None, force: false }).unwrap();
+            rows(bench, lines.into(), has_earlier_runs)
+        };
+        let all = [
+            "7_0 RQ None",
+            "7_0 CD None",
+            "7_1 F NonZeroExitCode",
+            "7_2 R None",
+            "7_[3-5] PD Resources",
+            "8 CA None",
+        ];
+        assert_eq!(listed(true), all);
+        assert_eq!(listed(false), all[1..]);
+    }
+
+    #[test]
+    fn a_waiting_task_has_slurms_reason() {
+        let mut bench = Bench::with_hosts(&[], &[("n", 2)]);
+        bench.submit(NewJob { task_limit: 1, ..new_job(1, TaskRange::new(1, 9, 2)) });
+        bench.submit(new_job(2, None));
+        let keys = bench.dispatch();
+        bench.end(keys[1], 100);
+        bench
+            .command(
+                1000,
+                &Command::Hold {
+                    job: JobId(1),
+                    hold: true,
+                    system: false,
+                    tasks: Some([9].into_iter().collect()),
+                },
+            )
+            .unwrap();
+        let mut jobs = [3, 4, 5, 6, 7].map(|id| new_job(id, None));
+        jobs[0].waits.jobs.push(JobId(1));
+        jobs[1].waits.until_ms = Some(i64::MAX);
+        jobs[2].system_hold = true;
+        jobs[4].priority = 1;
+        jobs.into_iter().for_each(|new| _ = bench.submit(new));
+        let expected = [
+            "1_1 R None",
+            "1_[3,5,7%1] PD JobArrayTaskLimit",
+            "1_[9%1] PD JobHeldUser",
+            "2 PD ErrorState",
+            "3 PD Dependency",
+            "4 PD BeginTime",
+            "5 PD JobHeldAdmin",
+            "6 PD Priority",
+            "7 PD Resources",
+        ];
+        assert_eq!(rows(bench, Vec::new(), false), expected);
+    }
+}

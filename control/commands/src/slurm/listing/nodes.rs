@@ -1,0 +1,227 @@
+//! Hosts as Slurm's nodes, and queues as its partitions.
+//!
+//! A queue can be disabled on one host while another is not. So a node has a state in each partition, and one for itself.
+
+use std::collections::BTreeMap;
+
+use files::host_list;
+use plan::allocation::{Drain, MEMORY};
+use plan::config::queues::{InitialState, QueueConfig};
+use plan::config::resources::{Kind, Value};
+use plan::planner::{self, Groups, InstanceView};
+use queue::message::HostStatus;
+use queue::view::View;
+
+use crate::Failure;
+
+/// Whether a queue is disabled as a whole.
+pub(crate) fn is_down(view: &View, queue: &QueueConfig) -> bool {
+    // No host has the empty name, so it gets the switches of the whole queue.
+    let switched = view.queue.switches.get(&queue.name).and_then(|switches| switches.of("").disabled);
+    switched.unwrap_or(queue.initial_state == InitialState::Disabled)
+}
+
+/// A queue's limit of wall-clock time.
+pub(crate) fn time_limit_s(queue: &QueueConfig) -> Option<u64> {
+    queue.limits.get("h_rt").and_then(Value::amount).filter(|limit| *limit > 0)
+}
+
+/// How many of a node's CPUs are in use. The values are Slurm's, by which `sinfo` sorts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    Down = 1,
+    Idle = 2,
+    Allocated = 3,
+    Mixed = 5,
+}
+
+/// The state of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct NodeState {
+    pub usage: Usage,
+    /// It takes no new jobs.
+    pub is_drained: bool,
+    pub in_maintenance: bool,
+    /// Why it is drained or down. Only a drain by `scontrol` has a user and a time.
+    pub cause: Option<Drain>,
+}
+
+impl NodeState {
+    pub fn is_busy(&self) -> bool {
+        matches!(self.usage, Usage::Allocated | Usage::Mixed)
+    }
+
+    pub fn takes_jobs(&self) -> bool {
+        self.usage != Usage::Down && !self.is_drained && !self.in_maintenance
+    }
+
+    /// Its short and its long name, without the `*` of a node that does not answer.
+    pub fn names(&self) -> (&'static str, &'static str) {
+        match self.usage {
+            _ if self.is_drained && self.is_busy() => ("drng", "draining"),
+            _ if self.is_drained => ("drain", "drained"),
+            Usage::Down => ("down", "down"),
+            Usage::Idle if self.in_maintenance => ("maint", "maint"),
+            Usage::Idle => ("idle", "idle"),
+            Usage::Allocated => ("alloc", "allocated"),
+            Usage::Mixed => ("mix", "mixed"),
+        }
+    }
+
+    /// Such as `IDLE+DRAIN`.
+    pub fn complete(&self) -> String {
+        let usage = match self.usage {
+            Usage::Down => "DOWN",
+            Usage::Idle => "IDLE",
+            Usage::Allocated => "ALLOCATED",
+            Usage::Mixed => "MIXED",
+        };
+        let flags = [
+            (true, usage),
+            (self.is_drained, "DRAIN"),
+            (self.in_maintenance, "MAINTENANCE"),
+            (self.usage == Usage::Down, "NOT_RESPONDING"),
+        ];
+        flags.into_iter().filter_map(|(is_set, name)| is_set.then_some(name)).collect::<Vec<_>>().join("+")
+    }
+
+    /// What `sinfo` sorts by.
+    pub fn order(&self) -> u32 {
+        let flags = [self.is_drained, self.usage == Usage::Down, self.in_maintenance];
+        flags.into_iter().zip(3..).map(|(is_set, bit)| u32::from(is_set) << bit).sum::<u32>()
+            + self.usage as u32
+    }
+}
+
+/// A host.
+#[derive(Debug)]
+pub(crate) struct Node {
+    pub name: String,
+    /// Its place among all nodes.
+    pub place: usize,
+    pub status: HostStatus,
+    pub cpus: u32,
+    pub used_cpus: u32,
+    pub memory_bytes: u64,
+    pub used_memory_bytes: u64,
+    /// Its boolean resources that are true.
+    pub features: String,
+    /// The name, the amount and the used amount of each of its counted consumables.
+    pub gres: Vec<(String, u64, u64)>,
+    /// It is drained if it is in all its partitions.
+    pub state: NodeState,
+    /// Its state in each of its partitions, by their places in the settings.
+    pub partitions: BTreeMap<usize, NodeState>,
+}
+
+impl Node {
+    /// Its sockets, cores for each socket and threads for each core. Their product is its CPUs, as in Slurm.
+    pub fn topology(&self) -> (u32, u32, u32) {
+        let HostStatus { sockets, physical_cores, .. } = self.status;
+        let (cores, threads) = (physical_cores / sockets.max(1), self.cpus / physical_cores.max(1));
+        let product = sockets.saturating_mul(cores).saturating_mul(threads);
+        if product == self.cpus && product > 0 { (sockets, cores, threads) } else { (self.cpus, 1, 1) }
+    }
+
+    /// Such as `gpu:2`, with the used amounts or with all.
+    pub fn gres_text(&self, is_used: bool) -> String {
+        let each =
+            self.gres.iter().map(|(name, all, used)| format!("{name}:{}", if is_used { used } else { all }));
+        each.collect::<Vec<_>>().join(",")
+    }
+}
+
+fn state_in(view: &View, queue: &QueueConfig, instance: &InstanceView, usage: Usage) -> NodeState {
+    let (own, switches) = (&instance.state, view.queue.switches.get(&queue.name));
+    let drain = switches.and_then(|switches| switches.of(&instance.host).drain);
+    let closed = if own.disabled && !is_down(view, queue) {
+        Some("Disabled by qmod -d")
+    } else if own.suspended {
+        Some("Suspended by qmod -sq")
+    } else if own.in_use {
+        Some("Workstation in use")
+    } else {
+        own.error.as_deref()
+    };
+    let is_drained = drain.is_some() || closed.is_some();
+    let reason = closed.or((usage == Usage::Down).then_some("Not responding"));
+    let cause =
+        drain.or_else(|| reason.map(|reason| Drain { reason: reason.to_owned(), ..Drain::default() }));
+    NodeState { usage, is_drained, in_maintenance: own.in_maintenance, cause }
+}
+
+fn node(view: &View, (name, status): (String, HostStatus), instances: &[&InstanceView]) -> Node {
+    let (settings, config) = (&view.settings, view.settings.host(&name));
+    let most = instances.iter().map(|instance| instance.slots).fold(status.slots, u32::max);
+    let in_queues = instances.iter().map(|instance| instance.slots).reduce(u32::saturating_add);
+    let cpus = config.and_then(|config| config.slots).unwrap_or(most).min(in_queues.unwrap_or(u32::MAX));
+    let used_cpus = instances.iter().map(|instance| instance.used).sum::<u32>().min(cpus);
+    // An exclusive job leaves slots that no other job can get.
+    let is_taken = |instance: &&InstanceView| {
+        instance.free == 0 && instance.used < instance.slots && instance.state.letters().is_empty()
+    };
+    let usage = match used_cpus {
+        _ if !status.accepting || view.queue.down.contains(&name) => Usage::Down,
+        0 => Usage::Idle,
+        _ if used_cpus == cpus || instances.iter().all(is_taken) => Usage::Allocated,
+        _ => Usage::Mixed,
+    };
+    let in_queue = |instance: &&InstanceView| {
+        let queue = settings.queue_index(&instance.queue)?;
+        Some((queue, state_in(view, &settings.queues[queue], instance, usage)))
+    };
+    let partitions: BTreeMap<usize, NodeState> = instances.iter().filter_map(in_queue).collect();
+    let open = NodeState { usage, is_drained: false, in_maintenance: false, cause: None };
+    let state = partitions.values().min_by_key(|state| state.is_drained).cloned().unwrap_or(open);
+    let used = |resource: &str, all: u64| {
+        let left = instances.first().and_then(|instance| instance.left_on_host.get(resource));
+        left.filter(|(scope, _)| *scope == 'h').map_or(0, |(_, left)| all.saturating_sub(*left))
+    };
+    let limit = config.and_then(|config| config.memory.as_ref()?.amount());
+    let memory_bytes = limit.unwrap_or(u64::MAX).min(status.mem_total_bytes);
+    let resources = || config.into_iter().flat_map(|config| &config.resources);
+    let counted = |(name, value): (&String, &Value)| {
+        settings
+            .resources
+            .get(name)
+            .filter(|resource| resource.per.is_some() && resource.kind == Kind::Int)?;
+        value.amount().map(|all| (name.clone(), all, used(name, all)))
+    };
+    let features =
+        resources().filter(|(_, value)| **value == Value::Flag(true)).map(|(name, _)| name.as_str());
+    Node {
+        place: 0,
+        cpus,
+        used_cpus: if usage == Usage::Allocated { cpus } else { used_cpus },
+        memory_bytes,
+        used_memory_bytes: used(MEMORY, memory_bytes),
+        features: features.collect::<Vec<_>>().join(","),
+        gres: resources().filter_map(counted).collect(),
+        state,
+        partitions,
+        name,
+        status,
+    }
+}
+
+/// All hosts, with `n9` before `n10`.
+pub(crate) fn load(view: &View) -> Result<Vec<Node>, Failure> {
+    let statuses = view.statuses()?;
+    let instances = planner::instances(view.world(&view.hosts_from(&statuses), &Groups::new()));
+    let mut by_host: BTreeMap<&str, Vec<&InstanceView>> = BTreeMap::new();
+    instances.iter().for_each(|instance| by_host.entry(&instance.host).or_default().push(instance));
+    let mut nodes = Vec::new();
+    for host in statuses {
+        let own = by_host.remove(host.0.as_str()).unwrap_or_default();
+        nodes.push(node(view, host, &own));
+    }
+    nodes.sort_by(|one, other| host_list::sort_key(&one.name).cmp(&host_list::sort_key(&other.name)));
+    nodes.iter_mut().enumerate().for_each(|(place, node)| node.place = place);
+    Ok(nodes)
+}
+
+/// The node that a name means.
+pub(crate) fn find<'a>(nodes: &'a [Node], name: &str) -> Result<Option<&'a Node>, Failure> {
+    let found = files::names::find_host(name, nodes.iter().map(|node| &node.name))?;
+    Ok(nodes.iter().find(|node| Some(node.name.as_str()) == found))
+}

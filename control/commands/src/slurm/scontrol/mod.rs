@@ -1,0 +1,132 @@
+//! `scontrol`: shows jobs, nodes and partitions, and changes jobs and the drain state of nodes.
+
+mod drain;
+mod show;
+
+use std::ffi::OsString;
+use std::io::Write;
+use std::process::ExitCode;
+
+use files::host_list;
+
+use super::control;
+use super::listing::Arguments;
+use crate::options::getopt::{Known, Takes};
+use crate::{Failure, Output};
+
+const HELP: &str = "\
+usage: scontrol [-o] COMMAND
+
+  show job [ID]              a job, or all; those that have ended stay for five minutes
+  show node [HOSTS]          some nodes, or all
+  show partition [NAME]      a partition, or all
+  show config                the limits that workflow tools ask for
+  show hostnames [HOSTS]     each name of a list such as n[01-04]; the default is the job's own
+  show hostlist NAME,...     the reverse; hostlistsorted sorts the names
+  ping                       whether a master is active
+  hold, release ID,...       keep jobs from starting, or let them; their owner can release those of uhold
+  requeue, requeuehold ID    end a job and queue it again
+  suspend, resume ID         stop a job's processes, or let them go on
+  update JobId=ID KEY=VALUE...                    change a job
+  update NodeName=HOSTS State=DRAIN Reason=TEXT   start no more jobs on some nodes
+  update NodeName=HOSTS State=RESUME              start jobs there again
+
+  -o, --oneliner             one line for each record
+  --help                     this text
+";
+
+const OPTIONS: [Known; 8] = [
+    ("all", Some('a'), Takes::Nothing),
+    ("clusters", Some('M'), Takes::Value),
+    ("details", Some('d'), Takes::Nothing),
+    ("hide", None, Takes::Nothing),
+    ("local", None, Takes::Nothing),
+    ("oneliner", Some('o'), Takes::Nothing),
+    ("quiet", Some('Q'), Takes::Nothing),
+    ("verbose", Some('v'), Takes::Nothing),
+];
+
+/// Runs `scontrol` with the arguments behind its name.
+pub(super) fn main(args: Vec<OsString>) -> ExitCode {
+    super::run("scontrol", args, HELP, scontrol)
+}
+
+/// Whether a word is at least `least` letters of the beginning of a keyword, in any case.
+fn abbreviates(word: &str, keyword: &str, least: usize) -> bool {
+    word.len() >= least && keyword.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word))
+}
+
+fn scontrol(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
+    let asked = Arguments::parse(&OPTIONS, &[], args)?;
+    asked.check_clusters()?;
+    let Some((command, words)) = asked.words.split_first() else {
+        return Err(Failure::new(
+            "no command given, and there is no interactive mode (scontrol --help lists them)",
+        ));
+    };
+    let is = |keyword: &str, least: usize| abbreviates(command, keyword, least);
+    match words {
+        [] if is("ping", 3) => {
+            if show::ping(out)? {
+                Ok(())
+            } else {
+                Err(Failure::silent(1))
+            }
+        }
+        [] if is("help", 2) => Ok(out.write_all(HELP.as_bytes())?),
+        [] if is("version", 4) => Ok(writeln!(out, "{}", super::VERSION)?),
+        [entity, rest @ ..] if is("show", 3) => show(out, asked.has("oneliner"), entity, rest),
+        [_, ..] if is("update", 1) => update(out, words),
+        [_, ..] if is("hold", 4) => control::hold(words, false),
+        [_, ..] if is("uhold", 5) => control::hold(words, true),
+        [_, ..] if is("release", 3) => control::release(words),
+        [_, ..] if is("requeue", 3) => control::requeue(words, false),
+        [_, ..] if is("requeuehold", 11) => control::requeue(words, true),
+        [_, ..] if is("suspend", 2) => control::suspend(words, true),
+        [_, ..] if is("resume", 3) => control::suspend(words, false),
+        _ => Err(Failure::new(format!(
+            "\"{command}\" is not supported, or has the wrong number of arguments (scontrol --help lists the commands)"
+        ))),
+    }
+}
+
+fn show(out: &mut Output, is_one_line: bool, entity: &str, rest: &[String]) -> Result<(), Failure> {
+    let (entity, name) = match (entity.split_once('='), rest) {
+        (Some((entity, name)), []) => (entity, Some(name)),
+        (None, [] | [_]) => (entity, rest.first().map(String::as_str)),
+        _ => return Err(Failure::new("too many arguments for keyword:show")),
+    };
+    let is = |keyword: &str, least: usize| abbreviates(entity, keyword, least);
+    let names = || {
+        let own = ["SLURM_JOB_NODELIST", "SLURM_NODELIST"].iter().find_map(|name| std::env::var(name).ok());
+        let names = host_list::expand(name.or(own.as_deref()).unwrap_or_default())?;
+        if names.is_empty() { Err(Failure::new("host list is empty")) } else { Ok(names) }
+    };
+    match () {
+        () if is("jobs", 1) || is("jobid", 4) => show::jobs(out, is_one_line, name),
+        () if is("nodes", 1) || is("nodename", 5) => show::nodes(out, is_one_line, name),
+        () if is("partitions", 1) || is("partitionname", 10) => show::partitions(out, is_one_line, name),
+        () if is("config", 1) => show::config(out),
+        () if is("hostnames", 5) => Ok(writeln!(out, "{}", names()?.join("\n"))?),
+        () if is("hostlist", 5) => Ok(writeln!(out, "{}", host_list::compress(names()?))?),
+        () if is("hostlistsorted", 9) => Ok(writeln!(out, "{}", host_list::compress_sorted(names()?))?),
+        () if is("reservations", 1) => Ok(writeln!(out, "No reservations in the system")?),
+        () => Err(Failure::new(format!("invalid or unsupported entity:{entity} for keyword:show"))),
+    }
+}
+
+fn update(out: &mut Output, words: &[String]) -> Result<(), Failure> {
+    let pair = |word: &String| match word.split_once('=') {
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+        None => Err(Failure::new(format!("Invalid input: {word} is not KEY=VALUE"))),
+    };
+    let pairs = words.iter().map(pair).collect::<Result<Vec<_>, _>>()?;
+    let names = |keyword: &str| pairs.iter().any(|(key, _)| abbreviates(key, keyword, 3));
+    if names("NodeName") {
+        drain::update(out, &pairs)
+    } else if names("JobId") || names("JobName") {
+        control::update(&pairs)
+    } else {
+        Err(Failure::new("update needs JobId or NodeName; `qconf -mq` changes a partition"))
+    }
+}

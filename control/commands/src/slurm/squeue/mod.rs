@@ -1,0 +1,220 @@
+//! `squeue`: the jobs of all users, whichever command has submitted them.
+
+mod fields;
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use files::clock::now_ms;
+use files::host_list;
+use files::names::HostNames;
+use plan::slurm::{MIN_JOB_AGE_S, QOS};
+
+use super::listing::forms::Units;
+use super::listing::jobs::{JobRow, Listing, Selection, state_codes};
+use super::listing::table::{self, Table};
+use super::listing::{Arguments, entries, owner_names, passes};
+use crate::accounting::Wanted;
+use crate::options::getopt::{Known, Takes};
+use crate::{Failure, Output, find, view, warn};
+
+const HELP: &str = "\
+usage: squeue [options]
+
+Shows the jobs that wait or run. With -t, it also shows those that have ended in the last five minutes.
+
+  -j, --jobs=ID,...          only these jobs or tasks, such as 12 or 12_3
+  -u, --user=USER,...        only these users' jobs; --me for your own
+  -t, --states=STATE,...     only jobs in these states, such as PD,R or all
+  -n, --name=NAME,...        only jobs with these names
+  -p, --partition=NAME,...   only jobs in these partitions
+  -A, --account=NAME,...     only jobs of these accounts
+  -w, --nodelist=HOSTS       only jobs on these nodes
+  -L, --licenses=NAME,...    only jobs that request these licences
+  -r, --array                one row for each task of an array
+  -o, --format=FORMAT        the columns by their letters, such as '%.18i %j %T'; %all shows all
+  -O, --Format=FIELD,...     the columns by their names, such as JobID,Name:30,State
+  -l, --long                 more columns
+  --start                    the waiting jobs, with the times of --begin
+  -S, --sort=[-]LETTER,...   the order; the default is P,t,-p
+  -h, --noheader             no header
+  --noconvert                memory in MiB
+  -i, --iterate=SECONDS      repeat for ever
+  --help                     this text
+
+`qstat -j ID` says in full why a job waits.
+";
+
+const OPTIONS: [Known; 28] = [
+    ("account", Some('A'), Takes::Value),
+    ("all", Some('a'), Takes::Nothing),
+    ("array", Some('r'), Takes::Nothing),
+    ("clusters", Some('M'), Takes::Value),
+    ("federation", None, Takes::Nothing),
+    ("format", Some('o'), Takes::Value),
+    ("Format", Some('O'), Takes::Value),
+    ("hide", None, Takes::Nothing),
+    ("iterate", Some('i'), Takes::Value),
+    ("jobs", Some('j'), Takes::Optional),
+    ("licenses", Some('L'), Takes::Value),
+    ("local", None, Takes::Nothing),
+    ("long", Some('l'), Takes::Nothing),
+    ("me", None, Takes::Nothing),
+    ("name", Some('n'), Takes::Value),
+    ("noconvert", None, Takes::Nothing),
+    ("nodelist", Some('w'), Takes::Value),
+    ("noheader", Some('h'), Takes::Nothing),
+    ("only-job-state", None, Takes::Nothing),
+    ("partition", Some('p'), Takes::Value),
+    ("qos", Some('q'), Takes::Value),
+    ("sort", Some('S'), Takes::Value),
+    ("start", None, Takes::Nothing),
+    ("states", Some('t'), Takes::Value),
+    ("steps", Some('s'), Takes::Optional),
+    ("user", Some('u'), Takes::Value),
+    ("users", None, Takes::Value),
+    ("verbose", Some('v'), Takes::Nothing),
+];
+
+const VARIABLES: [(&str, &str); 8] = [
+    ("account", "SQUEUE_ACCOUNT"),
+    ("format", "SQUEUE_FORMAT"),
+    ("Format", "SQUEUE_FORMAT2"),
+    ("name", "SQUEUE_NAMES"),
+    ("partition", "SQUEUE_PARTITION"),
+    ("sort", "SQUEUE_SORT"),
+    ("states", "SQUEUE_STATES"),
+    ("user", "SQUEUE_USERS"),
+];
+
+const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
+const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
+const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
+/// The states of a task that has not ended.
+const LIVE: [&str; 4] = ["PD", "R", "S", "CG"];
+
+/// The answer about a single job that is unknown. Several tools match these words.
+pub(super) fn unknown_job() -> Failure {
+    Failure::verbatim("slurm_load_jobs error: Invalid job id specified", 1)
+}
+
+/// Runs `squeue` with the arguments behind its name.
+pub(super) fn main(args: Vec<OsString>) -> ExitCode {
+    super::run("squeue", args, HELP, squeue)
+}
+
+/// The options that select rows.
+struct Filter<'a> {
+    jobs: Selection,
+    states: Vec<&'static str>,
+    owners: BTreeSet<String>,
+    hosts: HostNames,
+    names: Vec<&'a str>,
+    partitions: Vec<&'a str>,
+    accounts: Vec<&'a str>,
+    licenses: Vec<&'a str>,
+    has_qos: bool,
+}
+
+impl<'a> Filter<'a> {
+    fn new(asked: &'a Arguments) -> Result<Filter<'a>, Failure> {
+        // The value of `-j` is optional, so it is a word of its own after a blank.
+        if let Some(word) = asked.words.first().filter(|_| !asked.has("jobs")) {
+            return Err(Failure::new(format!("Unrecognized option: {word}")));
+        }
+        let mut jobs = asked.values(&["jobs"]);
+        jobs.extend(asked.words.iter().map(String::as_str));
+        let me = asked.has("me").then(|| rustix::process::getuid().as_raw().to_string());
+        let mut owners = BTreeSet::new();
+        for user in me.as_deref().map_or_else(|| asked.list(&["user", "users"]), |me| vec![me]) {
+            owners.extend(owner_names(user).unwrap_or_else(|| {
+                warn(&format!("Invalid user: {user}"));
+                [user.to_owned()].into()
+            }));
+        }
+        let states = match state_codes(&asked.list(&["states"]))? {
+            states if !states.is_empty() => states,
+            _ if asked.has("start") => vec!["PD"],
+            _ => LIVE.into(),
+        };
+        Ok(Filter {
+            jobs: Selection::parse(&jobs)?,
+            states,
+            owners,
+            hosts: host_list::expand_all(asked.values(&["nodelist"]))?.into_iter().collect(),
+            names: asked.list(&["name"]),
+            partitions: asked.list(&["partition"]),
+            accounts: asked.list(&["account"]),
+            licenses: asked.list(&["licenses"]),
+            has_qos: passes(&asked.list(&["qos"]), QOS),
+        })
+    }
+
+    fn selects(&self, row: &JobRow<'_>) -> bool {
+        let mut licenses = entries(&row.options.licenses).filter_map(|entry| entry.split(':').next());
+        self.has_qos
+            && self.states.contains(&row.stage.code())
+            && (self.owners.is_empty() || self.owners.contains(row.owner))
+            && passes(&self.names, row.name)
+            && passes(&self.accounts, row.account.unwrap_or_default())
+            && (self.licenses.is_empty() || licenses.any(|name| self.licenses.contains(&name)))
+            && row.is_in(&self.partitions)
+            && row.is_on(&self.hosts)
+    }
+}
+
+fn squeue(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
+    let asked = Arguments::parse(&OPTIONS, &VARIABLES, args)?;
+    if asked.has("steps") {
+        return Err(Failure::new("--steps cannot be honoured: the steps of a job are not recorded"));
+    }
+    let filter = Filter::new(&asked)?;
+    asked.repeat(out, |out, is_last| {
+        let view = view::load(find::layout()?)?;
+        let is_one_missing =
+            filter.jobs.count == 1 && filter.jobs.ids().any(|id| !view.queue.jobs.contains_key(&id));
+        let wanted =
+            (is_one_missing || filter.states.iter().any(|state| !LIVE.contains(state))).then(|| Wanted {
+                since_s: now_ms() / 1000 - MIN_JOB_AGE_S,
+                jobs: filter.jobs.ids().collect(),
+                ..Wanted::default()
+            });
+        let units = if asked.has("noconvert") { Units::Own } else { Units::Fitting };
+        let listing = Listing::new(view, wanted.as_ref(), units)?;
+        let rows = listing.rows(false);
+        if is_one_missing && !rows.iter().any(|row| filter.jobs.ids().any(|id| id == row.id)) {
+            return Err(unknown_job());
+        }
+        write(out, &asked, &filter, rows)?;
+        if is_last {
+            // Freeing ten thousand jobs one by one takes a tenth of the command's time.
+            std::mem::forget(listing);
+        }
+        Ok(())
+    })
+}
+
+fn write(
+    out: &mut Output,
+    asked: &Arguments,
+    filter: &Filter<'_>,
+    mut rows: Vec<JobRow<'_>>,
+) -> Result<(), Failure> {
+    let fields = fields::all();
+    let table = match asked.last_of(&["format", "Format"]) {
+        Some(("Format", format)) => Table::of_names(format, &fields),
+        Some((_, format)) => Table::of_letters(format, &fields),
+        None if asked.has("start") => Table::of_letters(START_FORMAT, &fields),
+        None if asked.has("long") => Table::of_letters(LONG_FORMAT, &fields),
+        None => Table::of_letters(DEFAULT_FORMAT, &fields),
+    }?;
+    rows.retain(|row| filter.selects(row));
+    rows = filter.jobs.apply(rows);
+    if asked.has("array") {
+        rows = rows.into_iter().flat_map(JobRow::each_task).collect();
+    }
+    // `Q` gives the order of `p`, and is cheaper.
+    let order = asked.value("sort").unwrap_or(if asked.has("start") { "S" } else { "P,t,-Q" });
+    Ok(table.write(out, !asked.has("noheader"), &table::sort(rows, order, &fields)?)?)
+}
