@@ -5,29 +5,34 @@
 //!    (`each_task_has_one_row`).
 //! 2. A reason is one word (`a_waiting_task_has_slurms_reason`).
 
+mod row;
+mod selection;
+mod stage;
+
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use files::clock::now_ms;
-use files::names::HostNames;
-use files::{host_list, users};
+use files::users;
 use plan::accounting::Entry;
 use plan::admission::is_named;
 use plan::config::queues::QueueConfig;
-use plan::config::resources::{LIMIT_MEMORY, Resource, Value};
+use plan::config::resources::{LIMIT_MEMORY, Resource};
 use plan::planner::{self, Groups};
-use plan::slurm::{SlurmJob, State, raw_id};
+use plan::slurm::{SlurmJob, State};
 use plan::{Job, JobId, NewJob, Ranges, Run, TaskId, Verdict};
-use queue::slurm::{FileNames, default_output, file_name};
 use queue::view::{Hosts, View};
 
-use super::forms::{Units, task_list};
+use super::forms::Units;
 use super::nodes::{is_down, time_limit_s};
 use crate::Failure;
 use crate::accounting::{self, Wanted};
-use crate::slurm::JobRef;
+
+pub(crate) use row::JobRow;
+pub(crate) use selection::Selection;
+pub(crate) use stage::{Stage, state_codes};
 
 /// The options of a job of `qsub`.
 static NO_OPTIONS: LazyLock<SlurmJob> = LazyLock::new(SlurmJob::default);
@@ -36,135 +41,6 @@ const PRIORITY_SCALE: f64 = 1e6;
 /// The reason of a task that only waits for its turn. The first of them in each partition has `Resources`.
 const PRIORITY: &str = "Priority";
 const NO_REASON: &str = "None";
-
-/// The names and codes of Slurm's states. Tools ask for all of them, also for those that no job has here.
-const STATES: [(&str, &str); 24] = [
-    ("PENDING", "PD"),
-    ("RUNNING", "R"),
-    ("SUSPENDED", "S"),
-    ("COMPLETING", "CG"),
-    ("COMPLETED", "CD"),
-    ("CANCELLED", "CA"),
-    ("FAILED", "F"),
-    ("TIMEOUT", "TO"),
-    ("NODE_FAIL", "NF"),
-    ("OUT_OF_MEMORY", "OOM"),
-    ("REQUEUED", "RQ"),
-    ("PREEMPTED", "PR"),
-    ("BOOT_FAIL", "BF"),
-    ("DEADLINE", "DL"),
-    ("CONFIGURING", "CF"),
-    ("RESIZING", "RS"),
-    ("RESV_DEL_HOLD", "RD"),
-    ("REQUEUE_FED", "RF"),
-    ("REQUEUE_HOLD", "RH"),
-    ("REVOKED", "RV"),
-    ("SIGNALING", "SI"),
-    ("SPECIAL_EXIT", "SE"),
-    ("STAGE_OUT", "SO"),
-    ("STOPPED", "ST"),
-];
-
-/// The codes of the states in a list of names and codes.
-pub(crate) fn state_codes(list: &[&str]) -> Result<Vec<&'static str>, Failure> {
-    let mut codes = Vec::new();
-    for word in list {
-        let is_meant = |(name, code): &&(&str, &str)| {
-            [*name, *code, "all"].iter().any(|known| known.eq_ignore_ascii_case(word))
-        };
-        let before = codes.len();
-        codes.extend(STATES.iter().filter(is_meant).map(|(_, code)| *code));
-        if codes.len() == before {
-            let valid = STATES.map(|(name, _)| name).join(",");
-            return Err(Failure::new(format!(
-                "Invalid job state specified: {word}. Valid states are {valid}"
-            )));
-        }
-    }
-    Ok(codes)
-}
-
-/// Where a task is in its life.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Stage {
-    Pending,
-    Running,
-    Suspended,
-    /// Its processes are being ended.
-    Completing,
-    Ended(State),
-}
-
-impl Stage {
-    pub fn name(self) -> &'static str {
-        self.words().0
-    }
-
-    pub fn code(self) -> &'static str {
-        self.words().1
-    }
-
-    fn words(self) -> (&'static str, &'static str) {
-        match self {
-            Stage::Pending => STATES[0],
-            Stage::Running => STATES[1],
-            Stage::Suspended => STATES[2],
-            Stage::Completing => STATES[3],
-            Stage::Ended(state) => (state.name(), state.code()),
-        }
-    }
-}
-
-/// The jobs that a command line names. Without any, it means all.
-#[derive(Debug, Default)]
-pub(crate) struct Selection {
-    /// The task numbers of each job; `None` for all.
-    jobs: BTreeMap<JobId, Option<Ranges>>,
-    /// The words that named them, with repetitions.
-    pub count: usize,
-    /// The steps that they name.
-    pub steps: Vec<String>,
-}
-
-impl Selection {
-    pub fn parse(lists: &[&str]) -> Result<Selection, Failure> {
-        let mut selection = Selection::default();
-        for word in lists.iter().flat_map(|list| JobRef::split(list)) {
-            let JobRef { job, tasks, step } =
-                JobRef::parse(word).ok_or_else(|| Failure::new(format!("Invalid job id: {word}")))?;
-            match (selection.jobs.entry(job).or_insert_with(|| Some(Ranges::default())), tasks) {
-                (Some(known), Some(tasks)) => known.unite(&tasks),
-                (known, _) => *known = None,
-            }
-            selection.count += 1;
-            selection.steps.extend(step);
-        }
-        Ok(selection)
-    }
-
-    pub fn ids(&self) -> impl Iterator<Item = JobId> {
-        self.jobs.keys().copied()
-    }
-
-    /// Keeps the rows that are meant. A task that is named gets a row of its own.
-    pub fn apply<'a>(&self, rows: Vec<JobRow<'a>>) -> Vec<JobRow<'a>> {
-        if self.jobs.is_empty() {
-            return rows;
-        }
-        let mut kept = Vec::new();
-        for mut row in rows {
-            match (self.jobs.get(&row.id), &mut row.tasks) {
-                (Some(None), _) => kept.push(row),
-                (Some(Some(wanted)), Some(tasks)) => {
-                    tasks.intersect(wanted);
-                    kept.extend(row.each_task());
-                }
-                _ => {}
-            }
-        }
-        kept
-    }
-}
 
 /// What the rows are made of.
 #[derive(Debug)]
@@ -288,48 +164,6 @@ fn tasks_left(job: &Job) -> Ranges {
 /// The queues that a job has named. That is all of them if it has named none.
 fn partitions<'a>(view: &'a View, new: &'a NewJob) -> impl Iterator<Item = &'a QueueConfig> {
     view.settings.queues.iter().filter(move |queue| is_named(&view.settings, &new.request, queue))
-}
-
-/// One task, or several of one array.
-#[derive(Debug, Clone)]
-pub(crate) struct JobRow<'a> {
-    pub listing: &'a Listing,
-    pub id: JobId,
-    /// Task numbers; `None` for a job that is no array.
-    pub tasks: Option<Ranges>,
-    /// Its tasks are written in brackets.
-    pub is_group: bool,
-    pub stage: Stage,
-    pub reason: &'static str,
-    pub name: &'a str,
-    pub owner: &'a str,
-    pub group: &'a str,
-    pub account: Option<&'a str>,
-    /// Several for a job that waits for any of them.
-    pub partition: String,
-    pub hosts: Vec<&'a str>,
-    pub cpus: u32,
-    pub nodes: u32,
-    /// On all its hosts.
-    pub gpus: u64,
-    /// Bytes, and whether they count for each host and not for each CPU.
-    pub memory: Option<(u64, bool)>,
-    pub time_limit_s: Option<u64>,
-    pub priority: u32,
-    pub nice: i32,
-    pub restarts: u32,
-    /// The number after the `%` of its array; 0 for none.
-    pub task_limit: u32,
-    pub submitted_s: i64,
-    pub started_s: Option<i64>,
-    pub ended_s: Option<i64>,
-    pub options: &'a SlurmJob,
-    /// Set unless the row comes from the accounting.
-    pub new: Option<&'a NewJob>,
-    /// Set until the task has ended.
-    pub job: Option<&'a Job>,
-    pub run: Option<&'a Run>,
-    pub entry: Option<&'a Entry>,
 }
 
 impl<'a> JobRow<'a> {
@@ -521,206 +355,6 @@ impl<'a> JobRow<'a> {
             run: None,
             entry: Some(entry),
         }
-    }
-
-    /// A row for each of its tasks.
-    pub fn each_task(mut self) -> Vec<JobRow<'a>> {
-        let Some(tasks) = self.tasks.take() else { return vec![self] };
-        let single =
-            |task| JobRow { tasks: Some(Ranges::from_iter([task])), is_group: false, ..self.clone() };
-        tasks.iter().map(single).collect()
-    }
-
-    /// Its only task, unless it is a group or no array.
-    pub fn task(&self) -> Option<TaskId> {
-        self.tasks.as_ref().filter(|_| !self.is_group)?.first().map(TaskId)
-    }
-
-    /// `3`, or `1-9%2` for a group.
-    pub fn task_text(&self) -> Option<String> {
-        self.tasks.as_ref().map(|tasks| task_list(tasks, if self.is_group { self.task_limit } else { 0 }))
-    }
-
-    /// `12`, `12_3` or `12_[1-9%2]`.
-    pub fn id_text(&self) -> String {
-        match self.task_text() {
-            Some(tasks) if self.is_group => format!("{}_[{tasks}]", self.id),
-            Some(task) => format!("{}_{task}", self.id),
-            None => self.id.to_string(),
-        }
-    }
-
-    pub fn raw_id(&self) -> u64 {
-        raw_id(self.id, self.task())
-    }
-
-    pub fn uid(&self) -> Option<u32> {
-        let known = self.new.map(|new| new.uid).or_else(|| Some(self.entry?.slurm.as_ref()?.uid));
-        known.or_else(|| self.listing.number(false, self.owner))
-    }
-
-    pub fn gid(&self) -> Option<u32> {
-        self.listing.number(true, self.group).or_else(|| self.group.parse().ok())
-    }
-
-    pub fn node_list(&self) -> String {
-        host_list::compress(&self.hosts)
-    }
-
-    /// Whether it has a host that one of the names can mean. Without names, every row has.
-    pub fn is_on(&self, hosts: &HostNames) -> bool {
-        hosts.iter().next().is_none() || self.hosts.iter().any(|host| hosts.contains(host))
-    }
-
-    pub fn is_in(&self, partitions: &[&str]) -> bool {
-        partitions.is_empty() || self.partition.split(',').any(|own| partitions.contains(&own))
-    }
-
-    pub fn elapsed_s(&self) -> u64 {
-        let until_s = self.ended_s.unwrap_or(self.listing.now_s);
-        self.started_s.map_or(0, |started_s| until_s.saturating_sub(started_s).max(0).unsigned_abs())
-    }
-
-    /// From its submission until its start.
-    pub fn waited_s(&self) -> u64 {
-        let until_s = self.started_s.or(self.ended_s).unwrap_or(self.listing.now_s);
-        until_s.saturating_sub(self.submitted_s).max(0).unsigned_abs()
-    }
-
-    /// The time of `--begin`, while it is to come.
-    fn begin_s(&self) -> Option<i64> {
-        Some(self.job?.new.waits.until_ms? / 1000).filter(|begin_s| *begin_s > self.listing.now_s)
-    }
-
-    /// Since when it may start. `None` while a hold or another job keeps it.
-    pub fn eligible_s(&self) -> Option<i64> {
-        let is_kept = ["JobHeld", "Dependency"].iter().any(|cause| self.reason.starts_with(cause));
-        (!is_kept).then(|| self.begin_s().unwrap_or(self.submitted_s))
-    }
-
-    /// Its start, or the earliest that is known. A task that has ended without running starts at its end.
-    pub fn expected_start_s(&self) -> Option<i64> {
-        self.started_s.or(self.ended_s).or_else(|| self.begin_s())
-    }
-
-    /// Its end, or the end of its time limit.
-    pub fn expected_end_s(&self) -> Option<i64> {
-        self.ended_s.or_else(|| self.started_s?.checked_add_unsigned(self.time_limit_s?))
-    }
-
-    /// The exit status and the signal.
-    pub fn exit(&self) -> (i32, i32) {
-        match self.entry {
-            // Slurm has this number in the place of the signal.
-            Some(entry) if entry.state == State::OutOfMemory => (0, 125),
-            Some(entry) => (entry.code, entry.signal),
-            None => (0, 0),
-        }
-    }
-
-    /// Why it has failed or is in error state, in words.
-    pub fn remark(&self) -> &'a str {
-        let first = TaskId(self.tasks.as_ref().and_then(Ranges::first).unwrap_or(1));
-        let error = self.job.and_then(|job| job.errors.get(&first));
-        error.or_else(|| Some(&self.entry?.slurm.as_ref()?.reason)).map_or("", String::as_str)
-    }
-
-    pub fn dependencies(&self) -> String {
-        let waiting = self.job.filter(|_| self.stage == Stage::Pending);
-        waiting.map(|job| self.listing.view.queue.open_dependencies(job)).unwrap_or_default()
-    }
-
-    pub fn cpus_per_task(&self) -> u32 {
-        self.options.cpus_per_task.unwrap_or(1).max(1)
-    }
-
-    pub fn task_count(&self) -> u32 {
-        let spread = || self.options.tasks_per_node.unwrap_or(1).saturating_mul(self.nodes);
-        if *self.options == *NO_OPTIONS { self.cpus } else { self.options.tasks.unwrap_or_else(spread) }
-    }
-
-    pub fn min_cpus_per_node(&self) -> u32 {
-        self.cpus_per_task().saturating_mul(self.options.tasks_per_node.unwrap_or(1))
-    }
-
-    /// The memory for each host or each CPU, as it was requested.
-    pub fn min_memory(&self) -> String {
-        self.listing.units.mib(self.memory.map_or(0, |(bytes, _)| bytes))
-    }
-
-    /// The requested memory on all its hosts.
-    pub fn total_memory(&self) -> Option<String> {
-        let (bytes, is_per_host) = self.memory?;
-        let times = if is_per_host { self.nodes } else { self.cpus };
-        Some(self.listing.units.mib(bytes.saturating_mul(times.into())))
-    }
-
-    /// Its trackable resources, in the order of `squeue`.
-    pub fn resources(&self) -> Vec<String> {
-        let each = [
-            Some(format!("cpu={}", self.cpus)),
-            self.total_memory().map(|memory| format!("mem={memory}")),
-            Some(format!("node={}", self.nodes)),
-            Some(format!("billing={}", self.cpus)),
-            (self.gpus > 0).then(|| format!("gres/gpu={}", self.gpus)),
-        ];
-        each.into_iter().flatten().collect()
-    }
-
-    /// Such as `gres:gpu:2`.
-    pub fn resources_per_node(&self) -> Option<String> {
-        let gpus = (self.gpus > 0).then(|| format!("gres:gpu:{}", self.gpus / u64::from(self.nodes.max(1))));
-        let typed: Vec<String> =
-            super::entries(&self.options.gres).map(|one| format!("gres:{one}")).collect();
-        if typed.is_empty() { gpus } else { Some(typed.join(",")) }
-    }
-
-    pub fn is_batch(&self) -> bool {
-        self.new.is_none_or(|new| !new.request.interactive)
-    }
-
-    pub fn may_be_requeued(&self) -> bool {
-        let asked = |new: &NewJob| {
-            new.rerun.unwrap_or_else(|| partitions(&self.listing.view, new).any(|queue| queue.rerun))
-        };
-        self.run.map_or_else(|| self.new.is_some_and(asked), |run| run.allocation.rerun)
-    }
-
-    pub fn sharing(&self) -> &'static str {
-        let is_exclusive =
-            self.new.is_some_and(|new| new.request.hard.get("excl") == Some(&Value::Flag(true)));
-        if is_exclusive { "NO" } else { "OK" }
-    }
-
-    /// Empty for a job of `qsub`, whose directory only its owner may read.
-    pub fn work_dir(&self) -> &'a str {
-        let changed = self.new.and_then(|new| new.overrides.as_ref()?.cwd.as_deref());
-        changed.unwrap_or(&self.options.work_dir)
-    }
-
-    /// The paths of its standard input, output and error. They are empty where its directory is.
-    pub fn paths(&self) -> [String; 3] {
-        let options = self.options;
-        let or = |own: &'a str, default: &'a str| if own.is_empty() { default } else { own };
-        let stdout = or(&options.stdout, default_output(self.tasks.is_some()));
-        let recorded = (or(&options.stdin, "/dev/null"), stdout, or(&options.stderr, stdout));
-        let (stdin, stdout, stderr) = self.new.map_or(recorded, queue::slurm::output);
-        let names = FileNames {
-            job: self.id,
-            task: self.task(),
-            name: self.name,
-            user: self.owner,
-            host: self.hosts.first().copied().unwrap_or("%N"),
-            step: None,
-            node: 0,
-            rank: 0,
-        };
-        [stdin, stdout, stderr].map(|pattern| match options.work_dir.is_empty() || !self.is_batch() {
-            true => String::new(),
-            false => {
-                std::path::Path::new(self.work_dir()).join(file_name(pattern, &names)).display().to_string()
-            }
-        })
     }
 }
 
