@@ -78,6 +78,9 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|a| a == "shepherd") {
         return control::shepherd::main(args.split_off(2));
     }
+    if args.get(1).is_some_and(|a| a == commands::drmaa::NAME) {
+        return commands::drmaa::main(args.split_off(2));
+    }
     if args.get(1).is_some_and(|a| a == ha::stage::NAME) {
         return ha::stage::main(args.split_off(2));
     }

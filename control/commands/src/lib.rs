@@ -16,6 +16,7 @@
 //!    The command still handles the other jobs (`answers_about_single_jobs_are_grid_engines`).
 
 mod accounting;
+pub mod drmaa;
 mod feasible;
 mod find;
 mod job_command;

@@ -286,7 +286,7 @@ fn kib(value: f64) -> String {
 }
 
 /// The C library's description of the signal that an exit status stands for.
-fn signal_text(status: &str) -> Option<&'static str> {
+pub(crate) fn signal_text(status: &str) -> Option<&'static str> {
     const TEXTS: &str = "Hangup,Interrupt,Quit,Illegal instruction,Trace/breakpoint trap,Aborted,Bus error,\
         Floating point exception,Killed,User defined signal 1,Segmentation fault,User defined signal 2,Broken pipe,\
         Alarm clock,Terminated,Stack fault,Child exited,Continued,Stopped (signal),Stopped,Stopped (tty input),\

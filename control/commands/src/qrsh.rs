@@ -13,7 +13,7 @@ use files::layout::Layout;
 use files::names::find_host;
 use files::watch::POLL;
 use ha::stream::terminal::{Raw, Size};
-use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender, Start, Stream, relay};
+use ha::stream::{CHUNK_BYTES, Frame, Received, Receiver, Sender, Start, Stream, read_burst};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use queue::paths::QueuePaths;
@@ -26,7 +26,7 @@ use crate::wait::{self, Progress};
 use crate::{Failure, find, finish, qstat, qsub, request, text_args, warn};
 
 /// How long another host of the job may take to answer.
-const TASK_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const TASK_WITHIN: Duration = Duration::from_secs(120);
 /// The exit code after the loss of the other end, as with ssh.
 const LOST: u8 = 255;
 
@@ -94,6 +94,7 @@ fn start(options: &Options, words: Vec<String>) -> Start {
         environment: term.into_iter().collect(),
         directory: None,
         terminal,
+        step: None,
     }
 }
 
@@ -258,7 +259,7 @@ fn pass_input(mut sender: Sender, no_stdin: bool, resizes: &SignalFd) -> Result<
             sender.send(&Frame::Resize(Size::own()))?;
             continue;
         }
-        match if no_stdin { 0 } else { relay::read_burst(&mut stdin, &mut buffer) } {
+        match if no_stdin { 0 } else { read_burst(&mut stdin, &mut buffer) } {
             0 => return Ok(sender.send(&Frame::InputEnd)?),
             length => sender.send(&Frame::Input(buffer[..length].to_vec()))?,
         }

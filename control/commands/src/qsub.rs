@@ -152,7 +152,7 @@ fn check_cluster_version(submitter: &Submitter, spec: &Spec) -> Result<(), Failu
 }
 
 /// Reads the script, and merges the options of all sources.
-fn gather(
+pub(crate) fn gather(
     submitter: &Submitter,
     command_line: Options,
     rest: Vec<String>,

@@ -35,7 +35,7 @@ const CLAIM_USE_MAX_S: i64 = 600;
 /// The most job numbers to try. An attempt fails if the host stalls after the claim, or if the file name is taken.
 const CLAIMS_MAX: u32 = 100;
 /// Grid Engine's exit code for a user who has too many jobs.
-const TOO_MANY_JOBS: u8 = 25;
+pub(crate) const TOO_MANY_JOBS: u8 = 25;
 /// Marks a claim that will never become a job.
 const VOID_CLAIM_MODE: u32 = 0o444;
 

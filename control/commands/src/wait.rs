@@ -23,6 +23,8 @@ const LINE_WAIT: Duration = Duration::from_secs(5);
 /// With `-now y`: how long a job may wait once a master has accepted it, and how long it may wait for a master.
 const NOW_WITHIN: Duration = Duration::from_secs(2);
 const MASTER_WITHIN: Duration = Duration::from_secs(20);
+/// Ends the reason why a job could not start at once.
+pub(crate) const NOW_ADVICE: &str = " (with -now n a job waits)";
 
 pub(crate) fn delete(layout: &Layout, job: JobId) -> Result<(), Failure> {
     Ok(inbox::hand_in(layout, &[Command::Delete { job, tasks: None, force: false }])?)
@@ -77,7 +79,7 @@ impl<'a> Start<'a> {
             Some(_) => {
                 let view = view::load(self.layout.clone())?;
                 let reasons = view.queue.jobs.get(&self.job).map(|job| view.why_waiting(job)).transpose()?;
-                format!("{} (with -now n a job waits)", reasons.unwrap_or_default().join("; "))
+                reasons.unwrap_or_default().join("; ") + NOW_ADVICE
             }
         };
         delete(self.layout, self.job)?;

@@ -217,6 +217,8 @@ pub enum Reach {
     Script,
     /// All of them.
     All,
+    /// None of them: the shepherd starts the run's task server, for `srun --jobid`.
+    TaskServer,
 }
 
 /// A signal of `scancel`.

@@ -58,6 +58,11 @@ pub fn with_offset(text: &str) -> Option<String> {
     Some(local(parse_iso(text)?.div_euclid(1000), "%Y-%m-%dT%H:%M:%S%:z"))
 }
 
+/// As [`parse_iso`], for a time that may end with its offset from UTC.
+pub fn parse_with_offset(text: &str) -> Option<i64> {
+    text.parse::<Timestamp>().ok().map(Timestamp::as_millisecond).or_else(|| parse_iso(text))
+}
+
 /// Reads `[[CC]YY]MMDDhhmm[.SS]`. The default year is that of `now_ms`.
 pub fn parse_compact(text: &str, now_ms: i64) -> Result<i64, String> {
     let (digits, seconds) = text.split_once('.').unwrap_or((text, "00"));

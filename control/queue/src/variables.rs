@@ -2,6 +2,10 @@
 
 /// Names the run, for `qrsh -inherit`.
 pub const RUN: &str = "BRICKYARD_RUN";
+/// Names the file that the calls of `srun` in a job share.
+pub const STEPS: &str = "BRICKYARD_STEPS";
+/// Names the run's directory in the agent's spool. Only a job of Slurm's commands has it.
+pub const SLURM_SPOOL_DIR: &str = "BRICKYARD_SPOOL_DIR";
 /// The variables that the shepherd expands in a job's paths.
 pub const PLACEHOLDERS: [&str; 6] = ["HOME", "USER", "JOB_ID", "JOB_NAME", "HOSTNAME", "TASK_ID"];
 /// The most digits that a placeholder can be padded to, as in Slurm.

@@ -27,6 +27,12 @@ pub(super) fn without_launchers() -> Variables {
     open_mpi.map(|name| (name, "^slurm,tm,pbs".to_owned())).to_vec()
 }
 
+/// What only `srun` reads.
+pub(super) fn for_srun(work: &Work, slurm: &Slurm) -> Variables {
+    let steps = (queue::variables::STEPS, scratch::path(work).join(".steps").to_string_lossy().into_owned());
+    [steps].into_iter().chain(slurm.append.then(|| ("SLURM_OPEN_MODE", "a".to_owned()))).collect()
+}
+
 fn own_slots(work: &Work) -> u32 {
     work.grant.hosts.iter().find(|(host, _)| *host == work.host).map_or(1, |(_, slots)| *slots)
 }
@@ -74,6 +80,7 @@ fn of_slurm(work: &Work, slurm: &Slurm) -> Variables {
     set(&["SLURM_NTASKS", "SLURM_NPROCS"], ranks.iter().map(|(_, ranks)| ranks).sum::<u32>().to_string());
     set(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID"], "0".into());
     set(&["SLURMD_NODENAME"], work.host.clone());
+    for_srun(work, slurm).into_iter().for_each(|(name, value)| set(&[name], value));
     let optional = [
         ("SLURM_CPUS_PER_TASK", slurm.cpus_per_task.map(u64::from)),
         ("SLURM_NTASKS_PER_NODE", slurm.tasks_per_node.map(u64::from)),

@@ -20,7 +20,7 @@ const GRID_ENGINE_PATH: &str = "/usr/local/bin:/bin:/usr/bin";
 /// Names the run's directory in the agent's spool; by it the processes of a run are known.
 pub(crate) const SPOOL_DIR: &str = "SGE_JOB_SPOOL_DIR";
 /// The same in a Slurm job.
-pub(crate) const SLURM_SPOOL_DIR: &str = "BRICKYARD_SPOOL_DIR";
+pub(crate) const SLURM_SPOOL_DIR: &str = variables::SLURM_SPOOL_DIR;
 
 /// Paths that are known only when the job is about to begin.
 #[derive(Debug, Clone, Default)]

@@ -1,8 +1,8 @@
-//! The stages that serve streams: an interactive job, and the tasks that `qrsh -inherit` starts on a host.
+//! The stages that serve streams: an interactive job, and the tasks that `qrsh -inherit` and `srun` start on a host.
 //!
 //! Both run as the job's user and under its limits, so they can do nothing that the job could not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 use files::layout::Layout;
 use files::watch::{Changes, Interest, POLL, Watch};
 use files::{Result, Stop};
-use ha::stream::{Sender, Start, Stream, relay};
+use ha::stream::relay::Relay;
+use ha::stream::{Sender, Start, Stream};
+use nix::sys::signal::{SigSet, Signal};
 use queue::paths::QueuePaths;
 use queue::streams;
 
@@ -35,9 +37,31 @@ pub(super) fn accept(work: &Work, token: &str) -> Result<(Stream, Sender)> {
     }
 }
 
-/// Serves one stream, and returns the exit status of its command.
+/// Whether it is the job of `salloc` or `srun`, which only holds its hosts for steps.
+pub(super) fn is_allocation(work: &Work) -> bool {
+    work.spec.stream.is_some() && work.spec.slurm.is_some()
+}
+
+/// Serves the stream of an interactive job, and returns the job's exit status.
 pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<i32> {
-    relay::serve(stream, sender, |start| command(work, places, start))
+    let relay = Relay::open(stream, sender)?;
+    if is_allocation(work) {
+        return relay.hold(environment::build(work, places, BTreeMap::new()));
+    }
+    let command = command(work, places, &relay.start);
+    relay.run_command(command)
+}
+
+/// Serves one stream of `qrsh -inherit` or `srun`.
+fn serve_task(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<()> {
+    let mut relay = Relay::open(stream, sender)?;
+    if relay.start.step.is_none() {
+        let command = command(work, places, &relay.start);
+        return relay.run_command(command).map(drop);
+    }
+    // A variable that the client has removed stays away.
+    relay.start.environment = environment::build(work, places, std::mem::take(&mut relay.start.environment));
+    relay.run_tasks()
 }
 
 fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {
@@ -70,30 +94,40 @@ fn command(work: &Work, places: &JobPaths, start: &Start) -> Command {
     command
 }
 
-/// Serves `qrsh -inherit` until the shepherd kills this process.
+/// Serves `qrsh -inherit` and `srun` until the shepherd ends this process. SIGTERM ends it only while it has no stream, because
+/// the tasks have a grace period, and their output must still be passed on.
 pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
     let (layout, prefix) =
         (Layout::new(Path::new(&work.root)), streams::prefix_for_tasks(work.key, &work.host));
+    // All other threads inherit the mask. Changing it cannot fail.
+    let term = SigSet::from(Signal::SIGTERM);
+    let _ = term.thread_block();
     let mut watch = Watch::new(Stop::new());
     watch.add(&layout.streams(), (), Interest::Arrivals);
     let (mut changes, mut seen) = (Changes::everything(), BTreeSet::new());
     std::thread::scope(|scope| {
+        let mut servers = Vec::new();
         loop {
             // The mount may be away for a moment. The next scan finds what was missed.
             for name in changes.names_in(&(), &layout.streams()).unwrap_or_default() {
                 if name.starts_with(&prefix) && seen.insert(name.clone()) {
                     let layout = &layout;
-                    scope.spawn(move || {
+                    servers.push(scope.spawn(move || {
                         // The client sees a failure as the end of its stream.
                         if let Err(error) = Stream::accept(&layout.streams(), &name)
-                            .and_then(|ends| serve(work, places, ends))
+                            .and_then(|ends| serve_task(work, places, ends))
                         {
                             tracing::debug!(%error, name, "the task has failed");
                         }
-                    });
+                    }));
                 }
             }
+            servers.retain(|server| !server.is_finished());
+            if servers.is_empty() {
+                let _ = term.thread_unblock();
+            }
             changes = watch.wait(POLL, &[]);
+            let _ = term.thread_block();
         }
     })
 }

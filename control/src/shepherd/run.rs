@@ -27,7 +27,7 @@ use super::rules::{Act, Cause, Interruption, Rules, Seen};
 use super::scratch::Remover;
 use super::stage::Role;
 use super::starter::Refusal;
-use super::{own, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
+use super::{own, remote, scratch, script_path, steps, unbegun, unbegun_at_shutdown};
 use crate::spool::{self, Kill, Orders, SHUTDOWN_GRACE, Work};
 
 /// Pause between two rounds of killing.
@@ -58,6 +58,7 @@ pub(super) struct Run<'a> {
     is_signalled: bool,
     /// How many signals of `scancel` it has passed on.
     signals_passed: u64,
+    has_task_server: bool,
 }
 
 /// The host's shutdown, as this shepherd has learnt of it.
@@ -90,6 +91,7 @@ impl<'a> Run<'a> {
             shutdown: None,
             is_signalled: false,
             signals_passed: 0,
+            has_task_server: !work.is_first_host(),
         }
     }
 
@@ -160,6 +162,15 @@ impl<'a> Run<'a> {
         role.start(self.dir, self.lock.as_ref(), None)
     }
 
+    /// Starts the task server beside the job, unless it runs. A job in a VM has none.
+    fn start_task_server(&mut self) -> Result<()> {
+        if !self.has_task_server && self.work.grant.machine.is_none() {
+            self.start_beside(Role::Tasks)?;
+            self.has_task_server = true;
+        }
+        Ok(())
+    }
+
     /// Reads the orders, and notes a shutdown.
     fn orders(&mut self) -> Orders {
         let orders = Orders::read(self.dir);
@@ -223,8 +234,8 @@ impl<'a> Run<'a> {
 
     fn job(&mut self, role: Role) -> Result<Exit> {
         let mut cgroup = Cgroup::new(self.work);
-        if role == Role::Job && self.work.grant.hosts.len() > 1 {
-            self.start_beside(Role::Tasks)?;
+        if self.work.grant.hosts.len() > 1 || remote::is_allocation(self.work) {
+            self.start_task_server()?;
         }
         let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir));
         let mut rules = Rules::new(self.work);
@@ -319,6 +330,11 @@ impl<'a> Run<'a> {
                 (Reach::Step(step), _) => steps::signal(Some(step), number, None),
                 (Reach::Script, Some(script)) => signal_members(script, number, |pid| pid == script),
                 (Reach::Script, None) => {}
+                (Reach::TaskServer, _) => {
+                    if let Err(error) = self.start_task_server() {
+                        eprintln!("shepherd: no task server: {error}");
+                    }
+                }
                 (Reach::All, Some(script)) => {
                     steps::signal(None, number, Some(script));
                     signal_members(script, number, |_| true);

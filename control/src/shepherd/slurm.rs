@@ -13,7 +13,6 @@ use std::process::{Command, Stdio};
 
 use files::host_list;
 use files::layout::Layout;
-use plan::config::hosts::ARCH;
 use plan::config::resources::LIMIT_MEMORY;
 use plan::slurm::{CLUSTER, NO_ACCOUNT, QOS, raw_id};
 use queue::limits::SUBMISSION_MAX;
@@ -22,8 +21,8 @@ use queue::slurm::{FileNames, file_name};
 use queue::submission::{Dialect, Slurm};
 use queue::variables::RUN;
 
+use super::dialects;
 use super::environment::{self, DEFAULT_PATH, JobPaths, SLURM_SPOOL_DIR};
-use super::{dialects, scratch};
 use crate::spool::Work;
 
 type Variables = Vec<(&'static str, String)>;
@@ -87,6 +86,7 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
     set(&["SLURM_PROCID", "SLURM_LOCALID", "SLURM_GTIDS"], "0".into());
     set(&["SLURM_NODEID"], own.to_string());
     set(&["SLURMD_NODENAME"], work.host.clone());
+    dialects::for_srun(work, slurm).into_iter().for_each(|(name, value)| set(&[name], value));
     // PyTorch Lightning takes these for a sign that `srun` starts its processes.
     if slurm.tasks.or(slurm.tasks_per_node).is_some() {
         set(&["SLURM_NTASKS", "SLURM_NPROCS"], ranks.iter().sum::<u32>().to_string());
@@ -121,20 +121,6 @@ pub(super) fn variables(work: &Work, slurm: &Slurm) -> Variables {
         optional.into_iter().chain(memory).filter_map(|(name, value)| Some((name, value?.to_string()))),
     );
     all
-}
-
-/// The variables by which Open MPI finds the job's hosts, and `qrsh`.
-fn open_mpi(work: &Work) -> Variables {
-    if work.grant.parallel.is_none() {
-        return Vec::new();
-    }
-    let of_grid_engine = [
-        ("SGE_ROOT", work.root.clone()),
-        ("ARC", ARCH.to_owned()),
-        ("JOB_ID", work.key.job.to_string()),
-        ("PE_HOSTFILE", scratch::host_file(work).to_string_lossy().into_owned()),
-    ];
-    of_grid_engine.into_iter().chain(dialects::without_launchers()).collect()
 }
 
 /// Whether the first `srun` on a `PATH` is ours. `own_dir` has scripts in place of links.
@@ -172,10 +158,15 @@ pub(super) fn environment(
         ("BRICKYARD_PROGRAM", environment::program()),
     ];
     let batch = work.spec.stream.is_none().then(|| ("ENVIRONMENT", "BATCH".to_owned()));
-    let all = own.into_iter().chain(batch).chain(variables(work, slurm)).chain(open_mpi(work));
+    let all = own.into_iter().chain(batch).chain(variables(work, slurm));
     env.extend(all.map(|(name, value)| (name.to_owned(), value)));
     // It would name the directory of the job that has submitted this one.
     env.remove(environment::SPOOL_DIR);
+    // A job of `qsub` has these. They would keep Open MPI from using `srun`.
+    let inherited = dialects::without_launchers();
+    env.retain(|name, value| {
+        inherited.iter().all(|(known, same)| name.as_str() != *known || *value != *same)
+    });
     env
 }
 

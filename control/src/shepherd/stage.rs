@@ -22,7 +22,7 @@ pub(super) const LOCK_VARIABLE: &str = "BRICKYARD_RUN_LOCK";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Role {
     Job,
-    /// The server of `qrsh -inherit`.
+    /// The server of `qrsh -inherit` and `srun`.
     Tasks,
     /// A command of [`Grant::before`](queue::grant::Grant::before), by its place there.
     Before(usize),

@@ -64,6 +64,7 @@ fn main() -> ExitCode {
     }
     match first.to_str().unwrap_or_default() {
         "shepherd" => shepherd::main(rest),
+        ::commands::drmaa::NAME => ::commands::drmaa::main(rest),
         "init" => daemon(brickyard_control::init(&PathBuf::from(&rest[0]))),
         "master" => logged(|| master::run(&MasterConfig::new(&PathBuf::from(&rest[0])), &Stop::new())),
         "end-jobs" => {

@@ -64,8 +64,9 @@ pub(crate) fn read(script: &[u8], outside: &Options, here: &str) -> Result<Optio
                 format!("a directive begins in the first column, with exactly {prefix}")
             };
             warnings.push(format!("{} is ignored: {why}", place()));
-        } else if dialect == SLURM && line.split_whitespace().next() == Some("srun") {
-            warnings.push(format!("{}: there is no srun; run the program directly, or with mpirun", place()));
+        } else if dialect == SLURM && line.split_whitespace().next() == Some("srun") && !has_srun() {
+            warnings
+                .push(format!("{}: there is no srun on PATH; a job of `brickyard sbatch` finds it", place()));
         }
     }
     let more = warnings.len().saturating_sub(WARNINGS_MAX);
@@ -114,4 +115,8 @@ fn translate<T: Translator>(lines: Vec<Line<'_>>, outside: &Options, here: &str)
     // Both run a job again after the loss of its host, unless it says otherwise.
     options.rerun = options.rerun.or(outside.rerun).or(Some(true));
     Ok(options)
+}
+
+fn has_srun() -> bool {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join("srun").is_file())
 }

@@ -176,7 +176,7 @@ fn assignments(mut list: &str) -> Vec<String> {
 }
 
 /// `NAME[=VALUE],...`.
-pub(super) fn variables(list: &str) -> Result<BTreeMap<String, Option<String>>, String> {
+pub(crate) fn variables(list: &str) -> Result<BTreeMap<String, Option<String>>, String> {
     let mut out = BTreeMap::new();
     for entry in assignments(list).into_iter().filter(|entry| !entry.is_empty()) {
         let (name, value) = match entry.split_once('=') {

@@ -5,16 +5,20 @@
 //! 1. Each line of a failure begins with `NAME: error:`. An option that cannot be honoured is refused by name.
 //! 2. `sbatch` prints only the job's number on standard output, and any warning after that.
 
+mod allocation;
 mod control;
 mod job_ref;
 mod listing;
 mod sacct;
+mod salloc;
 mod sbatch;
 mod scancel;
 mod scontrol;
+mod signals;
 mod sinfo;
 mod squeue;
-mod submit;
+mod srun;
+pub(crate) mod submit;
 
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
@@ -28,6 +32,8 @@ pub(crate) use job_ref::JobRef;
 pub const COMMANDS: &[(&str, Main)] = &[
     // Submission.
     ("sbatch", sbatch::main),
+    ("srun", srun::main),
+    ("salloc", salloc::main),
     // Control.
     ("scancel", scancel::main),
     ("scontrol", scontrol::main),

@@ -155,7 +155,7 @@ pub(crate) fn prepare(
 }
 
 /// This process's umask. It has no other thread that makes a file meanwhile.
-fn umask() -> u32 {
+pub(super) fn umask() -> u32 {
     let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     rustix::process::umask(mask);
     mask.as_raw_mode()

@@ -4,7 +4,8 @@
 //! length of the rest (u32, little-endian) | CRC32C of the rest (u32) | kind (u8) | content
 //! ```
 //!
-//! The content is data for the kinds 1 to 3, and a [`Frame`] in JSON for the kind 0.
+//! The content is data for the kinds 1 to 3, and a [`Frame`] in JSON for the kind 0. The kind 4 has a task's rank (u32), and
+//! then another kind with its content.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,6 +31,35 @@ pub struct Start {
     pub directory: Option<String>,
     /// The command gets a terminal of this size.
     pub terminal: Option<Size>,
+    /// Set by `srun`: the command runs once for each task. Only the task of rank 0 gets the terminal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<Step>,
+}
+
+/// The part of one call of `srun` that runs on one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// Variables for all tasks. They replace the job's.
+    pub variables: BTreeMap<String, String>,
+    /// The client's umask.
+    pub umask: u32,
+    /// Output files keep their content.
+    pub appends: bool,
+    /// Each task gets this many of the host's GPUs. `None` gives all to each.
+    pub gpus_per_task: Option<u32>,
+    /// The tasks on this host.
+    pub tasks: Vec<Task>,
+}
+
+/// One copy of a step's command.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// Its number among the tasks on all hosts.
+    pub rank: u32,
+    /// Its own variables.
+    pub variables: BTreeMap<String, String>,
+    /// The files of its standard input, output and error. `None` connects one to the client.
+    pub files: [Option<String>; 3],
 }
 
 /// One message of a stream.
@@ -52,17 +82,44 @@ pub enum Frame {
     Errors(Vec<u8>),
     /// The server's last frame: the exit status, or 128 + signal.
     Exit(i32),
+    /// A frame about the task of this rank: its output, and last [`Frame::Exit`] or [`Frame::Killed`].
+    Of(u32, Box<Frame>),
+    /// This signal has ended a task.
+    Killed(i32),
+    /// A signal for all tasks.
+    Signal(i32),
+    /// All tasks have been given one more [`Frame::Input`].
+    InputTaken,
+    /// The variables of a job that only holds an allocation. The client ends that job with [`Frame::Exit`].
+    Granted(BTreeMap<String, String>),
 }
 
 impl Frame {
-    pub(super) fn encode(&self) -> Result<Vec<u8>> {
-        let rest = match self {
+    /// Its kind and its content.
+    fn body(&self) -> serde_json::Result<Vec<u8>> {
+        Ok(match self {
             Frame::Input(data) => [&[1], &data[..]].concat(),
             Frame::Output(data) => [&[2], &data[..]].concat(),
             Frame::Errors(data) => [&[3], &data[..]].concat(),
-            other => [vec![0], serde_json::to_vec(other).map_err(|error| Error::Config(error.to_string()))?]
-                .concat(),
-        };
+            Frame::Of(rank, frame) => [&[4], &rank.to_le_bytes()[..], &frame.body()?[..]].concat(),
+            other => [vec![0], serde_json::to_vec(other)?].concat(),
+        })
+    }
+
+    fn from_body(kind: u8, content: &[u8]) -> serde_json::Result<Frame> {
+        Ok(match (kind, content.split_first_chunk::<4>()) {
+            (1, _) => Frame::Input(content.to_vec()),
+            (2, _) => Frame::Output(content.to_vec()),
+            (3, _) => Frame::Errors(content.to_vec()),
+            (4, Some((rank, [kind @ 0..=3, content @ ..]))) => {
+                Frame::Of(u32::from_le_bytes(*rank), Box::new(Frame::from_body(*kind, content)?))
+            }
+            _ => serde_json::from_slice(content)?,
+        })
+    }
+
+    pub(super) fn encode(&self) -> Result<Vec<u8>> {
+        let rest = self.body().map_err(|error| Error::Config(error.to_string()))?;
         if rest.len() as u64 + 8 > FRAME_MAX {
             return Err(Error::Config(format!(
                 "the command and its environment have more than {} MiB",
@@ -81,15 +138,10 @@ impl Frame {
             rest.split_first().filter(|_| crc32c::crc32c(rest) == u32::from_le_bytes(*crc))
         };
         let Some((kind, content)) = whole() else { return Ok(None) };
-        let frame = match kind {
-            1 => Frame::Input(content.to_vec()),
-            2 => Frame::Output(content.to_vec()),
-            3 => Frame::Errors(content.to_vec()),
-            _ => serde_json::from_slice(content).map_err(|error| Error::Format {
-                path: shown(path),
-                reason: format!("an unknown frame: {error}"),
-            })?,
-        };
+        let frame = Frame::from_body(*kind, content).map_err(|error| Error::Format {
+            path: shown(path),
+            reason: format!("an unknown frame: {error}"),
+        })?;
         Ok(Some((frame, 9 + content.len())))
     }
 }
@@ -110,6 +162,15 @@ mod tests {
                 [&bytes[..cut], &unwritten].map(|part| Frame::decode(part, path).unwrap()),
                 [None, None]
             );
+        }
+    }
+
+    #[test]
+    fn a_frame_of_a_task_keeps_its_rank() {
+        for inner in [Frame::Output(vec![]), Frame::Errors(vec![4, 0, 255]), Frame::Killed(9)] {
+            let frame = Frame::Of(70_000, Box::new(inner));
+            let bytes = frame.encode().unwrap();
+            assert_eq!(Frame::decode(&bytes, Path::new("f")).unwrap(), Some((frame, bytes.len())));
         }
     }
 }

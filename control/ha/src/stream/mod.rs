@@ -14,7 +14,9 @@
 //! 3. Each end notices the death of the other. `the_end_of_the_peer_ends_the_stream`
 
 mod frame;
+mod process;
 pub mod relay;
+pub mod tasks;
 pub mod terminal;
 
 use std::collections::VecDeque;
@@ -24,7 +26,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-pub use frame::{Frame, Start};
+pub use frame::{Frame, Start, Step, Task};
+pub use process::{raise_file_limit, read_burst};
 
 use files::disk::{self, Disk};
 use files::layout::exists;
@@ -139,14 +142,26 @@ impl Sender {
 
     /// Waits while the peer is a whole window behind.
     pub fn send(&mut self, frame: &Frame) -> Result<()> {
-        if self.length >= SEGMENT_BYTES {
-            (self.segment, self.length) = (self.segment + 1, 0);
-            self.wait_for_room()?;
+        self.send_all(std::slice::from_ref(frame))
+    }
+
+    /// Sends frames with one write for each segment.
+    pub fn send_all(&mut self, frames: &[Frame]) -> Result<()> {
+        let mut frames = frames.iter().peekable();
+        while frames.peek().is_some() {
+            if self.length >= SEGMENT_BYTES {
+                (self.segment, self.length) = (self.segment + 1, 0);
+                self.wait_for_room()?;
+            }
+            let (path, mut bytes) = (self.paths.segment(self.paths.own, self.segment), Vec::new());
+            while let Some(frame) = frames.next_if(|_| self.length + (bytes.len() as u64) < SEGMENT_BYTES) {
+                bytes.extend(frame.encode()?);
+            }
+            let mut file =
+                File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
+            file.write_all(&bytes).and_then(|()| Ok(nix::unistd::close(file)?)).at("write", &path)?;
+            self.length += bytes.len() as u64;
         }
-        let (path, bytes) = (self.paths.segment(self.paths.own, self.segment), frame.encode()?);
-        let mut file = File::options().append(true).create(true).mode(0o600).open(&path).at("open", &path)?;
-        file.write_all(&bytes).and_then(|()| Ok(nix::unistd::close(file)?)).at("write", &path)?;
-        self.length += bytes.len() as u64;
         Ok(())
     }
 
@@ -246,7 +261,10 @@ mod tests {
         let (client, mut sender) = Stream::create(streams.path(), "1.x", Start::default()).unwrap();
         let (server, _) = Stream::accept(streams.path(), "1.x").unwrap();
         let chunk = |number: u8| Frame::Input(vec![number; CHUNK_BYTES - usize::from(number)]);
-        let writer = std::thread::spawn(move || (0..100).try_for_each(|number| sender.send(&chunk(number))));
+        let writer = std::thread::spawn(move || {
+            (0..50).try_for_each(|number| sender.send(&chunk(number)))?;
+            sender.send_all(&Vec::from_iter((50..100).map(chunk)))
+        });
         let mut receiver = server.receiver();
         assert_eq!(next(&mut receiver), Received::Frame(Frame::Start(Start::default())));
         for number in 0..100 {

@@ -1,0 +1,211 @@
+//! The job of `salloc`, and of `srun` outside a job. It is an interactive job that runs no command: it holds its hosts for steps,
+//! and ends with the exit status that its client sends, or with the client.
+
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use files::disk;
+use files::layout::Layout;
+use files::watch::POLL;
+use ha::stream::{Frame, Received, Receiver, Sender, Start, Stream};
+use plan::JobId;
+use plan::config::resources::whole;
+use queue::paths::QueuePaths;
+use queue::streams;
+
+use super::signals::{ENDING, Signals};
+use super::submit;
+use crate::Failure;
+use crate::options::getopt::Given;
+use crate::submit::Submitter;
+use crate::wait::{self, Progress};
+
+/// The options of `sbatch` that need a script.
+const FOR_BATCH_JOBS: [&str; 5] = ["array", "requeue", "parsable", "wait", "export-file"];
+/// A job that still waits after this time is reported as waiting.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+
+/// The command's own lines on standard error.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Voice {
+    pub command: &'static str,
+    /// `--quiet`.
+    pub is_quiet: bool,
+}
+
+impl Voice {
+    pub fn info(self, text: &str) {
+        if !self.is_quiet {
+            self.write(text);
+        }
+    }
+
+    pub fn error(self, text: &str) {
+        self.write(&format!("error: {text}"));
+    }
+
+    fn write(self, text: &str) {
+        let _closed_is_fine = std::io::stderr().write_all(format!("{}: {text}\n", self.command).as_bytes());
+    }
+}
+
+/// Removes an option, and returns its last value.
+pub(super) fn take(given: &mut Vec<Given>, name: &str) -> Option<String> {
+    given.extract_if(.., |(option, _)| *option == name).last().map(|(_, value)| value)
+}
+
+/// Removes `--immediate`, and returns how long it allows a wait.
+pub(super) fn take_patience(given: &mut Vec<Given>) -> Result<Option<Duration>, Failure> {
+    let parse = |value: String| {
+        let seconds = if value.is_empty() { Some(0) } else { whole(&value) };
+        seconds
+            .map(Duration::from_secs)
+            .ok_or_else(|| Failure::new(format!("--immediate takes seconds, not {value:?}")))
+    };
+    take(given, "immediate").map(parse).transpose()
+}
+
+/// What to ask for.
+#[derive(Debug)]
+pub(super) struct Request<'a> {
+    pub voice: Voice,
+    /// The job's default name.
+    pub name: &'a str,
+    /// The command, for `scontrol show job`.
+    pub words: &'a [String],
+    pub given: &'a [Given],
+    /// `--immediate`.
+    pub patience: Option<Duration>,
+}
+
+/// A job that has started.
+#[derive(Debug)]
+pub(super) struct Allocation {
+    pub id: JobId,
+    pub layout: Layout,
+    /// The variables on its first host.
+    pub variables: BTreeMap<String, String>,
+    /// Set once the scheduler has ended it.
+    pub is_revoked: Arc<AtomicBool>,
+    stream: Stream,
+    sender: Sender,
+}
+
+impl Allocation {
+    /// Submits the job, and waits until it has started. A failure deletes it.
+    pub fn request(request: &Request<'_>) -> Result<(Allocation, Signals), Failure> {
+        if let Some((name, _)) = request.given.iter().find(|(name, _)| FOR_BATCH_JOBS.contains(name)) {
+            return Err(Failure::new(format!("--{name} cannot be honoured: it is for sbatch")));
+        }
+        let (submitter, token) = (Submitter::find()?, disk::unique());
+        let command =
+            request.words.first().filter(|word| !word.is_empty()).map_or(request.name, String::as_str);
+        let mut spec = submitter.blank(request.name.to_owned(), command.to_owned());
+        (spec.command, spec.args) =
+            (Some(command.to_owned()), request.words.iter().skip(1).cloned().collect());
+        (spec.stream, spec.request.interactive) = (Some(token.clone()), true);
+        let (mut spec, _) = submit::prepare(&submitter, spec, request.given)?;
+        // Each step brings its own.
+        spec.environment.clear();
+        spec.rerun = Some(false);
+        let signals = Signals::catch()?;
+        submit::store(&submitter, &mut spec, b"")?;
+        let (id, layout) = (spec.id, submitter.layout);
+        let open = || {
+            let (stream, sender) =
+                Stream::create(&layout.streams(), &streams::name_for_job(id, &token), Start::default())?;
+            let mut receiver = stream.receiver();
+            match await_grant(&layout, id, &mut receiver, request, &signals) {
+                Ok(variables) => Ok(Allocation {
+                    id,
+                    layout: layout.clone(),
+                    variables,
+                    is_revoked: follow(receiver),
+                    stream,
+                    sender,
+                }),
+                Err(failure) => {
+                    stream.remove();
+                    Err(failure)
+                }
+            }
+        };
+        let allocation = open().or_else(|failure: Failure| wait::delete(&layout, id).and(Err(failure)))?;
+        Ok((allocation, signals))
+    }
+
+    pub fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Relaxed)
+    }
+
+    /// Ends the job with an exit status.
+    pub fn release(mut self, status: u8) {
+        // The job also ends when it finds its stream gone.
+        if self.is_revoked() || self.sender.send(&Frame::Exit(status.into())).is_err() {
+            self.stream.remove();
+        }
+    }
+}
+
+fn await_grant(
+    layout: &Layout,
+    id: JobId,
+    receiver: &mut Receiver,
+    request: &Request<'_>,
+    signals: &Signals,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let unable = |why: &str| Failure::new(format!("Unable to allocate resources: {why}"));
+    let (begun, mut job) = (Instant::now(), wait::Start::new(layout, id, false));
+    let (mut due, mut patience, mut has_waited) = (begun + POLL / 2, request.patience, false);
+    loop {
+        if signals.next(Duration::ZERO).is_some_and(|(signal, _)| ENDING.contains(&signal)) {
+            request.voice.info(&format!("Job allocation {id} has been revoked"));
+            return Err(Failure::silent(1));
+        }
+        let received = receiver.receive()?;
+        if let Received::Frame(Frame::Granted(variables)) = received {
+            if has_waited {
+                request.voice.info(&format!("job {id} has been allocated resources"));
+            }
+            return Ok(variables);
+        }
+        if received != Received::End && Instant::now() < due {
+            continue;
+        }
+        due = Instant::now() + POLL / 2;
+        if patience.take_if(|patience| begun.elapsed() >= *patience).is_some() {
+            job = wait::Start::new(layout, id, true);
+        }
+        let progress =
+            job.progress().map_err(|failure| unable(failure.text.trim_end_matches(wait::NOW_ADVICE)))?;
+        if received == Received::End || progress == Progress::Over {
+            return Err(unable(&format!("job {id} has ended before it began; sacct -j {id} says why")));
+        }
+        if progress == Progress::Waiting
+            && begun.elapsed() >= REPORT_AFTER
+            && !std::mem::replace(&mut has_waited, true)
+        {
+            request.voice.info(&format!("job {id} queued and waiting for resources"));
+        }
+    }
+}
+
+/// Returns a flag that is set when the stream has ended.
+fn follow(mut receiver: Receiver) -> Arc<AtomicBool> {
+    let is_over = Arc::new(AtomicBool::new(false));
+    let flag = is_over.clone();
+    std::thread::spawn(move || {
+        loop {
+            match receiver.receive() {
+                Ok(Received::End) => return flag.store(true, Ordering::Relaxed),
+                Ok(_) => {}
+                // The mount may be away for a moment.
+                Err(_) => std::thread::sleep(POLL),
+            }
+        }
+    });
+    is_over
+}

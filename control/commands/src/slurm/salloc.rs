@@ -1,0 +1,154 @@
+//! `salloc`: runs a shell or a command on this host while a job holds an allocation for its `srun`.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Child, Command, ExitCode};
+
+use files::watch::POLL;
+use files::{At, disk};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use plan::config::queues::signal_number;
+use queue::variables::{RUN, STEPS};
+
+use super::allocation::{Allocation, Request, Voice, take, take_patience};
+use super::signals::Signals;
+use super::{USAGE_ERROR, VERSION, submit};
+use crate::options::getopt::{self, Known, Takes};
+use crate::options::slurm::OPTIONS;
+use crate::{Failure, text_args};
+
+const HELP: &str = "\
+usage: salloc [options] [command [arguments]]
+
+Gets an allocation, and runs the command or your shell on this host. srun in it starts tasks on the allocated hosts.
+The allocation ends with the command, whose exit code is that of salloc. It takes the resource options of sbatch, and:
+
+  -I, --immediate[=SECONDS]     fail unless the job starts at once, or in this time
+  -K, --kill-command[=SIGNAL]   signal the command when the job is cancelled or out of time (default: TERM)
+  -Q, --quiet                   print only errors
+  --help                        this text
+";
+
+const OWN: &[Known] = &[
+    ("immediate", Some('I'), Takes::Optional),
+    ("kill-command", Some('K'), Takes::Optional),
+    ("bell", None, Takes::Nothing),
+    ("no-bell", None, Takes::Nothing),
+    ("no-shell", None, Takes::Nothing),
+    ("x11", None, Takes::Optional),
+    ("help", Some('h'), Takes::Nothing),
+    ("usage", None, Takes::Nothing),
+    ("version", Some('V'), Takes::Nothing),
+];
+/// The options that are refused, besides those that no job can have.
+const REFUSED: [&str; 6] = ["no-shell", "x11", "input", "output", "error", "export"];
+/// The job's variables that describe a process on its first host.
+const OF_A_TASK: [&str; 7] = [
+    "SLURM_PROCID",
+    "SLURM_LOCALID",
+    "SLURM_NODEID",
+    "SLURM_GTIDS",
+    "SLURM_TASK_PID",
+    "SLURM_CPUS_ON_NODE",
+    "SLURM_GPUS_ON_NODE",
+];
+
+/// Runs `salloc` with the arguments behind its name.
+pub(crate) fn main(args: Vec<OsString>) -> ExitCode {
+    super::finish("salloc", salloc(args))
+}
+
+fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
+    let (mut given, mut words) = getopt::parse(&[&[OWN, OPTIONS].concat()], text_args(args)?, true)
+        .map_err(|text| Failure { text, code: USAGE_ERROR })?;
+    if take(&mut given, "help").or(take(&mut given, "usage")).is_some() {
+        return Ok(std::io::stdout().write_all(HELP.as_bytes())?);
+    }
+    if take(&mut given, "version").is_some() {
+        return Ok(writeln!(std::io::stdout(), "{VERSION}")?);
+    }
+    if let Some((name, _)) = given.iter().find(|(name, _)| REFUSED.contains(name)) {
+        return Err(Failure::new(format!("--{name} cannot be honoured")));
+    }
+    submit::check_together(&given)?;
+    given.retain(|(name, _)| !name.ends_with("bell"));
+    let voice = Voice { command: "salloc", is_quiet: take(&mut given, "quiet").is_some() };
+    let (patience, warning) =
+        (take_patience(&mut given)?, take(&mut given, "kill-command").map(signal).transpose()?);
+    if words.is_empty() {
+        let shell = std::env::var("SHELL").ok().filter(|shell| !shell.is_empty());
+        words.push(shell.unwrap_or_else(|| "/bin/sh".into()));
+    }
+    let given = [submit::from_environment("SALLOC"), given].concat();
+    let (allocation, signals) =
+        Allocation::request(&Request { voice, name: "interactive", words: &words, given: &given, patience })?;
+    voice.info(&format!("Granted job allocation {}", allocation.id));
+    let steps = std::env::temp_dir().join(format!("salloc.{}", disk::unique()));
+    let status = start(&words, &allocation, &steps, &signals)
+        .and_then(|child| attend(child, &allocation, voice, warning, &signals));
+    // The command may have removed it.
+    let _ = std::fs::remove_file(steps);
+    if !allocation.is_revoked() {
+        voice.info(&format!("Relinquishing job allocation {}", allocation.id));
+    }
+    allocation.release(*status.as_ref().unwrap_or(&1));
+    status.and_then(|code| if code == 0 { Ok(()) } else { Err(Failure::silent(code)) })
+}
+
+fn signal(name: String) -> Result<Signal, Failure> {
+    let found = if name.is_empty() { Some(Signal::SIGTERM as i32) } else { signal_number(&name) };
+    let found = found.and_then(|number| Signal::try_from(number).ok());
+    found.ok_or_else(|| Failure::new(format!("--kill-command takes a signal, not {name:?}")))
+}
+
+fn start(
+    words: &[String],
+    allocation: &Allocation,
+    steps: &Path,
+    signals: &Signals,
+) -> Result<Child, Failure> {
+    File::options().write(true).create_new(true).mode(0o600).open(steps).at("create", steps)?;
+    let mut command = Command::new(&words[0]);
+    // The command is outside the job, even if `salloc` runs in another one.
+    for name in OF_A_TASK.into_iter().chain([RUN, "SLURMD_NODENAME", "SLURM_STEP_ID", "SLURM_STEPID"]) {
+        command.env_remove(name);
+    }
+    let is_shown =
+        |(name, _): &(&String, &String)| name.starts_with("SLURM_") && !OF_A_TASK.contains(&name.as_str());
+    command.args(&words[1..]).envs(allocation.variables.iter().filter(is_shown));
+    command.env(STEPS, steps).env("BRICKYARD_ROOT", allocation.layout.root());
+    let child = signals.released(|| command.spawn())?;
+    child.map_err(|error| Failure::new(format!("Unable to run command {:?}: {error}", words[0])))
+}
+
+/// Waits for the command, and returns its exit code. The terminal sends SIGINT and SIGQUIT to the command itself.
+fn attend(
+    mut child: Child,
+    allocation: &Allocation,
+    voice: Voice,
+    warning: Option<Signal>,
+    signals: &Signals,
+) -> Result<u8, Failure> {
+    let (pid, mut has_told) = (Pid::from_raw(child.id().cast_signed()), false);
+    loop {
+        let ended =
+            child.try_wait().map_err(|error| Failure::new(format!("can't wait for the command: {error}")))?;
+        if let Some(status) = ended {
+            return Ok(u8::try_from(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
+                .unwrap_or(1));
+        }
+        let mut passed = signals.next(POLL).map(|(signal, _)| signal);
+        passed.take_if(|signal| !matches!(signal, Signal::SIGTERM | Signal::SIGHUP));
+        if allocation.is_revoked() && !std::mem::replace(&mut has_told, true) {
+            voice.info(&format!("Job allocation {} has been revoked.", allocation.id));
+            passed = passed.or(warning);
+        }
+        // This fails only for a command that has changed its user.
+        passed.into_iter().for_each(|signal| _ = kill(pid, signal));
+    }
+}

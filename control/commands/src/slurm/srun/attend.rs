@@ -1,0 +1,242 @@
+//! Stays with a step until its tasks have ended. Input and signals have threads of their own, so neither waits for output.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use files::watch::POLL;
+use ha::stream::terminal::{Raw, Size};
+use ha::stream::{CHUNK_BYTES, Frame, read_burst};
+use nix::sys::signal::Signal;
+use plan::slurm::KILL_WAIT_S;
+use plan::{Ranges, TaskRange};
+
+use super::args::Args;
+use super::hosts::{self, BACKLOG, Event, Link};
+use super::job::Job;
+use super::output::Output;
+use super::step::{Route, Step};
+use crate::Failure;
+use crate::slurm::signals::{ENDING, Signals};
+
+/// The failures of tasks that end within this time share a line.
+const TICK: Duration = Duration::from_millis(200);
+/// The exit code for a task whose end is unknown: that of a killed one.
+const LOST: i32 = 128 + Signal::SIGKILL as i32;
+
+fn broadcast(links: &[Link], frame: &Frame) {
+    links.iter().for_each(|link| _ = link.send(frame.clone()));
+}
+
+/// Sends the same input to all tasks that take it.
+fn pass_input(mut input: File, mut links: Vec<Link>) {
+    let mut buffer = vec![0; CHUNK_BYTES];
+    while !links.is_empty() {
+        match read_burst(&mut input, &mut buffer) {
+            0 => return broadcast(&links, &Frame::InputEnd),
+            length => links.retain(|link| link.send(Frame::Input(buffer[..length].to_vec()))),
+        }
+    }
+}
+
+/// Whether the job's tasks have got the same signal. The shepherd of a Slurm job signals them itself, unless it signals only the
+/// job's first process.
+fn has_reached_tasks(sender: u32) -> bool {
+    let is_first = rustix::process::getsid(None) == Ok(rustix::process::getpid());
+    let words = std::fs::read(format!("/proc/{sender}/cmdline")).unwrap_or_default();
+    let is_shepherd = words.split(|byte| *byte == 0).nth(1).is_some_and(|word| word == b"shepherd");
+    is_shepherd && !is_first && std::env::var_os(queue::variables::SLURM_SPOOL_DIR).is_some()
+}
+
+/// Passes each signal on. A second SIGINT within a second kills the tasks.
+fn pass_signals(signals: &Signals, links: &[Link], gives_up: &AtomicBool) {
+    let mut interrupted: Option<Instant> = None;
+    loop {
+        let Some((signal, sender)) = signals.next(Duration::from_secs(3_600)) else { continue };
+        gives_up.fetch_or(ENDING.contains(&signal), Ordering::Relaxed);
+        let frame = match signal {
+            Signal::SIGCHLD | Signal::SIGTTIN => continue,
+            Signal::SIGWINCH => Frame::Resize(Size::own()),
+            _ if has_reached_tasks(sender) => continue,
+            Signal::SIGINT if interrupted.replace(Instant::now()).is_some_and(|at| at.elapsed() < POLL) => {
+                Frame::Signal(Signal::SIGKILL as i32)
+            }
+            _ => Frame::Signal(signal as i32),
+        };
+        broadcast(links, &frame);
+    }
+}
+
+struct Attendant<'a> {
+    args: &'a Args,
+    /// `JOB.STEP`.
+    name: String,
+    hosts: Vec<String>,
+    /// The place of each rank's host.
+    places: Vec<usize>,
+    links: Vec<Link>,
+    output: Output,
+    gives_up: Arc<AtomicBool>,
+    /// The largest exit code so far.
+    status: i32,
+    /// The ranks that have failed and are not reported yet, by their host and their words.
+    failures: BTreeMap<(usize, String), Ranges>,
+    /// The lines that wait until the terminal is no longer raw.
+    errors: Vec<String>,
+    /// When the tasks get SIGTERM, and why.
+    terminate_at: Option<(Instant, &'static str)>,
+    kill_at: Option<Instant>,
+    /// The output cannot be written, and the tasks are being killed.
+    is_broken: bool,
+}
+
+impl Attendant<'_> {
+    fn end_within(&mut self, time: Option<Duration>, why: &'static str) {
+        let wanted = time.and_then(|time| Instant::now().checked_add(time)).map(|at| (at, why));
+        self.terminate_at = self.terminate_at.into_iter().chain(wanted).min();
+    }
+
+    fn signal(&self, signal: Signal) {
+        self.gives_up.store(true, Ordering::Relaxed);
+        broadcast(&self.links, &Frame::Signal(signal as i32));
+    }
+
+    fn write(&mut self, rank: u32, stream: usize, data: Option<&[u8]>) {
+        if let (Err(error), false) = (self.output.write(rank, stream, data), self.is_broken) {
+            if error.kind() != ErrorKind::BrokenPipe {
+                self.errors.push(format!("can't write the output: {error}"));
+            }
+            (self.is_broken, self.status) = (true, self.status.max(1));
+            self.signal(Signal::SIGKILL);
+        }
+    }
+
+    fn take(&mut self, rank: u32, frame: Frame) {
+        let (status, words) = match frame {
+            Frame::Output(data) => return self.write(rank, 0, Some(&data)),
+            Frame::Errors(data) => return self.write(rank, 1, Some(&data)),
+            Frame::Exit(code) => (code, format!("Exited with exit code {code}")),
+            Frame::Killed(number) => (128 + number, signal_words(number)),
+            _ => return,
+        };
+        (0..2).for_each(|stream| self.write(rank, stream, None));
+        self.status = self.status.max(status);
+        if let (true, Some(place)) = (status != 0 && !self.is_broken, self.places.get(rank as usize)) {
+            self.failures.entry((*place, words)).or_default().insert(rank.into());
+        }
+        self.end_within(
+            (status != 0 && self.args.ends_at_failure).then_some(Duration::ZERO),
+            "a task has failed",
+        );
+        self.end_within(self.args.stragglers, "the time of --wait is up");
+    }
+
+    fn lose(&mut self, place: usize, failure: &Failure) {
+        self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
+        self.status = self.status.max(LOST);
+        self.end_within(Some(Duration::ZERO), "a host is lost");
+    }
+
+    fn enforce_deadlines(&mut self) {
+        let now = Instant::now();
+        if let (Some((_, why)), None) = (self.terminate_at.filter(|(at, _)| *at <= now), self.kill_at) {
+            self.errors.push(format!("Terminating StepId={}: {why}", self.name));
+            self.kill_at = Some(now + Duration::from_secs(KILL_WAIT_S));
+            self.signal(Signal::SIGTERM);
+        } else if self.kill_at.is_some_and(|at| at <= now) {
+            self.kill_at = Some(now + POLL);
+            self.signal(Signal::SIGKILL);
+        }
+    }
+
+    fn report(&mut self) {
+        let all = TaskRange { first: 0, last: self.places.len() as u64, step: 1 };
+        for ((place, words), ranks) in std::mem::take(&mut self.failures) {
+            let list = queue::rows::task_list(&all, ranks.intervals()).replace(":1", "");
+            let plural = if ranks.len() > 1 { "s" } else { "" };
+            self.args.voice.error(&format!("{}: task{plural} {list}: {words}", self.hosts[place]));
+        }
+        self.errors.drain(..).for_each(|text| self.args.voice.error(&text));
+    }
+}
+
+/// The C library's words for a signal.
+fn signal_words(number: i32) -> String {
+    crate::qacct::signal_text(&(128 + number).to_string()).map_or(format!("Signal {number}"), str::to_owned)
+}
+
+/// The file whose content goes to the tasks.
+fn input(step: &Step) -> Result<File, Failure> {
+    match step.tasks.first() {
+        Some((_, [Route::Shared(path), ..])) => {
+            File::open(path).map_err(|error| Failure::new(format!("Could not open {path}: {error}")))
+        }
+        _ => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
+    }
+}
+
+/// Runs the step, and returns the largest exit code of its tasks. `is_revoked` is set when the job is known to be over.
+pub(super) fn run(
+    args: &Args,
+    job: &Job,
+    step: Step,
+    signals: Signals,
+    is_revoked: Option<Arc<AtomicBool>>,
+) -> Result<u8, Failure> {
+    let (input, output) = (input(&step)?, Output::open(args, &step)?);
+    let raw = if args.has_terminal { Raw::enter()? } else { None };
+    let (hosts, places) = (
+        Vec::from_iter(step.hosts().map(str::to_owned)),
+        step.tasks.iter().map(|(place, _)| *place).collect(),
+    );
+    let ((event, events), gives_up) = (mpsc::sync_channel(BACKLOG), Arc::new(AtomicBool::new(false)));
+    let shared = Arc::new(job.clone());
+    let connect = |(place, part)| hosts::connect(&shared, place, part, &event, &gives_up);
+    let links: Vec<Link> = step.parts.into_iter().enumerate().map(connect).collect();
+    let readers = links.iter().filter(|link| link.takes_input).cloned().collect();
+    std::thread::spawn(move || pass_input(input, readers));
+    let (all, flag) = (links.clone(), gives_up.clone());
+    std::thread::spawn(move || pass_signals(&signals, &all, &flag));
+    let (mut open, mut reported) = (links.len(), Instant::now());
+    let mut attendant = Attendant {
+        args,
+        name: format!("{}.{}", job.id, step.number),
+        hosts,
+        places,
+        links,
+        output,
+        gives_up,
+        status: 0,
+        failures: BTreeMap::new(),
+        errors: Vec::new(),
+        terminate_at: None,
+        kill_at: None,
+        is_broken: false,
+    };
+    attendant.end_within(args.time_limit, "its time limit is reached");
+    while open > 0 {
+        attendant.enforce_deadlines();
+        if is_revoked.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            attendant.gives_up.store(true, Ordering::Relaxed);
+        }
+        if raw.is_none() && reported.elapsed() >= TICK {
+            reported = Instant::now();
+            attendant.report();
+        }
+        match events.recv_timeout(TICK) {
+            Ok(Event::Task(rank, frame)) => attendant.take(rank, frame),
+            Ok(Event::Closed(place, result)) => {
+                open -= 1;
+                result.err().iter().for_each(|failure| attendant.lose(place, failure));
+            }
+            Err(_) => {}
+        }
+    }
+    drop(raw);
+    attendant.report();
+    Ok(u8::try_from(attendant.status).unwrap_or(u8::MAX))
+}

@@ -1,0 +1,221 @@
+//! The job in which a step runs. A job's own variables describe it. Where they are missing, the queue does.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use files::layout::Layout;
+use files::{host_list, users, version};
+use plan::slurm::{Reach, Signal, raw_id};
+use plan::{Command, Ranges, RunKey, Share, TaskId};
+use queue::variables::{RUN, STEPS};
+use queue::{heartbeat, inbox, recover};
+
+use crate::slurm::JobRef;
+use crate::slurm::allocation::Allocation;
+use crate::submit::exported;
+use crate::{Failure, find, view};
+
+#[derive(Debug, Clone)]
+pub(super) struct Job {
+    pub layout: Layout,
+    pub key: RunKey,
+    /// `SLURM_JOB_ID`.
+    pub id: u64,
+    /// `None` unless the job is an array.
+    pub task: Option<TaskId>,
+    pub name: String,
+    /// Its hosts, with their CPUs.
+    pub hosts: Vec<(String, u32)>,
+    /// The host on which this process runs as a part of the job.
+    pub own_host: Option<String>,
+    /// Its variables, from which a step takes its defaults. Empty for a caller outside the job.
+    pub variables: BTreeMap<String, String>,
+    /// The file of its steps, if the caller shares one.
+    pub ledger: Option<PathBuf>,
+    /// The number of a step without that file.
+    pub first_step: u32,
+    /// This process is a part of one of its steps.
+    pub is_in_step: bool,
+    /// It is a batch job on one host, which starts no task server by itself.
+    lacks_server: bool,
+}
+
+/// The job that this process is in, or whose allocation it has.
+pub(super) fn id_in_environment() -> Option<String> {
+    ["SLURM_JOB_ID", "SLURM_JOBID"]
+        .into_iter()
+        .filter_map(|name| std::env::var(name).ok())
+        .find(|id| !id.is_empty())
+}
+
+/// Reads a list such as `2(x3),1`.
+fn counts(list: &str, hosts: usize) -> Option<Vec<u32>> {
+    let mut all = Vec::new();
+    for entry in list.split(',') {
+        let (count, times) =
+            entry.strip_suffix(')').and_then(|entry| entry.split_once("(x")).unwrap_or((entry, "1"));
+        all.extend(std::iter::repeat_n(
+            count.parse::<u32>().ok()?,
+            times.parse().ok().filter(|times| *times <= hosts)?,
+        ));
+    }
+    Some(all).filter(|all| all.len() == hosts)
+}
+
+fn means(wanted: &JobRef, key: RunKey) -> bool {
+    wanted.job == key.job && wanted.tasks.as_ref().is_none_or(|tasks| tasks.contains(key.task.0))
+}
+
+impl Job {
+    fn from_variables(layout: &Layout, variables: &BTreeMap<String, String>) -> Option<Job> {
+        let key: RunKey = variables.get(RUN)?.parse().ok()?;
+        let names = host_list::expand(variables.get("SLURM_JOB_NODELIST")?).ok()?;
+        let cpus = counts(variables.get("SLURM_JOB_CPUS_PER_NODE")?, names.len())?;
+        Some(Job {
+            layout: layout.clone(),
+            key,
+            id: variables.get("SLURM_JOB_ID")?.parse().ok()?,
+            task: variables.contains_key("SLURM_ARRAY_TASK_ID").then_some(key.task),
+            name: variables.get("SLURM_JOB_NAME")?.clone(),
+            hosts: names.into_iter().zip(cpus).collect(),
+            own_host: None,
+            variables: BTreeMap::new(),
+            ledger: None,
+            first_step: 0,
+            is_in_step: false,
+            lacks_server: false,
+        })
+    }
+
+    fn from_queue(layout: &Layout, wanted: &JobRef, id: &str) -> Result<Job, Failure> {
+        let unconfirmed =
+            |why: &str| Failure::new(format!("Unable to confirm allocation for job {id}: {why}"));
+        let queue = recover::view(layout)?.queue;
+        let Some(job) = queue.jobs.get(&wanted.job) else {
+            let has_ended = queue.accepted.contains(wanted.job.0);
+            return Err(unconfirmed(if has_ended {
+                "the job has expired"
+            } else {
+                "Invalid job id specified"
+            }));
+        };
+        if job.new.uid != users::me()?.uid {
+            return Err(unconfirmed("Access/permission denied"));
+        }
+        let mut runs =
+            job.runs_among(wanted.tasks.as_ref()).filter(|(_, run)| !run.deleting && run.ended_on.is_empty());
+        let (key, run) = match (runs.next(), runs.next()) {
+            (Some(only), None) => only,
+            (None, _) => return Err(unconfirmed("the job is not running")),
+            _ => return Err(unconfirmed("name one task of the array")),
+        };
+        if job.new.request.image().is_some() {
+            return Err(unconfirmed("the job runs in a VM"));
+        }
+        let (task, shares) = (job.new.array.map(|_| key.task), &run.allocation.shares);
+        let settings = job.new.request.is_exclusive().then(|| view::settings(layout)).transpose()?;
+        // An exclusive job has all CPUs of its hosts.
+        let with_cpus = |share: &Share| {
+            let Some(settings) = &settings else { return Ok((share.host.clone(), share.slots)) };
+            let fixed = settings.host(&share.host).and_then(|host| host.slots);
+            let all = fixed.or(heartbeat::read(layout, &share.host)?.map(|status| status.slots));
+            Ok((share.host.clone(), all.unwrap_or(0).max(share.slots)))
+        };
+        Ok(Job {
+            layout: layout.clone(),
+            key,
+            id: raw_id(key.job, task),
+            task,
+            name: job.new.full_name().to_owned(),
+            hosts: shares.iter().map(with_cpus).collect::<files::Result<_>>()?,
+            own_host: None,
+            variables: BTreeMap::new(),
+            ledger: None,
+            first_step: std::process::id(),
+            is_in_step: false,
+            lacks_server: shares.len() == 1 && !(job.new.request.interactive && job.new.slurm.is_some()),
+        })
+    }
+
+    /// The job that `--jobid` or the environment names.
+    pub fn find(id: &str) -> Result<Job, Failure> {
+        let (layout, variables) = (find::layout()?, exported());
+        let invalid = || Failure::new(format!("Invalid job id specified: {id}"));
+        let mut wanted = JobRef::parse(id).filter(|wanted| wanted.step.is_none()).ok_or_else(invalid)?;
+        let own_run = variables.get(RUN).and_then(|key| key.parse().ok()).filter(|key| means(&wanted, *key));
+        wanted.tasks = own_run.map(|key| Ranges::from_iter([key.task.0])).or(wanted.tasks);
+        let known = own_run.and_then(|_| Job::from_variables(&layout, &variables));
+        let mut job = known.map_or_else(|| Job::from_queue(&layout, &wanted, id), Ok)?;
+        if own_run == Some(job.key) {
+            job.own_host = variables.get("SLURMD_NODENAME").or(variables.get("HOSTNAME")).cloned();
+        }
+        if own_run.is_some() || id_in_environment() == Some(job.id.to_string()) {
+            job.ledger = variables.get(STEPS).map(PathBuf::from);
+            job.is_in_step = variables.contains_key("SLURM_STEP_ID");
+            job.variables = variables;
+        }
+        Ok(job)
+    }
+
+    /// The job that this process has submitted.
+    pub fn of_allocation(allocation: &Allocation) -> Result<Job, Failure> {
+        let job = Job::from_variables(&allocation.layout, &allocation.variables);
+        let job =
+            job.ok_or_else(|| Failure::new(format!("job {} has not named its hosts", allocation.id)))?;
+        Ok(Job { variables: allocation.variables.clone(), ..job })
+    }
+
+    /// A positive number in one of its variables.
+    pub fn number(&self, name: &str) -> Option<u32> {
+        self.variables.get(name)?.parse().ok().filter(|number| *number > 0)
+    }
+
+    pub fn is_here(&self, host: &str) -> bool {
+        self.own_host.as_deref() == Some(host)
+    }
+
+    pub fn refusal(&self, why: &str) -> Failure {
+        Failure::new(format!("Unable to create step for job {}: {why}", self.id))
+    }
+
+    /// Makes sure that task servers will answer on these hosts.
+    pub fn start_task_servers<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> Result<(), Failure> {
+        if hosts.all(|host| self.is_here(host)) {
+            return Ok(());
+        }
+        version::require(self.layout.root(), version::SCHEDULER, "a step on another host")?;
+        let signal = Signal { number: nix::sys::signal::Signal::SIGCONT as i32, reach: Reach::TaskServer };
+        let wake =
+            Command::Signal { job: self.key.job, tasks: Some(Ranges::from_iter([self.key.task.0])), signal };
+        Ok(inbox::hand_in(&self.layout, self.lacks_server.then_some(wake).as_slice())?)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Job 7 on the hosts `n1`, `n2` and so on, with these CPUs and further variables.
+    pub fn job(cpus: &[u32], more: &[(&str, &str)]) -> Job {
+        let (names, cpus) =
+            (format!("n[1-{}]", cpus.len()), Vec::from_iter(cpus.iter().map(u32::to_string)).join(","));
+        let own = [
+            (RUN, "7.1.1"),
+            ("SLURM_JOB_ID", "7"),
+            ("SLURM_JOB_NAME", "x"),
+            ("SLURM_JOB_NODELIST", names.as_str()),
+            ("SLURM_JOB_CPUS_PER_NODE", cpus.as_str()),
+        ];
+        let variables =
+            own.iter().chain(more).map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+        let job = Job::from_variables(&Layout::new("/".as_ref()), &variables).unwrap();
+        Job { variables, ..job }
+    }
+
+    #[test]
+    fn a_list_of_cpus_has_one_number_for_each_host() {
+        assert_eq!(counts("2(x3),1", 4), Some(vec![2, 2, 2, 1]));
+        assert_eq!(["2", "2(x99999999999)", "2,x", ""].map(|list| counts(list, 2)), [None, None, None, None]);
+    }
+}

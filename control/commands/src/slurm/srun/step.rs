@@ -1,0 +1,249 @@
+//! What each host is to run for a step: the tasks with their variables and files.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use files::host_list;
+use ha::stream::terminal::Size;
+use ha::stream::{Start, Task};
+use queue::slurm::{FileNames, file_name};
+
+use super::args::Args;
+use super::job::Job;
+use crate::options::values;
+use crate::submit::exported;
+use crate::{Failure, find};
+
+const NULL: &str = "/dev/null";
+/// The variables that a task has without `--export=ALL`, besides those of the scheduler.
+const BASIC: [&str; 7] = ["HOME", "USER", "LOGNAME", "PATH", "TMPDIR", "TERM", "CUDA_VISIBLE_DEVICES"];
+
+/// Where a task's input comes from, or where its output goes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Route {
+    /// That of `srun`.
+    Own,
+    /// A file that `srun` opens.
+    Shared(String),
+    /// A file that the task's host opens.
+    OnHost(String),
+}
+
+#[derive(Debug)]
+pub(super) struct Step {
+    pub number: u32,
+    /// Each host that has tasks, and what it runs.
+    pub parts: Vec<(String, Start)>,
+    /// For each rank: its place in `parts`, and the routes of its standard input, output and error.
+    pub tasks: Vec<(usize, [Route; 3])>,
+    pub appends: bool,
+}
+
+/// Writes a list such as `2(x3),1`.
+fn counts(counts: &[usize]) -> String {
+    let entry = |run: &[usize]| {
+        if run.len() == 1 { run[0].to_string() } else { format!("{}(x{})", run[0], run.len()) }
+    };
+    Vec::from_iter(counts.chunk_by(|a, b| a == b).map(entry)).join(",")
+}
+
+fn named<const N: usize>(pairs: [(&str, String); N]) -> BTreeMap<String, String> {
+    pairs.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// The variables that `--export` passes on.
+fn environment(export: &str, mut own: BTreeMap<String, String>) -> Result<BTreeMap<String, String>, Failure> {
+    let mut listed = values::variables(export).map_err(Failure::new)?;
+    if !listed.keys().any(|name| name.eq_ignore_ascii_case("ALL")) {
+        let is_basic =
+            |name: &str| BASIC.contains(&name) || name.starts_with("SLURM") || name.starts_with("BRICKYARD_");
+        own.retain(|name, _| is_basic(name) || listed.contains_key(name));
+    }
+    listed.retain(|name, _| !name.eq_ignore_ascii_case("ALL"));
+    own.extend(listed.into_iter().filter_map(|(name, value)| Some((name, value?))));
+    Ok(own)
+}
+
+/// The routes of one task. `directory` is the step's.
+fn routes(args: &Args, names: &FileNames<'_>, directory: &str) -> [Route; 3] {
+    let route = |index: usize| {
+        let asked = args.files[index].as_ref().or(args.files[1].as_ref().filter(|_| index == 2));
+        let only = |rank: u32| if rank == names.rank { Route::Own } else { Route::OnHost(NULL.into()) };
+        let pattern = match asked.map(|asked| (asked.to_ascii_lowercase(), asked)) {
+            _ if args.has_terminal => return only(0),
+            Some((word, _)) if word == "none" || word == NULL => return Route::OnHost(NULL.into()),
+            Some((word, pattern)) if word != "all" => pattern,
+            _ => return Route::Own,
+        };
+        if let Ok(rank) = pattern.parse() {
+            return only(rank);
+        }
+        let name = file_name(pattern, names);
+        // A file that several hosts write must be emptied only once.
+        let is_shared =
+            name == file_name(pattern, &FileNames { host: "", node: u32::MAX, rank: u32::MAX, ..*names });
+        let path = Path::new(directory).join(name).to_string_lossy().into_owned();
+        if is_shared || (args.has_labels && index > 0) { Route::Shared(path) } else { Route::OnHost(path) }
+    };
+    [0, 1, 2].map(route)
+}
+
+impl Step {
+    /// `ranks` has an entry for each of the job's hosts.
+    pub fn new(args: &Args, job: &Job, number: u32, ranks: Vec<Vec<u32>>) -> Result<Step, Failure> {
+        let here = find::working_directory()?;
+        let directory = args
+            .directory
+            .as_ref()
+            .map_or(here.clone(), |dir| Path::new(&here).join(dir).to_string_lossy().into_owned());
+        let export = args.export.as_ref().or(job.variables.get("SLURM_EXPORT_ENV"));
+        let start = Start {
+            words: args.words.clone(),
+            no_shell: true,
+            environment: environment(export.map_or("ALL", String::as_str), exported())?,
+            directory: Some(directory.clone()),
+            terminal: args.has_terminal.then(Size::own),
+            step: None,
+        };
+        let appends = args
+            .appends
+            .unwrap_or(job.variables.get("SLURM_OPEN_MODE").is_some_and(|mode| mode.starts_with('a')));
+        let used: Vec<_> = job.hosts.iter().zip(ranks).filter(|(_, ranks)| !ranks.is_empty()).collect();
+        let common = variables(args, job, number, &used);
+        // Only a name with `%u` needs the user database, which may be slow.
+        let has_files = args.files.iter().any(Option::is_some);
+        let user = if has_files { files::users::me()?.name } else { String::new() };
+        let (umask, mut parts, mut tasks) = (crate::slurm::submit::umask(), Vec::new(), BTreeMap::new());
+        for (node, ((host, cpus), ranks)) in used.into_iter().enumerate() {
+            let mut part = ha::stream::Step {
+                variables: common.clone(),
+                umask,
+                appends,
+                gpus_per_task: args.gpus_per_task,
+                tasks: Vec::new(),
+            };
+            part.variables.extend(named([
+                ("SLURMD_NODENAME", host.clone()),
+                ("SLURM_NODEID", node.to_string()),
+                ("SLURM_CPUS_ON_NODE", cpus.to_string()),
+                ("SLURM_GTIDS", Vec::from_iter(ranks.iter().map(u32::to_string)).join(",")),
+            ]));
+            for (place, rank) in ranks.into_iter().enumerate() {
+                let (step, name) = (Some(number), &job.name);
+                let names = FileNames {
+                    job: job.key.job,
+                    task: job.task,
+                    name,
+                    user: &user,
+                    host,
+                    step,
+                    node: node as u32,
+                    rank,
+                };
+                let routes = routes(args, &names, &directory);
+                part.tasks.push(Task {
+                    rank,
+                    variables: named([
+                        ("SLURM_PROCID", rank.to_string()),
+                        ("SLURM_LOCALID", place.to_string()),
+                    ]),
+                    files: routes
+                        .clone()
+                        .map(|route| if let Route::OnHost(path) = route { Some(path) } else { None }),
+                });
+                tasks.insert(rank, (node, routes));
+            }
+            parts.push((host.clone(), Start { step: Some(part), ..start.clone() }));
+        }
+        Ok(Step { number, parts, tasks: tasks.into_values().collect(), appends })
+    }
+
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        self.parts.iter().map(|(host, _)| host.as_str())
+    }
+}
+
+/// A host with its CPUs, and the ranks on it.
+type Share<'a> = (&'a (String, u32), Vec<u32>);
+
+/// The variables that all tasks have alike. They include some of the job's, because Snakemake removes those.
+fn variables(args: &Args, job: &Job, number: u32, used: &[Share<'_>]) -> BTreeMap<String, String> {
+    let each: Vec<usize> = used.iter().map(|(_, ranks)| ranks.len()).collect();
+    let (tasks, nodes) = (each.iter().sum::<usize>().to_string(), used.len().to_string());
+    let mut all = named([
+        ("SLURM_JOB_NODELIST", host_list::compress(job.hosts.iter().map(|(host, _)| host.as_str()))),
+        ("SLURM_JOB_NUM_NODES", job.hosts.len().to_string()),
+        ("SLURM_STEP_ID", number.to_string()),
+        ("SLURM_STEPID", number.to_string()),
+        ("SLURM_STEP_NODELIST", host_list::compress(used.iter().map(|((host, _), _)| host.as_str()))),
+        ("SLURM_STEP_NUM_NODES", nodes.clone()),
+        ("SLURM_STEP_NUM_TASKS", tasks.clone()),
+        ("SLURM_STEP_TASKS_PER_NODE", counts(&each)),
+    ]);
+    if !args.keeps_counts {
+        all.extend(named([
+            ("SLURM_NTASKS", tasks.clone()),
+            ("SLURM_NPROCS", tasks),
+            ("SLURM_NNODES", nodes),
+            ("SLURM_TASKS_PER_NODE", counts(&each)),
+        ]));
+    }
+    all.extend(args.cpus_per_task.map(|cpus| ("SLURM_CPUS_PER_TASK".to_owned(), cpus.to_string())));
+    all
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::super::args::tests::read;
+    use super::super::job::tests::job;
+    use super::*;
+
+    /// Step 3 with the ranks 0 and 1 on the first host, and 2 on the third.
+    fn step(options: &str) -> Step {
+        let args = read(&format!("-D /d {options} true")).unwrap();
+        Step::new(&args, &job(&[2, 2, 2], &[]), 3, vec![vec![0, 1], vec![], vec![2]]).unwrap()
+    }
+
+    #[test]
+    fn a_host_opens_only_the_files_that_no_other_host_has() {
+        let (on_host, shared) =
+            (|path: &str| Route::OnHost(path.into()), |path: &str| Route::Shared(path.into()));
+        for (options, expected) in [
+            ("", [Route::Own, Route::Own, Route::Own]),
+            ("-i 0 -o none -e 2", [on_host(NULL), on_host(NULL), Route::Own]),
+            ("-i in -o o.%J", [shared("/d/in"), shared("/d/o.7.3"), shared("/d/o.7.3")]),
+            ("-i in.%t -o /o.%N -e e.%n", [on_host("/d/in.2"), on_host("/o.n3"), on_host("/d/e.1")]),
+            ("-l -e e.%t", [Route::Own, Route::Own, shared("/d/e.2")]),
+            ("--pty", [on_host(NULL), on_host(NULL), on_host(NULL)]),
+        ] {
+            assert_eq!(step(options).tasks[2], (1, expected), "{options}");
+        }
+    }
+
+    #[test]
+    fn a_task_knows_its_place_in_the_step() {
+        let (host, start) = step("").parts.remove(1);
+        let part = start.step.unwrap();
+        let values = [
+            "SLURM_NODEID",
+            "SLURM_NTASKS",
+            "SLURM_STEP_NODELIST",
+            "SLURM_TASKS_PER_NODE",
+            "SLURM_JOB_NUM_NODES",
+        ];
+        assert_eq!(values.map(|name| part.variables[name].as_str()), ["1", "3", "n[1,3]", "2,1", "3"]);
+        assert_eq!(
+            (host.as_str(), Vec::from_iter(part.tasks[0].variables.values().cloned())),
+            ("n3", vec!["0".into(), "2".into()])
+        );
+        assert_eq!(counts(&[2, 2, 2, 1]), "2(x3),1");
+    }
+
+    #[test]
+    fn export_keeps_what_the_scheduler_needs() {
+        let own = named([("A", "1".into()), ("B", "2".into()), ("SLURM_JOB_ID", "7".into())]);
+        let kept = |export| Vec::from_iter(environment(export, own.clone()).unwrap().into_values()).concat();
+        assert_eq!(["ALL", "NONE", "B,C=3", "ALL,A=4"].map(kept), ["127", "7", "237", "427"]);
+    }
+}
