@@ -126,7 +126,7 @@ pub(super) fn serve_tasks(work: &Work, places: &JobPaths) -> ! {
             if servers.is_empty() {
                 let _ = term.thread_unblock();
             }
-            changes = watch.wait(POLL, &[]);
+            changes = watch.wait(if servers.is_empty() { POLL } else { POLL / 5 }, &[]);
             let _ = term.thread_block();
         }
     })

@@ -11,6 +11,7 @@ mod cluster;
 mod commands;
 mod compatibility;
 mod crash;
+mod drmaa;
 mod hostile;
 mod job_control;
 mod jobs;
@@ -23,6 +24,7 @@ mod sbatch;
 mod short_tasks;
 mod shutdown;
 mod slurm_views;
+mod srun;
 mod usage;
 
 use std::ffi::OsString;
@@ -41,6 +43,8 @@ fn tests() -> Vec<(&'static str, fn())> {
         hostile::TESTS,
         compatibility::TESTS,
         crash::TESTS,
+        drmaa::TESTS,
+        srun::TESTS,
         login::TESTS,
         sbatch::TESTS,
         short_tasks::TESTS,

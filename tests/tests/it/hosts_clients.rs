@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::cluster::binary;
 use brickyard_tests::fleet::{Fleet, ROOT};
 
 const WORKLOADS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
@@ -15,7 +16,7 @@ fn start(machines: usize, agents: &[usize]) -> Result<Fleet> {
     let mut fleet = Fleet::start(&vec!["standard"; machines])?;
     for node in &fleet.nodes {
         node.sh(
-            "for name in qsub qstat qdel qacct qmod qrsh sbatch squeue scancel sacct sinfo scontrol srun; do
+            "for name in qsub qstat qdel qacct qmod qrsh sbatch squeue scancel sacct sinfo scontrol srun salloc; do
                ln -s brickyard /usr/local/bin/$name
              done",
         )?;
@@ -140,6 +141,50 @@ fn open_mpi_runs_a_program_on_two_hosts() -> Result<()> {
         ensure!(done.text().ends_with(expected), "{}\n{}", done.text(), done.error_text());
     }
     ensure!(fleet.accounts(0)?.iter().all(|account| account.succeeded));
+    fleet.finish()
+}
+
+#[test]
+fn open_mpi_runs_on_two_hosts_in_a_slurm_job_and_under_salloc() -> Result<()> {
+    let fleet = start(2, &[0, 1])?;
+    let mpirun = format!(
+        "mpirun --allow-run-as-root --bind-to none --mca btl tcp,self /usr/bin/python3 {WORKLOADS}/with_mpi.py"
+    );
+    for (script, expected) in [
+        (
+            format!("sbatch -W -o out -N2 -n3 --wrap '{mpirun}' >&2 || true; cat out"),
+            "sum 3 on node0 node0 node1",
+        ),
+        (format!("salloc -N2 {mpirun}"), "sum 1 on node0 node1"),
+    ] {
+        let done = fleet.nodes[1].script(&script).limit(WORKLOAD_LIMIT).ok()?;
+        ensure!(done.text().ends_with(expected), "{}\n{}", done.text(), done.error_text());
+    }
+    fleet.drain(0)?;
+    ensure!(fleet.accounts(0)?.iter().all(|account| account.succeeded));
+    fleet.finish()
+}
+
+#[test]
+fn pypis_drmaa_completes_a_bulk_job_and_terminates_another() -> Result<()> {
+    let beside_program = binary()?.with_file_name("libdrmaa.so").display().to_string();
+    let library = std::env::var("DRMAA_LIBRARY_PATH").unwrap_or(beside_program);
+    ensure!(
+        run(&format!("DRMAA_LIBRARY_PATH={library} python with_drmaa.py"), "sum 30, then SIGTERM failed")?
+            == 5
+    );
+    Ok(())
+}
+
+#[test]
+fn srun_carries_data_between_mounts() -> Result<()> {
+    let fleet = start(2, &[0, 1])?;
+    let sums = fleet.nodes[0].sh(
+        "head -c 12M /dev/urandom >/srv/data; b2sum </srv/data; srun -N2 b2sum </srv/data; srun -w node1 cat </srv/data | b2sum",
+    )?;
+    let lines: Vec<&str> = sums.lines().collect();
+    ensure!(lines == [lines[0]; 4], "{sums}");
+    ensure!(fleet.nodes[0].sh("srun -l -N2 hostname | sort")? == "0: node0\n1: node1");
     fleet.finish()
 }
 

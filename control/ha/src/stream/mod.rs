@@ -111,7 +111,15 @@ impl Stream {
         let mut watch = Watch::new(Stop::new());
         watch.add(&self.paths.dir, (), Interest::Everything);
         let (paths, frames) = (self.paths.clone(), VecDeque::new());
-        Receiver { paths, watch, segment: 0, offset: 0, frames, checked: Instant::now(), is_over: false }
+        Receiver {
+            paths,
+            watch,
+            segment: 0,
+            offset: 0,
+            frames,
+            checked: Some(Instant::now()),
+            is_over: false,
+        }
     }
 
     /// Whether the other end has arrived and still lives.
@@ -198,8 +206,8 @@ pub struct Receiver {
     segment: u64,
     offset: u64,
     frames: VecDeque<Frame>,
-    /// When the peer's lock was last tested.
-    checked: Instant,
+    /// When the peer's lock was last tested. `None` if its file has changed since.
+    checked: Option<Instant>,
     is_over: bool,
 }
 
@@ -207,10 +215,13 @@ impl Receiver {
     /// Waits a short time for a frame.
     pub fn receive(&mut self) -> Result<Received> {
         if self.frames.is_empty() {
-            if self.checked.elapsed() >= POLL {
-                self.checked = Instant::now();
-                // A peer that has no entry yet has not arrived.
-                self.is_over |= self.paths.is_peer_alive()? == Some(false) || !exists(&self.paths.dir)?;
+            if self.checked.is_none_or(|checked| checked.elapsed() >= POLL) {
+                self.checked = Some(Instant::now());
+                self.is_over |= match self.paths.is_peer_alive()? {
+                    Some(is_alive) => !is_alive,
+                    // A server that has no entry may be yet to arrive.
+                    None => self.paths.peer == "client" || !exists(&self.paths.dir)?,
+                };
             }
             self.read()?;
         }
@@ -218,7 +229,8 @@ impl Receiver {
             Some(frame) => Ok(Received::Frame(frame)),
             None if self.is_over => Ok(Received::End),
             None => {
-                self.watch.wait(POLL_EVERY, &[]);
+                let (changes, peer) = (self.watch.wait(POLL_EVERY, &[]), self.paths.peer);
+                self.checked.take_if(|_| peer == "client" && changes.touches_name(&(), |name| name == peer));
                 Ok(Received::Nothing)
             }
         }

@@ -15,7 +15,7 @@ use crate::Failure;
 use crate::qrsh::TASK_WITHIN;
 
 /// The most pieces of input that a host's slowest task may be behind.
-const INPUT_WINDOW: usize = 64;
+const INPUT_WINDOW: usize = 256;
 /// The most frames that wait between two threads.
 pub(super) const BACKLOG: usize = 32;
 

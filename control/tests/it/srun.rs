@@ -1,0 +1,163 @@
+//! `srun` and `salloc` on two hosts. The comparison with the real Slurm has further details.
+
+use crate::cluster::{Cluster, NOBODY, eventually, is_root};
+use crate::jobs::sleepers;
+
+pub const TESTS: &[(&str, fn())] = &[
+    ("srun::tasks_get_their_ranks_input_and_files", tasks_get_their_ranks_input_and_files),
+    ("srun::signals_reach_the_tasks_on_every_host", signals_reach_the_tasks_on_every_host),
+    ("srun::steps_wait_for_free_cpus", steps_wait_for_free_cpus),
+    ("srun::outside_a_job_it_submits_one", outside_a_job_it_submits_one),
+    ("srun::salloc_holds_its_hosts_for_a_command", salloc_holds_its_hosts_for_a_command),
+    (
+        "srun::a_step_runs_only_for_the_owner_and_within_the_job",
+        a_step_runs_only_for_the_owner_and_within_the_job,
+    ),
+];
+
+fn two_hosts() -> Cluster {
+    let mut c = Cluster::stock(2);
+    c.start_host("node2", 2);
+    c.script("await", "#!/bin/sh\nfor file; do until [ -e $file ]; do sleep 0.05; done; done\n");
+    c.ok("chmod +x await");
+    c
+}
+
+/// Runs a script that has Slurm's commands, and `await FILE...`. Returns both of its outputs.
+#[track_caller]
+fn run(c: &Cluster, script: &str) -> String {
+    let commands = c.root().join("bin/slurm");
+    c.ok(&format!(
+        "exec 2>&1; set +e; export PATH={}:$PATH:$PWD BRICKYARD_PROGRAM=$0\n{script}",
+        commands.display()
+    ))
+}
+
+/// The output of a batch job.
+#[track_caller]
+fn job(c: &Cluster, options: &str, script: &str) -> String {
+    c.script("job.sh", &format!("#!/bin/bash\n{script}\n"));
+    run(c, &format!("sbatch -Q -W -o out {options} job.sh; cat out"))
+}
+
+/// The `failed` code and the exit status in a job's accounting line.
+fn end(c: &Cluster, id: u64) -> String {
+    c.wait_accounted(id, 1)[0][11..13].join(" ")
+}
+
+fn tasks_get_their_ranks_input_and_files() {
+    let c = two_hosts();
+    let script = r#"
+        export JOB_ID=mine; unset HOSTNAME; umask 077
+        srun -l sh -c 'echo $SLURMD_NODENAME $SLURM_NODEID $SLURM_LOCALID/$SLURM_NTASKS $JOB_ID $(umask)' | sort
+        head -c 5000000 /dev/zero | srun wc -c | uniq -c | xargs
+        head -c 1000000 /dev/zero | srun sh -c 'if [ $SLURM_PROCID = 2 ]; then wc -c; touch read; fi; await read'
+        srun seq 100000 | sort -n | uniq -c | awk '$1 == 3' | wc -l
+        echo old >o.all; srun -o o.%t -e o.all sh -c 'echo $SLURM_PROCID; echo e >&2'; cat o.* | xargs
+        srun sh -c 'exit $((SLURM_PROCID / 2 * 3))'; echo status $?
+        srun -N1 -n1 -w node2 nosuch 2>/dev/null; echo status $?
+        srun -K sh -c '[ $SLURM_PROCID = 2 ] || exec sleep 371.7; exit 1' 2>/dev/null; echo status $?
+        srun yes | head -n 1
+        env -u SLURM_JOB_NODELIST -u SLURM_NTASKS srun printenv SLURM_STEP_ID SLURM_JOB_NODELIST | xargs"#;
+    let expected = "0: node1 0 0/3 mine 0077\n1: node1 0 1/3 mine 0077\n2: node2 1 0/3 mine 0077\n3 5000000\n1000000\n100000\n\
+                    0 1 2 e e e\nsrun: error: node2: task 2: Exited with exit code 3\nstatus 3\nstatus 2\nstatus 143\ny\n\
+                    9 node[1-2] 9 node[1-2]\n";
+    assert_eq!(job(&c, "-N2 -n3", script), expected);
+    eventually("no stream is left", || {
+        c.ok(&format!("ls -A {}/streams", c.root().display())).is_empty().then_some(())
+    });
+}
+
+fn signals_reach_the_tasks_on_every_host() {
+    let c = two_hosts();
+    c.script(
+        "task",
+        "trap 'echo USR1; touch got.$SLURM_PROCID' USR1; trap 'sleep 1; echo TERM; exit 0' TERM
+         touch $1.$SLURM_PROCID; while :; do sleep 372.7 & wait; done",
+    );
+    let script = "srun -l bash task first >said 2>/dev/null & await first.{0,1}; kill -USR1 $!; await got.{0,1}; kill $!; wait $!; echo $?
+                  sort said
+                  srun sh -c 'touch second.$SLURM_PROCID; exec sleep 373.7' & await second.{0,1}
+                  { kill -KILL $!; wait; } 2>/dev/null
+                  while pgrep -xf 'sleep 373.7' >/dev/null; do sleep 0.05; done";
+    assert_eq!(job(&c, "-N2", script), "0\n0: TERM\n0: USR1\n1: TERM\n1: USR1\n");
+    // The tasks have their grace period after `scancel`, and their last words arrive.
+    let cancel = "sbatch -Q -N2 -o /dev/null --wrap 'srun -l bash task third >said; true'; await third.{0,1}; scancel 2";
+    run(&c, cancel);
+    c.wait_gone(2);
+    assert_eq!(
+        (run(&c, "grep TERM said | sort -u").as_str(), sleepers("372")),
+        ("0: TERM\n1: TERM\n", vec![])
+    );
+}
+
+fn steps_wait_for_free_cpus() {
+    let c = two_hosts();
+    let script = "for step in a b; do srun -n1 bash -c \"echo \\$SLURMD_NODENAME >$step; await go\" & await $step; done
+                  srun -n1 -I true; srun -n1 --overlap echo overlaps
+                  srun -n1 test -e go 2>waits & until [ -s waits ]; do sleep 0.05; done; touch go; wait $!; echo $?
+                  wait; cat a b";
+    let expected =
+        "srun: error: Unable to create step for job 1: Requested nodes are busy\noverlaps\n0\nnode1\nnode2\n";
+    assert_eq!(job(&c, "-N2", script), expected);
+}
+
+fn outside_a_job_it_submits_one() {
+    let c = two_hosts();
+    let said = run(
+        &c,
+        "echo in | srun -Q -N2 -l sh -c 'echo $SLURMD_NODENAME $(cat); exit 3' 2>/dev/null | sort; echo ${PIPESTATUS[1]}",
+    );
+    assert_eq!((said.as_str(), end(&c, 1).as_str()), ("0: node1 in\n1: node2 in\n3\n", "0 3"));
+    let terminal = "{ echo 'stty size; exit 4'; await over; } | {
+                      script -qec 'stty rows 33 cols 99; srun -Q --pty sh' /dev/null; echo status $?; touch over; }";
+    let said = run(&c, terminal);
+    assert!(said.contains("33 99\r\n") && said.ends_with("status 4\n"), "{said:?}");
+    let said = run(
+        &c,
+        "srun -Q -N2 -n4 sh -c 'touch up.$SLURM_PROCID; exec sleep 374.7' 2>/dev/null & await up.{0,1,2,3}
+         srun -I true 2>&1 | grep -c 'Unable to allocate resources'; scancel 3; wait $!; echo $?
+         srun -Q sh -c 'touch last; exec sleep 375.7' & await last; { kill -KILL $!; wait; } 2>/dev/null",
+    );
+    assert_eq!(said, "1\n143\n");
+    eventually("no job is left", || c.ok("qstat").is_empty().then_some(()));
+    assert_eq!([sleepers("374"), sleepers("375")].concat(), [0u32; 0]);
+}
+
+fn salloc_holds_its_hosts_for_a_command() {
+    let c = two_hosts();
+    let said = run(
+        &c,
+        "salloc -N2 sh -c 'echo $SLURM_JOB_NODELIST $BRICKYARD_RUN; srun printenv SLURMD_NODENAME | sort
+                           srun -n1 printenv BRICKYARD_RUN SLURM_STEP_ID; exit 4' 2>said; echo $?; grep -v ' job 1 ' said",
+    );
+    let expected = "node[1-2]\nnode1\nnode2\n1.1.1\n1\n4\nsalloc: Granted job allocation 1\nsalloc: Relinquishing job allocation 1\n";
+    assert_eq!((said.as_str(), end(&c, 1).as_str()), (expected, "0 4"));
+    let said = run(&c, "salloc -Q -K sh -c 'scancel $SLURM_JOB_ID; exec sleep 376.7'; echo $?");
+    assert_eq!(said, "143\n");
+}
+
+fn a_step_runs_only_for_the_owner_and_within_the_job() {
+    let c = two_hosts();
+    let said = run(
+        &c,
+        "sbatch -Q -w node2 -o /dev/null --wrap 'touch up; sleep 377.7'; await up
+         srun --jobid=1 printenv BRICKYARD_RUN SLURMD_NODENAME
+         srun --jobid=1 -n2 true; srun --jobid=1 -w node1 true; srun --jobid=9 true; true",
+    );
+    let expected = "1.1.1\nnode2\n\
+                    srun: error: Unable to create step for job 1: More processors requested than permitted\n\
+                    srun: error: Unable to create step for job 1: Requested node configuration is not available\n\
+                    srun: error: Unable to confirm allocation for job 9: Invalid job id specified\n";
+    assert_eq!(said, expected);
+    if !is_root() {
+        return;
+    }
+    let said = c.say_as(NOBODY, &["srun", "--jobid=1", "true"]);
+    assert!(said.code == 1 && said.err.contains("permission denied"), "{said:?}");
+    assert_eq!(c.say_as(NOBODY, &["srun", "-Q", "id", "-u"]).out, "65534\n");
+    let script =
+        "for size in 1e6 1e8; do srun -N1 -w node2 perl -e \"\\$x = 1 x $size; print qq(fits $size,)\"; done";
+    let said = job(&c, "-N2 --mem=60M", script);
+    assert!(said.contains("fits 1e6") && !said.contains("fits 1e8"), "{said}");
+}
