@@ -81,14 +81,14 @@ fn signals_reach_the_tasks_on_every_host() {
                   { kill -KILL $!; wait; } 2>/dev/null
                   while pgrep -xf 'sleep 373.7' >/dev/null; do sleep 0.05; done";
     assert_eq!(job(&c, "-N2", script), "0\n0: TERM\n0: USR1\n1: TERM\n1: USR1\n");
-    // The tasks have their grace period after `scancel`, and their last words arrive.
-    let cancel = "sbatch -Q -N2 -o /dev/null --wrap 'srun -l bash task third >said; true'; await third.{0,1}; scancel 2";
-    run(&c, cancel);
-    c.wait_gone(2);
-    assert_eq!(
-        (run(&c, "grep TERM said | sort -u").as_str(), sleepers("372")),
-        ("0: TERM\n1: TERM\n", vec![])
-    );
+    // The tasks have their grace period, and their last words arrive. A requeue is ordered only on the first host.
+    for (id, command) in [(2, "scancel"), (3, "scontrol requeuehold")] {
+        let step = format!("srun -l bash task up{id} >said{id} 2>/dev/null; true");
+        run(&c, &format!("sbatch -Q -N2 -o /dev/null --wrap '{step}'; await up{id}.{{0,1}}; {command} {id}"));
+        c.wait_accounted(id, 1);
+        let said = run(&c, &format!("sort -u said{id}"));
+        assert_eq!((said.as_str(), sleepers("372")), ("0: TERM\n1: TERM\n", vec![]), "{command}");
+    }
 }
 
 fn steps_wait_for_free_cpus() {

@@ -12,6 +12,10 @@ use std::time::{Duration, Instant};
 
 use files::watch::POLL;
 use files::{At, Error, Result};
+use nix::libc::SIGTERM;
+use nix::sys::signal::SigSet;
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal};
 
 use super::process::{self, END_OF_INPUT, Process, Setup, signal};
@@ -24,6 +28,14 @@ const BACKLOG: usize = 32;
 
 fn disconnected() -> Error {
     Error::Config("the client has disconnected".into())
+}
+
+/// Whether this process has a blocked SIGTERM. Its sender has then signalled the tasks too.
+fn is_terminating() -> bool {
+    let at_once = Timespec { tv_sec: 0, tv_nsec: 0 };
+    SignalFd::with_flags(&SigSet::from(nix::sys::signal::SIGTERM), SfdFlags::SFD_CLOEXEC).is_ok_and(
+        |pending| rustix::event::poll(&mut [PollFd::new(&pending, PollFlags::IN)], Some(&at_once)) == Ok(1),
+    )
 }
 
 /// A stream whose first frame has been answered. Each way to serve it removes the stream at the end.
@@ -87,6 +99,7 @@ impl Relay {
             scope.spawn(move || {
                 while !is_broken.load(Ordering::Relaxed) {
                     match receiver.receive() {
+                        Ok(Received::Frame(Frame::Signal(SIGTERM))) if is_terminating() => {}
                         Ok(Received::Frame(frame)) => _ = order.send(frame),
                         Ok(Received::Nothing) => {}
                         Ok(Received::End) | Err(_) => return,

@@ -61,6 +61,14 @@ fn pass_signals(signals: &Signals, links: &[Link], gives_up: &AtomicBool) {
         let frame = match signal {
             Signal::SIGCHLD | Signal::SIGTTIN => continue,
             Signal::SIGWINCH => Frame::Resize(Size::own()),
+            // At the time limit and at a requeue, only this host's shepherd sends it. After `scancel` all do, and a task
+            // server that has got it in the meantime does not pass it on again.
+            Signal::SIGTERM if has_reached_tasks(sender) => {
+                std::thread::sleep(POLL);
+                let others = Vec::from_iter(links.iter().filter(|link| !link.is_here).cloned());
+                broadcast(&others, &Frame::Signal(signal as i32));
+                continue;
+            }
             _ if has_reached_tasks(sender) => continue,
             Signal::SIGINT if interrupted.replace(Instant::now()).is_some_and(|at| at.elapsed() < POLL) => {
                 Frame::Signal(Signal::SIGKILL as i32)

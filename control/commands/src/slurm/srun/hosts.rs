@@ -34,6 +34,7 @@ pub(super) struct Link {
     /// Has an entry for each piece of input that is not acknowledged.
     window: SyncSender<()>,
     pub takes_input: bool,
+    pub is_here: bool,
 }
 
 impl Link {
