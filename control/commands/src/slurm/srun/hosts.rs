@@ -125,8 +125,12 @@ pub(super) fn connect(
 ) -> Link {
     let ((order, orders), (credit, window)) = (mpsc::channel(), mpsc::sync_channel(INPUT_WINDOW));
     let tasks = part.1.step.as_ref().map_or(&[][..], |step| &step.tasks);
-    let link =
-        Link { orders: order, window: credit, takes_input: tasks.iter().any(|task| task.files[0].is_none()) };
+    let link = Link {
+        orders: order,
+        window: credit,
+        is_here: job.is_here(&part.0),
+        takes_input: tasks.iter().any(|task| task.files[0].is_none()),
+    };
     let mut follower = Follower { events: events.clone(), window, running: tasks.len() };
     let (job, gives_up) = (job.clone(), gives_up.clone());
     std::thread::spawn(move || {
