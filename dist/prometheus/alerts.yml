@@ -41,7 +41,8 @@ groups:
         labels: { severity: critical }
         annotations: { summary: "The mount at {{ $labels.instance }} could not store written data." }
       - alert: BrickyardMasterDown
-        expr: max(brickyard_master_active) == 0
+        # The series of a dead master is absent.
+        expr: max(brickyard_master_active) == 0 or (absent(brickyard_master_active) and on () brickyard_health{area="scheduler"} == 2)
         for: 1m
         labels: { severity: critical }
         annotations: { summary: "No master is active." }
@@ -64,6 +65,26 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} is at {{ $value }} °C." }
+      - alert: BrickyardLocalDiskFull
+        expr: brickyard_agent_disk_used_ratio > 0.95
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "A local filesystem of {{ $labels.instance }} is {{ $value | humanizePercentage }} full." }
+      - alert: BrickyardGpuHot
+        expr: brickyard_agent_gpu_temperature_celsius > 90
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "A GPU of {{ $labels.instance }} is at {{ $value }} °C." }
+      - alert: BrickyardGpuLost
+        expr: brickyard_agent_gpus_lost > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} GPUs of {{ $labels.instance }} no longer answer." }
+      - alert: BrickyardVmFailed
+        expr: brickyard_health{area="vms"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "A VM has failed." }
       - alert: BrickyardSlowWrites
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(brickyard_request_duration_seconds_bucket{role="brick", operation="change"}[5m]))) > 5
         for: 10m

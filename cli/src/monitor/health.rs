@@ -33,12 +33,14 @@ enum Part {
     Storage,
     /// The quorum and the namespace servers; needs a credential
     Namespace,
-    /// The master, its settings and its queues
+    /// The master, its settings and its queues, and a full filesystem
     Scheduler,
     /// Hosts that are down, and metrics out of range
     Hosts,
     /// Services that are down
     Services,
+    /// VMs that have failed
+    Vms,
 }
 
 impl Part {
@@ -49,6 +51,7 @@ impl Part {
             Part::Scheduler => Area::Scheduler,
             Part::Hosts => Area::Hosts,
             Part::Services => Area::Services,
+            Part::Vms => Area::Vms,
         }
     }
 }
@@ -127,11 +130,14 @@ fn observe(root: &Path, areas: &[Area]) -> Observation {
         masters: queue::masters::status(root).into(),
         ..Observation::default()
     };
-    if areas.iter().any(|area| *area != Area::Services) {
+    if areas.iter().any(|area| matches!(area, Area::Scheduler | Area::Hosts)) {
         seen.scheduler = Overview::load(root).into();
     }
     if areas.contains(&Area::Services) {
         seen.services = services::status::list(root).into();
+    }
+    if areas.contains(&Area::Vms) {
+        seen.vms = vm::Client::new(root).and_then(|client| client.list()).into();
     }
     seen
 }

@@ -8,9 +8,12 @@ use services::status::Condition;
 
 use crate::finding::{Area, Finding, Kind, Severity};
 use crate::format::{bytes, counted, quantity};
-use crate::observation::Observation;
+use crate::observation::{Observation, Space};
 use crate::rules::Rules;
 use crate::storage::Data;
+
+/// With so few free bytes the filesystem is full. Its size shrinks when other data fills the disks, so a share can mislead.
+const FULL_BYTES: u64 = 64 << 20;
 
 /// The result of checking one area.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -54,7 +57,11 @@ pub fn check(area: Area, seen: &Observation, rules: &Rules) -> Option<Report> {
             outage.map(|why| (Kind::NamespaceDown, format!("the namespace is down: {why}")))
         }
         _ => {
-            let own = if area == Area::Services { &seen.services.problem } else { &seen.scheduler.problem };
+            let own = match area {
+                Area::Services => &seen.services.problem,
+                Area::Vms => &seen.vms.problem,
+                _ => &seen.scheduler.problem,
+            };
             let why = seen.mount.problem.as_ref().or(seen.masters.problem.as_ref()).or(own.as_ref());
             why.map(|why| (Kind::MountDown, format!("the control directory cannot be read: {why}")))
         }
@@ -63,9 +70,10 @@ pub fn check(area: Area, seen: &Observation, rules: &Rules) -> Option<Report> {
         (Some((kind, message)), _) => Report::hidden_by(kind, message),
         (None, Area::Namespace) => namespace(seen)?,
         (None, Area::Storage) => storage(seen.storage.any()?.data.as_ref()?, rules),
-        (None, Area::Scheduler) => scheduler(seen)?,
+        (None, Area::Scheduler) => scheduler(seen, rules)?,
         (None, Area::Hosts) => hosts(seen.scheduler.any()?, rules),
         (None, Area::Services) => services(seen.services.any()?),
+        (None, Area::Vms) => vms(seen.vms.any()?),
     };
     report.findings.retain(|finding| report.is_blind || rules.is_enabled(finding.kind));
     Some(report)
@@ -107,6 +115,9 @@ fn storage(data: &Data, rules: &Rules) -> Report {
         }
         if brick.is_down {
             report.find(Kind::BrickDown, &id, Severity::Warning, format!("{name} is down"));
+        } else if brick.is_full {
+            let message = format!("{name} is full, with only {} free", bytes(brick.free_bytes));
+            report.find(Kind::SpaceLow, &id, Severity::Critical, message);
         } else if let Some(severity) = rules.space.severity_of(free_percent) {
             let message = format!("{name} has only {} free ({free_percent:.1} %)", bytes(brick.free_bytes));
             report.find(Kind::SpaceLow, &id, severity, message);
@@ -143,10 +154,20 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     report.with(format!("{} up, {} free", counted(up, "brick"), bytes(free)), figures)
 }
 
-fn scheduler(seen: &Observation) -> Option<Report> {
+/// The mount shows this to a user without a credential too.
+fn is_full(Space { free, total }: Space, rules: &Rules) -> bool {
+    let severity = rules.space.severity_of(100.0 * free as f64 / total as f64);
+    total > 0 && (free < FULL_BYTES || severity == Some(Severity::Critical))
+}
+
+fn scheduler(seen: &Observation, rules: &Rules) -> Option<Report> {
     let (masters, overview, mut report) = (seen.masters.any()?, seen.scheduler.any()?, Report::default());
     if masters.active.is_none() {
         report.find(Kind::MasterDown, "", Severity::Critical, "no master is active".into());
+    }
+    if let Some(space) = seen.mount.any().filter(|space| is_full(**space, rules)) {
+        let message = format!("the filesystem is full, with only {} free", bytes(space.free));
+        report.find(Kind::FilesystemFull, "", Severity::Critical, message);
     }
     for (subject, mistake) in [("scheduler", &overview.mistake), ("failover", &masters.settings_error)] {
         if let Some(mistake) = mistake {
@@ -205,7 +226,9 @@ fn hosts(overview: &Overview, rules: &Rules) -> Report {
             if let Some((severity, side, bound)) = rules.violation(metric, name, reading.value) {
                 let [value, bound] =
                     [reading.value, bound].map(|number| quantity(number, units_of(metric, reading)));
-                let message = format!("{metric} on {name} is {value}, {side} {bound}");
+                let path = host.details.fullest.as_ref().filter(|_| metric == "disk_used");
+                let place = path.map(|path| format!(", in {path}")).unwrap_or_default();
+                let message = format!("{metric} on {name} is {value}, {side} {bound}{place}");
                 report.find(Kind::Metric, &format!("{name}:{metric}"), severity, message);
             }
         }
@@ -240,4 +263,103 @@ fn services(services: &[services::status::Status]) -> Report {
         format!("{} up", counted(up, "service")),
         [("services", services.len() as u64), ("services_up", up as u64)],
     )
+}
+
+fn vms(vms: &[vm::Status]) -> Report {
+    let mut report = Report::default();
+    for vm in vms {
+        let note = format!("{:.200}", vm.note).replace(char::is_control, " ");
+        let problem = match vm.state {
+            vm::Condition::Failed => format!("has failed: {note}"),
+            vm::Condition::Paused => "is paused, because its disk cannot be used".to_owned(),
+            vm::Condition::Waiting if vm.ha => format!("is down: {note}"),
+            // The alert about its host or the master says it.
+            vm::Condition::Unknown => {
+                report.unknown.push((Kind::VmFailed, vm.name.clone()));
+                continue;
+            }
+            _ => continue,
+        };
+        report.find(
+            Kind::VmFailed,
+            &vm.name,
+            Severity::Warning,
+            format!("the VM {} of {} {problem}", vm.name, vm.owner),
+        );
+    }
+    let running =
+        vms.iter().filter(|vm| matches!(vm.state, vm::Condition::Running | vm::Condition::Migrating)).count();
+    let figures = [
+        ("vms", vms.len() as u64),
+        ("vms_running", running as u64),
+        ("vms_failed", report.findings.len() as u64),
+    ];
+    report.with(format!("{} running", counted(running, "VM")), figures)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use monitor::overview::Host;
+    use queue::sample::Details;
+
+    use super::*;
+    use crate::storage::{Brick, Chain};
+
+    fn messages(report: Report) -> Vec<(Severity, String)> {
+        report.findings.into_iter().map(|finding| (finding.severity, finding.message)).collect()
+    }
+
+    #[test]
+    fn full_disks_are_critical_whatever_their_size() {
+        const MIB: u64 = 1 << 20;
+        let rules = Rules::default();
+        let brick = Brick {
+            is_full: true,
+            total_bytes: 64 * MIB,
+            free_bytes: 15 * MIB,
+            host: "a".into(),
+            ..Brick::default()
+        };
+        let chains = vec![Chain { serving: 1, ..Chain::default() }];
+        assert_eq!(
+            messages(storage(&Data { bricks: vec![brick], chains, ..Data::default() }, &rules)),
+            [(Severity::Critical, "brick 0 on a is full, with only 15 MiB free".to_owned())]
+        );
+        for (free, total, expected) in
+            [(20, 40, true), (200, 10_000, true), (400, 10_000, false), (0, 0, false)]
+        {
+            assert_eq!(
+                is_full(Space { free: free * MIB, total: total * MIB }, &rules),
+                expected,
+                "{free} of {total}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_default_rules_name_a_full_local_disk_and_a_lost_or_hot_gpu() {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
+        let mut overview = Overview::load(dir.path()).unwrap();
+        let metrics =
+            [("disk_used", 97.0), ("gpu_temperature", 93.0), ("gpu_used", 100.0), ("gpus_lost", 1.0)];
+        let host = Host {
+            state: HostState::Up,
+            arch: String::new(),
+            metrics: metrics.map(|(name, value)| (name.to_owned(), value.into())).into(),
+            details: Details { fullest: Some("/scratch".into()), ..Details::default() },
+            instances: Vec::new(),
+        };
+        overview.hosts.insert("n".into(), host);
+        let expected = [
+            "disk_used on n is 97 %, above 95 %, in /scratch",
+            "gpu_temperature on n is 93 °C, above 90 °C",
+            "gpus_lost on n is 1, above 0",
+        ];
+        assert_eq!(
+            messages(hosts(&overview, &Rules::default())),
+            expected.map(|text| (Severity::Warning, text.to_owned()))
+        );
+    }
 }

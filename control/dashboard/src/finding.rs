@@ -58,6 +58,8 @@ pub enum Kind {
     Metric,
     ServiceDown,
     ServiceFailover,
+    FilesystemFull,
+    VmFailed,
 }
 
 /// One problem.
@@ -65,7 +67,7 @@ pub enum Kind {
 pub struct Finding {
     /// Its kind.
     pub kind: Kind,
-    /// The brick, host or service. It is empty for the whole cluster.
+    /// The brick, host, service or VM. It is empty for the whole cluster.
     pub subject: String,
     /// How bad it is.
     pub severity: Severity,
@@ -91,16 +93,18 @@ pub enum Area {
     Scheduler,
     Hosts,
     Services,
+    Vms,
 }
 
 impl Area {
     /// Each area depends on those before it, or on none.
-    pub const ALL: [Area; 5] = [Area::Namespace, Area::Storage, Area::Scheduler, Area::Hosts, Area::Services];
+    pub const ALL: [Area; 6] =
+        [Area::Namespace, Area::Storage, Area::Scheduler, Area::Hosts, Area::Services, Area::Vms];
 
     /// In lower case.
     #[must_use]
     pub fn name(self) -> &'static str {
-        ["namespace", "storage", "scheduler", "hosts", "services"][self as usize]
+        ["namespace", "storage", "scheduler", "hosts", "services", "vms"][self as usize]
     }
 }
 
@@ -117,11 +121,15 @@ impl Kind {
             | K::SpaceLow
             | K::CorruptBlock
             | K::ClockSkew => Area::Storage,
-            K::MountDown | K::MasterDown | K::MasterFailover | K::Configuration | K::QueueError => {
-                Area::Scheduler
-            }
+            K::MountDown
+            | K::MasterDown
+            | K::MasterFailover
+            | K::Configuration
+            | K::QueueError
+            | K::FilesystemFull => Area::Scheduler,
             K::HostDown | K::Metric => Area::Hosts,
             K::ServiceDown | K::ServiceFailover => Area::Services,
+            K::VmFailed => Area::Vms,
         }
     }
 }

@@ -15,7 +15,8 @@ pub const STOCK: &str = include_str!("stock.toml");
 /// Recipients and webhooks together.
 const DESTINATIONS_MAX: usize = 32;
 /// The upper bounds of the metrics that have no rule.
-const DEFAULT_BOUNDS: [(&str, f64); 2] = [("temperature", 85.0), ("disk_used", 95.0)];
+const DEFAULT_BOUNDS: [(&str, f64); 4] =
+    [("temperature", 85.0), ("disk_used", 95.0), ("gpu_temperature", 90.0), ("gpus_lost", 0.0)];
 
 /// The settings.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -149,7 +150,7 @@ impl Rules {
         let default = match kind {
             Kind::MasterFailover | Kind::ServiceFailover | Kind::CorruptBlock => 0,
             // A failover ends within this time.
-            Kind::MasterDown | Kind::ServiceDown | Kind::MountDown => 30,
+            Kind::MasterDown | Kind::ServiceDown | Kind::MountDown | Kind::VmFailed => 30,
             Kind::Metric | Kind::SpaceLow | Kind::Configuration | Kind::ClockSkew => 60,
             // A resync after a brick's return takes its time.
             Kind::ReplicasMissing => 3600,

@@ -54,6 +54,8 @@ pub struct Brick {
     pub state: &'static str,
     /// Whether it is dead, has failed or cannot be reached, unless it has been drained.
     pub is_down: bool,
+    /// Whether it has too little free space to count on a write.
+    pub is_full: bool,
     /// Its capacity.
     pub total_bytes: u64,
     /// Its share of its disk, including what other programs have filled.

@@ -15,7 +15,7 @@ enum Combine {
 pub struct Metric {
     /// Its name in the history, on the dashboard and in alert rules.
     pub name: &'static str,
-    /// `B`, `B/s`, `%`, `°C` or nothing.
+    /// `B`, `B/s`, `%`, `°C`, `W` or nothing.
     pub units: &'static str,
     /// One sentence.
     pub help: &'static str,
@@ -27,7 +27,7 @@ const fn metric(name: &'static str, units: &'static str, combine: Combine, help:
 }
 
 /// What an agent records.
-pub const HOST_METRICS: [Metric; 14] = [
+pub const HOST_METRICS: [Metric; 21] = [
     metric("load", "", Combine::Sum, "The load average of one minute."),
     metric("cores", "", Combine::Sum, "Logical processors."),
     metric("cpu_user", "%", Combine::Mean, "Processor time in programs."),
@@ -42,6 +42,18 @@ pub const HOST_METRICS: [Metric; 14] = [
     metric("disk_write", "B/s", Combine::Sum, "Data written to local disks."),
     metric("disk_used", "%", Combine::Max, "The used part of the fullest local filesystem."),
     metric("temperature", "°C", Combine::Max, "The hottest sensor."),
+    metric("gpus", "", Combine::Sum, "GPUs that answer."),
+    metric(
+        "gpus_lost",
+        "",
+        Combine::Sum,
+        "GPUs that have answered since the agent's start, and no longer do.",
+    ),
+    metric("gpu_used", "%", Combine::Mean, "Time in which the GPUs compute."),
+    metric("gpu_memory_used", "B", Combine::Sum, "Memory of the GPUs in use."),
+    metric("gpu_memory_total", "B", Combine::Sum, "All memory of the GPUs."),
+    metric("gpu_temperature", "°C", Combine::Max, "The hottest GPU."),
+    metric("gpu_power", "W", Combine::Sum, "The power that the GPUs draw."),
 ];
 
 /// The built-in metric of this name.
@@ -50,10 +62,23 @@ pub fn builtin(name: &str) -> Option<&'static Metric> {
     HOST_METRICS.iter().find(|metric| metric.name == name)
 }
 
+/// Whether no custom metric may have this name. Sites had their own metrics of GPUs first, and those keep their names.
+pub(crate) fn is_reserved(name: &str) -> bool {
+    builtin(name).is_some() && !name.starts_with("gpu")
+}
+
+/// A metric without a value is left out.
+pub(crate) fn sample_of<const N: usize>(values: [(&str, Option<f64>); N]) -> Sample {
+    let rounded = |(name, value): (&str, Option<f64>)| {
+        Some((name.to_owned(), ((value.filter(|value| value.is_finite())? * 100.0).round() / 100.0).into()))
+    };
+    values.into_iter().filter_map(rounded).collect()
+}
+
 /// The units of a built-in or custom metric.
 #[must_use]
 pub fn units_of<'a>(name: &str, reading: &'a Reading) -> &'a str {
-    builtin(name).map_or(&reading.units, |metric| metric.units)
+    builtin(name).filter(|_| reading.units.is_empty()).map_or(&reading.units, |metric| metric.units)
 }
 
 impl Metric {

@@ -18,7 +18,7 @@ use queue::paths::QueuePaths;
 use queue::sample::{Reading, Sample};
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::builtin;
+use crate::catalog::{builtin, is_reserved};
 use crate::now_s;
 
 /// Custom metrics on one host.
@@ -55,7 +55,7 @@ impl Custom {
         if name.is_empty() || name.trim() != name {
             return refuse(format!("the name {name:?} must not be empty, or begin or end with a blank"));
         }
-        if builtin(name).is_some() {
+        if is_reserved(name) {
             return refuse(format!("{name} is a built-in metric: choose another name"));
         }
         if !(-VALUE_MAX..=VALUE_MAX).contains(value) {

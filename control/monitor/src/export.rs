@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use prometheus::core::Collector;
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramOpts, Opts};
-use queue::sample::Sample;
+use queue::sample::{Details, Sample};
 
 use crate::catalog::{HOST_METRICS, Metric};
 use crate::history::Source;
@@ -64,6 +64,7 @@ fn base_units(metric: &Metric) -> (&'static str, f64) {
         "B" => ("_bytes", 1.0),
         "B/s" => ("_bytes_per_second", 1.0),
         "°C" => ("_celsius", 1.0),
+        "W" => ("_watts", 1.0),
         _ => ("", 1.0),
     }
 }
@@ -75,6 +76,11 @@ static HOST: LazyLock<[GaugeVec; HOST_METRICS.len()]> = LazyLock::new(|| {
 static CUSTOM: LazyLock<GaugeVec> =
     LazyLock::new(|| gauges("agent_custom", "A metric from `brickyard metric set`.", &["name", "units"]));
 
+static VM_CORES: LazyLock<GaugeVec> =
+    LazyLock::new(|| gauges("agent_vm_busy_cores", "The processors that a VM keeps busy.", &["vm"]));
+static VM_MEMORY: LazyLock<GaugeVec> =
+    LazyLock::new(|| gauges("agent_vm_memory_bytes", "The host's memory that a VM occupies.", &["vm"]));
+
 const NO_LABELS: [&str; 0] = [];
 
 pub(crate) fn host(sample: &Sample) {
@@ -83,6 +89,15 @@ pub(crate) fn host(sample: &Sample) {
             Some(reading) => gauge.with_label_values(&NO_LABELS).set(reading.value * base_units(metric).1),
             None => gauge.reset(),
         }
+    }
+}
+
+pub(crate) fn vms(details: &Details) {
+    VM_CORES.reset();
+    VM_MEMORY.reset();
+    for (vm, usage) in &details.vms {
+        usage.cores.into_iter().for_each(|cores| VM_CORES.with_label_values(&[vm]).set(cores));
+        VM_MEMORY.with_label_values(&[vm]).set(usage.memory_bytes as f64);
     }
 }
 

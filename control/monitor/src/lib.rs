@@ -14,9 +14,11 @@
 pub mod catalog;
 pub mod custom;
 pub mod export;
+mod gpus;
 pub mod history;
 pub mod mail;
 pub mod overview;
+mod poller;
 pub mod recorder;
 pub mod sampler;
 pub mod summary;

@@ -11,7 +11,7 @@ use plan::planner::{self, Groups, Tenant, World};
 use plan::{JobId, Queue};
 use queue::local_time;
 use queue::rows::{Kind, Row, all_rows};
-use queue::sample::Sample;
+use queue::sample::{Details, Sample};
 use queue::view::{HostState, Hosts, View};
 
 use crate::summary::{self, Counts};
@@ -40,6 +40,8 @@ pub struct Host {
     pub arch: String,
     /// The metrics in its last heartbeat.
     pub metrics: Sample,
+    /// Its fullest filesystem, its GPUs, and the usage of its VMs.
+    pub details: Details,
     /// Its queues.
     pub instances: Vec<Instance>,
 }
@@ -149,7 +151,13 @@ impl Overview {
             let state = HostState::of(&name, &status, &plan.queue);
             hosts.insert(
                 name,
-                Host { state, arch: status.arch, metrics: status.metrics, instances: Vec::new() },
+                Host {
+                    state,
+                    arch: status.arch,
+                    metrics: status.metrics,
+                    details: status.details,
+                    instances: Vec::new(),
+                },
             );
         }
         for instance in planner::instances(plan.world()) {

@@ -3,6 +3,7 @@
 //! 1. An idle host writes its history in batches, because each write costs the servers three log entries and a flush on
 //!    each replica. A busy host and a new metric are recorded at once (`only_an_idle_host_batches_its_history`).
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,11 +14,13 @@ use files::mounts::{self, Mount};
 use files::{At, Result, Stop};
 use plan::config::networks::DEVICE_PREFIX;
 use procfs::{Current, CurrentSI};
-use queue::sample::Sample;
+use queue::sample::{Details, Sample, VmUsage};
 
+use crate::catalog::sample_of;
 use crate::history::Source;
+use crate::poller::Poller;
 use crate::recorder::{Recorder, until_next_sample};
-use crate::{custom, export, now_s};
+use crate::{custom, export, gpus, now_s};
 
 /// Rates need two readings. The first two are so far apart.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +49,7 @@ impl Batch {
 /// The thread ends after this is dropped. It is not joined, because it may be blocked on the mount.
 #[derive(Debug)]
 pub struct Sampler {
-    latest: Arc<Mutex<Sample>>,
+    latest: Arc<Mutex<(Sample, Details)>>,
     is_idle: Arc<AtomicBool>,
     done: Stop,
 }
@@ -58,19 +61,35 @@ impl Drop for Sampler {
 }
 
 impl Sampler {
-    /// Starts the thread that samples this host and records its history.
-    pub fn start(root: &Path, host: &str) -> Result<Sampler> {
+    /// Starts the thread that samples this host and records its history. `read_vms` measures the host's VMs.
+    pub fn start(
+        root: &Path,
+        host: &str,
+        read_vms: impl FnMut() -> BTreeMap<String, VmUsage> + Send + 'static,
+    ) -> Result<Sampler> {
         let sampler =
             Sampler { latest: Arc::new(Mutex::new(levels())), is_idle: Arc::default(), done: Stop::new() };
         let (latest, done, recorder) = (sampler.latest.clone(), sampler.done.clone(), Recorder::start(root)?);
         let (layout, host, is_idle) = (Layout::new(root), host.to_owned(), sampler.is_idle.clone());
+        let gpus = Poller::start("gpus", &done, gpus::reader(done.clone())).at("start a thread for", root)?;
+        let vms = Poller::start("vm-usage", &done, read_vms).at("start a thread for", root)?;
         let measure = move || {
             let (mut before, mut pause, mut batch) = (Counters::read(), FIRST_INTERVAL, Batch::default());
             while !done.wait(pause) {
                 let now = Counters::read();
-                let mut sample = levels();
+                let (mut sample, mut details) = levels();
                 sample.extend(now.rates_since(&before));
                 before = now;
+                if let Some((mut gpus, hangs)) = gpus.latest() {
+                    if hangs {
+                        gpus.update(Vec::new());
+                    }
+                    sample.extend(gpus.sample());
+                    details.gpus = gpus.answering;
+                }
+                details.vms =
+                    vms.latest().filter(|(_, hangs)| !hangs).map(|(vms, _)| vms).unwrap_or_default();
+                export::vms(&details);
                 export::host(&sample);
                 match custom::read(&layout, &host) {
                     Ok(custom) => {
@@ -79,7 +98,7 @@ impl Sampler {
                     }
                     Err(error) => tracing::debug!(%error, "the custom metrics cannot be read"),
                 }
-                latest.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&sample);
+                *latest.lock().unwrap_or_else(PoisonError::into_inner) = (sample.clone(), details);
                 if let Some(samples) = batch.add(now_s(), sample, is_idle.load(Ordering::Relaxed)) {
                     recorder.record_series(Source::Host(host.clone()), samples);
                 }
@@ -95,37 +114,31 @@ impl Sampler {
         self.is_idle.store(is_idle, Ordering::Relaxed);
     }
 
-    /// The most recent sample.
-    pub fn latest(&self) -> Sample {
+    /// The most recent measurements.
+    pub fn latest(&self) -> (Sample, Details) {
         self.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// A metric that the kernel does not report is left out.
-fn sample_of<const N: usize>(values: [(&str, Option<f64>); N]) -> Sample {
-    let rounded = |(name, value): (&str, Option<f64>)| {
-        Some((name.to_owned(), ((value.filter(|value| value.is_finite())? * 100.0).round() / 100.0).into()))
-    };
-    values.into_iter().filter_map(rounded).collect()
-}
-
 /// The metrics that are not rates.
-fn levels() -> Sample {
-    let memory = procfs::Meminfo::current().ok();
+fn levels() -> (Sample, Details) {
+    let (memory, (disk_used, fullest)) = (procfs::Meminfo::current().ok(), fullest_filesystem().unzip());
     let of_memory = |bytes: fn(&procfs::Meminfo) -> u64| memory.as_ref().map(|memory| bytes(memory) as f64);
-    sample_of([
+    let sample = sample_of([
         ("load", procfs::LoadAverage::current().ok().map(|load| load.one.into())),
         ("cores", std::thread::available_parallelism().ok().map(|cores| cores.get() as f64)),
         ("memory_used", of_memory(|m| m.mem_total.saturating_sub(m.mem_available.unwrap_or(m.mem_free)))),
         ("memory_total", of_memory(|m| m.mem_total)),
         ("swap_used", of_memory(|m| m.swap_total.saturating_sub(m.swap_free))),
-        ("disk_used", fullest_filesystem()),
+        ("disk_used", disk_used),
         ("temperature", hottest(Path::new("/sys/class"))),
-    ])
+    ]);
+    (sample, Details { fullest, ..Details::default() })
 }
 
-/// Only writable filesystems on block devices count. A network filesystem could hang.
-fn fullest_filesystem() -> Option<f64> {
+/// The used part in percent, and the mount point. Only writable filesystems on block devices count. A network filesystem
+/// could hang.
+fn fullest_filesystem() -> Option<(f64, String)> {
     let is_local = |mount: &Mount| {
         let is_device = mount.source.starts_with("/dev") && !mount.fs_type.starts_with("fuse");
         (is_device || mount.fs_type == "zfs") && mount.is_writable
@@ -140,14 +153,16 @@ fn fullest_filesystem() -> Option<f64> {
     let used = |(_, mount): (usize, &Mount)| {
         let space = rustix::fs::statvfs(&mount.path).ok()?;
         let used = space.f_blocks.saturating_sub(space.f_bfree) as f64;
-        Some(100.0 * used / (used + space.f_bavail as f64))
+        let path = format!("{:.200}", mount.path.to_string_lossy()).replace(char::is_control, " ");
+        Some((100.0 * used / (used + space.f_bavail as f64), path)).filter(|(percent, _)| percent.is_finite())
     };
     mounts
         .iter()
         .enumerate()
         .filter(|(at, mount)| is_local(mount) && !is_covered(*at))
         .filter_map(used)
-        .reduce(f64::max)
+        // Of several mounts of one filesystem, the oldest is usually its root.
+        .reduce(|fullest, next| if next.0 > fullest.0 + 0.01 { next } else { fullest })
 }
 
 /// The highest plausible value of the hardware monitors and thermal zones, in °C.
@@ -262,7 +277,8 @@ mod tests {
 
     #[test]
     fn this_machine_has_memory_and_only_known_metrics() {
-        let mut sample = levels();
+        let (mut sample, details) = levels();
+        assert_eq!(details.fullest.is_some(), sample.contains_key("disk_used"));
         sample.extend(Counters::read().rates_since(&Counters::read()));
         assert!(
             sample["memory_used"].value > 0.0 && sample["memory_used"].value < sample["memory_total"].value

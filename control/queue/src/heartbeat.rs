@@ -38,9 +38,9 @@ pub fn read(layout: &Layout, host: &str) -> Result<Option<HostStatus>> {
 
 /// A status without the figures that change all the time.
 fn lasting_facts(status: &HostStatus) -> HostStatus {
-    let HostStatus { beat, load_avg, mem_available_bytes, swap_used_bytes, metrics, .. } =
+    let HostStatus { beat, load_avg, mem_available_bytes, swap_used_bytes, metrics, details, .. } =
         HostStatus::default();
-    HostStatus { beat, load_avg, mem_available_bytes, swap_used_bytes, metrics, ..status.clone() }
+    HostStatus { beat, load_avg, mem_available_bytes, swap_used_bytes, metrics, details, ..status.clone() }
 }
 
 /// Writes the heartbeats of one agent.

@@ -187,6 +187,9 @@ pub struct HostStatus {
     pub address: Option<std::net::Ipv4Addr>,
     /// The agent's latest sample.
     pub metrics: crate::sample::Sample,
+    /// The rest of its latest measurements. Release 0.2.0 neither writes nor reads them.
+    #[serde(skip_serializing_if = "plan::request::is_default")]
+    pub details: crate::sample::Details,
     /// The agent's protocol version. Release 0.2.0 neither writes nor reads it.
     pub protocol: Option<u16>,
 }

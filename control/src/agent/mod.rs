@@ -118,6 +118,7 @@ pub(crate) struct Agent {
     is_closing: bool,
     /// The host's latest sample.
     metrics: queue::sample::Sample,
+    details: queue::sample::Details,
     /// What the host offers a guest.
     virtualization: Option<plan::config::machines::Virtualization>,
 }
@@ -151,6 +152,7 @@ impl Agent {
             in_use: false,
             is_closing: false,
             metrics: Default::default(),
+            details: Default::default(),
             virtualization: None,
         })
     }
@@ -426,6 +428,7 @@ impl Agent {
             accepting,
             in_use: self.in_use,
             metrics: self.metrics.clone(),
+            details: self.details.clone(),
             has_qemu: vm::qemu::is_installed(),
             virtualization: self.virtualization.clone(),
             address: self.config.address.or_else(host::address),

@@ -154,8 +154,11 @@ impl Process<'_> {
         agent.is_guarded = held.is_guarded();
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
-        let (mut workstation, sampler) =
-            (Workstation::default(), Sampler::start(&self.config.root, &self.config.hostname)?);
+        let mut meter = vm::host::Meter::new(&self.config.for_managers());
+        let (mut workstation, sampler) = (
+            Workstation::default(),
+            Sampler::start(&self.config.root, &self.config.hostname, move || meter.read())?,
+        );
         let _usage = super::usage::start(self.spool.clone(), &layout.host(&self.config.hostname))?;
         let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();
         while !self.stop.is_set() {
@@ -174,7 +177,7 @@ impl Process<'_> {
             }
             if Instant::now() >= next_beat {
                 agent.in_use = workstation.is_in_use(self.stop);
-                agent.metrics = sampler.latest();
+                (agent.metrics, agent.details) = sampler.latest();
                 next_beat = Instant::now() + failover.now.host_heartbeat(agent.runs.is_empty());
                 agent.beat(true)?;
                 clock.report_jump();

@@ -88,8 +88,10 @@ fn prometheus_scrapes_every_role() -> Result<()> {
     let names = rules
         .split(|char: char| !char.is_ascii_alphanumeric() && char != '_')
         .filter(|word| word.starts_with("brickyard_"));
-    // This machine may have no sensor.
-    for name in names.filter(|name| !name.contains("temperature")) {
+    // This machine may have no sensor, no GPU, and in a container no local filesystem.
+    for name in
+        names.filter(|name| !["temperature", "gpu", "disk_used"].iter().any(|part| name.contains(part)))
+    {
         ensure!(!query(node, name)?.is_empty(), "the rules use {name}, which nobody exports");
     }
     let grafana: Value = serde_json::from_slice(&std::fs::read(format!("{DIST}/grafana/brickyard.json"))?)?;

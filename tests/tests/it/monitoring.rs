@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use brickyard_tests::Run;
 use brickyard_tests::cluster::binary;
 use brickyard_tests::fleet::ROOT;
-use brickyard_tests::guests::{Single, as_user};
+use brickyard_tests::guests::{BLANK, Single, as_user};
 
 /// The user `ann` with the password `secret`.
 const PASSWORDS: &str = "# users\r\nann:$2b$04$abcdefghijklmnopqrstuu2r9OfJnfCsdneAXAGHnS4UpFFP8WIrW\r\n";
@@ -72,6 +72,42 @@ fn up_serves_a_dashboard_and_other_addresses_need_a_password() -> Result<()> {
         "brickyard health scheduler",
         "SCHEDULER OK - master on single, 0 jobs running, 0 waiting | problems=0 standbys=0",
     )?;
+    single.finish()
+}
+
+#[test]
+fn vms_and_gpus_are_shown_and_their_failures_are_problems() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    node.import(BLANK)?;
+    node.sh("echo '0, 98, 1024, 81920, 71, 250.50, Test <GPU>' >/srv/gpus")?;
+    node.sh(
+        "printf '#!/bin/sh\ncat /srv/gpus' >/usr/local/bin/nvidia-smi; chmod +x /usr/local/bin/nvidia-smi",
+    )?;
+    node.sh("brickyard vm run blank --name a --memory 64M --network none")?;
+    let page = node.until("curl -s 127.0.0.1:7080/hosts/single", "GPU memory")?;
+    ensure!(page.contains("80 GiB") && page.contains("71 °C") && !page.contains("<GPU>"), "{page}");
+    node.until(
+        &format!("getfattr --only-values -n user.host.status {ROOT}/status/single"),
+        "\"a\":{\"cores\":0.",
+    )?;
+    let page = node.until("curl -s 127.0.0.1:7080/vms", " %")?;
+    ensure!(page.matches(" MiB").count() == 2, "{page}");
+    node.until(
+        "brickyard health vms",
+        "VMS OK - 1 VM running | problems=0 vms=1 vms_running=1 vms_failed=0",
+    )?;
+
+    node.sh(&format!(": >/srv/gpus; kill -KILL {}", node.qemus()?.concat()))?;
+    node.until("brickyard health vms", "VMS WARNING - the VM a of root has failed: failed on single")?;
+    node.until("curl -s 127.0.0.1:7080/", "VMs failed")?;
+    node.until("brickyard health hosts", "gpus_lost on single is 1, above 0")?;
+    node.sh("brickyard vm stop a; brickyard health vms")?;
+    // A site's own metric keeps a name that is now built in.
+    ensure!(
+        node.sh("brickyard metric set gpu_memory_used 7 --units MiB; brickyard metric list")?
+            .contains("7 MiB")
+    );
     single.finish()
 }
 

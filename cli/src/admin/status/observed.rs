@@ -29,6 +29,7 @@ fn brick(status: &ClusterStatus, info: &BrickInfo) -> Brick {
         host: info.host.clone(),
         state: if is_unreached { "unreachable" } else { state },
         is_down: !is_unused && (is_unreached || ["dead", "failed"].contains(&state)),
+        is_full: report.is_full(),
         total_bytes: report.total_bytes,
         disk_bytes: report.disk_bytes,
         free_bytes: report.free_bytes,

@@ -307,9 +307,16 @@ mod tests {
             files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
             let mut overview = Overview::load(dir.path()).unwrap();
             let metrics = metrics.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-            overview
-                .hosts
-                .insert("n".into(), Host { state, arch: String::new(), metrics, instances: Vec::new() });
+            overview.hosts.insert(
+                "n".into(),
+                Host {
+                    state,
+                    arch: String::new(),
+                    metrics,
+                    details: Default::default(),
+                    instances: Vec::new(),
+                },
+            );
             // The disk is nearly full of other data.
             let storage = storage(2, |brick| (brick.disk_bytes, brick.is_down) = (1000, is_down)).storage;
             Observation { scheduler: seen(overview), storage, ..with_masters(Some("a"), &[]) }

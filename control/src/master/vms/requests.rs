@@ -112,7 +112,11 @@ impl Master {
                 self.define(name, &dir, &action)?
             }
             (Action::Migrate { to }, _) => self.migrate(name, to.as_deref()).map_err(Error::Refused)?,
-            (Action::Stop { force }, Some(vm)) => vm.halt(if force { Goal::Killed } else { Goal::Stopped }),
+            (Action::Stop { force }, Some(vm)) => {
+                // A failed VM counts as stopped from now on, which ends its alert.
+                vm.failed = false;
+                vm.halt(if force { Goal::Killed } else { Goal::Stopped })
+            }
             (Action::Stop { .. }, None) => {}
             (Action::Delete, vm) => {
                 Spec::check_unprotected(&path, vm.as_ref().is_some_and(|vm| vm.protected))?;

@@ -46,12 +46,12 @@ struct Supervisors {
     children: Children<u64>,
 }
 
-fn runs_in(dir: &Path) -> Result<BTreeSet<u64>> {
+pub(super) fn runs_in(dir: &Path) -> Result<BTreeSet<u64>> {
     Ok(disk::optional(disk::names(dir))?.iter().flatten().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// The process of a run's supervisor, if that lives.
-fn supervisor_of(local: &Path, run: u64) -> Result<Option<Pid>> {
+pub(super) fn supervisor_of(local: &Path, run: u64) -> Result<Option<Pid>> {
     let path = local.join(run.to_string()).join(PID);
     let Some(file) = disk::optional(File::open(&path).at("open", &path))? else { return Ok(None) };
     if file.try_lock_shared().is_ok() {

@@ -21,6 +21,7 @@
 mod console;
 mod display;
 mod manager;
+mod meter;
 mod migration;
 mod pause;
 mod qmp;
@@ -31,6 +32,7 @@ pub mod supervisor;
 use std::path::{Path, PathBuf};
 
 pub use manager::{has_runs, manage, shut_down};
+pub use meter::Meter;
 
 const PID: &str = "pid";
 

@@ -21,6 +21,7 @@ fn message(context: &Context, finding: &Finding) -> Text {
         Area::Namespace | Area::Storage => Some("/storage".to_owned()),
         Area::Scheduler => None,
         Area::Hosts => context.host(finding.subject.split(':').next().unwrap_or_default()).href,
+        Area::Vms => Some("/vms".to_owned()),
         Area::Services => Some("/services".to_owned()),
     };
     Text { href, ..(&finding.message).into() }

@@ -30,6 +30,15 @@ fn tiles(context: &Context) -> Vec<(&'static str, Text)> {
             ("Slots used", Text::link(format!("{} of {}", counts.slots_used, counts.slots), "/usage")),
         ]);
     }
+    if let Some(vms) = seen.vms.any().filter(|vms| !vms.is_empty()) {
+        let count = |wanted: &[vm::Condition]| vms.iter().filter(|vm| wanted.contains(&vm.state)).count();
+        let (running, failed) =
+            (count(&[vm::Condition::Running, vm::Condition::Migrating]), count(&[vm::Condition::Failed]));
+        tiles.push(("VMs running", Text::link(format!("{running} of {}", vms.len()), "/vms")));
+        tiles.extend(
+            (failed > 0).then(|| ("VMs failed", Text::link(Text::styled(failed, state(false)), "/vms"))),
+        );
+    }
     let data = seen.storage.any().and_then(|storage| storage.data.as_ref());
     if let Some(bricks) = data.map(|data| &data.bricks) {
         let up = bricks.iter().filter(|brick| !brick.is_down).count();

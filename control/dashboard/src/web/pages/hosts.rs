@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use monitor::catalog::{HOST_METRICS, builtin, units_of};
 use monitor::overview::{Host, Overview};
 use monitor::summary::Counts;
+use queue::sample::Gpu;
 use queue::view::HostState;
 
 use super::{Context, Topic, UNKNOWN, charts, jobs, machines, queue_link, storage};
@@ -24,6 +25,35 @@ const GROUP_TOPICS: [Topic; 8] = [
     Topic::Disk,
     Topic::Temperature,
 ];
+const GPU_TOPICS: [Topic; 4] = [Topic::Gpu, Topic::GpuMemory, Topic::GpuTemperature, Topic::GpuPower];
+
+/// Also true for a custom metric that has the name of a GPU's.
+fn has_gpu_metrics(host: &Host) -> bool {
+    host.metrics.keys().any(|name| name.starts_with("gpu") && builtin(name).is_some())
+}
+
+fn gpu_table(gpus: &[Gpu], page: &mut Page) {
+    let figure =
+        |value: Option<f64>, units: &str| value.map(|value| quantity(value, units)).unwrap_or_default();
+    let meter = |part: Option<f64>, all: Option<f64>, units: &str| match part.zip(all) {
+        Some((used, all)) => Text::with_meter(quantity(used, units), used as u64, all as u64),
+        None => figure(part, units).into(),
+    };
+    let line = |gpu: &Gpu| {
+        row![
+            gpu.index,
+            &gpu.name,
+            meter(gpu.used, Some(100.0), "%"),
+            meter(gpu.memory_used, gpu.memory_total, "B"),
+            figure(gpu.memory_total, "B"),
+            figure(gpu.temperature, "°C"),
+            figure(gpu.power, "W")
+        ]
+    };
+    page.heading("GPUs");
+    let head = &["GPU", "Model", "Used", "Memory used", "Memory", "Temperature", "Power"];
+    page.table(head, gpus.iter().map(line), "No GPU answers.");
+}
 
 fn state_of(host: &Host) -> Text {
     match host.state {
@@ -74,11 +104,13 @@ fn map(context: &Context, overview: &Overview, (names, path): (&BTreeSet<String>
         };
         (Text::styled(context.host(name), class), text)
     };
+    let has_gpus = hosts.iter().any(|(_, host)| has_gpu_metrics(host));
     page.heading(format!("Hosts by {metric}"));
     page.blocks.push(Block::Choices(
         HOST_METRICS
             .iter()
             .map(|metric| metric.name)
+            .filter(|name| has_gpus || !name.starts_with("gpu"))
             .chain(custom.into_iter().take(CHOICES_MAX))
             .map(choice)
             .collect(),
@@ -108,7 +140,9 @@ fn group(context: &Context, overview: &Overview, counts: &Counts, queue: &str, m
     page.blocks.push(Block::Tiles(tiles));
     map(context, overview, (&counts.hosts, &path), &mut page);
     page.heading("History");
-    page.blocks.push(Block::Charts(source, charts(&GROUP_TOPICS)));
+    let has_gpus = counts.hosts.iter().filter_map(|name| overview.hosts.get(name)).any(has_gpu_metrics);
+    let topics = [&GROUP_TOPICS[..], if has_gpus { &GPU_TOPICS[..] } else { &[] }].concat();
+    page.blocks.push(Block::Charts(source, charts(&topics)));
     page
 }
 
@@ -138,13 +172,17 @@ pub(in crate::web) fn one(context: &Context, name: &str) -> Page {
         ("Memory used", "memory_used"),
         ("Memory", "memory_total"),
         ("Temperature", "temperature"),
+        ("GPUs", "gpus"),
     ];
     let tile = |(label, metric)| {
         host.metrics
             .get(metric)
             .map(|reading| (label, quantity(reading.value, units_of(metric, reading)).into()))
     };
-    let tiles = figures.into_iter().filter(|_| host.state == HostState::Up).filter_map(tile);
+    let fullest = host.metrics.get("disk_used").zip(host.details.fullest.as_ref());
+    let fullest = fullest
+        .map(|(used, path)| ("Fullest local disk", format!("{}, {path}", quantity(used.value, "%")).into()));
+    let tiles = figures.into_iter().filter_map(tile).chain(fullest).filter(|_| host.state == HostState::Up);
     page.blocks.push(Block::Tiles([("State", state_of(host))].into_iter().chain(tiles).collect()));
     let mut all = charts(&[
         Topic::Load,
@@ -155,6 +193,9 @@ pub(in crate::web) fn one(context: &Context, name: &str) -> Page {
         Topic::DiskUsed,
         Topic::Temperature,
     ]);
+    if has_gpu_metrics(host) {
+        all.extend(charts(&GPU_TOPICS));
+    }
     all.extend(
         host.metrics
             .keys()
@@ -162,6 +203,9 @@ pub(in crate::web) fn one(context: &Context, name: &str) -> Page {
             .map(|metric| Chart::new(metric, &[(metric, "value")])),
     );
     page.blocks.push(Block::Charts(format!("host:{name}"), all));
+    if host.state == HostState::Up && host.metrics.contains_key("gpus_lost") {
+        gpu_table(&host.details.gpus, &mut page);
+    }
     page.heading("Queues");
     let instances = host.instances.iter().map(|instance| {
         let slots = Text::with_meter(

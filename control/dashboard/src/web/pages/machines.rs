@@ -1,5 +1,7 @@
 //! Services, virtual machines and images. The pages leave out what only an owner may read.
 
+use queue::sample::VmUsage;
+use queue::view::HostState;
 use services::status::{Condition, Status as Service};
 
 use super::{Context, UNKNOWN};
@@ -37,6 +39,12 @@ pub(in crate::web) fn services(context: &Context) -> Page {
     page
 }
 
+/// What a VM's host has measured last.
+fn usage_of(context: &Context, vm: &vm::Status) -> Option<VmUsage> {
+    let host = context.seen.scheduler.any()?.hosts.get(vm.host.as_ref()?)?;
+    host.details.vms.get(&vm.name).copied().filter(|_| host.state == HostState::Up)
+}
+
 pub(super) fn vm_table(context: &Context, is_meant: impl Fn(&vm::Status) -> bool, page: &mut Page) {
     let line = |vm: &vm::Status| {
         let class = match vm.state {
@@ -49,21 +57,44 @@ pub(super) fn vm_table(context: &Context, is_meant: impl Fn(&vm::Status) -> bool
             Text::link(&vm.image, "/images"),
         );
         let addresses = Vec::from_iter(vm.interfaces.iter().map(|card| card.address.to_string())).join(" ");
+        let usage = usage_of(context, vm);
+        let percent = usage
+            .and_then(|usage| usage.cores)
+            .map(|cores| (100.0 * cores / f64::from(vm.cpus.max(1))).round() as u64);
+        let cpu = percent.map(|percent| Text::with_meter(format!("{percent} %"), percent, 100));
+        let memory = usage
+            .map(|usage| Text::with_meter(bytes(usage.memory_bytes), usage.memory_bytes, vm.memory.bytes()));
+        let emulation = vm.emulation_reason.as_ref().map(|reason| format!("emulated: {reason}"));
+        let note = emulation.filter(|_| vm.note.is_empty()).unwrap_or_else(|| vm.note.clone());
         row![
             &vm.name,
             &vm.owner,
             Text::styled(vm.state, class),
             host,
             vm.cpus,
+            cpu.unwrap_or_default(),
             bytes(vm.memory.bytes()),
+            memory.unwrap_or_default(),
             image,
             addresses,
-            &vm.note
+            note
         ]
     };
     let (vms, head) = (
         context.seen.vms.any(),
-        &["VM", "Owner", "State", "Host", "CPUs", "Memory", "Image", "Addresses", "Note"],
+        &[
+            "VM",
+            "Owner",
+            "State",
+            "Host",
+            "CPUs",
+            "CPU used",
+            "Memory",
+            "Memory used",
+            "Image",
+            "Addresses",
+            "Note",
+        ],
     );
     page.table(
         head,

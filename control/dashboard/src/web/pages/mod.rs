@@ -143,6 +143,10 @@ enum Topic {
     DiskUsed,
     Temperature,
     Space,
+    Gpu,
+    GpuMemory,
+    GpuTemperature,
+    GpuPower,
 }
 
 fn charts(topics: &[Topic]) -> Vec<Chart> {
@@ -163,6 +167,12 @@ fn charts(topics: &[Topic]) -> Vec<Chart> {
         Topic::Disk => Chart::new("Disk I/O", &[("disk_read", "read"), ("disk_write", "write")]),
         Topic::DiskUsed => Chart::new("Fullest local disk", &[("disk_used", "used")]),
         Topic::Temperature => Chart::new("Temperature", &[("temperature", "hottest")]),
+        Topic::Gpu => Chart::new("GPU", &[("gpu_used", "used")]),
+        Topic::GpuMemory => {
+            Chart::new("GPU memory", &[("gpu_memory_used", "used"), ("gpu_memory_total", "all")])
+        }
+        Topic::GpuTemperature => Chart::new("GPU temperature", &[("gpu_temperature", "hottest")]),
+        Topic::GpuPower => Chart::new("GPU power", &[("gpu_power", "drawn")]),
         Topic::Space => Chart::new("Free space", &[("space_free", "free"), ("space_total", "all")]),
     };
     topics.iter().map(chart).collect()
