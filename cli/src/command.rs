@@ -30,7 +30,7 @@ static VERSION: LazyLock<String> =
     about = "A replicated cluster filesystem, with a batch scheduler and virtual machines on it",
     after_help = "The scheduler's commands are subcommands too, and also run under their own names where they are linked: \
          qsub, qstat, qdel, qhold, qrls, qmod, qacct, qalter, qresub, qhost, qconf, qquota, qselect, qrsh, qlogin; \
-         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc. \
+         sbatch, squeue, scancel, sacct, sinfo, scontrol, srun, salloc, sacctmgr, sshare. \
          Each has its own --help.",
     propagate_version = true,
     arg_required_else_help = true

@@ -133,8 +133,8 @@ impl QueuePaths for Layout {}
 /// The architectures that get a `bin/ARCH/qrsh`.
 const ARCHITECTURES: [&str; 3] = ["lx-amd64", "lx-arm64", "lx-other"];
 /// The commands in [`QueuePaths::slurm_bin`].
-pub const SLURM_COMMANDS: [&str; 8] =
-    ["sacct", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun"];
+pub const SLURM_COMMANDS: [&str; 10] =
+    ["sacct", "sacctmgr", "salloc", "sbatch", "scancel", "scontrol", "sinfo", "squeue", "srun", "sshare"];
 
 /// The program's path differs between hosts, so the script takes it from the job's `BRICKYARD_PROGRAM`.
 fn script_for(command: &str) -> String {

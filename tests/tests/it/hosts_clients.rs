@@ -16,7 +16,7 @@ fn start(machines: usize, agents: &[usize]) -> Result<Fleet> {
     let mut fleet = Fleet::start(&vec!["standard"; machines])?;
     for node in &fleet.nodes {
         node.sh(
-            "for name in qsub qstat qdel qacct qmod qrsh sbatch squeue scancel sacct sinfo scontrol srun salloc; do
+            "for name in qsub qstat qdel qacct qmod qrsh sbatch squeue scancel sacct sacctmgr sshare sinfo scontrol srun salloc; do
                ln -s brickyard /usr/local/bin/$name
              done",
         )?;
@@ -68,7 +68,8 @@ fn submitit_completes_an_array_and_requeues_a_job_at_its_time_limit() -> Result<
 
 #[test]
 fn snakemake_completes_a_workflow_with_its_slurm_plugin() -> Result<()> {
-    let script = "snakemake -j 2 --seconds-between-status-checks 1 --executor slurm --slurm-init-seconds-before-status-checks 1 >&2
+    let script = "snakemake -j 2 --seconds-between-status-checks 1 --executor slurm --slurm-init-seconds-before-status-checks 1 \
+                    --default-resources slurm_account=lab >&2
                   cat total";
     ensure!(run(script, "sum 13 in all.q")? == 3);
     Ok(())

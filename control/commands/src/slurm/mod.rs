@@ -5,6 +5,7 @@
 //! 1. Each line of a failure begins with `NAME: error:`. An option that cannot be honoured is refused by name.
 //! 2. `sbatch` prints only the job's number on standard output, and any warning after that.
 
+mod accounts;
 mod allocation;
 mod control;
 mod job_ref;
@@ -41,6 +42,8 @@ pub const COMMANDS: &[(&str, Main)] = &[
     ("squeue", squeue::main),
     ("sacct", sacct::main),
     ("sinfo", sinfo::main),
+    ("sacctmgr", accounts::sacctmgr),
+    ("sshare", accounts::sshare),
 ];
 
 /// The answer to `--version`. Clients choose their options by the number, which is that of the Slurm that they get.

@@ -49,5 +49,6 @@ pub struct Project {
     pub shares: u32,
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
-    pub(crate) xuser_lists: Vec<String>,
+    /// The access lists that may not use it.
+    pub xuser_lists: Vec<String>,
 }
