@@ -166,7 +166,8 @@ fn scheduler(seen: &Observation, rules: &Rules) -> Option<Report> {
         report.find(Kind::MasterDown, "", Severity::Critical, "no master is active".into());
     }
     if let Some(space) = seen.mount.any().filter(|space| is_full(**space, rules)) {
-        let message = format!("the filesystem is full, with only {} free", bytes(space.free));
+        let message =
+            format!("the filesystem has only {} free: its disks are full or down", bytes(space.free));
         report.find(Kind::FilesystemFull, "", Severity::Critical, message);
     }
     for (subject, mistake) in [("scheduler", &overview.mistake), ("failover", &masters.settings_error)] {

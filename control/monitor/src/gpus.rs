@@ -62,13 +62,7 @@ fn query(program: &Path, done: &Stop) -> io::Result<Vec<Gpu>> {
         (File::from(rustix::fs::memfd_create("gpus", MemfdFlags::CLOEXEC)?), Vec::new());
     let mut command = Command::new(program);
     command.args([QUERY, "--format=csv,noheader,nounits"]).env("LC_ALL", "C");
-    ha::run::run(
-        command.stdout(output.try_clone()?).stderr(Stdio::null()),
-        ANSWER_WITHIN,
-        done,
-        &[],
-        || Ok(()),
-    )?;
+    ha::run(command.stdout(output.try_clone()?).stderr(Stdio::null()), ANSWER_WITHIN, done, &[], || Ok(()))?;
     output.rewind()?;
     output.take(OUTPUT_MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).lines().filter_map(parse).take(GPUS_MAX).collect())

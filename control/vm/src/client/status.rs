@@ -178,7 +178,10 @@ impl Client {
     /// # Errors
     /// The records cannot be read.
     pub fn list(&self) -> Result<Vec<Status>> {
-        let (machines, mut down) = (self.machines()?, recover::view(self.layout())?.queue.down);
+        let machines = self.machines()?;
+        // Reading the queue takes long, and every health check lists the VMs.
+        let has_runs = machines.vms.values().any(|vm| vm.run.is_some());
+        let mut down = if has_runs { recover::view(self.layout())?.queue.down } else { BTreeSet::new() };
         if masters::status(self.layout().root())?.active.is_none() {
             down.extend(machines.vms.values().flat_map(Vm::runs).map(|run| run.host.clone()));
         }
