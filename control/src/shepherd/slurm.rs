@@ -27,6 +27,8 @@ use crate::spool::Work;
 
 type Variables = Vec<(&'static str, String)>;
 
+/// Where `brickyard install` always puts the links, below its prefix.
+const LINKS: &str = "lib/brickyard/slurm";
 /// Separates what a profile prints from the variables of the login.
 const MARK: &str = "BRICKYARD_LOGIN_VARIABLES";
 
@@ -144,7 +146,10 @@ pub(super) fn environment(
     env.extend(exported);
     let commands = Layout::new(work.root.as_ref()).slurm_bin();
     if let Some(path) = env.get_mut("PATH").filter(|path| !finds_own_srun(path, &commands)) {
-        *path = format!("{}:{path}", commands.display());
+        // The shell of those scripts drops exported functions, so the links of an installation come first.
+        let links = Path::new(&environment::program()).ancestors().nth(2).map(|prefix| prefix.join(LINKS));
+        *path =
+            format!("{}:{path}", links.filter(|dir| dir.join("srun").exists()).unwrap_or(commands).display());
     }
     let tmpdir = env.get("TMPDIR").filter(|dir| Path::new(dir).is_dir()).unwrap_or(&places.tmpdir).clone();
     env.extend(work.grant.variables.clone());
