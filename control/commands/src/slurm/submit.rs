@@ -48,7 +48,7 @@ const VARIABLES: [(&str, &str); 26] = [
     ("WCKEY", "wckey"),
 ];
 /// The variables of a job that a job which it submits must not inherit. `SLURM_*` are among them.
-const OF_A_JOB: [&str; 7] = ["TMPDIR", "SLURMD_NODENAME", "SGE_ROOT", "ARC", "JOB_ID", "PE", "PE_HOSTFILE"];
+const OF_A_JOB: [&str; 5] = ["TMPDIR", "SLURMD_NODENAME", "SGE_ROOT", "PE", "PE_HOSTFILE"];
 
 /// The options that variables such as `SBATCH_PARTITION` give.
 pub(crate) fn from_environment(prefix: &str) -> Vec<Given> {
@@ -154,11 +154,14 @@ pub(crate) fn prepare(
     Ok((spec, options))
 }
 
-/// This process's umask. It has no other thread that makes a file meanwhile.
+/// This process's umask; the strictest usual one without `/proc`. The system call would change it under the other threads
+/// of a program that has loaded the DRMAA library.
 pub(super) fn umask() -> u32 {
-    let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    rustix::process::umask(mask);
-    mask.as_raw_mode()
+    let status = std::fs::read("/proc/self/status").unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let mask =
+        status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+    mask.unwrap_or(0o077)
 }
 
 /// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs or too much time.
