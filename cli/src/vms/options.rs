@@ -1,5 +1,6 @@
 //! The options that describe new VMs.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -63,6 +64,9 @@ pub struct VmOptions {
     /// Add a card on this network; repeat it for several, or give "none"
     #[arg(long, value_name = "NET")]
     network: Option<Vec<String>>,
+    /// Take this address from a network's pool; repeat it for several cards
+    #[arg(long, value_name = "IP")]
+    address: Option<Vec<Ipv4Addr>>,
     /// Start on this host, pattern or @group; migration and failover may leave it
     #[arg(long, value_name = "H")]
     host: Option<String>,
@@ -109,6 +113,7 @@ impl VmOptions {
             protected: self.protect.then_some(true),
             hours: self.hours,
             networks: self.network,
+            addresses: self.address,
             host: self.host,
             requires: self.requires,
             placement: self.placement.map(Into::into),

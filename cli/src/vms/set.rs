@@ -1,5 +1,7 @@
 //! `brickyard vm set`.
 
+use std::net::{AddrParseError, Ipv4Addr};
+
 use anyhow::Result;
 use clap::{ArgGroup, Args};
 use plan::config::size::Size;
@@ -20,6 +22,14 @@ fn parse_lifetime(text: &str) -> Result<Lifetime, &'static str> {
         Err(_) if text == "none" => Ok(Lifetime(None)),
         Err(_) => Err("give a number of hours, or none"),
     }
+}
+
+/// A value of `--address`. `None` is no chosen address.
+#[derive(Debug, Clone, Copy)]
+struct Address(Option<Ipv4Addr>);
+
+fn parse_address(text: &str) -> Result<Address, AddrParseError> {
+    (text != "none").then(|| text.parse()).transpose().map(Address)
 }
 
 /// Options of `brickyard vm set`.
@@ -68,6 +78,9 @@ struct Settings {
     /// Replace the cards by one on this network; repeat it for several, or give "none"
     #[arg(long, value_name = "NET")]
     network: Option<Vec<String>>,
+    /// Replace the chosen addresses; repeat it for several cards, or give "none"
+    #[arg(long, value_name = "IP", value_parser = parse_address)]
+    address: Option<Vec<Address>>,
     /// Start on this host, pattern or @group; "*" is any
     #[arg(long, value_name = "H")]
     host: Option<String>,
@@ -106,6 +119,7 @@ impl From<Settings> for Change {
             display: given.display.map(|word| word == "on"),
             hours: given.hours.map(|Lifetime(hours)| hours),
             networks: given.network,
+            addresses: given.address.map(|all| all.into_iter().filter_map(|Address(one)| one).collect()),
             host: given.host,
             requires: given.requires.map(|entries| if entries == ["none"] { Vec::new() } else { entries }),
             placement: given.placement.map(Into::into),

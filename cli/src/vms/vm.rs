@@ -260,7 +260,7 @@ fn fallbacks(vms: &[Status]) -> BTreeSet<String> {
 }
 
 fn addresses(vm: &Status) -> String {
-    vm.interfaces.iter().map(|card| card.address.to_string()).collect::<Vec<_>>().join(",")
+    vm.interfaces.iter().map(|card| card.shown_address()).collect::<Vec<_>>().join(",")
 }
 
 fn summary(vm: &Status) {
@@ -325,10 +325,10 @@ fn details(vm: &Status) {
         ("cluster", vm.cluster.clone()),
         ("host key", vm.host_key.clone()),
     ];
-    let cards = vm
-        .interfaces
-        .iter()
-        .map(|card| ("network", Some(format!("{}, {}, {}", card.network, card.address, card.mac))));
+    let cards = vm.interfaces.iter().map(|card| {
+        let gateway = card.gateway.map(|gateway| format!(", gateway {gateway}")).unwrap_or_default();
+        ("network", Some(format!("{}, {}, {}{gateway}", card.network, card.shown_address(), card.mac)))
+    });
     let disks = vm.data_disks.iter().map(|disk| ("data disk", Some(format!("{}, {}", disk.name, disk.size))));
     print_fields(fields.into_iter().chain(disks).chain(cards));
 }

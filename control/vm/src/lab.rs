@@ -72,7 +72,7 @@ pub fn seats(client: &Client, lab: &str) -> Result<Vec<Seat>> {
     let vms = client.layout().vms();
     let vms = std::path::absolute(&vms).at("find", &vms)?;
     let seat = |vm: crate::Status| Seat {
-        address: vm.interfaces.first().map(|card| card.address.to_string()).unwrap_or_default(),
+        address: vm.interfaces.first().map(|card| card.shown_address()).unwrap_or_default(),
         user: "root",
         key_file: vms.join(&vm.name).join(LOGIN_KEY),
         host_key: vm.host_key.unwrap_or_default(),

@@ -7,6 +7,7 @@
 //! | [`cluster`], [`lab`] | the user | groups of VMs |
 //! | `state`, `rules` | the master | the record of each VM and its transitions, without I/O |
 //! | `fitness` | the master | which hosts can run a VM's hardware |
+//! | [`addresses`] | the master | which address each card gets |
 //! | `messages` | all | what the master and the hosts exchange |
 //! | `versions` | all | which format version each file gets |
 //! | [`host`] | root, then the owner | the processes around one QEMU |
@@ -21,6 +22,7 @@
 //! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
 //! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
 
+pub mod addresses;
 mod archive;
 mod card;
 mod client;

@@ -6,16 +6,13 @@
 //! 4. The end of a lifetime deletes no protected VM. `a_protected_vm_outlives_its_lifetime`
 //! 5. A restart stops a guest only if its new settings are accepted. `a_refused_restart_leaves_the_guest_running`
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-
 use plan::Allocation;
 use plan::config::VMS_MAX;
 use plan::config::machines::Limits;
 use plan::config::settings::{Member, Settings};
 use plan::config::size::Size;
 
-use crate::card::Card;
+use crate::addresses::Site;
 use crate::messages::{End, Handover, Order, Report};
 use crate::spec::Spec;
 use crate::state::{Goal, Machines, Phase, Refusal, Run, Vm};
@@ -40,6 +37,8 @@ pub struct Definition<'a> {
     pub spec: Spec,
     /// The limits of that user.
     pub limits: Limits,
+    /// The machines whose addresses it must not get.
+    pub site: &'a Site,
 }
 
 impl Machines {
@@ -125,29 +124,6 @@ impl Machines {
             vm.restart = true;
         }
         Ok(())
-    }
-
-    /// Gives each card an address. A card keeps its address while that is in the pool.
-    fn allocate(&self, name: &str, new: &Definition<'_>, settings: &Settings) -> Result<Vec<Card>, String> {
-        let others = self.vms.iter().filter(|(other, _)| *other != name).flat_map(|(_, vm)| &vm.cards);
-        let hosts = self.overlays.values().flat_map(|overlay| overlay.members.values());
-        let mut used: BTreeSet<Ipv4Addr> =
-            others.map(|card| card.address).chain(hosts.filter_map(|member| member.address)).collect();
-        let own = self.vms.get(name).map_or(&[][..], |vm| &vm.cards);
-        let card = |wanted: &String| {
-            let network =
-                settings.machines.network(wanted).ok_or_else(|| format!("there is no network {wanted}"))?;
-            if !settings.admits(&network.user_lists, &[], new.owner) {
-                return Err(format!("{} has no access to the network {wanted}", new.owner.name));
-            }
-            let kept = own.iter().map(|card| card.address).filter(|address| network.pool().contains(address));
-            let mut free = kept.chain(network.pool()).filter(|address| Some(*address) != network.gateway);
-            let address = free.find(|address| used.insert(*address));
-            let address =
-                address.ok_or_else(|| format!("the address pool of the network {wanted} is empty"))?;
-            Ok(Card { network: network.clone(), address })
-        };
-        new.spec.networks.iter().map(card).collect()
     }
 
     fn check_limits(&self, name: &str, vm: &Vm, limits: Limits) -> Result<(), String> {
@@ -322,7 +298,14 @@ mod tests {
     fn start(machines: &mut Machines, config: &str, name: &str, spec: Spec) -> Result<(), String> {
         let settings = parse(&[("machines.toml", config)]).unwrap();
         let (owner, limits) = (Member { name: "ann", groups: Some(&[]) }, settings.machines.limits_of("ann"));
-        machines.define(name, Definition { uid: 1000, owner, directory: 7, spec, limits }, true, &settings, 0)
+        let site = &Site::default();
+        machines.define(
+            name,
+            Definition { uid: 1000, owner, directory: 7, spec, limits, site },
+            true,
+            &settings,
+            0,
+        )
     }
 
     #[test]
@@ -365,7 +348,7 @@ mod tests {
     fn with<T>(config: &str, spec: Spec, call: impl FnOnce(Definition<'_>, &Settings) -> T) -> T {
         let settings = parse(&[("machines.toml", config)]).unwrap();
         let (owner, limits) = (Member { name: "ann", groups: Some(&[]) }, settings.machines.limits_of("ann"));
-        call(Definition { uid: 1000, owner, directory: 7, spec, limits }, &settings)
+        call(Definition { uid: 1000, owner, directory: 7, spec, limits, site: &Site::default() }, &settings)
     }
 
     fn only(machines: &mut Machines) -> &mut Vm {

@@ -7,6 +7,7 @@
 
 use std::fs::File;
 use std::io::{self, Cursor, Read, Write};
+use std::net::Ipv4Addr;
 use std::path::Path;
 
 use files::user_dir::UserDir;
@@ -37,6 +38,8 @@ pub(crate) struct Seed<'a> {
     pub instance_id: Option<String>,
     pub hostname: &'a str,
     pub cards: &'a [Card],
+    /// The host's name servers, for a network with NAT that names none.
+    pub name_servers: Vec<Ipv4Addr>,
     pub user_data: String,
     pub authorized_keys: String,
     pub host_key: Option<(String, String)>,
@@ -53,6 +56,22 @@ fn instance_id_in(seed: File) -> io::Result<String> {
     meta_data["instance-id"].as_str().map(str::to_owned).ok_or_else(|| io::Error::other("it has none"))
 }
 
+/// The name servers in a `resolv.conf` that a guest can reach.
+fn name_servers_in(text: &str) -> Vec<Ipv4Addr> {
+    let addresses =
+        text.lines().filter_map(|line| line.strip_prefix("nameserver")?.split_whitespace().next());
+    addresses
+        .filter_map(|word| word.parse().ok())
+        .filter(|address: &Ipv4Addr| !address.is_loopback())
+        .collect()
+}
+
+/// With systemd-resolved, the first file names only the loopback, and the second the real servers.
+fn name_servers_of_host() -> Vec<Ipv4Addr> {
+    let texts = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"].map(std::fs::read_to_string);
+    texts.iter().flatten().map(|text| name_servers_in(text)).find(|all| !all.is_empty()).unwrap_or_default()
+}
+
 impl<'a> Seed<'a> {
     pub fn read(dir: &UserDir, hostname: &'a str, cards: &'a [Card]) -> Result<Seed<'a>> {
         let text = |name| disk::optional(dir.text(name));
@@ -64,6 +83,7 @@ impl<'a> Seed<'a> {
         Ok(Seed {
             identity: dir.inode.to_string(),
             instance_id,
+            name_servers: name_servers_of_host(),
             hostname,
             cards,
             user_data: text(USER_DATA)?.unwrap_or_default(),
@@ -73,26 +93,40 @@ impl<'a> Seed<'a> {
         })
     }
 
-    /// Each card with its gateway. Only the first one that has a gateway gets the default route.
-    fn routes(&self) -> impl Iterator<Item = (&Card, Option<std::net::Ipv4Addr>)> {
-        let first = self.cards.iter().position(|card| card.network.gateway.is_some());
-        self.cards
-            .iter()
-            .enumerate()
-            .map(move |(index, card)| (card, card.network.gateway.filter(|_| first == Some(index))))
+    /// Each card, and whether it has the default route. That is the first one with a gateway or with DHCP.
+    fn routes(&self) -> impl Iterator<Item = (&Card, bool)> {
+        let first = self.cards.iter().position(|card| card.network.gateway.is_some() || card.network.dhcp);
+        self.cards.iter().enumerate().map(move |(index, card)| (card, first == Some(index)))
+    }
+
+    fn name_servers_of<'b>(&'b self, card: &'b Card) -> &'b [Ipv4Addr] {
+        if card.network.nat && card.network.dns.is_empty() { &self.name_servers } else { &card.network.dns }
     }
 
     fn network_config(&self) -> Value {
         let mut ethernets = Map::new();
-        for (index, (card, gateway)) in self.routes().enumerate() {
+        for (index, (card, is_default)) in self.routes().enumerate() {
+            let gateway = card.network.gateway.filter(|_| is_default);
             let routes: Vec<_> = gateway.iter().map(|via| json!({ "to": "0.0.0.0/0", "via": via })).collect();
-            let settings = json!({
-                "match": { "macaddress": card.mac() },
-                "addresses": [card.cidr()],
-                "mtu": card.network.mtu(),
-                "routes": routes,
-                "nameservers": { "addresses": card.network.dns },
-            });
+            let (matched, mtu) = (json!({ "macaddress": card.mac() }), card.network.mtu());
+            let settings = if card.network.dhcp {
+                // All clones of an image may have the same machine ID, which is the usual identifier.
+                json!({
+                    "match": matched,
+                    "mtu": mtu,
+                    "dhcp4": true,
+                    "dhcp-identifier": "mac",
+                    "dhcp4-overrides": { "use-routes": is_default },
+                })
+            } else {
+                json!({
+                    "match": matched,
+                    "addresses": [card.cidr()],
+                    "mtu": mtu,
+                    "routes": routes,
+                    "nameservers": { "addresses": self.name_servers_of(card) },
+                })
+            };
             ethernets.insert(format!("eth{index}"), settings);
         }
         json!({ "version": 2, "ethernets": ethernets })
@@ -122,14 +156,12 @@ impl<'a> Seed<'a> {
         let keys: Vec<_> = self.authorized_keys.lines().collect();
         let meta_data =
             json!({ "instance-id": instance, "local-hostname": self.hostname, "public-keys": keys });
-        let interface = |(card, gateway): (&Card, Option<_>)| {
-            format!(
-                "{} {} {}\n",
-                card.mac(),
-                card.cidr(),
-                gateway.as_ref().map(ToString::to_string).unwrap_or_default()
-            )
+        let interface = |(card, is_default): (&Card, bool)| {
+            let address = if card.network.dhcp { "dhcp".to_owned() } else { card.cidr() };
+            let gateway = card.network.gateway.filter(|_| is_default).map(|gateway| gateway.to_string());
+            format!("{} {address} {}\n", card.mac(), gateway.unwrap_or_default())
         };
+        let name_servers = self.cards.iter().flat_map(|card| self.name_servers_of(card));
         let mut files = vec![
             ("meta-data", meta_data.to_string()),
             ("network-config", network),
@@ -137,6 +169,7 @@ impl<'a> Seed<'a> {
             (USER_DATA, self.user_data.clone()),
             ("hostname", format!("{}\n", self.hostname)),
             ("interfaces", self.routes().map(interface).collect()),
+            ("resolv.conf", name_servers.map(|address| format!("nameserver {address}\n")).collect()),
             (AUTHORIZED_KEYS, self.authorized_keys.clone()),
         ];
         files.extend(self.host_key.clone().map(|(private, _)| (HOST_KEY, private)));
@@ -168,6 +201,30 @@ impl<'a> Seed<'a> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_card_is_configured_for_its_kind_of_network() {
+        let networks = "[[network]]\nname = 'out'\nvxlan = 9\nsubnet = '10.9.0.0/24'\nnat = true\n\
+                        [[network]]\nname = 'site'\nbridge = 'br0'\ndhcp = true\n";
+        let config = plan::config::testing::parse(&[("machines.toml", networks)]).unwrap().machines;
+        let cards = [("out", [10, 9, 0, 2]), ("site", [240, 0, 0, 1])].map(|(name, address)| Card {
+            network: config.network(name).unwrap().clone(),
+            address: address.into(),
+        });
+        let name_servers =
+            name_servers_in("nameserver 127.0.0.53\nnameserver ::1\nnameserver\t192.0.2.53 # ours\n");
+        let seed = Seed { cards: &cards, name_servers, ..Seed::default() };
+        let (config, files) = (seed.network_config(), seed.files());
+        let [nat, dhcp] = ["eth0", "eth1"].map(|name| &config["ethernets"][name]);
+        assert_eq!(
+            [&nat["routes"][0]["via"], &nat["nameservers"]["addresses"][0]],
+            ["10.9.0.1", "192.0.2.53"]
+        );
+        assert_eq!([&dhcp["dhcp4"], &dhcp["dhcp4-overrides"]["use-routes"]], [true, false]);
+        let interfaces = "02:b7:0a:09:00:02 10.9.0.2/24 10.9.0.1\n02:b7:f0:00:00:01 dhcp \n";
+        assert!(files.contains(&("interfaces", interfaces.into())));
+        assert!(files.contains(&("resolv.conf", "nameserver 192.0.2.53\n".into())));
+    }
 
     #[test]
     fn a_guest_keeps_its_instance_id() {

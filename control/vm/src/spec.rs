@@ -1,6 +1,7 @@
 //! What a VM is made of: the options that a user gives, and `vm.toml`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use files::names::{check_label, plain_name};
@@ -59,6 +60,8 @@ pub struct Template {
     pub hours: Option<f64>,
     /// One card for each.
     pub networks: Option<Vec<String>>,
+    /// Chosen addresses. Each goes to the next card whose subnet has it.
+    pub addresses: Option<Vec<Ipv4Addr>>,
     /// Where it starts: a host, a pattern or a `@group`. Migration and failover may take it elsewhere.
     pub host: Option<String>,
     /// Requirements on the host, each `NAME=VALUE` as in `qsub -l`.
@@ -124,6 +127,7 @@ impl Template {
             protected: self.protected.or(other.protected),
             hours: self.hours.or(other.hours),
             networks: self.networks.or(other.networks),
+            addresses: self.addresses.or(other.addresses),
             host: self.host.or(other.host),
             requires: self.requires.or(other.requires),
             placement: self.placement.or(other.placement),
@@ -193,6 +197,9 @@ pub struct Spec {
     /// Its further disks, in the order in which the guest finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub data_disks: Vec<DataDisk>,
+    /// Chosen addresses. Each goes to the next card whose subnet has it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub addresses: Vec<Ipv4Addr>,
     /// Whether it is protected from deletion.
     #[serde(default, skip_serializing_if = "is_default")]
     pub protected: bool,
@@ -251,6 +258,10 @@ impl Spec {
                 BTreeSet::from_iter(self.data_disks.iter().map(|disk| &disk.name)).len()
                     < self.data_disks.len(),
                 "two data disks have the same name".to_owned(),
+            ),
+            (
+                self.addresses.len() > self.networks.len(),
+                "a VM may have one address for each card".to_owned(),
             ),
             (self.networks.len() > CARDS_MAX, format!("a VM may have {CARDS_MAX} network cards")),
             (self.requires.len() > ENTRIES_MAX, format!("a VM may have {ENTRIES_MAX} requirements")),

@@ -191,6 +191,9 @@ pub struct Member {
     pub endpoint: Option<Ipv4Addr>,
     /// Its own address on the overlay, unless the subnet has none left.
     pub address: Option<Ipv4Addr>,
+    /// It runs a guest of a network with NAT.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_gateway: bool,
 }
 
 /// A VXLAN and the hosts on it.

@@ -3,6 +3,7 @@
 //! | file | has version 2 |
 //! |---|---|
 //! | `vm.toml`, `roles.toml`, an assignment | if its `Spec` has a key that version 1 lacks |
+//! | `machines/overlays`, an assignment | if one of its networks has NAT or DHCP |
 //! | `machines/state`, a report | from cluster version [`VMS`] on |
 //!
 //! A new key is left out while it has its default, which is the behaviour of release 0.2.0. No file is ever converted.
@@ -71,7 +72,10 @@ impl Assignment {
     /// The lowest format that holds it.
     #[must_use]
     pub fn kind(&self) -> Kind {
-        Kind { version: self.spec.lowest_version(), ..ASSIGNMENT }
+        match self.cards.iter().all(|card| card.network.is_released()) {
+            true => Kind { version: self.spec.lowest_version(), ..ASSIGNMENT },
+            false => ASSIGNMENT,
+        }
     }
 }
 

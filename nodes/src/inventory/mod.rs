@@ -154,12 +154,21 @@ impl<'a> Change<'a> {
     /// Writes the change, and returns the number of nodes that it has added, changed or removed.
     ///
     /// # Errors
-    /// A file cannot be written.
+    /// A VM has the new address of a node, or a file cannot be written.
     pub fn commit(self) -> Result<usize> {
         let Change { site, before, after, .. } = &self;
         let written: Vec<_> =
             after.nodes.iter().filter(|node| before.find(&node.name) != Some(node)).collect();
         let removed: Vec<_> = before.nodes.iter().filter(|node| after.find(&node.name).is_none()).collect();
+        let machines = vm::state::Machines::read(&files::layout::Layout::new(site.root()))?;
+        for node in written
+            .iter()
+            .filter(|node| before.find(&node.name).is_none_or(|old| old.address != node.address))
+        {
+            if let Some(vm) = machines.user_of(node.address) {
+                bail!("the VM {vm} has the address {} already", node.address);
+            }
+        }
         let moves = written.iter().chain(&removed).map(|node| Move {
             host: &node.name,
             from: before.find(&node.name).map(place),

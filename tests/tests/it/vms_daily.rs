@@ -115,3 +115,29 @@ fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Re
     node.until_nothing_is_left()?;
     single.finish()
 }
+
+#[test]
+fn a_vm_and_a_node_never_share_an_address() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    let add = |number: u8| {
+        format!(
+            "brickyard node add n{number} --mac 52:54:00:12:34:0{number} --address 192.0.2.{number} --group batch"
+        )
+    };
+    node.import(BLANK)?;
+    node.configure_vms(
+        "[[network]]\nname = 'n'\nbridge = 'br1'\nsubnet = '192.0.2.0/24'\npool = ['192.0.2.1', '192.0.2.9']\n",
+    )?;
+    node.sh(&format!("ip link add br1 up type bridge; {}", add(1)))?;
+    ensure!(node.sh("brickyard vm run blank --memory 64M --network n --name a")?.ends_with("192.0.2.2"));
+    ensure_refused(node, &add(2), "the VM a has the address")?;
+    ensure_refused(node, "brickyard vm set a --address 192.0.2.1", "is in use")?;
+    ensure!(
+        node.sh("brickyard vm set a --address 192.0.2.7; brickyard vm restart --force a")?
+            .ends_with("192.0.2.7")
+    );
+    node.sh(&format!("{}; brickyard vm delete a", add(2)))?;
+    node.until_nothing_is_left()?;
+    single.finish()
+}

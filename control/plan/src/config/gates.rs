@@ -14,7 +14,7 @@ use super::settings::{Settings, Texts};
 use super::{hosts, machines, policy, queues};
 
 /// The keys that release 0.2.0 refuses: the file, its array of tables, and the keys in those. No key means the array itself.
-const NEW_KEYS: [(&str, &str, &[&str]); 5] = [
+const NEW_KEYS: [(&str, &str, &[&str]); 6] = [
     (
         queues::FILE,
         "queue",
@@ -24,6 +24,7 @@ const NEW_KEYS: [(&str, &str, &[&str]); 5] = [
     (hosts::FILE, "resource", &["shortcut", "relop"]),
     (hosts::FILE, "maintenance", &[]),
     (policy::FILE, "quota_set", &[]),
+    (machines::FILE, "network", &["nat", "dhcp"]),
 ];
 
 /// A part of a TOML file, with its strings as they are written.
@@ -72,7 +73,7 @@ pub fn check_resources<'a>(
     }
 }
 
-/// Describes a key or a value of the queues, hosts and quota sets that release 0.2.0 lacks.
+/// Describes a key or a value of the queues, hosts, quota sets and networks that release 0.2.0 lacks.
 fn new_setting(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<Option<String>> {
     for (name, table, keys) in NEW_KEYS {
         let text = texts.get(name).map_or("", String::as_str);
@@ -135,6 +136,7 @@ mod tests {
             ("queues.toml", "[[queue]]\nname = 'a.q'\nresources = { h_vmem = '9G' }\n", "amount of h_vmem"),
             ("queues.toml", "[[queue]]\nname = 'a.q'\nprolog = 'bin@/x'\n", "runs as bin"),
             ("scheduler.toml", "[[quota_set]]\nname = 's'\n", "the key quota_set"),
+            ("machines.toml", "[[network]]\nname = 'n'\nbridge = 'b'\ndhcp = true\n", "the key dhcp"),
             ("compatibility.toml", "grid_engine_output = true\n", "compatibility.toml"),
             ("machines.toml", "[limits]\ncpus = 2\nmemory = '4096K'\n", "the unit of \"4096K\""),
         ] {

@@ -7,6 +7,8 @@ use files::names::plain_name;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
+use crate::request::is_default;
+
 /// The network of a VM that names none.
 pub const DEFAULT: &str = "default";
 /// The network of a lab that names none.
@@ -46,6 +48,12 @@ pub struct Network {
     pub hosts: Vec<String>,
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
+    /// Each host lets its guests on a VXLAN out through `gateway`, with its own address as the source.
+    #[serde(skip_serializing_if = "is_default")]
+    pub nat: bool,
+    /// Guests on a bridge get their settings from the site's DHCP server. The network then has no subnet or pool.
+    #[serde(skip_serializing_if = "is_default")]
+    pub dhcp: bool,
 }
 
 impl Default for Network {
@@ -64,6 +72,8 @@ impl Default for Network {
             host_access: false,
             hosts: vec!["*".into()],
             user_lists: Vec::new(),
+            nat: false,
+            dhcp: false,
         }
     }
 }
@@ -92,6 +102,11 @@ impl Network {
         self.mtu.unwrap_or(if self.vxlan.is_some() { 1500 - VXLAN_OVERHEAD } else { 1500 })
     }
 
+    /// Whether release 0.2.0 can read it.
+    pub fn is_released(&self) -> bool {
+        !self.nat && !self.dhcp
+    }
+
     fn check(&self) -> Result<(), String> {
         if !plain_name(&self.name) || self.name == NONE {
             return Err("it needs a name of letters, digits, \".\", \"_\" and \"-\", other than none".into());
@@ -100,10 +115,23 @@ impl Network {
             (Some(bridge), None) if !plain_name(bridge) || bridge.len() > 15 => {
                 return Err(format!("{bridge:?} cannot be the name of a bridge"));
             }
-            (Some(_), None) if self.pool.is_none() => return Err("a network on a bridge needs a pool".into()),
+            (Some(_), None) if self.nat => {
+                return Err("nat needs a vxlan; your own router serves a bridge".into());
+            }
+            (None, Some(_)) if self.dhcp => return Err("dhcp needs a bridge to the site's network".into()),
+            (Some(_), None) if self.pool.is_none() && !self.dhcp => {
+                return Err("a network on a bridge needs a pool, or dhcp = true".into());
+            }
             (Some(_), None) | (None, Some(1..0x100_0000)) => {}
             _ => return Err("give either bridge, or vxlan with a number from 1 to 16777215".into()),
         }
+        if !(576..=9000).contains(&self.mtu()) {
+            return Err("mtu must be from 576 to 9000".into());
+        }
+        if self.dhcp { self.check_dhcp() } else { self.check_subnet() }
+    }
+
+    fn check_subnet(&self) -> Result<(), String> {
         if !(8..=29).contains(&self.subnet.prefix_len()) {
             return Err("it needs a subnet with a prefix length from 8 to 29, such as \"10.9.0.0/24\"".into());
         }
@@ -118,14 +146,30 @@ impl Network {
         if pool.is_empty() {
             return Err("its pool ends before it begins".into());
         }
-        if !(576..=9000).contains(&self.mtu()) {
-            return Err("mtu must be from 576 to 9000".into());
-        }
         Ok(())
+    }
+
+    fn check_dhcp(&self) -> Result<(), String> {
+        let keys = [
+            ("subnet", self.subnet != Ipv4Net::default()),
+            ("pool", self.pool.is_some()),
+            ("gateway", self.gateway.is_some()),
+            ("dns", !self.dns.is_empty()),
+            ("isolated", self.isolated),
+        ];
+        match keys.into_iter().find(|(_, is_given)| *is_given) {
+            Some((key, _)) => {
+                Err(format!("{key} does not go with dhcp, because the site's server chooses the addresses"))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Guests' MAC addresses follow from their IP addresses, so no two pools may overlap.
     fn clashes_with(&self, other: &Network) -> Option<&'static str> {
+        if self.dhcp || other.dhcp {
+            return (self.name == other.name).then_some("name");
+        }
         let (ours, theirs) = (self.pool(), other.pool());
         let subnets_overlap = self.subnet.contains(&other.subnet) || other.subnet.contains(&self.subnet);
         [
@@ -145,6 +189,9 @@ pub(super) fn complete(networks: &mut Vec<Network>) -> Result<(), String> {
         if !networks.iter().any(|network| network.name == builtin.name) {
             networks.push(builtin);
         }
+    }
+    for network in networks.iter_mut().filter(|network| network.nat) {
+        network.gateway = network.gateway.or(network.subnet.hosts().next());
     }
     for (index, network) in networks.iter().enumerate() {
         network.check().map_err(|why| format!("network {}: {why}", network.name))?;
@@ -166,6 +213,11 @@ mod tests {
         for (keys, said) in [
             ("subnet = '10.9.0.0/24'", "either bridge"),
             ("vxlan = 9", "needs a subnet"),
+            ("vxlan = 9\nnat = true", "needs a subnet"),
+            ("vxlan = 9\ndhcp = true", "dhcp needs a bridge"),
+            ("bridge = 'br0'\nnat = true", "nat needs a vxlan"),
+            ("bridge = 'br0'\ndhcp = true\nsubnet = '10.9.0.0/24'", "subnet does not go with dhcp"),
+            ("bridge = 'br0'\ndhcp = true\nisolated = true", "isolated does not go with dhcp"),
             ("bridge = 'br0'\nsubnet = '10.9.0.0/24'", "needs a pool"),
             ("vxlan = 9\nsubnet = '10.9.0.0/24'\npool = ['10.9.0.5', '10.9.0.255']", "10.9.0.255 is not"),
             ("vxlan = 9\nsubnet = '10.9.0.0/24'\npool = ['10.9.0.5', '10.9.0.4']", "ends before"),

@@ -25,6 +25,7 @@ use files::{At, Result, disk};
 use ha::contender::Contender;
 use plan::planner::{Applicant, Tenant, place_vm};
 use plan::{Allocation, NewJob};
+use vm::addresses::Site;
 use vm::messages::{Assignment, End};
 use vm::network;
 use vm::paths::VmPaths;
@@ -49,6 +50,7 @@ pub(super) struct Vms {
     pub requests: Backlog,
     /// The request files that the last round has not finished, by name.
     unfinished: BTreeMap<String, requests::Progress>,
+    site: Site,
     round_due: Instant,
 }
 
@@ -68,6 +70,7 @@ impl Vms {
             published,
             requests: Backlog::new(layout.vm_requests()),
             unfinished,
+            site: Site::default(),
             round_due: now,
         })
     }

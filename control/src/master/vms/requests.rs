@@ -151,11 +151,16 @@ impl Master {
     fn define(&mut self, name: &str, dir: &UserDir, action: &Action) -> Result<()> {
         let (spec, uid, (owner, _)) = (Spec::read(dir)?, dir.uid, self.owners.names(dir.uid));
         spec.check_cluster(self.layout.root())?;
+        if !spec.networks.is_empty() {
+            self.vms
+                .site
+                .refresh(&self.layout, self.hosts.planned.values().filter_map(|host| host.address))?;
+        }
         self.owners.refresh_groups([uid]);
         let is_exempt = uid == 0 || uid == self.administrator;
         let limits = if is_exempt { Limits::default() } else { self.settings.machines.limits_of(&owner) };
         let owner = Member { name: &owner, groups: self.owners.groups.get(&uid).map(Vec::as_slice) };
-        let definition = Definition { uid, owner, directory: dir.inode, spec, limits };
+        let definition = Definition { uid, owner, directory: dir.inode, spec, limits, site: &self.vms.site };
         let (state, settings) = (&mut self.vms.state, &self.settings);
         match action {
             Action::Restart { force } => state.restart(name, definition, *force, settings, now_ms()),

@@ -134,6 +134,11 @@ impl Blueprint {
     /// Reads the files that a template names, and fills in the defaults.
     pub fn new(client: &Client, name: &str, template: &Template) -> Result<Blueprint> {
         check_label("VM", name)?;
+        if template.count.is_some_and(|count| count > 1)
+            && template.addresses.as_ref().is_some_and(|all| !all.is_empty())
+        {
+            return refuse("several VMs cannot have the same chosen address".into());
+        }
         let cds = template.cdroms.clone().unwrap_or_default();
         let media = media(client.layout().root(), name, template, &cds)?;
         let networks = match &template.networks {
@@ -150,6 +155,7 @@ impl Blueprint {
             disk: template.disk,
             data_disks: template.data_disks.clone().unwrap_or_default(),
             protected: template.protected.unwrap_or(false),
+            addresses: template.addresses.clone().unwrap_or_default(),
             hours: template.hours,
             networks,
             host: template.host.clone(),

@@ -4,6 +4,7 @@
 //! 2. A file is deleted only if the user names it, and only while the VM has no run.
 
 use std::fs::File;
+use std::net::Ipv4Addr;
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
@@ -49,6 +50,8 @@ pub struct Change {
     pub hours: Option<Option<f64>>,
     /// The network of each card.
     pub networks: Option<Vec<String>>,
+    /// The chosen addresses.
+    pub addresses: Option<Vec<Ipv4Addr>>,
     /// Where it starts.
     pub host: Option<String>,
     /// Requirements on the host.
@@ -125,6 +128,7 @@ impl Change {
             Some(names) if names == [networks::NONE] => Vec::new(),
             names => names.unwrap_or(spec.networks),
         };
+        spec.addresses = new.addresses.unwrap_or(spec.addresses);
         spec.host = new.host.or(spec.host);
         spec.requires = new.requires.unwrap_or(spec.requires);
         spec.placement = new.placement.or(spec.placement);

@@ -54,10 +54,19 @@ impl fmt::Display for Condition {
 pub struct Interface {
     /// Its network's name.
     pub network: String,
-    /// Its IP address.
-    pub address: Ipv4Addr,
+    /// Its IP address, unless the site's DHCP server chooses that.
+    pub address: Option<Ipv4Addr>,
+    /// Its network's gateway.
+    pub gateway: Option<Ipv4Addr>,
     /// Its MAC address.
     pub mac: String,
+}
+
+impl Interface {
+    /// Its IP address, or the word `dhcp`.
+    pub fn shown_address(&self) -> String {
+        self.address.map_or("dhcp".into(), |address| address.to_string())
+    }
 }
 
 /// A VM.
@@ -130,7 +139,8 @@ impl Status {
         };
         let interfaces = vm.cards.iter().map(|card| Interface {
             network: card.network.name.clone(),
-            address: card.address,
+            address: card.ip(),
+            gateway: card.network.gateway,
             mac: card.mac(),
         });
         Status {
@@ -164,7 +174,10 @@ impl Status {
     /// Its line for `known_hosts`, if it has an address and its key is known.
     #[must_use]
     pub(crate) fn known_host(&self) -> Option<String> {
-        let addresses: Vec<_> = self.interfaces.iter().map(|card| card.address.to_string()).collect();
+        // The site's DHCP server may know the guest by its name.
+        let name =
+            |card: &Interface| card.address.map_or(self.hostname.clone(), |address| address.to_string());
+        let addresses: Vec<_> = self.interfaces.iter().map(name).collect();
         self.host_key
             .as_ref()
             .filter(|_| !addresses.is_empty())

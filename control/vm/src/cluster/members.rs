@@ -41,8 +41,10 @@ pub(super) fn role_of(hostname: &str) -> (&str, u32) {
 /// The script that writes the lists. The first member of each role also has the role's name.
 pub(super) fn script(members: &[Status]) -> String {
     let (mut list, mut hosts, mut keys) = (String::new(), String::new(), String::new());
-    for (member, card) in members.iter().filter_map(|member| Some((member, member.interfaces.first()?))) {
-        let (name, address, (role, number)) = (&member.hostname, card.address, role_of(&member.hostname));
+    for (member, address) in
+        members.iter().filter_map(|member| Some((member, member.interfaces.first()?.address?)))
+    {
+        let (name, (role, number)) = (&member.hostname, role_of(&member.hostname));
         let names = if number == 1 { format!("{name} {role}") } else { name.clone() };
         list += &format!("{name} {role} {address}\n");
         hosts += &format!("{address} {names} # brickyard\n");

@@ -124,10 +124,10 @@ pub fn run(client: &Client, path: &Path, name: Option<&str>, patience: Duration)
             .spec
             .networks
             .first()
-            .is_none_or(|name| config.network(name).is_some_and(|network| network.isolated))
+            .is_none_or(|name| config.network(name).is_some_and(|network| network.isolated || network.dhcp))
         {
             return Err(within(Error::Refused(
-                "a member's first card needs a network that is not isolated".into(),
+                "a member's first card needs a network that is not isolated and has no dhcp".into(),
             )));
         }
         first.check_no_cd("cluster").map_err(within)?;

@@ -16,8 +16,11 @@ use rustix::process::{Pid, Signal};
 
 use super::{PID, local_dir, supervisor};
 use crate::messages::RunFiles;
-use crate::network::{self, bridge, tap};
+use crate::network::{self, bridge, nat, tap};
 use crate::paths::VmPaths;
+
+/// How often a host with a gateway looks whether its rules still exist.
+const REPAIR_NAT_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Dir {
@@ -69,7 +72,15 @@ impl Supervisors {
         if let Err(error) = bridge::adopt(&self.local, &host) {
             tracing::warn!(%error, "the filters of the VMs' bridges were not renewed");
         }
+        let (mut repaired, mut nat_warning) = (Instant::now(), WarnOnce::default());
         while !done.is_set() {
+            if repaired.elapsed() >= REPAIR_NAT_EVERY {
+                repaired = Instant::now();
+                match nat::repair(&self.local, &host) {
+                    Ok(()) => nat_warning.clear(),
+                    Err(error) => nat_warning.warn("the guests may have no way out", &error),
+                }
+            }
             let mut results = vec![self.adjust(&changes), tap::sweep(&self.local)];
             if changes.touches_name(&Dir::Machines, |name| name == network::FILE)
                 && rustix::process::geteuid().is_root()

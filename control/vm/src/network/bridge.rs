@@ -6,23 +6,23 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use files::Result;
 use files::disk::{self, Disk};
 use files::layout::Layout;
-use files::{Result, sealed};
 use plan::config::networks::{DEVICE_PREFIX, Network};
 use queue::paths::QueuePaths;
 
-use super::{FILE, KIND, filter, index_of, lock, read, run_script, tap};
+use super::{FILE, filter, index_of, lock, nat, read, run_script, seal, tap};
 use crate::state::{Overlay, Overlays};
 
 /// The port that IANA has assigned to VXLAN.
-const PORT: u16 = 4789;
+pub(super) const PORT: u16 = 4789;
 
-fn bridge(id: u32) -> String {
+pub(super) fn bridge(id: u32) -> String {
     format!("{DEVICE_PREFIX}br{id}")
 }
 
-fn tunnel(id: u32) -> String {
+pub(super) fn tunnel(id: u32) -> String {
     format!("{DEVICE_PREFIX}vx{id}")
 }
 
@@ -31,7 +31,7 @@ pub(super) fn of(network: &Network) -> String {
     network.vxlan.map_or_else(|| network.bridge.clone().unwrap_or_default(), bridge)
 }
 
-fn exists(device: &str) -> bool {
+pub(super) fn exists(device: &str) -> bool {
     index_of(device).is_some()
 }
 
@@ -63,6 +63,14 @@ pub(crate) fn leave(local: &Path, host: &str) -> Result<()> {
 
 pub(super) fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
     let applied = read(local)?;
+    for (id, overlay) in &applied {
+        let old = nat::gateway(host, overlay);
+        if old.is_some() && old != wanted.get(id).and_then(|overlay| nat::gateway(host, overlay)) {
+            nat::remove(*id)?;
+        }
+    }
+    let mut failed_gateway = Ok(());
+    let mut done = wanted.clone();
     for id in applied.keys().filter(|id| !wanted.contains_key(id)) {
         let devices = [tunnel(*id), bridge(*id)].into_iter().filter(|device| exists(device));
         run_script("ip", &devices.map(|device| format!("link delete {device}\n")).collect::<String>())?;
@@ -77,13 +85,20 @@ pub(super) fn apply(local: &Path, host: &str, wanted: &Overlays) -> Result<()> {
             set_filter(*id, host, overlay)?;
             run_script("ip", &devices(*id, host, overlay, before))?;
             run_script("bridge", &flooding(*id, host, overlay, before))?;
+            if let Some(Err(error)) =
+                nat::gateway(host, overlay).map(|address| nat::set_up(*id, address, overlay))
+            {
+                // The copy must name the devices that exist. The next call tries the gateway again.
+                failed_gateway = nat::remove(*id).and(Err(error));
+                let own = done.get_mut(id).and_then(|overlay| overlay.members.get_mut(host));
+                own.into_iter().for_each(|member| member.is_gateway = false);
+            }
         }
     }
-    if applied == *wanted {
-        Ok(())
-    } else {
-        Disk::default().publish(local, FILE, &sealed::seal_json(KIND, wanted)?, 0o644)
+    if applied != done {
+        Disk::default().publish(local, FILE, &seal(&done)?, 0o644)?;
     }
+    failed_gateway
 }
 
 fn add_bridge(id: u32, host: &str) -> Result<()> {
@@ -98,7 +113,7 @@ fn add_bridge(id: u32, host: &str) -> Result<()> {
 
 fn set_filter(id: u32, host: &str, overlay: &Overlay) -> Result<()> {
     let own = overlay.members.get(host).and_then(|member| member.address);
-    run_script("tc", &filter::of_bridge(&bridge(id), own, overlay.network.host_access)).map(drop)
+    run_script("tc", &filter::of_bridge(&bridge(id), own, &overlay.network)).map(drop)
 }
 
 fn devices(id: u32, host: &str, overlay: &Overlay, before: Option<&Overlay>) -> String {

@@ -12,7 +12,7 @@ use rustix::thread::UnshareFlags;
 use tempfile::TempDir;
 
 use super::tap::{self, Link, Tap};
-use super::{bridge, index_of};
+use super::{bridge, index_of, nat};
 use crate::card::Card;
 use crate::state::{Member, Overlay};
 
@@ -55,7 +55,8 @@ fn card(address: Ip) -> Card {
 }
 
 fn join_lab(local: &TempDir, host_access: bool) {
-    let members = [("h".to_owned(), Member { endpoint: None, address: Some(HOST.into()) })].into();
+    let members =
+        [("h".to_owned(), Member { endpoint: None, address: Some(HOST.into()), is_gateway: false })].into();
     let mut overlay = Overlay { network: card(ANN).network, members };
     overlay.network.host_access = host_access;
     bridge::apply(local.path(), "h", &[(4201, overlay)].into()).unwrap();
@@ -328,5 +329,133 @@ fn a_tap_leaves_the_bridge_as_it_is() {
         sh(&format!("ip neighbour add 192.0.2.7 lladdr 02:00:00:00:00:07 dev {bridge}"));
         let _next = Tap::new(&card, local.path()).unwrap();
         assert!(sh(&format!("ip neighbour show dev {bridge}")).contains("192.0.2.7"));
+    }
+}
+
+const GATEWAY: Ip = [10, 201, 0, 1];
+const GATEWAY_MAC: Mac = [2, 0xb9, 10, 201, 0, 1];
+const UPLINK: Ip = [192, 0, 2, 1];
+const OTHER_HOST: Ip = [192, 0, 2, 2];
+
+/// A guest on `lab` with NAT, and the host's card to a router.
+struct Behind {
+    ann: Tap,
+    local: TempDir,
+    outside: File,
+}
+
+impl Behind {
+    fn new() -> Behind {
+        let (local, mut card) = (new_host(), card(ANN));
+        // These settings are the hardest for a gateway.
+        sh("for file in /proc/sys/net/bridge/bridge-nf-call-iptables /proc/sys/net/ipv4/conf/all/rp_filter; do
+              [ ! -e $file ] || echo 1 >$file
+            done; echo 0 >/proc/sys/net/ipv4/ip_forward");
+        let outside = tap::open_device("outside").unwrap();
+        sh("ip address add 192.0.2.1/24 dev outside; ip link set outside up; ip route add default via 192.0.2.7
+            for last in 2 7; do ip neighbour add 192.0.2.$last lladdr 02:00:00:00:00:01 dev outside; done");
+        (card.network.nat, card.network.gateway) = (true, Some(GATEWAY.into()));
+        let member = |endpoint: Ip, address: Option<Ip>| Member {
+            endpoint: Some(endpoint.into()),
+            address: address.map(Into::into),
+            is_gateway: true,
+        };
+        let members =
+            [("h".to_owned(), member(UPLINK, Some(HOST))), ("i".to_owned(), member(OTHER_HOST, None))];
+        let overlay = Overlay { network: card.network.clone(), members: members.into() };
+        bridge::apply(local.path(), "h", &[(4201, overlay)].into()).unwrap();
+        let behind = Behind { ann: Tap::new(&card, local.path()).unwrap(), local, outside };
+        eventually(|| behind.gets_out(OUTSIDE, 9) && behind.gets_in(OUTSIDE, UPLINK));
+        behind
+    }
+
+    fn send(&self, to: Ip, port: u16) {
+        let ports = [&[0, 9][..], &port.to_be_bytes(), &[0, 8, 0, 0]].concat();
+        send(&self.ann.file, &arp(mac(ANN), mac(ANN), ANN));
+        send(&self.ann.file, &frame(GATEWAY_MAC, mac(ANN), 0x0800, &packet(ANN, to, 17, 0, &ports)));
+    }
+
+    /// Whether a datagram leaves the host with the host's address.
+    fn gets_out(&self, to: Ip, port: u16) -> bool {
+        self.send(to, port);
+        // The tunnel's packets leave on the same card, and are longer.
+        received(&self.outside)
+            .iter()
+            .any(|frame| frame.len() == 42 && frame[26..34] == [UPLINK, to].concat())
+    }
+
+    fn gets_in(&self, from: Ip, to: Ip) -> bool {
+        send(&self.outside, &udp(mac_of("outside"), ROUTER, from, to));
+        received(&self.ann.file)
+            .iter()
+            .any(|frame| frame[12..14] == [8, 0] && frame[26..34] == [from, ANN].concat())
+    }
+}
+
+#[test]
+fn a_guest_gets_out_and_not_to_the_hosts() {
+    let behind = Behind::new();
+    for (what, to, port, is_allowed) in [
+        ("beyond the router", [198, 51, 100, 1], 80, true),
+        ("another host", OTHER_HOST, 22, false),
+        ("its name server", OTHER_HOST, 53, true),
+        ("VXLAN", OUTSIDE, 4789, false),
+        ("a link-local address", [169, 254, 7, 7], 80, false),
+    ] {
+        assert_eq!(behind.gets_out(to, port), is_allowed, "{what}");
+    }
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 4000)).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    [UPLINK, GATEWAY, HOST, [255; 4]].into_iter().for_each(|to| behind.send(to, 4000));
+    assert!(socket.recv(&mut [0; 8]).is_err(), "the guest has reached its host");
+    assert!(!behind.gets_in([198, 51, 100, 2], ANN), "the outside has opened a connection");
+
+    // Only the local gateway answers for its address, and the tunnel does not carry that answer.
+    let mut request = arp(mac(ANN), mac(ANN), ANN);
+    request[38..42].copy_from_slice(&GATEWAY);
+    send(&behind.ann.file, &request);
+    let answers =
+        received(&behind.ann.file).into_iter().filter(|frame| frame[12..14] == [8, 6] && frame[21] == 2);
+    assert_eq!(answers.map(|frame| frame[22..28].to_vec()).collect::<Vec<_>>(), [GATEWAY_MAC]);
+
+    bridge::leave(behind.local.path(), "h").unwrap();
+    assert_eq!((sh("nft list tables"), index_of("by-gw4201")), (String::new(), None));
+}
+
+#[test]
+fn a_flush_of_nftables_closes_the_gateway() {
+    let behind = Behind::new();
+    sh("nft flush ruleset");
+    assert!(!behind.gets_in(OUTSIDE, UPLINK) && !behind.gets_in(OUTSIDE, ANN));
+    sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
+    nat::repair(behind.local.path(), "h").unwrap();
+    eventually(|| behind.gets_out(OUTSIDE, 9) && behind.gets_in(OUTSIDE, UPLINK));
+}
+
+#[test]
+fn a_dhcp_guest_may_ask_for_an_address_and_may_not_offer_one() {
+    let (local, mut card) = (new_host(), card(ANN));
+    sh(&format!("ip link add {BRIDGE} up type bridge"));
+    (card.network.vxlan, card.network.bridge) = (None, Some(BRIDGE.into()));
+    (card.network.isolated, card.network.dhcp) = (false, true);
+    let (ann, uplink) = (Tap::new(&card, local.path()).unwrap(), uplink());
+    until_connected(&ann.file, ANN, &uplink);
+    let dhcp = |from: Ip, ports: [u8; 2]| {
+        frame(
+            BROADCAST,
+            mac(ANN),
+            0x0800,
+            &packet(from, [255; 4], 17, 0, &[0, ports[0], 0, ports[1], 0, 8, 0, 0]),
+        )
+    };
+    for (what, frame, is_allowed) in [
+        ("a request", dhcp([0; 4], [68, 67]), true),
+        ("ARP for its lease", arp(mac(ANN), mac(ANN), OUTSIDE), true),
+        ("an offer", dhcp(OUTSIDE, [67, 68]), false),
+        ("an offer from another port", dhcp(OUTSIDE, [99, 68]), false),
+        ("another MAC address", udp(BROADCAST, ROUTER, OUTSIDE, HOST), false),
+        ("IPv6", frame(BROADCAST, mac(ANN), 0x86dd, &[0; 46]), false),
+    ] {
+        assert_eq!(passes(&ann.file, &uplink, &frame), is_allowed, "{what}");
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | here | the master's plan of the VXLAN overlays: `machines/overlays` |
 //! | `bridge` | makes a host's bridges and VXLAN devices follow that plan |
+//! | `nat` | a host's gateway for a VXLAN |
 //! | `tap` | a card's device |
 //! | `filter` | the packet filters of taps and bridges |
 
@@ -11,6 +12,7 @@ pub(crate) mod bridge;
 #[cfg(test)]
 mod device_tests;
 mod filter;
+pub(crate) mod nat;
 pub(crate) mod tap;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,7 +35,8 @@ use queue::paths::QueuePaths;
 use crate::state::{Machines, Member, Overlay, Overlays};
 
 pub(crate) const FILE: &str = "overlays";
-const KIND: Kind = Kind { name: "overlays", version: 1 };
+/// See `versions`.
+const KIND: Kind = Kind { name: "overlays", version: 2 };
 
 /// The overlays that running VMs use. A host keeps its address for as long as it is a member.
 pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, Host>) -> Overlays {
@@ -51,7 +54,7 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
     }
     let guests: BTreeSet<Ipv4Addr> =
         machines.vms.values().flat_map(|vm| &vm.cards).map(|card| card.address).collect();
-    let overlay = |(id, (network, mut names)): (u32, (&Network, BTreeSet<&String>))| {
+    let overlay = |(id, (network, with_guests)): (u32, (&Network, BTreeSet<&String>))| {
         let old = machines.overlays.get(&id).filter(|old| old.network.subnet == network.subnet);
         let old = |name: &String| old?.members.get(name).copied();
         let is_invited =
@@ -61,7 +64,7 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
         // A new master has received no heartbeats yet.
         let known = machines.overlays.get(&id).into_iter().flat_map(|old| old.members.keys());
         let names: BTreeSet<&String> =
-            std::mem::take(&mut names).into_iter().chain(invited).chain(known.filter(is_invited)).collect();
+            with_guests.iter().copied().chain(invited).chain(known.filter(is_invited)).collect();
         let taken: BTreeSet<Ipv4Addr> =
             names.iter().filter_map(|name| old(name)?.address).chain(network.gateway).collect();
         let outside_pool = network.subnet.hosts().rev().take_while(|address| address > network.pool().end());
@@ -73,7 +76,10 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
             let endpoint =
                 hosts.get(name).map_or(old(name).and_then(|old| old.endpoint), |host| host.address);
             let address = old(name).and_then(|old| old.address).or_else(|| free.next());
-            (name.clone(), Member { endpoint, address })
+            (
+                name.clone(),
+                Member { endpoint, address, is_gateway: network.nat && with_guests.contains(name) },
+            )
         };
         (id, Overlay { network: network.clone(), members: names.into_iter().map(member).collect() })
     };
@@ -82,7 +88,12 @@ pub fn plan(machines: &Machines, settings: &Settings, hosts: &BTreeMap<String, H
 
 /// Replaces the plan that the hosts follow.
 pub fn publish(disk: &Disk, layout: &Layout, overlays: &Overlays) -> Result<()> {
-    disk.publish(&layout.machines(), FILE, &sealed::seal_json(KIND, overlays)?, 0o644)
+    disk.publish(&layout.machines(), FILE, &seal(overlays)?, 0o644)
+}
+
+fn seal(overlays: &Overlays) -> Result<Vec<u8>> {
+    let is_released = overlays.values().all(|overlay| overlay.network.is_released());
+    sealed::seal_json(if is_released { Kind { version: 1, ..KIND } } else { KIND }, overlays)
 }
 
 fn read(dir: &Path) -> Result<Overlays> {

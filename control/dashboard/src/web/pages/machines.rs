@@ -56,7 +56,7 @@ pub(super) fn vm_table(context: &Context, is_meant: impl Fn(&vm::Status) -> bool
             vm.host.as_ref().map(|host| context.host(host)).unwrap_or_default(),
             Text::link(&vm.image, "/images"),
         );
-        let addresses = Vec::from_iter(vm.interfaces.iter().map(|card| card.address.to_string())).join(" ");
+        let addresses = Vec::from_iter(vm.interfaces.iter().map(|card| card.shown_address())).join(" ");
         let usage = usage_of(context, vm);
         let percent = usage
             .and_then(|usage| usage.cores)
