@@ -92,6 +92,7 @@ mod upgrade;
 mod vms;
 mod vms_booted;
 mod vms_booted_firmware;
+mod vms_booted_networks;
 mod vms_by_hand;
 mod vms_daily;
 mod vms_figures;
