@@ -12,7 +12,7 @@ use queue::recover;
 use queue::view::HostState;
 
 use crate::Site;
-use crate::inventory::{Inventory, Node};
+use crate::inventory::{self, Inventory, Node};
 
 /// The hosts that have had an agent.
 pub(crate) fn all(site: &Site) -> Result<HostNames> {
@@ -52,18 +52,15 @@ pub(crate) fn check_unambiguous(site: &Site, nodes: &[&str]) -> Result<()> {
 /// # Errors
 /// An entry means no node, or the node's agent has another domain.
 pub fn select(site: &Site, inventory: &Inventory, list: &str) -> Result<Vec<Node>> {
-    let (agents, mut entries) = (all(site)?, Vec::new());
-    for entry in list.split(',').map(str::trim) {
-        let Some(node) = inventory.find(&short_name(entry)) else {
-            entries.push(entry);
-            continue;
-        };
+    let (agents, mut entries) = (all(site)?, inventory::entries(list)?);
+    for entry in &mut entries {
+        let Some(node) = inventory.find(&short_name(entry)) else { continue };
         if let Some(other) = agents.matching(&node.name).find(|agent| !same_host(agent, entry)) {
             bail!("{entry} may not be the node {}, because there is the host {other}", node.name);
         }
-        entries.push(&*node.name);
+        *entry = node.name.to_string();
     }
-    inventory.select(&entries.join(","))
+    inventory.select_entries(&entries)
 }
 
 #[cfg(test)]
@@ -102,8 +99,9 @@ pub(crate) mod tests {
         let inventory = Inventory { nodes: vec![node(1), node(2)], mistakes: Vec::new() };
         let count = |list| select(&site, &inventory, list).map(|nodes| nodes.len()).ok();
         assert_eq!(
-            ["N1.a.org,n2.a.org", "n1", "batch", "n1.b.org", "batch.a.org", "all.q"].map(count),
-            [Some(2), Some(1), Some(2), None, None, None]
+            ["N1.a.org,n2.a.org", "n1", "batch", "n1.b.org", "batch.a.org", "all.q", "n[1-2].a.org"]
+                .map(count),
+            [Some(2), Some(1), Some(2), None, None, None, Some(2)]
         );
     }
 }

@@ -25,6 +25,7 @@ use crate::records;
 /// running/NAME           what a node has booted; its daemon locks NAME.lock
 /// held/HOST              the queues that are disabled until the host's node has rebooted
 /// subnets/NETWORK        a subnet on which a boot server has run
+/// unknown/NETWORK        the machines that have asked for an address there, and are no nodes
 /// commands/ID/           a request to some daemons, and their answers
 /// upgrade/               the files of `upgrade run`: see [`upgrade`](crate::upgrade)
 /// locks/                 one change of the inventory, and one update, at a time
@@ -35,8 +36,8 @@ pub struct Site {
     cluster: String,
 }
 
-const DIRECTORIES: [&str; 9] =
-    ["groups", "users", "keys", "reports", "running", "held", "subnets", "commands", "locks"];
+const DIRECTORIES: [&str; 10] =
+    ["groups", "users", "keys", "reports", "running", "held", "subnets", "unknown", "commands", "locks"];
 
 impl Site {
     /// Opens the directory below a control directory, and makes it the first time.
@@ -137,6 +138,10 @@ impl Site {
 
     pub(crate) fn subnets(&self) -> PathBuf {
         self.nodes().join("subnets")
+    }
+
+    pub(crate) fn unknown(&self) -> PathBuf {
+        self.nodes().join("unknown")
     }
 
     pub(crate) fn commands(&self) -> PathBuf {

@@ -168,6 +168,28 @@ checked_text!(
     |text| (consists_of(text, "/._+-", 128) && text.starts_with('/')).then(|| text.to_owned())
 );
 
+/// The most nodes of one cluster, and so the most values of a [`List`].
+pub(crate) const LIST_MAX: usize = 2000;
+
+/// Several values, with commas between them. Brackets hold ranges, as in `n[01-64]` or `10.0.0.[1-64]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct List<T>(pub Vec<T>);
+
+impl<T: FromStr<Err: fmt::Display>> FromStr for List<T> {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        // Without brackets a blank does not separate, because a MAC address can have some.
+        let words = match text.contains('[') {
+            true => files::host_list::expand(text)?,
+            false => text.split(',').map(|word| word.trim().to_owned()).collect(),
+        };
+        ensure!(words.len() <= LIST_MAX, "a list has at most {LIST_MAX} values");
+        let parse = |word: &String| word.parse::<T>().map_err(|error| anyhow::anyhow!("{error}"));
+        words.iter().map(parse).collect::<Result<Vec<T>>>().map(List)
+    }
+}
+
 /// Refuses an address that no machine can have.
 pub(crate) fn check_address(address: std::net::Ipv4Addr) -> Result<()> {
     let is_special = address.is_unspecified() || address.is_multicast() || address.is_broadcast();
@@ -220,6 +242,16 @@ mod tests {
         for text in ["", " ", "/dev/", "/dev/disk/by-path/pci-0", "../sda", "a\nb", "a;b"] {
             assert_eq!(read(text), None, "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_list_has_ranges_and_checked_values() {
+        let names = |text: &str| text.parse::<List<Label>>().ok().map(|list| list.0.len());
+        assert_eq!(["n1", "N[01-04], x", "n[1-2000]"].map(names), [Some(1), Some(5), Some(2000)]);
+        assert_eq!(["", "a,", "a b", "all", "[1-2]", "n[1-2001]"].map(names), [None; 6]);
+        let addresses: List<std::net::Ipv4Addr> = "10.0.0.[9-10]".parse().unwrap();
+        assert_eq!(addresses.0, [9, 10].map(|last| std::net::Ipv4Addr::new(10, 0, 0, last)));
+        assert_eq!("52 54 00 00 00 01,5254.0000.0002".parse::<List<Mac>>().unwrap().0.len(), 2);
     }
 
     #[test]

@@ -1,14 +1,17 @@
 //! The subcommands of `brickyard node` that show and change the list of nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
+use files::host_list;
+use nodes::inventory::csv::{self, Imported};
 use nodes::inventory::{self, Change, Inventory, Node, Role};
 use nodes::presence::{self, Stage};
-use nodes::values::{Bmc, DiskName, ImageName, Label, Mac};
-use nodes::{Site, subnets};
+use nodes::values::{Bmc, DiskName, ImageName, Label, List, Mac};
+use nodes::{Site, agents, subnets};
 use serde::Serialize;
 use serde_json::json;
 
@@ -29,9 +32,9 @@ struct Extras {
     /// The failure domain that a disk server's brick joins, such as its rack; or none, for a domain of its own
     #[arg(long, value_name = "NAME")]
     domain: Option<OrNone<Label>>,
-    /// The address of its management controller, for the group's power commands; or none
+    /// The address of each node's management controller, for the group's power commands; or none
     #[arg(long, value_name = "HOST")]
-    bmc: Option<OrNone<Bmc>>,
+    bmc: Option<OrNone<List<Bmc>>>,
     /// Let the next installation erase foreign data, or replace the node's missing disk
     ///
     /// On a machine with several disks, --disk must have the disk's serial number or WWN. `node show` has them, with the
@@ -41,25 +44,46 @@ struct Extras {
 }
 
 impl Extras {
-    fn apply(&self, node: &mut Node) {
+    /// Changes the node at `place` of the `count` nodes that the command names.
+    fn apply(&self, node: &mut Node, place: usize, count: usize) -> Result<()> {
         super::set(&mut node.image, &self.image);
         super::set(&mut node.disk, &self.disk);
         super::set(&mut node.domain, &self.domain);
-        super::set(&mut node.bmc, &self.bmc);
+        if let Some(OrNone(bmcs)) = &self.bmc {
+            node.bmc = bmcs.as_ref().map(|bmcs| own_value("--bmc", bmcs, place, count)).transpose()?;
+        }
         node.wipe |= self.wipe;
+        Ok(())
     }
+}
+
+/// The value for the node at `place`, of an option that has one for each of `count` nodes.
+fn own_value<T: Clone>(option: &str, List(values): &List<T>, place: usize, count: usize) -> Result<T> {
+    values.get(place).filter(|_| values.len() == count).cloned().with_context(|| {
+        let (given, nodes) = (counted(values.len(), "value", "values"), counted(count, "node", "nodes"));
+        format!("{option} has {given} for {nodes}; give one for each, with commas between them or as a range")
+    })
+}
+
+/// Refuses a list that has a name twice, because it would pair a node with two values.
+fn distinct(List(names): List<Label>) -> Result<Vec<Label>> {
+    let mut seen = BTreeSet::new();
+    for name in &names {
+        ensure!(seen.insert(name.clone()), "{name} is named twice");
+    }
+    Ok(names)
 }
 
 #[derive(Debug, Args)]
 pub struct AddOptions {
-    /// Its host name, without a domain
-    name: Label,
-    /// The MAC address of the card that it boots from
+    /// Its host name, without a domain; or several, such as 'n[01-04]'
+    name: List<Label>,
+    /// The MAC address of the card that each node boots from, with commas between them
     #[arg(long)]
-    mac: Mac,
-    /// The IPv4 address that the card gets
+    mac: List<Mac>,
+    /// The IPv4 address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
     #[arg(long)]
-    address: Ipv4Addr,
+    address: List<Ipv4Addr>,
     /// Its group
     #[arg(long)]
     group: Label,
@@ -72,13 +96,14 @@ pub struct AddOptions {
 
 #[derive(Debug, Args)]
 pub struct SetOptions {
-    name: Label,
-    /// The MAC address of the card that it boots from
+    /// Groups, nodes and ranges such as 'n[01-64]', with commas between them; or all
+    nodes: String,
+    /// The MAC address of the card that each node boots from, with commas between them
     #[arg(long)]
-    mac: Option<Mac>,
-    /// The IPv4 address that the card gets
+    mac: Option<List<Mac>>,
+    /// The IPv4 address that each card gets, such as 10.77.0.101 or '10.77.0.[101-104]'
     #[arg(long)]
-    address: Option<Ipv4Addr>,
+    address: Option<List<Ipv4Addr>>,
     /// Its group
     #[arg(long)]
     group: Option<Label>,
@@ -105,57 +130,120 @@ pub fn add(
     AddOptions { name, mac, address, group, role, extras }: AddOptions,
 ) -> Result<()> {
     let site = site(control)?;
-    let mut change = Change::begin(&site)?;
-    ensure!(
-        change.inventory().find(&name).is_none(),
-        "the node {name} exists; `brickyard node set` changes it"
-    );
-    let mut node = Node::new(name.clone(), mac, address, group, role);
-    extras.apply(&mut node);
-    change.put(node)?;
+    let (names, mut change) = (distinct(name)?, Change::begin(&site)?);
+    for (place, name) in names.iter().enumerate() {
+        ensure!(
+            change.inventory().find(name).is_none(),
+            "the node {name} exists; `brickyard node set` changes it"
+        );
+        let mac = own_value("--mac", &mac, place, names.len())?;
+        let address = own_value("--address", &address, place, names.len())?;
+        let mut node = Node::new(name.clone(), mac, address, group.clone(), role);
+        extras.apply(&mut node, place, names.len())?;
+        change.put(node)?;
+    }
     commit(&site, change)?;
-    print_done(control, "added", &[name.to_string()])
+    print_done(control, "added", &names.iter().map(Label::to_string).collect::<Vec<_>>())
 }
 
-pub fn set(control: &ControlOptions, options: SetOptions) -> Result<()> {
-    let SetOptions { name, mac, address, group, role, extras, no_wipe } = options;
-    let site = site(control)?;
-    let mut change = Change::begin(&site)?;
-    let old = change.inventory().get(&name)?.clone();
-    let mut node = Node {
+impl SetOptions {
+    /// The nodes to change. Values for each node pair with the names as they are written. A wipe needs names too,
+    /// because a group may have nodes that the administrator has not thought of.
+    fn select(&self, site: &Site, inventory: &Inventory) -> Result<Vec<Node>> {
+        let has_own_values =
+            self.mac.is_some() || self.address.is_some() || matches!(self.extras.bmc, Some(OrNone(Some(_))));
+        if !has_own_values && !self.extras.wipe {
+            return agents::select(site, inventory, &self.nodes);
+        }
+        let named = || -> Result<Vec<Node>> {
+            distinct(self.nodes.parse()?)?.iter().map(|name| inventory.get(name).cloned()).collect()
+        };
+        named().context("--mac, --address, --bmc and --wipe need names or ranges of nodes")
+    }
+
+    fn apply(&self, node: &mut Node, place: usize, count: usize) -> Result<()> {
         // The permission to wipe was given for the old hardware and the old disk.
-        wipe: old.wipe && !no_wipe && mac.is_none() && extras.disk.is_none(),
-        mac: mac.unwrap_or(old.mac),
-        address: address.unwrap_or(old.address),
-        group: group.unwrap_or(old.group),
-        role: role.unwrap_or(old.role),
-        ..old
-    };
-    extras.apply(&mut node);
-    change.put(node)?;
-    print_done(control, if commit(&site, change)? > 0 { "changed" } else { "unchanged" }, &[name.to_string()])
+        node.wipe &= !self.no_wipe && self.mac.is_none() && self.extras.disk.is_none();
+        if let Some(macs) = &self.mac {
+            node.mac = own_value("--mac", macs, place, count)?;
+        }
+        if let Some(addresses) = &self.address {
+            node.address = own_value("--address", addresses, place, count)?;
+        }
+        self.group.iter().for_each(|group| node.group.clone_from(group));
+        node.role = self.role.unwrap_or(node.role);
+        self.extras.apply(node, place, count)
+    }
 }
 
-pub fn remove(control: &ControlOptions, name: &Label) -> Result<()> {
+pub fn set(control: &ControlOptions, options: &SetOptions) -> Result<()> {
     let site = site(control)?;
     let mut change = Change::begin(&site)?;
-    change.inventory().get(name)?;
-    change.remove(name);
+    let old = options.select(&site, change.inventory())?;
+    let mut new = old.clone();
+    new.iter_mut().enumerate().try_for_each(|(place, node)| options.apply(node, place, old.len()))?;
+    change.put_all(new.into_iter().map(|node| (format!("cannot change {}", node.name), node)).collect())?;
+    let mut done = BTreeMap::<&str, Vec<String>>::new();
+    for node in &old {
+        let outcome = if change.inventory().find(&node.name) == Some(node) { "unchanged" } else { "changed" };
+        done.entry(outcome).or_default().push(node.name.to_string());
+    }
+    commit(&site, change)?;
+    control.print(&done, |done| {
+        done.iter().for_each(|(outcome, names)| names.iter().for_each(|name| println!("{name}: {outcome}")))
+    })
+}
+
+pub fn remove(control: &ControlOptions, names: List<Label>) -> Result<()> {
+    let site = site(control)?;
+    let (names, mut change) = (distinct(names)?, Change::begin(&site)?);
+    for name in &names {
+        change.inventory().get(name)?;
+        change.remove(name);
+    }
     change.commit()?;
-    print_done(control, "removed", &[name.to_string()])
+    print_done(control, "removed", &names.iter().map(Label::to_string).collect::<Vec<_>>())
 }
 
 pub fn import(control: &ControlOptions, file: &Path) -> Result<()> {
     let site = site(control)?;
     let mut change = Change::begin(&site)?;
-    let rows = inventory::csv::import(&mut change, file)?;
+    let Imported { nodes, ignored, wiped } = csv::import(&mut change, file)?;
     let changed = commit(&site, change)?;
+    if !ignored.is_empty() {
+        eprintln!(
+            "brickyard: warning: these columns are no settings, and are ignored: {}",
+            plain(&ignored.join(", "))
+        );
+    }
+    if !wiped.is_empty() {
+        eprintln!(
+            "brickyard: warning: the installer may erase foreign data on {}",
+            host_list::compress(&wiped)
+        );
+    }
     let line = format!(
         "{}: {changed} added or changed, {} unchanged",
-        counted(rows, "node", "nodes"),
-        rows - changed
+        counted(nodes, "node", "nodes"),
+        nodes - changed
     );
-    control.print(&json!({ "nodes": rows, "changed": changed }), |_| println!("{line}"))
+    control.print(&json!({ "nodes": nodes, "changed": changed, "ignored_columns": ignored }), |_| {
+        println!("{line}")
+    })
+}
+
+pub fn export(control: &ControlOptions, which: Option<&str>) -> Result<()> {
+    let site = site(control)?;
+    control.print(&select(&site, which)?, |nodes| print!("{}", csv::export(nodes)))
+}
+
+/// The nodes of a list, or else all.
+fn select(site: &Site, which: Option<&str>) -> Result<Vec<Node>> {
+    let inventory = load(site)?;
+    match which {
+        Some(which) => agents::select(site, &inventory, which),
+        None => Ok(inventory.nodes),
+    }
 }
 
 /// The inventory. Its mistakes go to standard error.
@@ -211,12 +299,8 @@ impl Row {
 
 pub fn list(control: &ControlOptions, which: Option<&str>) -> Result<()> {
     let site = site(control)?;
-    let inventory = load(&site)?;
-    let nodes = which.map_or_else(
-        || Ok(inventory.nodes.clone()),
-        |which| nodes::agents::select(&site, &inventory, which),
-    )?;
-    let rows = nodes.into_iter().map(|node| Row::of(&site, node)).collect::<Result<Vec<_>>>()?;
+    let rows =
+        select(&site, which)?.into_iter().map(|node| Row::of(&site, node)).collect::<Result<Vec<_>>>()?;
     control.print(&rows, |rows| {
         let mut table = Table::new(&["node", "mac", "address", "group", "role", "image", "state", "note"]);
         for Row { node, state, assigned_image, note, .. } in rows {
@@ -229,24 +313,41 @@ pub fn list(control: &ControlOptions, which: Option<&str>) -> Result<()> {
     })
 }
 
-pub fn show(control: &ControlOptions, name: &str) -> Result<()> {
+fn print_row(row: &Row) {
+    let node = &row.node;
+    print_fields([
+        ("node", text(Some(&node.name))),
+        ("mac", text(Some(&node.mac))),
+        ("address", text(Some(node.address))),
+        ("group", text(Some(&node.group))),
+        ("role", text(Some(node.role))),
+        ("image", text(row.assigned_image.as_ref())),
+        ("disk", text(node.disk.as_ref())),
+        ("domain", text(node.domain.as_ref())),
+        ("bmc", text(node.bmc.as_ref())),
+        ("wipe", text(node.wipe.then_some("allowed once"))),
+        ("state", text(Some(row.state))),
+        ("running", row.running_image.clone()),
+        ("note", row.note.clone()),
+    ]);
+}
+
+/// The JSON of a node's name is one object, and that of any other list an array.
+pub fn show(control: &ControlOptions, which: &str) -> Result<()> {
     let site = site(control)?;
-    control.print(&Row::of(&site, load(&site)?.get(name)?.clone())?, |row| {
-        let node = &row.node;
-        print_fields([
-            ("node", text(Some(&node.name))),
-            ("mac", text(Some(&node.mac))),
-            ("address", text(Some(node.address))),
-            ("group", text(Some(&node.group))),
-            ("role", text(Some(node.role))),
-            ("image", text(row.assigned_image.as_ref())),
-            ("disk", text(node.disk.as_ref())),
-            ("domain", text(node.domain.as_ref())),
-            ("bmc", text(node.bmc.as_ref())),
-            ("wipe", text(node.wipe.then_some("allowed once"))),
-            ("state", text(Some(row.state))),
-            ("running", row.running_image.clone()),
-            ("note", row.note.clone()),
-        ]);
-    })
+    let rows = select(&site, Some(which))?
+        .into_iter()
+        .map(|node| Row::of(&site, node))
+        .collect::<Result<Vec<_>>>()?;
+    match &rows[..] {
+        [only] if only.node.name.eq_ignore_ascii_case(which) => control.print(only, print_row),
+        _ => control.print(&rows, |rows| {
+            for (place, row) in rows.iter().enumerate() {
+                if place > 0 {
+                    println!();
+                }
+                print_row(row);
+            }
+        }),
+    }
 }

@@ -7,6 +7,7 @@ pub mod node;
 pub mod running;
 pub mod shutdown;
 pub mod storage;
+mod unknown;
 pub mod user;
 
 use std::str::FromStr;

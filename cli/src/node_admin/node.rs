@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use nodes::daemon::{Daemon, Machine};
-use nodes::values::Label;
+use nodes::values::{Label, List};
 
-use super::{group, inventory, own_host, running, shutdown, site};
+use super::{group, inventory, own_host, running, shutdown, site, unknown};
 use crate::connect::control_directory::ControlOptions;
 use crate::process::notify;
 use crate::process::signals::stop_on_signal;
@@ -26,23 +26,45 @@ pub struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Add a node, with its DHCP, DNS and /etc/hosts entries, its host group and its queue
+    /// Add nodes, with their DHCP, DNS and /etc/hosts entries, their host group and their queue
     Add(inventory::AddOptions),
-    /// Add or change the nodes of a CSV file with the columns name, mac, address, group, role and optionally image
+    /// Add or change the nodes of a CSV file
     ///
-    /// Nothing is changed if a line is wrong.
+    /// A new node needs the columns name, mac, address, group and role. The others are image, disk, domain, bmc and
+    /// wipe. Nothing is changed if a line is wrong.
     Import { file: PathBuf },
-    /// Show the nodes and their states
-    List {
-        /// Groups and nodes, with commas between them [default: all]
+    /// Print the nodes' settings as a CSV file for `node import`
+    Export {
+        /// Groups, nodes and ranges such as 'n[01-64]', with commas between them [default: all]
         nodes: Option<String>,
     },
-    /// Show a node's settings and state
-    Show { name: String },
-    /// Change a node; most settings apply at its next network boot
+    /// Show the nodes and their states
+    List {
+        /// Groups, nodes and ranges such as 'n[01-64]', with commas between them [default: all]
+        nodes: Option<String>,
+    },
+    /// Show the machines that have asked a boot server for an address, and are no nodes
+    ///
+    /// They are in the order of their first requests. The client is bios or uefi if the machine has tried to boot.
+    Unknown {
+        /// Empty the list
+        #[arg(long)]
+        forget: bool,
+    },
+    /// Show the settings and states of nodes
+    Show {
+        /// Groups, nodes and ranges such as 'n[01-64]', with commas between them; or all
+        nodes: String,
+    },
+    /// Change nodes; most settings apply at their next network boot
+    ///
+    /// Nothing is changed if one of the nodes cannot be.
     Set(inventory::SetOptions),
-    /// Remove a node from the lists, without changing the node or its disks
-    Remove { name: Label },
+    /// Remove nodes from the lists, without changing the nodes or their disks
+    Remove {
+        /// Nodes and ranges such as 'n[01-64]', with commas between them
+        nodes: List<Label>,
+    },
     /// Show or change what the nodes of a group have in common, such as their image
     Group(group::Options),
     /// Reboot nodes into their assigned images while the cluster works
@@ -97,9 +119,11 @@ pub fn run(Options { command, control }: Options, log: &LogOptions) -> Result<Ex
         Command::Add(options) => inventory::add(&control, options)?,
         Command::Import { file } => inventory::import(&control, &file)?,
         Command::List { nodes } => inventory::list(&control, nodes.as_deref())?,
-        Command::Show { name } => inventory::show(&control, &name)?,
-        Command::Set(options) => inventory::set(&control, options)?,
-        Command::Remove { name } => inventory::remove(&control, &name)?,
+        Command::Export { nodes } => inventory::export(&control, nodes.as_deref())?,
+        Command::Unknown { forget } => unknown::run(&control, forget)?,
+        Command::Show { nodes } => inventory::show(&control, &nodes)?,
+        Command::Set(options) => inventory::set(&control, &options)?,
+        Command::Remove { nodes } => inventory::remove(&control, nodes)?,
         Command::Group(options) => group::run(&control, &options)?,
         Command::Update(options) => running::update(&control, &options)?,
         Command::Exec(options) => running::exec(&control, options)?,

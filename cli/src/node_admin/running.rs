@@ -19,7 +19,7 @@ use crate::term::{errors, output};
 
 #[derive(Debug, Args)]
 pub struct UpdateOptions {
-    /// Groups and nodes, with commas between them; or all
+    /// Groups, nodes and ranges such as 'n[01-64]', with commas between them; or all
     nodes: String,
     /// Also reboot the nodes that run their assigned image
     #[arg(long)]
@@ -58,7 +58,7 @@ pub fn update(control: &ControlOptions, options: &UpdateOptions) -> Result<()> {
 
 #[derive(Debug, Args)]
 pub struct ExecOptions {
-    /// Groups and nodes, with commas between them; or all
+    /// Groups, nodes and ranges such as 'n[01-64]', with commas between them; or all
     nodes: String,
     /// The command is killed after this time
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = units::parse_nonzero_seconds)]
@@ -110,7 +110,7 @@ enum State {
 #[derive(Debug, Args)]
 pub struct PowerOptions {
     state: State,
-    /// Groups and nodes, with commas between them; or all
+    /// Groups, nodes and ranges such as 'n[01-64]', with commas between them; or all
     nodes: String,
     /// Wait this long for the nodes to come up or to stop
     #[arg(long, value_name = "TIME", value_parser = units::parse_nonzero_seconds)]

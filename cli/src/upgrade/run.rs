@@ -23,7 +23,7 @@ use crate::process::signals::stop_on_signal_or_hangup;
 /// Options of `brickyard upgrade run`.
 #[derive(Debug, Clone, Args)]
 pub struct Options {
-    /// Groups and nodes, with commas between them
+    /// Groups, nodes and ranges such as 'n[01-64]', with commas between them
     #[arg(default_value = "all")]
     nodes: String,
     /// Finalize the upgrade at the end. There is no downgrade afterwards

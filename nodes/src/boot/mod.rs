@@ -8,6 +8,7 @@ mod dnsmasq;
 mod http;
 pub(crate) mod protocol;
 pub(crate) mod settings;
+pub mod unknown;
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -15,8 +16,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use files::Stop;
 use files::watch::{Interest, Watch};
+use files::{Stop, WarnOnce};
 use ipnet::Ipv4Net;
 
 use crate::inventory::{Inventory, Node};
@@ -130,9 +131,18 @@ pub fn run(
     let _http = http::serve(shared.clone())?;
     let mut dnsmasq = Dnsmasq::start(config, shared.subnet, &nodes)?;
     subnets::record(&shared.site, shared.subnet.own)?;
+    // Nodes boot without the list of unknown machines, so none of its failures stops the server.
+    let listener = unknown::Listener::open(&shared.site, &config.interface, shared.subnet.own.network())
+        .inspect_err(|error| tracing::warn!(error = format!("{error:#}"), "unknown machines are not listed"))
+        .ok();
+    let mut unrecorded = WarnOnce::default();
     ready(shared.subnet.server());
     while !stop.is_set() {
         dnsmasq.check()?;
+        if let Some(Err(error)) = listener.as_ref().map(|listener| listener.record_requests(&shared.nodes()))
+        {
+            unrecorded.warn("cannot record an unknown machine", &format!("{error:#}"));
+        }
         if watch.wait(Duration::from_secs(1), &[]).touches(&()) {
             match shared.reload(&mut logged) {
                 Ok(nodes) => dnsmasq.update(&nodes)?,

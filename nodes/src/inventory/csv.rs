@@ -1,18 +1,28 @@
-//! Nodes from a CSV file as a spreadsheet saves it.
+//! Nodes in a CSV file as a spreadsheet saves it.
 //!
-//! The separator is a comma, a semicolon or a tab. A row that has the titles `name` and `mac` gives the order of the
-//! columns, and the rows above it are skipped. Without such a row the order is that of [`COLUMNS`].
+//! The separator is a comma, a semicolon or a tab. A row of titles gives the order of the columns, and the rows above it
+//! are skipped. Without such a row the columns are the first `UNTITLED` of `COLUMNS`.
+//!
+//! 1. No column is dropped silently: the import names those that it has not read (`every_setting_is_a_column`).
+//! 2. Importing an export gives the same nodes, except that it allows no wipe (`an_export_is_imported_unchanged`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
+use std::net::Ipv4Addr;
 use std::path::Path;
+use std::str::FromStr;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::{Change, Node};
+use crate::values::{Label, Mac};
 
-/// The columns. The last one is optional.
-pub const COLUMNS: [&str; 6] = ["name", "mac", "address", "group", "role", "image"];
+/// The columns. A new node needs the first [`REQUIRED`].
+const COLUMNS: [&str; 10] =
+    ["name", "mac", "address", "group", "role", "image", "disk", "domain", "bmc", "wipe"];
+const REQUIRED: usize = 5;
+/// Release 0.2.0 has ignored the further cells of a file without titles, so they may hold anything.
+const UNTITLED: usize = 6;
 /// The largest file, in bytes.
 const FILE_MAX: u64 = 4 << 20;
 
@@ -32,7 +42,11 @@ fn decode(bytes: &[u8]) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// The rows that are neither empty nor comments.
+fn is_comment((_, cells): &Row) -> bool {
+    cells[0].starts_with('#')
+}
+
+/// The rows that are not empty.
 fn split(text: &str, separator: u8) -> Result<Vec<Row>> {
     let mut reader = csv::ReaderBuilder::new()
         .delimiter(separator)
@@ -46,7 +60,7 @@ fn split(text: &str, separator: u8) -> Result<Vec<Row>> {
         let (line, byte) = record.position().map_or((1, 0), |at| (at.line() as usize, at.byte() as usize));
         let skipped = text.bytes().skip(byte).take_while(|byte| *byte == b'\n').count();
         let cells: Vec<_> = record.iter().map(|cell| cell.trim().trim_matches('"').to_owned()).collect();
-        if cells.iter().any(|cell| !cell.is_empty()) && !cells[0].starts_with('#') {
+        if cells.iter().any(|cell| !cell.is_empty()) {
             rows.push((line + skipped, cells));
         }
     }
@@ -56,7 +70,9 @@ fn split(text: &str, separator: u8) -> Result<Vec<Row>> {
 /// The rows by the separator that gives the most rows with enough columns.
 fn rows(text: &str) -> Result<Vec<Row>> {
     let readings = b",;\t".iter().map(|separator| split(text, *separator)).collect::<Result<Vec<_>>>()?;
-    let cells = |rows: &Vec<Row>| rows.iter().map(|(_, cells)| cells.len().min(COLUMNS.len())).sum::<usize>();
+    let cells = |rows: &Vec<Row>| {
+        rows.iter().filter(|row| !is_comment(row)).map(|(_, cells)| cells.len().min(UNTITLED)).sum::<usize>()
+    };
     Ok(readings.into_iter().max_by_key(cells).unwrap_or_default())
 }
 
@@ -67,52 +83,167 @@ fn column_of(title: &str) -> Option<&'static str> {
         "host" | "hostname" | "node" | "nodename" => Some("name"),
         "macaddress" => Some("mac"),
         "ip" | "ipaddress" | "ipv4" => Some("address"),
+        "failuredomain" => Some("domain"),
+        "bmcaddress" => Some("bmc"),
         title => COLUMNS.into_iter().find(|column| *column == title),
     }
 }
 
-/// The place of each column, and the rows that describe nodes.
-fn layout(rows: &[Row]) -> Result<(BTreeMap<&'static str, usize>, &[Row])> {
-    let has = |cells: &[String], column| cells.iter().any(|cell| column_of(cell) == Some(column));
-    let Some(at) = rows.iter().position(|(_, cells)| has(cells, "name") && has(cells, "mac")) else {
-        return Ok((COLUMNS.into_iter().zip(0..).collect(), rows));
-    };
-    let ((line, titles), mut places) = (&rows[at], BTreeMap::new());
-    for (place, column) in
-        titles.iter().enumerate().filter_map(|(place, title)| Some((place, column_of(title)?)))
-    {
-        ensure!(places.insert(column, place).is_none(), "line {line}: two columns mean {column}");
+/// The place of the row of titles. The surer kinds of such a row come first.
+fn title_row(rows: &[Row]) -> Option<usize> {
+    let columns = |(_, cells): &Row| cells.iter().filter_map(|cell| column_of(cell)).collect::<BTreeSet<_>>();
+    let has =
+        |row: &Row, wanted: &[&'static str]| columns(row).is_superset(&wanted.iter().copied().collect());
+    // A sheet with numbered rows has `#` as its first title.
+    let is_text = |row: &Row| !is_comment(row) || row.1[0] == "#";
+    // In a file without titles, a node can be called `node` and have the role `disk`.
+    let is_untitled = |(_, cells): &Row| matches!(&cells[..], [_, mac, address, ..] if mac.parse::<Mac>().is_ok() && address.parse::<Ipv4Addr>().is_ok());
+    let first = |is_it: &dyn Fn(&Row) -> bool| rows.iter().position(is_it);
+    first(&|row| is_text(row) && has(row, &["name", "mac"]))
+        .or_else(|| first(&|row| has(row, &COLUMNS[..REQUIRED])))
+        .or_else(|| {
+            first(&|row| is_text(row) && has(row, &["name"]) && columns(row).len() > 1)
+                .filter(|_| !rows.iter().any(is_untitled))
+        })
+}
+
+/// Where the values are.
+struct Layout<'a> {
+    places: BTreeMap<&'static str, usize>,
+    titles: &'a [String],
+    /// The rows that describe nodes.
+    rows: Vec<&'a Row>,
+}
+
+impl Layout<'_> {
+    fn of(rows: &[Row]) -> Result<Layout<'_>> {
+        let at = title_row(rows);
+        let below = rows[at.map_or(0, |at| at + 1)..].iter().filter(|row| !is_comment(row)).collect();
+        let Some((line, titles)) = at.map(|at| &rows[at]) else {
+            let places = COLUMNS.into_iter().zip(0..UNTITLED).collect();
+            return Ok(Layout { places, titles: &[], rows: below });
+        };
+        let mut places = BTreeMap::new();
+        for (place, column) in
+            titles.iter().enumerate().filter_map(|(place, title)| Some((place, column_of(title)?)))
+        {
+            ensure!(places.insert(column, place).is_none(), "line {line}: two columns mean {column}");
+        }
+        Ok(Layout { places, titles, rows: below })
     }
-    if let Some(column) = COLUMNS[..5].iter().find(|column| !places.contains_key(*column)) {
-        bail!("line {line}: there is no column {column}");
+
+    /// The columns that have values and are not read, by their titles or else their numbers.
+    fn ignored(&self) -> Vec<String> {
+        let filled = self
+            .rows
+            .iter()
+            .flat_map(|(_, cells)| cells.iter().enumerate().filter(|(_, cell)| !cell.is_empty()));
+        let mut places: BTreeSet<usize> = filled.map(|(place, _)| place).collect();
+        self.places.values().for_each(|place| _ = places.remove(place));
+        let title = |place: usize| self.titles.get(place).filter(|title| !title.is_empty()).cloned();
+        let names =
+            places.into_iter().map(|place| title(place).unwrap_or_else(|| format!("number {}", place + 1)));
+        names.filter(|title| title != "#").collect()
     }
-    Ok((places, &rows[at + 1..]))
+}
+
+/// The cells of one node.
+struct Cells<'a> {
+    places: &'a BTreeMap<&'static str, usize>,
+    cells: &'a [String],
+}
+
+impl Cells<'_> {
+    fn text(&self, column: &str) -> Option<&str> {
+        self.cells.get(*self.places.get(column)?).map(String::as_str).filter(|cell| !cell.is_empty())
+    }
+
+    /// `old` counts only if the file lacks the whole column.
+    fn required<T>(&self, column: &str, old: Option<T>, parse: fn(&str) -> Result<T>) -> Result<T> {
+        let old = old.filter(|_| !self.places.contains_key(column));
+        self.text(column).map(parse).or(old.map(Ok)).unwrap_or_else(|| {
+            Err(anyhow!("the {column} is missing (a new node needs {})", COLUMNS[..REQUIRED].join(", ")))
+        })
+    }
+
+    /// An empty cell keeps the old value, and `none` removes it.
+    fn optional<T: FromStr<Err = anyhow::Error>>(&self, column: &str, old: Option<T>) -> Result<Option<T>> {
+        match self.text(column) {
+            None => Ok(old),
+            Some(text) if text.eq_ignore_ascii_case("none") => Ok(None),
+            Some(text) => text.parse::<T>().map(Some).with_context(|| format!("the column {column}")),
+        }
+    }
+
+    fn wipe(&self) -> Result<Option<bool>> {
+        match self.text("wipe").map(str::to_ascii_lowercase).as_deref() {
+            None => Ok(None),
+            Some("yes" | "true") => Ok(Some(true)),
+            Some("no" | "false" | "none") => Ok(Some(false)),
+            Some(other) => bail!("the column wipe takes yes or no, and not {other:?}"),
+        }
+    }
+}
+
+/// Whether a cell holds a disk's size, as in an inventory of hardware. It would pass for a serial number.
+fn is_size(text: &str) -> bool {
+    let unit = text.trim_start_matches(|char: char| char.is_ascii_digit() || "., x".contains(char));
+    let word = unit.split(' ').next().unwrap_or_default().to_ascii_lowercase();
+    unit.len() < text.len() && ["g", "gb", "gib", "t", "tb", "tib"].contains(&word.as_str())
+}
+
+fn address(text: &str) -> Result<Ipv4Addr> {
+    text.parse().map_err(|_| anyhow!("{text:?} is not an IPv4 address"))
 }
 
 /// The node of a row. One that exists keeps the settings for which the file has no value.
-fn node_of(change: &Change<'_>, places: &BTreeMap<&str, usize>, cells: &[String]) -> Result<Node> {
-    let cell = |column: &str| cells.get(*places.get(column)?).filter(|cell| !cell.is_empty());
-    let required = |column: &str| {
-        cell(column)
-            .ok_or_else(|| anyhow!("the {column} is missing (the columns are {})", COLUMNS.join(", ")))
-    };
-    let (name, mac, address) = (required("name")?.parse()?, required("mac")?.parse()?, required("address")?);
-    let address = address.parse().map_err(|_| anyhow!("{address:?} is not an IPv4 address"))?;
-    let new = Node::new(name, mac, address, required("group")?.parse()?, required("role")?.parse()?);
-    let old = change.inventory().find(&new.name).unwrap_or(&new).clone();
-    let image = cell("image").map(|name| name.parse()).transpose()?.or(old.image);
-    // The permission to wipe was given for the old machine.
-    let wipe = old.wipe && old.mac == new.mac;
-    Ok(Node { image, disk: old.disk, domain: old.domain, bmc: old.bmc, wipe, ..new })
+fn node_of(change: &Change<'_>, cells: &Cells<'_>) -> Result<Node> {
+    let name: Label = cells.required("name", None, str::parse)?;
+    let old = change.inventory().find(&name);
+    let new = Node::new(
+        name,
+        cells.required("mac", old.map(|old| old.mac.clone()), str::parse)?,
+        cells.required("address", old.map(|old| old.address), address)?,
+        cells.required("group", old.map(|old| old.group.clone()), str::parse)?,
+        cells.required("role", old.map(|old| old.role), str::parse)?,
+    );
+    if let Some(size) = cells.text("disk").filter(|text| is_size(text)) {
+        bail!(
+            "{size:?} is a size, but the column disk names the disk to install on; give that column another title"
+        );
+    }
+    let old = old.unwrap_or(&new).clone();
+    let disk = cells.optional("disk", old.disk.clone())?;
+    Ok(Node {
+        // The permission to wipe was given for the old machine and the old disk.
+        wipe: cells.wipe()?.unwrap_or(old.wipe && old.mac == new.mac && old.disk == disk),
+        image: cells.optional("image", old.image)?,
+        domain: cells.optional("domain", old.domain)?,
+        bmc: cells.optional("bmc", old.bmc)?,
+        disk,
+        ..new
+    })
 }
 
-fn apply(change: &mut Change<'_>, text: &str) -> Result<usize> {
+/// What an import has read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Imported {
+    /// The number of nodes in the file.
+    pub nodes: usize,
+    /// The columns that have values and mean no setting.
+    pub ignored: Vec<String>,
+    /// The nodes on which the file allows a wipe.
+    pub wiped: Vec<String>,
+}
+
+fn apply(change: &mut Change<'_>, text: &str) -> Result<Imported> {
     let rows = rows(text)?;
-    let (places, rows) = layout(&rows)?;
-    ensure!(!rows.is_empty(), "it has no nodes");
-    let (mut nodes, mut lines) = (Vec::new(), BTreeMap::new());
-    for (line, cells) in rows {
-        let node = node_of(change, &places, cells).with_context(|| format!("line {line}"))?;
+    let layout = Layout::of(&rows)?;
+    ensure!(!layout.rows.is_empty(), "it has no nodes");
+    let (mut nodes, mut lines, mut wiped) = (Vec::new(), BTreeMap::new(), Vec::new());
+    for (line, cells) in layout.rows.iter().copied() {
+        let cells = Cells { places: &layout.places, cells };
+        let node = node_of(change, &cells).with_context(|| format!("line {line}"))?;
         let unique = [
             ("name", node.name.to_string()),
             ("MAC address", node.mac.to_string()),
@@ -123,21 +254,18 @@ fn apply(change: &mut Change<'_>, text: &str) -> Result<usize> {
                 bail!("line {line}: the {what} {value} is on line {first} already");
             }
         }
-        nodes.push((line, node));
+        wiped.extend((cells.wipe()? == Some(true)).then(|| node.name.to_string()));
+        nodes.push((format!("line {line}"), node));
     }
-    // All are removed first, so that two nodes can swap their addresses.
-    nodes.iter().for_each(|(_, node)| change.remove(&node.name));
-    nodes
-        .into_iter()
-        .try_for_each(|(line, node)| change.put(node).with_context(|| format!("line {line}")))?;
-    Ok(rows.len())
+    change.put_all(nodes)?;
+    Ok(Imported { nodes: layout.rows.len(), ignored: layout.ignored(), wiped })
 }
 
-/// Puts the nodes of a file into a change, and returns their number.
+/// Puts the nodes of a file into a change.
 ///
 /// # Errors
 /// The first mistake, with its line. The change must be dropped then.
-pub fn import(change: &mut Change<'_>, path: &Path) -> Result<usize> {
+pub fn import(change: &mut Change<'_>, path: &Path) -> Result<Imported> {
     let mut attempt = || {
         let mut bytes = Vec::new();
         std::fs::File::open(path)?.take(FILE_MAX + 1).read_to_end(&mut bytes)?;
@@ -146,6 +274,20 @@ pub fn import(change: &mut Change<'_>, path: &Path) -> Result<usize> {
         apply(change, &decode(&bytes))
     };
     attempt().with_context(|| path.display().to_string())
+}
+
+/// The text of a file with all settings of some nodes. It lacks the column `wipe`, because that permission is for one
+/// installation and an old file would renew it. No value can hold a separator or a quote.
+#[must_use]
+pub fn export(nodes: &[Node]) -> String {
+    let row = |Node { name, mac, address, group, role, image, disk, domain, bmc, wipe: _ }: &Node| {
+        let optional = [image.as_deref(), disk.as_deref(), domain.as_deref(), bmc.as_deref()];
+        format!(
+            "{name},{mac},{address},{group},{role},{}\n",
+            optional.map(Option::unwrap_or_default).join(",")
+        )
+    };
+    nodes.iter().map(row).fold(COLUMNS[..COLUMNS.len() - 1].join(",") + "\n", |text, row| text + &row)
 }
 
 #[cfg(test)]
@@ -184,6 +326,56 @@ mod tests {
         for file in files {
             assert_eq!(read(&[], file), Ok(vec![node(1), node(2)]), "{}", String::from_utf8_lossy(file));
         }
+    }
+
+    #[test]
+    fn a_row_of_titles_may_begin_with_a_number_sign() {
+        let numbered = "#,Hostname,MAC,IP,Group,Role\n1,n1,2:0:0:0:0:1,10.0.0.1,batch,compute\n# spare\n\
+                        2,n2,2:0:0:0:0:2,10.0.0.2,batch,compute\n";
+        let comments = ["# name, mac, address, group, role\n", "# host, mac\n", "#,host,group\n"];
+        for file in
+            comments.map(|comment| format!("{comment}{PLAIN}")).into_iter().chain([numbered.to_owned()])
+        {
+            assert_eq!(read(&[], file.as_bytes()), Ok(vec![node(1), node(2)]), "{file}");
+        }
+    }
+
+    fn with_settings() -> Node {
+        Node {
+            disk: "sdb".parse().ok(),
+            domain: "rack1".parse().ok(),
+            bmc: "10.1.0.1".parse().ok(),
+            ..node(1)
+        }
+    }
+
+    #[test]
+    fn every_setting_is_a_column() {
+        let file = "Name,MAC,Address,Group,Role,Domain,Disk,BMC,Wipe,Owner,Empty\n\
+                    n1,2:0:0:0:0:1,10.0.0.1,batch,compute,Rack1,/dev/sdb,10.1.0.1,Yes,ann,,x\n";
+        let (_dir, site) = site();
+        let mut change = Change::begin(&site).unwrap();
+        let (ignored, wiped) = (vec!["Owner".to_owned(), "number 12".to_owned()], vec!["n1".to_owned()]);
+        assert_eq!(apply(&mut change, file).unwrap(), Imported { nodes: 1, ignored, wiped });
+        assert_eq!(change.inventory().nodes, [Node { wipe: true, ..with_settings() }]);
+        for size in ["500 GB", "2x1TB", "960G", "1.92 TB SSD"] {
+            let error = read(&[], file.replace("/dev/sdb", size).as_bytes()).unwrap_err();
+            assert!(error.contains("is a size"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_sheet_may_have_only_some_settings_of_existing_nodes() {
+        let old = [Node { wipe: true, ..with_settings() }];
+        let changed = Node { disk: "sdc".parse().ok(), domain: None, ..with_settings() };
+        assert_eq!(read(&old, b"Node;Disk;Domain;BMC\nn1;sdc;none;\n"), Ok(vec![changed]));
+        assert!(read(&old, b"Node;Disk\nn2;sdc\n").unwrap_err().starts_with("line 2: the mac is missing"));
+    }
+
+    #[test]
+    fn an_export_is_imported_unchanged() {
+        let text = export(&[Node { wipe: true, ..with_settings() }, node(2)]);
+        assert_eq!(read(&[], text.as_bytes()), Ok(vec![with_settings(), node(2)]));
     }
 
     #[test]

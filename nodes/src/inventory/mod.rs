@@ -8,11 +8,11 @@ pub mod csv;
 mod group;
 mod node;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 
 use anyhow::{Context, Result, bail, ensure};
-use files::version;
+use files::{host_list, pattern, version};
 pub use group::Group;
 pub use node::{Node, Role};
 use queue::editor::membership::{self, HostMembership, Move};
@@ -21,7 +21,7 @@ use crate::values::{ImageName, Label, check_address};
 use crate::{Site, image, records};
 
 /// The most nodes of one cluster.
-pub const NODES_MAX: usize = 2000;
+pub const NODES_MAX: usize = crate::values::LIST_MAX;
 
 /// The nodes at one moment.
 #[derive(Debug, Default)]
@@ -55,7 +55,8 @@ impl Inventory {
     /// The node of a name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.name.eq_ignore_ascii_case(name))
+        let name = name.to_ascii_lowercase();
+        self.nodes.binary_search_by(|node| str::cmp(&node.name, &name)).ok().map(|place| &self.nodes[place])
     }
 
     /// # Errors
@@ -65,24 +66,33 @@ impl Inventory {
             .with_context(|| format!("there is no node {name:?}; `brickyard node list` shows the nodes"))
     }
 
-    /// The nodes that a list means. Its entries are `all`, groups and nodes, with commas between them.
+    /// The nodes that a list means, in the order of their names. Its entries are `all`, groups, nodes, ranges such as
+    /// `n[01-64]`, and patterns with `*` or `?`.
     ///
     /// # Errors
-    /// An entry means no node.
+    /// An entry means no node, or a name of a range does not.
     pub fn select(&self, list: &str) -> Result<Vec<Node>> {
-        let means = |entry: &str, node: &Node| {
-            let entry = entry.trim().trim_start_matches('@');
-            ["all", &node.name, &node.group].iter().any(|name| name.eq_ignore_ascii_case(entry))
-        };
-        if let Some(entry) = list.split(',').find(|entry| !self.nodes.iter().any(|node| means(entry, node))) {
-            bail!("there is no node or group {entry:?}; `brickyard node list` shows the nodes");
+        self.select_entries(&entries(list)?)
+    }
+
+    /// The same for the result of [`entries`].
+    pub(crate) fn select_entries(&self, entries: &[String]) -> Result<Vec<Node>> {
+        let mut meant = BTreeSet::new();
+        for entry in entries {
+            let wanted = entry.trim_start_matches('@').to_ascii_lowercase();
+            let means = |node: &&Node| {
+                wanted == "all" || *node.group == *wanted || pattern::matches(&wanted, &node.name)
+            };
+            let nodes: Vec<&Node> = self
+                .find(&wanted)
+                .map_or_else(|| self.nodes.iter().filter(means).collect(), |node| vec![node]);
+            ensure!(
+                !nodes.is_empty(),
+                "there is no node or group {entry:?}; `brickyard node list` shows the nodes"
+            );
+            meant.extend(nodes.into_iter().map(|node| &node.name));
         }
-        Ok(self
-            .nodes
-            .iter()
-            .filter(|node| list.split(',').any(|entry| means(entry, node)))
-            .cloned()
-            .collect())
+        Ok(self.nodes.iter().filter(|node| meant.contains(&node.name)).cloned().collect())
     }
 
     /// Adds a node, or replaces the one of its name.
@@ -102,6 +112,16 @@ impl Inventory {
         }
         Ok(())
     }
+}
+
+/// The entries of a list of nodes, with its ranges expanded.
+pub(crate) fn entries(list: &str) -> Result<Vec<String>> {
+    let (ranges, others): (Vec<&str>, Vec<&str>) =
+        host_list::entries(list).into_iter().partition(|entry| entry.contains('['));
+    let mut entries = host_list::expand_all(ranges)?;
+    entries.extend(others.into_iter().map(str::to_owned));
+    ensure!(!entries.is_empty(), "no node is named; `brickyard node list` shows the nodes");
+    Ok(entries)
 }
 
 /// A change of the inventory. Others wait until it is committed or dropped.
@@ -140,10 +160,20 @@ impl<'a> Change<'a> {
             let what = format!("the disk name {disk}, which has punctuation or more than 32 characters,");
             version::require(self.site.root(), version::LONG_DISK_NAMES, &what)?;
         }
-        if node.image != self.after.find(&node.name).and_then(|old| old.image.clone()) {
+        if node.image != self.before.find(&node.name).and_then(|old| old.image.clone()) {
             node.image = node.image.map(|name| image::full_name(self.site, &name)).transpose()?;
         }
         self.after.put(node)
+    }
+
+    /// Adds or replaces several nodes, each with the words that an error about it begins with. Two of them can swap
+    /// their addresses.
+    ///
+    /// # Errors
+    /// As for [`Change::put`]. The change must be dropped then.
+    pub fn put_all(&mut self, nodes: Vec<(String, Node)>) -> Result<()> {
+        nodes.iter().for_each(|(_, node)| self.remove(&node.name));
+        nodes.into_iter().try_for_each(|(place, node)| self.put(node).context(place))
     }
 
     /// Removes a node, if it exists.
@@ -354,6 +384,10 @@ pub(crate) mod tests {
         assert_eq!(
             ["all", "@batch", "gpu,N1", "batch,n1", "n1,n9", ""].map(count),
             [Some(3), Some(2), Some(2), Some(2), None, None]
+        );
+        assert_eq!(
+            ["N[1-2]", "n[1,3],batch", "n*", "n[1-4]", "n[01-02]", "w*", "n[1-99999999]"].map(count),
+            [Some(2), Some(3), Some(3), None, None, None, None]
         );
     }
 }

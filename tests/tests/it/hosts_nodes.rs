@@ -57,7 +57,7 @@ fn exec_groups_equal_outputs_and_names_what_failed() -> Result<()> {
     );
     figure::timed("node exec on 20 hosts", begun.elapsed())?;
 
-    let script = "brickyard node exec n10,n11,n12,n13,spare --timeout 3s 'case $BRICKYARD_NODE in n11) echo bad >&2; exit 4;; n13) sleep 99;; esac; echo good'";
+    let script = "brickyard node exec 'n[10-13],spare' --timeout 3s 'case $BRICKYARD_NODE in n11) echo bad >&2; exit 4;; n13) sleep 99;; esac; echo good'";
     let done = admin.script(script).run()?.exited_with(&[1])?;
     let expected =
         "==> n10,n12\ngood\n==> n11: exit code 4\nbad\n==> n13: killed after 3 s\n==> n30: did not answer";
@@ -69,6 +69,41 @@ fn exec_groups_equal_outputs_and_names_what_failed() -> Result<()> {
             == "n30\nall.q\nbatch.q\nspare.q"
     );
     finish(fleet, daemons)
+}
+
+#[test]
+fn many_nodes_are_added_changed_and_exported_at_once() -> Result<()> {
+    let fleet = with_master(Fleet::start(&["standard"])?)?;
+    let admin = &fleet.nodes[0];
+    admin.sh(
+        "brickyard node add 'n[9-11]' --mac 2:0:0:0:0:1,2:0:0:0:0:2,2:0:0:0:0:3 --address '10.9.0.[1-3]' --group batch
+         brickyard node set 'n[9-11]' --bmc 'bmc[9-11]'; brickyard node set n9,n10 --address 10.9.0.2,10.9.0.1
+         brickyard node set n9 --domain rack1",
+    )?;
+    ensure!(
+        admin.sh("brickyard node set batch --domain rack1")? == "n10: changed\nn11: changed\nn9: unchanged"
+    );
+    let exported = "name,mac,address,group,role,image,disk,domain,bmc\n\
+                    n10,02:00:00:00:00:02,10.9.0.1,batch,compute,,,rack1,bmc10\n\
+                    n11,02:00:00:00:00:03,10.9.0.3,batch,compute,,,rack1,bmc11\n\
+                    n9,02:00:00:00:00:01,10.9.0.2,batch,compute,,,rack1,bmc9";
+    for (args, reason) in [
+        ("set 'n[9-12]' --domain rack2", "no node or group \"n12\""),
+        ("set 'n[9-10]' --address 10.9.0.7", "1 value for 2 nodes"),
+        ("set 'n[9-10]' --address '10.9.0.[2-3]'", "n11 has the address"),
+        ("set batch --wipe", "need names or ranges"),
+        ("remove 'n[9-12]'", "no node \"n12\""),
+        ("list 'n[1-99999999999]'", "more than 65536 hosts"),
+    ] {
+        let said = admin.refusal(&format!("brickyard node {args}"))?;
+        ensure!(said.contains(reason), "{args}: {said}");
+    }
+    ensure!(admin.sh("brickyard node export | tee nodes.csv")? == exported);
+    ensure!(admin.sh("brickyard node show 'n1*' --json")?.starts_with('['));
+    ensure!(admin.sh("brickyard node show n9 --json")?.starts_with('{'));
+    admin.sh("brickyard node remove 'n[9-11]'; brickyard node import nodes.csv")?;
+    ensure!(admin.sh("brickyard node export")? == exported);
+    fleet.finish()
 }
 
 #[test]

@@ -190,11 +190,13 @@ fn only_listed_machines_get_answers_and_only_root_gets_secrets() -> Result<()> {
     };
     ensure!(lease()?.contains("no lease"));
     ensure!(get(&format!("{url}/boot.ipxe"))? == "no node has this address");
+    ensure!(admin.until("brickyard node unknown", MAC)?.contains("other"));
 
     admin.sh(&format!("brickyard node add n1 --mac {MAC} --address {address} --group batch"))?;
     wait::until_true("the node gets its address", BOOT_LIMIT, || {
         Ok(lease()?.contains(&format!("lease of {address} obtained")))
     })?;
+    ensure!(!admin.sh("brickyard node unknown --json")?.contains(MAC));
     // The first card still has its lease when the second one asks.
     other.run("ip").args(["link", "set", "eth0", "address", "52:54:00:00:00:f1"]).ok()?;
     admin.sh("brickyard node set n1 --mac 52:54:00:00:00:f1")?;
