@@ -60,7 +60,7 @@ impl Busy {
 pub fn evacuate(root: &Path, nodes: &[&str], tell: &mut dyn FnMut(&str)) -> Result<()> {
     let busy = Busy::load(root)?;
     for host in nodes.iter().flat_map(|node| busy.with_vms.matching(node)) {
-        vm::Client::new(root)?.evacuate(host, |vm, outcome| match outcome {
+        vm::Client::new(root)?.evacuate(std::slice::from_ref(host), |vm, outcome| match outcome {
             Ok(to) => tell(&format!("{host}: the VM {vm} has moved to {to}")),
             Err(error) => tell(&format!("{host}: waits until the VM {vm} stops: {error}")),
         })?;

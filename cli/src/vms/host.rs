@@ -22,14 +22,19 @@ enum Command {
     /// Give a host no new jobs or VMs, and migrate its VMs to other hosts
     ///
     /// Its running jobs go on. `qmod -e '*@HOST'` puts the host back into service.
-    Evacuate { host: String },
+    Evacuate {
+        /// A host, or several such as 'n[01-04]'
+        host: String,
+    },
 }
 
 /// # Errors
 /// The caller is no operator, or a VM stays on the host.
 pub fn run(Options { command: Command::Evacuate { host }, control }: Options) -> Result<ExitCode> {
     let (mut moved, mut left) = (serde_json::Map::new(), 0usize);
-    super::client(&control)?.evacuate(&host, |vm, outcome| match outcome {
+    let hosts = files::host_list::expand_all([&host])?;
+    ensure!(!hosts.is_empty(), "no host is named");
+    super::client(&control)?.evacuate(&hosts, |vm, outcome| match outcome {
         Ok(to) => {
             eprintln!("{vm}: moved to {to}");
             moved.insert(vm.to_owned(), to.into());
@@ -40,7 +45,10 @@ pub fn run(Options { command: Command::Evacuate { host }, control }: Options) ->
         }
     })?;
     ensure!(left == 0, "{host} is disabled, but {} could not be moved", counted(left, "VM", "VMs"));
-    control
-        .print(&moved, |_| println!("{host} has no VMs and gets no new work until: qmod -e '*@{host}'"))?;
+    control.print(&moved, |_| {
+        hosts
+            .iter()
+            .for_each(|host| println!("{host} has no VMs and gets no new work until: qmod -e '*@{host}'"))
+    })?;
     Ok(ExitCode::SUCCESS)
 }

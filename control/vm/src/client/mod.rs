@@ -358,28 +358,34 @@ impl Client {
     ///
     /// # Errors
     /// The caller is no operator, or the host is unknown.
-    pub fn evacuate(&self, host: &str, mut moved: impl FnMut(&str, Result<String>)) -> Result<()> {
+    pub fn evacuate(&self, hosts: &[String], mut moved: impl FnMut(&str, Result<String>)) -> Result<()> {
         let settings = InForce::load(&self.layout)?.settings;
         if !Actor::new(me(), users::label(me()), &settings, self.layout.administrator()?).is_operator {
             return refuse("only root and operators may evacuate a host".into());
         }
         let agents = files::names::HostNames::of_agents(&self.layout)?;
-        let host = agents.find(host)?.ok_or_else(|| Error::Refused(format!("there is no host {host}")))?;
-        let queues: Vec<_> = settings.queues.iter().map(|queue| &queue.name).collect();
-        let disable = |queue: &&String| Command::Switch {
-            queue: (*queue).clone(),
+        let find = |host: &String| {
+            agents.find(host)?.ok_or_else(|| Error::Refused(format!("there is no host {host}")))
+        };
+        let hosts = hosts.iter().map(find).collect::<Result<Vec<&str>>>()?;
+        // All are disabled first, so that no VM moves from one of them to another.
+        let instances =
+            || settings.queues.iter().flat_map(|queue| hosts.iter().map(|host| (&queue.name, *host)));
+        let disable = |(queue, host): (&String, &str)| Command::Switch {
+            queue: queue.clone(),
             host: Some(host.into()),
             switch: Switch::Disabled(true),
         };
-        inbox::hand_in(&self.layout, &queues.iter().map(disable).collect::<Vec<_>>())?;
+        inbox::hand_in(&self.layout, &instances().map(disable).collect::<Vec<_>>())?;
         self.wait(|| {
             let switches = recover::view(&self.layout)?.queue.switches;
-            Ok(queues
-                .iter()
-                .all(|queue| switches.get(*queue).is_some_and(|all| all.of(host).disabled == Some(true)))
+            Ok(instances()
+                .all(|(queue, host)| {
+                    switches.get(queue).is_some_and(|all| all.of(host).disabled == Some(true))
+                })
                 .then_some(()))
         })?;
-        let is_here = |vm: &Vm| vm.runs().any(|run| run.host == host);
+        let is_here = |vm: &Vm| vm.runs().any(|run| hosts.contains(&run.host.as_str()));
         let is_settled = |vm: &Vm| {
             vm.goal == Goal::Running && vm.incoming.is_none() && vm.runs().all(|run| run.phase.has_guest())
         };
