@@ -354,10 +354,10 @@ impl Client {
         })
     }
 
-    /// Disables a host's queue instances, and migrates its VMs one by one. `moved` gets the outcome for each.
+    /// Disables the queue instances of some hosts, and migrates their VMs one by one. `moved` gets the outcome for each.
     ///
     /// # Errors
-    /// The caller is no operator, or the host is unknown.
+    /// The caller is no operator, or a host is unknown.
     pub fn evacuate(&self, hosts: &[String], mut moved: impl FnMut(&str, Result<String>)) -> Result<()> {
         let settings = InForce::load(&self.layout)?.settings;
         if !Actor::new(me(), users::label(me()), &settings, self.layout.administrator()?).is_operator {
