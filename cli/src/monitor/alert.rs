@@ -2,18 +2,19 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand};
-use dashboard::alerts::SAVE_EVERY_S;
 use dashboard::alerts::directory::Directory;
 use dashboard::alerts::engine::Alert;
 use dashboard::alerts::silences::Silence;
+use dashboard::alerts::{SAVE_EVERY_S, delivery};
 use dashboard::format;
 use files::units;
 use monitor::now_s;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::term::show::{Table, plain};
 
@@ -35,8 +36,14 @@ pub struct Options {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Command {
-    /// Show the active alerts and the silences
+    /// Show the active alerts, the silences, and the messages that have not arrived
     List {
+        /// Print JSON instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Send a test message to each recipient, webhook and command in alerts.toml
+    Test {
         /// Print JSON instead of text
         #[arg(long)]
         json: bool,
@@ -58,11 +65,12 @@ enum Command {
 }
 
 /// # Errors
-/// The directory cannot be used, or the silence is invalid.
+/// The directory cannot be used, the silence is invalid, or there is no destination to test.
 pub fn run(options: Options) -> Result<ExitCode> {
     let directory = Directory::open(&options.alerts)?;
     match options.command {
         Command::List { json } => list(&directory, json)?,
+        Command::Test { json } => return test(&directory, json),
         Command::Silence { pattern, time, comment, end } => {
             let (shown, until_s) = (plain(&pattern), if end { 0 } else { now_s() + time.as_secs() });
             directory.silence(Silence { pattern, until_s, comment })?;
@@ -79,8 +87,31 @@ pub fn run(options: Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Fails unless every destination has taken the message.
+fn test(directory: &Directory, as_json: bool) -> Result<ExitCode> {
+    let (rules, results) = (directory.load_rules()?, Mutex::new(Vec::new()));
+    ensure!(rules.has_destination(), "alerts.toml has no mail_to, webhooks or commands: add one");
+    delivery::test(&rules, |destination, result| {
+        if !as_json {
+            println!(
+                "{destination}: {}",
+                result.as_ref().map_or_else(|error| format!("FAILED: {}", plain(error)), |()| "sent".into())
+            );
+        }
+        results.lock().unwrap_or_else(PoisonError::into_inner).push((destination.to_owned(), result.err()));
+    });
+    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    results.sort();
+    if as_json {
+        let entry = |(destination, error): &(String, Option<String>)| json!({ "destination": destination, "error": error });
+        println!("{}", Value::from_iter(results.iter().map(entry)));
+    }
+    Ok(if results.iter().all(|(_, error)| error.is_none()) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
 fn list(directory: &Directory, as_json: bool) -> Result<()> {
     let (state, silences, now_s) = (directory.state()?, directory.silences()?, now_s());
+    let delivery = directory.delivery()?;
     let is_silenced = |id: &str| silences.iter().any(|silence| silence.covers(id, now_s));
     if as_json {
         let entry = |(id, Alert { finding, since_s, .. }): (&String, &Alert)| {
@@ -90,7 +121,11 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
             })
         };
         let alerts = Vec::from_iter(state.engine.active.iter().map(entry));
-        println!("{}", json!({ "checked_s": state.written_s, "alerts": alerts, "silences": silences }));
+        let all = json!({
+            "checked_s": state.written_s, "alerts": alerts, "silences": silences, "failures": delivery.failures,
+            "notes": delivery.notes,
+        });
+        println!("{all}");
         return Ok(());
     }
     if now_s.abs_diff(state.written_s) > 2 * SAVE_EVERY_S {
@@ -120,6 +155,9 @@ fn list(directory: &Directory, as_json: bool) -> Result<()> {
     });
     if !silences.is_empty() {
         print!("\n{table}");
+    }
+    for (index, sentence) in delivery.sentences().iter().enumerate() {
+        println!("{}{}", if index == 0 { "\n" } else { "" }, plain(sentence));
     }
     Ok(())
 }

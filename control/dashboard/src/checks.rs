@@ -234,7 +234,8 @@ fn hosts(overview: &Overview, rules: &Rules) -> Report {
             }
         }
     }
-    report.with(format!("{} up", counted(up, "host")), [("hosts_up", up as u64), ("hosts_down", down as u64)])
+    let summary = [vec![format!("{} up", counted(up, "host"))], rules.doubts(Some(overview))].concat();
+    report.with(summary.join("; "), [("hosts_up", up as u64), ("hosts_down", down as u64)])
 }
 
 fn services(services: &[services::status::Status]) -> Report {

@@ -1,7 +1,7 @@
 //! Monitoring for people and their tools.
 //!
 //! ```text
-//! probes ──> observation ──> checks ──> alerts ──> mail, webhooks
+//! probes ──> observation ──> checks ──> alerts ──> mail, webhooks, commands
 //!                 │             └─────> `brickyard health`
 //!                 └──────────> pages
 //! ```
@@ -23,6 +23,7 @@ pub mod probe;
 pub mod rules;
 pub mod storage;
 pub mod web;
+mod webhook;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -4,15 +4,19 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use files::names::host_matches;
 use files::text_file;
+use monitor::catalog::{HOST_METRICS, builtin};
+use monitor::overview::Overview;
 use plan::config::mail::{MailConfig, is_mail_address};
 use serde::{Deserialize, Deserializer};
 
 use crate::finding::{Kind, Severity};
+use crate::webhook::Webhook;
 
 /// The file of a new alerts directory.
 pub const STOCK: &str = include_str!("stock.toml");
-/// Recipients and webhooks together.
+/// Recipients, webhooks and commands together.
 const DESTINATIONS_MAX: usize = 32;
 /// The upper bounds of the metrics that have no rule.
 const DEFAULT_BOUNDS: [(&str, f64); 4] =
@@ -23,7 +27,9 @@ const DEFAULT_BOUNDS: [(&str, f64); 4] =
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
     pub(crate) mail_to: Vec<String>,
-    pub(crate) webhooks: Vec<String>,
+    pub(crate) webhooks: Vec<Webhook>,
+    /// Lines for `/bin/sh`.
+    pub(crate) commands: Vec<String>,
     pub(crate) mail: MailConfig,
     pub(crate) space: SpaceRule,
     rule: BTreeMap<Kind, Rule>,
@@ -89,6 +95,39 @@ impl Patterns {
     }
 }
 
+impl MetricRule {
+    fn is_for(&self, host: &str) -> bool {
+        self.hosts.as_ref().is_none_or(|hosts| hosts.all().iter().any(|one| host_matches(one, host)))
+    }
+
+    /// Why it cannot fire.
+    fn obstacle(&self, cluster: Option<&Overview>) -> Option<String> {
+        let known = builtin(&self.name);
+        let is_unreachable = known.is_some_and(|metric| {
+            self.above.is_none_or(|bound| bound >= if metric.units == "%" { 100.0 } else { f64::INFINITY })
+                && self.below.is_none_or(|bound| bound <= 0.0 && !metric.name.contains("temperature"))
+        });
+        // Such a range switches a default off.
+        if is_unreachable && DEFAULT_BOUNDS.iter().all(|(name, _)| *name != self.name) {
+            return Some("no value is outside its range".into());
+        }
+        let all = &cluster.filter(|cluster| !cluster.hosts.is_empty())?.hosts;
+        let hosts = Vec::from_iter(all.iter().filter(|(name, _)| self.is_for(name)).map(|(_, host)| host));
+        if hosts.is_empty() {
+            return Some("its hosts match no host".into());
+        }
+        let names = || hosts.iter().flat_map(|host| host.metrics.keys()).map(String::as_str);
+        if known.is_some() || names().any(|name| name == self.name) {
+            return None;
+        }
+        let mut candidates = names().chain(HOST_METRICS.iter().map(|metric| metric.name));
+        let similar = candidates.find(|name| name.eq_ignore_ascii_case(self.name.trim()));
+        Some(
+            similar.map_or("no host has that metric".into(), |name| format!("the metric is called {name:?}")),
+        )
+    }
+}
+
 impl Rules {
     /// # Errors
     /// The file cannot be read, or has a mistake. The message has the line where there is one.
@@ -108,15 +147,15 @@ impl Rules {
         if let Some(address) = self.mail_to.iter().find(|address| !is_mail_address(address)) {
             return Err(format!("mail_to: {address:?} is not a mail address"));
         }
-        let is_url = |url: &String| {
-            url.parse::<ureq::http::Uri>()
-                .is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some())
-        };
-        if let Some(at) = self.webhooks.iter().position(|url| !is_url(url)) {
+        if let Some(at) = self.webhooks.iter().position(|webhook| webhook.host().is_none()) {
             return Err(format!("webhooks: entry {} is not an http:// or https:// URL", at + 1));
         }
-        if self.mail_to.len() + self.webhooks.len() > DESTINATIONS_MAX {
-            return Err(format!("there are more than {DESTINATIONS_MAX} recipients and webhooks"));
+        if let Some(at) = self.commands.iter().position(|line| line.trim().is_empty() || line.contains('\0'))
+        {
+            return Err(format!("commands: entry {} is not a command", at + 1));
+        }
+        if self.mail_to.len() + self.webhooks.len() + self.commands.len() > DESTINATIONS_MAX {
+            return Err(format!("there are more than {DESTINATIONS_MAX} recipients, webhooks and commands"));
         }
         if ![self.space.warning, self.space.critical].iter().all(|percent| (0.0..=100.0).contains(percent)) {
             return Err("space: warning and critical are percentages from 0 to 100".into());
@@ -139,6 +178,29 @@ impl Rules {
             }
         }
         Ok(())
+    }
+
+    /// Whether any message is sent.
+    #[must_use]
+    pub fn has_destination(&self) -> bool {
+        !(self.mail_to.is_empty() && self.webhooks.is_empty() && self.commands.is_empty())
+    }
+
+    /// The settings that cannot work, one clause each. They are no mistakes: release 0.2.0 has accepted them, and a host or a
+    /// metric may be yet to come.
+    #[must_use]
+    pub fn doubts(&self, cluster: Option<&Overview>) -> Vec<String> {
+        let never = |rule: &MetricRule| {
+            let why = if self.is_enabled(Kind::Metric) {
+                rule.obstacle(cluster)?
+            } else {
+                "[rule.metric] is not enabled".into()
+            };
+            Some(format!("the rule for the metric {:?} cannot fire: {why}", rule.name))
+        };
+        let is_hidden = self.space.warning > 0.0 && self.space.warning < self.space.critical;
+        let space = is_hidden.then(|| "the warning about space cannot fire: it is below critical".to_owned());
+        self.mail.relay().err().into_iter().chain(space).chain(self.metric.iter().filter_map(never)).collect()
     }
 
     pub(crate) fn is_enabled(&self, kind: Kind) -> bool {
@@ -166,13 +228,7 @@ impl Rules {
         host: &str,
         value: f64,
     ) -> Option<(Severity, &'static str, f64)> {
-        let applies = |rule: &&MetricRule| {
-            rule.name == metric
-                && rule
-                    .hosts
-                    .as_ref()
-                    .is_none_or(|hosts| hosts.all().iter().any(|one| files::names::host_matches(one, host)))
-        };
+        let applies = |rule: &&MetricRule| rule.name == metric && rule.is_for(host);
         let mut rules = self.metric.iter().filter(applies).peekable();
         if rules.peek().is_none() {
             let broken = DEFAULT_BOUNDS.iter().find(|(name, bound)| *name == metric && value > *bound);
@@ -242,12 +298,41 @@ mod tests {
     }
 
     #[test]
+    fn a_rule_that_cannot_fire_is_pointed_out() {
+        let dir = tempfile::tempdir().unwrap();
+        files::layout::create(dir.path(), &[queue::paths::create]).unwrap();
+        let mut cluster = Overview::load(dir.path()).unwrap();
+        let host = monitor::overview::Host {
+            state: queue::view::HostState::Up,
+            arch: String::new(),
+            metrics: [("fan".to_owned(), 1.0.into())].into_iter().collect(),
+            details: Default::default(),
+            instances: Vec::new(),
+        };
+        cluster.hosts.insert("n1".into(), host);
+        for (text, said) in [
+            ("metric = [{ name = 'fan', above = 1 }, { name = 'gpus', below = 1 }]", None),
+            ("metric = [{ name = 'Cores', above = 1 }]", Some("is called \"cores\"")),
+            ("metric = [{ name = '', above = 1 }]", Some("no host has")),
+            ("metric = [{ name = 'fan', above = 1, hosts = 'gpu*' }]", Some("match no host")),
+            ("metric = [{ name = 'cpu_user', above = 100 }]", Some("no value")),
+            ("metric = [{ name = 'fan', above = 1 }]\nrule.metric.enabled = false", Some("not enabled")),
+            ("space.warning = 2", Some("below critical")),
+            ("mail.smtp = 'smtps://a.org'", Some("HOST:PORT")),
+        ] {
+            let doubts = parse(text).unwrap().doubts(Some(&cluster)).concat();
+            assert!(said.map_or(doubts.is_empty(), |said| doubts.contains(said)), "{text}: {doubts}");
+        }
+    }
+
+    #[test]
     fn mistakes_are_named() {
         for (text, said) in [
             ("\n[rule.brick_dead]", "line 2: unknown variant `brick_dead`"),
             ("[rule.brick_down]\nafter = 5", "line 2: 5 is not a duration"),
             ("mail_to = ['-oQ/tmp']", "not a mail address"),
             ("webhooks = ['file:///etc/passwd']", "entry 1 is not an http"),
+            ("webhooks = [{ url = 'https://a.org', format = 'irc' }]", "google_chat"),
             ("[space]\nwarning = 200", "percentages"),
             ("[[metric]]\nname = 'load'\nabove = 1\nhosts = '@all'", "matches no host"),
             ("[[metric]]\nname = 'load'", "needs a number"),

@@ -31,19 +31,49 @@ pub fn last_line(output: &File, from: u64) -> Option<String> {
 /// # Errors
 /// How it failed, with the last line of its output.
 pub fn run(line: &str, variables: &[(String, String)], limit: Duration, cancel: &Stop) -> Result<(), String> {
-    let attempt = || -> std::io::Result<Result<(), String>> {
-        let output = File::from(rustix::fs::memfd_create("output", MemfdFlags::CLOEXEC)?);
+    feed(line, variables, b"", limit, cancel).map_err(|failure| failure.text)
+}
+
+/// How a command has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Failure {
+    /// `None` unless it has exited by itself.
+    pub code: Option<i32>,
+    /// In words, with the last line of its output.
+    pub text: String,
+}
+
+/// As [`run`], with `input` on the command's standard input.
+///
+/// # Errors
+/// How it failed.
+pub fn feed(
+    line: &str,
+    variables: &[(String, String)],
+    input: &[u8],
+    limit: Duration,
+    cancel: &Stop,
+) -> Result<(), Failure> {
+    let attempt = || -> std::io::Result<Result<(), Failure>> {
+        let file = |name: &str| rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC).map(File::from);
+        let (stdin, output) = (file("input")?, file("output")?);
+        stdin.write_all_at(input, 0)?;
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", line]).envs(variables.iter().cloned());
+        command.args(["-c", line]).envs(variables.iter().cloned()).stdin(stdin);
         // A file and not a pipe: a background process of the command may write after this process has ended.
         command.stdout(output.try_clone()?).stderr(output.try_clone()?);
-        let Some(status) = crate::run::run(&mut command, limit, cancel, &[], || Ok(()))? else {
-            return Ok(Err(format!("no result within {}", humantime::format_duration(limit))));
+        let Some(status) = crate::run::run_with_input(&mut command, limit, cancel, &[], || Ok(()))? else {
+            let text = format!("no result within {}", humantime::format_duration(limit));
+            return Ok(Err(Failure { code: None, text }));
         };
         let said = last_line(&output, 0).map(|line| format!(": {line}")).unwrap_or_default();
-        Ok(if status.success() { Ok(()) } else { Err(format!("{status}{said}")) })
+        Ok(if status.success() {
+            Ok(())
+        } else {
+            Err(Failure { code: status.code(), text: format!("{status}{said}") })
+        })
     };
-    attempt().unwrap_or_else(|error| Err(format!("cannot run it: {error}")))
+    attempt().unwrap_or_else(|error| Err(Failure { code: None, text: format!("cannot run it: {error}") }))
 }
 
 /// The event that is passed to the notification command.

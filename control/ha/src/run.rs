@@ -23,9 +23,20 @@ pub fn run(
     limit: Duration,
     cancel: &Stop,
     pipes: &[BorrowedFd<'_>],
+    drain: impl FnMut() -> io::Result<()>,
+) -> io::Result<Option<ExitStatus>> {
+    run_with_input(command.stdin(Stdio::null()), limit, cancel, pipes, drain)
+}
+
+/// The same for a command whose input the caller has set.
+pub(crate) fn run_with_input(
+    command: &mut Command,
+    limit: Duration,
+    cancel: &Stop,
+    pipes: &[BorrowedFd<'_>],
     mut drain: impl FnMut() -> io::Result<()>,
 ) -> io::Result<Option<ExitStatus>> {
-    let mut child = command.stdin(Stdio::null()).current_dir("/").process_group(0).spawn()?;
+    let mut child = command.current_dir("/").process_group(0).spawn()?;
     let (pid, begun) = (Pid::from_child(&child), Instant::now());
     let exit = rustix::process::pidfd_open(pid, PidfdFlags::empty())?;
     let events: Vec<_> = pipes.iter().map(AsFd::as_fd).chain([exit.as_fd()]).collect();

@@ -1,9 +1,13 @@
 //! Mail about jobs (`qsub -m`).
 //!
-//! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message
-//! is sent at most once: the next master does not know which ones were left.
+//! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message that
+//! fails for a time is tried again, and delays no other (`a_greylisted_message_comes_later_and_once`). The next master does
+//! not know which ones were left.
 
-use std::sync::mpsc::{self, SyncSender};
+use std::collections::BTreeMap;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use files::WarnOnce;
 use monitor::mail::{Letter, deliver};
@@ -13,14 +17,20 @@ use plan::record::failed;
 use plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
 use queue::local_time;
 
-/// Messages that may wait for the mailer. More are dropped.
+/// Messages that may wait for their first try, and those that may wait for another. More are dropped.
 const BACKLOG_MAX: usize = 10_000;
+/// A message is tried again for so long. Each pause is as long as the message is old, between these two.
+const RETRY_FOR: Duration = Duration::from_secs(24 * 3600);
+const FIRST_PAUSE: Duration = Duration::from_secs(5);
+const LONGEST_PAUSE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// About the records that are not journaled yet.
     pending: Vec<Letter>,
-    sender: Option<SyncSender<(MailConfig, Letter)>>,
+    sender: Option<SyncSender<Letter>>,
+    /// The settings in force. They also apply to the messages that wait.
+    config: Arc<Mutex<MailConfig>>,
     warn_once: WarnOnce,
 }
 
@@ -80,34 +90,62 @@ impl Outbox {
 
     /// Hands the messages to the thread. Their records must be journaled.
     pub fn send(&mut self, config: &MailConfig, host: &str) {
+        if self.sender.is_some() || !self.pending.is_empty() {
+            self.config.lock().unwrap_or_else(PoisonError::into_inner).clone_from(config);
+        }
         for letter in std::mem::take(&mut self.pending) {
-            let config =
-                MailConfig { domain: config.domain.clone().or_else(|| Some(host.into())), ..config.clone() };
             let queued = self
-                .sender()
-                .and_then(|sender| sender.try_send((config, letter)).map_err(|error| error.to_string()));
+                .sender(host)
+                .and_then(|sender| sender.try_send(letter).map_err(|error| error.to_string()));
             if let Err(error) = queued {
                 self.warn_once.warn("mail about a job is dropped", &error);
             }
         }
     }
 
-    fn sender(&mut self) -> Result<&SyncSender<(MailConfig, Letter)>, String> {
+    fn sender(&mut self, host: &str) -> Result<&SyncSender<Letter>, String> {
+        let running = self.sender.take();
         let start = || {
-            let (sender, letters) = mpsc::sync_channel::<(MailConfig, Letter)>(BACKLOG_MAX);
-            let send = move || {
-                let mut warn_once = WarnOnce::default();
-                for (config, letter) in letters {
-                    match deliver(&config, &letter) {
-                        Ok(()) => warn_once.clear(),
-                        Err(error) => warn_once.warn("mail about a job was not sent", &error),
-                    }
-                }
-            };
-            std::thread::Builder::new().name("mail".into()).spawn(send).map(|_| sender)
+            let ((sender, letters), config, host) =
+                (mpsc::sync_channel(BACKLOG_MAX), self.config.clone(), host.to_owned());
+            std::thread::Builder::new()
+                .name("mail".into())
+                .spawn(move || post(&letters, &config, &host))
+                .map(|_| sender)
         };
-        let sender = self.sender.take().map_or_else(start, Ok).map_err(|error| error.to_string())?;
+        let sender = running.map_or_else(start, Ok).map_err(|error| error.to_string())?;
         Ok(self.sender.insert(sender))
+    }
+}
+
+/// Sends the messages until the master drops its end. New ones go first.
+fn post(letters: &Receiver<Letter>, config: &Mutex<MailConfig>, host: &str) {
+    // By the time of the next try, and that of the first.
+    let (mut waiting, mut warn_once) = (BTreeMap::<(Instant, Instant), Letter>::new(), WarnOnce::default());
+    loop {
+        let due =
+            waiting.first_key_value().map(|((due, _), _)| due.saturating_duration_since(Instant::now()));
+        let (first_try, mut letter) = match letters.recv_timeout(due.unwrap_or(RETRY_FOR)) {
+            Ok(letter) => (Instant::now(), letter),
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => match waiting.pop_first() {
+                Some(((_, first_try), letter)) => (first_try, letter),
+                None => continue,
+            },
+        };
+        let config = config.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let Err(failure) = deliver(&config, host, &letter) else {
+            warn_once.clear();
+            continue;
+        };
+        let age = first_try.elapsed();
+        if failure.retry.is_empty() || age > RETRY_FOR || waiting.len() >= BACKLOG_MAX {
+            warn_once.warn("mail about a job was not sent", &failure.text);
+        } else {
+            warn_once.warn("mail about a job is not sent yet", &failure.text);
+            letter.to = failure.retry;
+            waiting.insert((Instant::now() + age.clamp(FIRST_PAUSE, LONGEST_PAUSE), first_try), letter);
+        }
     }
 }
 
@@ -141,5 +179,5 @@ fn letter(
         .iter()
         .fold(format!("{subject}\n"), |body, (key, value)| format!("{body} {key:<12}= {value}\n"));
     let to = if new.notes.mail_to.is_empty() { std::slice::from_ref(&new.owner) } else { &new.notes.mail_to };
-    Letter { to: to.iter().filter(|address| is_mail_address(address)).cloned().collect(), subject, body }
+    Letter::new(to.iter().filter(|address| is_mail_address(address)).cloned().collect(), subject, body)
 }

@@ -16,6 +16,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("job_control::prolog_and_epilog_frame_the_job", prolog_and_epilog_frame_the_job),
     ("job_control::a_job_saves_its_state_and_moves", a_job_saves_its_state_and_moves),
     ("job_control::mail_goes_through_sendmail", mail_goes_through_sendmail),
+    ("job_control::a_greylisted_message_comes_later_and_once", a_greylisted_message_comes_later_and_once),
     ("job_control::mail_goes_through_a_relay", mail_goes_through_a_relay),
 ];
 
@@ -136,6 +137,20 @@ fn mail_goes_through_sendmail() {
             && messages[2].contains("its limit h_rt of 1 s"),
         "{mail}"
     );
+}
+
+fn a_greylisted_message_comes_later_and_once() {
+    let c = Cluster::stock(1);
+    let script = "#!/bin/sh\ncd $(dirname $0)\n[ $5 = gone@h ] && exit 67\n[ $5 = grey@h -a ! -e mail ] && exit 75\necho $5 >>mail\n";
+    let mailer = c.script("sendmail", script);
+    c.ok("chmod +x sendmail");
+    c.configure("scheduler.toml", &format!("[mail]\nsendmail = '{mailer}'\ndomain = 'h'\n"));
+    for name in ["gone", "grey", "first"] {
+        c.wait_gone(c.submit(&["-m", "e", "-M", name], "true\n"));
+    }
+    c.wait_text("mail", "first@h\ngrey@h\n");
+    c.submit(&["-m", "e", "-M", "last"], "true\n");
+    c.wait_text("mail", "first@h\ngrey@h\nlast@h\n");
 }
 
 fn mail_goes_through_a_relay() {

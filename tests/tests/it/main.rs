@@ -10,6 +10,7 @@ mod clones;
 mod cluster;
 mod crash;
 mod databases;
+mod destinations;
 mod faults;
 mod files;
 mod full;

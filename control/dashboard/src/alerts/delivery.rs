@@ -1,15 +1,20 @@
-//! Sends messages. Each destination has its own thread, so one that is down delays no other.
+//! The queues of messages. Each destination has its own thread, so one that is down delays no other.
+//!
+//! 1. A destination gets its messages in order, so the end of an alert never comes before its beginning.
+//! 2. A temporary failure is retried, a final one blocks nothing, and a message that was accepted is not sent again
+//!    (`only_a_temporary_failure_is_retried`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use monitor::mail::{self, Letter};
+use monitor::now_s;
 use plan::config::mail::MailConfig;
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 
-use super::engine::Notice;
+use super::destination::Destination;
+use super::message::Message;
 use crate::rules::Rules;
 use crate::{format, lock};
 
@@ -19,121 +24,77 @@ const BACKLOG: usize = 1000;
 const RETRY_FOR: Duration = Duration::from_secs(24 * 3600);
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(15);
-const SUBJECT_CHARS_MAX: usize = 150;
+/// The dropped messages that are shown, and for how many seconds.
+const DROPPED_MAX: usize = 20;
+const DROPPED_SHOWN_S: u64 = 7 * 24 * 3600;
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Destination {
-    Mail(String),
-    Webhook(String),
+/// A message that has not reached a destination.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failed {
+    /// Such as `mail to root`.
+    pub destination: String,
+    /// The message's subject.
+    pub subject: String,
+    /// The last error.
+    pub error: String,
+    /// When it first failed, in seconds since 1970.
+    pub since_s: u64,
+    /// False if it has been dropped.
+    pub is_retried: bool,
 }
 
-impl Destination {
-    /// The rest of a URL may be a secret.
-    fn label(&self) -> String {
-        match self {
-            Destination::Mail(address) => format!("mail to {address}"),
-            Destination::Webhook(url) => {
-                let host = url.parse::<ureq::http::Uri>().ok().and_then(|url| url.host().map(str::to_owned));
-                format!("the webhook on {}", host.unwrap_or_default())
+impl Failed {
+    /// One sentence.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (Failed { destination, subject, error, .. }, time) = (self, format::time(self.since_s));
+        match self.is_retried {
+            true => format!("Sending by {destination} fails since {time}, and is tried again: {error}"),
+            false => {
+                format!("Sending {subject:?} by {destination} failed at {time}, and it is dropped: {error}")
             }
         }
-    }
-
-    fn send(&self, message: &Message, config: &MailConfig) -> Result<(), String> {
-        match self {
-            Destination::Mail(address) => {
-                let domain = config.domain.clone().or_else(|| Some(files::names::hostname()));
-                let letter = Letter {
-                    to: vec![address.clone()],
-                    subject: message.subject.clone(),
-                    body: message.body.clone(),
-                };
-                mail::deliver(&MailConfig { domain, ..config.clone() }, &letter)
-            }
-            Destination::Webhook(url) => {
-                let config = ureq::Agent::config_builder()
-                    .timeout_global(Some(WEBHOOK_TIMEOUT))
-                    .max_redirects(0)
-                    .http_status_as_error(false);
-                let posted =
-                    config.build().new_agent().post(url).content_type("application/json").send(&message.json);
-                let status = posted.map_err(|error| error.to_string().replace(url, "its URL"))?.status();
-                if status.is_success() { Ok(()) } else { Err(format!("it answered {status}")) }
-            }
-        }
-    }
-}
-
-/// What has changed in one step.
-#[derive(Debug)]
-struct Message {
-    subject: String,
-    body: String,
-    json: String,
-    written: Instant,
-}
-
-pub(super) fn headline(notice: &Notice) -> String {
-    let finding = &notice.alert.finding;
-    let word = if notice.ended_s.is_some() { "resolved" } else { finding.severity.name() };
-    format!("{}: {}", word.to_uppercase(), finding.message)
-}
-
-impl Message {
-    fn of(notices: &[Notice]) -> Option<Message> {
-        let first = notices
-            .iter()
-            .rev()
-            .max_by_key(|notice| (notice.ended_s.is_none(), notice.alert.finding.severity))?;
-        let more =
-            if notices.len() > 1 { format!(" (and {} more)", notices.len() - 1) } else { String::new() };
-        let subject = format!(
-            "[Brickyard] {}{more}",
-            headline(first).chars().take(SUBJECT_CHARS_MAX).collect::<String>()
-        );
-        let paragraph = |notice: &Notice| {
-            let end = notice
-                .ended_s
-                .map(|ended_s| format!("  ended  {}\n", format::time(ended_s)))
-                .unwrap_or_default();
-            format!(
-                "{}\n  alert  {}\n  began  {}\n{end}\n",
-                headline(notice),
-                notice.alert.finding.id(),
-                format::time(notice.alert.since_s)
-            )
-        };
-        let sender = files::names::hostname();
-        let body = notices.iter().map(paragraph).collect::<String>()
-            + &format!("Sent by the dashboard on {sender}.\n");
-        let entry = |Notice { alert, ended_s }: &Notice| {
-            let (finding, status) = (&alert.finding, if ended_s.is_some() { "resolved" } else { "firing" });
-            json!({
-                "id": finding.id(), "status": status, "kind": finding.kind, "subject": finding.subject, "severity": finding.severity,
-                "message": finding.message, "since_s": alert.since_s, "ended_s": ended_s,
-            })
-        };
-        let text = Vec::from_iter(notices.iter().map(headline)).join("\n");
-        let json =
-            json!({ "text": text, "sender": sender, "alerts": Vec::from_iter(notices.iter().map(entry)) })
-                .to_string();
-        Some(Message { subject, body, json, written: Instant::now() })
     }
 }
 
 /// What the threads share with their owner.
 #[derive(Debug, Default)]
 struct Shared {
-    rules: Rules,
-    /// The last error of each destination that fails.
-    failures: BTreeMap<Destination, String>,
+    mail: MailConfig,
+    /// The destinations in force, with their names.
+    names: BTreeMap<Destination, String>,
+    retried: BTreeMap<Destination, Failed>,
+    /// The newest first.
+    dropped: VecDeque<Failed>,
 }
 
 impl Shared {
-    fn destinations(&self) -> Vec<Destination> {
-        let mails = self.rules.mail_to.iter().cloned().map(Destination::Mail);
-        mails.chain(self.rules.webhooks.iter().cloned().map(Destination::Webhook)).collect()
+    fn note(&mut self, to: &Destination, message: &Message, error: String, is_retried: bool) {
+        let (earlier, Some(destination)) = (self.retried.remove(to), self.names.get(to).cloned()) else {
+            return;
+        };
+        let (subject, since_s) =
+            (message.letter.subject.clone(), earlier.as_ref().map_or_else(now_s, |failed| failed.since_s));
+        let failed = Failed { destination, subject, error, since_s, is_retried };
+        if !is_retried {
+            self.drop_message(failed);
+            return;
+        }
+        if earlier.is_none() {
+            tracing::warn!(
+                to = failed.destination,
+                error = failed.error,
+                "a message about an alert is not sent yet"
+            );
+        }
+        self.retried.insert(to.clone(), failed);
+    }
+
+    fn drop_message(&mut self, failed: Failed) {
+        let Failed { destination: to, subject, error, .. } = &failed;
+        tracing::warn!(to, subject, error, "a message about an alert is dropped");
+        self.dropped.push_front(failed);
+        self.dropped.truncate(DROPPED_MAX);
     }
 }
 
@@ -145,21 +106,28 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    /// Applies the rules, also to the messages that wait, and queues one message with all notices.
-    pub fn send(&mut self, rules: &Rules, notices: &[Notice]) {
-        let mut shared = lock(&self.shared);
-        shared.rules.clone_from(rules);
-        let destinations = std::collections::BTreeSet::from_iter(shared.destinations());
-        shared.failures.retain(|destination, _| destinations.contains(destination));
-        self.queues.retain(|destination, _| destinations.contains(destination));
+    /// Applies the rules, also to the messages that wait, and queues a message for each destination.
+    pub fn send(&mut self, rules: &Rules, message: Option<Message>) {
+        let (names, mut shared) = (BTreeMap::from_iter(Destination::all(rules)), lock(&self.shared));
+        (shared.mail, shared.names) = (rules.mail.clone(), names.clone());
+        shared.retried.retain(|destination, _| names.contains_key(destination));
+        shared.dropped.retain(|failed| now_s().abs_diff(failed.since_s) < DROPPED_SHOWN_S);
+        self.queues.retain(|destination, _| names.contains_key(destination));
         drop(shared);
-        let Some(message) = Message::of(notices).map(Arc::new) else { return };
-        for destination in destinations {
-            let queued = self
-                .queue(&destination)
-                .and_then(|queue| queue.try_send(message.clone()).map_err(|error| error.to_string()));
-            if let Err(error) = queued {
-                tracing::warn!(to = destination.label(), error, "a message about an alert is dropped");
+        let Some(message) = message.map(Arc::new) else { return };
+        for (to, destination) in names {
+            let full = |_| format!("{BACKLOG} messages wait already");
+            if let Err(error) =
+                self.queue(&to).and_then(|queue| queue.try_send(message.clone()).map_err(full))
+            {
+                let subject = message.letter.subject.clone();
+                lock(&self.shared).drop_message(Failed {
+                    destination,
+                    subject,
+                    error,
+                    since_s: now_s(),
+                    is_retried: false,
+                });
             }
         }
     }
@@ -180,29 +148,70 @@ impl Outbox {
         Ok(&self.queues[destination])
     }
 
-    /// One sentence for each destination that fails.
-    pub fn failures(&self) -> Vec<String> {
-        lock(&self.shared)
-            .failures
-            .iter()
-            .map(|(to, error)| format!("Sending by {} fails: {error}", to.label()))
-            .collect()
+    /// The destinations that fail now, and the last messages that were dropped.
+    pub fn failures(&self) -> Vec<Failed> {
+        let shared = lock(&self.shared);
+        shared.retried.values().chain(&shared.dropped).cloned().collect()
     }
 }
 
 fn deliver(to: &Destination, message: &Message, shared: &Mutex<Shared>) {
     let mut pause = FIRST_PAUSE;
-    while message.written.elapsed() < RETRY_FOR && lock(shared).destinations().contains(to) {
-        let config = lock(shared).rules.mail.clone();
-        let Err(error) = to.send(message, &config) else {
-            lock(shared).failures.remove(to);
+    while lock(shared).names.contains_key(to) {
+        let config = lock(shared).mail.clone();
+        let Err(failure) = to.send(message, &config) else {
+            lock(shared).retried.remove(to);
             return;
         };
-        if lock(shared).failures.insert(to.clone(), error.clone()).is_none() {
-            tracing::warn!(to = to.label(), error, "a message about an alert is not sent yet");
-        }
-        std::thread::sleep(pause);
+        let retry_after = failure.retry_after.filter(|_| message.written.elapsed() < RETRY_FOR);
+        lock(shared).note(to, message, failure.text, retry_after.is_some());
+        let Some(least) = retry_after else { return };
+        std::thread::sleep(pause.max(least));
         pause = (pause * 2).min(LONGEST_PAUSE);
     }
-    tracing::warn!(to = to.label(), subject = message.subject, "a message about an alert is dropped");
+}
+
+/// Sends a test message to each destination once, all at the same time. `report` gets each one's name and result when that is
+/// known.
+pub fn test(rules: &Rules, report: impl Fn(&str, Result<(), String>) + Sync) {
+    let Some(message) = &Message::test() else { return };
+    std::thread::scope(|scope| {
+        for (to, name) in Destination::all(rules) {
+            let report = &report;
+            scope.spawn(move || report(&name, to.send(message, &rules.mail).map_err(|failure| failure.text)));
+        }
+    });
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_temporary_failure_is_retried() {
+        let dir = tempfile::tempdir().unwrap();
+        // Each try takes the next exit code, and notes the subject.
+        let line = format!(
+            "cd {}; echo $BRICKYARD_MESSAGE >>tries; set -- 1 75 0 0; shift $(($(wc -l <tries) - 1)); exit $1",
+            dir.path().display()
+        );
+        let rules = Rules::parse(&format!("commands = ['{line}']"), "alerts.toml".as_ref()).unwrap();
+        let mut outbox = Outbox::default();
+        for subject in ["a", "b", "c"] {
+            let mut message = Message::test().unwrap();
+            message.letter.subject = subject.into();
+            outbox.send(&rules, Some(message));
+        }
+        let tries = || std::fs::read_to_string(dir.path().join("tries")).unwrap_or_default();
+        while tries().lines().count() < 4 {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        assert_eq!(tries(), "a\nb\nb\nc\n");
+        let failures = outbox.failures();
+        assert!(
+            matches!(&failures[..], [Failed { subject, is_retried: false, .. }] if subject == "a"),
+            "{failures:?}"
+        );
+    }
 }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! alerts.toml     the rules
-//! state.json      format 1: the alerts
+//! state.json      the alerts: format 1, or 2 while it has a kind that release 0.2.0 lacks
+//! delivery.json   format 1: what keeps messages from arriving
 //! silences.json   format 1
 //! lock            locked by the dashboard
 //! silences.lock   locked while a silence is added
@@ -10,6 +11,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use files::access::{self, Access};
@@ -19,11 +21,15 @@ use monitor::now_s;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::delivery::Failed;
 use super::engine::Engine;
 use super::silences::Silence;
+use crate::finding::Kind;
 use crate::rules::{Rules, STOCK};
 
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+/// The kinds of alert that need format 2.
+const NEW_KINDS: [Kind; 3] = [Kind::ClockSkew, Kind::FilesystemFull, Kind::VmFailed];
 const SILENCES_MAX: usize = 1000;
 const FUSE_MAGIC: u32 = 0x6573_5546;
 
@@ -40,6 +46,27 @@ pub struct State {
     pub written_s: u64,
     /// The alerts.
     pub engine: Engine,
+}
+
+/// What keeps messages from arriving.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// The destinations that fail now, and the last messages that were dropped.
+    pub failures: Vec<Failed>,
+    /// Settings that cannot work, one clause each.
+    pub notes: Vec<String>,
+}
+
+impl Delivery {
+    /// One sentence for each failure and note.
+    #[must_use]
+    pub fn sentences(&self) -> Vec<String> {
+        self.failures
+            .iter()
+            .map(Failed::describe)
+            .chain(self.notes.iter().map(|note| format!("Note: {note}.")))
+            .collect()
+    }
 }
 
 /// See the module's documentation.
@@ -94,8 +121,32 @@ impl Directory {
         Ok((directory, lock))
     }
 
-    pub(super) fn rules(&self) -> PathBuf {
+    fn rules(&self) -> PathBuf {
         self.0.join("alerts.toml")
+    }
+
+    /// Reads the rules in order to send by them.
+    ///
+    /// # Errors
+    /// They have a mistake. Or they name a command or a password, and another user could have written them.
+    pub fn load_rules(&self) -> Result<Rules> {
+        let rules = Rules::load(&self.rules())?;
+        if rules.commands.is_empty() && rules.mail.password_file.is_none() {
+            return Ok(rules);
+        }
+        for path in [self.0.clone(), self.rules()] {
+            let found = path.metadata().map_err(failed("stat", &path))?;
+            let is_sticky = found.is_dir() && found.mode() & 0o1000 != 0;
+            if ![0, rustix::process::geteuid().as_raw()].contains(&found.uid())
+                || (found.mode() & 0o022 != 0 && !is_sticky)
+            {
+                return Err(Error::Config(format!(
+                    "another user can change {}, so alerts.toml may have no commands and no password_file",
+                    path.display()
+                )));
+            }
+        }
+        Ok(rules)
     }
 
     /// What is wrong with the rules, if this user may read them.
@@ -105,9 +156,9 @@ impl Directory {
         File::open(&path).ok().and_then(|_| Rules::load(&path).err())
     }
 
-    fn write(&self, name: &str, content: &impl Serialize) -> Result<()> {
+    fn write(&self, name: &str, version: u32, content: &impl Serialize) -> Result<()> {
         let path = self.0.join(name);
-        let json = serde_json::to_vec(&Versioned { version: VERSION, content })
+        let json = serde_json::to_vec(&Versioned { version, content })
             .map_err(|error| refuse(&path, None, &error.to_string()))?;
         access::replace(&path, &json, 0o644)
     }
@@ -136,7 +187,23 @@ impl Directory {
     }
 
     pub(super) fn save(&self, state: &State) -> Result<()> {
-        self.write("state.json", state)
+        let mut alerts =
+            state.engine.active.values().chain(state.engine.ended.iter().map(|notice| &notice.alert));
+        self.write(
+            "state.json",
+            if alerts.any(|alert| NEW_KINDS.contains(&alert.finding.kind)) { VERSION } else { 1 },
+            state,
+        )
+    }
+
+    /// # Errors
+    /// The file cannot be read.
+    pub fn delivery(&self) -> Result<Delivery> {
+        self.read("delivery.json")
+    }
+
+    pub(super) fn save_delivery(&self, delivery: &Delivery) -> Result<()> {
+        self.write("delivery.json", 1, delivery)
     }
 
     /// The silences that have not ended.
@@ -170,14 +237,14 @@ impl Directory {
         if silences.len() > SILENCES_MAX {
             return Err(Error::Refused(format!("there are {SILENCES_MAX} silences, which is the limit")));
         }
-        self.write("silences.json", &silences).map(|()| drop(turn))
+        self.write("silences.json", 1, &silences).map(|()| drop(turn))
     }
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
     use super::*;
@@ -200,6 +267,20 @@ mod tests {
         std::thread::spawn(move || sender.send(directory.silence(silence("*"))));
         outcome.recv_timeout(Duration::from_secs(120)).unwrap().unwrap();
         assert_eq!(mode_of(dir.path().join("silences.lock")), 0o620);
+    }
+
+    #[test]
+    fn rules_that_another_user_can_replace_run_no_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let (directory, _lock) = Directory::take(dir.path()).unwrap();
+        let text = b"commands = ['true']\n";
+        std::fs::write(directory.rules(), text).unwrap();
+        files::saved::mark(&directory.rules(), text);
+        let loads = |mode| {
+            std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(mode)).unwrap();
+            directory.load_rules().is_ok()
+        };
+        assert_eq!([0o755, 0o775, 0o1775].map(loads), [true, false, true]);
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! Alerts: a thread judges the observation once a second, and sends what has changed.
 
-mod delivery;
+pub mod delivery;
+mod destination;
 pub mod directory;
 pub mod engine;
 mod events;
+mod message;
 pub mod silences;
 
 use std::path::Path;
@@ -16,8 +18,9 @@ use crate::lock;
 use crate::observation::Observer;
 use crate::rules::Rules;
 use delivery::Outbox;
-use directory::{Directory, State};
+use directory::{Delivery, Directory, State};
 use engine::Engine;
+use message::Message;
 use silences::Silence;
 
 const PERIOD: Duration = Duration::from_secs(1);
@@ -51,7 +54,7 @@ impl Alerts {
         let mut watcher = Watcher { directory, ..Watcher::default() };
         if let Some(directory) = &watcher.directory {
             (watcher.board.rules, watcher.board.engine) =
-                (Rules::load(&directory.rules())?, directory.state()?.engine);
+                (directory.load_rules()?, directory.state()?.engine);
         }
         let board = Arc::new(Mutex::new(Arc::new(watcher.board.clone())));
         let shown = Arc::downgrade(&board);
@@ -86,6 +89,8 @@ struct Watcher {
     saved: (u64, Vec<String>),
     /// The errors of the last step.
     errors: Vec<String>,
+    /// What was written last for `alert list`.
+    delivery: Option<Delivery>,
 }
 
 impl Watcher {
@@ -93,7 +98,7 @@ impl Watcher {
     fn step(&mut self, observer: &Observer) {
         let (board, now_s, mut errors) = (&mut self.board, now_s(), Vec::new());
         if let Some(directory) = &self.directory {
-            let loaded = Rules::load(&directory.rules()).map(|rules| board.rules = rules);
+            let loaded = directory.load_rules().map(|rules| board.rules = rules);
             errors.extend(loaded.err().map(|error| format!("The previous rules stay in force: {error}")));
             errors.extend(
                 directory
@@ -103,11 +108,12 @@ impl Watcher {
                     .map(|error| error.to_string()),
             );
         }
-        let notices = board.engine.step(&observer.observe(), &board.rules, &board.silences, now_s);
+        let seen = observer.observe();
+        let notices = board.engine.step(&seen, &board.rules, &board.silences, now_s);
         for notice in &notices {
-            tracing::info!(alert = notice.alert.finding.id(), "{}", delivery::headline(notice));
+            tracing::info!(alert = notice.alert.finding.id(), "{}", message::headline(notice));
         }
-        self.outbox.send(&board.rules, &notices);
+        self.outbox.send(&board.rules, Message::of(&notices));
         let ids = Vec::from_iter(board.engine.active.keys().cloned());
         let is_due =
             !notices.is_empty() || ids != self.saved.1 || now_s.abs_diff(self.saved.0) >= SAVE_EVERY_S;
@@ -115,19 +121,24 @@ impl Watcher {
             let saved = directory.save(&State { written_s: now_s, engine: board.engine.clone() });
             errors.extend(saved.map(|()| self.saved = (now_s, ids)).err().map(|error| error.to_string()));
         }
+        let mut notes = board.rules.doubts(seen.scheduler.current());
+        if self.directory.is_none() {
+            notes.push("no messages are sent, because this dashboard runs without --alerts DIR".into());
+        } else if !board.rules.has_destination() {
+            notes.push(
+                "no messages are sent, because alerts.toml has no mail_to, webhooks or commands".into(),
+            );
+        }
+        let delivery = Delivery { failures: self.outbox.failures(), notes };
+        if let Some(directory) = self.directory.as_ref().filter(|_| self.delivery.as_ref() != Some(&delivery))
+        {
+            let saved = directory.save_delivery(&delivery).map(|()| self.delivery = Some(delivery.clone()));
+            errors.extend(saved.err().map(|error| error.to_string()));
+        }
         if errors.len() > self.errors.len() {
             tracing::warn!(errors = errors.join("; "), "the alerts directory has a problem");
         }
         self.errors = errors;
-        board.troubles = self.errors.iter().cloned().chain(self.outbox.failures()).collect();
-        if self.directory.is_none() {
-            board
-                .troubles
-                .push("No messages are sent, because this dashboard runs without --alerts DIR.".into());
-        } else if board.rules.mail_to.is_empty() && board.rules.webhooks.is_empty() {
-            board
-                .troubles
-                .push("No messages are sent, because alerts.toml has neither mail_to nor webhooks.".into());
-        }
+        board.troubles = self.errors.iter().cloned().chain(delivery.sentences()).collect();
     }
 }

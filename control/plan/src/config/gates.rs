@@ -14,7 +14,7 @@ use super::settings::{Settings, Texts};
 use super::{hosts, machines, policy, queues};
 
 /// The keys that release 0.2.0 refuses: the file, its array of tables, and the keys in those. No key means the array itself.
-const NEW_KEYS: [(&str, &str, &[&str]); 6] = [
+const NEW_KEYS: [(&str, &str, &[&str]); 7] = [
     (
         queues::FILE,
         "queue",
@@ -24,6 +24,7 @@ const NEW_KEYS: [(&str, &str, &[&str]); 6] = [
     (hosts::FILE, "resource", &["shortcut", "relop"]),
     (hosts::FILE, "maintenance", &[]),
     (policy::FILE, "quota_set", &[]),
+    (policy::FILE, "mail", &["tls", "user", "password_file", "ca_file"]),
     (machines::FILE, "network", &["nat", "dhcp"]),
 ];
 
