@@ -6,14 +6,15 @@
 use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::{OwnedMutexGuard, RwLock, RwLockReadGuard};
 use wire::meta::Attr;
 
-use super::mirror::{Change, Mirror, Purge, page_start};
-use super::{Kernel, Probe};
+use super::mirror::{Change, Mirror, Purge};
+use super::{Kernel, POLL_PERIOD, Probe, page_start};
 use crate::client::api::{Client, Reader};
 use crate::client::file::{Content, File, Inode};
 use crate::config::Sharing;
@@ -22,8 +23,6 @@ use crate::locked;
 
 /// A read waits at most so long for the kernel to take a new size.
 const CORRECTION_LIMIT: Duration = Duration::from_secs(60);
-/// The pause between two checks of the kernel's size.
-const POLL_PERIOD: Duration = Duration::from_millis(1);
 /// The waits of a read that ends early for the kernel to lower its size, in milliseconds.
 const LOWERING_WAITS_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 160, 250, 250];
 /// A change waits so long for a page that another request has locked.
@@ -42,6 +41,31 @@ pub(crate) struct CachedFile {
     requests: RwLock<()>,
     /// The thread whose direct write has just failed.
     failed_writer: Mutex<Option<u32>>,
+}
+
+/// A read into the pages. It is dropped after its reply.
+#[derive(Debug)]
+pub(crate) struct PageRead {
+    file: Arc<CachedFile>,
+    range: Range<u64>,
+}
+
+impl PageRead {
+    fn len(&self) -> usize {
+        (self.range.end - self.range.start) as usize
+    }
+
+    /// Whether these bytes may be the reply.
+    fn accepts(&self, bytes: &Bytes) -> bool {
+        bytes.len() == self.len()
+            || self.file.mirror().pad(&self.range, self.range.start + bytes.len() as u64)
+    }
+}
+
+impl Drop for PageRead {
+    fn drop(&mut self) {
+        self.file.mirror().end_read(&self.range, Instant::now());
+    }
 }
 
 impl CachedFile {
@@ -232,6 +256,9 @@ impl CachedFile {
             mirror.purge(0, size)
         };
         self.kernel.drop_pages(self.inode.ino, 0..u64::MAX);
+        while self.mirror().is_size_held(Instant::now()) {
+            std::thread::sleep(POLL_PERIOD);
+        }
         self.mirror().purged(purge, content);
     }
 
@@ -253,13 +280,17 @@ impl CachedFile {
         .await
     }
 
-    /// The data for a read into the pages, if memory has it and the reply need not wait. Every such read calls this
-    /// first.
-    pub(crate) fn try_fill(&self, file: &Arc<File>, offset: u64, len: usize) -> Option<Bytes> {
-        self.mirror().read_pages(offset..offset.saturating_add(len as u64));
-        let bytes = self.client.try_read_for(Reader::Plain, file, offset, len)?;
-        (bytes.len() == len || self.mirror().pad(offset + bytes.len() as u64, Instant::now()))
-            .then_some(bytes)
+    /// Records the arrival of a read into the pages.
+    pub(crate) fn begin_read(self: &Arc<Self>, offset: u64, len: u32) -> PageRead {
+        let range = offset..offset.saturating_add(len.into());
+        self.mirror().read_pages(range.clone());
+        PageRead { file: self.clone(), range }
+    }
+
+    /// The data for that read, if memory has it and the reply need not wait.
+    pub(crate) fn try_fill(&self, file: &Arc<File>, read: &PageRead) -> Option<Bytes> {
+        let bytes = self.client.try_read_for(Reader::Plain, file, read.range.start, read.len())?;
+        read.accepts(&bytes).then_some(bytes)
     }
 
     /// The same in any case. The kernel pads a short reply with zeros, so such a reply waits until the kernel's size
@@ -267,16 +298,16 @@ impl CachedFile {
     pub(crate) async fn fill(
         self: &Arc<Self>,
         file: &Arc<File>,
-        offset: u64,
-        len: usize,
+        read: &PageRead,
     ) -> Result<Option<Bytes>, Error> {
+        let (offset, len) = (read.range.start, read.len());
         let (begun, mut waits) = (Instant::now(), LOWERING_WAITS_MS.into_iter().map(Duration::from_millis));
         loop {
             let request = self.request().await;
             let bytes = self.client.read_for(Reader::Plain, file, offset, len).await?;
             drop(request);
             let end = offset + bytes.len() as u64;
-            if bytes.len() == len || self.mirror().pad(end, Instant::now()) {
+            if read.accepts(&bytes) {
                 return Ok(Some(bytes));
             }
             if self.inode.state().size() > end {
@@ -290,7 +321,7 @@ impl CachedFile {
                 }
                 Ok(()) | Err(_) => {}
             }
-            if self.mirror().pad(end, Instant::now()) {
+            if read.accepts(&bytes) {
                 return Ok(Some(bytes));
             }
         }
@@ -313,30 +344,23 @@ impl CachedFile {
         }
     }
 
-    /// Records a change that has succeeded. Its reply has to wait for the result.
-    pub(crate) fn changed(
-        self: &Arc<Self>,
-        change: Change,
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+    /// Records a change, unless a reader holds the size. Returns the drop that has to precede the reply.
+    pub(super) fn try_record(&self, change: Change) -> Poll<Option<Purge>> {
         let progress = self.inode.state().progress();
         let (mut mirror, now) = (self.mirror(), Instant::now());
-        let reply_time = mirror.reply_time(change, progress, now).filter(|_| self.is_shared());
+        if self.is_shared() && mirror.holds(change, now) {
+            return Poll::Pending;
+        }
         // No page of an exclusive mount is dropped during a write, so a write through the pages keeps them right.
         let may_be_stale = self.is_shared() || matches!(change, Change::Direct { .. });
-        let purge = mirror.changed(change, progress, reply_time.unwrap_or(now)).filter(|_| may_be_stale);
-        if purge.is_none() && reply_time.is_none() {
-            return None;
+        Poll::Ready(mirror.changed(change, progress, now).filter(|_| may_be_stale))
+    }
+
+    /// Runs that drop.
+    pub(super) async fn purge(self: &Arc<Self>, change: Change, purge: Purge) {
+        if let Err(error) = self.blocking(move |file| file.drop_for(change, purge)).await {
+            tracing::debug!(%error, "could not drop the last pages of a file");
         }
-        let file = self.clone();
-        Some(async move {
-            if let Some(time) = reply_time {
-                tokio::time::sleep_until(time.into()).await;
-            }
-            let Some(purge) = purge else { return };
-            if let Err(error) = file.blocking(move |file| file.drop_for(change, purge)).await {
-                tracing::debug!(%error, "could not drop the last pages of a file");
-            }
-        })
     }
 
     /// Rule 1. The kernel keeps the last page of a write locked until the reply, if it lacks the rest of that page.

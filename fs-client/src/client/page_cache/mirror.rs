@@ -8,24 +8,17 @@
 //! 3. The size rises only after the page at the old end is dropped (`the_last_page_goes_before_the_size_rises`).
 //! 4. A page that is read during its write is dropped (`a_page_that_is_read_during_its_write_is_dropped`).
 //! 5. Only a correction lowers the size after another client's truncation (`only_a_correction_lowers_the_size`).
+//! 6. The upper bound covers a change for as long as its reply is delayed (`a_delayed_reply_keeps_the_upper_bound`).
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use super::reads::Reads;
+use super::{APPLIED_WITHIN, page_bytes, page_start};
 use crate::client::file::{Content, ContentToken, Progress};
 
-/// A thread applies a reply within this time. It does so when it runs again.
-pub(super) const APPLIED_WITHIN: Duration = Duration::from_millis(120);
 /// A read that has started goes on within this time.
 const READ_WITHIN: Duration = Duration::from_secs(1);
-
-fn page_bytes() -> u64 {
-    rustix::param::page_size() as u64
-}
-
-pub(super) fn page_start(offset: u64) -> u64 {
-    offset - offset % page_bytes()
-}
 
 /// The smallest and the largest size that the kernel may have, now or when it has applied the replies so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +52,17 @@ pub(crate) enum Change {
     Attributes { size: u64, truncates: bool },
 }
 
+impl Change {
+    /// The size that the kernel has afterwards, unless it had a larger one and the change is a write.
+    fn end(self) -> u64 {
+        let (Change::Write { end, .. }
+        | Change::Direct { end }
+        | Change::Allocate { end }
+        | Change::Attributes { size: end, .. }) = self;
+        end
+    }
+}
+
 /// A drop of the pages in a range, after which the kernel may take a size.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Purge {
@@ -88,16 +92,17 @@ pub(super) struct Mirror {
     sizes: Bounds,
     /// The last size that the kernel was allowed to take.
     allowed: u64,
-    /// The size from the last change, and the time of its reply. No notification voids it.
+    /// The size from the last changes, and the time of their last reply. No notification voids it.
     unchecked: Option<(u64, Instant)>,
+    /// The changes that are recorded and have no reply yet.
+    unanswered: usize,
     /// [`Progress::foreign_writes`] when the size was last right. While that count stays, the size lacks only changes
     /// that are in progress.
     size_at: Option<u64>,
     /// The file's size after the last write. An append can end past the place that the kernel gave it.
     written_to: u64,
     read_at: Option<Instant>,
-    /// When the last reply to a read ended early.
-    padded_at: Option<Instant>,
+    reads: Reads,
 }
 
 impl Mirror {
@@ -113,10 +118,11 @@ impl Mirror {
             sizes: Bounds::UNKNOWN,
             allowed: 0,
             unchecked: None,
+            unanswered: 0,
             size_at: None,
             written_to: 0,
             read_at: None,
-            padded_at: None,
+            reads: Reads::default(),
         }
     }
 
@@ -238,8 +244,14 @@ impl Mirror {
     pub(super) fn read_pages(&mut self, range: Range<u64>) {
         self.confirm_open();
         self.fill(range.end);
+        self.reads.begin(range.clone(), self.sizes.high);
         let before = self.reread.take().unwrap_or(range.clone());
         self.reread = Some(before.start.min(range.start)..before.end.max(range.end));
+    }
+
+    /// The kernel has the reply to that read.
+    pub(super) fn end_read(&mut self, range: &Range<u64>, now: Instant) {
+        self.reads.end(range, now);
     }
 
     fn fill(&mut self, end: u64) {
@@ -252,22 +264,23 @@ impl Mirror {
         self.sizes.high <= end
     }
 
-    /// Like [`Mirror::may_pad`], before such a reply.
-    pub(super) fn pad(&mut self, end: u64, now: Instant) -> bool {
+    /// Like [`Mirror::may_pad`], before such a reply to the read of `range`.
+    pub(super) fn pad(&mut self, range: &Range<u64>, end: u64) -> bool {
         let may_pad = self.may_pad(end);
         if may_pad {
-            self.padded_at = Some(now);
+            self.reads.pads(range);
         }
         may_pad
     }
 
-    /// Until when the reply to a change has to wait for a reader.
-    ///
-    /// An append keeps the offset that the kernel chose before another client's truncation, so its reply raises the
-    /// kernel's size past the file's. No drop takes a padded page from a reader that has yet to check that size.
-    pub(super) fn reply_time(&self, change: Change, file: Progress, now: Instant) -> Option<Instant> {
-        let (Change::Write { end, .. } | Change::Direct { end }) = change else { return None };
-        self.padded_at.map(|at| at + APPLIED_WITHIN).filter(|until| end > file.size && now < *until)
+    /// Whether a reader may have a padded page, and has yet to check the size. The size must not rise then.
+    pub(super) fn is_size_held(&self, now: Instant) -> bool {
+        self.reads.hold_size(now)
+    }
+
+    /// Whether a change has to wait for that reader before it is recorded.
+    pub(super) fn holds(&self, change: Change, now: Instant) -> bool {
+        change.end() > self.sizes.low && self.is_size_held(now)
     }
 
     /// Begins a drop.
@@ -288,8 +301,13 @@ impl Mirror {
 
     /// The kernel has this size, and the replies so far are void.
     pub(super) fn measured(&mut self, size: u64, now: Instant) {
-        self.unchecked.take_if(|(unchecked, at)| *unchecked == size || now >= *at + APPLIED_WITHIN);
+        if self.unanswered == 0 {
+            self.unchecked.take_if(|(unchecked, at)| *unchecked == size || now >= *at + APPLIED_WITHIN);
+        }
         let high = self.unchecked.map_or(size, |(unchecked, _)| unchecked.max(size));
+        if high < self.sizes.high {
+            self.reads.size_fell(high);
+        }
         (self.sizes, self.allowed) = (Bounds { low: size, high }, self.allowed.min(size));
     }
 
@@ -301,11 +319,8 @@ impl Mirror {
     /// Rule 3. Records a change before its reply, and returns the drop that has to precede the reply.
     pub(super) fn changed(&mut self, change: Change, file: Progress, now: Instant) -> Option<Purge> {
         let was_right = self.size_at == Some(file.foreign_writes);
-        let (end, is_hole) = match change {
-            Change::Write { end, .. } | Change::Direct { end } => (end, false),
-            Change::Allocate { end } => (end, true),
-            Change::Attributes { size, truncates } => (size, truncates),
-        };
+        let end = change.end();
+        let is_hole = matches!(change, Change::Allocate { .. } | Change::Attributes { truncates: true, .. });
         // The padding is right for a hole that begins at the kernel's size.
         let mut from =
             (self.would_expose_padding(end) && !(is_hole && was_right)).then(|| page_start(self.allowed));
@@ -323,7 +338,8 @@ impl Mirror {
             self.sizes = Bounds { low, high: self.sizes.high.max(end) };
             self.allowed.max(end)
         };
-        self.unchecked = Some((end, now));
+        let earlier = self.unchecked.filter(|_| self.unanswered > 0).map_or(0, |(size, _)| size);
+        (self.unchecked, self.unanswered) = (Some((end.max(earlier), now)), self.unanswered + 1);
         let mut to = u64::MAX;
         if let Change::Write { offset, appends, .. } = change {
             if end - offset >= page_bytes() {
@@ -344,6 +360,12 @@ impl Mirror {
             self.allowed = size;
         }
         from.map(|from| Purge { to, ..self.purge(from, size) })
+    }
+
+    /// Rule 6. The kernel has the reply to a recorded change.
+    pub(super) fn answered(&mut self, now: Instant) {
+        self.unanswered -= 1;
+        self.unchecked = self.unchecked.map(|(size, _)| (size, now));
     }
 }
 
@@ -373,15 +395,39 @@ mod tests {
         mirror
     }
 
+    /// Another client has truncated the file under two reads. A reader has the first page, and sleeps on the second.
     #[test]
-    fn an_append_past_the_end_waits_for_the_reader_of_a_padded_page() {
+    fn an_append_waits_for_the_reader_of_a_padded_page() {
+        let (now, page) = (Instant::now(), page_bytes());
+        let mut mirror = Mirror::opened(None, true, Bounds::exactly(2 * page), progress(1, 2 * page));
+        let (first, second, append) = (0..page, page..2 * page, Change::Direct { end: page + 1 });
+        mirror.read_pages(first.clone());
+        mirror.read_pages(second.clone());
+        assert!(!mirror.pad(&first, 10));
+        mirror.measured(10, now);
+        assert!(mirror.pad(&first, 10));
+        mirror.end_read(&first, now);
+        let later = now + 10 * APPLIED_WITHIN;
+        assert!(mirror.holds(append, later) && !mirror.holds(Change::Direct { end: 10 }, later));
+        mirror.end_read(&second, later);
+        assert!(mirror.holds(append, later) && !mirror.holds(append, later + APPLIED_WITHIN));
+    }
+
+    /// Rule 6. The reply waits for a locked page, or the mount is paused.
+    #[test]
+    fn a_delayed_reply_keeps_the_upper_bound() {
         let now = Instant::now();
-        let (mut mirror, append) = (read_file(now), Change::Direct { end: 90 });
-        assert_eq!(mirror.reply_time(append, progress(1, 30), now), None);
-        assert!(mirror.pad(20, now));
-        assert_eq!(mirror.reply_time(append, progress(1, 30), now), Some(now + APPLIED_WITHIN));
-        assert_eq!(mirror.reply_time(append, progress(1, 90), now), None, "the append is in its place");
-        assert_eq!(mirror.reply_time(append, progress(1, 30), now + APPLIED_WITHIN), None);
+        let (mut mirror, later) = (read_file(now), now + 10 * APPLIED_WITHIN);
+        mirror.changed(Change::Direct { end: 90 }, progress(2, 5), now);
+        mirror.changed(Change::Direct { end: 8 }, progress(2, 8), now);
+        mirror.answered(now);
+        mirror.measured(8, later);
+        assert!(!mirror.may_pad(8));
+        mirror.answered(later);
+        mirror.measured(8, later);
+        assert!(!mirror.may_pad(8), "the writer has not run yet");
+        mirror.measured(8, later + APPLIED_WITHIN);
+        assert!(mirror.may_pad(8));
     }
 
     /// Rule 1.
@@ -424,11 +470,13 @@ mod tests {
         assert!(
             mirror.changed(Change::Attributes { size: 0, truncates: true }, progress(1, 0), now).is_none()
         );
+        mirror.answered(now);
         assert!(mirror.may_pad(10) && !mirror.may_pad(0));
         mirror.measured(0, now);
         assert!(mirror.may_pad(0));
 
         mirror.changed(Change::Write { offset: 10, end: 20, appends: true }, progress(2, 10), now);
+        mirror.answered(now);
         mirror.measured(10, now);
         assert!(!mirror.may_pad(10), "the kernel has yet to add the append");
         mirror.measured(10, now + APPLIED_WITHIN);

@@ -3,15 +3,19 @@
 //! | module | job |
 //! |---|---|
 //! | `mirror` | what the kernel may have of one open file; it does no I/O |
+//! | `reads` | the reads in progress, which can keep the size from rising |
 //! | `file` | drops pages and corrects the size before a reply |
+//! | `change` | delays the reply to a change until the kernel may apply it |
 //!
 //! 1. A read starts only when the kernel has the size and the pages of the data version that the file's lease names
 //!    (`tests`: `hosts_races`).
 //! 2. The kernel's size never covers a zero with which it has padded a page (`hosts_page_cache`).
 //! 3. An open keeps the pages of an unchanged file (`an_unchanged_file_is_read_again_without_a_brick_call`).
 
+mod change;
 mod file;
 mod mirror;
+mod reads;
 
 use std::collections::HashMap;
 use std::io;
@@ -23,9 +27,10 @@ use std::time::{Duration, Instant};
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
+pub(crate) use change::PendingChange;
 pub(crate) use file::CachedFile;
 pub(crate) use mirror::Change;
-use mirror::{APPLIED_WITHIN, Bounds, Mirror};
+use mirror::{Bounds, Mirror};
 
 use super::api::Client;
 use super::file::{ContentToken, File};
@@ -40,6 +45,18 @@ const SIZE_SLOTS: usize = 4096;
 const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
 /// A request that a notification has made void gets its reply within this time.
 const REPLY_WITHIN: Duration = Duration::from_secs(60);
+/// A thread applies a reply within this time. It does so when it runs again.
+const APPLIED_WITHIN: Duration = Duration::from_millis(120);
+/// The pause between two checks of the kernel's size, or of whether it may rise.
+const POLL_PERIOD: Duration = Duration::from_millis(1);
+
+fn page_bytes() -> u64 {
+    rustix::param::page_size() as u64
+}
+
+fn page_start(offset: u64) -> u64 {
+    offset - offset % page_bytes()
+}
 
 /// The means to change the kernel's cache. Each call makes the kernel ignore the attributes in replies to earlier
 /// requests, except in those to `SETATTR`, `LINK` and `CREATE`.

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-use super::{Adapter, MAX_WRITE_BYTES, answer_data, answer_nothing};
-use crate::client::{CachedFile, Change, FallocateMode, File, Position, Reader, SyncMode};
+use super::{Adapter, MAX_WRITE_BYTES, after, answer_data, answer_nothing};
+use crate::client::{CachedFile, Change, FallocateMode, File, PendingChange, Position, Reader, SyncMode};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::convert::errno;
@@ -49,11 +49,12 @@ impl Adapter {
             file.note_pages(offset, size.into(), &bytes);
             reply.data(&bytes);
         };
-        if let Some(bytes) = cached.try_fill(&file, offset, len) {
+        let read = cached.begin_read(offset, size);
+        if let Some(bytes) = cached.try_fill(&file, &read) {
             return answer(&file, reply, bytes);
         }
         self.spawn(reply, |_, reply| async move {
-            match or_reply!(reply, cached.fill(&file, offset, len).await) {
+            match or_reply!(reply, cached.fill(&file, &read).await) {
                 Some(bytes) => answer(&file, reply, bytes),
                 // The kernel repeats a read-ahead, and most programs repeat any other read.
                 None => reply.error(Errno::INTR),
@@ -87,14 +88,15 @@ impl Adapter {
         // Returns what a successful write has to wait for.
         let record = move |file: &File, cached: &Arc<CachedFile>, data: &[u8], result: Result<(), Error>| {
             result.inspect_err(|_| cached.write_failed(offset..end, how.past_pages.then_some(thread)))?;
-            Ok::<_, Error>(match (how.of_pages, how.past_pages) {
-                (true, _) => None,
-                (false, true) => cached.changed(Change::Direct { end }),
+            let change = match (how.of_pages, how.past_pages) {
+                (true, _) => return Ok(None),
+                (false, true) => Change::Direct { end },
                 (false, false) => {
                     file.note_pages(offset, count.into(), data);
-                    cached.changed(Change::Write { offset, end, appends: how.appends })
+                    Change::Write { offset, end, appends: how.appends }
                 }
-            })
+            };
+            Ok::<_, Error>(Some(PendingChange::new(cached.clone(), change)))
         };
         let waits_for_update = how.past_pages && cached.is_updating();
         let try_write = || match how.of_pages {
@@ -108,12 +110,10 @@ impl Adapter {
             && !waits_for_update
             && let Some(result) = try_write()
         {
-            return match or_reply!(reply, record(&file, &cached, data, result)) {
-                None => reply.count(count),
-                Some(dropped) => self.spawn(reply, |_, reply| async move {
-                    dropped.await;
-                    reply.count(count);
-                }),
+            let change = or_reply!(reply, record(&file, &cached, data, result));
+            return match change.as_ref().is_none_or(PendingChange::is_ready) {
+                true => reply.count(count),
+                false => self.spawn(reply, |_, reply| after(change, move || reply.count(count))),
             };
         }
         let data = data.to_vec();
@@ -137,10 +137,8 @@ impl Adapter {
                 result => result,
             };
             drop(request);
-            if let Some(dropped) = or_reply!(reply, record(&file, &cached, &data, result)) {
-                dropped.await;
-            }
-            reply.count(count);
+            let change = or_reply!(reply, record(&file, &cached, &data, result));
+            after(change, move || reply.count(count)).await;
         });
     }
 
@@ -168,10 +166,8 @@ impl Adapter {
         self.spawn_change((uid, Some(file.clone())), reply, move |client, reply| async move {
             let done = client.fallocate(&file, mode, offset, len).await;
             let end = if keep_size || done.is_err() { 0 } else { offset.saturating_add(len) };
-            if let Some(dropped) = cached.changed(Change::Allocate { end }) {
-                dropped.await;
-            }
-            answer_nothing(reply, done);
+            let change = PendingChange::new(cached, Change::Allocate { end });
+            after(Some(change), move || answer_nothing(reply, done)).await;
         });
     }
 
@@ -202,11 +198,9 @@ impl Adapter {
             let len = len.min(MOST_COPIED_BYTES);
             let copied = or_reply!(reply, client.copy_range(&from, from_offset, &to, to_offset, len).await);
             let end = if copied == 0 { 0 } else { to_offset + copied };
-            if let Some(dropped) = cached.changed(Change::Direct { end }) {
-                dropped.await;
-            }
+            let change = PendingChange::new(cached, Change::Direct { end });
             // The count is far below 4 GiB, so both of the kernel's reply formats have the same bytes.
-            reply.count(copied as u32);
+            after(Some(change), move || reply.count(copied as u32)).await;
         });
     }
 }

@@ -26,7 +26,7 @@ use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
 use super::xattrs::is_neither;
 use crate::client::guards::{Scope, inherit};
-use crate::client::{Client, File, PageCache};
+use crate::client::{Client, File, PageCache, PendingChange};
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -118,6 +118,15 @@ fn answer_errno(reply: Reply, result: Result<(), Errno>) {
 
 fn answer_nothing(reply: Reply, result: Result<(), Error>) {
     answer_errno(reply, result.map_err(|error| errno(&error)));
+}
+
+/// Sends the reply to a change when the kernel may apply it.
+async fn after(change: Option<PendingChange>, answer: impl FnOnce()) {
+    let _change = match change {
+        Some(change) => Some(change.ready().await),
+        None => None,
+    };
+    answer();
 }
 
 fn answer_data(reply: Reply, result: Result<Bytes, Error>) {

@@ -6,8 +6,8 @@ use wire::id::Ino;
 use wire::meta::{AttrChanges, FileKind, KernelCheck, RenameMode};
 use wire::status::FsError;
 
-use super::Adapter;
-use crate::client::Change;
+use super::{Adapter, after};
+use crate::client::{Change, PendingChange};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::Validity;
@@ -220,11 +220,12 @@ impl Adapter {
             };
             let attr = or_reply!(reply, done);
             let change = Change::Attributes { size: attr.size, truncates: size.is_some() && !cleans_up };
-            if let Some(dropped) = pages.show_if_closed(&attr).and_then(|file| file.changed(change)) {
-                dropped.await;
-            }
-            lent.note(&attr, LookupKind::ByNumber);
-            reply.attr(valid.of(attr.kind), &attr);
+            let change = pages.show_if_closed(&attr).map(|file| PendingChange::new(file, change));
+            let answer = move || {
+                lent.note(&attr, LookupKind::ByNumber);
+                reply.attr(valid.of(attr.kind), &attr);
+            };
+            after(change, answer).await;
         });
     }
 
