@@ -116,6 +116,57 @@ fn the_watch_is_in_no_bodys_way() -> Result<()> {
     cluster.finish()
 }
 
+/// The mount is exclusive, so its kernel keeps names, attributes and pages, and updates them only after the mount's reply.
+#[test]
+fn a_change_is_visible_when_its_event_arrives() -> Result<()> {
+    type Change = fn(&Path, u32) -> std::io::Result<()>;
+    type IsVisible = fn(&Path, u32) -> bool;
+    const ROUNDS: u32 = 100;
+    let cases: [(&str, Change, IsVisible); 4] = [
+        (
+            "rename_to link",
+            |dir, round| {
+                std::os::unix::fs::symlink(round.to_string(), dir.join("new"))?;
+                fs::rename(dir.join("new"), dir.join("link"))
+            },
+            |dir, round| fs::read_link(dir.join("link")).is_ok_and(|to| to == Path::new(&round.to_string())),
+        ),
+        (
+            "rmdir gone",
+            |dir, _| fs::create_dir(dir.join("gone")).and_then(|()| fs::remove_dir(dir.join("gone"))),
+            |dir, _| !dir.join("gone").exists(),
+        ),
+        (
+            "setattr sub",
+            |dir, round| fs::set_permissions(dir.join("sub"), fs::Permissions::from_mode(0o600 + round)),
+            |dir, round| dir.join("sub").metadata().is_ok_and(|sub| sub.mode() & 0o777 == 0o600 + round),
+        ),
+        (
+            "truncate file",
+            |dir, round| File::options().write(true).open(dir.join("file"))?.set_len((ROUNDS - round).into()),
+            |dir, round| fs::read(dir.join("file")).is_ok_and(|left| left.len() as u32 == ROUNDS - round),
+        ),
+    ];
+    let cluster = Cluster::start(Options::default())?;
+    let dir = cluster.dir("d")?;
+    fs::create_dir(dir.join("sub"))?;
+    fs::write(dir.join("file"), [1; ROUNDS as usize])?;
+    File::open(dir.join("file"))?.sync_all()?;
+    let watch = File::open(dir.join(FILE))?;
+    for (event, change, is_visible) in cases {
+        for round in 1..=ROUNDS {
+            std::thread::scope(|scope| {
+                let changing = scope.spawn(|| change(&dir, round));
+                while !whats(&read(&watch)?).iter().any(|what| what == event) {}
+                ensure!(is_visible(&dir, round), "{event} came before its change in round {round}");
+                changing.join().ok().context("the change has panicked")?.context("the change has failed")
+            })?;
+        }
+    }
+    drop(watch);
+    cluster.finish()
+}
+
 /// Every change of the directory is told, in order and once to each who has it open, from the moment of opening on; whole lines
 /// also in small reads, and names that are no text as bytes.
 #[test]

@@ -10,6 +10,7 @@
 //!    (`name_of_the_watch_file_is_reserved`).
 
 mod handle;
+mod source;
 mod text;
 
 use std::sync::Arc;
@@ -24,13 +25,14 @@ use wire::status::FsError;
 
 use super::convert::errno;
 use super::fs::Adapter;
-use super::kernel::{self, Notifier, Operation, Reply};
+use super::kernel::{self, Operation, Reply};
 use crate::client::Client;
 use crate::error::Error;
 use crate::locked;
 
 use handle::Polled;
 pub(super) use handle::{SavedWatch, WatchHandle};
+use source::Source;
 
 /// The node id of a watch is its directory's inode number with this bit, which no inode has.
 const NODE: u64 = 1 << 63;
@@ -81,9 +83,9 @@ pub(super) fn refused(result: Result<(), Error>) -> Result<(), Error> {
 }
 
 /// Waits for more events. If the namespace is unreachable, it pauses and returns without any.
-async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
+async fn fetch(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
     let (after, wait) = (watch.after(), locked(&watch.polls).begin());
-    match client.watch(watch.dir, Some(after), wait).await {
+    match source.events(watch.dir, Some(after), wait).await {
         Ok(told) => {
             if told.changes.is_empty() {
                 locked(&watch.polls).was_quiet(wait);
@@ -101,25 +103,25 @@ async fn fetch(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
 }
 
 /// Fetches the events that are available without waiting.
-async fn look(client: &Client, watch: &WatchHandle) -> Result<(), Error> {
+async fn look(source: &Source, watch: &WatchHandle) -> Result<(), Error> {
     let after = watch.after();
-    if let Ok(told) = timeout(LOOK, client.watch(watch.dir, Some(after), Duration::ZERO)).await {
+    if let Ok(told) = timeout(LOOK, source.events(watch.dir, Some(after), Duration::ZERO)).await {
         watch.absorb(after, &told?);
     }
     Ok(())
 }
 
 /// Fetches events until there are some, and then wakes the poller.
-async fn look_out(client: Client, watch: Arc<WatchHandle>, kernel: Notifier) {
+async fn look_out(source: Source, watch: Arc<WatchHandle>) {
     loop {
         if let Some(polled) = watch.lookout() {
-            kernel.wake(polled);
+            source.kernel.wake(polled);
             return;
         }
         let fetched = tokio::select! {
             biased;
             () = watch.closed.notified() => return,
-            fetched = fetch(&client, &watch) => fetched,
+            fetched = fetch(&source, &watch) => fetched,
         };
         if let Err(error) = fetched {
             // The next read reports the error.
@@ -166,6 +168,10 @@ impl Adapter {
         }
     }
 
+    fn source(&self, reply: &Reply) -> Source {
+        Source { client: self.client.clone(), kernel: reply.notifier(), root: self.root }
+    }
+
     fn stat_watch(&self, dir: Ino, extended: bool, reply: Reply) {
         self.spawn(reply, |client, reply| async move {
             match client.getattr(dir).await.map(|dir| attr_of(&dir)) {
@@ -181,9 +187,9 @@ impl Adapter {
         if flags & OFlags::RWMODE != OFlags::RDONLY || flags.contains(OFlags::TRUNC) {
             return reply.error(Errno::PERM);
         }
-        let watches = self.watches.clone();
-        self.spawn(reply, |client, reply| async move {
-            match client.watch(dir, None, Duration::ZERO).await {
+        let (watches, source) = (self.watches.clone(), self.source(&reply));
+        self.spawn(reply, |_, reply| async move {
+            match source.events(dir, None, Duration::ZERO).await {
                 Ok(now) => {
                     let handle = watches.insert(Arc::new(WatchHandle::new(dir, now.until)));
                     let flags = kernel::OPEN_DIRECT | kernel::OPEN_STREAM | kernel::OPEN_NO_FLUSH;
@@ -200,7 +206,7 @@ impl Adapter {
         let Some(watch) = self.watches.get(handle) else { return reply.error(Errno::BADF) };
         let waits = !OFlags::from_bits_retain(flags).contains(OFlags::NONBLOCK);
         let (reply, cancel) = reply.later_unless_interrupted(self.interrupts());
-        let (client, mut ending) = (self.client.clone(), self.ending.subscribe());
+        let (source, mut ending) = (self.source(&reply), self.ending.subscribe());
         self.client.runtime().spawn(async move {
             let mut looked = false;
             loop {
@@ -212,7 +218,7 @@ impl Adapter {
                 }
                 looked = true;
                 let more =
-                    async { if waits { fetch(&client, &watch).await } else { look(&client, &watch).await } };
+                    async { if waits { fetch(&source, &watch).await } else { look(&source, &watch).await } };
                 tokio::select! {
                     biased;
                     () = cancel.notified() => return reply.error(Errno::INTR),
@@ -231,8 +237,9 @@ impl Adapter {
         if let Polled::Ready { ended } = watch.poll(None) {
             return reply.readable(ended);
         }
+        let source = self.source(&reply);
         self.spawn(reply, |client, reply| async move {
-            if let Err(error) = look(&client, &watch).await {
+            if let Err(error) = look(&source, &watch).await {
                 // Report the file as readable, so that a read returns the error.
                 tracing::debug!(directory = %watch.dir, %error, "could not poll for change events");
                 return reply.readable(true);
@@ -240,10 +247,9 @@ impl Adapter {
             match watch.poll(waits) {
                 Polled::Ready { ended } => reply.readable(ended),
                 Polled::Nothing { look_out: begins } => {
-                    let notifier = reply.notifier();
                     reply.not_readable();
                     if begins {
-                        client.runtime().clone().spawn(look_out(client, watch, notifier));
+                        client.runtime().spawn(look_out(source, watch));
                     }
                 }
             }

@@ -49,7 +49,7 @@ pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
 pub(crate) struct Adapter {
     pub(super) client: Client,
     /// The mount's root directory.
-    root: Ino,
+    pub(super) root: Ino,
     sharing: Sharing,
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,

@@ -27,6 +27,12 @@ fn message(code: u32, what: &Output) -> Output {
     message
 }
 
+fn invalidate_entry(device: &Device, dir: u64, name: &[u8], flags: u32) -> Result<(), Errno> {
+    let mut what = Output::default();
+    what.u64(dir).u32(name.len() as u32).u32(flags).0.extend_from_slice(name);
+    rustix::io::write(device, &message(abi::NOTIFY_INVAL_ENTRY, what.zeros(1)).0).map(drop)
+}
+
 /// Sends notifications for one mount. The kernel ignores those about objects that it has dropped.
 #[derive(Debug, Clone)]
 pub(in crate::mount) struct Notifier(pub(super) Arc<Device>);
@@ -52,24 +58,37 @@ impl Notifier {
     }
 
     /// Invalidates entries of a directory. It blocks while a call holds the directory's lock.
-    ///
-    /// A thread cannot be killed in that wait. It therefore keeps none of the descriptors from which requests are read,
-    /// and the end of this process fails the request that holds the lock.
     pub(in crate::mount) fn forget_entries(&self, dir: u64, entries: &[StaleEntry]) -> io::Result<()> {
-        let send = || -> io::Result<()> {
-            let device = self.0.leave_other_descriptors()?;
+        self.on_own_thread(|device| {
             for entry in entries.iter().filter(|entry| Instant::now() < entry.until) {
-                let (mut what, flags) =
-                    (Output::default(), u32::from(entry.is_absent) * abi::ENTRY_EXPIRE_ONLY);
-                what.u64(dir).u32(entry.name.len() as u32).u32(flags).0.extend_from_slice(&entry.name);
-                match rustix::io::write(&device, &message(abi::NOTIFY_INVAL_ENTRY, what.zeros(1)).0) {
-                    Ok(_) | Err(Errno::NOENT) => {}
+                let flags = u32::from(entry.is_absent) * abi::ENTRY_EXPIRE_ONLY;
+                match invalidate_entry(device, dir, &entry.name, flags) {
+                    Ok(()) | Err(Errno::NOENT) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
             Ok(())
-        };
+        })
+    }
+
+    /// Blocks until the calls that hold the locks of these inodes have released them. It invalidates nothing.
+    pub(in crate::mount) fn wait_for_locks(&self, nodes: &[u64]) -> io::Result<()> {
+        // The kernel takes the lock before it checks that the inode is a directory. No entry has a slash in its name.
+        self.on_own_thread(|device| {
+            nodes.iter().try_for_each(|node| match invalidate_entry(device, *node, b"/", 0) {
+                Ok(()) | Err(Errno::NOENT | Errno::NOTDIR) => Ok(()),
+                Err(error) => Err(error.into()),
+            })
+        })
+    }
+
+    /// Sends notifications that wait for the lock of an inode.
+    ///
+    /// A thread cannot be killed in that wait. It therefore keeps none of the descriptors from which requests are read,
+    /// and the end of this process fails the request that holds the lock.
+    fn on_own_thread(&self, send: impl FnOnce(&Device) -> io::Result<()> + Send) -> io::Result<()> {
         std::thread::scope(|scope| {
+            let send = move || send(&self.0.leave_other_descriptors()?);
             let thread = std::thread::Builder::new().spawn_scoped(scope, send)?;
             thread.join().map_err(|_| io::Error::other("the thread has panicked"))?
         })
