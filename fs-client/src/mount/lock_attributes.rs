@@ -5,6 +5,7 @@
 //! | `user.brickyard.lock` | the holders of locks on the file: one JSON object a line |
 //! | `user.brickyard.lock.token` | the number of the lock that the calling process holds |
 //! | `user.brickyard.lock.break` | set to a number by the file's owner or root: breaks that lock |
+//! | `user.brickyard.writers` | the number of [announced writers](super::writers) |
 //!
 //! The kernel names only the calling thread, and not the open file. A token therefore belongs to the thread's process.
 
@@ -15,12 +16,14 @@ use wire::status::FsError;
 
 use super::json::{Object, fitting};
 use super::process::Process;
+use super::writers;
 use crate::client::{Client, LockList};
 use crate::error::Error;
 
 const LOCKS: &[u8] = b"user.brickyard.lock";
 const TOKEN: &[u8] = b"user.brickyard.lock.token";
 const BREAK: &[u8] = b"user.brickyard.lock.break";
+const WRITERS: &[u8] = b"user.brickyard.writers";
 
 /// Whether an attribute is one of the filesystem's own.
 pub(super) fn is_own(attribute: &[u8]) -> bool {
@@ -31,6 +34,7 @@ pub(super) fn is_own(attribute: &[u8]) -> bool {
 pub(super) async fn get(client: &Client, ino: Ino, attribute: &[u8], thread: u32) -> Result<Bytes, Error> {
     match attribute {
         LOCKS => Ok(lines(&client.locks_on(ino).await?).into()),
+        WRITERS => Ok(writers::count(&client.locks_on(ino).await?).to_string().into()),
         TOKEN => Ok(client
             .lock_token(ino, Process::of(thread).map_or(thread, |process| process.pid))
             .await?

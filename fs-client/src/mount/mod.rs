@@ -29,6 +29,7 @@ mod table;
 mod trash;
 mod unprivileged;
 mod version_attribute;
+mod writers;
 mod xattrs;
 
 use std::os::unix::ffi::OsStrExt;

@@ -1,7 +1,7 @@
 //! Keeps SQLite in WAL mode on one machine at a time.
 //!
 //! SQLite shares memory through a mapping of the file `NAME-shm`, which two kernels cannot keep equal. A mount that has
-//! such a file open for writing holds a read lock on a byte of its own, far past any data.
+//! such a file open for writing [announces](super::writers) that with a lock.
 //!
 //! 1. Another mount that finds such a lock refuses to open the file for writing. SQLite then tries a read-only handle,
 //!    so that mount refuses range locks too (`sqlite_in_wal_mode_refuses_a_second_host`).
@@ -12,16 +12,15 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
 use rustix::io::Errno;
-use wire::id::{Ino, LockOwner};
-use wire::meta::{LockKind, LockMode, LockRange};
+use wire::id::Ino;
+use wire::meta::LockMode;
 
 use super::convert::errno;
 use super::handles::Handles;
-use crate::client::{Client, File, Lock};
+use super::writers::{FIRST_BYTE, announce, lock, own_byte};
+use crate::client::{Client, File};
 use crate::locked;
 
-/// The bytes from here on stand for sessions. `fcntl` cannot name an offset this large.
-const FIRST_BYTE: u64 = 1 << 63;
 /// The most files that are remembered. The kernel looks a name up again just before it opens the file.
 const MAX_FILES: usize = 4096;
 
@@ -54,16 +53,6 @@ impl SharedMemoryFiles {
     }
 }
 
-/// The byte that stands for this mount.
-fn own_byte(client: &Client) -> u64 {
-    FIRST_BYTE + 1 + client.session().0 % (FIRST_BYTE - 2)
-}
-
-fn lock(file: &File, (start, end): (u64, u64), mode: LockMode) -> Lock {
-    let (owner, range) = (LockOwner(!file.handle.0), LockRange { start, end });
-    Lock { kind: LockKind::Range, owner, range, mode, pid: 0 }
-}
-
 /// Claims a file that was just opened for writing. The claim ends with the handle. A read-only handle claims nothing.
 ///
 /// # Errors
@@ -72,8 +61,7 @@ pub(super) async fn claim(client: &Client, file: &Arc<File>) -> Result<(), Errno
     if !file.options().write {
         return Ok(());
     }
-    let own = own_byte(client);
-    client.lock(file, lock(file, (own, own), LockMode::Shared), None).await.map_err(|error| errno(&error))?;
+    announce(client, file).await.map_err(|error| errno(&error))?;
     ensure_unclaimed(client, file, "open").await
 }
 

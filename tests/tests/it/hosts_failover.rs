@@ -72,6 +72,37 @@ fn a_standby_replaces_a_master_that_steps_down_hangs_or_is_cut_off() -> Result<(
     fleet.finish()
 }
 
+/// The writer pauses after a part that is valid and has no limit. It saves in place, and then as a new file.
+#[test]
+fn a_file_that_another_machine_is_saving_is_not_applied() -> Result<()> {
+    let mut fleet = Fleet::start(&["standard", "standard"])?;
+    fleet.start_masters(&[0], "")?;
+    let (reader, writer) = (&fleet.nodes[0], &fleet.nodes[1]);
+    let (file, accepted) =
+        (format!("{ROOT}/config/scheduler.toml"), format!("{ROOT}/master/settings.accepted"));
+    for (round, prepare) in [(1, String::new()), (2, format!("rm {file}"))] {
+        let save = format!(
+            "{prepare}
+             exec 3>{file}; echo '# part {round}' >&3
+             python3 -c 'import fcntl; fcntl.lockf(3, fcntl.LOCK_EX | fcntl.LOCK_NB)'
+             until [ -e go{round} ]; do sleep 0.1; done
+             echo 'max_jobs_per_user = 7{round}' >&3"
+        );
+        std::thread::scope(|scope| {
+            let saving = scope.spawn(|| writer.sh(&save));
+            // The command waits for longer than the master's quiet period before it says so.
+            let seen = reader
+                .until("brickyard qconf -ao nobody 2>&1", "a process has it open for writing")
+                .and_then(|_| reader.sh(&format!("cat {accepted}")));
+            writer.sh(&format!("touch go{round}"))?;
+            saving.join().ok().context("the writer has panicked")??;
+            ensure!(!seen?.contains(&format!("part {round}")), "the master has accepted a part");
+            reader.until(&format!("cat {accepted}"), &format!("max_jobs_per_user = 7{round}"))
+        })?;
+    }
+    fleet.finish()
+}
+
 #[test]
 fn the_jobs_of_a_dead_host_run_again_or_are_accounted_as_lost() -> Result<()> {
     let mut fleet = Fleet::start(&["ha", "ha"])?;

@@ -8,7 +8,7 @@ use crate::client::{File, Lock};
 use crate::error::Error;
 use crate::mount::convert::errno;
 use crate::mount::kernel::{self, Reply};
-use crate::mount::sqlite;
+use crate::mount::{sqlite, writers};
 
 impl Adapter {
     /// Whether a lock may come from SQLite, on shared memory that its open has not claimed.
@@ -20,6 +20,7 @@ impl Adapter {
         let file = or_bad_handle!(reply, self.files.get(asked.handle));
         let kernel::Lock { kind, owner, range, mode, pid, .. } = asked;
         let Some(mode) = mode else { return reply.error(Errno::INVAL) };
+        let range = if kind == LockKind::Range { writers::below_announcements(range) } else { range };
         let checks_claim = self.needs_claim_check(&file, kind);
         self.spawn(reply, |client, reply| async move {
             // SQLite tests a lock first. It reports an error of the test at once, and would retry a refused lock.
@@ -42,6 +43,9 @@ impl Adapter {
             self.spawn_nothing(reply, |client| async move { client.unlock(&file, kind, owner, range).await });
             return;
         };
+        // Only a handle for writing can take a lock that conflicts with an announcement.
+        let is_announced = kind == LockKind::Range && writers::is_announced(&self.client, &file);
+        let range = if is_announced { writers::below_announcements(range) } else { range };
         let (reply, cancel) = reply.later_unless_interrupted(&self.interrupts);
         let client = self.client.clone();
         let checks_claim = self.needs_claim_check(&file, kind);

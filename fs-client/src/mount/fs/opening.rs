@@ -19,7 +19,7 @@ use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
 use crate::mount::lent::{Lent, LookupKind};
-use crate::mount::sqlite;
+use crate::mount::{sqlite, writers};
 
 /// The flag by which the kernel says that it opens a program for `execve`.
 const FMODE_EXEC: u32 = 0x20;
@@ -134,12 +134,19 @@ impl Adapter {
             if is_claimed && let Err(number) = opener.claim(&file).await {
                 return reply.error(number);
             }
+            if is_shared && options.write && !client.has_no_xattrs(ino) {
+                Box::pin(writers::announce_on_request(&client, &file, ino)).await;
+            }
             opener.opened(file, reply);
         });
     }
 
     pub(super) fn create(&self, parent: Ino, entry: &[u8], new: NewInode, flags: u32, reply: Reply) {
         let is_claimed = self.sharing == Sharing::Shared && sqlite::is_shared_memory(entry);
+        // Checked first, because the creation releases the directory's lease.
+        let may_be_asked = self.sharing == Sharing::Shared
+            && writers::is_configuration(entry)
+            && self.client.known_inode(parent).is_none_or(|dir| dir.xattrs > 0);
         let entry = or_reply!(reply, name(entry));
         let exclusive = OFlags::from_bits_retain(flags).contains(OFlags::EXCL);
         let options = convert::open_options(flags);
@@ -150,7 +157,11 @@ impl Adapter {
             made => made,
         };
         self.spawn_created((flags, is_claimed), reply, |client| async move {
-            looked_at(client.create(parent, entry, new, true, options).await)
+            let created = looked_at(client.create(parent, entry, new, true, options).await)?;
+            if may_be_asked && options.write {
+                Box::pin(writers::announce_on_request(&client, &created.file, parent)).await;
+            }
+            Ok(created)
         });
     }
 
