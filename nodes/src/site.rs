@@ -52,6 +52,7 @@ impl Site {
         for dir in DIRECTORIES.map(|name| site.nodes().join(name)).iter().filter(|dir| !dir.is_dir()) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
             made.with_context(|| format!("cannot make {}", dir.display()))?;
+            files::saved::announce_writers(dir);
         }
         Ok(site)
     }

@@ -92,6 +92,11 @@ impl Rules {
     /// # Errors
     /// The file cannot be read, or has a mistake. The message has the line where there is one.
     pub fn load(path: &Path) -> files::Result<Rules> {
+        Rules::parse(&text_file::read(path)?, path)
+    }
+
+    /// The same for the file of an alerts directory, which an administrator may be saving.
+    pub(crate) fn load_saved(path: &Path) -> files::Result<Rules> {
         Rules::parse(&files::saved::read(path)?, path)
     }
 

@@ -32,7 +32,7 @@ pub fn read(path: &Path) -> Result<String> {
     read_from(std::fs::File::open(path).at("read", path)?, path)
 }
 
-/// The same for a file that is open.
+/// The same for a file that is open, or for its bytes.
 pub(crate) fn read_from(file: impl Read, path: &Path) -> Result<String> {
     // Without spare capacity, `read_to_end` begins with many small reads.
     let mut bytes = Vec::with_capacity(8 << 10);

@@ -68,12 +68,18 @@ impl Failover {
 
     /// Reads the file. A missing one means the defaults.
     pub fn load(layout: &Layout) -> Result<Failover> {
-        Ok(read(&layout.config().join(FILE), saved::read)?.0)
+        Ok(read_saved(layout)?.0)
     }
 }
 
+/// The settings in the file as it was last saved, and its text.
+fn read_saved(layout: &Layout) -> Result<(Failover, String)> {
+    let accepted = || disk::optional(text_file::read(&layout.master().join(ACCEPTED)));
+    read(&layout.config().join(FILE), |path| saved::read_or_accepted(path, accepted))
+}
+
 /// The settings in a file, and its text.
-fn read(path: &Path, text_of: fn(&Path) -> Result<String>) -> Result<(Failover, String)> {
+fn read(path: &Path, text_of: impl FnOnce(&Path) -> Result<String>) -> Result<(Failover, String)> {
     let text = disk::optional(text_of(path))?.unwrap_or_default();
     Ok((text_file::parse(&text, path)?, text))
 }
@@ -90,7 +96,7 @@ pub struct FailoverFile {
 impl FailoverFile {
     /// Reads the file again. A mistake is logged once.
     pub fn reload(&mut self, layout: &Layout) -> Result<()> {
-        (self.now, self.text) = match read(&layout.config().join(FILE), saved::read) {
+        (self.now, self.text) = match read_saved(layout) {
             Err(error @ Error::Config(_)) => {
                 self.warn_once.warn("the previous settings stay in force", &error);
                 read(&layout.master().join(ACCEPTED), text_file::read)?
@@ -146,6 +152,16 @@ mod tests {
         std::fs::write(&path, "host_timeout = '1h'").unwrap();
         settings.reload(&layout).unwrap();
         let _saving = std::fs::File::create(&path).unwrap();
+        settings.reload(&layout).unwrap();
+        assert_eq!(settings.now.host_timeout, Duration::from_secs(3600));
+    }
+
+    #[test]
+    fn a_new_process_does_not_apply_an_emptied_file() {
+        let (_dir, layout) = cluster();
+        let (path, mut settings) = (layout.config().join(FILE), FailoverFile::default());
+        files::publish(&layout.master().join(ACCEPTED), b"host_timeout = '1h'", 0o600).unwrap();
+        std::fs::write(&path, "").unwrap();
         settings.reload(&layout).unwrap();
         assert_eq!(settings.now.host_timeout, Duration::from_secs(3600));
     }

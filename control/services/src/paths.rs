@@ -19,5 +19,7 @@ impl ServicePaths for Layout {}
 
 /// Creates the directory of the services.
 pub fn create(disk: &Disk, layout: &Layout) -> Result<()> {
-    make(disk, &layout.services(), OURS, false)
+    make(disk, &layout.services(), OURS, false)?;
+    files::saved::announce_writers(&layout.services());
+    Ok(())
 }

@@ -20,6 +20,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ),
     ("moving_in::a_prolog_runs_as_the_user_that_it_names", a_prolog_runs_as_the_user_that_it_names),
     ("moving_in::saving_a_file_in_place_lifts_no_limit", saving_a_file_in_place_lifts_no_limit),
+    ("moving_in::a_new_master_does_not_apply_an_emptied_file", a_new_master_does_not_apply_an_emptied_file),
 ];
 
 const DUMPS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/dumps");
@@ -192,4 +193,21 @@ fn saving_a_file_in_place_lifts_no_limit() {
     drop(file);
     std::fs::write(c.root().join("config/scheduler.toml"), "max_running_per_user = 2\n").unwrap();
     eventually("the saved file applies", || (c.states(id) == ["r", "r", "qw"]).then_some(()));
+}
+
+fn a_new_master_does_not_apply_an_emptied_file() {
+    let mut c = Cluster::stock(2);
+    c.configure("scheduler.toml", "[[quota_set]]\nname = 'one'\nrules = ['to slots=1']\n");
+    let is_accepted = |c: &Cluster| {
+        std::fs::read_to_string(c.root().join("master/settings.accepted"))
+            .is_ok_and(|text| text.contains("to slots=1"))
+    };
+    eventually("the limit is accepted", || is_accepted(&c).then_some(()));
+    c.kill_master();
+    std::fs::write(c.root().join("config/scheduler.toml"), "").unwrap();
+    assert_eq!(c.ok("qconf -srqsl"), "one\n");
+    let id = c.submit(&["-t", "1-2"], "touch begun; sleep 300\n");
+    c.start_master();
+    c.wait_text("begun", "");
+    assert!(is_accepted(&c) && c.states(id).last().is_some_and(|state| state == "qw"), "{}", c.logs());
 }

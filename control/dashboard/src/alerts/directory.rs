@@ -102,7 +102,7 @@ impl Directory {
     #[must_use]
     pub fn mistake(&self) -> Option<Error> {
         let path = self.rules();
-        File::open(&path).ok().and_then(|_| Rules::load(&path).err())
+        File::open(&path).ok().and_then(|_| Rules::load_saved(&path).err())
     }
 
     fn write(&self, name: &str, content: &impl Serialize) -> Result<()> {

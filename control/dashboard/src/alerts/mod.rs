@@ -51,7 +51,7 @@ impl Alerts {
         let mut watcher = Watcher { directory, ..Watcher::default() };
         if let Some(directory) = &watcher.directory {
             (watcher.board.rules, watcher.board.engine) =
-                (Rules::load(&directory.rules())?, directory.state()?.engine);
+                (Rules::load_saved(&directory.rules())?, directory.state()?.engine);
         }
         let board = Arc::new(Mutex::new(Arc::new(watcher.board.clone())));
         let shown = Arc::downgrade(&board);
@@ -93,7 +93,7 @@ impl Watcher {
     fn step(&mut self, observer: &Observer) {
         let (board, now_s, mut errors) = (&mut self.board, now_s(), Vec::new());
         if let Some(directory) = &self.directory {
-            let loaded = Rules::load(&directory.rules()).map(|rules| board.rules = rules);
+            let loaded = Rules::load_saved(&directory.rules()).map(|rules| board.rules = rules);
             errors.extend(loaded.err().map(|error| format!("The previous rules stay in force: {error}")));
             errors.extend(
                 directory

@@ -490,15 +490,29 @@ fn check_resource(resource: &mut Resource) -> Result<(), String> {
     }
 }
 
-/// Reads the files as they were last saved.
+/// Reads the files as they were last saved. The accepted version stands for a file that is being saved.
 pub fn read_texts(layout: &Layout) -> Result<Texts> {
-    let read = |name: &str| {
-        Ok((
-            name.to_owned(),
-            disk::optional(files::saved::read(&layout.config().join(name)))?.unwrap_or_default(),
-        ))
+    let mut accepted = None;
+    read_each(layout, |name, path| {
+        files::saved::read_or_accepted(path, || {
+            if accepted.is_none() {
+                accepted = read_accepted(layout)?;
+            }
+            Ok(accepted.as_ref().and_then(|texts| texts.get(name).cloned()))
+        })
+    })
+}
+
+/// The same for a command that changes a file. It fails during a save, because one of the two changes would be lost.
+pub fn read_texts_to_change(layout: &Layout) -> Result<Texts> {
+    read_each(layout, |_, path| files::saved::read(path))
+}
+
+fn read_each(layout: &Layout, mut read: impl FnMut(&str, &Path) -> Result<String>) -> Result<Texts> {
+    let entry = |name: &str| {
+        Ok((name.to_owned(), disk::optional(read(name, &layout.config().join(name)))?.unwrap_or_default()))
     };
-    STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]).map(read).collect()
+    STOCK.iter().map(|(name, _)| *name).chain([compatibility::FILE]).map(entry).collect()
 }
 
 fn read_accepted(layout: &Layout) -> Result<Option<Texts>> {

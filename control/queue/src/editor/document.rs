@@ -47,7 +47,10 @@ pub(super) fn blank(name: &str) -> Table {
 impl Files {
     /// Reads the file `name` of `config/` without locking it.
     pub fn read(layout: &Layout, name: &'static str) -> Result<Files> {
-        let texts = settings::read_texts(layout)?;
+        Files::of_texts(layout, name, settings::read_texts(layout)?)
+    }
+
+    fn of_texts(layout: &Layout, name: &'static str, texts: Texts) -> Result<Files> {
         let (text, path) = (texts.get(name).map_or("", String::as_str), layout.config().join(name));
         // This parser's message has the line.
         text_file::parse::<toml::Table>(text, &path)?;
@@ -72,7 +75,10 @@ impl Files {
                     false => error,
                 },
             )?;
-        Ok(Files { _lock: Some(lock), ..Files::read(layout, name)? })
+        Ok(Files {
+            _lock: Some(lock),
+            ..Files::of_texts(layout, name, settings::read_texts_to_change(layout)?)?
+        })
     }
 
     /// The entries of a kind.
