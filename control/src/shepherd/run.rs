@@ -1,8 +1,9 @@
 //! One run from its start to its end: the commands before the job, the job, and the commands after it.
 
-use std::fs::Permissions;
+use std::fs::{File, Permissions};
+use std::io::Write;
 use std::os::fd::AsFd;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -98,7 +99,7 @@ impl<'a> Run<'a> {
             return Exit { unbegun: false, ..unbegun(failed::BEFORE_JOB, error.to_string()) };
         }
         let exit = scratch::make(self.work, remover)
-            .and_then(|()| self.execute(script))
+            .and_then(|()| self.execute(script, remover))
             .unwrap_or_else(|error| outcome(failed::BEFORE_JOB, 1, error.to_string()));
         kill_leftovers();
         if let Err(error) = remover.remove(self.work) {
@@ -115,12 +116,12 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn execute(&mut self, script: &[u8]) -> Result<Exit> {
+    fn execute(&mut self, script: &[u8], remover: &mut Remover) -> Result<Exit> {
         let work = self.work;
         if !work.is_first_host() {
             return self.job(Role::Tasks);
         }
-        put_script(self.dir, work, script)?;
+        put_script(self.dir, work, script, remover)?;
         for index in 0..work.grant.before.len() {
             if let Some(failure) = self.hook(Role::Before(index), failed::PROLOG)? {
                 return Ok(failure);
@@ -364,12 +365,28 @@ fn conclude(rules: &Rules<'_>, status: i32, code: u32) -> Exit {
     outcome(failed, status, reason)
 }
 
-fn put_script(dir: &Path, work: &Work, script: &[u8]) -> Result<()> {
+/// Whether the modes of a directory and of those above it let a user in. Groups are not considered.
+fn may_enter(dir: &Path, uid: u32) -> bool {
+    let is_open = |dir: &Path| {
+        dir.metadata().is_ok_and(|meta| meta.mode() & if meta.uid() == uid { 0o100 } else { 0o001 } != 0)
+    };
+    uid == 0 || dir.ancestors().all(is_open)
+}
+
+/// Writes the script into the spool. If the user cannot get there, the spool gets only a link to it.
+fn put_script(dir: &Path, work: &Work, script: &[u8], remover: &mut Remover) -> Result<()> {
     if work.spec.command.is_some() {
         return Ok(());
     }
-    let path = script_path(dir);
-    std::fs::write(&path, script).at("write", &path)?;
+    let outside =
+        if may_enter(dir, work.person.uid) { None } else { scratch::make_script_dir(work, remover)? };
+    let path = script_path(outside.as_deref().unwrap_or(dir));
+    if outside.is_some() {
+        std::os::unix::fs::symlink(&path, script_path(dir)).at("link to", &path)?;
+    }
+    // No other user may open it before it has its mode.
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
+    file.and_then(|mut file| file.write_all(script)).at("write", &path)?;
     std::fs::set_permissions(&path, Permissions::from_mode(0o500)).at("set the mode of", &path)?;
     own(&path, &work.person)
 }

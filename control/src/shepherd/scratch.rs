@@ -1,4 +1,4 @@
-//! The job's own scratch directory, `TMPDIR`, and the directory beside it with the lists of its hosts.
+//! The job's own scratch directory, `TMPDIR`, and the directories beside it with the lists of its hosts and its script.
 //!
 //! 1. It is empty when the job begins, and removed before the run's end is recorded: by the shepherd, or by the agent if
 //!    the shepherd has died. No other run of the task can begin before that, so a live run's directory is never removed
@@ -6,7 +6,10 @@
 //! 2. The removal follows no symbolic link, so it changes nothing outside the directory.
 //! 3. A user decides how long the removal of a tree takes. So the tree is renamed first, and nothing waits long for the rest
 //!    (`a_deep_tree_under_the_name_is_replaced`).
+//! 4. A script is put only where no other user can replace it, or put a file beside it
+//!    (`no_script_is_put_where_others_can_rename`).
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -25,6 +28,7 @@ const CLUSTER_DIGITS: usize = 8;
 const REMOVED: &str = ".brickyard.removed.";
 /// How often a directory is made when another process takes its name each time.
 const MAKE_TRIES: u32 = 100;
+const STICKY: u32 = 0o1000;
 
 /// Where it is: Grid Engine's `JOB.TASK.QUEUE` and the beginning of the cluster's id, since every cluster counts its jobs from 1
 /// and two of them may run jobs on one host.
@@ -58,7 +62,27 @@ pub(super) fn node_file(work: &Work) -> PathBuf {
     lists(work).unwrap_or_default().join("nodefile")
 }
 
-/// Makes both. Only `TMPDIR` is the user's own.
+fn script_dir(work: &Work) -> PathBuf {
+    format!("{}@script", path(work).display()).into()
+}
+
+/// Makes a directory for the script of a job whose user cannot enter the spool. `None` if rule 4 forbids that.
+pub(super) fn make_script_dir(work: &Work, remover: &mut Remover) -> Result<Option<PathBuf>> {
+    let (tmpdir, me) = (Path::new(&work.queue.tmpdir), rustix::process::geteuid().as_raw());
+    // Without symbolic links, so that all directories on the way are checked.
+    let tmpdir = tmpdir.canonicalize().at("resolve", tmpdir)?;
+    for dir in tmpdir.ancestors() {
+        let meta = dir.metadata().at("stat", dir)?;
+        let others_can_rename = meta.mode() & 0o022 != 0 && meta.mode() & STICKY == 0;
+        if others_can_rename || ![0, me].contains(&meta.uid()) {
+            return Ok(None);
+        }
+    }
+    let dir = tmpdir.join(script_dir(work).file_name().unwrap_or_default());
+    make_empty(&dir, 0o755, remover).map(|()| Some(dir))
+}
+
+/// Makes `TMPDIR` and the lists. Only `TMPDIR` is the user's own.
 pub(super) fn make(work: &Work, remover: &mut Remover) -> Result<()> {
     make_empty(&path(work), 0o700, remover)?;
     own(&path(work), &work.person)?;
@@ -92,9 +116,10 @@ pub(crate) struct Remover {
 }
 
 impl Remover {
-    /// Removes both directories of a run. A link or a file in their place is removed itself.
+    /// Removes the directories of a run. A link or a file in their place is removed itself.
     pub fn remove(&mut self, work: &Work) -> Result<()> {
-        lists(work).into_iter().chain([path(work)]).try_for_each(|path| self.discard(&path))
+        let script = work.spec.command.is_none().then(|| script_dir(work));
+        lists(work).into_iter().chain(script).chain([path(work)]).try_for_each(|path| self.discard(&path))
     }
 
     fn discard(&mut self, path: &Path) -> Result<()> {
@@ -151,6 +176,18 @@ mod tests {
         assert!(!top.exists());
         remover.wait(Duration::MAX);
         assert_eq!(std::fs::read_dir(tmp.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn no_script_is_put_where_others_can_rename() {
+        let (tmp, mut work) = (tempfile::tempdir().unwrap(), environment::tests::work());
+        work.queue.tmpdir = tmp.path().join("below").to_str().unwrap().into();
+        Disk::default().make_dir(Path::new(&work.queue.tmpdir), 0o755).unwrap();
+        for (mode, is_safe) in [(0o755, true), (0o1777, true), (0o777, false), (0o775, false)] {
+            std::fs::set_permissions(tmp.path(), std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap();
+            let made = make_script_dir(&work, &mut Remover::default()).unwrap();
+            assert_eq!(made.is_some(), is_safe, "{mode:o}");
+        }
     }
 
     /// The same job number of two clusters on one host: each has its own scratch directory.

@@ -131,7 +131,7 @@ pub(super) fn command_line(
     };
     let mut name = script.to_string_lossy().into_owned();
     if File::open(script).is_err() {
-        // A directory above the spool is closed to the user: the open descriptor still leads there.
+        // The spool is closed to the user, and the queue's `tmpdir` is no safe place. The open descriptor still leads there.
         name = pass_on(&file)
             .map_err(|e| Refusal::new(failed::BEFORE_JOB, format!("can't pass the script on: {e}")))?;
         // Lives on in the job.

@@ -91,6 +91,7 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     let role = role.ok_or_else(|| before("this stage has no role".into()))?;
     let (work, _) = spool::read_work(dir).map_err(|e| before(e.to_string()))?;
     let script = (role == Role::Job && work.spec.command.is_none()).then(|| super::script_path(dir));
+    let script = script.map(|path| path.read_link().unwrap_or(path));
     // Opened while we still may: the spool's parents needn't be open to the user.
     let open =
         |path: &Path| File::open(path).map_err(|e| before(format!("can't open {}: {e}", path.display())));

@@ -24,6 +24,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("jobs::what_cannot_begin_is_in_error_with_a_reason", what_cannot_begin_is_in_error_with_a_reason),
     ("jobs::slots_bound_what_runs", slots_bound_what_runs),
     ("jobs::jobs_run_as_their_owner", jobs_run_as_their_owner),
+    ("jobs::a_script_has_a_path_though_the_spool_is_closed", a_script_has_a_path_though_the_spool_is_closed),
     ("jobs::listings_have_grid_engines_columns", listings_have_grid_engines_columns),
     ("jobs::accounting_is_shown_as_grid_engine_does", accounting_is_shown_as_grid_engine_does),
     ("jobs::the_memory_accounted_for_is_the_jobs", the_memory_accounted_for_is_the_jobs),
@@ -499,6 +500,22 @@ fn jobs_run_as_their_owner() {
     );
     assert_eq!(c.say_as_nobody(&["qstat"]).out.lines().count(), 3, "his own jobs only");
     assert_eq!(c.say(&["qdel", "2"]).code, 0, "root may");
+}
+
+fn a_script_has_a_path_though_the_spool_is_closed() {
+    if !is_root() {
+        return;
+    }
+    let c = Cluster::running(1);
+    eventually("the agent has its spool", || c.spool().join("runs").exists().then_some(()));
+    std::fs::set_permissions(c.spool(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+    let text = "exec 3>&1 4>&1; me=$(readlink -e \"$0\"); cmp \"$me\" job && cmp \"$JOB_SCRIPT\" job
+        stat -c '%u %a' \"$me\" \"${me%/*}\"\n";
+    let script = c.script("job", text);
+    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
+    let said = c.say_as_nobody(&["qsub", "-cwd", "-sync", "y", "-j", "y", "-o", "out", &script]);
+    assert_eq!(c.text("out").unwrap(), format!("{NOBODY} 500\n0 755\n"), "{said:?}\n{}", c.logs());
+    eventually("nothing is left", || (std::fs::read_dir(c.tmp()).unwrap().count() == 0).then_some(()));
 }
 
 fn listings_have_grid_engines_columns() {
