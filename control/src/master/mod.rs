@@ -91,6 +91,8 @@ pub(crate) struct Master {
     layout: Layout,
     disk: Disk,
     settings: Settings,
+    /// The offers ahead may have been planned under other settings.
+    has_new_settings: bool,
     /// About a mistake in the settings.
     warn_once: WarnOnce,
     /// See [`Layout::administrator`].
@@ -171,6 +173,7 @@ impl Master {
             layout,
             disk,
             settings,
+            has_new_settings: true,
             warn_once: WarnOnce::default(),
             failover: FailoverFile::default(),
             queue: recovered.queue,
@@ -215,6 +218,7 @@ impl Master {
         if changes.touches(&Dir::Config) {
             self.read_settings()?;
         }
+        self.recall_outdated_offers()?;
         self.read_statuses(changes)?;
         self.take_in(changes)?;
         let everything = Changes::everything();
@@ -286,7 +290,8 @@ impl Master {
             (None, None) => self.warn_once.clear(),
         }
         in_force.accept(&self.layout)?;
-        self.needs_plan |= self.settings != in_force.settings;
+        self.has_new_settings |= self.settings != in_force.settings;
+        self.needs_plan |= self.has_new_settings;
         self.settings = in_force.settings;
         self.failover.reload(&self.layout)?;
         self.failover.accept(&self.layout)

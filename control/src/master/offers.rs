@@ -7,6 +7,7 @@
 //!    (`a_dead_host_keeps_only_the_runs_that_it_has_taken`).
 //! 2. A mailbox has the effect of a report before that report is removed. So a restarted agent learns from one of the two
 //!    what it has taken (`every_job_ends_once_whatever_crashes_where`).
+//! 3. A change of the settings revokes the offers ahead, and so does a new term (`new_settings_recall_the_tasks_ahead`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -49,6 +50,14 @@ impl Streaks {
 }
 
 impl Master {
+    /// Rule 3. It comes before a round's reports, because the end of a run would promote such an offer.
+    pub(super) fn recall_outdated_offers(&mut self) -> Result<()> {
+        if !std::mem::take(&mut self.has_new_settings) {
+            return Ok(());
+        }
+        planner::recall_all(self.world()).map_or(Ok(()), |record| self.decide(record))
+    }
+
     /// Offers runs behind the short ones, and revokes such offers where a queue has closed.
     pub(super) fn plan_ahead(&mut self) -> Result<()> {
         planner::recalls(self.world()).map_or(Ok(()), |record| self.decide(record))?;

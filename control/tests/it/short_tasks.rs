@@ -1,10 +1,14 @@
 //! Tasks that the master offers ahead, because their siblings were short.
 
+use queue::mailbox::{Mailbox, State};
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::cluster::{Cluster, eventually};
 
 pub const TESTS: &[(&str, fn())] = &[
     ("short_tasks::each_runs_once_and_only_in_a_free_slot", each_runs_once_and_only_in_a_free_slot),
     ("short_tasks::tasks_behind_a_long_one_are_returned", tasks_behind_a_long_one_are_returned),
+    ("short_tasks::new_settings_recall_the_tasks_ahead", new_settings_recall_the_tasks_ahead),
 ];
 
 /// Whether the journal has a record with this text.
@@ -39,4 +43,21 @@ fn tasks_behind_a_long_one_are_returned() {
     c.script("go", "");
     assert_eq!(c.wait_accounted(id, 14).len(), 14);
     assert_eq!(c.text("log").unwrap(), "0\n".repeat(14));
+}
+
+/// The agent is stopped, so that it neither takes the tasks nor returns them.
+fn new_settings_recall_the_tasks_ahead() {
+    let c = Cluster::running(1);
+    // A silent host would lose its offers too.
+    c.configure("failover.toml", "host_timeout = '1h'");
+    let (agent, assign) = (Pid::from_child(c.agent.as_ref().unwrap()), c.root().join("hosts/node1/assign"));
+    let has_offer_ahead = || {
+        let mut runs = Mailbox::read(&assign).unwrap().runs.into_values();
+        runs.any(|run| matches!(run.state, State::Offered(offer) if offer.turn.is_some()))
+    };
+    c.submit(&["-t", "1-5000", "-o", "/dev/null", "-j", "y"], "sleep 0.05\n");
+    eventually("tasks are offered ahead", || has_offer_ahead().then_some(()));
+    kill_process(agent, Signal::STOP).unwrap();
+    c.configure("scheduler.toml", "[[quota_set]]\nname = 'stop'\nrules = ['to slots=0']\n");
+    eventually("the offers are recalled", || (!has_offer_ahead()).then_some(()));
 }

@@ -84,6 +84,13 @@ pub fn ahead(world: World<'_>, is_short: impl Fn(&Job, &Run) -> bool) -> Vec<Rec
     records
 }
 
+/// Revokes all offers ahead.
+pub fn recall_all(world: World<'_>) -> Option<Record> {
+    let ahead = world.queue.all_runs().filter(|(_, _, run)| run.is_ahead() && !run.recalled);
+    let keys: Vec<RunKey> = ahead.map(|(key, ..)| key).collect();
+    (!keys.is_empty()).then_some(Record::Recalled { keys })
+}
+
 /// Revokes the offers ahead to queue instances that take no jobs any more.
 pub fn recalls(world: World<'_>) -> Option<Record> {
     let ahead: Vec<_> =

@@ -31,7 +31,7 @@ mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-pub use ahead::{ahead, recalls};
+pub use ahead::{ahead, recall_all, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
 pub use need::{hosts_offering, instances_offering};
