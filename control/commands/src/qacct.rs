@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -192,32 +194,55 @@ fn each(
     Ok(file.is_some())
 }
 
-/// Gives the lines that `take` may want to it. If it returns true for none, the last rotated file is read too, because a
-/// workflow tool asks for a job that may have ended just before a rotation. Returns whether it has wanted any.
-fn search(layout: &Layout, mut take: impl FnMut(Line) -> Result<bool, Failure>) -> Result<bool, Failure> {
-    let mut read = |path: &Path, unwritten: &[String]| {
-        let mut found = false;
-        each(path, unwritten, |line| take(line).map(|is_wanted| found |= is_wanted)).map(|_| found)
-    };
-    if read(&layout.accounting(), &unwritten(layout)?)? {
-        return Ok(true);
-    }
-    let last =
-        ledger::rotated(layout)?.into_iter().next().filter(|(path, _)| std::fs::File::open(path).is_ok());
-    last.map_or(Ok(false), |(path, _)| read(&path, &[]))
+/// The last rotated file with its inode and size, if this user may read it.
+fn last_rotated(layout: &Layout) -> Result<Option<(PathBuf, u64, u64)>, Failure> {
+    let last = ledger::rotated(layout)?.into_iter().next();
+    Ok(last
+        .filter(|(path, _)| std::fs::File::open(path).is_ok())
+        .map(|(path, meta)| (path, meta.ino(), meta.len())))
 }
 
-fn no_file(path: &Path) -> Failure {
-    Failure::new(format!("no accounting file {}: no job has finished yet", path.display()))
+/// Gives the wanted lines of the last rotated file and of the present one to `take`, because a job's runs may have ended
+/// on both sides of a rotation. A line that both have counts once. Returns whether there was any.
+fn search(
+    layout: &Layout,
+    wants: impl Fn(&Line) -> bool,
+    mut take: impl FnMut(&Line) -> Result<(), Failure>,
+) -> Result<bool, Failure> {
+    let (hasher, mut given) = (RandomState::new(), BTreeSet::new());
+    let mut read = |path: &Path, unwritten: &[String]| {
+        let mut new = Vec::new();
+        each(path, unwritten, |line| match wants(&line).then(|| hasher.hash_one(&line.0)) {
+            Some(hash) if !given.contains(&hash) => take(&line).map(|()| new.push(hash)),
+            _ => Ok(()),
+        })
+        .map(|_| given.extend(new))
+    };
+    let before = last_rotated(layout)?;
+    before.iter().try_for_each(|(path, ..)| read(path, &[]))?;
+    read(&layout.accounting(), &unwritten(layout)?)?;
+    // The file may have been rotated meanwhile.
+    let after = last_rotated(layout)?;
+    after.iter().filter(|_| after != before).try_for_each(|(path, ..)| read(path, &[]))?;
+    Ok(!given.is_empty())
+}
+
+/// For an accounting file that is missing. `rotated` is the last rotated one.
+fn no_file(path: &Path, rotated: Option<&Path>) -> Failure {
+    let why = rotated.map_or("no job has finished yet".to_owned(), |rotated| {
+        format!("it has been rotated; qacct -f {} reads the earlier jobs", rotated.display())
+    });
+    Failure::new(format!("no accounting file {}: {why}", path.display()))
 }
 
 /// Exit statuses of a job's runs, for `qsub -sync y` when the queue forgot the job.
 pub(crate) fn exit_statuses(layout: &Layout, id: JobId) -> Result<Vec<i32>, Failure> {
     let (mut found, id) = (Vec::new(), id.to_string());
-    search(layout, |line| {
-        found.extend(line.field(13).parse::<i32>().ok().filter(|_| line.field(6) == id));
-        Ok(line.field(6) == id)
-    })?;
+    let take = |line: &Line| {
+        found.extend(line.field(13).parse::<i32>().ok());
+        Ok(())
+    };
+    search(layout, |line| line.field(6) == id, take)?;
     Ok(found)
 }
 
@@ -225,9 +250,11 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     let asked = parse(args)?;
     let Some(job) = &asked.job else {
         return match &asked.file {
-            Some(path) => totals(out, path, &[], &asked),
-            None => find::layout()
-                .and_then(|layout| totals(out, &layout.accounting(), &unwritten(&layout)?, &asked)),
+            Some(path) => totals(out, (path, None), &[], &asked),
+            None => find::layout().and_then(|layout| {
+                let rotated = last_rotated(&layout)?.map(|(path, ..)| path);
+                totals(out, (&layout.accounting(), rotated.as_deref()), &unwritten(&layout)?, &asked)
+            }),
         };
     };
     // A file that is named can be read without a cluster.
@@ -240,10 +267,13 @@ fn qacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     match (&asked.file, job) {
         (Some(path), _) => {
             if !each(path, &[], |line| take(line).map(|is_wanted| found |= is_wanted))? {
-                return Err(no_file(path));
+                return Err(no_file(path, None));
             }
         }
-        (None, Some(_)) => found = search(&find::layout()?, take)?,
+        (None, Some(_)) => {
+            found =
+                search(&find::layout()?, |line| asked.wants(line), |line| show(out, line, as_grid_engine))?;
+        }
         (None, None) => {
             let layout = find::layout()?;
             each(&layout.accounting(), &unwritten(&layout)?, |line| take(line).map(drop))?;
@@ -359,7 +389,12 @@ fn show(out: &mut impl Write, line: &Line, as_grid_engine: bool) -> Result<(), F
 }
 
 /// Adds up by the keys, or all together.
-fn totals(out: &mut impl Write, path: &Path, unwritten: &[String], asked: &Args) -> Result<(), Failure> {
+fn totals(
+    out: &mut impl Write,
+    (path, rotated): (&Path, Option<&Path>),
+    unwritten: &[String],
+    asked: &Args,
+) -> Result<(), Failure> {
     let keys: Vec<(&str, usize)> = asked.keys.keys().map(|key| (KEYS[*key].1, KEYS[*key].2)).collect();
     let mut sums: BTreeMap<Vec<String>, [f64; 7]> = BTreeMap::new();
     if keys.is_empty() {
@@ -376,7 +411,7 @@ fn totals(out: &mut impl Write, path: &Path, unwritten: &[String], asked: &Args)
         Ok(())
     })?;
     if !exists {
-        return Err(no_file(path));
+        return Err(no_file(path, rotated));
     }
     let mut head = String::new();
     for (title, _) in &keys {

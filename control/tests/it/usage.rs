@@ -10,6 +10,7 @@ pub const TESTS: &[(&str, fn())] = &[
         "usage::a_truncated_file_has_whole_lines_and_gets_none_again",
         a_truncated_file_has_whole_lines_and_gets_none_again,
     ),
+    ("usage::a_job_is_found_on_both_sides_of_a_rotation", a_job_is_found_on_both_sides_of_a_rotation),
 ];
 
 /// The number after a key in the line `usage` of `qstat -j`.
@@ -73,4 +74,16 @@ fn a_truncated_file_has_whole_lines_and_gets_none_again() {
     c.wait_accounted(c.submit(&[], "true\n"), 1);
     let text = std::fs::read_to_string(file).unwrap();
     assert!(text.starts_with("all.q:") && text.lines().count() == 1, "{text}");
+}
+
+fn a_job_is_found_on_both_sides_of_a_rotation() {
+    let mut c = Cluster::stock(1);
+    c.wait_accounted(c.submit(&["-t", "1-3"], "true\n"), 3);
+    c.kill_master();
+    let file = c.root().join("accounting").display().to_string();
+    let missing = c.sh(&format!("mv {file} {file}.1; qacct -o"));
+    assert!(missing.err.contains(&format!("it has been rotated; qacct -f {file}.1 ")), "{missing:?}");
+    // Both files have the second line, as they do between a copy and the truncation.
+    c.ok(&format!("tail -n 2 {file}.1 >{file}; sed -i '$d' {file}.1"));
+    assert_eq!(c.ok("qacct -j 1 | awk '/^taskid/ { print $2 }'"), "1\n2\n3\n");
 }
