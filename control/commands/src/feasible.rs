@@ -7,10 +7,11 @@ use files::clock::now_ms;
 use files::layout::Layout;
 use files::users::{self, Person};
 use files::{Result, disk};
-use plan::config::settings::Settings;
+use plan::config::queues::QueueConfig;
+use plan::config::settings::{Member, Settings};
 use plan::planner::{self, Assume, Groups, Host, World};
 use plan::request::is_default;
-use plan::{NewJob, Queue};
+use plan::{NewJob, Queue, Request};
 use queue::view::Hosts;
 
 use crate::warn;
@@ -28,6 +29,14 @@ pub(crate) fn warn_if_impossible(layout: &Layout, settings: &Settings, new: &New
         )),
         Err(error) => warn(&format!("can't tell whether a host can meet the job's request: {error}")),
     }
+}
+
+/// Whether a queue's own settings let it take a job on some host. That is assumed if the owner's groups are unknown.
+pub(crate) fn may_use(settings: &Settings, queue: &QueueConfig, request: &Request, owner: &Person) -> bool {
+    let groups = if settings.access_lists.is_empty() { Ok(Vec::new()) } else { users::groups_of(owner) };
+    groups.ok().is_none_or(|groups| {
+        planner::takes(settings, queue, request, Member { name: &owner.name, groups: Some(&groups) })
+    })
 }
 
 /// Why the job could not start if all hosts were up and idle. Nothing in a cluster without hosts.

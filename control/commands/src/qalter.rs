@@ -9,7 +9,7 @@ use plan::{Command, JobId, NewJob, Refusal};
 
 use crate::job_command::{Changes, SelectedJob};
 use crate::options::{self, Options, Tool, Validation};
-use crate::{Failure, Output, find, request, run, submit, view};
+use crate::{Failure, Output, feasible, find, request, run, submit, view};
 
 const HELP: &str = "\
 usage: qalter [options] JOB,... | -u USER,...
@@ -60,8 +60,9 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
     }
     let mut checked = request::apply(options, &mut new, &view.settings, Some(&view.queue));
     // A job whose queue has been removed can still be held or renamed.
-    if let Some(owner) = users::by_uid(new.uid)?.filter(|_| checked.is_ok() && new.request != old.request) {
-        checked = view::admit(&view.layout, &view.settings, &new, &owner)?;
+    let owner = users::by_uid(new.uid)?.filter(|_| checked.is_ok() && new.request != old.request);
+    if let Some(owner) = &owner {
+        checked = view::admit(&view.layout, &view.settings, &new, owner)?;
     }
     if let Err(rejection) = checked {
         changes.fail(format!("denied: job {job}: {}", rejection.text));
@@ -79,7 +80,12 @@ fn alter(changes: &mut Changes, job: JobId, options: &Options, overrides: &Overr
         false => differences(&old, &new).iter().map(|what| format!("modified {what} of job {job}")).collect(),
     };
     if !changed.is_empty() || options.hold_changes.is_empty() {
-        match changes.attempt(Command::Alter(Box::new(new))) {
+        let outcome = changes.attempt(Command::Alter(Box::new(new.clone())));
+        let waits = changes.view.queue.jobs.get(&job).is_some_and(|job| !job.waiting.is_empty());
+        if let Some(owner) = owner.filter(|_| outcome.is_ok() && waits && options.validation.is_none()) {
+            feasible::warn_if_impossible(&changes.view.layout, &changes.view.settings, &new, &owner);
+        }
+        match outcome {
             Ok(()) if changed.is_empty() => changes.say(format!("job {job} is unchanged")),
             Ok(()) => changed.into_iter().for_each(|answer| changes.say(answer)),
             Err(refusal) => changes.refuse(job, "modify", refusal, ""),

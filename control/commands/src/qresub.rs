@@ -8,7 +8,7 @@ use plan::Refusal;
 use crate::job_command::Changes;
 use crate::options::{self, Tool};
 use crate::submit::{Submitter, announce};
-use crate::{Failure, Output, run};
+use crate::{Failure, Output, run, warnings};
 
 const HELP: &str = "\
 usage: qresub [options] JOB,...
@@ -27,6 +27,7 @@ fn qresub(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
     if options.hold_changes.contains(['o', 's']) {
         return Err(Failure::new("option -h takes only u here: qhold sets an operator's hold"));
     }
+    warnings::hold();
     let (mut changes, jobs) = Changes::of_jobs(&words, &options.users)?;
     let submitter = Submitter::find()?;
     for meant in jobs {
@@ -49,7 +50,8 @@ fn qresub(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
                 submitter.complete(&mut spec, &options)?;
                 if submitter.validate(&spec, &options)? {
                     submitter.submit(&mut spec, &script)?;
-                    announce(&spec, options.terse)?;
+                    warnings::around(options.terse, || announce(&spec, options.terse))?;
+                    warnings::hold();
                 }
             }
             Err(refusal) => changes.refuse(meant.job, "copy", refusal, ""),

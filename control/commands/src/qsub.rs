@@ -8,7 +8,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use files::version;
-use plan::admission;
 use plan::config::queues::{QueueConfig, ShellStartMode};
 use queue::limits::SUBMISSION_MAX;
 use queue::submission::Spec;
@@ -17,7 +16,7 @@ use queue::variables::placeholder;
 use crate::options::{self, Options, Tool, directives, text};
 use crate::submit::{Submitter, announce};
 use crate::wait::{self, Progress};
-use crate::{Failure, UNABLE, finish, qstat, text_args, warn, warnings};
+use crate::{Failure, UNABLE, feasible, finish, qstat, text_args, warn, warnings};
 
 const HELP: &str = "\
 usage: qsub [options] [script | command] [arguments]
@@ -121,12 +120,7 @@ fn submit(submitter: &Submitter, command_line: Options, rest: Vec<String>) -> Re
     // From here on, Ctrl-C must not leave a job behind without the user's knowledge.
     let signals = (options.sync == Some(true)).then(wait::interrupts).transpose()?;
     submitter.submit(&mut spec, &script)?;
-    let tell = || {
-        if options.terse {
-            warnings::release();
-        }
-        announce(&spec, options.terse).inspect(|()| warnings::release())
-    };
+    let tell = || warnings::around(options.terse, || announce(&spec, options.terse));
     // Release 0.2.0 announces a job with `-now y` only once it has started.
     let tells_first = spec.compatibility.grid_engine_output;
     tells_first.then(tell).transpose()?;
@@ -192,7 +186,7 @@ fn warn_of_ignored_first_line(submitter: &Submitter, spec: &Spec, script: &[u8])
     let ignores = |queue: &&QueueConfig| {
         queue.shell_start_mode == ShellStartMode::PosixCompliant
             && queue.shell.as_bytes() != line.trim_ascii()
-            && admission::is_named(&submitter.settings, &spec.request, queue)
+            && feasible::may_use(&submitter.settings, queue, &spec.request, &submitter.me)
     };
     if let Some(QueueConfig { name, shell, .. }) = submitter.settings.queues.iter().find(ignores) {
         warn(&format!(

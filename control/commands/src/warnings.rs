@@ -23,7 +23,17 @@ pub(crate) fn warn(text: &str) {
 
 /// Keeps all warnings back until [`release`].
 pub(crate) fn hold() {
-    HELD.set(Some(Vec::new()));
+    HELD.with_borrow_mut(|held| _ = held.get_or_insert_default());
+}
+
+/// Prints the number of a new job, and the held warnings on the right side of it.
+pub(crate) fn around<T>(terse: bool, announce: impl FnOnce() -> T) -> T {
+    if terse {
+        release();
+    }
+    let announced = announce();
+    release();
+    announced
 }
 
 pub(crate) fn release() {

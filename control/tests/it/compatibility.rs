@@ -11,6 +11,10 @@ pub const TESTS: &[(&str, fn())] = &[
     ("compatibility::only_nextflows_pair_counts_once", only_nextflows_pair_counts_once),
     ("compatibility::an_impossible_request_is_pointed_out", an_impossible_request_is_pointed_out),
     ("compatibility::a_list_of_tasks_runs_those_tasks", a_list_of_tasks_runs_those_tasks),
+    (
+        "compatibility::only_a_queue_that_the_job_can_use_ignores_its_first_line",
+        only_a_queue_that_the_job_can_use_ignores_its_first_line,
+    ),
 ];
 
 fn a_job_keeps_the_rules_of_its_submission() {
@@ -106,6 +110,32 @@ fn an_impossible_request_is_pointed_out() {
     let both = c.ok("qsub -pe smp 2 -b y true 2>&1; qsub -terse -pe smp 2 -b y true 2>&1");
     let starts: Vec<&str> = both.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(starts, ["Your", "warning:", "warning:", "12"]);
+    let copies = c.ok("qresub 12 2>&1; qresub -terse 12 2>&1");
+    let starts: Vec<&str> = copies.lines().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(starts, ["Your", "warning:", "warning:", "14"]);
+    for (options, warns) in
+        [("-l h_vmem=900T", true), ("-l h_vmem=2M", false), ("-w n -l h_vmem=900T", false)]
+    {
+        let said = c.sh(&format!("qalter {options} 5"));
+        assert_eq!((said.code, said.err.contains("no host of the cluster can meet")), (0, warns), "{said:?}");
+    }
+}
+
+fn only_a_queue_that_the_job_can_use_ignores_its_first_line() {
+    let c = Cluster::new(1);
+    c.script("job", "#!/bin/bash\n");
+    c.configure("users.toml", "[[access_list]]\nname = 'lab'\nentries = ['nobody-else']\n");
+    for (setting, warns) in [
+        ("", true),
+        ("user_lists = ['lab']", false),
+        ("batch = false", false),
+        ("limits = { h_rt = 5 }", false),
+    ] {
+        let queues = "[[queue]]\nname = 'a'\nshell_start_mode = 'unix_behavior'\n[[queue]]\nname = 'b'\n";
+        c.configure("queues.toml", &format!("{queues}{setting}"));
+        let said = c.sh("qsub -l h_rt=60 job");
+        assert_eq!((said.code, said.err.contains("the queue b ignores")), (0, warns), "{setting}: {said:?}");
+    }
 }
 
 fn a_list_of_tasks_runs_those_tasks() {

@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 pub use ahead::{ahead, recall_all, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
-pub use need::{hosts_offering, instances_offering};
+pub use need::{hosts_offering, instances_offering, takes};
 pub use order::{Rank, ranks};
 pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;

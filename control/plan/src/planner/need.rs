@@ -13,7 +13,7 @@ use crate::allocation::MEMORY;
 use crate::config::machines::DEFAULT_MEMORY;
 use crate::config::queues::{AllocationRule, ParallelEnvironment, QueueConfig};
 use crate::config::resources::{IMAGE, LIMIT_MEMORY, RESERVE_MEMORY, Scope, Value, builtin};
-use crate::config::settings::Settings;
+use crate::config::settings::{Member, Settings};
 use crate::{NewJob, Request};
 
 /// Why a job cannot use a queue or a queue instance.
@@ -146,8 +146,10 @@ impl<'a> Need<'a> {
         let closed_sites: BTreeMap<usize, &'static str> =
             cluster.restricted.iter().filter_map(closed_to).collect();
         for (queue, variants) in cluster.variants.iter().enumerate() {
-            let verdicts: Vec<_> =
-                variants.iter().map(|variant| environments(cluster, new, &variant.config)).collect();
+            let verdicts: Vec<_> = variants
+                .iter()
+                .map(|variant| environments(settings, &variant.config, request, cluster.world.member(new)))
+                .collect();
             if let [Err(obstacle)] | [Err(obstacle @ Obstacle::NotRequested), ..] = &verdicts[..] {
                 excluded(queue, None, *obstacle);
                 continue;
@@ -262,13 +264,18 @@ pub(super) fn duration_s(request: &Request, queue: &QueueConfig) -> Option<u64> 
     limit("h_rt").into_iter().chain(limit("s_rt").map(|soft| soft + queue.notify.as_secs())).min()
 }
 
+/// Whether a queue's own settings let it take a job on some host.
+pub fn takes(settings: &Settings, queue: &QueueConfig, request: &Request, member: Member<'_>) -> bool {
+    queue.forms().any(|form| environments(settings, &form, request, member).is_ok())
+}
+
 /// The parallel environments in which a job can use a queue; one `None` for a job without `-pe`.
 fn environments<'a>(
-    cluster: &Cluster<'a>,
-    new: &'a NewJob,
+    settings: &'a Settings,
     queue: &QueueConfig,
+    request: &'a Request,
+    member: Member<'_>,
 ) -> Result<Vec<Option<&'a ParallelEnvironment>>, Obstacle<'a>> {
-    let (request, settings, member) = (&*new.request, cluster.world.settings, cluster.world.member(new));
     if !admission::is_named(settings, request, queue) {
         return Err(Obstacle::NotRequested);
     }
