@@ -10,6 +10,7 @@ use crate::commands::{assert_has, squeezed};
 pub const TESTS: &[(&str, fn())] = &[
     ("moving_in::grid_engines_dumps_load_and_apply", grid_engines_dumps_load_and_apply),
     ("moving_in::each_line_that_cannot_be_honoured_is_named", each_line_that_cannot_be_honoured_is_named),
+    ("moving_in::a_name_that_means_nothing_is_pointed_out", a_name_that_means_nothing_is_pointed_out),
     (
         "moving_in::what_is_shown_has_grid_engines_form_and_loads_again",
         what_is_shown_has_grid_engines_form_and_loads_again,
@@ -113,6 +114,9 @@ fn each_line_that_cannot_be_honoured_is_named() {
         ("-Mc", "a a INT <= YES NO 0 0\nb b BOOL EXCL YES YES 0 0\n", "line 2: b: the relop EXCL"),
         ("-Mc", "a a INT <= YES\n", "line 1: a: it has fewer than 8 columns"),
         ("-Aq", "qname y\nslots 1\nqname z\n", "line 3: a second cluster queue"),
+        ("-Aq", "qname y\nuser_lists nosuch\n", "without the line it is NONE, which keeps nobody out"),
+        ("-Aq", "qname y\nhostlist @nosuch\n", "without the line it is *"),
+        ("-Aq", "qname y\ncomplex_values slots=3\n", "line 2: complex_values: "),
         ("-Me", "hostname global\nuser_lists lab\n", "line 2: user_lists: lab is not supported"),
     ] {
         c.script("file", text);
@@ -120,6 +124,17 @@ fn each_line_that_cannot_be_honoured_is_named() {
         assert!(said.code == 1 && said.err.contains(cause), "{text}: {said:?}");
     }
     assert_eq!(c.ok("qconf -srqsl; qconf -sql; qconf -sc | grep -c '^a ' || true"), "all.q\nx\n0\n");
+}
+
+fn a_name_that_means_nothing_is_pointed_out() {
+    let c = new_cluster(1);
+    let rule =
+        "users root,u0,a* projects !p0 pes smp,e0 queues all.q,q0 hosts {node1,h0,@allhosts} to slots=1";
+    c.script("set", &format!("{{\nname s\nlimit {rule}\n}}\n"));
+    c.script("window", "name w\nhostlist node1 h1\nstart 2099-01-01\nend 2099-01-02\n");
+    let said = c.ok("exec 2>&1; qconf -Arqs set; qconf -Amw window; qconf -mattr maintenance hostlist h2 w");
+    let named = said.lines().filter_map(|line| Some(line.split_once(" names ")?.1.split_once(',')?.0));
+    assert_eq!(Vec::from_iter(named), ["u0", "p0", "e0", "q0", "h0", "h1", "h2"], "{said}");
 }
 
 fn what_is_shown_has_grid_engines_form_and_loads_again() {

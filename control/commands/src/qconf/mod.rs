@@ -9,6 +9,7 @@ mod lines;
 mod quota_sets;
 mod resolved;
 mod sheet;
+mod unknown;
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -17,7 +18,7 @@ use std::process::ExitCode;
 
 use files::disk::Disk;
 use files::layout::Layout;
-use files::names::{self, HostNames, plain_name};
+use files::names::{self, HostNames};
 use plan::config::settings::InForce;
 use plan::config::{hosts, policy, users};
 use queue::editor::document::{Files, new_object};
@@ -255,24 +256,8 @@ impl Qconf<'_> {
         });
         findings.report(self.force)?;
         files.commit()?;
-        self.warn_of_unknown_hosts(kind, name)?;
+        unknown::warn_of_names(&self.layout, kind, name)?;
         self.done(kind, if is_new { "added" } else { "modified" }, std::slice::from_ref(name))
-    }
-
-    /// Names the hosts for which a queue has values, and which the cluster does not know.
-    fn warn_of_unknown_hosts(&self, kind: &Kind, name: &str) -> Result<(), Failure> {
-        if kind.table != kinds::QUEUE.table {
-            return Ok(());
-        }
-        let settings = view::settings(&self.layout)?;
-        let known: HostNames = host_names(&self.layout, &settings)?.iter().collect();
-        let queues = settings.queues.iter().filter(|queue| queue.name == name);
-        let named: std::collections::BTreeSet<_> =
-            queues.flat_map(|queue| queue.host_slots.keys().chain(queue.on.keys())).collect();
-        for host in named.into_iter().filter(|host| plain_name(host) && !known.contains(host)) {
-            warn(&format!("the queue {name} has values for {host}, but the cluster has no such host yet"));
-        }
-        Ok(())
     }
 
     fn load_complexes(&mut self, lines: &[Line]) -> Result<(), Failure> {
@@ -363,6 +348,7 @@ impl Qconf<'_> {
         }
         findings.report(self.force)?;
         files.commit()?;
+        changes.iter().try_for_each(|(_, name)| unknown::warn_of_names(&self.layout, kind, name))?;
         changes.into_iter().try_for_each(|(verb, name)| self.done(kind, verb, &[name]))
     }
 
@@ -448,7 +434,7 @@ impl Qconf<'_> {
         }
         files.commit()?;
         let objects: Vec<String> = names.iter().map(|given| split(given).0).collect();
-        objects.iter().try_for_each(|name| self.warn_of_unknown_hosts(kind, name))?;
+        objects.iter().try_for_each(|name| unknown::warn_of_names(&self.layout, kind, name))?;
         self.lines(self.report(kind, "modified", if self.as_grid_engine { &objects } else { names })?)
     }
 

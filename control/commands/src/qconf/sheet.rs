@@ -13,6 +13,9 @@ use crate::Failure;
 /// The width of the names in release 0.2.0.
 const WIDTH: usize = 21;
 
+/// The keys whose lists keep users or jobs out.
+const ACCESS_KEYS: [&str; 4] = ["user_lists", "xuser_lists", "projects", "xprojects"];
+
 /// What is shown for some attributes in place of their values in the file, by their names.
 pub(super) type Resolved = BTreeMap<&'static str, String>;
 
@@ -93,9 +96,21 @@ impl Sheet {
                 }
                 Ok(caveat)
             });
-            findings.note(line, outcome);
+            findings
+                .note(line, outcome.map_err(|why| why + &without(kind, &table, line).unwrap_or_default()));
         }
         put(files, &table);
+    }
+}
+
+/// What a list is if its line is left out. The default of most lists admits more than the line would.
+fn without(kind: &Kind, table: &Table, line: &Line) -> Option<String> {
+    let attribute = kind.attribute(&line.name).ok()?;
+    match (forms::show(table, attribute), ACCESS_KEYS.contains(&attribute.key)) {
+        (value, true) if value == NONE => {
+            Some(format!("; without the line it is {NONE}, which keeps nobody out"))
+        }
+        (value, _) => (attribute.form == Form::List).then(|| format!("; without the line it is {value}")),
     }
 }
 

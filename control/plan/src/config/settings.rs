@@ -73,7 +73,8 @@ pub struct Settings {
     pub users: BTreeMap<String, UserConfig>,
     /// The entries of each list: users, and Unix groups with `@`.
     pub access_lists: BTreeMap<String, Vec<String>>,
-    pub(crate) projects: BTreeMap<String, Project>,
+    /// By name.
+    pub projects: BTreeMap<String, Project>,
     /// `scheduler.toml`.
     pub policy: Policy,
     /// `compatibility.toml`.

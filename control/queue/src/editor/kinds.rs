@@ -220,7 +220,8 @@ pub const HOST_GROUP: Kind = Kind {
     attributes: &[renamed("hostlist", "hosts", Form::List, NONE)],
 };
 
-const MAINTENANCE: Kind = Kind {
+/// Maintenance windows.
+pub const MAINTENANCE: Kind = Kind {
     noun: "maintenance window",
     object: "maintenance",
     suffix: "mw",
