@@ -7,7 +7,7 @@ mod released;
 mod text;
 mod xml;
 
-use std::io::{self, Write};
+use std::io::Write;
 
 use files::users;
 use plan::config::settings::Settings;
@@ -23,6 +23,7 @@ use crate::xml::Xml;
 
 /// Waiting jobs that get their reasons in one call. Each takes a planning pass.
 const EXPLAINED_MAX: usize = 100;
+const NO_SUCH_JOBS: &str = "Following jobs do not exist: ";
 
 /// What is known of one job.
 #[derive(Debug)]
@@ -109,26 +110,32 @@ pub(super) fn write(
     missing: &[String],
     as_xml: bool,
 ) -> Result<(), Failure> {
-    if !settings.compatibility.grid_engine_output {
-        return released::write(out, settings, jobs, missing, as_xml);
-    }
-    // Grid Engine fails only if it has nothing to print.
-    match (jobs.is_empty() && !missing.is_empty(), as_xml) {
-        (true, false) => {
-            return Err(Failure::verbatim(
-                &format!("Following jobs do not exist: \n{}", missing.join(", ")),
-                1,
-            ));
-        }
-        (true, true) => Xml::document(out, "unknown_jobs", |xml| {
-            missing.iter().try_for_each(|name| xml.text("ST_name", name))
+    let (like_grid_engine, are_all_missing) =
+        (settings.compatibility.grid_engine_output, jobs.is_empty() && !missing.is_empty());
+    match (as_xml, like_grid_engine) {
+        (true, _) if are_all_missing => Xml::document(out, "unknown_jobs", |xml| {
+            missing.iter().try_for_each(|name| match like_grid_engine {
+                true => xml.text("ST_name", name),
+                false => xml.element("element", &[], |xml| xml.text("ST_name", name)),
+            })
         })?,
-        (false, true) => xml::write(out, settings, jobs)?,
-        (false, false) => jobs
-            .iter()
-            .try_for_each(|details| write_rule(out).and_then(|()| text::write_job(out, settings, details)))?,
+        (true, true) => xml::write(out, settings, jobs)?,
+        (true, false) => released::write_xml(out, settings, jobs)?,
+        (false, _) => {
+            let write_job = if like_grid_engine { text::write_job } else { released::write_job };
+            for details in jobs {
+                writeln!(out, "{}", "=".repeat(62))?;
+                write_job(out, settings, details)?;
+            }
+        }
     }
-    Ok(())
+    let names = missing.join(", ");
+    match like_grid_engine {
+        // Grid Engine fails only if it has nothing to print.
+        true if are_all_missing && !as_xml => Err(Failure::verbatim(&format!("{NO_SUCH_JOBS}\n{names}"), 1)),
+        false if !missing.is_empty() => Err(Failure::new(format!("{NO_SUCH_JOBS}{names}"))),
+        _ => Ok(()),
+    }
 }
 
 /// For `-verify`.
@@ -146,8 +153,10 @@ pub(crate) fn describe_submission(
     Ok(write(out, settings, &new, spec)?)
 }
 
-fn write_rule(out: &mut dyn Write) -> io::Result<()> {
-    writeln!(out, "{}", "=".repeat(62))
+/// A line of the text. One without a key continues the line above.
+fn line(key: &str, value: &str) -> String {
+    let key = if key.is_empty() { String::new() } else { format!("{key}:") };
+    format!("{key:<27} {}\n", one_line(value))
 }
 
 /// A value must not be able to begin a line of its own.

@@ -7,8 +7,7 @@ use plan::{JobId, NewJob};
 use queue::local_time;
 use queue::submission::Spec;
 
-use super::{Details, joined, one_line, write_rule};
-use crate::Failure;
+use super::{Details, joined, line};
 use crate::xml::Xml;
 
 /// Grid Engine's key, its XML element, and the value.
@@ -31,43 +30,29 @@ impl Facts {
     }
 
     fn write(&self, out: &mut dyn Write) -> std::io::Result<()> {
-        for (key, _, value) in &self.0 {
-            let key = if key.is_empty() { String::new() } else { format!("{key}:") };
-            writeln!(out, "{key:<27} {}", one_line(value))?;
-        }
-        Ok(())
+        self.0.iter().try_for_each(|(key, _, value)| out.write_all(line(key, value).as_bytes()))
     }
 }
 
-pub(super) fn write(
-    out: &mut impl Write,
+pub(super) fn write_job(
+    out: &mut dyn Write,
     settings: &Settings,
-    jobs: &[Details<'_>],
-    missing: &[String],
-    as_xml: bool,
-) -> Result<(), Failure> {
-    let jobs: Vec<Facts> = jobs.iter().map(|details| of_job(settings, details)).collect();
-    if as_xml && jobs.is_empty() && !missing.is_empty() {
-        Xml::document(&mut *out, "unknown_jobs", |xml| {
-            missing.iter().try_for_each(|name| xml.element("element", &[], |xml| xml.text("ST_name", name)))
-        })?;
-    } else if as_xml {
-        let job = |xml: &mut Xml<_>, facts: &Facts| {
-            xml.element("element", &[], |xml| {
-                facts.0.iter().try_for_each(|(_, element, value)| xml.text(element, value))
-            })
-        };
-        Xml::document(&mut *out, "detailed_job_info", |xml| {
-            xml.element("djob_info", &[], |xml| jobs.iter().try_for_each(|facts| job(xml, facts)))
-        })?;
-    } else {
-        jobs.iter().try_for_each(|facts| write_rule(out).and_then(|()| facts.write(out)))?;
-    }
-    if missing.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::new(format!("Following jobs do not exist: {}", missing.join(", "))))
-    }
+    details: &Details<'_>,
+) -> std::io::Result<()> {
+    of_job(settings, details).write(out)
+}
+
+pub(super) fn write_xml(out: impl Write, settings: &Settings, jobs: &[Details<'_>]) -> std::io::Result<()> {
+    let job = |xml: &mut Xml<_>, facts: Facts| {
+        xml.element("element", &[], |xml| {
+            facts.0.iter().try_for_each(|(_, element, value)| xml.text(element, value))
+        })
+    };
+    Xml::document(out, "detailed_job_info", |xml| {
+        xml.element("djob_info", &[], |xml| {
+            jobs.iter().try_for_each(|details| job(xml, of_job(settings, details)))
+        })
+    })
 }
 
 pub(super) fn write_submission(

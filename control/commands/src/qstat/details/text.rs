@@ -7,7 +7,7 @@ use plan::config::settings::Settings;
 use queue::local_time;
 use queue::submission::Spec;
 
-use super::{Details, joined, most_slots, one_line, paths, recipients};
+use super::{Details, joined, line, most_slots, one_line, paths, recipients};
 
 /// The lines of one job.
 #[derive(Debug, Default)]
@@ -15,8 +15,7 @@ struct Sheet(String);
 
 impl Sheet {
     fn add(&mut self, key: &str, value: impl ToString) {
-        let key = if key.is_empty() { String::new() } else { format!("{key}:") };
-        self.0 += &format!("{key:<27} {}\n", one_line(&value.to_string()));
+        self.0 += &line(key, &value.to_string());
     }
 
     /// Only if there is a value.
