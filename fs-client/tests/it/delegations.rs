@@ -303,7 +303,7 @@ async fn a_file_without_a_place_is_not_waited_for_without_end() {
     m.end().await;
 }
 
-/// However long a namespace takes in nothing of what was done in estates, answers to other calls are not kept for all that time: it has room for some
+/// However long a namespace takes in no delegated operation, answers to other calls are not kept for all that time: it has room for some
 /// thousands, and would answer nothing any more.
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_that_wait_keep_no_answers() {

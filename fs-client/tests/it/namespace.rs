@@ -44,7 +44,7 @@ pub struct FakeNamespace {
     pub deaf: AtomicU64,
     /// All questions for names.
     pub no_names: AtomicBool,
-    /// All that is told of estates.
+    /// All flushes of delegated operations.
     pub no_steps: AtomicBool,
     /// Nobody is given a session.
     pub no_sessions: AtomicBool,
@@ -301,7 +301,7 @@ impl FakeNamespace {
                 let session = SessionId(inner.next_session);
                 inner.sessions.insert(session);
                 let map = self.world.map.borrow().clone();
-                // Where a session may be over nothing is done in estates.
+                // A client whose session may have ended does not use its delegations.
                 let ttl_ms = if inner.gives_estates { 60_000 } else { 1000 };
                 Ok(ClusterReply::Session(SessionGrant { session, ttl_ms, renew_ms: 50, map }))
             }

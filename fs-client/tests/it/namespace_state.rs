@@ -167,7 +167,7 @@ impl Inner {
         Ok(ino)
     }
 
-    /// Takes steps in estates: files are made there and closed, and their modes are changed.
+    /// Applies delegated operations, which create and close files and change their modes.
     fn follow(&mut self, world: &World, session: SessionId, steps: &[DelegatedStep], numbers: u32) -> Answer {
         let (mut layouts, mut failures) = (Vec::new(), Vec::new());
         for (number, step) in (0..).zip(steps) {
