@@ -59,8 +59,8 @@ pub struct UpOptions {
     /// it for several bricks
     #[arg(long, value_name = "BRICK")]
     pub replace: Vec<u32>,
-    /// Let other machines mount the cluster with mount.brickyard; without it the local mount is faster, because its
-    /// kernel may cache directory entries and data
+    /// Let other machines mount the cluster with mount.brickyard; without it the local mount is the only one, and
+    /// its kernel caches without renewing leases
     #[arg(long)]
     pub shared: bool,
     /// Let creates, renames and removals return before they are durable, as they do with --shared; this is several times

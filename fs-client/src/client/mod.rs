@@ -21,7 +21,7 @@ mod rpc;
 mod writeback;
 
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
-pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient};
+pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient, without_privileges};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;

@@ -30,9 +30,9 @@ impl ByName {
         self.place(thread).store(ino.0, Ordering::Relaxed);
     }
 
-    /// Clears the record of a thread that removes an entry.
-    pub(super) fn forget(&self, thread: u32) {
-        self.place(thread).store(0, Ordering::Relaxed);
+    /// Clears the record of a thread that removes an entry, and returns it.
+    pub(super) fn forget(&self, thread: u32) -> Ino {
+        Ino(self.place(thread).swap(0, Ordering::Relaxed))
     }
 
     /// The arguments of [`ByName::found`] that rebuild the table in a successor process.

@@ -22,6 +22,7 @@ mod lock_attributes;
 mod lookups;
 mod process;
 mod quota_attributes;
+mod recheck;
 mod removed;
 mod same_call;
 mod sqlite;

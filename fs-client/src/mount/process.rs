@@ -44,6 +44,27 @@ pub(super) fn supplementary_groups(thread: u32, uid: u32) -> Option<Vec<u32>> {
     parse_groups(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{thread}/status")).ok()?), uid)
 }
 
+/// The effective capabilities of such a thread. `None` also if its user namespace lacks an inode's owner or group.
+pub(super) fn capabilities(thread: u32, uid: u32, (owner, group): (u32, u32)) -> Option<u64> {
+    let read = |file: &str| {
+        std::fs::read(format!("/proc/{thread}/{file}"))
+            .ok()
+            .map(|text| String::from_utf8_lossy(&text).into_owned())
+    };
+    let status = read("status").filter(|status| parse_groups(status, uid).is_some())?;
+    let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
+    let bits = u64::from_str_radix(bits.trim(), 16).ok()?;
+    (is_mapped(&read("uid_map")?, owner) && is_mapped(&read("gid_map")?, group)).then_some(bits)
+}
+
+/// Each line of a map has the first id inside the namespace, the first one outside, and a count.
+fn is_mapped(map: &str, id: u32) -> bool {
+    map.lines().any(|line| {
+        let numbers: Vec<u64> = line.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        matches!(numbers[..], [_, first, count] if (first..first + count).contains(&u64::from(id)))
+    })
+}
+
 fn parse_groups(status: &str, uid: u32) -> Option<Vec<u32>> {
     let numbers = |name: &str| -> Option<Vec<u32>> {
         let values = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -78,6 +99,12 @@ mod tests {
     fn groups_count_only_for_the_user_of_the_request() {
         let status = "Name:\tGroups: 0\nUid:\t0\t0\t0\t7\nGroups:\t20 30 \n";
         assert_eq!([7, 0].map(|uid| parse_groups(status, uid)), [Some(vec![20, 30]), None]);
+    }
+
+    #[test]
+    fn a_user_namespace_maps_only_its_ranges() {
+        let map = "         0       1000          1\n         1     100000      65536\n";
+        assert_eq!([0, 1000, 1001, 165_535].map(|id| is_mapped(map, id)), [false, true, false, true]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use wire::status::FsError;
 use super::convert::errno;
 use super::fs::Adapter;
 use super::kernel::Reply;
+use super::lookups::Caller;
 use super::{lock_attributes, quota_attributes, trash, version_attribute};
 use crate::error::Error;
 
@@ -53,7 +54,7 @@ pub(super) fn answer_xattr(reply: Reply, size: u32, result: Result<Bytes, Error>
 impl Adapter {
     pub(super) fn setxattr(
         &self,
-        (ino, uid): (Ino, u32),
+        (ino, caller): (Ino, Caller),
         attribute: &[u8],
         value: &[u8],
         (flags, drops_group_id): (u32, bool),
@@ -63,7 +64,7 @@ impl Adapter {
             return reply.error(Errno::OPNOTSUPP);
         }
         if lock_attributes::is_own(attribute) {
-            let (attribute, value) = (attribute.to_vec(), value.to_vec());
+            let (attribute, value, uid) = (attribute.to_vec(), value.to_vec(), caller.uid);
             return self.spawn_nothing(reply, |client| async move {
                 if quota_attributes::is_one(&attribute) {
                     return quota_attributes::set(&client, ino, &attribute, &value, uid).await;
@@ -80,8 +81,11 @@ impl Adapter {
             XattrMode::Any
         };
         let attribute = Bytes::copy_from_slice(attribute);
-        let value = Bytes::copy_from_slice(value);
+        let (value, recheck) = (Bytes::copy_from_slice(value), self.recheck(caller, ino));
         self.spawn_nothing(reply, move |client| async move {
+            let drops_group_id = recheck.xattr(&client, &attribute).await?.unwrap_or(drops_group_id);
+            // The kernel also asks for it with a default ACL, which leaves the mode alone.
+            let drops_group_id = drops_group_id && attribute == ACL_ACCESS;
             let set = client.setxattr(ino, attribute, value, mode).await;
             // Also clear the bit if the outcome is unknown.
             if drops_group_id && matches!(set, Ok(()) | Err(Error::InDoubt)) {
@@ -186,12 +190,15 @@ impl Adapter {
         });
     }
 
-    pub(super) fn removexattr(&self, ino: Ino, attribute: &[u8], reply: Reply) {
+    pub(super) fn removexattr(&self, (ino, caller): (Ino, Caller), attribute: &[u8], reply: Reply) {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
         }
-        let attribute = Bytes::copy_from_slice(attribute);
-        self.spawn_nothing(reply, |client| async move { client.removexattr(ino, attribute).await });
+        let (attribute, recheck) = (Bytes::copy_from_slice(attribute), self.recheck(caller, ino));
+        self.spawn_nothing(reply, |client| async move {
+            recheck.xattr(&client, &attribute).await?;
+            client.removexattr(ino, attribute).await
+        });
     }
 
     pub(super) fn set_trash(

@@ -1,6 +1,8 @@
 //! The kernel caches names and attributes under the mount's leases. Repeated calls make no requests, and no call sees
 //! old state.
 
+mod owners;
+
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
@@ -171,10 +173,7 @@ impl Change {
             Change::Mkdir(path) => fs::create_dir(at(path)),
             Change::Unlink(path) => fs::remove_file(at(path)),
             Change::Rmdir(path) => fs::remove_dir(at(path)),
-            // `mv` looks first too. Inside a rename, Linux cannot follow a directory that another machine has moved.
-            Change::Rename(from, to) => {
-                at(from).symlink_metadata().and_then(|_| fs::rename(at(from), at(to)))
-            }
+            Change::Rename(from, to) => fs::rename(at(from), at(to)),
             Change::Exchange(one, other) => {
                 Ok(renameat_with(CWD, at(one), CWD, at(other), RenameFlags::EXCHANGE)?)
             }
@@ -241,6 +240,22 @@ fn a_renamed_name_stays_coherent() -> Result<()> {
             ensure_coherent(&cluster, &mounts, case, makers)?;
         }
     }
+    cluster.finish()
+}
+
+/// No other call uses its names. The machines take turns, and each finds the directory where it last took it from.
+#[test]
+fn two_mounts_move_a_directory_back_and_forth() -> Result<()> {
+    let (cluster, mounts) = two_mounts()?;
+    let model = cluster.workshop().dir("model")?;
+    make_tree(&model)?;
+    make_tree(&mounts[0])?;
+    for round in 0..8 {
+        let change = [Change::Rename("d/sub", "e/sub"), Change::Rename("e/sub", "d/sub")][round % 2];
+        change.apply(&model)?;
+        change.apply(&mounts[round % 2]).with_context(|| format!("round {round}"))?;
+    }
+    mounts.iter().try_for_each(|mount| ensure_same(&look(mount), &model))?;
     cluster.finish()
 }
 

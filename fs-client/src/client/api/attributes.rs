@@ -69,6 +69,11 @@ impl Client {
         self.namespace().lend_entry(entry, ino, takes)
     }
 
+    /// The lease or the delegation that covers an inode, if it shows this mode, owner and group.
+    pub(crate) fn cover_of(&self, attr: &Attr) -> Option<Cover> {
+        self.namespace().cover_of(attr)
+    }
+
     /// Whether a file is not open for writing here, and has no unflushed change.
     pub(crate) fn is_at_rest(&self, ino: Ino) -> bool {
         self.files.table.get(ino).is_none_or(|inode| {

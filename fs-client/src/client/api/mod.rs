@@ -39,6 +39,7 @@ pub use locks::LockList;
 pub use names::DirPage;
 pub use open::Created;
 pub(crate) use open::Found;
+pub(crate) use privileges::without_privileges;
 pub(crate) use read::Reader;
 pub use space::FallocateMode;
 pub(crate) use write::Position;

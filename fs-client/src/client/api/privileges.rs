@@ -27,7 +27,7 @@ const GROUP_MAY_EXECUTE: u16 = 0o010;
 const CAPABILITIES: &[u8] = b"security.capability";
 
 /// A mode without the bits that give rights. Where the group may not execute, the set-group-id bit gives none.
-fn without_privileges(mode: u16) -> u16 {
+pub(crate) fn without_privileges(mode: u16) -> u16 {
     let group = if mode & GROUP_MAY_EXECUTE == 0 { 0 } else { SET_GROUP_ID };
     mode & !(SET_USER_ID | group)
 }

@@ -196,6 +196,17 @@ impl CachedFile {
         Ok(())
     }
 
+    /// Runs blocking work that makes the kernel request the attributes, while new changes wait. The work gets a function
+    /// that lets the kernel take a size.
+    pub(crate) async fn between_changes<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&dyn Fn(u64)) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let _turn = self.turn.lock().await;
+        self.until_unlocked().await;
+        self.blocking(move |file| work(&|size| file.drop_stale_pages(size, None))).await
+    }
+
     /// Gives the kernel a size, and the pages of `content` if a read is waiting.
     async fn update(
         self: &Arc<Self>,

@@ -125,6 +125,11 @@ impl PageCache {
         locked(&self.table).open.get(&ino).map(|(file, _)| file.clone())
     }
 
+    /// The inodes of the open files.
+    pub(crate) fn open_files(&self) -> Vec<Ino> {
+        locked(&self.table).open.keys().copied().collect()
+    }
+
     /// Records attributes before a reply that does not wait. The kernel ignores them if it may not take their size yet.
     pub(crate) fn show(&self, attr: &Attr) {
         if let Some(file) = self.show_if_closed(attr) {

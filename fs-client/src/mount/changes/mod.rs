@@ -25,7 +25,8 @@ use wire::status::FsError;
 
 use super::convert::errno;
 use super::fs::Adapter;
-use super::kernel::{self, Operation, Reply};
+use super::kernel::{self, Operation, Reply, Request};
+use super::lent::ReplyKind;
 use crate::client::Client;
 use crate::error::Error;
 use crate::locked;
@@ -133,9 +134,9 @@ async fn look_out(source: Source, watch: Arc<WatchHandle>) {
 
 impl Adapter {
     /// A request about the watch of a directory.
-    pub(super) fn watch(&self, dir: Ino, operation: &Operation<'_>, reply: Reply) {
+    pub(super) fn watch(&self, dir: Ino, request: &Request<'_>, reply: Reply) {
         use Operation as O;
-        match *operation {
+        match request.operation {
             O::Lookup { name: b"." } => {
                 self.spawn_entry(reply, |client| async move { Ok(attr_of(&client.getattr(dir).await?)) });
             }
@@ -143,8 +144,8 @@ impl Adapter {
                 self.spawn_entry(reply, |client| async move { client.getattr(dir).await });
             }
             O::Lookup { .. } => reply.error(Errno::NOTDIR),
-            O::GetAttr { .. } => self.stat_watch(dir, false, reply),
-            O::StatX => self.stat_watch(dir, true, reply),
+            O::GetAttr { .. } => self.stat_watch((dir, request.pid), false, reply),
+            O::StatX => self.stat_watch((dir, request.pid), true, reply),
             O::Open { flags } => self.open_watch(dir, flags, reply),
             O::Read { handle, size, flags, .. } => self.read_watch(handle, size as usize, flags, reply),
             O::Poll { handle, waits } => self.poll_watch(handle, waits, reply),
@@ -172,13 +173,18 @@ impl Adapter {
         Source { client: self.client.clone(), kernel: reply.notifier(), root: self.root }
     }
 
-    fn stat_watch(&self, dir: Ino, extended: bool, reply: Reply) {
+    fn stat_watch(&self, (dir, thread): (Ino, u32), extended: bool, reply: Reply) {
+        let (lent, is_own) = (self.lent.clone(), self.kernel.is_own_thread(thread));
         self.spawn(reply, |client, reply| async move {
-            match client.getattr(dir).await.map(|dir| attr_of(&dir)) {
-                Ok(attr) if extended => reply.statx(Duration::ZERO, &attr),
-                Ok(attr) => reply.attr(Duration::ZERO, &attr),
-                Err(error) => reply.error(errno(&error)),
+            let attr = match client.getattr(dir).await {
+                Ok(dir) => attr_of(&dir),
+                Err(error) => return reply.error(errno(&error)),
+            };
+            if !is_own {
+                lent.until_rights(&attr).await;
             }
+            lent.note(&attr, ReplyKind::ByNumber);
+            if extended { reply.statx(Duration::ZERO, &attr) } else { reply.attr(Duration::ZERO, &attr) }
         });
     }
 

@@ -7,6 +7,7 @@ use wire::meta::FileFlags;
 use super::Adapter;
 use crate::mount::convert::errno;
 use crate::mount::kernel::Reply;
+use crate::mount::lookups::Caller;
 
 /// A pair of ioctls that get and set flags. The flags are the first 32 bits of the argument.
 struct Interface {
@@ -50,7 +51,7 @@ impl Interface {
 impl Adapter {
     pub(super) fn ioctl(
         &self,
-        (ino, uid): (Ino, u32),
+        (ino, caller): (Ino, Caller),
         command: u32,
         (argument, out_bytes): (&[u8], u32),
         reply: Reply,
@@ -61,14 +62,18 @@ impl Adapter {
             return reply.error(Errno::NOTTY);
         };
         let wanted = (command == interface.set).then(|| interface.decode(argument));
+        let recheck = self.recheck(caller, ino);
         self.spawn(reply, |client, reply| async move {
+            if wanted.is_some() {
+                or_reply!(reply, recheck.owner(&client).await);
+            }
             let flags = or_reply!(reply, client.flags(ino).await);
             match wanted {
                 None => return reply.ordered(&interface.encode(flags, out_bytes)),
                 Some(None) => return reply.error(Errno::OPNOTSUPP),
                 Some(Some(wanted)) if wanted == flags => {}
                 // Linux before 5.13 leaves this check to the filesystem.
-                Some(Some(_)) if uid != 0 => return reply.error(Errno::PERM),
+                Some(Some(_)) if caller.uid != 0 => return reply.error(Errno::PERM),
                 Some(Some(wanted)) => or_reply!(reply, client.set_flags(ino, wanted).await),
             }
             reply.ordered(&[]);

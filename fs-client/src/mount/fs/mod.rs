@@ -20,6 +20,7 @@ use super::handover;
 use super::kernel::{Handler, InitOptions, Interrupts, KernelPages, Notifier, Operation, Reply, Request};
 use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
+use super::recheck::Recheck;
 use super::removed::Removed;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
@@ -145,7 +146,7 @@ impl Adapter {
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
         Self {
-            lent: Arc::new(Lent::new(client.clone(), root, pages.clone(), lookups.clone())),
+            lent: Arc::new(Lent::new(client.clone(), root, pages.clone(), kernel.clone(), lookups.clone())),
             pages,
             kernel,
             client,
@@ -233,6 +234,10 @@ impl Adapter {
         });
     }
 
+    pub(super) fn recheck(&self, caller: Caller, ino: Ino) -> Recheck {
+        Recheck { lent: self.lent.clone(), caller, ino }
+    }
+
     /// How long the kernel may cache an inode's entries and attributes.
     fn valid(&self, ino: Ino) -> Validity {
         if self.in_trash.has(ino) { Validity::NONE } else { self.valid }
@@ -279,10 +284,11 @@ impl Handler for Adapter {
         self.maps_direct.store(maps_direct, Ordering::Relaxed);
         self.kernel.notifier.get_or_init(|| kernel.clone());
         if invalidates && self.sharing == Sharing::Shared {
-            let (pages, mut ending) = (self.pages.clone(), self.ending.subscribe());
+            let (pages, lent, mut ending) = (self.pages.clone(), self.lent.clone(), self.ending.subscribe());
             self.client.runtime().spawn(async move {
                 tokio::select! {
                     () = pages.keep_leases() => {}
+                    () = lent.follow_open_files() => {}
                     _ = ending.wait_for(|is_ending| *is_ending) => {}
                 }
             });
@@ -305,6 +311,10 @@ impl Handler for Adapter {
         or_reply!(reply, Scope::enter(guards)).run(|| self.dispatch(request, reply));
     }
 
+    fn forget(&self, node: u64, lookups: u64) {
+        self.lent.forget_lookups(self.ino(node), lookups);
+    }
+
     fn is_open_ended(&self, request: &Request<'_>) -> bool {
         saved::is_open_ended(request)
     }
@@ -319,14 +329,12 @@ impl Adapter {
             && self.client.changes() == changes
             && !self.client.is_in_use(ino)
             && self.lent.is_open(ino)
+            && self.lent.has_rights(&attr)
         {
             return self.lent.reply_attr(reply, self.attr_reply(request.pid, ino, &request.operation), &attr);
         }
-        if matches!(request.operation, O::Unlink { .. } | O::Rename { .. }) {
-            self.by_name.forget(request.pid);
-        }
         if let Some(dir) = changes::watched(request.node) {
-            return self.watch(dir, &request.operation, reply);
+            return self.watch(dir, request, reply);
         }
         let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
         let reply = self.follow_change(request, reply);
@@ -359,8 +367,10 @@ impl Adapter {
             }
             O::MkDir { name: entry, mode, umask } => {
                 let entry = or_reply!(reply, name(entry));
-                let new = new_inode(request, mode, umask);
-                self.spawn_entry(reply, |client| async move { client.mkdir(ino, entry, new).await });
+                let (new, lent) = (new_inode(request, mode, umask), self.lent.clone());
+                self.spawn_entry(reply, |client| async move {
+                    client.mkdir(ino, entry, new).await.inspect(|attr| _ = lent.place(attr, ino))
+                });
             }
             O::Unlink { name } => self.unlink(caller, ino, name, reply),
             O::RmDir { name } => self.rmdir(caller, ino, name, reply),
@@ -370,8 +380,11 @@ impl Adapter {
             O::Link { node, .. } if changes::watched(node).is_some() => reply.error(Errno::PERM),
             O::Link { node, name: entry } => {
                 let entry = or_reply!(reply, name(entry));
-                let linked = self.ino(node);
-                self.spawn_entry(reply, |client| async move { client.link(linked, ino, entry).await });
+                let recheck = self.recheck(caller, self.ino(node));
+                self.spawn_entry(reply, |client| async move {
+                    recheck.link(&client).await?;
+                    client.link(recheck.ino, ino, entry).await
+                });
             }
             O::Open { flags } => self.open(request.pid, ino, flags, reply),
             O::Create { name, flags, mode, umask } => {
@@ -421,11 +434,11 @@ impl Adapter {
                 self.set_trash((ino, request.uid), name, None, reply);
             }
             O::SetXattr { name, value, flags, drops_group_id } => {
-                self.setxattr((ino, request.uid), name, value, (flags, drops_group_id), reply)
+                self.setxattr((ino, caller), name, value, (flags, drops_group_id), reply)
             }
             O::GetXattr { name, size } => self.getxattr((ino, request.uid, request.pid), name, size, reply),
             O::ListXattr { size } => self.listxattr((ino, request.uid), size, reply),
-            O::RemoveXattr { name } => self.removexattr(ino, name, reply),
+            O::RemoveXattr { name } => self.removexattr((ino, caller), name, reply),
             O::OpenDir => {
                 let handle = self.dirs.insert(Arc::new(DirHandle::new(&self.client, ino)));
                 if !reply.opened(handle, 0) {
@@ -454,7 +467,7 @@ impl Adapter {
                 self.copy_range(request.uid, (from, from_offset), (to, to_offset), len, reply);
             }
             O::IoCtl { command, data, out_bytes, .. } => {
-                self.ioctl((ino, request.uid), command, (data, out_bytes), reply)
+                self.ioctl((ino, caller), command, (data, out_bytes), reply)
             }
             O::Poll { .. } => reply.always_ready(),
             O::Destroy => reply.ok(),
@@ -463,7 +476,7 @@ impl Adapter {
                 reply.error(Errno::NOSYS);
             }
             // The request loop handles these itself.
-            O::Forget | O::Interrupt { .. } => reply.error(Errno::INVAL),
+            O::Forget { .. } | O::BatchForget { .. } | O::Interrupt { .. } => reply.error(Errno::INVAL),
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::mount::caching::Validity;
 use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, Request, SetAttr};
-use crate::mount::lent::{AttrReply, LookupKind};
+use crate::mount::lent::{AttrReply, ReplyKind};
 use crate::mount::lookups::{Caller, PendingLookup};
 use crate::mount::{changes, sqlite};
 
@@ -89,6 +89,7 @@ impl Adapter {
         if !is_watch
             && trash.is_none()
             && let Some(found) = self.client.known_name(parent, &entry)
+            && found.as_ref().is_none_or(|attr| self.lent.has_rights(attr))
         {
             found.iter().for_each(|attr| note(attr.ino));
             return self.lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
@@ -114,6 +115,7 @@ impl Adapter {
                 note(attr.ino);
                 same_call.tell(thread, attr.ino, (attr.clone(), changes));
                 trash.filter(|_| attr.kind == FileKind::Directory).inspect(|trash| trash.add(attr.ino));
+                lent.until_rights(attr).await;
             }
             lent.reply_lookup((reply, &pending), valid, (parent, &entry), found.as_ref());
         });
@@ -136,6 +138,8 @@ impl Adapter {
         }
         let known = self.client.known_inode(ino);
         if let Some(attr) = &known
+            && !how.is_own
+            && self.lent.has_rights(attr)
             && self.pages.show_if_closed(attr).is_none_or(|file| file.try_show(attr.size))
             && self.lent.is_open(ino)
         {
@@ -153,7 +157,10 @@ impl Adapter {
             );
             if how.is_own {
                 pages.show_fetched(&attr);
-            } else if attr.kind == FileKind::Directory {
+                return lent.reply_attr(reply, how, &attr);
+            }
+            lent.until_rights(&attr).await;
+            if attr.kind == FileKind::Directory {
                 lent.until_open(ino).await;
             } else if let Some(cached) = pages.show_if_closed(&attr) {
                 or_reply!(reply, cached.show(attr.size).await);
@@ -163,6 +170,7 @@ impl Adapter {
     }
 
     pub(super) fn unlink(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
+        self.by_name.forget(caller.thread);
         let (is_watch, checked) =
             (changes::is_watch(entry), self.kernel_check(caller, (parent, entry), None));
         let entry = or_reply!(reply, name(entry));
@@ -207,8 +215,11 @@ impl Adapter {
         let (sharing, valid, pages) = (self.sharing, self.valid(ino), self.pages.clone());
         let cleans_up =
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
-        let lent = self.lent.clone();
+        let (lent, recheck) = (self.lent.clone(), self.recheck(caller, ino));
         self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
+            if let Err(number) = recheck.set_attr(&client, &mut changes).await {
+                return reply.error(number);
+            }
             if drops_privileges && changes.mode.is_none() {
                 changes.mode = or_reply!(reply, client.mode_without_privileges(ino).await);
             }
@@ -222,7 +233,7 @@ impl Adapter {
             let change = Change::Attributes { size: attr.size, truncates: size.is_some() && !cleans_up };
             let change = pages.show_if_closed(&attr).map(|file| PendingChange::new(file, change));
             let answer = move || {
-                lent.note(&attr, LookupKind::ByNumber);
+                lent.note(&attr, ReplyKind::Set);
                 reply.attr(valid.of(attr.kind), &attr);
             };
             after(change, answer).await;
@@ -237,7 +248,7 @@ impl Adapter {
         flags: u32,
         reply: Reply,
     ) {
-        let flags = RenameFlags::from_bits_retain(flags);
+        let (flags, last_found) = (RenameFlags::from_bits_retain(flags), self.by_name.forget(caller.thread));
         let mode = if flags.is_empty() {
             RenameMode::Replace
         } else if flags == RenameFlags::NOREPLACE {
@@ -255,8 +266,14 @@ impl Adapter {
         let (is_watch, checked) = (changes::is_watch(from.1), self.kernel_check(caller, from, Some(to)));
         let entry = or_reply!(reply, name(from.1));
         let new_entry = or_reply!(reply, name(to.1));
+        // Without a lease on the entry, the kernel has just looked it up.
+        let source = || self.client.known_name(parent, &entry).flatten().map_or(last_found, |attr| attr.ino);
+        let (moved, lent) = ((parent != new_parent).then(source), self.lent.clone());
         self.spawn_nothing(reply, |client| async move {
             let done = client.rename_checked((parent, entry), (new_parent, new_entry), mode, checked).await;
+            if let Some(ino) = moved.filter(|_| done.is_ok()) {
+                lent.renamed(ino, new_parent);
+            }
             if is_watch { changes::refused(done) } else { done }
         });
     }

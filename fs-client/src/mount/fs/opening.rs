@@ -18,7 +18,7 @@ use crate::mount::caching::{Validity, may_stream, open_flags};
 use crate::mount::convert::{self, errno, name};
 use crate::mount::handles::Handles;
 use crate::mount::kernel::{OPEN_DIRECT, OPEN_KEEP_CACHE, OpenFlags, Reply};
-use crate::mount::lent::{Lent, LookupKind};
+use crate::mount::lent::{Lent, ReplyKind};
 use crate::mount::{sqlite, writers};
 
 /// The flag by which the kernel says that it opens a program for `execve`.
@@ -76,7 +76,7 @@ impl Opener {
         // The next `open` on a shared mount drops the written pages anyway, and clearing them is costly.
         let direct = is_write_only && may_stream(self.caching);
         self.pages.show(&attr);
-        self.lent.note(&attr, LookupKind::ByName);
+        self.lent.note(&attr, ReplyKind::ByName);
         let (handle, flags) = self.register(file);
         let flags = if direct { flags | OPEN_DIRECT } else { flags };
         if !reply.created(&attr, (self.valid.names, self.valid.of(FileKind::File)), handle, flags) {

@@ -27,7 +27,9 @@ fn directory() -> Attr {
 impl Adapter {
     pub(super) fn is_private(&self, request: &Request<'_>) -> bool {
         let may_be_own = match request.operation {
-            Operation::Lookup { name } => request.node == ROOT && name == kernel::PRIVATE_NAME,
+            Operation::Lookup { name } => {
+                name == b"." || (request.node == ROOT && name == kernel::PRIVATE_NAME)
+            }
             Operation::RemoveXattr { .. } => true,
             _ => false,
         };
@@ -39,12 +41,15 @@ impl Adapter {
             Operation::GetAttr { .. } => reply.attr(CACHED_FOR, &directory()),
             // Rule 1.
             _ if !self.kernel.is_own_thread(request.pid) => reply.error(Errno::ACCESS),
+            // The thread has opened a file handle, and the kernel does not have its inode.
+            Operation::Lookup { name: b"." } => reply.error(Errno::NOENT),
             Operation::Lookup { .. } if request.node == ROOT => {
                 reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
             }
             Operation::Lookup { name } => {
                 let ino = Ino(String::from_utf8_lossy(name).parse().unwrap_or(NODE));
                 let Some(file) = self.pages.get(ino) else { return reply.error(Errno::NOENT) };
+                self.lent.count_lookup(ino);
                 reply.entry(ino.0, Duration::ZERO, Duration::ZERO, &file.void_lookup());
             }
             // `removexattr` holds the file's lock.

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::thread::JoinHandleExt;
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -45,6 +45,19 @@ pub fn watch_position(watch: impl AsFd) -> io::Result<JournalIndex> {
 /// Opens `/dev/fuse`.
 pub(in crate::mount) fn open() -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(PATH, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+/// Opens the inode with a node id, with `O_PATH`. `mount` is any open file of its filesystem.
+pub(super) fn open_node(mount: &OwnedFd, node: u64) -> io::Result<OwnedFd> {
+    // `struct file_handle`: the length in bytes, the type `FILEID_INO64_GEN`, the node id and the generation.
+    let handle: [u32; 5] = [12, 0x81, (node >> 32) as u32, node as u32, 0];
+    let (mount, flags) = (mount.as_raw_fd(), libc::O_PATH | libc::O_CLOEXEC);
+    // SAFETY: the call reads the head of the handle and the 12 bytes after it, and keeps no pointer.
+    match unsafe { libc::syscall(libc::SYS_open_by_handle_at, mount, handle.as_ptr(), flags) } {
+        -1 => Err(io::Error::last_os_error()),
+        // SAFETY: the call has returned a new descriptor.
+        descriptor => Ok(unsafe { OwnedFd::from_raw_fd(descriptor as RawFd) }),
+    }
 }
 
 /// Gives the calling thread, and those that it starts, a descriptor table with only the standard streams. They must not

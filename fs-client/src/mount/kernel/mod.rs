@@ -11,6 +11,7 @@ mod abi;
 mod attach;
 mod device;
 mod gate;
+mod inodes;
 mod interrupts;
 mod notifier;
 mod pages;

@@ -31,6 +31,7 @@ use crate::mount::table;
 
 /// The name of the private directory.
 pub(in crate::mount) const PRIVATE_NAME: &[u8] = &[b'#'; wire::meta::MAX_NAME_BYTES + 1];
+const BY_PATH: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The longest wait for a probe's file. A lookup in the root waits for any call that changes the root.
 const OPEN_LIMIT: Duration = Duration::from_secs(1);
 /// The pause between two checks whether a drop waits for a page.
@@ -72,9 +73,19 @@ impl KernelPages {
         ino: Ino,
         work: impl FnOnce(io::Result<OwnedFd>) + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {
+        let path = [PRIVATE_NAME, format!("/{}", ino.0).as_bytes()].concat();
+        self.with_opened(move |root| rustix::fs::openat(root, path.as_slice(), BY_PATH, Mode::empty()), work)
+    }
+
+    /// The same for what `open_below` opens, given the mount's root.
+    pub(super) fn with_opened(
+        &self,
+        open_below: impl Fn(&OwnedFd) -> rustix::io::Result<OwnedFd> + Send + 'static,
+        work: impl FnOnce(io::Result<OwnedFd>) + Send + 'static,
+    ) -> io::Result<JoinHandle<()>> {
         let (kernel, point) = self.notifier.get().zip(self.point.get()).ok_or(io::ErrorKind::NotConnected)?;
         let (device, point) = (kernel.0.as_fd().as_raw_fd(), point.clone());
-        self.threads.spawn(move || work(open(&point, device, ino)))
+        self.threads.spawn(move || work(open(&point, device, open_below)))
     }
 }
 
@@ -138,19 +149,21 @@ impl Kernel for KernelPages {
     }
 }
 
-/// Rule 1. Opens a file with `O_PATH`, wherever the mount is now.
-fn open(point: &MountPoint, device: RawFd, ino: Ino) -> io::Result<OwnedFd> {
+/// Rule 1. Opens a file, wherever the mount is now.
+fn open(
+    point: &MountPoint,
+    device: RawFd,
+    open_below: impl Fn(&OwnedFd) -> rustix::io::Result<OwnedFd>,
+) -> io::Result<OwnedFd> {
     device::leave_descriptors()?;
-    let flags = OFlags::PATH | OFlags::CLOEXEC;
     let below = |root: OwnedFd| {
         let found = statx(&root, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
         if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != point.device() {
             return Err(io::Error::other("the mount has left its mount point"));
         }
-        let path = [PRIVATE_NAME, format!("/{}", ino.0).as_bytes()].concat();
-        Ok(rustix::fs::openat(&root, path.as_slice(), flags, Mode::empty())?)
+        Ok(open_below(&root)?)
     };
-    let at = |path: &Path| below(rustix::fs::open(path, flags, Mode::empty())?);
+    let at = |path: &Path| below(rustix::fs::open(path, BY_PATH, Mode::empty())?);
     at(&point.path).or_else(|error| {
         let mut places = table::read().into_iter().filter(|listed| listed.device == point.device());
         let moved = places.find_map(|listed| at(&listed.path).ok());

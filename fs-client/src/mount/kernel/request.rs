@@ -78,8 +78,15 @@ pub(in crate::mount) enum Operation<'a> {
     Lookup {
         name: &'a [u8],
     },
-    /// Needs no reply and no action, because the mount keeps no lookup counts.
-    Forget,
+    /// The kernel has dropped so many entries of the inode. It needs no reply.
+    Forget {
+        lookups: u64,
+    },
+    /// The same for several inodes.
+    BatchForget {
+        /// Each has a node id and a count of 8 bytes.
+        pairs: &'a [u8],
+    },
     GetAttr {
         /// The kernel asks for itself, as before a read; no program sees the answer.
         for_itself: bool,
@@ -278,7 +285,12 @@ fn operation<'a>(opcode: u32, mut input: Input<'a>, agreed: InitFlags) -> Option
     use Operation as O;
     Some(match opcode {
         abi::LOOKUP => O::Lookup { name: input.name()? },
-        abi::FORGET | abi::BATCH_FORGET => O::Forget,
+        abi::FORGET => O::Forget { lookups: input.u64()? },
+        abi::BATCH_FORGET => {
+            let count = input.u32()?;
+            input.skip(4)?;
+            O::BatchForget { pairs: input.bytes((count as usize).checked_mul(16)?)? }
+        }
         abi::GETATTR => O::GetAttr { for_itself: input.u32()? & abi::GETATTR_HANDLE != 0 },
         abi::STATX => O::StatX,
         abi::SETATTR => O::SetAttr(set_attr(input)?),
@@ -502,7 +514,9 @@ mod tests {
         use Operation as O;
         let at = |secs| Some(When::At(Timestamp { secs, nanos: 6 }));
         parsed(abi::LOOKUP, sent().bytes(b"name\0"), O::Lookup { name: b"name" });
-        parsed(abi::FORGET, sent().n64(&[1]), O::Forget);
+        parsed(abi::FORGET, sent().n64(&[1]), O::Forget { lookups: 1 });
+        let pairs = [9_u64, 2].map(u64::to_ne_bytes).concat();
+        parsed(abi::BATCH_FORGET, sent().n32(&[1, 0]).n64(&[9, 2]), O::BatchForget { pairs: &pairs });
         parsed(abi::GETATTR, sent().n64(&[0, 0]), O::GetAttr { for_itself: false });
         parsed(abi::GETATTR, sent().n32(&[1, 0]).n64(&[7]), O::GetAttr { for_itself: true });
         let set =

@@ -8,7 +8,7 @@ use std::time::Instant;
 use fuser::InitFlags;
 use rustix::io::Errno;
 
-use super::abi;
+use super::abi::{self, Input};
 use super::attach::{Agreed, Connection};
 use super::device::{Device, Received};
 use super::gate::{Gate, Held};
@@ -27,6 +27,9 @@ pub(in crate::mount) trait Handler: std::fmt::Debug + Send + Sync + 'static {
 
     /// Answers a request, now or later.
     fn handle(&self, request: &Request<'_>, reply: Reply);
+
+    /// The kernel has dropped so many of the entries that it got for a node.
+    fn forget(&self, node: u64, lookups: u64);
 
     /// Whether a request can wait for ever. A handover interrupts such a request and repeats it, so its handler uses
     /// [`Reply::later_unless_interrupted`], and has had no effect when it replies with `EINTR`.
@@ -156,8 +159,16 @@ impl Dispatcher {
     fn dispatch(&self, device: &Arc<Device>, bytes: &[u8], is_holding: bool) {
         let hold = || device.gate.queue(Held { device: device.number, bytes: bytes.to_vec() });
         match Request::parse(bytes, self.agreed.flags) {
-            // Neither takes an answer.
-            Ok(Request { operation: Operation::Forget, .. }) => {}
+            // These three take no answer.
+            Ok(Request { node, operation: Operation::Forget { lookups }, .. }) => {
+                self.handler.forget(node, lookups)
+            }
+            Ok(Request { operation: Operation::BatchForget { pairs }, .. }) => {
+                let mut pairs = Input(pairs);
+                while let (Some(node), Some(lookups)) = (pairs.u64(), pairs.u64()) {
+                    self.handler.forget(node, lookups);
+                }
+            }
             Ok(Request { operation: Operation::Interrupt { unique }, .. }) => {
                 self.interrupts.signalled(unique);
                 if is_holding {

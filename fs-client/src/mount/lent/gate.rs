@@ -1,6 +1,6 @@
 //! Holds the attributes of a directory back while the kernel may have a wrong name in it.
 //!
-//! 1. No wait outlasts the loans that cause it. An invalidation waits for the directory's lock, and the holder of that
+//! 1. No wait outlasts the loans or the move that cause it. An invalidation waits for the directory's lock, and the holder of that
 //!    lock may be waiting at the gate (`tests`: `two_mounts_change_lent_names_at_once`).
 //! 2. The name of a directory that still exists is not invalidated. That would break `getcwd` below it, and detach
 //!    what is mounted there (`a_renamed_directory_keeps_its_users`).
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
 use wire::id::Ino;
-use wire::meta::Name;
+use wire::meta::{Attr, Name};
 use wire::status::FsError;
 
 use super::Lent;
@@ -56,8 +56,9 @@ impl Lent {
         self.changed.notify_waiters();
     }
 
-    /// Checks names that have lost their cover. Those that have changed become obstacles.
-    async fn are_unchanged(&self, dir: Ino, loans: Vec<(Name, Loan)>) -> bool {
+    /// Checks names that have lost their cover. Those that have changed become obstacles. The kernel gets the present
+    /// permissions of the others.
+    async fn are_unchanged(self: &Arc<Self>, dir: Ino, loans: Vec<(Name, Loan)>) -> bool {
         let (mut are_unchanged, mut lookups) = (true, 0);
         for (name, loan) in loans.into_iter().filter(|(_, loan)| Instant::now() < loan.until) {
             let mut found = self.client.known_name(dir, &name);
@@ -71,7 +72,15 @@ impl Lent {
             }
             match found {
                 None => sleep_until(loan.until).await,
-                Some(found) if Target::of(found.as_ref()) == loan.target => self.cover(dir, &name, loan),
+                Some(found) if Target::of(found.as_ref()) == loan.target => {
+                    if let Some(attr) = &found
+                        && !timeout_at(loan.until, self.refresh(attr)).await.unwrap_or(false)
+                    {
+                        sleep_until(loan.until).await;
+                    } else {
+                        self.cover((dir, &name), found.as_ref(), loan);
+                    }
+                }
                 Some(_) => {
                     self.forget_entry(dir, Some(&name));
                     are_unchanged = false;
@@ -81,11 +90,18 @@ impl Lent {
         are_unchanged
     }
 
-    /// Spares later calls the check of a name, if a lease or a delegation covers the rest of its loan.
-    fn cover(&self, dir: Ino, name: &Name, loan: Loan) {
+    /// Spares later calls the check of a name, if leases or delegations cover it and its inode for the rest of its loan.
+    fn cover(self: &Arc<Self>, (dir, name): (Ino, &Name), found: Option<&Attr>, loan: Loan) {
+        let losses = self.shard(dir).directories.get(&dir).map(|names| names.losses);
+        if let Some(attr) = found
+            && self.follow_target((dir, name), attr, loan.until).is_none_or(|cover| cover.until < loan.until)
+        {
+            return;
+        }
         self.client.lend_entry((dir, name), loan.target.ino(), |cover| {
             let mut shard = self.shard(dir);
-            if let Some(names) = shard.directories.get_mut(&dir).filter(|_| loan.until <= cover.until) {
+            let names = shard.directories.get_mut(&dir).filter(|names| Some(names.losses) == losses);
+            if let Some(names) = names.filter(|_| loan.until <= cover.until) {
                 names.cover(name, loan);
             }
             false
@@ -97,6 +113,11 @@ impl Lent {
         for Obstacle { id, until, cause } in obstacles {
             let (name, target) = match &cause {
                 Cause::Stale(name, target) => (name.as_bytes(), *target),
+                Cause::Moved(name) => {
+                    let (lent, name) = (self.clone(), name.clone());
+                    self.client.runtime().spawn_blocking(move || lent.follow_move((dir, &name), id, until));
+                    continue;
+                }
                 _ => (BARRIER, Target::Absent),
             };
             // Rule 2.

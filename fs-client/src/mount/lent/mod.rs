@@ -1,13 +1,15 @@
 //! Loans: the names and attributes that the kernel caches under the client's leases and delegations.
-//! `docs/internals/caching.md` has the reasons and the timing assumptions.
+//! `docs/internals/loans.md` has the reasons and the timing assumptions.
 //!
 //! | module | job |
 //! |---|---|
 //! | `replies` | decides what a reply lends |
 //! | `rights` | the permissions that the kernel has |
+//! | `refresh` | gives the kernel the permissions that another machine has changed |
 //! | `names` | the lent names of one directory; it does no I/O |
 //! | `gate` | holds a directory's attributes back while the kernel may have a wrong name in it |
 //! | `local` | changes of names by this kernel |
+//! | `moves` | directories that another machine has moved |
 //!
 //! 1. The mount invalidates lent attributes before the client acknowledges their recall. That waits for no lock of the
 //!    kernel (`tests`: `another_mount_sees_every_change_of_what_it_has_lent`).
@@ -15,10 +17,14 @@
 //!    every lent name is right (the same test, and `hosts_races`).
 //! 3. On a shared mount a loan ends before its lease, so a stopped mount needs no action
 //!    (`a_stopped_mount_shows_nothing_stale`).
+//! 4. The kernel checks ownership without a refresh. A name is therefore right only while the kernel has the permissions
+//!    of its inode (`calls_by_path_follow_the_present_owner`).
 
 mod gate;
 mod local;
+mod moves;
 mod names;
+mod refresh;
 mod replies;
 mod rights;
 
@@ -33,15 +39,17 @@ use wire::id::Ino;
 use wire::meta::{Attr, Name};
 
 use super::fs::node_of;
-use super::kernel::Notifier;
+use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
-use crate::client::{Borrower, Client, PageCache};
+use crate::client::{Borrower, Client, Cover, PageCache};
+use crate::config::Sharing;
 use crate::locked;
 use local::Returning;
 use names::LentNames;
+use refresh::Recalled;
 pub(super) use replies::AttrReply;
 use rights::KernelRights;
-pub(super) use rights::LookupKind;
+pub(super) use rights::ReplyKind;
 
 /// A loan ends so long before its lease. The kernel starts counting only when the requesting thread runs again, and
 /// rounds up to clock ticks.
@@ -66,6 +74,10 @@ struct AttributeLoan {
 struct Shard {
     attributes: HashMap<Ino, AttributeLoan>,
     directories: HashMap<Ino, LentNames>,
+    /// The lent names of each inode, each with the end of its loan.
+    names_of: HashMap<Ino, HashMap<(Ino, Name), Instant>>,
+    /// The parent under which the kernel has each directory.
+    parents: HashMap<Ino, Ino>,
 }
 
 impl Shard {
@@ -80,9 +92,14 @@ impl Shard {
             names.sweep(now);
             !names.is_empty()
         });
+        self.names_of.retain(|_, names| {
+            names.retain(|_, until| now < *until);
+            !names.is_empty()
+        });
+        self.names_of.shrink_to(2 * self.names_of.len());
         self.attributes.shrink_to(2 * self.attributes.len());
         self.directories.shrink_to(2 * self.directories.len());
-        !self.attributes.is_empty() || !self.directories.is_empty()
+        !self.attributes.is_empty() || !self.directories.is_empty() || !self.names_of.is_empty()
     }
 }
 
@@ -91,6 +108,8 @@ pub(super) struct Lent {
     client: Client,
     root: Ino,
     pages: Arc<PageCache>,
+    /// Makes calls on the mount.
+    calls: Arc<KernelPages>,
     lookups: Arc<Lookups>,
     /// Set if the kernel invalidates reliably. Nothing is lent otherwise.
     kernel: OnceLock<Notifier>,
@@ -103,6 +122,7 @@ pub(super) struct Lent {
     /// The inodes whose invalidation came before the kernel had them, each with [`AttributeLoan::arrives_by`].
     arriving: Mutex<Vec<(Ino, Instant)>>,
     returning: Returning,
+    recalled: Recalled,
     /// Counts the obstacles of all gates.
     obstacles: AtomicU64,
     /// Notified when an obstacle changes.
@@ -116,11 +136,18 @@ impl std::fmt::Debug for Lent {
 }
 
 impl Lent {
-    pub(super) fn new(client: Client, root: Ino, pages: Arc<PageCache>, lookups: Arc<Lookups>) -> Lent {
+    pub(super) fn new(
+        client: Client,
+        root: Ino,
+        pages: Arc<PageCache>,
+        calls: Arc<KernelPages>,
+        lookups: Arc<Lookups>,
+    ) -> Lent {
         Lent {
             client,
             root,
             pages,
+            calls,
             lookups,
             kernel: OnceLock::new(),
             is_suspended: AtomicBool::new(false),
@@ -129,6 +156,7 @@ impl Lent {
             is_sweeping: AtomicBool::new(false),
             arriving: Mutex::default(),
             returning: Returning::default(),
+            recalled: Recalled::default(),
             obstacles: AtomicU64::new(0),
             changed: Notify::new(),
         }
@@ -142,12 +170,45 @@ impl Lent {
 
     /// Another process has served this kernel.
     pub(super) fn inherit(&self) {
-        self.rights.forget();
+        self.rights.inherit();
     }
 
     /// Records attributes before a reply that does not lend them.
-    pub(super) fn note(&self, attr: &Attr, kind: LookupKind) {
+    pub(super) fn note(&self, attr: &Attr, kind: ReplyKind) {
         self.rights.note(attr, kind);
+    }
+
+    /// Counts an entry whose attributes the kernel ignores.
+    pub(super) fn count_lookup(&self, ino: Ino) {
+        self.rights.count_lookup(ino);
+    }
+
+    /// The kernel has dropped so many of the entries that it got for an inode.
+    pub(super) fn forget_lookups(&self, ino: Ino, lookups: u64) {
+        let mut shard = self.shard(ino);
+        if self.rights.forget(ino, lookups) {
+            shard.parents.remove(&ino);
+        }
+    }
+
+    /// Whether the kernel has checked a request that has just arrived against this owner, group and special bits.
+    pub(super) fn has_checked(&self, present: &Attr) -> bool {
+        self.rights.has_checked(present)
+    }
+
+    /// Rule 4. Has a covered name checked again when its inode loses its cover. Returns that cover.
+    fn follow_target(
+        self: &Arc<Self>,
+        (dir, name): (Ino, &Name),
+        attr: &Attr,
+        until: Instant,
+    ) -> Option<Cover> {
+        let mut shard = self.shard(attr.ino);
+        let end = shard.names_of.entry(attr.ino).or_default().entry((dir, name.clone())).or_insert(until);
+        *end = until.max(*end);
+        drop(shard);
+        self.start_sweeping();
+        self.client.cover_of(attr)
     }
 
     /// Lends nothing until [`Lent::resume`]. Returns the time by which all names have expired.
@@ -240,6 +301,19 @@ impl Lent {
 impl Borrower for Lent {
     fn forget(&self, ino: Ino) {
         self.take_back(&mut self.shard(ino), ino);
+    }
+
+    fn uncover(&self, ino: Ino) {
+        let names = self.shard(ino).names_of.get(&ino).cloned();
+        for (dir, name) in names.into_iter().flat_map(HashMap::into_keys) {
+            self.change_names(dir, |names| names.uncover_name(&name, Instant::now()));
+        }
+    }
+
+    fn recalled(&self, ino: Ino) {
+        if self.client.sharing() == Sharing::Shared && self.pages.get(ino).is_some() {
+            self.recalled.add(ino);
+        }
     }
 
     fn forget_entry(&self, dir: Ino, name: Option<&Name>) {

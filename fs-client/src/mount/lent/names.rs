@@ -59,6 +59,8 @@ pub(super) enum Cause {
     Running,
     /// That request has its reply. The kernel holds the directory's lock until it has applied the reply.
     Returning,
+    /// The name is that of a directory which the kernel may have under another parent.
+    Moved(Name),
     /// An invalidation is under way, or is not possible.
     Expiring,
 }
@@ -91,6 +93,8 @@ pub(super) struct LentNames {
     obstacles: Vec<Obstacle>,
     /// The entries that requests of this kernel are changing.
     running: u32,
+    /// Counts the losses of an inode's cover. A check that began before one covers no name.
+    pub(super) losses: u64,
 }
 
 impl LentNames {
@@ -134,6 +138,14 @@ impl LentNames {
         self.unchecked.extend(self.covered.drain().filter(|(_, loan)| now < loan.until));
     }
 
+    /// The same for a name whose inode has lost its cover.
+    pub(super) fn uncover_name(&mut self, name: &Name, now: Instant) {
+        self.losses += 1;
+        if self.lent_until(name).is_some_and(|until| now < until) {
+            self.unchecked.extend(self.covered.remove_entry(name));
+        }
+    }
+
     pub(super) fn add_unchecked(&mut self, name: Name, loan: Loan) {
         self.covered.remove(&name);
         self.unchecked.insert(name, loan);
@@ -157,6 +169,11 @@ impl LentNames {
     /// Rule 3.
     pub(super) fn close_for_change(&mut self, id: u64, until: Instant) {
         self.obstacles.push(Obstacle { id, until, cause: Cause::Running });
+    }
+
+    /// A lookup has found a directory that the kernel has under another parent.
+    pub(super) fn close_for_move(&mut self, id: u64, name: &Name, until: Instant) {
+        self.obstacles.push(Obstacle { id, until, cause: Cause::Moved(name.clone()) });
     }
 
     /// The request is about to get its reply.
@@ -200,7 +217,7 @@ impl LentNames {
         let mut ready = Vec::new();
         // A running request holds the lock that an invalidation needs.
         for obstacle in self.obstacles.iter_mut().filter(|_| self.running == 0) {
-            if matches!(obstacle.cause, Cause::Stale(..) | Cause::Returning) {
+            if matches!(obstacle.cause, Cause::Stale(..) | Cause::Returning | Cause::Moved(_)) {
                 obstacle.until = obstacle.until.max(now + PATIENCE);
                 let cause = std::mem::replace(&mut obstacle.cause, Cause::Expiring);
                 ready.push(Obstacle { id: obstacle.id, until: obstacle.until, cause });
@@ -280,7 +297,10 @@ mod tests {
         assert!(!names.is_open(), "another loan was checked");
         names.cover(&name("a"), loan);
         assert_eq!((names.next_step(now), names.until()), (Step::Pass, Some(loan.until)));
-        names.uncover(now);
+        names.uncover_name(&name("b"), now);
+        assert!(names.is_open());
+        names.uncover_name(&name("a"), now);
+        assert_eq!(names.next_step(now), Step::Check(vec![(name("a"), loan)]));
         assert_eq!(names.next_step(loan.until), Step::Pass);
     }
 

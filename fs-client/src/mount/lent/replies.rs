@@ -14,15 +14,15 @@ use wire::id::Ino;
 use wire::meta::{Attr, FileKind, LEASE, Name};
 
 use super::names::{Loan, Target};
-use super::{AttributeLoan, Lent, LookupKind, MARGIN};
-use crate::client::Cover;
+use super::{AttributeLoan, Lent, MARGIN, ReplyKind};
+use crate::client::{Borrower, Cover};
 use crate::config::Sharing;
 use crate::mount::caching::Validity;
 use crate::mount::fs::node_of;
 use crate::mount::kernel::{Listing, Reply};
 use crate::mount::lookups::PendingLookup;
 
-/// The names of a directory are lent when it has not changed for so long. Taking a name back costs more than a lookup.
+/// A name is lent when its directory and its inode have not changed for so long. Taking a name back costs more than a lookup.
 const QUIET_FOR: Duration = Duration::from_millis(250);
 /// A listing leaves out an entry that stays lent for so long. Sending it again makes the kernel drop its ACLs.
 const STILL_LENT: Duration = Duration::from_millis(40);
@@ -45,7 +45,7 @@ pub(in crate::mount) struct Offer<'a> {
 
 impl Offer<'_> {
     /// Records attributes before their reply. Returns the end of their loan.
-    fn attributes(&mut self, attr: &Attr, kind: LookupKind) -> Option<Instant> {
+    fn attributes(&mut self, attr: &Attr, kind: ReplyKind) -> Option<Instant> {
         let (lent, is_file) = (self.lent, attr.kind == FileKind::File);
         let is_shared = lent.client.sharing() == Sharing::Shared;
         // Rule 1. A writer that comes after the second check finds the loan.
@@ -65,7 +65,7 @@ impl Offer<'_> {
                 let new = AttributeLoan { until: end, arrives_by: None, is_file };
                 let loan = shard.attributes.entry(attr.ino).or_insert(new);
                 loan.until = loan.until.max(end);
-                loan.arrives_by = loan.arrives_by.max((kind == LookupKind::ByName).then(|| now + MARGIN));
+                loan.arrives_by = loan.arrives_by.max((kind == ReplyKind::ByName).then(|| now + MARGIN));
                 until = Some(end);
             }
             until.is_some()
@@ -78,19 +78,28 @@ impl Offer<'_> {
     }
 
     /// Returns the end of the loan of a name, or of its absence.
-    fn name(&mut self, (dir, name): (Ino, &Name), target: Target) -> Option<Instant> {
+    fn name(&mut self, (dir, name): (Ino, &Name), found: Option<&Attr>) -> Option<Instant> {
         let lent = self.lent;
         if lent.client.sharing() != Sharing::Shared {
             return None;
         }
         let (now, clock, mut until) = (Instant::now(), lent.client.now(), None);
+        let (target, is_quiet) =
+            (Target::of(found), |cover: &Cover| clock.since(cover.changed_at) >= QUIET_FOR);
+        let of_target = match found {
+            Some(attr) => {
+                Some(lent.client.cover_of(attr).filter(|cover| cover.is_delegation || is_quiet(cover))?)
+            }
+            None => None,
+        };
         let takes = |cover: Cover| {
+            let end = of_target.map_or(cover.until, |other| other.until.min(cover.until));
             // Programs walk through the directories that they fill.
             let is_on_path = cover.is_delegation && matches!(target, Target::Directory(_));
-            if now + MARGIN < cover.until && (is_on_path || clock.since(cover.changed_at) >= QUIET_FOR) {
-                let (mut shard, loan) = (lent.shard(dir), Loan { target, until: cover.until });
+            if now + MARGIN < end && (is_on_path || is_quiet(&cover)) {
+                let (mut shard, loan) = (lent.shard(dir), Loan { target, until: end });
                 let is_lent = lent.is_lending() && shard.directories.entry(dir).or_default().lend(name, loan);
-                until = is_lent.then_some(cover.until);
+                until = is_lent.then_some(end);
             }
             until.is_some()
         };
@@ -98,6 +107,11 @@ impl Offer<'_> {
             lent.lookups.lent((dir, name.as_bytes()));
             self.begun.get_or_insert(now);
             self.names.push((dir, name.clone(), target));
+        }
+        if let Some((attr, until)) = found.zip(until)
+            && lent.follow_target((dir, name), attr, until).is_none()
+        {
+            lent.uncover(attr.ino);
         }
         until
     }
@@ -117,14 +131,18 @@ impl Offer<'_> {
         }
         let attr = self.lent.client.known_name(dir, name)?.filter(|attr| attr.ino == ino)?;
         // The size of an open file has to pass its mirror.
-        if self.lent.pages.show_if_closed(&attr).is_some() || !self.lent.client.is_at_rest(ino) {
+        if self.lent.pages.show_if_closed(&attr).is_some()
+            || !self.lent.client.is_at_rest(ino)
+            || !self.lent.has_rights(&attr)
+        {
             return None;
         }
-        let name_valid = valid.names.max(time_left(self.name((dir, name), Target::of(Some(&attr)))));
+        let name_valid = valid.names.max(time_left(self.name((dir, name), Some(&attr))));
         if name_valid.is_zero() {
             return None;
         }
-        let attr_valid = valid.of(attr.kind).max(time_left(self.attributes(&attr, LookupKind::ByName)));
+        let attr_valid = valid.of(attr.kind).max(time_left(self.attributes(&attr, ReplyKind::ByName)));
+        self.lent.close_if_moved((dir, name), &attr);
         Some((attr, (name_valid, attr_valid)))
     }
 
@@ -182,11 +200,11 @@ impl Lent {
     /// Replies with a directory entry, and lends nothing.
     pub(in crate::mount) fn reply_entry(&self, reply: Reply, valid: Validity, attr: &Attr) {
         self.pages.show(attr);
-        self.note(attr, LookupKind::ByName);
+        self.note(attr, ReplyKind::ByName);
         reply.entry(node_of(attr.ino, self.root), valid.names, valid.of(attr.kind), attr);
     }
 
-    /// Replies to the lookup of an entry.
+    /// Replies to the lookup of an entry, after [`Lent::until_rights`].
     pub(in crate::mount) fn reply_lookup(
         self: &Arc<Self>,
         (reply, pending): (Reply, &PendingLookup),
@@ -195,7 +213,8 @@ impl Lent {
         found: Option<&Attr>,
     ) {
         let mut offer = self.offer();
-        let name_until = offer.name(entry, Target::of(found));
+        found.iter().for_each(|attr| self.close_if_moved(entry, attr));
+        let name_until = offer.name(entry, found);
         pending.found(found, name_until.is_some());
         let Some(attr) = found else {
             return if name_until.is_some() {
@@ -205,7 +224,7 @@ impl Lent {
             };
         };
         self.pages.show(attr);
-        let until = offer.attributes(attr, LookupKind::ByName);
+        let until = offer.attributes(attr, ReplyKind::ByName);
         let valid = (valid.names.max(time_left(name_until)), valid.of(attr.kind).max(time_left(until)));
         reply.entry(node_of(attr.ino, self.root), valid.0, valid.1, attr);
     }
@@ -214,10 +233,10 @@ impl Lent {
     pub(in crate::mount) fn reply_attr(self: &Arc<Self>, reply: Reply, how: AttrReply, attr: &Attr) {
         let mut offer = self.offer();
         let until = if how.is_own {
-            self.note(attr, LookupKind::ByNumber);
+            self.note(attr, ReplyKind::ByNumber);
             None
         } else {
-            offer.attributes(attr, LookupKind::ByNumber)
+            offer.attributes(attr, ReplyKind::ByNumber)
         };
         let valid = how.valid.of(attr.kind).max(time_left(until));
         if how.is_extended { reply.statx(valid, attr) } else { reply.attr(valid, attr) }

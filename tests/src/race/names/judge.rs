@@ -53,8 +53,6 @@ pub enum Answer {
 #[derive(Debug, Clone, Copy)]
 pub struct Window<'a> {
     pub states: &'a [State],
-    /// The same for the kernel's permission checks. They may begin earlier: Linux drops one of two crossing replies.
-    pub permissions: &'a [State],
 }
 
 fn versions(states: &[State], id: Id) -> impl Iterator<Item = &Node> + Clone {
@@ -64,7 +62,7 @@ fn versions(states: &[State], id: Id) -> impl Iterator<Item = &Node> + Clone {
 impl Window<'_> {
     /// The results of a check of the rights of others.
     fn grants(&self, id: Id, right: u32) -> BTreeSet<bool> {
-        versions(self.permissions, id).map(|node| node.mode & right != 0).collect()
+        versions(self.states, id).map(|node| node.mode & right != 0).collect()
     }
 
     /// The nodes to which a path may lead, and the errors that it may give.
@@ -170,7 +168,7 @@ mod tests {
     }
 
     fn is_right(states: &[State], path: &str, query: Query, result: &Result<Answer, Errno>) -> bool {
-        Window { states, permissions: states }.allows((TOP, path), query, result)
+        Window { states }.allows((TOP, path), query, result)
     }
 
     /// Rule 1.

@@ -43,8 +43,6 @@ struct History {
     states: Vec<State>,
     /// The version of the last change that has returned.
     returned: usize,
-    /// The queries in progress: the mount, and `returned` at the start.
-    running: Vec<(usize, usize)>,
 }
 
 /// Where a query starts: an open node on a mount.
@@ -70,7 +68,7 @@ impl Tree {
         std::fs::create_dir_all(dirs[0].join(TOPS[number]))?;
         let open = |dir: &PathBuf| Ok(std::fs::File::open(dir.join(TOPS[number]))?.into());
         let (prefix, tops) = (format!("{number}-"), dirs.iter().map(open).collect::<Result<_>>()?);
-        let history = Mutex::new(History { states: vec![State::empty()], returned: 0, running: Vec::new() });
+        let history = Mutex::new(History { states: vec![State::empty()], returned: 0 });
         Ok(Tree { paths: model::paths(&prefix), prefix, tops, history, queries: AtomicU64::new(0) })
     }
 
@@ -84,22 +82,14 @@ impl Tree {
 
     /// Runs a query and judges it. Returns its answer, unless that is an error.
     fn query(&self, start: Start<'_>, path: &str, query: Query) -> Result<Option<Answer>> {
-        let (first, oldest) = {
-            let mut history = self.history();
-            let first = history.returned;
-            history.running.push((start.mount, first));
-            let beside = history.running.iter().filter(|(mount, _)| *mount == start.mount);
-            (first, beside.fold(first, |oldest, (_, version)| oldest.min(*version)))
-        };
+        let first = self.history().returned;
         let mut result = calls::query(start.descriptor, path, query);
         if let (Ok(Answer::Entries(entries)), TOP, "") = (&mut result, start.id, path) {
             entries.retain(|name, _| name.starts_with(&self.prefix));
         }
         self.queries.fetch_add(1, Ordering::Relaxed);
-        let History { states, running, .. } = &mut *self.history();
-        running
-            .swap_remove(running.iter().position(|it| *it == (start.mount, first)).context("not running")?);
-        let window = Window { states: &states[first..], permissions: &states[oldest..] };
+        let History { states, .. } = &*self.history();
+        let window = Window { states: &states[first..] };
         if !window.allows((start.id, path), query, &result) {
             let line = |state: &State| format!("\n{}: {:?}", state.version, state.change);
             let changes: String = states[first.saturating_sub(SHOWN_CHANGES)..].iter().map(line).collect();

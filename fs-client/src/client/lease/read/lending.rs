@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::{Attr, ChangedEntries, DelegatedOp, FsRequest, Name, Timestamp};
+use wire::meta::{Attr, ChangedEntries, DelegatedOp, FsRequest, LEASE, Name, Timestamp};
 use wire::version::NAMED_RECALLS;
 
 use super::super::Namespace;
@@ -24,6 +24,12 @@ pub(crate) trait Borrower: Send + Sync {
     /// The attributes of an inode may change.
     fn forget(&self, ino: Ino);
 
+    /// The owner, group and mode of an inode may change unnoticed.
+    fn uncover(&self, ino: Ino);
+
+    /// Another client has changed an inode, or is about to.
+    fn recalled(&self, ino: Ino);
+
     /// An entry changes. Without a name, any entry may change unnoticed.
     fn forget_entry(&self, dir: Ino, name: Option<&Name>);
 
@@ -34,12 +40,12 @@ pub(crate) trait Borrower: Send + Sync {
     fn settle(&self) -> bool;
 }
 
-/// The lease or the delegation that covers the entries of a directory.
+/// The lease or the delegation that covers an inode, and the entries of a directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cover {
     /// Until then, the borrower learns of each change before it gets the directory's attributes again.
     pub(crate) until: Instant,
-    /// The directory's ctime.
+    /// The inode's ctime.
     pub(crate) changed_at: Timestamp,
     pub(crate) is_delegation: bool,
 }
@@ -103,9 +109,15 @@ impl Leases {
         inodes.for_each(|ino| self.borrowers.each(|borrower| borrower.forget(ino)));
     }
 
-    /// Takes back what a request is about to change.
+    /// Reports inodes whose leases the cache has dropped.
+    pub(super) fn uncover(&self, inodes: &[Ino]) {
+        self.borrowers.each(|borrower| inodes.iter().for_each(|ino| borrower.uncover(*ino)));
+    }
+
+    /// Takes back what a request is about to change. The request releases the leases of those inodes.
     pub(super) fn take_back_for(&self, request: &FsRequest, changes: &[Ino]) {
         self.take_back_with(entries_of_request(request), changes.iter().copied());
+        self.uncover(changes);
     }
 
     /// Takes back what a delegated operation has changed.
@@ -124,6 +136,7 @@ impl Leases {
     pub(super) fn recall(&self, inodes: &[Ino], entries: &[(Ino, ChangedEntries)]) {
         self.forget_these(inodes);
         self.borrowers.each(|borrower| {
+            inodes.iter().for_each(|ino| borrower.recalled(*ino));
             for (dir, changed) in entries {
                 match changed {
                     ChangedEntries::Named(names) => {
@@ -179,6 +192,19 @@ impl Namespace {
         });
         add(&self.rpc.metrics.names_lent, is_lent.into());
         is_lent
+    }
+
+    /// The cover of an inode, if it shows this mode, owner and group.
+    pub(crate) fn cover_of(&self, attr: &Attr) -> Option<Cover> {
+        let cover = |known: &Attr, until: Instant, is_delegation: bool| {
+            let is_same = (known.mode, known.uid, known.gid) == (attr.mode, attr.uid, attr.gid);
+            is_same.then_some(Cover { until, changed_at: known.ctime, is_delegation })
+        };
+        if let Some(known) = self.attr_here(attr.ino) {
+            return cover(&known, Instant::now() + LEASE, true);
+        }
+        let state = self.leases.read();
+        cover(&state.known(attr.ino)?.attr, state.until, false)
     }
 
     /// Returns when the borrowers have dropped all attributes that were taken back. Other clients may change them then.

@@ -429,6 +429,7 @@ impl Leases {
     pub(super) fn forget_these(&self, inodes: &[Ino]) {
         self.write().forget(inodes);
         self.take_back(inodes.iter().copied());
+        self.uncover(inodes);
     }
 
     /// The count of invalidations. The cache drops every lease that was requested by now at the next invalidation of its

@@ -1,0 +1,78 @@
+//! Calls that the mount makes on any inode of the kernel.
+//!
+//! A thread opens the inode by its file handle. That waits for no lock and moves no directory's entry, unlike a lookup
+//! in the private directory. It needs `CAP_DAC_READ_SEARCH`.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags, openat, statx};
+use rustix::io::Errno;
+
+use super::device;
+use super::pages::KernelPages;
+
+/// The pause between two lookups that find a lock taken.
+const RETRY_PERIOD: Duration = Duration::from_millis(1);
+
+/// The outcome of a request for attributes.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct Fetched {
+    /// The size in the reply.
+    pub(in crate::mount) size: u64,
+    /// Its mode, owner and group, if the kernel has them. It then ignores the replies to all earlier requests.
+    pub(in crate::mount) applied: Option<(u16, u32, u32)>,
+}
+
+impl KernelPages {
+    /// Runs `work` on an inode in one of the mount's own threads. `None` if the kernel does not have the inode. Blocks.
+    fn with_inode<T: Send + 'static>(
+        &self,
+        node: u64,
+        work: impl FnOnce(&OwnedFd) -> Result<T, Errno> + Send + 'static,
+    ) -> io::Result<Option<T>> {
+        let on_inode = move |root: OwnedFd| -> io::Result<Option<T>> {
+            match device::open_node(&root, node) {
+                Ok(inode) => Ok(Some(work(&inode)?)),
+                Err(error) if error.kind() == io::ErrorKind::StaleNetworkFileHandle => Ok(None),
+                Err(error) => Err(error),
+            }
+        };
+        // `open_by_handle_at` takes no descriptor with `O_PATH`.
+        let readable = |root: &OwnedFd| openat(root, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
+        let (done, outcome) = channel();
+        let _thread = self.with_opened(readable, move |root| drop(done.send(root.and_then(on_inode))))?;
+        outcome.recv().map_err(io::Error::other)?
+    }
+
+    /// Makes the kernel request the attributes of an inode. `None` if it does not have the inode. Blocks.
+    pub(in crate::mount) fn fetch_rights(&self, node: u64) -> io::Result<Option<Fetched>> {
+        // A fetch can wait for a page, as a notification does.
+        let _running = self.notifier.get().map(|kernel| kernel.0.gate.invalidation());
+        self.with_inode(node, |inode| {
+            let stat = |how: AtFlags| statx(inode, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS);
+            let rights = |found: &Statx| (found.stx_mode & 0o7777, found.stx_uid, found.stx_gid);
+            let (fetched, kept) = (stat(AtFlags::STATX_FORCE_SYNC)?, stat(AtFlags::STATX_DONT_SYNC)?);
+            Ok(Fetched {
+                size: fetched.stx_size,
+                applied: Some(rights(&kept)).filter(|kept| *kept == rights(&fetched)),
+            })
+        })
+    }
+
+    /// Makes the kernel look a name up. It tries until the kernel can move the entry there. Blocks.
+    pub(in crate::mount) fn look_up(&self, dir: u64, name: Vec<u8>, until: Instant) -> io::Result<()> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let looked = self.with_inode(dir, move |dir| {
+            loop {
+                match openat(dir, name.as_slice(), flags, Mode::empty()) {
+                    Err(Errno::STALE) if Instant::now() < until => std::thread::sleep(RETRY_PERIOD),
+                    found => return found.map(drop),
+                }
+            }
+        });
+        looked.map(drop)
+    }
+}
