@@ -1,7 +1,7 @@
 //! Holds the attributes of a directory back while the kernel may have a wrong name in it.
 //!
-//! 1. No wait outlasts the loans or the move that cause it. An invalidation waits for the directory's lock, and the holder of that
-//!    lock may be waiting at the gate (`tests`: `two_mounts_change_lent_names_at_once`).
+//! 1. No wait outlasts the loans or the move that cause it. An invalidation waits for the directory's lock, and the
+//!    holder of that lock may be waiting at the gate (`tests`: `two_mounts_change_lent_names_at_once`).
 //! 2. The name of a directory that still exists is not invalidated. That would break `getcwd` below it, and detach
 //!    what is mounted there (`a_renamed_directory_keeps_its_users`).
 

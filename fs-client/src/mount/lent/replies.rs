@@ -22,7 +22,8 @@ use crate::mount::fs::node_of;
 use crate::mount::kernel::{Listing, Reply};
 use crate::mount::lookups::PendingLookup;
 
-/// A name is lent when its directory and its inode have not changed for so long. Taking a name back costs more than a lookup.
+/// A name is lent when its directory and its inode have not changed for so long. Taking a name back costs more
+/// than a lookup.
 const QUIET_FOR: Duration = Duration::from_millis(250);
 /// A listing leaves out an entry that stays lent for so long. Sending it again makes the kernel drop its ACLs.
 const STILL_LENT: Duration = Duration::from_millis(40);
