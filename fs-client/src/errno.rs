@@ -58,7 +58,7 @@ fn of_rule(rule: FsError) -> Errno {
         FsError::NotDirectory => Errno::NOTDIR,
         FsError::IsDirectory => Errno::ISDIR,
         FsError::NotEmpty => Errno::NOTEMPTY,
-        FsError::Stale => Errno::STALE,
+        FsError::Stale | FsError::OwnershipChanged(_) => Errno::STALE,
         FsError::Invalid => Errno::INVAL,
         FsError::NameTooLong => Errno::NAMETOOLONG,
         FsError::TooManyLinks => Errno::MLINK,

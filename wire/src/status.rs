@@ -215,6 +215,10 @@ pub enum FsError {
     /// Another client is executing the file.
     #[error("text file busy")]
     TextBusy,
+    /// The inode lacks the [`Ownership`](crate::meta::Ownership) that the request names. The client checks its caller
+    /// again.
+    #[error("the owner, the group or a special mode bit has changed")]
+    OwnershipChanged(Added<4, ()>),
 }
 
 impl From<FsError> for Status {

@@ -42,6 +42,8 @@ pub const RESERVATIONS: u16 = 4;
 pub const ACCESS_GRANTS: u16 = 4;
 /// From this cluster version on, a removal or rename carries a [`KernelCheck`](crate::meta::KernelCheck).
 pub const CHECKED_REMOVALS: u16 = 4;
+/// From this cluster version on, a change of an inode can depend on its [`Ownership`](crate::meta::Ownership).
+pub const CHECKED_OWNERSHIP: u16 = 4;
 /// From this cluster version on, a recall names the [changed entries](crate::meta::ChangedEntries) of a directory, and
 /// a lookup can lease only the entry.
 pub const NAMED_RECALLS: u16 = 4;

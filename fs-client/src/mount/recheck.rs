@@ -5,18 +5,17 @@
 //!
 //! 1. If another machine may have changed them, a request has to pass the rules of Linux with the present ones
 //!    (`tests`: `a_descriptor_keeps_no_right_of_a_former_owner`).
-//! 2. Two requests that cross give no owner or group a set-ID bit that was meant for another
-//!    (`a_racing_chmod_gives_a_new_owner_no_set_id_bit`).
+//! 2. The request names what was checked. If that changes before the namespace applies it, the check is repeated
+//!    (`a_racing_call_of_the_former_owner_has_no_effect`).
 //!
-//! User 0 is not checked again.
+//! User 0 is not checked again. Its change of an owner follows rule 2, because it has to clear the present set-ID bits.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::io::Errno;
 use wire::id::Ino;
-use wire::meta::{ACL_ACCESS, ACL_DEFAULT, Attr, AttrChanges, FileKind, SetTime};
-use wire::status::FsError;
+use wire::meta::{ACL_ACCESS, ACL_DEFAULT, Attr, AttrChanges, FileKind, Name, Ownership, SetTime, XattrMode};
+use wire::status::{FsError, Status};
 
 use super::lent::Lent;
 use super::lookups::Caller;
@@ -24,6 +23,9 @@ use super::process;
 use crate::client::{Client, without_privileges};
 use crate::config::Sharing;
 use crate::error::Error;
+
+/// A call fails with `ESTALE` if the ownership changes under so many of its requests in a row.
+const MAX_ATTEMPTS: u32 = 1000;
 
 const SET_GROUP_ID: u16 = 0o2000;
 const STICKY: u16 = 0o1000;
@@ -118,25 +120,7 @@ fn are_links_protected() -> bool {
     !std::fs::read("/proc/sys/fs/protected_hardlinks").is_ok_and(|setting| setting.starts_with(b"0"))
 }
 
-/// Rule 2. The namespace applies a request whatever has preceded it, so a file's mode and its owners travel together.
-fn bind(changes: &mut AttrChanges, present: &Attr, is_root: bool) {
-    let (uid, gid) =
-        (changes.uid.filter(|uid| *uid != present.uid), changes.gid.filter(|gid| *gid != present.gid));
-    if !is_root {
-        (changes.uid, changes.gid) = (uid, gid);
-    }
-    if present.kind != FileKind::File {
-        return;
-    }
-    if uid.or(gid).is_some() {
-        changes.mode.get_or_insert(without_privileges(present.mode));
-    }
-    if !is_root && changes.mode.is_some_and(|mode| mode != without_privileges(mode)) {
-        (changes.uid, changes.gid) = (uid.or(Some(present.uid)), gid.or(Some(present.gid)));
-    }
-}
-
-/// The checks of one request about one inode.
+/// Makes the changes of one request to one inode.
 #[derive(Debug)]
 pub(super) struct Recheck {
     pub(super) lent: Arc<Lent>,
@@ -145,75 +129,130 @@ pub(super) struct Recheck {
 }
 
 impl Recheck {
+    fn is_root(&self) -> bool {
+        self.caller.uid == 0
+    }
+
     /// `None` if the kernel's check stands.
-    fn doubt(&self, present: &Attr) -> Option<Access> {
-        (self.caller.uid != 0 && !self.lent.has_checked(present))
-            .then(|| Access::of(self.caller, present.clone()))
+    fn doubt(&self, present: Option<&Attr>) -> Option<Access> {
+        let doubted = present.filter(|present| !self.is_root() && !self.lent.has_checked(present));
+        doubted.map(|present| Access::of(self.caller, present.clone()))
     }
 
-    async fn doubted(&self, client: &Client) -> Result<Option<Access>, Error> {
-        if client.sharing() != Sharing::Shared || self.caller.uid == 0 {
-            return Ok(None);
-        }
-        Ok(self.doubt(&self.lent.present(self.ino).await?))
-    }
-
-    /// Checks a call that only the owner may make.
-    pub(super) async fn owner(&self, client: &Client) -> Result<(), Error> {
-        require(self.doubted(client).await?.is_none_or(|access| access.owns()))
-    }
-
-    /// Checks a `SETATTR`, and corrects its changes.
-    pub(super) async fn set_attr(&self, client: &Client, changes: &mut AttrChanges) -> Result<(), Errno> {
-        let is_root = self.caller.uid == 0;
-        // A truncation needs the right to write, and nothing else.
-        let needs_owner = !is_root && changes.size.is_none() && *changes != AttrChanges::default();
-        if client.sharing() != Sharing::Shared || !(needs_owner || changes.uid.or(changes.gid).is_some()) {
-            return Ok(());
-        }
-        let present = self.lent.present(self.ino).await.map_err(|error| error.errno())?;
-        let (now, nothing) = (Some(SetTime::Now), AttrChanges::default());
-        // The kernel clears the set-ID bits on behalf of any user who writes.
-        let is_for_write = *changes
-            == AttrChanges { mode: Some(without_privileges(present.mode)), ..nothing }
-            && !client.is_at_rest(self.ino);
-        match self.doubt(&present).filter(|_| !is_for_write) {
-            None => {}
-            Some(access) if *changes == (AttrChanges { atime: now, mtime: now, ..nothing }) => {
-                if !access.owns_or_may(client, WRITE).await.map_err(|error| error.errno())? {
-                    return Err(Errno::ACCESS);
-                }
+    /// Rule 2. An attempt gets the present attributes if the request depends on them, and the mount is shared.
+    async fn repeat<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        (client, depends): (&Client, bool),
+        attempt: impl Fn(Option<Attr>) -> F,
+    ) -> Result<T, Error> {
+        let (depends, mut attempts) = (depends && client.sharing() == Sharing::Shared, 1);
+        loop {
+            let present = if depends { Some(self.lent.present(self.ino).await?) } else { None };
+            match attempt(present).await {
+                Err(Error::Fs(FsError::OwnershipChanged(_))) if attempts < MAX_ATTEMPTS => attempts += 1,
+                outcome => return outcome,
             }
-            Some(access) if !access.may_set(changes) => return Err(Errno::PERM),
-            Some(access) if access.keeps_group_id(changes.gid.unwrap_or(present.gid)) => {}
-            Some(_) => changes.mode = changes.mode.map(|mode| mode & !SET_GROUP_ID),
         }
-        bind(changes, &present, is_root);
-        Ok(())
     }
 
-    /// Checks a change of an extended attribute. Returns whether an ACL clears the set-group-ID bit, unless the kernel's
-    /// answer to that stands.
-    pub(super) async fn xattr(&self, client: &Client, name: &[u8]) -> Result<Option<bool>, Error> {
-        let is_acl = name == ACL_ACCESS || name == ACL_DEFAULT;
-        if !is_acl && !name.starts_with(b"user.") {
-            return Ok(None);
-        }
-        let Some(access) = self.doubted(client).await? else { return Ok(None) };
-        let present = &access.present;
-        let is_sticky = present.kind == FileKind::Directory && present.mode & STICKY != 0;
-        require(access.owns() || !(is_acl || is_sticky))?;
-        Ok(Some(!access.keeps_group_id(present.gid)))
-    }
-
-    /// Checks a new hard link to the inode.
-    pub(super) async fn link(&self, client: &Client) -> Result<(), Error> {
-        let Some(access) = self.doubted(client).await?.filter(|_| are_links_protected()) else {
-            return Ok(());
+    /// Checks a call that only the owner may make, and that changes nothing unless root makes it.
+    pub(super) async fn owner(&self, client: &Client) -> Result<(), Error> {
+        let attempt = move |present: Option<Attr>| {
+            std::future::ready(require(self.doubt(present.as_ref()).is_none_or(|access| access.owns())))
         };
-        let present = &access.present;
-        let is_harmless = present.kind == FileKind::File && present.mode == without_privileges(present.mode);
-        require(access.owns() || (is_harmless && access.owns_or_may(client, READ | WRITE).await?))
+        self.repeat((client, !self.is_root()), attempt).await
+    }
+
+    pub(super) async fn set_attr(&self, client: &Client, changes: AttrChanges) -> Result<Attr, Error> {
+        // A truncation needs the right to write, and nothing else.
+        let needs_owner = !self.is_root() && changes.size.is_none() && changes != AttrChanges::default();
+        let attempt = move |present: Option<Attr>| async move {
+            let changes = match &present {
+                Some(present) => self.corrected(client, changes, present).await?,
+                None => changes,
+            };
+            client.setattr_checked(self.ino, changes, present.as_ref().map(Ownership::of)).await
+        };
+        self.repeat((client, needs_owner || changes.uid.or(changes.gid).is_some()), attempt).await
+    }
+
+    /// The changes that the kernel would have requested with the present attributes.
+    async fn corrected(
+        &self,
+        client: &Client,
+        mut changes: AttrChanges,
+        present: &Attr,
+    ) -> Result<AttrChanges, Error> {
+        let (now, nothing) = (Some(SetTime::Now), AttrChanges::default());
+        let cleared = without_privileges(present.mode);
+        let (touch, clearing) = (
+            AttrChanges { atime: now, mtime: now, ..nothing },
+            AttrChanges { mode: Some(cleared), ..nothing },
+        );
+        // The kernel clears the set-ID bits on behalf of any user who writes.
+        let is_for_write = changes == clearing && !client.is_at_rest(self.ino);
+        if changes.uid.or(changes.gid).is_some()
+            && present.kind != FileKind::Directory
+            && cleared != present.mode
+        {
+            changes.mode.get_or_insert(cleared);
+        }
+        let Some(access) = self.doubt(Some(present).filter(|_| !is_for_write)) else { return Ok(changes) };
+        if changes == touch {
+            let denied = || Error::Refused { who: "the mount".to_owned(), status: Status::Denied };
+            return access.owns_or_may(client, WRITE).await?.then_some(changes).ok_or_else(denied);
+        }
+        require(access.may_set(&changes))?;
+        if !access.keeps_group_id(changes.gid.unwrap_or(present.gid)) {
+            changes.mode = changes.mode.map(|mode| mode & !SET_GROUP_ID);
+        }
+        Ok(changes)
+    }
+
+    /// Sets an extended attribute, or removes it if there is no value. `drops_group_id` is the kernel's answer to whether
+    /// an ACL clears the set-group-ID bit.
+    pub(super) async fn change_xattr(
+        &self,
+        client: &Client,
+        name: &Bytes,
+        value: Option<(&Bytes, XattrMode)>,
+        drops_group_id: bool,
+    ) -> Result<(), Error> {
+        let is_acl = *name == ACL_ACCESS || *name == ACL_DEFAULT;
+        let attempt = move |present: Option<Attr>| async move {
+            let (access, checked) = (self.doubt(present.as_ref()), present.as_ref().map(Ownership::of));
+            let is_sticky =
+                present.is_some_and(|attr| attr.kind == FileKind::Directory && attr.mode & STICKY != 0);
+            require(access.as_ref().is_none_or(Access::owns) || !(is_acl || is_sticky))?;
+            let Some((value, mode)) = value else {
+                return client.removexattr_checked(self.ino, name.clone(), checked).await;
+            };
+            // The kernel also asks for it with a default ACL, which leaves the mode alone.
+            let drops_group_id = *name == ACL_ACCESS
+                && access.map_or(drops_group_id, |access| !access.keeps_group_id(access.present.gid));
+            let set = client.setxattr_checked(self.ino, (name.clone(), value.clone()), mode, checked).await;
+            // Also clear the bit if the outcome is unknown.
+            if drops_group_id && matches!(set, Ok(()) | Err(Error::InDoubt)) {
+                return set.and(client.drop_group_id(self.ino).await);
+            }
+            set
+        };
+        self.repeat((client, !self.is_root() && (is_acl || name.starts_with(b"user."))), attempt).await
+    }
+
+    /// Makes a hard link to the inode.
+    pub(super) async fn link(&self, client: &Client, parent: Ino, name: &Name) -> Result<Attr, Error> {
+        let attempt = move |present: Option<Attr>| async move {
+            if let Some(access) =
+                self.doubt(present.as_ref()).filter(|access| !access.owns() && are_links_protected())
+            {
+                let (kind, mode) = (access.present.kind, access.present.mode);
+                let is_harmless = kind == FileKind::File && mode == without_privileges(mode);
+                require(is_harmless && access.owns_or_may(client, READ | WRITE).await?)?;
+            }
+            client.link_checked(self.ino, (parent, name.clone()), present.as_ref().map(Ownership::of)).await
+        };
+        self.repeat((client, !self.is_root()), attempt).await
     }
 }
 
@@ -271,21 +310,6 @@ mod tests {
                 may_write,
                 "{mode:o} {entries:?}"
             );
-        }
-    }
-
-    /// Rule 2.
-    #[test]
-    fn a_mode_and_its_owners_travel_together() {
-        for (is_root, mut wanted, sent) in [
-            (true, changes(None, Some(0), None), changes(Some(0o755), Some(0), None)),
-            (true, changes(Some(0o4755), None, None), changes(Some(0o4755), None, None)),
-            (false, changes(Some(0o4755), None, None), changes(Some(0o4755), Some(5), Some(6))),
-            (false, changes(Some(0o700), None, None), changes(Some(0o700), None, None)),
-            (false, changes(None, Some(5), Some(6)), changes(None, None, None)),
-        ] {
-            bind(&mut wanted, &file(5, 6, 0o755), is_root);
-            assert_eq!(wanted, sent);
         }
     }
 }

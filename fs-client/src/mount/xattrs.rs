@@ -83,15 +83,7 @@ impl Adapter {
         let attribute = Bytes::copy_from_slice(attribute);
         let (value, recheck) = (Bytes::copy_from_slice(value), self.recheck(caller, ino));
         self.spawn_nothing(reply, move |client| async move {
-            let drops_group_id = recheck.xattr(&client, &attribute).await?.unwrap_or(drops_group_id);
-            // The kernel also asks for it with a default ACL, which leaves the mode alone.
-            let drops_group_id = drops_group_id && attribute == ACL_ACCESS;
-            let set = client.setxattr(ino, attribute, value, mode).await;
-            // Also clear the bit if the outcome is unknown.
-            if drops_group_id && matches!(set, Ok(()) | Err(Error::InDoubt)) {
-                return set.and(client.drop_group_id(ino).await);
-            }
-            set
+            recheck.change_xattr(&client, &attribute, Some((&value, mode)), drops_group_id).await
         });
     }
 
@@ -196,8 +188,7 @@ impl Adapter {
         }
         let (attribute, recheck) = (Bytes::copy_from_slice(attribute), self.recheck(caller, ino));
         self.spawn_nothing(reply, |client| async move {
-            recheck.xattr(&client, &attribute).await?;
-            client.removexattr(ino, attribute).await
+            recheck.change_xattr(&client, &attribute, None, false).await
         });
     }
 

@@ -73,10 +73,10 @@ impl FakeNamespace {
                 _turn = Some(self.enter_queue(ino).await?);
                 self.recall(ino, RecalledFor::Writer, |node| node.lease.others(Some(session))).await?;
             }
-            FsRequest::RemoveXattr { ino, ref name } if name == FLAGS_XATTR => {
+            FsRequest::RemoveXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
                 self.recall_for_reader(Some(session), ino).await?
             }
-            FsRequest::SetAttr { ino, changes } if changes.mtime.is_some() => {
+            FsRequest::SetAttr { ino, changes, .. } if changes.mtime.is_some() => {
                 self.recall_for_reader(Some(session), ino).await?
             }
             FsRequest::Lease(LeaseRequest::Read { ino }) => {

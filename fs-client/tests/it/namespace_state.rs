@@ -264,7 +264,7 @@ impl Inner {
     ) -> Answer {
         match request {
             FsRequest::Lease(request) => self.lease(world, (session, seq), request),
-            FsRequest::SetAttr { ino, changes } if changes.size.is_none() => {
+            FsRequest::SetAttr { ino, changes, .. } if changes.size.is_none() => {
                 let now = self.now();
                 let attr = &mut self.node(*ino)?.attr;
                 attr.ctime = now.max(attr.ctime.next());
@@ -295,7 +295,7 @@ impl Inner {
                 node.attr.size = target.len() as u64;
                 self.attr(ino)
             }
-            FsRequest::Link { ino, parent, name } => {
+            FsRequest::Link { ino, parent, name, .. } => {
                 if self.dir(*parent)?.entries.contains_key(name) {
                     return Err(FsError::Exists.into());
                 }
@@ -345,7 +345,7 @@ impl Inner {
                 self.node(ino)?.parent = *new_parent;
                 Ok(FsReply::Done)
             }
-            FsRequest::SetXattr { ino, name, value, mode } => {
+            FsRequest::SetXattr { ino, name, value, mode, .. } => {
                 let node = self.node(*ino)?;
                 match (mode, node.xattrs.contains_key(name)) {
                     (XattrMode::Create, true) => return Err(FsError::Exists.into()),
@@ -357,7 +357,7 @@ impl Inner {
                 node.attr.ctime = node.attr.ctime.next();
                 Ok(FsReply::Done)
             }
-            FsRequest::RemoveXattr { ino, name } => {
+            FsRequest::RemoveXattr { ino, name, .. } => {
                 let node = self.node(*ino)?;
                 node.xattrs.remove(name).ok_or(FsError::NoAttribute)?;
                 node.attr.xattrs = node.xattrs.len() as u32;

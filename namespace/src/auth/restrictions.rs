@@ -140,12 +140,12 @@ impl Guard<'_> {
                 self.bind(&mut checked.0, source, self.remove(*new_parent, new_name, moves)?);
                 Ok(())
             }
-            F::SetAttr { ino, changes } => self.set_attr(*ino, changes),
+            F::SetAttr { ino, changes, .. } => self.set_attr(*ino, changes),
             F::SetXattr { ino, name, .. } => {
                 unprivileged(!(self.restrictions.no_root && name == CAPABILITY_XATTR))?;
                 self.change_xattr(*ino, name)
             }
-            F::RemoveXattr { ino, name } => self.change_xattr(*ino, name),
+            F::RemoveXattr { ino, name, .. } => self.change_xattr(*ino, name),
             F::BreakLock { ino, .. } => self.require_owner(*ino),
 
             F::Lease(request) => self.lease(request),

@@ -126,7 +126,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
     flags::check(txn, request)?;
     recheck::check(txn, request)?;
     match request {
-        F::SetAttr { ino, changes } => files::set_attr(txn, session, *ino, changes),
+        F::SetAttr { ino, changes, .. } => files::set_attr(txn, session, *ino, changes),
         F::Create { parent, name, new, exclusive, access } => {
             files::create(txn, session, *parent, name, new, *exclusive, *access)
         }
@@ -134,14 +134,14 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         F::Mkdir { parent, name, new } => dirs::mkdir(txn, *parent, name, new),
         F::Mknod { parent, name, new, kind, rdev } => dirs::mknod(txn, *parent, name, new, *kind, *rdev),
         F::Symlink { parent, name, target, new } => dirs::symlink(txn, *parent, name, target, new),
-        F::Link { ino, parent, name } => dirs::link(txn, session, *ino, *parent, name),
+        F::Link { ino, parent, name, .. } => dirs::link(txn, session, *ino, *parent, name),
         F::Unlink { parent, name, .. } => dirs::unlink(txn, *parent, name),
         F::Rmdir { parent, name, .. } => dirs::rmdir(txn, *parent, name),
         F::Rename { parent, name, new_parent, new_name, mode, .. } => {
             rename::rename(txn, (*parent, name), (*new_parent, new_name), *mode)
         }
-        F::SetXattr { ino, name, value, mode } => xattrs::set(txn, session, *ino, name, value, *mode),
-        F::RemoveXattr { ino, name } => xattrs::remove(txn, *ino, name),
+        F::SetXattr { ino, name, value, mode, .. } => xattrs::set(txn, session, *ino, name, value, *mode),
+        F::RemoveXattr { ino, name, .. } => xattrs::remove(txn, *ino, name),
         F::Lease(request) => write_leases::apply(txn, session, request),
         F::Lock(request) => locks::lock(txn, session, request),
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),

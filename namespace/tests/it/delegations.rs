@@ -114,8 +114,11 @@ fn only_the_holder_changes_a_delegated_directory() {
     let dir = world.mkdir(ROOT, "dir");
     world.delegate(dir, 0);
     let make = || FsRequest::Mkdir { parent: dir, name: name("d"), new: new(0o755) };
-    let chmod =
-        || FsRequest::SetAttr { ino: dir, changes: AttrChanges { mode: Some(0o700), ..Default::default() } };
+    let chmod = || FsRequest::SetAttr {
+        ino: dir,
+        changes: AttrChanges { mode: Some(0o700), ..Default::default() },
+        checked: None.into(),
+    };
     let remove = || FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Default::default() };
     let before = world.attr(dir);
     for request in [make(), chmod(), remove()] {
@@ -318,7 +321,9 @@ fn delegated_links_and_pipes_match_direct_requests() {
     make("pipe", FileKind::Fifo);
     make("socket", FileKind::Socket);
     for text in ["file", "other"] {
-        world.fs(FsRequest::Link { ino: file, parent: direct, name: name(text) }).unwrap();
+        world
+            .fs(FsRequest::Link { ino: file, parent: direct, name: name(text), checked: None.into() })
+            .unwrap();
     }
     world.unlink(direct, "tmp").unwrap();
     let seen = |world: &mut World, parent: Ino| {
@@ -377,7 +382,7 @@ fn late_flush_undoes_no_later_change() {
     world.session = world.open_session(1);
     for ino in [kept, moved] {
         let changes = AttrChanges { mode: Some(0o600), ..Default::default() };
-        world.fs(FsRequest::SetAttr { ino, changes }).unwrap();
+        world.fs(FsRequest::SetAttr { ino, changes, checked: None.into() }).unwrap();
     }
     let mode = AttrChanges { mode: Some(0o777), ..Default::default() };
     let ops = [
@@ -506,7 +511,7 @@ fn unresponsive_session_loses_only_its_delegations() {
     let now = |world: &World| Timestamp { secs: world.now, nanos: 5 };
     let chmod = |world: &mut World| {
         let changes = AttrChanges { mode: Some(0o600), ..Default::default() };
-        world.fs(FsRequest::SetAttr { ino: kept, changes }).unwrap();
+        world.fs(FsRequest::SetAttr { ino: kept, changes, checked: None.into() }).unwrap();
     };
     let unlink = |world: &mut World, at: Timestamp, files: &[(&str, Ino)]| {
         let op = |(text, ino): &(&str, Ino)| DelegatedOp::Unlink { parent: dir, name: name(text), ino: *ino };
@@ -611,7 +616,7 @@ fn flush_repeated_in_a_new_session_changes_nothing() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let (old, moved) = (world.file(dir, "old"), world.file(dir, "moved"));
-    world.fs(FsRequest::Link { ino: old, parent: ROOT, name: name("link") }).unwrap();
+    world.fs(FsRequest::Link { ino: old, parent: ROOT, name: name("link"), checked: None.into() }).unwrap();
     world.file(dir, "taken");
     let first = world.delegate(dir, 10);
     let ino = |n: u64| Ino(first.0 + n);
@@ -643,7 +648,7 @@ fn flush_repeated_in_a_new_session_changes_nothing() {
             world.unlink(dir, text).unwrap();
         }
         world.op(Op::Reclaim(vec![ino(1), ino(2)])).unwrap();
-        world.fs(FsRequest::Link { ino: old, parent: dir, name: name("old") }).unwrap();
+        world.fs(FsRequest::Link { ino: old, parent: dir, name: name("old"), checked: None.into() }).unwrap();
         world.rename((dir, "new"), (dir, "moved"), RenameMode::Replace).unwrap();
     });
     let names = world.names(dir);

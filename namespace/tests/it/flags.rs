@@ -41,7 +41,7 @@ fn tree() -> (World, Tree) {
 }
 
 fn link(ino: Ino, parent: Ino, text: &str) -> FsRequest {
-    FsRequest::Link { ino, parent, name: name(text) }
+    FsRequest::Link { ino, parent, name: name(text), checked: None.into() }
 }
 
 fn mkdir(parent: Ino, text: &str) -> FsRequest {
@@ -60,7 +60,7 @@ fn rename((parent, from): (Ino, &str), (new_parent, to): (Ino, &str), mode: Rena
 }
 
 fn clear_flags(ino: Ino) -> FsRequest {
-    FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into() }
+    FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into(), checked: None.into() }
 }
 
 fn chmod() -> AttrChanges {
@@ -69,7 +69,7 @@ fn chmod() -> AttrChanges {
 
 /// Requests that files and directories answer alike.
 fn attribute_cases(ino: Ino) -> Vec<(FsRequest, Results)> {
-    let set = |changes| FsRequest::SetAttr { ino, changes };
+    let set = |changes| FsRequest::SetAttr { ino, changes, checked: None.into() };
     let times = |atime, mtime| set(AttrChanges { atime, mtime, ..AttrChanges::default() });
     let (now, then) = (Some(SetTime::Now), Some(SetTime::To(Timestamp::default())));
     let (value, mode) = ("1".into(), XattrMode::Any);
@@ -80,8 +80,8 @@ fn attribute_cases(ino: Ino) -> Vec<(FsRequest, Results)> {
         (times(None, now), REJECTED),
         (times(now, None), REJECTED),
         (times(then, then), REJECTED),
-        (FsRequest::SetXattr { ino, name: "user.b".into(), value, mode }, REJECTED),
-        (FsRequest::RemoveXattr { ino, name: "user.a".into() }, REJECTED),
+        (FsRequest::SetXattr { ino, name: "user.b".into(), value, mode, checked: None.into() }, REJECTED),
+        (FsRequest::RemoveXattr { ino, name: "user.a".into(), checked: None.into() }, REJECTED),
     ]
 }
 
@@ -141,7 +141,7 @@ fn directory_with_flags_behaves_as_on_ext4() {
         (mkdir(dir, "f"), EXISTS),
         (mkdir(sub, "n"), ALLOWED),
         (link(other, dir, "n"), IF_APPEND_ONLY),
-        (FsRequest::SetAttr { ino: file, changes: chmod() }, ALLOWED),
+        (FsRequest::SetAttr { ino: file, changes: chmod(), checked: None.into() }, ALLOWED),
         (FsRequest::Unlink { parent, name: name("f"), checked: Default::default() }, REJECTED),
         (FsRequest::Unlink { parent, name: name("n"), checked: Default::default() }, NOT_FOUND),
         (FsRequest::Rmdir { parent, name: name("s"), checked: Default::default() }, REJECTED),

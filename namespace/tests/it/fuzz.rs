@@ -37,7 +37,7 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
         FsRequest::Lookup { parent: dir, name: name("file") },
         FsRequest::LookupParent { ino: dir },
         FsRequest::GetAttr { ino: file },
-        FsRequest::SetAttr { ino: file, changes },
+        FsRequest::SetAttr { ino: file, changes, checked: None.into() },
         FsRequest::Create {
             parent: dir,
             name: name("new"),
@@ -46,7 +46,7 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
             access: Access::Write,
         },
         FsRequest::Mkdir { parent: dir, name: name("sub"), new: new(0o755) },
-        FsRequest::Link { ino: file, parent: dir, name: name("other") },
+        FsRequest::Link { ino: file, parent: dir, name: name("other"), checked: None.into() },
         FsRequest::Unlink { parent: dir, name: name("other"), checked: Default::default() },
         FsRequest::Rmdir { parent: dir, name: name("sub"), checked: Default::default() },
         FsRequest::Rename {
@@ -63,12 +63,14 @@ fn fs_requests(dir: Ino, file: Ino) -> Vec<FsRequest> {
             name: b"user.a"[..].into(),
             value: b"value"[..].into(),
             mode: XattrMode::Any,
+            checked: None.into(),
         },
         FsRequest::SetXattr {
             ino: dir,
             name: ACL_DEFAULT.into(),
             value: vec![2, 0, 0, 0, 1, 0, 7, 0].into(),
             mode: XattrMode::Any,
+            checked: None.into(),
         },
         FsRequest::GetXattr { ino: file, name: b"user.a"[..].into() },
         FsRequest::ListXattr { ino: file },

@@ -67,7 +67,7 @@ pub fn truncation(size: u64, at: Timestamp) -> Option<DeferredSetAttr> {
 
 pub fn set_flags(ino: Ino, flags: FileFlags) -> FsRequest {
     let value = Bytes::copy_from_slice(&flags.encode());
-    FsRequest::SetXattr { ino, name: FLAGS_XATTR.into(), value, mode: XattrMode::Any }
+    FsRequest::SetXattr { ino, name: FLAGS_XATTR.into(), value, mode: XattrMode::Any, checked: None.into() }
 }
 
 pub const IMMUTABLE: FileFlags = FileFlags { immutable: true, append_only: false };
@@ -282,6 +282,7 @@ impl<S: Write> World<S> {
             name: Bytes::copy_from_slice(text.as_bytes()),
             value: Bytes::copy_from_slice(value),
             mode: XattrMode::Any,
+            checked: None.into(),
         };
         self.fs(request).map(|_| ())
     }

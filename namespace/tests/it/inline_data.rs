@@ -73,8 +73,11 @@ fn replacing_inline_data_updates_the_times() {
     let mut world = World::new();
     let ino = world.inline_file();
     let mtime = Some(SetTime::To(Timestamp { secs: 17, nanos: 0 }));
-    let set =
-        world.attr_of(FsRequest::SetAttr { ino, changes: AttrChanges { mtime, ..AttrChanges::default() } });
+    let set = world.attr_of(FsRequest::SetAttr {
+        ino,
+        changes: AttrChanges { mtime, ..AttrChanges::default() },
+        checked: None.into(),
+    });
     let (storage, written) = (Some(inline(b"other")), written(5, Timestamp { secs: 1, nanos: 0 }));
     let file = world.flush(ino, |empty| Flush { storage, written, ..empty });
     assert!(file.attr.ctime > set.ctime && file.attr.mtime > set.mtime);

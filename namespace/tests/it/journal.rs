@@ -85,7 +85,7 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
         }
         3 => FsRequest::Mknod { parent, name: x, new, kind: FileKind::Fifo, rdev: 0 },
         4 => FsRequest::Symlink { parent, name: x, target: "to".into(), new },
-        5 => FsRequest::Link { ino, parent, name: x },
+        5 => FsRequest::Link { ino, parent, name: x, checked: None.into() },
         6 => FsRequest::Unlink { parent, name: x, checked: Default::default() },
         7 => FsRequest::Rmdir { parent, name: x, checked: Default::default() },
         8..=10 => {
@@ -109,12 +109,14 @@ fn request(world: &World, step: &Step, dirs: &[Ino], inodes: &[Ino]) -> FsReques
         11 if step.n & 1 == 0 => {
             flush(Flush { then: truncation(u64::from(step.n), Timestamp::default()), ..empty })
         }
-        11 => {
-            FsRequest::SetAttr { ino, changes: AttrChanges { mode: Some(0o700), ..AttrChanges::default() } }
-        }
+        11 => FsRequest::SetAttr {
+            ino,
+            changes: AttrChanges { mode: Some(0o700), ..AttrChanges::default() },
+            checked: None.into(),
+        },
         12 => {
             let name = "user.a".into();
-            FsRequest::SetXattr { ino, name, value: "x".into(), mode: XattrMode::Any }
+            FsRequest::SetXattr { ino, name, value: "x".into(), mode: XattrMode::Any, checked: None.into() }
         }
         13 => acquire(ino, WriteMode::Exclusive, None),
         _ => flush(Flush { written: written(u64::from(step.n), Timestamp::default()), ..empty }),
@@ -217,7 +219,7 @@ fn rename_is_recorded_in_both_directories() {
     let moved_in = What::RenameTo { dir: e, name: name("y") };
     assert_eq!(events(&world, d, from + 1), [(b"z".to_vec(), x, moved_in)]);
     assert_eq!(events(&world, e, from), [(b"y".to_vec(), z, What::RenameTo { dir: d, name: name("z") })]);
-    world.fs(FsRequest::Link { ino: z, parent: e, name: name("same") }).unwrap();
+    world.fs(FsRequest::Link { ino: z, parent: e, name: name("same"), checked: None.into() }).unwrap();
     let from = journal(&world).newest().0;
     world.rename((e, "y"), (e, "same"), RenameMode::Replace).unwrap();
     assert_eq!(journal(&world).newest().0, from);
@@ -234,7 +236,7 @@ fn name_of_the_watch_file_is_reserved() {
         FsRequest::Mkdir { parent, name: watch.clone(), new: new(0o755) },
         FsRequest::Mknod { parent, name: watch.clone(), new: new(0), kind: FileKind::File, rdev: 0 },
         FsRequest::Symlink { parent, name: watch.clone(), target: "f".into(), new: new(0) },
-        FsRequest::Link { ino: file, parent, name: watch.clone() },
+        FsRequest::Link { ino: file, parent, name: watch.clone(), checked: None.into() },
         FsRequest::Create {
             parent,
             name: watch.clone(),

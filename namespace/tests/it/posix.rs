@@ -23,7 +23,7 @@ fn operations_update_times_and_link_counts() {
     let after = world.attr(dir);
     assert!(after.mtime > before.mtime && after.ctime == after.mtime && after.nlink == 2);
     let made = world.attr(file);
-    world.fs(FsRequest::Link { ino: file, parent: dir, name: name("g") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: dir, name: name("g"), checked: None.into() }).unwrap();
     let linked = world.attr(file);
     assert_eq!((linked.nlink, linked.mtime), (2, made.mtime));
     assert!(linked.ctime > made.ctime);
@@ -54,7 +54,7 @@ fn paths_follow_renames_and_links() {
     assert_eq!(world.paths(&[one, two]), ["/b/moved/one", "?"]);
     world.rename((sub, "one"), (sub, "other"), RenameMode::Replace).unwrap();
     assert_eq!(world.paths(&[one]), ["/b/moved/other"]);
-    world.fs(FsRequest::Link { ino: one, parent: a, name: name("link") }).unwrap();
+    world.fs(FsRequest::Link { ino: one, parent: a, name: name("link"), checked: None.into() }).unwrap();
     assert_eq!(world.paths(&[one]), ["/a/link"]);
     world.unlink(sub, "other").unwrap();
     assert_eq!(world.paths(&[one]), ["/a/link"]);
@@ -78,7 +78,7 @@ fn unnamed_file_is_freed_unless_it_is_linked() {
         world.op(Op::Reclaim(vec![kept.ino, lost.ino])).unwrap();
     };
     reclaim(&mut world);
-    let link = |ino| FsRequest::Link { ino, parent: dir, name: name("named") };
+    let link = |ino| FsRequest::Link { ino, parent: dir, name: name("named"), checked: None.into() };
     // A session that does not have the file open cannot link it.
     let (session, other) = (world.session, world.open_session(2));
     world.session = other;
@@ -90,7 +90,7 @@ fn unnamed_file_is_freed_unless_it_is_linked() {
     for ino in [kept.ino, lost.ino] {
         world.release(ino);
     }
-    let late = FsRequest::Link { ino: lost.ino, parent: dir, name: name("late") };
+    let late = FsRequest::Link { ino: lost.ino, parent: dir, name: name("late"), checked: None.into() };
     assert_eq!(world.err(late), FsError::NotFound);
     reclaim(&mut world);
     assert_eq!(world.attr(kept.ino).nlink, 1);
@@ -119,7 +119,7 @@ fn rename_may_leave_a_whiteout() {
         world.rename((ROOT, to), (ROOT, "f"), RenameMode::Replace).unwrap();
     }
     assert_eq!(world.attr(other).nlink, 0);
-    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("twin") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("twin"), checked: None.into() }).unwrap();
     world.rename((ROOT, "f"), (ROOT, "twin"), RenameMode::Whiteout).unwrap();
     assert_eq!(world.lookup(ROOT, "f").unwrap().ino, file);
     world.assert_consistent();
@@ -157,12 +157,13 @@ fn times_grow_strictly() {
     let set = world.attr_of(FsRequest::SetAttr {
         ino: file,
         changes: AttrChanges { mtime: Some(SetTime::To(old)), atime: Some(SetTime::To(old)), ..changes() },
+        checked: None.into(),
     });
     assert_eq!((set.mtime, set.atime), (old, old));
     assert!(set.ctime > last.ctime);
     let bad = Timestamp { secs: 0, nanos: 1_000_000_000 };
     let changes = AttrChanges { mtime: Some(SetTime::To(bad)), ..changes() };
-    assert_eq!(world.err(FsRequest::SetAttr { ino: file, changes }), FsError::Invalid);
+    assert_eq!(world.err(FsRequest::SetAttr { ino: file, changes, checked: None.into() }), FsError::Invalid);
 }
 
 /// A set-group-id directory passes its group to all new entries, and the bit to new directories.
@@ -171,7 +172,7 @@ fn set_group_id_is_inherited() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let changes = AttrChanges { mode: Some(0o2775), gid: Some(77), ..changes() };
-    world.attr_of(FsRequest::SetAttr { ino: dir, changes });
+    world.attr_of(FsRequest::SetAttr { ino: dir, changes, checked: None.into() });
     let sub = world.mkdir(dir, "sub");
     let sub = world.attr(sub);
     assert_eq!((sub.gid, sub.mode, sub.uid), (77, 0o2755, 10));
@@ -196,7 +197,10 @@ fn invalid_operations_fail_with_the_right_errno() {
     assert_eq!(world.err(FsRequest::Lookup { parent: ROOT, name: n() }), FsError::NotFound);
     assert_eq!(world.err(FsRequest::GetAttr { ino: absent }), FsError::Stale);
     assert_eq!(world.err(FsRequest::Readlink { ino: file }), FsError::Invalid);
-    assert_eq!(world.err(FsRequest::Link { ino: dir, parent: ROOT, name: n() }), FsError::NotPermitted);
+    assert_eq!(
+        world.err(FsRequest::Link { ino: dir, parent: ROOT, name: n(), checked: None.into() }),
+        FsError::NotPermitted
+    );
     assert_eq!(
         world.err(FsRequest::Unlink { parent: ROOT, name: name("dir"), checked: Default::default() }),
         FsError::IsDirectory
@@ -241,12 +245,18 @@ fn removed_directory_accepts_no_entry() {
     assert_eq!(world.attr(dir).nlink, 0);
     assert_eq!(world.err(FsRequest::Mkdir { parent: dir, name: name("x"), new: new(0) }), FsError::NotFound);
     let file = world.file(ROOT, "f");
-    assert_eq!(world.err(FsRequest::Link { ino: file, parent: dir, name: name("x") }), FsError::NotFound);
+    assert_eq!(
+        world.err(FsRequest::Link { ino: file, parent: dir, name: name("x"), checked: None.into() }),
+        FsError::NotFound
+    );
     let moved = world.rename((ROOT, "f"), (dir, "f"), RenameMode::Replace);
     assert_eq!(moved, Err(Status::Fs(FsError::NotFound)));
     assert_eq!(world.page(dir, wire::id::DirCookie(0), 10), (Vec::new(), true));
     world.unlink(ROOT, "f").unwrap();
-    assert_eq!(world.err(FsRequest::Link { ino: file, parent: ROOT, name: name("y") }), FsError::NotFound);
+    assert_eq!(
+        world.err(FsRequest::Link { ino: file, parent: ROOT, name: name("y"), checked: None.into() }),
+        FsError::NotFound
+    );
     world.assert_consistent();
 }
 
@@ -282,7 +292,7 @@ fn directory_rename_updates_its_parent() {
 fn rename_onto_a_hard_link_of_itself_does_nothing() {
     let mut world = World::new();
     let file = world.file(ROOT, "f");
-    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("g") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("g"), checked: None.into() }).unwrap();
     let before = world.attr(file);
     world.rename((ROOT, "f"), (ROOT, "g"), RenameMode::Replace).unwrap();
     assert_eq!(world.attr(file), before);
@@ -297,7 +307,8 @@ fn link_count_is_limited() {
     let file = world.file(ROOT, "f");
     let mut commands = Vec::new();
     for i in 1..MAX_LINKS {
-        let link = FsRequest::Link { ino: file, parent: ROOT, name: name(&format!("l{i}")) };
+        let link =
+            FsRequest::Link { ino: file, parent: ROOT, name: name(&format!("l{i}")), checked: None.into() };
         let mut command = world.command(link);
         let who = command.caller.as_mut().unwrap();
         who.answered_below = who.seq;
@@ -307,7 +318,8 @@ fn link_count_is_limited() {
         assert!(world.batch(some.to_vec()).answers.iter().all(Result::is_ok));
     }
     assert_eq!(world.attr(file).nlink, MAX_LINKS);
-    let mut one_more = world.command(FsRequest::Link { ino: file, parent: ROOT, name: name("x") });
+    let mut one_more =
+        world.command(FsRequest::Link { ino: file, parent: ROOT, name: name("x"), checked: None.into() });
     one_more.caller.as_mut().unwrap().answered_below = one_more.caller.unwrap().seq;
     assert_eq!(world.batch(vec![one_more]).answers, [Err(FsError::TooManyLinks.into())]);
 }
@@ -350,7 +362,10 @@ fn extended_attributes_have_limits() {
     assert_eq!(world.fs(value), Ok(FsReply::Value(Bytes::from_static(b"v"))));
     let missing = Bytes::from_static(b"user.none");
     assert_eq!(world.err(FsRequest::GetXattr { ino, name: missing.clone() }), FsError::NoAttribute);
-    assert_eq!(world.err(FsRequest::RemoveXattr { ino, name: missing }), FsError::NoAttribute);
+    assert_eq!(
+        world.err(FsRequest::RemoveXattr { ino, name: missing, checked: None.into() }),
+        FsError::NoAttribute
+    );
     let mut list = MAX_XATTR_LIST_BYTES;
     let mut i = 0;
     let rejected = loop {
@@ -415,7 +430,10 @@ fn acls_are_inherited_and_track_the_mode() {
     assert_eq!(world.attr(sub).xattrs, 2);
     // `chmod` changes the mask entry and not the group entry. Setting an ACL changes the mode.
     let changes = AttrChanges { mode: Some(0o4710), ..AttrChanges::default() };
-    assert_eq!(world.attr_of(FsRequest::SetAttr { ino: file.ino, changes }).mode, 0o4710);
+    assert_eq!(
+        world.attr_of(FsRequest::SetAttr { ino: file.ino, changes, checked: None.into() }).mode,
+        0o4710
+    );
     assert_eq!(get(&mut world, file.ino, ACCESS), Some(list([7, 6, 5, 1, 0])));
     world.set_xattr(file.ino, ACCESS, &list([4, 7, 7, 2, 1])).unwrap();
     assert_eq!(world.attr(file.ino).mode, 0o4421);
@@ -429,7 +447,11 @@ fn acls_are_inherited_and_track_the_mode() {
     world.set_xattr(file.ino, ACCESS, &bits.concat()).unwrap();
     assert_eq!((world.attr(file.ino).mode, world.attr(file.ino).xattrs), (0o4640, 0));
     // Removing an absent ACL succeeds. A malformed ACL is rejected, and so is a default ACL on a file.
-    let remove = FsRequest::RemoveXattr { ino: dir, name: Bytes::from_static(DEFAULT.as_bytes()) };
+    let remove = FsRequest::RemoveXattr {
+        ino: dir,
+        name: Bytes::from_static(DEFAULT.as_bytes()),
+        checked: None.into(),
+    };
     for _ in 0..2 {
         world.fs(remove.clone()).unwrap();
     }

@@ -616,7 +616,16 @@ async fn log_is_purged_by_size() {
     let caller = servers.caller(1).await;
     for round in 0..100 {
         let (name, value) = ("user.large".into(), vec![round; 60_000].into());
-        caller.fs(FsRequest::SetXattr { ino: Ino::ROOT, name, value, mode: XattrMode::Any }).await.unwrap();
+        caller
+            .fs(FsRequest::SetXattr {
+                ino: Ino::ROOT,
+                name,
+                value,
+                mode: XattrMode::Any,
+                checked: None.into(),
+            })
+            .await
+            .unwrap();
     }
     servers.await_replicated().await;
     for running in servers.running.iter().flatten() {

@@ -144,7 +144,12 @@ impl<S: Write> Run<S> {
                 let expected = self.model.link(ino, parent, x);
                 self.push(
                     client,
-                    FsRequest::Link { ino: Ino(ino), parent: Ino(parent), name: name(x) },
+                    FsRequest::Link {
+                        ino: Ino(ino),
+                        parent: Ino(parent),
+                        name: name(x),
+                        checked: None.into(),
+                    },
                     expected,
                 );
             }
@@ -228,14 +233,24 @@ impl<S: Write> Run<S> {
                     }
                 },
             };
-            let request = FsRequest::SetXattr { ino: Ino(ino), name: key_bytes, value: value.into(), mode };
+            let request = FsRequest::SetXattr {
+                ino: Ino(ino),
+                name: key_bytes,
+                value: value.into(),
+                mode,
+                checked: None.into(),
+            };
             self.push(client, request, expected);
         } else {
             let expected = match node {
                 None => Err(FsError::Stale),
                 Some(node) => node.xattrs.remove(&key).map(|_| ()).ok_or(FsError::NoAttribute),
             };
-            self.push(client, FsRequest::RemoveXattr { ino: Ino(ino), name: key_bytes }, expected);
+            self.push(
+                client,
+                FsRequest::RemoveXattr { ino: Ino(ino), name: key_bytes, checked: None.into() },
+                expected,
+            );
         }
     }
 
@@ -244,7 +259,7 @@ impl<S: Write> Run<S> {
         let node = self.model.nodes.get_mut(&ino).ok_or(FsError::Stale);
         let expected = node.map(|node| node.mode = mode.unwrap_or(node.mode));
         let changes = AttrChanges { mode, ..AttrChanges::default() };
-        self.push(client, FsRequest::SetAttr { ino: Ino(ino), changes }, expected);
+        self.push(client, FsRequest::SetAttr { ino: Ino(ino), changes, checked: None.into() }, expected);
     }
 
     fn acquire(&mut self, client: usize, step: Step) {

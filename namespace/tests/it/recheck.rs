@@ -1,4 +1,5 @@
-//! Removals and renames whose entries have changed since the caller's kernel checked them.
+//! Removals and renames whose entries have changed since the caller's kernel checked them, and changes of inodes whose
+//! ownership has.
 
 use wire::id::Ino;
 use wire::meta::SeenEntry::{Absent, Inode, Unknown};
@@ -149,4 +150,40 @@ fn permitted_races_succeed() {
     let errors = [("none", RenameMode::Replace), ("a", RenameMode::NoReplace)]
         .map(|(source, mode)| world.rename_as(racer.clone(), (tmp, source), (tmp, "renamed"), mode));
     assert_eq!(errors, [FsError::NotFound, FsError::Exists].map(|error| Err(Status::Fs(error))));
+}
+
+#[test]
+fn change_needs_the_checked_ownership() {
+    let mut world = World::finalized();
+    let ino = world.file(ROOT, "file");
+    let changes = AttrChanges { mode: Some(0o4755), ..AttrChanges::default() };
+    let before = world.attr_of(FsRequest::SetAttr { ino, changes, checked: Since(None) });
+    let requests = |(uid, gid, mode): (u32, u32, u16)| {
+        let (checked, changes) =
+            (Since(Some(Ownership::new(uid, gid, mode))), AttrChanges { mode: Some(0o700), ..changes });
+        [
+            FsRequest::SetXattr {
+                ino,
+                name: "user.a".into(),
+                value: "x".into(),
+                mode: XattrMode::Any,
+                checked,
+            },
+            FsRequest::RemoveXattr { ino, name: "user.a".into(), checked },
+            FsRequest::Link { ino, parent: ROOT, name: name("link"), checked },
+            FsRequest::SetAttr { ino, changes, checked },
+        ]
+    };
+    let others =
+        [(STRANGER, GROUP, 0o4755), (OWNER, 0, 0o4755), (OWNER, GROUP, 0o755), (OWNER, GROUP, 0o5755)];
+    for request in others.into_iter().flat_map(requests) {
+        assert_eq!(world.err(request), FsError::OwnershipChanged(Added(())));
+    }
+    assert_eq!(world.lookup(ROOT, "file").unwrap(), before);
+    // The permission bits are no part of it.
+    for request in requests((OWNER, GROUP, 0o4000)) {
+        world.fs(request).unwrap();
+    }
+    let after = world.lookup(ROOT, "link").unwrap();
+    assert_eq!((after.ino, after.mode), (ino, 0o700));
 }

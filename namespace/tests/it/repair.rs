@@ -116,7 +116,7 @@ fn tree() -> (World, Tree) {
     let dir = world.mkdir(ROOT, "dir");
     let sub = world.mkdir(dir, "sub");
     let file = world.written_file(dir, "file", 5000);
-    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("hard") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("hard"), checked: None.into() }).unwrap();
     let deep = world.written_file(sub, "deep", 300);
     world.set_xattr(deep, "user.a", b"1").unwrap();
     let written = world.written_file(ROOT, "written", 9000);

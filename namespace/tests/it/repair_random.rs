@@ -31,7 +31,9 @@ fn random_tree(steps: &[Raw]) -> World {
         match (operation % 6, file) {
             (0 | 1, _) if is_free => dirs.push(world.mkdir(dir, text)),
             (2, Some(ino)) if is_free => {
-                world.fs(FsRequest::Link { ino, parent: dir, name: name(text) }).unwrap();
+                world
+                    .fs(FsRequest::Link { ino, parent: dir, name: name(text), checked: None.into() })
+                    .unwrap();
             }
             (3, Some(ino)) => world.set_xattr(ino, &format!("user.{text}"), b"x").unwrap(),
             (4, _) => {

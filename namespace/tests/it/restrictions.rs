@@ -46,7 +46,7 @@ impl World {
     fn give_to_root(&mut self, ino: Ino, mode: u16, gid: u32) -> Ino {
         let changes =
             AttrChanges { mode: Some(mode), uid: Some(0), gid: Some(gid), ..AttrChanges::default() };
-        self.attr_of(FsRequest::SetAttr { ino, changes }).ino
+        self.attr_of(FsRequest::SetAttr { ino, changes, checked: None.into() }).ino
     }
 
     fn roots_file(&mut self, parent: Ino, text: &str, mode: u16, gid: u32) -> Ino {
@@ -96,17 +96,23 @@ fn rename(parent: Ino, text: &str, new_parent: Ino, new_text: &str) -> FsRequest
 }
 
 fn link(ino: Ino, parent: Ino) -> FsRequest {
-    FsRequest::Link { ino, parent, name: name("link") }
+    FsRequest::Link { ino, parent, name: name("link"), checked: None.into() }
 }
 
 fn set_attr(ino: Ino, change: impl FnOnce(&mut AttrChanges)) -> FsRequest {
     let mut changes = AttrChanges::default();
     change(&mut changes);
-    FsRequest::SetAttr { ino, changes }
+    FsRequest::SetAttr { ino, changes, checked: None.into() }
 }
 
 fn set_xattr(ino: Ino, name: &'static [u8]) -> FsRequest {
-    FsRequest::SetXattr { ino, name: Bytes::from_static(name), value: Bytes::new(), mode: XattrMode::Any }
+    FsRequest::SetXattr {
+        ino,
+        name: Bytes::from_static(name),
+        value: Bytes::new(),
+        mode: XattrMode::Any,
+        checked: None.into(),
+    }
 }
 
 #[test]

@@ -33,7 +33,11 @@ fn create_or_open(text: &str) -> FsRequest {
 }
 
 fn truncate(ino: Ino, size: u64) -> FsRequest {
-    FsRequest::SetAttr { ino, changes: AttrChanges { size: Some(size), ..AttrChanges::default() } }
+    FsRequest::SetAttr {
+        ino,
+        changes: AttrChanges { size: Some(size), ..AttrChanges::default() },
+        checked: None.into(),
+    }
 }
 
 fn legacy_flush(ino: Ino, end: u64, knew: Timestamp) -> FsRequest {
@@ -85,7 +89,7 @@ fn flush_keeps_an_mtime_that_its_writer_did_not_know() {
     let ino = world.file(ROOT, "f");
     let explicit = Timestamp { secs: 17, nanos: 0 };
     let changes = AttrChanges { mtime: Some(SetTime::To(explicit)), ..AttrChanges::default() };
-    let set = world.attr_of(FsRequest::SetAttr { ino, changes });
+    let set = world.attr_of(FsRequest::SetAttr { ino, changes, checked: None.into() });
     let before = world.attr_of(legacy_flush(ino, 10, set.ctime.before()));
     assert_eq!((before.size, before.allocated_bytes), (10, 4096));
     assert_eq!((before.mtime, before.ctime), (explicit, set.ctime.next()));

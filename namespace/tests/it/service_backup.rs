@@ -73,7 +73,13 @@ async fn fill(client: &Client) {
         let ino = client.attr(mkdir(&format!("large{number}"))).await.unwrap().ino;
         let value = Bytes::from(vec![number; 60_000]);
         client
-            .fs(FsRequest::SetXattr { ino, name: "user.a".into(), value, mode: XattrMode::Any })
+            .fs(FsRequest::SetXattr {
+                ino,
+                name: "user.a".into(),
+                value,
+                mode: XattrMode::Any,
+                checked: None.into(),
+            })
             .await
             .unwrap();
     }

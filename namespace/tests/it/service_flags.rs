@@ -62,7 +62,7 @@ async fn delegation_is_recalled_for_flags_and_then_denied() {
     let dirs = [holder.mkdir(ROOT, "older").await, holder.mkdir(ROOT, "newest").await];
     let take = |dir| FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 };
     for parent in dirs {
-        holder.fs(FsRequest::Link { ino, parent, name: name("link") }).await.unwrap();
+        holder.fs(FsRequest::Link { ino, parent, name: name("link"), checked: None.into() }).await.unwrap();
         assert!(matches!(holder.fs(take(parent)).await, Ok(FsReply::Delegation { .. })));
     }
     let setting = admin.spawn(set_flags(ino, APPEND_ONLY));
@@ -89,7 +89,10 @@ async fn setting_flags_recalls_the_callers_own_delegation() {
         assert_eq!(client.fs(set_flags(ino, IMMUTABLE)).await, Ok(FsReply::Done));
         assert_eq!(recalled_delegations(&client, 5_000).await, [dir]);
         client.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
-        client.fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into() }).await.unwrap();
+        client
+            .fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into(), checked: None.into() })
+            .await
+            .unwrap();
     }
 }
 
@@ -108,7 +111,7 @@ async fn expired_day_keeps_its_immutable_files() {
     cluster.restart().await;
     until("the other file expires", async || client.find(&expired).await.is_none().then_some(())).await;
     assert_eq!(client.find(&protected).await, Some(ino));
-    client.fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into() }).await.unwrap();
+    client.fs(FsRequest::RemoveXattr { ino, name: FLAGS_XATTR.into(), checked: None.into() }).await.unwrap();
     until("the day expires", async || client.find(&day).await.is_none().then_some(())).await;
     cluster.assert_consistent().await;
 }

@@ -129,7 +129,7 @@ async fn listing_counts_writes_to_a_hard_linked_file_once() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [writer, other] = cluster.clients().await;
     let ino = writer.create("f", Access::Write).await;
-    writer.fs(FsRequest::Link { ino, parent: ROOT, name: name("g") }).await.unwrap();
+    writer.fs(FsRequest::Link { ino, parent: ROOT, name: name("g"), checked: None.into() }).await.unwrap();
     let attrs = other.stat_while(list_root(), &writer, written(300, Timestamp::now())).await;
     assert_eq!(Vec::from_iter(attrs.iter().map(|attr| attr.allocated_bytes)), [300, 300]);
 }

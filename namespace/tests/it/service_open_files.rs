@@ -148,7 +148,7 @@ async fn reported_open_outlives_the_creators_lease() {
     until_freed(&client, later).await;
     assert!(exists(&client, named).await && exists(&client, unnamed).await);
     client.acquire(unnamed).await;
-    let link = FsRequest::Link { ino: unnamed, parent: ROOT, name: name("linked") };
+    let link = FsRequest::Link { ino: unnamed, parent: ROOT, name: name("linked"), checked: None.into() };
     assert_eq!(client.attr(link).await.unwrap().nlink, 1);
     client.fs(close(named, Access::Write)).await.unwrap();
     until_freed(&client, named).await;

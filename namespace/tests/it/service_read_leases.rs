@@ -130,7 +130,10 @@ async fn lookup_of_a_contended_inode_leases_its_entry() {
     writer.fs(FsRequest::Lease(LeaseRequest::Glimpsed(vec![(number, None)]))).await.unwrap();
     let grant = lookup.await.unwrap();
     assert!(*grant.entry_only && grant.versions.is_empty());
-    writer.fs(FsRequest::SetAttr { ino, changes: AttrChanges::default() }).await.unwrap();
+    writer
+        .fs(FsRequest::SetAttr { ino, changes: AttrChanges::default(), checked: None.into() })
+        .await
+        .unwrap();
     assert_eq!(reader.recalled_inodes().await, []);
     writer.unlink("written").await;
     assert_eq!(reader.recalled_inodes().await, [ROOT]);
@@ -165,7 +168,10 @@ async fn batch_of_listings_skips_what_it_cannot_lease() {
     let request = FsRequest::ListDirs(Added(vec![theirs, file, Ino(1 << 40), quiet]));
     let (FsReply::Pages(Added(pages)), Some(_)) = reader.leased(request).await else { panic!("no pages") };
     assert_eq!(pages.iter().map(|leased| leased.page.dir.ino).collect::<Vec<_>>(), [quiet]);
-    other.fs(FsRequest::SetAttr { ino: file, changes: AttrChanges::default() }).await.unwrap();
+    other
+        .fs(FsRequest::SetAttr { ino: file, changes: AttrChanges::default(), checked: None.into() })
+        .await
+        .unwrap();
     assert_eq!(reader.recalled_inodes().await, [file]);
 }
 

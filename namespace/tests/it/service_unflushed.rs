@@ -43,7 +43,10 @@ async fn recall_of_a_tree_waits_only_for_what_is_below_it() {
     for (holder, parent, text) in [(&caller, top, "own"), (&deep, sub, "deep"), (&linked, sub, "linked")] {
         files.push((holder, holder.create_in(parent, text).await));
     }
-    linked.fs(FsRequest::Link { ino: files[2].1, parent: other, name: name("link") }).await.unwrap();
+    linked
+        .fs(FsRequest::Link { ino: files[2].1, parent: other, name: name("link"), checked: None.into() })
+        .await
+        .unwrap();
     let recalling = caller.spawn(recall_tree(top));
     // The last holder gets its recall although the others have not answered.
     for (holder, ino) in files.into_iter().rev() {

@@ -118,7 +118,7 @@ async fn truncation_and_mtime_change_follow_the_holders_writes() {
 
     let (grant, mtime) = (writer.acquire(ino).await.versions.data, Timestamp { secs: 17, nanos: 0 });
     let changes = AttrChanges { mtime: Some(SetTime::To(mtime)), ..AttrChanges::default() };
-    let touching = other.spawn(FsRequest::SetAttr { ino, changes });
+    let touching = other.spawn(FsRequest::SetAttr { ino, changes, checked: None.into() });
     assert_eq!(writer.until_recalled(ino, grant).await, RecalledFor::Reader);
     writer.write_and_release(ino, grant, 300).await;
     assert!(
@@ -205,7 +205,7 @@ async fn new_leader_learns_of_running_programs_before_it_grants() {
     let [writer, runner] = cluster.clients().await;
     let ino = writer.file("program", 300).await;
     let changes = AttrChanges { mode: Some(0o755), ..AttrChanges::default() };
-    writer.fs(FsRequest::SetAttr { ino, changes }).await.unwrap();
+    writer.fs(FsRequest::SetAttr { ino, changes, checked: None.into() }).await.unwrap();
     file_state(runner.fs(open(ino, Access::Execute)).await);
     cluster.restart().await;
     let writing = writer.spawn(acquire(ino, Exclusive, None));
@@ -329,6 +329,10 @@ async fn listing_leases_only_entries_without_a_holder() {
     let (page, _) = list(PageStart::Near(name("written")), 1).await;
     assert_eq!((&page.entries[0].name, page.end), (&name("written"), false));
     assert_eq!(list(PageStart::Near(name("absent")), 1).await.0.entries, []);
-    let _change = writer.spawn(FsRequest::SetAttr { ino: quiet, changes: AttrChanges::default() });
+    let _change = writer.spawn(FsRequest::SetAttr {
+        ino: quiet,
+        changes: AttrChanges::default(),
+        checked: None.into(),
+    });
     until("the lease is recalled", async || (reader.recalled_inodes().await == [quiet]).then_some(())).await;
 }

@@ -39,7 +39,7 @@ impl World {
 
     fn chmod(&mut self, ino: Ino, mode: u16) {
         let changes = AttrChanges { mode: Some(mode), ..AttrChanges::default() };
-        self.fs(FsRequest::SetAttr { ino, changes }).unwrap();
+        self.fs(FsRequest::SetAttr { ino, changes, checked: None.into() }).unwrap();
     }
 
     fn discard(&mut self, of: Ino, names: Vec<(Ino, Name)>) -> (u64, u64) {
@@ -60,7 +60,7 @@ fn file_that_loses_its_last_name_goes_to_the_trash() {
     let outside = world.file(ROOT, "outside");
     world.enable_trash(dir);
     let (file, two) = (world.written_file(sub, "file", 300), world.written_file(sub, "two", 5));
-    world.fs(FsRequest::Link { ino: two, parent: dir, name: name("other") }).unwrap();
+    world.fs(FsRequest::Link { ino: two, parent: dir, name: name("other"), checked: None.into() }).unwrap();
     let target = FsRequest::Symlink { parent: dir, name: name("link"), target: "to".into(), new: new(0) };
     let link = world.attr_of(target).ino;
     let pipe =
@@ -219,6 +219,7 @@ fn trash_preserves_directory_permissions() {
         .fs(FsRequest::SetAttr {
             ino: dir,
             changes: AttrChanges { uid: Some(7), gid: Some(8), ..Default::default() },
+            checked: None.into(),
         })
         .unwrap();
     let removed = |world: &mut World| {
@@ -248,11 +249,12 @@ fn trash_preserves_directory_permissions() {
             name: ACL_ACCESS.into(),
             value: list.into(),
             mode: XattrMode::Any,
+            checked: None.into(),
         })
         .unwrap();
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01/dir.~3~/file");
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01/dir.~3~/file.~2~");
-    world.fs(FsRequest::RemoveXattr { ino: dir, name: ACL_ACCESS.into() }).unwrap();
+    world.fs(FsRequest::RemoveXattr { ino: dir, name: ACL_ACCESS.into(), checked: None.into() }).unwrap();
     world.chmod(dir, 0o755);
     assert_eq!(removed(&mut world), "/top/.trash/1970-01-01/dir/file.~2~");
     world.chmod(top, 0o750);
@@ -451,7 +453,7 @@ proptest! {
                 0 => FsRequest::Mkdir { parent, name: x, new: new(0o755) },
                 1..=4 => FsRequest::Mknod { parent, name: x, new: new(0o644), kind: FileKind::File, rdev: 0 },
                 5 if !inodes.is_empty() => {
-                    FsRequest::Link { ino: inodes[usize::from(n) % inodes.len()], parent, name: x }
+                    FsRequest::Link { ino: inodes[usize::from(n) % inodes.len()], parent, name: x, checked: None.into() }
                 }
                 6 | 7 => {
                     victim = Some((parent, x.clone()));
@@ -464,7 +466,7 @@ proptest! {
                 10 => FsRequest::Rmdir { parent, name: x, checked: Default::default() },
                 _ => {
                     let changes = AttrChanges { mode: Some(0o700 | n & 0o77), ..AttrChanges::default() };
-                    FsRequest::SetAttr { ino: parent, changes }
+                    FsRequest::SetAttr { ino: parent, changes, checked: None.into() }
                 }
             };
             let was = victim.map(|(dir, name)| (dir, format!("{}/{name}", world.path(dir))));

@@ -85,7 +85,7 @@ fn hard_linked_file_counts_once() {
     let (a, b, c) = (world.mkdir(ROOT, "a"), world.mkdir(ROOT, "b"), world.mkdir(ROOT, "c"));
     let file = world.written_file(a, "one", 2 * BLOCK);
     for (dir, text) in [(b, "two"), (c, "three")] {
-        world.fs(FsRequest::Link { ino: file, parent: dir, name: name(text) }).unwrap();
+        world.fs(FsRequest::Link { ino: file, parent: dir, name: name(text), checked: None.into() }).unwrap();
     }
     let usage = |world: &mut World| [a, b, c, ROOT].map(|dir| world.usage(dir).0);
     assert_eq!(usage(&mut world), [0, 0, 2, 2]);
@@ -94,7 +94,7 @@ fn hard_linked_file_counts_once() {
     assert_eq!(world.paths(&[file]), ["/c/three"]);
     world.unlink(c, "three").unwrap();
     assert_eq!((usage(&mut world), world.paths(&[file])), ([2, 0, 0, 2], vec!["/a/one".to_owned()]));
-    world.fs(FsRequest::Link { ino: file, parent: b, name: name("again") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: b, name: name("again"), checked: None.into() }).unwrap();
     world.rename((a, "one"), (c, "moved"), RenameMode::Replace).unwrap();
     assert_eq!(usage(&mut world), [0, 0, 2, 2]);
     world.write(file, 1);
@@ -160,6 +160,7 @@ fn user_quota_stops_growth() {
     let chown = |ino: Ino, uid: u32| FsRequest::SetAttr {
         ino,
         changes: AttrChanges { uid: Some(uid), ..AttrChanges::default() },
+        checked: None.into(),
     };
     world.limit(QuotaOf::EachUser, None, Some(3));
     world.make(dir, "1").unwrap();
@@ -201,7 +202,7 @@ fn usage_of_an_older_state_is_counted_on_open() {
     let mut world = World::new();
     let dir = world.mkdir(ROOT, "dir");
     let file = world.written_file(dir, "file", BLOCK);
-    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("hard") }).unwrap();
+    world.fs(FsRequest::Link { ino: file, parent: ROOT, name: name("hard"), checked: None.into() }).unwrap();
     let before = world.store().dump();
     for tag in [&b"G"[..], b"Y", b"Z"] {
         for (key, _) in world.store().all(tag).unwrap() {

@@ -140,7 +140,7 @@ fn every_flushed_write_moves_the_times_forward() {
     let mut world = World::new();
     let ino = world.file(ROOT, "f");
     let changes = AttrChanges { mtime: Some(SetTime::To(EXPLICIT_MTIME)), ..AttrChanges::default() };
-    let set = world.attr_of(FsRequest::SetAttr { ino, changes });
+    let set = world.attr_of(FsRequest::SetAttr { ino, changes, checked: None.into() });
     world.acquire(ino);
     let write = |world: &mut World, end, secs| {
         let written = written(end, Timestamp { secs, nanos: 0 });

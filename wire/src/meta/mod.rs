@@ -50,7 +50,7 @@ pub use file_lease::{
 pub use flags::{FLAGS_XATTR, FileFlags};
 pub use fs::{
     Access, AttrChanges, DeferredSetAttr, DirEntry, FsReply, FsRequest, KernelCheck, LegacyFlush, NewInode,
-    RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
+    Ownership, RenameMode, ReservedInodes, SeenEntry, StatFs, XattrMode,
 };
 pub use listing::{InlineData, LeasedPage, List, MAX_DIRECTORY_BATCH, MAX_INLINE_BATCH, Page, PageStart};
 pub use lock::{LockHeld, LockKind, LockMode, LockPlace, LockRange, LockRecall, LockRequest, LockWaiter};

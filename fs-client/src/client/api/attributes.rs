@@ -13,8 +13,9 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{DataVersion, Ino, SessionId};
-use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, SetTime, StatFs};
+use wire::meta::{Attr, AttrChanges, FsReply, FsRequest, Name, Ownership, SetTime, StatFs};
 use wire::status::FsError;
+use wire::version::{CHECKED_OWNERSHIP, Since};
 
 use super::Client;
 use crate::client::file::{Content, ContentToken, File, Inode};
@@ -163,7 +164,22 @@ impl Client {
         self.run("setattr", ino, self.set_attr(None, ino, changes)).await
     }
 
-    /// The same through an open file: nothing if it has lost a lock.
+    /// The same for an inode that still has the ownership against which the caller was checked.
+    pub(crate) async fn setattr_checked(
+        &self,
+        ino: Ino,
+        changes: AttrChanges,
+        checked: Option<Ownership>,
+    ) -> Result<Attr, Error> {
+        self.run("setattr", ino, self.set_attr_in((None, checked), None, ino, changes)).await
+    }
+
+    /// The field of a request for that condition, which stays empty until the cluster version allows it.
+    pub(super) fn condition(&self, checked: Option<Ownership>) -> Since<4, Option<Ownership>> {
+        Since(checked.filter(|_| self.map().version() >= CHECKED_OWNERSHIP))
+    }
+
+    /// Changes attributes through an open file: nothing if it has lost a lock.
     ///
     /// # Errors
     /// As [`Client::lookup`]; [`Error::LockLost`].
@@ -232,14 +248,15 @@ impl Client {
         ino: Ino,
         changes: AttrChanges,
     ) -> Result<Attr, Error> {
-        self.set_attr_in(None, through, ino, changes).await
+        self.set_attr_in((None, None), through, ino, changes).await
     }
 
     /// With a session, the changes depend on data that was read in it. They fail with [`Error::SessionOver`] in another
-    /// one.
+    /// one. The ownership is no condition under a delegation, which excludes other clients, nor for a size or an mtime
+    /// that goes with a flush.
     pub(super) async fn set_attr_in(
         &self,
-        session: Option<SessionId>,
+        (session, checked): (Option<SessionId>, Option<Ownership>),
         through: Option<&File>,
         ino: Ino,
         changes: AttrChanges,
@@ -273,10 +290,8 @@ impl Client {
         if let Some(attr) = self.namespace().set_attr_here(ino, &changes) {
             return Ok(self.files.view(attr));
         }
-        let answer = self
-            .namespace()
-            .call(FsRequest::SetAttr { ino, changes }, session, self.rpc().deadline())
-            .await?;
+        let request = FsRequest::SetAttr { ino, changes, checked: self.condition(checked) };
+        let answer = self.namespace().call(request, session, self.rpc().deadline()).await?;
         self.attr_in(answer.reply)
     }
 

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use tokio::task::JoinHandle;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Attr, DirEntry, FileKind, FsReply, FsRequest, KernelCheck, Name, NewInode, RenameMode, TRASH_NAME,
+    Attr, DirEntry, FileKind, FsReply, FsRequest, KernelCheck, Name, NewInode, Ownership, RenameMode,
+    TRASH_NAME,
 };
 use wire::status::FsError;
 use wire::version::{CHECKED_REMOVALS, Since};
@@ -116,7 +117,17 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn link(&self, ino: Ino, parent: Ino, name: Name) -> Result<Attr, Error> {
-        self.run("link", ino, self.add_link(ino, parent, name)).await
+        self.link_checked(ino, (parent, name), None).await
+    }
+
+    /// The same for an inode that still has the ownership against which the caller was checked.
+    pub(crate) async fn link_checked(
+        &self,
+        ino: Ino,
+        (parent, name): (Ino, Name),
+        checked: Option<Ownership>,
+    ) -> Result<Attr, Error> {
+        self.run("link", ino, self.add_link(ino, parent, name, checked)).await
     }
 
     /// Removes a name that is not a directory's.
@@ -306,7 +317,13 @@ impl Client {
         }
     }
 
-    async fn add_link(&self, ino: Ino, parent: Ino, name: Name) -> Result<Attr, Error> {
+    async fn add_link(
+        &self,
+        ino: Ino,
+        parent: Ino,
+        name: Name,
+        checked: Option<Ownership>,
+    ) -> Result<Attr, Error> {
         self.rpc().may_change()?;
         self.sync_before_publishing(ino).await?;
         // The namespace gives a first link only to a file whose write lease the client holds.
@@ -325,7 +342,9 @@ impl Client {
         }
         match namespace.link_here(ino, (parent, &name)) {
             Some(linked) => linked.map(|attr| self.merged(attr)),
-            None => self.attr_of(FsRequest::Link { ino, parent, name }).await,
+            None => {
+                self.attr_of(FsRequest::Link { ino, parent, name, checked: self.condition(checked) }).await
+            }
         }
     }
 

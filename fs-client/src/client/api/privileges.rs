@@ -7,13 +7,14 @@
 //!    (`privileges_from_another_machine_go_too`). A client that is writing learns of them at its next attribute flush,
 //!    within a second.
 //! 3. The namespace sets only whole modes. The client therefore reads the mode just before it clears bits, in the same
-//!    session (`privileges_are_taken_from_the_mode_as_it_is`).
+//!    session (`privileges_are_taken_from_the_mode_as_it_is`). The bits that it keeps reach no other owner.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::AttrChanges;
+use wire::meta::{AttrChanges, Ownership};
 use wire::status::FsError;
 
 use super::Client;
@@ -86,6 +87,7 @@ impl Client {
         ino: Ino,
         without: fn(u16) -> u16,
     ) -> Result<(), Error> {
+        let deadline = self.rpc().deadline();
         let work = async {
             loop {
                 if let Some(file) = file {
@@ -93,12 +95,17 @@ impl Client {
                     self.files.until_trusted(Some(file)).await?;
                 }
                 let session = self.rpc().session.id();
-                let mode = self.get_attr(ino).await?.mode;
+                let attr = self.get_attr(ino).await?;
+                let (mode, checked) = (attr.mode, Ownership::of(&attr));
                 if without(mode) == mode {
                     return Ok(());
                 }
                 let changes = AttrChanges { mode: Some(without(mode)), ..AttrChanges::default() };
-                match self.set_attr_in(Some(session), file.map(Arc::as_ref), ino, changes).await {
+                match self
+                    .set_attr_in((Some(session), Some(checked)), file.map(Arc::as_ref), ino, changes)
+                    .await
+                {
+                    Err(Error::Fs(FsError::OwnershipChanged(_))) if Instant::now() < deadline => {}
                     Err(Error::SessionOver | Error::InDoubt) if self.rpc().session.id() != session => {}
                     set => return set.map(drop),
                 }

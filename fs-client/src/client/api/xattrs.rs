@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use wire::id::Ino;
-use wire::meta::{ACL_ACCESS, FLAGS_XATTR, FileFlags, FsReply, FsRequest, XattrMode};
+use wire::meta::{ACL_ACCESS, FLAGS_XATTR, FileFlags, FsReply, FsRequest, Ownership, XattrMode};
 use wire::status::FsError;
 
 use super::Client;
@@ -50,7 +50,19 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn setxattr(&self, ino: Ino, name: Bytes, value: Bytes, mode: XattrMode) -> Result<(), Error> {
-        let request = FsRequest::SetXattr { ino, name: name.clone(), value, mode };
+        self.setxattr_checked(ino, (name, value), mode, None).await
+    }
+
+    /// The same for an inode that still has the ownership against which the caller was checked.
+    pub(crate) async fn setxattr_checked(
+        &self,
+        ino: Ino,
+        (name, value): (Bytes, Bytes),
+        mode: XattrMode,
+        checked: Option<Ownership>,
+    ) -> Result<(), Error> {
+        let request =
+            FsRequest::SetXattr { ino, name: name.clone(), value, mode, checked: self.condition(checked) };
         self.run("setxattr", ino, self.change_xattr(ino, &name, request)).await
     }
 
@@ -59,7 +71,17 @@ impl Client {
     /// # Errors
     /// As [`Client::lookup`].
     pub async fn removexattr(&self, ino: Ino, name: Bytes) -> Result<(), Error> {
-        let request = FsRequest::RemoveXattr { ino, name: name.clone() };
+        self.removexattr_checked(ino, name, None).await
+    }
+
+    /// The same for an inode that still has the ownership against which the caller was checked.
+    pub(crate) async fn removexattr_checked(
+        &self,
+        ino: Ino,
+        name: Bytes,
+        checked: Option<Ownership>,
+    ) -> Result<(), Error> {
+        let request = FsRequest::RemoveXattr { ino, name: name.clone(), checked: self.condition(checked) };
         self.run("removexattr", ino, self.change_xattr(ino, &name, request)).await
     }
 

@@ -381,10 +381,7 @@ impl Adapter {
             O::Link { node, name: entry } => {
                 let entry = or_reply!(reply, name(entry));
                 let recheck = self.recheck(caller, self.ino(node));
-                self.spawn_entry(reply, |client| async move {
-                    recheck.link(&client).await?;
-                    client.link(recheck.ino, ino, entry).await
-                });
+                self.spawn_entry(reply, |client| async move { recheck.link(&client, ino, &entry).await });
             }
             O::Open { flags } => self.open(request.pid, ino, flags, reply),
             O::Create { name, flags, mode, umask } => {

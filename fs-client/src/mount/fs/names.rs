@@ -217,9 +217,6 @@ impl Adapter {
             size.zip(pages.get(ino)).is_some_and(|(size, file)| file.is_cleanup(caller.thread, size));
         let (lent, recheck) = (self.lent.clone(), self.recheck(caller, ino));
         self.spawn_change((caller.uid, file.clone()), reply, move |client, reply| async move {
-            if let Err(number) = recheck.set_attr(&client, &mut changes).await {
-                return reply.error(number);
-            }
             if drops_privileges && changes.mode.is_none() {
                 changes.mode = or_reply!(reply, client.mode_without_privileges(ino).await);
             }
@@ -227,7 +224,7 @@ impl Adapter {
                 _ if cleans_up => client.getattr(ino).await,
                 (Sharing::Sole, _) => client.setattr_behind(ino, changes).await,
                 (Sharing::Shared, Some(file)) => client.setattr_through(&file, changes).await,
-                (Sharing::Shared, None) => client.setattr(ino, changes).await,
+                (Sharing::Shared, None) => recheck.set_attr(&client, changes).await,
             };
             let attr = or_reply!(reply, done);
             let change = Change::Attributes { size: attr.size, truncates: size.is_some() && !cleans_up };

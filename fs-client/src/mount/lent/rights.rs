@@ -18,15 +18,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use wire::id::Ino;
-use wire::meta::Attr;
+use wire::meta::{Attr, Ownership};
 
 use super::SHARDS;
 use crate::locked;
 
 /// A request arrives within this time after the kernel has checked its call.
 const REQUEST_WITHIN: Duration = Duration::from_secs(60);
-/// The set-ID bits and the sticky bit.
-const SPECIAL_BITS: u16 = 0o7000;
 
 /// The kind of a reply with attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,8 +50,8 @@ impl Rights {
     }
 
     /// The part that the kernel uses without a refresh.
-    fn ownership(self) -> Rights {
-        Rights { mode: self.mode & SPECIAL_BITS, ..self }
+    fn ownership(self) -> Ownership {
+        Ownership::new(self.uid, self.gid, self.mode)
     }
 }
 
@@ -177,7 +175,7 @@ impl KernelRights {
     /// Whether the kernel has checked a request that has just arrived against this owner, group and special bits.
     pub(super) fn has_checked(&self, present: &Attr) -> bool {
         self.shard(present.ino).get(&present.ino).is_some_and(|inode| {
-            inode.rights.ownership() == Rights::of(present).ownership()
+            inode.rights.ownership() == Ownership::of(present)
                 && inode.changed_at.is_none_or(|at| inode.is_applied && at.elapsed() >= REQUEST_WITHIN)
         })
     }

@@ -43,7 +43,7 @@ impl Coherence {
                 )?;
                 Ok(reply)
             }
-            FsRequest::SetAttr { ino, ref changes } if changes.mtime.is_some() => {
+            FsRequest::SetAttr { ino, ref changes, .. } if changes.mtime.is_some() => {
                 // A later flush of earlier writes would replace this mtime.
                 self.recall_writers(Some(session), ino).await?;
                 self.propose(caller, request).await
@@ -53,7 +53,7 @@ impl Coherence {
                 let _turn = self.exclude_writers(session, ino).await?;
                 self.propose(caller, request).await
             }
-            FsRequest::RemoveXattr { ino, ref name } if name == FLAGS_XATTR => {
+            FsRequest::RemoveXattr { ino, ref name, .. } if name == FLAGS_XATTR => {
                 let _turn = self.enter_queue(ino, Instant::now() + RECALL_TIMEOUT).await?;
                 self.recall_writers(Some(session), ino).await?;
                 self.propose(caller, request).await

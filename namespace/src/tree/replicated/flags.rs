@@ -121,7 +121,7 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<bool> {
         | F::Mknod { parent, name, .. }
         | F::Symlink { parent, name, .. } => forbid_adding(txn, *parent, name)?,
         F::CreateUnnamed { parent, .. } => flags(parent)?.immutable,
-        F::Link { ino, parent, name } => forbid_linking(txn, *ino, *parent, name)?,
+        F::Link { ino, parent, name, .. } => forbid_linking(txn, *ino, *parent, name)?,
         F::Unlink { parent, name, .. } | F::Rmdir { parent, name, .. } => match txn.entry(*parent, name)? {
             Some(entry) => protect_entry(txn, *parent, entry.ino)?,
             None => false,
@@ -129,8 +129,8 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<bool> {
         F::Rename { parent, name, new_parent, new_name, mode, .. } => {
             forbid_renaming(txn, (*parent, name), (*new_parent, new_name), *mode)?
         }
-        F::SetAttr { ino, changes } => forbid_changes(flags(ino)?, changes),
-        F::SetXattr { ino, name, .. } | F::RemoveXattr { ino, name } => {
+        F::SetAttr { ino, changes, .. } => forbid_changes(flags(ino)?, changes),
+        F::SetXattr { ino, name, .. } | F::RemoveXattr { ino, name, .. } => {
             name != FLAGS_XATTR && flags(ino)?.any()
         }
         F::SetTrash { ino, .. } => flags(ino)?.any(),

@@ -1,4 +1,5 @@
-//! Repeats the kernel's permission check of a removal or rename whose entry has changed since that check.
+//! Repeats the kernel's permission check of a removal or rename whose entry has changed since that check, and
+//! rejects a change of an inode whose ownership has changed.
 //!
 //! Two rules of POSIX depend on the inode of an entry. In a sticky directory, only its owner or the directory's may
 //! remove it. A directory that moves to another parent must be writable.
@@ -7,10 +8,12 @@
 //!    `swapped_directory_is_moved_only_if_writable`).
 //! 2. A changed entry fails only where the kernel would have rejected it (`permitted_races_succeed`). If the request
 //!    lacks the facts to decide, the error is [`FsError::Stale`], after which the kernel checks again.
+//! 3. A request that names an [`Ownership`] applies only to an inode that has it (`change_needs_the_checked_ownership`).
 
 use wire::id::Ino;
-use wire::meta::{FileKind, FsRequest, KernelCheck, Name, RenameMode, SeenEntry};
+use wire::meta::{FileKind, FsRequest, KernelCheck, Name, Ownership, RenameMode, SeenEntry};
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
 use crate::tree::replicated::acl;
 use crate::txn::{Txn, TxnResult};
@@ -18,7 +21,7 @@ use crate::txn::{Txn, TxnResult};
 const STICKY: u16 = 0o1000;
 const WRITE: u16 = 2;
 
-/// Rejects a request that the caller's kernel would have rejected, had it seen the present entries.
+/// Rejects a request that the caller's kernel would have rejected, had it seen the present state.
 pub fn check(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<()> {
     use FsRequest as F;
     match request {
@@ -33,6 +36,17 @@ pub fn check(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<()> {
             if has_source && !matches!(mode, RenameMode::NoReplace | RenameMode::NoReplaceWhiteout) {
                 let moves = moves && *mode == RenameMode::Exchange;
                 check_entry(txn, checked, (*new_parent, new_name), checked.target, moves)?;
+            }
+            Ok(())
+        }
+        F::SetAttr { ino, checked, .. }
+        | F::SetXattr { ino, checked, .. }
+        | F::RemoveXattr { ino, checked, .. }
+        | F::Link { ino, checked, .. } => {
+            let Some(checked) = checked.0 else { return Ok(()) };
+            let inode = txn.inode(*ino)?;
+            if Ownership::new(inode.uid, inode.gid, inode.mode) != checked {
+                return Err(FsError::OwnershipChanged(Added(())).into());
             }
             Ok(())
         }

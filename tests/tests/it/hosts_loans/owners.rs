@@ -4,7 +4,7 @@
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, UNIX_EPOCH};
@@ -242,38 +242,49 @@ fn calls_through_an_open_file_come_to_follow_its_new_owner() -> Result<()> {
     compare(Route::RefreshedDescriptor, &changes, &[&REQUESTS[..], &LOCAL].concat(), &[false])
 }
 
-/// The user sets the bits again and again, while root takes the file. On the local disk they never last.
+/// The user makes a call again and again, while root takes the file and then sets its mode.
 #[test]
-fn a_racing_chmod_gives_a_new_owner_no_set_id_bit() -> Result<()> {
+fn a_racing_call_of_the_former_owner_has_no_effect() -> Result<()> {
     let (cluster, mounts) = two_mounts()?;
     let model = cluster.workshop().dir("model")?;
+    let calls: [fn(&File, u64) -> io::Result<()>; 4] = [
+        |file, _| file.set_permissions(Permissions::from_mode(0o6755)),
+        |file, number| file.set_permissions(Permissions::from_mode([0o6755, 0o755][number as usize % 2])),
+        |file, _| fchown(file, Some(NOBODY), Some(GROUP)),
+        |file, _| Ok(rustix::fs::fsetxattr(file, "system.posix_acl_access", &acl(), XattrFlags::empty())?),
+    ];
     for (here, there) in [(&model, &model), (&mounts[0], &mounts[1])] {
-        for round in 0..20 {
+        for (round, call) in calls.repeat(6).into_iter().enumerate() {
             let path = here.join(round.to_string());
             fs::write(&path, b"")?;
             set_state(&path, (NOBODY, NOBODY, 0o755))?;
-            let (file, calls, is_over) =
-                (File::open(there.join(round.to_string()))?, AtomicU64::new(0), AtomicBool::new(false));
+            let file = File::open(there.join(round.to_string()))?;
+            let (made, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
             let user = || {
                 become_user()?;
                 while !is_over.load(SeqCst) {
-                    let mode = if calls.fetch_add(1, SeqCst).is_multiple_of(2) { 0o6755 } else { 0o755 };
-                    let set = file.set_permissions(Permissions::from_mode(mode));
-                    set.or_else(
-                        |error| if error.raw_os_error() == Some(libc::EPERM) { Ok(()) } else { Err(error) },
-                    )?;
+                    let error = call(&file, made.fetch_add(1, SeqCst)).err();
+                    ensure!(
+                        error.as_ref().is_none_or(|error| error.raw_os_error() == Some(libc::EPERM)),
+                        "{error:?}"
+                    );
                 }
-                anyhow::Ok(())
+                Ok(())
+            };
+            let take = || {
+                wait::until_true("the user has begun", LIMIT, || Ok(made.load(SeqCst) > 2))?;
+                chown(&path, Some(0), Some(0))?;
+                let taken = state(&path);
+                ensure!(matches!(taken, Some((0, 0, 0o755 | 0o775))), "round {round}: {taken:?}");
+                Ok(fs::set_permissions(&path, Permissions::from_mode(0o700))?)
             };
             let root = || {
-                let taken = wait::until_true("the user has begun", LIMIT, || Ok(calls.load(SeqCst) > 2))
-                    .and_then(|()| Ok(chown(&path, Some(0), Some(0))?));
+                let taken = take();
                 is_over.store(true, SeqCst);
                 taken
             };
             wait::together(vec![&user as &(dyn Fn() -> Result<()> + Sync), &root])?;
-            let (uid, gid, mode) = state(&path).context("the file is gone")?;
-            ensure!(mode == 0o755 || (uid, gid) == (NOBODY, NOBODY), "{uid}:{gid} has the mode {mode:o}");
+            ensure!(state(&path) == Some((0, 0, 0o700)), "round {round}: {:?}", state(&path));
         }
     }
     cluster.finish()

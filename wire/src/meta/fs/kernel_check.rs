@@ -1,8 +1,9 @@
-//! What a client's kernel has checked before it removes or renames an entry.
+//! What a client's kernel has checked before it removes or renames an entry, or changes an inode.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
+use crate::meta::Attr;
 
 /// The result of the kernel's lookup of an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,4 +29,30 @@ pub struct KernelCheck {
     pub source: SeenEntry,
     /// The new name of a rename.
     pub target: SeenEntry,
+}
+
+/// The attributes that decide who may change an inode, and whose rights a program gets from it.
+///
+/// A request carries those against which its caller was checked. The namespace rejects it with
+/// [`FsError::OwnershipChanged`](crate::status::FsError::OwnershipChanged) if the inode has others.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// The owner.
+    pub uid: u32,
+    /// The group.
+    pub gid: u32,
+    /// The set-ID bits and the sticky bit of the mode.
+    pub special_bits: u16,
+}
+
+impl Ownership {
+    /// That of an inode with this owner, group and mode.
+    pub fn new(uid: u32, gid: u32, mode: u16) -> Ownership {
+        Ownership { uid, gid, special_bits: mode & 0o7000 }
+    }
+
+    /// That of an inode with these attributes.
+    pub fn of(attr: &Attr) -> Ownership {
+        Ownership::new(attr.uid, attr.gid, attr.mode)
+    }
 }

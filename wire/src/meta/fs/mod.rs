@@ -6,6 +6,6 @@ mod reply;
 mod request;
 
 pub use arguments::{Access, AttrChanges, DeferredSetAttr, LegacyFlush, NewInode, RenameMode, XattrMode};
-pub use kernel_check::{KernelCheck, SeenEntry};
+pub use kernel_check::{KernelCheck, Ownership, SeenEntry};
 pub use reply::{DirEntry, FsReply, ReservedInodes, StatFs};
 pub use request::FsRequest;

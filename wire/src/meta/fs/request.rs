@@ -9,13 +9,13 @@ use crate::grant::GrantRequest;
 use crate::id::{BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, SessionId};
 use crate::meta::{
     Access, AttrChanges, DeferredSetAttr, DelegatedStep, FileKind, KernelCheck, LeaseRequest, LegacyFlush,
-    Limits, List, LockKind, LockRange, LockRequest, Name, NewInode, QuotaOf, RenameMode, Timestamp,
-    TrashRule, XattrMode,
+    Limits, List, LockKind, LockRange, LockRequest, Name, NewInode, Ownership, QuotaOf, RenameMode,
+    Timestamp, TrashRule, XattrMode,
 };
 use crate::version::{Added, Since};
 
 /// The operations on directory entries and inodes. The namespace does not check owners and modes. The client's kernel
-/// does (`default_permissions`). See [`KernelCheck`] for the exception.
+/// does (`default_permissions`). See [`KernelCheck`] and [`Ownership`] for the exceptions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum FsRequest {
@@ -42,6 +42,8 @@ pub enum FsRequest {
         ino: Ino,
         /// The changes.
         changes: AttrChanges,
+        /// What the inode must still have.
+        checked: Since<4, Option<Ownership>>,
     },
     /// Creates a regular file and opens it in this session. With [`Access::Write`] the session gets the write lease,
     /// under data version 0, and `exclusive` must be set. Without `exclusive`, an existing regular file is opened.
@@ -104,6 +106,8 @@ pub enum FsRequest {
         parent: Ino,
         /// The new entry.
         name: Name,
+        /// What the inode must still have.
+        checked: Since<4, Option<Ownership>>,
     },
     /// Removes an entry that is not a directory. An inode without links survives while a session has it open. -> `Done`
     Unlink {
@@ -166,6 +170,8 @@ pub enum FsRequest {
         value: Bytes,
         /// How to treat an existing or missing attribute.
         mode: XattrMode,
+        /// What the inode must still have.
+        checked: Since<4, Option<Ownership>>,
     },
     /// Lists the names of an inode's extended attributes. -> `Names`
     ListXattr {
@@ -178,6 +184,8 @@ pub enum FsRequest {
         ino: Ino,
         /// The full name, including its prefix.
         name: Bytes,
+        /// What the inode must still have.
+        checked: Since<4, Option<Ownership>>,
     },
     /// Reads the capacity and usage of the filesystem. -> `StatFs`
     StatFs,

@@ -125,7 +125,10 @@ async fn a_change_from_here_is_seen_here() {
     second.answered(&remove(), Some(&FsReply::Done), &leased.to_payload());
     assert!(leases.get(DIR).is_none());
     let changes = AttrChanges::default();
-    assert!(leases.ask(&FsRequest::SetAttr { ino: DIR, changes }).is_none(), "nothing is known of it");
+    assert!(
+        leases.ask(&FsRequest::SetAttr { ino: DIR, changes, checked: None.into() }).is_none(),
+        "nothing is known of it"
+    );
 }
 
 /// Rule 4.
@@ -187,7 +190,7 @@ async fn names_are_known_on_after_a_change_from_here() {
     );
     assert_eq!((look(DIR, "a"), look(DIR, "c")), (Some(None), Some(Some(10))));
     // Two names of one file: nothing is done.
-    let link = FsRequest::Link { ino: Ino(10), parent: DIR, name: named("d") };
+    let link = FsRequest::Link { ino: Ino(10), parent: DIR, name: named("d"), checked: None.into() };
     tell(&link, FsReply::Attr(file(10)), &[attr(DIR, 3), file(10)], &[DIR]);
     tell(
         &rename((DIR, "c"), (DIR, "d"), RenameMode::Replace),
