@@ -21,10 +21,10 @@ mod rpc;
 mod writeback;
 
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
-pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient};
+pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient, without_privileges};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Cover, Listed, ListedEntry, OpenDir, SeenLosses, guards};
-pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, Probe};
+pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, PendingChange, Probe};
 pub(crate) use rpc::{Contact, LongPoll};

@@ -22,6 +22,7 @@ mod lock_attributes;
 mod lookups;
 mod process;
 mod quota_attributes;
+mod recheck;
 mod removed;
 mod same_call;
 mod sqlite;
@@ -29,6 +30,7 @@ mod table;
 mod trash;
 mod unprivileged;
 mod version_attribute;
+mod writers;
 mod xattrs;
 
 use std::os::unix::ffi::OsStrExt;

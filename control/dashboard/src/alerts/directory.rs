@@ -130,7 +130,7 @@ impl Directory {
     /// # Errors
     /// They have a mistake. Or they name a command or a password, and another user could have written them.
     pub fn load_rules(&self) -> Result<Rules> {
-        let rules = Rules::load(&self.rules())?;
+        let rules = Rules::load_saved(&self.rules())?;
         if rules.commands.is_empty() && rules.mail.password_file.is_none() {
             return Ok(rules);
         }
@@ -153,7 +153,7 @@ impl Directory {
     #[must_use]
     pub fn mistake(&self) -> Option<Error> {
         let path = self.rules();
-        File::open(&path).ok().and_then(|_| Rules::load(&path).err())
+        File::open(&path).ok().and_then(|_| Rules::load_saved(&path).err())
     }
 
     fn write(&self, name: &str, version: u32, content: &impl Serialize) -> Result<()> {

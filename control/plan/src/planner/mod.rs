@@ -31,10 +31,10 @@ mod scenarios;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-pub use ahead::{ahead, recalls};
+pub use ahead::{ahead, recall_all, recalls};
 pub use cluster::{InstanceView, instances};
 pub use explain::{Assume, explain, verify};
-pub use need::{duration_s, hosts_offering, instances_offering};
+pub use need::{duration_s, hosts_offering, instances_offering, takes};
 pub use order::{Rank, ranks};
 pub use quota_sets::{Counter, Counters};
 pub use suspend::interventions;
