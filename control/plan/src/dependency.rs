@@ -170,7 +170,8 @@ pub(crate) fn all_places(array: Option<TaskRange>) -> Ranges {
 
 /// The places in `own` of the tasks that have the numbers of some places in `theirs`.
 pub(crate) fn corresponding(places: &Ranges, theirs: TaskRange, own: TaskRange) -> Ranges {
-    if own.step % theirs.step != 0 || own.first.abs_diff(theirs.first) % theirs.step != 0 {
+    if !own.step.is_multiple_of(theirs.step) || !own.first.abs_diff(theirs.first).is_multiple_of(theirs.step)
+    {
         return places.iter().filter_map(|place| own.index(theirs.task(place))).collect();
     }
     let spans =

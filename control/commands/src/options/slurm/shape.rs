@@ -125,7 +125,7 @@ impl Shape {
         }
         let nodes = o.parallel.as_ref().and_then(|pe| Some(pe.min / pe.per_host?)).unwrap_or(1).max(1);
         if let Some(gpus) = self.gpus {
-            if gpus % nodes != 0 {
+            if !gpus.is_multiple_of(nodes) {
                 return Err(format!("--gpus={gpus} cannot be divided among {nodes} nodes"));
             }
             o.hard.push(ResourceRequest::per_host(Resource::GPU, gpus / nodes));
