@@ -164,7 +164,7 @@ pub(crate) struct Options {
     pub clear: bool,
     pub warnings: Vec<String>,
     /// The place and the words of each line that options were read from.
-    lines: Vec<(String, String)>,
+    pub lines: Vec<(String, String)>,
 }
 
 impl Options {

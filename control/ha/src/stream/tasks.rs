@@ -39,6 +39,9 @@ impl Drop for Input {
     }
 }
 
+/// A task's standard input, output and error.
+type Opened = Result<[Option<File>; 3], Fault>;
+
 /// Why a task has not started.
 struct Fault {
     text: String,
@@ -95,7 +98,8 @@ pub fn run(start: &Start, orders: Receiver<Frame>, reports: &SyncSender<Frame>) 
             match (order, &terminal) {
                 (Frame::Input(data), _) => {
                     // This thread keeps no copy, because dropping the last one can block.
-                    let copies = vec![Arc::new(Input { data, reports: reports.clone() }); inputs.len()];
+                    let copies =
+                        std::iter::repeat_n(Arc::new(Input { data, reports: reports.clone() }), inputs.len());
                     inputs.iter().zip(copies).for_each(|(input, copy)| _ = input.send(copy));
                 }
                 (Frame::InputEnd, _) => inputs.clear(),
@@ -120,7 +124,7 @@ fn start_all(start: &Start, step: &Step, report: impl Fn(u32, Frame) -> bool) ->
         directory = FALLBACK_DIRECTORY;
     }
     let opened: Vec<_> = step.tasks.iter().map(|task| open_files(task, step)).collect();
-    let launch = |(place, (task, files)): (usize, (&Task, Result<[Option<File>; 3], Fault>))| {
+    let launch = |(place, (task, files)): (usize, (&Task, Opened))| {
         let (program, args) =
             start.words.split_first().ok_or_else(|| Fault::new("there is no command".into()))?;
         let mut command = Command::new(locate(program, directory, &start.environment));
@@ -167,7 +171,7 @@ pub fn open_output(path: &str, appends: bool, umask: u32) -> io::Result<File> {
     Ok(file)
 }
 
-fn open_files(task: &Task, step: &Step) -> Result<[Option<File>; 3], Fault> {
+fn open_files(task: &Task, step: &Step) -> Opened {
     let open = |index: usize| {
         let Some(path) = &task.files[index] else { return Ok(None) };
         let file = if index == 0 { File::open(path) } else { open_output(path, step.appends, step.umask) };
