@@ -14,6 +14,7 @@ const EXIT_SIGPIPE: i32 = 141;
 /// Prints a line.
 #[macro_export]
 macro_rules! println {
+    () => { $crate::term::output::print(format_args!("\n")) };
     ($($args:tt)*) => { $crate::term::output::print(format_args!("{}\n", format_args!($($args)*))) };
 }
 
