@@ -344,7 +344,7 @@ pub fn show(control: &ControlOptions, which: &str) -> Result<()> {
         _ => control.print(&rows, |rows| {
             for (place, row) in rows.iter().enumerate() {
                 if place > 0 {
-                    println!();
+                    println!("");
                 }
                 print_row(row);
             }
