@@ -190,7 +190,7 @@ mod tests {
         );
         let usage = Usage { memory_gib_s: 1.5, io_bytes: 1 << 29, ..Usage::default() };
         let killed =
-            Exit { reason: format!("on n2: {}", Exit::exceeded("h_rt", "2 s")), usage, ..Exit::default() };
+            Exit { reason: format!("on n2: {}", Exit::exceeded("h_rt", "2 s")), usage, ..exit.clone() };
         let killed = line(&bench.settings, &new, (TaskId(1), run), &killed, &Verdict::Done).unwrap();
         let fields: Vec<&str> = killed.split(':').collect();
         assert_eq!(
