@@ -98,7 +98,7 @@ fn a_uefi_only_disk_boots_and_migrates_to_a_host_without_ovmf() -> Result<()> {
     let imported = here.sh(
         r"truncate -s 8M raw; printf 'label: gpt\n1MiB,6MiB,U\n' | sfdisk -q raw
           mformat -i raw@@1M -T 12288 ::; mmd -i raw@@1M ::/EFI ::/EFI/BOOT; mcopy -i raw@@1M BOOTX64.EFI ::/EFI/BOOT
-          qemu-img convert -O vmdk raw vendor.vmdk; xz -0 vendor.vmdk; mkdir cd; xorriso -as mkisofs -o tools.iso cd
+          qemu-img convert -O vmdk raw vendor.vmdk; xz -0 vendor.vmdk; xorriso -as mkisofs -o tools.iso guest.s
           brickyard image import vendor.vmdk.xz --name vendor-1",
     )?;
     ensure!(imported.contains("imported, qcow2") && imported.ends_with("UEFI"), "{imported}");
