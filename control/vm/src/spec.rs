@@ -105,7 +105,7 @@ impl Template {
         };
         let ssh_keys = self.ssh_keys.map(|paths| paths.into_iter().map(resolve).collect());
         // A CD that is no file there is the name of an image.
-        let cdrom = |path: PathBuf| Some(resolve(path.clone())).filter(|file| file.exists()).unwrap_or(path);
+        let cdrom = |path: PathBuf| Some(resolve(path.clone())).filter(|file| file.is_file()).unwrap_or(path);
         let cdroms = self.cdroms.map(|paths| paths.into_iter().map(cdrom).collect());
         Template { user_data: self.user_data.map(resolve), ssh_keys, cdroms, ..self }
     }

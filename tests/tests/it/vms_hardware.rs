@@ -53,7 +53,7 @@ fn a_released_vm_keeps_its_hardware() -> Result<()> {
     ensure!(node.refusal("brickyard vm display old")?.contains("has no display"));
 
     // QEMU itself checks the models and the devices.
-    node.sh("mkdir cd; echo x >cd/x; xorriso -as mkisofs -o data.iso cd; brickyard image import data.iso --name data-1; gzip data.iso")?;
+    node.sh("mkdir data; echo x >data/x; xorriso -as mkisofs -o data.iso data; brickyard image import data.iso --name data-1; gzip data.iso")?;
     node.sh(&format!("{RUN_BLANK} --name new --cpu x86-64-v3 --cdrom data --cdrom data.iso.gz"))?;
     let hardware = node.sh(&hardware_of("new"))?;
     ensure!(hardware.contains(",+avx2,") && hardware.matches("ide-cd").count() == 2, "{hardware}");

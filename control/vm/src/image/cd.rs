@@ -30,7 +30,7 @@ impl Cd {
     /// # Errors
     /// It is no ISO, it cannot be read, or `progress` interrupts.
     pub fn load(root: &Path, given: &Path, progress: &mut Progress<'_>) -> Result<Cd> {
-        if let Some(name) = given.to_str().filter(|name| plain_name(name) && !given.exists()) {
+        if let Some(name) = given.to_str().filter(|name| plain_name(name) && !given.is_file()) {
             let image = Image::find(root, name)
                 .map_err(|error| Error::Refused(format!("there is no file {name}, and {error}")))?;
             return match image.file(DISK)? {
