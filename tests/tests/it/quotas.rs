@@ -56,6 +56,9 @@ fn a_quota_stops_who_writes_more() -> Result<()> {
         .success()?;
     // Limits of a user, and who may set them.
     quota(&cluster, &["set", "--user", &NOBODY.to_string(), "--files", "5"], &home)?.success()?;
+    wait::until_true("the removed file counts no more", LIMIT, || {
+        Ok(sh(&own, "echo 1 > 1 && echo 2 > 2")?.status.success())
+    })?;
     let many = sh(&own, "for n in 1 2 3; do echo $n > $n || exit; done")?;
     ensure!(!many.status.success() && sh(&own, "ls")?.text().trim() == "1\n2\ndir\nnew", "{many:?}");
     let program = cluster.workshop().path().join("brickyard");
