@@ -13,7 +13,8 @@ use brickyard_tests::race::history::{History, now};
 use brickyard_tests::race::{Plan, Race, crash, judge};
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::setting;
-use brickyard_tests::{HostCluster, Run, Shape, wait};
+use brickyard_tests::{HostCluster, Shape, wait};
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::Signal;
 
 use crate::hosts_races::RACER;
@@ -37,13 +38,9 @@ fn crash_and_restart(cluster: &mut HostCluster, mounts: &[PathBuf], victim: Opti
     };
     let crashed = now();
     processes.iter().try_for_each(|process| process.signal(Signal::KILL))?;
-    // A mount that is killed while it drops pages waits in the kernel until its connection is aborted.
-    for path in paths {
-        Run::new("umount")
-            .args(["--internal-only", "--no-canonicalize", "--force", "--lazy"])
-            .arg(path)
-            .ok()?;
-    }
+    // A mount that is killed while it drops pages waits in the kernel until its connection is aborted. A child process
+    // could not do that: its `execve` would close the test's open file, and wait for the mount.
+    paths.iter().try_for_each(|path| unmount(path, UnmountFlags::FORCE | UnmountFlags::DETACH))?;
     processes.iter_mut().try_for_each(|process| process.wait_end().map(drop))?;
     processes.iter_mut().try_for_each(|process| process.start().map(drop))?;
     Ok(crashed)
