@@ -32,7 +32,9 @@ pub enum LogFormat {
 /// The filter is invalid.
 pub fn start(options: &LogOptions) -> Result<()> {
     // openraft logs every step, and warns whenever a server is down. The namespace reports that itself.
-    let quiet = if options.log.contains("openraft") { "" } else { ",openraft=error" };
+    // `raft_inner` logs an error for each request that crosses an orderly stop. The caller gets that error too.
+    let quiet =
+        if options.log.contains("openraft") { "" } else { ",openraft=error,openraft::raft::raft_inner=off" };
     let filter = EnvFilter::builder()
         .parse(format!("{}{quiet}", options.log))
         // The parser's own message is repetitive and unhelpful.
