@@ -1,6 +1,6 @@
 //! The cluster's protocol: the types that the other crates exchange, and the transports that carry them.
 //!
-//! - [`id`], [`chunk`], [`layout`], [`map`]: identifiers, and the location of file data
+//! - [`id`], [`chunk`], [`layout`], [`layer`], [`map`]: identifiers, and the location of file data
 //! - [`meta`], [`brick`]: requests to the namespace and to a brick
 //! - [`status`]: the errors that a service returns, and the caller's reaction to each
 //! - [`durability`]: which commits confirm that a write is durable
@@ -35,6 +35,7 @@ pub mod handshake;
 pub mod high_water;
 pub mod id;
 pub mod join;
+pub mod layer;
 pub mod layout;
 pub mod leader;
 pub mod map;

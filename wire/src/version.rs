@@ -50,6 +50,9 @@ pub const NAMED_RECALLS: u16 = 4;
 /// From this cluster version on, one request lists or delegates many directories, and a grant leaves the requester its
 /// read lease.
 pub const DIRECTORY_BATCHES: u16 = 4;
+/// From this cluster version on, files can have [layers](crate::layer), and a client cancels the writes that it has
+/// abandoned before it releases its lease.
+pub const LAYERS: u16 = 4;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {
