@@ -73,6 +73,7 @@ fn of_rule(rule: FsError) -> Errno {
         FsError::Deadlock => Errno::DEADLK,
         FsError::QuotaExceeded => Errno::DQUOT,
         FsError::TextBusy => Errno::TXTBSY,
+        FsError::CrossesVolume(_) => Errno::XDEV,
     }
 }
 

@@ -114,6 +114,10 @@ number_id!(
     /// Counts the grants of a file's write lease. A file starts at 0, the grant to its creator.
     DataVersion(u64), "data version"
 );
+number_id!(
+    /// A snapshot. It is drawn from the inode numbers, so it is above every inode in the snapshot and equals none.
+    SnapshotId(u64), "snapshot number"
+);
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {

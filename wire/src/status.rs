@@ -219,6 +219,9 @@ pub enum FsError {
     /// again.
     #[error("the owner, the group or a special mode bit has changed")]
     OwnershipChanged(Added<4, ()>),
+    /// A rename or a link would cross the edge of a volume.
+    #[error("cannot rename or link across the edge of a volume")]
+    CrossesVolume(Added<4, ()>),
 }
 
 impl From<FsError> for Status {

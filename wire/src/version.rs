@@ -53,6 +53,8 @@ pub const DIRECTORY_BATCHES: u16 = 4;
 /// From this cluster version on, files can have [layers](crate::layer), and a client cancels the writes that it has
 /// abandoned before it releases its lease.
 pub const LAYERS: u16 = 4;
+/// From this cluster version on, directories can be [volumes](crate::meta::volume), which have snapshots.
+pub const SNAPSHOTS: u16 = 4;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

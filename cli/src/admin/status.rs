@@ -442,6 +442,7 @@ pub(crate) mod tests {
         ClusterStatus {
             damage: None,
             skewed_clocks: Default::default(),
+            snapshots: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),

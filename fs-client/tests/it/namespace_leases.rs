@@ -91,6 +91,9 @@ impl Inner {
                 }
             }
             LeaseRequest::Glimpsed(_) | LeaseRequest::RecallTree(_) => {}
+            LeaseRequest::Layers(_) | LeaseRequest::CloneFile(_) | LeaseRequest::Merged(_) => {
+                return Err(Status::Malformed);
+            }
         }
         Ok(FsReply::Done)
     }
@@ -136,6 +139,7 @@ impl Inner {
         Ok(FsReply::File(Box::new(FileState {
             reserved: Default::default(),
             has_quota: quota_bytes.is_some().into(),
+            layers: Default::default(),
             attr: node.attr.clone(),
             versions: node.lease.versions,
             mode: node.lease.mode,

@@ -131,6 +131,8 @@ impl Inner {
             layout: layout_of(ino),
             xattrs: 0,
             kept: false,
+            layered: false.into(),
+            is_volume: false.into(),
         };
         self.nodes.insert(
             ino,

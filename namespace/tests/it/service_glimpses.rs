@@ -16,7 +16,7 @@ impl Client {
     /// The numbers of the next glimpses. No lease may be recalled meanwhile.
     async fn until_glimpsed(&self) -> Vec<u64> {
         until("a glimpse arrives", async || {
-            let LeaseRecalls { leases, glimpses } = self.recalls(1000).await;
+            let LeaseRecalls { leases, glimpses, .. } = self.recalls(1000).await;
             assert_eq!(leases, []);
             (!glimpses.is_empty()).then(|| glimpses.into_iter().map(|(number, _)| number).collect())
         })

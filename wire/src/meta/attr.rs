@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
 use crate::layout::FileLayout;
+use crate::version::Since;
 
 /// A point in time: seconds since 1970, negative before it, and nanoseconds after that second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
@@ -145,6 +146,10 @@ pub struct Attr {
     pub xattrs: u32,
     /// Whether the file has inline data: it is small, and the namespace stores its data in place of the bricks.
     pub kept: bool,
+    /// Whether the file has a list of [layers](crate::layer). Otherwise its chunks have its inode number.
+    pub layered: Since<4, bool>,
+    /// Whether the directory is the root of a [volume](crate::meta::volume).
+    pub is_volume: Since<4, bool>,
 }
 
 #[cfg(test)]

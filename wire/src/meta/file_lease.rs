@@ -14,7 +14,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
+use crate::layer::{Layer, MergeJob};
 use crate::layout::FileLayout;
+use crate::meta::volume::SnapshotRef;
 use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
 use crate::version::{Added, Since};
 
@@ -133,12 +135,15 @@ pub struct FileState {
     pub reserved: Since<4, Reservation>,
     /// A quota limits the file's bytes. Only the reply to a writer's `Open` sets it.
     pub has_quota: Since<4, bool>,
+    /// The layers of a file that is [`Attr::layered`]. The first one is writable only while a session holds the write
+    /// lease. Otherwise it can be shared, and can have data past the size.
+    pub layers: Since<4, Vec<Layer>>,
 }
 
 impl FileState {
     /// A file with these attributes that has never been leased, and has no inline data and no flags.
     pub fn of(attr: Attr) -> Self {
-        let (versions, mode, flags, map, reserved, has_quota) = Default::default();
+        let (versions, mode, flags, map, reserved, has_quota, layers) = Default::default();
         Self {
             attr,
             versions,
@@ -149,6 +154,7 @@ impl FileState {
             is_full: false,
             reserved,
             has_quota,
+            layers,
             map,
         }
     }
@@ -214,6 +220,22 @@ pub struct Flush {
     pub release: bool,
 }
 
+/// Makes the start of one file the whole content of another, in constant time.
+///
+/// The destination must be empty, or be an unwritten clone of the same content that is at most `len` bytes long. It
+/// takes the source's layout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CloneFile {
+    /// The source.
+    pub from: Ino,
+    /// The snapshot that has the source, unless that is a live file.
+    pub snapshot: Option<SnapshotRef>,
+    /// The destination.
+    pub to: Ino,
+    /// The length, from 1 to the size of the source.
+    pub len: u64,
+}
+
 /// Requests about the data of regular files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
@@ -259,6 +281,14 @@ pub enum LeaseRequest {
     /// Recalls the write leases of a file, or of all files below a directory, including the caller's. It also recalls
     /// the delegations of other sessions below that directory. A client asks this before a rename or a link. -> `Done`
     RecallTree(Added<4, Ino>),
+    /// Reads the stored state of a file, to renew its list of layers. It recalls nothing and never waits. -> `File`
+    Layers(Added<4, Ino>),
+    /// Recalls all write leases of both files, and clones. -> `File` of the destination, or `Superseded` if the files
+    /// do not allow it
+    CloneFile(Added<4, CloneFile>),
+    /// Reports that the bricks have committed the merge with this [id](MergeJob::id), and that none of its requests can
+    /// still take effect. An id that the session does not have is ignored. -> `Done`
+    Merged(Added<4, u64>),
 }
 
 impl LeaseRequest {
@@ -267,14 +297,18 @@ impl LeaseRequest {
         match self {
             Self::Open { ino, .. } | Self::Read { ino } | Self::Acquire { ino, .. } => Some(*ino),
             Self::Flush(flush) => Some(flush.ino),
-            Self::RecallTree(top) => Some(top.0),
-            Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) => None,
+            Self::RecallTree(ino) | Self::Layers(ino) => Some(ino.0),
+            Self::CloneFile(clone) => Some(clone.0.to),
+            Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) | Self::Merged(_) => None,
         }
     }
 
     /// Whether it goes through the log.
     pub fn is_mutation(&self) -> bool {
-        matches!(self, Self::Acquire { .. } | Self::Flush(_) | Self::Release(_))
+        matches!(
+            self,
+            Self::Acquire { .. } | Self::Flush(_) | Self::Release(_) | Self::CloneFile(_) | Self::Merged(_)
+        )
     }
 }
 
@@ -295,12 +329,14 @@ pub struct LeaseRecalls {
     pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
     /// Files whose unflushed size and mtime another client's `stat` waits for, each with the id of the glimpse.
     pub glimpses: Vec<(u64, Ino)>,
+    /// Merges to run. A repetition can arrive after the report of the merge, and must not run it again.
+    pub merges: Since<4, Vec<MergeJob>>,
 }
 
 impl LeaseRecalls {
-    /// Whether there are no recalls and no glimpses.
+    /// Whether there are no recalls, glimpses or merges.
     pub fn is_empty(&self) -> bool {
-        self.leases.is_empty() && self.glimpses.is_empty()
+        self.leases.is_empty() && self.glimpses.is_empty() && self.merges.is_empty()
     }
 }
 

@@ -20,6 +20,7 @@ mod read_lease;
 mod reservation;
 pub mod trash;
 mod usage;
+pub mod volume;
 mod watch;
 
 use serde::{Deserialize, Serialize};
@@ -44,8 +45,8 @@ pub use delegation::{
     MAX_UNFLUSHED_STEPS,
 };
 pub use file_lease::{
-    Denial, FileLease, FileState, FileVersions, Flush, LeaseRecalls, LeaseRequest, MAX_LEASE_BATCH,
-    RecalledFor, Storage, WriteMode, Written,
+    CloneFile, Denial, FileLease, FileState, FileVersions, Flush, LeaseRecalls, LeaseRequest,
+    MAX_LEASE_BATCH, RecalledFor, Storage, WriteMode, Written,
 };
 pub use flags::{FLAGS_XATTR, FileFlags};
 pub use fs::{

@@ -148,6 +148,15 @@ impl Day {
     pub fn end_s(self) -> i64 {
         self.0.saturating_add(1).saturating_mul(i64::from(DAY_S))
     }
+
+    /// The day of the month, from 1.
+    pub fn of_month(self) -> i8 {
+        self.date().day()
+    }
+
+    fn date(self) -> Date {
+        EPOCH.saturating_add(SignedDuration::from_secs(self.0.saturating_mul(i64::from(DAY_S))))
+    }
 }
 
 const EPOCH: Date = Date::constant(1970, 1, 1);
@@ -155,8 +164,7 @@ const EPOCH: Date = Date::constant(1970, 1, 1);
 impl fmt::Display for Day {
     /// A day outside the years -9999 to 9999 is shown as the nearest day inside them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let since_epoch = SignedDuration::from_secs(self.0.saturating_mul(i64::from(DAY_S)));
-        EPOCH.saturating_add(since_epoch).fmt(f)
+        self.date().fmt(f)
     }
 }
 

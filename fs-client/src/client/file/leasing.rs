@@ -191,7 +191,7 @@ impl Files {
     }
 
     /// Answers the leader's questions in the background.
-    pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses }: LeaseRecalls) {
+    pub(super) fn answer(self: Arc<Self>, LeaseRecalls { leases, glimpses, .. }: LeaseRecalls) {
         for (ino, grant, by) in leases {
             if !locked(&self.recalls).insert((ino, grant)) {
                 continue;

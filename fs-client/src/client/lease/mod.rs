@@ -73,6 +73,8 @@ pub(crate) fn blank_attr(ino: Ino) -> Attr {
         layout: FileLayout { chunk_bytes: 0, ..FileLayout::default() },
         xattrs: u32::MAX,
         kept: false,
+        layered: false.into(),
+        is_volume: false.into(),
     }
 }
 

@@ -63,6 +63,8 @@ fn attr_of(dir: &Attr) -> Attr {
         allocated_bytes: 0,
         xattrs: 0,
         kept: false,
+        layered: false.into(),
+        is_volume: false.into(),
         ..*dir
     }
 }

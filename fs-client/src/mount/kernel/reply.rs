@@ -388,6 +388,8 @@ pub(super) mod tests {
             layout: FileLayout::default(),
             xattrs: 0,
             kept: false,
+            layered: false.into(),
+            is_volume: false.into(),
         }
     }
 

@@ -33,6 +33,7 @@ impl Bricks {
             |brick: &BrickId| heartbeats.quarantine_left(&map, *brick, now).map(|left| (*brick, ms(left)));
         Ok(ClusterStatus {
             skewed_clocks: Default::default(),
+            snapshots: Default::default(),
             map: map.as_ref().clone(),
             bricks: heartbeats.reports(),
             desired,

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::brick::BrickRequest;
 use crate::grant::LeaderTime;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
+use crate::layer::LayeredFile;
 use crate::map::{ClusterMap, MapChange};
 use crate::meta::{
     AdoptRejection, AuthorityText, BackupReply, BrickRejection, ClockReading, ClusterStatus, CredentialInfo,
@@ -134,4 +135,6 @@ pub enum ClusterReply {
     Clock(Added<4, ClockReading>),
     /// The time on the clock by which access grants expire.
     LeaderTime(Added<4, LeaderTime>),
+    /// For each of the first data numbers of the request, the layered file whose list begins with it.
+    LayeredFiles(Added<4, Vec<Option<LayeredFile>>>),
 }

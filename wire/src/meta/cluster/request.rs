@@ -283,6 +283,9 @@ pub enum ClusterRequest {
     Clock(Added<4, Option<i64>>),
     /// From a brick: reads the clock by which access grants expire. -> `LeaderTime`
     LeaderTime(Added<4, ()>),
+    /// From a brick: asks which of these data numbers are the first layer of a layered file. The reply covers only as
+    /// many of them as fit. -> `LayeredFiles`
+    LayeredFiles(Added<4, Vec<Ino>>),
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{BrickId, ChainId, Ino, MapEpoch, SessionId};
 use crate::map::ClusterMap;
+use crate::meta::volume::SnapshotStatus;
 use crate::meta::{BrickReport, ClockSkew, DesiredState, ServerInfo, SessionClass, Timestamp};
 use crate::net::Endpoint;
 use crate::status::Status;
@@ -66,6 +67,8 @@ pub struct ClusterStatus {
     pub damage: Option<String>,
     /// The machines whose clocks are off.
     pub skewed_clocks: Since<4, Vec<ClockSkew>>,
+    /// The volumes, their snapshots, and the merges that deleted snapshots have left.
+    pub snapshots: Since<4, SnapshotStatus>,
 }
 
 /// A session, for listings.

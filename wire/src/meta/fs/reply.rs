@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::grant::AccessGrant;
 use crate::id::{DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
 use crate::layout::FileLayout;
+use crate::meta::volume::VolumeReply;
 use crate::meta::{
     Attr, ChangedEntries, Changes, DelegatedDirs, FileKind, FileState, InlineData, LeasedPage, LockHeld,
     LockKind, LockPlace, Name, Page, Quota, Timestamp, TrashSetting,
@@ -187,6 +188,8 @@ pub enum FsReply {
     Pages(Added<4, Vec<LeasedPage>>),
     /// Several delegations.
     Delegations(Added<4, Box<DelegatedDirs>>),
+    /// The reply to a request about volumes.
+    Volume(Added<4, Box<VolumeReply>>),
 }
 
 impl FsReply {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::grant::GrantRequest;
 use crate::id::{BootId, DirCookie, Ino, JournalIndex, LockGeneration, LockHandle, LockOwner, SessionId};
+use crate::meta::volume::{SnapshotRead, VolumeRequest};
 use crate::meta::{
     Access, AttrChanges, DeferredSetAttr, DelegatedStep, FileKind, KernelCheck, LeaseRequest, LegacyFlush,
     Limits, List, LockKind, LockRange, LockRequest, Name, NewInode, Ownership, QuotaOf, RenameMode,
@@ -431,6 +432,10 @@ pub enum FsRequest {
     /// Requests the delegations of at most [`crate::meta::MAX_DIRECTORY_BATCH`] directories that a program is about to
     /// remove. It recalls no delegation. -> `Delegations`
     TakeDelegations(Added<4, Vec<Ino>>),
+    /// Manages volumes and snapshots. The reply grants no read lease. -> `Volume`
+    Volume(Added<4, Box<VolumeRequest>>),
+    /// Reads a snapshot. The reply grants no read lease.
+    InSnapshot(Added<4, Box<SnapshotRead>>),
 }
 
 impl FsRequest {
@@ -472,7 +477,9 @@ impl FsRequest {
                 | List(_)
                 | GetInline(_)
                 | Grant(Added(GrantRequest { write: false, .. }))
-        )
+                | Lease(LeaseRequest::Layers(_))
+                | InSnapshot(_)
+        ) || matches!(self, Volume(request) if !request.0.is_mutation())
     }
 
     /// Whether the request changes the replicated state. It then goes through the log and is applied exactly once.
@@ -505,10 +512,12 @@ impl FsRequest {
             | GetInline(_)
             | Grant(_)
             | ListDirs(_)
+            | InSnapshot(_)
             | TakeAppendLease { .. }
             | ReleaseAppendLease { .. } => false,
             Open { access, .. } | Close { access, .. } => *access == Access::Write,
             Lease(request) => request.is_mutation(),
+            Volume(request) => request.0.is_mutation(),
             CloseAll(closes) => closes.iter().any(|(_, access)| *access == Access::Write),
             SetAttr { .. }
             | Create { .. }

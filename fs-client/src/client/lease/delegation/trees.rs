@@ -214,6 +214,8 @@ impl Trees {
             layout: if kind == FileKind::File { blank_attr(ino).layout } else { dir.layout },
             xattrs: 0,
             kept: false,
+            layered: false.into(),
+            is_volume: false.into(),
         };
         self.modify(parent, when, (1, is_dir.into()));
         if is_dir {

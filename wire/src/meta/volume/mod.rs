@@ -1,0 +1,107 @@
+//! Volumes and their snapshots (`docs/internals/snapshots.md`).
+//!
+//! A volume is a directory tree that no rename or hard link leaves or enters. A snapshot shows its volume at one
+//! position of the log, and never changes.
+
+mod diff;
+mod read;
+mod request;
+mod schedule;
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Ino, SnapshotId};
+use crate::meta::{Name, Timestamp};
+
+pub use diff::{DiffPage, DiffRequest, Difference, EntryChange, InodeChange};
+pub use read::{SnapshotQuery, SnapshotRead};
+pub use request::{NewSnapshot, VolumeRejection, VolumeReply, VolumeRequest};
+pub use schedule::{Period, Schedule, ScheduleError};
+
+/// The unlisted directory in a volume's root through which mounts show the snapshots.
+pub const SNAPSHOTS_NAME: &[u8] = b".snapshots";
+/// The most volumes of a cluster.
+pub const MAX_VOLUMES: usize = 4096;
+/// The most snapshots of a volume: those that its schedule keeps, and those that users take.
+pub const MAX_SNAPSHOTS: usize = 256;
+/// The most holds on one snapshot.
+pub const MAX_HOLDS: usize = 16;
+/// The longest name of a snapshot or of a hold, in bytes.
+pub const MAX_SNAPSHOT_NAME_BYTES: usize = 64;
+
+/// Identifies a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct SnapshotRef {
+    /// The root directory of its volume.
+    pub volume: Ino,
+    /// Its number.
+    pub id: SnapshotId,
+}
+
+/// What decides when a snapshot is deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SnapshotKind {
+    /// It stays until a request deletes it.
+    Manual,
+    /// The release of its last hold deletes it.
+    Temporary,
+    /// The volume's schedule has taken it, and deletes it when it has enough newer ones or space is low.
+    Scheduled(Period),
+}
+
+/// A snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotInfo {
+    /// Its number.
+    pub id: SnapshotId,
+    /// Its name in [`SNAPSHOTS_NAME`].
+    pub name: Name,
+    /// When it was taken.
+    pub at: Timestamp,
+    /// The user who took it, or root for a scheduled one.
+    pub uid: u32,
+    /// What deletes it.
+    pub kind: SnapshotKind,
+    /// The tags of its holds. A snapshot with a hold is not deleted.
+    pub holds: BTreeSet<Name>,
+    /// The total size of its files that were written or removed before the next snapshot. Deleting the snapshot frees
+    /// at most this much in one copy.
+    pub changed_bytes: u64,
+}
+
+/// A volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeInfo {
+    /// Its root directory.
+    pub root: Ino,
+    /// The path of that directory from the root of the filesystem.
+    pub path: Bytes,
+    /// Whether its creation is complete. Until then, it can have no snapshot.
+    pub is_ready: bool,
+    /// Its schedule.
+    pub schedule: Schedule,
+    /// The number of its snapshots.
+    pub snapshots: u32,
+    /// For how long a scheduled snapshot has been due, in seconds.
+    pub overdue_s: u64,
+}
+
+/// The part of the cluster's status that describes snapshots and layers.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct SnapshotStatus {
+    /// The number of volumes.
+    pub volumes: u64,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// The number of deleted snapshots that still have records.
+    pub deleting: u64,
+    /// The number of merges that wait or run. The count stops at 10,000.
+    pub merges: u64,
+    /// The number of mounts that can run merges. Without one, overwritten data of deleted snapshots is not freed.
+    pub workers: u64,
+    /// The volumes whose scheduled snapshot is more than five minutes late, at most 16.
+    pub overdue: Vec<VolumeInfo>,
+}
