@@ -11,6 +11,7 @@ use wire::map::ClusterMap;
 use wire::meta::{BrickRegistration, BrickReport};
 use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::cluster::{Cluster, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
@@ -27,7 +28,7 @@ use crate::resync::{
 use crate::truncate::{self, Truncations};
 use crate::write::pipeline::{self, Pipelined};
 use crate::write::replies::Replies;
-use crate::write::{Writes, head, replica};
+use crate::write::{Writes, cancel, head, replica};
 
 /// What an incarnation starts with.
 pub struct Parts {
@@ -122,10 +123,12 @@ impl Brick {
         let Brick { disk, cluster, repair, reads, resync, writes, truncations, .. } = self;
         let map = call.map;
         let reply = match call.request {
-            R::Write { chain, key, writer, answered_below, change } => {
-                let request = head::Request { chain, key, writer, answered_below, change, fed };
+            R::Write { chain, key, writer, answered_below, change, below } => {
+                let request =
+                    head::Request { chain, key, writer, answered_below, change, below: &below, fed };
                 head::write(writes, map, request, payload).await
             }
+            R::Cancel(Added(write)) => cancel::cancel(writes, map, write).await,
             R::Forward { chain, key, writer, base, to, change, pipelined: fed } => {
                 let request = replica::Request { chain, key, writer, base, to, change, fed };
                 replica::apply(writes, map, request, payload).await
@@ -141,6 +144,7 @@ impl Brick {
             R::Read { chain, key, offset, len } => {
                 return data::read(reads, map, chain, key, offset, len).await;
             }
+            R::ReadLayers(Added((chain, read))) => return data::read_layers(reads, map, chain, read).await,
             R::Extents { chain, key } => data::extents(reads, map, chain, key).await,
             R::QueryVersions { chain, keys, wait } => {
                 version_query::answer(reads, map, chain, keys, wait).await

@@ -34,6 +34,7 @@ impl Error {
             | Error::LockLost
             | Error::SessionOver
             | Error::ChainChanged
+            | Error::LayersChanged
             | Error::Overtaken
             | Error::InDoubt
             | Error::Stopping => Errno::IO,

@@ -77,6 +77,9 @@ pub enum Error {
     /// No operation returns this any more.
     #[error("the chain has changed since the namespace was asked")]
     ChainChanged,
+    /// The file's list of layers is out of date. The client renews it and repeats the request.
+    #[error("the layers of the file have changed")]
+    LayersChanged,
     /// Another client has written to the file, so this client has discarded writes that it could not make in order.
     #[error("another machine has changed the file, and data written here was discarded; verify the file")]
     Overtaken,

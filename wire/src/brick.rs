@@ -6,6 +6,7 @@
 //!
 //! In the comment of a request, `->` names the variant of [`BrickReply`] that answers it.
 
+mod layers;
 mod need;
 
 use bytes::Bytes;
@@ -15,10 +16,12 @@ use crate::chunk::{ChunkKey, LastChunks};
 use crate::grant::AccessGrant;
 use crate::handshake::Service;
 use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino, MapEpoch, SessionId};
+use crate::layer::ChunkLayer;
 use crate::net::{CallError, Protocol};
 use crate::status::Status;
-use crate::version::Since;
+use crate::version::{Added, Since};
 
+pub use layers::{LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
 pub use need::Need;
 
 /// A chain at the epoch that the caller knows.
@@ -85,6 +88,31 @@ pub enum WriteOp {
         /// The length, in bytes. It is a multiple of the block size, and at most the chunk size.
         len: u32,
     },
+    /// Writes or punches a range that hides lower layers.
+    Overlay(Added<4, Overlay>),
+    /// Takes the blocks of the layer above.
+    Merge(Added<4, Merge>),
+}
+
+impl WriteOp {
+    /// The chunk whose blocks the change shares, if there is one.
+    pub fn source(&self) -> Option<ChunkKey> {
+        match *self {
+            WriteOp::Clone { from, .. } | WriteOp::Merge(Added(Merge { from, .. })) => Some(from),
+            WriteOp::Write { .. } | WriteOp::Punch { .. } | WriteOp::Overlay(_) => None,
+        }
+    }
+}
+
+/// A write that its client has abandoned without a final reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedWrite {
+    /// The chain.
+    pub chain: ChainRef,
+    /// The chunk.
+    pub key: ChunkKey,
+    /// The identity of the write.
+    pub writer: WriterId,
 }
 
 /// Identifies a payload that travels down the chain ahead of its write.
@@ -150,6 +178,8 @@ pub struct PatchPart {
     /// Set in the first part, which discards all earlier parts. It lists the allocated ranges of the head's copy,
     /// including blocks of zeros. The rest of the chunk is holes.
     pub first: Option<Vec<Extent>>,
+    /// In the first part: the mask of the head's copy.
+    pub mask: Since<4, Mask>,
     /// Whether this is the last part.
     pub last: bool,
     /// The blocks of this part that no replica can read, in order. If there are any, the part is a single range that
@@ -221,7 +251,7 @@ pub struct TruncationOrder {
 }
 
 /// The reads that a brick serves while it has no contact with the namespace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "LookBack")]
 pub enum StaleRead {
     /// As [`BrickRequest::Read`].
@@ -247,6 +277,8 @@ pub enum StaleRead {
         /// The most chunks to list. The brick caps it at 4,096.
         max: u32,
     },
+    /// As [`BrickRequest::ReadLayers`].
+    Layers(Added<4, LayerRead>),
 }
 
 /// The operations of a brick.
@@ -279,6 +311,9 @@ pub enum BrickRequest {
         answered_below: CallSeq,
         /// The modification.
         change: WriteOp,
+        /// For a [`WriteOp::Overlay`]: the lower layers. The reply does not count a block as new that replaces one of
+        /// theirs.
+        below: Since<4, Vec<ChunkLayer>>,
     },
     /// Makes every write that this brick has acknowledged durable. -> `Committed`
     Commit,
@@ -534,6 +569,12 @@ pub enum BrickRequest {
         /// The version of the head's copy.
         version: ChunkVersion,
     },
+    /// Reads a chunk through the layers of its file. Each block comes from the highest layer that covers it. -> see
+    /// [`LayerQuery`]
+    ReadLayers(Added<4, (ChainRef, LayerRead)>),
+    /// Client to head: decides the outcome of a write. If the head has not applied it, it never will. The replicas are
+    /// then durably equal in that chunk. -> `Done`
+    Cancel(Added<4, AbandonedWrite>),
 }
 
 impl BrickRequest {
@@ -544,6 +585,9 @@ impl BrickRequest {
             BrickRequest::Extents { chain, key } => (chain, StaleRead::Extents { key }),
             BrickRequest::ListFile { chain, ino, from, max } => {
                 (chain, StaleRead::ListFile { ino, from, max })
+            }
+            BrickRequest::ReadLayers(Added((chain, ref read))) => {
+                (chain, StaleRead::Layers(Added(read.clone())))
             }
             _ => return None,
         };
@@ -655,6 +699,8 @@ pub enum BrickReply {
         digests: Option<Vec<[u8; 32]>>,
         /// Its allocated ranges.
         extents: Vec<Extent>,
+        /// Its mask.
+        mask: Since<4, Mask>,
     },
     /// The scrubber's progress.
     Scrub(ScrubReport),
@@ -719,6 +765,9 @@ impl Protocol for BrickProtocol {
             BrickRequest::Read { len, .. }
             | BrickRequest::ReadCopy { len, .. }
             | BrickRequest::ReadDamaged { len, .. } => len as usize,
+            BrickRequest::ReadLayers(Added((_, LayerRead { query: LayerQuery::Bytes(range), .. }))) => {
+                range.len as usize
+            }
             _ => 0,
         }
     }

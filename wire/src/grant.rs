@@ -67,12 +67,14 @@ pub enum GrantValidity {
 }
 
 /// The signed content of a grant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GrantClaims {
     /// The node in the client's certificate.
     pub holder: NodeId,
-    /// The file.
+    /// The file, or the data number of its top [layer](crate::layer).
     pub ino: Ino,
+    /// The data numbers of its lower layers.
+    pub below: Vec<Ino>,
     /// The access.
     pub right: Right,
     /// The period.
@@ -161,6 +163,7 @@ mod tests {
     const CLAIMS: GrantClaims = GrantClaims {
         holder: NodeId([1; 16]),
         ino: FILE,
+        below: Vec::new(),
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };
@@ -190,11 +193,13 @@ mod tests {
         let changed = [
             GrantClaims { holder: NodeId([9; 16]), ..CLAIMS },
             GrantClaims { ino: Ino(8), ..CLAIMS },
+            GrantClaims { below: vec![Ino(8)], ..CLAIMS },
             GrantClaims { right: Right::Write(SESSION), ..CLAIMS },
             GrantClaims { validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1001 }), ..CLAIMS },
         ];
         for claims in changed {
-            assert!(verifier.verify(&brick, &AccessGrant { claims, ..valid.clone() }).is_err(), "{claims:?}");
+            let grant = AccessGrant { claims, ..valid.clone() };
+            assert!(verifier.verify(&brick, &grant).is_err(), "{:?}", grant.claims);
         }
         // The signature of known claims is not read again.
         verifier.verify(&brick, &AccessGrant { signature: Bytes::new(), ..valid }).unwrap();

@@ -21,7 +21,9 @@ fn is_relayed(request: &BrickRequest) -> bool {
     matches!(
         request,
         R::Read { .. }
+            | R::ReadLayers(_)
             | R::Write { .. }
+            | R::Cancel(_)
             | R::Commit
             | R::Extents { .. }
             | R::ListFile { .. }

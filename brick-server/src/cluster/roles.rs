@@ -9,6 +9,7 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
     let anybody = matches!(role, Role::Client | Role::Admin | Role::Brick | Role::Namespace);
     match request {
         R::Read { .. }
+        | R::ReadLayers(_)
         | R::Commit
         | R::Extents { .. }
         | R::List { .. }
@@ -16,7 +17,7 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::StaleRead { .. }
         | R::Ping => anybody,
         // A brick sends this as a relay, after it has checked the client's role.
-        R::Write { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
+        R::Write { .. } | R::Cancel(_) => matches!(role, Role::Client | Role::Admin | Role::Brick),
         // The relayed request is checked after it is decoded.
         R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
         R::Forward { .. }
@@ -52,6 +53,7 @@ fn reads(request: &BrickRequest) -> bool {
     matches!(
         request,
         R::Read { .. }
+            | R::ReadLayers(_)
             | R::Commit
             | R::Extents { .. }
             | R::List { .. }

@@ -15,11 +15,12 @@ use store::dir::{DirError, IDENTITY_FILE, LockedDir, identify};
 use store::state::incarnations::Incarnations;
 use store::{ChunkStore, Header, ReadRing, StoreError};
 use tokio::time::timeout;
-use wire::brick::{ChunkSummary, WriteOp};
+use wire::brick::{ChunkSummary, Overlay, WriteOp};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, ChainId, ChunkVersion, Ino};
 use wire::map::ClusterMap;
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::config::{LIST_MAX, LOCK_DEADLINE};
 use crate::error::status_of;
@@ -83,12 +84,12 @@ impl Disk {
 
     /// The cost of the next step of a change with a payload of `len` bytes, unless that step transfers the payload.
     pub fn cost_of(&self, key: ChunkKey, change: WriteOp, len: usize) -> Cost {
-        match change {
-            WriteOp::Write { offset } if self.store.is_in_memory(key, offset..offset + len as u32) => {
-                Cost::Memory
-            }
-            _ => Cost::Small,
-        }
+        let bytes = match change {
+            WriteOp::Write { offset } => offset..offset + len as u32,
+            WriteOp::Overlay(Added(Overlay { offset, len, is_hole: false })) => offset..offset + len,
+            _ => return Cost::Small,
+        };
+        if self.store.is_in_memory(key, bytes) { Cost::Memory } else { Cost::Small }
     }
 
     /// The header of a chunk that is about to get such a change.

@@ -5,12 +5,15 @@
 //! 2. Whatever the ring cannot deliver is read again on a disk thread, which alone reports errors
 //!    (`corrupt_block_is_reported`).
 
-use store::{Lookup, ReadBytes, StoreError};
-use wire::chunk::ChunkKey;
+use std::ops::Range;
+
+use store::{Cover, Lookup, ReadBytes, StoreError};
+use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::net::BULK_BYTES;
 use wire::status::Status;
 
 use super::{Cost, Disk};
+use crate::error::status_of;
 
 impl Disk {
     /// Up to `len` verified bytes from `offset`. The errors are those of [`Disk::try_run_as`].
@@ -27,6 +30,21 @@ impl Disk {
             return Ok(Ok(found));
         }
         self.try_run_as(cost, move |store| store.read(key, offset, len)).await
+    }
+
+    /// What a chunk has in each of these blocks, up to its end. A small range needs no disk thread if its index records
+    /// are in memory.
+    pub async fn cover(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<Cover>, Status> {
+        let look_up = |cost, how| {
+            let blocks = blocks.clone();
+            self.try_run_as(cost, move |store| store.cover(key, blocks, how))
+        };
+        if blocks.len() <= BULK_BYTES / BLOCK_BYTES as usize
+            && let Ok(Some(covers)) = look_up(Cost::Memory, Lookup::InMemory).await?
+        {
+            return Ok(covers);
+        }
+        look_up(Cost::Small, Lookup::Blocking).await?.map_err(|e| status_of(&e))?.ok_or(Status::Busy)
     }
 
     async fn read_through_ring(&self, key: ChunkKey, range: (u32, u32)) -> Option<ReadBytes> {

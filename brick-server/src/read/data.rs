@@ -1,12 +1,13 @@
-//! A client's read of a chunk's bytes or extents.
+//! A client's read of a chunk's bytes or extents, in one layer or through several.
 
 use bytes::Bytes;
-use store::StoreError;
-use wire::brick::{BrickReply, ChainRef};
+use store::{ReadBytes, StoreError};
+use wire::brick::{BrickReply, ChainRef, Extent, LayerRead};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
 use wire::status::Status;
 
+use super::layers::{self, Chunks};
 use super::{Reads, version_query};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
@@ -34,18 +35,57 @@ pub async fn read(
     }
     reads.cluster.admit(map, chain, Access::Read).await?;
     let (_lock, view) = lock_confirmed(reads, chain, key).await?;
-    let found = match reads.disk.read(key, offset, len).await? {
-        Err(StoreError::Corrupt { version, blocks, .. }) => {
-            repair_blocks(&reads.repair, &view, (key, version), &blocks, Unanswered::Busy).await?;
-            reads.disk.run(move |store| store.read(key, offset, len)).await?
-        }
-        other => other.map_err(|e| status_of(&e))?,
-    };
+    let found = read_with_repair(reads, &view, key, Extent { offset, len }).await?;
     // The disk may have been slow, or the process may have stalled.
     reads.cluster.admit_now(chain, Access::Read)?;
     reads.metrics.reads.add(1);
     reads.metrics.read_bytes.add(found.data.len() as u64);
     Ok((BrickReply::Read { version: found.version }, found.data))
+}
+
+/// The caller holds the chunk lock.
+async fn read_with_repair(
+    reads: &Reads,
+    view: &ChainView,
+    key: ChunkKey,
+    range: Extent,
+) -> Result<ReadBytes, Status> {
+    let Extent { offset, len } = range;
+    match reads.disk.read(key, offset, len).await? {
+        Err(StoreError::Corrupt { version, blocks, .. }) => {
+            repair_blocks(&reads.repair, view, (key, version), &blocks, Unanswered::Busy).await?;
+            reads.disk.run(move |store| store.read(key, offset, len)).await
+        }
+        other => other.map_err(|e| status_of(&e)),
+    }
+}
+
+/// The chunks of a chain in which this brick serves.
+struct Serving<'a> {
+    reads: &'a Reads,
+    view: ChainView,
+}
+
+impl Chunks for Serving<'_> {
+    async fn lock(&self, key: ChunkKey) -> Result<ChunkGuard, Status> {
+        lock_confirmed(self.reads, self.view.chain, key).await.map(|(chunk_lock, _)| chunk_lock)
+    }
+
+    async fn read(&self, key: ChunkKey, range: Extent) -> Result<Bytes, Status> {
+        read_with_repair(self.reads, &self.view, key, range).await.map(|found| found.data)
+    }
+}
+
+/// Reads a chunk through the layers of its file.
+pub async fn read_layers(reads: &Reads, map: MapEpoch, chain: ChainRef, read: LayerRead) -> Answer {
+    let view = reads.cluster.admit(map, chain, Access::Read).await?;
+    let (reply, data) = layers::answer(&reads.disk, &Serving { reads, view }, &read).await?;
+    reads.cluster.admit_now(chain, Access::Read)?;
+    if reply == BrickReply::Done {
+        reads.metrics.reads.add(1);
+        reads.metrics.read_bytes.add(data.len() as u64);
+    }
+    Ok((reply, data))
 }
 
 /// Locks a chunk for reading, once its version is known to be on all replicas.

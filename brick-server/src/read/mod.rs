@@ -9,6 +9,7 @@
 pub mod data;
 pub mod divergent;
 pub mod in_flight;
+pub mod layers;
 pub mod list;
 pub mod pending;
 pub mod stale;

@@ -6,15 +6,18 @@
 //!    then. It cannot query the head, so it rejects reads of pending versions.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, ChainRef, StaleRead};
+use wire::brick::{BrickReply, ChainRef, Extent, StaleRead};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
 use wire::status::Status;
+use wire::version::Added;
 
 use super::Reads;
+use super::layers::{self, Chunks};
 use super::list::file_page;
 use crate::cluster::ChainView;
 use crate::config::LIST_MAX;
+use crate::disk::locks::ChunkGuard;
 use crate::disk::summary;
 use crate::mutex::lock;
 
@@ -24,20 +27,19 @@ use crate::mutex::lock;
 /// [`Status::Busy`] if the client must ask another replica, or send a normal read.
 pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(BrickReply, Bytes), Status> {
     let view = reads.cluster.admit_stale(chain)?;
+    let chunks = Fenced { reads, view: &view };
     let answer = match look {
         StaleRead::Read { key, offset, len } => {
             if len > MAX_IO_BYTES {
                 return Err(Status::Malformed);
             }
-            let _lock = reads.disk.lock_shared(key).await?;
-            check_confirmed(reads, &view, key)?;
+            let _lock = chunks.lock(key).await?;
             // No repair is possible now. The client tries another replica.
             let found = reads.disk.run(move |store| store.read(key, offset, len)).await?;
             (BrickReply::Read { version: found.version }, found.data)
         }
         StaleRead::Extents { key } => {
-            let _lock = reads.disk.lock_shared(key).await?;
-            check_confirmed(reads, &view, key)?;
+            let _lock = chunks.lock(key).await?;
             let (header, extents) = reads.disk.run(move |store| store.extents(key)).await?;
             (BrickReply::Extents { len: header.map_or(0, |h| h.len), extents }, Bytes::new())
         }
@@ -52,10 +54,28 @@ pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(Br
             let chunks = found.iter().map(|(key, header)| summary(*key, header)).collect();
             (BrickReply::Chunks { chunks, end }, Bytes::new())
         }
+        StaleRead::Layers(Added(read)) => layers::answer(&reads.disk, &chunks, &read).await?,
     };
     // If contact has returned, others may have written the chunk meanwhile.
     reads.cluster.admit_stale(chain)?;
     Ok(answer)
+}
+
+/// The chunks of a chain in which this brick has served last.
+struct Fenced<'a> {
+    reads: &'a Reads,
+    view: &'a ChainView,
+}
+
+impl Chunks for Fenced<'_> {
+    async fn lock(&self, key: ChunkKey) -> Result<ChunkGuard, Status> {
+        let chunk_lock = self.reads.disk.lock_shared(key).await?;
+        check_confirmed(self.reads, self.view, key).map(|()| chunk_lock)
+    }
+
+    async fn read(&self, key: ChunkKey, range: Extent) -> Result<Bytes, Status> {
+        self.reads.disk.run(move |store| Ok(store.read(key, range.offset, range.len)?.data)).await
+    }
 }
 
 /// Checks without a query that this copy is the chain's. The caller holds the chunk lock.

@@ -1,4 +1,5 @@
-//! Fetches the paths of the files that have chunks here, so that `salvage` can name them.
+//! Fetches the paths of the files that have chunks here, so that `salvage` can name them. The hint of a file with
+//! [layers](wire::layer) also lists those.
 //!
 //! Period: new files every `names_pause`, and all files every `names_period`, which picks up renames. The first full
 //! round starts after at most [`FIRST_ROUND`], for files that the last incarnation missed. Budget: one page at a time.
@@ -12,11 +13,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use store::PathRewrite;
+use store::state::path_hints::with_layers;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::Ino;
 use wire::meta::{ClusterReply, ClusterRequest, MAX_PATHS};
 use wire::status::Status;
+use wire::version::{Added, LAYERS};
 
 use super::Repair;
 
@@ -97,8 +100,29 @@ async fn round(repair: &Repair) -> Result<(), Status> {
     Ok(())
 }
 
+/// The hints of those files that have a path.
+async fn ask(repair: &Repair, inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
+    let mut hints = ask_paths(repair, inodes).await?;
+    let mut done = if repair.cluster.map().version() < LAYERS { hints.len() } else { 0 };
+    while done < hints.len() {
+        let asked = hints[done..].iter().take(PAGE).map(|(ino, _)| *ino).collect();
+        let files = match repair.cluster.namespace.ask(ClusterRequest::LayeredFiles(Added(asked))).await {
+            Ok(ClusterReply::LayeredFiles(Added(files))) if !files.is_empty() => files,
+            Ok(_) => return Err(Status::Malformed),
+            Err(error) => return Err(error.status().unwrap_or(Status::Busy)),
+        };
+        for ((_, hint), file) in hints[done..].iter_mut().zip(&files) {
+            if let Some(file) = file {
+                *hint = with_layers(hint, file);
+            }
+        }
+        done += files.len();
+    }
+    Ok(hints)
+}
+
 /// The paths of those files that have one.
-async fn ask(repair: &Repair, mut inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
+async fn ask_paths(repair: &Repair, mut inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
     let mut names = Vec::with_capacity(inodes.len());
     while !inodes.is_empty() {
         let asked = inodes[..inodes.len().min(MAX_PATHS)].to_vec();

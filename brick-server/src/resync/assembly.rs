@@ -2,13 +2,14 @@
 //!
 //! 1. The result has blocks and holes where the peer has them. Allocated zeros stay allocated but are not transferred
 //!    (`zeros_that_were_written_are_no_holes_in_a_copy`).
-//! 2. Only blocks for which bytes arrive are written (`a_member_writes_what_has_changed_and_not_its_chunks`).
+//! 2. It has the peer's mask, so that zeros and holes keep hiding lower layers (`resync_keeps_holes_that_hide_data`).
+//! 3. Only blocks for which bytes arrive are written (`a_member_writes_what_has_changed_and_not_its_chunks`).
 
 use std::ops::Range;
 
 use bytes::Bytes;
 use store::{ChunkStore, Staged, StoreError, checksum};
-use wire::brick::{ChunkSummary, Extent, LostBlock};
+use wire::brick::{ChunkSummary, Extent, LostBlock, Mask};
 use wire::chunk::BLOCK_BYTES;
 
 use super::sectors::{self, Window};
@@ -33,9 +34,9 @@ pub struct Assembly {
 }
 
 impl Assembly {
-    /// Starts a copy of `to` with these [valid](are_extents_of) extents.
-    pub fn new(to: ChunkSummary, extents: Vec<Extent>) -> Assembly {
-        Assembly { to, extents, next: 0, staged: Staged::of(to.key) }
+    /// Starts a copy of `to` with these [valid](are_extents_of) extents, and this mask.
+    pub fn new(to: ChunkSummary, extents: Vec<Extent>, mask: Mask) -> Assembly {
+        Assembly { to, extents, next: 0, staged: Staged::masked(to.key, mask) }
     }
 
     /// The copy that is being built.

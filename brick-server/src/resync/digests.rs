@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use store::{ChunkStore, Header, PIECE_BYTES, PieceDigest, ReadBytes, StoreError};
-use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, LostBlock};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, LostBlock, Mask};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BrickId, MapEpoch};
 use wire::status::Status;
+use wire::version::Since;
 
 use super::Resync;
 use super::assembly::are_extents_of;
@@ -27,6 +28,7 @@ pub(super) struct Theirs {
     /// `None` if the copy has a block that cannot be repaired.
     pub(super) digests: Option<Vec<Digest>>,
     pub(super) extents: Vec<Extent>,
+    pub(super) mask: Mask,
 }
 
 /// Fetches the digests of a peer's copy.
@@ -37,12 +39,13 @@ pub(super) async fn their_pieces(
     replica: BrickId,
 ) -> Result<Theirs, Status> {
     let request = BrickRequest::Pieces { chain: view.chain, key };
+    let len_of = |chunk: Option<ChunkSummary>| chunk.map_or(0, |chunk| chunk.len);
     match resync.cluster.ask(view, replica, request, Bytes::new()).await {
-        Ok((BrickReply::Pieces { chunk, digests, extents }, _))
-            if are_extents_of(chunk.map_or(0, |chunk| chunk.len), &extents) =>
+        Ok((BrickReply::Pieces { chunk, digests, extents, mask: Since(mask) }, _))
+            if are_extents_of(len_of(chunk), &extents) && mask.fits(len_of(chunk)) =>
         {
             resync.metrics.resync_bytes.add(digests.as_deref().map_or(0, size_of_val) as u64);
-            Ok(Theirs { chunk, digests, extents })
+            Ok(Theirs { chunk, digests, extents, mask })
         }
         Ok(_) => Err(Status::Busy),
         Err(error) => Err(status_of_call(&error)),
@@ -116,11 +119,17 @@ pub async fn pieces(
         Err(status) => return Err(status),
     };
     let version = version_of(header.as_ref());
-    let (now, extents) = resync.disk.run(move |store| store.extents(key)).await?;
+    let (mask, (now, extents)) =
+        resync.disk.run(move |store| Ok((store.mask(key)?, store.extents(key)?))).await?;
     if version_of(now.as_ref()) != version {
         return Err(Status::Busy);
     }
-    Ok(BrickReply::Pieces { chunk: header.map(|header| summary(key, &header)), digests, extents })
+    Ok(BrickReply::Pieces {
+        chunk: header.map(|header| summary(key, &header)),
+        digests,
+        extents,
+        mask: Since(mask),
+    })
 }
 
 /// Returns short digests of the [units](sectors::UNITS) of some ranges to a peer.

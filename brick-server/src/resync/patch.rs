@@ -75,6 +75,7 @@ fn is_fit(part: &PatchPart) -> bool {
         && part.to.len <= MAX_CHUNK_BYTES
         && are_lost_fit
         && part.first.as_ref().is_none_or(|extents| are_extents_of(part.to.len, extents))
+        && part.mask.fits(part.to.len)
 }
 
 /// Applies the parts in order. It starts no further chunk after [`PATCHING_FOR`], or after one has found the disk full.
@@ -143,7 +144,8 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
         (Some(extents), before) => {
             drop(before);
             resync.free_blocks_for(&part.to).await?;
-            Copy { base: part.base, since: Instant::now(), assembly: Assembly::new(part.to, extents) }
+            let assembly = Assembly::new(part.to, extents, std::mem::take(&mut part.mask.0));
+            Copy { base: part.base, since: Instant::now(), assembly }
         }
         (None, Some(copy)) if copy.assembly.is_before(&part.ranges) => copy,
         _ => return Err(Status::Busy),

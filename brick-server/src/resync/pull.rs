@@ -34,7 +34,7 @@ pub async fn pull(
     // Stored digests hide corruption until the bytes are read.
     let mut has_met_corruption = false;
     for _ in 0..ATTEMPTS {
-        let Theirs { chunk: summary, digests, extents } = their_pieces(resync, view, key, from).await?;
+        let Theirs { chunk: summary, digests, extents, mask } = their_pieces(resync, view, key, from).await?;
         let digests = digests.filter(|_| !has_met_corruption);
         let Some(summary) = summary else {
             let remove = move |store: &dyn ChunkStore| store.remove(key, ChunkVersion(u64::MAX));
@@ -42,7 +42,8 @@ pub async fn pull(
             resync.metrics.dropped_chunks.add(1);
             return Ok(None);
         };
-        match pull_version(resync, view, from, Assembly::new(summary, extents), digests.as_deref()).await {
+        let assembly = Assembly::new(summary, extents, mask);
+        match pull_version(resync, view, from, assembly, digests.as_deref()).await {
             Ok(Some(header)) => {
                 resync.metrics.pulled_chunks.add(1);
                 return Ok(Some(header));

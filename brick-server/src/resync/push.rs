@@ -14,11 +14,12 @@ use std::convert::identity;
 
 use bytes::Bytes;
 use store::PIECE_BYTES;
-use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, PatchPart};
+use wire::brick::{BrickReply, BrickRequest, ChunkSummary, Extent, Mask, PatchPart};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::BrickId;
 use wire::net::CallError;
 use wire::status::Status;
+use wire::version::Since;
 
 use super::digests::{Theirs, differing, everything, our_pieces, read_for_copy, their_pieces};
 use super::dirty_ranges::Stamp;
@@ -99,7 +100,8 @@ pub(super) async fn pack(
 ) -> Result<Option<Packed>, Status> {
     let push = Push::of(resync, view, key, to, theirs).await?;
     let Some((ranges, found)) = push.known_ranges() else { return Ok(None) };
-    let weight = sectors::bytes_in(&ranges) + NAMING_BYTES * (ranges.len() + push.extents.len());
+    let weight = sectors::bytes_in(&ranges)
+        + NAMING_BYTES * (ranges.len() + push.extents.len() + push.mask.words().count());
     if weight > most {
         return Ok(None);
     }
@@ -164,6 +166,8 @@ struct Push<'a> {
     mine: ChunkSummary,
     /// The extents of `mine`.
     extents: Vec<Extent>,
+    /// Its mask.
+    mask: Mask,
     theirs: Option<ChunkSummary>,
 }
 
@@ -176,12 +180,14 @@ impl<'a> Push<'a> {
         theirs: Option<ChunkSummary>,
     ) -> Result<Push<'a>, Status> {
         lock(&resync.copied).mark(key);
-        let (Some(header), extents) = resync.disk.run(move |store| store.extents(key)).await? else {
+        let ((Some(header), extents), mask) =
+            resync.disk.run(move |store| Ok((store.extents(key)?, store.mask(key)?))).await?
+        else {
             return Err(Status::Busy);
         };
         // A patched copy has no last writer.
         let mine = ChunkSummary { writer: None, ..summary(key, &header) };
-        Ok(Push { resync, view, to, mine, extents, theirs })
+        Ok(Push { resync, view, to, mine, extents, mask, theirs })
     }
 
     /// The ranges outside of which both copies are equal, unless their pieces have to be compared for that.
@@ -246,6 +252,7 @@ impl<'a> Push<'a> {
             base: patch::base_of(self.theirs.as_ref()),
             ranges,
             first: (at == 0).then(|| self.extents.clone()),
+            mask: Since(if at == 0 { self.mask.clone() } else { Mask::default() }),
             last: at == last,
             lost: Vec::new(),
         };

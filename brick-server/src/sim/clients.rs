@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
+use wire::brick::{
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, LayerRead, WriteOp, WriterId,
+};
 use wire::chunk::ChunkKey;
 use wire::durability::{Holders, Verdict};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, Ino, SessionId};
@@ -19,6 +21,7 @@ use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaReply, MetaRequest};
 use wire::net::{CallError, Endpoint, Net};
 use wire::status::{FsError, Status};
+use wire::version::Added;
 
 use crate::sim::namespace::CHAIN;
 use crate::sim::oracle::{Acked, CellId, Oracle, SHARED};
@@ -162,6 +165,7 @@ impl Client {
                     writer,
                     answered_below: writer.seq,
                     change,
+                    below: Default::default(),
                 };
                 match self.call(head, request, payload.clone()).await {
                     Ok((BrickReply::Written { replicas: members, .. }, _)) => {
@@ -242,6 +246,21 @@ impl Client {
                     };
                     assert_eq!(word(0), word(8), "a torn write of {cell:?}");
                     return Seen { value: word(0), version, chain, from };
+                }
+            }
+            self.pause().await;
+        }
+    }
+
+    /// Reads through layers from any replica, and retries until one replies.
+    pub async fn look_through(&mut self, read: &LayerRead) -> (BrickReply, Bytes) {
+        loop {
+            let serving: Vec<BrickId> = self.map.chains[&CHAIN].serving().collect();
+            if !serving.is_empty() {
+                let from = serving[self.world().dice.below(serving.len() as u64) as usize];
+                let request = BrickRequest::ReadLayers(Added((self.chain(), read.clone())));
+                if let Ok(answer) = self.call(from, request, Bytes::new()).await {
+                    return answer;
                 }
             }
             self.pause().await;

@@ -32,6 +32,7 @@ use crate::resync::dirty_ranges::DirtyRangeLog;
 use crate::server::{BrickState, Server};
 use crate::sim::clients::{CHUNKS, CLIENTS, Client, Shared};
 use crate::sim::cutter::Cutter;
+use crate::sim::layers::Layerer;
 use crate::sim::namespace::{CHAIN, SimNamespace};
 use crate::sim::oracle::Oracle;
 use crate::sim::store::{Disk, SimStore};
@@ -53,6 +54,10 @@ pub enum Work {
     CellsWithNaps,
     /// Like `Cuts`, with the same stalls.
     CutsWithNaps,
+    /// Each client has a file in layers ([`crate::sim::layers`]), with the faults of `Cuts`.
+    Layers,
+    /// Like `Layers`, with the stalls.
+    LayersWithNaps,
 }
 
 /// The parameters of a run.
@@ -341,7 +346,7 @@ impl Cluster {
         }
         let content = |disk: &Disk| {
             let of = |c: &crate::sim::store::Chunk| {
-                (c.header.version, c.header.len, c.header.digest, c.blocks.clone())
+                (c.header.version, c.header.len, c.header.digest, c.blocks.clone(), c.mask.clone())
             };
             disk.iter().map(|(key, c)| (*key, of(c))).collect::<Vec<_>>()
         };
@@ -376,8 +381,8 @@ async fn story(plan: Plan) -> Done {
     let begun = Instant::now();
     let (late_one_in, calm_ms) = match plan.work {
         Work::Cells => (400, 1500),
-        Work::Cuts => (15, 8000),
-        Work::CellsWithNaps | Work::CutsWithNaps => (400, 4000),
+        Work::Cuts | Work::Layers => (15, 8000),
+        Work::CellsWithNaps | Work::CutsWithNaps | Work::LayersWithNaps => (400, 4000),
     };
     let world = World::new(plan.seed, late_one_in);
     let hub = MemoryHub::with_weather(Arc::new(Sky(world.clone())));
@@ -417,7 +422,7 @@ async fn story(plan: Plan) -> Done {
         namespace: cluster.namespace_at,
         sessions: cluster.shared_sessions.clone(),
         stop: AtomicBool::new(false),
-        naps: matches!(plan.work, Work::CellsWithNaps | Work::CutsWithNaps),
+        naps: matches!(plan.work, Work::CellsWithNaps | Work::CutsWithNaps | Work::LayersWithNaps),
         leases: (0..CHUNKS).map(|_| tokio::sync::RwLock::default()).collect(),
     });
     let mut clients = JoinSet::new();
@@ -432,7 +437,7 @@ async fn story(plan: Plan) -> Done {
     for number in 0..CLIENTS {
         match plan.work {
             Work::Cells | Work::CellsWithNaps => clients.spawn(client(number, u64::from(number) + 1).run()),
-            Work::Cuts | Work::CutsWithNaps => {
+            Work::Cuts | Work::CutsWithNaps | Work::Layers | Work::LayersWithNaps => {
                 let cutter = Cutter {
                     files: [1, 2].map(|file| Ino(u64::from(2 * number + file))),
                     foreign: Ino(u64::from((number + 1) % CLIENTS * 2 + 1)),
@@ -441,7 +446,10 @@ async fn story(plan: Plan) -> Done {
                     net: cluster.nets[&200].clone(),
                     orders: 0,
                 };
-                clients.spawn(cutter.run())
+                match plan.work {
+                    Work::Layers | Work::LayersWithNaps => clients.spawn(Layerer::new(cutter).run()),
+                    _ => clients.spawn(cutter.run()),
+                }
             }
         };
     }

@@ -91,7 +91,7 @@ impl Cutter {
 
     /// Truncates in rounds, as the namespace does. It ends when no live brick has anything left to truncate, under one
     /// map that has a serving replica.
-    async fn cut(&mut self, ino: Ino, size: u64) {
+    pub async fn cut(&mut self, ino: Ino, size: u64) {
         tracing::info!(%ino, size, "cuts");
         loop {
             let map = self.namespace.map();
@@ -122,7 +122,13 @@ impl Cutter {
 }
 
 /// Writes and makes the write durable. Returns `false` if it was rejected permanently.
-async fn durably(client: &mut Client, key: ChunkKey, change: WriteOp, payload: Bytes, value: u64) -> bool {
+pub async fn durably(
+    client: &mut Client,
+    key: ChunkKey,
+    change: WriteOp,
+    payload: Bytes,
+    value: u64,
+) -> bool {
     let mut was_taken = false;
     loop {
         match client.change(key, change, &payload, value).await {

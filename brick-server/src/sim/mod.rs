@@ -14,6 +14,7 @@
 //! 4. The next session sees an in-flight write of a blocked session either at once or never (4).
 //! 5. A write that was rejected permanently (no space) is never seen.
 //! 6. Truncated or punched data never returns, and a truncation or punch removes no later write.
+//! 7. A file in [`layers`] and its snapshots equal copies of them, also during merges.
 //!
 //! `BRICKYARD_SEED=n` runs one seed, `BRICKYARD_SIM_STEPS=n` as many steps as wanted; `./dev
 //! simulate` sets them. A step is a message sent or a piece of work of a store.
@@ -24,6 +25,7 @@
 mod clients;
 mod cluster;
 mod cutter;
+mod layers;
 mod namespace;
 mod oracle;
 mod store;
@@ -39,7 +41,12 @@ const STEPS_A_RUN: u64 = 20_000;
 /// Runs seed after seed until enough steps were done.
 fn simulate(name: &str, work: Work, members: u32, first_seed: u64) {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(if work == Work::Cuts { 2 * STEPS } else { STEPS });
+    let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(match work {
+        Work::Cuts => 2 * STEPS,
+        // Each step moves whole blocks.
+        Work::Layers | Work::LayersWithNaps => STEPS / 5,
+        _ => STEPS,
+    });
     let (mut steps, mut runs, mut fed) = (0, 0, 0);
     let begun = std::time::Instant::now();
     let only = number("BRICKYARD_SEED");
@@ -126,6 +133,18 @@ fn cut_pairs_with_naps_survive_everything() {
 #[test]
 fn cut_threes_with_naps_survive_everything() {
     simulate("cut threes with naps", Work::CutsWithNaps, 3, 900_001);
+}
+
+/// Chains of two, with layers.
+#[test]
+fn layered_pairs_survive_everything() {
+    simulate("layered pairs", Work::Layers, 2, 1_000_001);
+}
+
+/// Chains of three, with layers and with clients that replay late.
+#[test]
+fn layered_threes_with_naps_survive_everything() {
+    simulate("layered threes with naps", Work::LayersWithNaps, 3, 1_100_001);
 }
 
 /// The same seed gives the same history, to the last message.

@@ -1,16 +1,19 @@
 //! An in-memory store. A crash loses some or all of its uncommitted writes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use store::index::record::digest_of_mask;
 use store::{
-    ChunkStore, Header, PIECE_BYTES, PathRewrite, PieceDigest, Prepared, Pressure, ReadBytes, Staged,
-    StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
+    ChunkStore, Cover, Header, Lookup, PIECE_BYTES, PathRewrite, PieceDigest, Prepared, Pressure, ReadBytes,
+    Staged, StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
-use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
+use wire::brick::{Extent, LostBlock, Mask, Overlay, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
+use wire::version::Added;
 
 use crate::mutex::lock;
 use crate::sim::world::World;
@@ -23,6 +26,32 @@ type Block = Arc<[u8; BLOCK]>;
 pub struct Chunk {
     pub header: Header,
     pub blocks: BTreeMap<u32, Block>,
+    pub mask: BTreeSet<u32>,
+}
+
+impl Chunk {
+    fn empty(header: Header) -> Chunk {
+        Chunk { header, blocks: BTreeMap::new(), mask: BTreeSet::new() }
+    }
+
+    fn cover(&self, block: u32) -> Cover {
+        match (self.blocks.contains_key(&block), self.mask.contains(&block)) {
+            (true, _) => Cover::Data,
+            (false, true) => Cover::Hole,
+            (false, false) => Cover::Clear,
+        }
+    }
+
+    fn mask(&self) -> Mask {
+        self.mask.iter().copied().collect()
+    }
+
+    /// Updates the header's count of blocks and its digest.
+    fn summed(mut self) -> Chunk {
+        self.header.blocks = self.blocks.len() as u32;
+        self.header.digest = digest(&self.blocks).wrapping_add(digest_of_mask(&self.mask()));
+        self
+    }
 }
 
 /// The content of a disk.
@@ -45,11 +74,34 @@ pub struct SimStore {
     state: Mutex<State>,
 }
 
+/// The new content of some blocks. `None` is a hole.
+type Changes = Vec<(u32, Option<Block>)>;
+
 struct Edit {
     key: ChunkKey,
     base: ChunkVersion,
     end: u32,
-    blocks: Vec<(u32, Option<Block>)>,
+    blocks: Changes,
+    /// The blocks that join the mask.
+    masked: Vec<u32>,
+}
+
+/// The blocks of a chunk after an overlay, and the offset up to which the chunk then reaches.
+fn overlaid(old: Option<&Chunk>, overlay: Overlay, payload: &[u8]) -> Option<(Changes, u32)> {
+    let (parts, blocks) = (overlay.split(payload)?, overlay.blocks());
+    let start = blocks.start * BLOCK_BYTES;
+    let mut bytes =
+        old.map_or(vec![0; blocks.len() * BLOCK], |old| bytes_of(old, start, blocks.end * BLOCK_BYTES));
+    let is_clear = |block| old.is_none_or(|old| old.cover(block) == Cover::Clear);
+    let before = if is_clear(blocks.start) { parts.before } else { &[] };
+    let after = if is_clear(blocks.end - 1) { parts.after } else { &[] };
+    let range = (overlay.offset - start) as usize..(overlay.end() - start) as usize;
+    bytes[..before.len()].copy_from_slice(before);
+    bytes[range.end..][..after.len()].copy_from_slice(after);
+    bytes[range.clone()].fill(0);
+    bytes[range.start..][..parts.data.len()].copy_from_slice(parts.data);
+    let block = |bytes: &[u8; BLOCK]| (!overlay.is_hole || *bytes != [0; BLOCK]).then(|| Arc::new(*bytes));
+    Some((blocks.zip(bytes.as_chunks().0.iter().map(block)).collect(), overlay.end() + after.len() as u32))
 }
 
 type Parts = BTreeMap<u32, Block>;
@@ -185,12 +237,44 @@ impl ChunkStore for SimStore {
                     source.map(|c| c.header.len.min(offset + len)).filter(|end| *end > offset).unwrap_or(0);
                 let share = |block| (block, source.and_then(|c| c.blocks.get(&block).cloned()));
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(share).collect();
-                return Ok(Prepared::new(Edit { key, base, end, blocks }));
+                return Ok(Prepared::new(Edit { key, base, end, blocks, masked: Vec::new() }));
+            }
+            WriteOp::Merge(Added(merge)) => {
+                let Some(source) = state.live.get(&merge.from) else {
+                    return Ok(Prepared::new(Edit {
+                        key,
+                        base,
+                        end: 0,
+                        blocks: Vec::new(),
+                        masked: Vec::new(),
+                    }));
+                };
+                let covered = source.mask.iter().chain(source.blocks.keys());
+                let blocks = covered.map(|block| (*block, source.blocks.get(block).cloned())).collect();
+                let masked = source.mask.iter().copied().filter(|_| merge.takes_mask).collect();
+                return Ok(Prepared::new(Edit { key, base, end: source.header.len, blocks, masked }));
+            }
+            WriteOp::Overlay(_) if state.full => return Err(StoreError::NoSpace),
+            WriteOp::Overlay(Added(overlay)) => {
+                let (blocks, end) = overlaid(old, overlay, data).ok_or(StoreError::Range)?;
+                return Ok(Prepared::new(Edit {
+                    key,
+                    base,
+                    end,
+                    blocks,
+                    masked: overlay.blocks().collect(),
+                }));
             }
             // Only whole blocks are punched.
             WriteOp::Punch { offset, len } => {
                 let blocks = (offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES).map(|block| (block, None));
-                return Ok(Prepared::new(Edit { key, base, end: 0, blocks: blocks.collect() }));
+                return Ok(Prepared::new(Edit {
+                    key,
+                    base,
+                    end: 0,
+                    blocks: blocks.collect(),
+                    masked: Vec::new(),
+                }));
             }
         };
         if state.full {
@@ -206,7 +290,7 @@ impl ChunkStore for SimStore {
                 .copy_from_slice(&data[(from - offset) as usize..(to - offset) as usize]);
             blocks.push((block, Some(Arc::new(bytes))));
         }
-        Ok(Prepared::new(Edit { key, base, end, blocks }))
+        Ok(Prepared::new(Edit { key, base, end, blocks, masked: Vec::new() }))
     }
 
     fn publish(
@@ -218,7 +302,7 @@ impl ChunkStore for SimStore {
     ) -> Result<Header, StoreError> {
         let mut state = lock(&self.state);
         state.check()?;
-        let Edit { key, base, end, blocks } = prepared.open()?;
+        let Edit { key, base, end, blocks, masked } = prepared.open()?;
         let found = state.live.get(&key).cloned();
         let version = found.as_ref().map_or(ChunkVersion(0), |chunk| chunk.header.version);
         if version != base {
@@ -228,7 +312,8 @@ impl ChunkStore for SimStore {
             return Err(StoreError::Range);
         }
         let empty = Header { chain, version, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer };
-        let mut chunk = found.unwrap_or(Chunk { header: empty, blocks: BTreeMap::new() });
+        let mut chunk = found.unwrap_or(Chunk::empty(empty));
+        chunk.mask.extend(masked);
         for (block, bytes) in blocks {
             match bytes {
                 Some(bytes) => chunk.blocks.insert(block, bytes),
@@ -241,9 +326,8 @@ impl ChunkStore for SimStore {
         header.len = header.len.max(end);
         header.writer = writer;
         header.delta_blocks = chunk.blocks.len() as i32 - header.blocks as i32;
-        header.blocks = chunk.blocks.len() as u32;
-        header.digest = digest(&chunk.blocks);
-        let header = *header;
+        let chunk = chunk.summed();
+        let header = chunk.header;
         state.put(key, Some(chunk));
         Ok(header)
     }
@@ -295,16 +379,9 @@ impl ChunkStore for SimStore {
         if len > MAX_CHUNK_BYTES || version.0 == 0 {
             return Err(StoreError::Range);
         }
-        let header = Header {
-            chain,
-            version,
-            len,
-            blocks: blocks.len() as u32,
-            digest: digest(&blocks),
-            delta_blocks: 0,
-            writer: None,
-        };
-        state.put(key, Some(Chunk { header, blocks }));
+        let header = Header { chain, version, len, blocks: 0, digest: 0, delta_blocks: 0, writer: None };
+        let mask = (0..len.div_ceil(BLOCK_BYTES)).filter(|block| staged.mask().contains(*block)).collect();
+        state.put(key, Some(Chunk { header, blocks, mask }.summed()));
         Ok(())
     }
 
@@ -312,8 +389,7 @@ impl ChunkStore for SimStore {
         let mut state = lock(&self.state);
         state.check()?;
         let empty = Header { chain, version, len: 0, blocks: 0, digest: 0, delta_blocks: 0, writer: None };
-        let mut chunk =
-            state.live.get(&key).cloned().unwrap_or(Chunk { header: empty, blocks: BTreeMap::new() });
+        let mut chunk = state.live.get(&key).cloned().unwrap_or(Chunk::empty(empty));
         chunk.header.version = version;
         chunk.header.chain = chain;
         state.put(key, Some(chunk));
@@ -330,26 +406,22 @@ impl ChunkStore for SimStore {
         Ok(Some(Truncated { before, freed_blocks: before.blocks }))
     }
 
-    /// Truncates at a block boundary.
     fn truncate(&self, key: ChunkKey, len: u32) -> Result<Option<Truncated>, StoreError> {
         let mut state = lock(&self.state);
         state.check()?;
-        let Some(Chunk { header: before, mut blocks }) =
+        let Some(Chunk { header: before, mut blocks, mut mask }) =
             state.live.get(&key).filter(|chunk| chunk.header.len > len).cloned()
         else {
             return Ok(None);
         };
-        let freed_blocks = blocks.split_off(&(len / BLOCK_BYTES)).len() as u32;
+        let freed_blocks = blocks.split_off(&len.div_ceil(BLOCK_BYTES)).len() as u32;
+        mask.retain(|block| *block < len.div_ceil(BLOCK_BYTES));
+        if let Some(last) = blocks.get_mut(&(len / BLOCK_BYTES)) {
+            Arc::make_mut(last)[len as usize % BLOCK..].fill(0);
+        }
         let version = ChunkVersion(before.version.0 + TRUNCATION_STEP);
-        let header = Header {
-            version,
-            len,
-            blocks: blocks.len() as u32,
-            digest: digest(&blocks),
-            delta_blocks: 0,
-            ..before
-        };
-        state.put(key, Some(Chunk { header, blocks }));
+        let header = Header { version, len, delta_blocks: 0, ..before };
+        state.put(key, Some(Chunk { header, blocks, mask }.summed()));
         Ok(Some(Truncated { before, freed_blocks }))
     }
 
@@ -394,6 +466,25 @@ impl ChunkStore for SimStore {
             }
         }
         Ok((Some(chunk.header), extents))
+    }
+
+    fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError> {
+        let state = lock(&self.state);
+        state.check()?;
+        Ok(state.live.get(&key).map(Chunk::mask).unwrap_or_default())
+    }
+
+    fn cover(
+        &self,
+        key: ChunkKey,
+        blocks: Range<u32>,
+        how: Lookup,
+    ) -> Result<Option<Vec<Cover>>, StoreError> {
+        let state = lock(&self.state);
+        state.check()?;
+        let of = |chunk: &Chunk| blocks.map(|block| chunk.cover(block)).collect();
+        // Every lookup takes the disk's time, so that other requests come in between.
+        Ok((how == Lookup::Blocking).then(|| state.live.get(&key).map(of).unwrap_or_default()))
     }
 
     fn pieces(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<PieceDigest>), StoreError> {

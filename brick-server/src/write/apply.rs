@@ -5,10 +5,11 @@ use std::ops::Range;
 use bytes::Bytes;
 use store::{ChunkStore, Header, Prepared, StoreError, is_clone_range};
 use wire::brick::{ChainRef, WriteOp, WriterId};
-use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::ChunkVersion;
 use wire::net::BULK_BYTES;
 use wire::status::Status;
+use wire::version::Added;
 
 use super::Writes;
 use crate::cluster::ChainView;
@@ -34,6 +35,8 @@ pub fn check_range(key: ChunkKey, change: &WriteOp, payload: &Bytes) -> Result<(
         WriteOp::Clone { from, offset, len } => {
             payload.is_empty() && *from != key && is_clone_range(*offset, *len)
         }
+        WriteOp::Overlay(Added(overlay)) => overlay.split(payload).is_some(),
+        WriteOp::Merge(Added(merge)) => payload.is_empty() && merge.from != key,
     };
     if fits { Ok(()) } else { Err(Status::Malformed) }
 }
@@ -110,5 +113,10 @@ pub fn range_of(change: &WriteOp, payload: &Bytes) -> Range<u32> {
     match *change {
         WriteOp::Write { offset } => offset..offset + payload.len() as u32,
         WriteOp::Punch { offset, len } | WriteOp::Clone { offset, len, .. } => offset..offset + len,
+        WriteOp::Overlay(Added(overlay)) => {
+            let blocks = overlay.blocks();
+            blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES
+        }
+        WriteOp::Merge(_) => 0..MAX_CHUNK_BYTES,
     }
 }

@@ -1,4 +1,4 @@
-//! What a clone needs beyond a write: a source that stays unchanged and is the same on every replica.
+//! What a clone or a merge needs beyond a write: a source that stays unchanged and is the same on every replica.
 //!
 //! 1. The head and each replica hold the source's chunk lock until they have published the clone.
 //! 2. The payload of the `Forward` is the [`Stamp`] of the head's source. A replica whose source differs clones nothing and
@@ -24,13 +24,13 @@ pub async fn lock_chunks(
     key: ChunkKey,
     change: WriteOp,
 ) -> Result<(ChunkGuard, Option<ChunkGuard>), Status> {
-    match change {
-        WriteOp::Clone { from, .. } if from < key => {
+    match change.source() {
+        Some(from) if from < key => {
             let source = disk.lock_shared(from).await?;
             Ok((disk.lock(key).await?, Some(source)))
         }
-        WriteOp::Clone { from, .. } => Ok((disk.lock(key).await?, Some(disk.lock_shared(from).await?))),
-        WriteOp::Write { .. } | WriteOp::Punch { .. } => Ok((disk.lock(key).await?, None)),
+        Some(from) => Ok((disk.lock(key).await?, Some(disk.lock_shared(from).await?))),
+        None => Ok((disk.lock(key).await?, None)),
     }
 }
 

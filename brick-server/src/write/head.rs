@@ -18,7 +18,9 @@ use store::Header;
 use wire::brick::{BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
+use wire::layer::ChunkLayer;
 use wire::status::Status;
+use wire::version::Added;
 
 use super::apply::{Publication, check_range, prepare_with_repair, publish, range_of};
 use super::forward::{Ack, forward_all, rejection};
@@ -29,6 +31,7 @@ use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::version_of;
 use crate::mutex::lock;
+use crate::read::layers::inherited_bytes;
 use crate::resync::pull::pull;
 use crate::resync::reconcile::reconcile_all;
 
@@ -45,11 +48,13 @@ pub struct Request<'a> {
     pub answered_below: CallSeq,
     /// The change.
     pub change: WriteOp,
+    /// The layers below the chunk.
+    pub below: &'a [ChunkLayer],
     /// The replicas that already have the payload.
     pub fed: Option<&'a Pipelined>,
 }
 
-/// Executes a write, a hole punch or a clone on all replicas.
+/// Executes a change on all replicas.
 pub async fn write(
     writes: &Writes,
     map: MapEpoch,
@@ -141,7 +146,14 @@ async fn carry_out(
             Done { version: base, allocated_delta_bytes: 0, members: Vec::new(), bytes: 0 },
         ));
     }
-    let done = carry_out_at(writes, view, request, header, payload).await?;
+    let inherited = match change {
+        WriteOp::Overlay(Added(overlay)) => {
+            inherited_bytes(&writes.disk, key, overlay.blocks(), request.below).await?
+        }
+        _ => 0,
+    };
+    let mut done = carry_out_at(writes, view, request, header, payload).await?;
+    done.allocated_delta_bytes -= i64::from(inherited);
     Ok(finish(writes, &request, done))
 }
 
@@ -159,11 +171,9 @@ async fn carry_out_at(
     let forward =
         |fed| BrickRequest::Forward { chain: view.chain, key, writer, base, to, change, pipelined: fed };
     let bytes = payload.len();
-    let forwarded = match change {
-        WriteOp::Clone { from, .. } => {
-            clone::source_stamp(&writes.disk, chain.id, from).await?.ok_or(Status::Malformed)?
-        }
-        WriteOp::Write { .. } | WriteOp::Punch { .. } => payload.clone(),
+    let forwarded = match change.source() {
+        Some(from) => clone::source_stamp(&writes.disk, chain.id, from).await?.ok_or(Status::Malformed)?,
+        None => payload.clone(),
     };
     let others = view.others(writes.cluster.id)?;
     let (prepared, acks) =

@@ -1,8 +1,9 @@
-//! The write path: writes, hole punches and clones, at the [`head`] and at the other [`replica`]s.
+//! The write path: writes, hole punches, clones and merges, at the [`head`] and at the other [`replica`]s.
 //!
 //! A brick does not tell a replayed write from a new one. The client's write lease makes a blind replay safe.
 
 mod apply;
+pub mod cancel;
 mod clone;
 mod forward;
 pub mod head;

@@ -112,7 +112,10 @@ pub async fn send_ahead(
     call: &BrickCall,
     payload: &mut Arriving,
 ) -> Option<Pipelined> {
-    let BrickRequest::Write { chain, key, writer, change: WriteOp::Write { .. }, .. } = call.request else {
+    let BrickRequest::Write {
+        chain, key, writer, change: WriteOp::Write { .. } | WriteOp::Overlay(_), ..
+    } = call.request
+    else {
         return None;
     };
     let len = payload.total_bytes();

@@ -54,9 +54,9 @@ pub async fn apply(
             if let [whole] = &segments[..] { whole.clone() } else { segments.concat().into() }
         }
     };
-    let (payload, source) = match change {
-        WriteOp::Clone { from, .. } => (Bytes::new(), Some((from, payload))),
-        WriteOp::Write { .. } | WriteOp::Punch { .. } => (payload, None),
+    let (payload, source) = match change.source() {
+        Some(from) => (Bytes::new(), Some((from, payload))),
+        None => (payload, None),
     };
     check_range(key, &change, &payload)?;
     if to <= base {

@@ -1,15 +1,17 @@
 //! The [`ChunkStore`] trait and its types. The engine implements it, and so does the brick server's simulation.
 
 use std::any::Any;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
+use wire::brick::{Extent, LostBlock, Mask, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use crate::disk::aligned::Aligned;
 use crate::disk::read_ring::{ReadRing, Transfer};
+use crate::index::record::digest_of_mask;
 use crate::{Header, PathRewrite, PieceDigest, StoreCounters, StoreError};
 
 /// What shortening a chunk adds to its version. Each replica truncates by itself. A step of one could give a
@@ -38,6 +40,17 @@ pub enum Lookup {
     InMemory,
     /// On the disk too.
     Blocking,
+}
+
+/// What a chunk has in one block, as a [layer](wire::layer).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cover {
+    /// Nothing. The lower layers show through.
+    Clear,
+    /// A hole that hides the lower layers.
+    Hole,
+    /// Data.
+    Data,
 }
 
 /// A read whose blocks were looked up. Only the store that made it can finish it.
@@ -83,12 +96,23 @@ pub struct Staged {
     key: ChunkKey,
     parts: Option<Box<dyn Any + Send>>,
     digest: u64,
+    mask: Mask,
 }
 
 impl Staged {
     /// An empty replacement for a chunk.
     pub fn of(key: ChunkKey) -> Staged {
-        Staged { key, parts: None, digest: 0 }
+        Staged::masked(key, Mask::default())
+    }
+
+    /// An empty replacement that has a mask.
+    pub fn masked(key: ChunkKey, mask: Mask) -> Staged {
+        Staged { key, parts: None, digest: 0, mask }
+    }
+
+    /// The mask that the chunk gets.
+    pub fn mask(&self) -> &Mask {
+        &self.mask
     }
 
     /// The chunk that the content is for.
@@ -98,7 +122,7 @@ impl Staged {
 
     /// Digest of the content so far.
     pub fn digest(&self) -> u64 {
-        self.digest
+        self.digest.wrapping_add(digest_of_mask(&self.mask))
     }
 
     /// Takes the store's value, or the default if nothing is staged.
@@ -112,7 +136,7 @@ impl Staged {
         }
     }
 
-    /// Puts the store's value back, with the new digest.
+    /// Puts the store's value back, with the digest of its blocks.
     pub fn put(&mut self, digest: u64, parts: impl Any + Send) {
         self.digest = digest;
         self.parts = Some(Box::new(parts));
@@ -212,14 +236,15 @@ pub trait ChunkStore: Send + Sync + 'static {
 
     /// Whether [`ChunkStore::chunk`], and each step of a write to these bytes, would return without waiting for the disk.
     /// This method does not block. Another thread can change the answer at any moment.
-    fn is_in_memory(&self, _key: ChunkKey, _bytes: std::ops::Range<u32>) -> bool {
+    fn is_in_memory(&self, _key: ChunkKey, _bytes: Range<u32>) -> bool {
         false
     }
 
     /// Makes a prepared write visible as version `to`, which must be above its base.
     ///
     /// A clone takes the content that its source has at this moment, and shares its blocks. It lengthens the chunk to the
-    /// source's last byte in the range, and never shortens it.
+    /// source's last byte in the range, and never shortens it. A merge does the same with the blocks that its source
+    /// covers. An overlay lengthens the chunk even if it punches a hole, so that the mask lies within the chunk.
     ///
     /// # Errors
     /// [`StoreError::Version`], [`StoreError::Range`], [`StoreError::Failed`]. The prepared write is dropped then.
@@ -251,7 +276,7 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// As [`ChunkStore::stage`].
     fn stage_lost(&self, staged: &mut Staged, lost: LostBlock) -> Result<(), StoreError>;
 
-    /// Atomically replaces a chunk's content with the staged parts.
+    /// Atomically replaces a chunk's content and mask with the staged ones.
     ///
     /// # Errors
     /// [`StoreError::Version`] if the chunk has changed since [`ChunkStore::stage_existing`], [`StoreError::Range`],
@@ -313,6 +338,20 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// # Errors
     /// [`StoreError::Failed`].
     fn extents(&self, key: ChunkKey) -> Result<(Option<Header>, Vec<Extent>), StoreError>;
+
+    /// The mask of a chunk. It is empty if the chunk does not exist.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError>;
+
+    /// What a chunk has in each of these blocks. The list stops at the end of the chunk. It is `None` only if a lookup in
+    /// memory is not enough.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    fn cover(&self, key: ChunkKey, blocks: Range<u32>, how: Lookup)
+    -> Result<Option<Vec<Cover>>, StoreError>;
 
     /// BLAKE3 of a chunk's content, and how many of its blocks fail their checksum.
     ///

@@ -41,6 +41,7 @@
 //! 5. A full disk rejects only new data (`full_disk_rejects_only_new_data`).
 //! 6. The store rejects a journal with a gap, and never reads it as a shorter one (`journal_with_gap_is_rejected`,
 //!    `damaged_journals_are_detected`).
+//! 7. A chunk's mask changes atomically with its bytes, and is part of its digest (`layers_match_the_model`).
 //!
 //! The store knows nothing of files, replication or the network.
 
@@ -60,8 +61,8 @@ pub mod salvage;
 pub mod state;
 
 pub use chunk_store::{
-    ChunkStore, Lookup, PlannedRead, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP, Truncated,
-    Usage, is_clone_range,
+    ChunkStore, Cover, Lookup, PlannedRead, Prepared, Pressure, ReadBytes, Staged, TRUNCATION_STEP,
+    Truncated, Usage, is_clone_range,
 };
 pub use counters::StoreCounters;
 pub use disk::Io;

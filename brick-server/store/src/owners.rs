@@ -7,7 +7,7 @@
 //! ```
 //! Numbers are little endian. The highest 16 bits of the version are stored in [unused high bits](SPARE) of other
 //! fields. The owner of block *n* is at offset 32 *n*. A cloned block names its original chunk: only the index and the
-//! journal know the clone.
+//! journal know the clone. A merged block names the chunk of the lower layer.
 //!
 //! | version | since | why |
 //! |---|---|---|

@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 
 use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
+use brickyard_store::state::path_hints::with_layers;
 use brickyard_store::{ChunkStore, Limits};
 use bytes::Bytes;
-use wire::brick::{WriteOp, WriterId};
+use wire::brick::{Overlay, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, ClusterId, Ino, SessionId};
+use wire::layer::{Layer, LayeredFile};
+use wire::version::Added;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const CHUNK: u32 = 1 << 20;
@@ -613,5 +616,55 @@ fn brick_of_another_format_is_rejected() {
         let rejection = salvage(&dir, &out, CHUNK, &mut |_| {}).unwrap_err().to_string();
         assert!(rejection.contains(&format!("has format {format}, this program knows 3")), "{rejection}");
         assert!(!out.exists());
+    }
+}
+
+/// File 7 has a snapshot, and file 20 is a clone of file 21. The hint of layer 7 is from before the snapshot, and layer 8
+/// has been merged into it.
+#[test]
+fn layers_are_composed() {
+    let (dir, out) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    format(dir.path(), CLUSTER, BrickId(3)).unwrap();
+    let held = LockedDir::acquire(dir.path(), CLUSTER, None).unwrap();
+    let store = held.open(Limits::default()).unwrap();
+    let overlay = |key, block: u32, data: &[u8]| {
+        let base = store.chunk(key).unwrap().map_or(ChunkVersion(0), |h| h.version);
+        let change =
+            WriteOp::Overlay(Added(Overlay { offset: block * 4096, len: 4096, is_hole: data.is_empty() }));
+        let prepared = store.prepare(key, base, change, &Bytes::copy_from_slice(data)).unwrap();
+        store.publish(prepared, ChainId(1), None, ChunkVersion(base.0 + 1)).unwrap();
+    };
+    let (mut file, source) = (noise(1, 50_000), noise(2, 9000));
+    write(&store, key(7, 0), 0, file.clone());
+    overlay(key(9, 0), 1, &[5; 4096]);
+    overlay(key(9, 0), 3, &[]);
+    write(&store, key(9, 1), 0, b"end".to_vec());
+    file.truncate(30_000);
+    file.resize(CHUNK as usize, 0);
+    file.extend(b"end");
+    file[4096..8192].fill(5);
+    file[12_288..16_384].fill(0);
+    write(&store, key(21, 0), 0, source.clone());
+    overlay(key(22, 0), 0, &[0; 4096]);
+    let clone = [&[0; 4096][..], &source[4096..]].concat();
+    let hint = |path: &str, ino, layers: &[(u64, u64)]| {
+        let layers: Vec<_> = layers.iter().map(|&(data, limit)| Layer { data: Ino(data), limit }).collect();
+        (layers[0].data, with_layers(path.as_bytes(), &LayeredFile { ino: Ino(ino), layers }))
+    };
+    let hints = [
+        (Ino(7), Bytes::from("/a/file")),
+        hint("/a/file", 7, &[(9, 30_000), (8, 50_000), (7, 0)]),
+        (Ino(21), Bytes::from("/source")),
+        hint("/b/clone", 20, &[(22, 9000), (21, 0)]),
+    ];
+    store.record_paths(&hints).unwrap();
+    store.commit().unwrap();
+    drop((store, held));
+    let expected = [("a/file", file), ("source", source), ("b/clone", clone)];
+    let expected = BTreeMap::from(expected.map(|(path, bytes)| (PathBuf::from(path), bytes)));
+    for _run in 0..2 {
+        let report = run(dir.path(), out.path());
+        assert!(tree(out.path()) == expected, "{:?}", tree(out.path()).keys());
+        assert_eq!((report.files, report.whole), (3, 3), "{report:?}");
     }
 }

@@ -66,6 +66,7 @@ impl HalfWrite {
             writer: cluster.writer(),
             answered_below: CallSeq(0),
             change: WriteOp::Write { offset: 0 },
+            below: Default::default(),
         };
         let (net, call) = (cluster.net(Role::Client), BrickCall::new(BrickId(0), map.epoch, request));
         let enough = cluster.metrics(last).fed_bytes + 400_000;

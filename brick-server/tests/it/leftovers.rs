@@ -136,8 +136,14 @@ async fn what_nobody_can_be_asked_about_is_kept() {
     cluster.write(key(1, 0), 0, b"of the first").await;
     until("it is written to the other chain", async || {
         let (chain, writer, change) = (cluster.chain(other), cluster.writer(), WriteOp::Write { offset: 0 });
-        let request =
-            BrickRequest::Write { chain, key: key(2, 0), writer, answered_below: writer.seq, change };
+        let request = BrickRequest::Write {
+            chain,
+            key: key(2, 0),
+            writer,
+            answered_below: writer.seq,
+            change,
+            below: Default::default(),
+        };
         cluster.call(2, request, Bytes::from_static(b"of the other")).await.is_ok()
     })
     .await;

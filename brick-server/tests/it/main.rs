@@ -10,6 +10,7 @@ mod cut_through;
 mod dropping;
 mod failures;
 mod full_links;
+mod layers;
 mod leftovers;
 mod naming;
 mod patches;

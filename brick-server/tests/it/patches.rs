@@ -19,6 +19,7 @@ fn part(from: ChunkSummary, to: ChunkSummary, len: u32) -> PatchPart {
         base: (from.version, from.digest),
         ranges: extents(&[(0, len)]),
         first: Some(extents(&[(0, to.len)])),
+        mask: Default::default(),
         last: true,
         lost: Vec::new(),
     }

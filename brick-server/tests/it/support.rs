@@ -378,8 +378,14 @@ impl Cluster {
         change: WriteOp,
         data: &[u8],
     ) -> Result<BrickReply, CallError> {
-        let request =
-            BrickRequest::Write { chain: self.chain(CHAIN), key, writer, answered_below: CallSeq(0), change };
+        let request = BrickRequest::Write {
+            chain: self.chain(CHAIN),
+            key,
+            writer,
+            answered_below: CallSeq(0),
+            change,
+            below: Default::default(),
+        };
         let sent = self.call(self.head(CHAIN), request, Bytes::copy_from_slice(data)).await;
         sent.map(|(reply, _)| reply)
     }

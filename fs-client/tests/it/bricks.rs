@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Extent, WriteOp, WriterId,
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChunkSummary, Extent, LayerQuery, LayerRead, Overlay,
+    WriteOp, WriterId,
 };
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, ChunkVersion, Ino, SessionId};
@@ -15,6 +16,7 @@ use wire::map::{ClusterMap, ReplicaState};
 use wire::net::typed::TypedHandler;
 use wire::net::{BoxFuture, Peer};
 use wire::status::Status;
+use wire::version::Added;
 
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
@@ -35,6 +37,8 @@ type FaultRule = Arc<dyn Fn(BrickId, &BrickRequest) -> Option<Fault> + Send + Sy
 pub struct FakeChunk {
     pub data: Vec<u8>,
     pub blocks: BTreeSet<u32>,
+    /// The blocks in which it hides lower layers.
+    mask: BTreeSet<u32>,
     chain: Option<ChainId>,
 }
 
@@ -60,6 +64,40 @@ impl FakeChunk {
     fn cut(&mut self, len: usize) {
         self.data.truncate(len);
         self.blocks.retain(|b| (*b * BLOCK_BYTES) < len as u32);
+        self.mask.retain(|b| (*b * BLOCK_BYTES) < len as u32);
+    }
+
+    fn covers(&self, block: u32) -> bool {
+        self.blocks.contains(&block) || self.mask.contains(&block)
+    }
+
+    /// The bytes of a block, up to the end of the chunk.
+    fn block(&self, block: u32) -> &[u8] {
+        let rest = self.data.get((block * BLOCK_BYTES) as usize..).unwrap_or_default();
+        &rest[..rest.len().min(BLOCK_BYTES as usize)]
+    }
+
+    fn overlay(&mut self, overlay: Overlay, payload: &[u8]) {
+        let (parts, blocks) = (overlay.split(payload).unwrap(), overlay.blocks());
+        let edges = [(blocks.start * BLOCK_BYTES, parts.before), (overlay.end(), parts.after)];
+        let used = edges
+            .map(|(at, bytes)| (!bytes.is_empty() && !self.covers(at / BLOCK_BYTES)).then_some((at, bytes)));
+        self.punch(overlay.offset, overlay.len);
+        self.data.resize(self.data.len().max(overlay.end() as usize), 0);
+        let data = (!overlay.is_hole).then_some((overlay.offset, parts.data));
+        used.into_iter().chain([data]).flatten().for_each(|(at, bytes)| self.write(at, bytes));
+        self.mask.extend(blocks);
+    }
+
+    fn merge(&mut self, upper: &FakeChunk, takes_mask: bool) {
+        self.data.resize(self.data.len().max(upper.data.len()), 0);
+        for block in upper.mask.union(&upper.blocks) {
+            self.punch(block * BLOCK_BYTES, BLOCK_BYTES);
+            if upper.blocks.contains(block) {
+                self.write(block * BLOCK_BYTES, upper.block(*block));
+            }
+        }
+        self.mask.extend(upper.mask.iter().filter(|_| takes_mask));
     }
 
     fn extents(&self) -> Vec<Extent> {
@@ -88,27 +126,56 @@ fn range_of(change: &WriteOp, payload: &[u8]) -> (u32, u32) {
     match *change {
         WriteOp::Write { offset } => (offset, payload.len() as u32),
         WriteOp::Punch { offset, len } | WriteOp::Clone { offset, len, .. } => (offset, len),
+        WriteOp::Overlay(Added(overlay)) => (overlay.offset, overlay.len),
+        WriteOp::Merge(_) => (0, CHUNK_BYTES),
     }
 }
 
 impl FakeBrick {
     fn change(&mut self, (chain, key): (ChainId, ChunkKey), change: &WriteOp, payload: &[u8]) {
         let (offset, len) = range_of(change, payload);
-        let source = match change {
-            WriteOp::Clone { from, .. } => self.memory.get(from).filter(|c| c.chain == Some(chain)).cloned(),
-            _ => None,
-        };
+        let source = change
+            .source()
+            .and_then(|from| self.memory.get(&from))
+            .filter(|c| c.chain == Some(chain))
+            .cloned();
         let chunk = self.memory.entry(key).or_default();
         chunk.chain = Some(chain);
-        if let WriteOp::Write { .. } = change {
-            return chunk.write(offset, payload);
+        match *change {
+            WriteOp::Write { .. } => return chunk.write(offset, payload),
+            WriteOp::Overlay(Added(overlay)) => return chunk.overlay(overlay, payload),
+            WriteOp::Merge(Added(merge)) => {
+                return chunk.merge(&source.unwrap_or_default(), merge.takes_mask);
+            }
+            WriteOp::Punch { .. } | WriteOp::Clone { .. } => chunk.punch(offset, len),
         }
-        chunk.punch(offset, len);
         let Some(source) = source else { return };
         for start in source.blocks.range(offset / BLOCK_BYTES..(offset + len) / BLOCK_BYTES) {
-            let block = &source.data[(start * BLOCK_BYTES) as usize..];
-            chunk.write(start * BLOCK_BYTES, &block[..block.len().min(BLOCK_BYTES as usize)]);
+            chunk.write(start * BLOCK_BYTES, source.block(*start));
         }
+    }
+
+    /// Builds the chunk that some layers show together, and answers from that.
+    fn read_layers(&self, read: &LayerRead) -> (BrickReply, Bytes) {
+        let mut shown = FakeChunk::default();
+        for layer in read.layers.iter().rev() {
+            if let Some(chunk) = self.memory.get(&ChunkKey { ino: layer.data, index: read.index }) {
+                shown.merge(chunk, true);
+            }
+            shown.cut(layer.visible_bytes as usize);
+        }
+        match read.query {
+            LayerQuery::Bytes(range) => {
+                let at = |offset: u32| shown.data.len().min(offset as usize);
+                return (
+                    BrickReply::Done,
+                    Bytes::copy_from_slice(&shown.data[at(range.offset)..at(range.end())]),
+                );
+            }
+            LayerQuery::Data => {}
+            LayerQuery::Covered => shown.blocks.extend(&shown.mask),
+        }
+        (BrickReply::Extents { len: shown.data.len() as u32, extents: shown.extents() }, Bytes::new())
     }
 }
 
@@ -130,6 +197,8 @@ pub struct World {
     pub clones: AtomicU64,
     /// The sessions that have ended. The bricks refuse their changes.
     pub fenced: Mutex<BTreeSet<SessionId>>,
+    /// The writes that their clients have cancelled.
+    pub cancelled: Mutex<Vec<WriterId>>,
 }
 
 impl World {
@@ -149,6 +218,7 @@ impl World {
             reads: AtomicU64::new(0),
             clones: AtomicU64::new(0),
             fenced: Mutex::default(),
+            cancelled: Mutex::default(),
         }
     }
 
@@ -300,7 +370,7 @@ impl World {
                 if self.fenced.lock().unwrap().contains(&writer.session) {
                     return Err(Status::SessionGone);
                 }
-                if chain.head() != Some(call.brick) {
+                if chain.head() != Some(call.brick) || self.cancelled.lock().unwrap().contains(writer) {
                     return Err(Status::WrongMember);
                 }
                 let mut members = Vec::new();
@@ -322,6 +392,12 @@ impl World {
                     replicas: members,
                 };
                 Ok((changed, Bytes::new()))
+            }
+            BrickRequest::ReadLayers(Added((chain, read))) => check(chain).map(|_| mine.read_layers(read)),
+            BrickRequest::Cancel(Added(write)) => {
+                check(&write.chain)?;
+                self.cancelled.lock().unwrap().push(write.writer);
+                Ok((BrickReply::Done, Bytes::new()))
             }
             BrickRequest::Commit => {
                 self.commits.fetch_add(1, Ordering::Relaxed);

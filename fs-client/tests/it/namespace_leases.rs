@@ -22,11 +22,14 @@ impl Node {
     }
 
     fn truncate(&mut self, world: &World, size: u64) {
-        let attr = &mut self.attr;
+        if let Some(top) = self.layers.first_mut() {
+            top.limit = top.limit.min(size);
+        }
+        let (top, attr) = (self.top(), &mut self.attr);
         match &mut self.content {
             Some(content) => content.truncate(size as usize),
             None if size < attr.size => {
-                world.trim(attr.ino, size);
+                world.trim(top, size);
                 attr.allocated_bytes = attr.allocated_bytes.min(size.next_multiple_of(BLOCK_BYTES.into()));
             }
             None => {}
@@ -91,9 +94,12 @@ impl Inner {
                 }
             }
             LeaseRequest::Glimpsed(_) | LeaseRequest::RecallTree(_) => {}
-            LeaseRequest::Layers(_) | LeaseRequest::CloneFile(_) | LeaseRequest::Merged(_) => {
-                return Err(Status::Malformed);
+            LeaseRequest::Layers(ino) => return self.describe(world, session, ino.0, false),
+            LeaseRequest::CloneFile(clone) if self.clone_file(clone.0) => {
+                return self.describe(world, session, clone.0.to, false);
             }
+            LeaseRequest::CloneFile(_) => return Ok(FsReply::Superseded),
+            LeaseRequest::Merged(id) => self.finish_merge(id.0),
         }
         Ok(FsReply::Done)
     }
@@ -108,7 +114,7 @@ impl Inner {
         let Some(node) = self.nodes.get_mut(&ino) else { return };
         node.lease.grants.remove(&session);
         if node.lease.grants.is_empty() && std::mem::take(&mut node.has_dirty_tail) {
-            world.trim(ino, node.attr.size);
+            world.trim(node.top(), node.attr.size);
         }
         self.reap(world, ino);
     }
@@ -139,7 +145,7 @@ impl Inner {
         Ok(FsReply::File(Box::new(FileState {
             reserved: Default::default(),
             has_quota: quota_bytes.is_some().into(),
-            layers: Default::default(),
+            layers: node.layers.clone().into(),
             attr: node.attr.clone(),
             versions: node.lease.versions,
             mode: node.lease.mode,
@@ -164,7 +170,10 @@ impl Inner {
         }
         let mode = node.mode_for(mode);
         match node.lease.grant(session, mode, resume) {
-            Ok(_) => self.describe(world, session, ino, true),
+            Ok(_) => {
+                self.unseal(ino);
+                self.describe(world, session, ino, true)
+            }
             Err(Denial::Superseded) => Ok(FsReply::Superseded),
             Err(Denial::Conflict(_)) => Err(Status::Busy),
         }

@@ -117,7 +117,7 @@ impl FakeNamespace {
     }
 
     /// Waits for the grants that exist now, and for those that resume them.
-    async fn recall_for_reader(&self, except: Option<SessionId>, ino: Ino) -> Result<(), Status> {
+    pub async fn recall_for_reader(&self, except: Option<SessionId>, ino: Ino) -> Result<(), Status> {
         let last = self.lease_of(ino).others(except).into_iter().map(|(_, grant)| grant).max();
         let left = |node: &Node| {
             let is_earlier = |grant| Some(grant) <= last || Some(node.lease.first) <= last;

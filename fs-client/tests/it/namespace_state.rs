@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
+use wire::layer::{Layer, MergeJob};
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, DelegatedDirs, DelegatedOp, DelegatedStep, DirEntry, FileKind, FileLease,
@@ -30,6 +31,9 @@ pub struct Node {
     pub lease: FileLease,
     /// A holder's session has ended. The last release trims what lies past the size.
     pub has_dirty_tail: bool,
+    pub layers: Vec<Layer>,
+    /// Another file shares its first layer.
+    pub is_sealed: bool,
 }
 
 #[derive(Default)]
@@ -61,6 +65,8 @@ pub struct Inner {
     pub gives_estates: bool,
     /// Those that were.
     pub estates: BTreeSet<Ino>,
+    /// The merge that a client has yet to report.
+    pub merge: Option<MergeJob>,
 }
 
 pub type Answer = Result<FsReply, Status>;
@@ -106,7 +112,7 @@ impl Inner {
         ino
     }
 
-    fn give_numbers(&mut self, count: u32) -> ReservedInodes {
+    pub fn give_numbers(&mut self, count: u32) -> ReservedInodes {
         let first = Ino(self.next_ino + 1);
         self.next_ino += u64::from(count);
         ReservedInodes { first, count }
@@ -144,6 +150,8 @@ impl Inner {
                 xattrs: BTreeMap::new(),
                 content: None,
                 lease: FileLease::default(),
+                layers: Vec::new(),
+                is_sealed: false,
                 has_dirty_tail: false,
             },
         );
@@ -226,8 +234,8 @@ impl Inner {
     pub fn reap(&mut self, world: &World, ino: Ino) {
         let is_removed = self.nodes.get(&ino).is_some_and(|n| n.attr.nlink == 0 && n.lease.grants.is_empty());
         if is_removed && !self.is_open(ino) && !self.keeps_removed {
-            self.nodes.remove(&ino);
-            world.trim(ino, 0);
+            let unshared = self.nodes.remove(&ino).filter(|node| !node.is_sealed);
+            unshared.into_iter().for_each(|node| world.trim(node.top(), 0));
         }
     }
 

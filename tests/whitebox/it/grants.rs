@@ -71,7 +71,14 @@ impl Chunk {
 
     fn write(self, session: SessionId, change: WriteOp) -> BrickRequest {
         let (Chunk { chain, key }, writer) = (self, WriterId { session, seq: CallSeq(1) });
-        BrickRequest::Write { chain, key, writer, answered_below: CallSeq(0), change }
+        BrickRequest::Write {
+            chain,
+            key,
+            writer,
+            answered_below: CallSeq(0),
+            change,
+            below: Default::default(),
+        }
     }
 }
 
@@ -221,8 +228,8 @@ async fn bricks_serve_only_granted_files() -> Result<()> {
 
     // The program changes the claims of a grant, or signs claims with its own key.
     let made_up = |ino, right| -> Result<[AccessGrant; 2]> {
-        let claims = GrantClaims { ino, right, ..held[0].claims };
-        Ok([AccessGrant { claims, ..held[0].clone() }, claims.sign(&scene.net)?])
+        let claims = GrantClaims { ino, right, ..held[0].claims.clone() };
+        Ok([AccessGrant { claims: claims.clone(), ..held[0].clone() }, claims.sign(&scene.net)?])
     };
     let clone_of = |from: Chunk| WriteOp::Clone { from: from.key, offset: 0, len: 4096 };
     for chunk in [secret, outside] {

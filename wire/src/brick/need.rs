@@ -1,11 +1,13 @@
 //! Which [access grants](crate::grant) a request to a brick needs. It needs one for every file that it names
 //! (`requests_need_a_grant_for_each_file`).
 
-use super::{BrickRequest, StaleRead, WriteOp};
+use super::{BrickRequest, LayerQuery, LayerRead, StaleRead, WriteOp};
 use crate::grant::{GrantClaims, Right};
 use crate::id::{Ino, SessionId};
+use crate::layer::ChunkLayer;
+use crate::version::Added;
 
-/// An access to a file that a request needs.
+/// An access that a request needs, to a file or to one of its layers. It names the `ino` of the chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
     /// Its data.
@@ -17,12 +19,27 @@ pub enum Need {
 }
 
 impl Need {
-    /// The needs of a write to a file. A clone also reads its source.
-    pub fn of_write(ino: Ino, session: SessionId, change: WriteOp) -> Vec<Need> {
-        match change {
-            WriteOp::Write { .. } | WriteOp::Punch { .. } => vec![Need::Write(ino, session)],
-            WriteOp::Clone { from, .. } => vec![Need::Write(ino, session), Need::Read(from.ino)],
-        }
+    /// The needs of a write to a file. A clone also reads its source, and the reply tells where the layers `below` have
+    /// data.
+    pub fn of_write(ino: Ino, session: SessionId, change: WriteOp, below: &[ChunkLayer]) -> Vec<Need> {
+        let source = change.source().map(|from| Need::Read(from.ino));
+        let below = below.iter().map(|layer| Need::Extents(layer.data));
+        [Need::Write(ino, session)].into_iter().chain(source).chain(below).collect()
+    }
+
+    /// The needs of a read through layers.
+    pub fn of_layers(read: &LayerRead) -> Vec<Need> {
+        let need = match read.query {
+            LayerQuery::Bytes(_) => Need::Read,
+            LayerQuery::Data | LayerQuery::Covered => Need::Extents,
+        };
+        read.layers.iter().map(|layer| need(layer.data)).collect()
+    }
+
+    /// The `ino` of the chunks.
+    pub fn data(self) -> Ino {
+        let (Need::Read(data) | Need::Extents(data) | Need::Write(data, _)) = self;
+        data
     }
 
     /// The needs of a request. `None` if no grant allows it, as for a listing of all chunks. The caller unwraps a relay.
@@ -39,18 +56,24 @@ impl Need {
             R::ListFile { ino, .. } | R::StaleRead { read: StaleRead::ListFile { ino, .. }, .. } => {
                 vec![Need::Extents(ino)]
             }
-            R::Write { key, writer, change, .. } => Need::of_write(key.ino, writer.session, change),
+            R::ReadLayers(Added((_, ref read)))
+            | R::StaleRead { read: StaleRead::Layers(Added(ref read)), .. } => Need::of_layers(read),
+            R::Write { key, writer, change, ref below, .. } => {
+                Need::of_write(key.ino, writer.session, change, below)
+            }
+            R::Cancel(Added(write)) => vec![Need::Write(write.key.ino, write.writer.session)],
             _ => return None,
         })
     }
 }
 
 impl GrantClaims {
-    /// Whether the claims name the file and the access of a need.
+    /// Whether the claims name the file and the access of a need. No claims allow a write to a lower layer.
     pub fn covers(&self, need: Need) -> bool {
+        let names = |ino| self.ino == ino || self.below.contains(&ino);
         match need {
-            Need::Read(ino) => (self.ino, self.right) == (ino, Right::Read),
-            Need::Extents(ino) => self.ino == ino,
+            Need::Read(ino) => names(ino) && self.right == Right::Read,
+            Need::Extents(ino) => names(ino),
             Need::Write(ino, session) => (self.ino, self.right) == (ino, Right::Write(session)),
         }
     }
@@ -70,6 +93,7 @@ mod tests {
     const CLAIMS: GrantClaims = GrantClaims {
         holder: NodeId([1; 16]),
         ino: FILE,
+        below: Vec::new(),
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };
@@ -90,7 +114,14 @@ mod tests {
         }
         let (writer, change) =
             (WriterId { session: SESSION, seq: CallSeq(1) }, WriteOp::Clone { from, offset: 0, len: 4096 });
-        let clone = BrickRequest::Write { chain, key, writer, answered_below: CallSeq(0), change };
+        let clone = BrickRequest::Write {
+            chain,
+            key,
+            writer,
+            answered_below: CallSeq(0),
+            change,
+            below: Default::default(),
+        };
         assert_eq!(Need::of(&clone), Some(vec![Need::Write(FILE, SESSION), Need::Read(from.ino)]));
         assert_eq!(Need::of(&BrickRequest::List { chain: None, after: None, max: 1 }), None);
 
@@ -103,5 +134,21 @@ mod tests {
         ];
         assert_eq!(needs.map(|need| write.covers(need)), [true, true, false, false]);
         assert!(!CLAIMS.covers(Need::Write(FILE, SESSION)));
+    }
+
+    #[test]
+    fn lower_layers_need_a_grant_and_are_never_written() {
+        let (chain, lower) = (ChainRef { id: ChainId(1), epoch: ChainEpoch(1) }, Ino(8));
+        let layers = [FILE, lower].map(|data| ChunkLayer { data, visible_bytes: 4096 }).to_vec();
+        let query = LayerQuery::Bytes(crate::brick::Extent { offset: 0, len: 1 });
+        let read = BrickRequest::ReadLayers(Added((chain, LayerRead { index: 0, layers, query })));
+        for request in [read.to_stale_read().unwrap(), read] {
+            assert_eq!(Need::of(&request), Some(vec![Need::Read(FILE), Need::Read(lower)]));
+        }
+        let needs = [Need::Read(lower), Need::Extents(lower), Need::Write(lower, SESSION)];
+        let covered =
+            |right| needs.map(|need| GrantClaims { below: vec![lower], right, ..CLAIMS }.covers(need));
+        assert_eq!(covered(Right::Read), [true, true, false]);
+        assert_eq!(covered(Right::Write(SESSION)), [false, true, false]);
     }
 }

@@ -28,7 +28,14 @@ fn mangled_messages_are_decoded_or_rejected() {
     let change = WriteOp::Write { offset: 4096 };
     let requests = [
         BrickRequest::Read { chain, key, offset: 1, len: 1 << 20 },
-        BrickRequest::Write { chain, key, writer, answered_below: CallSeq(7), change },
+        BrickRequest::Write {
+            chain,
+            key,
+            writer,
+            answered_below: CallSeq(7),
+            change,
+            below: Default::default(),
+        },
         BrickRequest::Commit,
         BrickRequest::QueryVersions { chain, keys: vec![key; 3], wait: true },
         BrickRequest::Ping.to_relay(BrickId(4)).unwrap(),

@@ -1,23 +1,26 @@
 //! The engine's implementation of [`ChunkStore`].
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use std::time::Duration;
-use wire::brick::{Extent, LostBlock, WriteOp, WriterId};
+use wire::brick::{Extent, LostBlock, Mask, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, Ino};
 
 use super::Engine;
+use super::layers::{bits_in, cover_in};
 use super::prepare::{Edit, PreparedChange};
 use super::publish::Blocks;
+use super::space::Need;
 use crate::disk::aligned::Aligned;
 use crate::disk::{BLOCK, Disk};
 use crate::index::Index;
 use crate::index::pieces::PieceDigest;
-use crate::index::record::Header;
+use crate::index::record::{GROUP_BLOCKS, Header};
 use crate::{
-    ChunkStore, Lookup, PathRewrite, PlannedRead, Prepared, Pressure, ReadBytes, ReadRing, Staged,
+    ChunkStore, Cover, Lookup, PathRewrite, PlannedRead, Prepared, Pressure, ReadBytes, ReadRing, Staged,
     StoreCounters, StoreError, TRUNCATION_STEP, Truncated, Usage, checksum,
 };
 
@@ -72,7 +75,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         self.prepare_locked(key, base, change, data)
     }
 
-    fn is_in_memory(&self, key: ChunkKey, bytes: std::ops::Range<u32>) -> bool {
+    fn is_in_memory(&self, key: ChunkKey, bytes: Range<u32>) -> bool {
         self.is_resident(key, bytes)
     }
 
@@ -126,7 +129,8 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         mut staged: Staged,
     ) -> Result<(), StoreError> {
         self.check()?;
-        self.switch_to(key, chain, version, len, staged.take()?)
+        let parts = staged.take()?;
+        self.switch_to(key, chain, version, len, (parts, staged.mask()))
     }
 
     fn set_version(&self, key: ChunkKey, chain: ChainId, version: ChunkVersion) -> Result<(), StoreError> {
@@ -157,10 +161,14 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
         if inside > 0 && self.slots(key, kept - 1, kept - 1)?.first().is_some_and(Option::is_some) {
             let mut bytes = self.block_or_zeros(key, before.version, kept - 1)?;
             bytes[inside as usize..].fill(0);
-            reservation = Some(self.place_block(kept - 1, bytes, &mut blocks)?);
+            reservation = Some(self.place_block(kept - 1, bytes, Need::Shrink, &mut blocks)?);
         }
-        for (block, _) in self.all_slots(key)?.into_iter().filter(|(block, _)| *block >= kept) {
-            blocks.slots.push((block, None));
+        for (number, group) in self.groups_of(key)? {
+            let slots = (number * GROUP_BLOCKS..).zip(group.slots);
+            let gone = slots.filter(|(block, slot)| *block >= kept && slot.is_some());
+            blocks.slots.extend(gone.map(|(block, _)| (block, None)));
+            let mask = group.mask & bits_in(number, &(0..kept));
+            blocks.mask.extend((mask != group.mask).then_some((number, mask)));
         }
         let header = Header {
             version: ChunkVersion(before.version.0 + TRUNCATION_STEP),
@@ -193,7 +201,7 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
             return Ok(false);
         }
         let mut blocks = Blocks::default();
-        let reservation = self.place_block(block, bytes, &mut blocks)?;
+        let reservation = self.place_block(block, bytes, Need::Shrink, &mut blocks)?;
         let after = self.edit(key, header, blocks, false)?;
         debug_assert_eq!(after.digest, header.digest);
         reservation.keep();
@@ -225,6 +233,26 @@ impl<D: Disk, I: Index> ChunkStore for Engine<D, I> {
             }
         }
         Ok((Some(header), out))
+    }
+
+    fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError> {
+        self.check()?;
+        let _shared = self.read_lock(key);
+        self.mask_of(key)
+    }
+
+    fn cover(
+        &self,
+        key: ChunkKey,
+        blocks: Range<u32>,
+        how: Lookup,
+    ) -> Result<Option<Vec<Cover>>, StoreError> {
+        self.check()?;
+        if how == Lookup::InMemory {
+            return Ok(self.cached_cover(key, blocks));
+        }
+        let _shared = self.read_lock(key);
+        cover_in(self.header_of(key)?, blocks, |number| self.group_of(key, number)).map(Some)
     }
 
     fn verify(&self, key: ChunkKey) -> Result<([u8; 32], u32), StoreError> {

@@ -1,6 +1,9 @@
 //! Clones: a range of a chunk points to the blocks of another chunk. A later write to either chunk goes to fresh blocks.
 //!
 //! Only the clone's groups mark the blocks as shared. The source's records do not change.
+//!
+//! A merge is a clone of the blocks that a higher [layer](wire::layer) covers. Its source is deleted soon afterwards, so
+//! the destination replaces it in the owner table (`merged_blocks_belong_to_the_lower_layer`).
 
 use std::ops::Range;
 
@@ -8,16 +11,17 @@ use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::ChunkVersion;
 
 use super::Engine;
+use super::layers::bits_in;
 use crate::StoreError;
-use crate::blocks::allocator::Run;
 use crate::blocks::reservation::push_block;
 use crate::disk::Disk;
 use crate::index::Index;
 use crate::index::pieces::PIECE_BYTES;
-use crate::index::record::{GROUP_BLOCKS, Group, Header, digest_of};
+use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
 use crate::mutex::lock;
+use crate::owners::Owner;
 
-/// The engine's content of a [`crate::Prepared`] for a clone.
+/// The engine's content of a [`crate::Prepared`] for a clone or a merge.
 #[derive(Debug)]
 pub(super) struct PreparedClone {
     pub(super) from: ChunkKey,
@@ -25,25 +29,35 @@ pub(super) struct PreparedClone {
     pub(super) base: ChunkVersion,
     /// The numbers of the blocks, in both chunks.
     pub(super) blocks: Range<u32>,
+    pub(super) selection: Selection,
+}
+
+/// Which blocks of the range the destination takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Selection {
+    /// A clone takes all of them. Its mask stays.
+    All,
+    /// A merge takes those that the source covers.
+    Covered { takes_mask: bool },
 }
 
 /// The destination of a clone while its groups are replaced.
 struct Destination {
     header: Header,
-    /// The blocks that it gains.
-    shared: Vec<Run>,
+    /// The blocks that it gains, each with its number in the chunk.
+    gained: Vec<(u32, Slot)>,
     /// The blocks that it releases.
     released: Vec<u64>,
 }
 
 impl Destination {
-    /// Replaces the slots of `group` that lie in `blocks` with those of `source`.
-    fn replace(&mut self, number: u32, group: &mut Group, source: &Group, blocks: &Range<u32>) {
-        let first = number * GROUP_BLOCKS;
-        let inside = blocks.start.max(first)..blocks.end.min(first + GROUP_BLOCKS);
-        group.hash = source.hash.filter(|_| inside.len() == GROUP_BLOCKS as usize);
-        for block in inside {
-            let at = (block - first) as usize;
+    /// Replaces the slots of `group` that have a bit in `bits` with those of `source`.
+    fn replace(&mut self, number: u32, group: &mut Group, source: &Group, bits: u16) {
+        group.hash = source.hash.filter(|_| bits == u16::MAX);
+        for (at, block) in (0..GROUP_BLOCKS as usize).zip(number * GROUP_BLOCKS..) {
+            if bits & 1 << at == 0 {
+                continue;
+            }
             group.shared &= !(1 << at);
             if let Some(old) = std::mem::replace(&mut group.slots[at], source.slots[at]) {
                 self.released.push(old.position);
@@ -52,7 +66,7 @@ impl Destination {
             }
             if let Some(new) = source.slots[at] {
                 group.shared |= 1 << at;
-                push_block(&mut self.shared, new.position);
+                self.gained.push((block, new));
                 self.header.blocks += 1;
                 self.header.digest = self.header.digest.wrapping_add(digest_of(block, new.checksum));
             }
@@ -63,7 +77,7 @@ impl Destination {
 impl<D: Disk, I: Index> Engine<D, I> {
     /// Gives a range of a chunk the present content of its source. `empty` is the new header without any content.
     pub(super) fn clone_chunk(&self, clone: PreparedClone, empty: Header) -> Result<Header, StoreError> {
-        let PreparedClone { from, key, base, blocks } = clone;
+        let PreparedClone { from, key, base, blocks, selection } = clone;
         // The lower stripe is locked first. Both keys can fall on one stripe.
         let (a, b) = (Self::stripe_of(from), Self::stripe_of(key));
         let _first = self.lock_stripe(a.min(b));
@@ -80,31 +94,54 @@ impl<D: Disk, I: Index> Engine<D, I> {
             (self.groups_in(key, &before, &numbers)?, self.groups_in(from, &source, &numbers)?);
         let (mut ours, mut theirs) = (ours.iter().peekable(), theirs.iter().peekable());
         let header = Header { len, blocks: before.blocks, digest: before.digest, ..empty };
-        let mut destination = Destination { header, shared: Vec::new(), released: Vec::new() };
+        let mut destination = Destination { header, gained: Vec::new(), released: Vec::new() };
         let (mut groups, hole) = (Vec::with_capacity(numbers.len()), Group::default());
         for number in numbers {
             let [old, new] = [&mut ours, &mut theirs].map(|side| side.next_if(|(at, _)| *at == number));
-            if old.or(new).is_some() {
+            let source = new.map_or(&hole, |(_, group)| group);
+            let bits = if selection == Selection::All { bits_in(number, &blocks) } else { source.covered() };
+            if old.or(new).is_some() && bits != 0 {
                 let mut group = old.map_or(hole, |(_, group)| *group);
-                destination.replace(number, &mut group, new.map_or(&hole, |(_, group)| group), &blocks);
+                destination.replace(number, &mut group, source, bits);
+                if selection == (Selection::Covered { takes_mask: true }) {
+                    let mask = group.mask | source.mask;
+                    group.set_mask(number, mask, &mut destination.header);
+                }
                 groups.push((number, group));
             }
         }
 
-        let Destination { mut header, shared, released } = destination;
+        let Destination { mut header, gained, released } = destination;
         header.delta_blocks = header.blocks as i32 - before.blocks as i32;
-        {
-            let mut owners = lock(&self.blocks);
-            shared.into_iter().for_each(|run| owners.share(run));
+        self.share(&gained);
+        if selection != Selection::All {
+            self.set_owner(key, &header, &gained);
         }
         self.set_groups(key, header, groups, released, found.is_none());
-        if found.is_none() {
+        // A merge makes the destination the top layer of its file.
+        if found.is_none() || selection != Selection::All {
             self.hints.mark_new(key.ino);
         }
         Ok(header)
     }
 
-    /// The groups of a chunk that have these numbers and hold a block, in order.
+    /// Adds one owner to each block.
+    fn share(&self, gained: &[(u32, Slot)]) {
+        let mut runs = Vec::new();
+        gained.iter().for_each(|(_, slot)| push_block(&mut runs, slot.position));
+        let mut owners = lock(&self.blocks);
+        runs.into_iter().for_each(|run| owners.share(run));
+    }
+
+    /// Enters a chunk into the owner table for these blocks.
+    fn set_owner(&self, key: ChunkKey, header: &Header, gained: &[(u32, Slot)]) {
+        let (version, len) = (header.version.0, header.len);
+        lock(&self.pending_owners).extend(gained.iter().map(|&(block, Slot { position, checksum })| {
+            (position, Owner { key, block: block as u16, version, len, checksum })
+        }));
+    }
+
+    /// The groups of a chunk that have these numbers and are not empty, in order.
     fn groups_in(
         &self,
         key: ChunkKey,

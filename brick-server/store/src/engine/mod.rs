@@ -10,6 +10,7 @@ mod clones;
 mod commit;
 mod deferred;
 mod group_commit;
+mod layers;
 mod listing;
 pub mod open;
 pub mod overlay;

@@ -1,12 +1,13 @@
 //! The first step of a write: it fills fresh blocks, which are not visible yet.
 
 use bytes::Bytes;
-use wire::brick::WriteOp;
+use wire::brick::{Merge, WriteOp};
 use wire::chunk::{ChunkKey, MAX_CHUNK_BYTES};
 use wire::id::ChunkVersion;
+use wire::version::Added;
 
 use super::Engine;
-use super::clones::PreparedClone;
+use super::clones::{PreparedClone, Selection};
 use super::publish::Blocks;
 use super::space::{Fit, Need};
 use crate::blocks::allocator::Run;
@@ -63,14 +64,22 @@ impl<D: Disk, I: Index> Engine<D, I> {
             }
             WriteOp::Clone { from, offset, len } if from != key && is_clone_range(offset, len) => {
                 let blocks = offset / BLOCK_U32..(offset + len) / BLOCK_U32;
-                PreparedChange::Clone(PreparedClone { from, key, base, blocks })
+                PreparedChange::Clone(PreparedClone { from, key, base, blocks, selection: Selection::All })
             }
-            WriteOp::Clone { .. } => return Err(StoreError::Range),
+            WriteOp::Overlay(Added(overlay)) => {
+                let chunk = (key, base, header.map_or(0, |h| h.len));
+                PreparedChange::Edit(self.prepare_overlay(chunk, overlay, data)?)
+            }
+            WriteOp::Merge(Added(Merge { from, takes_mask })) if from != key => {
+                let (blocks, selection) = (0..MAX_CHUNK_BYTES / BLOCK_U32, Selection::Covered { takes_mask });
+                PreparedChange::Clone(PreparedClone { from, key, base, blocks, selection })
+            }
+            WriteOp::Clone { .. } | WriteOp::Merge(_) => return Err(StoreError::Range),
         };
         Ok(Prepared::new(prepared))
     }
 
-    fn prepare_write(
+    pub(super) fn prepare_write(
         &self,
         key: ChunkKey,
         base: ChunkVersion,
@@ -158,15 +167,16 @@ impl<D: Disk, I: Index> Engine<D, I> {
         &self,
         block: u32,
         bytes: Aligned,
+        need: Need,
         blocks: &mut Blocks,
     ) -> Result<Reservation, StoreError> {
-        let reservation = self.reserve(1, Need::Shrink, Fit::Next)?;
+        let reservation = self.reserve(1, need, Fit::Next)?;
         self.place_blocks(block, bytes, reservation.runs(), self.limits.small_bytes > 0, blocks)?;
         Ok(reservation)
     }
 
     /// `from..to` is within the chunk's length.
-    fn prepare_punch(
+    pub(super) fn prepare_punch(
         &self,
         key: ChunkKey,
         base: ChunkVersion,
@@ -195,7 +205,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
             }
             let mut bytes = self.block_or_zeros(key, base, block)?;
             bytes[(begins - start) as usize..(ends - start) as usize].fill(0);
-            let reservation = self.place_block(block, bytes, &mut prepared.blocks)?;
+            let reservation = self.place_block(block, bytes, Need::Shrink, &mut prepared.blocks)?;
             prepared.reservation.join(reservation);
         }
         Ok(prepared)

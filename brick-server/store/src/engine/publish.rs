@@ -20,6 +20,8 @@ use crate::mutex::lock;
 pub struct Blocks {
     /// Blocks that change, in order; `None` becomes a hole.
     pub slots: Vec<(u32, Option<Slot>)>,
+    /// Words of the mask that change, in order, with the numbers of their groups.
+    pub mask: Vec<(u32, u16)>,
     /// The bytes of the deferred blocks, by position.
     pub deferred: Vec<(u64, Bytes)>,
     /// Whether any of it is in the data files already.
@@ -32,6 +34,7 @@ impl Blocks {
     /// Appends blocks that lie after these.
     pub fn append(&mut self, more: Blocks) {
         self.slots.extend(more.slots);
+        self.mask.extend(more.mask);
         self.deferred.extend(more.deferred);
         self.direct |= more.direct;
         self.written_bytes += more.written_bytes;
@@ -69,6 +72,13 @@ impl<D: Disk, I: Index> Engine<D, I> {
                 header.blocks += 1;
                 header.digest = header.digest.wrapping_add(digest_of(block, new.checksum));
             }
+        }
+        for &(number, mask) in &blocks.mask {
+            let at = edited.groups.partition_point(|(other, _)| *other < number);
+            if edited.groups.get(at).is_none_or(|(other, _)| *other != number) {
+                edited.groups.insert(at, (number, self.group_of(key, number)?));
+            }
+            edited.groups[at].1.set_mask(number, mask, header);
         }
         header.delta_blocks = header.blocks as i32 - before as i32;
         Ok(edited)

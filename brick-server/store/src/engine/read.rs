@@ -14,6 +14,7 @@ use wire::brick::LostBlock;
 use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
 
+use super::layers::cover_in;
 use super::{Engine, corrupt_slots, slots_in};
 use crate::chunk_store::{Lookup, PlannedRead};
 use crate::counters::add;
@@ -22,7 +23,7 @@ use crate::disk::{BLOCK, Disk};
 use crate::index::record::{Group, Header, Slot};
 use crate::index::{Index, IndexChange};
 use crate::mutex::lock;
-use crate::{ReadBytes, StoreError};
+use crate::{Cover, ReadBytes, StoreError};
 
 const BLOCK_U32: u32 = BLOCK as u32;
 
@@ -115,6 +116,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
         self.check().ok()?;
         let is_unchanged = self.stripes[stripe].changes.load(Ordering::SeqCst) == changes;
         (is_unchanged && corrupt_slots(&slots, &read.buffer).is_empty()).then(|| span.cut_from(read.buffer))
+    }
+
+    /// [`crate::ChunkStore::cover`], or `None` if that would block.
+    pub(super) fn cached_cover(&self, key: ChunkKey, blocks: Range<u32>) -> Option<Vec<Cover>> {
+        let _shared = self.stripes[Self::stripe_of(key)].lock.try_read().ok()?;
+        cover_in(self.cached_header(key)?, blocks, |number| self.cached_group(key, number).ok_or(())).ok()
     }
 
     /// [`Engine::header_of`], or `None` if that needs the disk.

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use wire::brick::{Extent, LostBlock};
+use wire::brick::{Extent, LostBlock, Mask};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::id::{ChainId, ChunkVersion};
 
@@ -200,10 +200,14 @@ impl<D: Disk, I: Index> Engine<D, I> {
         chain: ChainId,
         version: ChunkVersion,
         len: u32,
-        parts: Parts,
+        (parts, mask): (Parts, &Mask),
     ) -> Result<(), StoreError> {
         let Parts { mut new, reservations, kept, kept_of, next, .. } = parts;
-        if len > MAX_CHUNK_BYTES || next > len.next_multiple_of(BLOCK_BYTES) || version.0 == 0 {
+        if len > MAX_CHUNK_BYTES
+            || next > len.next_multiple_of(BLOCK_BYTES)
+            || !mask.fits(len)
+            || version.0 == 0
+        {
             return Err(StoreError::Range);
         }
         let _exclusive = self.write_lock(key);
@@ -217,6 +221,7 @@ impl<D: Disk, I: Index> Engine<D, I> {
         });
         new.slots.extend(gone.into_iter().map(|(block, _)| (block, None)));
         new.slots.sort_by_key(|(block, _)| *block);
+        new.mask = self.mask_changes(key, mask)?;
         let (blocks, digest) = found.map_or((0, 0), |header| (header.blocks, header.digest));
         let header = Header { chain, version, len, blocks, digest, delta_blocks: 0, writer: None };
         self.edit(key, header, new, found.is_none())?;

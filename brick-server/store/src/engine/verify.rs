@@ -81,7 +81,11 @@ impl<D: Disk, I: Index> Engine<D, I> {
         let mut out = Vec::with_capacity(count as usize);
         for number in 0..count {
             let group = self.group_of(key, number)?;
-            out.push(if group.is_empty() { Some(PieceDigest::zeros()) } else { group.hash.map(PieceDigest) });
+            out.push(if group.present() == 0 {
+                Some(PieceDigest::zeros())
+            } else {
+                group.hash.map(PieceDigest)
+            });
         }
         let mut learned = Vec::new();
         if out.iter().any(Option::is_none) {

@@ -10,6 +10,7 @@
 //!                     | shared u16, a bit a block, if any | BLAKE3 of the 64 KiB, if known
 //!                     | position u48: of the first block of a run, or of each block
 //!                     | checksum u32 a present block (see `checksum`)
+//! group with a mask 3 | mask u16, a bit a block | as above from the flags on
 //! key of the mark   'm'
 //! mark              sequence number u64 of the last journal record that is in the index
 //! ```
@@ -21,21 +22,24 @@
 //! | header | 1 | 0.1.0 | the first |
 //! | group | 1 | 0.1.0 | the first; not read any more, no directory of that format was ever in use |
 //! | group | 2 | 0.2.0 | runs take 73 bytes instead of 163; BLAKE3 of a piece; blocks of clones |
+//! | group | 3 | 0.3.0 | the mask of a layer; a group without one keeps version 2 |
 //!
 //! The bytes of a version never change (`the_records_are_golden`).
 
-use wire::brick::WriterId;
+use wire::brick::{Mask, WriterId};
 use wire::chunk::ChunkKey;
 use wire::id::{CallSeq, ChainId, ChunkVersion, Ino, SessionId};
 
 use crate::checksum;
 
 /// Blocks of one group record: 64 KiB.
-pub const GROUP_BLOCKS: u32 = 16;
+pub const GROUP_BLOCKS: u32 = Mask::WORD_BLOCKS;
 /// Version of a header.
 const HEADER_VERSION: u8 = 1;
 /// Version of a group.
 const GROUP_VERSION: u8 = 2;
+/// Version of a group that has a mask.
+const MASKED_GROUP_VERSION: u8 = 3;
 const HAS_WRITER: u8 = 1;
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 50;
@@ -77,7 +81,7 @@ pub struct Header {
     pub len: u32,
     /// Blocks allocated.
     pub blocks: u32,
-    /// The sum of [`digest_of`] over its blocks.
+    /// The sum of [`digest_of`] over its blocks, and of [`digest_of_mask`] over its groups.
     pub digest: u64,
     /// The change of `blocks` by the last write.
     pub delta_blocks: i32,
@@ -101,14 +105,35 @@ pub struct Group {
     pub slots: [Option<Slot>; GROUP_BLOCKS as usize],
     /// A bit for each block that another chunk may have, too.
     pub shared: u16,
+    /// Its word of the chunk's [`Mask`].
+    pub mask: u16,
     /// The BLAKE3 hash of the 64 KiB, if it was computed after their last write.
     pub hash: Option<[u8; 32]>,
 }
 
 impl Group {
-    /// Whether it holds nothing.
+    /// Whether it holds nothing, so that it needs no record.
     pub fn is_empty(&self) -> bool {
-        self.slots.iter().all(Option::is_none)
+        self.covered() == 0
+    }
+
+    /// A bit for each block that has data.
+    pub fn present(&self) -> u16 {
+        self.slots.iter().rev().fold(0, |bits, slot| bits << 1 | u16::from(slot.is_some()))
+    }
+
+    /// A bit for each block in which the chunk hides the lower layers.
+    pub fn covered(&self) -> u16 {
+        self.present() | self.mask
+    }
+
+    /// Replaces the mask of group `number`, and updates the digest of its chunk.
+    pub fn set_mask(&mut self, number: u32, mask: u16, header: &mut Header) {
+        let old = std::mem::replace(&mut self.mask, mask);
+        header.digest = header
+            .digest
+            .wrapping_sub(digest_of_word(number, old))
+            .wrapping_add(digest_of_word(number, mask));
     }
 
     fn is_run(&self) -> bool {
@@ -128,8 +153,22 @@ pub fn digest_of(block: u32, checksum: u32) -> u64 {
     if checksum == checksum::OF_ZEROS {
         return 0;
     }
-    // The finaliser of SplitMix64: neighbouring inputs give unrelated outputs.
-    let mut x = (u64::from(block) << 32 | u64::from(checksum)).wrapping_add(0x9e37_79b9_7f4a_7c15);
+    mix(u64::from(block) << 32 | u64::from(checksum))
+}
+
+/// The term of a chunk's mask in its digest. It distinguishes inherited bytes from zeros and holes that hide them.
+pub fn digest_of_mask(mask: &Mask) -> u64 {
+    mask.words().fold(0, |sum, (number, bits)| sum.wrapping_add(digest_of_word(number, bits)))
+}
+
+fn digest_of_word(number: u32, bits: u16) -> u64 {
+    // No block has a number with the highest bit.
+    if bits == 0 { 0 } else { mix(1 << 63 | u64::from(number) << 32 | u64::from(bits)) }
+}
+
+/// The finaliser of SplitMix64: neighbouring inputs give unrelated outputs.
+fn mix(input: u64) -> u64 {
+    let mut x = input.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     x ^ (x >> 31)
@@ -251,15 +290,17 @@ impl Header {
 impl Group {
     /// The bytes that are stored.
     pub fn encode(&self) -> Vec<u8> {
-        let mut present = 0u16;
-        for (at, _) in self.slots.iter().enumerate().filter(|(_, slot)| slot.is_some()) {
-            present |= 1 << at;
-        }
+        let present = self.present();
         let shared = self.shared & present;
         let run = self.is_run();
-        let mut out = Vec::with_capacity(6 + 32 + 10 * self.slots.len());
+        let mut out = Vec::with_capacity(8 + 32 + 10 * self.slots.len());
         let flag = |on: bool, flag: u8| if on { flag } else { 0 };
-        out.push(GROUP_VERSION);
+        if self.mask == 0 {
+            out.push(GROUP_VERSION);
+        } else {
+            out.push(MASKED_GROUP_VERSION);
+            out.extend_from_slice(&self.mask.to_le_bytes());
+        }
         out.push(flag(run, IS_RUN) | flag(self.hash.is_some(), HAS_HASH) | flag(shared != 0, HAS_SHARED));
         out.extend_from_slice(&present.to_le_bytes());
         if shared != 0 {
@@ -282,18 +323,25 @@ impl Group {
     /// # Errors
     /// See [`RecordError`].
     pub fn decode(bytes: &[u8]) -> Result<Group, RecordError> {
-        check_version("group", GROUP_VERSION, bytes)?;
-        Group::parse(bytes).ok_or(RecordError::Malformed { what: "group" })
+        let group = match *bytes {
+            [GROUP_VERSION, ref rest @ ..] => Group::parse(0, rest),
+            [MASKED_GROUP_VERSION, low, high, ref rest @ ..] if [low, high] != [0, 0] => {
+                Group::parse(u16::from_le_bytes([low, high]), rest)
+            }
+            _ => check_version("group", MASKED_GROUP_VERSION, bytes).map(|()| None)?,
+        };
+        group.ok_or(RecordError::Malformed { what: "group" })
     }
 
-    fn parse(bytes: &[u8]) -> Option<Group> {
-        let flags = *bytes.get(1)?;
+    /// Reads a record from its flags on.
+    fn parse(mask: u16, bytes: &[u8]) -> Option<Group> {
+        let flags = *bytes.first()?;
         if flags & !(IS_RUN | HAS_HASH | HAS_SHARED) != 0 {
             return None;
         }
-        let present = u16::from_le_bytes(number(bytes, 2)?);
-        let mut group = Group::default();
-        let mut at = 4;
+        let present = u16::from_le_bytes(number(bytes, 1)?);
+        let mut group = Group { mask, ..Group::default() };
+        let mut at = 3;
         if flags & HAS_SHARED != 0 {
             group.shared = u16::from_le_bytes(number(bytes, at)?);
             at += 2;
@@ -370,6 +418,11 @@ mod tests {
         golden.extend([1, 2, 3, 4, 5, 6, 0x0a, 0x0b, 0x0c, 0x0d, 8, 0, 0, 0]);
         assert_eq!(group.encode(), golden);
         assert_eq!(Group::decode(&golden).unwrap(), group);
+        group.mask = 0x8102;
+        golden.splice(..1, [3, 2, 0x81]);
+        assert_eq!(group.encode(), golden);
+        assert_eq!(Group::decode(&golden).unwrap(), group);
+        assert_eq!(Group { mask: 5, ..Group::default() }.encode(), [3, 5, 0, 0, 0, 0]);
         let key = ChunkKey { ino: Ino(0x0102), index: 3 };
         assert_eq!(header_key(key), *b"h\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03");
         assert_eq!(group_key(key, 4), *b"g\0\0\0\0\0\0\x01\x02\0\0\0\0\0\0\0\x03\0\0\0\x04");
@@ -389,8 +442,8 @@ mod tests {
             "a header of record version 2, this program knows 1"
         );
         assert_eq!(
-            Group::decode(&[3]).unwrap_err().to_string(),
-            "a group of record version 3, this program knows 2"
+            Group::decode(&[4]).unwrap_err().to_string(),
+            "a group of record version 4, this program knows 3"
         );
         assert_eq!(Group::decode(&[]).unwrap_err(), RecordError::Malformed { what: "group" });
     }
@@ -413,6 +466,10 @@ mod tests {
             if let Ok(group) = Group::decode(&bytes) {
                 prop_assert_eq!(group.encode(), bytes.clone());
             }
+            bytes[0] = 3;
+            if let Ok(group) = Group::decode(&bytes) {
+                prop_assert_eq!(group.encode(), bytes.clone());
+            }
             bytes[0] = 1;
             let _ = Header::decode(&bytes);
         }
@@ -424,8 +481,9 @@ mod tests {
             slots in prop::collection::vec(prop::option::of((0u64..3, any::<u32>())), 16),
             hash in prop::option::of(any::<[u8; 32]>()),
             shared: u16,
+            mask in prop_oneof![Just(0), any::<u16>()],
         ) {
-            let mut group = Group { hash, ..Group::default() };
+            let mut group = Group { hash, mask, ..Group::default() };
             let mut position = first;
             for (at, slot) in slots.into_iter().enumerate() {
                 if let Some((gap, checksum)) = slot {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use wire::brick::Mask;
 use wire::chunk::ChunkKey;
 
 use super::journal_scan::{Lost, Scan};
@@ -12,7 +13,7 @@ use crate::engine::checkpoint::PendingOwners;
 use crate::engine::open::collect_owners;
 use crate::engine::overlay::{DirtyChunk, Generation};
 use crate::index::IndexChange;
-use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of};
+use crate::index::record::{GROUP_BLOCKS, Group, Header, Slot, digest_of, digest_of_mask};
 use crate::journal::record::{self, Step};
 use crate::owners::{self, Owner};
 
@@ -21,6 +22,8 @@ use crate::owners::{self, Owner};
 pub struct Chunk {
     pub len: u32,
     pub blocks: BTreeMap<u32, Vec<Slot>>,
+    /// Its mask, as far as that is known. The owner table has none.
+    pub mask: Mask,
     /// Its header, if that is known and the blocks match its digest.
     pub header: Option<Header>,
     /// Whether a lost part of the journal may have changed it.
@@ -28,10 +31,12 @@ pub struct Chunk {
 }
 
 impl Chunk {
-    /// The digest of the blocks it has.
+    /// The digest of the blocks it has, and of its mask.
     pub fn digest(&self) -> u64 {
         let slots = self.blocks.iter().filter_map(|(block, slots)| Some((block, slots.first()?)));
-        slots.fold(0, |sum: u64, (block, slot)| sum.wrapping_add(digest_of(*block, slot.checksum)))
+        slots.fold(digest_of_mask(&self.mask), |sum, (block, slot)| {
+            sum.wrapping_add(digest_of(*block, slot.checksum))
+        })
     }
 }
 
@@ -147,6 +152,7 @@ pub fn over(newer: Option<&DirtyChunk>, stored: Option<(Header, Vec<(u32, Group)
     for (number, group) in groups {
         let blocks = (number * GROUP_BLOCKS..).zip(group.slots);
         chunk.blocks.extend(blocks.filter_map(|(block, slot)| Some((block, vec![slot?]))));
+        chunk.mask.add_word(number, group.mask);
     }
     // After a gap, the records may hold only a part of the chunk's changes.
     chunk.header = (chunk.digest() == header.digest).then_some(header);
@@ -210,6 +216,7 @@ impl OwnerTable {
                 chunk.blocks.clear();
             }
             for (number, group) in &dirty.groups {
+                chunk.mask.add_word(*number, group.mask);
                 for (block, slot) in (number * GROUP_BLOCKS..).zip(&group.slots) {
                     match slot {
                         Some(slot) => chunk.blocks.insert(block, vec![*slot]),

@@ -12,12 +12,12 @@ use super::catalog::{Chunk, Journal};
 use super::copies::{Copy, CopyVersion, Placement, Source, Variant, placements};
 use super::finish::path_of;
 use super::state::{STATE_DIR, State};
-use super::{SalvageError, at};
+use super::{SalvageError, at, layers};
 use crate::checksum;
 use crate::disk::aligned::Aligned;
 use crate::disk::file::FileDisk;
 use crate::disk::{BLOCK, Disk};
-use crate::index::record::{Slot, digest_of};
+use crate::index::record::{Slot, digest_of, digest_of_mask};
 
 /// The output directory during one brick's run.
 pub struct Output {
@@ -36,7 +36,7 @@ pub struct Content {
     len: u32,
     blocks: Vec<(u32, Vec<u8>)>,
     bad: Vec<u32>,
-    /// The digest of all its blocks, including the corrupt ones.
+    /// The digest of all its blocks, including the corrupt ones, and of its mask.
     digest: u64,
     /// Whether an older version replaces a block whose latest version is unreadable.
     older: bool,
@@ -98,6 +98,7 @@ impl Output {
                 }
             };
         variants[mine].copies.push(copy);
+        self.state.covers.extend(layers::partial_cover(chunk).map(|cover| ((key, digest), cover)));
         let wanted = placements(&variants);
         self.put(key, &mut variants, &wanted, Some((mine, &content)))?;
         variants.retain(|variant| !variant.copies.is_empty());
@@ -171,7 +172,8 @@ impl Output {
     }
 
     fn content(&self, chunk: &Chunk, journal: &Journal) -> Content {
-        let mut content = Content { len: chunk.len, ..Content::default() };
+        let mut content =
+            Content { len: chunk.len, digest: digest_of_mask(&chunk.mask), ..Content::default() };
         for (block, slots) in &chunk.blocks {
             let offset = u64::from(*block) * BLOCK as u64;
             let Some(len) = u64::from(chunk.len).checked_sub(offset).filter(|len| *len > 0) else { continue };

@@ -1,4 +1,4 @@
-//! The end of a run: names the files, sets their lengths, writes the alternative files and fills the report.
+//! The end of a run: names the files, sets their lengths, writes the layered and the alternative files, and fills the report.
 //!
 //! All of this follows from the saved state, so the order of the bricks does not matter.
 
@@ -11,8 +11,13 @@ use std::path::{Component, Path, PathBuf};
 
 use super::copies::{Placement, Source};
 use super::extract::Output;
+use super::layers::Stacks;
 use super::state::{STATE_DIR, State};
 use super::{Partial, Report, SalvageError, at};
+use crate::state::path_hints;
+
+/// The composed files in which each data number is a layer, and whether it is the lowest one there.
+type Uses = BTreeMap<u64, Vec<(PathBuf, bool)>>;
 
 /// A path below the output.
 pub fn path_of(out: &Path, place: &[u8]) -> PathBuf {
@@ -39,9 +44,9 @@ fn with(path: &Path, more: &str) -> PathBuf {
 
 /// The candidate paths of a file, best first. It prefers the bricks whose copy of the first chunk is in the file, and
 /// among their paths the smallest.
-fn candidates(state: &State, ino: u64) -> Vec<PathBuf> {
+fn candidates(state: &State, stacks: &Stacks, ino: u64) -> Vec<PathBuf> {
     let plain = PathBuf::from(format!("ino-{ino}"));
-    let Some(names) = state.names.get(&ino) else { return vec![plain] };
+    let Some(names) = state.names.get(&ino).filter(|_| stacks.is_top(ino)) else { return vec![plain] };
     let first = state.chunks.range((ino, 0)..=(ino, u64::MAX)).next();
     let counts = first
         .into_iter()
@@ -50,7 +55,9 @@ fn candidates(state: &State, ino: u64) -> Vec<PathBuf> {
     let sources: BTreeSet<Source> =
         counts.flat_map(|variant| &variant.copies).map(|copy| copy.source).collect();
     let best = names.iter().filter(|(source, _)| sources.contains(source)).map(|(_, name)| name).min();
-    let Some(name) = best.or(names.values().min()).and_then(|name| below(name)) else { return vec![plain] };
+    let Some(name) = best.or(names.values().min()).and_then(|name| below(path_hints::split(name).0)) else {
+        return vec![plain];
+    };
     let beside = with(&name, &format!(".ino-{ino}"));
     vec![name, beside, plain]
 }
@@ -68,10 +75,12 @@ impl Output {
         }
         self.shorten()?;
         self.close();
-        self.name()?;
+        let stacks = Stacks::of(&self.state);
+        self.name(&stacks)?;
         self.set_lengths()?;
+        let uses = self.write_layered(&stacks)?;
         self.write_alternatives(report)?;
-        self.fill_report(report);
+        self.fill_report(&stacks, &uses, report);
         self.state.busy = false;
         self.state.save(&self.out)
     }
@@ -106,12 +115,16 @@ impl Output {
     }
 
     /// Names every file. If two have the same path, the higher inode gets its number as a suffix.
-    fn name(&mut self) -> Result<(), SalvageError> {
+    fn name(&mut self, stacks: &Stacks) -> Result<(), SalvageError> {
         let mut taken = BTreeSet::new();
         let mut moved = Vec::new();
         let inos: Vec<u64> = self.state.paths.keys().copied().collect();
         for ino in inos {
-            let candidates = candidates(&self.state, ino);
+            let candidates = if stacks.is_part(ino) {
+                vec![Path::new(STATE_DIR).join(format!("layer-{ino}"))]
+            } else {
+                candidates(&self.state, stacks, ino)
+            };
             let Some(now) = self.state.paths.get_mut(&ino) else { continue };
             let candidate = candidates.iter().find(|candidate| !taken.contains(*candidate));
             let is_there =
@@ -178,6 +191,40 @@ impl Output {
         Ok(())
     }
 
+    /// Creates a file that the next run writes again, under the first path that is possible.
+    fn create(
+        &mut self,
+        candidates: impl IntoIterator<Item = PathBuf>,
+    ) -> Result<(PathBuf, File), SalvageError> {
+        let mut refused = (self.out.clone(), std::io::ErrorKind::AlreadyExists.into());
+        for candidate in candidates {
+            let path = self.out.join(&candidate);
+            let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+            match made.and_then(|()| File::create_new(&path)) {
+                Ok(file) => {
+                    self.state.alternatives.insert(candidate.as_os_str().as_bytes().to_vec());
+                    return Ok((candidate, file));
+                }
+                // The path is too long or taken.
+                Err(error) => refused = (path, error),
+            }
+        }
+        Err(at(&refused.0)(refused.1))
+    }
+
+    /// Writes the files that have several layers.
+    fn write_layered(&mut self, stacks: &Stacks) -> Result<Uses, SalvageError> {
+        let mut uses = Uses::new();
+        for (top, layers) in &stacks.composed {
+            let (place, file) = self.create(candidates(&self.state, stacks, *top))?;
+            self.compose(layers, &file, &self.out.join(&place))?;
+            for layer in layers {
+                uses.entry(layer.data.0).or_default().push((place.clone(), layer.limit == 0));
+            }
+        }
+        Ok(uses)
+    }
+
     /// Writes an alternative file for each brick that has variants in side files.
     fn write_alternatives(&mut self, report: &mut Report) -> Result<(), SalvageError> {
         let mut beside: BTreeMap<(u64, Source), BTreeMap<u64, (u32, PathBuf)>> = BTreeMap::new();
@@ -197,19 +244,8 @@ impl Output {
                 with(&main, &format!(".ino-{ino}.from-{label}")),
                 PathBuf::from(format!("ino-{ino}.from-{label}")),
             ];
-            let (mut made, mut refused) = (None, std::io::ErrorKind::AlreadyExists.into());
-            for candidate in candidates {
-                let path = self.out.join(&candidate);
-                match OpenOptions::new().write(true).create_new(true).open(&path) {
-                    Ok(file) => {
-                        made = Some((candidate, path, file));
-                        break;
-                    }
-                    // The path is too long or taken.
-                    Err(error) => refused = error,
-                }
-            }
-            let Some((candidate, path, file)) = made else { return Err(at(&self.out.join(main))(refused)) };
+            let (candidate, file) = self.create(candidates)?;
+            let path = self.out.join(&candidate);
             let from = self.out.join(&main);
             fs::copy(&from, &path).map_err(at(&path))?;
             let lens = chunks.iter().map(|(index, (len, _))| (*index, *len)).collect();
@@ -220,7 +256,6 @@ impl Output {
                 file.write_all_at(&bytes, start).map_err(at(&path))?;
                 self.clear_behind(&file, (ino, *index), *len).map_err(at(&path))?;
             }
-            self.state.alternatives.insert(candidate.as_os_str().as_bytes().to_vec());
             report.partial.entry(main).or_default().kept.push(candidate);
         }
         Ok(())
@@ -241,7 +276,7 @@ impl Output {
     }
 
     /// Adds the defects of all files to the report.
-    fn fill_report(&self, report: &mut Report) {
+    fn fill_report(&self, stacks: &Stacks, uses: &Uses, report: &mut Report) {
         let chunk_bytes = u64::from(self.state.chunk_bytes);
         let mut ours = BTreeSet::new();
         for (ino, place) in &self.state.paths {
@@ -263,12 +298,14 @@ impl Output {
                     partial.removed_on.extend(removed.map(|(source, _)| self.state.label(source)));
                 }
             }
-            if let Some(last) = last {
-                ours.insert(path.clone());
-                partial.absent_chunks = last + 1 - seen;
-            }
-            if partial != Partial::default() {
-                report.partial.insert(path, partial);
+            let own = (!stacks.is_part(*ino)).then_some((path, true));
+            for (path, is_lowest) in uses.get(ino).into_iter().flatten().cloned().chain(own) {
+                ours.extend(last.map(|_| path.clone()));
+                // A higher layer has only the chunks that were written.
+                partial.absent_chunks = last.filter(|_| is_lowest).map_or(0, |last| last + 1 - seen);
+                if partial != Partial::default() {
+                    report.partial.entry(path).or_default().add(&partial);
+                }
             }
         }
         report.bricks = self.state.sources.len() as u64;

@@ -11,12 +11,14 @@
 //!    cannot be ordered (`order_of_bricks_does_not_matter`, `stale_brick_changes_nothing`).
 //! 5. Without the index the files are the same, except for clones, holes and deletions
 //!    (`owner_table_replaces_a_lost_index`).
+//! 6. A file with layers has the content of all of them (`layers_are_composed`).
 
 mod catalog;
 mod copies;
 mod extract;
 mod finish;
 mod journal_scan;
+mod layers;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -150,6 +152,17 @@ pub struct Partial {
     /// The bricks that have removed a chunk of the file. The file was deleted or truncated, and perhaps rewritten
     /// later.
     pub removed_on: BTreeSet<String>,
+}
+
+impl Partial {
+    /// Adds the defects of one of the file's layers.
+    fn add(&mut self, layer: &Partial) {
+        self.bad_blocks.extend(&layer.bad_blocks);
+        self.absent_chunks += layer.absent_chunks;
+        self.older |= layer.older;
+        self.kept.extend_from_slice(&layer.kept);
+        self.removed_on.extend(layer.removed_on.iter().cloned());
+    }
 }
 
 /// What was salvaged.

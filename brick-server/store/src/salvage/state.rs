@@ -14,6 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use wire::brick::Mask;
 use wire::publish::publish;
 
 use super::copies::{Source, Variant};
@@ -23,7 +24,8 @@ use super::{SalvageError, at};
 pub const STATE_DIR: &str = ".brickyard-salvage";
 const STATE_FILE: &str = "state";
 const MAGIC: &[u8; 6] = b"BYSALV";
-const VERSION: u16 = 1;
+/// Version 1, of release 0.2.0, lacks the last field.
+const VERSION: u16 = 2;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
 /// The state. The key of a chunk is its inode and its index.
@@ -38,14 +40,16 @@ pub struct State {
     pub chunks: BTreeMap<(u64, u64), Vec<Variant>>,
     /// The path of each inode's file, relative to the output.
     pub paths: BTreeMap<u64, Vec<u8>>,
-    /// The path that each brick has recorded for an inode.
+    /// The hint that each brick has recorded for an inode.
     pub names: BTreeMap<u64, BTreeMap<Source, Vec<u8>>>,
-    /// The paths of the alternative files.
+    /// The paths of the files that each run writes again: the alternative files, and those made of layers.
     pub alternatives: BTreeSet<Vec<u8>>,
     /// The chunks that a brick has removed, with the highest version that it is known to have had.
     pub gone: BTreeMap<(u64, u64), BTreeMap<Source, u64>>,
     /// Chains of which a brick has chunks.
     pub chains: BTreeSet<(Source, u32)>,
+    /// The blocks that a variant covers as a layer, by its chunk and digest. Other variants cover all their blocks.
+    pub covers: BTreeMap<((u64, u64), u64), Mask>,
 }
 
 impl State {
@@ -91,10 +95,13 @@ impl State {
             return Err("it is damaged".to_owned());
         }
         let version = u16::from_le_bytes([body[HEAD_BYTES - 2], body[HEAD_BYTES - 1]]);
-        if version != VERSION {
-            return Err(format!("it has version {version}, this program knows {VERSION}"));
-        }
-        postcard::from_bytes(&body[HEAD_BYTES..]).map_err(|error| error.to_string())
+        let fields = match version {
+            // One zero is an empty map.
+            1 => [&body[HEAD_BYTES..], &[0]].concat(),
+            VERSION => body[HEAD_BYTES..].to_vec(),
+            _ => return Err(format!("it has version {version}, this program knows {VERSION}")),
+        };
+        postcard::from_bytes(&fields).map_err(|error| error.to_string())
     }
 
     /// Replaces the state file.
@@ -135,5 +142,19 @@ impl State {
             .map(|(source, version)| (*source, *version))
             .filter(|(source, _)| is_member(*source))
             .collect()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_of_version_1_is_read() {
+        let mut bytes = b"BYSALV\x01\0\0\x80\x80\x40\0\0\0\x01\x07\x01a\0\0\0\0".to_vec();
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        let expected = State { chunk_bytes: 1 << 20, paths: [(7, b"a".to_vec())].into(), ..State::default() };
+        assert_eq!(State::decode(&bytes).unwrap(), expected);
     }
 }

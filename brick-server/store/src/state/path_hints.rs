@@ -6,6 +6,12 @@
 //! In a path, backslash and line feed are escaped as `\\` and `\n`. The last line for an inode wins. A line with a
 //! wrong checksum is ignored.
 //!
+//! For the top [layer](wire::layer) of a file, the number is the layer's data number, and the path has a suffix:
+//!
+//! ```text
+//! NUL | the file's inode | for each layer from the top: space, data number, space, limit
+//! ```
+//!
 //! 1. A rewrite goes to `hints.new`, which replaces the file once it is durable. It includes the paths that were
 //!    recorded meanwhile (`paths_recorded_during_a_rewrite_stay`).
 
@@ -18,6 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use wire::id::Ino;
+use wire::layer::{Layer, LayeredFile};
 
 use crate::disk::watchdog::Watchdog;
 use crate::mutex::lock;
@@ -56,6 +63,31 @@ struct Files {
     /// Whether a crash may have torn the last line.
     is_torn: bool,
     next: Option<File>,
+}
+
+/// The hint for the top layer of a file.
+pub fn with_layers(path: &[u8], file: &LayeredFile) -> Bytes {
+    let layers = file.layers.iter().flat_map(|layer| [layer.data.0, layer.limit]);
+    let numbers: Vec<String> =
+        [file.ino.0].into_iter().chain(layers).map(|number| number.to_string()).collect();
+    [path, b"\0", numbers.join(" ").as_bytes()].concat().into()
+}
+
+/// The path in a hint, and the file's layers if it has valid ones.
+pub fn split(hint: &[u8]) -> (&[u8], Option<LayeredFile>) {
+    let Some(end) = hint.iter().position(|byte| *byte == 0) else { return (hint, None) };
+    let parse = |text: &[u8]| {
+        let numbers: Vec<u64> = std::str::from_utf8(text)
+            .ok()?
+            .split(' ')
+            .map(|word| word.parse().ok())
+            .collect::<Option<_>>()?;
+        let (ino, rest) = numbers.split_first()?;
+        let (pairs @ [_, ..], []) = rest.as_chunks::<2>() else { return None };
+        let layers = pairs.iter().map(|&[data, limit]| Layer { data: Ino(data), limit }).collect();
+        Some(LayeredFile { ino: Ino(*ino), layers })
+    };
+    (&hint[..end], parse(&hint[end + 1..]))
 }
 
 fn line(ino: Ino, path: &[u8]) -> Vec<u8> {
@@ -240,6 +272,19 @@ mod tests {
             BTreeMap::from([(Ino(7), odd.to_vec()), (Ino(9), b"/whole".to_vec())])
         );
         assert_eq!(read(&dir.path().join("none")).unwrap(), BTreeMap::new());
+    }
+
+    /// The bytes are a disk format.
+    #[test]
+    fn layers_round_trip() {
+        let layers = vec![Layer { data: Ino(9), limit: 5000 }, Layer::base(Ino(7))];
+        let file = LayeredFile { ino: Ino(7), layers };
+        let hint = with_layers(b"/a b", &file);
+        assert_eq!(&hint[..], b"/a b\x007 9 5000 7 0");
+        assert_eq!(split(&hint), (&b"/a b"[..], Some(file)));
+        for hint in [&b"/a"[..], b"/a\0", b"/a\x007", b"/a\x007 9", b"/a\x007 9 x"] {
+            assert_eq!(split(hint), (&b"/a"[..], None));
+        }
     }
 
     /// The old paths stay until the rewrite ends.

@@ -3,29 +3,31 @@
 //! A clone is a write under the destination's exclusive lease. It cannot be replayed later, because the source may
 //! change. The client therefore commits it and flushes the size before it returns.
 //!
+//! Only blocks of a top layer can be shared in this way. A large file that is copied from its start shares its
+//! [layers](wire::layer) instead, which takes one request to the namespace.
+//!
 //! 1. Both files keep their own bytes, whatever happens to the other (`clones_and_sources_keep_their_own_bytes`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
 use wire::brick::WriteOp;
-use wire::chunk::ChunkKey;
-use wire::durability::Verdict;
-use wire::id::Ino;
+use wire::id::SessionId;
 use wire::layout::FileLayout;
 use wire::meta::AttrChanges;
 use wire::status::Status;
+use wire::version::LAYERS;
 
 use super::Client;
-use crate::client::file::{File, Turn};
-use crate::client::rpc::{Changed, ChunkListing, Fill};
+use crate::client::file::{File, FileChunks, Turn};
+use crate::client::rpc::{Change, Fill, Stack};
 use crate::error::Error;
-use crate::stuck::part_of_operation;
 
 /// The most bytes between two flushes. A quota is overrun by at most this much.
 pub(super) const STEP_BYTES: u64 = 256 << 20;
+/// A shorter copy shares blocks and not layers, because each layer costs reads a lookup.
+const MIN_LAYER_BYTES: u64 = 64 << 20;
 /// A destination with more data than this is not searched for zeros.
 const MAX_ZERO_BYTES: u64 = 64 << 10;
 
@@ -37,10 +39,32 @@ pub(super) struct Span {
     pub(super) len: u64,
 }
 
-/// The requests of one step, by the index of the destination's chunk.
-type Changes = BTreeMap<u64, WriteOp>;
-
 impl Client {
+    /// Copies a range by sharing the source's layers, if the destination then equals the start of the source. Returns
+    /// whether it did.
+    pub(super) async fn clone_layers(&self, from: &File, to: &File, span: Span) -> Result<bool, Error> {
+        let end = span.to + span.len;
+        let is_worthwhile =
+            span.len > 0 && end >= MIN_LAYER_BYTES && span.from == span.to && from.ino() != to.ino();
+        if !is_worthwhile || self.map().version() < LAYERS {
+            return Ok(false);
+        }
+        self.files.make_current(&to.inode).await?;
+        let (size, is_layered) = {
+            let state = to.inode.state();
+            (state.size(), state.stored.attr.layered.0)
+        };
+        // The namespace knows whether a layered destination is an earlier part of this copy.
+        if size > span.to || (size > 0 && !is_layered) {
+            return Ok(false);
+        }
+        // Programs skip the holes of the source.
+        if size < span.to && !self.is_hole(from, size..span.to).await? {
+            return Ok(false);
+        }
+        self.files.share_layers(from, to, end).await
+    }
+
     /// Whether the bricks of a destination with this layout have the source's blocks.
     fn is_colocated(&self, source: &FileLayout, destination: &FileLayout, span: Span) -> bool {
         let (map, chunk) = (self.map(), u64::from(source.chunk_bytes));
@@ -59,14 +83,15 @@ impl Client {
     /// Returns whether a range can be cloned. A destination that has only zeros takes the source's layout for that.
     pub(super) async fn prepare_clone(&self, from: &File, to: &Arc<File>, span: Span) -> Result<bool, Error> {
         let source = self.settled(&from.inode).await?;
-        if source.kept {
+        if source.kept || self.files.stack(&from.inode).await?.inherits_from(span.from) {
             return Ok(false);
         }
         let turn = self.begin_change(to).await?;
         self.use_chunks((to, &turn)).await?;
         let fits = |layout: FileLayout| self.is_colocated(&source.layout, &layout, span);
         let layout = || to.inode.state().stored.attr.layout;
-        if !fits(layout()) && fits(source.layout) {
+        let is_layered = to.inode.state().stored.attr.layered.0;
+        if !fits(layout()) && fits(source.layout) && !is_layered {
             self.files.sync(vec![to.inode.clone()]).await?;
             match self.has_only_zeros(to).await {
                 Ok(true) => self.files.change_layout(to, source.layout).await?,
@@ -82,14 +107,12 @@ impl Client {
     async fn has_only_zeros(&self, file: &Arc<File>) -> Result<bool, Error> {
         let attr = file.inode.state().stored.attr.clone();
         let (chunk_bytes, mut left) = (u64::from(attr.layout.chunk_bytes), MAX_ZERO_BYTES);
-        let mut chunks =
-            ChunkListing::begin(self.rpc(), attr.ino, attr.layout, 0, attr.size.div_ceil(chunk_bytes))
-                .await?;
+        let mut chunks = FileChunks::new(&self.files, &file.inode, 0..attr.size.div_ceil(chunk_bytes));
         while let Some(chunk) = chunks.next().await? {
             let extents = if chunk.fill == Fill::Empty {
                 Vec::new()
             } else {
-                self.rpc().extents(attr.ino, &attr.layout, chunk.index).await?
+                self.files.extents(&file.inode, chunk.index).await?
             };
             for extent in extents {
                 let (offset, len) =
@@ -116,16 +139,20 @@ impl Client {
             self.files.sync(vec![inode.clone()]).await?;
             let (losses, attr) =
                 self.files.update(inode, |state| (state.writeback.losses(), state.stored.attr.clone()));
+            let (source_stack, stack) = (self.files.stack(&from.inode).await?, inode.state().stack(inode));
             if source.kept
+                || source_stack.inherits_from(span.from)
+                || stack.inherits_from(span.to)
                 || source.size < span.from + span.len
                 || !self.is_colocated(&source.layout, &attr.layout, span)
             {
                 return Ok(0);
             }
             let _budget = self.admit_clone(inode, span.len).await?;
-            let changes =
-                self.plan_clone([(source.ino, source.layout), (attr.ino, attr.layout)], span).await?;
-            let cloned = self.clone_chunks(to, &changes, &mut deltas).await;
+            let changes = self.plan_clone([from, to], &source_stack, span).await?;
+            let cloned = self.files.share_blocks(|| self.clone_target(to), changes, &mut deltas).await;
+            // A source whose layer has been merged and freed would have given holes.
+            let cloned = cloned.and_then(|()| source_stack.check());
             let delta = deltas.values_mut().map(std::mem::take).sum();
             self.change_cache((to, &turn), |state, now| {
                 state.writeback.modify(span.to + span.len, delta, now)
@@ -133,6 +160,7 @@ impl Client {
             .await?;
             match cloned {
                 Ok(()) | Err(Error::SessionOver) => self.files.write_back(inode).await?,
+                Err(Error::LayersChanged) => self.files.renew_layers(&from.inode).await?,
                 Err(error) => return self.undo_growth((to, &turn), attr.size).await.and(Err(error)),
             }
             // The end of a session truncates the data past the stored size.
@@ -149,77 +177,28 @@ impl Client {
     }
 
     /// One request for each chunk of the range that exists in the source or in the destination.
-    async fn plan_clone(&self, files: [(Ino, FileLayout); 2], span: Span) -> Result<Changes, Error> {
-        let [(source, layout), _] = files;
-        let chunk_bytes = u64::from(layout.chunk_bytes);
-        let pieces: Vec<_> = layout.pieces(span.from, span.len, layout.chunk_bytes).collect();
+    async fn plan_clone(&self, files: [&File; 2], source: &Stack, span: Span) -> Result<Vec<Change>, Error> {
+        let chunk_bytes = u64::from(source.layout.chunk_bytes);
+        let pieces: Vec<_> = source.layout.pieces(span.from, span.len, source.layout.chunk_bytes).collect();
         let mut existing = BTreeSet::new();
-        for ((ino, layout), first) in files.into_iter().zip([span.from / chunk_bytes, span.to / chunk_bytes])
-        {
-            let mut listing =
-                ChunkListing::begin(self.rpc(), ino, layout, first, first + pieces.len() as u64).await?;
-            existing.extend(listing.next_indexes(pieces.len()).await?.into_iter().map(|index| index - first));
+        for (file, first) in files.into_iter().zip([span.from / chunk_bytes, span.to / chunk_bytes]) {
+            let mut chunks = FileChunks::new(&self.files, &file.inode, first..first + pieces.len() as u64);
+            existing.extend(chunks.next_batch(pieces.len()).await?.iter().map(|chunk| chunk.index - first));
         }
         let changes = (0..).zip(pieces).filter(|(nth, _)| existing.contains(nth)).map(|(nth, piece)| {
-            (
-                span.to / chunk_bytes + nth,
-                WriteOp::Clone { from: piece.key(source), offset: piece.offset, len: piece.len },
-            )
+            let op = WriteOp::Clone { from: source.key(piece.index), offset: piece.offset, len: piece.len };
+            Change { source: Some(source.file), ..Change::new(span.to / chunk_bytes + nth, op, Bytes::new()) }
         });
         Ok(changes.collect())
     }
 
-    /// Sends the requests until the bricks have committed them. `deltas` gets the space of each chunk, counted once.
-    async fn clone_chunks(
-        &self,
-        to: &File,
-        changes: &Changes,
-        deltas: &mut BTreeMap<u64, i64>,
-    ) -> Result<(), Error> {
-        let (mut retry, mut left) = (self.rpc().retry(), changes.clone());
-        while !left.is_empty() {
-            let mut all = BTreeMap::new();
-            for (index, changed) in self.send_clones(to, &left).await? {
-                deltas.entry(index).or_insert(changed.allocated_delta_bytes);
-                all.insert(index, changed.holders);
-            }
-            let bricks =
-                all.values().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
-            let commits = self.rpc().commit(bricks, retry.deadline()).await;
-            left.retain(|index, _| {
-                all.get(index).is_none_or(|holders| commits.judge(holders) != Verdict::Durable)
-            });
-            if !left.is_empty() {
-                retry.pause("the bricks to commit", "one of them has restarted or does not answer").await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns only when no request is in flight any more.
-    async fn send_clones(&self, to: &File, changes: &Changes) -> Result<Vec<(u64, Changed)>, Error> {
-        let (grant, layout) = self.files.update(&to.inode, |state| {
+    /// The session and the layers for a round of clone requests.
+    fn clone_target(&self, to: &File) -> Result<(SessionId, Stack), Error> {
+        self.files.update(&to.inode, |state| {
             state.admit(Some(to))?;
             state.version += 1;
-            Ok::<_, Error>((
-                state.writeback.lease.grant().ok_or(Error::SessionOver)?,
-                state.stored.attr.layout,
-            ))
-        })?;
-        let mut calls = JoinSet::new();
-        for (index, change) in changes.clone() {
-            let (files, key) = (self.files.clone(), ChunkKey { ino: to.ino(), index });
-            calls.spawn(part_of_operation(async move {
-                let _slot = files.flight_slots.permits.acquire().await;
-                let changed = files.rpc.change(
-                    (grant.session, || true),
-                    (&layout, key),
-                    (change, Bytes::new()),
-                    files.rpc.deadline(),
-                );
-                Ok((index, changed.await?))
-            }));
-        }
-        calls.join_all().await.into_iter().collect()
+            let grant = state.writeback.lease.grant().ok_or(Error::SessionOver)?;
+            Ok((grant.session, state.stack(&to.inode)))
+        })
     }
 }

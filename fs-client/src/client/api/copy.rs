@@ -35,7 +35,8 @@ impl Copy<'_> {
 
 impl Client {
     /// Copies a range, holes as holes; returns how many bytes, fewer only at the source's end. The two files share the
-    /// blocks of a long range if it has the same offset in both, and the destination was empty or is such a copy.
+    /// blocks of a long range if it has the same offset in both, and the destination was empty or is such a copy. A
+    /// copy of 64 MiB or more from the start into an empty file takes constant time.
     ///
     /// # Errors
     /// [`FsError::Invalid`] if the ranges overlap within one file, among others.
@@ -47,6 +48,17 @@ impl Client {
         to_offset: u64,
         len: u64,
     ) -> Result<u64, Error> {
+        self.copy_some((from, from_offset), (to, to_offset), len, u64::MAX).await
+    }
+
+    /// The same, but it stops after `most` bytes unless the files can share their layers.
+    pub(crate) async fn copy_some(
+        &self,
+        (from, from_offset): (&Arc<File>, u64),
+        (to, to_offset): (&Arc<File>, u64),
+        len: u64,
+        most: u64,
+    ) -> Result<u64, Error> {
         let work = async {
             if !from.options.read {
                 return Err(Error::BadHandle("reading"));
@@ -57,6 +69,10 @@ impl Client {
             }
             self.files.make_current(&from.inode).await?;
             let len = len.min(from.inode.state().size().saturating_sub(from_offset));
+            if Box::pin(self.clone_layers(from, to, Span { from: from_offset, to: to_offset, len })).await? {
+                return Ok(len);
+            }
+            let len = len.min(most);
             if from.ino() == to.ino() && from_offset.abs_diff(to_offset) < len {
                 return Err(FsError::Invalid.into());
             }

@@ -3,9 +3,11 @@
 //! 1. A frozen client changes nothing in the namespace, and opens no session. It still renews its session.
 //! 2. A time limit cancels no request, because a flush without a reply would cost its lease.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::time::{Instant, timeout_at};
 use wire::id::Ino;
 use wire::net::Endpoint;
@@ -30,11 +32,14 @@ pub(crate) struct SavedClient {
 }
 
 /// A client without write leases, delegations and requests in flight. Dropping this lets it go on.
-pub(crate) struct Frozen<'a>(&'a Client);
+pub(crate) struct Frozen<'a> {
+    client: &'a Client,
+    _paused_merges: Arc<OwnedRwLockWriteGuard<()>>,
+}
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        self.0.rpc().session.thaw();
+        self.client.rpc().session.thaw();
     }
 }
 
@@ -44,7 +49,7 @@ impl Frozen<'_> {
         in_use: &InUse,
         attachments: &mut Attachments,
     ) -> Result<SavedClient, HandoverError> {
-        let Client { files, watches: _, clone_budget: _ } = self.0;
+        let Client { files, watches: _, clone_budget: _ } = self.client;
         Ok(SavedClient {
             rpc: files.rpc.save(),
             namespace: files.namespace.save(),
@@ -54,7 +59,7 @@ impl Frozen<'_> {
 
     /// Ends the renewals and the other background work. The session stays open, and this client stays frozen.
     pub(crate) fn leave_session(self) {
-        self.0.rpc().begin_stopping();
+        self.client.rpc().begin_stopping();
         std::mem::forget(self);
     }
 }
@@ -101,13 +106,16 @@ impl Client {
 
     /// Commits all writes, releases all write leases and delegations, and freezes the client (rule 1).
     pub(crate) async fn freeze(&self, deadline: Instant) -> Result<Frozen<'_>, HandoverError> {
+        let paused = timeout_at(deadline, self.files.merges.pause()).await;
+        let paused = Arc::new(paused.map_err(|_| HandoverError::Timeout("the bricks to merge layers"))?);
         loop {
             self.flush_until(deadline).await?;
             self.files.table.active().iter().for_each(|inode| self.files.release_if_clean(inode));
             self.namespace().release_delegations();
             let namespace = self.namespace().clone();
             self.finish_by(deadline, "the namespace", async move { namespace.send_notices().await }).await?;
-            let frozen = self.rpc().session.freeze().then(|| Frozen(self));
+            let frozen =
+                self.rpc().session.freeze().then(|| Frozen { client: self, _paused_merges: paused.clone() });
             let awaited = match (frozen, self.files.unsettled().or_else(|| self.namespace().unsettled())) {
                 (Some(frozen), None) => return self.may_hand_over().map(|()| frozen),
                 (_, awaited) => awaited.unwrap_or("the namespace"),

@@ -4,6 +4,7 @@ mod attributes;
 mod clone;
 mod close;
 mod copy;
+mod differences;
 mod handover;
 mod locks;
 mod mapping;

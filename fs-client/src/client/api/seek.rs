@@ -8,8 +8,8 @@ use wire::chunk::BLOCK_BYTES;
 use wire::meta::Attr;
 
 use super::Client;
-use crate::client::file::{File, Inode};
-use crate::client::rpc::{ChunkListing, Fill};
+use crate::client::file::{File, FileChunks, Inode};
+use crate::client::rpc::Fill;
 use crate::error::Error;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Client {
     }
 
     pub(super) async fn seek(&self, file: &File, offset: u64, sought: Sought) -> Result<u64, Error> {
-        let Attr { ino, layout, kept, size, .. } = self.settled(&file.inode).await?;
+        let Attr { layout, kept, size, .. } = self.settled(&file.inode).await?;
         if offset >= size {
             return Err(Error::NoData);
         }
@@ -74,12 +74,12 @@ impl Client {
         };
         // Most questions are answered by the chunk they begin in.
         let first = offset / chunk_bytes;
-        let extents = self.rpc().extents(ino, &layout, first).await?;
+        let extents = self.files.extents(&file.inode, first).await?;
         if let Some(at) = find(sought, offset, first * chunk_bytes, chunk_bytes, &extents) {
             return found(at);
         }
         let until = size.div_ceil(chunk_bytes);
-        let mut chunks = ChunkListing::begin(self.rpc(), ino, layout, first + 1, until).await?;
+        let mut chunks = FileChunks::new(&self.files, &file.inode, first + 1..until);
         // The first chunk that has not been examined.
         let mut next = first + 1;
         while let Some(chunk) = chunks.next().await? {
@@ -89,7 +89,7 @@ impl Client {
                 (Sought::Hole, Fill::Empty) | (Sought::Data, Fill::Whole) => Some(start),
                 (Sought::Hole, Fill::Whole) | (Sought::Data, Fill::Empty) => None,
                 (_, Fill::Part) => {
-                    let extents = self.rpc().extents(ino, &layout, chunk.index).await?;
+                    let extents = self.files.extents(&file.inode, chunk.index).await?;
                     find(sought, start, start, chunk_bytes, &extents)
                 }
             };
@@ -101,6 +101,15 @@ impl Client {
         match sought {
             Sought::Data => Err(Error::NoData),
             Sought::Hole => found(next.saturating_mul(chunk_bytes)),
+        }
+    }
+
+    /// Whether a file has no data in these bytes.
+    pub(super) async fn is_hole(&self, file: &File, bytes: Range<u64>) -> Result<bool, Error> {
+        match self.seek(file, bytes.start, Sought::Data).await {
+            Ok(data) => Ok(data >= bytes.end),
+            Err(Error::NoData) => Ok(true),
+            Err(error) => Err(error),
         }
     }
 
@@ -125,8 +134,7 @@ impl Client {
         }
         let chunk_bytes = u64::from(layout.chunk_bytes);
         for index in bytes.start / chunk_bytes..bytes.end.div_ceil(chunk_bytes) {
-            let (start, extents) =
-                (index * chunk_bytes, self.rpc().extents(inode.ino, &layout, index).await?);
+            let (start, extents) = (index * chunk_bytes, self.files.extents(inode, index).await?);
             if let Some(hole) = find(Sought::Hole, bytes.start.max(start), start, chunk_bytes, &extents) {
                 return Ok(hole < bytes.end);
             }

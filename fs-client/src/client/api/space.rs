@@ -10,8 +10,7 @@ use wire::status::FsError;
 use wire::version::RESERVATIONS;
 
 use super::{Client, Position};
-use crate::client::file::{File, State, Turn};
-use crate::client::rpc::ChunkListing;
+use crate::client::file::{File, FileChunks, State, Turn};
 use crate::error::Error;
 
 /// The chunks that are punched at the same time. A hole of fewer chunks is punched without asking which exist.
@@ -203,11 +202,11 @@ impl Client {
         if all.end - all.start > BATCH as u64 {
             // A chunk that a restarted brick has lost would be missing from the listing.
             self.files.commit_data(inode).await?;
-            existing = Some(ChunkListing::begin(self.rpc(), inode.ino, layout, all.start, all.end).await?);
+            existing = Some(FileChunks::new(&self.files, inode, all.clone()));
         }
         loop {
-            let batch = match &mut existing {
-                Some(listing) => listing.next_indexes(BATCH).await?,
+            let batch: Vec<u64> = match &mut existing {
+                Some(listing) => listing.next_batch(BATCH).await?.iter().map(|chunk| chunk.index).collect(),
                 None => all.by_ref().collect(),
             };
             let within =

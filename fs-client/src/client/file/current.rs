@@ -7,6 +7,7 @@ use wire::meta::{Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
 use super::Files;
 use super::handle::ContentToken;
 use super::inode::{Inode, State};
+use crate::client::rpc::RequestTime;
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -78,7 +79,7 @@ impl Files {
         let is_same = |stored: &FileState| {
             (stored.versions, stored.attr.ctime, stored.others_write) == (versions, attr.ctime, false)
         };
-        if !is_same(&state.stored) && !attr.kept {
+        if !is_same(&state.stored) && !attr.kept && !attr.layered.0 {
             let file = FileState {
                 versions,
                 flags: state.stored.flags,
@@ -116,13 +117,21 @@ impl Files {
         Ok(inode.state().stored.versions.truncations)
     }
 
+    /// Whether [`Files::truncations`] would return this count. It may answer false if that is not certain.
+    pub(crate) fn has_truncations(&self, inode: &Inode, count: u64) -> bool {
+        self.is_current(inode) && {
+            let state = inode.state();
+            !state.is_restructuring && state.stored.versions.truncations == count
+        }
+    }
+
     /// Sends a request that returns the file's state and grants no write lease.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         request: LeaseRequest,
     ) -> Result<FileState, Error> {
-        let asked = inode.state().version;
+        let (asked, asked_at) = (inode.state().version, RequestTime::now());
         let FsReply::File(file) = self.namespace.fs(FsRequest::Lease(request)).await? else {
             return Err(Error::unexpected("the namespace", "a file"));
         };
@@ -131,7 +140,10 @@ impl Files {
         }
         // A server without a majority may know less than this client.
         let asked = Some(asked).filter(|_| !self.rpc.is_leaderless());
-        self.update(inode, |state| state.learn((*file).clone(), asked));
+        self.update(inode, |state| {
+            state.learn((*file).clone(), asked);
+            state.confirm_layers(&file.layers, asked_at);
+        });
         Ok(*file)
     }
 }

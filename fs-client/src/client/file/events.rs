@@ -39,10 +39,11 @@ impl Listener for Files {
         self.namespace.notices.open_files()
     }
 
-    fn recalled(self: Arc<Self>, files: LeaseRecalls, dirs: &[Ino]) {
+    fn recalled(self: Arc<Self>, session: SessionId, files: LeaseRecalls, dirs: &[Ino]) {
         if !dirs.is_empty() {
             self.namespace.want_delegations(dirs);
         }
+        files.merges.iter().for_each(|job| self.start_merge(session, *job));
         self.answer(files);
     }
 

@@ -90,12 +90,12 @@ impl Files {
     }
 
     /// Returns whether the bricks have committed the inline data. They have not if the session has ended.
-    async fn copy_to_bricks(&self, inode: &Inode) -> Result<bool, Error> {
-        let (grant, layout, data) = {
+    async fn copy_to_bricks(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<bool, Error> {
+        let (grant, stack, data) = {
             let state = inode.state();
             (
                 state.writeback.lease.grant(),
-                state.stored.attr.layout,
+                state.stack(inode),
                 state.stored.inline.clone().unwrap_or_default(),
             )
         };
@@ -107,7 +107,7 @@ impl Files {
         loop {
             let mut all = Vec::new();
             for part in parts.iter().filter(|(_, content)| content.len() > 0) {
-                match self.write_piece(inode, (grant.session, layout), part.clone(), || true).await {
+                match self.write_piece(inode, (grant.session, &stack), part.clone(), || true).await {
                     Err(Error::SessionOver) => return Ok(false),
                     changed => all.push(changed?.holders),
                 }

@@ -13,6 +13,7 @@ use super::pages::PageHashes;
 use super::window::Share;
 use crate::client::lease::blank_attr;
 use crate::client::lease::guards::Guard;
+use crate::client::rpc::RequestTime;
 use crate::client::writeback::Writeback;
 use crate::error::Error;
 use crate::locked;
@@ -64,6 +65,8 @@ pub(crate) struct State {
     pub(crate) stored: FileState,
     /// `stored` comes from this session, so it stays right while no other client can write.
     pub(super) is_known: bool,
+    /// The time of the last request whose reply had the layers in `stored`, if that is known.
+    pub(super) layers_confirmed: Option<RequestTime>,
     /// The newest attributes from any reply.
     pub(crate) latest: Attr,
     /// Rises when data that was read earlier may be out of date, and when write-back makes progress.
@@ -96,6 +99,7 @@ impl Inode {
             writeback: Writeback::default(),
             stored: FileState::of(blank_attr(ino)),
             is_known: false,
+            layers_confirmed: None,
             latest: blank_attr(ino),
             version: 0,
             foreign_writes: 0,
@@ -165,6 +169,10 @@ impl State {
         if self.is_restructuring && file.versions.data == self.stored.versions.data {
             return self.saw(&file.attr);
         }
+        // A reply that is made from attributes lacks the layers, and a writer cannot do without them.
+        if file.attr.layered.0 && file.layers.is_empty() && !self.writeback.lease.is_none() {
+            return self.saw(&file.attr);
+        }
         let age = |file: &FileState| (file.attr.ctime, file.versions.data);
         if asked == Some(self.version) || age(&file) >= age(&self.stored) {
             let is_foreign = file.versions.data != self.stored.versions.data;
@@ -191,6 +199,9 @@ impl State {
         self.version +=
             u64::from(is_foreign || (old.size, old.mtime, old.kept) != (new.size, new.mtime, new.kept));
         self.saw(new);
+        if file.layers != self.stored.layers {
+            self.layers_confirmed = None;
+        }
         (self.stored, self.is_known) = (file, true);
     }
 

@@ -185,7 +185,8 @@ impl Files {
         let (Ok(_alone), Ok(_gate)) = (inode.order.try_write(), inode.gate.try_lock()) else { return };
         let Some(grant) = self.update(inode, State::end_if_clean) else { return };
         let is_delegated = !self.namespace.is_known(inode.ino) || self.namespace.is_own(inode.ino);
-        if !(is_delegated && self.namespace.release_here(inode.ino)) {
+        // Only a notice can wait for an abandoned write.
+        if !(is_delegated && !self.rpc.abandoned.has(inode.ino) && self.namespace.release_here(inode.ino)) {
             self.namespace.notices.released(inode.ino, grant.version);
         }
     }

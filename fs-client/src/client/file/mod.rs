@@ -7,6 +7,8 @@
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
 //! | `window`, `elastic` | limit the bytes that are dirty or in flight, by the measured rate |
 //! | `current` | makes sure that a read sees the writes of other clients |
+//! | `layers` | renews a file's list of layers, and reads and writes through it |
+//! | `shares`, `merges` | make chunks share blocks durably: for clones, and for the merges that the leader assigns |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
 //! | `backlog` | closed files whose data is not sent yet |
@@ -25,11 +27,14 @@ mod guards;
 mod handle;
 mod inline;
 mod inode;
+mod layers;
 mod leasing;
 mod locks;
+mod merges;
 mod pages;
 mod saved;
 mod send;
+mod shares;
 mod table;
 mod ticker;
 mod window;
@@ -45,6 +50,7 @@ pub(crate) use current::{Content, Progress};
 pub(crate) use handle::ContentToken;
 pub use handle::{File, OpenOptions, SyncMode};
 pub(crate) use inode::{Inode, State};
+pub(crate) use layers::FileChunks;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;
@@ -65,6 +71,7 @@ pub(crate) struct Files {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
+    pub(crate) merges: merges::Merges,
     backlog: backlog::Backlog,
     guards: guards::Guards,
     /// The number of the last handle.
@@ -99,6 +106,7 @@ impl Files {
             namespace: Namespace::new(rpc.clone()),
             table: table::Table::default(),
             locks: locks::Locks::default(),
+            merges: merges::Merges::default(),
             backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),

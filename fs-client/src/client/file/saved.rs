@@ -150,6 +150,7 @@ impl Inode {
             // These belong to caches.
             version: _,
             harmless_xattrs: _,
+            layers_confirmed: _,
         } = &*self.state();
         if *handles == 0 && !failures.is_unreported {
             return Ok(None);

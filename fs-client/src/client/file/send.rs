@@ -12,14 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use wire::brick::WriteOp;
+use wire::chunk::BLOCK_BYTES;
 use wire::id::SessionId;
-use wire::layout::FileLayout;
 use wire::net::BULK_BYTES;
 
 use super::inode::{Inode, State};
 use super::{Files, Room};
 use crate::client::lease::Need;
-use crate::client::rpc::{Changed, Retry};
+use crate::client::rpc::{Change, Changed, Retry, Stack};
 use crate::client::writeback::{Barrier, Content, Outcome, Piece};
 use crate::error::Error;
 use crate::metrics::{add, subtract};
@@ -28,8 +28,8 @@ use crate::stuck::waiting_for;
 /// How often a thread that waits for the bricks checks whether the namespace still answers.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
-/// A piece to send, with the session of its lease and the layout of its file.
-type Due = ((SessionId, FileLayout), Piece);
+/// A piece to send, with the session of its lease and the layers of its file.
+type Due = ((SessionId, Stack), Piece);
 
 /// What keeps the writes up to a barrier from being sent.
 enum Obstacle {
@@ -145,26 +145,28 @@ impl Files {
         let Some(grant) = state.writeback.lease.grant().filter(|_| !state.is_restructuring) else {
             return Vec::new();
         };
-        let layout = state.stored.attr.layout;
-        if state.stored.inline.is_some() || !layout.is_valid() {
+        if state.stored.inline.is_some() || !state.stored.attr.layout.is_valid() {
             if state.writeback.has_due() {
                 self.write_back_later(inode, state);
             }
             return Vec::new();
         }
-        state.writeback.take_pieces().into_iter().map(|piece| ((grant.session, layout), piece)).collect()
+        let pieces = state.writeback.take_pieces();
+        pieces.into_iter().map(|piece| ((grant.session, state.stack(inode)), piece)).collect()
     }
 
     async fn flight(self: Arc<Self>, inode: Arc<Inode>, (under, piece): Due) {
         self.rpc.operations.run("write-behind", inode.ino, self.fly(&inode, under, piece)).await;
     }
 
-    async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, under: (SessionId, FileLayout), piece: Piece) {
+    async fn fly(self: &Arc<Self>, inode: &Arc<Inode>, (session, stack): (SessionId, Stack), piece: Piece) {
         let Piece { offset, content, is_replay } = piece;
         let (rpc, bytes) = (&self.rpc, content.len());
         add(&rpc.metrics.resends, is_replay.into());
         let result = self
-            .write_piece(inode, under, (offset, content), || inode.state().writeback.is_wanted(offset))
+            .write_piece(inode, (session, &stack), (offset, content), || {
+                inode.state().writeback.is_wanted(offset)
+            })
             .await;
         let outcome = match &result {
             Ok(Changed { holders, allocated_delta_bytes }) => Outcome::Acknowledged {
@@ -188,23 +190,45 @@ impl Files {
 
     /// Sends one write or hole that lies within a chunk.
     pub(super) async fn write_piece(
-        &self,
-        inode: &Inode,
-        (session, layout): (SessionId, FileLayout),
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        (session, stack): (SessionId, &Stack),
         (offset, content): (u64, Content),
         is_wanted: impl Fn() -> bool,
     ) -> Result<Changed, Error> {
-        let (metrics, deadline) = (&self.rpc.metrics, self.rpc.deadline());
+        let (metrics, layout) = (&self.rpc.metrics, &stack.layout);
         let piece = layout.pieces(offset, content.len(), layout.chunk_bytes).next();
         let piece = piece.ok_or_else(|| Error::unexpected("the cache", "data"))?;
         add(&metrics.flights, 1);
         add(&metrics.flight_bytes, content.len());
-        let change = match content {
+        if stack.inherits_from(offset - offset % u64::from(BLOCK_BYTES)) {
+            let (content, is_wanted) = (&content, &is_wanted);
+            let write = |current: Stack| async move {
+                // The top layer changes only with the lease.
+                if current.top() != stack.top() {
+                    return Err(Error::SessionOver);
+                }
+                let change = self.overlay(&current, piece, content).await?;
+                self.send_change((session, is_wanted), &current, change).await
+            };
+            return Box::pin(self.with_layers(inode, write)).await;
+        }
+        let (op, payload) = match content {
             Content::Data(bytes) => (WriteOp::Write { offset: piece.offset }, bytes),
             Content::Zeros(_) => (WriteOp::Punch { offset: piece.offset, len: piece.len }, Bytes::new()),
         };
+        self.send_change((session, is_wanted), stack, Change::new(piece.index, op, payload)).await
+    }
+
+    async fn send_change(
+        &self,
+        condition: (SessionId, impl Fn() -> bool),
+        stack: &Stack,
+        change: Change,
+    ) -> Result<Changed, Error> {
+        let (metrics, deadline) = (&self.rpc.metrics, self.rpc.deadline());
         // Without a slot by the deadline, the request fails at once.
-        let bytes = change.1.len() as u64;
+        let bytes = change.payload.len() as u64;
         let (slots, work) = if bytes < BULK_BYTES as u64 {
             (&self.small_flight_slots, 1)
         } else {
@@ -212,8 +236,7 @@ impl Files {
         };
         let _slot = timeout_at(deadline, slots.permits.acquire()).await;
         add(&metrics.flights_now, 1);
-        let result =
-            self.rpc.change((session, is_wanted), (&layout, piece.key(inode.ino)), change, deadline).await;
+        let result = self.rpc.change(condition, stack, change, deadline).await;
         subtract(&metrics.flights_now, 1);
         if result.is_ok() {
             slots.note_completed(work);

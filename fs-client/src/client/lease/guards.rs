@@ -220,6 +220,7 @@ pub(crate) fn before_request(request: &FsRequest, session: SessionId) -> Result<
     // An operation also flushes sizes and closes files on behalf of other processes, and that must go on.
     let is_own_change = match request {
         F::Lease(LeaseRequest::Flush(flush)) => flush.then.is_some(),
+        F::Lease(LeaseRequest::CloneFile(_)) => true,
         F::CreateUnnamed { .. } | F::SetAttr { .. } | F::SetXattr { .. } | F::RemoveXattr { .. } => true,
         F::SetQuota { .. } | F::SetTrash { .. } | F::BreakLock { .. } => true,
         request => request.changed_dirs().next().is_some(),

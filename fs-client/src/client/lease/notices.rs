@@ -5,6 +5,8 @@
 //!
 //! 1. The namespace learns of an open file no later than of the release of its write lease, or of this client's own
 //!    `unlink`. Either could otherwise free the file (`the_namespace_knows_what_is_open`).
+//! 2. The release of a lease stays queued while an abandoned write of its file may still take effect
+//!    (`lease_is_kept_until_a_failed_write_is_cancelled`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -179,7 +181,10 @@ impl Namespace {
 
     /// Sends all notices now.
     pub(crate) async fn send_notices(&self) -> Result<(), Error> {
-        let released = std::mem::take(&mut locked(&self.notices.state).released);
+        let mut released = std::mem::take(&mut locked(&self.notices.state).released);
+        // Rule 2. The leader repeats its recalls meanwhile, and each one queues the grant again.
+        let held: BTreeSet<_> = released.extract_if(.., |(ino, _)| self.rpc.abandoned.has(*ino)).collect();
+        held.into_iter().for_each(|(ino, grant)| self.notices.released(ino, grant));
         let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
         self.send_opens().await?;
         while !batch.released.is_empty() {

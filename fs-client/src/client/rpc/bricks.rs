@@ -14,24 +14,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent, Need, WriteOp,
-    WriterId,
+    AbandonedWrite, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent,
+    LayerQuery, LayerRead, Need, WriteOp, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
 use wire::grant::AccessGrant;
 use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
+use wire::layer::ChunkLayer;
 use wire::layout::{FileLayout, Piece};
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
 use wire::net::{Delivery, NetError};
 use wire::status::{Advice, Status};
-use wire::version::Since;
+use wire::version::{Added, Since};
 
-use super::Rpc;
+use super::abandoned::Attempts;
 use super::loads::Counted;
 use super::retry::Retry;
 use super::throttle::{Standing, Turn};
+use super::{Rpc, Stack};
 use crate::error::Error;
 use crate::metrics::add;
 
@@ -44,6 +46,22 @@ const DAMAGED_FOR: Duration = Duration::from_secs(4);
 /// An attempt gets one more timeout for each multiple of this size. On a slow link, an abandoned attempt is still in
 /// transit, and the next one would queue behind it.
 const BYTES_A_TIMEOUT: u64 = 512 << 10;
+
+/// A write to a chunk of a file's top layer.
+#[derive(Debug, Clone)]
+pub(crate) struct Change {
+    pub(crate) index: u64,
+    pub(crate) op: WriteOp,
+    pub(crate) payload: Bytes,
+    /// The file that has the source of a clone.
+    pub(crate) source: Option<Ino>,
+}
+
+impl Change {
+    pub(crate) fn new(index: u64, op: WriteOp, payload: Bytes) -> Change {
+        Change { index, op, payload, source: None }
+    }
+}
 
 /// A write that the replicas have acknowledged.
 #[derive(Debug, Clone)]
@@ -59,6 +77,13 @@ fn may_come_back(chain: &Chain) -> bool {
 
 fn chain_of<'a>(map: &'a ClusterMap, layout: &FileLayout, index: u64) -> Option<&'a Chain> {
     map.chains.get(&layout.chain(map, index)?)
+}
+
+fn extents_of((reply, _): (BrickReply, Bytes)) -> Result<Vec<Extent>, Error> {
+    match reply {
+        BrickReply::Extents { extents, .. } => Ok(extents),
+        _ => Err(Error::unexpected("a brick", "extents")),
+    }
 }
 
 impl Rpc {
@@ -104,7 +129,7 @@ impl Rpc {
     }
 
     /// The same for a request about a file, with the grants for it.
-    async fn granted_once(
+    pub(super) async fn granted_once(
         &self,
         map: &ClusterMap,
         brick: BrickId,
@@ -165,16 +190,17 @@ impl Rpc {
     /// of data.
     async fn ask_members(
         &self,
-        layout: &FileLayout,
-        key: ChunkKey,
-        (bytes, need): (u32, Need),
+        (stack, key): (&Stack, ChunkKey),
+        (bytes, needs): (u32, impl Fn() -> Vec<Need>),
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
-        let mut retry = self.retry();
+        let (mut retry, layout) = (self.retry(), &stack.layout);
+        let needs = || needs().into_iter().map(|need| (stack.file, need)).collect();
         let (mut damaged_rounds, mut standing) = (0, Standing::New);
         let mut rejected = Vec::new();
         'round: loop {
-            let grants = self.grants_for(|| vec![need], &rejected, retry.deadline()).await?;
+            stack.check()?;
+            let grants = self.grants_for(&needs, &rejected, retry.deadline()).await?;
             let map = self.map();
             let mut last = format!("the chain of chunk {key} has no serving replica");
             if let Some(chain) = chain_of(&map, layout, key.index) {
@@ -194,7 +220,7 @@ impl Rpc {
                     let call =
                         (request(ChainRef { id: chain.id, epoch: chain.epoch }), &grants[..], Bytes::new());
                     let error = match self.transfer((&map, chain), turn, call, &retry).await {
-                        Ok(answer) => return Ok(answer),
+                        Ok(answer) => return stack.check().map(|()| answer),
                         Err(error) => error,
                     };
                     standing = Standing::Again;
@@ -230,7 +256,7 @@ impl Rpc {
             {
                 let attempt = retry.attempt(self.config.attempt_timeout);
                 if let Some(answer) = self.ask_what_was(&map, chain, (back, &grants), attempt).await {
-                    return Ok(answer);
+                    return stack.check().map(|()| answer);
                 }
             }
             self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
@@ -272,77 +298,102 @@ impl Rpc {
     }
 
     /// The bytes of a piece. Missing bytes at the end are zeros.
-    pub(crate) async fn read_piece(
-        &self,
-        ino: Ino,
-        layout: &FileLayout,
-        piece: Piece,
-    ) -> Result<Bytes, Error> {
-        let key = piece.key(ino);
-        let (offset, len) = (piece.offset, piece.len);
-        let read = |chain| BrickRequest::Read { chain, key, offset, len };
-        match self.ask_members(layout, key, (len, Need::Read(ino)), read).await? {
-            (BrickReply::Read { .. }, payload) if payload.len() <= len as usize => Ok(payload),
+    pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
+        let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
+        let answer = if stack.inherits_from(index * u64::from(stack.layout.chunk_bytes)) {
+            Box::pin(self.ask_layers(stack, index, LayerQuery::Bytes(Extent { offset, len }))).await?
+        } else {
+            let read = |chain| BrickRequest::Read { chain, key, offset, len };
+            self.ask_members((stack, key), (len, || vec![Need::Read(key.ino)]), read).await?
+        };
+        match answer {
+            (BrickReply::Read { .. } | BrickReply::Done, payload) if payload.len() <= len as usize => {
+                Ok(payload)
+            }
             _ => Err(Error::unexpected("a brick", "the bytes asked for")),
         }
     }
 
     /// Where a chunk holds data.
-    pub(crate) async fn extents(
-        &self,
-        ino: Ino,
-        layout: &FileLayout,
-        index: u64,
-    ) -> Result<Vec<Extent>, Error> {
-        let key = ChunkKey { ino, index };
-        match self
-            .ask_members(layout, key, (0, Need::Extents(ino)), |chain| BrickRequest::Extents { chain, key })
-            .await?
-        {
-            (BrickReply::Extents { extents, .. }, _) => Ok(extents),
-            _ => Err(Error::unexpected("a brick", "extents")),
-        }
+    pub(crate) async fn extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
+        let key = stack.key(index);
+        extents_of(if stack.inherits_from(index * u64::from(stack.layout.chunk_bytes)) {
+            Box::pin(self.ask_layers(stack, index, LayerQuery::Data)).await?
+        } else {
+            let request = |chain| BrickRequest::Extents { chain, key };
+            self.ask_members((stack, key), (0, || vec![Need::Extents(key.ino)]), request).await?
+        })
     }
 
-    /// Chunks of a file that exist in the chain of chunk `lane`, in order from an index on, `max` at most; and
+    /// Where the layers have data in a chunk, or a hole that hides lower layers.
+    pub(crate) async fn covered(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
+        extents_of(self.ask_layers(stack, index, LayerQuery::Covered).await?)
+    }
+
+    async fn ask_layers(
+        &self,
+        stack: &Stack,
+        index: u64,
+        query: LayerQuery,
+    ) -> Result<(BrickReply, Bytes), Error> {
+        let read = LayerRead { index, layers: stack.in_chunk(index), query };
+        let bytes = if let LayerQuery::Bytes(range) = query { range.len } else { 0 };
+        let request = |chain| BrickRequest::ReadLayers(Added((chain, read.clone())));
+        self.ask_members((stack, stack.key(index)), (bytes, || Need::of_layers(&read)), request).await
+    }
+
+    /// Chunks of the layer `ino` that exist in the chain of chunk `lane`, in order from an index on, `max` at most; and
     /// whether none comes after.
     pub(crate) async fn file_chunks(
         &self,
-        ino: Ino,
-        layout: &FileLayout,
+        (stack, ino): (&Stack, Ino),
         lane: u64,
         from: u64,
         max: u32,
     ) -> Result<(Vec<ChunkSummary>, bool), Error> {
         let key = ChunkKey { ino, index: lane };
         let list = |chain| BrickRequest::ListFile { chain, ino, from, max };
-        match self.ask_members(layout, key, (0, Need::Extents(ino)), list).await? {
+        match self.ask_members((stack, key), (0, || vec![Need::Extents(ino)]), list).await? {
             (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
             _ => Err(Error::unexpected("a brick", "chunks")),
         }
     }
 
     /// Changes a chunk through the head of its chain. The request goes out only in `session`, and only while `is_wanted`.
+    /// A change that ends without a final reply is [abandoned](super::abandoned).
     ///
     /// # Errors
     /// Among others [`Error::SessionOver`] if one of these conditions ends.
     pub(crate) async fn change(
         &self,
         (session, is_wanted): (SessionId, impl Fn() -> bool),
-        (layout, key): (&FileLayout, ChunkKey),
-        (change, payload): (WriteOp, Bytes),
+        stack: &Stack,
+        Change { index, op, payload, source }: Change,
         deadline: Instant,
     ) -> Result<Changed, Error> {
-        let number = self.loads.number();
+        let (key, number) = (stack.key(index), self.loads.number());
+        let writer = WriterId { session, seq: CallSeq(number.seq) };
+        let below: Vec<ChunkLayer> =
+            if matches!(op, WriteOp::Overlay(_)) { stack.in_chunk(index).split_off(1) } else { Vec::new() };
+        let mut attempts = Attempts::new(self, stack.file);
         let request = |chain: ChainRef, current: SessionId| {
             if current != session || !is_wanted() {
                 return Err(Error::SessionOver);
             }
-            let writer = WriterId { session, seq: CallSeq(number.seq) };
-            Ok(BrickRequest::Write { chain, key, writer, answered_below: number.answered_below(), change })
+            attempts.add(AbandonedWrite { chain, key, writer });
+            let (answered_below, below) = (number.answered_below(), Since(below.clone()));
+            Ok(BrickRequest::Write { chain, key, writer, answered_below, change: op, below })
         };
-        let needs = || Need::of_write(key.ino, session, change);
-        match self.ask_head((layout, key), needs, request, payload, deadline).await? {
+        let file_of = |need: Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
+        let needs = || {
+            Need::of_write(key.ino, session, op, &below)
+                .into_iter()
+                .map(|need| (file_of(need), need))
+                .collect()
+        };
+        let answer = self.ask_head((&stack.layout, key), needs, request, payload, deadline).await;
+        attempts.end(&answer);
+        match answer? {
             (chain, BrickReply::Written { allocated_delta_bytes, replicas: members, .. })
                 if !members.is_empty() =>
             {
@@ -356,8 +407,8 @@ impl Rpc {
     async fn ask_head(
         &self,
         (layout, key): (&FileLayout, ChunkKey),
-        needs: impl Fn() -> Vec<Need>,
-        request: impl Fn(ChainRef, SessionId) -> Result<BrickRequest, Error>,
+        needs: impl Fn() -> Vec<(Ino, Need)>,
+        mut request: impl FnMut(ChainRef, SessionId) -> Result<BrickRequest, Error>,
         payload: Bytes,
         deadline: Instant,
     ) -> Result<(Chain, BrickReply), Error> {

@@ -1,19 +1,19 @@
 //! Lists the existing chunks of a file in order. It pages through the file's chains, so a hole of any length costs one
-//! request per chain.
+//! request per chain and layer.
 //!
 //! 1. Every chunk that existed before the listing began, and exists until it passes, is given once, in
 //!    order of index (`lanes_join_up_in_order`).
 //! 2. The next page of a chain is fetched only when its last one is used up (`lanes_join_up_in_order`).
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::task::JoinSet;
 use wire::brick::ChunkSummary;
 use wire::id::Ino;
-use wire::layout::FileLayout;
 
-use super::Rpc;
+use super::{Rpc, Stack};
 use crate::error::Error;
 use crate::stuck::part_of_operation;
 
@@ -22,7 +22,7 @@ const FIRST_PAGE: u32 = 16;
 /// And at most.
 const LARGEST_PAGE: u32 = 4096;
 
-/// A chunk that exists.
+/// A chunk that exists in some layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Existing {
     pub(crate) index: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Existing {
 pub(crate) enum Fill {
     /// Nothing: it was punched.
     Empty,
-    /// A part, which its extents describe.
+    /// A part, which its extents describe. With several layers that can also be nothing or everything.
     Part,
     /// Everything.
     Whole,
@@ -103,6 +103,11 @@ impl Lanes {
         lane.end = end || lane.from == before || lane.from >= self.until;
     }
 
+    /// The index of the next chunk; only to be asked when nothing is wanted.
+    fn peek(&self) -> Option<u64> {
+        self.lanes.iter().filter_map(|lane| lane.found.front()).map(|chunk| chunk.index).min()
+    }
+
     /// The next chunk; only to be asked when nothing is wanted.
     fn pop(&mut self) -> Option<Existing> {
         let next = |lane: &Lane| lane.found.front().map(|chunk| chunk.index);
@@ -112,77 +117,101 @@ impl Lanes {
     }
 }
 
+/// The chunks of one layer.
+struct LayerListing {
+    data: Ino,
+    /// Higher layers hide it from this offset on.
+    visible_end: u64,
+    lanes: Lanes,
+}
+
 /// A listing of a file's chunks in progress.
 pub(crate) struct ChunkListing {
     rpc: Arc<Rpc>,
-    ino: Ino,
-    layout: FileLayout,
-    lanes: Lanes,
+    stack: Arc<Stack>,
+    /// From the top.
+    layers: Vec<LayerListing>,
     page: u32,
 }
 
 impl ChunkListing {
-    /// Of chunks `from..until`.
+    /// Of the chunks with these indexes.
     ///
     /// # Errors
     /// The file's chains are unknown.
-    pub(crate) async fn begin(
-        rpc: &Arc<Rpc>,
-        ino: Ino,
-        layout: FileLayout,
-        from: u64,
-        until: u64,
-    ) -> Result<Self, Error> {
-        let mut chains = layout.chains(&rpc.map());
+    pub(crate) async fn begin(rpc: &Arc<Rpc>, stack: Stack, indexes: Range<u64>) -> Result<Self, Error> {
+        let mut chains = stack.layout.chains(&rpc.map());
         if chains.is_none() {
             // The file is younger than the map: any question about it waits for a newer one.
-            rpc.extents(ino, &layout, from).await?;
-            chains = layout.chains(&rpc.map());
+            rpc.extents(&stack, indexes.start).await?;
+            chains = stack.layout.chains(&rpc.map());
         }
         let chains = chains.ok_or_else(|| Error::unexpected("the namespace", "the table of a file"))?;
-        let lanes = Lanes::new(chains, from, until);
-        Ok(Self { rpc: rpc.clone(), ino, layout, lanes, page: FIRST_PAGE })
+        let layer = |(data, visible_end): (Ino, u64)| {
+            let until = indexes.end.min(visible_end.div_ceil(stack.layout.chunk_bytes.into()));
+            LayerListing { data, visible_end, lanes: Lanes::new(chains, indexes.start, until) }
+        };
+        let layers = stack.visible().map(layer).collect();
+        Ok(Self { rpc: rpc.clone(), stack: Arc::new(stack), layers, page: FIRST_PAGE })
     }
 
-    /// The indexes of the next chunks that exist. There are fewer than `most` only at the end.
-    pub(crate) async fn next_indexes(&mut self, most: usize) -> Result<Vec<u64>, Error> {
-        let mut indexes = Vec::new();
-        while indexes.len() < most
-            && let Some(chunk) = self.next().await?
-        {
-            indexes.push(chunk.index);
+    /// The next chunks that exist. There are fewer than `most` only at the end.
+    pub(crate) async fn next_batch(&mut self, most: usize) -> Result<Vec<Existing>, Error> {
+        let mut chunks = Vec::new();
+        while chunks.len() < most {
+            self.fetch().await?;
+            let Some(chunk) = self.pop() else { break };
+            chunks.push(chunk);
         }
-        Ok(indexes)
+        Ok(chunks)
     }
 
-    /// The next chunk that exists.
-    ///
-    /// # Errors
-    /// If a chain cannot be asked.
-    pub(crate) async fn next(&mut self) -> Result<Option<Existing>, Error> {
+    /// Asks the chains until the next chunk is known.
+    async fn fetch(&mut self) -> Result<(), Error> {
         loop {
-            let wanted = self.lanes.wanted();
-            if wanted.is_empty() {
-                return Ok(self.lanes.pop());
-            }
             let mut calls = JoinSet::new();
-            for (lane, from) in wanted {
-                // A brick reads the chunks of all its chains to fill a page, so a short range gets a short page.
-                let share = (self.lanes.until - from).div_ceil(self.lanes.lanes.len() as u64);
-                let page = u32::try_from(share).map_or(self.page, |share| share.min(self.page));
-                let (rpc, ino, layout) = (self.rpc.clone(), self.ino, self.layout);
-                calls.spawn(part_of_operation(async move {
-                    (lane, rpc.file_chunks(ino, &layout, lane, from, page).await)
-                }));
+            for (depth, LayerListing { data, lanes, .. }) in self.layers.iter().enumerate() {
+                for (lane, from) in lanes.wanted() {
+                    // A brick reads the chunks of all its chains to fill a page, so a short range gets a short page.
+                    let share = (lanes.until - from).div_ceil(lanes.lanes.len() as u64);
+                    let page = u32::try_from(share).map_or(self.page, |share| share.min(self.page));
+                    let (rpc, stack, data) = (self.rpc.clone(), self.stack.clone(), *data);
+                    calls.spawn(part_of_operation(async move {
+                        (depth, lane, rpc.file_chunks((&stack, data), lane, from, page).await)
+                    }));
+                }
+            }
+            if calls.is_empty() {
+                return Ok(());
             }
             while let Some(done) = calls.join_next().await {
-                let (lane, answer) = done.map_err(|_| Error::Stopping)?;
+                let (depth, lane, answer) = done.map_err(|_| Error::Stopping)?;
                 let (chunks, end) = answer?;
-                let chunk_bytes = self.layout.chunk_bytes;
-                self.lanes.fill(lane, chunks.iter().map(|chunk| Existing::of(chunk, chunk_bytes)), end);
+                let chunk_bytes = self.stack.layout.chunk_bytes;
+                self.layers[depth].lanes.fill(
+                    lane,
+                    chunks.iter().map(|chunk| Existing::of(chunk, chunk_bytes)),
+                    end,
+                );
             }
             self.page = (self.page * 4).min(LARGEST_PAGE);
         }
+    }
+
+    /// Takes the next chunk from every layer that has it.
+    fn pop(&mut self) -> Option<Existing> {
+        let index = self.layers.iter().filter_map(|layer| layer.lanes.peek()).min()?;
+        let chunk_end = (index + 1).saturating_mul(self.stack.layout.chunk_bytes.into());
+        let mut fill = None;
+        for layer in self.layers.iter_mut().filter(|layer| layer.lanes.peek() == Some(index)) {
+            fill = Some(match (fill, layer.lanes.pop()?.fill) {
+                (Some(Fill::Whole), _) => Fill::Whole,
+                (None, Fill::Whole) if layer.visible_end >= chunk_end => Fill::Whole,
+                (None | Some(Fill::Empty), Fill::Empty) => Fill::Empty,
+                _ => Fill::Part,
+            });
+        }
+        Some(Existing { index, fill: fill? })
     }
 }
 

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::Need;
 use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity};
+use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
 use wire::version::{ACCESS_GRANTS, Added};
@@ -44,21 +45,24 @@ impl Grants {
 }
 
 impl Rpc {
-    /// The grants for a request to a brick. It returns none of those that a brick has `rejected`.
+    /// The grants for a request to a brick. Each need comes with the file whose layer it names. It returns none of those that a brick has `rejected`.
     ///
     /// # Errors
     /// The namespace denies the access or is unreachable. [`Error::SessionOver`] if a write's session has ended.
+    /// [`Error::LayersChanged`] if the file no longer has that layer.
     pub(super) async fn grants_for(
         &self,
-        needs: impl FnOnce() -> Vec<Need>,
+        needs: impl FnOnce() -> Vec<(Ino, Need)>,
         rejected: &[AccessGrant],
         deadline: Instant,
     ) -> Result<Vec<AccessGrant>, Error> {
-        let mut grants = Vec::new();
+        let mut grants: Vec<AccessGrant> = Vec::new();
         if self.net.holder().restrictions.hides_files() && self.map().version() >= ACCESS_GRANTS {
-            for need in needs() {
-                // The box keeps the futures of all other clients small.
-                grants.push(Box::pin(self.grant_for(need, rejected, deadline)).await?);
+            for (file, need) in needs() {
+                if !grants.iter().any(|grant| grant.claims.covers(need)) {
+                    // The box keeps the futures of all other clients small.
+                    grants.push(Box::pin(self.grant_for((file, need), rejected, deadline)).await?);
+                }
             }
         }
         Ok(grants)
@@ -66,16 +70,16 @@ impl Rpc {
 
     async fn grant_for(
         &self,
-        need: Need,
+        (ino, need): (Ino, Need),
         rejected: &[AccessGrant],
         deadline: Instant,
     ) -> Result<AccessGrant, Error> {
-        let get = |ino, write| self.cached_grant(GrantRequest { ino, write }, need, rejected, deadline);
+        let get = |write| self.cached_grant(GrantRequest { ino, write }, need, rejected, deadline);
         match need {
-            Need::Read(ino) => get(ino, false).await,
-            Need::Write(ino, _) => get(ino, true).await,
-            Need::Extents(ino) => match get(ino, false).await {
-                Err(Error::Refused { status: Status::Denied, .. }) => get(ino, true).await,
+            Need::Read(_) => get(false).await,
+            Need::Write(..) => get(true).await,
+            Need::Extents(_) => match get(false).await {
+                Err(Error::Refused { status: Status::Denied, .. }) => get(true).await,
                 grant => grant,
             },
         }
@@ -105,6 +109,7 @@ impl Rpc {
         };
         let (asked, request) = (Instant::now(), FsRequest::Grant(Added(request)));
         match self.call((&request, Bytes::new()), deadline, may_send).await?.reply {
+            FsReply::Grant(Added(grant)) if !grant.claims.covers(need) => Err(Error::LayersChanged),
             FsReply::Grant(Added(grant)) => Ok(cached.insert((*grant, asked)).0.clone()),
             _ => Err(Error::unexpected("the namespace", "an access grant")),
         }

@@ -1,5 +1,6 @@
 //! Requests to the namespace and the bricks, with their retries. This layer knows nothing of leases or buffers.
 
+mod abandoned;
 mod bricks;
 mod chunks;
 mod clock;
@@ -15,6 +16,7 @@ mod resting;
 mod retry;
 mod saved;
 mod session;
+mod stack;
 mod throttle;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -31,8 +33,8 @@ use wire::map::ClusterMap;
 use wire::meta::{Access, LeaseRecalls, LockRecall};
 use wire::net::Net;
 
-pub(crate) use bricks::Changed;
-pub(crate) use chunks::{ChunkListing, Fill};
+pub(crate) use bricks::{Change, Changed};
+pub(crate) use chunks::{ChunkListing, Existing, Fill};
 pub(crate) use commits::Urgency;
 pub(crate) use leaderless::reads_file;
 pub(crate) use long_poll::LongPoll;
@@ -40,6 +42,7 @@ pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
 pub(crate) use saved::{Contact, SavedRpc};
 pub(crate) use session::{RequestTime, slept};
+pub(crate) use stack::{Stack, Validity};
 
 use crate::config::ClientConfig;
 use crate::error::Error;
@@ -62,8 +65,8 @@ pub(crate) trait Listener: Send + Sync {
     fn renewed_late(&self);
     /// The files to report to a new leader.
     fn open_files(&self) -> Vec<(Ino, Access)>;
-    /// Other clients wait for write leases or directory delegations.
-    fn recalled(self: Arc<Self>, files: LeaseRecalls, dirs: &[Ino]);
+    /// Other clients wait for write leases or directory delegations, or the leader has merges for `session`.
+    fn recalled(self: Arc<Self>, session: SessionId, files: LeaseRecalls, dirs: &[Ino]);
     /// These locks have been broken.
     fn locks_broken(self: Arc<Self>, recalls: Vec<LockRecall>);
 }
@@ -76,6 +79,7 @@ pub(crate) struct Rpc {
     pub(crate) session: session::Session,
     pub(crate) clock: clock::Clock,
     pub(crate) operations: Operations,
+    pub(crate) abandoned: abandoned::Abandoned,
     net: Net,
     /// The addresses of the namespace servers.
     members: NamespaceServers,
@@ -123,6 +127,7 @@ impl Rpc {
             session,
             clock: clock::Clock::default(),
             operations: Operations::default(),
+            abandoned: abandoned::Abandoned::default(),
             net,
             members,
             voters: AtomicUsize::new(1),
@@ -149,6 +154,7 @@ impl Rpc {
         self.run_until_stopped(self.clone().keep_looking_for_leaders());
         self.run_until_stopped(self.clone().keep_probing());
         self.run_until_stopped(self.clone().keep_closing_connections());
+        self.run_until_stopped(self.clone().keep_cancelling());
     }
 
     fn listener(&self) -> Option<Arc<dyn Listener>> {

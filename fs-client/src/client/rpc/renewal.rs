@@ -121,7 +121,7 @@ impl Rpc {
     /// Asks for the map once, and passes on the recalls that come instead. Returns `None` after a failure, and otherwise
     /// whether the next request should follow at once.
     async fn fetch_map(&self, after: MapEpoch, wait_ms: u32, deadline: Instant) -> Option<bool> {
-        let reign = self.map().reign;
+        let (reign, session) = (self.map().reign, self.session.id());
         let mut reply = self.cluster_once(ClusterRequest::GetMap { after, wait_ms }, deadline).await;
         if let Ok(ClusterReply::MapChanges(changes)) = &reply
             && !changes.is_empty()
@@ -140,7 +140,7 @@ impl Rpc {
                 self.listener()?.locks_broken(recalls);
             }
             Ok(ClusterReply::LeaseRecalls { files, delegations: estates }) => {
-                self.listener()?.recalled(files, &estates);
+                self.listener()?.recalled(session, files, &estates);
                 return Some(true);
             }
             // The caller tries again, and reports its own failure.

@@ -101,6 +101,8 @@ impl Rpc {
             metrics,
             voters,
             has_room,
+            // They hold back the release of a lease, and a frozen client has none.
+            abandoned: _,
             // The successor has its own, or learns them.
             config: _,
             runtime: _,

@@ -16,6 +16,8 @@ use crate::mount::lookups::Caller;
 
 /// The most bytes that one request copies, so that other requests are served meanwhile.
 const MOST_COPIED_BYTES: u64 = 256 << 20;
+/// The most bytes of a request that only shares layers. Its reply has a 32-bit count.
+const MOST_SHARED_BYTES: u64 = 1 << 31;
 
 const SEEK_DATA: u32 = 3;
 const SEEK_HOLE: u32 = 4;
@@ -195,11 +197,12 @@ impl Adapter {
         let from = or_bad_handle!(reply, self.files.get(from.0));
         let (to, cached) = or_bad_handle!(reply, self.open_file(to.0));
         self.spawn_change((uid, Some(to.clone())), reply, move |client, reply| async move {
-            let len = len.min(MOST_COPIED_BYTES);
-            let copied = or_reply!(reply, client.copy_range(&from, from_offset, &to, to_offset, len).await);
+            let len = len.min(MOST_SHARED_BYTES);
+            let copy = client.copy_some((&from, from_offset), (&to, to_offset), len, MOST_COPIED_BYTES);
+            let copied = or_reply!(reply, copy.await);
             let end = if copied == 0 { 0 } else { to_offset + copied };
             let change = PendingChange::new(cached, Change::Direct { end });
-            // The count is far below 4 GiB, so both of the kernel's reply formats have the same bytes.
+            // The count is below 4 GiB, so both of the kernel's reply formats have the same bytes.
             after(Some(change), move || reply.count(copied as u32)).await;
         });
     }

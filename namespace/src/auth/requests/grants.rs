@@ -81,7 +81,7 @@ impl Auth {
         if self.ctx.map().version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
             return Err(Status::Malformed);
         }
-        let claims = GrantClaims { holder: peer.identity.node, ino, right, validity };
+        let claims = GrantClaims { holder: peer.identity.node, ino, below: Vec::new(), right, validity };
         let grant = claims.sign(&self.ctx.net).map_err(|error| {
             tracing::error!(%error, "could not sign an access grant");
             Status::Busy

@@ -9,6 +9,7 @@ mod crash;
 mod damage;
 mod full;
 mod journal;
+mod layers;
 mod medium;
 mod model;
 

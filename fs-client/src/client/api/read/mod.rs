@@ -3,7 +3,8 @@
 //! 1. A read sees every write that returned before it began, on any client (`random_operations_equal_a_plain_buffer`).
 //!    The cache includes unstable data, so the restart of a brick hides nothing
 //!    (`what_restarted_bricks_have_lost_is_read`).
-//! 2. A read that overlaps a truncation never returns zeros in place of the removed bytes.
+//! 2. A read that overlaps a truncation never returns zeros in place of the removed bytes, nor the bytes of a lower
+//!    layer that they have hidden (`truncation_uncovers_no_lower_layer`).
 
 mod next_files;
 mod plan;
@@ -18,7 +19,7 @@ use wire::layout::Piece;
 use super::Client;
 use crate::client::file::File;
 use crate::client::readahead::{Outcome, Slot, Stream, part_of};
-use crate::client::rpc::PIECE_BYTES;
+use crate::client::rpc::{PIECE_BYTES, Stack};
 use crate::error::Error;
 use crate::locked;
 use crate::metrics::add;
@@ -80,7 +81,7 @@ impl Client {
         if !self.files.is_current(&file.inode) {
             return None;
         }
-        let plan = Plan::new(&file.inode.state(), offset, len as u64);
+        let plan = Plan::new(&file.inode, offset, len as u64);
         let in_memory = |wanted: &MissingPiece| {
             let bytes = kept(file, wanted, reader).or_else(|| {
                 let outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
@@ -91,6 +92,9 @@ impl Client {
             bytes.filter(|bytes| bytes.len() == wanted.piece.len as usize).map(|bytes| (wanted.at, bytes))
         };
         let parts: Vec<_> = plan.wanted.iter().map(in_memory).collect::<Option<_>>()?;
+        if plan.inherits() && !self.files.has_truncations(&file.inode, plan.file.truncations) {
+            return None;
+        }
         self.read_ahead(file, &plan, reader);
         plan.wanted.iter().for_each(|wanted| locked(&file.readahead).took(&wanted.range()));
         let bytes = plan.assemble(&parts);
@@ -133,12 +137,17 @@ impl Client {
         }
         self.files.make_current(&file.inode).await?;
         loop {
-            let plan = Plan::new(&file.inode.state(), offset, len);
-            self.read_ahead(file, &plan, reader);
-            let parts = self.pieces(file, &plan, reader).await?;
+            let read = |_| async move {
+                let plan = Plan::new(&file.inode, offset, len);
+                self.read_ahead(file, &plan, reader);
+                self.pieces(file, &plan, reader).await.map(|parts| (plan, parts))
+            };
+            let (plan, parts) = self.files.with_layers(&file.inode, read).await?;
             let wanted: usize = plan.wanted.iter().map(|wanted| wanted.piece.len as usize).sum();
             let is_short = parts.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() < wanted;
-            if !is_short || self.files.truncations(&file.inode).await? == plan.file.truncations {
+            if !(is_short || plan.inherits())
+                || self.files.truncations(&file.inode).await? == plan.file.truncations
+            {
                 return Ok(self.counted(plan.assemble(&parts)));
             }
         }
@@ -146,8 +155,11 @@ impl Client {
 
     /// Reads for the holder of the exclusive lease, which has the inode's `order` alone.
     pub(super) async fn read_stored(&self, file: &Arc<File>, offset: u64, len: u64) -> Result<Bytes, Error> {
-        let plan = Plan::new(&file.inode.state(), offset, len);
-        Ok(plan.assemble(&self.pieces(file, &plan, Reader::Plain).await?))
+        let read = |_| async move {
+            let plan = Plan::new(&file.inode, offset, len);
+            self.pieces(file, &plan, Reader::Plain).await.map(|parts| plan.assemble(&parts))
+        };
+        self.files.with_layers(&file.inode, read).await
     }
 
     async fn pieces(
@@ -157,13 +169,13 @@ impl Client {
         reader: Reader,
     ) -> Result<Vec<(u64, Bytes)>, Error> {
         if let [wanted] = &plan.wanted[..] {
-            return Ok(vec![(wanted.at, self.piece(file, wanted, reader).await?)]);
+            return Ok(vec![(wanted.at, self.piece((file, &plan.stack), wanted, reader).await?)]);
         }
         let mut reads = JoinSet::new();
         for wanted in plan.wanted.iter().copied() {
-            let (client, file) = (self.clone(), file.clone());
+            let (client, file, stack) = (self.clone(), file.clone(), plan.stack.clone());
             reads.spawn(part_of_operation(async move {
-                client.piece(&file, &wanted, reader).await.map(|bytes| (wanted.at, bytes))
+                client.piece((&file, &stack), &wanted, reader).await.map(|bytes| (wanted.at, bytes))
             }));
         }
         let mut parts = Vec::with_capacity(plan.wanted.len());
@@ -174,7 +186,12 @@ impl Client {
     }
 
     /// Reads one piece, from a buffer or from the bricks.
-    async fn piece(&self, file: &File, wanted: &MissingPiece, reader: Reader) -> Result<Bytes, Error> {
+    async fn piece(
+        &self,
+        (file, stack): (&File, &Stack),
+        wanted: &MissingPiece,
+        reader: Reader,
+    ) -> Result<Bytes, Error> {
         let known = match kept(file, wanted, reader) {
             None => wait_for_ahead(file, wanted).await,
             kept => kept,
@@ -185,27 +202,27 @@ impl Client {
             return Ok(bytes);
         }
         match reader.stream(file).filter(|_| wanted.file.is_settled) {
-            Some(stream) => self.read_and_keep(file, stream, wanted).await,
-            None => self.rpc().read_piece(file.ino(), &wanted.file.layout, wanted.piece).await,
+            Some(stream) => self.read_and_keep((file, stack), stream, wanted).await,
+            None => self.rpc().read_piece(stack, wanted.piece).await,
         }
     }
 
     /// Reads a piece for a stream, together with what the stream will likely want next.
     async fn read_and_keep(
         &self,
-        file: &File,
+        (file, stack): (&File, &Stack),
         stream: &Stream,
         wanted: &MissingPiece,
     ) -> Result<Bytes, Error> {
-        let (ino, range, layout) = (file.ino(), wanted.range(), &wanted.file.layout);
+        let (ino, range) = (file.ino(), wanted.range());
         let wider = self.files.streams.widen((ino, stream), &range, wanted.file.size);
         // Both ranges are within one piece.
         let (before, len) = ((range.start - wider.start) as u32, (wider.end - wider.start) as u32);
         let piece = Piece { offset: wanted.piece.offset - before, len, ..wanted.piece };
-        let bytes = match self.rpc().read_piece(ino, layout, piece).await {
+        let bytes = match self.rpc().read_piece(stack, piece).await {
             // The damage may lie outside the range.
             Err(Error::Corrupt { .. }) if wider != range => {
-                return self.rpc().read_piece(ino, layout, wanted.piece).await;
+                return self.rpc().read_piece(stack, wanted.piece).await;
             }
             read => read?,
         };
@@ -238,14 +255,14 @@ impl Client {
             if room.is_none() && number >= granted {
                 return;
             }
-            let Some(piece) = moment.layout.pieces(start, len, PIECE_BYTES as u32).next() else { return };
+            let Some(piece) = plan.stack.layout.pieces(start, len, PIECE_BYTES as u32).next() else { return };
             let (done, outcome) = watch::channel::<Outcome>(None);
             ahead.slots.insert(number, Slot::new(outcome, moment.version, len, room));
             add(&self.rpc().metrics.readahead_pieces, 1);
-            let (files, ino) = (self.files.clone(), file.ino());
+            let (files, stack) = (self.files.clone(), plan.stack.clone());
             self.runtime().spawn(async move {
                 tokio::select! {
-                    read = files.rpc.read_piece(ino, &moment.layout, piece) => {
+                    read = files.rpc.read_piece(&stack, piece) => {
                         files.readahead_window.note_completed(read.as_ref().map_or(0, Bytes::len) as u64);
                         done.send_replace(Some(read));
                     }

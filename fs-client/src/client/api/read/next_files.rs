@@ -11,6 +11,7 @@ use crate::client::Client;
 use crate::client::file::File;
 use crate::client::lease::Namespace;
 use crate::client::readahead::{FIRST_BYTES, MAX_WINDOW, Outcome};
+use crate::client::rpc::Stack;
 use crate::locked;
 use crate::metrics::add;
 
@@ -76,6 +77,8 @@ impl Client {
         let mut next = self.namespace().files_after(ino, MAX_WINDOW);
         // The bricks may lack what this client has written under its lease.
         next.retain(|(attr, _)| attr.size > 0 && attr.layout.is_valid() && !self.has_write_lease(attr.ino));
+        // The attributes do not say where the chunks of a layered file are.
+        next.retain(|(attr, _)| attr.kept || !attr.layered.0);
         let (inline, on_bricks): (Vec<Prefetch>, Vec<Prefetch>) = {
             let mut files = locked(&self.files.next_files);
             let added = next.into_iter().filter_map(|(attr, versions)| {
@@ -88,11 +91,11 @@ impl Client {
             self.runtime().spawn(read_inline(self.namespace().clone(), inline));
         }
         for (attr, done) in on_bricks {
-            let rpc = self.rpc().clone();
+            let (rpc, stack) = (self.rpc().clone(), Stack::plain(attr.ino, attr.layout));
             let Some(piece) = attr.layout.pieces(0, attr.size, FIRST_BYTES as u32).next() else { continue };
             self.runtime().spawn(async move {
                 tokio::select! {
-                    read = rpc.read_piece(attr.ino, &attr.layout, piece) => {
+                    read = rpc.read_piece(&stack, piece) => {
                         done.send_replace(Some(read.map(|bytes| padded(&attr, bytes))));
                     }
                     // The file has expired.

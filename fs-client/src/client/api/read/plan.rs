@@ -3,11 +3,11 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use wire::layout::{FileLayout, Piece};
+use wire::layout::Piece;
 
-use crate::client::file::State;
+use crate::client::file::Inode;
 use crate::client::readahead::part_of;
-use crate::client::rpc::PIECE_BYTES;
+use crate::client::rpc::{PIECE_BYTES, Stack};
 
 /// The longest read, in bytes.
 const MAX_BYTES: u64 = 16 << 20;
@@ -15,7 +15,6 @@ const MAX_BYTES: u64 = 16 << 20;
 /// The file as it was when a read was planned.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Moment {
-    pub(super) layout: FileLayout,
     pub(super) size: u64,
     pub(super) version: u64,
     pub(super) truncations: u64,
@@ -46,18 +45,19 @@ impl MissingPiece {
 pub(super) struct Plan {
     pub(super) range: Range<u64>,
     pub(super) file: Moment,
+    pub(super) stack: Stack,
     pub(super) wanted: Vec<MissingPiece>,
     /// The data from memory, oldest first.
     overlay: Vec<(u64, Bytes)>,
 }
 
 impl Plan {
-    pub(super) fn new(state: &State, offset: u64, len: u64) -> Plan {
+    pub(super) fn new(inode: &Inode, offset: u64, len: u64) -> Plan {
+        let state = inode.state();
         let (stored, writeback, size) = (&state.stored, &state.writeback, state.size());
         let range = offset.min(size)..offset.saturating_add(len.min(MAX_BYTES)).min(size);
         let has_chunks = stored.inline.is_none() && stored.attr.layout.is_valid();
         let file = Moment {
-            layout: stored.attr.layout,
             size,
             version: state.version,
             truncations: stored.versions.truncations,
@@ -66,7 +66,7 @@ impl Plan {
         let inline = stored.inline.iter().map(|inline| (range.start, part_of(inline, 0, &range)));
         let overlay: Vec<_> = inline.chain(writeback.overlay(&range)).collect();
         let pieces = |gap: Range<u64>| {
-            let pieces = file.layout.pieces(gap.start, gap.end - gap.start, PIECE_BYTES as u32);
+            let pieces = stored.attr.layout.pieces(gap.start, gap.end - gap.start, PIECE_BYTES as u32);
             pieces.map(move |piece| MissingPiece { at: gap.start + piece.at, piece, file })
         };
         let wanted = if has_chunks {
@@ -74,7 +74,13 @@ impl Plan {
         } else {
             Vec::new()
         };
-        Plan { range, file, wanted, overlay }
+        Plan { range, file, stack: state.stack(inode), wanted, overlay }
+    }
+
+    /// Whether a piece may come from a lower layer. A truncation can uncover old bytes there, instead of shortening the
+    /// piece.
+    pub(super) fn inherits(&self) -> bool {
+        self.wanted.first().is_some_and(|wanted| self.stack.inherits_from(wanted.at))
     }
 
     /// Lays the data from memory over the pieces. Zeros fill the rest.

@@ -363,7 +363,7 @@ impl Leases {
             F::SetAttr { ino, .. } | F::SetXattr { ino, .. } | F::RemoveXattr { ino, .. } => {
                 vec![known(ino)?]
             }
-            F::Lease(LeaseRequest::RecallTree(_)) => return None,
+            F::Lease(LeaseRequest::RecallTree(_) | LeaseRequest::Layers(_)) => return None,
             F::Lease(request) => vec![known(&request.inode()?)?],
             _ => return None,
         };

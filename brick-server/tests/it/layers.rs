@@ -1,0 +1,130 @@
+//! Layers on real stores: their accounting, their resync, and the cancellation of a write before one is sealed.
+
+use bytes::Bytes;
+use wire::brick::{
+    AbandonedWrite, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Merge, Overlay, WriteOp,
+};
+use wire::chunk::ChunkKey;
+use wire::id::{CallSeq, ChunkVersion, Ino};
+use wire::layer::{ChunkLayer, MAX_LAYERS};
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
+use wire::status::Status;
+use wire::version::Added;
+
+use crate::support::{CHAIN, Cluster, flip, key, status};
+
+const BLOCK: usize = 4096;
+const LOWER: ChunkKey = ChunkKey { ino: Ino(1), index: 0 };
+const UPPER: ChunkKey = ChunkKey { ino: Ino(2), index: 0 };
+
+fn layers() -> Vec<ChunkLayer> {
+    [UPPER, LOWER].map(|key| ChunkLayer { data: key.ino, visible_bytes: 1 << 20 }).to_vec()
+}
+
+fn overlay(offset: usize, len: usize, is_hole: bool) -> WriteOp {
+    WriteOp::Overlay(Added(Overlay { offset: offset as u32, len: len as u32, is_hole }))
+}
+
+/// Sends an overlay, and returns by how many blocks the file's data has grown.
+async fn growth(cluster: &Cluster, change: WriteOp, payload: &[u8]) -> i64 {
+    let (chain, writer, below) = (cluster.chain(CHAIN), cluster.writer(), layers().split_off(1).into());
+    let write = BrickRequest::Write { chain, key: UPPER, writer, answered_below: CallSeq(0), change, below };
+    match cluster.call(0, write, Bytes::copy_from_slice(payload)).await.unwrap().0 {
+        BrickReply::Written { allocated_delta_bytes, .. } => allocated_delta_bytes / BLOCK as i64,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn read_of(cluster: &Cluster, layers: Vec<ChunkLayer>, offset: u32, len: u32) -> BrickRequest {
+    let query = LayerQuery::Bytes(Extent { offset, len });
+    BrickRequest::ReadLayers(Added((cluster.chain(CHAIN), LayerRead { index: 0, layers, query })))
+}
+
+/// Checks the first four blocks, each of which has one value.
+async fn expect(cluster: &Cluster, brick: u32, blocks: [u8; 4]) {
+    cluster.until_readable(&[brick]).await;
+    let read = read_of(cluster, layers(), 0, 4 * BLOCK as u32);
+    let mut found = cluster.call(brick, read, Bytes::new()).await.unwrap().1.to_vec();
+    found.resize(4 * BLOCK, 0);
+    assert!(found == blocks.map(|value| [value; BLOCK]).concat(), "at brick {brick}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn inherited_blocks_count_once() {
+    let cluster = Cluster::pair().await;
+    cluster.write(LOWER, 0, &[1; 3 * BLOCK]).await;
+    assert_eq!(growth(&cluster, overlay(2 * BLOCK, 2 * BLOCK, false), &[2; 2 * BLOCK]).await, 1);
+    assert_eq!(growth(&cluster, overlay(BLOCK, 2 * BLOCK, true), &[]).await, -2);
+    assert_eq!(growth(&cluster, overlay(BLOCK, BLOCK, false), &[3; BLOCK]).await, 1);
+    assert_eq!(growth(&cluster, overlay(5, 1, false), &[1; BLOCK]).await, 0);
+    for brick in [0, 1] {
+        expect(&cluster, brick, [1, 3, 0, 2]).await;
+    }
+}
+
+/// One replica misses a hole and a block of zeros, and then a merge.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resync_keeps_holes_that_hide_data() {
+    let cluster = Cluster::pair().await;
+    cluster.write(LOWER, 0, &[1; 4 * BLOCK]).await;
+    cluster.change(UPPER, overlay(3 * BLOCK, BLOCK, false), &[2; BLOCK]).await;
+    let merge = WriteOp::Merge(Added(Merge { from: UPPER, takes_mask: false }));
+    for missed in [
+        vec![
+            (UPPER, overlay(0, BLOCK, true), &[][..]),
+            (UPPER, overlay(BLOCK, BLOCK, false), &[0; BLOCK][..]),
+        ],
+        vec![(LOWER, merge, &[][..])],
+    ] {
+        cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Offline)]);
+        for (key, change, payload) in missed {
+            cluster.change(key, change, payload).await;
+        }
+        cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Syncing)]);
+        expect(&cluster, 1, [0, 0, 1, 2]).await;
+        cluster.until_equal(0, 1).await;
+    }
+    cluster.trim(1, UPPER.ino.0, 0).await;
+    expect(&cluster, 1, [0, 0, 1, 2]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hidden_corruption_fails_no_read() {
+    let cluster = Cluster::pair().await;
+    cluster.write(LOWER, 0, &[[1; BLOCK], [9; BLOCK], [1; BLOCK], [1; BLOCK]].concat()).await;
+    cluster.change(UPPER, overlay(BLOCK, BLOCK, false), &[2; BLOCK]).await;
+    cluster.commit_all().await;
+    for brick in [0, 1] {
+        assert_eq!(flip(&cluster.dir_of(brick), &[9; 8]), 1);
+    }
+    expect(&cluster, 0, [1, 2, 1, 1]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invalid_requests_about_layers_are_rejected() {
+    let cluster = Cluster::pair().await;
+    let onto_itself = WriteOp::Merge(Added(Merge { from: UPPER, takes_mask: true }));
+    for change in [onto_itself, overlay(5, 10, false), overlay(0, 0, true), overlay(64 << 20, 1, true)] {
+        assert_eq!(status(cluster.try_change(UPPER, cluster.writer(), change, &[]).await), Status::Malformed);
+    }
+    let too_many = vec![layers()[0]; MAX_LAYERS + 1];
+    for (layers, offset, len) in [(too_many, 0, 1), (layers(), 0, 2 << 20), (layers(), u32::MAX, 9)] {
+        let read = read_of(&cluster, layers, offset, len);
+        assert_eq!(status(cluster.call(0, read, Bytes::new()).await), Status::Malformed);
+    }
+}
+
+/// An attempt has reached only the replica, and another one is still in transit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_write_never_applies() {
+    let (mut cluster, chunk) = (Cluster::pair().await, key(1, 0));
+    let version = cluster.write(chunk, 0, b"sealed").await;
+    cluster.forward(1, chunk, version, ChunkVersion(version.0 + 1), b"failed").await;
+    let write = AbandonedWrite { chain: cluster.chain(CHAIN), key: chunk, writer: cluster.writer() };
+    cluster.call(0, BrickRequest::Cancel(Added(write)), Bytes::new()).await.unwrap();
+    cluster.try_change(chunk, write.writer, WriteOp::Write { offset: 0 }, b"failed").await.unwrap();
+    cluster.restart(&[0, 1]).await;
+    for brick in [0, 1] {
+        assert_eq!(&cluster.read(brick, chunk, 0, 6).await[..], b"sealed");
+    }
+}

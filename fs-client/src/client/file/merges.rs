@@ -1,0 +1,190 @@
+//! The worker that merges a [layer](wire::layer) into its parent. The leader assigns such jobs to any client that may
+//! write all files. The bricks do the work, and no data passes through the client.
+//!
+//! The parent becomes writable again once the job is reported. A request of the job would then overwrite newer data.
+//!
+//! 1. The worker reports a job only when the bricks have committed it, and no abandoned request of it is left.
+//! 2. It sends requests only in the session that has the job. The leader fences that session before it assigns the job
+//!    again.
+//! 3. It runs a job once, however often the leader repeats it (`repeated_job_starts_once`).
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, Semaphore};
+use tokio::time::{Instant, sleep};
+use wire::brick::{Merge, WriteOp};
+use wire::chunk::ChunkKey;
+use wire::id::SessionId;
+use wire::layer::MergeJob;
+use wire::meta::{FsRequest, LeaseRequest};
+use wire::version::Added;
+
+use super::Files;
+use crate::client::rpc::{Change, ChunkListing, Existing, Stack};
+use crate::error::Error;
+use crate::locked;
+
+/// The most jobs that run at the same time.
+const MAX_JOBS: usize = 8;
+/// The chunks that one commit covers.
+const BATCH: usize = 32;
+/// The pause after a failure.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// How long the worker remembers a job that has ended. The long poll that repeats a job lasts much less.
+const REMEMBERED_FOR: Duration = Duration::from_secs(300);
+
+/// The state of the worker.
+#[derive(Debug)]
+pub(crate) struct Merges {
+    /// The jobs that have started, each with the time of its end.
+    known: Mutex<HashMap<(SessionId, u64), Option<Instant>>>,
+    slots: Semaphore,
+    /// Each step of a job shares it.
+    steps: Arc<RwLock<()>>,
+}
+
+impl Default for Merges {
+    fn default() -> Self {
+        Merges { known: Mutex::default(), slots: Semaphore::new(MAX_JOBS), steps: Arc::default() }
+    }
+}
+
+impl Merges {
+    /// Waits for the steps in progress, and starts no other while the guard lives. A successor process starts the
+    /// unfinished jobs again. Its higher request numbers make the bricks reject what is left of this one's.
+    pub(crate) async fn pause(&self) -> OwnedRwLockWriteGuard<()> {
+        self.steps.clone().write_owned().await
+    }
+
+    /// Rule 3. Returns whether the job is new.
+    fn begin(&self, job: (SessionId, u64)) -> bool {
+        let mut known = locked(&self.known);
+        let is_new = !known.contains_key(&job);
+        known.entry(job).or_default();
+        is_new
+    }
+
+    fn end(&self, job: (SessionId, u64), now: Instant) {
+        let mut known = locked(&self.known);
+        known.retain(|_, ended| ended.is_none_or(|ended| now < ended + REMEMBERED_FOR));
+        known.insert(job, Some(now));
+    }
+}
+
+/// A job in progress.
+struct Worker {
+    files: Arc<Files>,
+    session: SessionId,
+    job: MergeJob,
+    /// The chunks before this index are merged.
+    next: u64,
+    listing: Option<ChunkListing>,
+}
+
+impl Files {
+    /// Runs a job of a session in the background, unless it has started before.
+    pub(super) fn start_merge(self: &Arc<Self>, session: SessionId, job: MergeJob) {
+        if !self.merges.begin((session, job.id)) {
+            return;
+        }
+        let files = self.clone();
+        self.rpc.runtime.spawn(async move {
+            let worker = Worker { files: files.clone(), session, job, next: 0, listing: None };
+            tokio::select! {
+                () = worker.run() => {}
+                () = files.rpc.stopped() => {}
+            }
+            files.merges.end((session, job.id), Instant::now());
+        });
+    }
+}
+
+impl Worker {
+    /// Returns when the job is reported, or its session has ended.
+    async fn run(mut self) {
+        let files = self.files.clone();
+        let _slot = files.merges.slots.acquire().await;
+        while self.has_session() {
+            let step = files.merges.steps.read().await;
+            match self.merge_batch().await {
+                Ok(true) => {}
+                // A successor must not start a job that may be reported already.
+                Ok(false) => return self.report().await,
+                Err(error) => {
+                    drop(step);
+                    self.pause_after(&error).await;
+                }
+            }
+        }
+    }
+
+    fn has_session(&self) -> bool {
+        self.files.rpc.session.id() == self.session
+    }
+
+    async fn pause_after(&self, error: &Error) {
+        let (upper, lower) = (self.job.upper.data, self.job.lower.data);
+        if self.has_session() {
+            tracing::warn!(%upper, %lower, %error, "could not merge two layers; trying again");
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Merges the next chunks durably. Returns false if none was left.
+    async fn merge_batch(&mut self) -> Result<bool, Error> {
+        let (rpc, MergeJob { layout, upper, lower, map, .. }) = (&self.files.rpc, self.job);
+        rpc.reach_map(map).await?;
+        let mut listing = match self.listing.take() {
+            Some(listing) => listing,
+            None => ChunkListing::begin(rpc, Stack::plain(upper.data, layout), self.next..u64::MAX).await?,
+        };
+        let chunks = listing.next_batch(BATCH).await?;
+        let Some(last) = chunks.last() else { return Ok(false) };
+        let changes = chunks.iter().map(|chunk| merge_of(&self.job, chunk)).collect();
+        let target = || Ok((self.session, Stack::plain(lower.data, layout)));
+        self.files.share_blocks(target, changes, &mut BTreeMap::new()).await?;
+        (self.next, self.listing) = (last.index + 1, Some(listing));
+        Ok(true)
+    }
+
+    /// Rule 1.
+    async fn report(&self) {
+        self.files.rpc.abandoned.until_cancelled(self.job.lower.data).await;
+        let request = FsRequest::Lease(LeaseRequest::Merged(Added(self.job.id)));
+        while self.has_session()
+            && let Err(error) = self.files.namespace.fs_in(self.session, request.clone()).await
+        {
+            self.pause_after(&error).await;
+        }
+    }
+}
+
+/// The request that merges one chunk of the upper layer.
+fn merge_of(job: &MergeJob, &Existing { index, .. }: &Existing) -> Change {
+    let takes_mask = index.saturating_mul(job.layout.chunk_bytes.into()) < job.merged().limit;
+    let merge = Merge { from: ChunkKey { ino: job.upper.data, index }, takes_mask };
+    Change::new(index, WriteOp::Merge(Added(merge)), Bytes::new())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_job_starts_once() {
+        let (merges, now) = (Merges::default(), Instant::now());
+        let [first, second, of_next_session] =
+            [(1, 7), (1, 8), (2, 7)].map(|(session, id)| (SessionId(session), id));
+        assert_eq!(
+            [first, first, second, of_next_session].map(|job| merges.begin(job)),
+            [true, false, true, true]
+        );
+        merges.end(first, now);
+        assert!(!merges.begin(first), "the repetition has crossed the report");
+        merges.end(second, now + REMEMBERED_FOR);
+        assert_eq!(locked(&merges.known).len(), 2, "only the job that has ended long ago is forgotten");
+    }
+}

@@ -1,0 +1,64 @@
+//! Sends the changes by which chunks share blocks: clones and merges.
+//!
+//! The write-back cache cannot replay such a change later, because its source may be gone by then. The caller therefore
+//! waits until the bricks have committed it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use wire::durability::Verdict;
+use wire::id::SessionId;
+
+use super::Files;
+use crate::client::rpc::{Change, Changed, Stack};
+use crate::error::Error;
+use crate::stuck::part_of_operation;
+
+impl Files {
+    /// Sends changes of different chunks until the bricks have committed them. `target` gives the session and the file
+    /// for each round. `deltas` gets the change of each chunk's space, counted once.
+    pub(crate) async fn share_blocks(
+        self: &Arc<Self>,
+        target: impl Fn() -> Result<(SessionId, Stack), Error>,
+        mut changes: Vec<Change>,
+        deltas: &mut BTreeMap<u64, i64>,
+    ) -> Result<(), Error> {
+        let mut retry = self.rpc.retry();
+        while !changes.is_empty() {
+            let mut all = BTreeMap::new();
+            for (index, changed) in self.send_all(target()?, &changes).await? {
+                deltas.entry(index).or_insert(changed.allocated_delta_bytes);
+                all.insert(index, changed.holders);
+            }
+            let bricks =
+                all.values().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
+            let commits = self.rpc.commit(bricks, retry.deadline()).await;
+            changes.retain(|change| {
+                all.get(&change.index).is_none_or(|holders| commits.judge(holders) != Verdict::Durable)
+            });
+            if !changes.is_empty() {
+                retry.pause("the bricks to commit", "one of them has restarted or does not answer").await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns only when no request is in flight any more.
+    async fn send_all(
+        self: &Arc<Self>,
+        (session, stack): (SessionId, Stack),
+        changes: &[Change],
+    ) -> Result<Vec<(u64, Changed)>, Error> {
+        let mut calls = JoinSet::new();
+        for change in changes {
+            let (files, stack, index, change) = (self.clone(), stack.clone(), change.index, change.clone());
+            calls.spawn(part_of_operation(async move {
+                let _slot = files.flight_slots.permits.acquire().await;
+                let changed = files.rpc.change((session, || true), &stack, change, files.rpc.deadline());
+                Ok((index, changed.await?))
+            }));
+        }
+        calls.join_all().await.into_iter().collect()
+    }
+}

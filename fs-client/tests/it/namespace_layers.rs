@@ -1,0 +1,94 @@
+//! The mock namespace's layers. An unwritten clone stands in for a snapshot.
+
+use wire::id::{Ino, SessionId};
+use wire::layer::{Layer, MergeJob};
+use wire::meta::CloneFile;
+
+use crate::cluster::until;
+use crate::namespace::FakeNamespace;
+use crate::namespace_state::{Inner, Node};
+
+impl Node {
+    /// The data number of its first layer.
+    pub fn top(&self) -> Ino {
+        self.layers.first().map_or(self.attr.ino, |top| top.data)
+    }
+
+    fn stack(&self) -> Vec<Layer> {
+        if self.layers.is_empty() { vec![Layer::base(self.attr.ino)] } else { self.layers.clone() }
+    }
+}
+
+impl Inner {
+    /// Returns whether the files allow it.
+    pub fn clone_file(&mut self, CloneFile { from, to, len, .. }: CloneFile) -> bool {
+        let (source, clone) = (&self.nodes[&from], &self.nodes[&to]);
+        let (layers, layout) = (source.stack(), source.attr.layout);
+        let is_leased = [source, clone].iter().any(|node| !node.lease.grants.is_empty());
+        if is_leased || (clone.attr.size > 0 && clone.layers != layers) {
+            return false;
+        }
+        self.node(from).unwrap().is_sealed = true;
+        let clone = self.node(to).unwrap();
+        (clone.layers, clone.is_sealed) = (layers, true);
+        clone.lease.versions.data.0 += 1;
+        let attr = &mut clone.attr;
+        (attr.size, attr.layout, attr.layered.0, attr.ctime) = (len, layout, true, attr.ctime.next());
+        true
+    }
+
+    /// Gives a file a top layer of its own.
+    pub fn unseal(&mut self, ino: Ino) {
+        if self.nodes[&ino].is_sealed {
+            let data = self.give_numbers(1).first;
+            let node = self.node(ino).unwrap();
+            node.layers = [vec![Layer { data, limit: node.attr.size }], node.stack()].concat();
+            (node.is_sealed, node.attr.layered.0) = (false, true);
+        }
+    }
+
+    pub fn finish_merge(&mut self, id: u64) {
+        let Some(job) = self.merge.take_if(|job| job.id == id) else { return };
+        for layers in self.nodes.values_mut().map(|node| &mut node.layers) {
+            if let Some(depth) = layers.iter().position(|layer| layer.data == job.upper.data) {
+                layers.splice(depth..depth + 2, [job.merged()]);
+            }
+        }
+    }
+}
+
+impl FakeNamespace {
+    pub fn layers_of(&self, ino: Ino) -> Vec<Layer> {
+        self.inner.lock().unwrap().nodes[&ino].stack()
+    }
+
+    /// Gives the empty file `to` the present content of `from`.
+    pub async fn take_snapshot(&self, from: Ino, to: Ino) {
+        for ino in [from, to] {
+            self.recall_for_reader(None, ino).await.unwrap();
+        }
+        let clone = CloneFile { from, snapshot: None, to, len: self.size_of(from) };
+        assert!(self.inner.lock().unwrap().clone_file(clone));
+    }
+
+    /// Has a session merge the layer at this depth of a file into the next one. The job is repeated after its report.
+    pub async fn merge(&self, session: SessionId, ino: Ino, depth: usize) -> MergeJob {
+        if depth == 0 {
+            self.recall_for_reader(None, ino).await.unwrap();
+        }
+        let (layers, layout, map) =
+            (self.layers_of(ino), self.attr_of(ino).layout, self.world.map.borrow().epoch);
+        let id = self.inner.lock().unwrap().give_numbers(1).first.0;
+        let job = MergeJob { id, layout, upper: layers[depth], lower: layers[depth + 1], map };
+        self.world.trim(job.lower.data, job.upper.limit);
+        self.inner.lock().unwrap().merge = Some(job);
+        let send = || {
+            self.questions.lock().unwrap().unsent.entry(session).or_default().merges.push(job);
+            self.changed.notify_waiters();
+        };
+        send();
+        until("the report of the merge", || self.inner.lock().unwrap().merge.is_none()).await;
+        send();
+        job
+    }
+}
