@@ -49,12 +49,11 @@ impl Client {
         if !is_worthwhile || self.map().version() < LAYERS {
             return Ok(false);
         }
-        self.files.make_current(&to.inode).await?;
         let (size, is_layered) = {
             let state = to.inode.state();
             (state.size(), state.stored.attr.layered.0)
         };
-        // The namespace knows whether a layered destination is an earlier part of this copy.
+        // The namespace decides whether the destination is empty, or is an earlier part of this copy.
         if size > span.to || (size > 0 && !is_layered) {
             return Ok(false);
         }

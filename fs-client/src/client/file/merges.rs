@@ -8,7 +8,7 @@
 //!    again.
 //! 3. It runs a job once, however often the leader repeats it (`repeated_job_starts_once`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,11 +36,21 @@ const RETRY_AFTER: Duration = Duration::from_secs(2);
 /// How long the worker remembers a job that has ended. The long poll that repeats a job lasts much less.
 const REMEMBERED_FOR: Duration = Duration::from_secs(300);
 
+/// A job's id, with the session that has it.
+type JobKey = (SessionId, u64);
+
+/// The jobs that must not start again.
+#[derive(Debug, Default)]
+struct Known {
+    started: HashSet<JobKey>,
+    /// Those that have ended, oldest first.
+    ended: VecDeque<(Instant, JobKey)>,
+}
+
 /// The state of the worker.
 #[derive(Debug)]
 pub(crate) struct Merges {
-    /// The jobs that have started, each with the time of its end.
-    known: Mutex<HashMap<(SessionId, u64), Option<Instant>>>,
+    known: Mutex<Known>,
     slots: Semaphore,
     /// Each step of a job shares it.
     steps: Arc<RwLock<()>>,
@@ -60,17 +70,17 @@ impl Merges {
     }
 
     /// Rule 3. Returns whether the job is new.
-    fn begin(&self, job: (SessionId, u64)) -> bool {
-        let mut known = locked(&self.known);
-        let is_new = !known.contains_key(&job);
-        known.entry(job).or_default();
-        is_new
+    fn begin(&self, job: JobKey) -> bool {
+        locked(&self.known).started.insert(job)
     }
 
-    fn end(&self, job: (SessionId, u64), now: Instant) {
-        let mut known = locked(&self.known);
-        known.retain(|_, ended| ended.is_none_or(|ended| now < ended + REMEMBERED_FOR));
-        known.insert(job, Some(now));
+    fn end(&self, job: JobKey, now: Instant) {
+        let Known { started, ended } = &mut *locked(&self.known);
+        let forgotten = ended.partition_point(|(at, _)| *at + REMEMBERED_FOR <= now);
+        for (_, old) in ended.drain(..forgotten) {
+            started.remove(&old);
+        }
+        ended.push_back((now, job));
     }
 }
 
@@ -185,6 +195,10 @@ mod tests {
         merges.end(first, now);
         assert!(!merges.begin(first), "the repetition has crossed the report");
         merges.end(second, now + REMEMBERED_FOR);
-        assert_eq!(locked(&merges.known).len(), 2, "only the job that has ended long ago is forgotten");
+        assert_eq!(
+            locked(&merges.known).started.len(),
+            2,
+            "only the job that has ended long ago is forgotten"
+        );
     }
 }

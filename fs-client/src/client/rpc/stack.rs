@@ -92,6 +92,11 @@ impl Stack {
         Some(Stack { layers, ..*self })
     }
 
+    /// See [`Validity::is_old`].
+    pub(crate) fn is_old(&self) -> bool {
+        self.validity.is_old()
+    }
+
     /// Rule 1.
     ///
     /// # Errors

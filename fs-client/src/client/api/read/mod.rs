@@ -81,7 +81,8 @@ impl Client {
         if !self.files.is_current(&file.inode) {
             return None;
         }
-        let plan = Plan::new(&file.inode, offset, len as u64);
+        // Reading ahead would fail once the layers have expired.
+        let plan = Some(Plan::new(&file.inode, offset, len as u64)).filter(|plan| !plan.stack.is_old())?;
         let in_memory = |wanted: &MissingPiece| {
             let bytes = kept(file, wanted, reader).or_else(|| {
                 let outcome = locked(&file.readahead).find(&wanted.range(), wanted.file.version)?;
