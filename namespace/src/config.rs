@@ -85,6 +85,20 @@ pub const TRASHES: usize = 4096;
 pub const TRASH_DEPTH: usize = 4096;
 /// The most entries that one command removes from the trash.
 pub const DISCARD_NAMES: usize = 256;
+/// The most history records that one command prunes, and the most layers that one command compacts.
+pub const PRUNE_RECORDS: usize = 256;
+/// The hard links that one command examines for a new volume. It also completes the last inode.
+pub const VOLUME_CHECK_LINKS: usize = 4096;
+/// The most history records that one page of a diff examines.
+pub const DIFF_RECORDS: usize = 512;
+/// A file with this many layers is not cloned, because each layer slows its reads.
+pub const CLONE_LAYERS: usize = 64;
+/// A volume takes no snapshot while one of its files has this many layers. The rest is a reserve for merges.
+pub const DEEP_LAYERS: usize = wire::layer::MAX_LAYERS - 64;
+/// The most merges that one worker has at a time.
+pub const MERGES_PER_WORKER: usize = 16;
+/// The most merges that all workers have at a time.
+pub const RUNNING_MERGES: usize = 128;
 /// The most join tokens that exist at a time.
 pub const TOKENS: usize = 10_000;
 /// The longest lifetime of a join token, in seconds.
@@ -162,6 +176,13 @@ pub struct Config {
     pub register_wait: Duration,
     /// How long one request waits for a check. Default 20 s.
     pub check_wait: Duration,
+    /// How long a deleted snapshot or a released layer stays unchanged. It outlasts the clients' lists of layers.
+    /// Default 2 min.
+    pub layer_grace: Duration,
+    /// The longest pause of a volume's writers for a snapshot. It is shorter than the clients' timeout. Default 8 s.
+    pub pause_limit: Duration,
+    /// A session that blocks a snapshot or a merge is evicted when it has not been renewed for this long. Default 5 min.
+    pub holder_patience: Duration,
     /// The authority that issues credentials to joining nodes. Without one, which is the default, no node can join.
     pub authority: Option<Arc<Authority>>,
     /// The interval of the scan for expired join tokens. Default 5 s.
@@ -233,6 +254,9 @@ impl Config {
             list_timeout: Duration::from_secs(5),
             register_wait: Duration::from_secs(10),
             check_wait: Duration::from_secs(20),
+            layer_grace: wire::layer::RETIRED_LAYER_LIFETIME,
+            pause_limit: Duration::from_secs(8),
+            holder_patience: Duration::from_secs(300),
             authority: None,
             token_sweep: Duration::from_secs(5),
             clock_offset_s: 0,

@@ -11,9 +11,11 @@
 //! | [`command`], [`txn`] | the commands of the log, and the transaction that applies a batch of them |
 //! | [`log`], [`context`] | the interface of the log, and the handles that all concepts share |
 //! | [`bricks`] | bricks, chains, the cluster map and pending truncations |
-//! | [`tree`] | directories, inodes, the trash, quotas and the change journal |
+//! | [`tree`] | directories, inodes, the trash, quotas, the change journal, layers and the history |
 //! | [`coherence`] | sessions, locks, leases and delegations |
-//! | [`reclaim`], [`auth`], [`fsck`] | freeing space; credentials and access control; check and repair |
+//! | [`reclaim`] | freeing orphans, trash, layers and chunks |
+//! | [`snapshots`] | volumes and their snapshots |
+//! | [`auth`], [`fsck`] | credentials and access control; check and repair |
 //! | [`upgrade`] | the cluster version |
 //! | [`backup`], [`skew`] | backups of the running server and their restore; the machines whose clocks are off |
 //! | [`machine`] | the state machine, which passes each command to its concept |
@@ -53,6 +55,7 @@ pub mod raft;
 pub mod reclaim;
 pub mod server;
 mod skew;
+pub mod snapshots;
 pub mod store;
 mod sync;
 pub mod tree;

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -14,6 +13,8 @@ use wire::status::{FsError, Status};
 
 use crate::command::effects::Effects;
 use crate::error::Error;
+use crate::store::overlay::Overlay;
+pub use crate::store::records::load;
 use crate::store::records::{Counters, DelegationHolders, Entry, Inode, Trashes, decode, encode};
 use crate::store::{Changes, Footprint, Read, Visit, keys};
 
@@ -46,14 +47,6 @@ impl From<Error> for TxnError {
 
 /// The result of one step of a command.
 pub type TxnResult<T> = Result<T, TxnError>;
-
-/// Reads and decodes a record, if it exists.
-///
-/// # Errors
-/// The disk fails, or the record is invalid.
-pub fn load<T: DeserializeOwned>(from: &(impl Read + ?Sized), key: &[u8]) -> Result<Option<T>, Error> {
-    from.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
-}
 
 /// The earlier change of a key in the batch: `None` if there was none, otherwise a deletion or a value.
 type PriorChange = Option<Option<Vec<u8>>>;
@@ -271,6 +264,26 @@ impl<'a> Txn<'a> {
         former.collect()
     }
 
+    /// The keys that the current command has written. A key may appear more than once.
+    pub fn written_keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.undo.iter().map(|(key, _)| key.as_slice())
+    }
+
+    /// The changes that would undo the current command's writes to the `wanted` keys.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn prior_values(&self, wanted: impl Fn(&[u8]) -> bool) -> Result<Changes, Error> {
+        let mut prior = Changes::new();
+        for (key, before) in self.undo.iter().filter(|(key, _)| wanted(key)) {
+            // Only the first undo entry of a key has its value from before the command.
+            if !prior.contains_key(key) {
+                prior.insert(key.clone(), before.clone().map_or_else(|| self.base.get(key), Ok)?);
+            }
+        }
+        Ok(prior)
+    }
+
     /// Writes a record.
     pub fn put<T: Serialize>(&mut self, key: Vec<u8>, record: &T) -> TxnResult<()> {
         let value = encode(record)?;
@@ -350,42 +363,10 @@ impl<'a> Txn<'a> {
 
 impl Read for Txn<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        match self.changes.get(key) {
-            Some(value) => Ok(value.clone()),
-            None => self.base.get(key),
-        }
+        Overlay { base: self.base, changes: &self.changes }.get(key)
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), Error> {
-        let mut ours = self.changes.range(from.to_vec()..to.to_vec()).peekable();
-        let mut stopped = false;
-        self.base.scan(from, to, &mut |key, value| {
-            while let Some((our_key, our_value)) = ours.next_if(|(k, _)| k.as_slice() < key) {
-                if let Some(our_value) = our_value
-                    && visit(our_key, our_value)?.is_break()
-                {
-                    stopped = true;
-                    return Ok(ControlFlow::Break(()));
-                }
-            }
-            let flow = match ours.next_if(|(k, _)| k.as_slice() == key) {
-                Some((_, None)) => ControlFlow::Continue(()),
-                Some((_, Some(our_value))) => visit(key, our_value)?,
-                None => visit(key, value)?,
-            };
-            stopped = flow.is_break();
-            Ok(flow)
-        })?;
-        if stopped {
-            return Ok(());
-        }
-        for (key, value) in ours {
-            if let Some(value) = value
-                && visit(key, value)?.is_break()
-            {
-                break;
-            }
-        }
-        Ok(())
+        Overlay { base: self.base, changes: &self.changes }.scan(from, to, visit)
     }
 }

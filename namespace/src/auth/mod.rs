@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use wire::meta::Timestamp;
 
 use crate::auth::requests::grants::GrantClock;
+pub(crate) use crate::auth::requests::grants::WantedGrant;
 use crate::bricks::Bricks;
 use crate::clock::SteadyClock;
 use crate::coherence::Coherence;

@@ -8,22 +8,26 @@
 //! - **No root.** The client may still act as any other user. On an inode that root owns, it therefore has the rights
 //!   that the mode and the ACL give to any other user. An inode is reachable only through directories that the client
 //!   may search.
+//! - **A snapshot.** The same rules apply to the tree as the snapshot shows it (`restrictions_apply_in_snapshots`).
 
 use bytes::Bytes;
 use wire::grant::GrantRequest;
 use wire::id::Ino;
+use wire::meta::volume::{SnapshotQuery, SnapshotRef, VolumeRequest};
 use wire::meta::{
     ACL_ACCESS, Access, AttrChanges, FLAGS_XATTR, FileKind, FsRequest, KernelCheck, LeaseRequest, Name,
     NewInode, QuotaOf, SeenEntry,
 };
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
-use wire::version::CHECKED_REMOVALS;
+use wire::version::{Added, CHECKED_REMOVALS};
 
 use crate::store::records::{BackLink, Entry, Inode};
+use crate::store::volumes::visible;
 use crate::store::{Read, keys};
 use crate::tree::replicated::acl::Acl;
-use crate::tree::replicated::flags;
+use crate::tree::replicated::view::View;
+use crate::tree::replicated::{flags, volumes};
 use crate::txn::{TxnError, TxnResult, load};
 
 /// The user and the group that replace root as the owner of a new inode.
@@ -149,6 +153,14 @@ impl Guard<'_> {
             F::BreakLock { ino, .. } => self.require_owner(*ino),
 
             F::Lease(request) => self.lease(request),
+            F::Volume(request) => self.volume(&mut request.0),
+            F::InSnapshot(read) => {
+                // The paths of other links could lead through directories that the client may not list.
+                allow(
+                    !(matches!(read.0.query, SnapshotQuery::Paths { .. }) && self.restrictions.hides_files()),
+                )?;
+                self.in_snapshot(read.0.snapshot, |guard| guard.admit(&mut read.0.as_live()))
+            }
             F::Lock(lock) | F::TestLock(lock) | F::AwaitLock { lock, .. } => {
                 self.require_any(lock.ino, READ | WRITE)
             }
@@ -202,7 +214,15 @@ impl Guard<'_> {
         match request {
             LeaseRequest::Open { ino, access } => self.open(*ino, *access),
             LeaseRequest::Opens { opened, .. } => self.admit_opens(opened),
-            LeaseRequest::Read { ino } => self.require_any(*ino, READ | WRITE | EXECUTE),
+            LeaseRequest::Read { ino } | LeaseRequest::Layers(Added(ino)) => {
+                self.require_any(*ino, READ | WRITE | EXECUTE)
+            }
+            LeaseRequest::CloneFile(Added(clone)) => {
+                self.require(clone.to, WRITE)?;
+                let may_read = |guard: &Guard<'_>| guard.require(clone.from, READ).map(drop);
+                clone.snapshot.map_or_else(|| may_read(self), |snapshot| self.in_snapshot(snapshot, may_read))
+            }
+            LeaseRequest::Merged(_) => allow(false),
             LeaseRequest::RecallTree(top) => self.require_reachable(top.0),
             LeaseRequest::Acquire { ino, .. } => self.require(*ino, WRITE).map(drop),
             // The grant proves that the client may write.
@@ -212,6 +232,63 @@ impl Guard<'_> {
             },
             LeaseRequest::Release(_) | LeaseRequest::Glimpsed(_) => Ok(()),
         }
+    }
+
+    fn volume(&self, request: &mut VolumeRequest) -> TxnResult<()> {
+        match request {
+            // These could remove protection that the administrator has set up.
+            VolumeRequest::Create { .. } | VolumeRequest::Remove { .. } | VolumeRequest::Schedule { .. } => {
+                allow(false)
+            }
+            VolumeRequest::Take(new) => {
+                if new.uid == 0 && !self.is_root_of(new.volume)? {
+                    new.uid = NOBODY;
+                }
+                self.require_related(new.volume)
+            }
+            VolumeRequest::Delete(snapshot)
+            | VolumeRequest::Hold(snapshot, _)
+            | VolumeRequest::Release(snapshot, _) => {
+                let is_of_root = visible(self.state, *snapshot)?.is_some_and(|info| info.uid == 0);
+                unprivileged(!is_of_root || self.is_root_of(snapshot.volume)?)?;
+                self.require_related(snapshot.volume)
+            }
+            VolumeRequest::Find { ino } => self.require_reachable(*ino),
+            VolumeRequest::Snapshots { volume } => self.require_related(*volume),
+            VolumeRequest::List { .. } | VolumeRequest::Diff(_) => allow(!self.restrictions.hides_files()),
+        }
+    }
+
+    /// Whether the client may act as root in the whole volume. Root's snapshots include the scheduled ones.
+    fn is_root_of(&self, volume: Ino) -> TxnResult<bool> {
+        Ok(!self.restrictions.no_root && !self.is_inside(volume)?)
+    }
+
+    /// Whether the client's directory lies below the root of this volume.
+    fn is_inside(&self, volume: Ino) -> TxnResult<bool> {
+        Ok(self.top() != volume && volumes::of(self.state, self.top())? == Some(volume))
+    }
+
+    /// Rejects a volume unless the client may search its root, or is confined to a part of it.
+    fn require_related(&self, volume: Ino) -> TxnResult<()> {
+        if self.is_inside(volume)? { Ok(()) } else { self.require(volume, EXECUTE).map(drop) }
+    }
+
+    /// Runs a check on the tree as a snapshot shows it. A snapshot has nothing above its volume's root.
+    fn in_snapshot(
+        &self,
+        snapshot: SnapshotRef,
+        check: impl FnOnce(&Guard<'_>) -> TxnResult<()>,
+    ) -> TxnResult<()> {
+        self.require_related(snapshot.volume)?;
+        let top = if self.is_inside(snapshot.volume)? { self.top() } else { snapshot.volume };
+        check(&Guard {
+            state: &View::open(self.state, snapshot)?,
+            restrictions: Restrictions { dir: Some(top), ..self.restrictions },
+            version: self.version,
+            is_open: &|_| Ok(false),
+            has_write_lease: &|_| Ok(false),
+        })
     }
 
     fn open(&self, ino: Ino, access: Access) -> TxnResult<()> {
@@ -232,8 +309,10 @@ impl Guard<'_> {
         if (self.has_write_lease)(ino)? {
             return Ok(());
         }
-        let flags = flags::of(self.state, ino, &self.require(ino, WRITE)?)?;
-        unprivileged(!flags.immutable)
+        let inode = self.require(ino, WRITE)?;
+        // Only the grant of the lease gives such a file a layer that no snapshot or clone shares.
+        allow(!*inode.layered && volumes::of(self.state, ino)?.is_none())?;
+        unprivileged(!flags::of(self.state, ino, &inode)?.immutable)
     }
 
     fn lookup(&self, parent: Ino, name: &Name) -> TxnResult<()> {

@@ -6,6 +6,7 @@
 pub mod bricks;
 pub mod effects;
 pub mod inconsistency;
+pub mod snapshots;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,6 +17,7 @@ use wire::handshake::Role;
 use wire::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, Ino, NodeId, SessionId, StoreId};
 use wire::join::{JoinRejection, TokenHash};
 use wire::map::ClusterMap;
+use wire::meta::volume::VolumeReply;
 use wire::meta::{
     BrickRegistration, BrickRejection, CredentialInfo, FsReply, FsRequest, Journal, JournalLimits, Name,
     NewBrick, SessionClass, SettingsChange, Sharing, Timestamp,
@@ -29,6 +31,7 @@ use crate::command::bricks::{
 };
 use crate::command::effects::Effects;
 use crate::command::inconsistency::{Inconsistency, RepairAction};
+use crate::command::snapshots::{LayerOp, SnapshotOp};
 use crate::store::maps::MapV4;
 
 /// The position of a command in the log, starting at 1.
@@ -254,6 +257,10 @@ pub enum Op {
     Revoke(NodeId),
     /// Raises the cluster version.
     RaiseVersion(Added<4, u16>),
+    /// Maintains snapshots.
+    Snapshots(Added<4, SnapshotOp>),
+    /// Maintains layers.
+    Layers(Added<4, LayerOp>),
 }
 
 impl Op {
@@ -314,6 +321,12 @@ pub enum Outcome {
         /// The bytes that this frees in one copy.
         bytes: u64,
     },
+}
+
+impl From<VolumeReply> for Outcome {
+    fn from(reply: VolumeReply) -> Self {
+        Outcome::Fs(reply.into())
+    }
 }
 
 /// The result of one command.

@@ -23,6 +23,7 @@ use crate::clock::ClusterClock;
 use crate::command::{Answer, Caller, Command, Op, Outcome};
 use crate::config::Config;
 use crate::context::map_cache::MapCache;
+use crate::context::stop::Stop;
 use crate::error::Error;
 use crate::log::{Leadership, Log};
 use crate::metrics::Metrics;
@@ -112,6 +113,23 @@ impl Context {
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
+    /// Runs one pass of a loop, unless a rollback is detected, and then waits for [`Config::sweep`]. Returns false as
+    /// soon as the loop must stop.
+    pub async fn sweep(&self, stop: &mut Stop, pass: impl Future<Output = Result<(), Error>>) -> bool {
+        let round = async {
+            if !self.is_rolled_back()
+                && let Err(error) = pass.await
+            {
+                self.store_failed(&error);
+            }
+            tokio::time::sleep(self.config.sweep).await;
+        };
+        tokio::select! {
+            () = stop::stopped(stop) => false,
+            () = round => true,
+        }
+    }
+
     /// Publishes the result of rollback detection. The caller holds the lock on the maps that bricks have seen.
     pub fn set_rolled_back(&self, is_rolled_back: bool) {
         self.rolled_back.store(is_rolled_back, Ordering::SeqCst);
@@ -142,10 +160,7 @@ impl Context {
     /// # Errors
     /// If a rollback was detected, the log rejects the command, or the command fails.
     pub async fn propose(&self, op: Op) -> Answer {
-        if self.is_rolled_back() {
-            return Err(Status::NamespaceBehind);
-        }
-        self.propose_anyway(op).await
+        self.propose_as(None, op).await
     }
 
     /// Like [`Self::propose`], but also while a rollback is detected.
@@ -161,10 +176,18 @@ impl Context {
     /// # Errors
     /// If a rollback was detected, the log rejects the command, or the command fails.
     pub async fn propose_for(&self, caller: Caller, op: Op) -> Answer {
+        self.propose_as(Some(caller), op).await
+    }
+
+    /// [`Self::propose_for`] if there is a caller, and otherwise [`Self::propose`].
+    ///
+    /// # Errors
+    /// If a rollback was detected, the log rejects the command, or the command fails.
+    pub async fn propose_as(&self, caller: Option<Caller>, op: Op) -> Answer {
         if self.is_rolled_back() {
             return Err(Status::NamespaceBehind);
         }
-        self.submit(Some(caller), op).await
+        self.submit(caller, op).await
     }
 
     async fn submit(&self, caller: Option<Caller>, op: Op) -> Answer {

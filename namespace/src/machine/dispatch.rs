@@ -1,17 +1,20 @@
 //! Passes each command to the concept that applies it.
 
 use wire::id::SessionId;
-use wire::meta::{BrickRejection, FsReply, FsRequest, SessionClass};
+use wire::meta::{BrickRejection, FsReply, FsRequest, LeaseRequest, SessionClass};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::auth::replicated::{credentials, tokens};
 use crate::bricks::replicated::{desired_state, high_water, membership, truncations};
 use crate::coherence::replicated::dedup::NumberedFlush;
-use crate::coherence::replicated::{delegations, locks, sessions, write_leases};
+use crate::coherence::replicated::{clones, delegations, locks, sessions, write_leases};
+use crate::command::snapshots::LayerOp;
 use crate::command::{Caller, NewSession, Op, Outcome};
 use crate::fsck::replicated;
 use crate::machine::adoption;
-use crate::reclaim::replicated::{garbage, orphans};
+use crate::reclaim::replicated::{compaction, garbage, merges, orphans};
+use crate::snapshots;
 use crate::store::keys;
 use crate::tree::replicated::{
     dirs, files, flags, inode_numbers, journal, recheck, rename, retired, trash, usage, xattrs,
@@ -112,6 +115,14 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         }
         Op::Repair(inconsistency) => replicated::repair(txn, inconsistency),
         Op::Discard { of, names } => trash::discard(txn, *of, names),
+        Op::Snapshots(op) => snapshots::replicated::maintain(txn, &op.0).map(Outcome::from),
+        Op::Layers(Added(LayerOp::Compact(entries))) => {
+            for (ticket, layer) in entries {
+                compaction::compact(txn, *ticket, *layer)?;
+            }
+            Ok(Outcome::Done)
+        }
+        Op::Layers(Added(LayerOp::Assign(merges))) => merges::assign(txn, merges).map(|()| Outcome::Done),
     }
 }
 
@@ -142,6 +153,9 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         }
         F::SetXattr { ino, name, value, mode, .. } => xattrs::set(txn, session, *ino, name, value, *mode),
         F::RemoveXattr { ino, name, .. } => xattrs::remove(txn, *ino, name),
+        F::Lease(LeaseRequest::CloneFile(clone)) => clones::apply(txn, session, &clone.0),
+        F::Lease(LeaseRequest::Merged(job)) => merges::finish(txn, session, job.0).map(|()| FsReply::Done),
+        F::Volume(request) => snapshots::replicated::apply(txn, &request.0).map(FsReply::from),
         F::Lease(request) => write_leases::apply(txn, session, request),
         F::Lock(request) => locks::lock(txn, session, request),
         F::Unlock { ino, kind, owner, range } => locks::unlock(txn, (session, *owner), *ino, *kind, *range),
@@ -194,6 +208,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::ListDirs(_)
         | F::GetInline(_)
         | F::Grant(_)
+        | F::InSnapshot(_)
         | F::StatFsAt { .. } => Err(Status::Malformed.into()),
     }
 }

@@ -37,7 +37,7 @@ use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 use crate::tree::replicated::mkfs::{MkfsOptions, create};
-use crate::tree::replicated::{journal, trash, usage, usage_recount};
+use crate::tree::replicated::{history, journal, trash, usage, usage_recount};
 use crate::txn::{Txn, TxnError, load};
 
 /// The replies that are stored for one session's retries.
@@ -204,6 +204,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| {
                 delegations::reject_conflicts(txn, &delegations, session, &command.op).map(|()| outcome)
             })
+            .and_then(|outcome| history::follow(txn).map(|()| outcome))
             .and_then(|outcome| truncations::pass_to_new_replicas(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::update(txn, &command.op).map(|()| outcome))
             .and_then(|outcome| usage::mark_if_full(txn, &command.op, outcome));
@@ -218,6 +219,13 @@ impl<S: Write> Machine<S> {
             Err(TxnError::Status(status)) => {
                 txn.revert(savepoint);
                 Err(status)
+            }
+            // An invalid record fails only these commands, and not the machine. `check` reports it.
+            Err(TxnError::Store(Error::Corrupt { .. }))
+                if matches!(command.op, Op::Snapshots(_) | Op::Layers(_) | Op::Repair(_)) =>
+            {
+                txn.revert(savepoint);
+                Err(Status::Malformed)
             }
             Err(TxnError::Store(error)) => return Err(error),
         };

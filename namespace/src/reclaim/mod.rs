@@ -1,9 +1,9 @@
-//! Frees space: orphans, expired trash, the chunks of truncated and deleted files, and garbage chunks.
+//! Frees space: orphans, expired trash, the chunks of truncated and deleted files, unused layers, and garbage chunks.
 //!
 //! Other concepts record the data to free. The loops here propose its removal, and send the pending truncations to the
 //! bricks.
 
-mod leader;
+pub(crate) mod leader;
 pub(crate) mod loops;
 pub mod replicated;
 
@@ -51,6 +51,8 @@ impl Reclaim {
         tasks.spawn(loops::orphans::run(self.clone(), stop.clone()));
         tasks.spawn(loops::garbage::run(self.clone(), stop.clone()));
         tasks.spawn(loops::trash::run(self.clone(), stop.clone()));
+        tasks.spawn(loops::compaction::run(self.clone(), stop.clone()));
+        tasks.spawn(loops::merges::run(self.clone(), stop.clone()));
         tasks.spawn(loops::truncations::run(self.clone(), stop.clone()));
     }
 }

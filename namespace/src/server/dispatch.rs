@@ -12,6 +12,7 @@ use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
 use wire::version::Added;
 
+use crate::auth::WantedGrant;
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::coherence::requests::sessions;
 use crate::command::{NewSession, NewToken, Op};
@@ -55,8 +56,9 @@ impl Namespace {
             return (Err(status), Bytes::new());
         }
         if let MetaRequest::StaleRead(request) = &call.request {
-            let reply = self.servers.stale_read(request, || match request {
-                FsRequest::Grant(wanted) => self.auth.stale_grant(peer, wanted.0.ino),
+            let reply = self.servers.stale_read(request, || match (WantedGrant::of(request), request) {
+                (Some(wanted), _) => self.auth.stale_grant(peer, wanted),
+                (_, FsRequest::Volume(_) | FsRequest::InSnapshot(_)) => self.snapshots.query_local(request),
                 _ => self.coherence.query_local(request),
             });
             return (reply.map(MetaReply::Fs), Bytes::new());
@@ -65,14 +67,14 @@ impl Namespace {
             if let Err(status) = self.check_serves_files() {
                 return (Err(status), Bytes::new());
             }
-            if let FsRequest::Grant(wanted) = request {
-                return (
-                    self.auth.grant(peer, call.session, wanted.0).await.map(MetaReply::Fs),
-                    Bytes::new(),
-                );
+            if let Some(wanted) = WantedGrant::of(&request) {
+                return (self.auth.grant(peer, call.session, wanted).await.map(MetaReply::Fs), Bytes::new());
             }
             let caller =
                 RequestHeader { session: call.session, seq: call.seq, answered_below: call.answered_below };
+            if matches!(request, FsRequest::Volume(_) | FsRequest::InSnapshot(_)) {
+                return (self.snapshots.serve(caller, request).await.map(MetaReply::Fs), Bytes::new());
+            }
             let (mut reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
             if let Ok(FsReply::Recalled { entries, .. }) = &mut reply {
                 self.auth.hide_names(peer, call.session, entries);
@@ -164,7 +166,12 @@ impl Namespace {
                 self.coherence.renew(session, seq, map, open, news)
             }
             C::CloseSession => self.coherence.close_session(session.ok_or(Status::Malformed)?).await,
-            C::GetMap { after, wait_ms } => self.coherence.get_map(session, after, wait_ms).await,
+            C::GetMap { after, wait_ms } => {
+                if let Some(session) = session.filter(|_| !peer.restrictions.any()) {
+                    self.coherence.sessions().add_worker(session);
+                }
+                self.coherence.get_map(session, after, wait_ms).await
+            }
             C::Register { brick, incarnations: lives, seen: saw, records } => {
                 let (id, host) = (brick.brick, brick.host.clone());
                 let reply = self.bricks.register(brick, &lives, saw, records).await?;
@@ -220,6 +227,7 @@ impl Namespace {
                 self.coherence.until_all_recalled().await;
                 paths
             }
+            C::LayeredFiles(numbers) => self.tree.layered_files(numbers.0).await,
             C::Holdings { brick, boot, bytes } => Ok(self.bricks.holdings(brick, boot, bytes)),
             C::Unreachable { by, brick } => Ok(self.bricks.unreachable(by, brick).await),
         }

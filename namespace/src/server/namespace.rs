@@ -17,6 +17,7 @@ use crate::raft::raft_log::RaftLog;
 use crate::reclaim::Reclaim;
 use crate::server::observer::Observer;
 use crate::skew::Skew;
+use crate::snapshots::Snapshots;
 use crate::store::maps::decode_map;
 use crate::store::{Read, keys};
 use crate::tree::Tree;
@@ -29,6 +30,7 @@ pub struct Namespace {
     pub tree: Arc<Tree>,
     pub coherence: Arc<Coherence>,
     pub reclaim: Arc<Reclaim>,
+    pub snapshots: Arc<Snapshots>,
     pub auth: Arc<Auth>,
     pub fsck: Arc<Fsck>,
     pub upgrade: Upgrade,
@@ -56,13 +58,14 @@ impl Namespace {
             coherence.clone(),
             truncation_queue,
         ));
+        let snapshots = Arc::new(Snapshots::new(ctx.clone(), bricks.clone(), coherence.clone()));
         let auth = Arc::new(Auth::new(ctx.clone(), bricks.clone(), coherence.clone()));
         let fsck = Arc::new(Fsck::new(ctx.clone()));
         let upgrade = Upgrade::new(ctx.clone(), coherence.clone());
         let exports = Exports::new(ctx.clone());
         let skew = Arc::new(Skew::new(ctx.clone(), coherence.clone()));
         let servers = Servers::new(ctx.clone(), coherence.clone(), raft);
-        Self { ctx, bricks, tree, coherence, reclaim, auth, fsck, upgrade, exports, skew, servers }
+        Self { ctx, bricks, tree, coherence, reclaim, snapshots, auth, fsck, upgrade, exports, skew, servers }
     }
 
     /// Resets the leader state, at the start of a term and after an adoption. Every session and brick gets its full time

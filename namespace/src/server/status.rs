@@ -19,6 +19,6 @@ impl Namespace {
         let sessions = self.coherence.session_statuses()?;
         let skewed_clocks = self.skew.machines(&sessions).into();
         let status = self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)?;
-        Ok(ClusterStatus { skewed_clocks, ..status })
+        Ok(ClusterStatus { skewed_clocks, snapshots: self.snapshots.status()?.into(), ..status })
     }
 }

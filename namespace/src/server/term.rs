@@ -97,6 +97,7 @@ pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     namespace.bricks.spawn_loops(&mut loops, &stopped);
     namespace.tree.spawn_loops(&mut loops, &stopped);
     namespace.reclaim.spawn_loops(&mut loops, &stopped);
+    namespace.snapshots.spawn_loops(&mut loops, &stopped);
     namespace.auth.spawn_loops(&mut loops, &stopped);
     namespace.ctx.leading.send_replace(true);
     Ok(Term { stop, loops })

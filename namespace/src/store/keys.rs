@@ -1,10 +1,12 @@
 //! The keys of the database. A key is a tag byte, then big-endian numbers, then a name, so keys sort by their numbers
 //! (`keys_sort_as_their_numbers`).
 
-use wire::id::{CallSeq, DirCookie, Ino, JournalIndex, MapEpoch, NodeId, SessionId};
+use wire::id::{CallSeq, DirCookie, Ino, JournalIndex, MapEpoch, NodeId, SessionId, SnapshotId};
 use wire::join::TokenHash;
+use wire::meta::volume::SnapshotRef;
 use wire::meta::{LockKind, Name};
 
+use crate::store::layers::{LayerId, Ticket, User};
 use crate::store::records::BackLink;
 
 /// The cluster map.
@@ -70,6 +72,22 @@ pub const COMPACT_TABLES: &[u8] = b"Ccompact";
 pub const CREDENTIALS: &[u8] = b"i";
 /// The prefix of the sessions' owners.
 pub const OWNERS: &[u8] = b"c";
+/// The prefix of the truncations that fence evicted writers.
+pub const FENCES: &[u8] = b"f";
+/// The prefix of the owners of data numbers.
+pub const DATA_OWNERS: &[u8] = b"a";
+/// The prefix of the layers that have lost a user.
+pub const RELEASED_LAYERS: &[u8] = b"g";
+/// The prefix of the merges that wait for a worker.
+pub const WAITING_MERGES: &[u8] = b"j";
+/// The prefix of the merges that have a worker.
+pub const RUNNING_MERGES: &[u8] = b"r";
+/// The prefix of the volumes.
+pub const VOLUMES: &[u8] = b"o";
+/// The prefix of the deleted snapshots.
+pub const DELETED_SNAPSHOTS: &[u8] = b"x";
+/// The prefix of the history.
+pub const HISTORY: &[u8] = b"h";
 
 fn numbered(tag: u8, number: u64, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + rest.len());
@@ -303,6 +321,99 @@ pub fn dedup(client: NodeId) -> Vec<u8> {
     [DEDUP, &client.0].concat()
 }
 
+/// `f data`: the pending truncation of this data number fences an evicted writer.
+pub fn fence(data: Ino) -> Vec<u8> {
+    numbered(b'f', data.0, &[])
+}
+
+/// `b ino`: the stack of a layered file.
+pub fn stack(ino: Ino) -> Vec<u8> {
+    numbered(b'b', ino.0, &[])
+}
+
+/// `l layer`: a sealed layer.
+pub fn layer(layer: LayerId) -> Vec<u8> {
+    numbered(b'l', layer.0, &[])
+}
+
+/// `a data`: the owner of a data number.
+pub fn data_owner(data: Ino) -> Vec<u8> {
+    numbered(b'a', data.0, &[])
+}
+
+/// `m layer number snapshot`: a user of a layer. The snapshot is 0 for the users that are in none.
+pub fn layer_user(layer: LayerId, user: User) -> Vec<u8> {
+    let (number, snapshot) = match user {
+        User::File(ino) => (ino.0, 0),
+        User::Layer(upper) => (upper.0, 0),
+        User::Snapshot(ino, snapshot) => (ino.0, snapshot.0),
+    };
+    numbered(b'm', layer.0, &[number.to_be_bytes(), snapshot.to_be_bytes()].concat())
+}
+
+/// `m layer`: the prefix of a layer's users.
+pub fn layer_users(layer: LayerId) -> Vec<u8> {
+    numbered(b'm', layer.0, &[])
+}
+
+/// `g ticket layer`: a layer that has lost a user.
+pub fn released_layer(ticket: Ticket, layer: LayerId) -> Vec<u8> {
+    numbered(b'g', ticket.0, &layer.0.to_be_bytes())
+}
+
+/// `j layer`: a merge into this layer that waits for a worker.
+pub fn waiting_merge(lower: LayerId) -> Vec<u8> {
+    numbered(b'j', lower.0, &[])
+}
+
+/// `r job`: a merge that has a worker.
+pub fn running_merge(job: u64) -> Vec<u8> {
+    numbered(b'r', job, &[])
+}
+
+/// `o root`: a volume.
+pub fn volume(root: Ino) -> Vec<u8> {
+    numbered(b'o', root.0, &[])
+}
+
+/// `s root snapshot`: a snapshot.
+pub fn snapshot(snapshot: SnapshotRef) -> Vec<u8> {
+    numbered(b's', snapshot.volume.0, &snapshot.id.0.to_be_bytes())
+}
+
+/// `s root`: the prefix of a volume's snapshots.
+pub fn snapshots(root: Ino) -> Vec<u8> {
+    numbered(b's', root.0, &[])
+}
+
+/// `x ticket`: a deleted snapshot.
+pub fn deleted_snapshot(ticket: Ticket) -> Vec<u8> {
+    numbered(b'x', ticket.0, &[])
+}
+
+/// `h key 0 snapshot`: the value of `key` in a snapshot. No name contains a zero byte, so these keys sort as the keys
+/// in them do, and then by snapshot.
+pub fn history(key: &[u8], snapshot: SnapshotId) -> Vec<u8> {
+    [HISTORY, key, &[0], &snapshot.0.to_be_bytes()].concat()
+}
+
+/// The parts of a key that [`history`] has made.
+pub fn split_history(key: &[u8]) -> Option<(&[u8], SnapshotId)> {
+    let (rest, snapshot) = key.strip_prefix(HISTORY)?.split_last_chunk()?;
+    Some((rest.strip_suffix(&[0])?, SnapshotId(u64::from_be_bytes(*snapshot))))
+}
+
+/// `u snapshot key`: the history has a value of `key` for the snapshot. With an empty key, it is the prefix of all
+/// those records.
+pub fn history_index(snapshot: SnapshotId, key: &[u8]) -> Vec<u8> {
+    numbered(b'u', snapshot.0, key)
+}
+
+/// The least key that is greater than `key`.
+pub fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
 /// The least key that is greater than all that begin with `prefix`, whose first byte is a tag.
 pub fn after(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
@@ -402,6 +513,34 @@ mod tests {
             r"Y\x00\x00\x00\x00\x00\x00\x00A\x00\x00\x00\x00\x00\x00\x00B\x00\x00\x00\x00\x00\x00\x00C"
         );
         assert_eq!(third(&other_back_link(Ino(0x41), place)), Some(0x43));
+    }
+
+    #[test]
+    fn keys_of_layers_and_snapshots_are_golden() {
+        let text = |key: Vec<u8>| key.escape_ascii().to_string().replace(&r"\x00".repeat(7), ".");
+        let (ino, id, ticket, number) = (Ino(0x41), LayerId(0x42), Ticket(0x43), SnapshotId(0x44));
+        let keys = [
+            fence(ino),
+            stack(ino),
+            layer(id),
+            data_owner(ino),
+            layer_user(id, User::Snapshot(ino, number)),
+            layer_user(id, User::File(ino)),
+            released_layer(ticket, id),
+            waiting_merge(id),
+            running_merge(0x45),
+            volume(ino),
+            snapshot(SnapshotRef { volume: ino, id: number }),
+            deleted_snapshot(ticket),
+            history(&inode(ino), number),
+            history_index(number, &inode(ino)),
+        ];
+        assert_eq!(
+            keys.map(text).join(" "),
+            r"f.A b.A l.B a.A m.B.A.D m.B.A.\x00 g.C.B j.B r.E o.A s.A.D x.C hI.A.\x00D u.DI.A"
+        );
+        assert_eq!(split_history(&history(&inode(ino), number)), Some((&inode(ino)[..], number)));
+        assert!(history(&xattr(ino, b"a"), SnapshotId(u64::MAX)) < history(&xattr(ino, b"a\x01"), number));
     }
 
     /// Byte order is numeric order, and `after` returns the first key beyond a prefix.

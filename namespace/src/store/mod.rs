@@ -31,6 +31,19 @@
 //!   Q ino               -> LegacyTruncation   a truncation under protocol 1, until the writers of that time have closed
 //!   T ino               -> PendingTruncation  the bricks that have yet to truncate the file's chunks
 //!   F ino               -> ExpectedFree       the bricks must report how much that truncation frees
+//!   f data              -> Ino                that truncation also fences an evicted writer of this file
+//!   b ino               -> Stack              the writable layer and the backing layer of a layered file
+//!   l layer             -> SealedLayer        a layer that nothing writes
+//!   a data              -> User               the file or the layer that has the chunks with this data number
+//!   m layer n snapshot  -> User               a user of a layer: a file, a higher layer, or a file in a snapshot
+//!   g ticket layer      -> ()                 the layer has lost a user, and may be freed or merged after the grace
+//!   j layer             -> LayerId            the layer waits for a worker to merge this child into it
+//!   r job               -> RunningMerge       a merge that a worker has
+//!   o root              -> Volume             a volume: its schedule and its newest snapshot
+//!   s root snapshot     -> Snapshot           a snapshot
+//!   x ticket            -> SnapshotRef        a deleted snapshot, whose history is pruned after the grace
+//!   h key 0 snapshot    -> Option<bytes>      the history: the value of a key in a snapshot
+//!   u snapshot key      -> ()                 the same record, by snapshot
 //!   n ino               -> (Ino, SessionId)   reserved inode numbers, by the last: the next unused one, and the mount
 //!   K hash              -> TokenRecord        a join token: role, expiry and uses
 //!   k hash              -> Restrictions       the restrictions of the credentials that a token issues, if any
@@ -54,16 +67,20 @@
 //! ```
 //!
 //! [`identity`] owns the identity file, and [`keys`] lists every key. Each value begins with the version of its own
-//! format. [`records`] defines the values, and its golden tests pin their bytes.
+//! format. [`records`], [`layers`] and [`volumes`] define the values, and their golden tests pin the bytes. `T` and `F`
+//! are keyed by a data number, which is the inode number of a file without layers.
 
 pub mod db;
 pub mod hold;
 pub mod identity;
 pub mod keys;
+pub mod layers;
 pub mod maps;
+pub mod overlay;
 mod recent;
 pub mod records;
 mod resident;
+pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -106,6 +123,21 @@ pub trait Read {
             pairs.push((key.to_vec(), value.to_vec()));
             Ok(ControlFlow::Continue(()))
         })?;
+        Ok(pairs)
+    }
+
+    /// The first `max` records in `from..to`.
+    ///
+    /// # Errors
+    /// The disk fails.
+    fn page(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<Pair>, Error> {
+        let mut pairs = Vec::new();
+        if max > 0 && from < to {
+            self.scan(from, to, &mut |key, value| {
+                pairs.push((key.to_vec(), value.to_vec()));
+                Ok(if pairs.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            })?;
+        }
         Ok(pairs)
     }
 

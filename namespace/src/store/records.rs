@@ -16,13 +16,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use wire::codec::{self, CodecError};
 use wire::handshake::Role;
-use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId};
+use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
 use wire::status::FsError;
 use wire::version::{OLDEST_VERSION, Since};
 
 use crate::error::Error;
+use crate::store::Read;
 
 /// The format of a record of [`OLDEST_VERSION`].
 pub const FORMAT: u8 = 1;
@@ -78,6 +79,10 @@ pub struct Inode {
     pub target: Bytes,
     /// The ranges that `fallocate` has reserved.
     pub reserved: Since<4, Reservation>,
+    /// Whether the file has a [`Stack`](crate::store::layers::Stack) record.
+    pub layered: Since<4, bool>,
+    /// Whether the directory has a [`Volume`](crate::store::volumes::Volume) record.
+    pub is_volume: Since<4, bool>,
 }
 
 impl Inode {
@@ -100,12 +105,19 @@ impl Inode {
             layout: self.layout,
             xattrs: self.xattrs,
             kept: self.is_inline(),
+            layered: self.layered,
+            is_volume: self.is_volume,
         }
     }
 
     /// The bytes that count against quotas. Data usually lies in the reserved ranges, so the two are not added.
     pub fn charged_bytes(&self) -> u64 {
         self.allocated_bytes.max(self.reserved.bytes())
+    }
+
+    /// Whether it is a regular file that has its bytes on the bricks, and is not empty.
+    pub fn has_chunks(&self) -> bool {
+        self.kind == FileKind::File && self.size > 0 && !self.is_inline()
     }
 
     /// Whether the file's data is inline in the namespace, and not on bricks.
@@ -294,6 +306,8 @@ pub struct Counters {
     /// The number of pending truncations of each brick.
     #[serde(rename = "owed")]
     pub pending: BTreeMap<BrickId, u64>,
+    /// The last snapshot that was taken in any volume, or 0. No snapshot has an inode with a higher number.
+    pub last_snapshot: Since<4, SnapshotId>,
 }
 
 /// Encodes a record.
@@ -338,9 +352,17 @@ pub fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T, Error>
         .map_err(|detail| Error::Corrupt { key: key.escape_ascii().to_string(), detail })
 }
 
+/// Reads and decodes a record, if it exists.
+///
+/// # Errors
+/// The disk fails, or the record is invalid.
+pub fn load<T: DeserializeOwned>(from: &(impl Read + ?Sized), key: &[u8]) -> Result<Option<T>, Error> {
+    from.get(key)?.map(|bytes| decode(key, &bytes)).transpose()
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use std::collections::BTreeSet;
     use wire::id::{DataVersion, JournalIndex};
@@ -351,7 +373,10 @@ mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(record: T, expected: &str) {
+    pub(in crate::store) fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
+        record: T,
+        expected: &str,
+    ) {
         let bytes = encode(&record).unwrap();
         assert_eq!(hex(&bytes), expected, "{record:?}");
         assert_eq!(decode::<T>(b"key", &bytes).unwrap(), record);
@@ -387,6 +412,8 @@ mod tests {
                 written: true,
                 dirty_tail: false,
                 reserved: Default::default(),
+                layered: false.into(),
+                is_volume: false.into(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),
@@ -466,6 +493,7 @@ mod tests {
                 orphans: 5,
                 truncations: 6,
                 pending: BTreeMap::from([(BrickId(1), 2)]),
+                last_snapshot: Default::default(),
             },
             "010203040506010102",
         );

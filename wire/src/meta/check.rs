@@ -34,7 +34,8 @@ pub enum CheckRequest {
     /// Cross-checks the namespace's records in one snapshot: entries, inodes, link counts, listings and orphans.
     /// -> `Problems`
     Namespace,
-    /// Lists regular files by inode number, including those that are being freed. -> `Inodes`
+    /// Lists regular files by inode number, including those that are being freed. A layered file appears as its layers,
+    /// each under its data number. -> `Inodes`
     Files {
         /// The last inode of the previous page.
         after: Ino,

@@ -33,6 +33,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::AddBrick(_)
             | C::BrickStopping { .. }
             | C::Paths(_)
+            | C::LayeredFiles(_)
             | C::Unreachable { .. }
             | C::Holdings { .. }
             | C::LeaderTime(_)

@@ -5,6 +5,7 @@
 //!
 //! 1. Only the present leader issues a grant for normal reads and writes. It expires by that leader's monotonic clock.
 //! 2. A server without a quorum issues grants for stale reads only.
+//! 3. A grant names the data numbers of the file's layers (`grant_names_the_layers_of_its_file`).
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -12,13 +13,54 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::grant::{GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity, LeaderTime, Right};
 use wire::id::{Ino, SessionId};
-use wire::meta::{ClusterReply, FsReply};
+use wire::meta::volume::{SnapshotQuery, SnapshotRef};
+use wire::meta::{ClusterReply, FsReply, FsRequest};
 use wire::net::Peer;
 use wire::status::Status;
 use wire::version::{ACCESS_GRANTS, Added};
 
 use crate::auth::Auth;
+use crate::store::Read;
+use crate::store::layers::stack;
 use crate::sync::lock;
+use crate::tree::replicated::view::View;
+use crate::tree::replicated::{files, layers};
+use crate::txn::TxnResult;
+
+/// A request for a grant, for a live file or for one in a snapshot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WantedGrant {
+    request: GrantRequest,
+    snapshot: Option<SnapshotRef>,
+}
+
+impl WantedGrant {
+    /// The grant that a request asks for, if it asks for one.
+    pub(crate) fn of(request: &FsRequest) -> Option<Self> {
+        match request {
+            FsRequest::Grant(request) => Some(Self { request: request.0, snapshot: None }),
+            FsRequest::InSnapshot(Added(read)) if read.query == SnapshotQuery::Grant => Some(Self {
+                request: GrantRequest { ino: read.ino, write: false },
+                snapshot: Some(read.snapshot),
+            }),
+            _ => None,
+        }
+    }
+
+    /// The data number of the file's first layer, and those of the others.
+    fn data_numbers(self, state: &dyn Read) -> TxnResult<(Ino, Vec<Ino>)> {
+        let ino = self.request.ino;
+        let layers = match self.snapshot {
+            Some(snapshot) => {
+                let view = View::with_inode(state, snapshot, ino)?;
+                view.layers(ino, &files::regular(&view, ino)?)?
+            }
+            None => layers::list(state, stack(state, ino)?, u64::MAX)?,
+        };
+        let mut numbers = layers.into_iter().map(|layer| layer.data);
+        Ok((numbers.next().ok_or(Status::Malformed)?, numbers.collect()))
+    }
+}
 
 /// The clock by which the grants of one leader term expire.
 pub(in crate::auth) struct GrantClock {
@@ -44,21 +86,22 @@ impl Auth {
         &self,
         peer: &Peer,
         session: Option<SessionId>,
-        GrantRequest { ino, write }: GrantRequest,
+        wanted: WantedGrant,
     ) -> Result<FsReply, Status> {
         let session = self.coherence.session(session)?;
         // The time is read first, so that a wait for the quorum does not extend the grant.
         let validity = GrantValidity::Until(lock(&self.grant_clock).after(GRANT_LIFETIME));
         self.ctx.log.read_lease().await?;
-        self.sign_grant(peer, ino, if write { Right::Write(session) } else { Right::Read }, validity)
+        let right = if wanted.request.write { Right::Write(session) } else { Right::Read };
+        self.sign_grant(peer, wanted, right, validity)
     }
 
     /// Issues a grant for stale reads. The caller has checked that this server may serve those.
-    pub(crate) fn stale_grant(&self, peer: &Peer, ino: Ino) -> Result<FsReply, Status> {
+    pub(crate) fn stale_grant(&self, peer: &Peer, wanted: WantedGrant) -> Result<FsReply, Status> {
         let map = self.ctx.map();
         self.sign_grant(
             peer,
-            ino,
+            wanted,
             Right::Read,
             GrantValidity::Stale { leader_nonce: map.reign, map: map.epoch },
         )
@@ -73,7 +116,7 @@ impl Auth {
     fn sign_grant(
         &self,
         peer: &Peer,
-        ino: Ino,
+        wanted: WantedGrant,
         right: Right,
         validity: GrantValidity,
     ) -> Result<FsReply, Status> {
@@ -81,7 +124,9 @@ impl Auth {
         if self.ctx.map().version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
             return Err(Status::Malformed);
         }
-        let claims = GrantClaims { holder: peer.identity.node, ino, below: Vec::new(), right, validity };
+        let (ino, below) =
+            self.ctx.to_status(self.ctx.db.with_snapshot(|state| wanted.data_numbers(state)))?;
+        let claims = GrantClaims { holder: peer.identity.node, ino, below, right, validity };
         let grant = claims.sign(&self.ctx.net).map_err(|error| {
             tracing::error!(%error, "could not sign an access grant");
             Status::Busy

@@ -2,6 +2,8 @@
 //! later, however long that takes. Each brick purges a deleted file independently. All live bricks truncate an existing
 //! file together (see [`crate::reclaim::loops::truncation_rounds`]).
 //!
+//! A truncation belongs to a data number: that of a file's writable layer, or that of a sealed layer.
+//!
 //! A brick that was dead at a truncation must complete it before it rejoins a chain. A later truncation would delete
 //! data that the brick has resynced since. [`crate::bricks::replicated::membership`] therefore readmits only a brick
 //! without pending truncations.
@@ -17,10 +19,12 @@ use wire::id::{BrickId, ChainId, Ino};
 use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::FileKind;
+use wire::version::LAYERS;
 
 use crate::bricks::replicated::membership;
 use crate::command::bricks::{PurgeAck, TruncationAck};
 use crate::error::Error;
+use crate::store::layers::{self, Owner, SealedLayer};
 use crate::store::records::{ExpectedFree, Inode, PendingTruncation};
 use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult, load};
@@ -41,13 +45,40 @@ fn bricks_of(map: &ClusterMap, layout: &FileLayout, targets: Targets) -> BTreeSe
     chains.flat_map(|chain| chain.members.iter().map(|replica| replica.brick)).collect()
 }
 
-/// Records a truncation of the file to `size`, if it may have chunks.
+/// Records a truncation of the file's writable layer to `size`, if it may have chunks.
 pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Targets) -> TxnResult<()> {
     if inode.kind != FileKind::File || !inode.written {
         return Ok(());
     }
+    let Some(data) = layers::stack_of(txn, ino, inode)?.top else { return Ok(()) };
     let bricks = bricks_of(&txn.map, &inode.layout, targets);
-    add_pending(txn, ino, inode.layout.chunk_bytes, size, bricks)
+    add_pending(txn, data, inode.layout.chunk_bytes, size, bricks)
+}
+
+/// Records a truncation of a sealed layer to `size`, if it is longer.
+pub fn record_for_layer(txn: &mut Txn<'_>, layer: &SealedLayer, size: u64) -> TxnResult<()> {
+    if size >= layer.size {
+        return Ok(());
+    }
+    let bricks = bricks_of(&txn.map, &layer.layout, Targets::Range(size, layer.size));
+    add_pending(txn, layer.data, layer.layout.chunk_bytes, size, bricks)
+}
+
+/// Marks the pending truncation of `data` as one that follows the eviction of a writer of `ino`. Until a brick has
+/// completed it, the brick may not know of the eviction and may still apply that writer's requests.
+pub fn mark_as_fence(txn: &mut Txn<'_>, ino: Ino, data: Ino) -> TxnResult<()> {
+    if txn.map.version() < LAYERS || txn.get(&keys::pending_truncation(data))?.is_none() {
+        return Ok(());
+    }
+    txn.put(keys::fence(data), &ino)
+}
+
+/// Whether an evicted writer may still change the chunks of `data`.
+///
+/// # Errors
+/// If the state cannot be read.
+pub fn is_unfenced(state: &dyn Read, map: &ClusterMap, data: Ino) -> Result<bool, Error> {
+    Ok(state.get(&keys::fence(data))?.is_some() && is_pending(state, map, data)?)
 }
 
 /// Adds a pending truncation of the file to `size` for each of these bricks.
@@ -150,20 +181,20 @@ pub fn expect_nothing(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     Ok(())
 }
 
-/// Applies a report that the bricks have freed this many bytes in one copy of a file.
-pub fn count_freed(txn: &mut Txn<'_>, ino: Ino, bytes: u64) -> TxnResult<()> {
-    let Some(ExpectedFree { deducted: taken, max: most }) = txn.load(&keys::expected_free(ino))? else {
+/// Applies a report that the bricks have freed this many bytes in one copy of a file's writable layer.
+pub fn count_freed(txn: &mut Txn<'_>, data: Ino, bytes: u64) -> TxnResult<()> {
+    let Some(ExpectedFree { deducted: taken, max: most }) = txn.load(&keys::expected_free(data))? else {
         return Ok(());
     };
     if bytes > most {
-        return expect_nothing(txn, ino);
+        return expect_nothing(txn, data);
     }
     txn.put(
-        keys::expected_free(ino),
+        keys::expected_free(data),
         &ExpectedFree { deducted: taken.saturating_sub(bytes), max: most - bytes },
     )?;
     if bytes > taken
-        && let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))?
+        && let Some(Owner::File(ino, mut inode)) = layers::owner(txn, data)?
         && !inode.is_inline()
     {
         inode.allocated_bytes = inode.allocated_bytes.saturating_sub(bytes - taken);
@@ -204,8 +235,8 @@ pub fn pass_to_new_replicas(txn: &mut Txn<'_>, before: &ClusterMap) -> TxnResult
         let truncation: PendingTruncation = crate::store::records::decode(&key, &value)?;
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
         // Copied chunks cannot bring a deleted file back.
-        let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
-        let Some(table) = txn.map.table(inode.layout.table).map(<[_]>::to_vec) else { continue };
+        let Some(owner) = layers::owner(txn, ino)? else { continue };
+        let Some(table) = txn.map.table(owner.layout().table).map(<[_]>::to_vec) else { continue };
         for (_, truncating, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
             let least = truncating.iter().filter_map(|brick| truncation.pending.get(brick)).min();
             if let Some(size) = least {
@@ -244,12 +275,10 @@ pub fn renew(txn: &mut Txn<'_>) -> TxnResult<()> {
         let least = before.pending.values().min().copied().unwrap_or_default();
         let chunk_bytes = before.chunk_bytes;
         store(txn, ino, Some(before), PendingTruncation { chunk_bytes, pending: BTreeMap::new() })?;
-        let size = match txn.load::<Inode>(&keys::inode(ino))? {
+        let size = match layers::owner(txn, ino)? {
             None => 0,
-            Some(inode) if inode.dirty_tail || inode.size > least || txn.any(&keys::writers(ino))? => {
-                continue;
-            }
-            Some(inode) => inode.size,
+            Some(owner) if owner.size() > least || owner.may_grow(txn)? => continue,
+            Some(owner) => owner.size(),
         };
         if !all.is_empty() {
             add_pending(txn, ino, chunk_bytes, size, all.clone())?;
@@ -291,6 +320,9 @@ fn store(
     if after.pending.is_empty() {
         if before.is_some() {
             txn.delete(key);
+        }
+        if txn.get(&keys::fence(ino))?.is_some() {
+            txn.delete(keys::fence(ino));
         }
         Ok(())
     } else {

@@ -7,6 +7,8 @@ use wire::status::Status;
 use crate::bricks::Bricks;
 use crate::bricks::replicated::truncations;
 use crate::config::REQUEUE_TRUNCATION_EVERY;
+use crate::error::Error;
+use crate::store::layers;
 
 impl Bricks {
     /// Returns when no quiesce is in progress, so that files may be truncated and freed.
@@ -14,8 +16,8 @@ impl Bricks {
         drop(self.leader.quiesce.read().await);
     }
 
-    /// Waits until no live brick has a pending truncation of `ino`. Dead bricks complete theirs before they rejoin a
-    /// chain.
+    /// Waits until no live brick has a pending truncation of the file's writable layer. Dead bricks complete theirs
+    /// before they rejoin a chain.
     ///
     /// # Errors
     /// [`Status::Busy`] at the timeout or when the server stops. The client may repeat the request.
@@ -25,11 +27,11 @@ impl Bricks {
         let mut next_enqueue = Instant::now();
         loop {
             progress.borrow_and_update();
-            if !self.is_truncating(ino)? {
+            let Some(data) = self.truncating(ino).map_err(|error| self.ctx.store_failed(&error))? else {
                 return Ok(());
-            }
+            };
             // The file may be in the backlog of a rejoining brick, or a new map may put it there.
-            if Instant::now() >= next_enqueue && self.leader.truncation_queue.try_send(ino).is_ok() {
+            if Instant::now() >= next_enqueue && self.leader.truncation_queue.try_send(data).is_ok() {
                 next_enqueue = Instant::now() + REQUEUE_TRUNCATION_EVERY;
             }
             tokio::select! {
@@ -42,9 +44,9 @@ impl Bricks {
         }
     }
 
-    /// Whether a live brick has a pending truncation of the file.
-    fn is_truncating(&self, ino: Ino) -> Result<bool, Status> {
-        truncations::is_pending(&*self.ctx.db, &self.ctx.map(), ino)
-            .map_err(|error| self.ctx.store_failed(&error))
+    /// The data number of the file's writable layer, if a live brick has a pending truncation of it.
+    fn truncating(&self, ino: Ino) -> Result<Option<Ino>, Error> {
+        let Some(data) = layers::stack(&*self.ctx.db, ino)?.top else { return Ok(None) };
+        Ok(truncations::is_pending(&*self.ctx.db, &self.ctx.map(), data)?.then_some(data))
     }
 }

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use wire::id::{MapEpoch, SessionId};
+use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 
 use crate::coherence::leader::closings::Closings;
@@ -65,6 +65,10 @@ pub struct State {
     pub(super) releases: watch::Sender<u64>,
     /// Wakes a session's long poll when it has a recall or a glimpse.
     pub(super) recall_notifiers: RecallNotifiers,
+    /// The volumes whose writers are paused, each with the number of snapshots that wait for that.
+    pub(super) pauses: watch::Sender<BTreeMap<Ino, usize>>,
+    /// Signals that a worker has reported a merge, and can take another.
+    pub(super) merge_reported: Notify,
 }
 
 impl State {
@@ -83,6 +87,8 @@ impl State {
             delegations: Mutex::default(),
             releases: watch::Sender::new(0),
             recall_notifiers: RecallNotifiers::default(),
+            pauses: watch::Sender::new(BTreeMap::new()),
+            merge_reported: Notify::new(),
         }
     }
 

@@ -31,6 +31,8 @@ struct LiveSession {
     renewed: Instant,
     /// Whether this leader knows the files that the session has open.
     has_reported_opens: bool,
+    /// Whether it can run merges: it polls for them, and its credential is not restricted.
+    is_worker: bool,
     /// The session is evicted if it is unresponsive before this time.
     evict_until: Option<Instant>,
     /// The session loses its delegations if it is unresponsive before this time.
@@ -39,7 +41,7 @@ struct LiveSession {
 
 impl LiveSession {
     fn new(class: SessionClass, renewed: Instant, has_reported_opens: bool) -> Self {
-        Self { class, renewed, has_reported_opens, evict_until: None, revoke_until: None }
+        Self { class, renewed, has_reported_opens, is_worker: false, evict_until: None, revoke_until: None }
     }
 }
 
@@ -128,6 +130,35 @@ impl Sessions {
         if let Some(live) = self.live.get_mut(&session) {
             live.evict_until = live.evict_until.max(Some(until));
         }
+    }
+
+    /// Marks a session for eviction before `until` if it has not been renewed for `patience`. Returns whether it did.
+    pub fn evict_if_silent_for(
+        &mut self,
+        session: SessionId,
+        patience: Duration,
+        now: Instant,
+        until: Instant,
+    ) -> bool {
+        let is_silent = |live: &LiveSession| now.saturating_duration_since(live.renewed) >= patience;
+        let is_due = self.live.get(&session).is_some_and(is_silent);
+        if is_due {
+            self.request_eviction(session, until);
+        }
+        is_due
+    }
+
+    /// Records that a session can run merges.
+    pub fn add_worker(&mut self, session: SessionId) {
+        if let Some(live) = self.live.get_mut(&session) {
+            live.is_worker = true;
+        }
+    }
+
+    /// The responsive sessions that can run merges.
+    pub fn workers(&self, now: Instant) -> Vec<SessionId> {
+        let workers = self.live.iter().filter(|(_, live)| live.is_worker && !self.is_past_ttl(live, now));
+        workers.map(|(session, _)| *session).collect()
     }
 
     /// Marks a session for the loss of its delegations if it is unresponsive before `until`.

@@ -8,13 +8,15 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, oneshot};
 use wire::id::{DataVersion, Ino, SessionId};
+use wire::layer::MergeJob;
 use wire::meta::{LeaseRecalls, MAX_LEASE_BATCH, RecalledFor, Written};
 
-/// The recalls and glimpses that the leader has yet to deliver to one session.
+/// The recalls, glimpses and merges that the leader has yet to deliver to one session.
 #[derive(Debug, Default)]
 struct Outbox {
     leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
     glimpses: BTreeMap<u64, Ino>,
+    merges: BTreeMap<u64, MergeJob>,
     /// See [`WriteLeases::is_turn_of_locks`].
     is_turn_of_locks: bool,
 }
@@ -50,6 +52,11 @@ impl WriteLeases {
     pub fn recall(&mut self, holder: SessionId, ino: Ino, grant: DataVersion, reason: RecalledFor) {
         let queued = self.outboxes.entry(holder).or_default().leases.entry(ino).or_insert((grant, reason));
         *queued = (grant, reason).max(*queued);
+    }
+
+    /// Queues a merge for its worker.
+    pub fn send_merge(&mut self, worker: SessionId, job: MergeJob) {
+        self.outboxes.entry(worker).or_default().merges.insert(job.id, job);
     }
 
     /// Numbers a glimpse of a session's unflushed writes, for [`WriteLeases::send_glimpse`].
@@ -94,13 +101,14 @@ impl WriteLeases {
         outbox.is_turn_of_locks
     }
 
-    /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each.
+    /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each, and its merges.
     pub fn take(&mut self, session: SessionId) -> LeaseRecalls {
         let Some(outbox) = self.outboxes.get_mut(&session) else { return LeaseRecalls::default() };
         let leases = std::iter::from_fn(|| outbox.leases.pop_first()).take(MAX_LEASE_BATCH);
         let leases = leases.map(|(ino, (grant, reason))| (ino, grant, reason)).collect();
         let glimpses = std::iter::from_fn(|| outbox.glimpses.pop_first()).take(MAX_LEASE_BATCH).collect();
-        LeaseRecalls { leases, glimpses }
+        let merges: Vec<MergeJob> = std::mem::take(&mut outbox.merges).into_values().collect();
+        LeaseRecalls { leases, glimpses, merges: merges.into() }
     }
 
     /// Forgets a session. Requests that wait for its answer to a glimpse stop waiting.

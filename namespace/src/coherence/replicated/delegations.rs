@@ -33,7 +33,7 @@ use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::write_leases;
 use crate::command::Op;
 use crate::error::Error;
-use crate::store::records::{DelegationHolders, Inode, decode};
+use crate::store::records::{BackLink, DelegationHolders, Inode, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::{self, forget_delegation};
 use crate::tree::replicated::inline_data::{self, InlineWrite};
@@ -68,13 +68,15 @@ fn max_unflushed_inodes(delegations: &DelegationHolders, session: SessionId) -> 
 }
 
 /// Delegates a directory to a session, and returns whether it did. A directory is not delegated if the namespace may
-/// add entries to it, as for a trash, or if a quota is nearly used up.
+/// add entries to it, as for a trash, or if a quota is nearly used up. Nor is the root of a volume, so no delegation
+/// spans an edge.
 fn delegate(txn: &mut Txn<'_>, session: SessionId, (dir, inode): (Ino, &Inode), uid: u32) -> TxnResult<bool> {
     let holder = txn.delegations.get(&dir).copied();
     let unflushed = max_unflushed_inodes(&txn.delegations, session);
     let is_denied = holder.is_some_and(|holder| holder != session)
         || (holder.is_none() && txn.delegations.len() >= MAX_DELEGATIONS)
         || inode.size > MAX_DELEGATED_ENTRIES
+        || *inode.is_volume
         || txn.trashes.contains_key(&dir)
         || trash::is_in_trash(txn, dir)?
         || flags::any_in(txn, dir)?
@@ -344,7 +346,7 @@ fn apply_step(
 }
 
 /// Applies a rejected step under another name, see [`DelegatedOp::with_lost_name`]. The entry goes into the same
-/// directory, or into `/lost+found` if another client has removed the directory or made it immutable.
+/// directory, or into `lost+found` if another client has removed the directory or made it immutable.
 fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &DelegatedStep) -> TxnResult<()> {
     let Some(mut op) = step.op.with_lost_name() else { return Ok(()) };
     let done = txn.step(|txn| {
@@ -355,8 +357,7 @@ fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &DelegatedS
             && (txn.load::<Inode>(&keys::inode(*parent))?.is_none_or(|dir| dir.nlink == 0)
                 || flags::of_ino(txn, *parent)?.immutable)
         {
-            lost_found::make_lost_found(txn)?;
-            *parent = lost_found::lost_found(txn)?.ok_or(FsError::NotFound)?;
+            *parent = lost_found_for(txn, &step.op, *parent)?;
         }
         apply_step(txn, session, &DelegatedStep { op, ..*step }, false)
     })?;
@@ -365,6 +366,19 @@ fn apply_with_lost_name(txn: &mut Txn<'_>, session: SessionId, step: &DelegatedS
         Ok(_) | Err(Status::Fs(_)) => Ok(()),
         Err(status) => Err(status.into()),
     }
+}
+
+/// The `lost+found` for an operation whose directory `dir` cannot take its entry. An inode stays in its volume.
+fn lost_found_for(txn: &mut Txn<'_>, op: &DelegatedOp, dir: Ino) -> TxnResult<Ino> {
+    let link: Option<BackLink> = match op.inodes().last() {
+        Some(ino) => txn.load(&keys::back_link(ino))?,
+        None => None,
+    };
+    if let Some(found) = lost_found::of_volume(txn, link.map_or(dir, |link| link.parent))? {
+        return Ok(found);
+    }
+    lost_found::make_lost_found(txn)?;
+    Ok(lost_found::lost_found(txn)?.ok_or(FsError::NotFound)?)
 }
 
 /// Stores a delegated write as inline data, unless another session writes to the file.

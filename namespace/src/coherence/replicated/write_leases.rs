@@ -21,8 +21,8 @@ use crate::error::Error;
 use crate::store::records::{InlineRecord, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{self, is_unleased, regular};
-use crate::tree::replicated::flags;
 use crate::tree::replicated::inline_data::{self, InlineWrite};
+use crate::tree::replicated::{flags, history, layers};
 use crate::txn::{Txn, TxnResult, load};
 
 /// The write lease of a file.
@@ -41,6 +41,11 @@ pub fn get(state: &dyn Read, ino: Ino) -> Result<FileLease, Error> {
 /// Grants the lease for a delegated create, unless the create is repeated and the file has had another grant since.
 pub fn grant_to_creator(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
     if !is_unleased(txn, ino)? {
+        return Ok(());
+    }
+    // The creator writes under the inode number, so a file that has been sealed needs a grant with its layers.
+    history::preserve_data(txn, ino, inode)?;
+    if *inode.layered {
         return Ok(());
     }
     files::add_writer(txn, session, ino, inode)?;
@@ -72,6 +77,7 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
         is_full: false,
         reserved: inode.reserved.clone(),
         has_quota: false.into(),
+        layers: layers::of_file(state, ino, &inode)?.into(),
         map,
     })
 }
@@ -98,7 +104,8 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, request: &LeaseRequest) -> T
     }
 }
 
-fn reply(txn: &Txn<'_>, session: SessionId, ino: Ino) -> TxnResult<FsReply> {
+/// The reply that describes a file after the current command.
+pub fn reply(txn: &Txn<'_>, session: SessionId, ino: Ino) -> TxnResult<FsReply> {
     Ok(FsReply::File(Box::new(describe(txn, session, ino, txn.map.epoch)?)))
 }
 
@@ -162,7 +169,8 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
             inline_data::end_move(txn, session, ino, inode.ctime)?;
         }
         Some(Storage::Layout(layout)) => {
-            if inode.is_inline() || !layout.is_valid() || layout.chains(&txn.map).is_none() {
+            if inode.is_inline() || *inode.layered || !layout.is_valid() || layout.chains(&txn.map).is_none()
+            {
                 return Err(FsError::Invalid.into());
             }
             if inode.size > 0 {

@@ -33,7 +33,7 @@ impl Coherence {
                 && self.ctx.map().epoch <= after
                 && (recalls.is_empty() || !lock(&self.leader.write_leases).is_turn_of_locks(session))
             {
-                let files = lock(&self.leader.write_leases).take(session);
+                let files = self.take_outbox(session)?;
                 let delegations = lock(&self.leader.delegations).take_recalls(session);
                 if !files.is_empty() || !delegations.is_empty() {
                     return Ok(ClusterReply::LeaseRecalls { files, delegations });

@@ -30,6 +30,7 @@ impl Coherence {
             | FsRequest::List(_)
             | FsRequest::GetInline(_)
             | FsRequest::ListXattr { .. }
+            | FsRequest::Lease(_)
             | FsRequest::ListQuotas
             | FsRequest::ListTrashes { .. } => {
                 self.ctx.to_status(self.ctx.db.with_snapshot(|moment| query(moment, request)))

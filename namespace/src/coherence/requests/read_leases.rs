@@ -90,11 +90,15 @@ impl Coherence {
         }
         if matches!(
             request,
-            FsRequest::Lease(LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. })
-                | FsRequest::GetInline(_)
+            FsRequest::Lease(
+                LeaseRequest::Glimpsed(_) | LeaseRequest::Opens { .. } | LeaseRequest::Layers(_)
+            ) | FsRequest::GetInline(_)
         ) {
             // These show the client no change that it does not know.
             return (self.fs(header, request).await, Bytes::new());
+        }
+        if let Err(status) = self.wait_out_pause(header, &request).await {
+            return (Err(status), Bytes::new());
         }
         let concerned = delegations::affected_inodes(&request);
         if let Err(status) = self.recall_delegations(header.session, &concerned).await {

@@ -47,6 +47,13 @@ impl Coherence {
                 self.ctx.metrics.read();
                 Ok(FsReply::File(Box::new(self.describe(session, ino)?)))
             }
+            LeaseRequest::Layers(ino) => {
+                self.ctx.log.read_lease().await?;
+                self.ctx.metrics.read();
+                Ok(FsReply::File(Box::new(self.describe(session, ino.0)?)))
+            }
+            LeaseRequest::CloneFile(clone) => self.clone_file(caller, clone.0).await,
+            LeaseRequest::Merged(job) => self.merged(caller, job.0).await,
             LeaseRequest::RecallTree(top) => self.recall_tree(session, top.0).await.map(|()| FsReply::Done),
             LeaseRequest::Acquire { ino, mode, resume } => self.acquire(caller, ino, mode, resume).await,
             LeaseRequest::Flush(flush) => self.flush(caller, flush).await,

@@ -261,6 +261,8 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         written: false,
         dirty_tail: false,
         reserved: Default::default(),
+        layered: false.into(),
+        is_volume: txn.get(&keys::volume(ino))?.is_some().into(),
         parent: parent.unwrap_or(Ino::ROOT),
         next_cookie: lost.next_cookie.max(FIRST_COOKIE),
         target: Bytes::new(),

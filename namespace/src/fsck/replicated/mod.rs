@@ -23,13 +23,12 @@ use wire::status::{FsError, Status};
 
 use crate::command::Outcome;
 use crate::command::inconsistency::{Inconsistency, RepairAction};
-use crate::error::Error;
 use crate::store::records::{Entry, Inode, Listed};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
-use crate::tree::replicated::lost_found::{LOST_FOUND, lost_found, make_lost_found};
+use crate::tree::replicated::lost_found::{LOST_FOUND, lost_found, make_lost_found, of_volume};
 use crate::tree::replicated::{dirs, journal};
-use crate::txn::{Txn, TxnError, TxnResult};
+use crate::txn::{Txn, TxnResult};
 
 /// No cookie from this value on was ever issued. The kernel's cookies have 63 bits.
 pub const MAX_COOKIE: u64 = 1 << 62;
@@ -94,12 +93,7 @@ pub fn repair(txn: &mut Txn<'_>, inconsistency: &Inconsistency) -> TxnResult<Out
         Inconsistency::Counters(tally) => numbers::tally(txn, tally, &mut repairs),
         Inconsistency::Usage => numbers::usage(txn, &mut repairs),
     };
-    match result {
-        Ok(()) => Ok(Outcome::Repaired(repairs)),
-        // The scan reports an unreadable record. Here it fails only this command, and not the state machine.
-        Err(TxnError::Store(Error::Corrupt { .. })) => Err(Status::Malformed.into()),
-        Err(fail) => Err(fail),
-    }
+    result.map(|()| Outcome::Repaired(repairs))
 }
 
 /// Links an inode without a name into [`LOST_FOUND`]. The caller sets a directory's counts, and writes the inode.
@@ -109,7 +103,10 @@ fn link_into_lost_found(
     inode: &mut Inode,
     repairs: &mut Repairs,
 ) -> TxnResult<()> {
-    let parent = lost_found(txn)?.ok_or(FsError::NotFound)?;
+    let parent = match of_volume(txn, inode.parent)? {
+        Some(parent) => parent,
+        None => lost_found(txn)?.ok_or(FsError::NotFound)?,
+    };
     let mut dir = txn.live_dir(parent)?;
     let mut name = None;
     for number in 1..=NAMES_TRIED {

@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
 use crate::fsck::scan::{Report, verify};
+use crate::store::layers::{self, Owner};
 use crate::store::records::{Inode, PendingTruncation, decode};
 use crate::store::{Read, keys};
 
@@ -63,46 +64,69 @@ impl Fsck {
     }
 }
 
-/// One page of files. It includes deleted files whose chunks are still being freed.
+/// One page of data numbers: those of plain files, of layers, and of deleted ones whose chunks are still being freed.
 fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
     let max = max.clamp(1, CHECK_FILES) as usize;
     let Some(first) = after.0.checked_add(1).map(Ino) else {
         return Ok(CheckReply::Inodes { inodes: Vec::new(), end: true });
     };
-    let mut inodes = Vec::new();
-    let mut last = None;
+    let mut owners = plain_files(state, first, max)?;
+    for (key, _) in state.page(&keys::data_owner(first), &keys::after(keys::DATA_OWNERS), max)? {
+        let data = Ino(keys::first(&key).unwrap_or_default());
+        owners.extend(layers::owner(state, data)?.map(|owner| (data, owner)));
+    }
+    owners.sort_by_key(|(data, _)| *data);
+    owners.truncate(max);
+    // If a full page is the last one, the next page is empty.
+    let last = owners.get(max - 1).map(|(data, _)| *data);
+    let mut inodes = deleted(state, first, last)?;
+    for (data, owner) in &owners {
+        inodes.push(summary(state, *data, owner)?);
+    }
+    inodes.sort_by_key(|summary| summary.ino);
+    Ok(CheckReply::Inodes { inodes, end: last.is_none() })
+}
+
+/// The first `max` files from `first` on whose chunks have their inode number.
+fn plain_files(state: &dyn Read, first: Ino, max: usize) -> Result<Vec<(Ino, Owner)>, Error> {
+    let mut files = Vec::new();
     state.scan(&keys::inode(first), &keys::after(b"I"), &mut |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
         let inode: Inode = decode(key, value)?;
-        if inode.kind != FileKind::File {
-            return Ok(ControlFlow::Continue(()));
+        if inode.kind == FileKind::File && !*inode.layered {
+            files.push((ino, Owner::File(ino, inode)));
         }
-        if inodes.len() == max {
-            return Ok(ControlFlow::Break(()));
-        }
-        inodes.push(InodeSummary {
-            ino,
-            kind: inode.kind,
-            size: inode.size,
-            // Inline data takes no space on bricks.
-            allocated_bytes: if inode.is_inline() { 0 } else { inode.allocated_bytes },
-            layout: inode.layout,
-            open_for_write: inode.dirty_tail || state.any(&keys::writers(ino))?,
-            truncating: state.get(&keys::pending_truncation(ino))?.is_some(),
-        });
-        if inodes.len() == max {
-            last = Some(ino);
-        }
-        Ok(ControlFlow::Continue(()))
+        Ok(if files.len() < max { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
     })?;
-    // If a full page is the last one, the next page is empty.
-    let end = last.is_none();
+    Ok(files)
+}
+
+fn summary(state: &dyn Read, data: Ino, owner: &Owner) -> Result<InodeSummary, Error> {
+    let allocated_bytes = match owner {
+        // Inline data takes no space on bricks, and the share of a top in its file's space is unknown.
+        Owner::File(_, inode) if inode.is_inline() || *inode.layered => 0,
+        Owner::File(_, inode) => inode.allocated_bytes,
+        Owner::Layer(_, layer) => layer.allocated_bytes,
+    };
+    Ok(InodeSummary {
+        ino: data,
+        kind: FileKind::File,
+        size: owner.size(),
+        allocated_bytes,
+        layout: owner.layout(),
+        open_for_write: owner.may_grow(state)?,
+        truncating: state.get(&keys::pending_truncation(data))?.is_some(),
+    })
+}
+
+/// The data numbers from `first` to `last` that have a pending truncation and no owner.
+fn deleted(state: &dyn Read, first: Ino, last: Option<Ino>) -> Result<Vec<InodeSummary>, Error> {
     let until =
-        last.map_or_else(|| keys::after(b"T"), |ino| keys::pending_truncation(Ino(ino.0.saturating_add(1))));
+        last.map_or_else(|| keys::after(b"T"), |last| keys::successor(&keys::pending_truncation(last)));
     let mut deleted = Vec::new();
     state.scan(&keys::pending_truncation(first), &until, &mut |key, value| {
         let ino = Ino(keys::first(key).unwrap_or_default());
-        if state.get(&keys::inode(ino))?.is_none() {
+        if layers::owner(state, ino)?.is_none() {
             let truncation: PendingTruncation = decode(key, value)?;
             let layout = FileLayout { chunk_bytes: truncation.chunk_bytes, ..FileLayout::default() };
             deleted.push(InodeSummary {
@@ -117,7 +141,5 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    inodes.extend(deleted);
-    inodes.sort_by_key(|i| i.ino);
-    Ok(CheckReply::Inodes { inodes, end })
+    Ok(deleted)
 }

@@ -109,6 +109,7 @@ pub(super) fn check(
                 climber.drop_extra_names(*ino, &node.inode, &own, report)?;
             }
             check_usage(*ino, node, &own, sums);
+            check_markers(names.state, *ino, &node.inode, report)?;
             totals = Totals { orphans: totals.orphans + u64::from(found.is_orphan), highest: *ino };
         }
         next = page.bounds.to;
@@ -364,4 +365,15 @@ fn check_usage(ino: Ino, node: &Node, own: &[EntryName], sums: &mut Sums) {
     if tree.map(|tree| tree.parent) != parent.filter(|_| node.is_dir()) || has_too_much {
         sums.miscounted(ino);
     }
+}
+
+/// Checks that an inode has the records that its flags announce. The scans of those records check the reverse.
+fn check_markers(state: &dyn Read, ino: Ino, inode: &Inode, report: &mut Report) -> Result<(), Error> {
+    if *inode.layered && state.get(&keys::stack(ino))?.is_none() {
+        report.add_problem(format!("file {ino} has lost the record of its layers"));
+    }
+    if *inode.is_volume && state.get(&keys::volume(ino))?.is_none() {
+        report.add_problem(format!("directory {ino} has lost the record of its volume"));
+    }
+    Ok(())
 }

@@ -1,19 +1,21 @@
 //! Cross-checks all records of one snapshot: entries, inodes, listings, back links, link counts, directory sizes,
-//! orphans, extended attributes, writers, counters and the map.
+//! orphans, extended attributes, writers, layers, snapshots, counters and the map.
 //!
 //! 1. The scan describes each problem in words. It adds an [`Inconsistency`] if [`crate::fsck::replicated`] may repair the
 //!    problem, and never adds one without a problem (`each_inconsistency_is_repaired`).
 //! 2. An unreadable record is a problem of its own. Nothing that depends on it is reported or repaired
 //!    (`unreadable_record_is_left_alone`).
 //! 3. Two servers with the same state report the same problems in the same order.
-//! 4. The scan's memory grows with the damage and with the number of users, but not with the number of files. `entries`
+//! 4. The scan's memory grows with the damage and with the numbers of users and snapshots, but not with the number of files. `entries`
 //!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`).
 
 mod entries;
 mod inodes;
+mod layers;
 mod names;
 mod numbers;
 mod sessions;
+mod snapshots;
 mod sums;
 mod tree;
 
@@ -116,6 +118,9 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
         // The usage derives from the other records, so it can be checked only if those are consistent.
         sums.report(state, &mut report)?;
     }
+    // These come last, because no repair removes their problems, and those must not keep the usage from being checked.
+    layers::check(state, &mut report)?;
+    snapshots::check(state, &mut report)?;
     Ok(report)
 }
 
@@ -129,6 +134,14 @@ enum Found<T> {
 impl<T> Found<T> {
     fn exists(&self) -> bool {
         !matches!(self, Found::Missing)
+    }
+
+    fn map<U>(self, convert: impl FnOnce(T) -> U) -> Found<U> {
+        match self {
+            Found::Missing => Found::Missing,
+            Found::Unreadable => Found::Unreadable,
+            Found::Record(record) => Found::Record(convert(record)),
+        }
     }
 
     fn readable(self) -> Option<T> {

@@ -1,3 +1,4 @@
-//! The volatile state of the loops. Each leader term rebuilds it from the pending truncations.
+//! The volatile state of the loops. Each leader term builds it anew.
 
 pub mod backlog;
+pub mod grace;

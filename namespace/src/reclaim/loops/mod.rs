@@ -1,6 +1,8 @@
 //! The leader's background work that frees space.
 
+pub mod compaction;
 pub mod garbage;
+pub mod merges;
 pub mod orphans;
 pub mod trash;
 pub mod truncation_rounds;

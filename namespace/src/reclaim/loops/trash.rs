@@ -7,7 +7,7 @@
 //!    (`trash_day_expires_after_its_retention`). The system clock decides, but a clock that has jumped ahead expires nothing
 //!    ([`WallClock`]; `clock_that_was_ahead_expires_nothing_early`).
 //! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
-//!    (`full_cluster_discards_the_oldest_trash`).
+//!    (`full_cluster_discards_the_oldest_trash`). Files that a snapshot may have stay, because deleting them frees nothing.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::error::Error;
 use crate::reclaim::Reclaim;
 use crate::store::records::{Inode, Listed, Trashes, decode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::{flags, trash};
+use crate::tree::replicated::{flags, history, trash};
 
 /// After an early deletion, the bricks have this long to free the space and report it before the next one.
 const MIN_SETTLE: Duration = Duration::from_secs(3);
@@ -175,7 +175,7 @@ struct Cursor {
     dir: Ino,
     /// The cookie of the last visited entry.
     after: DirCookie,
-    /// The directory's own entry, which is deleted last. `None` if file flags protect that entry or one below it.
+    /// The directory's own entry, which is deleted last. `None` if that entry or one below it has to stay.
     name: Option<(Ino, Name)>,
 }
 
@@ -201,8 +201,12 @@ async fn discard(reclaim: &Reclaim, day_dir: &DayDir, enough: u64) -> Result<u64
                 continue;
             }
             Some(Listed { name, ino, .. }) => {
-                let name = entry(cursor.dir, name, ino)?;
-                if name.is_some() && enough < u64::MAX {
+                let (name, is_early) = (entry(cursor.dir, name, ino)?, enough < u64::MAX);
+                if name.is_some() && is_early {
+                    if history::may_hold(&*reclaim.ctx.db, ino)? {
+                        cursor.name = None;
+                        continue;
+                    }
                     expected = expected.saturating_add(size(reclaim, ino)?);
                 }
                 name

@@ -33,8 +33,8 @@ use crate::error::Error;
 use crate::reclaim::Reclaim;
 use crate::reclaim::leader::backlog::Backlog;
 use crate::reclaim::loops::truncation_rounds::{self, FileOutcome, Rounds};
-use crate::store::records::{Inode, PendingTruncation, decode};
-use crate::store::{Read, keys};
+use crate::store::records::{PendingTruncation, decode};
+use crate::store::{Read, keys, layers};
 use crate::txn::load;
 
 /// How long the purge of a deleted file waits for others to share its request.
@@ -189,7 +189,7 @@ impl Truncator {
         if !truncation.pending.keys().any(alive) {
             return Ok(());
         }
-        if load::<Inode>(&*self.reclaim.ctx.db, &keys::inode(ino))?.is_some() {
+        if layers::owner(&*self.reclaim.ctx.db, ino)?.is_some() {
             if let Some(recheck) = self.active.get_mut(&ino) {
                 *recheck = Recheck::Yes;
             } else if cause == Cause::Leftover

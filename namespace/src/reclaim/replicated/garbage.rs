@@ -9,10 +9,10 @@ use wire::meta::FileKind;
 
 use crate::bricks::replicated::truncations::add_pending;
 use crate::error::Error;
-use crate::store::records::Inode;
+use crate::store::layers::{self, Owner};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers;
-use crate::txn::{Txn, TxnResult, load};
+use crate::txn::{Txn, TxnResult};
 
 /// The truncation that removes a garbage chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,8 @@ pub struct Garbage {
 /// Returns the truncation for a chunk that is garbage: its file is deleted, or ends before the chunk and has no writer.
 /// Returns `None` if the chunk may be needed, or a truncation is pending anyway.
 ///
-/// An inode number is allocated once, before its first chunk is written. An allocated number without an inode therefore
-/// belongs to a deleted file. A number that was never allocated comes from a later state, whose chunks this state must
+/// A data number is allocated once, before its first chunk is written. An allocated number without an owner therefore
+/// belongs to a deleted file or layer. A number that was never allocated comes from a later state, whose chunks this state must
 /// not delete. The same holds for a number that a lost state may have allocated (see
 /// [`crate::tree::replicated::inode_numbers`]). A number that a client has reserved may belong to a file that it has
 /// yet to flush.
@@ -42,16 +42,17 @@ pub fn as_garbage(state: &dyn Read, next_ino: u64, chunk: ChunkKey) -> Result<Op
     {
         return Ok(None);
     }
-    let Some(inode) = load::<Inode>(state, &keys::inode(ino))? else {
+    let Some(owner) = layers::owner(state, ino)? else {
         if inode_numbers::is_lost(state, ino)? || inode_numbers::is_reserved(state, ino)? {
             return Ok(None);
         }
         return Ok(Some(Garbage { chunk_bytes: FileLayout::default().chunk_bytes, size: 0 }));
     };
-    let chunk_bytes = inode.layout.chunk_bytes;
+    let (chunk_bytes, size) = (owner.layout().chunk_bytes, owner.size());
     let start = chunk.index.saturating_mul(u64::from(chunk_bytes));
-    let beyond = inode.kind == FileKind::File && !inode.dirty_tail && start >= inode.size;
-    Ok(beyond.then_some(Garbage { chunk_bytes, size: inode.size }))
+    let has_chunks = !matches!(&owner, Owner::File(_, inode) if inode.kind != FileKind::File);
+    let beyond = has_chunks && start >= size && !owner.may_grow(state)?;
+    Ok(beyond.then_some(Garbage { chunk_bytes, size }))
 }
 
 /// Records a truncation on all bricks for each file with a garbage chunk among `chunks`. Returns the number of files.

@@ -1,4 +1,6 @@
-//! The commands that free orphans and garbage chunks.
+//! The commands that free orphans, layers and garbage chunks.
 
+pub mod compaction;
 pub mod garbage;
+pub mod merges;
 pub mod orphans;

@@ -7,6 +7,7 @@ use crate::bricks::replicated::truncations::{Targets, record};
 use crate::coherence::replicated::locks;
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
+use crate::tree::replicated::layers;
 use crate::txn::{Txn, TxnResult};
 
 /// Frees an orphan, unless a session has it open for writing. Only the leader knows the readers, and it does not
@@ -33,5 +34,6 @@ pub fn reclaim(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
     txn.delete(keys::inode(ino));
     txn.delete(keys::legacy_truncation(ino));
     txn.counters.inodes = txn.counters.inodes.saturating_sub(1);
-    record(txn, ino, &inode, 0, Targets::Range(0, inode.size))
+    record(txn, ino, &inode, 0, Targets::Range(0, inode.size))?;
+    layers::forget_file(txn, ino, &inode)
 }

@@ -12,7 +12,7 @@ use wire::status::FsError;
 use crate::store::records::{BackLink, Entry, Inode, Listed, encode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
-use crate::tree::replicated::{acl, inode_numbers, journal, trash};
+use crate::tree::replicated::{acl, inode_numbers, journal, trash, volumes};
 use crate::txn::{Txn, TxnResult};
 
 /// The first cookie of a directory. Clients use the lower ones, for `.` and `..`.
@@ -149,6 +149,8 @@ pub fn new_inode(
         written: false,
         dirty_tail: false,
         reserved: Default::default(),
+        layered: false.into(),
+        is_volume: false.into(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
@@ -173,6 +175,7 @@ pub fn make(
     }
     journal::check_name(name)?;
     trash::check_name(txn, parent, name)?;
+    volumes::check_name(&dir, name)?;
     if kind == FileKind::Directory {
         if dir.nlink == MAX_DIR_LINKS {
             return Err(FsError::TooManyLinks.into());
@@ -267,9 +270,13 @@ pub fn link(txn: &mut Txn<'_>, session: SessionId, ino: Ino, parent: Ino, name: 
     }
     journal::check_name(name)?;
     trash::check_name(txn, parent, name)?;
+    volumes::check_name(&dir, name)?;
     let mut inode = txn.inode(ino)?;
     if inode.kind == FileKind::Directory {
         return Err(FsError::NotPermitted.into());
+    }
+    if let Some(link) = txn.load::<BackLink>(&keys::back_link(ino))? {
+        volumes::check_edge(txn, link.parent, parent)?;
     }
     if inode.nlink == 0 {
         let never_named = txn.get(&keys::orphan(ino))? == Some(encode(&NEVER_NAMED)?);
@@ -301,6 +308,9 @@ pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
             txn.effects.changed.push(ino);
             trash::forget(txn, ino, inode.parent);
             forget_delegation(txn, ino);
+            if *inode.is_volume {
+                volumes::dissolve(txn, ino, &mut inode)?;
+            }
             0
         }
         _ => inode.nlink.saturating_sub(1),

@@ -9,9 +9,10 @@ use wire::meta::{
 use wire::status::FsError;
 
 use crate::bricks::replicated::truncations::{self, Targets};
+use crate::store::layers::stack_of;
 use crate::store::records::{ExpectedFree, Inode};
 use crate::store::{Read, keys};
-use crate::tree::replicated::{acl, dirs, inline_data, journal, retired};
+use crate::tree::replicated::{acl, dirs, history, inline_data, journal, layers, retired};
 use crate::txn::{Txn, TxnResult, load};
 
 /// Advances the ctime to `at`, and by at least one tick.
@@ -106,16 +107,21 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
         } else {
             Targets::Range(size, inode.size)
         };
+        let stack = stack_of(txn, ino, inode)?;
+        let data = stack.top.unwrap_or(ino);
         truncations::record(txn, ino, inode, size, targets)?;
+        layers::hide_from(txn, ino, inode, size)?;
         let block = u64::from(BLOCK_BYTES);
         let taken = inode.allocated_bytes.saturating_sub(size.next_multiple_of(block));
         inode.allocated_bytes -= taken;
         // Another writer, live or evicted, may not have flushed all the bytes that the bricks are about to free.
-        if inode.allocated_bytes == 0 || inode.dirty_tail || inline_data::others_write(txn, session, ino)? {
-            truncations::expect_nothing(txn, ino)?;
+        let is_unreported = inode.dirty_tail || inline_data::others_write(txn, session, ino)?;
+        // The bricks do not report the bytes of sealed layers that the truncation hides.
+        if inode.allocated_bytes == 0 || is_unreported || stack.backing.is_some() {
+            truncations::expect_nothing(txn, data)?;
         } else {
             let most = inode.size.next_multiple_of(block) - size / block * block;
-            truncations::expect_freed(txn, ino, ExpectedFree { deducted: taken, max: most })?;
+            truncations::expect_freed(txn, data, ExpectedFree { deducted: taken, max: most })?;
         }
     }
     inode.size = size;
@@ -185,8 +191,10 @@ pub fn create_unnamed(
     Ok(FsReply::Created { attr: inode.attr(ino), new: true })
 }
 
-/// Makes a session a holder of the write lease.
+/// Makes a session a holder of the write lease. A file whose data a snapshot or a clone shares gets a new layer.
 pub fn add_writer(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
+    history::preserve_data(txn, ino, inode)?;
+    layers::ensure_top(txn, ino, inode)?;
     txn.put(keys::writer(ino, session), &())?;
     if !inode.written && !inode.is_inline() {
         inode.written = true;
@@ -221,8 +229,10 @@ pub fn close_for_write(txn: &mut Txn<'_>, session: SessionId, ino: Ino) -> TxnRe
 
 /// Truncates the bytes that evicted writers may have left past the size.
 pub fn truncate_tail(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, targets: Targets) -> TxnResult<()> {
-    truncations::expect_nothing(txn, ino)?;
+    let data = stack_of(txn, ino, inode)?.top.unwrap_or(ino);
+    truncations::expect_nothing(txn, data)?;
     truncations::record(txn, ino, inode, inode.size, targets)?;
+    truncations::mark_as_fence(txn, ino, data)?;
     if inode.dirty_tail {
         inode.dirty_tail = false;
         txn.put_inode(ino, inode)?;

@@ -135,6 +135,7 @@ fn forbid_request(txn: &Txn<'_>, request: &FsRequest) -> TxnResult<bool> {
         }
         F::SetTrash { ino, .. } => flags(ino)?.any(),
         F::Lease(LeaseRequest::Acquire { ino, .. }) => flags(ino)?.immutable,
+        F::Lease(LeaseRequest::CloneFile(clone)) => flags(&clone.0.to)?.any(),
         F::Lease(LeaseRequest::Flush(flush)) => match &flush.then {
             Some(then) => forbid_changes(flags(&flush.ino)?, &then.changes),
             None => false,

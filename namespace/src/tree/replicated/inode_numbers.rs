@@ -58,13 +58,16 @@ pub type LostInodes = Vec<(Ino, Ino)>;
 
 /// The number for a new inode: the one that [`use_reserved`] has set, or the next free one.
 pub fn allocate(txn: &mut Txn<'_>) -> Ino {
-    if let Some(ino) = txn.reserved_ino.take() {
-        return ino;
-    }
-    let ino = Ino(txn.counters.next_ino);
+    txn.reserved_ino.take().unwrap_or_else(|| Ino(next_number(txn)))
+}
+
+/// The next free number. Data numbers, layers, snapshots, merges and tickets take theirs from here too, so a rollback
+/// repeats none of them.
+pub fn next_number(txn: &mut Txn<'_>) -> u64 {
+    let number = txn.counters.next_ino;
     txn.counters.next_ino += 1;
     raise_map_limit(txn);
-    ino
+    number
 }
 
 /// Reserves a batch of numbers, which the client uses in order. Numbers that it does not use are never allocated.

@@ -59,6 +59,8 @@ pub(crate) fn create(
         written: false,
         dirty_tail: false,
         reserved: Default::default(),
+        layered: false.into(),
+        is_volume: false.into(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),
@@ -70,6 +72,7 @@ pub(crate) fn create(
         orphans: 0,
         truncations: 0,
         pending: BTreeMap::new(),
+        last_snapshot: Default::default(),
     };
     let map = ClusterMap {
         inodes_below: counters.next_ino + inode_numbers::BLOCK,

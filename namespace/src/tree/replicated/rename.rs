@@ -14,7 +14,7 @@ use crate::tree::replicated::dirs::{
     self, MAX_DIR_LINKS, add_entry, drop_link, put_entry, remove_back_link, remove_entry,
 };
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
-use crate::tree::replicated::{journal, trash};
+use crate::tree::replicated::{journal, trash, volumes};
 use crate::txn::{Txn, TxnResult};
 
 /// `rename`.
@@ -25,10 +25,12 @@ pub fn rename(
     mode: RenameMode,
 ) -> TxnResult<FsReply> {
     txn.dir(from.0)?;
-    txn.live_dir(to.0)?;
+    let to_dir = txn.live_dir(to.0)?;
+    volumes::check_edge(txn, from.0, to.0)?;
     let source = txn.entry(from.0, from.1)?.ok_or(FsError::NotFound)?;
     journal::check_name(to.1)?;
     trash::check_name(txn, to.0, to.1)?;
+    volumes::check_name(&to_dir, to.1)?;
     if trash::is_trash_dir(txn, source.ino, from.0) {
         return Err(FsError::NotPermitted.into());
     }

@@ -15,6 +15,8 @@
 //!    (`users_cannot_create_or_replace_the_trash`). A file that is removed from the trash is freed.
 //! 5. If no directory has a rule, a removal reads no extra record, because the rules are in memory.
 //! 6. A removed directory has a counterpart in the trash, even if it held no file (`removed_directory_is_kept`).
+//! 7. A rule above a volume applies inside it, but the files go to a `.trash` in the volume's root
+//!    (`volume_has_its_own_trash`).
 //!
 //! This module does not decide when files expire. [`crate::reclaim`] knows the time and the free space, and proposes
 //! [`discard`].
@@ -264,6 +266,7 @@ fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode
         xattr_list_bytes: 0,
         parent,
         next_cookie: FIRST_COOKIE,
+        is_volume: false.into(),
         ..model.clone()
     };
     for (attribute, value) in access_xattrs(txn, like, model)? {
@@ -329,6 +332,8 @@ fn unless_damaged(plan: TxnResult<Option<Plan>>) -> TxnResult<Option<Plan>> {
 struct Plan {
     /// The directory that has the trash.
     of: (Ino, Inode),
+    /// How long the rule keeps files, in seconds.
+    for_s: u32,
     /// The components of the path that have no directory in the trash yet.
     missing: Vec<Component>,
     slot: Slot,
@@ -344,34 +349,41 @@ fn plan_file(txn: &Txn<'_>, from: (Ino, &Name), entry: Entry) -> TxnResult<Optio
     if inode.kind == FileKind::File && inode.size == 0 && txn.any(&keys::writers(entry.ino))? {
         return Ok(None);
     }
-    let Some(components) = path_components(txn, from.0, &inode)? else { return Ok(None) };
-    plan(txn, components, Some(from.1))
+    let Some((components, for_s)) = path_components(txn, from.0, &inode)? else { return Ok(None) };
+    plan(txn, components, for_s, Some(from.1))
 }
 
 /// Decides whether a directory gets a counterpart in the trash, and where.
 fn plan_directory(txn: &Txn<'_>, from: (Ino, &Name), ino: Ino) -> TxnResult<Option<Plan>> {
     let inode = txn.inode(ino)?;
-    let Some(mut components) = path_components(txn, from.0, &inode)? else { return Ok(None) };
+    let Some((mut components, for_s)) = path_components(txn, from.0, &inode)? else { return Ok(None) };
     components.push(Component { dir: (ino, inode), name: from.1.clone() });
-    plan(txn, components, None)
+    plan(txn, components, for_s, None)
 }
 
-fn plan(txn: &Txn<'_>, mut components: Vec<Component>, file: Option<&Name>) -> TxnResult<Option<Plan>> {
+fn plan(
+    txn: &Txn<'_>,
+    mut components: Vec<Component>,
+    for_s: u32,
+    file: Option<&Name>,
+) -> TxnResult<Option<Plan>> {
     let Some(slot) = find_slot(txn, &components, file)? else { return Ok(None) };
     let Some(of) = components.first().map(|component| component.dir.clone()) else { return Ok(None) };
     let missing = components.split_off(components.len().saturating_sub(slot.missing.len()));
-    Ok(Some(Plan { of, missing, slot }))
+    Ok(Some(Plan { of, for_s, missing, slot }))
 }
 
 /// Creates the missing directories of a plan. Returns the deepest directory of the path.
 fn make_missing(txn: &mut Txn<'_>, plan: &Plan) -> TxnResult<Ino> {
-    let Plan { of: (of, dir), missing, slot } = plan;
+    let Plan { of: (of, dir), for_s, missing, slot } = plan;
     let home = match slot.home {
         Some(home) => home,
         None => make(txn, *of, &trash_name()?, (*of, &trash_dir_template(dir)))?,
     };
-    if let Some(trash) = txn.trashes.get(of).filter(|trash| trash.home != home) {
-        let trash = Trash { home, ..*trash };
+    // The root of a volume can have a trash without a rule of its own.
+    let known = txn.trashes.get(of).copied();
+    let trash = Trash { rule: known.map_or(TrashRule::AsAbove, |known| known.rule), for_s: *for_s, home };
+    if known != Some(trash) {
         trashes_mut(txn).insert(*of, trash);
     }
     let mut at = slot.at.unwrap_or(home);
@@ -388,10 +400,10 @@ struct Component {
     name: Name,
 }
 
-/// The directories from the one with the trash rule down to `parent`. The first is named after the day. `None` if no
-/// rule applies, or the removed inode is too young.
-fn path_components(txn: &Txn<'_>, parent: Ino, inode: &Inode) -> TxnResult<Option<Vec<Component>>> {
-    let mut dirs = Vec::new();
+/// The directories from the one with the trash down to `parent`, and for how many seconds the rule keeps files. The
+/// first directory is named after the day. `None` if no rule applies, or the removed inode is too young.
+fn path_components(txn: &Txn<'_>, parent: Ino, inode: &Inode) -> TxnResult<Option<(Vec<Component>, u32)>> {
+    let mut dirs: Vec<(Ino, Inode)> = Vec::new();
     let mut at = parent;
     while dirs.len() <= TRASH_DEPTH {
         let dir = txn.dir(at)?;
@@ -402,10 +414,14 @@ fn path_components(txn: &Txn<'_>, parent: Ino, inode: &Inode) -> TxnResult<Optio
         dirs.push((at, dir));
         match txn.trashes.get(&at).map(|trash| trash.rule) {
             Some(TrashRule::Free) => return Ok(None),
-            Some(TrashRule::Keep { min_age_s, .. }) => {
-                let age_s = txn.at.secs.saturating_sub(inode.btime.secs);
-                let is_old_enough = age_s >= i64::from(min_age_s);
-                return if is_old_enough { name_components(txn, dirs).map(Some) } else { Ok(None) };
+            Some(TrashRule::Keep { min_age_s, for_s }) => {
+                if txn.at.secs.saturating_sub(inode.btime.secs) < i64::from(min_age_s) {
+                    return Ok(None);
+                }
+                if let Some(root) = dirs.iter().position(|(_, dir)| *dir.is_volume) {
+                    dirs.truncate(root + 1);
+                }
+                return Ok(Some((name_components(txn, dirs)?, for_s)));
             }
             _ if at == Ino::ROOT => return Ok(None),
             _ => at = up,
@@ -579,7 +595,7 @@ fn discard_all(txn: &mut Txn<'_>, of: Ino, names: &[(Ino, Name)]) -> TxnResult<O
         }
         let Some(entry) = txn.entry(*parent, name)? else { continue };
         let Some(inode) = txn.load::<Inode>(&keys::inode(entry.ino))? else { continue };
-        let has_entries = inode.kind == FileKind::Directory && inode.size > 0;
+        let has_entries = inode.kind == FileKind::Directory && (inode.size > 0 || *inode.is_volume);
         if has_entries || flags::protect_entry(txn, *parent, entry.ino)? {
             continue;
         }

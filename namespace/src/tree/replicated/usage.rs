@@ -16,7 +16,7 @@ use std::ops::ControlFlow;
 
 use wire::id::Ino;
 use wire::meta::{FileKind, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf, Storage, Usage};
-use wire::status::{FsError, Status};
+use wire::status::FsError;
 
 use crate::command::inconsistency::Inconsistency;
 use crate::command::{Op, Outcome};
@@ -24,7 +24,7 @@ use crate::error::Error;
 use crate::store::records::{BackLink, Inode, TreeUsage, UserUsage, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::retired;
-use crate::txn::{PriorRecords, Txn, TxnError, TxnResult, load};
+use crate::txn::{PriorRecords, Txn, TxnResult, load};
 
 /// The most directories that a walk to the root visits. A longer path is a directory cycle, which `check` finds.
 pub(super) const MAX_DEPTH: usize = 1 << 16;
@@ -103,8 +103,6 @@ pub fn update(txn: &mut Txn<'_>, op: &Op) -> TxnResult<()> {
         (Ok(totals_before), Op::Fs(request)) if is_subject_to_quota(request) => {
             enforce_limits(txn, &totals_before)
         }
-        // A corrupt record fails only this command, as in the other steps of a repair.
-        (Err(TxnError::Store(Error::Corrupt { .. })), Op::Repair(_)) => Err(Status::Malformed.into()),
         (counted, _) => counted.map(drop),
     }
 }
@@ -115,6 +113,7 @@ fn is_subject_to_quota(request: &FsRequest) -> bool {
         FsRequest::Lease(LeaseRequest::Flush(flush)) => {
             matches!(flush.storage, Some(Storage::Reserve(change)) if change.0.reserves)
         }
+        FsRequest::Lease(LeaseRequest::CloneFile(_)) => true,
         FsRequest::Lease(_)
         | FsRequest::ReportWrite { .. }
         | FsRequest::StoreInline { .. }

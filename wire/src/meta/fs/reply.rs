@@ -192,6 +192,12 @@ pub enum FsReply {
     Volume(Added<4, Box<VolumeReply>>),
 }
 
+impl From<VolumeReply> for FsReply {
+    fn from(reply: VolumeReply) -> Self {
+        FsReply::Volume(Added(Box::new(reply)))
+    }
+}
+
 impl FsReply {
     /// The attributes of the one inode that the reply describes.
     pub fn attr(&self) -> Option<&Attr> {

@@ -118,6 +118,12 @@ pub enum VolumeReply {
     Diff(DiffPage),
 }
 
+impl From<VolumeRejection> for VolumeReply {
+    fn from(rejection: VolumeRejection) -> Self {
+        VolumeReply::Rejected(rejection)
+    }
+}
+
 /// Why a [`VolumeRequest`] has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum VolumeRejection {

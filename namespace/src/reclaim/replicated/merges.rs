@@ -1,0 +1,138 @@
+//! Merges a sealed layer into the one below it, which has no other user. A worker moves the blocks.
+//!
+//! ```text
+//!           begin               assign               finish
+//!   idle ─────────> waiting ─────────────> running ─────────> idle
+//!     ^               │  ^                    │
+//!     └─── cancel ────┘  └─ its session ends ─┘
+//! ```
+//!
+//! The invariants are tested by `snapshots_and_clones_equal_their_copies`.
+//!
+//! 1. A merge changes only bytes of the lower layer that the upper one hides, so it can stop and repeat at any point.
+//! 2. A worker gets a merge only after the live bricks have truncated the lower layer to the upper one's limit.
+//! 3. A merge gets another worker only after the session of the first has ended, with a map that fences that session.
+//! 4. The upper layer's old chunks stay for a grace, because clients may still have them in their lists.
+
+use wire::id::SessionId;
+use wire::layer::{Layer, MergeJob};
+use wire::map::ClusterMap;
+
+use crate::bricks::replicated::truncations;
+use crate::error::Error;
+use crate::store::layers::{
+    LayerId, RunningMerge, SealedLayer, Ticket, User, running_merges, sealed, stack, users,
+};
+use crate::store::records::load;
+use crate::store::{Read, keys};
+use crate::tree::replicated::inode_numbers::next_number;
+use crate::tree::replicated::layers;
+use crate::txn::{Txn, TxnResult};
+
+/// The offset up to which a layer shows the one below it.
+fn limit_of(layer: &SealedLayer) -> u64 {
+    layer.backing.map_or(0, |backing| backing.limit)
+}
+
+/// Both layers of a merge, unless damage has removed one.
+fn pair(
+    state: &dyn Read,
+    lower: LayerId,
+    upper: LayerId,
+) -> Result<Option<(SealedLayer, SealedLayer)>, Error> {
+    Ok(sealed(state, lower)?.zip(sealed(state, upper)?))
+}
+
+/// Begins to merge `upper_id` into `lower_id`.
+pub fn begin(txn: &mut Txn<'_>, lower_id: LayerId, upper_id: LayerId) -> TxnResult<()> {
+    let Some((lower, upper)) = pair(txn, lower_id, upper_id)? else { return Ok(()) };
+    truncations::record_for_layer(txn, &lower, limit_of(&upper))?;
+    // The lower layer grows to this size, and is freed up to it if the merge is cancelled.
+    let (size, merge) = (upper.size, Some(lower_id));
+    txn.put(keys::layer(lower_id), &SealedLayer { size, allocated_bytes: 0, merge, ..lower })?;
+    txn.put(keys::layer(upper_id), &SealedLayer { merge, ..upper })?;
+    txn.put(keys::waiting_merge(lower_id), &upper_id)
+}
+
+/// Drops a waiting merge whose upper layer is being freed.
+pub fn cancel(txn: &mut Txn<'_>, lower_id: LayerId) -> TxnResult<()> {
+    txn.delete(keys::waiting_merge(lower_id));
+    match sealed(txn, lower_id)? {
+        Some(lower) => txn.put(keys::layer(lower_id), &SealedLayer { merge: None, ..lower }),
+        None => Ok(()),
+    }
+}
+
+/// The upper layer and the order of the merge that waits for `lower_id`, if a worker can have it now (invariant 2).
+/// The order has no id yet.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn ready(
+    state: &dyn Read,
+    map: &ClusterMap,
+    lower_id: LayerId,
+) -> Result<Option<(LayerId, MergeJob)>, Error> {
+    let Some(upper_id) = load(state, &keys::waiting_merge(lower_id))? else { return Ok(None) };
+    let Some((lower, upper)) = pair(state, lower_id, upper_id)? else { return Ok(None) };
+    if truncations::is_pending(state, map, lower.data)? || truncations::is_pending(state, map, upper.data)? {
+        return Ok(None);
+    }
+    let listed = |layer: &SealedLayer| Layer { data: layer.data, limit: limit_of(layer) };
+    let job = MergeJob {
+        id: 0,
+        layout: lower.layout,
+        upper: listed(&upper),
+        lower: listed(&lower),
+        map: map.epoch,
+    };
+    Ok(Some((upper_id, job)))
+}
+
+/// Takes back the merges of sessions that have ended, and gives waiting merges to workers.
+pub fn assign(txn: &mut Txn<'_>, assignments: &[(LayerId, SessionId)]) -> TxnResult<()> {
+    for running in running_merges(txn)? {
+        if txn.get(&keys::session(running.worker))?.is_none() {
+            txn.delete(keys::running_merge(running.job.id));
+            txn.put(keys::waiting_merge(running.lower), &running.upper)?;
+            // The upper layer may have lost its last user while the merge could not be cancelled.
+            layers::release(txn, running.upper, Ticket::default())?;
+        }
+    }
+    for &(lower, worker) in assignments {
+        if txn.get(&keys::session(worker))?.is_some()
+            && let Some((upper, job)) = ready(txn, &txn.map, lower)?
+        {
+            let job = MergeJob { id: next_number(txn), ..job };
+            txn.delete(keys::waiting_merge(lower));
+            txn.put(keys::running_merge(job.id), &RunningMerge { lower, upper, worker, job })?;
+        }
+    }
+    Ok(())
+}
+
+/// Completes a merge that this session has. The two records swap their chunks: the upper one keeps its users and takes
+/// the merged chunks. The lower one is left with the old chunks and without a user, so compaction frees it.
+pub fn finish(txn: &mut Txn<'_>, session: SessionId, job: u64) -> TxnResult<()> {
+    let running: Option<RunningMerge> = txn.load(&keys::running_merge(job))?;
+    let Some(running) = running.filter(|running| running.worker == session) else { return Ok(()) };
+    txn.delete(keys::running_merge(job));
+    let Some((lower, upper)) = pair(txn, running.lower, running.upper)? else { return Ok(()) };
+    layers::delete_layer(txn, running.lower, &lower);
+    layers::delete_layer(txn, running.upper, &upper);
+    let retired = SealedLayer { backing: None, allocated_bytes: 0, merge: None, ..upper };
+    let backing = lower.backing.map(|backing| backing.up_to(limit_of(&upper)));
+    layers::put_layer(txn, running.lower, &retired)?;
+    layers::put_layer(txn, running.upper, &SealedLayer { data: lower.data, backing, ..retired })?;
+
+    let now = layers::new_ticket(txn);
+    layers::release(txn, running.lower, now)?;
+    // The merge may have been in the way of the merged layer, and of the one below. A file that is written all the time
+    // is merged at most once in a grace.
+    let is_rewritten = match users(txn, running.upper, 2)?[..] {
+        [User::File(ino)] => stack(txn, ino)?.top.is_some(),
+        _ => false,
+    };
+    layers::release(txn, running.upper, if is_rewritten { now } else { Ticket::default() })?;
+    backing.map_or(Ok(()), |backing| layers::release(txn, backing.layer, Ticket::default()))
+}
