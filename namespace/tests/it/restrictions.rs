@@ -5,12 +5,14 @@ use namespace::auth::restrictions::Guard;
 use namespace::txn::TxnError;
 use wire::grant::GrantRequest;
 use wire::id::{DirCookie, Ino};
+use wire::meta::volume::{NewSnapshot, SnapshotQuery, VolumeRequest};
 use wire::meta::*;
 use wire::net::Restrictions;
 use wire::status::{FsError, Status};
 use wire::version::Added;
 
 use crate::harness::{IMMUTABLE, ROOT, World, acquire, name, new, set_flags};
+use crate::snapshots::{clone_file, in_snapshot, manage, manual, taken};
 
 const DENIED: Result<(), Status> = Err(Status::Denied);
 const EPERM: Result<(), Status> = Err(Status::Fs(FsError::NotPermitted));
@@ -285,5 +287,41 @@ fn client_without_root_cannot_swap_an_entry_after_its_check() {
         world.rename((from, "own"), (from, "roots"), RenameMode::Exchange).unwrap();
         assert_eq!(world.fs(request).map(drop), DENIED);
         world.rename((from, "own"), (from, "roots"), RenameMode::Exchange).unwrap();
+    }
+}
+
+/// The permissions are those of the moment of the snapshot.
+#[test]
+fn restrictions_apply_in_snapshots() {
+    let (mut world, volume) = World::with_volume();
+    let (own, elsewhere) = (world.mkdir(volume, "own"), world.mkdir(ROOT, "elsewhere"));
+    let (mine, moved, secret) =
+        (world.file(own, "mine"), world.file(volume, "moved"), world.roots_file(own, "s", 0o600, 0));
+    let snapshot = world.snapshot(volume, "s");
+    world.rename((volume, "moved"), (own, "moved"), RenameMode::Replace).unwrap();
+    world.give_to_root(secret, 0o644, 0);
+    let data = |ino| in_snapshot(snapshot, ino, SnapshotQuery::Layers);
+    let grant = |ino| in_snapshot(snapshot, ino, SnapshotQuery::Grant);
+    let restore = |ino| clone_file(ino, Some(snapshot), mine, 1);
+    let below = |dir| Restrictions { dir: Some(dir), ..Restrictions::default() };
+    world.expect(NO_ROOT, Ok(()), [data(mine), data(moved), read(secret)]);
+    world.expect(NO_ROOT, DENIED, [data(secret), grant(secret), restore(secret)]);
+    world.expect(below(own), Ok(()), [data(mine), grant(mine), restore(mine), read(moved)]);
+    world.expect(below(own), DENIED, [data(moved), grant(moved), restore(moved)]);
+    world.expect(below(volume), Ok(()), [data(moved)]);
+    world.expect(below(elsewhere), DENIED, [data(mine), manage(VolumeRequest::Snapshots { volume })]);
+    // A write without the lease would change the snapshot.
+    world.expect(NO_ROOT, DENIED, [FsRequest::Grant(Added(GrantRequest { ino: mine, write: true }))]);
+
+    let of_root = manage(VolumeRequest::Take(NewSnapshot { uid: 0, ..manual(volume, "root") }));
+    let of_root = taken(volume, world.fs(of_root));
+    for restrictions in [NO_ROOT, below(own)] {
+        world.expect(restrictions, Ok(()), [manage(VolumeRequest::Delete(snapshot))]);
+        world.expect(restrictions, EPERM, [manage(VolumeRequest::Delete(of_root))]);
+        world.expect(
+            restrictions,
+            DENIED,
+            [manage(VolumeRequest::Schedule { volume, schedule: Default::default() })],
+        );
     }
 }

@@ -20,7 +20,7 @@ async fn issuing() -> Cluster {
     cluster
 }
 
-async fn connect(cluster: &Cluster, credential: &Credential, client: NodeId) -> Client {
+pub async fn connect(cluster: &Cluster, credential: &Credential, client: NodeId) -> Client {
     let net = Net::new(credential, cluster.hub.clone(), NetConfig::default()).unwrap();
     let (host, mount, attempt) = ("guest".into(), "/mnt".into(), SessionAttempt::next());
     let (sharing, class) = (Sharing::Shared, SessionClass::Standard);

@@ -17,12 +17,12 @@ fn recall_tree(top: Ino) -> FsRequest {
 }
 
 impl Client {
-    async fn mkdir_in(&self, parent: Ino, text: &str) -> Ino {
+    pub async fn mkdir_in(&self, parent: Ino, text: &str) -> Ino {
         self.attr(FsRequest::Mkdir { parent, name: name(text), new: new(0o755) }).await.unwrap().ino
     }
 
     /// Creates a file and keeps its write lease.
-    async fn create_in(&self, parent: Ino, text: &str) -> Ino {
+    pub async fn create_in(&self, parent: Ino, text: &str) -> Ino {
         let (name, new) = (name(text), new(0o644));
         self.attr(FsRequest::Create { parent, name, new, exclusive: true, access: Access::Write })
             .await

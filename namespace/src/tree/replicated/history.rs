@@ -215,10 +215,10 @@ pub fn preserve_data(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResul
 
 fn save_stack(txn: &mut Txn<'_>, snapshot: SnapshotRef, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
     let key = keys::stack(ino);
-    // A snapshot finds its volume without writers. A file that has one is saved already, or had no link then.
-    if is_saved(txn, &key, snapshot.id)? || txn.any(&keys::writers(ino))? {
+    if is_saved(txn, &key, snapshot.id)? || had_no_link(txn, ino, snapshot.id)? {
         return Ok(());
     }
+    // The file can be sealed: the snapshot has found it without a writer, and this comes before the first one since.
     let stack = Stack { top: None, backing: layers::seal(txn, ino, inode)? };
     if is_deep(txn, stack)?
         && let Some(stored) = volume(txn, snapshot.volume)?
@@ -226,6 +226,11 @@ fn save_stack(txn: &mut Txn<'_>, snapshot: SnapshotRef, ino: Ino, inode: &mut In
         txn.put(keys::volume(snapshot.volume), &Volume { deep_file: Some(ino), ..stored })?;
     }
     save(txn, snapshot, &key, Some(encode(&stack)?))
+}
+
+/// Whether an inode has got its first link after a snapshot, as an unnamed file can.
+fn had_no_link(state: &dyn Read, ino: Ino, snapshot: SnapshotId) -> Result<bool, Error> {
+    Ok(matches!(first_saved(state, &keys::back_link(ino), snapshot)?, Some((_, None))))
 }
 
 /// Whether a stack has so many layers that its volume must wait for merges.

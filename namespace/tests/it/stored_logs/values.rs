@@ -154,6 +154,11 @@ impl<'a> Values<'a> {
                 let trashes: Trashes = load(self.state, keys::TRASHES).unwrap().unwrap_or_default();
                 trashes.keys().nth(self.random.index(trashes.len())).copied().unwrap_or(Ino::ROOT)
             }
+            (_, "volume") | ("TakeDue", _) => match self.any_record(b'o') {
+                Some((key, _)) => Ino(keys::first(&key).unwrap()),
+                None => self.any_dir(),
+            },
+            (_, "from") => self.any_entry().map_or(self.subject.ino, |(.., entry)| entry.ino),
             (_, "parent" | "names") if !self.random.one_in(4) => self.subject.parent,
             (_, "parent" | "new_parent" | "dir") | ("SetTrash" | "Dir", _) if !self.random.one_in(8) => {
                 self.any_dir()
@@ -184,6 +189,9 @@ impl<'a> Values<'a> {
                 let last: LockGeneration = load(self.state, keys::LOCK_GENERATION).unwrap()?;
                 last.0.saturating_sub(self.random.below(4))
             }
+            "SnapshotId" => keys::second(&self.any_record(b's')?.0)?,
+            "Ticket" => keys::first(&self.any_record(if self.variant == "Prune" { b'x' } else { b'g' })?.0)?,
+            "LayerId" => keys::first(&self.any_record(b'l')?.0)?,
             "DirCookie" => 16 + self.random.below(6),
             _ => return None,
         })
@@ -247,6 +255,9 @@ impl<'a> Values<'a> {
             ("Op", "Fs") => 200,
             ("Op", "RegisterBrick" | "SyncDone" | "Reclaim" | "TrimsDone" | "CutsCounted" | "Move") => 3,
             ("FsRequest", "Lease") => 16,
+            ("FsRequest", "Volume")
+            | ("VolumeRequest", "Create" | "Take")
+            | ("LeaseRequest", "CloneFile") => 4,
             ("FsRequest", "Create" | "Mkdir" | "Rename" | "FollowOnce" | "SetXattr" | "Unlink" | "Lock") => 4,
             ("LeaseRequest", "Flush" | "Acquire") | ("Sharing", "Shared") | ("Access", "Write") => 6,
             _ => 1,

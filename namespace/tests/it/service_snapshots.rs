@@ -1,0 +1,225 @@
+//! The leader's part of snapshots: the pause, schedules, pruning, merges and grants.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use wire::grant::GrantRequest;
+use wire::id::{Ino, NodeId};
+use wire::layer::{Layer, LayeredFile, MergeJob};
+use wire::meta::volume::*;
+use wire::meta::*;
+use wire::net::Restrictions;
+use wire::version::Added;
+
+use crate::cluster::{Client, Cluster, until};
+use crate::delegations::recalled_delegations;
+use crate::harness::{ROOT, acquire, file_state, name, release};
+use crate::service_credentials::connect;
+use crate::service_helpers::CREATORS_GRANT;
+use crate::snapshots::{clone_file, in_snapshot, manage, manual, taken, volume_reply};
+
+const SIZE: u64 = 1 << 20;
+const SHORT_GRACE: Duration = Duration::from_millis(100);
+
+fn take(volume: Ino, text: &str) -> FsRequest {
+    manage(VolumeRequest::Take(manual(volume, text)))
+}
+
+/// The volume `/v` with the closed file `f`.
+async fn volume_with_file(client: &Client) -> (Ino, Ino) {
+    let dir = client.mkdir_in(ROOT, "v").await;
+    client.fs(manage(VolumeRequest::Create { dir })).await.unwrap();
+    let file = client.create_in(dir, "f").await;
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    (dir, file)
+}
+
+async fn snapshots(client: &Client, volume: Ino) -> Vec<SnapshotInfo> {
+    match volume_reply(client.fs(manage(VolumeRequest::Snapshots { volume })).await) {
+        VolumeReply::Snapshots(all) => all,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn next_merge(worker: &Client) -> MergeJob {
+    until("a merge is assigned", async || worker.recalls(1000).await.merges.first().copied()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_pauses_the_writers_of_its_volume() {
+    let cluster = Cluster::new(0, |config| config.pause_limit = Duration::from_secs(15)).await;
+    let [caller, writer, delegate, late] = cluster.clients().await;
+    let (volume, closed) = volume_with_file(&caller).await;
+    let (dir, open) = (caller.mkdir_in(volume, "dir").await, writer.create_in(volume, "open").await);
+    delegate.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 }).await.unwrap();
+    let taking = caller.spawn(take(volume, "s"));
+    assert_eq!(writer.until_recalled(open, CREATORS_GRANT).await, RecalledFor::Reader);
+    assert_eq!(recalled_delegations(&delegate).await, [dir]);
+
+    let held_back = late.spawn(acquire(closed, WriteMode::Exclusive, None));
+    late.create_in(ROOT, "outside").await;
+    let resumed = file_state(writer.fs(acquire(open, WriteMode::Exclusive, Some(CREATORS_GRANT))).await);
+    writer.until_recalled(open, resumed.versions.data).await;
+    writer.write_and_release(open, resumed.versions.data, 300).await;
+    assert!(!taking.is_finished() && !held_back.is_finished());
+    delegate.fs(FsRequest::ReleaseDelegation { dir }).await.unwrap();
+
+    let snapshot = taken(volume, taking.await.unwrap());
+    assert_eq!(file_state(held_back.await.unwrap()).layers.len(), 2);
+    assert_eq!(caller.attr(in_snapshot(snapshot, open, SnapshotQuery::GetAttr)).await.unwrap().size, 300);
+    cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pause_ends_if_a_holder_keeps_its_lease() {
+    let cluster = Cluster::new(0, |config| config.pause_limit = Duration::from_millis(200)).await;
+    let [caller, writer] = cluster.clients().await;
+    let (volume, closed) = volume_with_file(&caller).await;
+    writer.create_in(volume, "open").await;
+    assert_eq!(volume_reply(caller.fs(take(volume, "s")).await), VolumeRejection::Timeout.into());
+    let granted = file_state(caller.fs(acquire(closed, WriteMode::Exclusive, None)).await);
+    assert!(!*granted.attr.layered);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unresponsive_holder_delays_a_snapshot_until_its_eviction() {
+    let mut cluster = Cluster::new(2, |config| {
+        config.session_ttl = Duration::from_millis(300);
+        config.pause_limit = Duration::from_secs(15);
+    })
+    .await;
+    let [caller, writer] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&caller).await;
+    writer.acquire(file).await;
+    let unresponsive = VolumeRejection::Unresponsive { host: "host2".into(), mount: "/mnt".into() };
+    assert_eq!(volume_reply(caller.fs(take(volume, "s")).await), unresponsive.into());
+    assert!(cluster.has_session(writer.session).await);
+
+    cluster.config.holder_patience = cluster.config.session_ttl;
+    cluster.restart().await;
+    taken(volume, caller.retried(take(volume, "s")).await);
+    assert!(!cluster.has_session(writer.session).await);
+    assert_eq!(
+        cluster.truncated_by(file, SIZE),
+        BTreeSet::from([0, 1]),
+        "the bricks have not fenced the writer"
+    );
+}
+
+/// The file is leased when its merge is due. The first worker goes away, and so does the leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_snapshot_is_merged_by_a_worker() {
+    let mut cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
+    let [first, second] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&first).await;
+    let snapshot = taken(volume, first.fs(take(volume, "s")).await);
+    let granted = first.acquire(file).await;
+    let [upper, lower] = granted.layers[..] else { panic!("{granted:?}") };
+    assert_eq!((upper.limit, lower), (SIZE, Layer::base(file)));
+    let salvaged = vec![Some(LayeredFile { ino: file, layers: vec![upper, lower] }), None];
+    let numbers = vec![upper.data, lower.data];
+    let reply = cluster.request(ClusterRequest::LayeredFiles(Added(numbers.clone()))).await;
+    assert_eq!(reply, Ok(ClusterReply::LayeredFiles(Added(salvaged))));
+    assert_eq!(
+        cluster.request(ClusterRequest::Paths(numbers)).await,
+        Ok(ClusterReply::Paths(vec![Some("/v/f".into()), None]))
+    );
+
+    first.fs(manage(VolumeRequest::Delete(snapshot))).await.unwrap();
+    first.until_recalled(file, granted.versions.data).await;
+    first.write_and_release(file, granted.versions.data, 2 * SIZE).await;
+    let abandoned = next_merge(&first).await;
+    assert_eq!((abandoned.upper, abandoned.lower), (upper, lower));
+    first.cluster(ClusterRequest::CloseSession).await.unwrap();
+    let job = next_merge(&second).await;
+    assert!(job.id != abandoned.id && job.map > abandoned.map);
+    cluster.restart().await;
+    assert_eq!(next_merge(&second).await, job);
+    assert_eq!((cluster.status().await.snapshots.merges, cluster.status().await.snapshots.workers), (1, 1));
+
+    second.fs(FsRequest::Lease(LeaseRequest::Merged(Added(job.id)))).await.unwrap();
+    until("the file is plain, and its old top is freed", async || {
+        let is_plain = !*second.attr(FsRequest::GetAttr { ino: file }).await.unwrap().layered;
+        (is_plain && cluster.truncated_by(upper.data, 0).len() == 2).then_some(())
+    })
+    .await;
+    assert_eq!(cluster.truncated_by(file, 0), BTreeSet::new());
+    assert_eq!(
+        *cluster.status().await.snapshots,
+        SnapshotStatus { volumes: 1, workers: 1, ..Default::default() }
+    );
+    cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clone_recalls_the_writers_of_both_files() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [caller, writer] = cluster.clients().await;
+    let (from, to) = (writer.create_in(ROOT, "from").await, caller.create_in(ROOT, "to").await);
+    let cloning = caller.spawn(clone_file(from, None, to, SIZE));
+    writer.until_recalled(from, CREATORS_GRANT).await;
+    writer.write_and_release(from, CREATORS_GRANT, SIZE).await;
+    caller.until_recalled(to, CREATORS_GRANT).await;
+    caller.fs(release(to, CREATORS_GRANT)).await.unwrap();
+    assert_eq!(*file_state(cloning.await.unwrap()).layers, [Layer::base(from)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_follows_the_schedule() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [client] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&client).await;
+    let grant = client.acquire(file).await.versions.data;
+    client
+        .fs(manage(VolumeRequest::Schedule { volume, schedule: "monthly=1".parse().unwrap() }))
+        .await
+        .unwrap();
+    client.until_recalled(file, grant).await;
+    client.fs(release(file, grant)).await.unwrap();
+    let info = until("a snapshot is taken", async || snapshots(&client, volume).await.pop()).await;
+    assert_eq!(info.name, name(&Period::Monthly.snapshot_name(info.at.secs)));
+    assert_eq!(info.kind, SnapshotKind::Scheduled(Period::Monthly));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_space_deletes_scheduled_snapshots() {
+    let cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
+    let [client] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&client).await;
+    let kept = taken(volume, client.fs(take(volume, "manual")).await);
+    client
+        .fs(manage(VolumeRequest::Schedule { volume, schedule: "monthly=9".parse().unwrap() }))
+        .await
+        .unwrap();
+    until("a snapshot is taken", async || (snapshots(&client, volume).await.len() > 1).then_some(())).await;
+    client.set_size(file, 0).await.unwrap();
+    cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(1 << 30, Ordering::SeqCst));
+    let left = until("the scheduled snapshot is deleted", async || {
+        let left = snapshots(&client, volume).await;
+        left.iter().all(|info| info.kind == SnapshotKind::Manual || info.changed_bytes == 0).then_some(left)
+    })
+    .await;
+    assert_eq!(left[0].id, kept.id);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grant_names_the_layers_of_its_file() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [owner] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&owner).await;
+    let snapshot = taken(volume, owner.fs(take(volume, "s")).await);
+    let restrictions = Restrictions { dir: Some(volume), ..Restrictions::default() };
+    let credential = cluster.authority.issue_restricted(NodeId([7; 16]), restrictions).unwrap();
+    let client = connect(&cluster, &credential, NodeId([7; 16])).await;
+    let top = client.acquire(file).await.layers[0].data;
+    for (request, expected) in [
+        (FsRequest::Grant(Added(GrantRequest { ino: file, write: true })), (top, vec![file])),
+        (in_snapshot(snapshot, file, SnapshotQuery::Grant), (file, Vec::new())),
+    ] {
+        let Ok(FsReply::Grant(Added(grant))) = client.fs(request).await else { panic!("no grant") };
+        assert_eq!((grant.claims.ino, grant.claims.below), expected);
+    }
+    client.recalls(0).await;
+    assert_eq!(cluster.status().await.snapshots.workers, 0, "a restricted client is a worker");
+}
