@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use store::PathRewrite;
-use store::state::path_hints::with_layers;
+use store::{PathRewrite, hint_with_layers};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -113,7 +112,7 @@ async fn ask(repair: &Repair, inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Sta
         };
         for ((_, hint), file) in hints[done..].iter_mut().zip(&files) {
             if let Some(file) = file {
-                *hint = with_layers(hint, file);
+                *hint = hint_with_layers(hint, file);
             }
         }
         done += files.len();

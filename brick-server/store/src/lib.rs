@@ -72,4 +72,4 @@ pub use engine::{Engine, Limits};
 pub use error::StoreError;
 pub use index::pieces::{PIECE_BYTES, PieceDigest};
 pub use index::record::Header;
-pub use state::path_hints::PathRewrite;
+pub use state::path_hints::{PathRewrite, hint_with_layers};

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 
 use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
-use brickyard_store::state::path_hints::with_layers;
-use brickyard_store::{ChunkStore, Limits};
+use brickyard_store::{ChunkStore, Limits, hint_with_layers};
 use bytes::Bytes;
 use wire::brick::{Overlay, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
@@ -649,7 +648,7 @@ fn layers_are_composed() {
     let clone = [&[0; 4096][..], &source[4096..]].concat();
     let hint = |path: &str, ino, layers: &[(u64, u64)]| {
         let layers: Vec<_> = layers.iter().map(|&(data, limit)| Layer { data: Ino(data), limit }).collect();
-        (layers[0].data, with_layers(path.as_bytes(), &LayeredFile { ino: Ino(ino), layers }))
+        (layers[0].data, hint_with_layers(path.as_bytes(), &LayeredFile { ino: Ino(ino), layers }))
     };
     let hints = [
         (Ino(7), Bytes::from("/a/file")),

@@ -66,7 +66,7 @@ struct Files {
 }
 
 /// The hint for the top layer of a file.
-pub fn with_layers(path: &[u8], file: &LayeredFile) -> Bytes {
+pub fn hint_with_layers(path: &[u8], file: &LayeredFile) -> Bytes {
     let layers = file.layers.iter().flat_map(|layer| [layer.data.0, layer.limit]);
     let numbers: Vec<String> =
         [file.ino.0].into_iter().chain(layers).map(|number| number.to_string()).collect();
@@ -279,7 +279,7 @@ mod tests {
     fn layers_round_trip() {
         let layers = vec![Layer { data: Ino(9), limit: 5000 }, Layer::base(Ino(7))];
         let file = LayeredFile { ino: Ino(7), layers };
-        let hint = with_layers(b"/a b", &file);
+        let hint = hint_with_layers(b"/a b", &file);
         assert_eq!(&hint[..], b"/a b\x007 9 5000 7 0");
         assert_eq!(split(&hint), (&b"/a b"[..], Some(file)));
         for hint in [&b"/a"[..], b"/a\0", b"/a\x007", b"/a\x007 9", b"/a\x007 9 x"] {

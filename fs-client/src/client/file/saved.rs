@@ -241,6 +241,7 @@ impl Files {
             namespace: _,
             // Rule 1.
             backlog: _,
+            merges: _,
             creating: _,
             recalls: _,
             report_end_of_write: _,
