@@ -25,6 +25,12 @@ struct Found {
     next: Option<u64>,
 }
 
+impl Found {
+    fn only(range: Range<u64>) -> Found {
+        Found { ranges: vec![range], next: None }
+    }
+}
+
 impl Client {
     /// The ranges of `new` within `bytes` that may differ from `old`. They are sorted and not adjacent. Everywhere else,
     /// `new` equals `old` after a truncation to the size of `new`. A range can be a hole.
@@ -83,13 +89,13 @@ impl Client {
     ) -> Result<Found, Error> {
         let common = new.visible().enumerate().find(|(_, (data, _))| *data == old.top().data);
         let Some((depth, (_, visible_end))) = common else {
-            return Ok(Found { ranges: Vec::from([0..u64::MAX]), next: None });
+            return Ok(Found::only(0..u64::MAX));
         };
-        let mut ranges = Vec::from([visible_end.min(old_size)..visible_end.max(old_size)]);
-        let Some(upper) = new.upper(depth) else { return Ok(Found { ranges, next: None }) };
+        let shown_by_one = visible_end.min(old_size)..visible_end.max(old_size);
+        let Some(upper) = new.upper(depth) else { return Ok(Found::only(shown_by_one)) };
         let chunks = ChunkListing::begin(self.rpc(), upper.clone(), indexes).await?.next_batch(BATCH).await?;
         let covered: Vec<_> = chunks.iter().map(|chunk| self.covered(&upper, *chunk)).collect();
-        ranges.extend(try_join_all(covered).await?.into_iter().flatten());
+        let ranges = try_join_all(covered).await?.into_iter().flatten().chain([shown_by_one]).collect();
         Ok(Found { ranges, next: chunks.get(BATCH - 1).map(|last| last.index + 1) })
     }
 
