@@ -29,7 +29,7 @@ use wire::status::Status;
 
 use crate::bricks::replicated::{map_history, truncations};
 use crate::coherence::replicated::delegations;
-use crate::command::{Answer, Applied, Command, LogIndex};
+use crate::command::{Answer, Applied, Command, LogIndex, Op};
 use crate::config::REPLIES_PER_SESSION;
 use crate::error::Error;
 use crate::machine::dispatch::run;
