@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use store::{Cover, Lookup, ReadBytes, StoreError};
-use wire::chunk::{BLOCK_BYTES, ChunkKey};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::net::BULK_BYTES;
 use wire::status::Status;
 
@@ -32,14 +32,14 @@ impl Disk {
         self.try_run_as(cost, move |store| store.read(key, offset, len)).await
     }
 
-    /// What a chunk has in each of these blocks, up to its end. A small range needs no disk thread if its index records
-    /// are in memory.
+    /// What a chunk has in each of these blocks, up to its end. The blocks of one read need no disk thread if their
+    /// index records are in memory.
     pub async fn cover(&self, key: ChunkKey, blocks: Range<u32>) -> Result<Vec<Cover>, Status> {
         let look_up = |cost, how| {
             let blocks = blocks.clone();
             self.try_run_as(cost, move |store| store.cover(key, blocks, how))
         };
-        if blocks.len() <= BULK_BYTES / BLOCK_BYTES as usize
+        if blocks.len() as u32 <= MAX_IO_BYTES / BLOCK_BYTES
             && let Ok(Some(covers)) = look_up(Cost::Memory, Lookup::InMemory).await?
         {
             return Ok(covers);
