@@ -1,6 +1,7 @@
-//! `brickyard install`: the program with its links, units and manual pages. The package holds the same files.
+//! `brickyard install`: the program with its links, units, manual pages and DRMAA library. The package holds the same files.
 
 mod commands;
+mod library;
 mod manuals;
 
 use std::fs::{self, Permissions};
@@ -19,7 +20,8 @@ use crate::roles::mount;
 /// The program's path in the units of `dist/systemd`.
 const PROGRAM_IN_UNITS: &str = "/usr/local/bin/brickyard";
 /// Directories below the prefix that hold only installed files, the deepest first.
-const OWN_DIRS: [&str; 4] = [GRID_ENGINE.own_dir, SLURM.own_dir, "lib/brickyard", "share/brickyard"];
+const OWN_DIRS: [&str; 5] =
+    [GRID_ENGINE.own_dir, SLURM.own_dir, "lib/brickyard", "share/brickyard", library::HEADER_DIR];
 
 /// The names and contents of files in a directory of `dist`.
 macro_rules! dist {
@@ -80,6 +82,8 @@ enum Content {
     Program,
     /// A symbolic link to the installed program.
     Link,
+    /// A symbolic link to a file in the same directory.
+    LinkTo(&'static str),
     Bytes(Vec<u8>),
     Script(&'static str),
 }
@@ -123,6 +127,11 @@ impl Options {
             }));
         let manuals = manuals::all(definition)?.into_iter();
         files.extend(manuals.map(|(path, bytes)| (prefix.join("share").join(path), Content::Bytes(bytes))));
+        let own = std::env::current_exe().context("cannot find this program")?;
+        match if self.remove { Some(Vec::new()) } else { library::of_program(&own)? } {
+            Some(bytes) => files.extend(library::files(prefix, bytes)),
+            None => println!("DRMAA is left out: there is no libdrmaa.so beside {}", own.display()),
+        }
         Ok(files)
     }
 
@@ -143,6 +152,7 @@ impl Options {
         remove(&new)?;
         match content {
             Content::Link => symlink(self.program(), &new)?,
+            Content::LinkTo(name) => symlink(name, &new)?,
             Content::Bytes(bytes) => fs::write(&new, bytes)?,
             Content::Script(text) => {
                 fs::write(&new, text)?;

@@ -1,7 +1,7 @@
 //! The cgroups that limit and count a job's memory and CPU time. A job without such limits has none.
 //!
 //! Version 2 is used where it has the memory controller, and version 1 otherwise. With neither, the job's first stage
-//! sets resource limits for each process instead.
+//! sets resource limits for each process instead, and the [sampler](super::memory) limits the memory of a Slurm job.
 //!
 //! In version 1 a job's cgroups are below the agent's own. In version 2 that would need the memory controller in the agent's
 //! `cgroup.subtree_control`. The kernel then admits no process to that cgroup, so systemd could not restart the agent while

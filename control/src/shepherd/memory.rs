@@ -4,6 +4,9 @@
 //! Those need more memory than many jobs, so the value counts only if it exceeds theirs. Otherwise the shepherd uses
 //! samples of each process's high-water mark, taken often at first and then once a second
 //! (`the_memory_accounted_for_is_the_jobs`).
+//!
+//! The samples also enforce the memory limit of a Slurm job that has no cgroup. Slurm's `--mem` never counts address space,
+//! of which `srun` alone needs more than a small job has (`a_small_memory_limit_leaves_room_for_srun`).
 
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -12,7 +15,10 @@ use std::time::{Duration, Instant};
 
 use files::watch::POLL;
 use ha::descendants;
+use ha::process_tree::signal_all;
+use rustix::process::Signal;
 
+use super::cgroup::{Counters, OutOfMemory};
 use super::meter::Meter;
 
 /// The first word of the line in which the second stage reports its peak memory before `exec`.
@@ -108,14 +114,23 @@ pub(super) struct MemorySampler {
     seen_kib: i64,
     next: Instant,
     gap: Duration,
+    /// A process that has more memory of its own is killed.
+    limit_bytes: Option<u64>,
+    has_killed: bool,
     /// It gets each sample.
     pub meter: Meter,
 }
 
 impl MemorySampler {
     /// Nothing was seen yet. `dir` is the run's directory.
-    pub fn new(dir: &Path) -> MemorySampler {
-        MemorySampler { seen_kib: 0, next: Instant::now(), gap: FIRST_GAP, meter: Meter::new(dir) }
+    pub fn new(dir: &Path, limit_bytes: Option<u64>) -> MemorySampler {
+        let (next, meter) = (Instant::now(), Meter::new(dir));
+        MemorySampler { seen_kib: 0, next, gap: FIRST_GAP, limit_bytes, has_killed: false, meter }
+    }
+
+    /// What is known of a job without a cgroup.
+    pub fn counters(&self) -> Counters {
+        Counters { out_of_memory: self.has_killed.then_some(OutOfMemory::OwnLimit), ..Counters::default() }
     }
 
     /// The time until the next sample.
@@ -129,13 +144,21 @@ impl MemorySampler {
             return;
         }
         let (processes, mut private_kib, mut shared_kib) = (descendants::descendants_seen(), 0, 0);
-        for status in processes.iter().map(|pid| status(&format!("/proc/{}/status", pid.as_raw_nonzero()))) {
+        let bytes = |kib: i64| u64::try_from(kib).unwrap_or(0) * 1024;
+        for pid in &processes {
+            let status = status(&format!("/proc/{}/status", pid.as_raw_nonzero()));
+            if self
+                .limit_bytes
+                .is_some_and(|limit| bytes(kib(&status, "RssAnon:") + kib(&status, "RssShmem:")) > limit)
+            {
+                signal_all(&[*pid], Signal::KILL);
+                self.has_killed = true;
+            }
             self.seen_kib = self.seen_kib.max(kib(&status, "VmHWM:"));
             private_kib += kib(&status, "RssAnon:");
             // The processes of a job mostly map the same files and the same shared memory.
             shared_kib = shared_kib.max(kib(&status, "RssFile:") + kib(&status, "RssShmem:"));
         }
-        let bytes = |kib: i64| u64::try_from(kib).unwrap_or(0) * 1024;
         self.meter.note(bytes(private_kib + shared_kib), bytes(self.seen_kib), processes);
         self.next = Instant::now() + self.gap;
         self.gap = (self.gap * 2).min(POLL);

@@ -25,10 +25,12 @@ fn name_of(resource: Resource) -> Option<&'static str> {
 }
 
 /// Applies a grant to the limits of a login. Memory and CPU time are among them only if no cgroup covers them.
-pub(super) fn add_grant(limits: &mut [Limit], grant: &Grant, has_cgroup: bool) {
+/// The [sampler](super::memory) limits the memory of a Slurm job instead.
+pub(super) fn add_grant(limits: &mut [Limit], grant: &Grant, has_cgroup: bool, is_slurm: bool) {
     for limit in limits {
         let (soft, hard, of_queue) = match (limit.resource, name_of(limit.resource)) {
             (Resource::Cpu | Resource::As, _) if has_cgroup => continue,
+            (Resource::As, _) if is_slurm => continue,
             (Resource::As, _) => (None, grant.memory_limit(), None),
             (_, Some(name)) => {
                 let (soft, hard) = (format!("s_{name}"), format!("h_{name}"));
@@ -90,7 +92,7 @@ mod tests {
             let limits =
                 granted.iter().map(|(name, limit): &(&str, u64)| ((*name).to_owned(), *limit)).collect();
             let mut login = [Limit { resource: Resource::Nofile, soft: 100, hard: 200 }];
-            add_grant(&mut login, &Grant { limits, ..Grant::default() }, false);
+            add_grant(&mut login, &Grant { limits, ..Grant::default() }, false, false);
             assert_eq!((login[0].soft, login[0].hard), expected, "{granted:?}");
         }
     }

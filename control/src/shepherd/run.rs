@@ -238,7 +238,9 @@ impl<'a> Run<'a> {
         if self.work.grant.hosts.len() > 1 || remote::is_allocation(self.work) {
             self.start_task_server()?;
         }
-        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir));
+        let limit =
+            self.work.grant.memory_limit().filter(|_| cgroup.is_none() && self.work.spec.slurm.is_some());
+        let ((job, mut words), mut sampler) = (self.start(role)?, MemorySampler::new(self.dir, limit));
         let mut rules = Rules::new(self.work);
         let mut exit = self.attend(job, &mut rules, &mut words, &mut sampler, cgroup.as_mut());
         kill_leftovers();
@@ -297,7 +299,7 @@ impl<'a> Run<'a> {
                 self.read_signals();
             }
             let (counters, orders) =
-                (cgroup.as_deref_mut().map(Cgroup::counters).unwrap_or_default(), self.orders());
+                (cgroup.as_deref_mut().map_or_else(|| sampler.counters(), Cgroup::counters), self.orders());
             let shutdown = self.shutdown.map(|shutdown| shutdown.grace);
             let seen = Seen { elapsed: files::clock::uptime() - begun, orders, shutdown, counters };
             let is_in_grace = (rules.has_terminated || self.is_signalled) && !is_killed;

@@ -120,7 +120,7 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     }
     let mut limits = login_limits::read(&work.person).map_err(cant_limit)?;
     if is_job {
-        rlimits::add_grant(&mut limits, &work.grant, has_cgroup);
+        rlimits::add_grant(&mut limits, &work.grant, has_cgroup, work.spec.slurm.is_some());
     }
     rlimits::raise(&limits).map_err(cant_limit)?;
     let machine = work.grant.machine.as_deref().filter(|_| role == Role::Job);

@@ -7,6 +7,7 @@ pub const TESTS: &[(&str, fn())] = &[
     ("srun::tasks_get_their_ranks_input_and_files", tasks_get_their_ranks_input_and_files),
     ("srun::signals_reach_the_tasks_on_every_host", signals_reach_the_tasks_on_every_host),
     ("srun::steps_wait_for_free_cpus", steps_wait_for_free_cpus),
+    ("srun::a_small_memory_limit_leaves_room_for_srun", a_small_memory_limit_leaves_room_for_srun),
     ("srun::outside_a_job_it_submits_one", outside_a_job_it_submits_one),
     ("srun::salloc_holds_its_hosts_for_a_command", salloc_holds_its_hosts_for_a_command),
     (
@@ -77,7 +78,7 @@ fn signals_reach_the_tasks_on_every_host() {
     );
     let script = "srun -l bash task first >said 2>/dev/null & await first.{0,1}; kill -USR1 $!; await got.{0,1}; kill $!; wait $!; echo $?
                   sort said
-                  srun sh -c 'touch second.$SLURM_PROCID; exec sleep 373.7' & await second.{0,1}
+                  srun sh -c 'sleep 373.7 & touch second.$SLURM_PROCID; exec sleep 373.7' & await second.{0,1}
                   { kill -KILL $!; wait; } 2>/dev/null
                   while pgrep -xf 'sleep 373.7' >/dev/null; do sleep 0.05; done";
     assert_eq!(job(&c, "-N2", script), "0\n0: TERM\n0: USR1\n1: TERM\n1: USR1\n");
@@ -100,6 +101,22 @@ fn steps_wait_for_free_cpus() {
     let expected =
         "srun: error: Unable to create step for job 1: Requested nodes are busy\noverlaps\n0\nnode1\nnode2\n";
     assert_eq!(job(&c, "-N2", script), expected);
+}
+
+fn a_small_memory_limit_leaves_room_for_srun() {
+    if !is_root() {
+        return println!("skipped: needs root");
+    }
+    for preparation in ["true", "mount -t tmpfs -o ro none /sys/fs/cgroup"] {
+        let mut c = Cluster::stock(4);
+        c.kill_agent();
+        c.start_agent_after(preparation);
+        assert_eq!(job(&c, "-n4 --mem=50M", "srun echo ran | xargs"), "ran ran ran ran\n", "{preparation}");
+        assert_eq!(run(&c, "srun -Q -n2 --mem=50M echo ran"), "ran\nran\n", "{preparation}");
+        let said = job(&c, "--mem=50M", "srun perl -e '$x = 1 x 1e8; sleep 600'");
+        c.wait_accounted(3, 1);
+        assert_eq!(run(&c, "sacct -nXP -j 3 -o State"), "OUT_OF_MEMORY\n", "{preparation}: {said}");
+    }
 }
 
 fn outside_a_job_it_submits_one() {

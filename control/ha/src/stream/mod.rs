@@ -18,6 +18,7 @@ mod process;
 pub mod relay;
 pub mod tasks;
 pub mod terminal;
+mod tie;
 
 use std::collections::VecDeque;
 use std::fs::File;

@@ -4,7 +4,7 @@
 //! 1. Each task's last frame is its end, also if it could not start (`each_task_has_its_variables_its_files_and_one_end`).
 //! 2. A signal does not wait for input or output (`a_signal_overtakes_input_that_a_task_does_not_read`).
 //! 3. The tasks' process groups are killed when the last task has ended, and when the client is gone
-//!    (`nothing_outlives_the_step`).
+//!    (`nothing_outlives_the_step`). If this process is killed, a `Tie` kills them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,6 +20,7 @@ use files::Error;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 
 use super::process::{self, END_OF_INPUT, Output, Process, Setup, signal};
+use super::tie::Tie;
 use super::{Frame, Start, Step, Task};
 
 /// Lists the GPUs that a process may use.
@@ -66,9 +67,11 @@ pub fn run(start: &Start, orders: Receiver<Frame>, reports: &SyncSender<Frame>) 
     process::raise_file_limit();
     let report = |rank: u32, frame: Frame| reports.send(Frame::Of(rank, Box::new(frame))).is_ok();
     let (mut children, mut outputs, mut inputs, mut terminal) = (Vec::new(), Vec::new(), Vec::new(), None);
+    let mut ties = Vec::new();
     for (task, started) in step.tasks.iter().zip(start_all(start, step, report)) {
         match started {
-            Ok(process) => {
+            Ok((process, tie)) => {
+                ties.push(tie);
                 let has_terminal = start.terminal.is_some() && task.rank == 0;
                 if has_terminal {
                     terminal = process.input.as_ref().and_then(|input| input.try_clone().ok());
@@ -115,7 +118,11 @@ pub fn run(start: &Start, orders: Receiver<Frame>, reports: &SyncSender<Frame>) 
 }
 
 /// Starts each task. All files are opened first, because tasks may share one that is emptied.
-fn start_all(start: &Start, step: &Step, report: impl Fn(u32, Frame) -> bool) -> Vec<Result<Process, Fault>> {
+fn start_all(
+    start: &Start,
+    step: &Step,
+    report: impl Fn(u32, Frame) -> bool,
+) -> Vec<Result<(Process, Tie), Fault>> {
     let mut directory = start.directory.as_deref().unwrap_or(FALLBACK_DIRECTORY);
     if let (false, Some(first)) = (Path::new(directory).is_dir(), step.tasks.first()) {
         let text =
@@ -139,11 +146,20 @@ fn start_all(start: &Start, step: &Step, report: impl Fn(u32, Frame) -> bool) ->
         }
         let terminal = start.terminal.filter(|_| task.rank == 0);
         let setup = Setup { terminal, files: files?, umask: Some(step.umask), is_tied: true };
+        let untied = |error| Fault::new(format!("can't tie the task to its step: {error}"));
+        let tie = Tie::new().map_err(untied)?;
         // Slurm's exit code is the number of the error.
-        process::spawn(command, setup).map_err(|error| Fault {
+        let mut process = process::spawn(command, setup).map_err(|error| Fault {
             code: error.raw_os_error().unwrap_or(1),
             text: format!("execve(): {program}: {error}"),
-        })
+        })?;
+        let group = Pid::from_child(&process.child);
+        if let Err(error) = tie.bind(group) {
+            signal(group, Signal::KILL);
+            let _was_killed = process.child.wait();
+            return Err(untied(error));
+        }
+        Ok((process, tie))
     };
     step.tasks.iter().zip(opened).enumerate().map(launch).collect()
 }
