@@ -142,6 +142,13 @@ pub fn hardware_of(vm: &str) -> String {
     )
 }
 
+/// A script that gives a VM a lifetime of seconds. The master refuses one that has ended while the request waited.
+pub fn end_lifetime(vm: &str) -> String {
+    format!(
+        "for hours in 0.0005 0.002 0.006 0.018; do brickyard vm set {vm} --hours $hours && exit; done; false"
+    )
+}
+
 /// A script that runs under an unprivileged account, with its own directory on the mount as home.
 pub fn as_user(user: &str, script: &str) -> String {
     let script = script.replace('\'', r"'\''");

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use files::clock::now_ms;
 use files::units;
@@ -212,14 +212,8 @@ pub fn run(Options { command, control }: Options) -> Result<ExitCode> {
             control.print(&client.snapshots(&name)?, |all| snapshot::table(all))?
         }
         Command::Rollback { name, snapshot } => {
-            let was_running = with_progress(|progress| client.rollback(&name, &snapshot, progress))?;
-            let names = [name];
-            if was_running {
-                client
-                    .start(&names, false)
-                    .context("the disks are rolled back, but the VM has not started")?;
-            }
-            summaries(client.statuses(&names)?)?;
+            with_progress(|progress| client.rollback(&name, &snapshot, progress))?;
+            summaries(client.statuses(&[name])?)?;
         }
         Command::Migrate { name, host, to } => {
             client.migrate(&name, host.or(to).as_deref())?;

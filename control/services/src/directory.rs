@@ -20,13 +20,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use files::access::Access;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::plain_name;
-use files::{At, Error, Result, saved};
+use files::{At, Error, Result, saved, text_file};
 use serde::Serialize;
 
 use crate::paths::ServicePaths;
@@ -54,6 +55,26 @@ pub(crate) fn names(layout: &Layout) -> Result<Vec<String>> {
     let names =
         files.iter().filter(|file| !file.starts_with('.')).filter_map(|file| file.strip_suffix(SUFFIX));
     Ok(names.map(str::to_owned).collect())
+}
+
+/// The floating addresses of all services, including the stopped ones. It waits for no writer of a file.
+///
+/// # Errors
+/// The control directory cannot be read.
+pub fn floating_addresses(layout: &Layout) -> Result<BTreeSet<Ipv4Addr>> {
+    let mut addresses = BTreeSet::new();
+    for name in disk::optional(names(layout))?.unwrap_or_default() {
+        let files = Files { layout: layout.clone(), name };
+        for path in [files.file(), files.dir().join(ACCEPTED)] {
+            match text_file::read(&path).and_then(|text| Spec::parse(&text, &path)) {
+                Ok(spec) => addresses.extend(spec.address.map(|address| address.ip)),
+                Err(error) if error.is_outage() => return Err(error),
+                // `service list` shows the mistake.
+                Err(error) => tracing::debug!(%error, "a service's address is unknown"),
+            }
+        }
+    }
+    Ok(addresses)
 }
 
 /// What an instance is doing.
@@ -362,6 +383,18 @@ mod tests {
             files.record_failure("a", "wrong password: x").unwrap();
             let copies = [files.dir().join(ACCEPTED), files.failure("a")];
             assert_eq!(copies.map(|path| mode_of(&path)), [expected; 2], "{text}, {mode:o}");
+        }
+    }
+
+    #[test]
+    fn a_floating_address_counts_while_its_file_has_a_mistake() {
+        let (_dir, layout) = cluster();
+        let files = Files::new(&layout, "web").unwrap();
+        files.make_directories().unwrap();
+        for text in ["command = 'x'\naddress = '10.0.0.9/24'", "a mistake"] {
+            files::publish(&files.file(), text.as_bytes(), 0o644).unwrap();
+            assert_eq!(floating_addresses(&layout).unwrap(), [Ipv4Addr::new(10, 0, 0, 9)].into());
+            accept(&files);
         }
     }
 

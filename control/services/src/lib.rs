@@ -30,5 +30,5 @@ mod spec;
 pub mod status;
 pub mod supervisor;
 
-pub use directory::State;
+pub use directory::{State, floating_addresses};
 pub use manager::manage;

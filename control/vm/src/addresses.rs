@@ -1,7 +1,7 @@
 //! Gives the cards of VMs their addresses. Only [`Site::refresh`] does I/O.
 //!
 //! 1. No address is given out twice (`addresses_are_unique_and_come_back` in `rules`).
-//! 2. No card gets the address of a node, a host or a gateway (`the_sites_addresses_are_skipped`).
+//! 2. No card gets the address of a node, a host, a service or a gateway (`the_sites_addresses_are_skipped`).
 //! 3. A chosen address is given exactly, or the VM is refused (`a_chosen_address_must_be_free_and_in_a_pool`).
 //! 4. The MAC address of a DHCP card follows from the cluster, the owner and the VM's name, so a reservation at the
 //!    site's server outlasts the VM (`a_dhcp_card_gets_its_mac_address_again`).
@@ -33,6 +33,8 @@ pub struct Site {
     nodes: BTreeSet<Ipv4Addr>,
     /// The addresses that the agents report.
     hosts: BTreeSet<Ipv4Addr>,
+    /// The floating addresses of the services.
+    pub floating: BTreeSet<Ipv4Addr>,
     /// When the nodes were read, and the modification time of their directory then.
     read: Option<(Instant, Option<SystemTime>)>,
 }
@@ -73,6 +75,7 @@ impl Site {
     /// Whether a machine other than the VM with the cards `own` has this address. A guest can run an agent itself.
     fn has(&self, address: Ipv4Addr, own: &[Card]) -> bool {
         self.nodes.contains(&address)
+            || self.floating.contains(&address)
             || (self.hosts.contains(&address) && own.iter().all(|card| card.address != address))
     }
 
@@ -208,6 +211,8 @@ mod tests {
         assert!(define(&mut machines, &site, "b", &["n"], &[3]).unwrap_err().contains("in use"));
         site.refresh(&layout, [Ipv4Addr::new(10, 9, 0, 6)].into_iter()).unwrap();
         assert_eq!(last_bytes(&define(&mut machines, &site, "a", &["n"], &[]).unwrap()), [6]);
+        site.floating.insert(Ipv4Addr::new(10, 9, 0, 5));
+        assert_eq!(last_bytes(&define(&mut machines, &site, "b", &["n"], &[]).unwrap()), [7]);
     }
 
     #[test]

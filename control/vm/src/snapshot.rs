@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disks::{self, DataDisk};
 use crate::image::{DISK, Progress};
-use crate::spec::{self, Spec};
+use crate::spec::Spec;
 
 const SNAPSHOTS: &str = "snapshots";
 const ROLLBACK: &str = "rollback";
@@ -85,7 +85,7 @@ pub(crate) fn lock(dir: &UserDir) -> Result<File> {
 fn finish_rollback(dir: &UserDir) -> Result<()> {
     let (disk, committed) = (Disk::default(), dir.path().join(ROLLBACK));
     let Some(names) = disk::optional(disk::names(&committed))? else { return Ok(()) };
-    for name in names.iter().filter(|name| disks::is_disk(name) || *name == spec::FILE) {
+    for name in names.iter().filter(|name| disks::is_disk(name)) {
         disk.rename(&committed.join(name), &dir.path().join(name))?;
     }
     disk.sync_dir(&dir.path())?;
@@ -214,12 +214,11 @@ impl Rollback {
         let clones = lock(dir).and_then(|_lock| Clones::new(&open(dir, name)?, &dir.path()))?;
         clones.fill(progress)?;
         clones.sync()?;
-        let rollback = Rollback(clones);
-        rollback.changed_spec(dir).map(|_| rollback)
+        Ok(Rollback(clones))
     }
 
     /// The VM's `vm.toml` with the data disks that were removed since the snapshot, if there are any.
-    fn changed_spec(&self, dir: &UserDir) -> Result<Option<Spec>> {
+    pub fn changed_spec(&self, dir: &UserDir) -> Result<Option<Spec>> {
         let mut spec = Spec::read(dir)?;
         let before = spec.data_disks.len();
         for (name, _, clone) in &self.0.files {
@@ -231,13 +230,8 @@ impl Rollback {
         Ok((spec.data_disks.len() > before).then_some(spec))
     }
 
-    /// Replaces the disks. `confirm` is called under the lock, and must fail if the VM has a run.
-    pub fn commit(self, dir: &UserDir, confirm: impl FnOnce() -> Result<()>) -> Result<()> {
-        let _lock = lock(dir)?;
-        confirm()?;
-        if let Some(spec) = self.changed_spec(dir)? {
-            self.0.staging.write(spec::FILE, spec.to_toml()?.as_bytes(), 0o600)?;
-        }
+    /// Replaces the disks. The caller holds the VM's lock, and no QEMU may have the disks open.
+    pub fn commit(self, dir: &UserDir) -> Result<()> {
         self.0.staging.publish("rollback", ROLLBACK, 0o700)?;
         finish_rollback(dir)
     }
@@ -247,6 +241,7 @@ impl Rollback {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::spec;
 
     fn write(dir: &UserDir, name: &str, text: &str) {
         Disk::default().publish(&dir.path(), name, text.as_bytes(), 0o600).unwrap();
@@ -273,11 +268,11 @@ mod tests {
     fn a_rollback_brings_back_its_disks_and_keeps_later_ones() {
         let (_temporary, dir) = vm();
         let prepare = || Rollback::prepare(&dir, "first", &mut |_, _| true).unwrap();
-        assert!(prepare().commit(&dir, || refuse("it runs".into())).is_err());
+        let changed = prepare().changed_spec(&dir).unwrap().unwrap();
+        assert_eq!(changed.data_disks, ["a=1M".parse::<DataDisk>().unwrap()]);
         assert_eq!(contents(&dir), ["new"; 3]);
-        prepare().commit(&dir, || Ok(())).unwrap();
+        prepare().commit(&dir).unwrap();
         assert_eq!(contents(&dir), ["old", "old", "new"]);
-        assert_eq!(Spec::read(&dir).unwrap().data_disks, ["a=1M".parse::<DataDisk>().unwrap()]);
         delete(&dir, "first").unwrap();
         assert!(list(&dir).unwrap().is_empty() && contents(&dir)[0] == "old");
     }

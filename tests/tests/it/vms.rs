@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use brickyard_tests::fleet::{Node, ROOT};
-use brickyard_tests::guests::{BLANK, SMALL, Single, as_user, built};
+use brickyard_tests::guests::{BLANK, SMALL, Single, as_user, built, end_lifetime};
 
 const RUN_BLANK: &str = "brickyard vm run blank --memory 64M";
 
@@ -240,7 +240,7 @@ fn vms_come_back_with_the_cluster_and_end_with_their_lifetime() -> Result<()> {
     ensure!(node.vm("off")?["state"] == "stopped");
     node.sh(&format!("kill -KILL {}", node.qemus()?.concat()))?;
     node.until("brickyard vm list", "kept: failed on single: QEMU has ended with signal: 9")?;
-    node.sh(&format!("rm -r {ROOT}/vms/kept; brickyard vm set off --hours 0.003"))?;
+    node.sh(&format!("rm -r {ROOT}/vms/kept; {}", end_lifetime("off")))?;
     node.until_nothing_is_left()?;
     single.finish()
 }

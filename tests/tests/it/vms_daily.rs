@@ -1,8 +1,8 @@
 //! Changes to VMs, their protection and their snapshots. No guest boots, so the tests write to the disks themselves.
 
 use anyhow::{Result, ensure};
-use brickyard_tests::fleet::{Node, ROOT};
-use brickyard_tests::guests::{BLANK, Single, as_user};
+use brickyard_tests::fleet::{Node, ROOT, WORK};
+use brickyard_tests::guests::{BLANK, Single, as_user, end_lifetime};
 
 const RUN_BLANK: &str = "brickyard vm run blank --memory 64M --network none";
 
@@ -48,13 +48,13 @@ fn settings_change_and_nothing_is_destroyed_by_the_way() -> Result<()> {
     let sizes = node.sh(&format!("cd {ROOT}/vms/a; stat -c %U.%s disk disk-one disk-two"))?;
     ensure!(sizes == "nobody.3145728\nnobody.2097152\nnobody.1048576", "{sizes}");
 
-    user("brickyard vm set a --hours 0.003")?;
+    user(&end_lifetime("a"))?;
     node.until("brickyard vm list", "a: its power was cut")?;
     user("brickyard vm set a --unprotect --remove-disk one")?;
     refused("brickyard vm start a", "its lifetime has been over")?;
     ensure!(node.sh(&format!("cd {ROOT}/vms/a; echo disk*"))? == "disk disk-two");
     user("brickyard vm set a --hours none; brickyard vm start a")?;
-    user("brickyard vm set a --hours 0.003")?;
+    user(&end_lifetime("a"))?;
     node.until_nothing_is_left()?;
     single.finish()
 }
@@ -80,10 +80,18 @@ fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Re
         "brickyard backup {ROOT}/vms /srv/brickyard/backup --snapshot-vms 2>said; ! grep snapshot said"
     ))?;
     ensure!(read("/srv/brickyard/backup/current/a")? == "two\ntwo");
+    // The VM keeps the slot for which a task waits, and gets back a disk that was removed.
+    user("brickyard vm stop --force a; brickyard vm set a --remove-disk data; brickyard vm start a")?;
+    node.sh("brickyard qsub -b y -t 1-4 -o /dev/null -j y sleep 1000")?;
+    node.until("brickyard qstat -f", "0/4/4")?;
     ensure!(node.sh("brickyard vm rollback a running")?.starts_with("a: running"));
-    ensure!(read(&dir)? == "one\none");
+    ensure!(read(&dir)? == "one\none" && node.vm("a")?["data_disks"][0] == "data=1M");
+    let open = node.sh(&format!("readlink /proc/{}/fd/* | grep /disk", node.qemus()?.concat()))?;
+    ensure!(open.contains("disk-data") && !open.contains("deleted"), "{open}");
+    node.sh("brickyard qdel 1")?;
     user("brickyard vm stop --force a")?;
     node.sh("brickyard vm snapshot a stopped")?;
+    ensure!(user("brickyard vm rollback a stopped")? == "a: stopped");
     let listed = user("brickyard vm snapshots a | awk \"{ print \\$1, \\$3 }\"")?;
     ensure!(listed.ends_with("\nrunning running\nstopped stopped"), "{listed}");
     ensure!(node.sh(&format!("find {dir} ! -user nobody"))?.is_empty());
@@ -117,7 +125,7 @@ fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Re
 }
 
 #[test]
-fn a_vm_and_a_node_never_share_an_address() -> Result<()> {
+fn a_vm_shares_no_address_with_a_node_or_a_service() -> Result<()> {
     let single = Single::start()?;
     let node = &single.node;
     let add = |number: u8| {
@@ -137,7 +145,14 @@ fn a_vm_and_a_node_never_share_an_address() -> Result<()> {
         node.sh("brickyard vm set a --address 192.0.2.7; brickyard vm restart --force a")?
             .ends_with("192.0.2.7")
     );
-    node.sh(&format!("{}; brickyard vm delete a", add(2)))?;
+    node.sh(&add(2))?;
+    node.write(
+        &format!("{WORK}/web.toml"),
+        "command = 'true'\nhosts = ['other']\naddress = '192.0.2.3/24'\n",
+    )?;
+    node.sh(&format!("cp web.toml {ROOT}/services"))?;
+    ensure!(node.sh("brickyard vm run blank --memory 64M --network n --name b")?.ends_with("192.0.2.4"));
+    node.sh("brickyard vm delete a b")?;
     node.until_nothing_is_left()?;
     single.finish()
 }

@@ -152,9 +152,9 @@ impl Master {
         let (spec, uid, (owner, _)) = (Spec::read(dir)?, dir.uid, self.owners.names(dir.uid));
         spec.check_cluster(self.layout.root())?;
         if !spec.networks.is_empty() {
-            self.vms
-                .site
-                .refresh(&self.layout, self.hosts.planned.values().filter_map(|host| host.address))?;
+            let hosts = self.hosts.planned.values().filter_map(|host| host.address);
+            self.vms.site.refresh(&self.layout, hosts)?;
+            self.vms.site.floating = services::floating_addresses(&self.layout)?;
         }
         self.owners.refresh_groups([uid]);
         let is_exempt = uid == 0 || uid == self.administrator;

@@ -145,6 +145,19 @@ fn needs_restart(vm: &Vm, spec: Spec) -> bool {
     vm.run.is_some() && vm.spec != Spec { version, hours, protected, ..spec }
 }
 
+/// Replaces a VM's `vm.toml`, and puts the old text back if `submit` fails. The caller holds the VM's lock.
+pub(super) fn try_spec<T>(dir: &UserDir, spec: &Spec, submit: impl FnOnce() -> Result<T>) -> Result<T> {
+    let (owner, disk, before) = (Owner::of(dir)?, Disk::default(), dir.text(spec::FILE)?);
+    let write = |text: &str| {
+        owner.act(|| {
+            disk.publish(&dir.path(), spec::FILE, text.as_bytes(), 0o600)?;
+            disk.sync_dir(&dir.path())
+        })
+    };
+    write(&spec.to_toml()?)?;
+    submit().or_else(|error| write(&before).and(Err(error)))
+}
+
 impl Client {
     /// Changes a VM's settings. Returns whether the guest runs, and gets them only at its next start.
     ///
@@ -154,18 +167,11 @@ impl Client {
         version::require(self.layout.root(), version::VMS, "`vm set`")?;
         let dir = self.directory(name)?;
         let (owner, disk) = (Owner::of(&dir)?, Disk::default());
-        let write = |text: &str| {
-            owner.act(|| {
-                disk.publish(&dir.path(), spec::FILE, text.as_bytes(), 0o600)?;
-                disk.sync_dir(&dir.path())
-            })
-        };
         // A runner opens the disks only after it has had this lock.
         let _lock = owner.act(|| snapshot::lock(&dir))?;
         let record = self.machines()?.vms.remove(name);
         let age_hours =
             record.as_ref().map_or(0.0, |vm| (now_ms() - vm.created_ms).max(0) as f64 / MS_PER_HOUR);
-        let before = dir.text(spec::FILE)?;
         let (spec, files) = change
             .apply(Spec::read(&dir)?, &dir, age_hours)
             .map_err(|error| Error::Refused(format!("{name}: {error}")))?;
@@ -173,8 +179,7 @@ impl Client {
         if !files.is_empty() && record.is_some_and(|vm| vm.run.is_some()) {
             return refuse(format!("{name}: stop it before you remove a disk or a CD"));
         }
-        write(&spec.to_toml()?)?;
-        self.ask(&[name.to_owned()], &Action::Define).or_else(|error| write(&before).and(Err(error)))?;
+        try_spec(&dir, &spec, || self.ask(&[name.to_owned()], &Action::Define))?;
         owner.act(|| files.iter().try_for_each(|file| disk.remove(&dir.path().join(file))))?;
         Ok(self.machines()?.vms.get(name).is_some_and(|vm| needs_restart(vm, spec)))
     }

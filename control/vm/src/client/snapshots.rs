@@ -9,8 +9,10 @@ use files::{Result, disk, refuse, version};
 
 use super::Client;
 use super::owner::Owner;
+use super::set::try_spec;
 use crate::disks;
 use crate::image::Progress;
+use crate::messages::Action;
 use crate::snapshot::{self, Draft, GuestState, Rollback, Snapshot};
 use crate::state::Goal;
 use crate::stream_kind::Kind;
@@ -99,33 +101,52 @@ impl Client {
         })
     }
 
-    /// Gives a VM the disks of a snapshot. A guest that runs loses its power first. Returns whether it has, so that
-    /// the caller can start the VM again.
+    /// Gives a VM the disks of a snapshot. A guest that runs loses its power, keeps its slots and boots from them.
     ///
     /// # Errors
-    /// The VM is another user's or has no such snapshot, or `progress` interrupts.
-    pub fn rollback(&self, vm: &str, name: &str, progress: &mut Progress<'_>) -> Result<bool> {
+    /// The VM is another user's or has no such snapshot, its restart is refused or fails, or `progress` interrupts.
+    pub fn rollback(&self, vm: &str, name: &str, progress: &mut Progress<'_>) -> Result<()> {
         version::require(self.layout.root(), version::VMS, "a rollback of a VM")?;
-        let (dir, names) = (self.directory(vm)?, [vm.to_owned()]);
+        let dir = self.directory(vm)?;
         let owner = Owner::of(&dir)?;
         // All clones exist before the guest is stopped.
         let rollback = owner.act(|| Rollback::prepare(&dir, name, progress))?;
-        let stop = || {
-            let record = self.machines()?.vms.remove(vm).unwrap_or_default();
-            if record.goal == Goal::Running || record.run.is_some() {
-                self.stop(&names, true)?;
-            }
-            Ok(record.goal == Goal::Running)
-        };
-        let stopped: Result<bool> = stop();
+        let released = owner.act(|| snapshot::lock(&dir)).and_then(|lock| {
+            let is_restarted = match rollback.changed_spec(&dir)? {
+                Some(spec) => try_spec(&dir, &spec, || self.release_disks(vm)),
+                None => self.release_disks(vm),
+            };
+            Ok((lock, is_restarted?))
+        });
         // The clones are also dropped as the owner.
-        owner.act(|| {
-            let was_running = stopped?;
-            rollback.commit(&dir, || match self.last_run(vm)? {
-                Some(_) => Ok(()),
-                None => refuse(format!("the VM {vm} was started during the rollback, and keeps its disks")),
-            })?;
-            Ok(was_running)
+        let is_restarted = owner.act(|| {
+            let (_lock, is_restarted) = released?;
+            rollback.commit(&dir).map(|()| is_restarted)
+        })?;
+        if !is_restarted {
+            return Ok(());
+        }
+        self.wait_until_started(&[vm.to_owned()], false).or_else(|error| {
+            refuse(format!("the disks are rolled back, but the VM has not started: {error}"))
         })
+    }
+
+    /// Ends a VM's run, and returns whether the master starts another in its place.
+    ///
+    /// The caller holds the VM's lock, so no later run opens the disks.
+    fn release_disks(&self, vm: &str) -> Result<bool> {
+        let Some(before) = self.machines()?.vms.remove(vm).filter(|record| record.run.is_some()) else {
+            return Ok(false);
+        };
+        let is_restarted = before.goal == Goal::Running || before.restart;
+        let action =
+            if is_restarted { Action::Restart { force: true } } else { Action::Stop { force: true } };
+        self.end_runs(&[vm.to_owned()], &action)?;
+        match self.machines()?.vms.get(vm).is_some_and(|after| after.last_run != before.last_run) {
+            true => Ok(is_restarted),
+            false => {
+                refuse(format!("the VM {vm} was started or deleted during the rollback, which is cancelled"))
+            }
+        }
     }
 }
