@@ -116,6 +116,9 @@ pub struct MountConfig {
     pub source: String,
     /// The directory of the filesystem to mount. Default `/`.
     pub root: PathBuf,
+    /// That directory is bind-mounted from within the connection, so that the kernel caches its ACL. The mount table then
+    /// shows the root `/bindroot`. It needs root. Default false.
+    pub binds_root: bool,
     /// Whether users other than the mounting one have access. It needs root. Default true.
     pub allow_other: bool,
     /// Nothing can be changed through the mount. Default false.
@@ -169,6 +172,7 @@ impl Default for MountConfig {
         Self {
             source: "brickyard".to_owned(),
             root: PathBuf::from("/"),
+            binds_root: false,
             allow_other: true,
             read_only: false,
             no_atime: false,

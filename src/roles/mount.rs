@@ -12,6 +12,8 @@
 //! 5. The client ID derives from the credential, the host and the mount point, so it is the same after a restart.
 //! 6. The process stays in its caller's process group until it is mounted, because autofs blocks every other group at
 //!    the mount point (`tests`: `a_mount_leaves_its_callers_session_once_it_is_mounted`).
+//! 7. `mount -a` does not recognise a mount with `bindroot`. Mounting its source there again therefore succeeds, and does
+//!    nothing (`tests`: `a_bound_root_is_mounted_upgraded_and_unmounted_like_any_other`).
 
 mod chains;
 mod handover;
@@ -39,7 +41,7 @@ use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
 use fs_client::handover::Origin;
-use fs_client::{Client, ClientConfig, Mount, MountConfig};
+use fs_client::{Client, ClientConfig, Mount, MountConfig, MountProblem};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
@@ -111,9 +113,13 @@ fn run(options: MountArgs, args: Vec<String>) -> Result<ExitCode> {
         };
         enter().with_context(|| format!("cannot enter the mount namespace {}", path.display()))?;
     }
+    if options.bind_root && !rustix::process::geteuid().is_root() {
+        bail!("only root can mount with bindroot: leave the option out");
+    }
     match (options.remount, options.foreground) {
         (true, _) => remount(&options),
         (false, true) => run_here(options),
+        (false, false) if options.bind_root && is_mounted(&options)? => Ok(ExitCode::SUCCESS),
         (false, false) => {
             let credential = unused_token(&options);
             let code = run_in_background(&options, args)?;
@@ -125,6 +131,18 @@ fn run(options: MountArgs, args: Vec<String>) -> Result<ExitCode> {
             }
             Ok(code)
         }
+    }
+}
+
+/// Rule 7. Whether a live mount of the same source is at the mount point.
+fn is_mounted(options: &MountArgs) -> Result<bool> {
+    match Mount::check(&options.mountpoint, &mount_config(options)) {
+        Err(fs_client::Error::MountPoint { problem: MountProblem::AlreadyMounted, .. }) => {
+            let path = options.mountpoint.canonicalize().context("cannot resolve the mount point")?;
+            let top = files::mounts::read()?.into_iter().rfind(|mount| mount.path == path);
+            Ok(top.is_some_and(|mount| mount.source == Path::new(&options.source)))
+        }
+        checked => Ok(checked.map(|()| false)?),
     }
 }
 
@@ -163,6 +181,7 @@ fn mount_config(options: &MountArgs) -> MountConfig {
     MountConfig {
         source: options.source.clone(),
         root: options.root.clone(),
+        binds_root: options.bind_root,
         read_only: options.read_only,
         no_atime: options.no_atime,
         no_dir_atime: options.no_dir_atime,

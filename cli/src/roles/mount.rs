@@ -48,6 +48,8 @@ pub const USAGE: &str = "usage: mount.brickyard ADDR[,ADDR...]:/[DIR] MNT [-f] [
                     and io_uring and aio see an append by another machine only after a stat [default: 0]
   -o bufferdirect   let an O_DIRECT write return when the mount has buffered it, as other writes do. A crash of this
                     machine can then lose it unless fsync has followed [default: nobufferdirect]
+  -o bindroot       let the kernel cache the ACL of the mount's root, which saves users a request for each absolute
+                    path. The mount table then shows a bind mount. It needs root [default: nobindroot]
   -o threads=N      the most threads that read the kernel's requests, from 1 to 1024 [default: one per core]
   -o metrics=ADDR   serve metrics for Prometheus
   -o host=NAME      name of this machine [default: the host name]";
@@ -156,6 +158,8 @@ pub struct MountArgs {
     /// See [`USAGE`].
     pub buffer_direct: bool,
     /// See [`USAGE`].
+    pub bind_root: bool,
+    /// See [`USAGE`].
     pub threads: Option<usize>,
     /// See [`USAGE`].
     pub metrics: Option<SocketAddr>,
@@ -243,6 +247,7 @@ impl MountArgs {
             class: SessionClass::Standard,
             streams: 0,
             buffer_direct: false,
+            bind_root: false,
             threads: None,
             metrics: None,
             host: None,
@@ -333,6 +338,8 @@ impl MountArgs {
             "nodirsync" => self.dir_sync = false,
             "bufferdirect" => self.buffer_direct = true,
             "nobufferdirect" => self.buffer_direct = false,
+            "bindroot" => self.bind_root = true,
+            "nobindroot" => self.bind_root = false,
             "nosymfollow" => self.no_symlink_follow = true,
             "symfollow" => self.no_symlink_follow = false,
             "allow_other" => self.allow_other = true,
@@ -484,6 +491,13 @@ mod tests {
         let parsed = parse("10.0.0.1:/ /mnt -o bufferdirect,threads=40").unwrap();
         assert_eq!((parsed.buffer_direct, parsed.threads), (true, Some(40)));
         assert!(!parse("10.0.0.1:/ /mnt -o bufferdirect,nobufferdirect").unwrap().buffer_direct);
+        for (options, is_bound) in [("rw", false), ("bindroot", true), ("bindroot,nobindroot", false)] {
+            assert_eq!(
+                parse(&format!("10.0.0.1:/ /mnt -o {options}")).unwrap().bind_root,
+                is_bound,
+                "{options}"
+            );
+        }
         let parsed = parse("10.0.0.1:/ /mnt -o sync,nosymfollow,async,symfollow").unwrap();
         assert!(!parsed.sync && !parsed.no_symlink_follow);
         for (line, word) in [

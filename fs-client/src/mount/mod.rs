@@ -24,6 +24,7 @@ mod process;
 mod quota_attributes;
 mod recheck;
 mod removed;
+mod root;
 mod same_call;
 mod sqlite;
 mod table;
@@ -51,6 +52,7 @@ use wire::status::FsError;
 use self::check::MountPoint;
 pub use self::check::mount_that_has;
 pub use self::kernel::{watch_from, watch_position};
+use self::root::Root;
 pub use self::xattrs::SYNC_XATTR;
 use crate::client::Client;
 use crate::config::MountConfig;
@@ -123,7 +125,7 @@ impl Mount {
         config: MountConfig,
         contexts: Vec<String>,
     ) -> Result<Mount, Error> {
-        let root = root(&client, &config.root).await?;
+        let root = Root { ino: root(&client, &config.root).await?, is_bound: config.binds_root };
         let wanted = mountpoint.to_owned();
         let allow_non_empty = config.allow_non_empty;
         let checked = blocking(mountpoint, move || check::prepare(&wanted, allow_non_empty)).await??;
@@ -330,7 +332,8 @@ fn begin(
     let done = move || {
         done.send_replace(true);
     };
-    let server = kernel::serve(connection, adapter, interrupts, done).map_err(|error| {
+    let bind = |server| if config.binds_root { root::bind(path).map(|()| server) } else { Ok(server) };
+    let server = kernel::serve(connection, adapter, interrupts, done).and_then(bind).map_err(|error| {
         if let Err(error) = point.unmount(UnmountFlags::DETACH) {
             tracing::warn!(%error, "could not unmount after failing to serve the mount");
         }

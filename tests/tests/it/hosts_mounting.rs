@@ -116,6 +116,55 @@ fn mount_all_replaces_a_dead_mount() -> Result<()> {
 }
 
 #[test]
+fn a_bound_root_is_mounted_upgraded_and_unmounted_like_any_other() -> Result<()> {
+    let (fleet, source) = start()?;
+    let node = &fleet.nodes[0];
+    let mount_all = "mount -a --fstab /srv/fstab";
+    node.sh(&format!(
+        "echo '{source} /mnt/m brickyard _netdev,nosuid,bindroot 0 0' >/srv/fstab; echo old >shared
+         {mount_all}; {mount_all}; mount -o remount,ro /mnt/m"
+    ))?;
+    let listed = node.sh("findmnt -rn -o FSROOT,FSTYPE,VFS-OPTIONS /mnt/m")?;
+    ensure!(
+        listed.starts_with("/bindroot fuse.brickyard ro,nosuid") && listed.lines().count() == 1,
+        "{listed}"
+    );
+    let other = node.script(&format!("mount -t brickyard {source}/other /mnt/m -o bindroot")).run()?;
+    ensure!(other.exited_with(&[32])?.error_text().contains("already"));
+
+    // The mount lowers the kernel's size through its private directory.
+    let read = node.sh(
+        "mount -o remount,rw /mnt/m; exec 3</mnt/m/shared; cat /mnt/m/shared; brickyard upgrade mount /mnt/m >&2
+         printf n >shared; cat <&3",
+    )?;
+    ensure!(read == "old\nn", "{read}");
+
+    node.sh(&format!("kill -KILL $({NEWEST})"))?;
+    node.until("findmnt -n -o SOURCE /mnt/m", "dead")?;
+    node.sh(&format!(
+        "{mount_all}; pid=$({NEWEST}); head -c 300000 /dev/urandom >/srv/data
+         mkdir /mnt/m/dir; tee /mnt/m/dir/{{1..20}} </srv/data >/dev/null
+         umount /mnt/m; kill -KILL $pid || true
+         for n in $(seq 20); do cmp /srv/data dir/$n; done"
+    ))?;
+    ensure!(!is_mounted(node)?, "a mount is left");
+    fleet.finish()
+}
+
+/// Containers lack `CAP_DAC_READ_SEARCH`. The kernel grants `F_SETLEASE` to the owner that it has cached.
+#[test]
+fn a_mount_in_a_container_refreshes_its_open_files() -> Result<()> {
+    let (fleet, source) = start()?;
+    fleet.nodes[0].sh(&format!(
+        "setpriv --bounding-set -dac_read_search mount -t brickyard {source} /mnt/m
+         touch shared; chown 7 shared; exec 3</mnt/m/shared; chown 8 shared
+         timeout 40 sh -c 'until [ $(stat --cached=always -L -c %u /proc/self/fd/3) = 8 ]; do sleep 0.05; done'
+         exec 3<&-; umount -l /mnt/m"
+    ))?;
+    fleet.finish()
+}
+
+#[test]
 fn a_mount_follows_the_name_of_its_server() -> Result<()> {
     let (mut fleet, _) = start()?;
     let (node, storage) = (&fleet.nodes[0], &mut fleet.storage);

@@ -19,6 +19,7 @@ use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::fs::node_of;
 use crate::mount::kernel::Notifier;
+use crate::mount::root::Root;
 
 /// The longest wait for the kernel's locks. A later call, such as a write that waits for bricks, may hold one for long.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
@@ -29,7 +30,7 @@ pub(super) struct Source {
     pub(super) client: Client,
     pub(super) kernel: Notifier,
     /// The mount's root directory.
-    pub(super) root: Ino,
+    pub(super) root: Root,
 }
 
 impl Source {

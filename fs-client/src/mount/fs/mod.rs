@@ -22,6 +22,7 @@ use super::lent::Lent;
 use super::lookups::{Caller, Lookups};
 use super::recheck::Recheck;
 use super::removed::Removed;
+use super::root::Root;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
@@ -31,8 +32,6 @@ use crate::client::{Client, File, PageCache, PendingChange};
 use crate::config::Sharing;
 use crate::error::Error;
 
-/// The number the kernel has for the root of every mount.
-const ROOT: u64 = 1;
 /// Largest request of the kernel, in bytes.
 const MAX_WRITE_BYTES: u32 = 1 << 20;
 /// What `statvfs` calls a block, in bytes.
@@ -41,8 +40,8 @@ const STATFS_BLOCK_BYTES: u32 = 4096;
 const FREE_INODES: u64 = 1 << 40;
 
 /// The kernel's node id of an inode, on a mount with this root.
-pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
-    if ino == root { ROOT } else { ino.0 }
+pub(super) fn node_of(ino: Ino, root: Root) -> u64 {
+    if ino == root.ino { root.node() } else { ino.0 }
 }
 
 /// Handles the kernel's requests for one mount.
@@ -50,7 +49,7 @@ pub(super) fn node_of(ino: Ino, root: Ino) -> u64 {
 pub(crate) struct Adapter {
     pub(super) client: Client,
     /// The mount's root directory.
-    pub(super) root: Ino,
+    pub(super) root: Root,
     sharing: Sharing,
     /// See [`Handler::begin`].
     maps_direct: AtomicBool,
@@ -139,9 +138,9 @@ fn answer_data(reply: Reply, result: Result<Bytes, Error>) {
 
 impl Adapter {
     /// `takes_delegations`: see [`MountConfig::dir_sync`](crate::MountConfig::dir_sync).
-    pub(crate) fn new(client: Client, root: Ino, takes_delegations: bool) -> Self {
+    pub(crate) fn new(client: Client, root: Root, takes_delegations: bool) -> Self {
         let sharing = client.sharing();
-        let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::<KernelPages>::default());
+        let (interrupts, kernel) = (Arc::<Interrupts>::default(), Arc::new(KernelPages::new(root)));
         client.take_leases(takes_delegations);
         let (pages, lookups) =
             (Arc::new(PageCache::new(client.clone(), kernel.clone())), Arc::<Lookups>::default());
@@ -192,7 +191,7 @@ impl Adapter {
 
     /// The inode of a node id.
     fn ino(&self, node: u64) -> Ino {
-        if node == ROOT { self.root } else { Ino(node) }
+        if node == self.root.node() { self.root.ino } else { Ino(node) }
     }
 
     /// Runs a request that may have to wait. A killed process does not wait for it.

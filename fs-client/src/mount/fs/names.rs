@@ -62,7 +62,7 @@ impl Adapter {
     pub(super) fn lookup(&self, caller: Caller, parent: Ino, entry: &[u8], reply: Reply) {
         match entry {
             // Asked for by NFS servers that come back with an old handle.
-            b".." if parent != self.root => {
+            b".." if parent != self.root.ino => {
                 self.spawn_entry(reply, |client| async move { client.lookup_parent(parent).await });
             }
             b"." | b".." => self.spawn_entry(reply, |client| async move { client.getattr(parent).await }),

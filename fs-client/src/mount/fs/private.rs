@@ -3,6 +3,8 @@
 //! The root has a private directory, in which each open file appears under its inode number. No stored name is as long
 //! as that directory's. The kernel caches its entry, so a lookup in it needs no lock that a program can hold.
 //!
+//! The empty directory above a [bound root](mod@crate::mount::root) is private too.
+//!
 //! 1. Only the mount's own threads find anything in it (`tests`: `programs_find_nothing_in_the_private_directory`).
 
 use std::time::Duration;
@@ -11,9 +13,10 @@ use rustix::io::Errno;
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
 
-use super::{Adapter, ROOT};
+use super::Adapter;
 use crate::client::blank_attr;
 use crate::mount::kernel::{self, Operation, Reply, Request};
+use crate::mount::root::{BOUND_NAME, CONNECTION_NODE};
 
 /// The directory's node id. No inode and no watch has it.
 const NODE: u64 = u64::MAX >> 1;
@@ -28,22 +31,35 @@ impl Adapter {
     pub(super) fn is_private(&self, request: &Request<'_>) -> bool {
         let may_be_own = match request.operation {
             Operation::Lookup { name } => {
-                name == b"." || (request.node == ROOT && name == kernel::PRIVATE_NAME)
+                name == b"." || (request.node == self.root.node() && name == kernel::PRIVATE_NAME)
             }
             Operation::RemoveXattr { .. } => true,
             _ => false,
         };
-        request.node == NODE || (may_be_own && self.kernel.is_own_thread(request.pid))
+        request.node == NODE
+            || self.is_above_root(request.node)
+            || (may_be_own && self.kernel.is_own_thread(request.pid))
+    }
+
+    fn is_above_root(&self, node: u64) -> bool {
+        self.root.is_bound && node == CONNECTION_NODE
     }
 
     pub(super) fn answer_private(&self, request: &Request<'_>, reply: Reply) {
         match request.operation {
             Operation::GetAttr { .. } => reply.attr(CACHED_FOR, &directory()),
+            Operation::Lookup { name }
+                if self.is_above_root(request.node) && name == BOUND_NAME.as_bytes() =>
+            {
+                // The kernel requests the attributes before it uses them, as it does for the root of a connection.
+                let unknown = Attr { kind: FileKind::Directory, nlink: 2, ..blank_attr(self.root.ino) };
+                reply.entry(self.root.node(), CACHED_FOR, Duration::ZERO, &unknown)
+            }
             // Rule 1.
             _ if !self.kernel.is_own_thread(request.pid) => reply.error(Errno::ACCESS),
             // The thread has opened a file handle, and the kernel does not have its inode.
             Operation::Lookup { name: b"." } => reply.error(Errno::NOENT),
-            Operation::Lookup { .. } if request.node == ROOT => {
+            Operation::Lookup { .. } if request.node == self.root.node() => {
                 reply.entry(NODE, CACHED_FOR, CACHED_FOR, &directory())
             }
             Operation::Lookup { name } => {

@@ -12,13 +12,14 @@ use crate::mount::dir::{DirHandle, SavedDir};
 use crate::mount::guards::{self, SavedTrees};
 use crate::mount::handles::SavedHandles;
 use crate::mount::kernel::{Notifier, Operation, Request};
+use crate::mount::root::Root;
 use crate::saved::{Attachments, HandoverError, Span, entry};
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(in crate::mount) struct SavedAdapter {
     client: SavedClient,
-    root: Ino,
+    root: Root,
     /// Indexes of [`InUse::files`].
     files: SavedHandles<usize>,
     dirs: SavedHandles<SavedDir>,

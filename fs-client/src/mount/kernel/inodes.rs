@@ -2,6 +2,9 @@
 //!
 //! A thread opens the inode by its file handle. That waits for no lock and moves no directory's entry, unlike a lookup
 //! in the private directory. It needs `CAP_DAC_READ_SEARCH`.
+//!
+//! 1. A mount without that capability still refreshes open files, through the private directory
+//!    (`tests`: `a_mount_in_a_container_refreshes_its_open_files`).
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags, openat, statx};
 use rustix::io::Errno;
+use wire::id::Ino;
 
 use super::device;
 use super::pages::KernelPages;
@@ -24,6 +28,16 @@ pub(in crate::mount) struct Fetched {
     pub(in crate::mount) size: u64,
     /// Its mode, owner and group, if the kernel has them. It then ignores the replies to all earlier requests.
     pub(in crate::mount) applied: Option<(u16, u32, u32)>,
+}
+
+fn fetch(inode: &OwnedFd) -> Result<Fetched, Errno> {
+    let stat = |how: AtFlags| statx(inode, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS);
+    let rights = |found: &Statx| (found.stx_mode & 0o7777, found.stx_uid, found.stx_gid);
+    let (fetched, kept) = (stat(AtFlags::STATX_FORCE_SYNC)?, stat(AtFlags::STATX_DONT_SYNC)?);
+    Ok(Fetched {
+        size: fetched.stx_size,
+        applied: Some(rights(&kept)).filter(|kept| *kept == rights(&fetched)),
+    })
 }
 
 impl KernelPages {
@@ -48,18 +62,20 @@ impl KernelPages {
     }
 
     /// Makes the kernel request the attributes of an inode. `None` if it does not have the inode. Blocks.
-    pub(in crate::mount) fn fetch_rights(&self, node: u64) -> io::Result<Option<Fetched>> {
+    pub(in crate::mount) fn fetch_rights(
+        &self,
+        node: u64,
+        open_file: Option<Ino>,
+    ) -> io::Result<Option<Fetched>> {
         // A fetch can wait for a page, as a notification does.
         let _running = self.notifier.get().map(|kernel| kernel.0.gate.invalidation());
-        self.with_inode(node, |inode| {
-            let stat = |how: AtFlags| statx(inode, "", AtFlags::EMPTY_PATH | how, StatxFlags::BASIC_STATS);
-            let rights = |found: &Statx| (found.stx_mode & 0o7777, found.stx_uid, found.stx_gid);
-            let (fetched, kept) = (stat(AtFlags::STATX_FORCE_SYNC)?, stat(AtFlags::STATX_DONT_SYNC)?);
-            Ok(Fetched {
-                size: fetched.stx_size,
-                applied: Some(rights(&kept)).filter(|kept| *kept == rights(&fetched)),
-            })
-        })
+        match (self.with_inode(node, fetch), open_file) {
+            // Rule 1.
+            (Err(error), Some(ino)) if error.kind() == io::ErrorKind::PermissionDenied => {
+                self.call_on_file(ino, fetch).map(Some)
+            }
+            (outcome, _) => outcome,
+        }
     }
 
     /// Makes the kernel look a name up. It tries until the kernel can move the entry there. Blocks.

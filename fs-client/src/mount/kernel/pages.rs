@@ -11,7 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
@@ -27,6 +27,7 @@ use super::notifier::Notifier;
 use crate::client::{Kernel, Probe};
 use crate::locked;
 use crate::mount::check::MountPoint;
+use crate::mount::root::{BOUND_NAME, Root};
 use crate::mount::table;
 
 /// The name of the private directory.
@@ -38,11 +39,12 @@ const OPEN_LIMIT: Duration = Duration::from_secs(1);
 const POLL_PERIOD: Duration = Duration::from_micros(200);
 
 /// The page cache of one mount.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::mount) struct KernelPages {
     /// Set before the first request.
     pub(in crate::mount) notifier: OnceLock<Notifier>,
     pub(in crate::mount) point: OnceLock<MountPoint>,
+    root: Root,
     threads: OwnThreads,
 }
 
@@ -62,6 +64,10 @@ impl OwnThreads {
 }
 
 impl KernelPages {
+    pub(in crate::mount) fn new(root: Root) -> Self {
+        Self { notifier: OnceLock::new(), point: OnceLock::new(), root, threads: OwnThreads::default() }
+    }
+
     /// Whether a request comes from the mount itself. Such a request must not wait for an update.
     pub(in crate::mount) fn is_own_thread(&self, thread: u32) -> bool {
         locked(&self.threads.0).contains(&thread)
@@ -77,15 +83,31 @@ impl KernelPages {
         self.with_opened(move |root| rustix::fs::openat(root, path.as_slice(), BY_PATH, Mode::empty()), work)
     }
 
-    /// The same for what `open_below` opens, given the mount's root.
+    /// The same, and waits for the outcome. `work` does not run if the file cannot be opened in time.
+    pub(super) fn call_on_file<T: Send + 'static>(
+        &self,
+        ino: Ino,
+        work: impl FnOnce(&OwnedFd) -> rustix::io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let ((opened, is_opened), (done, outcome)) = (sync_channel(0), channel());
+        let _thread = self.with_file(ino, move |file| {
+            if opened.send(()).is_ok() {
+                drop(done.send(file.and_then(|file| work(&file).map_err(io::Error::from))));
+            }
+        })?;
+        is_opened.recv_timeout(OPEN_LIMIT).map_err(|_| io::ErrorKind::TimedOut)?;
+        outcome.recv().map_err(io::Error::other)?
+    }
+
+    /// As [`KernelPages::with_file`], for what `open_below` opens, given the mount's root.
     pub(super) fn with_opened(
         &self,
         open_below: impl Fn(&OwnedFd) -> rustix::io::Result<OwnedFd> + Send + 'static,
         work: impl FnOnce(io::Result<OwnedFd>) + Send + 'static,
     ) -> io::Result<JoinHandle<()>> {
         let (kernel, point) = self.notifier.get().zip(self.point.get()).ok_or(io::ErrorKind::NotConnected)?;
-        let (device, point) = (kernel.0.as_fd().as_raw_fd(), point.clone());
-        self.threads.spawn(move || work(open(&point, device, open_below)))
+        let (connection, point) = ((kernel.0.as_fd().as_raw_fd(), self.root), point.clone());
+        self.threads.spawn(move || work(open(&point, connection, open_below)))
     }
 }
 
@@ -152,7 +174,7 @@ impl Kernel for KernelPages {
 /// Rule 1. Opens a file, wherever the mount is now.
 fn open(
     point: &MountPoint,
-    device: RawFd,
+    connection: (RawFd, Root),
     open_below: impl Fn(&OwnedFd) -> rustix::io::Result<OwnedFd>,
 ) -> io::Result<OwnedFd> {
     device::leave_descriptors()?;
@@ -167,18 +189,19 @@ fn open(
     at(&point.path).or_else(|error| {
         let mut places = table::read().into_iter().filter(|listed| listed.device == point.device());
         let moved = places.find_map(|listed| at(&listed.path).ok());
-        moved.or_else(|| mount_again(device).and_then(below).ok()).ok_or(error)
+        moved.or_else(|| mount_again(connection).and_then(below).ok()).ok_or(error)
     })
 }
 
 /// The root of a further mount of the connection, which has no mount point. It needs root and Linux 5.15.
-fn mount_again(device: RawFd) -> io::Result<OwnedFd> {
+fn mount_again((device, root): (RawFd, Root)) -> io::Result<OwnedFd> {
     let context = rustix::mount::fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let process = rustix::process::pidfd_open(rustix::process::getpid(), PidfdFlags::empty())?;
     let device = rustix::process::pidfd_getfd(process, device, PidfdGetfdFlags::empty())?;
     rustix::mount::fsconfig_set_string(&context, "fd", device.as_raw_fd().to_string())?;
     rustix::mount::fsconfig_create(&context)?;
-    Ok(rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)
+    let top = rustix::mount::fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
+    Ok(if root.is_bound { rustix::fs::openat(&top, BOUND_NAME, BY_PATH, Mode::empty())? } else { top })
 }
 
 /// Whether to fetch, and where the size goes.

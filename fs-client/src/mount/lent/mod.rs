@@ -41,6 +41,7 @@ use wire::meta::{Attr, Name};
 use super::fs::node_of;
 use super::kernel::{KernelPages, Notifier};
 use super::lookups::Lookups;
+use super::root::Root;
 use crate::client::{Borrower, Client, Cover, PageCache};
 use crate::config::Sharing;
 use crate::locked;
@@ -106,7 +107,7 @@ impl Shard {
 /// The loans of one mount.
 pub(super) struct Lent {
     client: Client,
-    root: Ino,
+    root: Root,
     pages: Arc<PageCache>,
     /// Makes calls on the mount.
     calls: Arc<KernelPages>,
@@ -138,7 +139,7 @@ impl std::fmt::Debug for Lent {
 impl Lent {
     pub(super) fn new(
         client: Client,
-        root: Ino,
+        root: Root,
         pages: Arc<PageCache>,
         calls: Arc<KernelPages>,
         lookups: Arc<Lookups>,

@@ -104,7 +104,8 @@ impl Lent {
         allow(attr.size);
         while !self.has_rights(attr) {
             self.note_void(attr);
-            match self.calls.fetch_rights(node_of(attr.ino, self.root))? {
+            let open_file = self.pages.get(attr.ino).map(|_| attr.ino);
+            match self.calls.fetch_rights(node_of(attr.ino, self.root), open_file)? {
                 Some(fetched) => {
                     allow(fetched.size);
                     if fetched.applied.is_some_and(|rights| self.rights.confirm(attr.ino, rights)) {

@@ -12,11 +12,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::test_dir::setting;
-use brickyard_tests::wait;
+use brickyard_tests::{HostCluster, Shape, metrics, wait};
 use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, Timespec, Timestamps, UTIME_NOW, XattrFlags};
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
-use super::{LIMIT, until_cached};
+use super::{LIMIT, ensure_requests, until_cached};
 use crate::hosts_coherence::two_mounts;
 
 /// The user's second group.
@@ -75,8 +75,17 @@ impl Subject {
 
 /// An ACL that gives the user all rights.
 fn acl() -> Vec<u8> {
-    let entries =
-        [(1_u16, 7_u16, u32::MAX), (2, 7, NOBODY), (4, 5, u32::MAX), (16, 7, u32::MAX), (32, 5, u32::MAX)];
+    acl_with(7)
+}
+
+fn acl_with(rights: u16) -> Vec<u8> {
+    let entries = [
+        (1_u16, 7_u16, u32::MAX),
+        (2, rights, NOBODY),
+        (4, 5, u32::MAX),
+        (16, 7, u32::MAX),
+        (32, 5, u32::MAX),
+    ];
     let entries = entries
         .map(|(tag, rights, id)| [&tag.to_le_bytes()[..], &rights.to_le_bytes(), &id.to_le_bytes()].concat());
     [vec![2, 0, 0, 0], entries.concat()].concat()
@@ -240,6 +249,28 @@ fn a_descriptor_keeps_no_right_of_a_former_owner() -> Result<()> {
 fn calls_through_an_open_file_come_to_follow_its_new_owner() -> Result<()> {
     let changes = both_ways(&[LOSSES[0], ((NOBODY, GROUP, 0o755), (NOBODY, 0, 0o755))]);
     compare(Route::RefreshedDescriptor, &changes, &[&REQUESTS[..], &LOCAL].concat(), &[false])
+}
+
+/// The changes of the ACL leave the mode as it is.
+#[test]
+fn the_acl_of_a_bound_root_is_cached_and_current() -> Result<()> {
+    let mut cluster = HostCluster::start(Shape { bricks: 1, replicas: 1 })?;
+    let first = cluster.mountpoint().to_owned();
+    let file = cluster.add_mount_with(&format!("{},bindroot", metrics::MOUNT_OPTION))?.join("file");
+    fs::write(first.join("file"), b"")?;
+    let grant = |rights| {
+        rustix::fs::setxattr(&first, "system.posix_acl_access", &acl_with(rights), XattrFlags::empty())
+    };
+    let stats = || as_user(|| Ok((0..2000).try_for_each(|_| file.metadata().map(drop))?));
+    ensure_requests(&cluster, "2,000 stat calls of a user", (1, 100), stats)?;
+    for _ in 0..3 {
+        grant(0)?;
+        let error = as_user(|| Ok(file.metadata().err().map(|error| error.kind())))?;
+        ensure!(error == Some(io::ErrorKind::PermissionDenied), "{error:?}");
+        grant(7)?;
+        ensure_requests(&cluster, "the same with an ACL", (1, 100), stats)?;
+    }
+    cluster.finish()
 }
 
 /// The user makes a call again and again, while root takes the file and then sets its mode.
