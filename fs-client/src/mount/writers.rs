@@ -25,7 +25,7 @@ const REQUEST: &[u8] = b"user.announce_writers";
 
 /// Whether a new file of this name counts as a configuration file. The name spares all other files a request.
 pub(super) fn is_configuration(name: &[u8]) -> bool {
-    name.ends_with(b".toml")
+    name.ends_with(b".toml") || name.ends_with(b".post-boot") || name == b"authorized_keys"
 }
 
 /// The byte that stands for this mount.
