@@ -53,7 +53,10 @@ impl Site {
         for dir in DIRECTORIES.map(|name| site.nodes().join(name)).iter().filter(|dir| !dir.is_dir()) {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
             made.with_context(|| format!("cannot make {}", dir.display()))?;
-            files::saved::announce_writers(dir);
+        }
+        // These hold the files that an administrator may edit. Release 0.2.0 has made them without the attribute.
+        for dir in [site.nodes(), site.nodes().join("groups"), site.users()] {
+            files::saved::announce_writers(&dir);
         }
         Ok(site)
     }

@@ -5,16 +5,19 @@ then one line of JSON for each message that it has accepted.
 """
 
 import base64
+import collections
 import http.server
 import json
 import socketserver
 import ssl
 import sys
 import threading
+import urllib.parse
 
 CONTEXT = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 CONTEXT.load_cert_chain("cert.pem", "key.pem")
 LOGIN = base64.b64encode(b"\0ann@example.org\0a secret").decode()
+TRIES = collections.Counter()
 
 
 def note(where, text):
@@ -76,29 +79,51 @@ def teams(message):
     card = attachment["content"]
     assert message["type"] == "message" and card["type"] == "AdaptiveCard"
     assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
-    assert len(json.dumps(message)) < 28_000
+    assert attachment["contentUrl"] is None and card["$schema"] and card["version"]
+    assert len(json.dumps(message, ensure_ascii=False).encode("utf-16-le")) < 28_000
     return "\n".join(run["text"] for block in card["body"] for run in block["inlines"])
 
 
+def google_chat(message):
+    assert len(json.dumps(message, ensure_ascii=False).encode()) <= 32_000
+    return limited(message, "text", [], 4096)
+
+
+# Slack advises 4,000 characters, and Mattermost splits a longer post than 16,383.
 SERVICES = {
     "slack": lambda message: limited(message, "text", ["mrkdwn"], 4000),
     "mattermost": lambda message: limited(message, "text", [], 16383),
     "discord": lambda message: limited(message, "content", ["allowed_mentions"], 2000),
-    "google_chat": lambda message: limited(message, "text", [], 4096),
+    "google_chat": google_chat,
     "teams": teams,
 }
 
 
 class Chat(http.server.BaseHTTPRequestHandler):
+    """The path names the service. With `?busy=N`, it refuses its first N messages."""
+
     def do_POST(self):
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        try:
-            note(self.path[1:], SERVICES[self.path[1:]](message))
-            self.send_response(200)
-        except (AssertionError, KeyError, ValueError):
-            self.send_response(400)
-        self.send_header("Content-Length", "0")
+        service, _, query = self.path[1:].partition("?")
+        options = dict(urllib.parse.parse_qsl(query))
+        TRIES[self.path] += 1
+        status, body = 429, ""
+        if TRIES[self.path] > int(options.get("busy", 0)):
+            try:
+                note(service, SERVICES[service](message))
+                status = 200
+            except (AssertionError, KeyError, ValueError):
+                status = 400
+        # These two can hide a refusal.
+        if service == "teams" and status != 200:
+            body = f"Microsoft Teams endpoint returned HTTP error {status}"
+            status = 200
+        if service == "discord" and options.get("wait") != "true":
+            status = 204
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
+        self.wfile.write(body.encode())
 
 
 def main():

@@ -1,5 +1,6 @@
 //! `brickyard alert`. It works on the alerts directory of a dashboard, and needs no mount.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
@@ -91,6 +92,9 @@ pub fn run(options: Options) -> Result<ExitCode> {
 fn test(directory: &Directory, as_json: bool) -> Result<ExitCode> {
     let (rules, results) = (directory.load_rules()?, Mutex::new(Vec::new()));
     ensure!(rules.has_destination(), "alerts.toml has no mail_to, webhooks or commands: add one");
+    if std::io::stderr().is_terminal() {
+        eprintln!("Sending a test message to each destination...");
+    }
     delivery::test(&rules, |destination, result| {
         if !as_json {
             println!(

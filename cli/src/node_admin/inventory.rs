@@ -1,8 +1,10 @@
 //! The subcommands of `brickyard node` that show and change the list of nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -117,10 +119,25 @@ pub struct SetOptions {
     no_wipe: bool,
 }
 
+/// Stores a change. A terminal shows the progress of a long one.
+fn store(change: Change<'_>) -> Result<usize> {
+    let (mut next, mut is_shown) = (Instant::now() + Duration::from_secs(1), false);
+    let stored = change.commit_with_progress(|done, total| {
+        if Instant::now() >= next && std::io::stderr().is_terminal() {
+            eprint!("\r{done} of {total} nodes");
+            (next, is_shown) = (Instant::now() + Duration::from_millis(200), true);
+        }
+    });
+    if is_shown {
+        eprint!("\r\x1b[K");
+    }
+    stored
+}
+
 /// Stores a change, and warns of nodes that cannot boot. An error would prevent adding nodes before their boot server.
 fn commit(site: &Site, change: Change<'_>) -> Result<usize> {
     let warnings = subnets::warnings(site, &change.inventory().nodes)?;
-    let changed = change.commit()?;
+    let changed = store(change)?;
     warnings.iter().for_each(|warning| eprintln!("brickyard: warning: {warning}"));
     Ok(changed)
 }
@@ -201,7 +218,7 @@ pub fn remove(control: &ControlOptions, names: List<Label>) -> Result<()> {
         change.inventory().get(name)?;
         change.remove(name);
     }
-    change.commit()?;
+    store(change)?;
     print_done(control, "removed", &names.iter().map(Label::to_string).collect::<Vec<_>>())
 }
 

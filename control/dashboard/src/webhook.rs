@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use ureq::http::Uri;
+use ureq::http::{StatusCode, Uri};
 
 /// The most lines in one payload.
 const LINES_MAX: usize = 40;
@@ -72,6 +72,17 @@ impl Webhook {
             self.url.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")))?;
         url.host().map(str::to_owned)
     }
+
+    /// The URL to post to. Discord reports that it has not stored a message only if it is asked to wait.
+    pub fn target(&self) -> String {
+        match (self.format, self.url.split_once('?')) {
+            (Format::Discord, None) => format!("{}?wait=true", self.url),
+            (Format::Discord, Some((_, query))) if !query.contains("wait=") => {
+                format!("{}&wait=true", self.url)
+            }
+            _ => self.url.clone(),
+        }
+    }
 }
 
 /// The length as the services count it.
@@ -97,6 +108,12 @@ impl Format {
         } else {
             Format::Json
         }
+    }
+
+    /// The refusal in the body of a successful answer. The connectors of Teams answer 200 to a message that they drop.
+    pub fn refusal_in(self, body: impl FnOnce() -> String) -> Option<StatusCode> {
+        let body = (self == Format::Teams).then(body)?;
+        body.split_once("endpoint returned HTTP error ")?.1.get(..3)?.parse().ok()
     }
 
     /// The most characters of the text.
@@ -148,7 +165,10 @@ impl Format {
             Format::Teams => {
                 // Unlike a TextBlock, a TextRun is not Markdown.
                 let block = |line: &String| json!({ "type": "RichTextBlock", "inlines": [{ "type": "TextRun", "text": line }] });
-                let card = json!({ "type": "AdaptiveCard", "version": "1.2", "body": Vec::from_iter(lines.iter().map(block)) });
+                let card = json!({
+                    "$schema": "http://adaptivecards.io/schemas/adaptive-card.json", "type": "AdaptiveCard", "version": "1.2",
+                    "body": Vec::from_iter(lines.iter().map(block)),
+                });
                 let attachment = json!({ "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": card });
                 json!({ "type": "message", "attachments": [attachment] })
             }

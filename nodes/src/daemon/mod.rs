@@ -5,10 +5,10 @@
 
 mod accounts;
 mod actions;
+mod post_boot;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
@@ -16,16 +16,14 @@ use files::Stop;
 use files::watch::{Changes, Interest, Watch};
 
 use crate::exec::Exchange;
-use crate::inventory::{Group, Inventory, Node};
+use crate::inventory::{Inventory, Node};
 use crate::presence::Boot;
 use crate::records::{self, Version};
-use crate::{Site, hold, hosts_file, program};
+use crate::{Site, hold, hosts_file};
 
 /// Where the installer notes the name of the image.
 pub(crate) const IMAGE_FILE: &str = "etc/brickyard/image";
 const BOOT_ID: &str = "proc/sys/kernel/random/boot_id";
-const POST_BOOT_LOG: &str = "var/log/brickyard-post-boot.log";
-const POST_BOOT_LIMIT: Duration = Duration::from_secs(1800);
 
 /// The machine that the daemon manages.
 #[derive(Debug, Clone)]
@@ -99,16 +97,7 @@ impl Daemon {
 
     fn post_boot(&self) -> Result<()> {
         let Some(node) = Node::load(&self.site, &self.machine.host)? else { return Ok(()) };
-        let Some(script) = Group::post_boot(&self.site, &node.group) else { return Ok(()) };
-        // Waits for a save of the script.
-        files::saved::read_lossy(&script)?;
-        let mut command = Command::new(script);
-        command.env("BRICKYARD_NODE", &*node.name).env("BRICKYARD_GROUP", &*node.group);
-        command.env("BRICKYARD_ROLE", node.role.to_string()).env("BRICKYARD_ROOT", self.site.root());
-        let outcome = program::capture(command, POST_BOOT_LIMIT);
-        let logged =
-            files::publish(&self.machine.sysroot.join(POST_BOOT_LOG), outcome.output.as_bytes(), 0o600);
-        outcome.check().and_then(|()| Ok(logged?))
+        post_boot::run(&self.site, &node, &self.machine.sysroot, &self.stop)
     }
 
     /// Takes the lock if it is free. It is free when the mount has lost it, or the previous boot's has run out.

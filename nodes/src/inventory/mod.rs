@@ -186,6 +186,14 @@ impl<'a> Change<'a> {
     /// # Errors
     /// A VM has the new address of a node, or a file cannot be written.
     pub fn commit(self) -> Result<usize> {
+        self.commit_with_progress(|_, _| {})
+    }
+
+    /// The same. After each node, `progress` gets the number of those that are done, and of all.
+    ///
+    /// # Errors
+    /// As for [`Change::commit`].
+    pub fn commit_with_progress(self, mut progress: impl FnMut(usize, usize)) -> Result<usize> {
         let Change { site, before, after, .. } = &self;
         let written: Vec<_> =
             after.nodes.iter().filter(|node| before.find(&node.name) != Some(node)).collect();
@@ -208,7 +216,8 @@ impl<'a> Change<'a> {
         if !moves.is_empty() {
             membership::move_hosts(site.root(), &moves)?;
         }
-        for Node { name, .. } in &removed {
+        let total = written.len() + removed.len();
+        for (Node { name, .. }, done) in removed.iter().zip(1..) {
             let traces = [
                 site.report(name),
                 site.disks(name),
@@ -218,9 +227,13 @@ impl<'a> Change<'a> {
                 site.node(name),
             ];
             traces.iter().try_for_each(|path| records::remove(path))?;
+            progress(done, total);
         }
-        written.iter().try_for_each(|node| node.store(site))?;
-        Ok(written.len() + removed.len())
+        for (node, done) in written.iter().zip(removed.len() + 1..) {
+            node.store(site)?;
+            progress(done, total);
+        }
+        Ok(total)
     }
 }
 

@@ -50,6 +50,16 @@ impl Destinations {
         Ok(command)
     }
 
+    fn dashboard(&self, root: &str) -> Result<Run> {
+        let run = Run::new("env").arg("-i").arg(binary()?).args([
+            "dashboard",
+            "--listen=127.0.0.1:0",
+            "--root",
+            root,
+        ]);
+        Ok(run.arg("--alerts").arg(self.dir.path()))
+    }
+
     /// Whether `alert test` has succeeded, and what it has printed.
     fn test(&self, rules: &str) -> Result<(bool, String)> {
         self.configure(rules)?;
@@ -68,14 +78,18 @@ impl Destinations {
 
     /// A webhook for each service, and one whose service refuses the payload.
     fn webhooks(&self) -> String {
+        self.webhooks_at(SERVICES.into_iter().zip(SERVICES).chain([("google_chat", "json")]))
+    }
+
+    /// A webhook for each path and format.
+    fn webhooks_at<'a>(&self, all: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
         let entry = |(path, format): (&str, &str)| {
             format!(
                 "{{ url = 'https://127.0.0.1:{}/{path}', format = '{format}', ca_file = 'DIR/cert.pem' }}",
                 self.ports[2]
             )
         };
-        let all = SERVICES.into_iter().zip(SERVICES).chain([("google_chat", "json")]);
-        format!("webhooks = [{}]\n", Vec::from_iter(all.map(entry)).join(", "))
+        format!("webhooks = [{}]\n", Vec::from_iter(all.into_iter().map(entry)).join(", "))
     }
 }
 
@@ -121,14 +135,24 @@ fn each_chat_service_and_a_command_get_their_own_payload() -> Result<()> {
 }
 
 #[test]
+fn a_refusal_that_a_service_can_hide_is_noticed_and_tried_again() -> Result<()> {
+    let mut d = Destinations::start()?;
+    let rules = d.webhooks_at([("teams?busy=2", "teams"), ("discord?busy=2", "discord")]);
+    let (is_sent, said) = d.test(&(rules + "rule.mount_down.after = '0s'"))?;
+    ensure!(!is_sent && said.matches("FAILED: it answered 429").count() == 2, "{said}");
+    let _dashboard = d.dashboard("/nowhere")?.start()?;
+    let texts = d.take(2)?;
+    ensure!(texts.len() == 2 && texts.values().all(|text| text.contains("cannot be read")), "{texts:?}");
+    Ok(())
+}
+
+#[test]
 fn a_long_alert_fits_every_service_and_a_refusal_is_listed() -> Result<()> {
     let mut d = Destinations::start()?;
     d.configure(&(d.webhooks() + "rule.mount_down.after = '0s'"))?;
     // The alert names this directory.
     let root = format!("/{}", "&".repeat(200)).repeat(15);
-    let dashboard =
-        Run::new("env").arg("-i").arg(binary()?).args(["dashboard", "--listen=127.0.0.1:0", "--root", &root]);
-    let _dashboard = dashboard.arg("--alerts").arg(d.dir.path()).start()?;
+    let _dashboard = d.dashboard(&root)?.start()?;
     let texts = d.take(SERVICES.len())?;
     ensure!(SERVICES.iter().all(|service| texts[*service].contains("cannot be read")), "{texts:?}");
     wait::until_true("the refusal is listed", Duration::from_secs(60), || {

@@ -107,6 +107,48 @@ fn many_nodes_are_added_changed_and_exported_at_once() -> Result<()> {
 }
 
 #[test]
+fn a_range_of_hosts_is_evacuated_only_if_all_exist() -> Result<()> {
+    let mut fleet = with_master(Fleet::start(&["standard"; 2])?)?;
+    fleet.start_agents(&[0, 1])?;
+    let (admin, disabled) = (&fleet.nodes[0], "brickyard qstat -f | awk '$6 ~ /d/ { print $1 }'");
+    admin.until("brickyard qstat -f | grep -c all.q@", "2")?;
+    ensure!(admin.refusal("brickyard host evacuate 'node[0-2]'")?.contains("there is no host node2"));
+    ensure!(admin.sh(disabled)?.is_empty());
+    ensure!(admin.sh("brickyard host evacuate 'node[0-1]'")?.matches("has no VMs").count() == 2);
+    ensure!(admin.sh(disabled)? == "all.q@node0\nall.q@node1");
+    fleet.finish()
+}
+
+/// Another machine makes the script and `authorized_keys`, and pauses after a part that is valid.
+#[test]
+fn a_new_script_runs_only_when_it_is_saved() -> Result<()> {
+    let fleet = with_master(Fleet::start(&["standard"; 2])?)?;
+    add(&fleet, "n1", "10.9.0.1", "--group batch")?;
+    let (reader, writer, mut daemon) = (&fleet.nodes[0], &fleet.nodes[1], Daemon::start(&fleet, 0, "n1")?);
+    daemon.process.stop()?;
+    std::fs::write(daemon.path("proc/sys/kernel/random/boot_id"), "next")?;
+    let (script, keys) =
+        (format!("{ROOT}/nodes/groups/batch.post-boot"), format!("{ROOT}/nodes/authorized_keys"));
+    let saving = writer.script(&format!(
+        "exec 3>{script} 4>{keys}; printf '#!/bin/sh\\necho first\\n' >&3; echo ssh-ed25519 >&4; touch paused
+         until [ -e go ]; do sleep 0.1; done; echo 'echo second' >&3"
+    ));
+    let saving = std::thread::spawn(|| saving.ok());
+    reader.until("ls", "paused")?;
+    let count = format!("getfattr --absolute-names --only-values -n user.brickyard.writers {script} {keys}");
+    let writers = reader.sh(&count)?;
+    ensure!(writers.matches('1').count() == 2, "{writers}");
+    daemon.process.spawn()?;
+    daemon.process.log().until_told(1, "the file is being saved")?;
+    reader.sh("touch go")?;
+    saving.join().ok().context("a panic")??;
+    let log = daemon.path("var/log/brickyard-post-boot.log");
+    ensure!(reader.until(&format!("cat {}", log.display()), "first")? == "first\nsecond");
+    reader.until("brickyard node list", " up")?;
+    finish(fleet, [daemon])
+}
+
+#[test]
 fn a_user_gets_one_uid_on_all_nodes_and_a_home() -> Result<()> {
     let fleet = with_master(Fleet::start(&["standard"; 2])?)?;
     let admin = &fleet.nodes[0];

@@ -13,7 +13,12 @@ use super::message::Message;
 use crate::rules::Rules;
 use crate::webhook::{Format, Webhook};
 
-const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time limit for a webhook's address, and that for its connection.
+const CONNECT_LIMIT: Duration = Duration::from_secs(15);
+/// The time limit of a whole try. A receiver may answer only after its work, and a short limit would cause copies.
+const WEBHOOK_LIMIT: Duration = Duration::from_secs(300);
+/// The most bytes that are read of an answer's body.
+const BODY_MAX: u64 = 4096;
 /// The longest `Retry-After` that is obeyed.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// The exit code by which a command asks for another try: `EX_TEMPFAIL`.
@@ -100,13 +105,19 @@ fn post(webhook: &Webhook, message: &Message) -> Result<(), Failure> {
     let roots = webhook.ca_file.as_deref().map_or(Ok(RootCerts::WebPki), authorities);
     let config = ureq::Agent::config_builder()
         .tls_config(TlsConfig::builder().root_certs(roots.map_err(|text| Failure::new(text, true))?).build())
-        .timeout_global(Some(WEBHOOK_TIMEOUT))
+        .timeout_resolve(Some(CONNECT_LIMIT))
+        .timeout_connect(Some(CONNECT_LIMIT))
+        .timeout_global(Some(WEBHOOK_LIMIT))
         .max_redirects(0)
         .http_status_as_error(false);
-    let (url, payload) = (&webhook.url, webhook.format.payload(&message.lines, &message.details).to_string());
+    let (url, payload) =
+        (&webhook.target(), webhook.format.payload(&message.lines, &message.details).to_string());
     let posted = config.build().new_agent().post(url).content_type("application/json").send(&payload);
-    let answer = posted.map_err(|error| Failure::new(error.to_string().replace(url, "its URL"), true))?;
+    let mut answer = posted.map_err(|error| Failure::new(error.to_string().replace(url, "its URL"), true))?;
     let status = answer.status();
+    // A body that cannot be read does not undo the status.
+    let body = || answer.body_mut().with_config().limit(BODY_MAX).read_to_string().unwrap_or_default();
+    let status = status.is_success().then(|| webhook.format.refusal_in(body)).flatten().unwrap_or(status);
     if status.is_success() {
         return Ok(());
     }

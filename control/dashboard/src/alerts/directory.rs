@@ -2,12 +2,15 @@
 //!
 //! ```text
 //! alerts.toml     the rules
-//! state.json      the alerts: format 1, or 2 while it has a kind that release 0.2.0 lacks
+//! state.json      format 1: the alerts of the kinds that release 0.2.0 knows
+//! state-2.json    format 2: the other alerts, once there has been one
 //! delivery.json   format 1: what keeps messages from arriving
 //! silences.json   format 1
 //! lock            locked by the dashboard
 //! silences.lock   locked while a silence is added
 //! ```
+//!
+//! 1. A dashboard of release 0.2.0 can use the directory, and loses nothing in it (`new_kinds_stay_out_of_the_old_state`).
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -30,6 +33,7 @@ use crate::rules::{Rules, STOCK};
 const VERSION: u32 = 2;
 /// The kinds of alert that need format 2.
 const NEW_KINDS: [Kind; 3] = [Kind::ClockSkew, Kind::FilesystemFull, Kind::VmFailed];
+const NEWER_STATE: &str = "state-2.json";
 const SILENCES_MAX: usize = 1000;
 const FUSE_MAGIC: u32 = 0x6573_5546;
 
@@ -183,17 +187,18 @@ impl Directory {
     /// # Errors
     /// The file cannot be read.
     pub fn state(&self) -> Result<State> {
-        self.read("state.json")
+        let mut state: State = self.read("state.json")?;
+        state.engine.merge(self.read(NEWER_STATE)?);
+        Ok(state)
     }
 
-    pub(super) fn save(&self, state: &State) -> Result<()> {
-        let mut alerts =
-            state.engine.active.values().chain(state.engine.ended.iter().map(|notice| &notice.alert));
-        self.write(
-            "state.json",
-            if alerts.any(|alert| NEW_KINDS.contains(&alert.finding.kind)) { VERSION } else { 1 },
-            state,
-        )
+    pub(super) fn save(&self, mut state: State) -> Result<()> {
+        let newer = state.engine.split_off(&NEW_KINDS);
+        self.write("state.json", 1, &state)?;
+        if newer != Engine::default() || self.0.join(NEWER_STATE).exists() {
+            self.write(NEWER_STATE, VERSION, &newer)?;
+        }
+        Ok(())
     }
 
     /// # Errors
@@ -247,6 +252,8 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
+    use serde_json::json;
+
     use super::*;
 
     fn silence(pattern: &str) -> Silence {
@@ -281,6 +288,30 @@ mod tests {
             directory.load_rules().is_ok()
         };
         assert_eq!([0o755, 0o775, 0o1775].map(loads), [true, false, true]);
+    }
+
+    #[test]
+    fn new_kinds_stay_out_of_the_old_state() {
+        assert_eq!(<Kind as strum::VariantNames>::VARIANTS.len() - NEW_KINDS.len(), 16, "0.2.0 has 16 kinds");
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory(dir.path().to_owned());
+        let alert = |kind| json!({ "kind": kind, "subject": "", "severity": "warning", "message": "m", "since_s": 1 });
+        let mut engine = Engine::default();
+        for (kind, ended_s) in
+            [("vm_failed", 9), ("brick_down", 8), ("filesystem_full", 7), ("clock_skew", 6)]
+        {
+            engine.active.insert(kind.into(), serde_json::from_value(alert(kind)).unwrap());
+            engine
+                .ended
+                .push(serde_json::from_value(json!({ "alert": alert(kind), "ended_s": ended_s })).unwrap());
+        }
+        directory.save(State { written_s: 1, engine: engine.clone() }).unwrap();
+        let old = std::fs::read_to_string(dir.path().join("state.json")).unwrap();
+        assert!(old.starts_with(r#"{"version":1,"#), "{old}");
+        assert_eq!([r#""kind":"#, r#""kind":"brick_down""#].map(|text| old.matches(text).count()), [2, 2]);
+        assert_eq!(directory.state().unwrap().engine, engine);
+        directory.save(State::default()).unwrap();
+        assert_eq!(directory.state().unwrap().engine, Engine::default());
     }
 
     #[test]

@@ -79,6 +79,23 @@ impl Examined {
 }
 
 impl Engine {
+    /// Takes out the alerts of some kinds, both active and ended ones.
+    pub(super) fn split_off(&mut self, kinds: &[Kind]) -> Engine {
+        let is_meant = |alert: &Alert| kinds.contains(&alert.finding.kind);
+        let active;
+        (active, self.active) =
+            std::mem::take(&mut self.active).into_iter().partition(|(_, alert)| is_meant(alert));
+        let ended = self.ended.extract_if(.., |notice| is_meant(&notice.alert)).collect();
+        Engine { active, ended, ..Engine::default() }
+    }
+
+    /// Puts back what [`Engine::split_off`] has taken.
+    pub(super) fn merge(&mut self, other: Engine) {
+        self.active.extend(other.active);
+        self.ended.extend(other.ended);
+        self.ended.sort_by_key(|notice| std::cmp::Reverse(notice.ended_s));
+    }
+
     /// The problems by their ids, and what could be examined.
     fn findings(
         &mut self,

@@ -118,7 +118,7 @@ impl Watcher {
         let is_due =
             !notices.is_empty() || ids != self.saved.1 || now_s.abs_diff(self.saved.0) >= SAVE_EVERY_S;
         if let Some(directory) = self.directory.as_ref().filter(|_| is_due) {
-            let saved = directory.save(&State { written_s: now_s, engine: board.engine.clone() });
+            let saved = directory.save(State { written_s: now_s, engine: board.engine.clone() });
             errors.extend(saved.map(|()| self.saved = (now_s, ids)).err().map(|error| error.to_string()));
         }
         let mut notes = board.rules.doubts(seen.scheduler.current());

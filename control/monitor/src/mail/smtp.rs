@@ -50,9 +50,9 @@ fn tls_parameters(config: &MailConfig, host: &str) -> Result<TlsParameters, Stri
     builder.build().map_err(|error| error.to_string())
 }
 
-/// The first line of a file that other users cannot read.
+/// The first line of a file that other users cannot read. A relay's refusal of a part of it would be final.
 fn password(path: &Path) -> Result<String, String> {
-    let text = files::text_file::read(path).map_err(|error| error.to_string())?;
+    let text = files::saved::read(path).map_err(|error| error.to_string())?;
     if path.metadata().is_ok_and(|found| found.mode() & 0o007 != 0) {
         return Err(format!("all users can open the password_file {}: run chmod 600 on it", path.display()));
     }
