@@ -68,7 +68,7 @@ enum Command {
         /// The file to take from an archive or an OVA with several disks
         #[arg(long, value_name = "NAME")]
         member: Option<String>,
-        /// The most that a packed or converted disk may hold [default: 256G]
+        /// The most that a packed or converted disk may hold [default: 256G, by an estimate if the file states no size]
         #[arg(long, value_name = "SIZE", value_parser = units::parse_size)]
         max_size: Option<u64>,
         /// Take the file as a raw disk, whatever it looks like

@@ -10,7 +10,7 @@ use files::{At, Result};
 
 use super::ovf::Appliance;
 use super::tool::INPUT;
-use super::unpack::{Layer, Unpacker};
+use super::unpack::{Expected, Layer, Unpacker};
 
 const MEMBERS_MAX: usize = 1000;
 /// The most bytes of a tar archive's headers and OVF descriptor, which are read into memory.
@@ -189,6 +189,6 @@ impl Unpacker<'_, '_> {
         // Escaped, the name is neither a pattern nor an option. The empty password prevents a prompt.
         let name: String =
             member.name.chars().flat_map(|c| c.is_ascii().then_some('\\').into_iter().chain([c])).collect();
-        self.fill_by("unzip", &["-p", "-P", "", INPUT, &name], file, Some(member.size))
+        self.fill_by("unzip", &["-p", "-P", "", INPUT, &name], file, Expected::Exactly(member.size))
     }
 }

@@ -45,7 +45,8 @@ impl Bench {
             delete(self.root.path(), "a").unwrap();
         }
         let options = Import { name: "a".into(), disk: self.work.path().join("f"), ..options };
-        import(self.root.path(), &options, &mut |_, _| true)
+        // No test needs more, so a refusal that comes late shows as an interruption.
+        import(self.root.path(), &options, &mut |done, _| done < 1 << 30)
     }
 
     /// Checks that the image has the content of `d`, and no other files.
@@ -75,6 +76,7 @@ fn packed_and_foreign_disks_keep_their_content() {
     let bench = Bench::new();
     for (script, kind) in [
         ("gzip <d >f", "raw"),
+        ("gzip <d >f; echo signature >>f", "raw"),
         ("bzip2 -1 <d >f", "raw"),
         ("xz -0 <d >f", "raw"),
         ("zstd -qc d >f", "raw"),
@@ -202,6 +204,35 @@ fn a_size_past_the_limit_is_refused() {
             "--max-size",
         ),
     ]);
+}
+
+#[test]
+fn a_bomb_is_refused_early() {
+    // The stream of a disk, and then `2^doublings` streams of zeros.
+    let bomb = |program: &str, zeros: &str, doublings: u32| {
+        format!(
+            "head -c {zeros} /dev/zero | {program} >z; for _ in $(seq {doublings}); do cat z z >y; mv y z; done
+             {program} <d | cat - z >f"
+        )
+    };
+    // The size in the local header and in the directory becomes 1 MiB.
+    let zip = "zip -qX f.zip d; mv f.zip f; for at in 24 $(($(stat -c %s f) - 43)); do
+               printf '\\20' | dd of=f bs=1 seek=$at conv=notrunc; done";
+    Bench::new().refuses_all(&[
+        (&bomb("gzip", "33M", 13), "an estimated"),
+        (&bomb("bzip2", "33M", 13), "an estimated"),
+        (&bomb("zstd", "132M", 12), "an estimated"),
+        (zip, "more than the 1048576 bytes that it states"),
+    ]);
+}
+
+#[test]
+fn a_sparse_disk_is_not_taken_for_a_bomb() {
+    // At the ratio of the hole, the data after it would pass the limit.
+    let script = "head -c 50M /dev/zero | bzip2 >z; for _ in $(seq 11); do cat z; done >f
+                  (cat d; head -c 100K /dev/urandom; seq -w 0 131071) | bzip2 >>f";
+    let size = Bench::new().import(script, Import::default()).unwrap().description.virtual_size;
+    assert_eq!(size, (552 << 20) + (100 << 10) + 7 * 131_072);
 }
 
 #[test]

@@ -16,6 +16,7 @@
 //! | `format` | raw and qcow2; refuses damaged and unsafe disks |
 //! | `recognize` | tells what an imported file is |
 //! | `unpack` | takes it apart, with `archive`, `ovf` and `convert` |
+//! | `estimate` | tells early that a compressed file is too large |
 //! | `tool` | runs the programs that parse it |
 //! | `boot` | tells which firmware a disk or a CD needs |
 //! | `cd` | the CDs of new VMs |
@@ -27,6 +28,7 @@ mod boot;
 mod cd;
 mod convert;
 mod copy;
+mod estimate;
 pub(crate) mod format;
 #[cfg(test)]
 mod import_tests;

@@ -40,7 +40,10 @@ const REFUSED: [(usize, &[u8], &str); 20] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Compression {
     Gzip,
-    Bzip2,
+    /// Its blocks have `level` times 100 kB.
+    Bzip2 {
+        level: u8,
+    },
     Xz,
     /// With the size that its first frame states.
     Zstd(Option<u64>),
@@ -78,7 +81,9 @@ pub(super) fn recognize(file: &File) -> io::Result<Content> {
     Ok(match &head.0[..] {
         _ if head.has(0, QCOW2_MAGIC) => Content::Qcow2,
         [0x1f, 0x8b, 8, ..] | [0x1f, 0x9d, 0x90, ..] => Content::Compressed(Compression::Gzip),
-        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Content::Compressed(Compression::Bzip2),
+        [b'B', b'Z', b'h', digit @ b'1'..=b'9', ..] => {
+            Content::Compressed(Compression::Bzip2 { level: digit - b'0' })
+        }
         [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Content::Compressed(Compression::Xz),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Content::Compressed(Compression::Zstd(zstd_size(&head))),
         // `pzstd` begins with a skippable frame.

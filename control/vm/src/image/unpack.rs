@@ -6,6 +6,7 @@
 //! 1. No name from inside a file becomes a path (`no_archive_leads_to_another_file`).
 //! 2. No layer after the first exceeds the limit. A size that the format states is refused before any of it is unpacked
 //!    (`a_size_past_the_limit_is_refused`).
+//! 3. Unpacking stops once the content passes the size that its format states (`a_bomb_is_refused_early`).
 
 use std::fs::File;
 use std::io::Read;
@@ -17,6 +18,7 @@ use files::staging::Staging;
 use files::{At, Error, Result, units};
 
 use super::copy::{Progress, copy, copy_from, interrupted, read_soon};
+use super::estimate::Estimator;
 use super::format::Format;
 use super::recognize::{Compression, Content, recognize};
 use super::tool::{INPUT, Outcome, Tool};
@@ -26,6 +28,14 @@ use super::{Firmware, Import, Part, READ_ONLY};
 pub const UNPACKED_MAX: u64 = 256 << 30;
 /// A compressed OVA with a compressed disk has four.
 const LAYERS_MAX: usize = 6;
+const GZIP: &str = "gzip";
+
+/// What a layer says about the size of the next one.
+#[derive(Debug)]
+pub(super) enum Expected<'a> {
+    Exactly(u64),
+    AtLeast(u64, Option<Estimator<'a>>),
+}
 
 /// One form of the imported file.
 #[derive(Debug)]
@@ -117,26 +127,42 @@ impl<'a, 'p> Unpacker<'a, 'p> {
         ))
     }
 
-    /// Makes the next layer from `read`, which returns `None` if it has nothing yet. `stated` is the expected size.
-    pub fn fill(
+    /// Makes the next layer from `read`, which returns `None` if it has nothing yet.
+    fn fill(
         &mut self,
-        stated: Option<u64>,
+        expected: Expected<'_>,
         mut read: impl FnMut(&mut [u8]) -> std::io::Result<Option<usize>>,
     ) -> Result<Layer> {
-        self.check_size(stated.unwrap_or(0))?;
-        let ((file, path), limit, mut size) = (self.create(READ_ONLY)?, self.limit(), 0);
+        let (stated, most, mut estimator) = match expected {
+            Expected::Exactly(size) => (size, size, None),
+            Expected::AtLeast(size, estimator) => (size, self.limit(), estimator),
+        };
+        self.check_size(stated)?;
+        let ((file, path), mut size, mut excess) = (self.create(READ_ONLY)?, 0, None);
         let bounded = |buffer: &mut [u8]| {
-            let length = if size > limit { Some(0) } else { read(buffer)? };
+            excess = estimator.as_mut().map_or(Ok(None), |estimator| estimator.excess(size))?;
+            let length = if size > most || excess.is_some() { Some(0) } else { read(buffer)? };
             size += length.unwrap_or(0) as u64;
             Ok(length)
         };
-        let part = copy_from(bounded, stated.unwrap_or(0), &self.import.disk, Some(&file), self.progress)?;
-        self.check_size(part.size).map(|()| Layer { file, path, part })
+        let part = copy_from(bounded, stated, &self.import.disk, Some(&file), self.progress)?;
+        self.check_size(part.size)?;
+        match excess {
+            Some(estimate) => self.refuse(format!(
+                "its content has an estimated {}, and the limit is {}; with --max-size, only the true size counts",
+                units::size(estimate),
+                units::size(most)
+            )),
+            None if part.size > most => {
+                self.refuse(format!("it is corrupt: its content has more than the {most} bytes that it states"))
+            }
+            None => Ok(Layer { file, path, part }),
+        }
     }
 
     /// Makes the next layer from a reader that never waits.
     pub fn fill_from(&mut self, size: u64, mut from: impl Read) -> Result<Layer> {
-        let layer = self.fill(Some(size), |buffer| from.read(buffer).map(Some))?;
+        let layer = self.fill(Expected::Exactly(size), |buffer| from.read(buffer).map(Some))?;
         if layer.part.size == size { Ok(layer) } else { self.refuse("it is truncated".into()) }
     }
 
@@ -146,13 +172,15 @@ impl<'a, 'p> Unpacker<'a, 'p> {
         program: &'static str,
         args: &[&str],
         input: &File,
-        stated: Option<u64>,
+        expected: Expected<'_>,
     ) -> Result<Layer> {
         let mut tool = Tool::start(program, args, input, Stdio::piped())?;
         let mut pipe = tool.pipe()?;
-        let layer = self.fill(stated, |buffer| read_soon(&mut pipe, buffer))?;
+        let layer = self.fill(expected, |buffer| read_soon(&mut pipe, buffer))?;
         let outcome = tool.wait(|| interrupted((self.progress)(layer.part.size, 0)))?;
-        self.check_outcome(&outcome).map(|()| layer)
+        // gzip warns of bytes after an intact stream. OpenWrt puts its signature there.
+        let is_warning = program == GZIP && outcome.status.code() == Some(2);
+        if is_warning { Ok(layer) } else { self.check_outcome(&outcome).map(|()| layer) }
     }
 
     /// Runs a program that reads `input`, and returns its end and its standard output.
@@ -168,17 +196,26 @@ impl<'a, 'p> Unpacker<'a, 'p> {
     }
 
     fn decompress(&mut self, file: &File, compression: Compression) -> Result<Layer> {
+        // An estimate can be wrong, so it never overrules the user's limit.
+        let estimator =
+            self.import.size_max.is_none().then(|| Estimator::new(file, compression, UNPACKED_MAX));
         match compression {
-            Compression::Gzip => self.fill_by("gzip", &["-dc"], file, None),
-            Compression::Bzip2 => self.fill_by("bzip2", &["-dc"], file, None),
-            Compression::Zstd(stated) => self.fill_by("zstd", &["-dc", "--long=31"], file, stated),
+            Compression::Gzip => self.fill_by(GZIP, &["-dc"], file, Expected::AtLeast(0, estimator)),
+            Compression::Bzip2 { .. } => {
+                self.fill_by("bzip2", &["-dc"], file, Expected::AtLeast(0, estimator))
+            }
+            Compression::Zstd(first) => {
+                let expected = Expected::AtLeast(first.unwrap_or(0), estimator);
+                self.fill_by("zstd", &["-dc", "--long=31"], file, expected)
+            }
             Compression::Xz => {
                 let (outcome, list) = self.ask("xz", &["--robot", "--list", INPUT], file)?;
                 self.check_outcome(&outcome)?;
                 let list = String::from_utf8_lossy(&list);
                 let totals = list.lines().find(|line| line.starts_with("totals\t"));
                 let stated = totals.and_then(|line| line.split('\t').nth(4)?.parse().ok());
-                self.fill_by("xz", &["-dc", "--memlimit-decompress=2GiB"], file, stated)
+                let expected = stated.map_or(Expected::AtLeast(0, estimator), Expected::Exactly);
+                self.fill_by("xz", &["-dc", "--memlimit-decompress=2GiB"], file, expected)
             }
         }
     }
