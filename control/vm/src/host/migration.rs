@@ -102,7 +102,8 @@ impl Supervisor<'_> {
         let capabilities = capabilities.map(|name| json!({ "capability": name, "state": true }));
         self.qmp.call("migrate-set-capabilities", json!({ "capabilities": capabilities }))?;
         let parameters =
-            json!({ "tls-creds": id, "downtime-limit": DOWNTIME_MS, "max-bandwidth": BYTES_PER_SECOND_MAX });
+            // QEMU before 7.1 demands a host name, which a shared key does not use.
+            json!({ "tls-creds": id, "tls-hostname": "target", "downtime-limit": DOWNTIME_MS, "max-bandwidth": BYTES_PER_SECOND_MAX });
         self.qmp.call("migrate-set-parameters", parameters).map(drop)
     }
 
