@@ -115,6 +115,9 @@ pub struct SlurmJob {
     /// `--cpus-per-task`.
     #[serde(skip_serializing_if = "is_default")]
     pub cpus_per_task: Option<u32>,
+    /// `--mail-type=ARRAY_TASKS`. Without it, mail is about an array as a whole.
+    #[serde(skip_serializing_if = "is_default")]
+    pub mails_each_task: bool,
 }
 
 impl SlurmJob {

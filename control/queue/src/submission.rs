@@ -159,6 +159,9 @@ pub struct Slurm {
     /// The umask of `sbatch`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub umask: Option<u32>,
+    /// `--distribution=cyclic`, which its steps inherit.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_cyclic: bool,
 }
 
 /// The options of a PBS script that its variables depend on.

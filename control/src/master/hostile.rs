@@ -10,7 +10,8 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::watch::Changes;
 use files::{drop_box, sealed, version};
-use plan::{Command, JobId};
+use plan::allocation::Drain;
+use plan::{Command, JobId, Switch};
 use queue::paths::QueuePaths;
 use queue::{claims, inbox, submission};
 use vm::messages::{Action, REQUESTS, Request};
@@ -156,6 +157,21 @@ fn proofs_are_required_after_the_finalization() {
     submit_without_proof(&layout);
     settle(&mut master);
     assert_eq!(Vec::from_iter(master.queue.jobs.keys().copied()), [before, waiting]);
+}
+
+#[test]
+fn a_command_of_format_4_waits_for_the_finalization() {
+    let (_dir, layout) = cluster();
+    version::simulate(layout.root(), 3).unwrap();
+    let mut master = master_of(&layout);
+    let switch = Switch::Drained(Drain { reason: "fan".into(), ..Drain::default() });
+    inbox::hand_in(&layout, &[Command::Switch { queue: "all.q".into(), host: Some("n".into()), switch }])
+        .unwrap();
+    settle(&mut master);
+    assert!(master.queue.switches.is_empty());
+    version::simulate(layout.root(), 4).unwrap();
+    settle(&mut master);
+    assert!(master.queue.switches["all.q"].of("n").drain.is_some());
 }
 
 #[test]

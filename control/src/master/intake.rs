@@ -11,7 +11,7 @@ use files::sealed::MESSAGE_MAX;
 use files::watch::Changes;
 use files::{At, Error, Result, disk, shown};
 use plan::ids::plain_number;
-use plan::{Actor, Command, JobId, NewJob, Queue, Refusal};
+use plan::{Actor, Command, JobId, NewJob, Queue, Refusal, Switch};
 use queue::limits::{ID_WINDOW, SUBMISSION_MAX};
 use queue::message::{COMMAND_PREFIX, JOB_PREFIX};
 use queue::paths::QueuePaths;
@@ -44,6 +44,16 @@ fn job_named_by(command: &Command) -> Option<JobId> {
         Command::Alter(new) => Some(new.id),
         Command::Switch { .. } => None,
     }
+}
+
+/// Whether a command leads to a record that a master of release 0.2.0 cannot read.
+fn needs_new_formats(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Signal { .. }
+            | Command::LimitTime { .. }
+            | Command::Switch { switch: Switch::Drained(_), .. }
+    )
 }
 
 /// Whether a submission with this number can still be accepted.
@@ -204,6 +214,10 @@ impl Master {
             None => return Ok(()),
         };
         match verdict(inbox::decode(&request.file, path))? {
+            // The file stays, because its sender's mount may have learnt of the finalization before this one.
+            Ok(commands) if commands.iter().any(needs_new_formats) && !self.has_new_formats()? => {
+                return Ok(());
+            }
             Ok(commands) => self.obey(request.file.uid, &commands)?,
             Err(reason) => _ = self.reject(path, &reason)?,
         }

@@ -3,6 +3,9 @@
 //! A thread sends the messages after their events are journaled, so a slow or missing mailer delays no job. A message that
 //! fails for a time is tried again, and delays no other (`a_greylisted_message_comes_later_and_once`). The next master does
 //! not know which ones were left.
+//!
+//! An array of `sbatch` gets one message at its first start and one at its last end, unless it asks for more
+//! (`an_array_of_sbatch_gets_mail_as_a_whole`).
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
@@ -14,7 +17,7 @@ use monitor::mail::{Letter, deliver};
 use plan::config::mail::{MailConfig, is_mail_address};
 use plan::config::settings::Settings;
 use plan::record::failed;
-use plan::{Exit, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
+use plan::{Exit, Job, NewJob, Phase, Queue, Record, Run, RunKey, Verdict};
 use queue::local_time;
 
 /// Messages that may wait for their first try, and those that may wait for another. More are dropped.
@@ -55,6 +58,29 @@ fn event_of(exit: &Exit, verdict: &Verdict) -> Event {
     Event { word, letters }
 }
 
+/// The tasks of a job that were deleted.
+fn deleted_tasks(job: &Job) -> u64 {
+    job.bad_ends.values().filter(|end| end.verdict == Verdict::Deleted).count() as u64
+}
+
+/// What the event of a run means for its array as a whole. The run's record is not applied yet.
+fn of_array(job: &Job, run: &Run, event: Event, has_ended: bool) -> Option<Event> {
+    if event.word == STARTED.word {
+        let is_first = job.over == job.new.omitted.len() + deleted_tasks(job)
+            && run.restarts() == 0
+            && job.restarted().next().is_none()
+            && job.runs.values().all(|other| other.phase == Phase::Transferring);
+        return is_first.then_some(event);
+    }
+    let is_last = has_ended && job.runs.len() == 1 && job.waiting.is_empty() && job.errors.is_empty();
+    let has_failed = event.letters.contains('f') || !job.bad_ends.is_empty();
+    is_last.then_some(if has_failed {
+        Event { word: "Failed", letters: "ef" }
+    } else {
+        Event { word: "Complete", letters: "e" }
+    })
+}
+
 impl Outbox {
     /// Writes the messages about a record that is about to be applied.
     pub fn note(&mut self, record: &Record, queue: &Queue, settings: &Settings) {
@@ -66,10 +92,17 @@ impl Outbox {
         let Some((job, run)) = queue.live(*key).filter(|(job, _)| !job.new.notes.mail_at.is_empty()) else {
             return;
         };
+        let new = &job.new;
+        let is_whole = new.array.is_some() && new.slurm.as_ref().is_some_and(|slurm| !slurm.mails_each_task);
+        let has_ended = matches!(record, Record::Ended { verdict, .. } if *verdict != Verdict::Requeued);
         let mut write = |event: Event, started_ms: Option<i64>, exit: Option<&Exit>| {
-            if job.new.notes.mail_at.contains(|letter| event.letters.contains(letter)) {
-                self.pending.push(letter(settings, &job.new, (*key, run), event.word, started_ms, exit));
-            }
+            let event = if is_whole { of_array(job, run, event, has_ended) } else { Some(event) };
+            let is_wanted =
+                |event: &Event| new.notes.mail_at.contains(|letter| event.letters.contains(letter));
+            self.pending.extend(event.filter(is_wanted).map(|Event { word, .. }| match is_whole {
+                true => compose(new, &format!("Job-array {}", new.id), word, &[("User", new.owner.clone())]),
+                false => letter(settings, new, (*key, run), word, started_ms, exit),
+            }));
         };
         match record {
             Record::Started { at_ms, .. } => write(STARTED, Some(*at_ms), None),
@@ -174,10 +207,49 @@ fn letter(
         facts.push(("Exit Status", exit.exit_status.to_string()));
         facts.extend((!exit.reason.is_empty()).then(|| ("Reason", exit.reason.clone())));
     }
+    compose(new, &what, word, &facts)
+}
+
+fn compose(new: &NewJob, what: &str, word: &str, facts: &[(&str, String)]) -> Letter {
     let subject = format!("{what} ({}) {word}", new.name);
     let body = facts
         .iter()
         .fold(format!("{subject}\n"), |body, (key, value)| format!("{body} {key:<12}= {value}\n"));
     let to = if new.notes.mail_to.is_empty() { std::slice::from_ref(&new.owner) } else { &new.notes.mail_to };
     Letter::new(to.iter().filter(|address| is_mail_address(address)).cloned().collect(), subject, body)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use plan::TaskRange;
+    use plan::planner::testing::{Bench, new_job};
+    use plan::slurm::SlurmJob;
+
+    use super::*;
+
+    /// The subjects for an array whose tasks run two at a time and end with these statuses.
+    fn subjects(mails_each_task: bool, statuses: [i32; 3]) -> Vec<String> {
+        let (mut bench, mut outbox) = (Bench::with_hosts(&[], &[("n", 2)]), Outbox::default());
+        let mut new = new_job(1, TaskRange::new(0, 2, 1));
+        new.slurm = Some(Box::new(SlurmJob { mails_each_task, ..SlurmJob::default() }));
+        new.notes.mail_at = "be".into();
+        bench.submit(new);
+        for exit_status in statuses {
+            bench.dispatch();
+            let key = bench.queue.runs().next().unwrap().0;
+            let exit = Exit { started_ms: Some(1), exit_status, ..Exit::default() };
+            let record = bench.queue.report_ended(key, "n", exit).unwrap();
+            outbox.note(&record, &bench.queue, &bench.settings);
+            bench.apply(record);
+        }
+        outbox.pending.into_iter().map(|letter| letter.subject).collect()
+    }
+
+    #[test]
+    fn an_array_of_sbatch_gets_mail_as_a_whole() {
+        assert_eq!(subjects(false, [0, 0, 0]), ["Job-array 1 (job1) Started", "Job-array 1 (job1) Complete"]);
+        assert_eq!(subjects(false, [3, 0, 0]), ["Job-array 1 (job1) Started", "Job-array 1 (job1) Failed"]);
+        assert_eq!(subjects(true, [0, 0, 0]).len(), 6);
+    }
 }

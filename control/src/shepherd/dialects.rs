@@ -30,7 +30,9 @@ pub(super) fn without_launchers() -> Variables {
 /// What only `srun` reads.
 pub(super) fn for_srun(work: &Work, slurm: &Slurm) -> Variables {
     let steps = (queue::variables::STEPS, scratch::path(work).join(".steps").to_string_lossy().into_owned());
-    [steps].into_iter().chain(slurm.append.then(|| ("SLURM_OPEN_MODE", "a".to_owned()))).collect()
+    let append = slurm.append.then(|| ("SLURM_OPEN_MODE", "a".to_owned()));
+    let cyclic = slurm.is_cyclic.then(|| ("SLURM_DISTRIBUTION", "cyclic".to_owned()));
+    [steps].into_iter().chain(append).chain(cyclic).collect()
 }
 
 fn own_slots(work: &Work) -> u32 {

@@ -10,6 +10,7 @@ pub const TESTS: &[(&str, fn())] = &[
         "sbatch::dependencies_follow_the_outcome_across_masters",
         dependencies_follow_the_outcome_across_masters,
     ),
+    ("sbatch::a_job_without_a_partition_gets_the_default", a_job_without_a_partition_gets_the_default),
     ("sbatch::an_outcome_is_found_in_the_accounting", an_outcome_is_found_in_the_accounting),
     ("sbatch::signals_reach_the_steps_or_the_script", signals_reach_the_steps_or_the_script),
     ("sbatch::a_job_that_requeues_itself_runs_again", a_job_that_requeues_itself_runs_again),
@@ -143,6 +144,20 @@ fn a_job_that_requeues_itself_runs_again() {
     let ends = ends(&c, id, 3);
     assert!(ends.starts_with("COMPLETED 0:0, COMPLETED 0:0, REQUEUED"), "{ends}");
     assert_eq!(["out.0", "out.1", "said"].map(|name| c.text(name).unwrap()), ["run\n", "run1\n", "0\n"]);
+}
+
+fn a_job_without_a_partition_gets_the_default() {
+    let c = Cluster::running(1);
+    let queues = "[[queue]]\nname = 'login'\nbatch = false\n[[queue]]\nname = 'long'\nseq_no = 9\n[[queue]]\nname = 'short'";
+    c.configure("queues.toml", queues);
+    for (site, marked, name) in
+        [("", "login\nlong*\nshort\n", "long\n"), ("-q sh*", "login\nlong\nshort*\n", "short\n")]
+    {
+        c.configure("sge_request", site);
+        assert_eq!(c.say(&["sinfo", "-ho", "%P"]).out, marked);
+        let id = submit(&c, "-W", "echo $SLURM_JOB_PARTITION");
+        assert_eq!(c.text(&format!("slurm-{id}.out")).unwrap(), name);
+    }
 }
 
 fn slurms_jobs_wait_for_the_finalization() {

@@ -39,7 +39,7 @@ The job
   --comment TEXT; --wckey TEXT
 
 Resources
-  -p, --partition QUEUE,...  (default: any)
+  -p, --partition QUEUE,...  (default: the one that sinfo marks with *)
   -A, --account PROJECT
   -t, --time TIME            MINUTES, M:S, H:M:S or D-H[:M[:S]]
   -N, --nodes N; -n, --ntasks N; --ntasks-per-node N; -c, --cpus-per-task N
@@ -49,6 +49,7 @@ Resources
   -C, --constraint NAME&...  boolean resources
   -w, --nodelist HOSTS; -x, --exclude HOSTS
   --exclusive                share no host
+  -m, --distribution block|cyclic    the order of the ranks in its steps
   --nice[=N]                 lower the priority
 
 Control
@@ -59,7 +60,7 @@ Control
   -b, --begin TIME           such as 2027-03-01T08:00, 16:00 or now+1hour
   --requeue, --no-requeue    whether it may run again (default: it may)
   --signal [B:]SIGNAL[@SECONDS]    before the time limit, to the tasks of srun, or with B: to the script
-  --mail-type BEGIN,END,FAIL,REQUEUE,ALL; --mail-user ADDRESS
+  --mail-type BEGIN,END,FAIL,REQUEUE,ALL,ARRAY_TASKS; --mail-user ADDRESS
 
 This command
   --parsable                 print only the number
@@ -78,6 +79,9 @@ const OWN: &[Known] = &[
     ("test-only", None, Takes::Nothing),
     ("ignore-pbs", None, Takes::Nothing),
 ];
+/// The input variables that `srun` and `salloc` lack, and their options.
+const SWITCHES: [(&str, &str); 3] =
+    [("SBATCH_GET_USER_ENV", "get-user-env"), ("SBATCH_REQUEUE", "requeue"), ("SBATCH_WAIT", "wait")];
 const TABLES: &[&[Known]] = &[OPTIONS, OWN];
 
 /// Runs `sbatch` with the arguments behind its name.
@@ -109,7 +113,10 @@ fn sbatch(args: Vec<OsString>) -> Result<(), Failure> {
         }
     };
     [&given, &command_line].into_iter().try_for_each(|source| submit::check_together(source))?;
-    given.extend(submit::from_environment("SBATCH").into_iter().chain(command_line.iter().cloned()));
+    let is_set =
+        |(name, option): (&str, &'static str)| std::env::var_os(name).map(|_| (option, String::new()));
+    given.extend(SWITCHES.into_iter().filter_map(is_set).chain(submit::from_environment("SBATCH")));
+    given.extend(command_line.iter().cloned());
     let [is_test, is_quiet] = ["test-only", "quiet"].map(|name| last(&given, name).is_some());
     let names_cluster = last(&given, "clusters").or(last(&given, "cluster")).is_some();
     given.retain(|(name, _)| OWN.iter().all(|(own, ..)| own != name));

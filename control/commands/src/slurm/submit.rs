@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use files::layout::Layout;
 use files::version;
 use plan::NewJob;
-use plan::admission::Rejection;
+use plan::admission::{self, Rejection};
+use plan::config::queues::QueueConfig;
 use plan::config::resources::Resource;
 use plan::config::settings::Settings;
 use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
@@ -81,7 +83,7 @@ const BAD_ARRAY: &str = "Invalid job array specification";
 const BAD_DEPENDENCY: &str = "Job dependency problem";
 
 /// Slurm's words for a rejection. Empty if it has none.
-fn words_for(Rejection { subject, .. }: &Rejection, options: &Options) -> &'static str {
+fn words_for(Rejection { subject, .. }: &Rejection, options: &Options, settings: &Settings) -> &'static str {
     let job = options.slurm.clone().unwrap_or_default();
     let is_in = |list: &str| list.split([',', ':', '&']).any(|name| name == subject);
     match subject.as_str() {
@@ -90,7 +92,10 @@ fn words_for(Rejection { subject, .. }: &Rejection, options: &Options) -> &'stat
         PRIORITY => "Invalid --nice value",
         "hostname" => "Invalid node name specified",
         _ if options.queues.iter().flatten().any(|queue| queue == subject) => {
-            "Invalid partition name specified"
+            match settings.queue_index(subject) {
+                Some(_) => "User's group not permitted to use this partition",
+                None => "Invalid partition name specified",
+            }
         }
         _ if options.project.as_ref() == Some(subject) => {
             "Invalid account or account/partition combination specified"
@@ -105,6 +110,27 @@ fn words_for(Rejection { subject, .. }: &Rejection, options: &Options) -> &'stat
 /// The project of an account. In a cluster without projects, as in a Slurm without accounts, it is only a label.
 pub(super) fn project_of(account: &str, settings: &Settings) -> Option<String> {
     (!settings.projects.is_empty()).then(|| account.to_owned())
+}
+
+/// The place of the default partition in the settings: the first queue that the cluster's `sge_request` allows. A queue
+/// that takes no batch jobs comes last (`a_job_without_a_partition_gets_the_default`).
+fn default_among(site: &Options, settings: &Settings) -> usize {
+    let (named, qname) =
+        (site.queues.as_deref(), site.hard.iter().rfind(|asked| ["q", "qname"].contains(&&*asked.name)));
+    let is_allowed = |queue: &QueueConfig| {
+        admission::any_selects(settings, named.unwrap_or_default(), &queue.name, None)
+            && qname.is_none_or(|asked| files::pattern::meets(&asked.value, &queue.name))
+    };
+    let best = settings.queues.iter().enumerate().min_by_key(|(_, queue)| (!is_allowed(queue), !queue.batch));
+    best.map_or(0, |(place, _)| place)
+}
+
+/// The same for a listing, which goes on despite a mistake in `sge_request`.
+pub(super) fn default_partition(layout: &Layout, settings: &Settings) -> usize {
+    default_among(
+        &options::site_defaults(layout).inspect_err(|mistake| warn(mistake)).unwrap_or_default(),
+        settings,
+    )
 }
 
 /// Puts options into a job, and checks it. `spec` has the job's default name, and its command for `scontrol show job`.
@@ -123,6 +149,8 @@ pub(crate) fn prepare(
     })?;
     version::require(submitter.layout.root(), version::SCHEDULER, "a job of Slurm's commands")?;
     let mut options = options::site_defaults(&submitter.layout).map_err(Failure::new)?;
+    let default = submitter.settings.queues.get(default_among(&options, &submitter.settings));
+    options.queues = default.map(|queue| vec![queue.name.clone()]);
     options.merge(own);
     if options.array.as_ref().is_some_and(|tasks| tasks.range.last > TASK_NUMBER_MAX) {
         return Err(refusal(
@@ -144,7 +172,7 @@ pub(crate) fn prepare(
         }
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
-        return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options)));
+        return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options, &submitter.settings)));
     }
     if [RUN, "SLURM_JOB_ID"].into_iter().any(|name| std::env::var_os(name).is_some()) {
         let is_stale = |name: &str| name.starts_with("SLURM_") || OF_A_JOB.contains(&name);

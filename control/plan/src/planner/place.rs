@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use files::host_list;
+
 use super::cluster::Cluster;
 use super::load::{Load, end_ms};
 use super::need::{Candidate, Choice, Need, Obstacle, duration_s};
@@ -109,11 +111,32 @@ pub(super) fn place(cluster: &Cluster<'_>, need: &Need<'_>, bounds: &Bounds<'_>)
             shares,
         ))
     });
-    let (_, choice, shares) = placed.min_by_key(|(rank, ..)| *rank)?;
+    let (_, choice, mut shares) = placed.min_by_key(|(rank, ..)| *rank)?;
+    if bounds.new.slurm.is_some() && shares.len() > 1 {
+        shares = by_name(cluster, need, &need.choices[choice], bounds, &shares).unwrap_or(shares);
+    }
     Some(Placement {
         choice,
         shares: shares.iter().map(|offer| (offer.candidate.instance, offer.slots)).collect(),
     })
+}
+
+/// The same shares in the order of their hosts' names, as Slurm has them. `None` if the first of those cannot run the
+/// script, for example because of a quota on a consumable that counts once for a job.
+fn by_name(
+    cluster: &Cluster<'_>,
+    need: &Need<'_>,
+    choice: &Choice<'_>,
+    bounds: &Bounds<'_>,
+    shares: &[Offer],
+) -> Option<Vec<Offer>> {
+    let total = |shares: &[Offer]| shares.iter().map(|offer| offer.slots).sum::<u32>();
+    let mut sorted = shares.to_vec();
+    sorted.sort_by_key(|offer| host_list::sort_key(cluster.site_of(offer.candidate.instance).name));
+    let mut budget = Budget::new(cluster, &bounds.quota.counters, bounds.new, need, choice);
+    let unit = least_per_host(need, choice);
+    let sorted = spread(AllocationRule::FillUp, sorted, unit, total(shares), &mut budget);
+    (total(&sorted) == total(shares) && sorted.first()?.candidate.may_lead).then_some(sorted)
 }
 
 fn place_in(

@@ -81,6 +81,18 @@ fn allocation_rules_spread_slots_as_in_grid_engine() {
 }
 
 #[test]
+fn a_slurm_job_has_its_hosts_in_the_order_of_their_names() {
+    let placed = |slurm| {
+        let mut bench = Bench::with_hosts(&[], &[("n1", 1), ("n9", 3), ("n10", 4)]);
+        bench.submit(NewJob { slurm, ..bench.job(0, "-pe=mpi:6") });
+        let key = bench.dispatch()[0];
+        bench.shares(key)
+    };
+    assert_eq!(placed(None), "all.q@n10:4 all.q@n9:2");
+    assert_eq!(placed(Some(Box::default())), "all.q@n9:2 all.q@n10:4");
+}
+
+#[test]
 fn a_host_is_never_given_more_memory_than_it_has() {
     let mut bench = Bench::with_hosts(&[], &[("a", 4)]);
     assert_eq!(bench.placed("-pe=smp:2 h_vmem=5G mem_free=1G"), "all.q@a:2");

@@ -7,7 +7,7 @@ mod table;
 mod values;
 
 pub(crate) use table::OPTIONS;
-pub(crate) use values::{begin, bytes, mail_occasions, seconds, time_limit};
+pub(crate) use values::{begin, bytes, mail_occasions, mails_each_task, seconds, time_limit};
 
 use files::clock::now_ms;
 use plan::slurm::{CLUSTER, QOS, SlurmJob, clean_name};
@@ -168,6 +168,16 @@ impl SlurmScript {
             "error" => o.stderr = Some(value),
             "comment" | "wckey" | "quiet" | "verbose" => {}
             "get-user-env" => self.slurm.has_login_environment = true,
+            // What follows the order of the nodes is about sockets and cores.
+            "distribution" => match value.split([':', ',']).next() {
+                Some("block" | "*") => {}
+                Some("cyclic") => self.slurm.is_cyclic = true,
+                _ => return Err(format!("--distribution={value} cannot be honoured")),
+            },
+            "mail-type" => {
+                job.mails_each_task = mails_each_task(&value);
+                self.set(name, value, o)?;
+            }
             "time" => {
                 let limit =
                     time_limit(&value).ok_or_else(|| format!("Invalid --time specification: {value}"))?;
@@ -309,9 +319,15 @@ mod tests {
 
     #[test]
     fn an_option_that_cannot_be_honoured_is_refused_by_name() {
-        for line in
-            ["--reservation=r", "--qos=high", "--clusters=other", "--priority=5", "--overcommit", "--tmp=1"]
-        {
+        for line in [
+            "--reservation=r",
+            "--qos=high",
+            "--clusters=other",
+            "--priority=5",
+            "--overcommit",
+            "--tmp=1",
+            "--distribution=plane=2",
+        ] {
             assert!(job(line).unwrap_err().text.starts_with(&format!("{line} cannot be honoured")), "{line}");
         }
         assert!(job("--qos=normal -M all").unwrap().warnings.is_empty());

@@ -90,6 +90,11 @@ pub(crate) fn mail_occasions(value: &str, warnings: &mut Vec<String>) -> Result<
     list(&value.to_ascii_uppercase()).iter().map(letters).collect()
 }
 
+/// Whether `--mail-type` asks for mail about each task of an array.
+pub(crate) fn mails_each_task(value: &str) -> bool {
+    list(value).iter().any(|kind| kind.eq_ignore_ascii_case("ARRAY_TASKS"))
+}
+
 /// `now+TIME`, `tomorrow`, a date with or without a time, or a time of the next 24 hours.
 pub(crate) fn begin(value: &str, now_ms: i64) -> Option<i64> {
     if let Some(delay) = value.strip_prefix("now") {
@@ -118,6 +123,9 @@ pub(super) fn signal(value: &str) -> Option<(i32, u64)> {
 
 /// The same as [`seconds`], in whole minutes as Slurm counts a time limit.
 pub(crate) fn time_limit(value: &str) -> Option<u64> {
+    if value == "-1" {
+        return Some(0);
+    }
     seconds(value)?.checked_next_multiple_of(60)
 }
 

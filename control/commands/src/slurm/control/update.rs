@@ -13,7 +13,7 @@ use queue::view::View;
 
 use super::each;
 use crate::options::dependency;
-use crate::options::slurm::{begin, bytes, mail_occasions, priority, time_limit};
+use crate::options::slurm::{begin, bytes, mail_occasions, mails_each_task, priority, time_limit};
 use crate::slurm::submit::project_of;
 use crate::{Failure, outcomes, view};
 
@@ -98,7 +98,10 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
         ("EligibleTime" | "StartTime", _) => {
             new.waits.until_ms = Some(begin(value, now_ms()).ok_or_else(wrong)?)
         }
-        ("MailType", _) => new.notes.mail_at = mail_occasions(value, &mut Vec::new())?,
+        ("MailType", slurm) => {
+            slurm.iter_mut().for_each(|slurm| slurm.mails_each_task = mails_each_task(value));
+            new.notes.mail_at = mail_occasions(value, &mut Vec::new())?;
+        }
         ("MailUser", _) => new.notes.mail_to = list(value),
         ("MinMemoryNode" | "MinMemoryCPU", _) => {
             let amount = bytes(value).filter(|amount| *amount > 0).ok_or_else(wrong)?;
@@ -109,7 +112,7 @@ fn set(new: &mut NewJob, key: &str, value: &str, settings: &Settings) -> Result<
             set_amount(new, "h_vmem", amount, settings)?;
         }
         ("Nice", _) => new.priority = priority(value)?,
-        ("Partition", _) => Arc::make_mut(&mut new.request).queues = list(value),
+        ("Partition", _) if !list(value).is_empty() => Arc::make_mut(&mut new.request).queues = list(value),
         ("QOS", _) if value == QOS => {}
         ("Requeue", _) if ["0", "1"].contains(&value) => new.rerun = Some(value == "1"),
         ("StdErr", _) => {

@@ -248,7 +248,7 @@ fn sacct(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
         owners: owners(&asked, jobs.count > 0)?,
     };
     let listing = Listing::new(view::load(find::layout()?)?, Some(&wanted), units(&asked)?)?;
-    let mut rows = jobs.apply(listing.rows(asked.has("duplicates")));
+    let mut rows = listing.rows(&jobs, asked.has("duplicates"));
     rows.retain(|row| window.selects(row) && (wanted.owners.is_empty() || wanted.owners.contains(row.owner)));
     filter(&asked, &mut rows)?;
     if asked.has("array") {

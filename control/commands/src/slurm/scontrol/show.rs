@@ -7,7 +7,6 @@ use std::io::Write;
 use files::clock::now_ms;
 use files::host_list;
 use plan::config::ARRAY_TASKS_MAX;
-use plan::config::queues::QueueConfig;
 use plan::slurm::{CLUSTER, KILL_WAIT_S, MIN_JOB_AGE_S, QOS};
 use queue::masters;
 use queue::view::View;
@@ -19,6 +18,7 @@ use crate::slurm::listing::jobs::{JobRow, Listing, Selection};
 use crate::slurm::listing::nodes::{self, Node};
 use crate::slurm::listing::table::Cell;
 use crate::slurm::squeue::unknown_job;
+use crate::slurm::submit::default_partition;
 use crate::{Failure, Output, find, view};
 
 /// The lines of one record.
@@ -140,7 +140,7 @@ pub(super) fn jobs(out: &mut Output, is_one_line: bool, list: Option<&str>) -> R
     let wanted =
         Wanted { since_s: now_ms() / 1000 - MIN_JOB_AGE_S, jobs: jobs.ids().collect(), ..Wanted::default() };
     let listing = Listing::new(view::load(find::layout()?)?, Some(&wanted), Units::Fitting)?;
-    match &jobs.apply(listing.rows(false))[..] {
+    match &listing.rows(&jobs, false)[..] {
         [] if jobs.count > 0 => Err(unknown_job()),
         [] => Ok(writeln!(out, "No jobs in the system")?),
         rows => rows.iter().try_for_each(|row| write(out, is_one_line, &job_record(row))),
@@ -207,7 +207,8 @@ fn not_found(out: &mut Output, kind: &str, name: &str) -> Result<(), Failure> {
     Err(Failure::silent(1))
 }
 
-fn partition_record(view: &View, place: usize, queue: &QueueConfig, nodes: &[Node]) -> Record {
+fn partition_record(view: &View, place: usize, is_default: bool, nodes: &[Node]) -> Record {
+    let queue = &view.settings.queues[place];
     let own: Vec<&Node> = nodes.iter().filter(|node| node.partitions.contains_key(&place)).collect();
     let (count, cpus) = (own.len(), own.iter().map(|node| u64::from(node.cpus)).sum::<u64>());
     let memory = Units::Fitting.mib(own.iter().map(|node| node.memory_bytes >> 20 << 20).sum());
@@ -221,7 +222,7 @@ fn partition_record(view: &View, place: usize, queue: &QueueConfig, nodes: &[Nod
     vec![
         format!("PartitionName={}", queue.name),
         format!("{access} AllowQos=ALL"),
-        format!("AllocNodes=ALL Default={} QoS=N/A", if place == 0 { "YES" } else { "NO" }),
+        format!("AllocNodes=ALL Default={} QoS=N/A", if is_default { "YES" } else { "NO" }),
         "DefaultTime=NONE DisableRootJobs=NO ExclusiveUser=NO GraceTime=0 Hidden=NO".into(),
         format!(
             "MaxNodes=UNLIMITED MaxTime={} MinNodes=0 LLN=NO MaxCPUsPerNode=UNLIMITED",
@@ -243,8 +244,9 @@ pub(super) fn partitions(out: &mut Output, is_one_line: bool, name: Option<&str>
         return not_found(out, "Partition", name);
     }
     let mut meant = queues.iter().enumerate().filter(|(_, queue)| name.is_none_or(|name| queue.name == name));
-    meant.try_for_each(|(place, queue)| {
-        write(out, is_one_line, &partition_record(&view, place, queue, &nodes))
+    let default = default_partition(&view.layout, &view.settings);
+    meant.try_for_each(|(place, _)| {
+        write(out, is_one_line, &partition_record(&view, place, place == default, &nodes))
     })
 }
 

@@ -19,8 +19,9 @@ const UNKNOWN: &str = "Unknown";
 /// Some nodes of a partition.
 #[derive(Debug)]
 pub(super) struct Row<'a> {
-    /// The partition's place in the settings. The first is the default.
+    /// The partition's place in the settings.
     pub place: usize,
+    pub is_default: bool,
     pub queue: &'a QueueConfig,
     pub is_down: bool,
     pub nodes: Vec<(&'a Node, &'a NodeState)>,
@@ -115,7 +116,7 @@ pub(super) fn all<'a>() -> Vec<Field<Row<'a>>> {
         field('P', "Partition", "PARTITION", |row| {
             Cell::ordered(
                 row.place as u64,
-                format!("{}{}", row.queue.name, if row.place == 0 { "*" } else { "" }),
+                format!("{}{}", row.queue.name, if row.is_default { "*" } else { "" }),
             )
         }),
         field('R', "PartitionName", "PARTITION", |row| Cell::text(row.queue.name.as_str())),

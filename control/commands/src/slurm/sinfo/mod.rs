@@ -14,6 +14,7 @@ use queue::view::View;
 use super::listing::nodes::{self, Node, NodeState, Usage};
 use super::listing::table::{self, Table};
 use super::listing::{Arguments, passes};
+use super::submit::default_partition;
 use crate::options::getopt::{Known, Takes};
 use crate::{Failure, Output, find, view};
 use fields::{Row, SPANS, SUMS};
@@ -125,16 +126,17 @@ impl<'a> Filter<'a> {
     /// A row for each node in each partition, and one without nodes for a partition that has none.
     fn rows<'v>(&self, view: &'v View, nodes: &'v [Node]) -> Vec<Row<'v>> {
         let (mut rows, partitions) = (Vec::new(), self.asked.list(&["partition"]));
+        let default = default_partition(&view.layout, &view.settings);
         for (place, queue) in view.settings.queues.iter().enumerate() {
             if !passes(&partitions, &queue.name) {
                 continue;
             }
-            let (is_down, before) = (nodes::is_down(view, queue), rows.len());
+            let (is_default, is_down, before) = (place == default, nodes::is_down(view, queue), rows.len());
             let members = nodes.iter().filter_map(|node| Some((node, node.partitions.get(&place)?)));
             let members = members.filter(|(node, state)| self.selects(node, state));
-            rows.extend(members.map(|member| Row { place, queue, is_down, nodes: vec![member] }));
+            rows.extend(members.map(|member| Row { place, is_default, queue, is_down, nodes: vec![member] }));
             if rows.len() == before {
-                rows.push(Row { place, queue, is_down, nodes: Vec::new() });
+                rows.push(Row { place, is_default, queue, is_down, nodes: Vec::new() });
             }
         }
         rows
@@ -144,7 +146,7 @@ impl<'a> Filter<'a> {
 /// The format without `-o` and `-O`. The columns of names are as wide as their longest value.
 fn default_format(asked: &Arguments, rows: &[Row<'_>]) -> String {
     let partition =
-        rows.iter().map(|row| row.queue.name.len() + usize::from(row.place == 0)).fold(9, usize::max);
+        rows.iter().map(|row| row.queue.name.len() + usize::from(row.is_default)).fold(9, usize::max);
     let node = rows.iter().flat_map(|row| &row.nodes).map(|(node, _)| node.name.len()).fold(9, usize::max);
     match asked.has("long") {
         _ if asked.has("summarize") => format!("%{partition}P %.5a %.10l %.16F %N"),

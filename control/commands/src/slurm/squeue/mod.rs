@@ -182,8 +182,8 @@ fn squeue(args: Vec<String>, out: &mut Output) -> Result<(), Failure> {
             });
         let units = if asked.has("noconvert") { Units::Own } else { Units::Fitting };
         let listing = Listing::new(view, wanted.as_ref(), units)?;
-        let rows = listing.rows(false);
-        if is_one_missing && !rows.iter().any(|row| filter.jobs.ids().any(|id| id == row.id)) {
+        let rows = listing.rows(&filter.jobs, false);
+        if is_one_missing && rows.is_empty() {
             return Err(unknown_job());
         }
         write(out, &asked, &filter, rows)?;
@@ -210,7 +210,6 @@ fn write(
         None => Table::of_letters(DEFAULT_FORMAT, &fields),
     }?;
     rows.retain(|row| filter.selects(row));
-    rows = filter.jobs.apply(rows);
     if asked.has("array") {
         rows = rows.into_iter().flat_map(JobRow::each_task).collect();
     }

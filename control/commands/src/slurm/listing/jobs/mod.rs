@@ -12,6 +12,7 @@ mod stage;
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::LazyLock;
 
 use files::clock::now_ms;
@@ -22,7 +23,7 @@ use plan::config::queues::QueueConfig;
 use plan::config::resources::{LIMIT_MEMORY, Resource};
 use plan::planner::{self, Groups};
 use plan::slurm::{SlurmJob, State};
-use plan::{Job, JobId, NewJob, Ranges, Run, TaskId, Verdict};
+use plan::{Job, JobId, NewJob, Ranges, Request, Run, TaskId, Verdict};
 use queue::view::{Hosts, View};
 
 use super::forms::Units;
@@ -42,6 +43,41 @@ const PRIORITY_SCALE: f64 = 1e6;
 const PRIORITY: &str = "Priority";
 const NO_REASON: &str = "None";
 
+/// What the queues say to a request.
+#[derive(Debug)]
+struct Prospect {
+    /// Several, if it waits for any of them.
+    partition: String,
+    time_limit_s: Option<u64>,
+    /// The reason of a Slurm job that none of its partitions can start.
+    obstacle: Option<&'static str>,
+}
+
+impl Prospect {
+    fn of(view: &View, new: &NewJob) -> Prospect {
+        let (request, queues) = (&*new.request, partitions(view, new).collect::<Vec<_>>());
+        // Tools expect one partition, also for a job of `qsub` that may run in any.
+        let names_none = request.queues.is_empty() && !request.hard.contains_key("qname");
+        let shown = queues.iter().take(if names_none { 1 } else { usize::MAX });
+        let longest = || {
+            let limits = queues.iter().map(|queue| planner::duration_s(request, queue));
+            limits.max_by_key(|limit| limit.unwrap_or(u64::MAX)).flatten()
+        };
+        let asked_s = request.amount("h_rt").filter(|limit| *limit > 0);
+        let is_too_short = |queue: &&QueueConfig| {
+            queue.forms().all(|form| time_limit_s(&form).is_some_and(|limit| Some(limit) < asked_s))
+        };
+        Prospect {
+            partition: shown.map(|queue| queue.name.as_str()).collect::<Vec<_>>().join(","),
+            time_limit_s: asked_s.or_else(longest),
+            obstacle: match queues.iter().all(|queue| is_down(view, queue)) {
+                true => Some("PartitionDown"),
+                false => queues.iter().all(is_too_short).then_some("PartitionTimeLimit"),
+            },
+        }
+    }
+}
+
 /// What the rows are made of.
 #[derive(Debug)]
 pub(crate) struct Listing {
@@ -54,6 +90,8 @@ pub(crate) struct Listing {
     since_s: Option<i64>,
     /// The numbers of users and groups, which may each cost a request to a directory service.
     numbers: RefCell<BTreeMap<(bool, String), Option<u32>>>,
+    /// By the address of a request in `view`. Most jobs of a long queue share theirs.
+    prospects: RefCell<BTreeMap<*const Request, Rc<Prospect>>>,
 }
 
 impl Listing {
@@ -68,28 +106,37 @@ impl Listing {
             entries: entries.unwrap_or_default(),
             since_s: wanted.map(|wanted| wanted.since_s),
             numbers: RefCell::default(),
+            prospects: RefCell::default(),
         })
     }
 
-    /// All rows, by job and task. `has_earlier_runs` adds the runs after which a task has run again.
-    pub fn rows(&self, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
+    /// The rows of some jobs, by job and task. `has_earlier_runs` adds the runs after which a task has run again.
+    pub fn rows(&self, jobs: &Selection, has_earlier_runs: bool) -> Vec<JobRow<'_>> {
         let mut rows = self.ended_rows(has_earlier_runs);
-        rows.append(&mut self.live_rows());
+        self.add_live_rows(jobs, &mut rows);
         rows.sort_by_cached_key(|row| (row.id, row.tasks.as_ref().and_then(Ranges::first)));
-        rows
+        jobs.apply(rows)
     }
 
-    fn live_rows(&self) -> Vec<JobRow<'_>> {
-        let (view, mut rows) = (&self.view, Vec::with_capacity(self.view.queue.jobs.len()));
+    fn add_live_rows<'a>(&'a self, jobs: &Selection, rows: &mut Vec<JobRow<'a>>) {
+        let view = &self.view;
         let ranks = match view.settings.policy.has_tickets() {
             true => planner::ranks(view.world(&Hosts::new(), &Groups::new())),
             false => BTreeMap::new(),
         };
-        for job in view.queue.jobs.values() {
-            let mut blank = JobRow { job: Some(job), ..JobRow::of_job(self, &job.new) };
-            blank.priority = ranks.get(&job.new.id).map_or(blank.priority, |rank| scaled(rank.priority));
+        let priority_of = |new: &NewJob| {
+            ranks.get(&new.id).map_or_else(|| self.plain_priority(new.priority), |rank| scaled(rank.priority))
+        };
+        let blank_of = |job: &'a Job| JobRow {
+            job: Some(job),
+            priority: priority_of(&job.new),
+            ..JobRow::of_job(self, &job.new)
+        };
+        rows.reserve(if jobs.count == 0 { view.queue.jobs.len() } else { 0 });
+        for job in view.queue.jobs.values().filter(|job| jobs.has(job.new.id)) {
+            let blank = blank_of(job);
             rows.extend(job.runs.iter().map(|(task, run)| blank.clone().running(*task, run)));
-            blank.add_waiting(job, &mut rows);
+            blank.add_waiting(job, rows);
         }
         let mut firsts: BTreeMap<String, (u32, Reverse<usize>)> = BTreeMap::new();
         for (place, row) in rows.iter().enumerate().filter(|(_, row)| row.reason == PRIORITY) {
@@ -98,8 +145,24 @@ impl Listing {
                 firsts.insert(row.partition.clone(), own);
             }
         }
-        firsts.into_values().for_each(|(_, Reverse(place))| rows[place].reason = "Resources");
-        rows
+        for (partition, (priority, Reverse(place))) in firsts {
+            let own = (priority, Reverse(rows[place].id));
+            let is_ahead = |new: &NewJob| !jobs.has(new.id) && (priority_of(new), Reverse(new.id)) > own;
+            let competes = |job: &'a Job| {
+                let mut others = Vec::new();
+                blank_of(job).add_waiting(job, &mut others);
+                others.iter().any(|other| other.reason == PRIORITY && other.partition == partition)
+            };
+            if !view.queue.jobs.values().filter(|job| is_ahead(&job.new)).any(competes) {
+                rows[place].reason = "Resources";
+            }
+        }
+    }
+
+    fn prospect(&self, new: &NewJob) -> Rc<Prospect> {
+        let mut known = self.prospects.borrow_mut();
+        let entry = known.entry(std::ptr::from_ref(&*new.request));
+        Rc::clone(entry.or_insert_with(|| Rc::new(Prospect::of(&self.view, new))))
     }
 
     /// The oldest first.
@@ -170,15 +233,7 @@ impl<'a> JobRow<'a> {
     /// A job as it was submitted, without its tasks.
     fn of_job(listing: &'a Listing, new: &'a NewJob) -> JobRow<'a> {
         let (request, options) = (&*new.request, new.slurm.as_deref().unwrap_or(&NO_OPTIONS));
-        let queues: Vec<&QueueConfig> = partitions(&listing.view, new).collect();
-        // Tools expect one partition of a job that has named none, so it gets the default.
-        let names_none = request.queues.is_empty() && !request.hard.contains_key("qname");
-        let shown = queues.iter().take(if names_none { 1 } else { usize::MAX });
-        let partition = shown.map(|queue| queue.name.as_str()).collect::<Vec<_>>().join(",");
-        let longest = || {
-            let limits = queues.iter().map(|queue| planner::duration_s(request, queue));
-            limits.max_by_key(|limit| limit.unwrap_or(u64::MAX)).flatten()
-        };
+        let prospect = listing.prospect(new);
         let spread = request.parallel.as_ref().and_then(|pe| pe.min.checked_div(pe.per_host?));
         let nodes = options.nodes.or(spread).unwrap_or(1).max(1);
         let memory = LIMIT_MEMORY.into_iter().find_map(|name| Some((request.amount(name)?, name)));
@@ -193,13 +248,13 @@ impl<'a> JobRow<'a> {
             owner: &new.owner,
             group: &new.group,
             account: new.slurm_account(),
-            partition,
+            partition: prospect.partition.clone(),
             hosts: Vec::new(),
             cpus: request.slots().0,
             nodes,
             gpus: request.amount(Resource::GPU).unwrap_or(0).saturating_mul(nodes.into()),
             memory: memory.map(|(bytes, name)| (bytes, request.per_host.contains(name))),
-            time_limit_s: request.amount("h_rt").filter(|limit| *limit > 0).or_else(longest),
+            time_limit_s: prospect.time_limit_s,
             priority: listing.plain_priority(new.priority),
             nice: -new.priority,
             restarts: 0,
@@ -243,22 +298,14 @@ impl<'a> JobRow<'a> {
     /// Why the tasks that nothing holds do not start.
     fn reason_when_free(&self, job: &Job) -> &'static str {
         let (view, new) = (&self.listing.view, &job.new);
-        let is_too_short = |queue: &QueueConfig| {
-            let asked = new.request.amount("h_rt").unwrap_or(0);
-            queue.forms().all(|form| time_limit_s(&form).is_some_and(|limit| limit < asked))
-        };
         if new.waits.until_ms.is_some_and(|until_ms| until_ms / 1000 > self.listing.now_s) {
             "BeginTime"
         } else if new.task_limit > 0 && job.runs.len() >= new.task_limit as usize {
             "JobArrayTaskLimit"
         } else if view.incoming.contains(&new.id) {
             NO_REASON
-        } else if new.slurm.is_some() && partitions(view, new).all(|queue| is_down(view, queue)) {
-            "PartitionDown"
-        } else if new.slurm.is_some() && partitions(view, new).all(is_too_short) {
-            "PartitionTimeLimit"
         } else {
-            PRIORITY
+            self.listing.prospect(new).obstacle.filter(|_| new.slurm.is_some()).unwrap_or(PRIORITY)
         }
     }
 
@@ -380,7 +427,13 @@ mod tests {
         };
         let listing = Listing::new(view, Some(&Wanted::default()), Units::default()).unwrap();
         let show = |row: &JobRow<'_>| format!("{} {} {}", row.id_text(), row.stage.code(), row.reason);
-        listing.rows(has_earlier_runs).iter().map(show).collect()
+        let listed =
+            |jobs: &Selection| listing.rows(jobs, has_earlier_runs).iter().map(show).collect::<Vec<_>>();
+        let all = listed(&Selection::default());
+        // A job has the same rows when it is the only one that is asked for.
+        let each = (1..10).flat_map(|job| listed(&Selection::parse(&[&job.to_string()]).unwrap()));
+        assert_eq!(each.collect::<Vec<_>>(), all);
+        all
     }
 
     #[test]

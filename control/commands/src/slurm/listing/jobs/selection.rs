@@ -39,8 +39,13 @@ impl Selection {
         self.jobs.keys().copied()
     }
 
+    /// Whether it means some task of a job.
+    pub(super) fn has(&self, job: JobId) -> bool {
+        self.jobs.is_empty() || self.jobs.contains_key(&job)
+    }
+
     /// Keeps the rows that are meant. A task that is named gets a row of its own.
-    pub fn apply<'a>(&self, rows: Vec<JobRow<'a>>) -> Vec<JobRow<'a>> {
+    pub(super) fn apply<'a>(&self, rows: Vec<JobRow<'a>>) -> Vec<JobRow<'a>> {
         if self.jobs.is_empty() {
             return rows;
         }
