@@ -167,7 +167,7 @@ def listed_in_manual(scheduler: str) -> set[str]:
     names: set[str] = set()
     is_list = False
     for line in (MANUAL / f"{scheduler}.md").read_text().splitlines():
-        last = line.rstrip("| ").rpartition("|")[2].strip()
+        last = line.removesuffix("|").rpartition("|")[2].strip()
         is_list = line.startswith("|") and (is_list or last == "Rows")
         names.update(re.findall(r"`([^`]+)`", last) if is_list else [])
     return names

@@ -11,6 +11,7 @@ pub const TESTS: &[(&str, fn())] = &[
         dependencies_follow_the_outcome_across_masters,
     ),
     ("sbatch::a_job_without_a_partition_gets_the_default", a_job_without_a_partition_gets_the_default),
+    ("sbatch::a_job_that_needs_more_hosts_is_refused", a_job_that_needs_more_hosts_is_refused),
     ("sbatch::an_outcome_is_found_in_the_accounting", an_outcome_is_found_in_the_accounting),
     ("sbatch::signals_reach_the_steps_or_the_script", signals_reach_the_steps_or_the_script),
     ("sbatch::a_job_that_requeues_itself_runs_again", a_job_that_requeues_itself_runs_again),
@@ -157,6 +158,15 @@ fn a_job_without_a_partition_gets_the_default() {
         assert_eq!(c.say(&["sinfo", "-ho", "%P"]).out, marked);
         let id = submit(&c, "-W", "echo $SLURM_JOB_PARTITION");
         assert_eq!(c.text(&format!("slurm-{id}.out")).unwrap(), name);
+    }
+}
+
+fn a_job_that_needs_more_hosts_is_refused() {
+    let c = Cluster::running(2);
+    for (option, value) in [("--nodes", "1-2"), ("--nodelist", "node1")] {
+        submit(&c, &format!("{option} {value} -n 2 -W"), "true");
+        let said = c.say(&["sbatch", option, value, "-n", "3", "--wrap", "true"]);
+        assert!(said.code == 1 && said.err.starts_with(&format!("sbatch: error: {option}")), "{said:?}");
     }
 }
 

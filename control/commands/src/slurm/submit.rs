@@ -81,6 +81,7 @@ fn refusal(spec: &Spec, reason: &str, words: &str) -> Failure {
 
 const BAD_ARRAY: &str = "Invalid job array specification";
 const BAD_DEPENDENCY: &str = "Job dependency problem";
+const NO_SUCH_NODES: &str = "Requested node configuration is not available";
 
 /// Slurm's words for a rejection. Empty if it has none.
 fn words_for(Rejection { subject, .. }: &Rejection, options: &Options, settings: &Settings) -> &'static str {
@@ -178,7 +179,7 @@ pub(crate) fn prepare(
         let is_stale = |name: &str| name.starts_with("SLURM_") || OF_A_JOB.contains(&name);
         spec.environment.retain(|name, _| !is_stale(name) || options.variables.contains_key(name));
     }
-    check_feasible(submitter, &spec)?;
+    check_feasible(submitter, &spec, narrowed(given))?;
     Ok((spec, options))
 }
 
@@ -192,8 +193,23 @@ pub(super) fn umask() -> u32 {
     mask.unwrap_or(0o077)
 }
 
-/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs or too much time.
-fn check_feasible(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
+/// The refusal of an option with which Slurm would add hosts for the tasks. Here it fixes the hosts.
+fn narrowed(given: &[Given]) -> Option<&'static str> {
+    let last =
+        |name: &str| given.iter().rfind(|(option, _)| *option == name).filter(|(_, value)| !value.is_empty());
+    last("ntasks")?;
+    match last("nodes") {
+        Some((_, nodes)) => nodes.split_once('-').filter(|(min, max)| min != max).map(|_| {
+            "--nodes=MIN-MAX cannot be honoured: a job gets MIN nodes, which are too few for its tasks"
+        }),
+        None => last("nodelist")
+            .map(|_| "--nodelist cannot be honoured: a job gets no other nodes, and these are too few for its tasks"),
+    }
+}
+
+/// As Slurm does, refuses resources that no host has, and takes a job that has too many CPUs or too much time. It also
+/// refuses a job that only [`narrowed`] hosts keep from running (`a_job_that_needs_more_hosts_is_refused`).
+fn check_feasible(submitter: &Submitter, spec: &Spec, narrowed: Option<&str>) -> Result<(), Failure> {
     let obstacles =
         |new: &NewJob| feasible::obstacles(&submitter.layout, &submitter.settings, new, &submitter.me);
     let mut new = submitter.job(spec);
@@ -201,11 +217,14 @@ fn check_feasible(submitter: &Submitter, spec: &Spec) -> Result<(), Failure> {
     if reasons.is_empty() {
         return Ok(());
     }
-    let smallest = Arc::make_mut(&mut new.request);
-    smallest.parallel = None;
-    smallest.hard.remove("h_rt");
-    if !smallest.hard.is_empty() && !obstacles(&new)?.is_empty() {
-        return Err(refusal(spec, &reasons, "Requested node configuration is not available"));
+    Arc::make_mut(&mut new.request).hard.remove("h_rt");
+    let narrowed = if narrowed.is_some() && obstacles(&new)?.is_empty() { None } else { narrowed };
+    Arc::make_mut(&mut new.request).parallel = None;
+    if !new.request.hard.is_empty() && !obstacles(&new)?.is_empty() {
+        return Err(refusal(spec, &reasons, NO_SUCH_NODES));
+    }
+    if let Some(reason) = narrowed {
+        return Err(refusal(spec, reason, NO_SUCH_NODES));
     }
     warn(&format!("no host of the cluster can meet the job's request, so it waits: {reasons}"));
     Ok(())

@@ -19,8 +19,8 @@ trap 'scancel -u "$USER" >/dev/null 2>&1' EXIT
 submit() { id=$(sbatch --parsable "$@"); }
 # A held job that would do nothing.
 held() { submit -H -J job "$@" --wrap true; }
-# A job that runs until it is cancelled.
-running() { submit -J job "$@" --wrap 'exec sleep 600' && await is RUNNING; }
+# A job that runs until it is cancelled. A job is RUNNING before its script has begun, so it also makes a file.
+running() { submit -J job "$@" --wrap ': >.running; exec sleep 600' && await test -e .running && rm .running && await is RUNNING; }
 finish() { submit "$@" && await has_ended; }
 # Writes the script job.sh for bash, one line for each argument.
 script() { printf '%s\n' '#!/bin/bash' "$@" >job.sh; }

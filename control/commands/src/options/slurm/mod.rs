@@ -174,6 +174,13 @@ impl SlurmScript {
                 Some("cyclic") => self.slurm.is_cyclic = true,
                 _ => return Err(format!("--distribution={value} cannot be honoured")),
             },
+            "nodes" if !values::is_node_range(&value) => {
+                return Err(format!("--nodes={value} is no valid node count"));
+            }
+            "exclusive" if !["", "exclusive", "user", "mcs"].contains(&value.as_str()) => {
+                return Err(format!("--exclusive={value} cannot be honoured"));
+            }
+            "gpus" | "gpus-per-node" | "gpus-per-task" if value == "0" => {}
             "mail-type" => {
                 job.mails_each_task = mails_each_task(&value);
                 self.set(name, value, o)?;
@@ -260,6 +267,14 @@ pub(crate) fn for_job(given: &[Given], name: &str) -> Result<Options, Refused> {
         o.warnings.push(format!("can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"));
         script.shape.nodes = Some(tasks);
     }
+    if let (Some(nodes), Some(tasks), Some(each)) =
+        (script.shape.nodes, script.slurm.tasks, script.slurm.tasks_per_node)
+        && tasks > nodes.saturating_mul(each)
+    {
+        let text =
+            format!("--ntasks={tasks} cannot be honoured on {nodes} nodes with --ntasks-per-node={each}");
+        return Err(Refused { option: "", text });
+    }
     script.complete(&mut o).map_err(|text| Refused { option: "", text })?;
     let Slurm { tasks, tasks_per_node, cpus_per_task, .. } = script.slurm;
     o.slurm =
@@ -311,6 +326,7 @@ mod tests {
             ("--gpus=2 --ntasks-per-gpu=2", "smp 4 gpu=2/host gpu=2/host"),
             ("-n4 --ntasks-per-gpu=2", "smp 4 gpu=2/host"),
             ("-N3 -n1", ""),
+            ("--gpus-per-node=0", ""),
         ] {
             assert_eq!(gist(line), expected);
         }
@@ -329,6 +345,9 @@ mod tests {
             "--distribution=plane=2",
         ] {
             assert!(job(line).unwrap_err().text.starts_with(&format!("{line} cannot be honoured")), "{line}");
+        }
+        for line in ["--nodes=2-1", "--nodes=1-x", "--exclusive=all", "--ntasks=4 -N2 --ntasks-per-node=1"] {
+            assert!(job(line).unwrap_err().text.starts_with(line.split(' ').next().unwrap()), "{line}");
         }
         assert!(job("--qos=normal -M all").unwrap().warnings.is_empty());
         for list in ["n[1-65]", "n[1-99999999999]"] {

@@ -42,6 +42,12 @@ pub(crate) fn bytes(value: &str) -> Option<u64> {
     scaled(number, 1 << shift)
 }
 
+/// Whether it is `COUNT` or `MIN-MAX`.
+pub(super) fn is_node_range(value: &str) -> bool {
+    let (min, max) = value.split_once('-').unwrap_or((value, value));
+    whole(min).zip(whole(max)).is_some_and(|(min, max)| min <= max)
+}
+
 /// Turns the `%` patterns of a file name into the placeholders of `qsub`.
 pub(super) fn path(value: &str) -> Result<String, String> {
     let (mut path, mut chars) = (String::new(), value.chars().peekable());
