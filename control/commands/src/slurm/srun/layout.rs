@@ -76,7 +76,9 @@ impl Shape {
             overcommits: args.overcommits,
             required,
             optional,
-            is_cyclic: args.is_cyclic,
+            is_cyclic: args.is_cyclic.unwrap_or(
+                job.variables.get("SLURM_DISTRIBUTION").is_some_and(|how| how.starts_with("cyclic")),
+            ),
         };
         // The job's own `--cpus-per-task` holds for the steps that it leaves room for.
         if let Some(cpus_per_task) =
@@ -187,5 +189,8 @@ mod tests {
         assert_eq!(ranks("-n1", &variables, [1, 0, 2]), "[[], [], [0]]");
         let variables = [("SLURM_NTASKS", "6"), ("SLURM_NTASKS_PER_NODE", "2")];
         assert_eq!(ranks("-N1", &variables, [4, 2, 4]), "[[0, 1], [], []]");
+        let variables = [("SLURM_DISTRIBUTION", "cyclic")];
+        assert_eq!(ranks("-n4", &variables, [4, 2, 4]), "[[0, 3], [1], [2]]");
+        assert_eq!(ranks("-n4 -m block", &variables, [4, 2, 4]), "[[0, 1], [2], [3]]");
     }
 }
