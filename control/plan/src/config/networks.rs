@@ -7,8 +7,6 @@ use files::names::plain_name;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use crate::request::is_default;
-
 /// The network of a VM that names none.
 pub const DEFAULT: &str = "default";
 /// The network of a lab that names none.
@@ -49,10 +47,10 @@ pub struct Network {
     /// The access lists that may use it. Empty means all users.
     pub user_lists: Vec<String>,
     /// Each host lets its guests on a VXLAN out through `gateway`, with its own address as the source.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub nat: bool,
     /// Guests on a bridge get their settings from the site's DHCP server. The network then has no subnet or pool.
-    #[serde(skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dhcp: bool,
 }
 
