@@ -1,4 +1,4 @@
-//! Gives the cards of VMs their addresses. Only [`Site::refresh`] does I/O.
+//! Gives the cards of VMs their addresses. It does no I/O.
 //!
 //! 1. No address is given out twice (`addresses_are_unique_and_come_back` in `rules`).
 //! 2. No card gets the address of a node, a host, a service or a gateway (`the_sites_addresses_are_skipped`).
@@ -8,84 +8,13 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant, SystemTime};
 
-use files::layout::Layout;
-use files::{At, Result, disk, text_file};
 use plan::config::networks::Network;
 use plan::config::settings::Settings;
-use serde::Deserialize;
 
 use crate::card::Card;
 use crate::rules::Definition;
 use crate::state::Machines;
-
-/// A node's file that is edited in place does not change its directory, so all are read again after this long.
-const NODES_READ_EVERY: Duration = Duration::from_secs(60);
-/// The numbers of DHCP cards lie in 240.0.0.0/4, which no network uses.
-const DHCP_NUMBERS: u32 = 0xf000_0000;
-
-/// What an allocation must know of the machines around the VMs.
-#[derive(Debug, Default)]
-pub struct Site {
-    cluster: String,
-    /// The addresses of the listed nodes and their management controllers.
-    nodes: BTreeSet<Ipv4Addr>,
-    /// The addresses that the agents report.
-    hosts: BTreeSet<Ipv4Addr>,
-    /// The floating addresses of the services.
-    pub floating: BTreeSet<Ipv4Addr>,
-    /// When the nodes were read, and the modification time of their directory then.
-    read: Option<(Instant, Option<SystemTime>)>,
-}
-
-/// The addresses in a node's file, which the crate `nodes` owns.
-#[derive(Deserialize)]
-struct Node {
-    address: Ipv4Addr,
-    bmc: Option<String>,
-}
-
-impl Site {
-    /// Takes the hosts' addresses, and reads those of the nodes if they may have changed.
-    pub fn refresh(&mut self, layout: &Layout, hosts: impl Iterator<Item = Ipv4Addr>) -> Result<()> {
-        self.hosts = hosts.collect();
-        let dir = layout.root().join("nodes");
-        let modified = disk::optional(dir.metadata().and_then(|found| found.modified()).at("stat", &dir))?;
-        if self.read.is_some_and(|(at, then)| then == modified && at.elapsed() < NODES_READ_EVERY) {
-            return Ok(());
-        }
-        let (names, mut nodes) = (disk::optional(disk::names(&dir))?.unwrap_or_default(), BTreeSet::new());
-        for path in names.iter().filter(|name| name.ends_with(".toml")).map(|name| dir.join(name)) {
-            match text_file::read(&path).and_then(|text| text_file::parse(&text, &path)) {
-                Ok(Node { address, bmc }) => {
-                    nodes.insert(address);
-                    nodes.extend(bmc.and_then(|bmc| bmc.parse::<Ipv4Addr>().ok()));
-                }
-                Err(error) if error.is_outage() => return Err(error),
-                // The inventory ignores such a node too, and `node list` says so.
-                Err(error) => tracing::debug!(%error, "a node's address is unknown"),
-            }
-        }
-        (self.cluster, self.nodes, self.read) =
-            (layout.cluster_id()?, nodes, Some((Instant::now(), modified)));
-        Ok(())
-    }
-
-    /// Whether a machine other than the VM with the cards `own` has this address. A guest can run an agent itself.
-    fn has(&self, address: Ipv4Addr, own: &[Card]) -> bool {
-        self.nodes.contains(&address)
-            || self.floating.contains(&address)
-            || (self.hosts.contains(&address) && own.iter().all(|card| card.address != address))
-    }
-
-    /// The numbers that a DHCP card tries in turn.
-    fn dhcp_numbers(&self, uid: u32, vm: &str, card: usize) -> impl Iterator<Item = Ipv4Addr> + use<> {
-        let hash = blake3::hash(format!("{} {uid} {vm} {card}", self.cluster).as_bytes());
-        let first = hash.as_bytes()[..4].iter().fold(0u32, |number, byte| (number << 8) | u32::from(*byte));
-        (0..u32::MAX).map(move |step| Ipv4Addr::from_bits(first.wrapping_add(step) | DHCP_NUMBERS))
-    }
-}
 
 impl Machines {
     /// The VM that has this IP address.
@@ -164,6 +93,7 @@ mod tests {
     use plan::config::settings::Member;
 
     use super::*;
+    use crate::site::Site;
     use crate::spec::Spec;
     use crate::spec::tests::spec;
     use crate::testing::cluster;
@@ -239,7 +169,8 @@ mod tests {
     #[test]
     fn a_dhcp_card_gets_its_mac_address_again() {
         let macs = |cluster: &str, name| {
-            let site = Site { cluster: cluster.into(), ..Site::default() };
+            let mut site = Site::default();
+            cluster.clone_into(&mut site.cluster);
             let cards = define(&mut Machines::default(), &site, name, &["site", "site"], &[]).unwrap();
             assert!(cards.iter().all(|card| card.ip().is_none()));
             cards.iter().map(Card::mac).collect::<Vec<_>>()

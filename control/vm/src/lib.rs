@@ -7,7 +7,7 @@
 //! | [`cluster`], [`lab`] | the user | groups of VMs |
 //! | `state`, `rules` | the master | the record of each VM and its transitions, without I/O |
 //! | `fitness` | the master | which hosts can run a VM's hardware |
-//! | [`addresses`] | the master | which address each card gets |
+//! | `addresses`, [`site`] | the master | which address each card gets |
 //! | `messages` | all | what the master and the hosts exchange |
 //! | `versions` | all | which format version each file gets |
 //! | [`host`] | root, then the owner | the processes around one QEMU |
@@ -22,7 +22,7 @@
 //! 2. Only the owner's processes open a VM's disk, and QEMU never runs as root. `vms::users_are_kept_apart`
 //! 3. A VM depends on neither agent nor master once it runs. `hosts_vms`
 
-pub mod addresses;
+mod addresses;
 mod archive;
 mod card;
 mod client;
@@ -43,6 +43,7 @@ mod port;
 pub mod qemu;
 pub mod rules;
 mod seed;
+pub mod site;
 mod snapshot;
 pub mod spec;
 pub mod state;

@@ -12,8 +12,8 @@ use plan::config::machines::Limits;
 use plan::config::settings::{Member, Settings};
 use plan::config::size::Size;
 
-use crate::addresses::Site;
 use crate::messages::{End, Handover, Order, Report};
+use crate::site::Site;
 use crate::spec::Spec;
 use crate::state::{Goal, Machines, Phase, Refusal, Run, Vm};
 

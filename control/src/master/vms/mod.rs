@@ -25,10 +25,10 @@ use files::{At, Result, disk};
 use ha::contender::Contender;
 use plan::planner::{Applicant, Tenant, place_vm};
 use plan::{Allocation, NewJob};
-use vm::addresses::Site;
 use vm::messages::{Assignment, End};
 use vm::network;
 use vm::paths::VmPaths;
+use vm::site::Site;
 use vm::state::{Goal, Machines, Overlays, Vm};
 
 use super::backlog::Backlog;
