@@ -101,9 +101,13 @@ impl Supervisor<'_> {
         let capabilities = ["events", "return-path", "auto-converge", "late-block-activate"];
         let capabilities = capabilities.map(|name| json!({ "capability": name, "state": true }));
         self.qmp.call("migrate-set-capabilities", json!({ "capabilities": capabilities }))?;
-        let parameters =
+        let parameters = json!({
+            "tls-creds": id,
             // QEMU before 7.1 demands a host name, which a shared key does not use.
-            json!({ "tls-creds": id, "tls-hostname": "target", "downtime-limit": DOWNTIME_MS, "max-bandwidth": BYTES_PER_SECOND_MAX });
+            "tls-hostname": "target",
+            "downtime-limit": DOWNTIME_MS,
+            "max-bandwidth": BYTES_PER_SECOND_MAX,
+        });
         self.qmp.call("migrate-set-parameters", parameters).map(drop)
     }
 
