@@ -1,6 +1,6 @@
 //! Connects a stream to QEMU's VNC server, which listens nowhere. The stream's owner is the authentication.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -22,6 +22,16 @@ pub(super) struct Display(Mutex<(Qmp, bool)>);
 
 fn this() -> &'static Path {
     Path::new("the display")
+}
+
+/// A QEMU that ends with unread input resets the connection. That counts as its end, with no bytes.
+fn until_end<T: Default>(result: std::io::Result<T>) -> std::io::Result<T> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe) => {
+            Ok(T::default())
+        }
+        other => other,
+    }
 }
 
 impl Display {
@@ -60,7 +70,7 @@ impl Display {
             while !is_over.load(Ordering::Relaxed) {
                 match receiver.receive()? {
                     Received::Frame(Frame::Input(bytes)) => {
-                        (&socket).write_all(&bytes).at("write to", this())?
+                        until_end((&socket).write_all(&bytes)).at("write to", this())?
                     }
                     Received::Frame(Frame::InputEnd) | Received::End => break,
                     Received::Frame(_) | Received::Nothing => {}
@@ -70,7 +80,7 @@ impl Display {
         };
         let mut to_viewer = || {
             let mut buffer = vec![0; CHUNK_BYTES];
-            while let length @ 1.. = (&socket).read(&mut buffer).at("read from", this())? {
+            while let length @ 1.. = until_end((&socket).read(&mut buffer)).at("read from", this())? {
                 sender.send(&Frame::Output(buffer[..length].to_vec()))?;
             }
             Ok(())
