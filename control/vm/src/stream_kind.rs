@@ -11,6 +11,8 @@ pub(crate) enum Kind {
     Input,
     /// A command whose output takes no space in the guest, and arrives in large pieces.
     Download,
+    /// The same with input.
+    Upload,
     /// A snapshot, whose name is the only word. Each output frame has the bytes done and the total.
     Snapshot,
     /// One VNC connection.
@@ -18,13 +20,14 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    const ALL: &[Kind] = &[Kind::Input, Kind::Download, Kind::Snapshot, Kind::Display];
+    const ALL: &[Kind] = &[Kind::Input, Kind::Download, Kind::Upload, Kind::Snapshot, Kind::Display];
 
     fn suffix(self) -> &'static str {
         match self {
             Kind::Plain => "",
             Kind::Input => ".input",
             Kind::Download => ".download",
+            Kind::Upload => ".upload",
             Kind::Snapshot => ".snapshot",
             Kind::Display => ".display",
         }

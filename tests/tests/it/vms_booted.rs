@@ -100,34 +100,64 @@ fn input_and_files_pass_into_a_guest_and_back() -> Result<()> {
 
     // A full disk fails a copy into the guest, and does not hinder one out of it.
     user("brickyard vm exec a 'fallocate -l 1G /fill; cat /dev/zero >>/fill; true'")?;
-    ensure!(node.refusal("brickyard vm cp nobody/tree/noise a:/tmp/in")?.contains("No space"));
+    for (paths, expected) in [
+        ("nobody/tree/noise a:/tmp/in", "No space"),
+        ("nobody/tree a:/tmp", "No space"),
+        ("a:/missing own/out", "no such file"),
+    ] {
+        let said = node.refusal(&format!("brickyard vm cp {paths}"))?;
+        ensure!(said.contains(expected), "{paths}: {said}");
+    }
     node.patiently("brickyard vm cp a:/tmp/in own/out; cmp own/in own/out")?;
     user("brickyard vm delete a")?;
     node.until_nothing_is_left()?;
     single.finish()
 }
 
+/// Submits a job in a VM, whose directory has the file `results`.
+fn submit(node: &Node, command: &str) -> Result<()> {
+    node.import(SMALL)?;
+    let job = format!("brickyard qsub -cwd -N add -l image={SMALL},h_vmem=128M -b y '{command}'");
+    let files = "head -c 2M /dev/urandom >ballast; sync ballast; mkdir job; cd job; seq 100000 >results";
+    node.sh(&as_user("nobody", &format!("{files}; {job}"))).map(drop)
+}
+
+fn fill_quota(node: &Node, of: &str) -> Result<()> {
+    node.sh(&format!("brickyard quota set {of} --size 1M"))?;
+    node.until(&as_user("nobody", "(echo >probe) 2>&1"), "quota exceeded").map(drop)
+}
+
+/// Waits until the job has failed, and checks its message and that `results` is unchanged.
+fn ensure_failed(node: &Node, expected: &str) -> Result<()> {
+    node.patiently("until brickyard qacct -j 1 | grep 'exit_status *255'; do sleep 0.5; done")?;
+    node.sh("seq 100000 | cmp - nobody/job/results")?;
+    let said = node.sh("cat nobody/job/add.e1; ls -A nobody/job")?;
+    ensure!(said.contains(expected) && !said.contains(".tmp"), "{said}");
+    Ok(())
+}
+
 #[test]
 fn a_job_at_a_full_quota_keeps_the_old_file_and_names_it() -> Result<()> {
     let single = Single::start()?;
     let node = &single.node;
-    node.import(SMALL)?;
+    submit(node, "echo more >>results")?;
     // The quota fills up while the guest boots.
-    let job = format!("brickyard qsub -cwd -N add -l image={SMALL},h_vmem=128M -b y 'echo more >>results'");
-    node.sh(&as_user("nobody", &format!("seq 100000 >results; {job}; head -c 2M /dev/urandom >../ballast")))?;
     node.patiently("until pgrep --ns $$ --nslist uts qemu-system; do sleep 0.1; done")?;
     let qemu = node.qemus()?.concat();
-    node.sh(&format!(
-        "kill -STOP {qemu}; sync ballast; brickyard quota set /mnt/brickyard --user nobody --size 1M"
-    ))?;
-    node.until(&as_user("nobody", "(echo >../probe) 2>&1"), "quota exceeded")?;
+    node.sh(&format!("kill -STOP {qemu}"))?;
+    fill_quota(node, &format!("{WORK}/nobody"))?;
     node.sh(&format!("kill -CONT {qemu}"))?;
-    node.patiently("until brickyard qacct -j 1 | grep 'exit_status *255'; do sleep 0.5; done")?;
-    node.sh("seq 100000 | cmp - nobody/results")?;
-    let said = node.sh("cat nobody/add.e1; ls -A nobody")?;
-    ensure!(
-        said.contains("not copied back: \"results\": Disk quota exceeded") && !said.contains(".tmp"),
-        "{said}"
-    );
+    ensure_failed(node, "not copied back: \"results\": Disk quota exceeded")?;
+    single.finish()
+}
+
+#[test]
+fn a_job_whose_disk_cannot_grow_says_so() -> Result<()> {
+    let single = Single::start()?;
+    let node = &single.node;
+    submit(node, "echo more >>results; echo started; while sleep 1; do seq 10000 >>/fill; sync; done")?;
+    node.patiently("until grep started nobody/job/add.o1; do sleep 0.5; done")?;
+    fill_quota(node, "/mnt/brickyard --user nobody")?;
+    ensure_failed(node, "a quota or the filesystem is full; none of the job's files is copied back")?;
     single.finish()
 }

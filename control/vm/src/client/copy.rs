@@ -200,7 +200,7 @@ impl Client {
             false => receive_file(mode),
         };
         let script = choose_target(to, name) + &receive;
-        let (mut session, sender) = self.open_session(&to.vm, Kind::Input, vec![script], patience)?;
+        let (mut session, sender) = self.open_session(&to.vm, Kind::Upload, vec![script], patience)?;
         let (report, skipped) = mpsc::channel();
         session.feed(sender, move |to| {
             let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);

@@ -112,7 +112,7 @@ impl Client {
             ));
         }
         let needs = match kind {
-            Kind::Plain | Kind::Input | Kind::Download if !words.is_empty() => {
+            Kind::Plain | Kind::Input | Kind::Download | Kind::Upload if !words.is_empty() => {
                 ": its guest has to run qemu-guest-agent"
             }
             _ => "",

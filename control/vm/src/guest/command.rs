@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `script`, `pid`, `status` | the command, its process group and its exit status |
 //! | `in`, `out` | one piece of input or of paced output. Its reader removes it. |
+//! | `errors` | the standard error of a command with paced output, which needs nothing in `/tmp` |
 //! | `in.pipe`, `out.pipe` | named pipes between the command and the loops that handle those pieces |
 //! | `in.more`, `out.more` | named pipes on which the host tells those loops to go on |
 //!
@@ -56,7 +57,7 @@ impl Pipes<'_> {
     /// The shell code that runs the script and writes its status. It has no single quote.
     fn supervise(&self, name: &str) -> String {
         let (mut before, mut after) = (String::new(), String::new());
-        let mut redirections = format!("2>/tmp/{name}.2 3<&- 4<&-");
+        let mut redirections = String::from("3<&- 4<&-");
         if self.input.is_some() {
             before += "while read word <&3 && [ $word = more ]; do cat $own/in; rm $own/in; done >$own/in.pipe & \
                        feeder=$!; ";
@@ -69,14 +70,14 @@ impl Pipes<'_> {
                  mv $own/out.new $own/out || exit; read word <&4; done <$own/out.pipe & drain=$!; ",
                 PIECE_BYTES / 4096
             );
-            redirections += " >$own/out.pipe";
+            redirections += " >$own/out.pipe 2>$own/errors";
             after += "wait $drain || status=255; ";
         } else {
-            redirections += &format!(" >/tmp/{name}.1");
+            redirections += &format!(" >/tmp/{name}.1 2>/tmp/{name}.2");
+            after += &format!("echo >/tmp/{name}.probe || status=$status!; ");
         }
         format!(
-            "own=$PWD; cd /; {before}sh $own/script {redirections}; status=$?; {after}\
-             echo >/tmp/{name}.probe || status=$status!; echo $status >$own/status"
+            "own=$PWD; cd /; {before}sh $own/script {redirections}; status=$?; {after}echo $status >$own/status"
         )
     }
 }
@@ -132,10 +133,12 @@ impl Guest {
             }
             steps.push(format!("echo {} | base64 -d >>script", BASE64_STANDARD.encode(chunk)));
         }
-        // Other users of the guest can neither read the files nor put links in their place.
-        steps.push(format!(
-            "(umask 077; set -C; : >/tmp/{name}.1 && : >/tmp/{name}.2 && : >/tmp/{name}.probe)"
-        ));
+        if !pipes.is_paced {
+            // Other users of the guest can neither read the files nor put links in their place.
+            steps.push(format!(
+                "(umask 077; set -C; : >/tmp/{name}.1 && : >/tmp/{name}.2 && : >/tmp/{name}.probe)"
+            ));
+        }
         if pipes.input.is_some() || pipes.is_paced {
             // A named pipe keeps a word only while a process has it open.
             steps.push("mkfifo in.pipe in.more out.pipe out.more && exec 3<>in.more 4<>out.more".into());
@@ -153,15 +156,17 @@ impl Guest {
 
     /// `word` is for the loop that passes on the input. `offsets` are the bytes that have been read of each output.
     fn poll(&self, name: &str, word: Option<&str>, offsets: [usize; 2], is_paced: bool) -> Result<Progress> {
-        let [mut output, errors] = [1, 2].map(|fd| {
-            let (file, first) = (format!("/tmp/{name}.{fd}"), offsets[fd - 1] + 1);
-            format!("[ ! -s {file} ] || tail -c +{first} {file} | head -c {DOWNLOAD_BYTES} | base64")
-        });
-        if is_paced {
-            output = format!(
+        let read = |file: String, offset: usize| {
+            format!("[ ! -s {file} ] || tail -c +{} {file} | head -c {DOWNLOAD_BYTES} | base64", offset + 1)
+        };
+        let (output, errors) = if is_paced {
+            let piece = format!(
                 "[ ! -e {name}/out ] || {{ base64 {name}/out && rm {name}/out && echo 1<>{name}/out.more; }}"
             );
-        }
+            (piece, read(format!("{name}/errors"), offsets[1]))
+        } else {
+            (read(format!("/tmp/{name}.1"), offsets[0]), read(format!("/tmp/{name}.2"), offsets[1]))
+        };
         let signal = word.map(|word| format!("echo {word} 1<>{name}/in.more; ")).unwrap_or_default();
         let state = format!(
             "read pid <{name}/pid && kill -0 $pid; echo $?,; read status <{name}/status; echo $status,; \
@@ -211,7 +216,7 @@ impl Guest {
             }
             match status {
                 Some(_) if has_more => {}
-                Some(status) if is_disk_full && !pipes.is_paced => {
+                Some(status) if is_disk_full => {
                     return take(Some(Frame::Errors(DISK_FULL.into()))).map(|()| status);
                 }
                 Some(status) => return Ok(status),
@@ -266,8 +271,10 @@ mod tests {
         let mut pieces = [piece.clone(), Vec::new(), piece.clone()].into_iter();
         let mut input = || Ok(pieces.next().map_or(Input::End, Input::Bytes));
         let pipes = Pipes { input: Some(&mut input), is_paced: true };
-        let (status, output, _) =
-            with_guest(|guest| run(guest, "cat; head -c 2500000 /dev/zero; exit 4", pipes)).unwrap();
+        let (status, output, errors) =
+            with_guest(|guest| run(guest, "cat; head -c 2500000 /dev/zero; echo why >&2; exit 4", pipes))
+                .unwrap();
+        assert_eq!(errors, b"why\n");
         assert!(status == 4 && output == [&piece[..], &piece, &vec![0; 2_500_000]].concat());
     }
 

@@ -56,9 +56,9 @@ impl Server<'_> {
                     let pipes = Pipes { input: None, is_paced: kind == Kind::Download };
                     self.execute(&stream, &start.words, pipes, &mut sender)
                 }
-                Kind::Input => {
+                Kind::Input | Kind::Upload => {
                     let mut input = input_from(receiver);
-                    let pipes = Pipes { input: Some(&mut input), is_paced: false };
+                    let pipes = Pipes { input: Some(&mut input), is_paced: kind == Kind::Upload };
                     self.execute(&stream, &start.words, pipes, &mut sender)
                 }
                 Kind::Display => match self.display {

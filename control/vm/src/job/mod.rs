@@ -79,6 +79,8 @@ pub struct Booting {
     input: Digests,
     output: File,
     directory: PathBuf,
+    /// The directory whose quota counts the clone.
+    vms: PathBuf,
 }
 
 fn unnamed_file(dir: &Path) -> Result<File> {
@@ -154,8 +156,8 @@ impl Job<'_> {
     /// Clones the image, packs the input and starts QEMU.
     pub fn boot(self) -> Result<Booting> {
         let JobVm { image, cpus, memory, hypervisor } = self.machine;
-        let (image, mut clone) =
-            (Image::find(self.root, image)?, unnamed_file(&Layout::new(self.root).vms())?);
+        let vms = Layout::new(self.root).vms();
+        let (image, mut clone) = (Image::find(self.root, image)?, unnamed_file(&vms)?);
         if image.description.iso {
             return refuse(format!("the image {} is an ISO, and a job needs a disk", image.name));
         }
@@ -195,7 +197,16 @@ impl Job<'_> {
         let (console, errors) = start().at("record the console in", self.scratch)?;
         qemu.console(console)?;
         let (qemu, command) = (qemu.spawn(errors.into())?, self.command());
-        Ok(Booting { qemu, guest, messages, command, input, output, directory: self.directory.to_owned() })
+        Ok(Booting {
+            qemu,
+            guest,
+            messages,
+            command,
+            input,
+            output,
+            directory: self.directory.to_owned(),
+            vms,
+        })
     }
 }
 
@@ -204,6 +215,7 @@ impl Booting {
     pub fn finish(mut self, stdout: &File, mut stderr: &File) -> Result<i32> {
         reserve_space(stderr);
         let status = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
+        let status = status.map_err(|error| self.explain(&error));
         self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
         let (status, what) = (status?, "copy the job's files to");
         let Omissions { failed, skipped } =
@@ -218,6 +230,22 @@ impl Booting {
                 refuse(format!("the job has ended with {status}, but {count} of its files did not come back"))
             }
         }
+    }
+
+    /// QEMU stops a guest whose disk has no space, and its agent is then silent.
+    fn explain(&self, error: &Error) -> Error {
+        let write = |mut file: File| {
+            file.write_all(&[1; MESSAGE_BYTES as usize])
+                .and_then(|()| file.sync_all())
+                .at("write in", &self.vms)
+        };
+        let cause = match unnamed_file(&self.vms).and_then(write) {
+            Err(probe) if probe.is_full() => {
+                "; the VM's disk cannot grow, because a quota or the filesystem is full"
+            }
+            _ => "",
+        };
+        Error::Refused(format!("{error}{cause}; none of the job's files is copied back"))
     }
 
     fn wait_for_boot(&self) -> Result<()> {
