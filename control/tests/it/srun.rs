@@ -59,10 +59,11 @@ fn tasks_get_their_ranks_input_and_files() {
         srun -N1 -n1 -w node2 nosuch 2>/dev/null; echo status $?
         srun -K sh -c '[ $SLURM_PROCID = 2 ] || exec sleep 371.7; exit 1' 2>/dev/null; echo status $?
         srun yes | head -n 1
-        env -u SLURM_JOB_NODELIST -u SLURM_NTASKS srun printenv SLURM_STEP_ID SLURM_JOB_NODELIST | xargs"#;
+        env -u SLURM_JOB_NODELIST -u SLURM_NTASKS srun printenv SLURM_STEP_ID SLURM_JOB_NODELIST | xargs
+        id=$SLURM_JOB_ID; unset ${!SLURM_@}; SLURM_JOB_ID=$id srun printenv SLURM_JOB_PARTITION SLURM_JOB_NAME | xargs"#;
     let expected = "0: node1 0 0/3 mine 0077\n1: node1 0 1/3 mine 0077\n2: node2 1 0/3 mine 0077\n3 5000000\n1000000\n100000\n\
                     0 1 2 e e e\nsrun: error: node2: task 2: Exited with exit code 3\nstatus 3\nstatus 2\nstatus 143\ny\n\
-                    9 node[1-2] 9 node[1-2]\n";
+                    9 node[1-2] 9 node[1-2]\nall.q job.sh all.q job.sh\n";
     assert_eq!(job(&c, "-N2 -n3", script), expected);
     eventually("no stream is left", || {
         c.ok(&format!("ls -A {}/streams", c.root().display())).is_empty().then_some(())

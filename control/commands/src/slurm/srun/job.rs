@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use files::layout::Layout;
 use files::{host_list, users, version};
-use plan::slurm::{Reach, Signal, raw_id};
+use plan::slurm::{CLUSTER, QOS, Reach, Signal, raw_id};
 use plan::{Command, Ranges, RunKey, Share, TaskId};
 use queue::variables::{RUN, STEPS};
 use queue::{heartbeat, inbox, recover};
@@ -30,6 +30,8 @@ pub(super) struct Job {
     pub own_host: Option<String>,
     /// Its variables, from which a step takes its defaults. Empty for a caller outside the job.
     pub variables: BTreeMap<String, String>,
+    /// The variables that name it, if the caller lacks them. Snakemake removes them, and Slurm sets them again for each task.
+    pub restored: BTreeMap<String, String>,
     /// The file of its steps, if the caller shares one.
     pub ledger: Option<PathBuf>,
     /// The number of a step without that file.
@@ -80,6 +82,7 @@ impl Job {
             hosts: names.into_iter().zip(cpus).collect(),
             own_host: None,
             variables: BTreeMap::new(),
+            restored: BTreeMap::new(),
             ledger: None,
             first_step: 0,
             is_in_step: false,
@@ -99,7 +102,8 @@ impl Job {
                 "Invalid job id specified"
             }));
         };
-        if job.new.uid != users::me()?.uid {
+        let me = users::me()?;
+        if job.new.uid != me.uid {
             return Err(unconfirmed("Access/permission denied"));
         }
         let mut runs =
@@ -113,23 +117,43 @@ impl Job {
             return Err(unconfirmed("the job runs in a VM"));
         }
         let (task, shares) = (job.new.array.map(|_| key.task), &run.allocation.shares);
-        let settings = job.new.request.is_exclusive().then(|| view::settings(layout)).transpose()?;
+        let (settings, id) = (view::settings(layout)?, raw_id(key.job, task));
         // An exclusive job has all CPUs of its hosts.
         let with_cpus = |share: &Share| {
-            let Some(settings) = &settings else { return Ok((share.host.clone(), share.slots)) };
+            if !job.new.request.is_exclusive() {
+                return Ok((share.host.clone(), share.slots));
+            }
             let fixed = settings.host(&share.host).and_then(|host| host.slots);
             let all = fixed.or(heartbeat::read(layout, &share.host)?.map(|status| status.slots));
             Ok((share.host.clone(), all.unwrap_or(0).max(share.slots)))
         };
+        let restored = [
+            ("SLURM_JOB_ID", id.to_string()),
+            ("SLURM_JOBID", id.to_string()),
+            ("SLURM_JOB_NAME", job.new.full_name().to_owned()),
+            ("SLURM_JOB_USER", me.name),
+            ("SLURM_JOB_UID", me.uid.to_string()),
+            ("SLURM_JOB_GID", me.gid.to_string()),
+            ("SLURM_JOB_PARTITION", settings.queue_name(run.allocation.queue()).to_owned()),
+            ("SLURM_JOB_QOS", QOS.into()),
+            ("SLURM_CLUSTER_NAME", CLUSTER.into()),
+            ("SLURM_NODELIST", host_list::compress(shares.iter().map(|share| share.host.as_str()))),
+        ];
+        let account = job.new.slurm_account().map(|account| ("SLURM_JOB_ACCOUNT", account.to_owned()));
         Ok(Job {
             layout: layout.clone(),
             key,
-            id: raw_id(key.job, task),
+            id,
             task,
             name: job.new.full_name().to_owned(),
             hosts: shares.iter().map(with_cpus).collect::<files::Result<_>>()?,
             own_host: None,
             variables: BTreeMap::new(),
+            restored: restored
+                .into_iter()
+                .chain(account)
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             ledger: None,
             first_step: std::process::id(),
             is_in_step: false,

@@ -180,6 +180,7 @@ fn variables(args: &Args, job: &Job, number: u32, used: &[Share<'_>]) -> BTreeMa
         ("SLURM_STEP_NUM_TASKS", tasks.clone()),
         ("SLURM_STEP_TASKS_PER_NODE", counts(&each)),
     ]);
+    all.extend(job.restored.clone());
     if !args.keeps_counts {
         all.extend(named([
             ("SLURM_NTASKS", tasks.clone()),
