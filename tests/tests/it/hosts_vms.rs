@@ -143,3 +143,35 @@ fn a_host_that_comes_back_at_once_reports_its_vms_as_lost() -> Result<()> {
     fleet.nodes[0].until_nothing_is_left()?;
     fleet.finish()
 }
+
+/// No guest boots, so the VM's host writes to the disk itself.
+#[test]
+fn a_host_takes_snapshots_of_a_vm_that_runs_elsewhere_or_migrates() -> Result<()> {
+    let fleet = Fleet::for_vms(2, "", BLANK)?;
+    let [here, there] = &fleet.nodes[..] else { anyhow::bail!("two nodes") };
+    let dir = format!("{ROOT}/vms/a");
+    let write = |word: &str| there.sh(&format!("echo {word} | dd of={dir}/disk conv=notrunc"));
+    here.sh("brickyard vm run blank --memory 64M --network none --host node1 --name a")?;
+    write("one")?;
+    here.sh("brickyard vm snapshot a first")?;
+    write("two")?;
+    ensure!(here.sh("brickyard vm rollback a first")? == "a: running on node1");
+    let open = format!("/proc/{}/fd/*", there.qemus()?.concat());
+    ensure!(there.sh(&format!("head -n 1 $(find {open} -lname '*/disk' | head -n 1)"))? == "one");
+
+    // The snapshot may fail. It must then leave nothing, and the guest must run in either case.
+    let said = here.patiently(&format!(
+        "brickyard vm snapshot a second >said 2>&1 & until [ -n \"$(ls {dir}/streams)\" ] || [ -s said ]; do sleep 0.05; done
+         brickyard vm migrate a node0 >&2; wait; cat said")
+    )?;
+    here.until_running("a", "node0")?;
+    here.sh("brickyard vm snapshot a third")?;
+    let found = here.sh(&format!(
+        "cd {dir}/snapshots; for name in $(ls -A); do echo $name $(head -n 1 $name/disk); done"
+    ))?;
+    ensure!(found.replace("second one\n", "") == "first one\nthird one", "{said}: {found}");
+    ensure!(found.contains("second") || !said.ends_with("snapshot second"), "{said}: {found}");
+    here.sh("brickyard vm delete a")?;
+    fleet.nodes.iter().try_for_each(Node::until_nothing_is_left)?;
+    fleet.finish()
+}
