@@ -134,6 +134,11 @@ impl Master {
         Ok(self.hosts.cluster_version >= version::SCHEDULER)
     }
 
+    /// Whether a host that is not down has sent no heartbeat in this term yet.
+    pub(super) fn awaits_heartbeats(&self) -> bool {
+        self.hosts.known.iter().any(|(name, known)| !known.heard && !self.queue.down.contains(name))
+    }
+
     /// Asks some hosts for a heartbeat. True when more are left.
     pub(super) fn ping_hosts(&mut self) -> Result<bool> {
         for host in self.hosts.to_ping.split_off(self.hosts.to_ping.len().saturating_sub(PINGS_MAX)) {

@@ -158,6 +158,12 @@ impl Master {
         let leaving = vm.run.as_ref().map(|run| run.host.as_str());
         let fitness = &vm.fitness(&self.hosts.planned);
         place_vm(self.world(), Applicant { job: &job, policy, avoid: vm.avoid.as_deref(), leaving, fitness })
+            .map_err(|reason| match self.awaits_heartbeats() {
+                true => {
+                    format!("{reason}; the master is new, and still waits for the heartbeats of some hosts")
+                }
+                false => reason,
+            })
     }
 
     /// The files of runs that are over.

@@ -219,7 +219,8 @@ fn a_bomb_is_refused_early() {
     let zip = "zip -qX f.zip d; mv f.zip f; for at in 24 $(($(stat -c %s f) - 43)); do
                printf '\\20' | dd of=f bs=1 seek=$at conv=notrunc; done";
     Bench::new().refuses_all(&[
-        (&bomb("gzip", "33M", 13), "an estimated"),
+        // gzip packs zeros to zeros, so a hole stands in for the rest of the file.
+        (&(bomb("gzip", "33M", 5) + "; truncate -s 300M f"), "an estimated"),
         (&bomb("bzip2", "33M", 13), "an estimated"),
         (&bomb("zstd", "132M", 12), "an estimated"),
         (zip, "more than the 1048576 bytes that it states"),

@@ -8,6 +8,13 @@ use brickyard_tests::fleet::ROOT;
 use brickyard_tests::guests::hardware_of;
 use brickyard_tests::managed::{AGENT, MASTER, Managed};
 
+/// A new master refuses until it has a heartbeat of the target.
+fn migrate(to: &str) -> String {
+    format!(
+        "until said=$(brickyard vm migrate a {to} 2>&1); do echo \"$said\" >&2; [[ $said = *'the master is new'* ]]; sleep 1; done"
+    )
+}
+
 #[test]
 #[ignore = "needs the last release: ./dev test --upgrade"]
 fn a_vm_keeps_its_hardware_between_hosts_of_both_releases() -> Result<()> {
@@ -25,12 +32,12 @@ fn a_vm_keeps_its_hardware_between_hosts_of_both_releases() -> Result<()> {
         cluster.systemctl(machine, "restart", unit)?;
     }
     cluster.until("server1", "brickyard qhost -F vm_accelerator", "vm_accelerator=tcg")?;
-    cluster.sh("server1", "brickyard vm migrate a node2")?;
+    cluster.sh("server1", &migrate("node2"))?;
     ensure!(cluster.sh("node2", &hardware_of("a"))? == hardware);
     cluster.until("server1", "brickyard vm show a --json", "\"accelerator\":\"tcg\"")?;
 
     // The old program on node1 reads all that the new one writes.
-    cluster.sh("node1", "brickyard vm migrate a node1")?;
+    cluster.sh("node1", &migrate("node1"))?;
     ensure!(cluster.sh("node1", &hardware_of("a"))? == hardware);
     cluster.sh("server1", "brickyard vm run blank --name b --memory 64M --host node1")?;
     let refused =
