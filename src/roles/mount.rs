@@ -217,9 +217,10 @@ fn run_in_background(options: &MountArgs, args: Vec<String>) -> Result<ExitCode>
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line).context("cannot read from the background process")?;
     if line.starts_with("ready: ") {
-        // With `_netdev`, mount(8) makes a record of its own, which has more options.
-        let needs_record = rustix::process::geteuid().is_root() && !(options.netdev && is_called_by_mount());
-        if needs_record && let Err(error) = umount::register(&options.source, &options.mountpoint) {
+        // With `_netdev`, mount(8) makes a record of its own, which has more options. That one fits no bind mount.
+        let gets_record = options.netdev && !options.bind_root && is_called_by_mount();
+        let needs_record = rustix::process::geteuid().is_root() && !gets_record;
+        if needs_record && let Err(error) = umount::register(options) {
             errors::report(&error.context("it is mounted, but `umount` will not wait for the last flush"));
         }
         return Ok(ExitCode::SUCCESS);

@@ -5,11 +5,10 @@
 
 use std::ffi::OsString;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail, ensure};
-use cli::roles::mount::UMOUNT_PROGRAM;
+use cli::roles::mount::{MountArgs, UMOUNT_PROGRAM};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 
@@ -18,20 +17,16 @@ const AT_ONCE: [&str; 3] = ["-l", "-f", "-N"];
 
 /// Records a mount in libmount's table, as a network filesystem. Without a record `umount` takes the type from `statfs`,
 /// which is `fuse`, and misses this helper.
-pub(super) fn register(source: &str, mountpoint: &Path) -> Result<()> {
-    let mut mount = Command::new("mount");
-    mount.args([
-        "--fake",
-        "--internal-only",
-        "--no-canonicalize",
-        "-t",
-        "fuse.brickyard",
-        "-o",
-        "_netdev",
-        "--",
-        source,
-    ]);
-    let status = mount.arg(mountpoint.canonicalize()?).status().context("cannot run mount")?;
+pub(super) fn register(options: &MountArgs) -> Result<()> {
+    let (mut mount, mountpoint) = (Command::new("mount"), options.mountpoint.canonicalize()?);
+    mount.args(["--fake", "--internal-only", "--no-canonicalize"]);
+    if options.bind_root {
+        // A record applies only if it has the mount's root. libmount looks that up for a bind mount.
+        mount.args(["-o", "bind,_netdev", "--"]).arg(&mountpoint);
+    } else {
+        mount.args(["-t", "fuse.brickyard", "-o", "_netdev", "--", options.source.as_str()]);
+    }
+    let status = mount.arg(mountpoint).status().context("cannot run mount")?;
     ensure!(status.success(), "`mount --fake` has failed");
     Ok(())
 }

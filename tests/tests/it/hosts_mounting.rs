@@ -129,6 +129,8 @@ fn a_bound_root_is_mounted_upgraded_and_unmounted_like_any_other() -> Result<()>
         listed.starts_with("/bindroot fuse.brickyard ro,nosuid") && listed.lines().count() == 1,
         "{listed}"
     );
+    // systemd unmounts a filesystem with this option before it stops the network.
+    ensure!(node.sh("findmnt --mtab -n -o OPTIONS /mnt/m")?.contains("_netdev"));
     let other = node.script(&format!("mount -t brickyard {source}/other /mnt/m -o bindroot")).run()?;
     ensure!(other.exited_with(&[32])?.error_text().contains("already"));
 
