@@ -12,11 +12,11 @@ use wire::meta::*;
 use wire::net::Restrictions;
 use wire::version::Added;
 
-use crate::cluster::{Client, Cluster, until};
+use crate::cluster::{Client, Cluster, call, until};
 use crate::delegations::recalled_delegations;
 use crate::harness::{ROOT, acquire, file_state, name, release};
 use crate::service_credentials::connect;
-use crate::service_helpers::CREATORS_GRANT;
+use crate::service_helpers::{CREATORS_GRANT, until_freed};
 use crate::snapshots::{clone_file, in_snapshot, manage, manual, taken, volume_reply};
 
 const SIZE: u64 = 1 << 20;
@@ -163,6 +163,52 @@ async fn clone_recalls_the_writers_of_both_files() {
     caller.until_recalled(to, CREATORS_GRANT).await;
     caller.fs(release(to, CREATORS_GRANT)).await.unwrap();
     assert_eq!(*file_state(cloning.await.unwrap()).layers, [Layer::base(from)]);
+}
+
+/// A check compares this list with the chunks on the bricks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_lists_each_layer_under_its_data_number() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [client] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&client).await;
+    let plain = client.file("plain", 300).await;
+    taken(volume, client.fs(take(volume, "s")).await);
+    let top = client.acquire(file).await.layers[0].data;
+    let (mut listed, mut after) = (Vec::new(), Ino(0));
+    loop {
+        let request = MetaRequest::Check(CheckRequest::Files { after, max: 2 });
+        let reply = call(&cluster.admin, cluster.endpoint(), None, 0, request).await;
+        let Ok(MetaReply::Check(CheckReply::Inodes { inodes, end })) = reply else { panic!("{reply:?}") };
+        listed.extend(
+            inodes.iter().map(|file| (file.ino, file.size, file.allocated_bytes, file.open_for_write)),
+        );
+        if end {
+            break;
+        }
+        after = inodes.last().unwrap().ino;
+    }
+    assert_eq!(listed, [(file, SIZE, SIZE, false), (plain, 300, 300, false), (top, SIZE, 0, true)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_space_leaves_trash_that_a_snapshot_has() {
+    let cluster = Cluster::new(2, |_| {}).await;
+    let [client] = cluster.clients().await;
+    let (volume, held) = volume_with_file(&client).await;
+    let rule = TrashRule::Keep { for_s: 86_400, min_age_s: 0 };
+    client.fs(FsRequest::SetTrash { ino: ROOT, rule }).await.unwrap();
+    taken(volume, client.fs(take(volume, "s")).await);
+    let newer = client.create_in(volume, "g").await;
+    client.write_and_release(newer, CREATORS_GRANT, SIZE).await;
+    for text in ["f", "g"] {
+        client
+            .fs(FsRequest::Unlink { parent: volume, name: name(text), checked: None.into() })
+            .await
+            .unwrap();
+    }
+    cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(1 << 30, Ordering::SeqCst));
+    until_freed(&client, newer).await;
+    assert_eq!(client.attr(FsRequest::GetAttr { ino: held }).await.unwrap().nlink, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,7 +7,8 @@
 //!    (`trash_day_expires_after_its_retention`). The system clock decides, but a clock that has jumped ahead expires nothing
 //!    ([`WallClock`]; `clock_that_was_ahead_expires_nothing_early`).
 //! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
-//!    (`full_cluster_discards_the_oldest_trash`). Files that a snapshot may have stay, because deleting them frees nothing.
+//!    (`full_cluster_discards_the_oldest_trash`). Files that a snapshot may have stay, because deleting them frees nothing
+//!    (`low_space_leaves_trash_that_a_snapshot_has`).
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
 //! The state as a snapshot shows it. The queries and access checks of the live tree run on it unchanged.
 //!
 //! 1. A view answers only for the inodes that had a link in its volume (`snapshot_shows_only_its_volume`).
+//! 2. It shows no extended attribute that an orphan has got (`changes_of_an_orphan_reach_no_snapshot`).
 
 use std::ops::ControlFlow;
 
@@ -51,6 +52,13 @@ impl<'a> View<'a> {
         layers::list(self.live, stack(self, ino)?, inode.size)
     }
 
+    /// Whether a live record without a saved value was there at the snapshot. An orphan's records were all saved with its
+    /// last link, so any other is newer. Only an extended attribute can be added to it and still be found.
+    fn shows_live(&self, key: &[u8]) -> Result<bool, Error> {
+        let ino = inode_of(key);
+        Ok(!key.starts_with(&keys::xattr(ino, &[])) || self.live.get(&keys::back_link(ino))?.is_some())
+    }
+
     /// The saved values of the first records in `from..to`, and the key at which those records end, if it is before
     /// `to`.
     fn saved_page(&self, from: &[u8], to: &[u8]) -> Result<(Changes, Option<Vec<u8>>), Error> {
@@ -92,7 +100,8 @@ impl Read for View<'_> {
         }
         match first_saved(self.live, key, self.snapshot.id)? {
             Some((_, value)) => Ok(value),
-            None => self.live.get(key),
+            None if self.shows_live(key)? => self.live.get(key),
+            None => Ok(None),
         }
     }
 
@@ -107,9 +116,12 @@ impl Read for View<'_> {
             let mut flow = ControlFlow::Continue(());
             let page = Overlay { base: self.live, changes: &saved };
             page.scan(&start, end.as_deref().unwrap_or(to), &mut |key, value| {
-                // The keys are sorted by inode, so all further ones belong to newer inodes too.
-                let is_old = predates(inode_of(key), self.snapshot.id);
-                flow = if is_old { visit(key, value)? } else { ControlFlow::Break(()) };
+                if !predates(inode_of(key), self.snapshot.id) {
+                    // The keys are sorted by inode, so all further ones belong to newer inodes too.
+                    flow = ControlFlow::Break(());
+                } else if saved.contains_key(key) || self.shows_live(key)? {
+                    flow = visit(key, value)?;
+                }
                 Ok(flow)
             })?;
             next = end.filter(|_| flow.is_continue());

@@ -6,6 +6,7 @@ use namespace::command::snapshots::{LayerOp, SnapshotOp};
 use namespace::config::{CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, VOLUME_CHECK_LINKS};
 use namespace::fsck::scan::verify;
 use namespace::reclaim::replicated::compaction::expired;
+use namespace::store::keys;
 use namespace::store::layers::Ticket;
 use wire::id::{BrickId, Ino, SnapshotId};
 use wire::meta::volume::*;
@@ -169,6 +170,18 @@ fn volume_has_its_own_trash() {
 }
 
 #[test]
+fn volume_has_its_own_lost_and_found() {
+    let (mut world, volume) = World::with_volume();
+    let file = world.file(volume, "f");
+    let cookie = world.entry(volume, "f").cookie;
+    world.remove(keys::entry(volume, &name("f")));
+    world.remove(keys::listed(volume, cookie));
+    world.repair();
+    assert_eq!(world.paths(&[file]), [format!("/v/lost+found/#{file}")]);
+    world.assert_consistent();
+}
+
+#[test]
 fn snapshots_keep_an_empty_volume_from_being_removed() {
     let (mut world, volume) = World::with_volume();
     let snapshot = world.snapshot(volume, "s");
@@ -205,6 +218,22 @@ fn snapshot_shows_only_its_volume() {
     assert!(world.read_in(snapshot, old, SnapshotQuery::GetAttr).is_ok());
     world.manage(VolumeRequest::Delete(snapshot));
     assert_eq!(world.read_in(snapshot, old, SnapshotQuery::GetAttr), STALE);
+}
+
+/// The owner of an open file that is unlinked can still set its attributes, including its ACL.
+#[test]
+fn changes_of_an_orphan_reach_no_snapshot() {
+    let (mut world, volume) = World::with_volume();
+    let file = world.file(volume, "f");
+    world.set_xattr(file, "user.old", b"1").unwrap();
+    let (snapshot, before) = (world.snapshot(volume, "s"), copy(&mut world, volume, None));
+    world.unlink(volume, "f").unwrap();
+    for text in ["user.old", "user.new"] {
+        world.set_xattr(file, text, b"2").unwrap();
+    }
+    assert_eq!(copy(&mut world, volume, Some(snapshot)), before);
+    let added = world.read_in(snapshot, file, SnapshotQuery::GetXattr("user.new".into()));
+    assert_eq!(added, Err(FsError::NoAttribute.into()));
 }
 
 /// The directory needs several pages of the view and of the diff.
@@ -431,7 +460,7 @@ fn check_finds_every_lost_record_of_layers_and_snapshots() {
         world.store().put_raw(&key, None);
         let report = verify(world.store()).unwrap();
         // A deleted snapshot loses its record when its pruning begins. The volume then still finds the newer one.
-        let is_harmless = key == namespace::store::keys::snapshot(deleted);
+        let is_harmless = key == keys::snapshot(deleted);
         assert_eq!(report.problems.is_empty(), is_harmless, "{}", key.escape_ascii());
         assert_eq!(report.repairable(), 0);
         world.store().put_raw(&key, Some(value));

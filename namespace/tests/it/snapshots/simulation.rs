@@ -597,8 +597,7 @@ fn snapshots_and_clones_equal_their_copies() {
         simulation.wind_down();
         events = simulation.events;
     }
-    println!("{events:?}");
     for event in ["clone", "restore", "late write", "merge", "partial merge"] {
-        assert!(events.contains_key(event), "no history has had a {event}");
+        assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
     }
 }

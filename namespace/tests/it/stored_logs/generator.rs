@@ -96,6 +96,9 @@ impl Generator {
             values.favourite = "BeginSession";
         } else if map.chains.is_empty() {
             values.favourite = "AddBricks";
+        } else if map.chains.values().any(|chain| chain.syncing().next().is_some()) && kind.is_multiple_of(4)
+        {
+            values.favourite = "SyncDone";
         }
         let allows_repair = values.favourite == "Repair";
         let mut op = codec::in_version(map.version(), || Op::deserialize(&mut values)).ok()?;
