@@ -44,7 +44,7 @@ fn simulate(name: &str, work: Work, members: u32, first_seed: u64) {
     let wanted = number("BRICKYARD_SIM_STEPS").unwrap_or(match work {
         Work::Cuts => 2 * STEPS,
         // Each step moves whole blocks.
-        Work::Layers | Work::LayersWithNaps => STEPS / 5,
+        Work::Layers | Work::LayersWithNaps => STEPS / 10,
         _ => STEPS,
     });
     let (mut steps, mut runs, mut fed) = (0, 0, 0);

@@ -130,6 +130,15 @@ impl Notices {
 }
 
 impl State {
+    /// The releases that can be sent (rule 2).
+    fn take_released(&mut self, is_held: impl Fn(Ino) -> bool) -> Vec<(Ino, DataVersion)> {
+        let free = self.released.extract_if(.., |(ino, _)| !is_held(*ino)).collect();
+        // The leader repeats its recalls, and each one queues the grant again.
+        self.released.sort_unstable();
+        self.released.dedup();
+        free
+    }
+
     /// The next batch: files that are open, and files that are closed.
     fn take_changes(&mut self) -> (Vec<Key>, Vec<Key>) {
         let (mut opened, mut closed) = (Vec::new(), Vec::new());
@@ -181,10 +190,7 @@ impl Namespace {
 
     /// Sends all notices now.
     pub(crate) async fn send_notices(&self) -> Result<(), Error> {
-        let mut released = std::mem::take(&mut locked(&self.notices.state).released);
-        // Rule 2. The leader repeats its recalls meanwhile, and each one queues the grant again.
-        let held: BTreeSet<_> = released.extract_if(.., |(ino, _)| self.rpc.abandoned.has(*ino)).collect();
-        held.into_iter().for_each(|(ino, grant)| self.notices.released(ino, grant));
+        let released = locked(&self.notices.state).take_released(|ino| self.rpc.abandoned.has(ino));
         let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
         self.send_opens().await?;
         while !batch.released.is_empty() {
@@ -197,9 +203,11 @@ impl Namespace {
     }
 
     pub(super) async fn keep_sending_notices(self: Arc<Self>) {
+        let mut abandoned = self.rpc.abandoned.changes();
         loop {
             tokio::select! {
                 () = self.notices.pending.notified() => {}
+                Ok(()) = abandoned.changed() => {}
                 () = self.rpc.stopped() => return,
             }
             if !self.rpc.sleep_unless_stopping(self.rpc.config.closes_every).await {

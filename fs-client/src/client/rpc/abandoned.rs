@@ -37,10 +37,15 @@ impl Abandoned {
         self.0.borrow().iter().any(|(of, _)| *of == file)
     }
 
-    /// Returns when none can.
+    /// A receiver that sees each change.
+    pub(crate) fn changes(&self) -> watch::Receiver<Vec<(Ino, AbandonedWrite)>> {
+        self.0.subscribe()
+    }
+
+    /// Returns when no write to this file can take effect any more.
     pub(crate) async fn until_cancelled(&self, file: Ino) {
         // The sender lives in `self`.
-        let _ = self.0.subscribe().wait_for(|all| all.iter().all(|(of, _)| *of != file)).await;
+        let _ = self.changes().wait_for(|all| all.iter().all(|(of, _)| *of != file)).await;
     }
 }
 
@@ -81,7 +86,7 @@ impl Drop for Attempts<'_> {
 impl Rpc {
     pub(super) async fn keep_cancelling(self: Arc<Self>) {
         let work = async {
-            let mut writes = self.abandoned.0.subscribe();
+            let mut writes = self.abandoned.changes();
             while writes.wait_for(|all| !all.is_empty()).await.is_ok() {
                 if !self.cancel_all().await {
                     tokio::time::sleep(RETRY_AFTER).await;

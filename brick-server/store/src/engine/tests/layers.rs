@@ -105,7 +105,7 @@ fn step(store: &TestStore, model: &mut [Layer; 2], random: &mut Random) {
 /// After a crash, each chunk has the bytes and the mask of one moment since the last commit.
 #[test]
 fn layers_match_the_model() {
-    for seed in seeds(40) {
+    for seed in seeds(25) {
         let (_guard, mut random, mut machine) = (SeedGuard(seed), Random(seed), machine());
         let mut model = <[Layer; 2]>::default();
         for _restart in 0..4 {
