@@ -5,6 +5,7 @@
 //! | [`Client`] | an async, POSIX-like interface by inode and by path, with write-behind, read-ahead and retries |
 //! | [`Mount`] | translates the kernel's requests to calls of the library |
 //! | [`watch_from`], [`watch_position`] | the ioctls of an open `.brickyard.watch` |
+//! | [`volume`] | manages volumes and snapshots through a mount |
 //! | [`handover`] | replaces the process of a mount that is in use |
 //! | [`Error`] | all errors; [`Error::errno`] maps them to error numbers |
 //! | [`Metrics`], [`Stuck`] | counters, and the reasons why operations hang |
@@ -26,7 +27,7 @@ pub use client::{Client, Created, DirPage, FallocateMode, File, Lock, LockList, 
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
 pub use metrics::{Metrics, Snapshot};
-pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, watch_from, watch_position};
+pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, volume, watch_from, watch_position};
 pub use stuck::Stuck;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

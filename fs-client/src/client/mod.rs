@@ -10,7 +10,7 @@
 //! | `writeback` | the state machine for one file's buffered and unstable writes |
 //! | `readahead` | what to read ahead, and what a stream keeps |
 //! | `lease` | write leases, read leases, directory delegations and guards |
-//! | `rpc` | the session, requests to the namespace and the bricks, retries and throttling |
+//! | `rpc` | the session, requests to the namespace and the bricks, retries, throttling, and the inode numbers of snapshots |
 
 mod api;
 mod file;
@@ -20,11 +20,11 @@ mod readahead;
 mod rpc;
 mod writeback;
 
+pub(crate) use api::{CAPABILITIES, Found, Frozen, Position, Reader, SavedClient, without_privileges};
 pub use api::{Client, Created, DirPage, FallocateMode, LockList};
-pub(crate) use api::{Found, Frozen, Position, Reader, SavedClient, without_privileges};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;
 pub(crate) use lease::{Borrower, Cover, Listed, ListedEntry, OpenDir, SeenLosses, guards};
 pub(crate) use page_cache::{CachedFile, Change, Kernel, PageCache, PendingChange, Probe};
-pub(crate) use rpc::{Contact, LongPoll};
+pub(crate) use rpc::{Contact, LongPoll, RAW_NAME, SnapshotDir, is_virtual};

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 use wire::id::{DirCookie, Ino};
+use wire::meta::FileKind;
 
 use crate::client::{Client, Listed, ListedEntry, OpenDir, SeenLosses};
 use crate::error::Error;
@@ -45,6 +46,10 @@ impl<'a> Line<'a> {
     fn of(entry: &'a ListedEntry) -> Self {
         let position = entry.cookie.0.saturating_add(DOTS);
         Self { ino: entry.ino, position, name: entry.name.as_bytes(), entry: Some(entry) }
+    }
+
+    pub(crate) fn kind(&self) -> FileKind {
+        self.entry.map_or(FileKind::Directory, |entry| entry.kind)
     }
 }
 

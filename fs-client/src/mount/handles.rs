@@ -17,11 +17,15 @@ pub(super) struct Handles<T> {
 
 impl<T> Default for Handles<T> {
     fn default() -> Self {
-        Self { next: AtomicU64::new(1), open: RwLock::default() }
+        Self::starting_at(1)
     }
 }
 
 impl<T> Handles<T> {
+    pub(super) fn starting_at(first: u64) -> Self {
+        Self { next: AtomicU64::new(first), open: RwLock::default() }
+    }
+
     pub(super) fn insert(&self, value: Arc<T>) -> u64 {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         self.open.write().unwrap_or_else(PoisonError::into_inner).insert(number, value);

@@ -31,6 +31,7 @@ mod table;
 mod trash;
 mod unprivileged;
 mod version_attribute;
+pub mod volume;
 mod writers;
 mod xattrs;
 

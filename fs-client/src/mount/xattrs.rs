@@ -10,10 +10,11 @@ use wire::meta::{ACL_ACCESS, ACL_DEFAULT, XattrMode};
 use wire::status::FsError;
 
 use super::convert::errno;
-use super::fs::Adapter;
+use super::fs::{Adapter, hides_privileges};
 use super::kernel::Reply;
 use super::lookups::Caller;
 use super::{lock_attributes, quota_attributes, trash, version_attribute};
+use crate::client::CAPABILITIES;
 use crate::error::Error;
 
 /// Reading this attribute flushes the whole mount. It stands in for `syncfs`, which the kernel does not pass on.
@@ -137,7 +138,7 @@ impl Adapter {
             });
         }
         // The kernel requests this before each write and truncation, so they can wait here for an update of its cache.
-        let precedes_change = attribute == b"security.capability";
+        let precedes_change = attribute == CAPABILITIES;
         let cached = precedes_change.then(|| self.pages.get(ino)).flatten();
         let updating = cached.inspect(|file| file.begin_change(thread)).filter(|file| file.is_updating());
         let known = self.client.known_xattr(ino, attribute).or_else(|| {
@@ -169,10 +170,14 @@ impl Adapter {
 
     pub(super) fn listxattr(&self, (ino, uid): (Ino, u32), size: u32, reply: Reply) {
         self.spawn(reply, |client, reply| async move {
+            let is_hidden = |name: &[u8]| match name {
+                CAPABILITIES => hides_privileges(&client, ino),
+                // The kernel lets only root read these, but leaves it to the filesystem to hide them from listings.
+                name => uid != 0 && name.starts_with(b"trusted."),
+            };
             let names = client.listxattr(ino).await.map(|names| {
                 let mut list = Vec::new();
-                // The kernel lets only root read these, but leaves it to the filesystem to hide them from listings.
-                for one in names.into_iter().filter(|name| uid == 0 || !name.starts_with(b"trusted.")) {
+                for one in names.into_iter().filter(|name| !is_hidden(name)) {
                     list.extend_from_slice(&one);
                     list.push(0);
                 }

@@ -130,6 +130,36 @@ async fn a_recall_that_overtakes_the_grant_waits_for_it() {
     }
 }
 
+/// The leader holds a creation back, as in the pause for a snapshot. Its recall overtakes the reply to an earlier one.
+#[tokio::test(flavor = "multi_thread")]
+async fn recall_waits_for_no_other_lease() {
+    fn creates(request: &FsRequest, file: &str) -> bool {
+        matches!(request, FsRequest::Create { name, .. } if name.as_bytes() == file.as_bytes())
+    }
+    let cluster = Cluster::start().await;
+    let (writer, reader) = (cluster.patient_client(0).await, cluster.client().await);
+    let namespace = &cluster.namespace;
+    let late_reply = namespace.hold_replies(|request| creates(request, "granted"));
+    let pause = namespace.hold_requests(|request| creates(request, "paused"));
+    let recall = async {
+        late_reply.until_caught().await;
+        pause.until_caught().await;
+        let ino = reader.lookup(Ino::ROOT, name("granted")).await.unwrap().ino;
+        let overtake = async {
+            until("the recall", || namespace.recalls() > 0 && namespace.has_delivered_all()).await;
+            create(&writer, "elsewhere").await;
+            drop(late_reply);
+        };
+        let released = async { tokio::join!(content(&reader, ino), overtake) };
+        timeout(Duration::from_secs(30), released).await.expect("the recall waits for the end of the pause");
+        assert!(!namespace.is_leased(ino));
+        drop(pause);
+    };
+    tokio::join!(create(&writer, "granted"), create(&writer, "paused"), recall);
+    writer.shutdown().await.unwrap();
+    reader.shutdown().await.unwrap();
+}
+
 /// The program is killed while its write waits for the reply to the grant.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_that_never_arrived_is_released_on_recall() {

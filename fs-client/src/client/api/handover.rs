@@ -18,7 +18,7 @@ use crate::client::lease::SavedNamespace;
 use crate::client::rpc::{Contact, Rpc, SavedRpc};
 use crate::config::ClientConfig;
 use crate::error::Error;
-use crate::saved::{Attachments, HandoverError};
+use crate::saved::{Attachments, HandoverError, Span};
 
 /// The pause between two attempts to freeze.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -29,6 +29,9 @@ pub(crate) struct SavedClient {
     rpc: SavedRpc,
     namespace: SavedNamespace,
     files: SavedFiles,
+    /// The virtual inode numbers. A predecessor without snapshots has none.
+    #[serde(default)]
+    snapshots: Option<Span>,
 }
 
 /// A client without write leases, delegations and requests in flight. Dropping this lets it go on.
@@ -54,6 +57,7 @@ impl Frozen<'_> {
             rpc: files.rpc.save(),
             namespace: files.namespace.save(),
             files: files.save(in_use, attachments)?,
+            snapshots: Some(files.rpc.snapshots.save(attachments)?),
         })
     }
 
@@ -144,11 +148,12 @@ impl Client {
     /// Builds the successor's client. It uses the session only after [`Client::enter_session`].
     pub(crate) async fn restore(
         contact: Contact,
-        SavedClient { rpc, namespace, files: saved_files }: SavedClient,
+        SavedClient { rpc, namespace, files: saved_files, snapshots }: SavedClient,
         attachments: &Attachments,
         deadline: Instant,
     ) -> Result<(Client, InUse), HandoverError> {
         let files = Files::new(Rpc::restore(contact, rpc, deadline).await?);
+        snapshots.map_or(Ok(()), |numbers| files.rpc.snapshots.restore(numbers, attachments))?;
         let in_use = files.restore(saved_files, attachments)?;
         files.namespace.restore(namespace);
         Ok((Client::of(files), in_use))

@@ -12,6 +12,7 @@ use wire::version::{CHECKED_REMOVALS, Since};
 
 use super::Client;
 use crate::client::lease::{Listed, Need, OpenDir};
+use crate::client::rpc::is_virtual;
 use crate::error::Error;
 
 /// A part of a listing.
@@ -175,6 +176,7 @@ impl Client {
     ) -> Result<(), Error> {
         let checked = self.if_supported(checked);
         let work = async {
+            self.keep_snapshot_dir(parent, &name).await?;
             self.namespace().before_removal(parent);
             self.namespace().before_subdir_change(parent, &name).await;
             let _entry = self.namespace().enter_dirs([parent; 2]).await;
@@ -231,6 +233,12 @@ impl Client {
 
 impl Client {
     pub(super) async fn look_up(&self, parent: Ino, name: Name) -> Result<Attr, Error> {
+        if is_virtual(parent) {
+            return self.attr_of(FsRequest::Lookup { parent, name }).await;
+        }
+        if let Some(dir) = self.snapshot_dir_at(parent, &name).await? {
+            return Ok(dir);
+        }
         let namespace = self.namespace();
         if name.as_bytes() == TRASH_NAME {
             // A removal under a delegation adds an entry to the trash when the namespace applies it.
@@ -295,6 +303,8 @@ impl Client {
     ) -> Result<(), Error> {
         let checked = self.if_supported(checked);
         self.rpc().may_change()?;
+        self.keep_snapshot_dir(parent, &name).await?;
+        self.keep_snapshot_dir(new_parent, &new_name).await?;
         if matches!(mode, RenameMode::Replace | RenameMode::Whiteout) {
             self.flush_before_removal(new_parent, &new_name).await?;
         }

@@ -232,7 +232,7 @@ impl Client {
     }
 
     async fn create_by(&self, request: FsRequest, options: OpenOptions) -> Result<Created, Error> {
-        let _creating = self.files.creating.read().await;
+        let _creation = self.files.creations.begin();
         match self.namespace().call(request, None, self.rpc().deadline()).await? {
             Answer { reply: FsReply::Created { attr, .. }, session, .. }
                 if attr.kind == FileKind::File && attr.layout.is_valid() =>

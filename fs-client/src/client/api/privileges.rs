@@ -25,7 +25,7 @@ const SET_USER_ID: u16 = 0o4000;
 const SET_GROUP_ID: u16 = 0o2000;
 const GROUP_MAY_EXECUTE: u16 = 0o010;
 /// The extended attribute with the capabilities of programs that are run from a file.
-const CAPABILITIES: &[u8] = b"security.capability";
+pub(crate) const CAPABILITIES: &[u8] = b"security.capability";
 
 /// A mode without the bits that give rights. Where the group may not execute, the set-group-id bit gives none.
 pub(crate) fn without_privileges(mode: u16) -> u16 {

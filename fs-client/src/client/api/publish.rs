@@ -47,12 +47,17 @@ impl Client {
             // The namespace cannot say which files are below the directory.
             return self.sync_data().await;
         }
-        // The namespace knows neither a lease that was lost, nor one whose file is not created yet.
+        self.sync_without_recall().await?;
+        self.recall_tree(dir).await
+    }
+
+    /// Makes durable what the leader cannot recall. It knows neither a lease that was lost, nor one whose file is not
+    /// created yet.
+    pub(super) async fn sync_without_recall(&self) -> Result<(), Error> {
         let mut lost = self.files.table.active();
         lost.retain(|inode| self.files.update(inode, |state| state.writeback.lease.is_lost()));
         self.files.sync(lost).await?;
-        self.namespace().until_all_known().await?;
-        self.recall_tree(dir).await
+        self.namespace().until_all_known().await
     }
 
     /// Makes this client's writes to some files durable. Inline data that is a delegated operation precedes later ones.

@@ -7,7 +7,7 @@ use wire::meta::{Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
 use super::Files;
 use super::handle::ContentToken;
 use super::inode::{Inode, State};
-use crate::client::rpc::RequestTime;
+use crate::client::rpc::{RequestTime, is_virtual};
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -69,9 +69,8 @@ impl Files {
         if is_lost {
             return false;
         }
-        if is_known
-            && (self.rpc.config.sharing == Sharing::Sole || self.namespace.attr_here(inode.ino).is_some())
-        {
+        let has_no_other_writer = self.rpc.config.sharing == Sharing::Sole || is_virtual(inode.ino);
+        if is_known && (has_no_other_writer || self.namespace.attr_here(inode.ino).is_some()) {
             return true;
         }
         let Some((attr, versions)) = self.namespace.known_file(inode.ino) else { return false };

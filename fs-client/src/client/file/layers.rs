@@ -14,12 +14,13 @@ use wire::chunk::BLOCK_BYTES;
 use wire::layer::Layer;
 use wire::layout::Piece;
 use wire::meta::{CloneFile, FsReply, FsRequest, LeaseRequest};
+use wire::status::FsError;
 use wire::version::Added;
 
 use super::Files;
 use super::handle::File;
 use super::inode::{Inode, State};
-use crate::client::rpc::{Change, ChunkListing, Existing, RequestTime, Stack, Validity};
+use crate::client::rpc::{Change, ChunkListing, Existing, RequestTime, Stack, Validity, is_virtual};
 use crate::client::writeback::Content;
 use crate::error::Error;
 
@@ -137,7 +138,12 @@ impl Files {
         self.until_trusted(Some(to)).await?;
         let session = self.rpc.session.id();
         to.not_lost()?;
-        let clone = CloneFile { from: from.ino(), snapshot: None, to: to.ino(), len };
+        let (source, snapshot) = match self.rpc.snapshots.origin(from.ino()) {
+            Some(origin) => (origin.ino, Some(origin.view.snapshot)),
+            None if is_virtual(from.ino()) => return Err(FsError::Stale.into()),
+            None => (from.ino(), None),
+        };
+        let clone = CloneFile { from: source, snapshot, to: to.ino(), len };
         let reply =
             self.namespace.fs_in(session, FsRequest::Lease(LeaseRequest::CloneFile(Added(clone)))).await;
         self.namespace.note_change();

@@ -4,7 +4,10 @@
 //!    alone, so each grant serves at least one operation.
 //! 2. A lease is released only when the write-back cache is clean.
 //! 3. A recall releases no lease between two parts of an append (`tests`: `a_writev_of_many_buffers_stays_whole`).
+//! 4. The release of a lease waits for no request for another one, because the leader holds those back during the pause
+//!    for a snapshot (`recall_waits_for_no_other_lease`).
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::sync::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
@@ -230,8 +233,8 @@ impl Files {
         let decide =
             || self.update(&inode, |state| state.writeback.lease.recall(grant, by, asked, Instant::now()));
         // A recall can overtake the reply that grants the lease.
-        if decide() == RecallStep::Unused {
-            drop(self.creating.write().await);
+        if grant == DataVersion(0) {
+            self.until_created(&inode).await;
         }
         drop(inode.gate.lock().await);
         loop {
@@ -253,6 +256,21 @@ impl Files {
                     self.namespace.notices.released(ino, grant);
                     return self.namespace.send_notices().await;
                 }
+            }
+        }
+    }
+
+    /// Rule 4. Returns when the client has recorded a lease of the file, or when no reply can bring that of its creation.
+    async fn until_created(&self, inode: &Inode) {
+        let mut earlier_creations = pin!(self.creations.until_ended());
+        loop {
+            let changed = inode.changed.notified();
+            if !inode.state().writeback.lease.is_none() {
+                return;
+            }
+            tokio::select! {
+                () = &mut earlier_creations => return,
+                () = changed => {}
             }
         }
     }

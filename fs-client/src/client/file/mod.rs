@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `inode`, `table`, `handle` | the state of an inode, the set of inodes, and open files |
 //! | `leasing` | acquires and releases write leases, and answers recalls |
+//! | `creations` | the requests in flight that may bring the write lease of a new file |
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
 //! | `window`, `elastic` | limit the bytes that are dirty or in flight, by the measured rate |
 //! | `current` | makes sure that a read sees the writes of other clients |
@@ -19,6 +20,7 @@
 
 mod backlog;
 mod commit;
+mod creations;
 mod current;
 mod elastic;
 mod events;
@@ -43,7 +45,7 @@ use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tokio::sync::{Notify, RwLock, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use wire::id::{DataVersion, Ino};
 
 pub(crate) use current::{Content, Progress};
@@ -76,8 +78,7 @@ pub(crate) struct Files {
     guards: guards::Guards,
     /// The number of the last handle.
     handles: AtomicU64,
-    /// A create shares this from its request until its lease is recorded.
-    pub(crate) creating: RwLock<()>,
+    pub(crate) creations: creations::Creations,
     /// The recalls that are being answered.
     recalls: Mutex<HashSet<(Ino, DataVersion)>>,
     /// Asks the mount to call [`Inode::end_append`].
@@ -110,7 +111,7 @@ impl Files {
             backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),
-            creating: RwLock::default(),
+            creations: creations::Creations::default(),
             recalls: Mutex::default(),
             report_end_of_write: OnceLock::new(),
             window: window::Window::new(config.window_bytes, config.max_growth),

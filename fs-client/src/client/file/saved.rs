@@ -242,7 +242,7 @@ impl Files {
             // Rule 1.
             backlog: _,
             merges: _,
-            creating: _,
+            creations: _,
             recalls: _,
             report_end_of_write: _,
             window: _,

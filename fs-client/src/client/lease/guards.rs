@@ -223,6 +223,7 @@ pub(crate) fn before_request(request: &FsRequest, session: SessionId) -> Result<
         F::Lease(LeaseRequest::CloneFile(_)) => true,
         F::CreateUnnamed { .. } | F::SetAttr { .. } | F::SetXattr { .. } | F::RemoveXattr { .. } => true,
         F::SetQuota { .. } | F::SetTrash { .. } | F::BreakLock { .. } => true,
+        F::Volume(request) => request.0.is_mutation(),
         request => request.changed_dirs().next().is_some(),
     };
     if is_own_change { in_session(session) } else { Ok(()) }

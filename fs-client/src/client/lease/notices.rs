@@ -17,6 +17,7 @@ use wire::id::{DataVersion, Ino};
 use wire::meta::{Access, FsRequest, LeaseRequest, MAX_LEASE_BATCH};
 
 use super::Namespace;
+use crate::client::rpc::is_virtual;
 use crate::error::Error;
 use crate::locked;
 
@@ -69,6 +70,10 @@ impl Notices {
     }
 
     fn change(&self, key: Key, change: impl FnOnce(&mut Open)) {
+        // No open file keeps a snapshot.
+        if is_virtual(key.0) {
+            return;
+        }
         let mut state = locked(&self.state);
         let open = state.open.entry(key).or_default();
         change(open);

@@ -16,6 +16,7 @@ mod resting;
 mod retry;
 mod saved;
 mod session;
+mod snapshots;
 mod stack;
 mod throttle;
 
@@ -42,6 +43,7 @@ pub(crate) use namespace::Answer;
 pub(crate) use retry::Retry;
 pub(crate) use saved::{Contact, SavedRpc};
 pub(crate) use session::{RequestTime, slept};
+pub(crate) use snapshots::{Origin, RAW_NAME, SnapshotDir, is_virtual};
 pub(crate) use stack::{Stack, Validity};
 
 use crate::config::ClientConfig;
@@ -80,6 +82,7 @@ pub(crate) struct Rpc {
     pub(crate) clock: clock::Clock,
     pub(crate) operations: Operations,
     pub(crate) abandoned: abandoned::Abandoned,
+    pub(crate) snapshots: snapshots::Snapshots,
     net: Net,
     /// The addresses of the namespace servers.
     members: NamespaceServers,
@@ -128,6 +131,7 @@ impl Rpc {
             clock: clock::Clock::default(),
             operations: Operations::default(),
             abandoned: abandoned::Abandoned::default(),
+            snapshots: snapshots::Snapshots::default(),
             net,
             members,
             voters: AtomicUsize::new(1),

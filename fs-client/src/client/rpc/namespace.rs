@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::id::{CallSeq, SessionId};
+use wire::meta::volume::VolumeRequest;
 use wire::meta::{FsReply, FsRequest, LeaseRequest, MetaCall, MetaReply, MetaRequest};
 use wire::net::{CallError, Delivery};
 use wire::status::{Advice, Status};
@@ -18,9 +19,13 @@ use wire::status::{Advice, Status};
 use super::Rpc;
 use super::retry::Retry;
 use super::session::RequestTime;
+use super::snapshots::virtual_inode;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::metrics::add;
+
+/// The longest time for which the leader pauses a volume's writers before it answers the request for a snapshot.
+const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
 /// A reply of the namespace.
 #[derive(Debug)]
@@ -38,10 +43,11 @@ fn is_numbered(request: &FsRequest) -> bool {
         || matches!(request, FsRequest::Lease(LeaseRequest::Open { .. } | LeaseRequest::Opens { .. }))
 }
 
-/// How long the namespace may hold a request because it has no news.
+/// How long the namespace may hold a request because it waits for other clients.
 fn wait_of(request: &FsRequest) -> Duration {
     match request {
         FsRequest::Watch { wait_ms, .. } => Duration::from_millis(u64::from(*wait_ms)),
+        FsRequest::Volume(request) if matches!(*request.0, VolumeRequest::Take(_)) => LONGEST_PAUSE,
         _ => Duration::ZERO,
     }
 }
@@ -53,6 +59,7 @@ fn is_for_once(request: &FsRequest, sharing: Sharing) -> bool {
         F::Create { exclusive, .. } => *exclusive,
         F::Mkdir { .. } | F::Mknod { .. } | F::Symlink { .. } | F::Link { .. } => true,
         F::Unlink { .. } | F::Rmdir { .. } | F::Rename { .. } => true,
+        F::Volume(request) => request.0.is_mutation(),
         _ if sharing == Sharing::Sole => false,
         F::Lease(LeaseRequest::Flush(flush)) => flush.then.is_some(),
         F::SetAttr { .. } | F::SetXattr { .. } | F::RemoveXattr { .. } => true,
@@ -94,6 +101,21 @@ impl Rpc {
     /// # Errors
     /// Among others [`Error::InDoubt`], see rule 2.
     pub(crate) async fn call(
+        &self,
+        (request, beside): (&FsRequest, Bytes),
+        deadline: Instant,
+        may_send: impl Fn(SessionId) -> Result<(), Error>,
+    ) -> Result<Answer, Error> {
+        let Some(ino) = virtual_inode(request) else {
+            return self.call_namespace((request, beside), deadline, may_send).await;
+        };
+        // The box keeps the futures of all other requests small.
+        let reply = Box::pin(self.call_virtual(ino, request, deadline)).await?;
+        Ok(Answer { reply, beside: Bytes::new(), session: self.session.id() })
+    }
+
+    /// The same for a request that has no virtual inode.
+    pub(super) async fn call_namespace(
         &self,
         (request, beside): (&FsRequest, Bytes),
         deadline: Instant,

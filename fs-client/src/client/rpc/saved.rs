@@ -103,6 +103,8 @@ impl Rpc {
             has_room,
             // They hold back the release of a lease, and a frozen client has none.
             abandoned: _,
+            // The caller saves them as an attachment.
+            snapshots: _,
             // The successor has its own, or learns them.
             config: _,
             runtime: _,

@@ -26,9 +26,10 @@ use super::root::Root;
 use super::same_call::SameCall;
 use super::sqlite::SharedMemoryFiles;
 use super::trash::{self, InTrash};
+use super::volume::{self, ControlHandle};
 use super::xattrs::is_neither;
 use crate::client::guards::{Scope, inherit};
-use crate::client::{Client, File, PageCache, PendingChange};
+use crate::client::{Client, File, PageCache, PendingChange, is_virtual};
 use crate::config::Sharing;
 use crate::error::Error;
 
@@ -38,6 +39,9 @@ const MAX_WRITE_BYTES: u32 = 1 << 20;
 const STATFS_BLOCK_BYTES: u32 = 4096;
 /// The reported number of free inodes. There is no real limit.
 const FREE_INODES: u64 = 1 << 40;
+/// The first handle of a control file. Such a handle can be the destination of a copy, which comes as a request about its
+/// source. No open file may have the same number (`tests`: `control_file_is_no_way_into_an_open_file`).
+const FIRST_CONTROL_HANDLE: u64 = 1 << 63;
 
 /// The kernel's node id of an inode, on a mount with this root.
 pub(super) fn node_of(ino: Ino, root: Root) -> u64 {
@@ -68,6 +72,7 @@ pub(crate) struct Adapter {
     pub(super) process_trees: Arc<ProcessTrees>,
     dirs: Handles<DirHandle>,
     pub(super) watches: Arc<Handles<WatchHandle>>,
+    pub(super) controls: Handles<ControlHandle>,
     /// Becomes true when the mount is about to end. Requests that could wait for ever then fail.
     pub(super) ending: watch::Sender<bool>,
     interrupts: Arc<Interrupts>,
@@ -101,8 +106,10 @@ mod names;
 mod opening;
 mod private;
 mod saved;
+mod snapshots;
 
 pub(super) use saved::SavedAdapter;
+pub(super) use snapshots::hides_privileges;
 
 fn new_inode(request: &Request<'_>, mode: u32, umask: u32) -> NewInode {
     let (mode, umask) = ((mode & 0o7777) as u16, (umask & 0o777) as u16);
@@ -163,6 +170,7 @@ impl Adapter {
             process_trees: Arc::default(),
             dirs: Handles::default(),
             watches: Arc::default(),
+            controls: Handles::starting_at(FIRST_CONTROL_HANDLE),
             ending: watch::Sender::new(false),
             interrupts,
             handovers: handover::Requests::default(),
@@ -335,6 +343,12 @@ impl Adapter {
         if let Some(dir) = changes::watched(request.node) {
             return self.watch(dir, request, reply);
         }
+        if let Some(dir) = volume::controlled(request.node) {
+            return self.control(dir, request, reply);
+        }
+        if is_virtual(ino) && !snapshots::is_served_as_live(ino, &request.operation) {
+            return self.dispatch_virtual(ino, request, reply);
+        }
         let caller = Caller { thread: request.pid, uid: request.uid, gid: request.gid };
         let reply = self.follow_change(request, reply);
         match request.operation {
@@ -376,7 +390,9 @@ impl Adapter {
             O::Rename { name, new_parent, new_name, flags } => {
                 self.rename(caller, (ino, name), (self.ino(new_parent), new_name), flags, reply);
             }
-            O::Link { node, .. } if changes::watched(node).is_some() => reply.error(Errno::PERM),
+            O::Link { node, .. } if changes::watched(node).or(volume::controlled(node)).is_some() => {
+                reply.error(Errno::PERM)
+            }
             O::Link { node, name: entry } => {
                 let entry = or_reply!(reply, name(entry));
                 let recheck = self.recheck(caller, self.ino(node));

@@ -6,8 +6,8 @@ use wire::id::Ino;
 use wire::meta::{AttrChanges, FileKind, KernelCheck, RenameMode};
 use wire::status::FsError;
 
-use super::{Adapter, after};
-use crate::client::{Change, PendingChange};
+use super::{Adapter, after, snapshots};
+use crate::client::{Change, PendingChange, is_virtual};
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::Validity;
@@ -15,7 +15,7 @@ use crate::mount::convert::{self, errno, name};
 use crate::mount::kernel::{Listing, Operation, Reply, Request, SetAttr};
 use crate::mount::lent::{AttrReply, ReplyKind};
 use crate::mount::lookups::{Caller, PendingLookup};
-use crate::mount::{changes, sqlite};
+use crate::mount::{changes, sqlite, volume};
 
 const STICKY: u16 = 0o1000;
 
@@ -66,6 +66,7 @@ impl Adapter {
                 self.spawn_entry(reply, |client| async move { client.lookup_parent(parent).await });
             }
             b"." | b".." => self.spawn_entry(reply, |client| async move { client.getattr(parent).await }),
+            volume::CONTROL_NAME => volume::look_up_control(parent, reply),
             _ => self.look_up_entry(caller, (parent, entry), reply),
         }
     }
@@ -104,6 +105,9 @@ impl Adapter {
             }
             let changes = client.changes();
             let found = match client.lookup(parent, entry.clone()).await {
+                Ok(attr) if is_virtual(attr.ino) => {
+                    return snapshots::reply_entry(&client, reply, parent, attr);
+                }
                 Ok(attr) => Some(attr),
                 Err(Error::Fs(FsError::NotFound)) => None,
                 Err(error) => {
@@ -285,7 +289,7 @@ impl Adapter {
             let (mut listing, mut offer) = (Listing::new(size), lent.offer());
             let listed = dir.list(&client, offset, |line| {
                 // `.` and `..` need no attributes: the kernel looks at their number only.
-                let kind = line.entry.map_or(FileKind::Directory, |entry| entry.kind);
+                let kind = line.kind();
                 if !with_attrs {
                     return listing.add(line.ino.0, line.position, kind, line.name);
                 }

@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 use wire::id::Ino;
 
 use super::Adapter;
-use crate::client::{Client, Contact, Frozen, InUse, SavedClient};
+use crate::client::{Client, Contact, Frozen, InUse, SavedClient, is_virtual};
 use crate::mount::changes::{self, SavedWatch, WatchHandle};
 use crate::mount::dir::{DirHandle, SavedDir};
 use crate::mount::guards::{self, SavedTrees};
 use crate::mount::handles::SavedHandles;
 use crate::mount::kernel::{Notifier, Operation, Request};
 use crate::mount::root::Root;
+use crate::mount::volume::{ControlHandle, SavedControl};
 use crate::saved::{Attachments, HandoverError, Span, entry};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -24,6 +25,9 @@ pub(in crate::mount) struct SavedAdapter {
     files: SavedHandles<usize>,
     dirs: SavedHandles<SavedDir>,
     watches: SavedHandles<SavedWatch>,
+    /// A predecessor without snapshots has none.
+    #[serde(default)]
+    controls: Option<SavedHandles<SavedControl>>,
     process_trees: SavedTrees,
     by_name: Vec<(u32, Ino)>,
     removed: Span,
@@ -56,6 +60,7 @@ impl Adapter {
             files,
             dirs,
             watches,
+            controls,
             process_trees,
             by_name,
             removed,
@@ -91,6 +96,7 @@ impl Adapter {
             files,
             dirs: dirs.save(|dir| dir.save()),
             watches: watches.save(|watch| watch.save(attachments)),
+            controls: Some(controls.save(|control| control.save(attachments))),
             process_trees,
             by_name: by_name.save(),
             removed: attachments.encode(&removed.save())?,
@@ -110,6 +116,7 @@ impl Adapter {
             files,
             dirs,
             watches,
+            controls,
             process_trees,
             by_name,
             removed,
@@ -119,9 +126,20 @@ impl Adapter {
         let adapter = Adapter::new(client.clone(), root, takes_delegations);
         adapter.lent.inherit();
         adapter.files.restore(files, |index| entry(&in_use.files, index).cloned())?;
-        adapter.files.all().iter().for_each(|file| adapter.pages.adopt(file));
+        // The pages of a snapshot's file need no care.
+        adapter
+            .files
+            .all()
+            .iter()
+            .filter(|file| !is_virtual(file.ino()))
+            .for_each(|file| adapter.pages.adopt(file));
         adapter.dirs.restore(dirs, |dir| Ok(Arc::new(DirHandle::restore(&client, &dir))))?;
         adapter.watches.restore(watches, |watch| WatchHandle::restore(&watch, attachments).map(Arc::new))?;
+        if let Some(controls) = controls {
+            adapter
+                .controls
+                .restore(controls, |control| ControlHandle::restore(&control, attachments).map(Arc::new))?;
+        }
         adapter.process_trees.restore(process_trees, &in_use.guards, attachments)?;
         by_name.into_iter().for_each(|(thread, ino)| adapter.by_name.found(thread, ino));
         adapter.removed.restore(attachments.decode(removed)?);

@@ -60,6 +60,10 @@ pub(super) const GETATTR_HANDLE: u32 = 1;
 pub(in crate::mount) const WATCH_FROM: u32 = 0x4008_4201;
 /// The ioctl that returns its position: `_IOR('B', 2, u64)`.
 pub(in crate::mount) const WATCH_POSITION: u32 = 0x8008_4202;
+/// The ioctl that makes a call through the control file for volumes: `_IOW('B', 3, [u8; 4096])`.
+pub(in crate::mount) const VOLUME_CALL: u32 = 0x5000_4203;
+/// The size of its argument.
+pub(in crate::mount) const VOLUME_CALL_BYTES: usize = 4096;
 
 /// The last byte of a file, as the kernel counts.
 pub(super) const LAST_BYTE: u64 = i64::MAX as u64;

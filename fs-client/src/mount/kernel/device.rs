@@ -23,6 +23,8 @@ const WATCH_FROM: Opcode = opcode::write::<u64>(b'B', 1);
 const WATCH_POSITION: Opcode = opcode::read::<u64>(b'B', 2);
 const _: () =
     assert!(WATCH_FROM == abi::WATCH_FROM as Opcode && WATCH_POSITION == abi::WATCH_POSITION as Opcode);
+const VOLUME_CALL: Opcode = opcode::write::<[u8; abi::VOLUME_CALL_BYTES]>(b'B', 3);
+const _: () = assert!(VOLUME_CALL == abi::VOLUME_CALL as Opcode);
 
 /// Makes an open `.brickyard.watch` report the changes after a journal index, from its next read on.
 ///
@@ -40,6 +42,15 @@ pub fn watch_from(watch: impl AsFd, after: JournalIndex) -> io::Result<()> {
 pub fn watch_position(watch: impl AsFd) -> io::Result<JournalIndex> {
     // SAFETY: the kernel writes eight bytes where it is pointed to, and `Getter` points it to a `u64`.
     Ok(JournalIndex(unsafe { ioctl(watch, Getter::<WATCH_POSITION, u64>::new()) }?))
+}
+
+/// Makes a call through an open control file for volumes.
+pub(in crate::mount) fn volume_call(
+    control: impl AsFd,
+    call: [u8; abi::VOLUME_CALL_BYTES],
+) -> Result<(), Errno> {
+    // SAFETY: the kernel reads as many bytes as the opcode says, and `Setter` points it to an array of that size.
+    unsafe { ioctl(control, Setter::<VOLUME_CALL, [u8; abi::VOLUME_CALL_BYTES]>::new(call)) }
 }
 
 /// Opens `/dev/fuse`.

@@ -22,11 +22,11 @@ mod serve;
 mod standby;
 
 pub(super) use abi::{
-    OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, WATCH_FROM,
-    WATCH_POSITION,
+    OPEN_DIRECT, OPEN_KEEP_CACHE, OPEN_NO_FLUSH, OPEN_PARALLEL_WRITES, OPEN_STREAM, OpenFlags, VOLUME_CALL,
+    VOLUME_CALL_BYTES, WATCH_FROM, WATCH_POSITION,
 };
 pub(super) use attach::{InitOptions, Options, attach, attach_dead};
-pub(super) use device::open as open_device;
+pub(super) use device::{open as open_device, volume_call};
 pub use device::{watch_from, watch_position};
 pub(super) use interrupts::Interrupts;
 pub(super) use notifier::{Notifier, StaleEntry};

@@ -304,6 +304,17 @@ impl Listing {
         (kind, name): (FileKind, &[u8]),
         known: impl FnOnce() -> Option<(Attr, (Duration, Duration))>,
     ) -> bool {
+        self.add_with_node(ino, (ino, position), (kind, name), known)
+    }
+
+    /// The same for an inode whose node id is not the number that programs see.
+    pub(in crate::mount) fn add_with_node(
+        &mut self,
+        node: u64,
+        (ino, position): (u64, u64),
+        (kind, name): (FileKind, &[u8]),
+        known: impl FnOnce() -> Option<(Attr, (Duration, Duration))>,
+    ) -> bool {
         let at = self.output.0.len();
         if at + ENTRY_BYTES + (LINE_BYTES + name.len()).next_multiple_of(8) > self.most {
             return true;
@@ -311,7 +322,7 @@ impl Listing {
         match known() {
             Some((attr, valid)) => {
                 self.entries.push(at);
-                self.output.entry(ino, valid.0, valid.1, &attr)
+                self.output.entry(node, valid.0, valid.1, &attr)
             }
             None => self.output.zeros(ENTRY_BYTES),
         };

@@ -56,9 +56,18 @@ impl Namespace {
         Some(known)
     }
 
-    /// The attributes of an inode, if a delegation or a read lease covers it.
+    /// The attributes of an inode, if a delegation or a read lease covers it, or if it is a cached one of a snapshot.
     pub(crate) fn known_inode(self: &Arc<Self>, ino: Ino) -> Option<Attr> {
-        self.attr_here(ino).or_else(|| self.used(self.leases.get(ino)))
+        self.known_without_lease(ino).or_else(|| self.used(self.leases.get(ino)))
+    }
+
+    fn known_without_lease(&self, ino: Ino) -> Option<Attr> {
+        self.attr_here(ino).or_else(|| self.rpc.known_virtual(ino))
+    }
+
+    /// Drops what is cached of an inode, after a request that may have changed it and has released no lease.
+    pub(crate) fn forget(&self, ino: Ino) {
+        self.leases.forget_these(&[ino]);
     }
 
     /// The state of a regular file, if a read lease covers it. No other client holds its write lease then.
@@ -70,7 +79,7 @@ impl Namespace {
 
     /// The value or the absence of an extended attribute, if that is known.
     pub(crate) fn known_xattr(self: &Arc<Self>, ino: Ino, name: &[u8]) -> Option<Option<Bytes>> {
-        match self.attr_here(ino) {
+        match self.known_without_lease(ino) {
             Some(attr) => (attr.xattrs == 0).then_some(None),
             None => self.used(self.leases.xattr(ino, name)),
         }

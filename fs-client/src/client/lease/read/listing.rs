@@ -10,13 +10,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{DirCookie, Ino};
 use wire::meta::{
-    Attr, FileKind, FileVersions, FsReply, FsRequest, LeasedPage, List, Name, Page, PageStart,
+    Attr, DirEntry, FileKind, FileVersions, FsReply, FsRequest, LeasedPage, List, Name, Page, PageStart,
     ReadLeaseGrant, Timestamp,
 };
 use wire::version::{Added, DIRECTORY_BATCHES};
 
 use super::super::Namespace;
 use super::State;
+use crate::client::rpc::{SnapshotDir, is_virtual};
 use crate::error::Error;
 use crate::locked;
 
@@ -50,13 +51,17 @@ pub(crate) struct Listed {
 
 impl Listed {
     fn of(page: &Page) -> Self {
-        let entries = page.entries.iter().map(|entry| ListedEntry {
+        Self::new(page.parent, &page.entries, page.end)
+    }
+
+    fn new(parent: Ino, entries: &[DirEntry], end: bool) -> Self {
+        let entries = entries.iter().map(|entry| ListedEntry {
             name: entry.name.clone(),
             ino: entry.ino,
             kind: entry.kind,
             cookie: entry.cookie,
         });
-        Self { parent: page.parent, entries: entries.collect(), end: page.end }
+        Self { parent, entries: entries.collect(), end }
     }
 }
 
@@ -149,6 +154,9 @@ fn subdirs(page: &Page) -> impl DoubleEndedIterator<Item = Ino> {
 impl Namespace {
     /// The entries of a directory after a cookie, from the cache or from the namespace.
     pub(crate) async fn list(self: &Arc<Self>, dir: Ino, after: DirCookie) -> Result<Listed, Error> {
+        if is_virtual(dir) {
+            return Box::pin(self.list_virtual(dir, after)).await;
+        }
         let is_walk = after == DirCookie(0) && locked(&self.leases.walks).enter(dir);
         let cached = || self.leases.read().known(dir)?.listing.as_ref()?.page(after);
         if let Some(listed) = self.list_here(dir, after).or_else(|| self.used(cached())) {
@@ -168,6 +176,19 @@ impl Namespace {
         let page = self.fetch_page(List { dir, start: PageStart::After(after), max, with_attrs }).await?;
         locked(&self.leases.walks).add(subdirs(&page));
         Ok(Listed::of(&page))
+    }
+
+    /// The same in a snapshot, whose attributes the client caches without a lease.
+    async fn list_virtual(&self, ino: Ino, after: DirCookie) -> Result<Listed, Error> {
+        // Each snapshot in a snapshot directory would cost a request.
+        let with_attrs = SnapshotDir::of(ino).is_none();
+        let page = self.fs(FsRequest::ReadDir { ino, after, max: FIRST_PAGE, with_attrs });
+        match tokio::try_join!(page, self.fs(FsRequest::LookupParent { ino }))? {
+            (FsReply::Entries { entries, end }, FsReply::Attr(parent)) => {
+                Ok(Listed::new(parent.ino, &entries, end))
+            }
+            _ => Err(Error::unexpected("the namespace", "entries and their parent")),
+        }
     }
 
     /// Fetches the first page of a directory, with those of the directories that a walk will reach next. `None` if the

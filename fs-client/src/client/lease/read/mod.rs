@@ -33,6 +33,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::Ino;
+use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{
     Attr, FileKind, FileVersions, FsReply, FsRequest, LEASE, LEASE_AT_LEADER, LEASE_RESUMABLE, LeasePayload,
     LeaseRequest, Name, ReadLeaseGrant, ReadLeaseRequest, TRASH_NAME, Timestamp,
@@ -243,8 +244,8 @@ impl State {
         }
         let is_absent = names.is_some_and(|names| names.whole)
             || self.inodes.get(&dir).is_some_and(|known| known.absent.contains(name));
-        // The trash may come with anything that is removed.
-        (is_absent && name.as_bytes() != TRASH_NAME).then_some(None)
+        // The trash may come with anything that is removed, and no listing has the snapshot directory.
+        (is_absent && ![TRASH_NAME, SNAPSHOTS_NAME].contains(&name.as_bytes())).then_some(None)
     }
 
     fn asked_under(&self, ino: Ino) -> Option<AskedUnder> {

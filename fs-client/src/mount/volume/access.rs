@@ -1,0 +1,117 @@
+//! Which users may make which requests about volumes. The namespace checks credentials, and knows no users.
+//!
+//! | request | users |
+//! |---|---|
+//! | find a volume, list its snapshots | all who can search the directory |
+//! | take a snapshot | root and the owner of the volume's root; all for a name that begins with `job-` |
+//! | delete, hold or release a snapshot | root and the user who took it |
+//! | any other | root |
+//!
+//! 1. Only root gets a reply with paths below a volume's root, because no permission is checked along them (`tests`:
+//!    `users_manage_only_their_own_snapshots`).
+//! 2. A snapshot records the user whom the kernel names, whatever the request says (the same test).
+
+use wire::id::Ino;
+use wire::meta::Name;
+use wire::meta::volume::{
+    NewSnapshot, SnapshotInfo, SnapshotRef, VolumeRejection, VolumeReply, VolumeRequest,
+};
+use wire::version::SNAPSHOTS;
+
+use super::{Allowed, VolumeError};
+use crate::client::Client;
+use crate::error::Error;
+
+/// Every user may take a snapshot whose name begins with this.
+pub(super) const JOB_PREFIX: &str = "job-";
+/// The most such snapshots of a user in a volume that belongs to another. Concurrent requests can exceed it.
+pub(super) const MAX_JOB_SNAPSHOTS: usize = 32;
+
+/// A user of a mount.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::mount) struct User<'a> {
+    pub(in crate::mount) client: &'a Client,
+    pub(in crate::mount) uid: u32,
+}
+
+impl User<'_> {
+    /// Sends a request if the user may make it. A rejection is an error.
+    pub(super) async fn request(self, mut request: VolumeRequest) -> Result<VolumeReply, VolumeError> {
+        if self.client.map().version() < SNAPSHOTS {
+            return Err(VolumeError::NotFinalized);
+        }
+        if let VolumeRequest::Take(new) = &mut request {
+            new.uid = self.uid;
+        }
+        if self.uid != 0 {
+            self.check(&request).await?;
+        }
+        self.send(request).await
+    }
+
+    /// Takes a snapshot that stays until it is deleted.
+    pub(in crate::mount) async fn take(self, volume: Ino, name: Name) -> Result<(), VolumeError> {
+        let new = NewSnapshot { volume, name, uid: self.uid, hold: None, is_temporary: false };
+        self.request(VolumeRequest::Take(new)).await.map(drop)
+    }
+
+    /// Deletes the snapshot that has a name.
+    pub(in crate::mount) async fn delete(self, volume: Ino, name: &Name) -> Result<(), VolumeError> {
+        let id = self.find(volume, |info| info.name == *name).await?.id;
+        self.request(VolumeRequest::Delete(SnapshotRef { volume, id })).await.map(drop)
+    }
+
+    /// Refuses any user but root.
+    pub(super) fn require_root(self) -> Result<(), VolumeError> {
+        if self.uid == 0 { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Root)) }
+    }
+
+    /// The rules for a user other than root.
+    async fn check(self, request: &VolumeRequest) -> Result<(), VolumeError> {
+        use VolumeRequest as V;
+        match request {
+            V::Find { .. } | V::Snapshots { .. } => Ok(()),
+            V::Take(new) => self.check_take(new).await,
+            V::Delete(snapshot) | V::Hold(snapshot, _) | V::Release(snapshot, _) => {
+                let taker = self.find(snapshot.volume, |info| info.id == snapshot.id).await?.uid;
+                if taker == self.uid { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Taker)) }
+            }
+            V::Create { .. } | V::Remove { .. } | V::Schedule { .. } | V::List { .. } | V::Diff(_) => {
+                self.require_root()
+            }
+        }
+    }
+
+    async fn check_take(self, new: &NewSnapshot) -> Result<(), VolumeError> {
+        if self.client.getattr(new.volume).await?.uid == self.uid {
+            return Ok(());
+        }
+        if !new.name.as_bytes().starts_with(JOB_PREFIX.as_bytes()) {
+            return Err(VolumeError::NotPermitted(Allowed::Owner));
+        }
+        let taken = self.snapshots(new.volume).await?.iter().filter(|info| info.uid == self.uid).count();
+        if taken < MAX_JOB_SNAPSHOTS { Ok(()) } else { Err(VolumeError::TooManyJobSnapshots) }
+    }
+
+    async fn find(
+        self,
+        volume: Ino,
+        is_it: impl Fn(&SnapshotInfo) -> bool,
+    ) -> Result<SnapshotInfo, VolumeError> {
+        self.snapshots(volume).await?.into_iter().find(is_it).ok_or(VolumeRejection::NoSnapshot.into())
+    }
+
+    async fn snapshots(self, volume: Ino) -> Result<Vec<SnapshotInfo>, VolumeError> {
+        match self.send(VolumeRequest::Snapshots { volume }).await? {
+            VolumeReply::Snapshots(snapshots) => Ok(snapshots),
+            _ => Err(Error::unexpected("the namespace", "a list of snapshots").into()),
+        }
+    }
+
+    async fn send(self, request: VolumeRequest) -> Result<VolumeReply, VolumeError> {
+        match self.client.volume_request(request).await? {
+            VolumeReply::Rejected(rejection) => Err(rejection.into()),
+            reply => Ok(reply),
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The messages between a program and a [control file](super::control). The two may be of different releases, so a new
+//! variant goes last.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use wire::id::{Ino, SnapshotId};
+use wire::meta::MAX_NAME_BYTES;
+use wire::meta::volume::{VolumeReply, VolumeRequest};
+
+use super::VolumeError;
+use crate::mount::kernel::VOLUME_CALL_BYTES;
+
+/// The name of the control file. No stored name is as long.
+pub(in crate::mount) const CONTROL_NAME: &[u8] = &[b'%'; MAX_NAME_BYTES + 1];
+
+/// A call about the directory that has the control file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Call {
+    /// -> `Volume`
+    Volume(VolumeRequest),
+    /// -> `Paths`
+    Paths { snapshot: SnapshotId, ino: Ino },
+    /// -> `Ranges`
+    ChangedRanges { from: SnapshotId, to: SnapshotId, ino: Ino, bytes: Range<u64> },
+}
+
+/// The reply to a call that has succeeded.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Answer {
+    Volume(VolumeReply),
+    Paths(Vec<Bytes>),
+    Ranges(Vec<Range<u64>>),
+}
+
+/// What a program reads from the control file after its call.
+pub(super) type Outcome = Result<Answer, VolumeError>;
+
+impl Call {
+    /// Whether it needs a control file that is open for writing.
+    pub(super) fn is_change(&self) -> bool {
+        matches!(self, Call::Volume(request) if request.is_mutation())
+    }
+
+    /// The argument of the ioctl: a length of two bytes, the encoded call, and zeros. `None` if it does not fit.
+    pub(super) fn to_argument(&self) -> Option<[u8; VOLUME_CALL_BYTES]> {
+        let encoded = wire::codec::encode(self).ok()?;
+        let framed = [&u16::try_from(encoded.len()).ok()?.to_le_bytes()[..], &encoded[..]].concat();
+        let mut argument = [0; VOLUME_CALL_BYTES];
+        argument.get_mut(..framed.len())?.copy_from_slice(&framed);
+        Some(argument)
+    }
+
+    /// `None` if the argument is no call of this release.
+    pub(super) fn of_argument(argument: &[u8]) -> Option<Call> {
+        let (len, rest) = argument.split_first_chunk()?;
+        wire::codec::decode(rest.get(..usize::from(u16::from_le_bytes(*len)))?).ok()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use wire::meta::volume::DiffRequest;
+
+    use super::*;
+
+    fn diff(cursor_bytes: usize) -> Call {
+        let (from, to, cursor) = (SnapshotId(3), SnapshotId(4), vec![7; cursor_bytes].into());
+        Call::Volume(VolumeRequest::Diff(DiffRequest { volume: Ino(2), from, to, cursor }))
+    }
+
+    #[test]
+    fn only_a_whole_call_is_decoded() {
+        let argument = diff(1000).to_argument().unwrap();
+        assert_eq!(Call::of_argument(&argument), Some(diff(1000)));
+        assert!(diff(VOLUME_CALL_BYTES).to_argument().is_none());
+        for invalid in [&[][..], &argument[..500], &[0xff; VOLUME_CALL_BYTES], &[1, 0, 99]] {
+            assert_eq!(Call::of_argument(invalid), None);
+        }
+    }
+}
