@@ -400,12 +400,17 @@ impl HostCluster {
 
     /// The same with more options, each after a comma.
     pub fn add_mount_with(&mut self, more: &str) -> Result<PathBuf> {
+        self.add_mount_of("/", more)
+    }
+
+    /// The same for a directory of the filesystem.
+    pub fn add_mount_of(&mut self, dir: &str, more: &str) -> Result<PathBuf> {
         let host = self.world.host()?;
         let name = format!("mount{}", self.mounts.len() + 1);
         let mountpoint = self.workshop.dir(&name)?;
         let token = self.token("client", &[])?;
         let args = words(&format!(
-            "mount {}:/ {} -f -o host={name},cred={},token={token}{more}",
+            "mount {}:{dir} {} -f -o host={name},cred={},token={token}{more}",
             self.namespaces(),
             mountpoint.display(),
             self.workshop.path().join(format!("{name}.cred")).display()

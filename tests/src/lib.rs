@@ -44,6 +44,7 @@ pub mod register;
 pub mod rot;
 pub mod run;
 pub mod seed;
+pub mod snapshots;
 pub mod sources;
 pub mod space;
 pub mod stall;

@@ -1,15 +1,16 @@
 //! Thrashing a cluster: six bricks on six hosts under real programs while everything goes wrong that may.
 //!
-//! Programs: fsx, fio with verification, tar and diff, SQLite, and a writer that remembers every file whose
-//! fsync returned. Faults, one at a time and from a seed: kill -9, SIGSTOP for 3 s and 30 s, a cable pulled, a slow
+//! Programs: fsx, fio with verification, tar and diff, SQLite, a writer that remembers every file whose
+//! fsync returned, and one that takes and deletes snapshots of them all. Faults, one at a time and from a seed: kill -9, SIGSTOP for 3 s and 30 s, a cable pulled, a slow
 //! link, a full disk, flipped blocks, the leader of three members of the namespace killed, and a brick drained while
 //! another one and the leader are killed. Afterwards everything is healed, and then it must hold that
 //!
 //! 1. no program has ever seen a wrong byte or an error, except for an unsynced write that a full disk has refused;
 //! 2. everything that was acknowledged by fsync, and every committed transaction, is there;
-//! 3. every chain gets all its copies back, and `brickyard check --data-too` finds them identical.
+//! 3. every chain gets all its copies back, and `brickyard check --data-too` finds them identical;
+//! 4. every snapshot has the files that were synced before it and a whole database, and has never changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -26,6 +27,7 @@ use crate::disks::{self, Filler};
 use crate::logs::Log;
 use crate::run::{Run, need};
 use crate::seed::{self, Rng};
+use crate::snapshots::{self, Checksums};
 use crate::{HostCluster, Shape, kernel, suites, wait};
 
 const BRICKS: usize = 6;
@@ -45,6 +47,12 @@ const PROMISE_BYTES: u64 = 3_000_000;
 const TOUCHES: u32 = 64;
 /// Bytes flipped at a time.
 const FLIPS: u64 = 12;
+/// The time between two snapshots. A deleted one keeps its data for minutes, so more would fill the disks.
+const SNAPSHOT_EVERY: Duration = Duration::from_secs(15);
+/// The oldest snapshot is deleted when there are more.
+const SNAPSHOTS: usize = 2;
+/// The directories whose files are overwritten in place. A snapshot's checksums cover them.
+const OVERWRITTEN: [&str; 2] = ["fsx", "sqlite"];
 
 /// What was done.
 #[derive(Debug, Default)]
@@ -64,7 +72,10 @@ pub struct Report {
 /// What all threads share.
 #[derive(Debug)]
 struct Scene {
+    /// The volume in which all programs work.
     dir: PathBuf,
+    /// Its snapshots, oldest first.
+    snapshots: Mutex<VecDeque<Snapshot>>,
     stop: AtomicBool,
     /// A disk is full, or was a moment ago.
     tight: AtomicBool,
@@ -76,6 +87,10 @@ struct Scene {
 impl Scene {
     fn goes_on(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
+    }
+
+    fn snapshots(&self) -> std::sync::MutexGuard<'_, VecDeque<Snapshot>> {
+        self.snapshots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lets pass what a full disk excuses.
@@ -172,6 +187,43 @@ fn promised(promises: &Promises) -> std::sync::MutexGuard<'_, Vec<Promise>> {
     promises.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// A snapshot, and what it has to show.
+#[derive(Debug)]
+struct Snapshot {
+    name: String,
+    taken_at: Instant,
+    /// Some of the files that were synced before it, with their paths in it.
+    promises: Vec<Promise>,
+    checksums: Vec<(PathBuf, Checksums)>,
+}
+
+impl Snapshot {
+    fn take(volume: &Path, name: String, promises: &Promises) -> Result<Snapshot> {
+        let mut newest: Vec<Promise> = promised(promises).iter().rev().take(3).cloned().collect();
+        let root = snapshots::take(volume, &name)?;
+        // The writer removes a file only after it has dropped its promise.
+        newest.retain(|promise| promised(promises).iter().any(|kept| kept.path == promise.path));
+        for promise in &mut newest {
+            promise.path = root.join(promise.path.strip_prefix(volume)?);
+        }
+        // The programs remove their directories between two rounds.
+        let dirs = OVERWRITTEN.iter().map(|dir| root.join(dir)).filter(|dir| dir.exists());
+        let checksums = dirs.map(|dir| Checksums::of(&dir).map(|sums| (dir, sums))).collect::<Result<_>>()?;
+        if root.join("sqlite").exists() {
+            // SQLite rolls a transaction back that the snapshot has interrupted.
+            let copy = tempfile::tempdir()?;
+            Run::new("cp").arg("-rT").arg(root.join("sqlite")).arg(copy.path()).ok()?;
+            sqlite_is_whole(copy.path())?;
+        }
+        Ok(Snapshot { name, taken_at: Instant::now(), promises: newest, checksums })
+    }
+
+    fn check(&self) -> Result<()> {
+        self.promises.iter().try_for_each(Promise::check)?;
+        self.checksums.iter().try_for_each(|(dir, checksums)| checksums.verify(dir))
+    }
+}
+
 /// Thrashes for so long, with every kind of fault but those `without`.
 pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> Result<Report> {
     if let Some(unknown) = without.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
@@ -194,10 +246,9 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         cluster.add_brick(number)?;
     }
     cluster.start_mount()?;
-    let dir = cluster.mountpoint().join("thrash");
-    std::fs::create_dir(&dir)?;
     let scene = Arc::new(Scene {
-        dir,
+        dir: snapshots::new_volume(cluster.mountpoint(), "thrash")?,
+        snapshots: Mutex::default(),
         stop: AtomicBool::new(false),
         tight: AtomicBool::new(false),
         times_tight: AtomicU64::new(0),
@@ -219,7 +270,7 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         return Err(error.context(format!("thrash with seed {seed}; the check says: {checked}")));
     }
     report.out_of_space = scene.out_of_space.load(Ordering::Relaxed);
-    aftermath(&mut cluster, &promises, &mut report)
+    aftermath(&mut cluster, (&scene, &promises), &mut report)
         .with_context(|| format!("after thrash with seed {seed}"))?;
     for process in cluster.all() {
         let panics: Vec<String> =
@@ -256,7 +307,7 @@ fn start_programs(
     let dir = |name: &str| scene.dir.join(name);
     let (fsx, fio, tree, sqlite) = (dir("fsx"), dir("fio"), dir("tree"), dir("sqlite"));
     let promise_dir = dir("promises");
-    let promises = promises.clone();
+    let (volume, of_snapshots, promises) = (scene.clone(), promises.clone(), promises.clone());
     let mut rng = Rng::new(seed ^ 0x0070_726f_6d69_7365);
     vec![
         program("fsx", Box::new(move |round| fsx_round(&fsx, seed.wrapping_add(round), &mount_log))),
@@ -264,6 +315,7 @@ fn start_programs(
         program("tar and diff", Box::new(move |_| tree_round(&source, &tree))),
         program("sqlite", Box::new(move |round| sqlite_round(&sqlite, round))),
         program("promises", Box::new(move |round| promise_round(&promise_dir, &promises, &mut rng, round))),
+        program("snapshots", Box::new(move |round| snapshot_round(&volume, &of_snapshots, round))),
     ]
 }
 
@@ -402,6 +454,24 @@ fn promise_round(dir: &Path, promises: &Promises, rng: &mut Rng, round: u64) -> 
     // And one of the others, whatever is going on.
     let some = rng.pick(&promised(promises)).cloned();
     some.map_or(Ok(()), |promise| promise.check())
+}
+
+/// Takes a snapshot if one is due, and checks all of them.
+fn snapshot_round(scene: &Scene, promises: &Promises, round: u64) -> Result<()> {
+    let (mut snapshots, space) = (scene.snapshots(), rustix::fs::statvfs(&scene.dir)?);
+    let has_space = space.f_bavail > space.f_blocks / 2;
+    if snapshots.back().is_none_or(|newest| has_space && newest.taken_at.elapsed() >= SNAPSHOT_EVERY) {
+        snapshots.push_back(Snapshot::take(&scene.dir, round.to_string(), promises)?);
+    }
+    snapshots.iter().try_for_each(Snapshot::check)?;
+    if snapshots.len() > SNAPSHOTS
+        && let Some(oldest) = snapshots.pop_front()
+    {
+        snapshots::delete(&scene.dir, &oldest.name)?;
+    }
+    // The other programs need the processor more.
+    std::thread::sleep(SNAPSHOT_EVERY / 5);
+    Ok(())
 }
 
 // --- faults ---------------------------------------------------------------------------------------
@@ -581,10 +651,17 @@ fn flip(dir: &Path, rng: &mut Rng) -> Result<()> {
 
 // --- afterwards -----------------------------------------------------------------------------------
 
-fn aftermath(cluster: &mut HostCluster, promises: &Promises, report: &mut Report) -> Result<()> {
+fn aftermath(
+    cluster: &mut HostCluster,
+    (scene, promises): (&Scene, &Promises),
+    report: &mut Report,
+) -> Result<()> {
     cluster.wait_whole(HEAL_LIMIT)?;
     let promises = promised(promises).clone();
-    let verify = || promises.iter().try_for_each(Promise::check);
+    let verify = || {
+        promises.iter().try_for_each(Promise::check)?;
+        scene.snapshots().iter().try_for_each(Snapshot::check)
+    };
     verify()?;
     report.promises_kept = promises.len() as u64;
     sqlite_is_whole(&cluster.mountpoint().join("thrash/sqlite"))?;

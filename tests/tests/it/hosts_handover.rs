@@ -23,7 +23,7 @@ use brickyard_tests::kernel::{self, Mapping, RangeLock};
 use brickyard_tests::run::{Done, NOBODY};
 use brickyard_tests::test_dir::setting;
 use brickyard_tests::watch::Watch;
-use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, figure, metrics, suites, wait};
+use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, figure, metrics, snapshots, suites, wait};
 use rustix::fs::{FlockOperation, RawDir, XattrFlags, flock};
 use rustix::io::Errno;
 use rustix::net::{
@@ -526,6 +526,28 @@ fn the_mount_of_up_says_that_it_cannot_hand_over() -> Result<()> {
     let said = upgrade(&cluster.dir("below")?)?.run()?.exited_with(&[1])?.error_text();
     ensure!(said.contains("not the mount point"), "{said}");
     cluster.finish()
+}
+
+/// The kernel goes on using the node ids that the first process has given to the snapshot's inodes.
+#[test]
+fn open_snapshot_outlasts_a_handover() -> Result<()> {
+    let stage = Stage::start(SMALL)?;
+    let volume = snapshots::new_volume(&stage.here, "volume")?;
+    fs::write(volume.join("open"), [7; 10_000])?;
+    fs::write(volume.join("unseen"), "old")?;
+    let snapshot = snapshots::take(&volume, "s")?;
+    let (dir, mut file) = (File::open(&snapshot)?, File::open(snapshot.join("open"))?);
+    ["open", "unseen"].iter().try_for_each(|name| fs::write(volume.join(name), "new"))?;
+    stage.hand_over()?;
+
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    ensure!(bytes == [7; 10_000]);
+    let unseen = rustix::fs::openat(&dir, "unseen", rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty())?;
+    ensure!(std::io::read_to_string(File::from(unseen))? == "old");
+    ensure!(rustix::fs::stat(snapshot.join("open"))?.st_ino == rustix::fs::fstat(&file)?.st_ino);
+    drop((dir, file));
+    stage.cluster.finish()
 }
 
 #[test]

@@ -133,6 +133,18 @@ impl Node {
         self.expect("cd tree; echo new >written && sync written && cat written", "new")
     }
 
+    /// Makes the released tree a volume, and changes the files that a snapshot of it has.
+    fn verify_snapshots(&self) -> Result<()> {
+        self.shell("brickyard volume create tree; brickyard snapshot create tree released")?;
+        self.shell(
+            "cd tree; printf other | dd of=hard bs=1 seek=5000 conv=notrunc,fsync status=none
+            truncate -s 100 sizes/4097; setfattr -x user.origin hard; rm sparse soft",
+        )?;
+        self.verify_tree("tree/.snapshots/released")?;
+        self.expect("cd tree; cmp -l hard .snapshots/released/hard | awk '$1 < 5001 || $1 > 5005'", "")?;
+        self.expect("cd tree; tail -c +5001 hard | head -c 5", "other")
+    }
+
     fn verify_clones(&self) -> Result<()> {
         self.verify_sums("clones", "0.2.0/clones.sha256")?;
         self.expect("lsattr clones/same | cut -d' ' -f1 | tr -d -", "i")?;
@@ -200,6 +212,7 @@ fn run_held_jobs(node: &Node, jobs: &str) -> Result<()> {
 }
 
 fn close_one_machine(node: &Node, mut up: Process) -> Result<()> {
+    node.verify_snapshots()?;
     node.shell("brickyard check --data-too --data /srv/brickyard")?;
     up.stop()
 }
@@ -304,6 +317,14 @@ fn open_three_members(node: &Node) -> Result<ThreeMembers> {
     Ok(ThreeMembers { mount, bricks, servers })
 }
 
+fn snapshot_three_members(node: &Node) -> Result<()> {
+    // The mount learns of the finalization a moment after the command.
+    let version = "getfattr --only-values -n user.brickyard.cluster_version .";
+    eventually(|| node.expect(version, &node.protocol()?.to_string()))?;
+    node.verify_snapshots()?;
+    node.shell(&format!("brickyard check --data-too {}", admin())).map(drop)
+}
+
 fn stop(processes: &mut [Process]) -> Result<()> {
     processes.iter_mut().try_for_each(Process::stop)
 }
@@ -312,6 +333,8 @@ fn stop(processes: &mut [Process]) -> Result<()> {
 fn the_three_member_cluster_of_0_1_0_opens_whole() -> Result<()> {
     let node = Node::new(V0_1_0)?;
     let mut cluster = open_three_members(&node)?;
+    eventually(|| node.shell(&format!("brickyard upgrade finalize {}", admin())).map(drop))?;
+    snapshot_three_members(&node)?;
     cluster.mount.stop()?;
     stop(&mut cluster.bricks)?;
     stop(&mut cluster.servers)
@@ -337,6 +360,10 @@ fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metric
     }
     read_only.stop()?;
 
+    cluster.mount.start()?;
+    snapshot_three_members(&node)?;
+    cluster.mount.stop()?;
+
     // The namespace stores inline files, so a mount with an empty cache reads them while all bricks are down.
     cluster.mount.start()?;
     stop(&mut cluster.bricks)?;
@@ -354,6 +381,10 @@ fn finalize(node: &Node, cluster: &mut ThreeMembers) -> Result<()> {
     cluster.servers[0].start()?;
     node.expect_json(&status, &json!({ "cluster_version": 3 }))?;
     node.expect(formats, "111")?;
+    node.expect(
+        "brickyard volume create tree 2>&1 | grep -o 'until its upgrade is finalized'",
+        "until its upgrade is finalized",
+    )?;
 
     let protocol = node.protocol()?;
     let finalized = json!({ "cluster_version": protocol, "previous": 3, "evicted": [] });

@@ -1,0 +1,280 @@
+//! Snapshots of a volume that several hosts write, also while processes are killed.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::run::Group;
+use brickyard_tests::seed::{self, Rng};
+use brickyard_tests::snapshots::{self, Checksums};
+use brickyard_tests::space::Space;
+use brickyard_tests::test_dir::setting;
+use brickyard_tests::{HostCluster, Run, Shape, uncached, wait};
+use rustix::io::Errno;
+
+use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
+
+const LIMIT: Duration = Duration::from_secs(180);
+const MIB: usize = 1 << 20;
+const HOSTS: usize = 3;
+const BRICKS: usize = 3;
+/// A random snapshot is deleted when there are more.
+const MOST_SNAPSHOTS: usize = 3;
+/// The offset of the counter in a relay file. It is past the size of an inline file.
+const COUNTER_AT: u64 = 8192;
+
+/// Changes the files of one host and a shared one, until a call fails. Between two changes it relays a counter: the first
+/// host raises its own, and each other host copies that of the host before it.
+const WRITER: &str = r#"
+import mmap, os, random, sys, time
+volume, host, rng, sys.stderr = sys.argv[1], int(sys.argv[2]), random.Random(sys.argv[3]), open(sys.argv[4], "a")
+own, source = os.open(f"{volume}/relay{host}", os.O_RDWR), os.open(f"{volume}/relay{max(host - 1, 0)}", os.O_RDONLY)
+shared = os.open(f"{volume}/shared", os.O_RDWR)
+def any_path(): return f"{volume}/host{host}/{rng.choice('ab')}/{rng.randrange(3)}"
+while True:
+    counter = int.from_bytes(os.pread(source, 8, 8192), "little") + (host == 0)
+    os.pwrite(own, counter.to_bytes(8, "little"), 8192)
+    path, at, data = any_path(), rng.randrange(300_000), rng.randbytes(rng.choice([1, 700, 4096, 90_000]))
+    with open(os.open(path, os.O_RDWR | os.O_CREAT), "r+b", buffering=0) as file:
+        match rng.randrange(8):
+            case 0: os.rename(path, any_path())
+            case 1: os.unlink(path)
+            case 2: file.truncate(rng.choice([0, at]))
+            case 3: os.pwrite(shared, data, rng.randrange(5 << 20))
+            case 4:
+                file.truncate(max(file.seek(0, os.SEEK_END), at + len(data)))
+                with mmap.mmap(file.fileno(), 0) as pages:
+                    pages[at : at + len(data)] = data
+            case _: os.pwrite(file.fileno(), data, rng.choice([0, at]))
+    time.sleep(0.02)
+"#;
+
+fn counter(dir: &Path, host: usize) -> Result<u64> {
+    let mut bytes = [0; 8];
+    File::open(dir.join(format!("relay{host}")))?.read_exact_at(&mut bytes, COUNTER_AT)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+/// Three hosts that run [`WRITER`] in one volume.
+struct Story {
+    /// They end before the cluster does.
+    writers: Vec<Group>,
+    cluster: HostCluster,
+    /// The volume on each host's mount.
+    volumes: Vec<PathBuf>,
+    snapshots: BTreeMap<String, Checksums>,
+    rng: Rng,
+}
+
+impl Story {
+    fn start() -> Result<Story> {
+        let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas: 2 })?;
+        (0..2).try_for_each(|number| cluster.add_member(number))?;
+        (0..BRICKS).try_for_each(|number| cluster.add_brick(number))?;
+        cluster.allow_log("WARN");
+        let mounts = (0..HOSTS).map(|_| cluster.add_mount()).collect::<Result<Vec<_>>>()?;
+        let volume = snapshots::new_volume(&mounts[0], "volume")?;
+        File::create(volume.join("shared"))?;
+        for host in 0..HOSTS {
+            fs::write(volume.join(format!("relay{host}")), [0; COUNTER_AT as usize + 8])?;
+            ["a", "b"]
+                .iter()
+                .try_for_each(|dir| fs::create_dir_all(volume.join(format!("host{host}/{dir}"))))?;
+        }
+        // A kill of this mount must not lose what the writers need.
+        snapshots::take(&volume, "empty")?;
+        let volumes = mounts.iter().map(|mount| mount.join("volume")).collect();
+        let rng = Rng::new(seed::of_this_run()?);
+        let mut story = Story { writers: Vec::new(), cluster, volumes, snapshots: BTreeMap::new(), rng };
+        story.writers = (0..HOSTS).map(|host| story.start_writer(host)).collect::<Result<_>>()?;
+        Ok(story)
+    }
+
+    fn errors_of(&self, host: usize) -> PathBuf {
+        self.cluster.workshop().path().join(format!("writer{host}.log"))
+    }
+
+    fn start_writer(&mut self, host: usize) -> Result<Group> {
+        let python = Run::new("/usr/bin/python3").args(["-c", WRITER]).arg(&self.volumes[host]);
+        python.args([host.to_string(), self.rng.bits().to_string()]).arg(self.errors_of(host)).start()
+    }
+
+    /// Waits until the counter has passed all hosts some more times. No writer may have failed.
+    fn let_them_write(&mut self) -> Result<()> {
+        let wanted = counter(&self.volumes[0], 0)? + 10;
+        wait::until_true("the counter reaches the last host", LIMIT, || {
+            for host in 0..HOSTS {
+                if let Some(status) = self.writers[host].0.try_wait()? {
+                    anyhow::bail!("writer {host}: {status}: {}", fs::read_to_string(self.errors_of(host))?);
+                }
+            }
+            Ok(counter(&self.volumes[HOSTS - 1], HOSTS - 1)? >= wanted)
+        })
+    }
+
+    /// Kills a brick, the leader or the mount of a host, and starts it again.
+    fn kill(&mut self, round: u64, host: usize) -> Result<()> {
+        let process = match round % 3 {
+            0 => &mut self.cluster.bricks[self.rng.below(BRICKS as u64) as usize],
+            1 => self.cluster.leader()?,
+            _ => &mut self.cluster.mounts[host],
+        };
+        eprintln!("round {round}: {} is killed", process.name());
+        process.kill9()?;
+        process.start()?;
+        if round % 3 == 2 {
+            self.writers[host] = self.start_writer(host)?;
+        }
+        self.cluster.wait_whole(LIMIT)
+    }
+
+    /// One host takes a snapshot and deletes another during a kill.
+    fn round(&mut self, round: u64) -> Result<()> {
+        self.let_them_write()?;
+        let host = self.rng.below(HOSTS as u64) as usize;
+        let (volume, name) = (self.volumes[host].clone(), format!("round-{round}"));
+        let names: Vec<String> = self.snapshots.keys().cloned().collect();
+        let deleted = self.rng.pick(&names).filter(|_| names.len() >= MOST_SNAPSHOTS);
+        self.snapshots.retain(|name, _| Some(name) != deleted);
+        let (before, delay) = (counter(&volume, 0)?, Duration::from_millis(self.rng.below(100)));
+        let snapshot = std::thread::scope(|scope| {
+            let taker = scope.spawn(|| {
+                // The kill then comes before, during or after the pause.
+                std::thread::sleep(delay);
+                let snapshot = snapshots::take(&volume, &name)?;
+                deleted.map_or(Ok(()), |name| snapshots::delete(&volume, name)).map(|()| snapshot)
+            });
+            self.kill(round, (host + 1) % HOSTS)?;
+            taker.join().map_err(|_| anyhow!("the thread has panicked"))?
+        })?;
+        let counters = (0..HOSTS).map(|host| counter(&snapshot, host)).collect::<Result<Vec<_>>>()?;
+        ensure!(counters[0] >= before, "{name} lacks a write that had returned: {counters:?} after {before}");
+        ensure!(counters.iter().rev().is_sorted(), "{name} has an effect without its cause: {counters:?}");
+        self.snapshots.insert(name, Checksums::of(&snapshot)?);
+        self.verify(&self.volumes[(host + 2) % HOSTS])
+    }
+
+    fn verify(&self, volume: &Path) -> Result<()> {
+        self.snapshots
+            .iter()
+            .try_for_each(|(name, checksums)| checksums.verify(&snapshots::path(volume, name)))
+    }
+
+    /// A brick is lost for good, and an empty one gets replicas of its chains.
+    fn replace_brick(&mut self) -> Result<()> {
+        let cluster = &mut self.cluster;
+        cluster.bricks[0].kill9()?;
+        cluster.add_brick(BRICKS)?;
+        wait::until_true("the dead brick is removed", LIMIT, || {
+            Ok(cluster.admin(&["brick", "remove", "0", "--force"])?.run()?.status.success())
+        })?;
+        cluster.wait_whole(LIMIT)
+    }
+}
+
+/// Layers are merged two minutes after a deletion, so only the longer runs of the soak tier have merges.
+#[test]
+fn snapshots_keep_their_checksums_under_faults() -> Result<()> {
+    let mut story = Story::start()?;
+    for round in 0..setting("BRICKYARD_SNAPSHOT_ROUNDS", 4)? {
+        story.round(round).with_context(|| format!("round {round}"))?;
+    }
+    story.replace_brick()?;
+    story.let_them_write()?;
+    story.writers.clear();
+    // A new mount has nothing cached. The chains that both bricks were in have only their new replicas then.
+    let volume = story.cluster.add_mount()?.join("volume");
+    story.cluster.bricks[1].kill9()?;
+    story.verify(&volume).context("after the replacement of a brick")?;
+    story.cluster.bricks[1].start()?;
+    story.cluster.wait_whole(LIMIT)?;
+    story.cluster.check(true)?;
+    story.cluster.finish()
+}
+
+#[test]
+fn snapshot_names_are_coherent_between_mounts() -> Result<()> {
+    let (mut cluster, [here, there]) = two_mounts()?;
+    let theirs = there.join("volume");
+    fs::create_dir(&theirs)?;
+    ensure!(theirs.read_dir()?.count() == 0 && !theirs.join(".snapshots").exists());
+    let volume = here.join("volume");
+    Run::new(binary()?).args(["volume", "create"]).arg(&volume).ok()?;
+    fs::create_dir(theirs.join("dir"))?;
+    for round in 0..5 {
+        // The other mount has these under its delegation and in its buffers.
+        let (name, bytes) = (format!("dir/{round}"), seed::bytes(round, 0, 50_000));
+        let files = [open(&theirs.join("dir/file"))?, open(&theirs.join(&name))?];
+        ensure!(!snapshots::path(&theirs, "s").exists());
+        files.iter().try_for_each(|file| file.write_all_at(&bytes, 0))?;
+        snapshots::take(&volume, "s")?;
+        files.iter().try_for_each(|file| file.write_all_at(b"later", 0))?;
+        for path in ["dir/file", &name].map(|name| snapshots::path(&theirs, "s").join(name)) {
+            ensure_bytes(&fs::read(&path)?, &bytes).with_context(|| format!("round {round}"))?;
+        }
+        ensure!(theirs.join(".snapshots").read_dir()?.count() == 1);
+        snapshots::delete(&volume, "s")?;
+    }
+
+    let checksums = Checksums::of(&snapshots::take(&volume, "kept")?)?;
+    fs::remove_file(volume.join("dir/file"))?;
+    let of_snapshot = cluster.add_mount_of("/volume/.snapshots/kept", "")?;
+    checksums.verify(&of_snapshot)?;
+    ensure!(rustix::fs::unlink(of_snapshot.join("dir/file")) == Err(Errno::ROFS));
+    checksums.verify(&snapshots::path(&cluster.add_mount_of("/volume", "")?, "kept"))?;
+    let below = cluster.add_mount_of("/volume/dir", "")?;
+    ensure!(!below.join(".snapshots").exists());
+    cluster.finish()
+}
+
+/// It waits out the grace of the deleted snapshots, and that of the merged layers.
+#[test]
+fn space_returns_after_the_last_snapshot_and_clone() -> Result<()> {
+    const FILE_BYTES: usize = 64 * MIB;
+    const GRACES: Duration = Duration::from_secs(800);
+    let (cluster, [here, there]) = two_mounts()?;
+    let volume = snapshots::new_volume(&here, "volume")?;
+    let (file, mut model) = (open(&volume.join("file"))?, seed::bytes(1, 0, FILE_BYTES));
+    file.write_all_at(&model, 0).and_then(|()| file.sync_all())?;
+    let live = Space::settled(&cluster, 1)?;
+
+    let mut rng = Rng::new(seed::of_this_run()?);
+    let names = ["first", "second", "third"];
+    for name in names {
+        fs::write(volume.join("removed"), seed::bytes(2, 0, 3 * MIB))?;
+        let snapshot = snapshots::take(&volume, name)?;
+        fs::remove_file(volume.join("removed"))?;
+        Run::new("cp").arg(snapshot.join("file")).arg(here.join(name)).ok()?;
+        open(&here.join(name))?.write_all_at(&seed::bytes(3, 0, MIB), 12_345)?;
+        for _ in 0..8 {
+            let (at, bytes) = (rng.below((FILE_BYTES - MIB) as u64), seed::bytes(rng.bits(), 0, MIB - 1));
+            file.write_all_at(&bytes, at)?;
+            model[at as usize..][..bytes.len()].copy_from_slice(&bytes);
+        }
+    }
+    file.sync_all()?;
+    drop(file);
+    let most = Space::settled(&cluster, live.chunks + 1)?;
+    let added = most.bytes.saturating_sub(live.bytes);
+    ensure!(
+        (40 * MIB..100 * MIB).contains(&(added as usize)),
+        "{most:?} with snapshots and clones, {live:?} without"
+    );
+
+    for name in ["second", "first", "third"] {
+        snapshots::delete(&volume, name)?;
+        fs::remove_file(here.join(name))?;
+    }
+    wait::until_true("the bricks have only the live file", GRACES, || {
+        std::thread::sleep(Duration::from_secs(2));
+        Ok(Space::of(&cluster)? == live)
+    })
+    .with_context(|| format!("{:?} instead of {live:?}", Space::of(&cluster)))?;
+    ensure_bytes(&uncached::read(there.join("volume/file"))?, &model)?;
+    cluster.check(true)?;
+    cluster.finish()
+}
