@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -228,6 +228,33 @@ fn snapshot_names_are_coherent_between_mounts() -> Result<()> {
     checksums.verify(&snapshots::path(&cluster.add_mount_of("/volume", "")?, "kept"))?;
     let below = cluster.add_mount_of("/volume/dir", "")?;
     ensure!(!below.join(".snapshots").exists());
+    cluster.finish()
+}
+
+/// The bricks demand a grant from such a mount, for the snapshot's layers as for the live ones.
+#[test]
+fn mount_without_root_reads_what_a_snapshot_allows_others() -> Result<()> {
+    let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 1, replicas: 1 })?;
+    let (volume, old) = (snapshots::new_volume(&cluster.add_mount()?, "volume")?, seed::bytes(1, 0, 100_000));
+    let chmod = |name: &str, mode| fs::set_permissions(volume.join(name), fs::Permissions::from_mode(mode));
+    for (name, mode) in [("shared", 0o666), ("secret", 0o600)] {
+        fs::write(volume.join(name), &old).and_then(|()| chmod(name, mode))?;
+    }
+    snapshots::take(&volume, "s")?;
+    chmod("secret", 0o644)?;
+    let token = cluster.token("client", &["--no-root"])?;
+    cluster.start_mount_with(&format!(",token={token}"))?;
+    let theirs = cluster.mountpoint().join("volume");
+    let snapshot = snapshots::path(&theirs, "s");
+
+    open(&theirs.join("shared"))?.write_all_at(b"new", 5000)?;
+    ensure_bytes(&uncached::read(theirs.join("shared"))?, &[&old[..5000], b"new", &old[5003..]].concat())?;
+    ensure_bytes(&uncached::read(snapshot.join("shared"))?, &old)?;
+    ensure_bytes(&uncached::read(theirs.join("secret"))?, &old)?;
+    for path in [snapshot.join("secret"), snapshots::path(&theirs, ".raw/s/secret")] {
+        ensure!(fs::read(path).is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::ACCESS)));
+    }
+    ensure!(rustix::fs::rmdir(&snapshot) == Err(Errno::PERM), "the mount has deleted root's snapshot");
     cluster.finish()
 }
 
