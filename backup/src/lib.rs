@@ -1,9 +1,9 @@
-//! Incremental backups of a directory tree, with dated versions as plain files.
+//! Incremental backups of a directory tree, with dated versions as plain files, and [mirrors](mirror) of a volume.
 //!
 //! [`backup`] has two phases. The first compares the source with the mirror, stages new files and writes a plan. It
 //! changes no version. The second applies the plan, and can be repeated after a crash. The applied plan is also the
 //! record from which [`restore()`] reconstructs the previous version. The two phases are one *pass*. A run makes further
-//! passes over the entries that were moved meanwhile.
+//! passes over the entries that were moved meanwhile. [`backup_snapshot`] reads a snapshot of a [`Volume`] instead.
 //!
 //! 1. A version has every entry that was in the source throughout its run, or the run reports the entry
 //!    (`a_directory_that_moves_during_a_run_is_in_its_version`, `a_directory_that_keeps_moving_is_reported`).
@@ -18,13 +18,16 @@
 mod encoding;
 mod fs;
 mod journal;
+pub mod mirror;
 mod monitor;
 mod repository;
 mod restore;
 mod run;
+mod volume;
 
 pub use journal::{Action, Event, EventKind, Journal};
 pub use monitor::Monitor;
 pub use repository::Version;
 pub use restore::{RestoreOptions, RestoreReport, restore, versions};
-pub use run::{BackupOptions, BackupReport, ScanReason, backup};
+pub use run::{BackupOptions, BackupReport, NoSnapshot, ScanReason, backup, backup_snapshot};
+pub use volume::{Change, Diff, Snapshot, Volume};

@@ -1,4 +1,4 @@
-//! How the caller follows a backup or a restore.
+//! How the caller follows a backup, a restore or a mirror.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -7,11 +7,11 @@ use std::path::Path;
 
 /// Receives the problems that do not end a run. Paths are relative to the top of the tree.
 pub trait Monitor {
-    /// The run could not copy an entry, and continues without it.
+    /// The run could not copy an entry, or has found that a mirror's copy differs. It continues.
     fn failed(&mut self, path: &Path, error: &anyhow::Error);
 
     /// A file that is not a disk changed during its copy, which can therefore mix old and new data.
-    fn changed_during_copy(&mut self, path: &Path);
+    fn changed_during_copy(&mut self, _path: &Path) {}
 
     /// Whether an entry is a disk of a virtual machine. The disks in one directory must be copied as of one moment.
     fn is_disk(&self, _directory: &Path, _name: &OsStr) -> bool {
@@ -23,7 +23,13 @@ pub trait Monitor {
         BTreeMap::new()
     }
 
-    /// Called between the steps of a backup. An error ends the run without any cleanup, as a crash does.
+    /// A mirror has copied so many more bytes.
+    fn copied(&mut self, _bytes: u64) {}
+
+    /// The verification of a mirror has compared so many more bytes.
+    fn compared(&mut self, _bytes: u64) {}
+
+    /// Called between the steps of a backup or a mirror. An error ends the run without any cleanup, as a crash does.
     fn checkpoint(&mut self) -> anyhow::Result<()> {
         Ok(())
     }

@@ -66,7 +66,11 @@ pub fn need_fio() -> Result<()> {
     }
 }
 
-fn fio(path: &Path, kind: &str, direction: &str, depth: u32, mib: u64, seconds: u64) -> Result<f64> {
+/// Runs a workload of 4 KiB pieces on an existing file. Returns the operations a second in `direction`.
+///
+/// # Errors
+/// If `fio` fails.
+pub fn fio(path: &Path, kind: &str, direction: &str, depth: u32, mib: u64, seconds: u64) -> Result<f64> {
     let output = Command::new("fio")
         .args([
             "--name=random",

@@ -9,14 +9,15 @@ use clap::{CommandFactory, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, credentials, masters, salvage, servers, services, sessions, status, stuck, token,
+    backup, bricks, check, credentials, masters, mirror, salvage, servers, services, sessions, status, stuck,
+    token,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
 use crate::roles::{Launch, brick, namespace, scheduler, up};
 use crate::term::errors;
 use crate::term::logging::{self, LogOptions};
-use crate::user::{clone, ha, quota, trash, watch};
+use crate::user::{clone, ha, quota, snapshot, trash, volume, watch};
 use crate::{install, monitor, node_admin, upgrade, vms};
 
 /// The text of `--version`. The number is the newest protocol version that the program speaks.
@@ -118,7 +119,25 @@ enum Command {
     ///
     /// Exit code 0: the copy is complete and durable; 1: it was rejected, or the listed entries are missing from it.
     Clone(clone::CloneOptions),
+    /// Make directories volumes, which can have snapshots
+    #[command(subcommand)]
+    Volume(volume::Command),
+    /// Take, schedule and compare the snapshots of a volume, and restore files from them
+    ///
+    /// A snapshot shows its volume at one moment, read-only at DIR/.snapshots/NAME. It takes no space until files change.
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
+    /// Keep a copy of a volume on a second cluster (root only)
+    ///
+    /// Both clusters must be mounted on this machine. A run takes a snapshot of SOURCE, copies what has changed since the
+    /// last run, and takes the same snapshot of TARGET. It can be interrupted at any point. Nothing else may write to
+    /// TARGET.
+    ///
+    /// Exit code 0: the copy is complete and durable; 1: it is not, or --verify found differences.
+    Mirror(mirror::Options),
     /// Back up a directory of a mount, incrementally and with dated versions
+    ///
+    /// If root backs up a directory in a volume, the version comes from a snapshot.
     Backup(backup::BackupOptions),
     /// Restore files from a backup, or list its versions
     Restore(backup::RestoreOptions),
@@ -228,6 +247,9 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
         Command::Watch(options) => watch::run(&options),
         Command::Trash(command) => trash::run(&command),
         Command::Clone(options) => clone::run(&options),
+        Command::Volume(command) => volume::run(&command),
+        Command::Snapshot(command) => snapshot::run(command),
+        Command::Mirror(options) => mirror::run(&options, &cli.log),
         Command::Backup(options) => backup::run_backup(&options),
         Command::Restore(options) => backup::run_restore(&options),
         Command::Master(scheduler::MasterOptions { command: Some(command), .. }) => {
@@ -312,6 +334,11 @@ mod tests {
             ("brickyard brick --dir d --copy-rate 100", &["1M or more"]),
             ("brickyard namespace --dir d --cache 512", &["8M or more"]),
             ("brickyard quota set d --size -1G", &["--size", "is not a size"]),
+            ("brickyard snapshot schedule d hourly", &["hourly=24,daily=14", "snapshot schedule --help"]),
+            ("brickyard snapshot create d a/b", &["no slash"]),
+            ("brickyard mirror a", &["<TARGET>", "see \"brickyard mirror --help\""]),
+            ("brickyard mirror a b --every 1s", &["10 s or more"]),
+            ("brickyard mirror a b --every 1h --force", &["--every", "--force"]),
             ("brickyard vm run i --name a --memory -1G", &["--memory", "is not a size"]),
             ("brickyard vm run i --name a --memory 512", &["--memory", "M, G or T"]),
             ("brickyard namespace add", &["--dir", "--listen", "--join", "namespace add --help"]),

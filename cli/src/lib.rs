@@ -8,7 +8,7 @@
 //! | `command` | the list of subcommands, and [`run`] |
 //! | `install` | the program's links, units and manual pages |
 //! | [`roles`] | the arguments of the servers, of mounts and of `up` |
-//! | [`provider`] | join tokens and the power of nodes, for the master |
+//! | [`provider`] | join tokens, the power of nodes and the list of volumes, for the master |
 //! | [`monitor`] | the dashboard, health checks, alerts and metrics |
 //! | `upgrade` | the commands that upgrade a running cluster |
 //! | `vms` | the commands for images and VMs |

@@ -19,7 +19,7 @@ pub(crate) const CLAIM_AGE_MAX_S: u64 = 3_600;
 /// An unfinished request, or a proof without its request, is removed after this, in seconds.
 pub(crate) const UNFINISHED_AGE_MAX_S: u64 = 86_400;
 
-/// The operations of elastic queues that need the namespace or the node inventory, which this crate does not import.
+/// The operations of the master that need the namespace or the node inventory, which this crate does not import.
 ///
 /// The master calls each in a thread of its own, so they may block. An error is one line for the master's log.
 pub trait Provider: std::fmt::Debug + Send + Sync {
@@ -28,6 +28,9 @@ pub trait Provider: std::fmt::Debug + Send + Sync {
 
     /// Switches a node of the control directory `root` on or off, and waits at most `limit` for that state.
     fn power(&self, root: &Path, node: &str, on: bool, limit: Duration) -> Result<(), String>;
+
+    /// The paths of the volumes that have snapshots, on the mount with the control directory `root`.
+    fn volumes_with_snapshots(&self, root: &Path) -> Result<Vec<PathBuf>, String>;
 }
 
 /// What a master needs to know.
@@ -37,7 +40,7 @@ pub struct MasterConfig {
     pub root: PathBuf,
     /// This machine's name, for `master/active`.
     pub hostname: String,
-    /// Needed by the elastic queues that have a `credential` or a `group`.
+    /// Needed by the elastic queues that have a `credential` or a `group`, and to delete the snapshots of jobs.
     pub provider: Option<Arc<dyn Provider>>,
 }
 

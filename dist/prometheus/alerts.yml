@@ -36,6 +36,16 @@ groups:
         expr: increase(brickyard_brick_corrupt_blocks_total[1h]) > 0
         labels: { severity: warning }
         annotations: { summary: "Brick {{ $labels.brick }} has found corrupt blocks." }
+      - alert: BrickyardSnapshotLate
+        expr: max(brickyard_schedules_late) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} volumes have missed a scheduled snapshot." }
+      - alert: BrickyardMirrorLag
+        expr: max(brickyard_mirrors_lagging) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $value }} mirrors lag." }
       - alert: BrickyardWritesLost
         expr: increase(brickyard_mount_lost_bytes_total[1h]) > 0
         labels: { severity: critical }

@@ -92,7 +92,7 @@ pub const VOLUME_CHECK_LINKS: usize = 4096;
 /// The most history records that one page of a diff examines.
 pub const DIFF_RECORDS: usize = 512;
 /// A file with this many layers is not cloned, because each layer slows its reads.
-pub const CLONE_LAYERS: usize = 64;
+pub const CLONE_LAYERS: usize = 128;
 /// A volume takes no snapshot while one of its files has this many layers. The rest is a reserve for merges.
 pub const DEEP_LAYERS: usize = wire::layer::MAX_LAYERS - 64;
 /// The most merges that one worker has at a time.

@@ -20,6 +20,7 @@ const SECURITY_PREFIX: &[u8] = b"security.";
 const ACL_PREFIX: &[u8] = b"system.posix_acl_";
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const CAPABILITIES: &[u8] = b"security.capability";
+const SELINUX_LABEL: &[u8] = b"security.selinux";
 /// Linux limits a value, and a list of names, to this size.
 const MAX_XATTR_BYTES: usize = 64 << 10;
 
@@ -99,6 +100,20 @@ impl Attributes {
     /// Gives a copy in the backup these attributes, like [`Attributes::apply`], and notes the flags on it.
     pub fn store(&self, node: &Node) -> Result<()> {
         self.apply(node).and(self.flags.record(node))
+    }
+
+    /// Like [`Attributes::apply`], for an inode that may have security attributes which its source has lost.
+    pub fn replace(&self, node: &Node) -> Result<()> {
+        for name in xattr_names(node)? {
+            if name.0.starts_with(SECURITY_PREFIX)
+                && name.0 != SELINUX_LABEL
+                && !self.xattrs.contains_key(&name)
+            {
+                fs::removexattr(node.handle(), name.0.as_slice())
+                    .with_context(|| describe("remove", &name))?;
+            }
+        }
+        self.apply(node)
     }
 
     /// Gives an inode these attributes, except the flags. It sets all that it can, and the error names the others. A

@@ -3,13 +3,22 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, Read, Seek};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{self, FileType, Mode, SeekFrom};
+use rustix::fs::{self, FallocateFlags, FileType, Mode, SeekFrom};
 use rustix::io::Errno;
 
 use super::Node;
+
+/// The most bytes between two reports of progress. A mount clones so many in constant time.
+const STEP_BYTES: u64 = 64 << 20;
+/// A filesystem frees only whole blocks.
+const BLOCK_BYTES: u64 = 4096;
+
+/// Gets the number of bytes that each step has copied. An error ends the copy.
+type Progress<'a> = &'a mut dyn FnMut(u64) -> Result<()>;
 
 /// Creates an entry with the content of `source`, which is not a directory. The name must be free.
 pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Result<Node> {
@@ -32,26 +41,90 @@ pub(crate) fn copy_content(source: &Node, directory: &Node, name: &OsStr) -> Res
 
 /// Creates a regular file with the first `size` bytes of `from`. The name must be free.
 pub(crate) fn copy_file(from: &File, size: u64, directory: &Node, name: &OsStr) -> Result<Node> {
+    create_file(directory, name, |to| fill(from, to, size, &mut |_| Ok(())))
+}
+
+/// Creates a regular file, and removes it if `write` fails. The name must be free.
+pub(crate) fn create_file(
+    directory: &Node,
+    name: &OsStr,
+    write: impl FnOnce(&File) -> Result<()>,
+) -> Result<Node> {
     let to = directory.create(name).context("cannot create the copy")?;
-    if let Err(error) = copy_data(from, &to, size) {
+    if let Err(error) = write(&to) {
         directory.remove(name).with_context(|| format!("cannot remove a partial copy after: {error}"))?;
-        return Err(error).context("cannot copy the data");
+        return Err(error.context("cannot copy the data"));
     }
     Ok(Node::new(to)?)
 }
 
-/// Copies the first `size` bytes and keeps the holes. If the source shrinks meanwhile, the copy ends in zeros.
-fn copy_data(mut from: &File, mut to: &File, size: u64) -> io::Result<()> {
+/// Copies the first `size` bytes into an empty file, and keeps the holes. If the source shrinks meanwhile, the copy
+/// ends in zeros.
+pub(crate) fn fill(from: &File, to: &File, size: u64, progress: Progress<'_>) -> Result<()> {
     let mut offset = 0;
-    while offset < size {
-        let Some(start) = seek(from, SeekFrom::Data(offset))?.filter(|start| *start < size) else { break };
-        let Some(end) = seek(from, SeekFrom::Hole(start))? else { break };
-        offset = end.clamp(start + 1, size);
+    while let Some(data) = next_data(from, offset..size)? {
+        offset = data.end;
+        copy_bytes(from, to, data, progress)?;
+    }
+    Ok(to.set_len(size)?)
+}
+
+/// Gives `to` the size of `from`, and its bytes and holes within some ranges. `from` must not change.
+pub(crate) fn patch(from: &File, to: &File, ranges: &[Range<u64>], progress: Progress<'_>) -> Result<()> {
+    let size = from.metadata()?.len();
+    if to.metadata()?.len() != size {
+        to.set_len(size)?;
+    }
+    for range in ranges {
+        let (mut offset, end) = (range.start, range.end.min(size));
+        while offset < end {
+            let data = next_data(from, offset..end)?.unwrap_or(end..end);
+            if offset < data.start {
+                punch(to, offset..data.start, size)?;
+            }
+            offset = data.end;
+            copy_bytes(from, to, data, progress)?;
+        }
+    }
+    Ok(())
+}
+
+/// The first data of a file within a range.
+pub(crate) fn next_data(file: &File, within: Range<u64>) -> io::Result<Option<Range<u64>>> {
+    if within.is_empty() {
+        return Ok(None);
+    }
+    let Some(start) = seek(file, SeekFrom::Data(within.start))?.filter(|start| *start < within.end) else {
+        return Ok(None);
+    };
+    Ok(seek(file, SeekFrom::Hole(start))?.map(|end| start..end.clamp(start + 1, within.end)))
+}
+
+fn copy_bytes(mut from: &File, mut to: &File, range: Range<u64>, progress: Progress<'_>) -> Result<()> {
+    for start in range.clone().step_by(STEP_BYTES as usize) {
         from.seek(io::SeekFrom::Start(start))?;
         to.seek(io::SeekFrom::Start(start))?;
-        io::copy(&mut from.take(offset - start), &mut to)?;
+        progress(io::copy(&mut from.take(STEP_BYTES.min(range.end - start)), &mut to)?)?;
     }
-    to.set_len(size)
+    Ok(())
+}
+
+/// Makes a range of a file with this size a hole, or fills it with zeros if the filesystem has no holes.
+fn punch(mut file: &File, range: Range<u64>, size: u64) -> io::Result<()> {
+    let end =
+        if range.end == size { size.next_multiple_of(BLOCK_BYTES).min(i64::MAX as u64) } else { range.end };
+    match fs::fallocate(
+        file,
+        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+        range.start,
+        end - range.start,
+    ) {
+        Err(Errno::NOTSUP) => {
+            file.seek(io::SeekFrom::Start(range.start))?;
+            io::copy(&mut io::repeat(0).take(range.end - range.start), &mut file).map(drop)
+        }
+        punched => Ok(punched?),
+    }
 }
 
 /// The offset found, or `None` at the end of the file.

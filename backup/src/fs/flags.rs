@@ -64,9 +64,15 @@ impl Flags {
 
     /// Sets the flags on a restored inode. No other change to the inode can follow.
     pub fn apply(self, node: &Node) -> Result<()> {
-        if self.is_empty() {
-            return Ok(());
-        }
+        if self.is_empty() { Ok(()) } else { self.set(node) }
+    }
+
+    /// Removes the flags of an inode, so that it can be changed.
+    pub fn clear(node: &Node) -> Result<()> {
+        if Flags::of_source(node)?.is_empty() { Ok(()) } else { Flags::default().set(node) }
+    }
+
+    fn set(self, node: &Node) -> Result<()> {
         let file = node.open()?;
         let mut flags = fs::ioctl_getflags(&file).context("cannot set the file flags")?;
         flags.set(IFlags::IMMUTABLE, self.immutable);

@@ -12,6 +12,8 @@ use anyhow::{Context, Result, ensure};
 use rustix::fs::{self, AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
+/// The name of a directory that keeps removed files.
+pub(crate) const TRASH: &str = ".trash";
 const HOLD: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// An inode of any kind, with its metadata from the time it was opened.
@@ -155,6 +157,11 @@ impl Node {
 /// The parent and the last name of a path.
 pub(crate) fn split(path: &Path) -> Result<(&Path, &OsStr)> {
     path.parent().zip(path.file_name()).with_context(|| format!("{path:?} does not end in a name"))
+}
+
+/// A trash belongs to root, unlike a directory that a user has named so.
+pub(crate) fn is_trash(name: &OsStr, node: &Node) -> bool {
+    name == TRASH && node.meta.is_dir() && node.meta.uid() == 0
 }
 
 /// Refuses a name that would lead out of its directory.

@@ -18,7 +18,7 @@ use rustix::io::Errno;
 pub(crate) use index::Index;
 pub(crate) use overflow::Overflow;
 pub(crate) use plan::{PlanWriter, Step, read_plan, staged_place};
-pub(crate) use state::{Position, State};
+pub(crate) use state::{Position, Series, State};
 pub use version::Version;
 
 use crate::Monitor;
@@ -69,6 +69,11 @@ impl Repository {
             fs::fchmod(&lock, Mode::RWXU).context("cannot set its mode to 0700")?;
         }
         Ok(Repository { root, state, lock: Syncer::new(lock)? })
+    }
+
+    /// Stores a change of the state that concerns no version.
+    pub fn store_state(&self) -> Result<()> {
+        self.state.store(&self.root)
     }
 
     /// Discards the work of an uncommitted run, and returns an empty directory for the next one.

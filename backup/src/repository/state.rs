@@ -13,7 +13,8 @@ use crate::fs::Node;
 pub(super) const FILE: &str = "state.json";
 pub(super) const TEMPORARY: &str = "state.json.new";
 const FIRST_FORMAT: u32 = 1;
-/// This format adds [`State::overflow`]. A state without one is stored in the first format, which 0.2.0 can use.
+/// This format adds [`State::overflow`] and [`State::snapshots`]. A state without both is stored in the first format,
+/// which 0.2.0 can use.
 const FORMAT: u32 = 2;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -31,6 +32,20 @@ pub(crate) struct State {
     /// The attributes that the copies in the mirror cannot hold.
     #[serde(default, skip_serializing_if = "Overflow::is_empty")]
     pub overflow: Overflow,
+    /// Set from the first run that has tried to take a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<Series>,
+}
+
+/// The snapshots that a backup takes of its source's volume.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Series {
+    /// The tag of their holds.
+    pub tag: String,
+    /// The name of the snapshot that the mirror was copied from. `None` if the next run must scan.
+    pub newest: Option<String>,
+    /// The inode number of the source directory in that snapshot.
+    pub source_inode: u64,
 }
 
 /// The last event of the journal that the mirror reflects.
@@ -59,7 +74,15 @@ struct Stored<'a> {
 impl State {
     pub fn new(source: &Path) -> State {
         let (source, overflow) = (source.into(), Overflow::default());
-        State { source, cluster: None, newest: None, position: None, retry: Vec::new(), overflow }
+        State {
+            source,
+            cluster: None,
+            newest: None,
+            position: None,
+            retry: Vec::new(),
+            overflow,
+            snapshots: None,
+        }
     }
 
     pub fn load(directory: &Node) -> Result<Option<State>> {
@@ -75,7 +98,7 @@ impl State {
 
     /// Stores the state atomically and durably.
     pub(super) fn store(&self, directory: &Node) -> Result<()> {
-        let format = if self.overflow.is_empty() { FIRST_FORMAT } else { FORMAT };
+        let format = if self.overflow.is_empty() && self.snapshots.is_none() { FIRST_FORMAT } else { FORMAT };
         let text = serde_json::to_string_pretty(&Stored { format, state: self })?;
         let store = || {
             directory.remove(TEMPORARY)?;

@@ -33,6 +33,8 @@ pub enum ScanReason {
     SourceReplaced,
     /// The journal has dropped events since the previous run, or was rolled back.
     JournalIncomplete,
+    /// The previous run read no snapshot, had too many failures to list, or its snapshot was deleted.
+    NoSnapshot,
 }
 
 impl fmt::Display for ScanReason {
@@ -44,6 +46,7 @@ impl fmt::Display for ScanReason {
             ScanReason::NoPosition => "the previous backup recorded no journal position",
             ScanReason::SourceReplaced => "the directory was replaced",
             ScanReason::JournalIncomplete => "the change journal does not reach back to the previous backup",
+            ScanReason::NoSnapshot => "the volume has no snapshot of the previous backup",
         })
     }
 }

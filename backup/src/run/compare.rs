@@ -29,9 +29,17 @@ pub(super) struct Outcome {
     pub examined: u64,
     pub copied: u64,
     pub bytes: u64,
+    pub read_bytes: u64,
     pub failed: u64,
     pub retry: BTreeSet<PathBuf>,
     pub listings: Listings,
+}
+
+impl Outcome {
+    /// Whether the next run can rely on `retry`, and needs no scan.
+    pub fn lists_all_failures(&self) -> bool {
+        self.retry.len() as u64 == self.failed
+    }
 }
 
 /// The outer error ends the run. The inner one concerns one entry, for which the plan has no step.
@@ -204,7 +212,8 @@ impl<'a> Comparison<'a> {
             Ok(staged) => staged,
             Err(error) => return Ok(Err(error)),
         };
-        if staged.is_copied {
+        if let Some(read_bytes) = staged.read_bytes {
+            self.outcome.read_bytes += read_bytes;
             self.outcome.copied += 1;
             self.outcome.bytes += source.meta.len();
         }

@@ -6,6 +6,7 @@ mod disks;
 mod listings;
 mod moves;
 mod selection;
+mod snapshots;
 mod source;
 mod staging;
 mod stamp;
@@ -16,9 +17,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 
 pub use changes::ScanReason;
+pub use snapshots::{NoSnapshot, backup_snapshot};
 
 use crate::fs::{Node, split};
-use crate::repository::{CURRENT, Index, Repository, State, Version};
+use crate::repository::{CURRENT, Index, Repository, Series, State, Version};
 use crate::{Journal, Monitor};
 use changes::Changes;
 use compare::{Comparison, Outcome};
@@ -49,7 +51,9 @@ pub struct BackupOptions {
 pub struct BackupReport {
     /// The new version.
     pub version: Version,
-    /// Why the run scanned the tree. `None` if it used the journal.
+    /// The snapshot that the version shows, if the run read one.
+    pub snapshot: Option<String>,
+    /// Why the run scanned the tree. `None` if it used the journal or a diff.
     pub scan: Option<ScanReason>,
     /// Entries compared with the mirror.
     pub examined: u64,
@@ -57,6 +61,8 @@ pub struct BackupReport {
     pub copied: u64,
     /// The total size of those files.
     pub bytes: u64,
+    /// The part of that size that came from the source, and not from a previous copy.
+    pub read_bytes: u64,
     /// Entries that could not be copied, or that kept moving. The next run tries them again.
     pub failed: u64,
     /// Old versions removed.
@@ -74,13 +80,8 @@ pub fn backup(
 ) -> Result<BackupReport> {
     let source = Node::open_directory(&options.source)?;
     let cluster = journal.map(Journal::cluster);
-    let mut repository = open_destination(&options.destination, &source.real_path()?)
-        .with_context(|| format!("cannot back up to {}", options.destination.display()))?;
-    let mut incoming = repository.begin(monitor)?;
-    let (root, previous) = (&repository.root, &repository.state);
-    if let (Some(known), Some(given)) = (&previous.cluster, &cluster) {
-        ensure!(known == given, "the destination is a backup of cluster {known}, not of cluster {given}");
-    }
+    let (mut repository, mut incoming) = begin(options, &source.real_path()?, cluster.as_deref(), monitor)?;
+    let root = &repository.root;
 
     // The position is taken first. A change that the comparison misses is then after it, and the next run sees it.
     let position = journal.map(|journal| changes::position(journal, &source)).transpose()?;
@@ -95,14 +96,15 @@ pub fn backup(
     let version = loop {
         let mut next = repository.state.clone();
         let version = Version::after(next.newest, options.now)?;
-        let mirror =
-            Mirror { root: &current, overflow: &repository.state.overflow, compares_flags: options.full };
+        let overflow = &repository.state.overflow;
+        let mirror = Mirror { root: &current, overflow, compares_flags: options.full, changes: None };
         next.overflow =
             Comparison::new((&source, mirror), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
         next.cluster = cluster.clone().or(next.cluster);
         next.newest = Some(version);
         // A further pass follows only moves, so the position stays at the start of the run.
-        next.position = position.filter(|_| outcome.retry.len() as u64 == outcome.failed);
+        next.position = position.filter(|_| outcome.lists_all_failures());
+        next.snapshots = next.snapshots.map(|series| Series { newest: None, ..series });
         next.retry = outcome.retry.iter().map(|path| path.as_path().into()).collect();
         repository.commit(&incoming, &next, monitor)?;
         passes += 1;
@@ -119,9 +121,36 @@ pub fn backup(
         incoming = repository.begin_next_pass(monitor)?;
         index = Index::update(&repository.root, &incoming)?;
     };
+    finish(options, &repository, (version, scan), outcome, monitor)
+}
+
+/// Opens the backup of the directory with the real path `source`. Also returns the empty directory for the first pass.
+fn begin(
+    options: &BackupOptions,
+    source: &Path,
+    cluster: Option<&str>,
+    monitor: &mut dyn Monitor,
+) -> Result<(Repository, Node)> {
+    let mut repository = open_destination(&options.destination, source)
+        .with_context(|| format!("cannot back up to {}", options.destination.display()))?;
+    let incoming = repository.begin(monitor)?;
+    if let (Some(known), Some(given)) = (&repository.state.cluster, cluster) {
+        ensure!(known == given, "the destination is a backup of cluster {known}, not of cluster {given}");
+    }
+    Ok((repository, incoming))
+}
+
+/// Removes the expired versions after the last pass.
+fn finish(
+    options: &BackupOptions,
+    repository: &Repository,
+    (version, scan): (Version, Option<ScanReason>),
+    outcome: Outcome,
+    monitor: &mut dyn Monitor,
+) -> Result<BackupReport> {
     let expired = options.keep.map_or(Ok(0), |keep| repository.expire(options.now, keep, monitor))?;
-    let Outcome { examined, copied, bytes, failed, .. } = outcome;
-    Ok(BackupReport { version, scan, examined, copied, bytes, failed, expired })
+    let Outcome { examined, copied, bytes, read_bytes, failed, .. } = outcome;
+    Ok(BackupReport { version, snapshot: None, scan, examined, copied, bytes, read_bytes, failed, expired })
 }
 
 fn open_destination(path: &Path, source: &Path) -> Result<Repository> {

@@ -6,9 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::fs::Node;
+use crate::fs::{Node, TRASH, is_trash};
 
-const TRASH: &str = ".trash";
 /// How often, and after which pause, a lookup that fails with `ESTALE` is repeated.
 const STALE_RETRIES: u32 = 500;
 const STALE_PAUSE: Duration = Duration::from_millis(10);
@@ -58,11 +57,6 @@ pub(super) fn is_in_trash(top: &Node, path: &Path) -> io::Result<bool> {
 /// Whether a new lookup of an inode's path has found nothing or another inode.
 pub(super) fn has_left(lookup: io::Result<Option<Node>>, node: &Node) -> bool {
     lookup.is_ok_and(|found| found.is_none_or(|found| found.meta.ino() != node.meta.ino()))
-}
-
-/// A trash belongs to root, unlike a directory that a user has named so.
-fn is_trash(name: &OsStr, node: &Node) -> bool {
-    name == TRASH && node.meta.is_dir() && node.meta.uid() == 0
 }
 
 /// A call on an inode that another machine has deleted fails with one of these errors.

@@ -3,6 +3,7 @@
 //! A copy is never changed once it is made, so several paths and versions can share it by hard links.
 
 use std::collections::HashMap;
+use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,8 +12,9 @@ use anyhow::{Context, Result};
 use rustix::fs::{self, XattrFlags};
 
 use super::disks::Disk;
+use super::snapshots::Delta;
 use super::stamp::{Mirror, has_same_data, is_still_copy, snapshot_stamp, stamp};
-use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file};
+use crate::fs::{Attributes, Node, STAMP_XATTR, Syncer, copy_content, copy_file, create_file, fill, patch};
 use crate::repository::{FILES, staged_place};
 
 /// Holds this pass's copies of files with several links, named by the inode numbers of their sources.
@@ -31,8 +33,8 @@ pub(super) struct Staging {
 
 pub(super) struct Staged {
     pub number: u64,
-    /// False if the file is a link to an existing copy.
-    pub is_copied: bool,
+    /// The size of the ranges that came from the source. `None` if the file is a link to an existing copy.
+    pub read_bytes: Option<u64>,
     pub changed_during_copy: bool,
     /// The attributes, if the copy cannot hold them.
     pub overflow: Option<Attributes>,
@@ -69,17 +71,20 @@ impl Staging {
                 Err(error) if error.kind() == ErrorKind::TooManyLinks => {}
                 linked => {
                     linked.context("cannot link to an existing copy")?;
-                    return Ok(Staged { number, is_copied: false, changed_during_copy: false, overflow });
+                    return Ok(Staged { number, read_bytes: None, changed_during_copy: false, overflow });
                 }
             }
         }
         let attributes = Attributes::of_source(source)?;
-        let (copy, stamp) = match disk {
+        let ((copy, read_bytes), stamp) = match disk {
             Some(Disk::Snapshot(clone)) => {
-                let copy = copy_file(clone, clone.metadata()?.len(), &directory, name.as_ref())?;
-                (copy, snapshot_stamp(&source.meta))
+                let size = clone.metadata()?.len();
+                ((copy_file(clone, size, &directory, name.as_ref())?, size), snapshot_stamp(&source.meta))
             }
-            _ => (copy_content(source, &directory, name.as_ref())?, stamp(&source.meta)),
+            _ => (
+                new_copy(source, Delta::find(source, mirror, known)?, &directory, name.as_ref())?,
+                stamp(&source.meta),
+            ),
         };
         let now = source.fd.metadata()?;
         if let Some(Err(torn)) = disk.map(|disk| disk.ensure_unchanged(&now)) {
@@ -99,7 +104,7 @@ impl Staging {
         }
         let changed_during_copy =
             disk.is_none() && (now.len(), now.modified()?) != (source.meta.len(), source.meta.modified()?);
-        Ok(Staged { number, is_copied: true, changed_during_copy, overflow })
+        Ok(Staged { number, read_bytes: Some(read_bytes), changed_during_copy, overflow })
     }
 
     /// Offers a copy to the other links of its source.
@@ -144,6 +149,10 @@ impl Staging {
                 return Ok(Some((copy, mirror.overflow.get(other).cloned())));
             }
         }
+        // A diff names every changed inode, so all its links get the new copy.
+        if mirror.changes.is_some() {
+            return Ok(None);
+        }
         // A scan renews the stamp of the links that it has not passed yet.
         for other in known.iter().filter(|other| is_linked && (!self.is_scan || other.as_path() < path)) {
             if let Some(copy) = mirror.root.find(other)?
@@ -161,4 +170,20 @@ impl Staging {
         self.links.remove(PROBE)?;
         Ok(fits)
     }
+}
+
+/// Creates the copy of an entry, from its previous copy if there is a delta. Returns the bytes that came from the source.
+fn new_copy(source: &Node, delta: Option<Delta>, directory: &Node, name: &OsStr) -> Result<(Node, u64)> {
+    let Some(Delta { copy: previous, ranges }) = delta else {
+        return Ok((copy_content(source, directory, name)?, source.meta.len()));
+    };
+    let mut read_bytes = 0;
+    let copy = create_file(directory, name, |to| {
+        fill(&previous.open()?, to, previous.meta.len().min(source.meta.len()), &mut |_| Ok(()))?;
+        patch(&source.open()?, to, &ranges, &mut |bytes| {
+            read_bytes += bytes;
+            Ok(())
+        })
+    })?;
+    Ok((copy, read_bytes))
 }

@@ -10,6 +10,7 @@ use rustix::io::Errno;
 
 use crate::fs::{Attributes, Flags, Node, STAMP_XATTR};
 use crate::repository::Overflow;
+use crate::volume::Changes;
 
 const MAX_STAMP_BYTES: usize = 128;
 const BUFFER_BYTES: usize = 1 << 20;
@@ -38,10 +39,15 @@ fn read(copy: &Node) -> Result<Vec<u8>> {
     }
 }
 
+/// Whether an entry of the backup is a copy of a regular file in this state.
+pub(super) fn is_stamped_with(copy: &Node, source: &Node) -> Result<bool> {
+    Ok(copy.meta.is_file() && read(copy)? == stamp(&source.meta).as_bytes())
+}
+
 /// Whether a copy that this pass has made with `attributes` also stands for the present state of the same inode.
 pub(super) fn is_still_copy(source: &Node, copy: &Node, attributes: &Attributes) -> Result<bool> {
     if source.meta.is_file() {
-        return Ok(read(copy)? == stamp(&source.meta).as_bytes() || has_same_data(source, copy, attributes)?);
+        return Ok(is_stamped_with(copy, source)? || has_same_data(source, copy, attributes)?);
     }
     Ok(Attributes::of_source(source)? == *attributes)
 }
@@ -58,6 +64,8 @@ pub(super) struct Mirror<'a> {
     pub overflow: &'a Overflow,
     /// Whether a matching stamp is not enough. 0.2.0 stamped its copies without keeping their flags.
     pub compares_flags: bool,
+    /// The changes since the snapshot that it was copied from, if the source is a later snapshot.
+    pub changes: Option<&'a Changes<'a>>,
 }
 
 impl Mirror<'_> {
@@ -68,7 +76,7 @@ impl Mirror<'_> {
             return Ok(false);
         }
         if source.meta.is_file() {
-            return Ok(read(copy)? == stamp(&source.meta).as_bytes()
+            return Ok(is_stamped_with(copy, source)?
                 && (!self.compares_flags
                     || Flags::of_source(source)? == self.overflow.attributes(path, copy)?.flags));
         }

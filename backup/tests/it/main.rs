@@ -1,4 +1,5 @@
-//! Backups and restores between temporary directories, with a journal that the tests write.
+//! Backups and restores between temporary directories, with a journal that the tests write. Mirrors between such
+//! directories, with snapshots that are copies.
 
 mod attributes;
 mod cases;
@@ -6,7 +7,9 @@ mod concurrency;
 mod disks;
 mod fixture;
 mod interruption;
+mod mirror;
 mod operations;
 mod random;
 mod refusals;
 mod snapshot;
+mod volume;

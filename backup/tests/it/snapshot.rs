@@ -10,14 +10,14 @@ use anyhow::{Result, ensure};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    mode: u32,
-    owner: (u32, u32),
-    mtime: (i64, i64),
-    device: u64,
-    content: Vec<u8>,
-    xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    pub mode: u32,
+    pub owner: (u32, u32),
+    pub mtime: (i64, i64),
+    pub device: u64,
+    pub content: Vec<u8>,
+    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The first path of the same inode.
-    first_link: PathBuf,
+    pub first_link: PathBuf,
 }
 
 pub type Snapshot = BTreeMap<PathBuf, Entry>;
@@ -35,8 +35,15 @@ pub fn paths(top: &Path) -> Result<Vec<PathBuf>> {
 }
 
 pub fn take(top: &Path) -> Result<Snapshot> {
+    take_except(top, None)
+}
+
+/// Leaves out one entry of the top directory, with everything below it.
+pub fn take_except(top: &Path, name: Option<&str>) -> Result<Snapshot> {
     let (mut snapshot, mut links) = (Snapshot::new(), HashMap::new());
-    for path in paths(top)? {
+    for path in
+        paths(top)?.into_iter().filter(|path| name.is_none_or(|name| !path.starts_with(top.join(name))))
+    {
         let (meta, relative) = (path.symlink_metadata()?, path.strip_prefix(top)?.to_owned());
         let content = match meta.file_type() {
             kind if kind.is_file() => fs::read(&path)?,

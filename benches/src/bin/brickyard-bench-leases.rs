@@ -143,9 +143,9 @@ fn clone(cluster: &mut HostCluster, plan: &Plan) -> Result<()> {
         seconds.push(cp.ok()?.took.as_secs_f64());
         ensure!(copy.metadata()?.len() == (plan.clone_mib * MIB) as u64, "the copy has another size");
     }
-    let after = Space::settled(cluster, before.chunks * (1 + plan.rounds as u64))?;
+    let after = Space::settled(cluster, before.chunks)?;
     println!(
-        "cp of a file of {} MiB: {:.2} s; the source takes {} MiB on the bricks, and each copy {:.1} MiB",
+        "cp of a file of {} MiB: {:.3} s; the source takes {} MiB on the bricks, and each copy {:.1} MiB",
         plan.clone_mib,
         median(seconds),
         before.bytes >> 20,

@@ -15,9 +15,11 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use clap::Args;
 use files::units;
+use fs_client::volume::Volume;
 use jiff::Timestamp;
 use serde_json::json;
 
+use super::volumes::MountedVolume;
 use crate::connect::connection::ClusterOptions;
 use crate::term::{errors, show};
 use journal::ClusterJournal;
@@ -32,7 +34,7 @@ pub struct BackupOptions {
     /// The backup: a new or empty directory, or an earlier backup of DIR
     #[arg(value_name = "DEST")]
     pub destination: PathBuf,
-    /// Scan the whole tree instead of reading the change journal
+    /// Scan the whole tree instead of reading the change journal or the diff of two snapshots
     #[arg(long)]
     pub full: bool,
     /// Remove the versions that were superseded longer ago than this, such as 90d [default: keep all]
@@ -43,6 +45,9 @@ pub struct BackupOptions {
     /// Without this option, a disk that its guest writes during the backup counts as a failure.
     #[arg(long)]
     pub snapshot_vms: bool,
+    /// Read the live files, even if DIR is in a volume
+    #[arg(long)]
+    pub no_snapshot: bool,
     #[command(flatten)]
     pub cluster: ClusterOptions,
 }
@@ -94,7 +99,10 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
     let real_top = options.dir.canonicalize()?;
     let mut messages =
         Messages { top: &options.dir, real_top: &real_top, snapshot_vms: options.snapshot_vms };
-    let report = backup::backup(&request, journal, &mut messages)?;
+    let report = match from_snapshot(options, &request, journal, &mut messages)? {
+        Some(report) => report,
+        None => backup::backup(&request, journal, &mut messages)?,
+    };
     warn_if_in_future(report.version);
     if options.cluster.json {
         let object = json!({
@@ -106,12 +114,40 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
             "bytes": report.bytes,
             "failed": report.failed,
             "expired": report.expired,
+            "snapshot": report.snapshot,
+            "read_bytes": report.read_bytes,
         });
         println!("{object}");
     } else {
         print_backup(&report);
     }
     Ok(exit_code(report.failed))
+}
+
+/// Backs up a snapshot. `None` if the run has to read the live files.
+fn from_snapshot(
+    options: &BackupOptions,
+    request: &backup::BackupOptions,
+    journal: Option<&dyn backup::Journal>,
+    messages: &mut Messages<'_>,
+) -> Result<Option<backup::BackupReport>> {
+    if options.no_snapshot || !rustix::process::geteuid().is_root() {
+        return Ok(None);
+    }
+    let error = match Volume::containing(&options.dir) {
+        Ok(None) => return Ok(None),
+        Ok(Some(volume)) => {
+            let cluster = journal.map(backup::Journal::cluster);
+            match backup::backup_snapshot(request, &MountedVolume(volume), cluster, messages) {
+                Err(error) if error.is::<backup::NoSnapshot>() => error,
+                finished => return finished.map(Some),
+            }
+        }
+        Err(error) => error.into(),
+    };
+    // A version that is not one point in time is better than none.
+    errors::report(&error.context("warning: this version comes from the live files"));
+    Ok(None)
 }
 
 fn warn_if_in_future(newest: backup::Version) {
@@ -131,6 +167,9 @@ fn print_backup(report: &backup::BackupReport) {
         report.version,
         units::size(report.bytes)
     );
+    if let Some(snapshot) = &report.snapshot {
+        println!("read {} from the snapshot {snapshot}", units::size(report.read_bytes));
+    }
     if report.expired > 0 {
         println!("removed {}", show::counted(report.expired, "old version", "old versions"));
     }

@@ -2,6 +2,7 @@
 
 mod note;
 pub(crate) mod observed;
+mod snapshots;
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -358,6 +359,7 @@ fn as_json(status: &ClusterStatus) -> Value {
         "inodes": status.inodes,
         "orphans": status.orphans,
         "trims": status.pending_truncations,
+        "snapshots": snapshots::as_json(&status.snapshots),
     })
 }
 
@@ -421,6 +423,7 @@ fn as_text(status: &ClusterStatus) -> String {
         text.push_str("\nchains that lack a replica:\n");
         text.push_str(&chains.to_string());
     }
+    text.push_str(&snapshots::as_text(&status.snapshots));
     text.push('\n');
     text.push_str(&table(&status.sessions).to_string());
     text

@@ -1,5 +1,6 @@
 //! Progress in bytes: the amount done, the rate and the time left.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use files::units;
@@ -43,6 +44,44 @@ impl std::fmt::Display for Progress {
             write!(f, ", {}/s, {} left", units::size(rate), units::duration(left.as_secs()))?;
         }
         Ok(())
+    }
+}
+
+/// A line on the terminal with what a step has done. It disappears when this is dropped.
+#[derive(Debug)]
+pub struct ProgressLine {
+    step: &'static str,
+    next: Instant,
+    is_shown: bool,
+}
+
+impl ProgressLine {
+    const INTERVAL: Duration = Duration::from_millis(500);
+
+    /// It shows nothing yet.
+    pub fn new(step: &'static str) -> Self {
+        Self { step, next: Instant::now() + Self::INTERVAL, is_shown: false }
+    }
+
+    /// Shows the bytes done, at most twice a second.
+    pub fn show(&mut self, bytes: u64) {
+        self.show_text(|| units::size(bytes));
+    }
+
+    /// The same with any text.
+    pub fn show_text(&mut self, text: impl FnOnce() -> String) {
+        if Instant::now() >= self.next && std::io::stderr().is_terminal() {
+            eprint!("\r{}: {}\x1b[K", self.step, text());
+            (self.next, self.is_shown) = (Instant::now() + Self::INTERVAL, true);
+        }
+    }
+}
+
+impl Drop for ProgressLine {
+    fn drop(&mut self) {
+        if self.is_shown {
+            eprint!("\r\x1b[K");
+        }
     }
 }
 

@@ -3,5 +3,7 @@
 pub mod clone;
 pub mod ha;
 pub mod quota;
+pub mod snapshot;
 pub mod trash;
+pub mod volume;
 pub mod watch;

@@ -30,6 +30,7 @@ The job
   -shell y|n      with -b y: n runs the command without a shell
   -S PATH         interpreter (default: the script's #! line, or the queue's shell)
   -cwd, -wd DIR   run in this directory, or in DIR (default: your home)
+  -snapshot       give the job this directory, or that of -wd, as it is now: read-only at $BRICKYARD_SNAPSHOT
   -o PATH         standard output; a directory takes the default name (NAME.oID, NAME.oID.TASK)
   -e PATH         standard error, likewise (NAME.eID)
   -i PATH         standard input (default: /dev/null)

@@ -20,6 +20,7 @@ use plan::ids::plain_number;
 use plan::planner::{self, Assume};
 use plan::{Actor, JobId, NewJob};
 use queue::claims::Claim;
+use queue::job_snapshots::JobSnapshot;
 use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
 use queue::submission::{self, Origin, Spec};
@@ -116,6 +117,10 @@ impl Submitter {
         }
         spec.apply(&request::overrides(options, &self.here));
         request::apply_to_submission(options, spec, &self.settings);
+        if options.snapshot {
+            version::require(self.layout.root(), version::SCHEDULER, "-snapshot")?;
+            spec.snapshot = Some(JobSnapshot::of(spec.cwd.as_ref().unwrap_or(&self.here)).map_err(unable)?);
+        }
         let mut new = self.job(spec);
         let view = options
             .needs_queue()
@@ -276,6 +281,9 @@ fn store(
         let claim = key.as_ref().map(|_| Claim::new(layout)).transpose()?;
         spec.id = claim.as_ref().map_or_else(|| claims::claim(layout), |claim| Ok(claim.id))?;
         within_limit(spec.id)?;
+        if let Some(Err(error)) = spec.snapshot.as_mut().map(|snapshot| snapshot.take(spec.id)) {
+            return void_claim(layout, spec.id).and(Err(error.into()));
+        }
         let bytes = match &key {
             Some(key) => submission::encode_signed(spec, script, key)?,
             None => submission::encode(spec, script)?,

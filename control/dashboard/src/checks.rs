@@ -133,6 +133,9 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     for (machine, message) in &data.skewed_clocks {
         report.find(Kind::ClockSkew, machine, Severity::Warning, message.clone());
     }
+    for problem in &data.snapshots.problems {
+        report.find(problem.kind, &problem.subject, Severity::Warning, problem.message.clone());
+    }
     if short > unserved {
         report.find(
             Kind::ReplicasMissing,
@@ -151,7 +154,12 @@ fn storage(data: &Data, rules: &Rules) -> Report {
         ("free_bytes", free),
         ("capacity_bytes", total),
     ];
-    report.with(format!("{} up, {} free", counted(up, "brick"), bytes(free)), figures)
+    let mut report = report.with(format!("{} up, {} free", counted(up, "brick"), bytes(free)), figures);
+    if data.snapshots.volumes > 0 {
+        let figures = [("volumes", data.snapshots.volumes), ("snapshots", data.snapshots.snapshots)];
+        report.figures.extend(figures.map(|(name, value)| (name.to_owned(), value)));
+    }
+    report
 }
 
 /// The mount shows this to a user without a credential too.

@@ -60,6 +60,9 @@ pub enum Kind {
     ServiceFailover,
     FilesystemFull,
     VmFailed,
+    SnapshotLate,
+    MirrorLag,
+    MergesStalled,
 }
 
 /// One problem.
@@ -67,7 +70,7 @@ pub enum Kind {
 pub struct Finding {
     /// Its kind.
     pub kind: Kind,
-    /// The brick, host, service or VM. It is empty for the whole cluster.
+    /// The brick, volume, host, service or VM. It is empty for the whole cluster.
     pub subject: String,
     /// How bad it is.
     pub severity: Severity,
@@ -120,7 +123,10 @@ impl Kind {
             | K::ReplicasMissing
             | K::SpaceLow
             | K::CorruptBlock
-            | K::ClockSkew => Area::Storage,
+            | K::ClockSkew
+            | K::SnapshotLate
+            | K::MirrorLag
+            | K::MergesStalled => Area::Storage,
             K::MountDown
             | K::MasterDown
             | K::MasterFailover

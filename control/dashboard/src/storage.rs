@@ -1,5 +1,7 @@
 //! The state of the filesystem's servers, as plain data.
 
+use crate::finding::Kind;
+
 /// What the namespace reports, or what its servers say while they have no leader.
 #[derive(Debug, Clone, Default)]
 pub struct Storage {
@@ -41,6 +43,42 @@ pub struct Data {
     pub mounts: usize,
     /// The machines whose clocks are off, each with the message of `brickyard status`.
     pub skewed_clocks: Vec<(String, String)>,
+    /// Volumes, snapshots and mirrors.
+    pub snapshots: Snapshots,
+}
+
+/// Volumes, snapshots and mirrors.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshots {
+    /// The number of volumes.
+    pub volumes: u64,
+    /// The number of snapshots.
+    pub snapshots: u64,
+    /// The deleted snapshots that are still being freed.
+    pub deleting: u64,
+    /// The merges of layers that wait or run.
+    pub merges: u64,
+    /// What is late.
+    pub problems: Vec<Problem>,
+}
+
+/// A schedule, a mirror or the freeing of space is late.
+#[derive(Debug, Clone)]
+pub struct Problem {
+    /// Which of them.
+    pub kind: Kind,
+    /// The volume's path, and for a mirror a colon and its name.
+    pub subject: String,
+    /// The message of `brickyard status`.
+    pub message: String,
+}
+
+impl Snapshots {
+    /// The number of problems of one kind.
+    #[must_use]
+    pub fn count(&self, kind: Kind) -> u64 {
+        self.problems.iter().filter(|problem| problem.kind == kind).count() as u64
+    }
 }
 
 /// A brick.

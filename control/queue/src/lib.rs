@@ -29,6 +29,7 @@ pub mod editor;
 pub mod grant;
 pub mod heartbeat;
 pub mod inbox;
+pub mod job_snapshots;
 pub mod journal;
 pub mod ledger;
 pub mod limits;

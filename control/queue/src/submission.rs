@@ -20,6 +20,7 @@ use plan::slurm::{SlurmJob, TASK_NUMBER_MAX};
 use plan::{JobId, NewJob, Ranges, Request, TaskRange};
 use serde::{Deserialize, Serialize};
 
+use crate::job_snapshots::JobSnapshot;
 use crate::limits::SUBMISSION_MAX;
 use crate::paths::QueuePaths;
 
@@ -126,6 +127,9 @@ pub struct Spec {
     /// See [`NewJob::slurm`]. The paths of such a job are [Slurm's patterns](crate::slurm::file_name).
     #[serde(default, skip_serializing_if = "is_default")]
     pub slurm: Option<Box<SlurmJob>>,
+    /// `-snapshot`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub snapshot: Option<JobSnapshot>,
 }
 
 /// The other scheduler whose directives a script has, and what its variables need.
@@ -248,6 +252,7 @@ impl Spec {
             .into_iter()
             .flatten()
             .chain(&self.args)
+            .chain(self.snapshot.iter().map(|snapshot| &snapshot.path))
             .chain(self.environment.values())
             .any(|t| t.contains('\0'));
         if nul || self.environment.keys().any(|k| k.is_empty() || k.contains(['\0', '='])) {

@@ -15,6 +15,7 @@ use queue::paths::QueuePaths;
 use queue::submission::Keys;
 
 use super::Master;
+use super::job_snapshots::JobSnapshots;
 use super::sweeper::{Outcome, Pass, STREAMS_EVERY, Sweeper};
 
 /// How often the directories of VMs and images are swept.
@@ -30,6 +31,7 @@ pub(super) struct Cleanup {
     pub unspooled: BTreeSet<JobId>,
     /// The jobs that have ended since the last pass began.
     dropped: Vec<JobId>,
+    pub job_snapshots: JobSnapshots,
     /// The last pass.
     pass: Option<JoinHandle<(Sweeper, Outcome)>>,
 }
@@ -38,7 +40,8 @@ impl Cleanup {
     pub fn new(layout: &Layout) -> Result<Cleanup> {
         let now = Instant::now();
         let (first_id, (unspooled, dropped, pass)) = (claims::first_id(layout)?, Default::default());
-        Ok(Cleanup { first_id, streams_due: now, machines_due: now, unspooled, dropped, pass })
+        let job_snapshots = JobSnapshots::new(now);
+        Ok(Cleanup { first_id, streams_due: now, machines_due: now, unspooled, dropped, job_snapshots, pass })
     }
 
     /// Leaves the submission of a job that is over to the next pass.
@@ -80,6 +83,7 @@ impl Master {
             claims::set_first_id(&self.disk, &self.layout, first)?;
             self.cleanup.first_id = first;
         }
+        self.delete_job_snapshots(now)?;
         sweeper.map_or(Ok(()), |sweeper| self.begin_pass(sweeper, now))
     }
 

@@ -17,6 +17,7 @@ mod effects;
 mod elastic;
 mod hosts;
 mod intake;
+mod job_snapshots;
 mod mail;
 mod metrics;
 mod offers;

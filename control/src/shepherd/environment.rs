@@ -6,7 +6,7 @@ use std::path::Path;
 use files::layout::Layout;
 use plan::config::hosts::ARCH;
 use queue::paths::QueuePaths;
-use queue::variables::{self, RUN};
+use queue::variables::{self, RUN, SNAPSHOT};
 
 use super::{dialects, scratch, slurm};
 use crate::spool::Work;
@@ -63,7 +63,7 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
     // What the user exported comes first, so that it can't pretend to be another job.
     let mut env = exported;
     let is_stale = |name: &str| {
-        matches!(name, "PE" | "PE_HOSTFILE" | "SGE_CKPT_ENV" | "SGE_CKPT_DIR" | SLURM_SPOOL_DIR)
+        matches!(name, "PE" | "PE_HOSTFILE" | "SGE_CKPT_ENV" | "SGE_CKPT_DIR" | SLURM_SPOOL_DIR | SNAPSHOT)
             || (spec.dialect.is_some() && dialects::PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
     };
     env.retain(|name, _| !is_stale(name));
@@ -105,6 +105,9 @@ fn common(work: &Work, places: &JobPaths, exported: BTreeMap<String, String>) ->
     if let Some(saving) = &grant.checkpoint {
         set("SGE_CKPT_ENV", &saving.name);
         set("SGE_CKPT_DIR", &saving.directory.as_ref().map_or(places.cwd.clone(), |dir| expand(dir, work)));
+    }
+    if let Some(snapshot) = &spec.snapshot {
+        set(SNAPSHOT, &snapshot.path);
     }
     set("SGE_BINDING", "");
     match &spec.array {

@@ -29,8 +29,8 @@ pub(crate) const DATA_DISKS_MAX: usize = 12;
 const DATA_PREFIX: &str = "disk-";
 /// A virtio serial number has 20 bytes, and begins with `data-`.
 const NAME_MAX: usize = 15;
-/// The bytes that one system call clones.
-const STEP_BYTES: u64 = 256 << 20;
+/// The bytes that one system call asks for. A mount shares them with one request, or else returns after a shorter step.
+const STEP_BYTES: u64 = 2 << 30;
 /// A mount shares only whole blocks.
 const BLOCK_BYTES: u64 = 4096;
 

@@ -24,6 +24,8 @@ pub struct Volume {
     pub snapshots: u32,
     /// The file that was last seen with nearly too many layers.
     pub deep_file: Option<Ino>,
+    /// The first deadline of its holds, in seconds since 1970. Until then the status need not read its snapshots.
+    pub deadline_s: Option<i64>,
 }
 
 impl Volume {
@@ -126,7 +128,8 @@ mod tests {
     fn volume_records_are_golden() {
         let rules = BTreeMap::from([(Period::Daily, Rule { keep: 14, due_s: 3 })]);
         let (unchecked_from, newest, deep_file) = (Some(Ino(5)), Some(SnapshotId(9)), None);
-        golden(Volume { unchecked_from, rules, newest, snapshots: 2, deep_file }, "01010501020e0601090200");
+        let volume = Volume { unchecked_from, rules, newest, snapshots: 2, deep_file, deadline_s: Some(4) };
+        golden(volume, "01010501020e06010902000108");
         let name = |text: &'static str| Name::new(text).unwrap();
         let info = SnapshotInfo {
             id: SnapshotId(9),

@@ -6,9 +6,7 @@ mod destination;
 pub mod restore;
 
 use std::fs::File;
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -21,6 +19,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::connect::connection::{Admin, ClusterOptions};
+use crate::term::progress::ProgressLine;
 use crate::term::show::counted;
 use destination::Destination;
 
@@ -49,36 +48,6 @@ pub struct VerifyOptions {
     /// Print one JSON object instead of text
     #[arg(long)]
     json: bool,
-}
-
-/// A line on the terminal with the bytes that a step has done. It disappears when this is dropped.
-struct ProgressLine {
-    step: &'static str,
-    next: Instant,
-    is_shown: bool,
-}
-
-impl ProgressLine {
-    const INTERVAL: Duration = Duration::from_millis(500);
-
-    fn new(step: &'static str) -> Self {
-        Self { step, next: Instant::now() + Self::INTERVAL, is_shown: false }
-    }
-
-    fn show(&mut self, bytes: u64) {
-        if Instant::now() >= self.next && std::io::stderr().is_terminal() {
-            eprint!("\r{}: {}\x1b[K", self.step, units::size(bytes));
-            (self.next, self.is_shown) = (Instant::now() + Self::INTERVAL, true);
-        }
-    }
-}
-
-impl Drop for ProgressLine {
-    fn drop(&mut self) {
-        if self.is_shown {
-            eprint!("\r\x1b[K");
-        }
-    }
 }
 
 /// A backup that was read and found intact.

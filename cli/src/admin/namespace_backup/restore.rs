@@ -16,10 +16,11 @@ use wire::id::NodeId;
 use wire::net::pki::random_id;
 use wire::net::{Credential, Endpoint, Role};
 
-use super::{ProgressLine, Verified, destination};
+use super::{Verified, destination};
 use crate::connect::address::{listen_address, reachable};
 use crate::connect::connection::Admin;
 use crate::dirs::{self, namespace_dir, up_dir};
+use crate::term::progress::ProgressLine;
 use crate::term::show::plain;
 
 /// The directory in which the parts are built.

@@ -9,7 +9,8 @@ use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
 
 use super::{
-    brick_note, brick_state, chain_count, copies, health, report_of, skew_as_text, state_name, sync_of,
+    brick_note, brick_state, chain_count, copies, health, report_of, skew_as_text, snapshots, state_name,
+    sync_of,
 };
 use crate::connect::connection::Admin;
 use crate::connect::quorum::{self, QuorumStatus};
@@ -68,6 +69,7 @@ fn with_leader(status: &ClusterStatus) -> Storage {
             .iter()
             .map(|skew| (plain(&skew.machine), skew_as_text(skew)))
             .collect(),
+        snapshots: snapshots::observed(&status.snapshots),
     };
     let outage = ["behind", "damaged"].contains(&word).then_some(summary);
     Storage { servers: status.servers.iter().map(server).collect(), data: Some(data), outage }

@@ -6,17 +6,18 @@ mod attributes;
 mod node;
 mod tree;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use rustix::fs::{CWD, IFlags, Mode, ioctl_getflags};
 
-use node::Node;
+use super::volume::shown;
+pub(super) use node::Node;
 
 /// Options of `brickyard clone`.
 #[derive(Debug, Clone, Args)]
@@ -44,39 +45,56 @@ pub fn run(options: &CloneOptions) -> Result<ExitCode> {
         "{} is not on a Brickyard mount; use cp -a to copy it",
         shown(from)
     );
+    ensure!(!is_within(&parent, &source), "cannot clone {} into itself, to {}", shown(from), shown(&to));
+    create((&source, from), (&parent, &parent_path), &name).map(|()| ExitCode::SUCCESS)
+}
+
+/// Clones `source` to a new name in `parent`, durably. Each node comes with its path for messages.
+pub(super) fn create(
+    (source, from): (&Node, &Path),
+    (parent, parent_path): (&Node, &Path),
+    name: &OsStr,
+) -> Result<()> {
+    let to = parent_path.join(name);
     ensure!(
         parent.meta.dev() == source.meta.dev(),
         "{} and {} are not on the same Brickyard mount; use cp -a to copy between filesystems",
         shown(from),
         shown(&to)
     );
-    ensure!(Node::open(&parent, &name).is_err(), "{} already exists", shown(&to));
-    ensure!(!is_within(&parent, &source), "cannot clone {} into itself, to {}", shown(from), shown(&to));
+    ensure!(Node::open(parent, name).is_err(), "{} already exists", shown(&to));
     // A file is created under a temporary name, which such a directory would keep.
     ensure!(
-        source.meta.is_dir() || !is_append_only(&parent),
+        source.meta.is_dir() || !is_append_only(parent),
         "{} is append-only; use cp -a, which also shares blocks",
-        shown(&parent_path)
+        shown(parent_path)
     );
 
     // Every new entry is private until it gets the source's mode.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let failures = tree::clone(&source, from, &parent, &name)
+    let failures = tree::clone(source, from, parent, name)
         .with_context(|| format!("cannot clone {} to {}", shown(from), shown(&to)))?;
-    // Each file is synced already. One more fsync makes all earlier metadata operations of the mount durable.
-    let synced = parent.read().or_else(|_| Node::open(&parent, &name)?.read());
-    synced.and_then(|file| file.sync_all()).with_context(|| format!("cannot sync {}", shown(&to)))?;
+    // Each file is synced already.
+    sync(parent, name).with_context(|| format!("cannot sync {}", shown(&to)))?;
     ensure!(
         failures == 0,
         "{} is incomplete: {} could not be cloned",
         shown(&to),
         crate::term::show::counted(failures, "entry", "entries")
     );
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-fn shown(path: &Path) -> String {
-    crate::term::show::path(path.as_os_str().as_bytes())
+/// Makes all earlier metadata operations of the mount durable, by an `fsync` of a directory or of an entry in it.
+pub(super) fn sync(parent: &Node, name: &OsStr) -> std::io::Result<()> {
+    parent.read().or_else(|_| Node::open(parent, name)?.read())?.sync_all()
+}
+
+/// The directory and the last name of a path.
+pub(super) fn split(path: &Path) -> Result<(&Path, &OsStr)> {
+    let (parent, name) =
+        path.parent().zip(path.file_name()).with_context(|| format!("{} is not a directory", shown(path)))?;
+    Ok((if parent.as_os_str().is_empty() { Path::new(".") } else { parent }, name))
 }
 
 /// The directory that gets the clone, and the clone's name in it.
@@ -89,11 +107,8 @@ fn target(options: &CloneOptions, source: &Node) -> Result<(PathBuf, OsString)> 
     }
     let text = to.as_os_str().as_bytes();
     let wants_directory = text.ends_with(b"/.") || (text.ends_with(b"/") && !source.meta.is_dir());
-    let (Some(parent), Some(name), false) = (to.parent(), to.file_name(), wants_directory) else {
-        bail!("{} is not a directory", shown(to));
-    };
-    let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-    Ok((parent.to_owned(), name.to_owned()))
+    ensure!(!wants_directory, "{} is not a directory", shown(to));
+    split(to).map(|(parent, name)| (parent.to_owned(), name.to_owned()))
 }
 
 /// Whether a directory has the flag of `chattr +a`. A user who cannot read the directory cannot find out.

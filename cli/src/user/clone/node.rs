@@ -11,20 +11,20 @@ use rustix::fs::{CWD, FileType, Mode, OFlags, openat};
 
 /// An open inode of any type, with its attributes at the time of the open.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(in crate::user) struct Node {
     file: File,
-    pub(super) meta: Metadata,
+    pub(in crate::user) meta: Metadata,
 }
 
 impl Node {
     /// Opens an entry with `O_PATH`. It follows no final symbolic link, and has no effect on a device or FIFO.
-    pub(super) fn open(directory: impl AsFd, name: impl AsRef<Path>) -> io::Result<Node> {
+    pub(in crate::user) fn open(directory: impl AsFd, name: impl AsRef<Path>) -> io::Result<Node> {
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         Node::of(openat(directory, name.as_ref(), flags, Mode::empty())?.into())
     }
 
     /// Opens a directory that the command line names.
-    pub(super) fn directory(path: &Path) -> io::Result<Node> {
+    pub(in crate::user) fn directory(path: &Path) -> io::Result<Node> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Node::of(openat(CWD, path, flags, Mode::empty())?.into())
     }

@@ -208,10 +208,14 @@ impl Parser {
                 o.hold_changes += &words.next_if(is_letters).unwrap_or_else(|| "u".into());
             }
             ("-u", Tool::Alter) => o.users.extend(list(&value_of(option, words)?)),
-            ("-t" | "-b" | "-shell" | "-C" | "-V" | "-sync" | "-now" | "-verify", Tool::Alter) => {
+            (
+                "-t" | "-b" | "-shell" | "-C" | "-V" | "-sync" | "-now" | "-verify" | "-snapshot",
+                Tool::Alter,
+            ) => {
                 return Err(format!("option {option} cannot be changed after the submission"));
             }
             ("-h", _) => o.hold = true,
+            ("-snapshot", _) => o.snapshot = true,
             ("-V", _) => o.all_variables = true,
             ("-b", _) => o.binary = Some(yes_no(option, &value_of(option, words)?)?),
             ("-shell", _) => o.shell = Some(yes_no(option, &value_of(option, words)?)?),

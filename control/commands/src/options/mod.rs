@@ -140,6 +140,7 @@ pub(crate) struct Options {
     pub now: Option<bool>,
     pub rerun: Option<bool>,
     pub notify: Option<bool>,
+    pub snapshot: bool,
     pub checkpoint: Option<String>,
     /// `-c`: whether the job is moved, and the interval if it is not the environment's.
     pub occasions: Option<(bool, Option<u64>)>,
@@ -187,7 +188,7 @@ impl Options {
             soft_queues master_queues parallel project account priority job_share reserve start_ms now rerun notify checkpoint
             occasions mail_at mail_to conditions dialect slurm sync validation terminal);
         each!(add: variables hard soft after after_arrays context users warnings lines);
-        each!(or: all_variables hold singleton terse verify inherit no_stdin verbose help clear);
+        each!(or: all_variables snapshot hold singleton terse verify inherit no_stdin verbose help clear);
         self.hold_changes += &later.hold_changes;
     }
 

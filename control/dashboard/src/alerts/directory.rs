@@ -32,7 +32,14 @@ use crate::rules::{Rules, STOCK};
 
 const VERSION: u32 = 2;
 /// The kinds of alert that need format 2.
-const NEW_KINDS: [Kind; 3] = [Kind::ClockSkew, Kind::FilesystemFull, Kind::VmFailed];
+const NEW_KINDS: [Kind; 6] = [
+    Kind::ClockSkew,
+    Kind::FilesystemFull,
+    Kind::VmFailed,
+    Kind::SnapshotLate,
+    Kind::MirrorLag,
+    Kind::MergesStalled,
+];
 const NEWER_STATE: &str = "state-2.json";
 const SILENCES_MAX: usize = 1000;
 const FUSE_MAGIC: u32 = 0x6573_5546;

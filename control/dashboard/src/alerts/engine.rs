@@ -288,6 +288,23 @@ mod tests {
     }
 
     #[test]
+    fn a_missed_schedule_and_a_lagging_mirror_raise_alerts() {
+        let problem = |(kind, subject): (Kind, &str)| crate::storage::Problem {
+            kind,
+            subject: subject.into(),
+            message: "late".into(),
+        };
+        let mut data = Data { chains: vec![Chain { serving: 1, ..Chain::default() }], ..Data::default() };
+        data.snapshots.problems =
+            [(Kind::SnapshotLate, "/home"), (Kind::MirrorLag, "/home:b")].map(problem).into();
+        let storage_seen = seen(Storage { data: Some(data), ..Storage::default() });
+        let (mut bench, late) =
+            (Bench::default(), Observation { storage: storage_seen, ..Observation::default() });
+        assert_eq!(bench.run(&late, 20), ["+mirror_lag:/home:b", "+snapshot_late:/home"]);
+        assert_eq!(bench.run(&storage(2, |_| {}), 20), ["-mirror_lag:/home:b", "-snapshot_late:/home"]);
+    }
+
+    #[test]
     fn a_lost_quorum_hides_its_consequences() {
         let mut bench = Bench::default();
         assert_eq!(bench.run(&with_masters(Some("a"), &["b"]), 100), NOTHING);

@@ -1,15 +1,35 @@
-//! The dashboard's `/metrics`: the results of the health checks, and the alerts.
+//! The dashboard's `/metrics`: the results of the health checks, the alerts, and the figures of snapshots.
 
 use axum::extract::State;
 use axum::response::Response;
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
-use prometheus::{GaugeVec, Opts};
+use prometheus::{Gauge, GaugeVec, Opts};
 
 use super::{Shared, Site, failed};
 use crate::checks;
-use crate::finding::Area;
+use crate::finding::{Area, Kind};
+use crate::storage::Snapshots;
 use crate::{http, nagios};
+
+fn snapshot_gauges(all: &Snapshots) -> prometheus::Result<Vec<Gauge>> {
+    let figures = [
+        ("brickyard_volumes", all.volumes, "Volumes."),
+        ("brickyard_snapshots", all.snapshots, "Snapshots of all volumes."),
+        ("brickyard_snapshots_deleting", all.deleting, "Deleted snapshots that are still being freed."),
+        ("brickyard_merges_pending", all.merges, "Merges of layers that wait or run."),
+        (
+            "brickyard_schedules_late",
+            all.count(Kind::SnapshotLate),
+            "Volumes whose scheduled snapshot is late.",
+        ),
+        ("brickyard_mirrors_lagging", all.count(Kind::MirrorLag), "Mirrors whose last copy is too old."),
+    ];
+    let gauge = |(name, value, help): (&str, u64, &str)| {
+        Gauge::new(name, help).inspect(|gauge| gauge.set(value as f64))
+    };
+    figures.into_iter().map(gauge).collect()
+}
 
 fn families(site: &Site) -> prometheus::Result<Vec<MetricFamily>> {
     let health = GaugeVec::new(
@@ -31,9 +51,12 @@ fn families(site: &Site) -> prometheus::Result<Vec<MetricFamily>> {
             .with_label_values(&[finding.kind.into(), finding.subject.as_str(), finding.severity.name()])
             .set(1.0);
     }
+    let data = seen.storage.current().and_then(|storage| storage.data.as_ref());
+    let snapshots = data.map(|data| snapshot_gauges(&data.snapshots)).transpose()?.unwrap_or_default();
     Ok([health, alerts]
         .iter()
         .flat_map(Collector::collect)
+        .chain(snapshots.iter().flat_map(Collector::collect))
         .filter(|family| !family.get_metric().is_empty())
         .collect())
 }

@@ -44,6 +44,15 @@ fn put(txn: &mut Txn<'_>, volume: Ino, info: SnapshotInfo, is_deleted: bool) -> 
     txn.put(keys::snapshot(SnapshotRef { volume, id: info.id }), &Snapshot { info, is_deleted })
 }
 
+/// Stores a snapshot whose holds have changed.
+fn put_holds(txn: &mut Txn<'_>, root: Ino, info: SnapshotInfo) -> TxnResult<()> {
+    put(txn, root, info, false)?;
+    let snapshots = all_visible(txn, root)?;
+    let deadline_s =
+        snapshots.iter().flat_map(SnapshotInfo::deadlines).map(|(_, deadline_s)| deadline_s).min();
+    change_volume(txn, root, |volume| volume.deadline_s = deadline_s)
+}
+
 /// The number of snapshots that no schedule has taken.
 pub(super) fn count_unscheduled(snapshots: &[SnapshotInfo]) -> usize {
     snapshots.iter().filter(|info| !matches!(info.kind, SnapshotKind::Scheduled(_))).count()
@@ -80,7 +89,7 @@ pub(super) fn add(txn: &mut Txn<'_>, new: &NewSnapshot, kind: SnapshotKind) -> T
     let holds = new.hold.iter().cloned().collect();
     let info =
         SnapshotInfo { id, name: new.name.clone(), at: txn.at, uid: new.uid, kind, holds, changed_bytes: 0 };
-    put(txn, new.volume, info.clone(), false)?;
+    put_holds(txn, new.volume, info.clone())?;
     Ok(info)
 }
 
@@ -128,7 +137,7 @@ pub fn hold(txn: &mut Txn<'_>, snapshot: SnapshotRef, tag: &Name) -> TxnResult<V
     if info.holds.len() > MAX_HOLDS {
         return Ok(VolumeRejection::TooManyHolds.into());
     }
-    put(txn, snapshot.volume, info, false).map(|()| VolumeReply::Done)
+    put_holds(txn, snapshot.volume, info).map(|()| VolumeReply::Done)
 }
 
 /// Releases a hold. A temporary snapshot ends with its last one.
@@ -136,7 +145,7 @@ pub fn release(txn: &mut Txn<'_>, snapshot: SnapshotRef, tag: &Name) -> TxnResul
     let Some(mut info) = visible(txn, snapshot)? else { return Ok(VolumeRejection::NoSnapshot.into()) };
     info.holds.remove(tag);
     let has_ended = info.kind == SnapshotKind::Temporary && info.holds.is_empty();
-    put(txn, snapshot.volume, info, false)?;
+    put_holds(txn, snapshot.volume, info)?;
     if has_ended { delete(txn, snapshot) } else { Ok(VolumeReply::Done) }
 }
 

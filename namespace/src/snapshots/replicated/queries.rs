@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino};
 use wire::meta::volume::{
-    MAX_VOLUMES, SnapshotQuery, SnapshotRead, SnapshotStatus, VolumeInfo, VolumeRejection, VolumeReply,
-    VolumeRequest,
+    LateHold, MAX_VOLUMES, SnapshotQuery, SnapshotRead, SnapshotStatus, VolumeInfo, VolumeRejection,
+    VolumeReply, VolumeRequest,
 };
 use wire::meta::{FileState, FsReply, FsRequest, MAX_DIR_ENTRIES, Timestamp};
 use wire::status::{FsError, Status};
@@ -28,6 +28,8 @@ const VOLUME_PAGE: usize = 256;
 const OVERDUE_S: u64 = 300;
 /// The most overdue volumes that the status names.
 const MAX_OVERDUE: usize = 16;
+/// The most late holds that the status names.
+const MAX_LATE_HOLDS: usize = 64;
 /// The status counts the waiting merges up to this number.
 const MAX_COUNTED_MERGES: usize = 10_000;
 
@@ -104,8 +106,22 @@ pub fn status(state: &dyn Read, now: Timestamp) -> Result<SnapshotStatus, Error>
         if overdue_s(&volume, now) > OVERDUE_S && status.overdue.len() < MAX_OVERDUE {
             status.overdue.push(describe(state, root, &volume, now)?);
         }
+        let left = MAX_LATE_HOLDS - status.late_holds.len();
+        if left > 0 && volume.deadline_s.is_some_and(|deadline_s| deadline_s < now.secs) {
+            status.late_holds.extend(late_holds(state, root, now)?.into_iter().take(left));
+        }
     }
     Ok(status)
+}
+
+fn late_holds(state: &dyn Read, root: Ino, now: Timestamp) -> Result<Vec<LateHold>, Error> {
+    let (path, mut late) = (path_of(state, root)?, Vec::new());
+    for info in all_visible(state, root)? {
+        let tags = info.deadlines().filter(|(_, deadline_s)| *deadline_s < now.secs);
+        let age_s = now.secs.abs_diff(info.at.secs);
+        late.extend(tags.map(|(tag, _)| LateHold { path: path.clone(), tag: tag.clone(), age_s }));
+    }
+    Ok(late)
 }
 
 /// Answers a query of a snapshot, except the request for a grant.

@@ -315,6 +315,24 @@ fn names_and_counts_of_snapshots_are_limited() {
 }
 
 #[test]
+fn status_names_the_late_holds_of_root() {
+    let (mut world, volume) = World::with_volume();
+    let [of_root, _] = [0, 10].map(|uid| {
+        let new = NewSnapshot { uid, hold: Some(name("mirror@600")), ..manual(volume, &uid.to_string()) };
+        taken(volume, world.fs(manage(VolumeRequest::Take(new))))
+    });
+    let late = |world: &World, later_s: i64| {
+        let now = Timestamp { secs: world.now + later_s, nanos: 0 };
+        let status = namespace::snapshots::replicated::queries::status(world.store(), now).unwrap();
+        Vec::from_iter(status.late_holds.into_iter().map(|late| (late.path, late.tag)))
+    };
+    assert_eq!(late(&world, 0), []);
+    assert_eq!(late(&world, 601), [("/v".into(), name("mirror@600"))]);
+    world.manage(VolumeRequest::Release(of_root, name("mirror@600")));
+    assert_eq!(late(&world, 601), []);
+}
+
+#[test]
 fn holds_keep_a_snapshot() {
     let (mut world, volume) = World::with_volume();
     let new = NewSnapshot { hold: Some(name("job")), is_temporary: true, ..manual(volume, "temporary") };

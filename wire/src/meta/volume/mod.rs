@@ -72,6 +72,28 @@ pub struct SnapshotInfo {
     pub changed_bytes: u64,
 }
 
+impl SnapshotInfo {
+    /// The holds that have a deadline, each with that time in seconds since 1970. The tag of such a hold ends in
+    /// `@SECONDS`, which count from the snapshot. Only root's snapshots have deadlines, because they raise alerts.
+    pub fn deadlines(&self) -> impl Iterator<Item = (&Name, i64)> {
+        self.holds.iter().filter(|_| self.uid == 0).filter_map(|tag| {
+            let (_, seconds) = std::str::from_utf8(tag.as_bytes()).ok()?.rsplit_once('@')?;
+            Some((tag, self.at.secs.saturating_add_unsigned(seconds.parse().ok()?)))
+        })
+    }
+}
+
+/// A hold that has passed its [deadline](SnapshotInfo::deadlines).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LateHold {
+    /// The path of its volume from the root of the filesystem.
+    pub path: Bytes,
+    /// Its tag.
+    pub tag: Name,
+    /// The age of its snapshot, in seconds.
+    pub age_s: u64,
+}
+
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeInfo {
@@ -104,4 +126,6 @@ pub struct SnapshotStatus {
     pub workers: u64,
     /// The volumes whose scheduled snapshot is more than five minutes late, at most 16.
     pub overdue: Vec<VolumeInfo>,
+    /// The holds that have passed their deadlines, at most 64. That is how a mirror that lags shows.
+    pub late_holds: Vec<LateHold>,
 }

@@ -55,6 +55,7 @@ impl Sheet {
         self.add("account", &new.account);
         self.some("checkpoint_object", request.checkpoint.as_ref().map(|ckpt| &ckpt.name));
         self.some("cwd", spec.and_then(|spec| spec.cwd.as_ref()));
+        self.some("snapshot", spec.and_then(|spec| spec.snapshot.as_ref()).map(|snapshot| &snapshot.path));
         self.paths("stderr_path_list", ":NONE:", spec.and_then(|spec| spec.stderr.as_ref()));
         self.some("reserve", notes.reserve.then_some("y"));
         self.some("merge", spec.and_then(|spec| spec.join.then_some("y")));

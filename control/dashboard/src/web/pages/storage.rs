@@ -1,8 +1,8 @@
-//! Bricks, chains and namespace servers.
+//! Bricks, chains, snapshots and namespace servers.
 
 use super::{Context, Topic, UNKNOWN, charts};
 use crate::format::bytes;
-use crate::storage::{Brick, Chain, Data};
+use crate::storage::{Brick, Chain, Data, Snapshots};
 use crate::web::page::{Block, Page, Text, row};
 
 const CHAINS_MAX: usize = 200;
@@ -86,6 +86,21 @@ fn bricks_and_chains(context: &Context, data: &Data, page: &mut Page) {
     }));
 }
 
+fn snapshots(all: &Snapshots, page: &mut Page) {
+    if all.volumes == 0 && all.problems.is_empty() {
+        return;
+    }
+    page.heading("Snapshots");
+    page.blocks.push(Block::Tiles(vec![
+        ("Volumes", all.volumes.into()),
+        ("Snapshots", all.snapshots.into()),
+        ("Being freed", all.deleting.into()),
+        ("Merges pending", all.merges.into()),
+    ]));
+    let problems = all.problems.iter().map(|problem| row![judged(problem.message.as_str(), false)]);
+    page.table(&["Problem"], problems, "No schedule and no mirror is late.");
+}
+
 pub(in crate::web) fn page(context: &Context) -> Page {
     let mut page = Page::new("Storage", "Storage");
     match context.seen.storage.any() {
@@ -96,7 +111,10 @@ pub(in crate::web) fn page(context: &Context) -> Page {
             )
         }
         Some(storage) => {
-            storage.data.iter().for_each(|data| bricks_and_chains(context, data, &mut page));
+            if let Some(data) = &storage.data {
+                bricks_and_chains(context, data, &mut page);
+                snapshots(&data.snapshots, &mut page);
+            }
             page.heading("Namespace servers");
             let log = |log: Option<u64>| log.map(Text::from).unwrap_or_default();
             let servers = storage

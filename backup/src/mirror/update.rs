@@ -1,0 +1,347 @@
+//! Makes the target equal to a snapshot.
+//!
+//! An update has no plan and no journal. It starts from the changes that both volumes have had since their common
+//! snapshot. The work of an interrupted run is among the target's changes, and so are the writes of users.
+//!
+//! 1. The target ends equal to the snapshot from any state (`a_mirror_equals_its_source_after_any_interruption`).
+//! 2. A new file gets its attributes only after its data is durable. A resumed run can therefore keep each file that has
+//!    them (`a_resumed_run_keeps_the_finished_files`).
+//! 3. Every file that an update writes in place has changed durably before. No crash can hide such a write from the
+//!    next diff.
+//! 4. No symbolic link is followed. An old inode is changed only if its number proves that it is the counterpart.
+
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+
+use super::counterparts::{Counterpart, Counterparts, Divergence};
+use super::workspace::{self, Workspace, is_omitted, remove};
+use crate::Monitor;
+use crate::fs::{self, Attributes, Flags, MAX_DEPTH, Node};
+use crate::volume::{Diff, Volume};
+
+/// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
+const MAX_UNSYNCED: usize = 128;
+
+/// What an update has done.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    /// The entries that it has examined.
+    pub examined: u64,
+    /// The regular files that it has written.
+    pub files: u64,
+    /// The bytes that it has copied into them.
+    pub bytes: u64,
+}
+
+/// What to make of the target.
+pub(super) struct Goal<'a> {
+    /// The volume that has the snapshot.
+    pub volume: &'a dyn Volume,
+    /// The snapshot's top directory.
+    pub root: Node,
+    /// `None` if everything has to be copied.
+    pub since: Option<Divergence<'a>>,
+    /// What interrupted runs have done to the target for the same snapshot.
+    pub resumed: Option<&'a Diff>,
+}
+
+/// What is known of the entries of a directory in the target.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// It is as old as the common snapshot. Only the changed names can be wrong.
+    Common,
+    /// An interrupted run has created it for the same snapshot.
+    Resumed,
+    /// Nothing is known.
+    Unknown,
+}
+
+/// A name in a directory of the target.
+#[derive(Clone, Copy)]
+struct Slot<'a> {
+    path: &'a Path,
+    parent: &'a Node,
+    name: &'a OsStr,
+    /// What is known of `parent`.
+    origin: Origin,
+    /// Whether the name has kept its inode on both sides.
+    is_intact: bool,
+}
+
+/// Makes the target equal to the goal, durably. `pool` is a name that no earlier run has used.
+pub(super) fn run(
+    goal: &Goal<'_>,
+    workspace: &Workspace,
+    pool: &str,
+    work: &mut Work,
+    monitor: &mut dyn Monitor,
+) -> Result<()> {
+    let pool = workspace.create_pool(pool)?;
+    let gather = |since| Counterparts::gather(since, &workspace.root, &pool, monitor);
+    let counterparts = goal.since.map(gather).transpose()?.unwrap_or_default();
+    // Invariant 3: the links in the pool have advanced the change times.
+    workspace.sync()?;
+    let mut update =
+        Update { goal, pool, counterparts, unsynced: Vec::new(), flagged: Vec::new(), work, monitor };
+    let origin = if goal.since.is_some() { Origin::Common } else { Origin::Unknown };
+    update.directory(Path::new(""), &goal.root, &workspace.root, origin)?;
+    update.sync_files()?;
+    workspace.remove_pools()?;
+    update.set_flags(&workspace.root)?;
+    workspace.sync()
+}
+
+struct Update<'a> {
+    goal: &'a Goal<'a>,
+    pool: Node,
+    /// An inode loses its pair once it is up to date. New files with several links join the pool.
+    counterparts: Counterparts,
+    /// The files that await their `fsync`, and then their attributes.
+    unsynced: Vec<(PathBuf, Node, Attributes)>,
+    /// The inodes that get flags at the end. An immutable file can neither get a link nor lose one.
+    flagged: Vec<(PathBuf, u64, Flags)>,
+    work: &'a mut Work,
+    monitor: &'a mut dyn Monitor,
+}
+
+fn cannot_copy(path: &Path) -> String {
+    format!("cannot copy {:?}", Path::new(".").join(path))
+}
+
+impl Update<'_> {
+    fn directory(&mut self, path: &Path, original: &Node, copy: &Node, origin: Origin) -> Result<()> {
+        let pair = self.counterparts.pairs.remove(&self.goal.volume.inode(&original.meta));
+        // The workspace changes the root.
+        let has_changed = pair.is_some() || origin != Origin::Common || path.as_os_str().is_empty();
+        let prepare = || -> Result<BTreeSet<OsString>> {
+            if has_changed {
+                Flags::clear(copy)?;
+            }
+            Ok(match origin {
+                Origin::Common => pair.map(|pair| pair.names).unwrap_or_default(),
+                _ => original.names()?.into_iter().chain(copy.names()?).collect(),
+            })
+        };
+        let changed = prepare().with_context(|| cannot_copy(path))?;
+        let selected = self.counterparts.selected.remove(path).unwrap_or_default();
+        for name in changed.union(&selected) {
+            self.monitor.checkpoint()?;
+            self.work.examined += 1;
+            let (path, is_intact) = (path.join(name), origin == Origin::Common && !changed.contains(name));
+            let slot = Slot { path: &path, parent: copy, name, origin, is_intact };
+            if let Some((original, copy, origin)) =
+                self.entry(original, slot).with_context(|| cannot_copy(&path))?
+            {
+                self.directory(&path, &original, &copy, origin)?;
+            }
+        }
+        if has_changed {
+            let attributes = Attributes::of_source(original);
+            attributes
+                .and_then(|all| self.set_attributes(path, copy, &all))
+                .with_context(|| cannot_copy(path))?;
+        }
+        Ok(())
+    }
+
+    /// Gives a name the right inode. Returns a directory that has yet to be filled: the original, and the copy.
+    fn entry(&mut self, original_parent: &Node, slot: Slot<'_>) -> Result<Option<(Node, Node, Origin)>> {
+        let found = slot.parent.child(slot.name)?;
+        let Some(original) = workspace::child(original_parent, slot.path)? else {
+            if found.is_some_and(|found| !is_omitted(slot.path, &found)) {
+                remove(slot.parent, slot.name)?;
+            }
+            return Ok(None);
+        };
+        ensure!(slot.path.iter().count() <= MAX_DEPTH, "the path has more than {MAX_DEPTH} components");
+        let found = found.filter(|found| found.meta.file_type() == original.meta.file_type());
+        let inode = self.goal.volume.inode(&original.meta);
+        if original.meta.is_dir() {
+            let (copy, origin) = self.place_directory(inode, slot, found)?;
+            return Ok(Some((original, copy, origin)));
+        }
+        if self.counterparts.pooled.contains(&inode) {
+            self.link_from_pool(&original, inode, slot, found)?;
+        } else if found.is_none() || !self.is_unchanged(inode, slot) {
+            self.create(&original, inode, slot, found)?;
+        }
+        Ok(None)
+    }
+
+    /// Whether the slot of an inode without a pair already has the right inode.
+    fn is_unchanged(&self, inode: u64, slot: Slot<'_>) -> bool {
+        slot.is_intact && self.goal.since.is_some_and(|since| !since.source.diff.changed.contains_key(&inode))
+    }
+
+    /// Whether an interrupted run has created this entry for the same snapshot.
+    fn is_resumed(&self, found: &Node, slot: Slot<'_>) -> bool {
+        let inode = found.meta.ino();
+        self.goal.resumed.is_some_and(|done| {
+            done.created.contains(&inode)
+                || (slot.origin == Origin::Resumed && !done.changed.contains_key(&inode))
+        })
+    }
+
+    fn place_directory(&mut self, inode: u64, slot: Slot<'_>, found: Option<Node>) -> Result<(Node, Origin)> {
+        if self.counterparts.pooled.remove(&inode) {
+            let copy = self.pool.get(inode.to_string())?;
+            remove(slot.parent, slot.name)?;
+            self.pool.rename(inode.to_string(), slot.parent, slot.name)?;
+            return Ok((copy, Origin::Common));
+        }
+        if let Some(found) = found {
+            let pair = self.counterparts.pairs.get(&inode);
+            if pair.map_or_else(|| self.is_unchanged(inode, slot), |pair| pair.inode == found.meta.ino()) {
+                return Ok((found, Origin::Common));
+            }
+            if self.is_resumed(&found, slot) {
+                return Ok((found, Origin::Resumed));
+            }
+        }
+        remove(slot.parent, slot.name)?;
+        Ok((slot.parent.ensure_directory(slot.name)?, Origin::Unknown))
+    }
+
+    /// Gives a pooled inode a name. Its first name also brings it up to date.
+    fn link_from_pool(
+        &mut self,
+        original: &Node,
+        inode: u64,
+        slot: Slot<'_>,
+        found: Option<Node>,
+    ) -> Result<()> {
+        let copy = self.pool.get(inode.to_string())?;
+        if found.is_none_or(|found| found.meta.ino() != copy.meta.ino()) {
+            remove(slot.parent, slot.name)?;
+            copy.link_into(slot.parent, slot.name)?;
+        }
+        let Some(pair) = self.counterparts.pairs.remove(&inode) else { return Ok(()) };
+        let attributes = Attributes::of_source(original)?;
+        let Some(ranges) = self.stale_ranges(inode, &pair)? else {
+            return self.set_attributes(slot.path, &copy, &attributes);
+        };
+        let file = File::options().write(true).open(copy.handle())?;
+        fs::patch(&original.open()?, &file, &ranges, &mut |bytes| self.count(bytes))?;
+        self.sync_later(slot.path, Node::new(file)?, attributes)
+    }
+
+    /// The ranges that have changed on either side, in order. `None` if neither side has changed the bytes or the size.
+    fn stale_ranges(&self, inode: u64, pair: &Counterpart) -> Result<Option<Vec<Range<u64>>>> {
+        let Some(Divergence { source, target }) = self.goal.since else { return Ok(None) };
+        let sides = [source.ranges(inode)?, target.ranges(pair.inode)?];
+        if sides.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        let sizes = target.diff.changed.get(&pair.inode).and_then(|change| change.sizes);
+        let truncated = sizes.map(|(old, new)| new..old);
+        Ok(Some(union(sides.into_iter().flatten().flatten().chain(truncated).collect())))
+    }
+
+    /// Creates anything but a directory, unless an interrupted run has finished it.
+    fn create(&mut self, original: &Node, inode: u64, slot: Slot<'_>, found: Option<Node>) -> Result<()> {
+        let attributes = Attributes::of_source(original)?;
+        let mut finished = found.filter(|found| {
+            original.meta.is_file() && found.meta.len() == original.meta.len() && self.is_resumed(found, slot)
+        });
+        if let Some(found) = &finished
+            && (!attributes.flags.is_empty() || Attributes::of_source(found)? != attributes)
+        {
+            finished = None;
+        }
+        if let Some(copy) = finished {
+            return self.offer_links(original, inode, &copy);
+        }
+        remove(slot.parent, slot.name)?;
+        if !original.meta.is_file() {
+            let copy = fs::copy_content(original, slot.parent, slot.name)?;
+            self.offer_links(original, inode, &copy)?;
+            return self.set_attributes(slot.path, &copy, &attributes);
+        }
+        let copy = Node::new(slot.parent.create(slot.name)?)?;
+        fs::fill(&original.open()?, &copy.fd, original.meta.len(), &mut |bytes| self.count(bytes))?;
+        self.offer_links(original, inode, &copy)?;
+        self.sync_later(slot.path, copy, attributes)
+    }
+
+    /// Puts a new copy into the pool, if its original has other links.
+    fn offer_links(&mut self, original: &Node, inode: u64, copy: &Node) -> Result<()> {
+        if original.meta.nlink() > 1 {
+            copy.link_into(&self.pool, inode.to_string())?;
+            self.counterparts.pooled.insert(inode);
+        }
+        Ok(())
+    }
+
+    fn count(&mut self, bytes: u64) -> Result<()> {
+        self.work.bytes += bytes;
+        self.monitor.copied(bytes);
+        self.monitor.checkpoint()
+    }
+
+    fn sync_later(&mut self, path: &Path, file: Node, attributes: Attributes) -> Result<()> {
+        self.work.files += 1;
+        self.unsynced.push((path.to_owned(), file, attributes));
+        if self.unsynced.len() < MAX_UNSYNCED { Ok(()) } else { self.sync_files() }
+    }
+
+    /// Invariant 2.
+    fn sync_files(&mut self) -> Result<()> {
+        let files = std::mem::take(&mut self.unsynced);
+        for (path, file, _) in &files {
+            file.fd.sync_all().with_context(|| cannot_copy(path))?;
+        }
+        for (path, file, attributes) in &files {
+            self.monitor.checkpoint()?;
+            self.set_attributes(path, file, attributes).with_context(|| cannot_copy(path))?;
+        }
+        Ok(())
+    }
+
+    fn set_attributes(&mut self, path: &Path, copy: &Node, attributes: &Attributes) -> Result<()> {
+        if !attributes.flags.is_empty() {
+            self.flagged.push((path.to_owned(), copy.meta.ino(), attributes.flags));
+        }
+        attributes.replace(copy)
+    }
+
+    fn set_flags(&mut self, root: &Node) -> Result<()> {
+        for (path, inode, flags) in std::mem::take(&mut self.flagged) {
+            self.monitor.checkpoint()?;
+            let copy = root.get(&path)?;
+            ensure!(copy.meta.ino() == inode, "another process has replaced {path:?}");
+            flags.apply(&copy).with_context(|| cannot_copy(&path))?;
+        }
+        Ok(())
+    }
+}
+
+/// Sorts ranges, drops the empty ones, and joins those that overlap or touch.
+fn union(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let touches = next.start <= last.end;
+        if touches {
+            last.end = last.end.max(next.end);
+        }
+        touches
+    });
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_joined() {
+        let inverted = Range { start: 9, end: 2 };
+        assert_eq!(union(vec![8..9, 0..4, inverted, 1..2, 4..6, 7..7]), [0..6, 8..9]);
+    }
+}

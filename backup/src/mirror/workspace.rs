@@ -1,0 +1,128 @@
+//! The mirror's own directory in the target, and the entries that a mirror omits.
+//!
+//! 1. One run at a time changes a target (`two_runs_exclude_each_other`). The mount fences a run that has lost its lock.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags, XattrFlags};
+use rustix::io::Errno;
+
+use crate::fs::{Flags, Node, TRASH, is_trash};
+
+/// The name of the directory in the target's root.
+const DIRECTORY: &str = ".brickyard-mirror";
+const LOCK: &str = "lock";
+/// Makes a mount reject this process's changes once its lock has ended (`docs/user/locks.md`).
+const GUARD_XATTR: &str = "user.brickyard.lock.guard";
+/// How long a run waits for the lock. The kernel releases that of a killed process in the background.
+const LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const LOCK_PAUSE: Duration = Duration::from_millis(50);
+
+/// A target that this process has locked.
+pub(super) struct Workspace {
+    /// The target's root.
+    pub root: Node,
+    directory: Node,
+    lock: File,
+}
+
+impl Workspace {
+    pub fn lock(root: &Path) -> Result<Workspace> {
+        let root = Node::open_directory(root)?;
+        let directory = root.ensure_directory(DIRECTORY)?;
+        let is_private =
+            directory.meta.uid() == rustix::process::geteuid().as_raw() && directory.meta.mode() & 0o077 == 0;
+        ensure!(is_private, "other users can change {DIRECTORY}; remove it");
+        // The guard of this process's previous run has ended with its lock.
+        optional(fs::removexattr(directory.handle(), GUARD_XATTR)).context("cannot lift the guard")?;
+        let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let lock = File::from(fs::openat(&directory.fd, LOCK, flags, Mode::RUSR | Mode::WUSR)?);
+        let asked = Instant::now();
+        while let Err(error) = fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+            match error {
+                Errno::WOULDBLOCK if asked.elapsed() < LOCK_PATIENCE => std::thread::sleep(LOCK_PAUSE),
+                Errno::WOULDBLOCK => bail!("another run of a mirror is using it"),
+                error => return Err(error).context("cannot lock it"),
+            }
+        }
+        optional(fs::fsetxattr(&lock, GUARD_XATTR, b"process", XattrFlags::empty()))
+            .context("cannot set the guard")?;
+        Ok(Workspace { root, directory, lock })
+    }
+
+    /// Creates the directory in which a run keeps the inodes that it has yet to place.
+    pub fn create_pool(&self, name: &str) -> Result<Node> {
+        self.directory.ensure_directory(name)
+    }
+
+    /// Removes the pools of this run and of interrupted ones.
+    pub fn remove_pools(&self) -> Result<()> {
+        let pools = self.directory.names()?.into_iter().filter(|name| name != LOCK);
+        pools.into_iter().try_for_each(|name| remove(&self.directory, &name))
+    }
+
+    /// Makes all metadata operations of the mount durable. It fails if the lock was lost.
+    pub fn sync(&self) -> Result<()> {
+        self.lock.sync_all().context("cannot write to the target")
+    }
+}
+
+impl Drop for Workspace {
+    fn drop(&mut self) {
+        // Closing the file releases the lock too, but in the background.
+        let _released_at_close = fs::flock(&self.lock, FlockOperation::Unlock);
+    }
+}
+
+/// An exclusive mount has no guards, because its locks cannot be lost.
+fn optional(result: Result<(), Errno>) -> Result<(), Errno> {
+    match result {
+        Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
+        result => result,
+    }
+}
+
+/// Removes an entry with everything below it, whatever their flags. It enters no other filesystem.
+pub(super) fn remove(parent: &Node, name: &OsStr) -> Result<()> {
+    let Some(node) = parent.child(name)? else { return Ok(()) };
+    ensure!(node.meta.dev() == parent.meta.dev(), "another filesystem is mounted at {name:?}");
+    Flags::clear(&node)?;
+    if !node.meta.is_dir() {
+        return Ok(fs::unlinkat(&parent.fd, name, AtFlags::empty())?);
+    }
+    node.names()?.iter().try_for_each(|name| remove(&node, name))?;
+    Ok(fs::unlinkat(&parent.fd, name, AtFlags::REMOVEDIR)?)
+}
+
+/// Whether the entry at a path belongs to its own cluster, so that a mirror neither copies nor removes it.
+pub(super) fn is_omitted(path: &Path, node: &Node) -> bool {
+    path == Path::new(DIRECTORY) || path.file_name().is_some_and(|name| is_trash(name, node))
+}
+
+/// Whether a path may lie in an omitted directory.
+pub(super) fn may_be_omitted(path: &Path) -> bool {
+    path.starts_with(DIRECTORY) || path.iter().any(|name| name == TRASH)
+}
+
+/// The entry of `parent` that has this path in the volume, unless it is omitted.
+pub(super) fn child(parent: &Node, path: &Path) -> io::Result<Option<Node>> {
+    Ok(parent.child(path.file_name().unwrap_or_default())?.filter(|node| !is_omitted(path, node)))
+}
+
+/// The inode at a path below the root of a volume or of a snapshot, unless it is omitted.
+pub(super) fn find(root: &Node, path: &Path) -> io::Result<Option<Node>> {
+    let mut node = Node::new(root.fd.try_clone()?)?;
+    let mut walked = std::path::PathBuf::new();
+    for name in path {
+        walked.push(name);
+        let Some(next) = child(&node, &walked)? else { return Ok(None) };
+        node = next;
+    }
+    Ok(Some(node))
+}

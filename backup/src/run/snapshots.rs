@@ -1,0 +1,153 @@
+//! A run of `backup` that reads a snapshot of the source's volume.
+//!
+//! The backup holds the snapshot of its newest version. The next run compares only the paths in the diff since that
+//! snapshot, and reads only the changed ranges of a file. It needs one pass, because nothing moves.
+//!
+//! 1. The state names a snapshot only if the mirror was copied from it. A run that lacks this snapshot scans the tree.
+//! 2. The state has the tag of the holds before the first one exists. A later run therefore releases the snapshot of
+//!    an interrupted one (`a_killed_backup_leaves_no_snapshot`).
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+
+use super::compare::{Comparison, Outcome};
+use super::selection::Selection;
+use super::stamp::{self, Mirror};
+use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
+use crate::Monitor;
+use crate::fs::Node;
+use crate::repository::{CURRENT, Index, Repository, Series, Version};
+use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};
+
+/// The context of an error that kept a run from taking its snapshot. The run has added no version.
+#[derive(Debug, Clone, Copy)]
+pub struct NoSnapshot;
+
+impl fmt::Display for NoSnapshot {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("cannot take a snapshot")
+    }
+}
+
+/// Adds a version that shows a directory in a volume at one moment. `cluster` is the ID of its cluster, if it is known.
+///
+/// # Errors
+/// The destination is refused or cannot be written, or there is [`NoSnapshot`]. All versions stay restorable.
+pub fn backup_snapshot(
+    options: &BackupOptions,
+    volume: &dyn Volume,
+    cluster: Option<String>,
+    monitor: &mut dyn Monitor,
+) -> Result<BackupReport> {
+    let real_path = Node::open_directory(&options.source)?.real_path()?;
+    let below = real_path.strip_prefix(volume.root()).context("the directory has left its volume")?;
+    let (mut repository, incoming) = begin(options, &real_path, cluster.as_deref(), monitor)?;
+    let series = series(&mut repository)?;
+    let previous = keep_only(volume, &series.tag, series.newest.as_deref())?;
+    let snapshot = volume.take(&unique_name("backup"), Some(&series.tag)).context(NoSnapshot)?;
+    let source = volume::open(volume, &snapshot)?.get(below)?;
+
+    let (root, state) = (&repository.root, &repository.state);
+    let changes = match &previous {
+        _ if state.newest.is_none() => Err(ScanReason::FirstBackup),
+        _ if options.full => Err(ScanReason::Requested),
+        None => Err(ScanReason::NoSnapshot),
+        Some(_) if series.source_inode != source.meta.ino() => Err(ScanReason::SourceReplaced),
+        Some(previous) => Ok(Changes::between(volume, previous, &snapshot)?),
+    };
+    let (selection, index) = match &changes {
+        Ok(changes) => {
+            let mut index =
+                Index::update(root, &incoming).context("cannot open the index; run with --full")?;
+            let mut selection = select(changes, below, &mut index)?;
+            state.retry.iter().for_each(|path| selection.add_subtree(path.as_path()));
+            (selection, index)
+        }
+        Err(_) => (Selection::Subtree, Index::rebuild(root, &incoming)?),
+    };
+
+    let (mut next, mut outcome) = (state.clone(), Outcome::default());
+    let version = Version::after(next.newest, options.now)?;
+    let (current, overflow) = (root.get(CURRENT)?, &state.overflow);
+    let mirror =
+        Mirror { root: &current, overflow, compares_flags: options.full, changes: changes.as_ref().ok() };
+    next.overflow =
+        Comparison::new((&source, mirror), &incoming, index, &mut outcome, monitor)?.run(&selection)?;
+    let newest = outcome.lists_all_failures().then(|| snapshot.name.clone());
+    let series = Series { newest, source_inode: source.meta.ino(), ..series };
+    (next.cluster, next.newest, next.position) = (cluster.or(next.cluster), Some(version), None);
+    next.retry = outcome.retry.iter().map(|path| path.as_path().into()).collect();
+    next.snapshots = Some(series.clone());
+    repository.commit(&incoming, &next, monitor)?;
+
+    keep_only(volume, &series.tag, series.newest.as_deref())?;
+    let report = finish(options, &repository, (version, changes.err()), outcome, monitor)?;
+    Ok(BackupReport { snapshot: Some(snapshot.name.clone()), ..report })
+}
+
+/// Invariant 2.
+fn series(repository: &mut Repository) -> Result<Series> {
+    if let Some(series) = &repository.state.snapshots {
+        return Ok(series.clone());
+    }
+    let series = Series { tag: format!("backup:{}", random_digits()), newest: None, source_inode: 0 };
+    repository.state.snapshots = Some(series.clone());
+    repository.store_state().map(|()| series)
+}
+
+/// Releases the backup's holds, except on the snapshot with this name. Returns that snapshot if it is still held.
+fn keep_only(volume: &dyn Volume, tag: &str, name: Option<&str>) -> Result<Option<Snapshot>> {
+    let mut kept = None;
+    for snapshot in volume.snapshots()?.into_iter().filter(|snapshot| snapshot.holds.contains(tag)) {
+        if Some(snapshot.name.as_str()) == name {
+            kept = Some(snapshot);
+        } else {
+            volume.release(&snapshot, tag).with_context(|| format!("cannot release {}", snapshot.name))?;
+        }
+    }
+    Ok(kept)
+}
+
+/// The changed paths in the directory `top` of the volume. The index loses their inodes.
+fn select(changes: &Changes<'_>, top: &Path, index: &mut Index) -> Result<Selection> {
+    let (diff, mut selection) = (&changes.diff, Selection::entry());
+    for change in diff.changed.values() {
+        let Ok(path) = change.new_path.strip_prefix(top) else { continue };
+        selection.add_entry(path);
+        change.names.iter().for_each(|name| selection.add_subtree(&path.join(name)));
+    }
+    // A diff names one link of a file, which can lie outside the source.
+    let inodes: BTreeSet<u64> = diff.changed.keys().chain(&diff.detached).copied().collect();
+    index.take(&inodes)?.iter().for_each(|path| selection.add_entry(path));
+    Ok(selection)
+}
+
+/// The copy of a changed file's previous version, and the ranges in which the file differs from it.
+pub(super) struct Delta {
+    pub copy: Node,
+    pub ranges: Vec<Range<u64>>,
+}
+
+impl Delta {
+    /// `known` are the paths at which the mirror may have the copy.
+    pub fn find(source: &Node, mirror: Mirror<'_>, known: &[impl AsRef<Path>]) -> Result<Option<Delta>> {
+        let inode = source.meta.ino();
+        let Some(changes) = mirror.changes.filter(|_| source.meta.is_file()) else { return Ok(None) };
+        let Some(change) = changes.diff.changed.get(&inode) else { return Ok(None) };
+        let previous = changes.old_root.get(&change.old_path)?;
+        for path in known {
+            // The copy is older if the previous run has failed on it.
+            if let Some(copy) = mirror.root.find(path.as_ref())?
+                && stamp::is_stamped_with(&copy, &previous)?
+            {
+                return Ok(Some(Delta { copy, ranges: changes.ranges(inode)?.unwrap_or_default() }));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,366 @@
+//! Mirrors between two directories of a local filesystem. A run can end at each of its steps, as if it were killed.
+
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use brickyard_backup::mirror::{self, Hold, Options, Report, Role};
+use brickyard_backup::{Snapshot, Volume};
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use crate::fixture::{Fixture, hook};
+use crate::random::{Operation, perform};
+use crate::snapshot;
+use crate::volume::{BLOCK, FakeVolume, Fuse};
+
+const NAME: &str = "a-name-of-the-full-size.";
+const FILL: &str = "mkdir -p one/deep two three; echo one > one/file; echo two > two/file; ln one/file link
+    seq 9000 > one/deep/large; ln -s missing two/dangling; mkfifo three/fifo; chmod 2750 two";
+/// It swaps a directory with its parent, and gives a name to an inode of another type.
+const CHANGE: &str = "mv one/deep deep; mv one deep/one; rm -r three; mv two/file three; echo more >> link
+    printf x | dd of=deep/large bs=1 seek=5000 conv=notrunc status=none; truncate -s 30000 deep/large
+    mkdir new; echo new > new/file; ln new/file new/link; ln link new/old; mv two new/";
+const CHANGE_AGAIN: &str = "mv new/two two; rm -r new; mv deep/one one; echo last > one/file";
+
+/// One cluster. Its volume is the whole filesystem of a fixture.
+struct Site<'a> {
+    files: Fixture,
+    volume: FakeVolume<'a>,
+}
+
+impl<'a> Site<'a> {
+    fn new(fuse: &'a Fuse) -> Result<Site<'a>> {
+        let files = Fixture::new()?;
+        let top = &files.journal.top;
+        Ok(Site { volume: FakeVolume::new(top, top.with_file_name("snapshots"), fuse)?, files })
+    }
+
+    fn sh(&self, script: &str) -> Result<()> {
+        let status = Command::new("sh").args(["-ec", script]).current_dir(self.volume.root()).status()?;
+        ensure!(status.success(), "{script} has failed");
+        Ok(())
+    }
+
+    /// Does to a file what the operations of backups leave out, or else performs one of those.
+    fn perform(&mut self, operation: Operation) -> Result<()> {
+        let [kind, first, second, third] = operation;
+        let all = snapshot::paths(self.volume.root())?;
+        let path = &all[usize::from(first) % all.len()];
+        let (is_workspace, offset) = (path.ends_with(".brickyard-mirror/lock"), u64::from(second) * 100);
+        if kind < 192 || is_workspace || !path.symlink_metadata()?.is_file() {
+            // The operations choose among all entries, and the workspace is not theirs.
+            let (workspace, aside) =
+                (self.volume.root().join(".brickyard-mirror"), self.files.temporary.path().join("aside"));
+            let has_workspace = workspace.exists();
+            has_workspace.then(|| fs::rename(&workspace, &aside)).transpose()?;
+            if fs::read_dir(self.volume.root())?.any(|entry| entry.is_ok_and(|entry| entry.path().is_dir())) {
+                perform(&mut self.files, operation)?;
+            }
+            return Ok(has_workspace.then(|| fs::rename(&aside, &workspace)).transpose().map(drop)?);
+        }
+        let file = File::options().write(true).open(path)?;
+        Ok(if kind % 3 == 0 { file.set_len(offset) } else { file.write_all_at(&[third; 300], offset) }?)
+    }
+
+    fn roles(&self) -> Result<Vec<Role>> {
+        let snapshots = self.volume.snapshots()?;
+        Ok(snapshots
+            .iter()
+            .flat_map(|snapshot| &snapshot.holds)
+            .filter_map(|tag| Some(Hold::parse(tag)?.role))
+            .collect())
+    }
+
+    fn snapshot(&self, name: &str) -> Result<Snapshot> {
+        self.volume
+            .snapshots()?
+            .into_iter()
+            .find(|snapshot| snapshot.name == name)
+            .context("no such snapshot")
+    }
+}
+
+fn tree(root: &Path) -> Result<snapshot::Snapshot> {
+    snapshot::take_except(root, Some(".brickyard-mirror"))
+}
+
+struct Pair<'a> {
+    source: Site<'a>,
+    target: Site<'a>,
+    fuse: &'a Fuse,
+    options: Options,
+}
+
+impl<'a> Pair<'a> {
+    fn new(fuse: &'a Fuse) -> Result<Pair<'a>> {
+        let (source, target) = (Site::new(fuse)?, Site::new(fuse)?);
+        target.sh("rmdir source outside")?;
+        Ok(Pair {
+            source,
+            target,
+            fuse,
+            options: Options { name: NAME.into(), verify: true, ..Options::default() },
+        })
+    }
+
+    /// A pair whose source has changed since one run.
+    fn diverged(fuse: &'a Fuse) -> Result<Pair<'a>> {
+        let pair = Pair::new(fuse)?;
+        pair.source.sh(FILL)?;
+        pair.run()?;
+        pair.source.sh(CHANGE)?;
+        Ok(pair)
+    }
+
+    fn reverse(&mut self) {
+        std::mem::swap(&mut self.source, &mut self.target);
+    }
+
+    fn try_run(&self, options: &Options) -> Result<Report> {
+        mirror::run(options, &self.source.volume, &self.target.volume, &mut hook(|| self.fuse.step()))
+    }
+
+    fn refusal(&self) -> String {
+        self.try_run(&self.options)
+            .map_or_else(|error| error.to_string(), |report| format!("accepted: {report:?}"))
+    }
+
+    /// Runs the mirror to its end, and compares the volumes.
+    fn run(&self) -> Result<Report> {
+        let report = self.try_run(&self.options)?;
+        snapshot::ensure_equal(&tree(self.source.volume.root())?, &tree(self.target.volume.root())?)?;
+        assert_eq!(report.differences, Some(0));
+        assert_eq!((self.source.roles()?, self.target.roles()?), (vec![Role::Source], vec![Role::Target]));
+        assert_eq!(fs::read_dir(self.target.volume.root().join(".brickyard-mirror"))?.count(), 1);
+        Ok(report)
+    }
+
+    /// Does something with a limit on its steps. Returns whether it was interrupted.
+    fn limited(&self, steps: u32, act: impl FnOnce() -> Result<Report>) -> Result<bool> {
+        self.fuse.set(Some(steps));
+        let result = act();
+        self.fuse.set(None);
+        match result {
+            Err(error) if error.root_cause().to_string() != "interrupted" => Err(error),
+            result => Ok(result.is_err()),
+        }
+    }
+
+    fn interrupt(&self, steps: u32) -> Result<bool> {
+        let was_interrupted =
+            self.limited(steps, || self.try_run(&Options { verify: false, ..self.options.clone() }))?;
+        self.ensure_copies_are_complete().map(|()| was_interrupted)
+    }
+
+    fn ensure_copies_are_complete(&self) -> Result<()> {
+        let is_copy = |tag: &String| Hold::parse(tag).is_some_and(|hold| hold.role == Role::Target);
+        let copies = self.target.volume.snapshots()?;
+        let Some(copy) = copies.iter().rfind(|snapshot| snapshot.holds.iter().any(is_copy)) else {
+            return Ok(());
+        };
+        let original = self.source.volume.path(&self.source.snapshot(&copy.name)?)?;
+        snapshot::ensure_equal(&tree(&original)?, &tree(&self.target.volume.path(copy)?)?)
+    }
+
+    fn promote(&self) -> Result<Report> {
+        mirror::promote(NAME, &self.target.volume, &mut hook(|| self.fuse.step()))
+    }
+}
+
+/// Calls `test` with 0, 1, 2 and so on, until it says that the run was not interrupted.
+fn at_every_step(test: impl Fn(&Fuse, u32) -> Result<bool>) -> Result<()> {
+    for steps in 0.. {
+        if !test(&Fuse::default(), steps).with_context(|| format!("after {steps} steps"))? {
+            assert!(steps > 10);
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_mirror_equals_its_source_after_any_interruption() -> Result<()> {
+    at_every_step(|fuse, steps| {
+        let pair = Pair::new(fuse)?;
+        pair.source.sh(FILL)?;
+        let first = pair.interrupt(steps)?;
+        pair.run()?;
+        pair.source.sh(CHANGE)?;
+        let second = pair.interrupt(steps)?;
+        pair.source.sh(CHANGE_AGAIN)?;
+        pair.interrupt(steps / 2 + 8)?;
+        pair.run().map(|_| first || second)
+    })
+}
+
+#[test]
+fn a_promotion_undoes_an_unfinished_run() -> Result<()> {
+    at_every_step(|fuse, steps| {
+        let mut pair = Pair::diverged(fuse)?;
+        let was_interrupted = pair.interrupt(steps)?;
+        pair.limited(steps / 2, || pair.promote())?;
+        let copy = pair.source.snapshot(&pair.promote()?.snapshot)?;
+        snapshot::ensure_equal(&tree(&pair.source.volume.path(&copy)?)?, &tree(pair.target.volume.root())?)?;
+        assert!(pair.refusal().contains("promoted"));
+
+        pair.target.sh("echo written at the second site >> link")?;
+        pair.reverse();
+        pair.options.force = true;
+        pair.run().map(|_| was_interrupted)
+    })
+}
+
+#[test]
+fn a_planned_switch_needs_no_force() -> Result<()> {
+    let fuse = Fuse::default();
+    let mut pair = Pair::diverged(&fuse)?;
+    for _ in 0..2 {
+        pair.run()?;
+        pair.reverse();
+        assert!(pair.refusal().contains("promote"), "{}", pair.refusal());
+        pair.reverse();
+        pair.promote()?;
+        pair.reverse();
+        pair.source.sh("echo more >> three")?;
+        let report = pair.run()?;
+        assert_eq!((report.work.files, report.discarded), (1, None));
+    }
+    Ok(())
+}
+
+#[test]
+fn changes_in_the_target_need_force() -> Result<()> {
+    let fuse = Fuse::default();
+    let mut pair = Pair::new(&fuse)?;
+    pair.source.sh(FILL)?;
+    for change in
+        ["echo mine > mine", "echo mine > mine", "echo mine > two/file", "chmod 700 one", "rm -r one"]
+    {
+        pair.target.sh(change)?;
+        let changed = tree(pair.target.volume.root())?;
+        pair.options.force = false;
+        assert!(pair.refusal().contains("--force"), "{change}: {}", pair.refusal());
+        snapshot::ensure_equal(&changed, &tree(pair.target.volume.root())?)?;
+        pair.options.force = true;
+        let discarded = pair.target.snapshot(&pair.run()?.discarded.context("nothing was kept")?)?;
+        let kept = tree(&pair.target.volume.path(&discarded)?)?;
+        assert_eq!(snapshot::contents(&changed), snapshot::contents(&kept));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_mirror_refuses_other_volumes() -> Result<()> {
+    let fuse = Fuse::default();
+    let (mut pair, mut other) = (Pair::diverged(&fuse)?, Pair::new(&fuse)?);
+    std::mem::swap(&mut pair.target, &mut other.target);
+    assert!(pair.refusal().contains("another target") && other.refusal().contains("no snapshot in common"));
+    let (options, volume) = (Options { force: true, ..pair.options.clone() }, &pair.source.volume);
+    let same = mirror::run(&options, volume, volume, &mut hook(|| Ok(())));
+    assert!(same.is_err_and(|error| error.to_string().contains("same volume")));
+    mirror::forget(NAME, volume)?;
+    assert_eq!(volume.snapshots()?, []);
+    pair.run().map(drop)
+}
+
+#[test]
+fn only_changed_ranges_are_copied() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh(
+        "mkdir -p a/b; seq 90000 > a/b/large; seq 90000 > a/other; truncate -s 2M holes; echo x >> holes",
+    )?;
+    pair.run()?;
+    pair.source
+        .sh("mv a/b b; mv a b/a; ln b/large link; chmod 600 b/a/other; fallocate -p -o 8K -l 64K link
+        printf x | dd of=link bs=1 seek=200000 conv=notrunc status=none")?;
+    let work = pair.run()?.work;
+    assert_eq!((work.files, work.bytes), (1, BLOCK as u64));
+    for name in ["link", "holes"] {
+        let blocks = |site: &Site| site.volume.root().join(name).metadata().map(|meta| meta.blocks());
+        assert_eq!(blocks(&pair.source)?, blocks(&pair.target)?, "{name}");
+    }
+    assert_eq!(pair.run()?.work.examined, 0);
+    Ok(())
+}
+
+#[test]
+fn a_resumed_run_keeps_the_finished_files() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh("mkdir many; for n in $(seq 140); do echo $n > many/$n; done")?;
+    // A file takes two steps, and one more when its batch of 128 gets its attributes.
+    assert!(pair.interrupt(3 * 128 + 15)?);
+    assert_eq!(pair.run()?.work.files, 140 - 128);
+    Ok(())
+}
+
+#[test]
+fn a_verification_finds_what_no_diff_shows() -> Result<()> {
+    let fuse = Fuse::default();
+    let mut pair = Pair::diverged(&fuse)?;
+    let (mut is_done, target) = (false, &pair.target);
+    // A user writes to the target during a run.
+    let mut monitor = hook(|| match std::mem::replace(&mut is_done, true) {
+        false => target.sh("echo 0 | dd of=one/deep/large conv=notrunc status=none
+            echo stray > source/stray"),
+        true => Ok(()),
+    });
+    let report = mirror::run(&pair.options, &pair.source.volume, &target.volume, &mut monitor)?;
+    let expected = [
+        "deep/large: the contents differ",
+        "source: the attributes differ",
+        "source/stray: only the target has it",
+    ];
+    assert_eq!((report.differences, monitor.failures), (Some(3), expected.map(str::to_owned).to_vec()));
+    pair.options.full = true;
+    pair.run().map(drop)
+}
+
+#[test]
+fn two_runs_exclude_each_other() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::diverged(&fuse)?;
+    let mut refusal = None;
+    let mut monitor = hook(|| {
+        refusal.get_or_insert_with(|| pair.refusal());
+        Ok(())
+    });
+    mirror::run(&pair.options, &pair.source.volume, &pair.target.volume, &mut monitor)?;
+    assert!(refusal.is_some_and(|refusal| refusal.contains("another run")));
+    Ok(())
+}
+
+/// The operations on the source and on the target, and the steps after which two runs end.
+type Round = (Vec<Operation>, Vec<Operation>, [u8; 2]);
+
+fn check(rounds: Vec<Round>) -> Result<()> {
+    let fuse = Fuse::default();
+    let mut pair = Pair::new(&fuse)?;
+    pair.options.force = true;
+    pair.run()?;
+    for (in_source, in_target, interruptions) in rounds {
+        let mut in_source = in_source.into_iter();
+        in_target.into_iter().try_for_each(|operation| pair.target.perform(operation))?;
+        for steps in interruptions {
+            in_source.by_ref().take(40).try_for_each(|operation| pair.source.perform(operation))?;
+            pair.interrupt((steps % 64).into())?;
+        }
+        pair.run()?;
+    }
+    Ok(())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn random_changes_on_both_sides_end_equal(
+        rounds in vec((vec(any::<Operation>(), 0..60), vec(any::<Operation>(), 0..20), any::<[u8; 2]>()), 2..6)
+    ) {
+        check(rounds).map_err(|error| TestCaseError::fail(format!("{error:#}")))?;
+    }
+}

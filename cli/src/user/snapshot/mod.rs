@@ -1,0 +1,225 @@
+//! `brickyard snapshot`: takes, lists, holds and deletes the snapshots of a volume. The mount checks who may do that.
+//!
+//! [`diff`] lists what has changed between two snapshots, and [`restore`] clones files out of one.
+
+mod diff;
+mod restore;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result};
+use clap::{Args, Subcommand};
+use files::{units, users};
+use fs_client::volume::Volume;
+use serde_json::{Value, json};
+use wire::meta::Name;
+use wire::meta::volume::{MAX_SNAPSHOT_NAME_BYTES, Schedule, SnapshotInfo, SnapshotKind};
+
+use super::volume::{self, shown};
+use crate::term::errors;
+use crate::term::show::{self, Table};
+
+/// The subcommands of `brickyard snapshot`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Command {
+    /// Take a snapshot of a volume (root and the volume's owner)
+    ///
+    /// It has every write that had returned on any machine. Programs that write in the volume wait until their buffered
+    /// data is stored. The command prints the snapshot's path.
+    Create {
+        /// The volume
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// The snapshot's name [default: the time in UTC]
+        #[arg(value_name = "NAME", value_parser = parse_name)]
+        name: Option<Name>,
+    },
+    /// Delete snapshots (root and the user who took them)
+    ///
+    /// Their space returns within a few minutes.
+    Delete {
+        /// The volume
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// The snapshots
+        #[arg(value_name = "NAME", required = true, value_parser = parse_name)]
+        names: Vec<Name>,
+    },
+    /// List the snapshots of a volume, oldest first
+    List {
+        /// The volume, or any path in it
+        #[arg(value_name = "DIR", default_value = ".")]
+        dir: PathBuf,
+        /// Print one JSON object instead of text
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show the schedule of a volume, or set it (root only)
+    ///
+    /// The cluster takes a snapshot at the start of each period in UTC, and deletes the oldest ones beyond the count.
+    Schedule {
+        /// The volume
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+        /// How many to keep of minutely, hourly, daily, weekly and monthly, as in hourly=24,daily=14; or off
+        #[arg(value_name = "SCHEDULE")]
+        schedule: Option<Schedule>,
+    },
+    /// Bring back a file or a tree from a snapshot
+    ///
+    /// The copy shares the snapshot's blocks. Nothing is overwritten. Exit code 0: the copy is complete and durable; 1: it
+    /// was rejected, or the listed entries are missing from it.
+    Restore(restore::Options),
+    /// List what has changed since a snapshot
+    ///
+    /// Each line begins with + (added), - (removed), M (modified) or R (renamed). Only root sees renames, and only between
+    /// two snapshots.
+    Diff(diff::Options),
+    /// Keep a snapshot from being deleted, also by its schedule
+    Hold(HoldOptions),
+    /// Release a hold
+    Release(HoldOptions),
+}
+
+/// Options of `brickyard snapshot hold` and `release`.
+#[derive(Debug, Clone, Args)]
+pub struct HoldOptions {
+    /// The volume
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// The snapshot
+    #[arg(value_name = "NAME", value_parser = parse_name)]
+    name: Name,
+    /// A word that says what the hold is for
+    #[arg(value_name = "TAG", value_parser = parse_name)]
+    tag: Name,
+}
+
+fn parse_name(text: &str) -> Result<Name, String> {
+    let name = Name::new(text.to_owned()).ok();
+    name.filter(|_| text.len() <= MAX_SNAPSHOT_NAME_BYTES && !text.starts_with('.')).ok_or_else(|| {
+        format!("a name has 1 to {MAX_SNAPSHOT_NAME_BYTES} bytes, no slash and no leading dot")
+    })
+}
+
+/// The time in UTC, for names.
+fn now() -> String {
+    jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ").to_string()
+}
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// The directory is no volume, or the request is rejected.
+pub fn run(command: Command) -> Result<ExitCode> {
+    match command {
+        Command::Create { dir, name } => {
+            let (volume, name) = (volume::open(&dir)?, name.map_or_else(|| Name::new(now()), Ok)?);
+            volume.take(&name, None).with_context(|| format!("cannot take a snapshot of {}", shown(&dir)))?;
+            println!("{}", shown(&volume.snapshot_path(&name)));
+        }
+        Command::Delete { dir, names } => return Ok(delete(&volume::open(&dir)?, &names)),
+        Command::List { dir, json } => list(&dir, json)?,
+        Command::Schedule { dir, schedule: None } => println!("{}", volume::open(&dir)?.info().schedule),
+        Command::Schedule { dir, schedule: Some(schedule) } => {
+            let set = volume::open(&dir)?.set_schedule(schedule);
+            set.with_context(|| format!("cannot set the schedule of {}", shown(&dir)))?;
+        }
+        Command::Restore(options) => restore::run(&options)?,
+        Command::Diff(options) => return diff::run(&options),
+        Command::Hold(HoldOptions { dir, name, tag }) => {
+            let volume = volume::open(&dir)?;
+            volume.hold(find(&volume, &name)?.id, &tag).with_context(|| format!("cannot hold {name:?}"))?;
+        }
+        Command::Release(HoldOptions { dir, name, tag }) => {
+            let volume = volume::open(&dir)?;
+            let snapshot = find(&volume, &name)?;
+            snapshot.holds.get(&tag).with_context(|| format!("{name:?} has no hold {tag:?}"))?;
+            volume.release(snapshot.id, &tag).with_context(|| format!("cannot release {name:?}"))?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn find(volume: &Volume, name: &Name) -> Result<SnapshotInfo> {
+    volume.snapshot(name).with_context(|| format!("cannot find {name:?} in {}", shown(volume.path())))
+}
+
+/// A snapshot that fails does not keep the others from being deleted.
+fn delete(volume: &Volume, names: &[Name]) -> ExitCode {
+    let delete =
+        |name| volume.delete(find(volume, name)?.id).with_context(|| format!("cannot delete {name:?}"));
+    let failures = names.iter().filter_map(|name| delete(name).err()).inspect(errors::report).count();
+    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn list(dir: &Path, json: bool) -> Result<()> {
+    let (volume, _) = volume::locate_target(dir)?;
+    let snapshots = volume
+        .snapshots()
+        .with_context(|| format!("cannot list the snapshots of {}", shown(volume.path())))?;
+    if json {
+        let (schedule, snapshots) =
+            (volume.info().schedule.to_string(), Vec::from_iter(snapshots.iter().map(as_json)));
+        println!(
+            "{:#}",
+            json!({ "volume": shown(volume.path()), "schedule": schedule, "snapshots": snapshots })
+        );
+        return Ok(());
+    }
+    let mut table = Table::new(&["snapshot", "taken", "user", "kind", ">changed", "holds"]);
+    for snapshot in &snapshots {
+        table.row([
+            show::path(snapshot.name.as_bytes()),
+            taken(snapshot),
+            users::label(snapshot.uid),
+            kind(snapshot).to_owned(),
+            units::size(snapshot.changed_bytes),
+            holds(snapshot).join(", "),
+        ]);
+    }
+    print!("{table}");
+    Ok(())
+}
+
+fn as_json(snapshot: &SnapshotInfo) -> Value {
+    json!({
+        "name": show::path(snapshot.name.as_bytes()),
+        "taken": taken(snapshot),
+        "uid": snapshot.uid,
+        "kind": kind(snapshot),
+        "changed_bytes": snapshot.changed_bytes,
+        "holds": holds(snapshot),
+    })
+}
+
+fn taken(snapshot: &SnapshotInfo) -> String {
+    jiff::Timestamp::from_second(snapshot.at.secs)
+        .map_or_else(|_| snapshot.at.secs.to_string(), |time| time.to_string())
+}
+
+fn kind(snapshot: &SnapshotInfo) -> &'static str {
+    match snapshot.kind {
+        SnapshotKind::Manual => "manual",
+        SnapshotKind::Temporary => "temporary",
+        SnapshotKind::Scheduled(period) => period.word(),
+    }
+}
+
+fn holds(snapshot: &SnapshotInfo) -> Vec<String> {
+    snapshot.holds.iter().map(|tag| show::path(tag.as_bytes())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_one_visible_component() {
+        assert!(parse_name("before upgrade").is_ok() && parse_name(&now()).is_ok());
+        for text in ["", ".raw", "..", "a/b", &"x".repeat(MAX_SNAPSHOT_NAME_BYTES + 1)] {
+            assert!(parse_name(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! `brickyard volume`: makes directories volumes, which can have snapshots. The mount checks who may do that.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, bail};
+use clap::Subcommand;
+use fs_client::volume::{Volume, VolumeError};
+use serde_json::{Value, json};
+use wire::meta::Name;
+use wire::meta::volume::{VolumeInfo, VolumeRejection};
+
+use crate::term::progress::ProgressLine;
+use crate::term::show::{self, Table};
+
+/// The subcommands of `brickyard volume`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum Command {
+    /// Make an existing directory a volume (root only)
+    ///
+    /// Its files stay where they are, and stay in use. From then on, `mv` copies files into and out of it, and no hard link
+    /// crosses its edge. Volumes do not nest.
+    Create {
+        /// A directory on a mount
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+    /// Make a volume without snapshots an ordinary directory, and keep its files (root only)
+    Remove {
+        /// The volume
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
+    /// List the volumes of the cluster (root only)
+    List {
+        /// Any directory on a mount
+        #[arg(value_name = "DIR", default_value = ".")]
+        dir: PathBuf,
+        /// Print one JSON object instead of text
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// The directory is not on a Brickyard mount, or the request is rejected.
+pub fn run(command: &Command) -> Result<ExitCode> {
+    match command {
+        Command::Create { dir } => {
+            let (mut line, mut steps) = (ProgressLine::new("searching for hard links"), 0_u64);
+            let progress = || {
+                steps += 1;
+                line.show_text(|| format!("step {steps}"));
+            };
+            Volume::create(dir, progress).with_context(|| format!("cannot make {} a volume", shown(dir)))?;
+        }
+        Command::Remove { dir } => {
+            open(dir)?.remove().with_context(|| format!("cannot remove the volume {}", shown(dir)))?;
+        }
+        Command::List { dir, json } => list(dir, *json)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn list(dir: &Path, json: bool) -> Result<()> {
+    let mut volumes =
+        Volume::all(dir).with_context(|| format!("cannot list the volumes through {}", shown(dir)))?;
+    volumes.sort_by(|one, other| one.path.cmp(&other.path));
+    if json {
+        println!("{:#}", json!({ "volumes": Vec::from_iter(volumes.iter().map(as_json)) }));
+        return Ok(());
+    }
+    let mut table = Table::new(&["volume", ">snapshots", "schedule", "note"]);
+    for volume in &volumes {
+        let note = if volume.is_ready { "" } else { "incomplete: repeat `brickyard volume create`" };
+        table.row([
+            show::path(&volume.path),
+            volume.snapshots.to_string(),
+            volume.schedule.to_string(),
+            note.to_owned(),
+        ]);
+    }
+    print!("{table}");
+    Ok(())
+}
+
+/// A volume for programs. Its path begins at the root of the filesystem.
+pub fn as_json(volume: &VolumeInfo) -> Value {
+    json!({
+        "path": show::path(&volume.path),
+        "ready": volume.is_ready,
+        "snapshots": volume.snapshots,
+        "schedule": volume.schedule.to_string(),
+        "overdue_s": volume.overdue_s,
+    })
+}
+
+/// A path for a message.
+pub fn shown(path: &Path) -> String {
+    show::path(path.as_os_str().as_bytes())
+}
+
+/// Opens the volume whose root is `dir`.
+///
+/// # Errors
+/// It is no volume. For a directory inside a volume, the message names that volume.
+pub fn open(dir: &Path) -> Result<Volume> {
+    let error = match Volume::open(dir) {
+        Ok(volume) => return Ok(volume),
+        Err(error) => error,
+    };
+    if matches!(error, VolumeError::Rejected(VolumeRejection::NotVolume))
+        && let Some(outer) = Volume::containing(dir).with_context(|| shown(dir))?
+    {
+        bail!("{} is not a volume, but lies in the volume {}", shown(dir), shown(outer.path()));
+    }
+    Err(error).context(shown(dir))
+}
+
+/// Opens the volume that contains a path, and returns the path within that volume. From the volume on, the path need not
+/// exist, and no symbolic link is followed.
+///
+/// # Errors
+/// The path is in no volume.
+pub fn locate(path: &Path) -> Result<(Volume, PathBuf)> {
+    let real = |path: &Path| path.canonicalize().with_context(|| shown(path));
+    let mut path = std::path::absolute(path).with_context(|| shown(path))?;
+    if let Some(head) = path.ancestors().find(|head| head.ends_with("..")) {
+        path = real(head)?.iter().chain(path.strip_prefix(head)?).collect();
+    }
+    let mut directory = Path::new("/");
+    for head in Vec::from_iter(path.ancestors()).into_iter().rev().take_while(|head| head.is_dir()) {
+        if let Some(volume) = Volume::containing(head).with_context(|| shown(head))? {
+            let below =
+                real(head)?.strip_prefix(volume.path())?.iter().chain(path.strip_prefix(head)?).collect();
+            return Ok((volume, below));
+        }
+        directory = head;
+    }
+    // The mount gives the reason.
+    open(directory).and_then(|_| bail!("{} has just become a volume; try again", shown(directory)))
+}
+
+/// Like [`locate`], but follows the symbolic links of a path that exists.
+///
+/// # Errors
+/// The path is in no volume.
+pub fn locate_target(path: &Path) -> Result<(Volume, PathBuf)> {
+    locate(path.canonicalize().as_deref().unwrap_or(path))
+}
+
+/// A path of a diff as a relative path. That of the volume's root is empty.
+pub fn relative(path: &[u8]) -> PathBuf {
+    OsStr::from_bytes(path.strip_prefix(b"/").unwrap_or(path)).into()
+}
+
+/// The relative path of an entry in a directory of a diff.
+pub fn entry_path(dir: &[u8], name: &Name) -> PathBuf {
+    relative(dir).join(OsStr::from_bytes(name.as_bytes()))
+}

@@ -1,0 +1,244 @@
+//! The commands on top of snapshots: `volume`, `snapshot`, backups from a snapshot, and `qsub -snapshot`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::run::NOBODY;
+use brickyard_tests::{Cluster, Options, Run, tree, wait};
+use serde_json::Value;
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// A cluster with the volume `home`, in which the directory `own` belongs to a user without rights.
+struct Site {
+    cluster: Cluster,
+    home: PathBuf,
+    /// The search path, with a copy of the program that every user can run.
+    path: String,
+}
+
+impl Site {
+    fn start(options: Options) -> Result<Site> {
+        let cluster = Cluster::start(options)?;
+        let (home, bin) = (cluster.dir("home")?, cluster.workshop().dir("bin")?);
+        std::fs::copy(binary()?, bin.join("brickyard"))?;
+        let site = Site { cluster, home, path: format!("{}:{}", bin.display(), std::env::var("PATH")?) };
+        site.sh(&format!("brickyard volume create .; install -d -o {NOBODY} -g {NOBODY} own"))?;
+        Ok(site)
+    }
+
+    fn script(&self, uid: u32, script: &str) -> Run {
+        let run = Run::as_user(uid, "bash").args(["-eo", "pipefail", "-c", script]).cwd(&self.home);
+        let run =
+            run.env("PATH", &self.path).env("BRICKYARD_ROOT", self.cluster.mount()).env("HOME", &self.home);
+        run.env("DATA", self.cluster.data()).env("LOCAL", self.cluster.workshop().path())
+    }
+
+    fn sh(&self, script: &str) -> Result<String> {
+        Ok(self.script(0, script).ok()?.text())
+    }
+
+    fn as_user(&self, script: &str) -> Result<String> {
+        Ok(self.script(NOBODY, script).ok()?.text())
+    }
+
+    fn json(&self, script: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.sh(script)?)?)
+    }
+
+    fn ensure_refused(&self, uid: u32, script: &str, words: &str) -> Result<()> {
+        let said = self.script(uid, script).run()?.exited_with(&[1])?.error_text();
+        ensure!(said.contains(words), "{script}: {said}");
+        Ok(())
+    }
+
+    fn snapshots(&self) -> Result<Vec<String>> {
+        Ok(self.sh("ls .snapshots")?.lines().map(str::to_owned).collect())
+    }
+}
+
+fn ensure_lines(found: &str, expected: &[&str]) -> Result<()> {
+    ensure!(found.lines().eq(expected.iter().copied()), "{found}\ninstead of\n{}", expected.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn snapshots_are_taken_held_scheduled_and_deleted() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    ensure!(site.sh("brickyard snapshot create . first")?.ends_with("/home/.snapshots/first"));
+    site.sh("brickyard snapshot hold . first audit; brickyard snapshot schedule . daily=2")?;
+    for (uid, command, words) in [
+        (0, "snapshot create . first", "exists"),
+        (0, "snapshot create own second", "lies in the volume"),
+        (0, "snapshot create .. second", "not a volume"),
+        (0, "snapshot list $LOCAL", "Brickyard mount"),
+        (0, "snapshot delete . first", "`audit`"),
+        (0, "snapshot delete . missing", "no such snapshot"),
+        (0, "snapshot release . first other", "has no hold"),
+        (0, "volume create own", "do not nest"),
+        (0, "volume remove .", "has snapshots"),
+        (NOBODY, "snapshot create . mine", "only root"),
+        (NOBODY, "snapshot release . first audit", "only root"),
+        (NOBODY, "snapshot schedule . off", "only root"),
+        (NOBODY, "mirror . ..", "only root"),
+    ] {
+        site.ensure_refused(uid, &format!("brickyard {command}"), words)?;
+    }
+    wait::until_true("the schedule takes its first snapshot", LIMIT, || Ok(site.snapshots()?.len() >= 2))?;
+    let list: Value = serde_json::from_str(&site.as_user("brickyard snapshot list own --json")?)?;
+    let (first, second) = (&list["snapshots"][0], &list["snapshots"][1]);
+    ensure!(
+        list["schedule"] == "daily=2" && first["holds"][0] == "audit" && second["kind"] == "daily",
+        "{list}"
+    );
+    let volumes = site.json("brickyard volume list --json")?;
+    ensure!(volumes["volumes"][0]["path"] == "/home", "{volumes}");
+    ensure!(site.sh("brickyard status --data $DATA")?.contains("\n1 volume, "));
+
+    site.sh("brickyard snapshot schedule . off; brickyard snapshot release . first audit
+        brickyard snapshot delete . $(ls .snapshots)")?;
+    ensure!(site.snapshots()?.is_empty() && site.cluster.status_json()?["snapshots"]["snapshots"] == 0);
+    site.cluster.finish()
+}
+
+#[test]
+fn a_diff_lists_what_its_user_may_see() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    site.sh("mkdir -p dir/sub gone secret; chmod 700 secret; touch dir/sub/same gone/file mode; echo 1 > own/text
+        brickyard snapshot create . a
+        mkdir new; mv dir new/; rm -r gone; chmod 600 mode; echo 2 > own/text; touch new/link; touch secret/plan
+        brickyard snapshot create . b; touch own/later")?;
+    let expected = [
+        "M ./",
+        "- gone/",
+        "- gone/file",
+        "M mode",
+        "+ new/",
+        "R dir/ -> new/dir/",
+        "+ new/link",
+        "M own/text",
+        "M secret/",
+        "+ secret/plan",
+    ];
+    ensure_lines(&site.sh("brickyard snapshot diff . a b")?, &expected)?;
+    ensure_lines(&site.as_user("brickyard snapshot diff own a")?, &["M own/", "+ own/later", "M own/text"])?;
+    let partial = site.script(NOBODY, "brickyard snapshot diff . a b").run()?.exited_with(&[1])?;
+    ensure!(
+        partial.text().contains("+ new/dir/sub/same") && !partial.text().contains("plan"),
+        "{}",
+        partial.text()
+    );
+    site.ensure_refused(0, "brickyard snapshot diff . b a", "older one first")?;
+    site.cluster.finish()
+}
+
+#[test]
+fn a_restore_loses_nothing() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    site.as_user("cd own; mkdir tree; seq 90000 > tree/large; ln tree/large tree/link; chmod 4755 tree/large; echo old > note")?;
+    let before = tree::list(&site.home.join("own/tree"))?;
+    site.sh("brickyard snapshot create . a; rm -r own/tree; echo new > own/note")?;
+    site.ensure_refused(0, "brickyard snapshot restore own/tree/large a", "restore it")?;
+    site.sh("brickyard snapshot restore own/tree a; test own/tree/large -ef own/tree/link")?;
+    tree::ensure_same(&before, &tree::list(&site.home.join("own/tree"))?)?;
+
+    site.ensure_refused(NOBODY, "brickyard snapshot restore own/note a", "--replace")?;
+    site.ensure_refused(NOBODY, "brickyard snapshot restore own/never a", "has no own/never")?;
+    site.ensure_refused(0, "brickyard snapshot restore . a --replace", "--to")?;
+    site.as_user(
+        "cd own; brickyard snapshot restore note a --to copy; brickyard snapshot restore note a --replace",
+    )?;
+    ensure_lines(&site.sh("cat own/copy own/note own/note.restore-*")?, &["old", "old", "new"])?;
+    site.sh("brickyard snapshot restore . a --to whole; cmp whole/own/note own/note")?;
+    site.cluster.finish()
+}
+
+#[test]
+fn a_restore_follows_no_link_of_a_user() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    site.sh("mkdir -m 700 secret; echo hidden > secret/file")?;
+    site.as_user("ln -s ../secret own/dir")?;
+    site.sh("brickyard snapshot create . a")?;
+    for change in ["true", "rm own/dir; mkdir own/dir"] {
+        site.as_user(change)?;
+        site.ensure_refused(
+            0,
+            "brickyard snapshot restore own/dir/file a --to own/copy",
+            "has no own/dir/file",
+        )?;
+    }
+    site.cluster.finish()
+}
+
+const BACKUP: &str = "brickyard backup $PWD/own $LOCAL/backup --json";
+
+#[test]
+fn a_backup_reads_only_the_changed_ranges_of_a_snapshot() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    site.sh("cd own; mkdir dir; head -c 9M /dev/urandom > dir/large; seq 9000 > tool; chmod 4755 tool; ln tool ../outside
+        touch many-{1..50}")?;
+    let own = site.home.join("own");
+    let mut versions = vec![(site.json(BACKUP)?, tree::list(&own)?)];
+    for (change, most_bytes) in [
+        ("printf x | dd of=own/dir/large bs=1 seek=5M conv=notrunc; echo more >> outside", 8192),
+        (
+            "mv own/dir own/moved; chmod 755 own/tool; fallocate -p -o 1M -l 1M own/moved/large; rm own/many-7",
+            0,
+        ),
+        (
+            "truncate -s 5000 own/moved/large; truncate -s 6M own/moved/large; mv own/moved/large own/renamed",
+            4096,
+        ),
+    ] {
+        let report = site.sh(change).and_then(|_| site.json(BACKUP))?;
+        let [read, examined] = ["read_bytes", "examined"].map(|key| report[key].as_u64().unwrap_or(u64::MAX));
+        ensure!(report["scanned"] == false && read <= most_bytes && examined < 10, "{change}: {report}");
+        ensure!(site.snapshots()? == [report["snapshot"].as_str().context("no snapshot")?]);
+        versions.push((report, tree::list(&own)?));
+    }
+    let live = site.json(&format!("echo live >> outside; {BACKUP} --no-snapshot"))?;
+    ensure!(live["snapshot"].is_null() && live["copied"] == 1, "{live}");
+    let last = site.json(&format!("truncate -s -5 outside; {BACKUP}"))?;
+    ensure!(last["scanned"] == true && last["copied"] == 1, "{last}");
+    versions.push((last, tree::list(&own)?));
+
+    for (report, expected) in versions {
+        let version = report["version"].as_str().context("no version")?;
+        site.sh(&format!("brickyard restore $LOCAL/backup $LOCAL/{version} --at {version}"))?;
+        tree::ensure_same(&expected, &tree::list(&site.cluster.workshop().path().join(version))?)?;
+    }
+    site.cluster.finish()
+}
+
+#[test]
+fn a_killed_backup_leaves_no_snapshot() -> Result<()> {
+    let site = Site::start(Options::default())?;
+    site.sh("touch own/{1..300}")?;
+    // The test holds wherever the signal hits.
+    let running = site.script(0, BACKUP).start()?;
+    wait::until_true("the backup has its snapshot", LIMIT, || Ok(!site.snapshots()?.is_empty()))?;
+    drop(running);
+    let report = wait::until("the killed backup has lost its lock", LIMIT, || Ok(site.json(BACKUP).ok()))?;
+    ensure!(site.snapshots()? == [report["snapshot"].as_str().context("no snapshot")?]);
+    site.sh("diff -r own $LOCAL/backup/current")?;
+    site.cluster.finish()
+}
+
+#[test]
+fn a_job_reads_its_directory_as_it_was_at_the_submission() -> Result<()> {
+    let site = Site::start(Options::with_scheduler(1))?;
+    let job = site.as_user(
+        r#"cd own; echo submitted > input
+        echo 'cat "$BRICKYARD_SNAPSHOT/input" input; touch "$BRICKYARD_SNAPSHOT/new" 2>/dev/null || echo read-only' |
+            brickyard qsub -terse -h -cwd -snapshot -S /bin/sh -o output -e errors
+        echo edited > input"#,
+    )?;
+    ensure!(site.as_user(&format!("brickyard qstat -j {job}"))?.contains(&format!("/.snapshots/job-{job}-")));
+    site.ensure_refused(NOBODY, "cd ..; brickyard qsub -snapshot -b y true", "in a volume")?;
+    site.as_user(&format!("brickyard qrls {job}"))?;
+    wait::until_true("the master deletes the job's snapshot", LIMIT, || Ok(site.snapshots()?.is_empty()))?;
+    ensure_lines(&site.sh("tail -3 own/output")?, &["submitted", "edited", "read-only"])?;
+    site.cluster.finish()
+}
