@@ -16,6 +16,8 @@
 //!    (`changes_in_the_target_need_force`). It cannot tell them from its own while a run is unfinished.
 //! 3. A promoted target equals its last copy, and no run changes it without force
 //!    (`a_promotion_undoes_an_unfinished_run`).
+//! 4. An entry that cannot be copied stops the mirror only until it is removed or replaced
+//!    (`a_run_leaves_a_snapshot_that_it_cannot_copy`).
 //!
 //! `docs/internals/mirror.md` describes the design.
 
@@ -26,6 +28,7 @@ mod update;
 mod verify;
 mod workspace;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -39,7 +42,7 @@ use crate::volume::{self, Changes, Diff, Snapshot, Volume, unique_name};
 use counterparts::Divergence;
 use holds::Side;
 use start::{Objection, START_SUFFIX, Start};
-use update::Goal;
+use update::{CannotCopy, Goal};
 use workspace::{Workspace, may_be_omitted};
 
 /// The longest name of a mirror. The names of its snapshots and holds must fit into 64 bytes.
@@ -87,16 +90,28 @@ pub fn run(
     monitor: &mut dyn Monitor,
 ) -> Result<Report> {
     let side = |volume| Side { volume, mirror: &options.name, max_lag_s: None };
-    let mut run = Run { options, source: side(source), target: side(target), report: Report::default() };
+    let mut run = Run {
+        options,
+        source: side(source),
+        target: side(target),
+        is_full: options.full,
+        report: Report::default(),
+    };
     // A volume that is refused gets no workspace.
     run.start()?;
     let workspace = Workspace::lock(target.root())?;
     let (original, copy) = loop {
         let start = run.start()?;
-        let copied = run.pass(&start, &workspace, monitor)?;
-        // The snapshot of an interrupted run can be old.
-        if start.sending.is_none() {
-            break copied;
+        match (run.pass(&start, &workspace, monitor), &start.sending) {
+            (copied, None) => break copied?,
+            // The snapshot of an interrupted run can be old, so another pass follows.
+            (Ok(_), Some(_)) => run.is_full = false,
+            (Err(error), Some(sent)) if run.is_outdated(sent, &error) => {
+                run.source.keep_only(&Vec::from_iter(
+                    start.common.iter().map(|(common, _)| (common, Role::Source)),
+                ))?;
+            }
+            (Err(error), Some(_)) => return Err(error),
         }
     };
     if options.verify {
@@ -110,6 +125,8 @@ struct Run<'a> {
     options: &'a Options,
     source: Side<'a>,
     target: Side<'a>,
+    /// Whether the next pass copies everything.
+    is_full: bool,
     report: Report,
 }
 
@@ -179,7 +196,7 @@ impl Run<'_> {
             common.map(|common| (common, Role::Source)).into_iter().chain(roles),
         ))?;
 
-        let common = common.filter(|_| !self.options.full);
+        let common = common.filter(|_| !self.is_full);
         let in_source = common.map(|common| Changes::between(source.volume, common, &sent)).transpose()?;
         let done = resumed.map(|(_, before)| target.volume.diff(before, &present)).transpose()?;
         let goal = Goal {
@@ -199,6 +216,24 @@ impl Run<'_> {
         target.keep_only(&[(&copy, Role::Target)])?;
         source.keep_only(&[(&sent, Role::Source)])?;
         Ok((sent.clone(), copy))
+    }
+
+    /// Invariant 4: whether a pass has failed on an entry that the live source no longer has in that state. After any
+    /// other failure, the same snapshot saves the finished files.
+    fn is_outdated(&self, sent: &Snapshot, error: &anyhow::Error) -> bool {
+        let (volume, Some(CannotCopy(path))) = (self.source.volume, error.downcast_ref()) else {
+            return false;
+        };
+        let differs = || -> Result<bool> {
+            let old = volume::open(volume, sent)?.get(path)?.meta;
+            let Some(Node { meta: live, .. }) = Node::open_directory(volume.root())?.find(path)? else {
+                return Ok(true);
+            };
+            let is_rewritten = old.is_file() && old.modified()? != live.modified()?;
+            Ok(is_rewritten || volume.inode(&old) != live.ino())
+        };
+        // The first error is the one to report.
+        differs().unwrap_or(false)
     }
 
     /// Invariant 2. `present` shows the target now, and `changes` are those since the common snapshot.

@@ -12,6 +12,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
+use std::fmt;
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -110,8 +111,18 @@ struct Update<'a> {
     monitor: &'a mut dyn Monitor,
 }
 
-fn cannot_copy(path: &Path) -> String {
-    format!("cannot copy {:?}", Path::new(".").join(path))
+/// The context of an error that concerns the entry at this path.
+#[derive(Debug)]
+pub(super) struct CannotCopy(pub PathBuf);
+
+impl fmt::Display for CannotCopy {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "cannot copy {:?}", Path::new(".").join(&self.0))
+    }
+}
+
+fn cannot_copy(path: &Path) -> CannotCopy {
+    CannotCopy(path.to_owned())
 }
 
 impl Update<'_> {
@@ -139,6 +150,9 @@ impl Update<'_> {
                 self.entry(original, slot).with_context(|| cannot_copy(&path))?
             {
                 self.directory(&path, &original, &copy, origin)?;
+            }
+            if self.unsynced.len() >= MAX_UNSYNCED {
+                self.sync_files()?;
             }
         }
         if has_changed {
@@ -228,7 +242,8 @@ impl Update<'_> {
         };
         let file = File::options().write(true).open(copy.handle())?;
         fs::patch(&original.open()?, &file, &ranges, &mut |bytes| self.count(bytes))?;
-        self.sync_later(slot.path, Node::new(file)?, attributes)
+        self.unsynced.push((slot.path.to_owned(), Node::new(file)?, attributes));
+        Ok(())
     }
 
     /// The ranges that have changed on either side, in order. `None` if neither side has changed the bytes or the size.
@@ -266,7 +281,8 @@ impl Update<'_> {
         let copy = Node::new(slot.parent.create(slot.name)?)?;
         fs::fill(&original.open()?, &copy.fd, original.meta.len(), &mut |bytes| self.count(bytes))?;
         self.offer_links(original, inode, &copy)?;
-        self.sync_later(slot.path, copy, attributes)
+        self.unsynced.push((slot.path.to_owned(), copy, attributes));
+        Ok(())
     }
 
     /// Puts a new copy into the pool, if its original has other links.
@@ -284,15 +300,10 @@ impl Update<'_> {
         self.monitor.checkpoint()
     }
 
-    fn sync_later(&mut self, path: &Path, file: Node, attributes: Attributes) -> Result<()> {
-        self.work.files += 1;
-        self.unsynced.push((path.to_owned(), file, attributes));
-        if self.unsynced.len() < MAX_UNSYNCED { Ok(()) } else { self.sync_files() }
-    }
-
     /// Invariant 2.
     fn sync_files(&mut self) -> Result<()> {
         let files = std::mem::take(&mut self.unsynced);
+        self.work.files += files.len() as u64;
         for (path, file, _) in &files {
             file.fd.sync_all().with_context(|| cannot_copy(path))?;
         }

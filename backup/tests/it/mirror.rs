@@ -299,6 +299,19 @@ fn a_resumed_run_keeps_the_finished_files() -> Result<()> {
 }
 
 #[test]
+fn a_run_leaves_a_snapshot_that_it_cannot_copy() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::diverged(&fuse)?;
+    pair.source.sh(&format!("mkdir -p {}", "d/".repeat(257)))?;
+    for _ in 0..2 {
+        assert!(pair.refusal().contains("cannot copy \"./d/d/"));
+    }
+    pair.ensure_copies_are_complete()?;
+    pair.source.sh("rm -r d")?;
+    pair.run().map(drop)
+}
+
+#[test]
 fn a_verification_finds_what_no_diff_shows() -> Result<()> {
     let fuse = Fuse::default();
     let mut pair = Pair::diverged(&fuse)?;
