@@ -17,6 +17,7 @@
 
 mod accounting;
 pub mod drmaa;
+mod exported;
 mod feasible;
 mod find;
 mod job_command;

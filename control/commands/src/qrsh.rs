@@ -20,8 +20,9 @@ use queue::paths::QueuePaths;
 use queue::{streams, variables};
 use rustix::event::{PollFd, PollFlags};
 
+use crate::exported::exported;
 use crate::options::{self, Options, Tool};
-use crate::submit::{Submitter, exported};
+use crate::submit::Submitter;
 use crate::wait::{self, Progress};
 use crate::{Failure, find, finish, qstat, qsub, request, text_args, warn};
 

@@ -3,7 +3,7 @@
 //! When [`Submitter::submit`] returns, the submission and the claim of its number are on stable storage. No master
 //! needs to be running.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -28,7 +28,7 @@ use queue::{claims, recover};
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::options::{Options, Validation};
-use crate::{Failure, UNABLE, find, outcomes, request, view, warn};
+use crate::{Failure, UNABLE, exported, find, outcomes, request, view, warn};
 
 /// A claimed number older than this is not used, because the master abandons a claim after an hour.
 const CLAIM_USE_MAX_S: i64 = 600;
@@ -112,7 +112,7 @@ impl Submitter {
         spec.dialect = options.dialect.clone().or(spec.dialect.take());
         spec.no_shell |= options.shell == Some(false);
         if options.all_variables {
-            spec.environment.extend(exported());
+            spec.environment.extend(exported::for_new_job(options.slurm.is_some()));
         }
         spec.apply(&request::overrides(options, &self.here));
         request::apply_to_submission(options, spec, &self.settings);
@@ -217,13 +217,6 @@ pub(crate) fn validate(view: &View, new: &NewJob, validation: Validation) -> Res
         _ => {}
     }
     Ok(!matches!(validation, Validation::Verify | Validation::Poke))
-}
-
-/// This process's environment. Variables that aren't text are left out: the formats have no place for them.
-pub(crate) fn exported() -> BTreeMap<String, String> {
-    let text = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    text.filter(|(name, _)| !name.is_empty() && !name.contains('=')).collect()
 }
 
 /// Seconds that pass even while the machine sleeps.

@@ -6,6 +6,11 @@ use crate::jobs::sleepers;
 pub const TESTS: &[(&str, fn())] = &[
     ("srun::tasks_get_their_ranks_input_and_files", tasks_get_their_ranks_input_and_files),
     ("srun::signals_reach_the_tasks_on_every_host", signals_reach_the_tasks_on_every_host),
+    ("srun::variables_stand_for_options", variables_stand_for_options),
+    (
+        "srun::a_new_job_does_not_inherit_the_job_that_submits_it",
+        a_new_job_does_not_inherit_the_job_that_submits_it,
+    ),
     ("srun::steps_wait_for_free_cpus", steps_wait_for_free_cpus),
     ("srun::a_small_memory_limit_leaves_room_for_srun", a_small_memory_limit_leaves_room_for_srun),
     ("srun::outside_a_job_it_submits_one", outside_a_job_it_submits_one),
@@ -118,6 +123,37 @@ fn a_small_memory_limit_leaves_room_for_srun() {
         c.wait_accounted(3, 1);
         assert_eq!(run(&c, "sacct -nXP -j 3 -o State"), "OUT_OF_MEMORY\n", "{preparation}: {said}");
     }
+}
+
+fn variables_stand_for_options() {
+    let c = two_hosts();
+    let script = r#"
+        SRUN_CPUS_PER_TASK=1 srun printenv SLURM_CPUS_PER_TASK
+        SRUN_CPUS_PER_TASK=1 srun -c2 printenv SLURM_CPUS_PER_TASK
+        SLURM_LABELIO=1 srun echo on; SLURM_LABELIO=0 srun echo off
+        srun sh -c 'touch first; await second' & await first
+        SLURM_OVERLAP=1 srun -I echo beside; touch second; wait
+        SLURM_KILL_BAD_EXIT=1 srun -n2 -c1 sh -c '[ $SLURM_PROCID = 1 ] || exec sleep 30; exit 1' 2>/dev/null; echo $?
+        SLURM_MPI_TYPE=pmix srun true
+        LATIN=$'\xe9' srun true"#;
+    let expected = "1\n2\n0: on\noff\nbeside\n143\n\
+                    warning: SLURM_MPI_TYPE=pmix has no effect: start an MPI program with mpirun\n\
+                    warning: the variable \"LATIN\" isn't UTF-8 text, and is not exported\n";
+    assert_eq!(job(&c, "-c2", script), expected);
+}
+
+fn a_new_job_does_not_inherit_the_job_that_submits_it() {
+    let c = two_hosts();
+    let show = "echo \"${SLURM_JOB_ID-}|${BRICKYARD_STEPS:+steps}|${JOB_ID-}|${NSLOTS-}|${SGE_TASK_ID-}|${TMP:+tmp}|$MINE\"";
+    c.script("show", &format!("#!/bin/sh\n{show}\n"));
+    c.script("second", "#!/bin/sh\n./show\n\"$BRICKYARD_PROGRAM\" sbatch -Q -W -o third.out show\n");
+    c.ok("chmod +x show second");
+    let script = r#"
+        export MINE=kept
+        "$BRICKYARD_PROGRAM" qsub -V -cwd -sync y -b y -shell n -o second.out ./second >/dev/null; cat second.out third.out
+        sbatch -Q -W -o own --wrap 'echo ${TMPDIR##*/} | cut -d. -f1'
+        TMPDIR=/ sbatch -Q -W -o chosen --wrap 'echo $TMPDIR'; cat own chosen"#;
+    assert_eq!(job(&c, "", script), "||2|1|undefined|tmp|kept\n3|steps|||||kept\n4\n/\n");
 }
 
 fn outside_a_job_it_submits_one() {

@@ -11,7 +11,6 @@ use plan::config::resources::Resource;
 use plan::config::settings::Settings;
 use plan::slurm::{PATH_MAX, TASK_NUMBER_MAX};
 use queue::submission::{Dialect, Spec};
-use queue::variables::RUN;
 
 use super::USAGE_ERROR;
 use crate::options::getopt::Given;
@@ -49,8 +48,6 @@ const VARIABLES: [(&str, &str); 26] = [
     ("TIMELIMIT", "time"),
     ("WCKEY", "wckey"),
 ];
-/// The variables of a job that a job which it submits must not inherit. `SLURM_*` are among them.
-const OF_A_JOB: [&str; 5] = ["TMPDIR", "SLURMD_NODENAME", "SGE_ROOT", "PE", "PE_HOSTFILE"];
 
 /// The options that variables such as `SBATCH_PARTITION` give.
 pub(crate) fn from_environment(prefix: &str) -> Vec<Given> {
@@ -174,10 +171,6 @@ pub(crate) fn prepare(
     }
     if let Err(rejection) = submitter.try_complete(&mut spec, &options)? {
         return Err(refusal(&spec, &rejection.text, words_for(&rejection, &options, &submitter.settings)));
-    }
-    if [RUN, "SLURM_JOB_ID"].into_iter().any(|name| std::env::var_os(name).is_some()) {
-        let is_stale = |name: &str| name.starts_with("SLURM_") || OF_A_JOB.contains(&name);
-        spec.environment.retain(|name, _| !is_stale(name) || options.variables.contains_key(name));
     }
     check_feasible(submitter, &spec, narrowed(given))?;
     Ok((spec, options))

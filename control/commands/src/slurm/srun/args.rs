@@ -101,6 +101,37 @@ const WITHOUT_EFFECT: [&str; 18] = [
     "signal",
 ];
 
+/// The input variables that hold in a job as well as outside, and their options.
+const VARIABLES: [(&str, &str); 7] = [
+    ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
+    ("SLURM_LABELIO", "label"),
+    ("SLURM_OVERCOMMIT", "overcommit"),
+    ("SLURM_OVERLAP", "overlap"),
+    ("SLURM_UNBUFFEREDIO", "unbuffered"),
+    ("SLURM_WAIT", "wait"),
+    ("SRUN_CPUS_PER_TASK", "cpus-per-task"),
+];
+
+/// Puts the options that variables give before those of the command line, which win.
+pub(super) fn with_environment(given: Vec<Given>) -> Vec<Given> {
+    // A profile often sets it for all jobs, so it is not refused like `--mpi`.
+    let mpi = std::env::var("SLURM_MPI_TYPE").ok().filter(|kind| !["", "none"].contains(&kind.as_str()));
+    if let Some(kind) = mpi.filter(|_| last(&given, &["mpi"]).is_none()) {
+        warn(&format!("SLURM_MPI_TYPE={kind} has no effect: start an MPI program with mpirun"));
+    }
+    let read = |(variable, option): (&str, &'static str)| {
+        let value = std::env::var(variable).ok()?;
+        if ["wait", "cpus-per-task"].contains(&option) {
+            return (!value.is_empty()).then_some((option, value));
+        }
+        let is_on = value.is_empty()
+            || value.eq_ignore_ascii_case("yes")
+            || value.parse::<i64>().is_ok_and(|number| number != 0);
+        is_on.then(|| (option, String::new()))
+    };
+    VARIABLES.into_iter().filter_map(read).chain(given).collect()
+}
+
 /// All options of `srun`, given those of `sbatch`.
 pub(super) fn known(of_sbatch: &[Known]) -> Vec<Known> {
     let shared = of_sbatch.iter().filter(|(name, ..)| OWN.iter().all(|(own, ..)| own != name));

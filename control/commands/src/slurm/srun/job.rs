@@ -10,9 +10,9 @@ use plan::{Command, Ranges, RunKey, Share, TaskId};
 use queue::variables::{RUN, STEPS};
 use queue::{heartbeat, inbox, recover};
 
+use crate::exported::exported;
 use crate::slurm::JobRef;
 use crate::slurm::allocation::Allocation;
-use crate::submit::exported;
 use crate::{Failure, find, view};
 
 #[derive(Debug, Clone)]

@@ -72,7 +72,7 @@ impl Shape {
             tasks,
             nodes,
             most_per_node: args.tasks_per_node.unwrap_or(tasks),
-            cpus_per_task: args.cpus_per_task.or(job.number("SRUN_CPUS_PER_TASK")).unwrap_or(1),
+            cpus_per_task: args.cpus_per_task.unwrap_or(1),
             overcommits: args.overcommits,
             required,
             optional,

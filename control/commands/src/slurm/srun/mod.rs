@@ -98,6 +98,7 @@ fn srun(args: Vec<OsString>) -> Result<(), Failure> {
     }
     submit::check_together(&given)?;
     ha::stream::raise_file_limit();
+    given = args::with_environment(given);
     let named = take(&mut given, "jobid");
     let status = match named.or_else(job::id_in_environment) {
         Some(id) => in_job(&id, given, words)?,

@@ -10,8 +10,8 @@ use queue::slurm::{FileNames, file_name};
 
 use super::args::Args;
 use super::job::Job;
+use crate::exported::exported;
 use crate::options::values;
-use crate::submit::exported;
 use crate::{Failure, find};
 
 const NULL: &str = "/dev/null";
