@@ -59,7 +59,9 @@ fn is_in_job_directory(path: &str) -> bool {
 /// must be rid of those.
 pub(crate) fn for_new_job(is_slurm_job: bool) -> BTreeMap<String, String> {
     let mut all = exported();
-    if !(all.contains_key(RUN) || (is_slurm_job && all.contains_key("SLURM_JOB_ID"))) {
+    let marks = [RUN, "SLURM_JOB_ID"].map(|name| all.contains_key(name));
+    // `qsub -V` passes on everything, unless it runs in one of our own jobs that has Slurm's variables.
+    if marks == [false; 2] || (!is_slurm_job && marks != [true; 2]) {
         return all;
     }
     let drops_grid_engines = is_slurm_job && all.contains_key(GRID_ENGINE_MARK);

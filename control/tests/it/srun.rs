@@ -150,7 +150,7 @@ fn a_new_job_does_not_inherit_the_job_that_submits_it() {
     c.ok("chmod +x show second");
     let script = r#"
         export MINE=kept
-        "$BRICKYARD_PROGRAM" qsub -V -cwd -sync y -b y -shell n -o second.out ./second >/dev/null; cat second.out third.out
+        "$BRICKYARD_PROGRAM" qsub -V -cwd -sync y -b y -shell n -o second.out ./second &>/dev/null; cat second.out third.out
         sbatch -Q -W -o own --wrap 'echo ${TMPDIR##*/} | cut -d. -f1'
         TMPDIR=/ sbatch -Q -W -o chosen --wrap 'echo $TMPDIR'; cat own chosen"#;
     assert_eq!(job(&c, "", script), "||2|1|undefined|tmp|kept\n3|steps|||||kept\n4\n/\n");
