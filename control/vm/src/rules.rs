@@ -23,6 +23,8 @@ const REFUSALS_KEPT: usize = 64;
 pub(crate) const MS_PER_HOUR: f64 = 3_600_000.0;
 /// The note of a VM that has ignored the power button.
 pub const POWER_CUT: &str = "its power was cut, because the guest did not power off in time";
+/// The note of a VM that was protected when its lifetime ended.
+const KEPT: &str = "its lifetime is over, and it is kept";
 
 /// A VM's directory as the master has read it.
 #[derive(Debug)]
@@ -78,6 +80,9 @@ impl Machines {
                 vm.note.clear();
             }
             self.check_limits(name, &vm, limits)?;
+        }
+        if !vm.is_expired && vm.note == KEPT {
+            vm.note.clear();
         }
         self.vms.insert(name.to_owned(), vm);
         Ok(())
@@ -205,14 +210,20 @@ impl Vm {
         (self.goal, self.restart) = (self.goal.max(goal), false);
     }
 
+    /// Whether its lifetime is over, and that has had no effect yet.
+    pub fn must_expire(&self, now_ms: i64) -> bool {
+        let is_over = self.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms);
+        is_over && !self.is_expired && self.goal != Goal::Deleted
+    }
+
     /// Deletes it if its lifetime is over. A protected VM is only stopped.
     pub fn expire(&mut self, now_ms: i64) {
-        if self.is_expired || self.expires_ms.is_none_or(|expires_ms| expires_ms > now_ms) {
+        if !self.must_expire(now_ms) {
             return;
         }
         self.halt(if self.protected { Goal::Stopped } else { Goal::Deleted });
         if self.protected {
-            (self.is_expired, self.note) = (true, "its lifetime is over, and it is protected".into());
+            (self.is_expired, self.note) = (true, KEPT.into());
         }
     }
 
@@ -389,6 +400,9 @@ mod tests {
         only(&mut machines).expire(HOUR);
         assert!(define(&mut machines, 1.0, true, true).is_err());
         assert_eq!(define(&mut machines, 1.0, false, false), Ok(Goal::Stopped));
+        assert_eq!(only(&mut machines).note, KEPT);
+        assert_eq!(define(&mut machines, 3.0, false, false), Ok(Goal::Stopped));
+        assert_eq!(only(&mut machines).note, "");
         assert_eq!(define(&mut machines, 3.0, false, true), Ok(Goal::Running));
         only(&mut machines).expire(3 * HOUR);
         assert_eq!(only(&mut machines).goal, Goal::Deleted);

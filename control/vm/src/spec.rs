@@ -212,13 +212,19 @@ impl Spec {
         spec.check().map(|()| spec)
     }
 
-    /// Refuses the deletion of the VM in `dir` if it is protected. `recorded` counts if `vm.toml` cannot be read.
-    pub fn check_unprotected(dir: &Path, recorded: bool) -> Result<()> {
-        match UserDir::open(dir).and_then(|dir| Spec::read(&dir)).map(|spec| spec.protected) {
+    /// Whether the VM in `dir` is protected. `recorded` counts if `vm.toml` cannot be read.
+    pub fn is_protected(dir: &Path, recorded: bool) -> Result<bool> {
+        match UserDir::open(dir).and_then(|dir| Spec::read(&dir)) {
             Err(error) if error.is_outage() => Err(error),
-            Ok(false) => Ok(()),
-            Err(_) if !recorded => Ok(()),
-            _ => refuse("it is protected; `brickyard vm set NAME --unprotect` ends that".into()),
+            read => Ok(read.map_or(recorded, |spec| spec.protected)),
+        }
+    }
+
+    /// Refuses the deletion of the VM in `dir` if it is protected.
+    pub fn check_unprotected(dir: &Path, recorded: bool) -> Result<()> {
+        match Spec::is_protected(dir, recorded)? {
+            false => Ok(()),
+            true => refuse("it is protected; `brickyard vm set NAME --unprotect` ends that".into()),
         }
     }
 

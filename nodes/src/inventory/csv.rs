@@ -120,6 +120,11 @@ impl Layout<'_> {
         let at = title_row(rows);
         let below = rows[at.map_or(0, |at| at + 1)..].iter().filter(|row| !is_comment(row)).collect();
         let Some((line, titles)) = at.map(|at| &rows[at]) else {
+            let has_mac = |(_, cells): &Row| cells.get(1).is_some_and(|cell| cell.parse::<Mac>().is_ok());
+            let titles = rows.first().filter(|(_, cells)| column_of(&cells[0]) == Some("name"));
+            if let Some((line, _)) = titles.filter(|_| !rows.iter().any(has_mac)) {
+                bail!("line {line}: no title means a setting; the columns are {}", COLUMNS.join(", "));
+            }
             let places = COLUMNS.into_iter().zip(0..UNTITLED).collect();
             return Ok(Layout { places, titles: &[], rows: below });
         };
@@ -370,6 +375,7 @@ mod tests {
         let changed = Node { disk: "sdc".parse().ok(), domain: None, ..with_settings() };
         assert_eq!(read(&old, b"Node;Disk;Domain;BMC\nn1;sdc;none;\n"), Ok(vec![changed]));
         assert!(read(&old, b"Node;Disk\nn2;sdc\n").unwrap_err().starts_with("line 2: the mac is missing"));
+        assert!(read(&old, b"Node;Dsik\nn1;sdc\n").unwrap_err().starts_with("line 1: no title means"));
     }
 
     #[test]

@@ -83,6 +83,8 @@ fn input_and_files_pass_into_a_guest_and_back() -> Result<()> {
     ensure!(
         user("stat -c %a back/noise; brickyard vm exec a stat -c %U.%a /srv/tree/noise")? == "750\nroot.750"
     );
+    user("brickyard vm exec a chown 33:33 /srv/tree/empty; brickyard vm cp tree a:/srv")?;
+    ensure!(user("brickyard vm exec a stat -c %u:%g /srv/tree/empty")? == "33:33");
     // Root uses its own files with another user's VM.
     node.patiently(
         "mkdir -m 700 own; echo secret >own/in; brickyard vm cp own/in a:/tmp/; brickyard vm cp a:/tmp/in own/out

@@ -60,6 +60,29 @@ fn settings_change_and_nothing_is_destroyed_by_the_way() -> Result<()> {
 }
 
 #[test]
+fn protection_that_is_only_in_the_file_outlasts_the_lifetime() -> Result<()> {
+    let single = Single::start()?;
+    let (node, toml) = (&single.node, format!("{ROOT}/vms/a/vm.toml"));
+    node.import(BLANK)?;
+    node.sh(&format!("{RUN_BLANK} --name a; brickyard vm stop --force a"))?;
+    // On a slow machine a short lifetime may end before the edit. The next VM then gets a longer one.
+    node.patiently(&format!(
+        "for hours in 0.001 0.004 0.016; do
+           if brickyard vm set a --hours $hours && echo 'protected = true' >>{toml} &&
+              brickyard vm list | grep -E ' [1-9][0-9]* s$|, protected'; then exit; fi
+           brickyard vm set a --unprotect || true; brickyard vm delete a || true
+           {RUN_BLANK} --name a; brickyard vm stop --force a
+         done; false"
+    ))?;
+    node.until("brickyard vm list", "a: its lifetime is over, and it is kept")?;
+    node.sh("brickyard vm set a --unprotect --hours none")?;
+    ensure!(!node.sh("brickyard vm list")?.contains("over"));
+    node.sh("brickyard vm delete a")?;
+    node.until_nothing_is_left()?;
+    single.finish()
+}
+
+#[test]
 fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Result<()> {
     let single = Single::start()?;
     let (node, user) = (&single.node, |script: &str| single.node.sh(&as_user("nobody", script)));
@@ -91,7 +114,9 @@ fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Re
     node.sh("brickyard qdel 1")?;
     user("brickyard vm stop --force a")?;
     node.sh("brickyard vm snapshot a stopped")?;
+    user("brickyard vm set a --remove-disk data")?;
     ensure!(user("brickyard vm rollback a stopped")? == "a: stopped");
+    ensure!(node.vm("a")?["data_disks"][0] == "data=1M");
     let listed = user("brickyard vm snapshots a | awk \"{ print \\$1, \\$3 }\"")?;
     ensure!(listed.ends_with("\nrunning running\nstopped stopped"), "{listed}");
     ensure!(node.sh(&format!("find {dir} ! -user nobody"))?.is_empty());
@@ -117,6 +142,7 @@ fn only_the_owner_reaches_snapshots_and_a_rollback_brings_back_all_disks() -> Re
 
     let seed = node.sh(&format!("sha256sum <{dir}/seed.img; brickyard vm delete a >&2"))?;
     node.sh(&format!("brickyard restore /srv/brickyard/backup {dir} --path a"))?;
+    ensure!(node.vm("a")?["memory"] == "64M");
     user("brickyard vm start a")?;
     ensure!(read(&dir)? == "two\ntwo" && node.sh(&format!("sha256sum <{dir}/seed.img"))? == seed);
     user("brickyard vm snapshot a running --delete; brickyard vm delete a")?;

@@ -29,6 +29,7 @@ use vm::messages::{Assignment, End};
 use vm::network;
 use vm::paths::VmPaths;
 use vm::site::Site;
+use vm::spec::Spec;
 use vm::state::{Goal, Machines, Overlays, Vm};
 
 use super::backlog::Backlog;
@@ -116,7 +117,12 @@ impl Master {
             if may_be_gone && !has_directory(&self.layout, name, vm)? {
                 vm.halt(Goal::Deleted);
             }
-            vm.expire(now_ms());
+            let now_ms = now_ms();
+            // The record has only the `vm.toml` of the last request, and the owner may have edited it since.
+            if vm.must_expire(now_ms) && !vm.protected {
+                vm.protected = Spec::is_protected(&self.layout.vms().join(name), false)?;
+            }
+            vm.expire(now_ms);
         }
         Ok(())
     }

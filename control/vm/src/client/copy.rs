@@ -63,7 +63,9 @@ fn choose_target(to: &GuestPath, name: Option<&str>) -> String {
 fn receive_file(mode: u32) -> String {
     format!(
         r#"if [ -L "$to" ] || {{ [ -e "$to" ] && [ ! -f "$to" ]; }}; then echo "$to is not a regular file" >&2; exit 1; fi
-new=$(mktemp "$(dirname "$to")/.brickyard.XXXXXX")
+dir=${{to%/*}}
+[ -d "$dir/" ] || {{ echo "$dir: No such file or directory" >&2; exit 1; }}
+new=$(mktemp "$dir/.brickyard.XXXXXX")
 trap 'rm -f "$new"' EXIT
 trap 'exit 1' TERM
 cat >"$new"
@@ -73,10 +75,10 @@ mv -f "$new" "$to"
     )
 }
 
-/// Shell code that extracts its input into the directory `$to`.
+/// Shell code that extracts its input into the directory `$to`. With `-o`, an existing directory keeps its owner.
 fn receive_directory(mode: u32, is_empty: bool) -> String {
     // BusyBox's tar fails on an empty archive.
-    let extract = if is_empty { "cat >/dev/null" } else { r#"tar -xf - -C "$to""# };
+    let extract = if is_empty { "cat >/dev/null" } else { r#"tar -xof - -C "$to""# };
     format!("[ -d \"$to\" ] || mkdir -m {mode:o} \"$to\"\n{extract}\n")
 }
 
@@ -286,6 +288,16 @@ mod tests {
             (fs::read(&back).unwrap(), disk::paths(dir.path()).unwrap().len()),
             (b"second".to_vec(), 2)
         );
+    }
+
+    #[test]
+    fn a_missing_directory_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["missing/", "missing/file"] {
+            let script = choose_target(&in_guest(&dir.path().join(name)), Some("x")) + &receive_file(0o644);
+            let said = String::from_utf8(shell(&script, b"new").stderr).unwrap();
+            assert_eq!(said, format!("{}/missing: No such file or directory\n", dir.path().display()));
+        }
     }
 
     #[test]

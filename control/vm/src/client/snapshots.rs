@@ -113,7 +113,11 @@ impl Client {
         let rollback = owner.act(|| Rollback::prepare(&dir, name, progress))?;
         let released = owner.act(|| snapshot::lock(&dir)).and_then(|lock| {
             let is_restarted = match rollback.changed_spec(&dir)? {
-                Some(spec) => try_spec(&dir, &spec, || self.release_disks(vm)),
+                Some(spec) => try_spec(&dir, &spec, || match self.release_disks(vm)? {
+                    true => Ok(true),
+                    // Only a start would bring the disks that come back into the record.
+                    false => self.ask(&[vm.to_owned()], &Action::Define).map(|()| false),
+                }),
                 None => self.release_disks(vm),
             };
             Ok((lock, is_restarted?))

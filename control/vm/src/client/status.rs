@@ -17,6 +17,7 @@ use crate::disks::DataDisk;
 use crate::image::Firmware;
 use crate::paths::VmPaths;
 use crate::seed::PUBLIC_HOST_KEY;
+use crate::spec::Spec;
 use crate::state::{Goal, Phase, Vm};
 
 /// The state of a VM in one word.
@@ -200,13 +201,17 @@ impl Client {
         }
         let mut all: Vec<_> = machines.vms.iter().map(|(name, vm)| Status::of(name, vm, &down)).collect();
         for name in disk::optional(disk::names(&self.layout().vms()))?.unwrap_or_default() {
-            // Its maker was interrupted before it had asked the master.
+            // It was restored from a backup, or its maker was interrupted before it had asked the master.
             if !machines.vms.contains_key(&name)
                 && let Ok(dir) = UserDir::open(&self.layout().vms().join(&name))
             {
+                // Another user cannot read its settings. It joins its lab or cluster at its start.
+                let spec = Spec { lab: None, cluster: None, ..Spec::read(&dir).unwrap_or_default() };
                 let vm = Vm {
                     owner: users::label(dir.uid),
-                    note: "it has never been started".into(),
+                    note: "it has not been started since it was made or restored".into(),
+                    protected: spec.protected,
+                    spec,
                     ..Vm::default()
                 };
                 all.push(Status::of(&name, &vm, &down));
@@ -241,13 +246,13 @@ impl Client {
         // A VM whose files are closed to the caller, or damaged, is still shown.
         let bytes = || {
             let dir = self.directory(name).ok()?;
-            root_disk_bytes(&dir, &crate::spec::Spec::read(&dir).ok()?).ok()
+            root_disk_bytes(&dir, &Spec::read(&dir).ok()?).ok()
         };
         Ok(Status { disk: status.disk.or_else(|| bytes().map(Size::of_bytes)), ..status })
     }
 
     /// The names of the caller's own VMs that `is_meant` selects.
-    pub(crate) fn own_vms(&self, is_meant: impl Fn(&crate::spec::Spec) -> bool) -> Result<Vec<String>> {
+    pub(crate) fn own_vms(&self, is_meant: impl Fn(&Spec) -> bool) -> Result<Vec<String>> {
         let own =
             self.machines()?.vms.into_iter().filter(|(_, vm)| vm.uid == super::me() && is_meant(&vm.spec));
         Ok(own.filter(|(_, vm)| vm.goal != Goal::Deleted).map(|(name, _)| name).collect())

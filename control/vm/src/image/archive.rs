@@ -160,7 +160,8 @@ impl Unpacker<'_, '_> {
         let member = match descriptor {
             None => self.choose(&members, |member| members.len() == 1 || member.may_be_disk())?,
             Some(text) => {
-                let appliance = Appliance::parse(&text).or_else(|reason| self.refuse(reason))?;
+                let mut appliance = Appliance::parse(&text).or_else(|reason| self.refuse(reason))?;
+                appliance.decode_names(|name| members.iter().any(|member| member.name == name));
                 self.check_appliance(&appliance, &members)?;
                 self.firmware = appliance.firmware;
                 self.choose(&members, |member| appliance.disks.iter().any(|(name, _)| *name == member.name))?

@@ -108,6 +108,8 @@ fn an_ova_gives_the_disk_and_the_firmware_of_its_descriptor() {
             "ovf z '' '<vmw:Config vmw:key=\"firmware\" vmw:value=\"efi\"/>'; tar -cf f ./a.ovf ./z",
             Firmware::Uefi,
         ),
+        ("cp z 'my dü 5%'; ovf 'my%20d%C3%BC%205%'; tar -cf f a.ovf 'my dü 5%'", Firmware::Bios),
+        ("cp z 'a%20b'; ovf 'a%20b'; tar -cf f a.ovf 'a%20b'", Firmware::Bios),
     ] {
         assert_eq!(bench.accepts(script, Import::default()).description.firmware, firmware);
     }

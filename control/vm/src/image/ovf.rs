@@ -27,7 +27,28 @@ fn attributes(element: &BytesStart<'_>) -> Result<BTreeMap<String, String>, quic
     Ok(found)
 }
 
+/// The name that a URI reference stands for. A `%` without two hexadecimal digits stays.
+fn unescape(reference: &str) -> String {
+    let mut parts = reference.split('%');
+    let mut name = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let digits = part.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
+        match digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
+            Some(byte) => name.extend([byte].into_iter().chain(part.bytes().skip(2))),
+            None => name.extend([b'%'].into_iter().chain(part.bytes())),
+        }
+    }
+    String::from_utf8_lossy(&name).into_owned()
+}
+
 impl Appliance {
+    /// A descriptor has either a file's name or its URI reference. This decodes those that name no member as they are.
+    pub fn decode_names(&mut self, is_member: impl Fn(&str) -> bool) {
+        for (name, _) in self.disks.iter_mut().filter(|(name, _)| !is_member(name)) {
+            *name = unescape(name);
+        }
+    }
+
     /// The error is the reason for a refusal.
     pub fn parse(text: &str) -> Result<Appliance, String> {
         let damaged = |error: quick_xml::Error| {
