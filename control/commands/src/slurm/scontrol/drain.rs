@@ -40,7 +40,8 @@ pub(super) fn update(out: &mut Output, pairs: &[(String, String)]) -> Result<(),
                 reason = Some(value.trim_matches('"')).filter(|text| !text.is_empty())
             }
             _ => {
-                return Err(Failure::new(format!("Update of this parameter is not supported: {key}={value}")));
+                let message = format!("Update of this parameter is not supported: {key}={value}");
+                return Err(Failure::new(message));
             }
         }
     }
