@@ -46,10 +46,25 @@ pub(super) fn is_allocation(work: &Work) -> bool {
 pub(super) fn serve(work: &Work, places: &JobPaths, (stream, sender): (Stream, Sender)) -> Result<i32> {
     let relay = Relay::open(stream, sender)?;
     if is_allocation(work) {
-        return relay.hold(environment::build(work, places, BTreeMap::new()));
+        let status = relay.hold(environment::build(work, places, BTreeMap::new()))?;
+        return Ok(if status < 0 { die_of(status.saturating_neg()) } else { status });
     }
     let command = command(work, places, &relay.start);
     relay.run_command(command)
+}
+
+/// Ends this process by the signal that has killed the client's command, so that the accounting shows a signal.
+/// If that fails, it returns the exit status that stands for the signal.
+fn die_of(signal: i32) -> i32 {
+    let status = signal.saturating_add(128);
+    // A new program has none of our signal handlers.
+    let script = format!("ulimit -c 0; kill -{signal} $$; exit {status}");
+    let error = match SigSet::all().thread_unblock() {
+        Ok(()) => Command::new("/bin/sh").args(["-c", &script]).exec(),
+        Err(error) => error.into(),
+    };
+    eprintln!("shepherd: can't end by signal {signal}: {error}");
+    status
 }
 
 /// Serves one stream of `qrsh -inherit` or `srun`.

@@ -27,6 +27,26 @@ use crate::wait::{self, Progress};
 const FOR_BATCH_JOBS: [&str; 5] = ["array", "requeue", "parsable", "wait", "export-file"];
 /// A job that still waits after this time is reported as waiting.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// How long a client that has cancelled its job waits for the job's end.
+const CANCEL_WITHIN: Duration = Duration::from_secs(10);
+
+/// How a task, or the command of `salloc`, has ended. A signal ranks above every exit code.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum End {
+    Exited(i32),
+    Killed(i32),
+}
+
+impl End {
+    /// The exit status as a shell gives it.
+    pub fn status(self) -> u8 {
+        let status = match self {
+            End::Exited(code) => code,
+            End::Killed(signal) => signal.saturating_add(128),
+        };
+        u8::try_from(status).unwrap_or(u8::MAX)
+    }
+}
 
 /// The command's own lines on standard error.
 #[derive(Debug, Clone, Copy)]
@@ -141,10 +161,25 @@ impl Allocation {
         self.is_revoked.load(Ordering::Relaxed)
     }
 
-    /// Ends the job with an exit status.
-    pub fn release(mut self, status: u8) {
+    /// Deletes the job. The caller must not release it earlier, or else the job's end could overtake the deletion.
+    pub fn cancel(&self) -> Result<(), Failure> {
+        wait::delete(&self.layout, self.id)?;
+        let begun = Instant::now();
+        while !self.is_revoked() && begun.elapsed() < CANCEL_WITHIN {
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        Ok(())
+    }
+
+    /// Ends the job in the same way as its command.
+    pub fn release(mut self, end: End) {
+        // The shepherd takes a negative status for a signal.
+        let status = match end {
+            End::Exited(code) => code,
+            End::Killed(signal) => signal.saturating_neg(),
+        };
         // The job also ends when it finds its stream gone.
-        if self.is_revoked() || self.sender.send(&Frame::Exit(status.into())).is_err() {
+        if self.is_revoked() || self.sender.send(&Frame::Exit(status)).is_err() {
             self.stream.remove();
         }
     }

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use plan::config::queues::signal_number;
 use queue::variables::{RUN, STEPS};
 
-use super::allocation::{Allocation, Request, Voice, take, take_patience};
+use super::allocation::{Allocation, End, Request, Voice, take, take_patience};
 use super::signals::Signals;
 use super::{USAGE_ERROR, VERSION, submit};
 use crate::options::getopt::{self, Known, Takes};
@@ -89,15 +89,15 @@ fn salloc(args: Vec<OsString>) -> Result<(), Failure> {
         Allocation::request(&Request { voice, name: "interactive", words: &words, given: &given, patience })?;
     voice.info(&format!("Granted job allocation {}", allocation.id));
     let steps = std::env::temp_dir().join(format!("salloc.{}", disk::unique()));
-    let status = start(&words, &allocation, &steps, &signals)
+    let end = start(&words, &allocation, &steps, &signals)
         .and_then(|child| attend(child, &allocation, voice, warning, &signals));
     // The command may have removed it.
     let _ = std::fs::remove_file(steps);
     if !allocation.is_revoked() {
         voice.info(&format!("Relinquishing job allocation {}", allocation.id));
     }
-    allocation.release(*status.as_ref().unwrap_or(&1));
-    status.and_then(|code| if code == 0 { Ok(()) } else { Err(Failure::silent(code)) })
+    allocation.release(*end.as_ref().unwrap_or(&End::Exited(1)));
+    end.map(End::status).and_then(|code| if code == 0 { Ok(()) } else { Err(Failure::silent(code)) })
 }
 
 fn signal(name: String) -> Result<Signal, Failure> {
@@ -126,21 +126,20 @@ fn start(
     child.map_err(|error| Failure::new(format!("Unable to run command {:?}: {error}", words[0])))
 }
 
-/// Waits for the command, and returns its exit code. The terminal sends SIGINT and SIGQUIT to the command itself.
+/// Waits for the command. The terminal sends SIGINT and SIGQUIT to the command itself.
 fn attend(
     mut child: Child,
     allocation: &Allocation,
     voice: Voice,
     warning: Option<Signal>,
     signals: &Signals,
-) -> Result<u8, Failure> {
+) -> Result<End, Failure> {
     let (pid, mut has_told) = (Pid::from_raw(child.id().cast_signed()), false);
     loop {
         let ended =
             child.try_wait().map_err(|error| Failure::new(format!("can't wait for the command: {error}")))?;
         if let Some(status) = ended {
-            return Ok(u8::try_from(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)))
-                .unwrap_or(1));
+            return Ok(status.signal().map_or(End::Exited(status.code().unwrap_or(1)), End::Killed));
         }
         let mut passed = signals.next(POLL).map(|(signal, _)| signal);
         passed.take_if(|signal| !matches!(signal, Signal::SIGTERM | Signal::SIGHUP));

@@ -21,12 +21,21 @@ use super::job::Job;
 use super::output::Output;
 use super::step::{Route, Step};
 use crate::Failure;
+use crate::slurm::allocation::End;
 use crate::slurm::signals::{ENDING, Signals};
 
 /// The failures of tasks that end within this time share a line.
 const TICK: Duration = Duration::from_millis(200);
-/// The exit code for a task whose end is unknown: that of a killed one.
-const LOST: i32 = 128 + Signal::SIGKILL as i32;
+/// A task whose end is unknown counts as killed.
+const LOST: End = End::Killed(Signal::SIGKILL as i32);
+
+/// How a step has ended.
+pub(super) struct Outcome {
+    /// The worst end of a task.
+    pub worst: End,
+    /// The user has sent SIGINT.
+    pub is_interrupted: bool,
+}
 
 fn broadcast(links: &[Link], frame: &Frame) {
     links.iter().for_each(|link| _ = link.send(frame.clone()));
@@ -53,7 +62,7 @@ fn has_reached_tasks(sender: u32) -> bool {
 }
 
 /// Passes each signal on. A second SIGINT within a second kills the tasks.
-fn pass_signals(signals: &Signals, links: &[Link], gives_up: &AtomicBool) {
+fn pass_signals(signals: &Signals, links: &[Link], gives_up: &AtomicBool, is_interrupted: &AtomicBool) {
     let mut interrupted: Option<Instant> = None;
     loop {
         let Some((signal, sender)) = signals.next(Duration::from_secs(3_600)) else { continue };
@@ -75,6 +84,7 @@ fn pass_signals(signals: &Signals, links: &[Link], gives_up: &AtomicBool) {
             }
             _ => Frame::Signal(signal as i32),
         };
+        is_interrupted.fetch_or(signal == Signal::SIGINT, Ordering::SeqCst);
         broadcast(links, &frame);
     }
 }
@@ -89,8 +99,8 @@ struct Attendant<'a> {
     links: Vec<Link>,
     output: Output,
     gives_up: Arc<AtomicBool>,
-    /// The largest exit code so far.
-    status: i32,
+    /// The worst end so far.
+    worst: End,
     /// The ranks that have failed and are not reported yet, by their host and their words.
     failures: BTreeMap<(usize, String), Ranges>,
     /// The lines that wait until the terminal is no longer raw.
@@ -118,26 +128,27 @@ impl Attendant<'_> {
             if error.kind() != ErrorKind::BrokenPipe {
                 self.errors.push(format!("can't write the output: {error}"));
             }
-            (self.is_broken, self.status) = (true, self.status.max(1));
+            (self.is_broken, self.worst) = (true, self.worst.max(End::Exited(1)));
             self.signal(Signal::SIGKILL);
         }
     }
 
     fn take(&mut self, rank: u32, frame: Frame) {
-        let (status, words) = match frame {
+        let (end, words) = match frame {
             Frame::Output(data) => return self.write(rank, 0, Some(&data)),
             Frame::Errors(data) => return self.write(rank, 1, Some(&data)),
-            Frame::Exit(code) => (code, format!("Exited with exit code {code}")),
-            Frame::Killed(number) => (128 + number, signal_words(number)),
+            Frame::Exit(code) => (End::Exited(code), format!("Exited with exit code {code}")),
+            Frame::Killed(number) => (End::Killed(number), signal_words(number)),
             _ => return,
         };
         (0..2).for_each(|stream| self.write(rank, stream, None));
-        self.status = self.status.max(status);
-        if let (true, Some(place)) = (status != 0 && !self.is_broken, self.places.get(rank as usize)) {
+        self.worst = self.worst.max(end);
+        let has_failed = end != End::Exited(0);
+        if let (true, Some(place)) = (has_failed && !self.is_broken, self.places.get(rank as usize)) {
             self.failures.entry((*place, words)).or_default().insert(rank.into());
         }
         self.end_within(
-            (status != 0 && self.args.ends_at_failure).then_some(Duration::ZERO),
+            (has_failed && self.args.ends_at_failure).then_some(Duration::ZERO),
             "a task has failed",
         );
         self.end_within(self.args.stragglers, "the time of --wait is up");
@@ -145,7 +156,7 @@ impl Attendant<'_> {
 
     fn lose(&mut self, place: usize, failure: &Failure) {
         self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
-        self.status = self.status.max(LOST);
+        self.worst = self.worst.max(LOST);
         self.end_within(Some(Duration::ZERO), "a host is lost");
     }
 
@@ -187,14 +198,14 @@ fn input(step: &Step) -> Result<File, Failure> {
     }
 }
 
-/// Runs the step, and returns the largest exit code of its tasks. `is_revoked` is set when the job is known to be over.
+/// Runs the step. `is_revoked` is set when the job is known to be over.
 pub(super) fn run(
     args: &Args,
     job: &Job,
     step: Step,
     signals: Signals,
     is_revoked: Option<Arc<AtomicBool>>,
-) -> Result<u8, Failure> {
+) -> Result<Outcome, Failure> {
     let (input, output) = (input(&step)?, Output::open(args, &step)?);
     let raw = if args.has_terminal { Raw::enter()? } else { None };
     let (hosts, places) = (
@@ -207,8 +218,9 @@ pub(super) fn run(
     let links: Vec<Link> = step.parts.into_iter().enumerate().map(connect).collect();
     let readers = links.iter().filter(|link| link.takes_input).cloned().collect();
     std::thread::spawn(move || pass_input(input, readers));
-    let (all, flag) = (links.clone(), gives_up.clone());
-    std::thread::spawn(move || pass_signals(&signals, &all, &flag));
+    let is_interrupted = Arc::new(AtomicBool::new(false));
+    let (all, ending, interrupted) = (links.clone(), gives_up.clone(), is_interrupted.clone());
+    std::thread::spawn(move || pass_signals(&signals, &all, &ending, &interrupted));
     let (mut open, mut reported) = (links.len(), Instant::now());
     let mut attendant = Attendant {
         args,
@@ -218,7 +230,7 @@ pub(super) fn run(
         links,
         output,
         gives_up,
-        status: 0,
+        worst: End::Exited(0),
         failures: BTreeMap::new(),
         errors: Vec::new(),
         terminate_at: None,
@@ -246,5 +258,5 @@ pub(super) fn run(
     }
     drop(raw);
     attendant.report();
-    Ok(u8::try_from(attendant.status).unwrap_or(u8::MAX))
+    Ok(Outcome { worst: attendant.worst, is_interrupted: is_interrupted.load(Ordering::SeqCst) })
 }

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 use files::disk;
 use files::watch::POLL;
 
-use super::allocation::{Allocation, Request, take};
+use super::allocation::{Allocation, End, Request, take};
 use super::signals::Signals;
 use super::{USAGE_ERROR, VERSION, submit};
 use crate::options::getopt::{self, Given};
@@ -125,7 +125,7 @@ fn in_job(id: &str, mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Fai
     let (_ledger, number, counts) = reserve(&args, &job, &shape)?;
     let step = Step::new(&args, &job, number, shape.ranks(&counts))?;
     job.start_task_servers(step.hosts())?;
-    attend::run(&args, &job, step, Signals::catch()?, None)
+    Ok(attend::run(&args, &job, step, Signals::catch()?, None)?.worst.status())
 }
 
 fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> {
@@ -141,9 +141,14 @@ fn in_new_job(mut given: Vec<Given>, words: Vec<String>) -> Result<u8, Failure> 
         let step = Step::new(&args, &job, number, shape.ranks(&counts))?;
         attend::run(&args, &job, step, signals, Some(allocation.is_revoked.clone()))
     };
-    let status = run();
-    allocation.release(*status.as_ref().unwrap_or(&1));
-    status
+    let end = run().and_then(|outcome| {
+        if outcome.is_interrupted && outcome.worst != End::Exited(0) {
+            allocation.cancel()?;
+        }
+        Ok(outcome.worst)
+    });
+    allocation.release(*end.as_ref().unwrap_or(&End::Exited(1)));
+    end.map(End::status)
 }
 
 /// Waits until the job has CPUs for the step. Returns the ledger that holds them, the step's number, and its tasks on each host.
