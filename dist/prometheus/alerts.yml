@@ -32,6 +32,16 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "Brick {{ $labels.brick }} has {{ $value | humanizePercentage }} free." }
+      - alert: BrickyardPoolAtRisk
+        expr: max by (pool) (brickyard_pool_survives_disks == 0 and brickyard_pool_degraded == 1)
+        for: 1m
+        labels: { severity: warning }
+        annotations: { summary: "The pool {{ $labels.pool }} survives no further failure." }
+      - alert: BrickyardPoolSpaceLow
+        expr: min by (pool) (brickyard_pool_free_bytes / brickyard_pool_total_bytes) < 0.1
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "The pool {{ $labels.pool }} has {{ $value | humanizePercentage }} free." }
       - alert: BrickyardCorruptBlock
         expr: increase(brickyard_brick_corrupt_blocks_total[1h]) > 0
         labels: { severity: warning }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The format version of every file of this crate.
+/// The format version of every file of this crate, except that of a group with a disk class.
 const VERSION: u32 = 1;
 /// The prefix of a directory that is not complete yet.
 pub const UNFINISHED: &str = ".tmp";

@@ -43,6 +43,9 @@ struct Changes {
     /// A shell command that cuts a node's power, or none
     #[arg(long, value_name = "COMMAND")]
     power_off: Option<OrNone<String>>,
+    /// The disk class of the bricks that its disk servers create from now on, such as ssd or hdd; or none
+    #[arg(long, value_name = "CLASS", value_parser = disk_class)]
+    disk_class: Option<OrNone<Label>>,
 }
 
 fn mebibytes(text: &str) -> Result<u32, String> {
@@ -52,12 +55,18 @@ fn mebibytes(text: &str) -> Result<u32, String> {
     }
 }
 
+fn disk_class(text: &str) -> Result<OrNone<Label>> {
+    crate::admin::pools::disk_class_or_none(text).map_err(anyhow::Error::msg)?;
+    text.parse()
+}
+
 impl Changes {
     fn apply(&self, group: &mut Group) {
         set(&mut group.image, &self.image);
         set(&mut group.kernel_options, &self.kernel_options);
         set(&mut group.power_on, &self.power_on);
         set(&mut group.power_off, &self.power_off);
+        set(&mut group.disk_class, &self.disk_class);
         group.system_mib = self.system_size.unwrap_or(group.system_mib);
         group.swap_mib = self.swap_size.unwrap_or(group.swap_mib);
     }
@@ -82,6 +91,7 @@ pub fn run(control: &ControlOptions, Options { name, changes }: &Options) -> Res
             ("swap", size(group.swap_mib)),
             ("kernel", text(group.kernel_options.as_ref())),
             ("script", text(script.as_ref().map(|path| path.display()))),
+            ("disks", text(group.disk_class.as_ref())),
             ("on", group.power_on.clone()),
             ("off", group.power_off.clone()),
         ]);

@@ -1,5 +1,7 @@
 //! Judges an observation. `brickyard health` and the alerts share these checks.
 
+use std::collections::BTreeMap;
+
 use monitor::catalog::units_of;
 use monitor::overview::Overview;
 use queue::view::HostState;
@@ -10,7 +12,7 @@ use crate::finding::{Area, Finding, Kind, Severity};
 use crate::format::{bytes, counted, quantity};
 use crate::observation::{Observation, Space};
 use crate::rules::Rules;
-use crate::storage::Data;
+use crate::storage::{Data, Health, Pool};
 
 /// With so few free bytes the filesystem is full. Its size shrinks when other data fills the disks, so a share can mislead.
 const FULL_BYTES: u64 = 64 << 20;
@@ -96,17 +98,51 @@ fn namespace(seen: &Observation) -> Option<Report> {
     Some(report.with(format!("{} up", counted(up, "namespace server")), figures))
 }
 
+/// One finding for each pool that has unavailable data.
+fn unavailable(data: &Data, report: &mut Report) {
+    if data.chains.is_empty() {
+        report.find(Kind::DataUnavailable, "", Severity::Critical, data.summary.clone());
+    }
+    let mut pools = BTreeMap::<&str, (usize, usize)>::new();
+    for chain in &data.chains {
+        let (unserved, all) = pools.entry(&chain.pool).or_default();
+        *unserved += usize::from(chain.health == Health::Unavailable);
+        *all += 1;
+    }
+    for (pool, (unserved, all)) in pools.into_iter().filter(|(_, (unserved, _))| *unserved > 0) {
+        let of_pool = if pool.is_empty() { String::new() } else { format!(" of the pool {pool}") };
+        let message = format!("{unserved} of {all} chains{of_pool} have no serving replica");
+        report.find(Kind::DataUnavailable, pool, Severity::Critical, message);
+    }
+}
+
+fn pool(pool: &Pool, rules: &Rules, report: &mut Report) {
+    let name = &pool.name;
+    match pool.survives {
+        None => report.unknown.push((Kind::PoolAtRisk, name.clone())),
+        Some(failures) if pool.is_degraded && failures.disks == 0 => {
+            let message = format!("the pool {name} ({}) survives no further failure", pool.redundancy);
+            report.find(Kind::PoolAtRisk, name, Severity::Warning, message);
+        }
+        Some(_) => {}
+    }
+    let free_percent = 100.0 * pool.free_bytes as f64 / pool.total_bytes as f64;
+    if pool.total_bytes == 0 {
+        report.unknown.push((Kind::PoolSpaceLow, name.clone()));
+    } else if let Some(severity) = rules.space.severity_of(free_percent) {
+        let message =
+            format!("the pool {name} has only {} free ({free_percent:.1} %)", bytes(pool.free_bytes));
+        report.find(Kind::PoolSpaceLow, name, severity, message);
+    }
+    report.figures.push((format!("pool_{name}_free_bytes"), pool.free_bytes));
+    report.figures.extend(pool.survives.map(|more| (format!("pool_{name}_survives"), more.disks as u64)));
+}
+
 fn storage(data: &Data, rules: &Rules) -> Report {
     let mut report = Report::default();
-    let (all, unserved, short) = (data.chains.len(), data.chains_below(1), data.chains_below(data.replicas));
-    if unserved > 0 || all == 0 {
-        let message = if all == 0 {
-            data.summary.clone()
-        } else {
-            format!("{unserved} of {all} chains have no serving replica")
-        };
-        report.find(Kind::DataUnavailable, "", Severity::Critical, message);
-    }
+    let [unserved, short] = [Health::Degraded, Health::Whole].map(|least| data.chains_below(least));
+    let all = data.chains.len();
+    unavailable(data, &mut report);
     for brick in &data.bricks {
         let (id, name) = (brick.id.to_string(), format!("brick {} on {}", brick.id, brick.host));
         let free_percent = 100.0 * brick.free_bytes as f64 / brick.total_bytes.max(brick.disk_bytes) as f64;
@@ -133,8 +169,10 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     for (machine, message) in &data.skewed_clocks {
         report.find(Kind::ClockSkew, machine, Severity::Warning, message.clone());
     }
-    for problem in &data.snapshots.problems {
-        report.find(problem.kind, &problem.subject, Severity::Warning, problem.message.clone());
+    for problem in data.snapshots.problems.iter().chain(&data.jobs.problems) {
+        let severity =
+            if problem.kind == Kind::RebuildFailed { Severity::Critical } else { Severity::Warning };
+        report.find(problem.kind, &problem.subject, severity, problem.message.clone());
     }
     if short > unserved {
         report.find(
@@ -158,6 +196,9 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     if data.snapshots.volumes > 0 {
         let figures = [("volumes", data.snapshots.volumes), ("snapshots", data.snapshots.snapshots)];
         report.figures.extend(figures.map(|(name, value)| (name.to_owned(), value)));
+    }
+    if data.has_pools() {
+        data.pools.iter().for_each(|one| pool(one, rules, &mut report));
     }
     report
 }
@@ -314,7 +355,7 @@ mod tests {
     use queue::sample::Details;
 
     use super::*;
-    use crate::storage::{Brick, Chain};
+    use crate::storage::{Brick, Chain, Failures};
 
     fn messages(report: Report) -> Vec<(Severity, String)> {
         report.findings.into_iter().map(|finding| (finding.severity, finding.message)).collect()
@@ -331,7 +372,7 @@ mod tests {
             host: "a".into(),
             ..Brick::default()
         };
-        let chains = vec![Chain { serving: 1, ..Chain::default() }];
+        let chains = vec![Chain::default()];
         assert_eq!(
             messages(storage(&Data { bricks: vec![brick], chains, ..Data::default() }, &rules)),
             [(Severity::Critical, "brick 0 on a is full, with only 15 MiB free".to_owned())]
@@ -345,6 +386,36 @@ mod tests {
                 "{free} of {total}"
             );
         }
+    }
+
+    #[test]
+    fn each_pool_has_its_own_findings() {
+        let pool = |name: &str, disks: Option<usize>, is_degraded, free_bytes| Pool {
+            name: name.into(),
+            redundancy: "4+2".into(),
+            total_bytes: 1000,
+            free_bytes,
+            survives: disks.map(|disks| Failures { disks, hosts: 0 }),
+            is_degraded,
+            ..Pool::default()
+        };
+        let pools = vec![
+            pool("default", Some(1), true, 50),
+            pool("single", Some(0), false, 500),
+            pool("archive", Some(0), true, 500),
+            pool("scratch", None, true, 500),
+        ];
+        let down = Chain { pool: "scratch".into(), health: Health::Unavailable, ..Chain::default() };
+        let mut data = Data { pools, chains: vec![Chain::default(), down], ..Data::default() };
+        let ids =
+            |data: &Data| Vec::from_iter(storage(data, &Rules::default()).findings.iter().map(Finding::id));
+        assert_eq!(
+            ids(&data),
+            ["data_unavailable:scratch", "pool_space_low:default", "pool_at_risk:archive"]
+        );
+        data.pools.truncate(1);
+        data.chains.truncate(1);
+        assert_eq!(ids(&data), [""; 0], "the bricks' alerts cover a cluster without pools");
     }
 
     #[test]

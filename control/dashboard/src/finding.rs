@@ -63,6 +63,10 @@ pub enum Kind {
     SnapshotLate,
     MirrorLag,
     MergesStalled,
+    PoolAtRisk,
+    PoolSpaceLow,
+    JobsStalled,
+    RebuildFailed,
 }
 
 /// One problem.
@@ -70,7 +74,7 @@ pub enum Kind {
 pub struct Finding {
     /// Its kind.
     pub kind: Kind,
-    /// The brick, volume, host, service or VM. It is empty for the whole cluster.
+    /// The brick, pool, volume, host, service or VM. It is empty for the whole cluster.
     pub subject: String,
     /// How bad it is.
     pub severity: Severity,
@@ -126,7 +130,11 @@ impl Kind {
             | K::ClockSkew
             | K::SnapshotLate
             | K::MirrorLag
-            | K::MergesStalled => Area::Storage,
+            | K::MergesStalled
+            | K::PoolAtRisk
+            | K::PoolSpaceLow
+            | K::JobsStalled
+            | K::RebuildFailed => Area::Storage,
             K::MountDown
             | K::MasterDown
             | K::MasterFailover

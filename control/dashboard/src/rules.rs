@@ -218,9 +218,9 @@ impl Rules {
             Kind::MasterFailover | Kind::ServiceFailover | Kind::CorruptBlock => 0,
             // A failover ends within this time.
             Kind::MasterDown | Kind::ServiceDown | Kind::MountDown | Kind::VmFailed => 30,
-            Kind::Metric | Kind::SpaceLow | Kind::Configuration | Kind::ClockSkew => 60,
+            Kind::Metric | Kind::SpaceLow | Kind::PoolSpaceLow | Kind::Configuration | Kind::ClockSkew => 60,
             // Mounts come and go.
-            Kind::MergesStalled => 600,
+            Kind::MergesStalled | Kind::JobsStalled => 600,
             // A resync after a brick's return takes its time.
             Kind::ReplicasMissing => 3600,
             _ => 10,

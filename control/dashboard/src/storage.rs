@@ -31,7 +31,7 @@ pub struct Server {
 pub struct Data {
     /// The summary of `brickyard status`.
     pub summary: String,
-    /// The replicas that a chain should have.
+    /// The replicas that a chain of the default pool should have.
     pub replicas: usize,
     /// By their numbers.
     pub bricks: Vec<Brick>,
@@ -45,6 +45,49 @@ pub struct Data {
     pub skewed_clocks: Vec<(String, String)>,
     /// Volumes, snapshots and mirrors.
     pub snapshots: Snapshots,
+    /// The default pool first.
+    pub pools: Vec<Pool>,
+    /// Conversions and rebuilds.
+    pub jobs: Jobs,
+}
+
+/// A pool.
+#[derive(Debug, Clone, Default)]
+pub struct Pool {
+    /// Its name.
+    pub name: String,
+    /// Such as `2 copies` or `4+2`.
+    pub redundancy: String,
+    /// Its disk class, or `any`.
+    pub disks: String,
+    /// Its capacity, in bytes of files.
+    pub total_bytes: u64,
+    /// The part of its capacity that is free.
+    pub free_bytes: u64,
+    /// The further failures that all its data survives. `None` while some of it is unavailable.
+    pub survives: Option<Failures>,
+    /// Whether it lacks a replica or a fragment.
+    pub is_degraded: bool,
+}
+
+/// A number of simultaneous failures, whichever disks or machines they hit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Failures {
+    /// Failed disks.
+    pub disks: usize,
+    /// Failed machines instead.
+    pub hosts: usize,
+}
+
+/// The work that mounts do for the pools.
+#[derive(Debug, Clone, Default)]
+pub struct Jobs {
+    /// The conversions that wait or run.
+    pub conversions: u64,
+    /// The rebuilds that wait or run.
+    pub rebuilds: u64,
+    /// What keeps them from ending.
+    pub problems: Vec<Problem>,
 }
 
 /// Volumes, snapshots and mirrors.
@@ -62,12 +105,12 @@ pub struct Snapshots {
     pub problems: Vec<Problem>,
 }
 
-/// A schedule, a mirror or the freeing of space is late.
+/// Work in the background is late, or cannot go on.
 #[derive(Debug, Clone)]
 pub struct Problem {
-    /// Which of them.
+    /// Which work.
     pub kind: Kind,
-    /// The volume's path, and for a mirror a colon and its name.
+    /// Empty, or a volume's path, and for a mirror a colon and its name.
     pub subject: String,
     /// The message of `brickyard status`.
     pub message: String,
@@ -115,10 +158,24 @@ pub struct Brick {
 pub struct Chain {
     /// Its number.
     pub id: u32,
-    /// The replicas that serve and can be reached.
-    pub serving: usize,
+    /// The name of its pool. It is empty for the default pool.
+    pub pool: String,
+    /// Whether its data is available and has its redundancy.
+    pub health: Health,
     /// The number and the state of each replica.
     pub replicas: Vec<(u32, &'static str)>,
+}
+
+/// The condition of a chain, from the worst to the best.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// Its data can be neither read nor decoded.
+    Unavailable,
+    /// It lacks a replica, or its fragments must be decoded from the rest of their group.
+    Degraded,
+    /// All its replicas serve and can be reached.
+    #[default]
+    Whole,
 }
 
 impl Data {
@@ -132,9 +189,15 @@ impl Data {
         (sum(|brick| brick.free_bytes), sum(|brick| brick.total_bytes))
     }
 
-    /// The chains with fewer serving replicas than `least`.
+    /// The number of chains in a worse condition than `least`.
     #[must_use]
-    pub fn chains_below(&self, least: usize) -> usize {
-        self.chains.iter().filter(|chain| chain.serving < least).count()
+    pub fn chains_below(&self, least: Health) -> usize {
+        self.chains.iter().filter(|chain| chain.health < least).count()
+    }
+
+    /// Whether an administrator has created a pool. Otherwise the bricks and chains say all about the default pool.
+    #[must_use]
+    pub fn has_pools(&self) -> bool {
+        self.pools.len() > 1
     }
 }

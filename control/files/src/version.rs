@@ -32,6 +32,8 @@ pub const LOGIN_LIMITS: u16 = 4;
 pub const ALL_SIZE_UNITS: u16 = 4;
 /// A node's disk may have a name of more than 32 characters, or with punctuation.
 pub const LONG_DISK_NAMES: u16 = 4;
+/// Format 2 of a group of nodes, which has a disk class.
+pub const DISK_CLASSES: u16 = 4;
 /// Format 2 of the files of VMs and images.
 pub const VMS: u16 = 4;
 

@@ -124,7 +124,7 @@ fn fstab(node: &Node, join: &str) -> String {
 }
 
 /// The mount, the units, and the tokens with which they join.
-fn roles(all: &mut Settings, shared: &Shared, node: &Node) -> Result<()> {
+fn roles(all: &mut Settings, shared: &Shared, node: &Node, group: &Group) -> Result<()> {
     let namespaces: Vec<_> = shared.storage.servers()?.namespaces.iter().map(ToString::to_string).collect();
     let (join, is_disk, is_master) =
         (namespaces.join(","), node.role == Role::Disk, node.role == Role::Master);
@@ -135,10 +135,12 @@ fn roles(all: &mut Settings, shared: &Shared, node: &Node) -> Result<()> {
     all.optional("etc/brickyard/brick.token", token, 0o600);
 
     let (address, domain) = (node.address, node.domain.as_ref().unwrap_or(&node.name));
-    let brick = format!(
+    let mut brick = format!(
         "[Unit]\nRequiresMountsFor={DATA}\n\n[Service]\nExecStart=\nExecStart=/usr/local/bin/brickyard brick --dir {DATA}/disk1 \
          --listen {address}:{BRICK_PORT} --join {join} --host {domain} --token-file /etc/brickyard/brick.token\n"
     );
+    // The program of an older image would reject an option that it does not know.
+    brick.extend(group.disk_class.iter().map(|class| format!("Environment=BRICKYARD_DISK_CLASS={class}\n")));
     all.optional(&format!("etc/systemd/system/{BRICK_UNIT}.d/node.conf"), is_disk.then_some(brick), 0o644);
     let namespace = format!("[Unit]\nConditionPathExists={DATA}/namespace\n");
     all.optional(
@@ -166,7 +168,7 @@ pub(super) fn of(shared: &Shared, node: &Node, group: &Group, nodes: &[Node]) ->
     network(&mut all, shared, node, nodes)?;
     time_and_mail(&mut all, shared, node, nodes);
     ssh(&mut all, &shared.site, node)?;
-    roles(&mut all, shared, node)?;
+    roles(&mut all, shared, node, group)?;
     let options = kernel_options(group);
     all.file(GRUB_CONFIG, format!("linux $prefix/kernel {options}\ninitrd $prefix/initrd\nboot\n"));
     Ok(all.0)

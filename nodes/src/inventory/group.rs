@@ -2,18 +2,44 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
+use files::version;
 use serde::{Deserialize, Serialize};
 
-use crate::records::{self, Version};
 use crate::values::{ImageName, KernelOptions, Label};
-use crate::{Site, image};
+use crate::{Site, image, records};
+
+/// The key `version` of a group's file. It is the lowest that can hold the settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+enum Format {
+    First = 1,
+    WithDiskClass = 2,
+}
+
+impl TryFrom<u32> for Format {
+    type Error = anyhow::Error;
+
+    fn try_from(found: u32) -> Result<Format> {
+        match found {
+            1 => Ok(Format::First),
+            2 => Ok(Format::WithDiskClass),
+            _ => bail!("it has format {found}, and this release knows formats 1 and 2"),
+        }
+    }
+}
+
+impl From<Format> for u32 {
+    fn from(format: Format) -> u32 {
+        format as u32
+    }
+}
 
 /// The settings of a group. A group without a file has the defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Group {
-    version: Version,
+    version: Format,
     /// The system image. Nodes without one boot from their disks.
     pub image: Option<ImageName>,
     /// The size of the system partition on a new disk, in MiB.
@@ -26,18 +52,21 @@ pub struct Group {
     pub power_on: Option<String>,
     /// A shell command that cuts a node's power.
     pub power_off: Option<String>,
+    /// The disk class that the new brick of a disk server gets.
+    pub disk_class: Option<Label>,
 }
 
 impl Default for Group {
     fn default() -> Self {
         Group {
-            version: Version,
+            version: Format::First,
             image: None,
             system_mib: 16 << 10,
             swap_mib: 4 << 10,
             kernel_options: None,
             power_on: None,
             power_off: None,
+            disk_class: None,
         }
     }
 }
@@ -52,12 +81,16 @@ impl Group {
     /// Changes a group's settings. An image without a version becomes its newest version.
     ///
     /// # Errors
-    /// The image is not a system image or does not fit, or the file cannot be written.
+    /// The image is not a system image or does not fit, the cluster version has no disk classes, or the file cannot be written.
     pub fn change(site: &Site, name: &Label, edit: impl FnOnce(&mut Group)) -> Result<()> {
         let _lock = site.lock_for_change()?;
         let mut group = Group::load(site, name)?;
         let before = group.image.clone();
         edit(&mut group);
+        group.version = if group.disk_class.is_some() { Format::WithDiskClass } else { Format::First };
+        if group.version == Format::WithDiskClass {
+            version::require(site.root(), version::DISK_CLASSES, "a disk class")?;
+        }
         if let Some(name) = &mut group.image {
             let image = image::find(site, name)?;
             let mib = image.description.disk.size.div_ceil(1 << 20);

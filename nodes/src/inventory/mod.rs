@@ -320,6 +320,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn only_a_group_with_a_disk_class_has_format_2() {
+        let (_dir, site) = site();
+        let name = node(1).group;
+        let set = |class: &str| Group::change(&site, &name, |group| group.disk_class = class.parse().ok());
+        let text = || records::text(&site.group(&name)).unwrap();
+        version::simulate(site.root(), 3).unwrap();
+        assert!(set("hdd").unwrap_err().to_string().contains("upgrade finalize"));
+        version::simulate(site.root(), 4).unwrap();
+        set("hdd").unwrap();
+        assert!(text().starts_with("version = 2"), "{}", text());
+        assert_eq!(Group::load(&site, &name).unwrap().disk_class.as_deref(), Some("hdd"));
+        set("").unwrap();
+        assert!(text().starts_with("version = 1") && !text().contains("disk_class"), "{}", text());
+    }
+
+    #[test]
     fn an_image_with_a_refused_program_is_not_assigned() {
         let (_dir, site) = site();
         let (old, group): (ImageName, Label) = (build(&site).parse().unwrap(), "batch".parse().unwrap());

@@ -32,13 +32,17 @@ use crate::rules::{Rules, STOCK};
 
 const VERSION: u32 = 2;
 /// The kinds of alert that need format 2.
-const NEW_KINDS: [Kind; 6] = [
+const NEW_KINDS: [Kind; 10] = [
     Kind::ClockSkew,
     Kind::FilesystemFull,
     Kind::VmFailed,
     Kind::SnapshotLate,
     Kind::MirrorLag,
     Kind::MergesStalled,
+    Kind::PoolAtRisk,
+    Kind::PoolSpaceLow,
+    Kind::JobsStalled,
+    Kind::RebuildFailed,
 ];
 const NEWER_STATE: &str = "state-2.json";
 const SILENCES_MAX: usize = 1000;

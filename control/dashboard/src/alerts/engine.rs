@@ -112,11 +112,12 @@ impl Engine {
             else {
                 continue;
             };
-            if report
-                .findings
-                .iter()
-                .any(|finding| matches!(finding.kind, Kind::NamespaceDown | Kind::DataUnavailable))
-            {
+            // A pool with one copy can stay unavailable for days, and must not hide the hosts for so long.
+            let is_outage = |finding: &Finding| {
+                matches!(finding.kind, Kind::NamespaceDown | Kind::DataUnavailable)
+                    && finding.subject.is_empty()
+            };
+            if report.findings.iter().any(is_outage) {
                 self.last_outage_s = Some(now_s);
                 self.events.forget_hosts();
             }
@@ -196,7 +197,7 @@ mod tests {
 
     use super::*;
     use crate::probe::Seen;
-    use crate::storage::{Brick, Chain, Data, Storage};
+    use crate::storage::{Brick, Chain, Data, Health, Storage};
 
     /// An engine with a clock.
     #[derive(Default)]
@@ -231,10 +232,11 @@ mod tests {
         let mut bricks =
             Vec::from([0, 1].map(|id| Brick { id, total_bytes: 100, free_bytes: 50, ..Brick::default() }));
         change(&mut bricks[1]);
+        let health = [Health::Unavailable, Health::Degraded, Health::Whole][serving];
         let data = Data {
             replicas: 2,
             bricks,
-            chains: vec![Chain { serving, ..Chain::default() }],
+            chains: vec![Chain { health, ..Chain::default() }],
             ..Data::default()
         };
         Observation {
@@ -277,8 +279,7 @@ mod tests {
     #[test]
     fn a_skewed_clock_names_its_machine() {
         let skewed_clocks = vec![("node7".to_owned(), "its clock is off".to_owned())];
-        let data =
-            Data { chains: vec![Chain { serving: 1, ..Chain::default() }], skewed_clocks, ..Data::default() };
+        let data = Data { chains: vec![Chain::default()], skewed_clocks, ..Data::default() };
         let storage_seen = seen(Storage { data: Some(data), ..Storage::default() });
         let (mut bench, skewed) =
             (Bench::default(), Observation { storage: storage_seen, ..Observation::default() });
@@ -294,7 +295,7 @@ mod tests {
             subject: subject.into(),
             message: "late".into(),
         };
-        let mut data = Data { chains: vec![Chain { serving: 1, ..Chain::default() }], ..Data::default() };
+        let mut data = Data { chains: vec![Chain::default()], ..Data::default() };
         data.snapshots.problems =
             [(Kind::SnapshotLate, "/home"), (Kind::MirrorLag, "/home:b")].map(problem).into();
         let storage_seen = seen(Storage { data: Some(data), ..Storage::default() });
@@ -302,6 +303,15 @@ mod tests {
             (Bench::default(), Observation { storage: storage_seen, ..Observation::default() });
         assert_eq!(bench.run(&late, 20), ["+mirror_lag:/home:b", "+snapshot_late:/home"]);
         assert_eq!(bench.run(&storage(2, |_| {}), 20), ["-mirror_lag:/home:b", "-snapshot_late:/home"]);
+    }
+
+    #[test]
+    fn an_unavailable_scratch_pool_hides_nothing() {
+        let down = Chain { pool: "scratch".into(), health: Health::Unavailable, ..Chain::default() };
+        let data = Some(Data { chains: vec![Chain::default(), down], ..Data::default() });
+        let both =
+            Observation { storage: seen(Storage { data, ..Storage::default() }), ..with_masters(None, &[]) };
+        assert_eq!(Bench::default().run(&both, 100), ["+data_unavailable:scratch", "+master_down"]);
     }
 
     #[test]

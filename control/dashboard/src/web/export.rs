@@ -1,4 +1,4 @@
-//! The dashboard's `/metrics`: the results of the health checks, the alerts, and the figures of snapshots.
+//! The dashboard's `/metrics`: the results of the health checks, the alerts, and the figures of pools and snapshots.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -9,11 +9,45 @@ use prometheus::{Gauge, GaugeVec, Opts};
 use super::{Shared, Site, failed};
 use crate::checks;
 use crate::finding::{Area, Kind};
-use crate::storage::Snapshots;
+use crate::storage::{Data, Pool};
 use crate::{http, nagios};
 
-fn snapshot_gauges(all: &Snapshots) -> prometheus::Result<Vec<Gauge>> {
+fn pool_gauges(pools: &[Pool]) -> prometheus::Result<Vec<GaugeVec>> {
+    let gauge = |name: &str, help: &str, value: fn(&Pool) -> f64| -> prometheus::Result<GaugeVec> {
+        let gauge = GaugeVec::new(Opts::new(name, help), &["pool"])?;
+        pools.iter().for_each(|pool| gauge.with_label_values(&[pool.name.as_str()]).set(value(pool)));
+        Ok(gauge)
+    };
+    Ok(vec![
+        gauge(
+            "brickyard_pool_total_bytes",
+            "The bytes of files that a pool holds when it is full.",
+            |pool| pool.total_bytes as f64,
+        )?,
+        gauge("brickyard_pool_free_bytes", "The bytes of files that still fit into a pool.", |pool| {
+            pool.free_bytes as f64
+        })?,
+        gauge("brickyard_pool_degraded", "1 if a pool lacks a replica or a fragment.", |pool| {
+            u8::from(pool.is_degraded).into()
+        })?,
+        gauge(
+            "brickyard_pool_survives_disks",
+            "The further disks whose loss a pool survives, or -1 if data is unavailable.",
+            |pool| pool.survives.map_or(-1.0, |more| more.disks as f64),
+        )?,
+        gauge(
+            "brickyard_pool_survives_hosts",
+            "The further machines whose loss a pool survives, or -1 if data is unavailable.",
+            |pool| pool.survives.map_or(-1.0, |more| more.hosts as f64),
+        )?,
+    ])
+}
+
+fn gauges(data: &Data) -> prometheus::Result<Vec<Gauge>> {
+    let all = &data.snapshots;
     let figures = [
+        ("brickyard_conversions_pending", data.jobs.conversions, "Conversions that wait or run."),
+        ("brickyard_rebuilds_pending", data.jobs.rebuilds, "Rebuilds that wait or run."),
         ("brickyard_volumes", all.volumes, "Volumes."),
         ("brickyard_snapshots", all.snapshots, "Snapshots of all volumes."),
         ("brickyard_snapshots_deleting", all.deleting, "Deleted snapshots that are still being freed."),
@@ -52,11 +86,13 @@ fn families(site: &Site) -> prometheus::Result<Vec<MetricFamily>> {
             .set(1.0);
     }
     let data = seen.storage.current().and_then(|storage| storage.data.as_ref());
-    let snapshots = data.map(|data| snapshot_gauges(&data.snapshots)).transpose()?.unwrap_or_default();
+    let figures = data.map(gauges).transpose()?.unwrap_or_default();
+    let pools = data.map(|data| pool_gauges(&data.pools)).transpose()?.unwrap_or_default();
     Ok([health, alerts]
         .iter()
+        .chain(&pools)
         .flat_map(Collector::collect)
-        .chain(snapshots.iter().flat_map(Collector::collect))
+        .chain(figures.iter().flat_map(Collector::collect))
         .filter(|family| !family.get_metric().is_empty())
         .collect())
 }

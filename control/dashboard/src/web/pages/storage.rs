@@ -1,8 +1,8 @@
-//! Bricks, chains, snapshots and namespace servers.
+//! Pools, bricks, chains, snapshots and namespace servers.
 
 use super::{Context, Topic, UNKNOWN, charts};
-use crate::format::bytes;
-use crate::storage::{Brick, Chain, Data, Snapshots};
+use crate::format::{bytes, counted};
+use crate::storage::{Brick, Chain, Data, Health, Pool, Snapshots};
 use crate::web::page::{Block, Page, Text, row};
 
 const CHAINS_MAX: usize = 200;
@@ -42,10 +42,42 @@ pub(super) fn brick_table<'a>(
     );
 }
 
+fn pools(data: &Data, page: &mut Page) {
+    let line = |pool: &Pool| {
+        let used = pool.total_bytes.saturating_sub(pool.free_bytes);
+        let survives = pool.survives.map_or("data is unavailable".to_owned(), |more| {
+            format!("{}, or {}", counted(more.disks, "disk"), counted(more.hosts, "machine"))
+        });
+        row![
+            &pool.name,
+            &pool.redundancy,
+            &pool.disks,
+            Text::with_meter(bytes(used), used, pool.total_bytes),
+            bytes(pool.free_bytes),
+            judged(survives, !pool.is_degraded)
+        ]
+    };
+    page.heading("Pools");
+    page.table(
+        &["Pool", "Redundancy", "Disks", "Used", "Free", "Survives the loss of"],
+        data.pools.iter().map(line),
+        "There are no pools.",
+    );
+    if data.has_pools() {
+        let jobs = &data.jobs;
+        page.blocks.push(Block::Tiles(vec![
+            ("Conversions", jobs.conversions.into()),
+            ("Rebuilds", jobs.rebuilds.into()),
+        ]));
+        let problems = jobs.problems.iter().map(|problem| judged(problem.message.as_str(), false));
+        page.blocks.extend(problems.map(Block::Note));
+    }
+}
+
 fn bricks_and_chains(context: &Context, data: &Data, page: &mut Page) {
     let (up, whole) = (
         data.bricks.iter().filter(|brick| !brick.is_down).count(),
-        data.chains.len() - data.chains_below(data.replicas),
+        data.chains.len() - data.chains_below(Health::Whole),
     );
     page.blocks.push(Block::Tiles(vec![
         ("Bricks up", judged(format!("{up} of {}", data.bricks.len()), up == data.bricks.len())),
@@ -55,16 +87,17 @@ fn bricks_and_chains(context: &Context, data: &Data, page: &mut Page) {
         ("Mounts", data.mounts.into()),
     ]));
     page.blocks.push(Block::Note(data.summary.as_str().into()));
+    pools(data, page);
     page.heading("Bricks");
     brick_table(context, &data.bricks, page);
     page.heading("Chains");
     let mut chains = Vec::from_iter(&data.chains);
-    chains.sort_by_key(|chain| chain.serving.min(data.replicas));
+    chains.sort_by_key(|chain| chain.health);
     let cell = |chain: &&Chain| {
-        let class = match chain.serving {
-            0 => "down",
-            serving if serving < data.replicas => "heat3",
-            _ => "heat0",
+        let class = match chain.health {
+            Health::Unavailable => "down",
+            Health::Degraded => "heat3",
+            Health::Whole => "heat0",
         };
         let replica = |(brick, state): &(u32, &str)| {
             if *state == "serving" { brick.to_string() } else { format!("{brick} {state}") }
@@ -76,7 +109,7 @@ fn bricks_and_chains(context: &Context, data: &Data, page: &mut Page) {
     };
     page.blocks.push(Block::Map(chains.iter().take(CHAINS_MAX).map(cell).collect()));
     let shown = format!(
-        "Each chain lists its bricks. The {} chains with the fewest serving replicas are shown.",
+        "Each chain lists its bricks. The {} chains in the worst condition are shown.",
         chains.len().min(CHAINS_MAX)
     );
     page.blocks.push(Block::Note(if chains.len() > CHAINS_MAX {
