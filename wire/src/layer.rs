@@ -1,18 +1,21 @@
 //! Layers: the data of a file that a snapshot or a clone shares (`docs/internals/layers.md`).
 //!
-//! Such a file is a stack of layers. Bricks store each layer as ordinary chunks under its *data number*, with the
-//! file's layout. Writes and truncations go to the top layer. The others are sealed.
+//! Such a file is a stack of layers. Bricks store each layer as ordinary chunks under its *data number*, with a
+//! placement of its own. Writes and truncations go to the top layer. The others are sealed.
 //!
 //! 1. A block comes from the highest layer that *covers* it: that has data there, or has the block in its mask.
 //! 2. A layer's limit hides the lower layers from that offset on (`limits_hide_all_lower_layers`).
 //! 3. A client uses a list of several layers for at most [`LIST_LIFETIME`]. The namespace keeps the chunks of a merged
 //!    layer for [`RETIRED_LAYER_LIFETIME`], so no recall has to find a layer's readers.
+//! 4. All replicated layers of a file have the chunk size of its layout. A leased top has that layout itself. Only the
+//!    lowest layer can be coded.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::id::{Ino, MapEpoch};
+use crate::coded::{CodedLayout, FRAGMENT_CHUNK_BYTES};
+use crate::id::Ino;
 use crate::layout::FileLayout;
 
 /// The most layers of one file.
@@ -22,6 +25,25 @@ pub const LIST_LIFETIME: Duration = Duration::from_secs(60);
 /// How long the namespace keeps the chunks of a layer that no list names any more.
 pub const RETIRED_LAYER_LIFETIME: Duration = Duration::from_secs(120);
 
+/// How the bytes of a layer map to chunks and chains.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Placement {
+    /// Each chunk has a range of the bytes, and its chain has the copies.
+    Replicated(FileLayout),
+    /// Each chunk is a fragment.
+    Coded(CodedLayout),
+}
+
+impl Placement {
+    /// A size that no chunk exceeds, in bytes.
+    pub fn chunk_bytes(&self) -> u32 {
+        match self {
+            Placement::Replicated(layout) => layout.chunk_bytes,
+            Placement::Coded(_) => FRAGMENT_CHUNK_BYTES,
+        }
+    }
+}
+
 /// One layer of a file. A list of layers begins with the top one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Layer {
@@ -30,12 +52,14 @@ pub struct Layer {
     /// The lower layers show through this one below this offset. It is 0 for the lowest layer, and at most the size of
     /// the file.
     pub limit: u64,
+    /// Where its chunks are.
+    pub placement: Placement,
 }
 
 impl Layer {
-    /// A layer without lower ones. A file without a list of layers has only this one, under its inode number.
-    pub fn base(data: Ino) -> Layer {
-        Layer { data, limit: 0 }
+    /// A replicated layer without lower ones. A file without a list of layers has only this one, under its inode number.
+    pub fn base(data: Ino, layout: FileLayout) -> Layer {
+        Layer { data, limit: 0, placement: Placement::Replicated(layout) }
     }
 }
 
@@ -67,29 +91,6 @@ pub fn in_chunk(layers: &[Layer], layout: &FileLayout, index: u64) -> Vec<ChunkL
     visible(layers).map_while(within).collect()
 }
 
-/// The order to merge a sealed layer into its parent, which has no other use. The bricks have already truncated the
-/// parent to the child's limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MergeJob {
-    /// The namespace's number for this assignment of the job. No other job or worker gets it.
-    pub id: u64,
-    /// The layout of both layers.
-    pub layout: FileLayout,
-    /// The child, which stays unchanged.
-    pub upper: Layer,
-    /// The parent, which takes the child's blocks.
-    pub lower: Layer,
-    /// The epoch of a cluster map that fences every earlier worker of the job.
-    pub map: MapEpoch,
-}
-
-impl MergeJob {
-    /// The layer that replaces both.
-    pub fn merged(&self) -> Layer {
-        Layer { data: self.lower.data, limit: self.upper.limit.min(self.lower.limit) }
-    }
-}
-
 /// What salvage needs to rebuild a live file from the chunks of its top layer and of the lower ones.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayeredFile {
@@ -108,7 +109,7 @@ mod tests {
         let layout = FileLayout::default();
         let chunk = u64::from(layout.chunk_bytes);
         let layers = [(9, chunk + 5), (8, 3 * chunk), (7, 100), (6, 0), (5, 0)]
-            .map(|(data, limit)| Layer { data: Ino(data), limit });
+            .map(|(data, limit)| Layer { limit, ..Layer::base(Ino(data), layout) });
         let ends: Vec<_> = visible(&layers).map(|(data, end)| (data.0, end)).collect();
         assert_eq!(ends, [(9, u64::MAX), (8, chunk + 5), (7, chunk + 5), (6, 100)]);
         let of_chunk = |index| -> Vec<_> {

@@ -3,9 +3,11 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::coded::CodedLayout;
 use crate::id::Ino;
 use crate::layout::FileLayout;
 use crate::meta::FileKind;
+use crate::version::Since;
 
 /// The fields of an inode that a check compares with the chunks on the bricks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,11 +23,13 @@ pub struct InodeSummary {
     pub allocated_bytes: u64,
     /// How its chunks map to chains.
     pub layout: FileLayout,
-    /// Whether a client has it open for writing. Chunks past `size` are then expected.
+    /// Whether a client or a job writes it. Chunks past `size` are then expected, and fragments can be absent.
     pub open_for_write: bool,
     /// Whether it has a pending truncation or removal. Leftover chunks are then expected.
     #[serde(rename = "trimming")]
     pub truncating: bool,
+    /// Set for a coded layer, whose chunks are fragments. `layout` then means nothing.
+    pub coded: Since<4, Option<CodedLayout>>,
 }
 
 /// The requests of a check.

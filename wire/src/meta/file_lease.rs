@@ -14,7 +14,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
-use crate::layer::{Layer, MergeJob};
+use crate::job::{Job, JobReport};
+use crate::layer::Layer;
 use crate::layout::FileLayout;
 use crate::meta::volume::SnapshotRef;
 use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
@@ -286,9 +287,8 @@ pub enum LeaseRequest {
     /// Recalls all write leases of both files, and clones. -> `File` of the destination, or `Superseded` if the files
     /// do not allow it
     CloneFile(Added<4, CloneFile>),
-    /// Reports that the bricks have committed the merge with this [id](MergeJob::id), and that none of its requests can
-    /// still take effect. An id that the session does not have is ignored. -> `Done`
-    Merged(Added<4, u64>),
+    /// Reports the state of a job. -> `Done`, or `Superseded` if the session does not have that job any more
+    ReportJob(Added<4, JobReport>),
 }
 
 impl LeaseRequest {
@@ -299,16 +299,18 @@ impl LeaseRequest {
             Self::Flush(flush) => Some(flush.ino),
             Self::RecallTree(ino) | Self::Layers(ino) => Some(ino.0),
             Self::CloneFile(clone) => Some(clone.0.to),
-            Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) | Self::Merged(_) => None,
+            Self::Opens { .. } | Self::Release(_) | Self::Glimpsed(_) | Self::ReportJob(_) => None,
         }
     }
 
     /// Whether it goes through the log.
     pub fn is_mutation(&self) -> bool {
-        matches!(
-            self,
-            Self::Acquire { .. } | Self::Flush(_) | Self::Release(_) | Self::CloneFile(_) | Self::Merged(_)
-        )
+        match self {
+            Self::ReportJob(report) => report.0.outcome.is_final(),
+            _ => {
+                matches!(self, Self::Acquire { .. } | Self::Flush(_) | Self::Release(_) | Self::CloneFile(_))
+            }
+        }
     }
 }
 
@@ -329,14 +331,14 @@ pub struct LeaseRecalls {
     pub leases: Vec<(Ino, DataVersion, RecalledFor)>,
     /// Files whose unflushed size and mtime another client's `stat` waits for, each with the id of the glimpse.
     pub glimpses: Vec<(u64, Ino)>,
-    /// Merges to run. A repetition can arrive after the report of the merge, and must not run it again.
-    pub merges: Since<4, Vec<MergeJob>>,
+    /// Jobs to run. A repetition can arrive after the final report of a job, and must not run it again.
+    pub jobs: Since<4, Vec<Job>>,
 }
 
 impl LeaseRecalls {
-    /// Whether there are no recalls, glimpses or merges.
+    /// Whether there are no recalls, glimpses or jobs.
     pub fn is_empty(&self) -> bool {
-        self.leases.is_empty() && self.glimpses.is_empty() && self.merges.is_empty()
+        self.leases.is_empty() && self.glimpses.is_empty() && self.jobs.is_empty()
     }
 }
 

@@ -8,6 +8,7 @@
 mod attr;
 mod check;
 mod cluster;
+pub mod conversion;
 mod credential;
 mod delegation;
 mod file_lease;

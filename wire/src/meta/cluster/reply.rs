@@ -8,6 +8,7 @@ use crate::grant::LeaderTime;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::layer::LayeredFile;
 use crate::map::{ClusterMap, MapChange};
+use crate::meta::conversion::ScanPage;
 use crate::meta::{
     AdoptRejection, AuthorityText, BackupReply, BrickRejection, ClockReading, ClusterStatus, CredentialInfo,
     Downtime, Journal, JournalPage, LeaseRecalls, LockRecall, LockWaiter, ServerInfo, ServerRejection,
@@ -137,4 +138,6 @@ pub enum ClusterReply {
     LeaderTime(Added<4, LeaderTime>),
     /// For each of the first data numbers of the request, the layered file whose list begins with it.
     LayeredFiles(Added<4, Vec<Option<LayeredFile>>>),
+    /// A page of the walk of a tree.
+    TreeScanned(Added<4, Box<ScanPage>>),
 }

@@ -12,6 +12,7 @@ use crate::id::{
 };
 use crate::join::TokenHash;
 use crate::map::ClusterMap;
+use crate::meta::conversion::TreeScan;
 use crate::meta::{
     Access, BackupRequest, BrickRegistration, BrickReport, CredentialRequest, JournalLimits, NewBrick,
     SeenMap, SessionAttempt, SessionClass, SettingsChange, Sharing, UpgradeRequest,
@@ -286,6 +287,10 @@ pub enum ClusterRequest {
     /// From a brick: asks which of these data numbers are the first layer of a layered file. The reply covers only as
     /// many of them as fit. -> `LayeredFiles`
     LayeredFiles(Added<4, Vec<Ino>>),
+    /// Compares the files of a tree with their storage classes, and can start their conversion. -> `TreeScanned`
+    ScanTree(Added<4, TreeScan>),
+    /// Has a worker restore the fragments that a chain of a placement group lacks. -> `Done`
+    RefillChain(Added<4, ChainId>),
 }
 
 #[cfg(test)]

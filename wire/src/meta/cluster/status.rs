@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{BrickId, ChainId, Ino, MapEpoch, SessionId};
+use crate::job::JobStatus;
 use crate::map::ClusterMap;
 use crate::meta::volume::SnapshotStatus;
 use crate::meta::{BrickReport, ClockSkew, DesiredState, ServerInfo, SessionClass, Timestamp};
@@ -69,6 +70,8 @@ pub struct ClusterStatus {
     pub skewed_clocks: Since<4, Vec<ClockSkew>>,
     /// The volumes, their snapshots, and the merges that deleted snapshots have left.
     pub snapshots: Since<4, SnapshotStatus>,
+    /// The conversions and rebuilds.
+    pub jobs: Since<4, JobStatus>,
 }
 
 /// A session, for listings.
