@@ -5,7 +5,12 @@
 //! hash    the first 8 bytes, little-endian, of BLAKE3, key "brickyard 2026-11 mark of a cluster map", of this:
 //! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | later
 //! later   nothing | inodes below, nonce | inodes below, nonce, n (compact table), n (revoked node 16), version
-//! version nothing | 1 cluster version
+//! version nothing | 1 cluster version | 1 cluster version, pools
+//! pools   last | class | n (pool) | n (group) | n (brick, length class)
+//! pool    number | length name | class | redundancy | next chain | current | n (table) | n (compact table)
+//! class   0 | 1 length name
+//! redundancy  0 copies 1 | 1 k 1 m 1 per host 1
+//! group   number | number | epoch | n (chain) | n (position 1, chain)
 //! brick   number | number | store 16 | node 16 | length host | endpoint | boot | alive 1
 //! endpoint  0 address (QUIC) | 1 address (TLS) | 2 number
 //! address 0 ip 4 port | 1 ip 16 port
@@ -30,7 +35,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainId, TableVersion};
-use crate::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
+use crate::map::{BrickInfo, Chain, ClusterMap, Group, PoolRecord, Pools, Redundancy, ReplicaState};
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -61,6 +66,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         compact_tables,
         revoked,
         finalized,
+        pools,
     } = map;
     let mut input = HashInput(Vec::new());
     input.bytes(&cluster.0);
@@ -87,13 +93,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         input.number(last.0);
         input.number(since.0);
     }
-    match current {
-        None => input.number(0),
-        Some(version) => {
-            input.number(1);
-            input.number(version.0.into());
-        }
-    }
+    input.current(*current);
     let has_additions = compact_tables.newest().is_some() || !revoked.is_empty() || finalized.is_some();
     if has_additions || (*inodes_below, *reign) != (0, 0) {
         input.number(*inodes_below);
@@ -108,6 +108,9 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
     if let Some(version) = **finalized {
         input.number(1);
         input.number(version.into());
+    }
+    if **pools != Pools::default() {
+        input.pools(pools);
     }
     input.0
 }
@@ -138,13 +141,81 @@ impl HashInput {
         chains.iter().for_each(|chain| self.number(chain.0.into()));
     }
 
+    fn text(&mut self, text: &str) {
+        self.count(text.len());
+        self.bytes(text.as_bytes());
+    }
+
+    fn current(&mut self, table: Option<TableVersion>) {
+        self.number(table.is_some().into());
+        if let Some(version) = table {
+            self.number(version.0.into());
+        }
+    }
+
+    fn disk_class(&mut self, class: Option<&str>) {
+        self.number(class.is_some().into());
+        if let Some(class) = class {
+            self.text(class);
+        }
+    }
+
+    fn pools(&mut self, pools: &Pools) {
+        let Pools { last, default_disks, records, groups, disk_classes } = pools;
+        self.number(last.0.into());
+        self.disk_class(default_disks.as_deref());
+        self.count(records.len());
+        for (id, record) in records {
+            self.number(id.0.into());
+            self.pool(record);
+        }
+        self.count(groups.len());
+        for (id, group) in groups {
+            self.number(id.0.into());
+            self.group(group);
+        }
+        self.count(disk_classes.len());
+        for (brick, class) in disk_classes {
+            self.number(brick.0.into());
+            self.text(class);
+        }
+    }
+
+    fn pool(&mut self, pool: &PoolRecord) {
+        let PoolRecord { name, disks, redundancy, next_chain, current, tables, compact_tables } = pool;
+        self.text(name);
+        self.disk_class(disks.as_deref());
+        match *redundancy {
+            Redundancy::Copies(copies) => self.bytes(&[0, copies]),
+            Redundancy::Coded { code, per_host } => self.bytes(&[1, code.data, code.parity, per_host]),
+        }
+        self.number(next_chain.0.into());
+        self.current(*current);
+        self.count(tables.len());
+        tables.iter().for_each(|(version, chains)| self.table(*version, chains));
+        self.count(compact_tables.differences().len());
+        compact_tables.differences().for_each(|(version, chains)| self.table(version, chains));
+    }
+
+    fn group(&mut self, group: &Group) {
+        let Group { id, epoch, chains, rebuilds } = group;
+        self.number(id.0.into());
+        self.number(*epoch);
+        self.count(chains.len());
+        chains.iter().for_each(|chain| self.number(chain.0.into()));
+        self.count(rebuilds.len());
+        for (position, chain) in rebuilds {
+            self.bytes(&[*position]);
+            self.number(chain.0.into());
+        }
+    }
+
     fn brick(&mut self, info: &BrickInfo) {
         let BrickInfo { id, store, node, host, endpoint, boot, alive } = info;
         self.number(id.0.into());
         self.bytes(&store.0);
         self.bytes(&node.0);
-        self.count(host.len());
-        self.bytes(host.as_bytes());
+        self.text(host);
         match endpoint {
             Endpoint::Quic(address) => {
                 self.number(0);
@@ -267,7 +338,10 @@ mod tests {
         // Unused later fields are not hashed.
         let mut finalized = newer();
         finalized.raise_version(4);
-        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0), (finalized, 0)] {
+        let mut pooled = crate::map::pools::tests::with_pools();
+        pooled.pools.default_disks = Some("hdd".into());
+        pooled.pools.groups.values_mut().for_each(|group| group.rebuilds = [(3, ChainId(2_000_009))].into());
+        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0), (finalized, 5), (pooled, 0)] {
             let encoded = crate::codec::encode_body(&map, |_| Vec::new()).map(|(bytes, _)| bytes);
             assert_eq!(encoded, Ok([hash_input(&map), vec![0; unused]].concat()));
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::chunk::{ChunkKey, DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES, MIN_CHUNK_BYTES};
 pub use crate::id::TableVersion;
-use crate::id::{ChainId, Ino};
+use crate::id::{ChainId, Ino, PoolId};
 use crate::map::ClusterMap;
 
 /// How a file is divided into chunks and striped over chains. It is fixed when the file is created.
@@ -52,6 +52,11 @@ impl Piece {
 }
 
 impl FileLayout {
+    /// The pool of the file's chains.
+    pub fn pool(&self) -> PoolId {
+        self.table.pool()
+    }
+
     /// Whether the chunk size is allowed. Layouts come from the disk and the network, so callers must check.
     pub fn is_valid(&self) -> bool {
         self.chunk_bytes.is_power_of_two() && (MIN_CHUNK_BYTES..=MAX_CHUNK_BYTES).contains(&self.chunk_bytes)

@@ -8,10 +8,13 @@
 //! 3. A chain with a serving replica has no last-serving replica.
 //! 4. Every chain of a table exists.
 //! 5. A chain with a leaving replica has a serving replica.
-//! 6. If the map has any table, the current table exists.
+//! 6. If a pool has any table, its current table exists.
+//! 7. Every chain belongs to a pool, and every placement group fits the code of its pool.
 
 mod change;
 mod compact;
+pub(crate) mod pools;
+mod tolerance;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +23,16 @@ use serde::{Deserialize, Serialize};
 use crate::ended::EndedSessions;
 use crate::endpoint::Endpoint;
 use crate::handshake::{Identity, Role};
-use crate::id::{BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, StoreId, TableVersion};
+use crate::id::{
+    BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, PoolId, StoreId, TableVersion,
+};
 use crate::version::{OLDEST_VERSION, Since};
 
+pub use crate::coded::Code;
 pub use change::MapChange;
 pub use compact::CompactTables;
+pub use pools::{DEFAULT_NAME, Group, MAX_COPIES, MAX_POOLS, Pool, PoolRecord, Pools, Redundancy};
+pub use tolerance::Tolerance;
 
 // Programs that were written against 0.2.0 use these names.
 #[doc(hidden)]
@@ -87,6 +95,11 @@ impl Chain {
         self.serving().next()
     }
 
+    /// Whether the chain's data is lost for good. Such a chain has no replicas, and reads and writes of it fail.
+    pub fn is_lost(&self) -> bool {
+        self.members.is_empty()
+    }
+
     /// The serving replicas, head first.
     pub fn serving(&self) -> impl Iterator<Item = BrickId> + '_ {
         self.with_state(ReplicaState::Serving)
@@ -144,29 +157,32 @@ pub struct ClusterMap {
     pub cluster: ClusterId,
     /// Increases with every change.
     pub epoch: MapEpoch,
-    /// The number of replicas of a new chain.
+    /// The copies of the pool `default`. See [`ClusterMap::replicas_of`].
     pub replicas: u8,
     /// All bricks, including dead ones.
     pub bricks: BTreeMap<BrickId, BrickInfo>,
     /// All chains.
     pub chains: BTreeMap<ChainId, Chain>,
-    /// The chain tables that list their chains. A table never changes. [`ClusterMap::table`] also finds compact ones.
+    /// The tables of the pool `default` that list their chains. A table never changes. [`ClusterMap::table`] finds
+    /// every table.
     pub tables: BTreeMap<TableVersion, Vec<ChainId>>,
     /// The sessions that may no longer write, each with the epoch at which it was blocked.
     pub blocked: EndedSessions,
-    /// The table for new files.
+    /// The table for new files of the pool `default`.
     pub current: Option<TableVersion>,
     /// An upper bound on the inode numbers issued so far, exclusive. 0 means unknown.
     pub inodes_below: u64,
     /// The leader nonce: a random number that each new leader draws. The maps of a rolled-back namespace therefore
     /// differ from the lost ones, even at the same epoch and with the same content.
     pub reign: u64,
-    /// The chain tables that are stored as differences.
+    /// The tables of the pool `default` that are stored as differences.
     pub compact_tables: CompactTables,
     /// The holders of revoked credentials.
     pub revoked: BTreeSet<NodeId>,
     /// The cluster version, once an upgrade has been finalized. See [`ClusterMap::version`].
     pub finalized: Since<4, Option<u16>>,
+    /// The other pools, their placement groups, and the disk classes of bricks.
+    pub pools: Since<4, Pools>,
 }
 
 impl ClusterMap {
@@ -186,6 +202,7 @@ impl ClusterMap {
             compact_tables: CompactTables::default(),
             revoked: BTreeSet::new(),
             finalized: Since(None),
+            pools: Since::default(),
         }
     }
 
@@ -203,34 +220,22 @@ impl ClusterMap {
 
     /// The chain in each slot of a table.
     pub fn table(&self, version: TableVersion) -> Option<&[ChainId]> {
-        self.tables.get(&version).map(Vec::as_slice).or_else(|| self.compact_tables.get(version))
+        self.pool(version.pool())?.table(version)
     }
 
-    /// The table for new files. `None` until the cluster has chains.
+    /// The table for new files of the pool `default`. `None` until the cluster has chains.
     pub fn current_table(&self) -> Option<&[ChainId]> {
         self.table(self.current?)
     }
 
-    fn newest_table(&self) -> Option<TableVersion> {
-        self.tables.keys().next_back().copied().max(self.compact_tables.newest())
-    }
-
-    fn next_table(&self) -> TableVersion {
-        TableVersion(self.newest_table().map_or(0, |newest| newest.0 + 1))
-    }
-
-    /// Adds a table, and makes it the table for new files.
+    /// Adds a table to the pool `default`, and makes it the table for new files.
     pub fn add_table(&mut self, chains: Vec<ChainId>) {
-        let version = self.next_table();
-        self.tables.insert(version, chains);
-        self.current = Some(version);
+        self.add_table_to(PoolId::DEFAULT, chains);
     }
 
-    /// Adds a compact table, and makes it the table for new files.
+    /// Adds a compact table to the pool `default`, and makes it the table for new files.
     pub fn add_compact_table(&mut self, chains: &BTreeSet<ChainId>) {
-        let version = self.next_table();
-        self.compact_tables.push(version, chains);
-        self.current = Some(version);
+        self.add_compact_table_to(PoolId::DEFAULT, chains);
     }
 
     /// Whether a caller's credential is revoked. A namespace server has the authority's key, so revoking its credential
@@ -265,6 +270,9 @@ impl ClusterMap {
     /// A description of the first violation.
     pub fn verify(&self) -> Result<(), String> {
         for chain in self.chains.values() {
+            if self.pool(chain.id.pool()).is_none() {
+                return Err(format!("chain {}: its pool is not in the map", chain.id));
+            }
             let mut seen = BTreeSet::new();
             let mut serving_over = false;
             for member in &chain.members {
@@ -289,14 +297,19 @@ impl ClusterMap {
                 return Err(format!("chain {}: has a leaving replica but no serving one", chain.id));
             }
         }
-        let listed = self.tables.iter().map(|(version, chains)| (*version, chains.as_slice()));
-        for (table, chains) in listed.chain(self.compact_tables.differences()) {
+        self.all_pools().try_for_each(|pool| self.verify_tables(&pool))?;
+        self.verify_groups()
+    }
+
+    fn verify_tables(&self, pool: &Pool<'_>) -> Result<(), String> {
+        let listed = pool.tables.iter().map(|(version, chains)| (*version, chains.as_slice()));
+        for (table, chains) in listed.chain(pool.compact_tables.differences()) {
             if let Some(missing) = chains.iter().find(|c| !self.chains.contains_key(c)) {
                 return Err(format!("table {}: chain {missing} does not exist", table.0));
             }
         }
-        if self.current_table().is_none() && self.newest_table().is_some() {
-            return Err(format!("the table for new files, {:?}, does not exist", self.current));
+        if pool.current_table().is_none() && pool.newest_table().is_some() {
+            return Err(format!("the table for new files, {:?}, does not exist", pool.current));
         }
         Ok(())
     }

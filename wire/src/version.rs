@@ -55,6 +55,8 @@ pub const DIRECTORY_BATCHES: u16 = 4;
 pub const LAYERS: u16 = 4;
 /// From this cluster version on, directories can be [volumes](crate::meta::volume), which have snapshots.
 pub const SNAPSHOTS: u16 = 4;
+/// From this cluster version on, a cluster can have several [pools](crate::map::Pool), and storage classes.
+pub const POOLS: u16 = 4;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

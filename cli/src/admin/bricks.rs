@@ -543,6 +543,7 @@ fn rejection(brick: BrickId, why: &BrickRejection) -> String {
                 counted(*replicas, "replica", "replicas")
             )
         }
+        BrickRejection::Pool(why) => format!("without brick {brick}, {}", why.0),
         BrickRejection::HandoffPending(Some(chunks)) => leftovers_text(brick, *chunks),
         BrickRejection::HandoffPending(None) => format!(
             "brick {brick} has not yet reported whether it has freed all its chunks: `brickyard brick drain {brick} \

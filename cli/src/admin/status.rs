@@ -446,6 +446,7 @@ pub(crate) mod tests {
             damage: None,
             skewed_clocks: Default::default(),
             snapshots: Default::default(),
+            pools: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),

@@ -7,7 +7,7 @@
 //! | 3 | 0.1.0 | names the chain table for new files, which was the last table before |
 //! | 4 | 0.1.0 | adds the bound on inode numbers and the last leader nonce |
 //! | 5 | 0.2.0 | adds compact tables and revoked credentials |
-//! | 6 | 0.3.0 | protocol version 4: adds the cluster version |
+//! | 6 | 0.3.0 | protocol version 4: adds the cluster version and pools |
 //!
 //! Older formats are still read, and the next change of the map writes 5 or later (`old_maps_are_read`). Format 6 begins
 //! with the finalization.
@@ -194,8 +194,14 @@ mod tests {
         let fifth = encode_map(&map).unwrap();
         map.raise_version(4);
         let sixth = encode_map(&map).unwrap();
-        assert_eq!(sixth, [&[6], &fifth[1..], &[1, 4]].concat());
+        assert_eq!(sixth, [&[6], &fifth[1..], &[1, 4, 0, 0, 0, 0, 0]].concat());
         assert_eq!(decode_map(b"Cmap", &sixth).unwrap(), map);
+        let (id, copies) = (wire::id::PoolId(1), wire::map::Redundancy::Copies(3));
+        map.pools.last = id;
+        map.pools.records.insert(id, wire::map::PoolRecord::new(id, "p".into(), Some("d".into()), copies));
+        let pooled = encode_map(&map).unwrap();
+        assert!(hex(&pooled).ends_with("01040100010101700101640003c1843d0000000000"), "{}", hex(&pooled));
+        assert_eq!(decode_map(b"Cmap", &pooled).unwrap(), map);
     }
 
     /// Formats 1 to 3 decode to the same map as the newest format.
@@ -219,6 +225,11 @@ mod tests {
         let third = postcard::to_extend(&new, vec![3]).unwrap();
         assert_eq!(decode_map(b"Cmap", &third[..third.len() - 4]).unwrap(), new);
         assert!(decode_map(b"Cmap", &third).is_err());
+        assert_eq!(
+            new.default_pool().current_table(),
+            Some(&[ChainId(1)][..]),
+            "its chains are the pool default"
+        );
         let mut tables = new.tables.clone();
         tables.insert(TableVersion(7), vec![ChainId(1), ChainId(1)]);
         let old = Old {

@@ -5,9 +5,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BrickInfo, Chain, ClusterMap};
+use super::{BrickInfo, Chain, ClusterMap, Pools};
 use crate::ended::EndedSessions;
-use crate::id::{BrickId, ChainId, MapEpoch, NodeId, TableVersion};
+use crate::id::{BrickId, ChainId, MapEpoch, NodeId, PoolId, TableVersion};
+use crate::version::Since;
 
 /// The difference between a map and a later one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +26,8 @@ pub struct MapChange {
     tables: Vec<(TableVersion, Vec<ChainId>)>,
     compact_tables: Vec<(TableVersion, Vec<ChainId>)>,
     revoked: Vec<NodeId>,
+    removed_chains: Since<4, Vec<ChainId>>,
+    pools: Since<4, Option<Box<Pools>>>,
 }
 
 impl MapChange {
@@ -35,6 +38,9 @@ impl MapChange {
         let chains = new.chains.values().filter(|chain| old.chains.get(&chain.id) != Some(chain));
         let tables = new.tables.iter().skip(old.tables.len());
         let compact_tables = new.compact_tables.differences().skip(old.compact_tables.differences().len());
+        // Only other pools lose chains, so a change of the pool `default` needs no new protocol version.
+        let is_removed = |id: &&ChainId| id.pool() != PoolId::DEFAULT && !new.chains.contains_key(id);
+        let removed_chains = old.chains.keys().filter(is_removed);
         let change = MapChange {
             from: (old.epoch, old.reign),
             to: (new.epoch, new.reign),
@@ -47,6 +53,8 @@ impl MapChange {
             tables: tables.map(|(version, chains)| (*version, chains.clone())).collect(),
             compact_tables: compact_tables.map(|(version, chains)| (version, chains.to_vec())).collect(),
             revoked: new.revoked.difference(&old.revoked).copied().collect(),
+            removed_chains: Since(removed_chains.copied().collect()),
+            pools: Since((new.pools != old.pools).then(|| Box::new(new.pools.0.clone()))),
         };
         // This comparison fails for any difference that a change cannot express.
         (old.with_changes(std::slice::from_ref(&change))? == *new).then_some(change)
@@ -62,7 +70,8 @@ impl MapChange {
         let tables: usize =
             self.tables.iter().chain(&self.compact_tables).map(|(_, table)| table.len()).sum();
         let blocked = self.blocked.as_ref().map_or(0, EndedSessions::ranges);
-        1 + self.bricks.len() + self.chains.len() + self.revoked.len() + tables + blocked
+        let pools = self.removed_chains.len() + self.pools.as_deref().map_or(0, Pools::entries);
+        1 + self.bricks.len() + self.chains.len() + self.revoked.len() + tables + blocked + pools
     }
 
     fn apply(&self, map: &mut ClusterMap) -> Option<()> {
@@ -85,6 +94,12 @@ impl MapChange {
             map.compact_tables.push_difference(*version, difference.clone());
         }
         map.revoked.extend(&self.revoked);
+        for chain in self.removed_chains.iter() {
+            map.chains.remove(chain);
+        }
+        if let Some(pools) = self.pools.as_deref() {
+            map.pools.0.clone_from(pools);
+        }
         Some(())
     }
 }
@@ -120,6 +135,16 @@ mod tests {
         }
         assert_eq!(map(2, 9).with_changes(&changes), None, "a map with another leader nonce");
         assert_eq!(map(3, 8).with_changes(&changes), None, "a map in the middle of a change");
+    }
+
+    #[test]
+    fn removal_of_a_pool_is_a_change() {
+        let old = crate::map::pools::tests::with_pools();
+        let mut new = ClusterMap { epoch: MapEpoch(2), ..old.clone() };
+        new.pools.records.remove(&PoolId(1));
+        new.chains.remove(&ChainId(1_000_001));
+        let change = MapChange::between(&old, &new).unwrap();
+        assert_eq!(old.with_changes(&[change]), Some(new));
     }
 
     #[test]

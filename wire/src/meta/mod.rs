@@ -34,11 +34,12 @@ pub use attr::{Attr, FileKind, SetTime, Timestamp};
 pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
-    BrickReport, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus, DesiredState,
-    Downtime, MAX_CLOCK_STEP, MAX_PATHS, NewBrick, Process, ProcessVersion, RejectedBrick, RenewalNews,
-    RenewalQuery, RepairObstacle, Rollback, SeenMap, ServerInfo, ServerRejection, SessionAttempt,
-    SessionClass, SessionGrant, SessionStatus, SettingsChange, Sharing, UpgradeRequest, Versions, is_full,
-    slewed,
+    BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
+    Cold, DesiredState, Downtime, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP,
+    MAX_MAP_BYTES, MAX_PATHS, NewBrick, PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus,
+    Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback, SeenMap,
+    ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus, SettingsChange,
+    Sharing, UpgradeRequest, Versions, is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{

@@ -12,7 +12,7 @@
 //! | 2 | 0.1.0 | adds the inode limit and the last leader nonce |
 //! | 3 | 0.1.0 | adds zero padding, so that the map can grow on a full disk |
 //! | 4 | 0.2.0 | adds compact tables and revoked credentials |
-//! | 5 | 0.3.0 | protocol version 4: adds the cluster version |
+//! | 5 | 0.3.0 | protocol version 4: adds the cluster version and pools |
 //!
 //! 1. A new map goes to a second file, and the two are exchanged once it is durable. A crash leaves one of them
 //!    (`newest_map_survives_a_crash`).
@@ -209,8 +209,11 @@ mod tests {
         let mut finalized = map.clone();
         finalized.raise_version(4);
         let (body, protocol) = codec::encode_body(&finalized, |_| Vec::new()).unwrap();
-        assert_eq!(encode(&body, protocol, 0), golden(5, &[0xac, 2, 7, 0, 0, 1, 4]));
-        assert_eq!(decode(&golden(5, &[0xac, 2, 7, 0, 0, 1, 4, 0])), Ok(Some(finalized)));
+        assert_eq!(encode(&body, protocol, 0), golden(5, &[0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 0]));
+        assert_eq!(decode(&encode(&body, protocol, 99)), Ok(Some(finalized.clone())));
+        finalized.pools.disk_classes.insert(wire::id::BrickId(3), "a".into());
+        let ends = [0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 1, 3, 1, b'a'];
+        assert_eq!(decode(&golden(5, &ends)), Ok(Some(finalized)));
         assert_eq!(decode(&golden(4, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(2, &[0xac, 2, 7])), Ok(Some(map.clone())));

@@ -34,6 +34,7 @@ impl Bricks {
         Ok(ClusterStatus {
             skewed_clocks: Default::default(),
             snapshots: Default::default(),
+            pools: Default::default(),
             map: map.as_ref().clone(),
             bricks: heartbeats.reports(),
             desired,

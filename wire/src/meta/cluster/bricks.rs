@@ -177,6 +177,8 @@ pub enum BrickRejection {
     /// reported the number yet.
     #[serde(rename = "Leftovers")]
     HandoffPending(Option<u64>),
+    /// The remaining bricks could not hold a pool.
+    Pool(crate::version::Added<4, super::PoolRejection>),
 }
 
 /// Why the namespace did not adopt the bricks' newest map. Nothing was changed.

@@ -3,6 +3,7 @@
 mod backup;
 mod bricks;
 mod clock;
+mod pools;
 mod reply;
 mod request;
 mod servers;
@@ -16,6 +17,10 @@ pub use bricks::{
     SettingsChange, is_full,
 };
 pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
+pub use pools::{
+    Class, ClassSetting, Cold, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_MAP_BYTES,
+    PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus,
+};
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
 pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};

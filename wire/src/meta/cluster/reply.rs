@@ -140,4 +140,6 @@ pub enum ClusterReply {
     LayeredFiles(Added<4, Vec<Option<LayeredFile>>>),
     /// A page of the walk of a tree.
     TreeScanned(Added<4, Box<ScanPage>>),
+    /// The reply to a request about pools and classes.
+    Pools(Added<4, super::PoolReply>),
 }

@@ -291,6 +291,8 @@ pub enum ClusterRequest {
     ScanTree(Added<4, TreeScan>),
     /// Has a worker restore the fragments that a chain of a placement group lacks. -> `Done`
     RefillChain(Added<4, ChainId>),
+    /// Changes pools and storage classes, or lists the classes. -> `Pools`
+    Pools(Added<4, super::PoolRequest>),
 }
 
 #[cfg(test)]

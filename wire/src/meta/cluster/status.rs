@@ -72,6 +72,8 @@ pub struct ClusterStatus {
     pub snapshots: Since<4, SnapshotStatus>,
     /// The conversions and rebuilds.
     pub jobs: Since<4, JobStatus>,
+    /// The space and the health of each pool. It is empty until the upgrade is finalized.
+    pub pools: Since<4, Vec<super::PoolStatus>>,
 }
 
 /// A session, for listings.
