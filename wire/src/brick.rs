@@ -16,12 +16,11 @@ use crate::chunk::{ChunkKey, LastChunks};
 use crate::grant::AccessGrant;
 use crate::handshake::Service;
 use crate::id::{BootId, BrickId, CallSeq, ChainEpoch, ChainId, ChunkVersion, Ino, MapEpoch, SessionId};
-use crate::layer::ChunkLayer;
 use crate::net::{CallError, Protocol};
 use crate::status::Status;
 use crate::version::{Added, Since};
 
-pub use layers::{LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
+pub use layers::{Below, LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
 pub use need::Need;
 
 /// A chain at the epoch that the caller knows.
@@ -313,7 +312,7 @@ pub enum BrickRequest {
         change: WriteOp,
         /// For a [`WriteOp::Overlay`]: the lower layers. The reply does not count a block as new that replaces one of
         /// theirs.
-        below: Since<4, Vec<ChunkLayer>>,
+        below: Since<4, Below>,
     },
     /// Makes every write that this brick has acknowledged durable. -> `Committed`
     Commit,
@@ -575,6 +574,8 @@ pub enum BrickRequest {
     /// Client to head: decides the outcome of a write. If the head has not applied it, it never will. The replicas are
     /// then durably equal in that chunk. -> `Done`
     Cancel(Added<4, AbandonedWrite>),
+    /// Namespace to brick: jobs are waiting, so the brick's server should open a session as a worker. -> `Done`
+    StartWorker(Added<4, ()>),
 }
 
 impl BrickRequest {
@@ -765,8 +766,8 @@ impl Protocol for BrickProtocol {
             BrickRequest::Read { len, .. }
             | BrickRequest::ReadCopy { len, .. }
             | BrickRequest::ReadDamaged { len, .. } => len as usize,
-            BrickRequest::ReadLayers(Added((_, LayerRead { query: LayerQuery::Bytes(range), .. }))) => {
-                range.len as usize
+            BrickRequest::ReadLayers(Added((_, LayerRead { query, .. }))) => {
+                query.bytes().map_or(0, |range| range.len as usize)
             }
             _ => 0,
         }

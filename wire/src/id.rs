@@ -77,6 +77,10 @@ number_id!(
     ChainId(u32), "chain number"
 );
 number_id!(
+    /// A placement group: an ordered list of chains that hold the fragments of the same stripes.
+    GroupId(u32), "group number"
+);
+number_id!(
     /// The version of a chain's membership. It increases with every change.
     ChainEpoch(u64), "chain epoch"
 );
@@ -87,6 +91,10 @@ number_id!(
 number_id!(
     /// The version of a chain table. A file's layout refers to one table.
     TableVersion(u32), "table version"
+);
+number_id!(
+    /// A pool: the chains with one redundancy on one class of disks. Never reused.
+    PoolId(u16), "pool number"
 );
 number_id!(
     /// The session of one mount or other client with the namespace. Never reused.

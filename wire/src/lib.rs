@@ -1,7 +1,8 @@
 //! The cluster's protocol: the types that the other crates exchange, and the transports that carry them.
 //!
-//! - [`id`], [`chunk`], [`layout`], [`layer`], [`map`]: identifiers, and the location of file data
+//! - [`id`], [`chunk`], [`layout`], [`layer`], [`coded`], [`map`]: identifiers, and the location of file data
 //! - [`meta`], [`brick`]: requests to the namespace and to a brick
+//! - [`job`]: the merges, conversions and rebuilds that workers run
 //! - [`status`]: the errors that a service returns, and the caller's reaction to each
 //! - [`durability`]: which commits confirm that a write is durable
 //! - [`frame`], [`handshake`], [`net`]: RPC over QUIC, TLS or memory
@@ -22,6 +23,7 @@ pub mod brick;
 pub mod buffer;
 pub mod chunk;
 pub mod codec;
+pub mod coded;
 mod deflated;
 pub mod durability;
 pub mod eager;
@@ -34,6 +36,7 @@ pub mod grant;
 pub mod handshake;
 pub mod high_water;
 pub mod id;
+pub mod job;
 pub mod join;
 pub mod layer;
 pub mod layout;

@@ -62,6 +62,15 @@ impl Overlay {
     }
 }
 
+/// What lies below the chunk of an [`Overlay`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Below {
+    /// The next layers, as far as they are in the chunk's chain.
+    pub layers: Vec<ChunkLayer>,
+    /// The ranges in which the layers below those supply data, in order. Other bricks have it.
+    pub elsewhere: Vec<Extent>,
+}
+
 /// Gives a chunk every block that a chunk of the layer above it covers. The two share the blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Merge {
@@ -91,6 +100,19 @@ pub enum LayerQuery {
     Data,
     /// The ranges that one of the layers covers, with data or with a hole. -> `Extents`
     Covered,
+    /// As `Bytes`, above layers that other bricks have. The reply also lists the covered blocks of the range.
+    /// -> `Extents`
+    CoveredBytes(Extent),
+}
+
+impl LayerQuery {
+    /// The range whose bytes it asks for.
+    pub fn bytes(self) -> Option<Extent> {
+        match self {
+            LayerQuery::Bytes(range) | LayerQuery::CoveredBytes(range) => Some(range),
+            LayerQuery::Data | LayerQuery::Covered => None,
+        }
+    }
 }
 
 /// The blocks in which a chunk hides the lower layers, even where it has a hole. Bit `b` of word `w` stands for block

@@ -30,7 +30,7 @@ impl Need {
     /// The needs of a read through layers.
     pub fn of_layers(read: &LayerRead) -> Vec<Need> {
         let need = match read.query {
-            LayerQuery::Bytes(_) => Need::Read,
+            LayerQuery::Bytes(_) | LayerQuery::CoveredBytes(_) => Need::Read,
             LayerQuery::Data | LayerQuery::Covered => Need::Extents,
         };
         read.layers.iter().map(|layer| need(layer.data)).collect()
@@ -59,7 +59,7 @@ impl Need {
             R::ReadLayers(Added((_, ref read)))
             | R::StaleRead { read: StaleRead::Layers(Added(ref read)), .. } => Need::of_layers(read),
             R::Write { key, writer, change, ref below, .. } => {
-                Need::of_write(key.ino, writer.session, change, below)
+                Need::of_write(key.ino, writer.session, change, &below.layers)
             }
             R::Cancel(Added(write)) => vec![Need::Write(write.key.ino, write.writer.session)],
             _ => return None,

@@ -39,7 +39,7 @@ pub use cluster::{
     MAX_MAP_BYTES, MAX_PATHS, NewBrick, PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus,
     Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback, SeenMap,
     ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus, SettingsChange,
-    Sharing, UpgradeRequest, Versions, is_full, slewed,
+    Sharing, UpgradeRequest, Versions, WORKER_MOUNT, is_full, slewed,
 };
 pub use credential::{CredentialInfo, CredentialRequest, MAX_CREDENTIALS};
 pub use delegation::{

@@ -24,6 +24,8 @@ pub use pools::{
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
 pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};
-pub use sessions::{RenewalNews, RenewalQuery, SessionAttempt, SessionClass, SessionGrant, Sharing};
+pub use sessions::{
+    RenewalNews, RenewalQuery, SessionAttempt, SessionClass, SessionGrant, Sharing, WORKER_MOUNT,
+};
 pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus};
 pub use upgrade::{Process, ProcessVersion, UpgradeRequest, Versions};

@@ -10,6 +10,9 @@ use crate::id::{BootId, SessionId};
 use crate::map::ClusterMap;
 use crate::meta::{ClockReading, ServerInfo};
 
+/// The mount point in the session of a brick server's worker. No path equals it.
+pub const WORKER_MOUNT: &str = "(worker)";
+
 /// Whether a mount shares the cluster with other mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Sharing {
