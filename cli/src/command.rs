@@ -9,8 +9,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use wire::version::PROTOCOL_VERSION;
 
 use crate::admin::{
-    backup, bricks, check, credentials, masters, mirror, salvage, servers, services, sessions, status, stuck,
-    token,
+    backup, bricks, check, classes, credentials, masters, mirror, pools, salvage, servers, services,
+    sessions, status, stuck, token,
 };
 use crate::connect::connection::ClusterOptions;
 use crate::connect::control_directory::advise;
@@ -69,7 +69,15 @@ enum Command {
     ///
     /// The first start needs --listen, --join and --token. Later starts need only --dir.
     Brick(brick::Options),
-    /// Show bricks, chains and mounts of a running cluster
+    /// Create and change pools, which keep copies or an erasure code on one class of disks
+    #[command(subcommand)]
+    Pool(pools::Command),
+    /// Choose the pools of directories, and convert their files
+    ///
+    /// A storage class names a pool for new data, and optionally one to which files move when they are cold.
+    #[command(subcommand)]
+    Class(classes::Command),
+    /// Show pools, bricks, chains and mounts of a running cluster
     Status(ClusterOptions),
     /// List the processes that wait for a lock, and the lock holders
     ///
@@ -237,6 +245,8 @@ pub fn run(args: Vec<OsString>, launch: fn(Launch, &LogOptions) -> Result<ExitCo
             }
             start(Launch::Brick(options), &cli.log)
         }
+        Command::Pool(command) => pools::run(command),
+        Command::Class(command) => classes::run(command),
         Command::Status(options) => status::run(&options),
         Command::Stuck(options) => stuck::run(&options),
         Command::Session(command) => sessions::run(command),
@@ -336,6 +346,14 @@ mod tests {
             ("brickyard quota set d --size -1G", &["--size", "is not a size"]),
             ("brickyard snapshot schedule d hourly", &["hourly=24,daily=14", "snapshot schedule --help"]),
             ("brickyard snapshot create d a/b", &["no slash"]),
+            ("brickyard pool create a --cred c", &["--copies <N>", "--code <K+M>", "pool create --help"]),
+            ("brickyard pool create a --cred c --code 4-2", &["4+2"]),
+            ("brickyard pool create a --cred c --copies 2 --per-host 2", &["--copies", "--per-host"]),
+            ("brickyard pool set a --cred c", &["--copies <N>", "--disks <CLASS>"]),
+            ("brickyard class create a --cred c --pool p --cold q", &["--after <TIME>"]),
+            ("brickyard class create a --cred c --pool p --cold q --after 30", &["s, m, h or d"]),
+            ("brickyard brick set-class ssd --cred c", &["<BRICK>"]),
+            ("brickyard brick remove 1 --lose-data --cred c", &["--force"]),
             ("brickyard mirror a", &["<TARGET>", "see \"brickyard mirror --help\""]),
             ("brickyard mirror a b --every 1s", &["10 s or more"]),
             ("brickyard mirror a b --every 1h --force", &["--every", "--force"]),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use cli::admin::bricks;
+use cli::admin::pools::{self, DiskClass};
 use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
 use cli::connect::joining;
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 use wire::id::{BrickId, CallSeq, ClusterId, MapEpoch, StoreId};
 use wire::join::Replaced;
 use wire::meta::{
-    BrickRejection, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, NewBrick,
+    BrickRejection, ClusterReply, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, NewBrick, PoolChange,
 };
 use wire::net::{CallError, Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
 
@@ -192,6 +193,11 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
                     })?,
                 None => request_number(&admin, store, &server, &credential).await?,
             };
+            // A retry repeats this only while the directory is unformatted.
+            if let Some(DiskClass(class @ Some(_))) = options.bricks.disk_class.clone() {
+                let set = pools::change(&admin, PoolChange::SetDiskClass { bricks: vec![number], class });
+                set.await.with_context(|| format!("cannot give brick {number} its --disk-class"))?;
+            }
             format_brick(&mut brick_dir, number, store, cluster).await?;
         }
         match brick_dir::usable(&brick_dir.dir, cluster, &credential) {

@@ -54,6 +54,12 @@ pub fn run(mut options: UpOptions, log: &LogOptions) -> Result<ExitCode> {
     let there = up_dir::bricks_of(&options.data)?;
     check_replaced(&options.replace, there, &options.data)?;
     let bricks = there.or(options.bricks).unwrap_or(up_dir::DEFAULT_BRICKS);
+    if ![0, bricks as usize].contains(&options.disk_classes.len()) {
+        bail!(
+            "--disk-classes has {} values: give one for each of the {bricks} bricks",
+            options.disk_classes.len()
+        );
+    }
     preflight::check_addresses(&options, bricks)?;
     let dashboard = Dashboard::prepare(&options, log)?;
     let data_dir =

@@ -144,6 +144,7 @@ mod tests {
             mount: "/nowhere".into(),
             bricks: None,
             replicas: None,
+            disk_classes: Vec::new(),
             namespaces: 1,
             // The namespace gets the port below, so that a brick would get the taken one.
             listen: std::net::SocketAddr::from(([127, 0, 0, 1], port - 1)),

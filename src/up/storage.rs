@@ -6,7 +6,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use cli::admin::pools::{self, DiskClass};
+use cli::admin::status::pools::unavailable;
 use cli::admin::status::{is_removed, rollback_as_text};
+use cli::connect::connection::Admin;
 use cli::dirs::namespace_dir::open_error;
 use cli::dirs::up_dir::{State, UpDir};
 use cli::roles::up::{TransportKind, UpOptions};
@@ -19,7 +22,7 @@ use wire::id::{BrickId, CallSeq, ChainId, ClusterId, Ino, NodeId};
 use wire::map::ClusterMap;
 use wire::meta::{
     AttrChanges, BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest,
+    MetaReply, MetaRequest, PoolChange,
 };
 use wire::net::pki::random_id;
 use wire::net::{CallError, Endpoint, Net, Role};
@@ -135,6 +138,7 @@ impl Storage {
             add_bricks(&admin, &namespaces[0], &starting.bricks, &data_dir).await?;
             data_dir.set_ready()?;
             wait_for_chains(&admin, &namespaces[0], &data_dir).await?;
+            set_disk_classes(&Admin::over(admin.clone(), namespaces.clone())?, &options.disk_classes).await?;
             data_dir.publish_endpoints(&[namespaces[0].to_string()])?;
 
             let mut config = ClientConfig::for_mount(mount_client, namespaces.clone());
@@ -306,16 +310,12 @@ fn irreplaceable(data_dir: &UpDir, map: &ClusterMap) -> Result<BTreeMap<BrickId,
     Ok(sole_holders(map, &gone))
 }
 
-/// Maps each brick in `gone` to the chains whose complete replicas are all in `gone`.
+/// Maps each brick in `gone` to its chains that the other bricks can neither serve nor decode.
 fn sole_holders(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId, Vec<ChainId>> {
     let mut only: BTreeMap<BrickId, Vec<ChainId>> = BTreeMap::new();
-    for chain in map.chains.values() {
-        let holders: Vec<BrickId> = chain.with_all().collect();
-        if holders.iter().all(|holder| gone.contains(holder)) {
-            for holder in holders {
-                only.entry(holder).or_default().push(chain.id);
-            }
-        }
+    let missing = unavailable(map, |chain| chain.with_all().any(|holder| !gone.contains(&holder)));
+    for chain in missing.iter().filter_map(|id| map.chains.get(id)) {
+        chain.with_all().for_each(|holder| only.entry(holder).or_default().push(chain.id));
     }
     only
 }
@@ -397,6 +397,23 @@ async fn add_bricks(
     }
 }
 
+/// Gives the bricks the classes of `--disk-classes`, where they have others.
+async fn set_disk_classes(admin: &Admin, classes: &[DiskClass]) -> Result<()> {
+    if classes.is_empty() {
+        return Ok(());
+    }
+    let (map, mut changes) = (admin.map().await?, BTreeMap::<_, Vec<BrickId>>::new());
+    for (brick, DiskClass(class)) in (0..).map(BrickId).zip(classes) {
+        if map.bricks.contains_key(&brick) && map.disk_class(brick) != class.as_deref() {
+            changes.entry(class.clone()).or_default().push(brick);
+        }
+    }
+    for (class, bricks) in changes {
+        pools::change(admin, PoolChange::SetDiskClass { bricks, class }).await.context("--disk-classes")?;
+    }
+    Ok(())
+}
+
 /// Waits until a rolled-back namespace has adopted the state that the bricks have seen. If a brick is lost, the
 /// administrator must run `namespace adopt`, which works during this wait.
 async fn catch_up(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) -> Result<()> {
@@ -451,7 +468,8 @@ async fn wait_for_chains(admin: &Net, namespace: &Endpoint, data_dir: &UpDir) ->
         });
         let late = Instant::now() > until;
         if (settled || late) && !map.chains.is_empty() {
-            for chain in map.chains.values().filter(|c| !c.head().is_some_and(alive)) {
+            let unserved = unavailable(map, |chain| chain.head().is_some_and(alive));
+            for chain in unserved.iter().filter_map(|id| map.chains.get(id)) {
                 tracing::error!(
                     chain = %chain.id, members = ?chain.members,
                     "a chain has no serving replica: its files cannot be read until the brick with the last replica \

@@ -1,4 +1,4 @@
-//! `brickyard brick list|drain|remove|take-back|rebalance|scrub|settings`. The namespace decides which replicas move.
+//! `brickyard brick list|drain|remove|take-back|rebalance|scrub|settings|set-class`. The namespace decides which replicas move.
 //! These commands send the requests and show the progress.
 
 use std::collections::BTreeSet;
@@ -15,9 +15,10 @@ use wire::brick::{BrickReply, BrickRequest, ScrubReport};
 use wire::id::{BrickId, ChainId};
 use wire::map::ClusterMap;
 use wire::meta::{
-    BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, RepairObstacle, SettingsChange,
+    BrickRejection, ClusterReply, ClusterRequest, ClusterStatus, PoolChange, RepairObstacle, SettingsChange,
 };
 
+use crate::admin::pools::{self, DiskClass};
 use crate::admin::status;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::progress::{DrainProgress, Progress};
@@ -51,6 +52,21 @@ pub enum Command {
     Scrub(ScrubOptions),
     /// Show or change how bricks are repaired
     Settings(SettingsOptions),
+    /// Give bricks a disk class; their replicas then leave the pools of other disk classes
+    SetClass(SetClassOptions),
+}
+
+/// Options of `brickyard brick set-class`.
+#[derive(Debug, Clone, Args)]
+pub struct SetClassOptions {
+    /// The disk class, such as ssd or hdd; or none
+    #[arg(value_name = "CLASS", value_parser = pools::disk_class)]
+    pub class: DiskClass,
+    /// The bricks' numbers
+    #[arg(value_name = "BRICK", required = true, allow_negative_numbers = true)]
+    pub bricks: Vec<u32>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
 }
 
 /// Options of `brickyard brick drain`.
@@ -78,6 +94,9 @@ pub struct RemoveOptions {
     /// Remove it even if it is in chains; it must be dead, and other bricks must serve all its data
     #[arg(long)]
     pub force: bool,
+    /// With --force: give up the data that only this brick has; reads of it then fail with an I/O error
+    #[arg(long, requires = "force")]
+    pub lose_data: bool,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -158,6 +177,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
             Command::Rebalance(options) => rebalance(&options).await,
             Command::Scrub(options) => scrub(&options).await,
             Command::Settings(options) => settings(&options).await,
+            Command::SetClass(options) => set_class(options).await,
         }
     })
 }
@@ -170,6 +190,17 @@ async fn list(cluster: &ClusterOptions) -> Result<ExitCode> {
         print!("{}", status::bricks_as_text(&found));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn set_class(
+    SetClassOptions { class: DiskClass(class), bricks, cluster }: SetClassOptions,
+) -> Result<ExitCode> {
+    let ids = Vec::from_iter(BTreeSet::from_iter(bricks.into_iter().map(BrickId)));
+    let value = json!({ "bricks": Vec::from_iter(ids.iter().map(|id| id.0)), "disk_class": class });
+    let what = class.as_ref().map_or("no disk class".to_owned(), |class| format!("the disk class {class}"));
+    let text = format!("{} {what}", counted(ids.len(), "brick has", "bricks have"));
+    pools::change(&Admin::of(&cluster)?, PoolChange::SetDiskClass { bricks: ids, class }).await?;
+    print_result(&cluster, value, &text)
 }
 
 async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
@@ -329,6 +360,9 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
 async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
+    if options.lose_data {
+        pools::change(&admin, PoolChange::LoseData(brick)).await?;
+    }
     send(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
     print_result(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is removed"))
 }
@@ -487,7 +521,11 @@ async fn settings(options: &SettingsOptions) -> Result<ExitCode> {
     print_result(&options.cluster, value, &text)
 }
 
-fn print_result(cluster: &ClusterOptions, value: serde_json::Value, text: &str) -> Result<ExitCode> {
+pub(super) fn print_result(
+    cluster: &ClusterOptions,
+    value: serde_json::Value,
+    text: &str,
+) -> Result<ExitCode> {
     if cluster.json {
         println!("{value:#}");
     } else {
@@ -533,7 +571,7 @@ fn rejection(brick: BrickId, why: &BrickRejection) -> String {
         }
         BrickRejection::OnlyCopy(chains) => format!(
             "no other brick has all data of {}: removing brick {brick} would lose it; bring it back, or the brick \
-             whose replica is `last-serving`",
+             whose replica is `last-serving`, or add --lose-data to give that data up",
             named(chains)
         ),
         BrickRejection::TooFewBricks { remaining: left, replicas } => {

@@ -10,6 +10,7 @@
 //!    hole looks the same.
 //! 6. With `--data-too`, every block matches its checksum, and the replicas have the same content.
 //! 7. All namespace servers find the same problems.
+//! 8. A coded layer has all its fragments on the chains that serve (*incomplete*): see [`fragments`].
 //!
 //! A brick restores a block that fails its checksum from another replica. The check waits for that, and reports the
 //! block as *repaired*, or as *corrupt* if no replica has it. Other repairs need `--repair`: see [`repair`].
@@ -17,6 +18,7 @@
 //! The cluster may be in use, so a problem is reported only if consecutive passes find it.
 
 mod findings;
+mod fragments;
 mod pages;
 mod repair;
 mod servers;
@@ -34,6 +36,7 @@ use wire::id::{BrickId, Ino};
 use wire::map::ClusterMap;
 use wire::meta::{CheckReply, CheckRequest, ClusterStatus, InodeSummary};
 
+use crate::admin::status::pools;
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::errors;
 use crate::term::show::counted;
@@ -82,9 +85,9 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             findings.notes.extend(repairs_done.notes);
         }
         let paths = admin.paths(&findings.files()).await?;
-        Ok((findings, paths))
+        Ok((findings, paths, admin.status().await?))
     });
-    let (findings, paths) = match scanned {
+    let (findings, paths, status) = match scanned {
         Ok(result) => result,
         Err(error) => {
             eprintln!("brickyard: could not check: {}", errors::one_line(&error));
@@ -96,10 +99,13 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             "inodes": findings.inodes, "entries": findings.entries, "chunks": findings.chunks,
             "problems": findings.problem_lines(&paths), "repaired": findings.repaired_lines(&paths),
             "notes": findings.note_lines(&paths), "repairable": findings.can_repair(),
-            "data_lost": findings.reports_loss(),
+            "data_lost": findings.reports_loss(), "pools": pools::as_json(&status),
         });
         println!("{object:#}");
     } else {
+        if status.map.has_pools() {
+            println!("{}", pools::as_text(&status));
+        }
         for note in findings.note_lines(&paths) {
             println!("note: {note}");
         }
@@ -142,6 +148,7 @@ async fn scan_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
         let stable = now.problems == last.problems && now.empty == last.empty;
         now.problems = now.problems.intersection(&last.problems).cloned().collect();
         now.outdated = now.outdated.intersection(&last.outdated).copied().collect();
+        now.incomplete = now.incomplete.intersection(&last.incomplete).copied().collect();
         now.empty.retain(|file, _| last.empty.contains_key(file));
         now.repaired.append(&mut last.repaired);
         last = now;
@@ -170,20 +177,23 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     for brick in map.bricks.values().filter(|brick| !brick.alive) {
         findings.notes.insert(format!("brick {} is down: its chunks were not checked", brick.id));
     }
-    for chain in map.chains.values().filter(|chain| chain.head().is_none()) {
+    let unavailable = pools::unavailable(map, |chain| chain.head().is_some());
+    for chain in &unavailable {
         let what = format!(
-            "unavailable: no brick serves chain {}; `brickyard status` shows which one it waits for",
-            chain.id
+            "unavailable: no brick serves chain {chain}; `brickyard status` shows which one it waits for"
         );
         findings.problems.insert(Problem { what, file: None });
     }
+    for group in map.pools.groups.values().filter(|group| group.serving(map) < group.chains.len()) {
+        let (serving, all) = (group.serving(map), group.chains.len());
+        findings.notes.insert(format!("group {} has {serving} of {all} chains in service", group.id));
+    }
     scan_chunks(admin, &status, data_too, &mut findings).await?;
     // A brick that is down may hold the missing chunks.
-    if map.bricks.values().any(|brick| !brick.alive)
-        || map.chains.values().any(|chain| chain.head().is_none())
-    {
+    if map.bricks.values().any(|brick| !brick.alive) || !unavailable.is_empty() {
         findings.empty.clear();
     }
+    findings.empty.retain(|file, _| !findings.given_up.contains(file));
     if findings.lost > 0 {
         findings.notes.insert(format!(
             "{} of files whose names were lost in a namespace rollback, or with their records: kept until `brickyard namespace free-lost`; \
@@ -194,7 +204,7 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     Ok(findings)
 }
 
-/// Rules 2 to 6. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
+/// Rules 2 to 6, and 8. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
 async fn scan_chunks(
     admin: &Admin,
     status: &ClusterStatus,
@@ -202,7 +212,8 @@ async fn scan_chunks(
     findings: &mut Findings,
 ) -> Result<()> {
     let is_lost = |ino| status.lost_inodes.iter().any(|(first, last)| (*first..=*last).contains(&ino));
-    let mut listings = Listings::new(&status.map);
+    let (mut listings, mut seen) = (Listings::new(&status.map), fragments::Seen::default());
+    let has_lost_chains = status.map.chains.values().any(|chain| chain.is_lost());
     // The last file of the previous chunks. It has a chunk, and may have more among the next.
     let mut previous = Ino(0);
     loop {
@@ -217,9 +228,21 @@ async fn scan_chunks(
                     findings.lost += copies.len() as u64;
                     continue;
                 }
-                check_chunk(&status.map, &files, *key, copies, findings);
+                let mut copies = copies.clone();
+                if let Some(layout) = files.get(&key.ino).and_then(|file| *file.coded) {
+                    copies.retain(|(_, copy)| !fragments::is_in_transit(&status.map, &layout, copy.chain));
+                    seen.add(&status.map, &layout, *key, &copies);
+                }
+                check_chunk(&status.map, &files, *key, &copies, findings);
                 if data_too {
-                    compare_content(admin, &status.map, *key, copies, findings).await?;
+                    compare_content(admin, &status.map, *key, &copies, findings).await?;
+                }
+            }
+            // The file `until` may have further chunks.
+            for file in files.values().filter(|file| (previous..until).contains(&file.ino)) {
+                seen.finish(&status.map, file, findings);
+                if has_lost_chains && !file.truncating && fragments::has_lost_data(&status.map, file) {
+                    findings.given_up.insert(file.ino);
                 }
             }
             findings.empty.extend(
@@ -260,7 +283,7 @@ fn check_chunk(
         return;
     }
     let chunk_bytes = u64::from(file.layout.chunk_bytes);
-    if !file.open_for_write {
+    if !file.open_for_write && file.coded.is_none() {
         let start = key.index.saturating_mul(chunk_bytes);
         for (brick, copy) in copies {
             if start.saturating_add(u64::from(copy.len)) > file.size {
@@ -272,7 +295,11 @@ fn check_chunk(
             }
         }
     }
-    let Some(chain) = file.layout.chain(map, key.index).and_then(|id| map.chains.get(&id)) else {
+    let chain = match &*file.coded {
+        Some(layout) => fragments::chain_of(map, layout, key.index),
+        None => file.layout.chain(map, key.index),
+    };
+    let Some(chain) = chain.and_then(|id| map.chains.get(&id)) else {
         let what = format!("misplaced: the layout of file {} has no chain for chunk {key}", key.ino);
         findings.add_problem(key.ino, what);
         return;
@@ -402,7 +429,7 @@ mod tests {
         }
     }
 
-    fn file(ino: u64) -> InodeSummary {
+    pub(super) fn file(ino: u64) -> InodeSummary {
         InodeSummary {
             ino: Ino(ino),
             kind: FileKind::File,
@@ -411,6 +438,7 @@ mod tests {
             layout: FileLayout::default(),
             open_for_write: false,
             truncating: false,
+            coded: Default::default(),
         }
     }
 

@@ -3,10 +3,12 @@
 pub(crate) mod backup;
 pub mod bricks;
 pub(crate) mod check;
+pub(crate) mod classes;
 pub(crate) mod credentials;
 pub(crate) mod masters;
 pub(crate) mod mirror;
 pub mod namespace_backup;
+pub mod pools;
 pub(crate) mod salvage;
 pub mod servers;
 pub(crate) mod services;

@@ -1,7 +1,8 @@
-//! `brickyard status`: bricks, chains and mounts, as text or JSON.
+//! `brickyard status`: pools, bricks, chains and mounts, as text or JSON.
 
 mod note;
 pub(crate) mod observed;
+pub mod pools;
 mod snapshots;
 
 use std::collections::BTreeSet;
@@ -9,6 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
+use dashboard::storage::Health;
 use files::units;
 use serde_json::{Value, json};
 use wire::id::{BootId, BrickId, ChainId, MapEpoch};
@@ -101,11 +103,6 @@ fn copies(status: &ClusterStatus, chain: &Chain) -> usize {
     chain.serving().filter(is_reached).count()
 }
 
-/// Whether a chain has the configured number of reachable serving replicas.
-fn is_whole(status: &ClusterStatus, chain: &Chain) -> bool {
-    copies(status, chain) >= usize::from(status.map.replicas)
-}
-
 /// The cluster's health: the word for JSON, and the summary for the first line.
 pub fn health(status: &ClusterStatus) -> (&'static str, String) {
     let map = &status.map;
@@ -116,8 +113,9 @@ pub fn health(status: &ClusterStatus) -> (&'static str, String) {
         return ("damaged", damage_as_text(damage));
     }
     let all = map.chains.len();
-    let unserved = map.chains.values().filter(|c| copies(status, c) == 0).count();
-    let short = map.chains.values().filter(|c| !is_whole(status, c)).count();
+    let chains = pools::chain_health(status);
+    let [unserved, short] = [Health::Degraded, Health::Whole]
+        .map(|least| chains.values().filter(|health| **health < least).count());
     if all == 0 {
         let up = map.bricks.values().filter(|b| b.alive).count();
         let text = match status.desired.initial_bricks {
@@ -250,6 +248,7 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
         json!({
             "id": brick.id.0,
             "host": brick.host,
+            "disk_class": status.map.disk_class(brick.id),
             "endpoint": brick.endpoint.to_string(),
             "state": brick_state(status, brick),
             "draining": status.desired.draining.contains(&brick.id),
@@ -275,9 +274,10 @@ pub fn bricks_as_json(status: &ClusterStatus) -> Value {
     status.map.bricks.values().map(one).collect()
 }
 
-/// The bricks as a table.
+/// The bricks as a table. It has a column for the disk class only if a brick has one.
 pub fn bricks_as_text(status: &ClusterStatus) -> String {
-    let mut table = Table::new(&[
+    let has_classes = !status.map.pools.disk_classes.is_empty();
+    let header = [
         "brick",
         "host",
         "state",
@@ -288,11 +288,13 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
         ">corrupt",
         ">repaired",
         "endpoint",
-        "note",
-    ]);
+    ];
+    let header = header.into_iter().chain(has_classes.then_some("class")).chain(["note"]);
+    let mut table = Table::new(&Vec::from_iter(header));
     for brick in status.map.bricks.values() {
         let report = report_of(status, brick.id);
-        table.row([
+        let class = has_classes.then(|| status.map.disk_class(brick.id).unwrap_or("-").to_owned());
+        let cells = [
             brick.id.to_string(),
             brick.host.clone(),
             brick_state(status, brick).to_owned(),
@@ -303,14 +305,14 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
             report.corrupt_blocks.to_string(),
             report.repaired_blocks.to_string(),
             brick.endpoint.to_string(),
-            brick_note(status, brick),
-        ]);
+        ];
+        table.row(cells.into_iter().chain(class).chain([brick_note(status, brick)]));
     }
     table.to_string()
 }
 
 fn as_json(status: &ClusterStatus) -> Value {
-    let map = &status.map;
+    let (map, chain_health) = (&status.map, pools::chain_health(status));
     let chains: Vec<Value> = map
         .chains
         .values()
@@ -323,7 +325,9 @@ fn as_json(status: &ClusterStatus) -> Value {
             json!({
                 "id": chain.id.0,
                 "epoch": chain.epoch.0,
-                "whole": is_whole(status, chain),
+                "pool": pools::name_of(map, chain.id.pool()),
+                "whole": chain_health.get(&chain.id) == Some(&Health::Whole),
+                "lost": chain.is_lost(),
                 "takes_new_files": note::takes_new_files(map, chain.id),
                 "members": members,
             })
@@ -348,6 +352,8 @@ fn as_json(status: &ClusterStatus) -> Value {
         "repair_after_ms": status.desired.repair_after_ms,
         "apart": apart,
         "copies_under_way": map.chains.values().map(|c| c.syncing().count()).sum::<usize>(),
+        "pools": pools::as_json(status),
+        "jobs": pools::jobs_as_json(status),
         "bricks": bricks_as_json(status),
         "members": quorum::as_json(&status.servers),
         "chains": chains,
@@ -399,6 +405,9 @@ fn as_text(status: &ClusterStatus) -> String {
         status.pending_truncations
     );
     text.push_str(&bricks_as_text(status));
+    if !map.chains.is_empty() {
+        text.push_str(&format!("\n{}{}", pools::as_text(status), pools::jobs_as_text(status)));
+    }
     for note in quorum::notes(&status.servers) {
         text.push_str(&format!("\n{note}\n"));
     }
@@ -413,12 +422,15 @@ fn as_text(status: &ClusterStatus) -> String {
         let why = if status.desired.rebalancing { "; rebalancing" } else { "" };
         text.push_str(&format!("\n{}{why}\n", resyncs_as_text(status)));
     }
-    if map.chains.values().any(|c| !is_whole(status, c)) {
+    let chain_health = pools::chain_health(status);
+    let lacks_replica = |chain: &&Chain| chain_health.get(&chain.id) != Some(&Health::Whole);
+    if map.chains.values().any(|chain| lacks_replica(&chain)) {
         let mut chains = Table::new(&["chain", ">epoch", "replicas"]);
-        for chain in map.chains.values().filter(|c| !is_whole(status, c)) {
+        for chain in map.chains.values().filter(lacks_replica) {
             let members: Vec<_> =
                 chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
-            chains.row([chain.id.to_string(), chain.epoch.to_string(), members.join(", ")]);
+            let members = if chain.is_lost() { "lost".to_owned() } else { members.join(", ") };
+            chains.row([chain.id.to_string(), chain.epoch.to_string(), members]);
         }
         text.push_str("\nchains that lack a replica:\n");
         text.push_str(&chains.to_string());
@@ -447,6 +459,7 @@ pub(crate) mod tests {
             skewed_clocks: Default::default(),
             snapshots: Default::default(),
             pools: Default::default(),
+            jobs: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),

@@ -10,12 +10,12 @@ use clap::{ArgGroup, Args};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
-use wire::id::{BrickId, CallSeq, Ino, MapEpoch, NodeId};
+use wire::id::{BrickId, CallSeq, Ino, JournalIndex, MapEpoch, NodeId};
 use wire::leader::NamespaceServers;
 use wire::map::ClusterMap;
 use wire::meta::{
     CheckReply, CheckRequest, ClusterReply, ClusterRequest, ClusterStatus, FileKind, FsReply, FsRequest,
-    MAX_PATHS, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name, ServerInfo,
+    JournalLimits, MAX_PATHS, MetaCall, MetaProtocol, MetaReply, MetaRequest, Name, ServerInfo, WORKER_MOUNT,
 };
 use wire::net::{
     CallError, Credential, CredentialError, Delivery, Endpoint, MemoryHub, Net, NetConfig, Probed, Role,
@@ -168,14 +168,28 @@ impl Admin {
         }
     }
 
-    /// The cluster's status.
+    /// The cluster's status. Its sessions are those of mounts, without the workers of brick servers.
     ///
     /// # Errors
     /// The request fails, or gets an unexpected reply.
     pub async fn status(&self) -> Result<ClusterStatus> {
         match self.namespace(MetaRequest::Cluster(ClusterRequest::Status)).await? {
-            MetaReply::Cluster(ClusterReply::Status(status)) => Ok(*status),
+            MetaReply::Cluster(ClusterReply::Status(mut status)) => {
+                status.sessions.retain(|session| session.mount != WORKER_MOUNT);
+                Ok(*status)
+            }
             other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The end of the change journal.
+    ///
+    /// # Errors
+    /// The request fails, or gets an unexpected reply.
+    pub async fn newest_change(&self) -> Result<JournalIndex> {
+        match self.cluster(ClusterRequest::Journal(JournalLimits::default())).await? {
+            ClusterReply::Journal(journal) => Ok(journal.newest()),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
         }
     }
 

@@ -56,8 +56,12 @@ fn mebibytes(text: &str) -> Result<u32, String> {
 }
 
 fn disk_class(text: &str) -> Result<OrNone<Label>> {
-    crate::admin::pools::disk_class_or_none(text).map_err(anyhow::Error::msg)?;
-    text.parse()
+    crate::admin::pools::disk_class(text)
+        .map_err(anyhow::Error::msg)?
+        .0
+        .map(|name| name.parse())
+        .transpose()
+        .map(OrNone)
 }
 
 impl Changes {

@@ -8,6 +8,7 @@ use files::units;
 
 use super::MetricsOptions;
 use crate::admin::bricks;
+use crate::admin::pools::{DiskClass, disk_class};
 use crate::connect::address::{host_name, listen_address};
 use crate::connect::joining;
 
@@ -72,6 +73,9 @@ pub struct Bricks {
     /// Name of the machine; replicas are placed on different machines [default: the host name]; saved for later starts
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub host: Option<String>,
+    /// Disk class of the bricks that this creates, such as ssd or hdd; `brickyard brick set-class` changes it later
+    #[arg(long, value_name = "CLASS", env = "BRICKYARD_DISK_CLASS", conflicts_with = "replace", value_parser = disk_class)]
+    pub disk_class: Option<DiskClass>,
 }
 
 fn copy_rate(text: &str) -> Result<u64, String> {

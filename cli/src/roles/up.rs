@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
+use crate::admin::pools::{DiskClass, disk_class};
 use crate::connect::address::listen_address;
 
 /// The transport for requests to the namespace. Requests to bricks always use TLS.
@@ -31,6 +32,9 @@ pub struct UpOptions {
     /// Number of replicas of the file data in a new cluster [default: 2]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
     pub replicas: Option<u8>,
+    /// Disk class of each brick in order, such as ssd,ssd,hdd,hdd,hdd,hdd; the cluster keeps them
+    #[arg(long, value_name = "CLASS,...", value_delimiter = ',', value_parser = disk_class)]
+    pub disk_classes: Vec<DiskClass>,
     /// Number of namespace servers; this version runs one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=1))]
     pub namespaces: u8,

@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use wire::id::JournalIndex;
 
-use crate::connect::connection;
+use crate::connect::connection::{self, Admin};
 use crate::term::errors;
 
 /// The special file in every directory that reports its changes.
@@ -113,6 +113,23 @@ pub fn open(dir: &Path) -> Result<File> {
         );
     }
     Ok(file)
+}
+
+/// Checks that a directory is on a mount of the administrator's cluster. A mount does not show its cluster's ID, but it
+/// shows the end of its journal.
+///
+/// # Errors
+/// It is not, or the namespace does not answer.
+pub async fn ensure_same_cluster(admin: &Admin, dir: &Path) -> Result<()> {
+    let before = admin.newest_change().await?;
+    let of_mount = fs_client::watch_position(open(dir)?)?;
+    if !(before..=admin.newest_change().await?).contains(&of_mount) {
+        bail!(
+            "{} is not on the cluster of this credential; give --cred FILE with that cluster's admin.cred",
+            dir.display()
+        );
+    }
+    Ok(())
 }
 
 /// Copies lines until a signal arrives (`None`) or the watch ends. The reading thread may block, and ends with the

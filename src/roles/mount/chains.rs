@@ -73,9 +73,11 @@ struct Unserved {
 impl Unserved {
     /// `there` holds the bricks that answer.
     fn of(map: &ClusterMap, reachable: &BTreeSet<BrickId>) -> Unserved {
-        let served = |chain: &&Chain| chain.head().is_some_and(|head| reachable.contains(&head));
+        let served = |chain: &Chain| chain.head().is_some_and(|head| reachable.contains(&head));
         let mut unserved = Unserved { chains: 0, bricks: BTreeMap::new() };
-        for chain in map.chains.values().filter(|chain| !served(chain)) {
+        for chain in
+            cli::admin::status::pools::unavailable(map, served).iter().filter_map(|id| map.chains.get(id))
+        {
             unserved.chains += 1;
             for brick in chain.with_all().filter(|brick| !reachable.contains(brick)) {
                 if let Some(info) = map.bricks.get(&brick) {

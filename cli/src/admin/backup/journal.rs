@@ -4,15 +4,14 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use backup::{Action, Event, EventKind, Journal};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use tokio::runtime::Runtime;
 use wire::id::{ClusterId, Ino, JournalIndex};
 use wire::meta::{
-    Change, ClusterReply, ClusterRequest, FileKind, JournalLimits, LEASE_AT_LEADER, MAX_PATHS, Timestamp,
-    What,
+    Change, ClusterReply, ClusterRequest, FileKind, LEASE_AT_LEADER, MAX_PATHS, Timestamp, What,
 };
 use wire::version::{Added, CLUSTER_CLOCK};
 
@@ -38,8 +37,8 @@ impl ClusterJournal {
         let runtime = connection::runtime()?;
         let admin = runtime.block_on(async { Admin::of(options) })?;
         let map = runtime.block_on(admin.map())?;
+        runtime.block_on(watch::ensure_same_cluster(&admin, dir))?;
         let journal = ClusterJournal { admin, cluster: map.cluster, runtime };
-        journal.ensure_serves(dir)?;
         if map.version() >= CLUSTER_CLOCK {
             clock::ensure_close(journal.clock_offset_ms()?)?;
         }
@@ -53,18 +52,6 @@ impl ClusterJournal {
             ClusterReply::Clock(Added(reading)) => Ok(reading.offset_ms(asked, Timestamp::now())),
             other => bail!("unexpected reply from the namespace: {other:?}"),
         }
-    }
-
-    /// A mount does not show its cluster's ID, but it shows the end of its journal.
-    fn ensure_serves(&self, dir: &Path) -> Result<()> {
-        let before = self.newest()?;
-        let of_mount = fs_client::watch_position(watch::open(dir)?)?.0;
-        ensure!(
-            (before..=self.newest()?).contains(&of_mount),
-            "{} is not on the cluster of this credential; give --cred FILE with that cluster's admin.cred",
-            dir.display()
-        );
-        Ok(())
     }
 
     fn ask(&self, request: ClusterRequest) -> Result<ClusterReply> {
@@ -82,10 +69,7 @@ impl Journal for ClusterJournal {
     }
 
     fn newest(&self) -> Result<u64> {
-        match self.ask(ClusterRequest::Journal(JournalLimits::default()))? {
-            ClusterReply::Journal(journal) => Ok(journal.newest().0),
-            other => bail!("unexpected reply from the namespace: {other:?}"),
-        }
+        Ok(self.runtime.block_on(self.admin.newest_change())?.0)
     }
 
     /// The journal has a change as soon as it is committed. A mount can answer from its cache until its read lease is

@@ -49,6 +49,10 @@ pub(super) struct Findings {
     pub lost: u64,
     /// The files that were written but have no chunks, with their written bytes.
     pub empty: BTreeMap<Ino, u64>,
+    /// The files with data on chains that were given up.
+    pub given_up: BTreeSet<Ino>,
+    /// The serving chains that lack fragments.
+    pub incomplete: BTreeSet<ChainId>,
     /// The number of repaired blocks in each chunk replica.
     pub repaired: BTreeMap<(ChunkKey, BrickId), u32>,
     /// The number of inconsistencies that the namespace can repair.
@@ -85,7 +89,7 @@ impl Findings {
     pub fn files(&self) -> Vec<Ino> {
         let wrong = self.problems.iter().take(MAX_LISTED).filter_map(|problem| problem.file);
         let repaired = self.repaired.keys().take(MAX_LISTED).map(|(key, _)| key.ino);
-        let empty = self.empty.keys().take(MAX_LISTED).copied();
+        let empty = self.empty.keys().take(MAX_LISTED).chain(self.given_up.iter().take(MAX_LISTED)).copied();
         wrong.chain(repaired).chain(empty).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -97,7 +101,20 @@ impl Findings {
             );
             with_path(&line, Some(*file), paths)
         };
-        self.notes.iter().cloned().chain(self.empty.iter().take(MAX_LISTED).map(line)).collect()
+        let given_up = |file: &Ino| {
+            with_path(
+                &format!("file {file} had data on a disk that was given up, and reads of that fail"),
+                Some(*file),
+                paths,
+            )
+        };
+        let lost = self.empty.iter().take(MAX_LISTED).map(line);
+        self.notes
+            .iter()
+            .cloned()
+            .chain(lost)
+            .chain(self.given_up.iter().take(MAX_LISTED).map(given_up))
+            .collect()
     }
 
     pub fn problem_lines(&self, paths: &Paths) -> Vec<String> {
@@ -116,12 +133,13 @@ impl Findings {
 
     /// Whether `--repair` would fix any problem.
     pub fn can_repair(&self) -> bool {
-        !self.problems.is_empty() && ((self.mendable > 0 && !self.differs) || !self.outdated.is_empty())
+        let on_bricks = !self.outdated.is_empty() || !self.incomplete.is_empty();
+        !self.problems.is_empty() && ((self.mendable > 0 && !self.differs) || on_bricks)
     }
 
     /// Whether the notes report lost or possibly lost data.
     pub fn reports_loss(&self) -> bool {
-        self.lost > 0 || !self.empty.is_empty()
+        self.lost > 0 || !self.empty.is_empty() || !self.given_up.is_empty()
     }
 
     /// The summary in a word.

@@ -4,14 +4,20 @@
 //!    applied.
 //! 2. The head overwrites a replica that has an older version. It holds the chunk lock, and its own copy must be
 //!    intact.
+//! 3. A worker decodes the fragments that a chain lacks from the rest of its group.
 //!
 //! Other problems are only reported. Of two replicas with the same version and different content, either may be right.
 //! A head that lacks a replica's data may be the one that lost it.
 
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, bail};
 use wire::brick::{BrickReply, BrickRequest};
+use wire::id::ChainId;
 use wire::map::ClusterMap;
-use wire::meta::{CheckReply, CheckRequest};
+use wire::meta::{CheckReply, CheckRequest, ClusterRequest};
+use wire::version::Added;
 
 use super::findings::{Findings, OutdatedReplica};
 use crate::connect::connection::Admin;
@@ -19,6 +25,10 @@ use crate::term::{errors, show};
 
 /// The most repair requests to the namespace. Each repairs up to 4,096 inconsistencies of a kind.
 const CALLS: u32 = 10_000;
+/// The longest wait for the workers that restore fragments. They go on afterwards.
+const REFILL_LIMIT: Duration = Duration::from_secs(60);
+/// The interval of the poll for them.
+const REFILL_PAUSE: Duration = Duration::from_millis(250);
 
 /// The result of the repairs.
 #[derive(Debug, Default)]
@@ -45,7 +55,31 @@ pub(super) async fn run(admin: &Admin, findings: &Findings) -> Result<Repairs> {
             copy(admin, &map, outdated, &mut repairs_done).await;
         }
     }
+    refill(admin, findings.incomplete.clone(), &mut repairs_done).await?;
     Ok(repairs_done)
+}
+
+/// Has workers restore the fragments that these chains lack.
+async fn refill(admin: &Admin, mut chains: BTreeSet<ChainId>, repairs_done: &mut Repairs) -> Result<()> {
+    for chain in &chains {
+        admin.cluster(ClusterRequest::RefillChain(Added(*chain))).await?;
+    }
+    let until = Instant::now() + REFILL_LIMIT;
+    while !chains.is_empty() && Instant::now() < until {
+        tokio::time::sleep(REFILL_PAUSE).await;
+        let rebuilds = admin.status().await?.jobs.0.rebuilds;
+        let (left, done): (BTreeSet<_>, BTreeSet<_>) =
+            chains.into_iter().partition(|chain| rebuilds.iter().any(|rebuild| rebuild.task.chain == *chain));
+        repairs_done
+            .lines
+            .extend(done.iter().map(|chain| format!("the fragments of chain {chain} were decoded again")));
+        chains = left;
+    }
+    let note = |chain| {
+        format!("the fragments of chain {chain} are not restored yet; `brickyard status` shows the rebuild")
+    };
+    repairs_done.notes.extend(chains.iter().map(note));
+    Ok(())
 }
 
 async fn namespace(admin: &Admin, repairs_done: &mut Repairs) -> Result<()> {

@@ -10,7 +10,7 @@ use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{ClusterStatus, RejectedBrick, RepairObstacle};
 use wire::status::Status;
 
-use super::{chain_count, report_of, stuck_chains, sync_of};
+use super::{chain_count, pools, report_of, stuck_chains, sync_of};
 use crate::admin::bricks::named;
 use crate::term::show::counted;
 
@@ -19,7 +19,7 @@ const SILENT_MS: u32 = 5000;
 
 /// Whether new files are placed on a chain.
 pub fn takes_new_files(map: &ClusterMap, chain: ChainId) -> bool {
-    map.current_table().is_some_and(|table| table.contains(&chain))
+    map.pool(chain.pool()).and_then(|pool| pool.current_table()).is_some_and(|table| table.contains(&chain))
 }
 
 /// The text of a brick's `note` column.
@@ -108,7 +108,11 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
         let draining = status.desired.draining.contains(&brick);
         return if draining { Vec::new() } else { vec![format!("{text} {brick}`")] };
     }
-    let last = |chain: &&Chain| chain.state_of(brick) == Some(ReplicaState::LastServing);
+    // A fragment that its group can decode is rebuilt, and not waited for.
+    let unavailable = pools::unavailable(&status.map, |chain| chain.head().is_some());
+    let last = |chain: &&Chain| {
+        chain.state_of(brick) == Some(ReplicaState::LastServing) && unavailable.contains(&chain.id)
+    };
     let waiting: Vec<&Chain> = status.map.chains_of(brick).filter(last).collect();
     let (only, one_of): (Vec<&Chain>, Vec<&Chain>) = waiting.iter().partition(|c| c.with_all().count() == 1);
     let [only, one_of] = [only, one_of].map(|of| of.iter().map(|chain| chain.id).collect::<Vec<ChainId>>());

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use dashboard::storage::{Brick, Chain, Data, Server, Storage};
-use wire::id::BootId;
+use wire::id::{BootId, PoolId};
 use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
 
 use super::{
-    brick_note, brick_state, chain_count, copies, health, report_of, skew_as_text, snapshots, state_name,
+    brick_note, brick_state, chain_count, health, pools, report_of, skew_as_text, snapshots, state_name,
     sync_of,
 };
 use crate::connect::connection::Admin;
@@ -51,13 +51,21 @@ fn with_leader(status: &ClusterStatus) -> Storage {
         };
         Server { address: member.endpoint.to_string(), state, is_well, log: member.last_log_index }
     };
+    let chain_health = pools::chain_health(status);
     let chain = |chain: &wire::map::Chain| Chain {
         id: chain.id.0,
-        serving: copies(status, chain),
+        pool: match chain.id.pool() {
+            PoolId::DEFAULT => String::new(),
+            other => pools::name_of(&status.map, other),
+        },
+        health: chain_health.get(&chain.id).copied().unwrap_or_default(),
         replicas: chain.members.iter().map(|member| (member.brick.0, state_name(member.state))).collect(),
     };
     let (word, summary) = health(status);
+    let (pools, jobs) = pools::observed(status, &chain_health);
     let data = Data {
+        pools,
+        jobs,
         summary: summary.clone(),
         replicas: status.map.replicas.into(),
         bricks: status.map.bricks.values().map(|info| brick(status, info)).collect(),

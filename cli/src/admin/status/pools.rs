@@ -1,0 +1,307 @@
+//! The part of the status that describes pools, and the health of chains, which depends on their pools.
+//!
+//! 1. A fragment's chain is judged by its placement group (`fragments_are_judged_by_their_group`).
+//! 2. A replicated chain whose data was given up counts as whole, because nothing will change it
+//!    (`lost_chain_is_not_waited_for`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dashboard::finding::Kind;
+use dashboard::storage::{self, Failures, Health, Jobs, Problem};
+use files::units;
+use serde_json::{Value, json};
+use wire::id::{ChainId, PoolId};
+use wire::job::RebuildStatus;
+use wire::map::{Chain, ClusterMap, Pool, Redundancy};
+use wire::meta::{ClusterStatus, PoolStatus};
+
+use super::copies;
+use crate::term::show::{Table, counted, plain};
+
+/// The health of every chain.
+pub(crate) type ChainHealth = BTreeMap<ChainId, Health>;
+
+/// The chains whose data can be neither read nor decoded while only the chains with `serves` answer. Lost chains are
+/// not among them.
+pub fn unavailable(map: &ClusterMap, serves: impl Fn(&Chain) -> bool) -> BTreeSet<ChainId> {
+    let down = map.chains.values().filter(|chain| !chain.is_lost() && !serves(chain));
+    let mut down = BTreeSet::from_iter(down.map(|chain| chain.id));
+    for group in map.pools.groups.values() {
+        let serving = group.chains.iter().filter_map(|id| map.chains.get(id)).filter(|chain| serves(chain));
+        let code = map.pool(group.id.pool()).and_then(|pool| pool.redundancy.code());
+        let can_decode = code.is_some_and(|code| serving.count() >= usize::from(code.data));
+        for id in group.chains.iter().filter(|_| can_decode).chain(group.rebuilds.values()) {
+            down.remove(id);
+        }
+    }
+    down
+}
+
+pub(crate) fn chain_health(status: &ClusterStatus) -> ChainHealth {
+    let map = &status.map;
+    let unavailable = unavailable(map, |chain| copies(status, chain) > 0);
+    let is_coded = |id: ChainId| map.pool(id.pool()).is_some_and(|pool| pool.redundancy.code().is_some());
+    let health = |chain: &Chain| match chain.id {
+        id if unavailable.contains(&id) => Health::Unavailable,
+        id if chain.is_lost() && !is_coded(id) => Health::Whole,
+        id if copies(status, chain) < usize::from(map.replicas_of(id)) => Health::Degraded,
+        _ => Health::Whole,
+    };
+    map.chains.values().map(|chain| (chain.id, health(chain))).collect()
+}
+
+/// The name of a pool, or its number if it has been removed.
+pub(crate) fn name_of(map: &ClusterMap, pool: PoolId) -> String {
+    map.pool(pool).map_or_else(|| format!("#{}", pool.0), |pool| pool.name.to_owned())
+}
+
+pub(crate) fn redundancy(redundancy: Redundancy) -> String {
+    match redundancy {
+        Redundancy::Copies(copies) => counted(copies, "copy", "copies"),
+        Redundancy::Coded { code, .. } => format!("{code} coding"),
+    }
+}
+
+fn worst(health: &ChainHealth, pool: PoolId) -> Health {
+    health.iter().filter(|(id, _)| id.pool() == pool).map(|(_, health)| *health).min().unwrap_or_default()
+}
+
+/// The namespace reports no space until the upgrade is finalized.
+fn space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
+    status.pools.iter().find(|space| space.pool == pool)
+}
+
+fn survives(status: &ClusterStatus, health: &ChainHealth, pool: PoolId) -> Option<Failures> {
+    let tolerance = status.map.tolerance(pool).filter(|_| worst(health, pool) != Health::Unavailable)?;
+    Some(Failures { disks: tolerance.disks.into(), hosts: tolerance.hosts.into() })
+}
+
+fn survives_as_text(status: &ClusterStatus, health: &ChainHealth, pool: PoolId) -> String {
+    match survives(status, health, pool) {
+        None if status.map.chains_in(pool).all(Chain::is_lost) => "- (it has no chains)".to_owned(),
+        None => "- (DATA UNAVAILABLE)".to_owned(),
+        Some(Failures { disks: 0, .. }) => "no disk".to_owned(),
+        Some(Failures { disks, hosts: 0 }) => format!("{}, but no machine", counted(disks, "disk", "disks")),
+        Some(Failures { disks, hosts }) => {
+            format!("{} or {}", counted(disks, "disk", "disks"), counted(hosts, "machine", "machines"))
+        }
+    }
+}
+
+pub(crate) fn pool_as_json(status: &ClusterStatus, health: &ChainHealth, pool: &Pool<'_>) -> Value {
+    let (copies, per_host) = match pool.redundancy {
+        Redundancy::Copies(copies) => (Some(copies), None),
+        Redundancy::Coded { per_host, .. } => (None, Some(per_host)),
+    };
+    let (space, survives) = (space(status, pool.id), survives(status, health, pool.id));
+    json!({
+        "name": pool.name,
+        "copies": copies,
+        "code": pool.redundancy.code().map(|code| code.to_string()),
+        "per_host": per_host,
+        "disks": pool.disks,
+        "bricks": status.map.bricks_for(pool.id).count(),
+        "health": match worst(health, pool.id) {
+            Health::Whole => "healthy",
+            Health::Degraded => "degraded",
+            Health::Unavailable => "unavailable",
+        },
+        "total_bytes": space.map(|space| space.total_bytes),
+        "free_bytes": space.map(|space| space.free_bytes),
+        "stored_bytes": space.map(|space| space.stored_bytes),
+        "survives_disks": survives.map(|more| more.disks),
+        "survives_hosts": survives.map(|more| more.hosts),
+    })
+}
+
+pub(crate) fn as_json(status: &ClusterStatus) -> Value {
+    let health = chain_health(status);
+    status.map.all_pools().map(|pool| pool_as_json(status, &health, &pool)).collect()
+}
+
+/// The pools as a table.
+pub(crate) fn as_text(status: &ClusterStatus) -> String {
+    let health = chain_health(status);
+    let mut table =
+        Table::new(&["pool", "redundancy", "disks", ">bricks", ">stored", ">free", "survives the loss of"]);
+    for pool in status.map.all_pools() {
+        let size = |bytes: fn(&PoolStatus) -> u64| {
+            space(status, pool.id).map_or("-".to_owned(), |space| units::size(bytes(space)))
+        };
+        table.row([
+            pool.name.to_owned(),
+            redundancy(pool.redundancy),
+            pool.disks.unwrap_or("any").to_owned(),
+            status.map.bricks_for(pool.id).count().to_string(),
+            size(|space| space.stored_bytes),
+            size(|space| space.free_bytes),
+            survives_as_text(status, &health, pool.id),
+        ]);
+    }
+    table.to_string()
+}
+
+/// What keeps conversions and rebuilds from ending.
+fn problems(status: &ClusterStatus) -> Vec<Problem> {
+    let (jobs, mut problems) = (&status.jobs, Vec::new());
+    for pool in status.map.all_pools() {
+        let own = || jobs.rebuilds.iter().filter(move |rebuild| rebuild.task.group.pool() == pool.id);
+        let layers = own().map(|rebuild| rebuild.undecodable_layers).max().unwrap_or(0);
+        let undecodable = (layers > 0).then(|| {
+            format!(
+                "it cannot decode {}; bring the missing bricks back, or give them up with --lose-data",
+                counted(layers, "file", "files")
+            )
+        });
+        if let Some(why) =
+            undecodable.or_else(|| own().find_map(|rebuild| rebuild.failure.as_deref().map(plain)))
+        {
+            let message = format!("a rebuild in the pool {} has failed: {why}", pool.name);
+            problems.push(Problem { kind: Kind::RebuildFailed, subject: pool.name.to_owned(), message });
+        }
+    }
+    let mut stalled = |subject: &str, message| {
+        problems.push(Problem { kind: Kind::JobsStalled, subject: subject.to_owned(), message });
+    };
+    if jobs.conversions_failed > 0 {
+        let files = counted(jobs.conversions_failed, "file", "files");
+        stalled(
+            "conversions",
+            format!("the conversion of {files} has failed; `brickyard class status DIR` says why"),
+        );
+    }
+    if jobs.workers == 0 && (jobs.conversions_waiting > 0 || !jobs.rebuilds.is_empty()) {
+        stalled("workers", "conversions or rebuilds wait for a brick server to start a worker".to_owned());
+    }
+    problems
+}
+
+/// It is empty while there is no work.
+pub(super) fn jobs_as_text(status: &ClusterStatus) -> String {
+    let (jobs, mut text) = (&status.jobs, String::new());
+    if jobs.conversions_running + jobs.conversions_waiting > 0 {
+        let running = counted(jobs.conversions_running, "conversion", "conversions");
+        text.push_str(&format!("\n{running} running, {} queued\n", jobs.conversions_waiting));
+    }
+    if !jobs.rebuilds.is_empty() {
+        let copied = Vec::from_iter(jobs.rebuilds.iter().filter_map(|rebuild| rebuild.copied_bytes));
+        text.push_str(&format!(
+            "\n{} running with {} written, {} queued\n",
+            counted(copied.len(), "rebuild", "rebuilds"),
+            units::size(copied.iter().sum()),
+            jobs.rebuilds.len() - copied.len()
+        ));
+    }
+    problems(status).into_iter().fold(text, |text, problem| text + &problem.message + "\n")
+}
+
+pub(super) fn jobs_as_json(status: &ClusterStatus) -> Value {
+    let rebuild = |rebuild: &RebuildStatus| {
+        json!({
+            "pool": name_of(&status.map, rebuild.task.group.pool()),
+            "group": rebuild.task.group.0,
+            "position": rebuild.task.position,
+            "chain": rebuild.task.chain.0,
+            "copied_bytes": rebuild.copied_bytes,
+            "undecodable_layers": rebuild.undecodable_layers,
+            "failure": rebuild.failure,
+        })
+    };
+    let jobs = &status.jobs;
+    json!({
+        "conversions_waiting": jobs.conversions_waiting,
+        "conversions_running": jobs.conversions_running,
+        "conversions_failed": jobs.conversions_failed,
+        "rebuilds": Vec::from_iter(jobs.rebuilds.iter().map(rebuild)),
+        "workers": jobs.workers,
+    })
+}
+
+/// For the dashboard and the health checks.
+pub(super) fn observed(status: &ClusterStatus, health: &ChainHealth) -> (Vec<storage::Pool>, Jobs) {
+    let pool = |pool: Pool<'_>| storage::Pool {
+        name: pool.name.to_owned(),
+        redundancy: redundancy(pool.redundancy),
+        disks: pool.disks.unwrap_or("any").to_owned(),
+        total_bytes: space(status, pool.id).map_or(0, |space| space.total_bytes),
+        free_bytes: space(status, pool.id).map_or(0, |space| space.free_bytes),
+        survives: survives(status, health, pool.id),
+        is_degraded: worst(health, pool.id) != Health::Whole,
+    };
+    let jobs = Jobs {
+        conversions: status.jobs.conversions_waiting + status.jobs.conversions_running,
+        rebuilds: status.jobs.rebuilds.len() as u64,
+        problems: problems(status),
+    };
+    (status.map.all_pools().map(pool).collect(), jobs)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use wire::coded::Code;
+    use wire::id::{BootId, BrickId, ChainEpoch, ClusterId, GroupId, NodeId, StoreId};
+    use wire::map::{BrickInfo, Group, PoolRecord, Replica, ReplicaState};
+    use wire::net::Endpoint;
+
+    use super::*;
+    use crate::admin::status::{health, tests::of};
+
+    pub(crate) const CODE: Code = Code { data: 2, parity: 1 };
+    pub(crate) const GROUP: GroupId = GroupId(1_000_001);
+    /// The chain at each position of [`GROUP`]. It is on the brick with the number of its position.
+    pub(crate) const FRAGMENTS: [ChainId; 3] = [ChainId(1_000_001), ChainId(1_000_002), ChainId(1_000_003)];
+    /// A chain of the default pool, on brick 3.
+    pub(crate) const SINGLE: ChainId = ChainId(1);
+
+    /// A default pool with one copy, and a pool `archive` with one group. The bricks `down` are dead.
+    pub(crate) fn map_without(down: &[u32]) -> ClusterMap {
+        let (mut map, pool) = (ClusterMap::new(ClusterId([1; 16]), 1), GROUP.pool());
+        for (brick, id) in (0..).map(BrickId).zip(FRAGMENTS.into_iter().chain([SINGLE])) {
+            let alive = !down.contains(&brick.0);
+            let info = BrickInfo {
+                id: brick,
+                store: StoreId([0; 16]),
+                node: NodeId([0; 16]),
+                host: format!("h{brick}"),
+                endpoint: Endpoint::Memory(1),
+                boot: BootId(1),
+                alive,
+            };
+            let state = if alive { ReplicaState::Serving } else { ReplicaState::LastServing };
+            map.bricks.insert(brick, info);
+            map.chains
+                .insert(id, Chain { id, epoch: ChainEpoch(1), members: vec![Replica { brick, state }] });
+        }
+        map.add_table(vec![SINGLE]);
+        let coded = Redundancy::Coded { code: CODE, per_host: 1 };
+        map.pools.records.insert(pool, PoolRecord::new(pool, "archive".to_owned(), None, coded));
+        let group = Group { id: GROUP, epoch: 1, chains: FRAGMENTS.to_vec(), rebuilds: BTreeMap::new() };
+        map.pools.groups.insert(GROUP, group);
+        map
+    }
+
+    #[test]
+    fn fragments_are_judged_by_their_group() {
+        for (down, word, survives) in [
+            (&[][..], "healthy", "1 disk or 1 machine"),
+            (&[1][..], "degraded", "no disk"),
+            (&[0, 2][..], "unavailable", "(DATA UNAVAILABLE)"),
+        ] {
+            let status = of(map_without(down));
+            assert_eq!((health(&status).0, as_json(&status)[1]["health"].as_str()), (word, Some(word)));
+            assert!(as_text(&status).trim_end().ends_with(survives), "{}", as_text(&status));
+            let notes = crate::admin::status::bricks_as_text(&status);
+            assert_eq!(notes.contains("bring it back"), word == "unavailable", "{notes}");
+        }
+    }
+
+    #[test]
+    fn lost_chain_is_not_waited_for() {
+        let mut status = of(map_without(&[3]));
+        assert_eq!(health(&status).0, "unavailable");
+        for (id, word) in [(SINGLE, "healthy"), (FRAGMENTS[0], "degraded")] {
+            status.map.chains.entry(id).and_modify(|chain| chain.members.clear());
+            assert_eq!(health(&status).0, word);
+        }
+    }
+}
