@@ -35,7 +35,6 @@ mod error;
 mod metrics;
 mod mutex;
 mod opening;
-mod rate_limit;
 mod read;
 mod repair;
 mod resync;

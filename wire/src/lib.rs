@@ -14,6 +14,7 @@
 //! - [`leader`]: how a caller finds the namespace's leader
 //! - [`ping`]: whether a brick is reachable
 //! - [`publish`]: how a small file is replaced atomically
+//! - [`rate_limit`]: how background work limits its bytes per second
 //!
 //! This crate makes no decisions about files or bricks, and stores no file data.
 //!
@@ -48,6 +49,7 @@ pub mod ping;
 #[cfg(test)]
 mod pinned;
 pub mod publish;
+pub mod rate_limit;
 pub mod schema;
 pub mod status;
 pub mod timing;

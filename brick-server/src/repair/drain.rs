@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{ChainId, ChunkVersion, MapEpoch};
 use wire::map::ClusterMap;
+use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use super::{Repair, handoff};
 use crate::config::{RETRY_PAUSE, TRIM_PAGE};
-use crate::rate_limit::RateLimit;
 
 /// The longest pause before a retry under the same map. Each attempt lists all chunks.
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use wire::brick::{BrickReply, ChainRef, ScrubReport};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::ChainId;
+use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use super::Repair;
@@ -25,7 +26,6 @@ use super::blocks::{Unanswered, repair_blocks};
 use crate::cluster::ChainView;
 use crate::error::status_of;
 use crate::mutex::lock;
-use crate::rate_limit::RateLimit;
 
 /// The scrubber checks for client I/O after this many bytes.
 const STRETCH_BYTES: u32 = 4 << 20;

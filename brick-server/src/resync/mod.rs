@@ -39,13 +39,13 @@ use tokio::time::Instant;
 use wire::brick::ChunkSummary;
 use wire::chunk::ChunkKey;
 use wire::id::ChainId;
+use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use crate::cluster::{Cluster, rules};
 use crate::disk::Disk;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
-use crate::rate_limit::RateLimit;
 use crate::read::Reads;
 use crate::repair::Repair;
 use copied::Copied;

@@ -1,13 +1,11 @@
 //! A rate limit for background work.
 
-use std::sync::Mutex;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::mutex::lock;
-
-/// Limits bytes per second, with bursts of up to [`BURST`].
+/// Limits bytes per second, with bursts of up to 100 ms.
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,
@@ -27,7 +25,7 @@ impl RateLimit {
     /// Counts `bytes`, and waits until the rate is within the limit again.
     pub async fn passed(&self, bytes: u64) {
         let until = {
-            let mut paid = lock(&self.paid);
+            let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
             let cost = Duration::from_nanos(
                 (bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second)) as u64,
             );
