@@ -315,17 +315,39 @@ impl HostCluster {
 
     /// A new host with a brick that joins by a token. `number` says how its directory is called.
     pub fn add_brick(&mut self, number: usize) -> Result<()> {
+        self.add_brick_with(number, "", &[])
+    }
+
+    /// The same with more options for its first start, and with variables for every start.
+    pub fn add_brick_with(&mut self, number: usize, more: &str, env: &[(&str, &str)]) -> Result<()> {
         let dir = self.brick_dir(number);
         let host = self.world.host()?;
         let token = self.token("brick", &[])?;
-        let mut args = words(&format!("brick --dir {}", dir.display()));
+        let mut args = words(&format!("brick --dir {} {more}", dir.display()));
         args.extend(self.join_args(&host, &token));
         let mut brick = Process::new(&format!("brick{number}"), &host, &binary()?, args);
+        env.iter().for_each(|(name, value)| brick.set_env(name, value));
         brick.start()?;
         // From now on the directory is enough.
         brick.set_args(words(&format!("brick --dir {}", dir.display())));
         self.bricks.push(brick);
         Ok(())
+    }
+
+    /// Kills a brick, erases its disk, and waits until the cluster has marked it dead.
+    pub fn lose_disk(&mut self, number: usize) -> Result<()> {
+        self.bricks[number].kill9()?;
+        Run::new("find").arg(self.brick_dir(number)).args(["-mindepth", "1", "-delete"]).ok()?;
+        wait::until_true("the brick is dead", LEADER_LIMIT, || {
+            Ok(matches!(self.status()?["bricks"][number]["state"].as_str(), Some("dead" | "failed")))
+        })
+    }
+
+    /// The command that prepares the empty directory of a brick as its replacement.
+    pub fn replacement(&self, number: usize) -> Result<Run> {
+        let host = self.bricks[number].host();
+        let add = host.run(binary()?).args(words(&format!("brick add --replace {number} --dir")));
+        Ok(add.arg(self.brick_dir(number)).args(self.join_args(host, &self.token("brick", &[])?)))
     }
 
     /// A further member of the namespace, on a host of its own. `number` says how its directory is called.

@@ -20,6 +20,7 @@
 
 pub mod bare;
 pub mod browser;
+pub mod classes;
 pub mod cluster;
 pub mod crowd;
 pub mod disks;

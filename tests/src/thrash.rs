@@ -1,14 +1,16 @@
 //! Thrashing a cluster: six bricks on six hosts under real programs while everything goes wrong that may.
 //!
 //! Programs: fsx, fio with verification, tar and diff, SQLite, a writer that remembers every file whose
-//! fsync returned, and one that takes and deletes snapshots of them all. Faults, one at a time and from a seed: kill -9, SIGSTOP for 3 s and 30 s, a cable pulled, a slow
-//! link, a full disk, flipped blocks, the leader of three members of the namespace killed, and a brick drained while
+//! fsync returned, and one that takes and deletes snapshots of them all. Files that are unchanged for a few seconds are converted to
+//! a 3+2 pool meanwhile. Faults, one at a time and from a seed: kill -9, SIGSTOP for 3 s and 30 s, a cable pulled, a slow
+//! link, a full disk, flipped blocks, a replaced disk, the leader of three members of the namespace killed, and a brick drained while
 //! another one and the leader are killed. Afterwards everything is healed, and then it must hold that
 //!
 //! 1. no program has ever seen a wrong byte or an error, except for an unsynced write that a full disk has refused;
 //! 2. everything that was acknowledged by fsync, and every committed transaction, is there;
 //! 3. every chain gets all its copies back, and `brickyard check --data-too` finds them identical;
-//! 4. every snapshot has the files that were synced before it and a whole database, and has never changed.
+//! 4. every snapshot has the files that were synced before it and a whole database, and has never changed;
+//! 5. every file reaches its class, and a snapshot's checksums survive that too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
@@ -23,6 +25,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
+use crate::classes::Administered;
 use crate::disks::{self, Filler};
 use crate::logs::Log;
 use crate::run::{Run, need};
@@ -51,6 +54,11 @@ const FLIPS: u64 = 12;
 const SNAPSHOT_EVERY: Duration = Duration::from_secs(15);
 /// The oldest snapshot is deleted when there are more.
 const SNAPSHOTS: usize = 2;
+/// With this among the omitted faults, the cluster has only its default pool.
+const CLASSES: &str = "classes";
+/// A drain and a rebuild need a brick outside the group.
+const ARCHIVE: &str = "pool create archive --code 3+2";
+const CLASS: &str = "class create aging --pool default --cold archive --after 5s";
 /// The directories whose files are overwritten in place. A snapshot's checksums cover them.
 const OVERWRITTEN: [&str; 2] = ["fsx", "sqlite"];
 
@@ -65,6 +73,8 @@ pub struct Report {
     pub out_of_space: u64,
     /// Files compared at the end.
     pub promises_kept: u64,
+    /// Those of them that were erasure-coded.
+    pub promises_coded: u64,
     /// Longest time from a fault's end until every chain had all copies.
     pub longest_heal: Duration,
 }
@@ -226,8 +236,8 @@ impl Snapshot {
 
 /// Thrashes for so long, with every kind of fault but those `without`.
 pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> Result<Report> {
-    if let Some(unknown) = without.iter().find(|kind| !KINDS.contains(&kind.as_str())) {
-        bail!("there is no fault '{unknown}'; there are: {}", KINDS.join(", "));
+    if let Some(unknown) = without.iter().find(|kind| *kind != CLASSES && !KINDS.contains(&kind.as_str())) {
+        bail!("there is no fault '{unknown}'; there are: {}, and {CLASSES}", KINDS.join(", "));
     }
     need(&[
         ("fio", "fio"),
@@ -254,6 +264,11 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         times_tight: AtomicU64::new(0),
         out_of_space: AtomicU64::new(0),
     });
+    let has_classes = !without.iter().any(|kind| kind == CLASSES);
+    if has_classes {
+        cluster.each(&[ARCHIVE, CLASS])?;
+        cluster.json("class set aging", Some(&scene.dir))?;
+    }
     let promises = Promises::default();
     // Somebody may be at work in the sources themselves.
     let source = cluster.workshop().path().join("source");
@@ -270,6 +285,10 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         return Err(error.context(format!("thrash with seed {seed}; the check says: {checked}")));
     }
     report.out_of_space = scene.out_of_space.load(Ordering::Relaxed);
+    if has_classes {
+        report.promises_coded = convert_the_rest(&cluster, &scene.dir)
+            .with_context(|| format!("converting after thrash with seed {seed}"))?;
+    }
     aftermath(&mut cluster, (&scene, &promises), &mut report)
         .with_context(|| format!("after thrash with seed {seed}"))?;
     for process in cluster.all() {
@@ -476,7 +495,7 @@ fn snapshot_round(scene: &Scene, promises: &Promises, round: u64) -> Result<()> 
 
 // --- faults ---------------------------------------------------------------------------------------
 
-const KINDS: [&str; 10] = [
+const KINDS: [&str; 11] = [
     "kill -9",
     "stopped 3 s",
     "stopped 30 s",
@@ -485,6 +504,7 @@ const KINDS: [&str; 10] = [
     "slow link",
     "full disk",
     "flipped blocks",
+    "replaced disk",
     "leader killed",
     "drained",
 ];
@@ -505,7 +525,8 @@ fn fight(
         Ok(programs.iter().all(done))
     })?;
     let begun = Instant::now();
-    // Blocks are flipped on one brick only: the same block on both copies would be lost rightly.
+    // Blocks are flipped on one brick only: the same block on both copies would be lost rightly. So would a flipped
+    // block whose other copy is on a replaced disk.
     let rotten = rng.below(BRICKS as u64) as usize;
     let mut order: Vec<&'static str> = Vec::new();
     while begun.elapsed() < duration || report.faults.values().sum::<u64>() < LEAST_FAULTS {
@@ -519,7 +540,8 @@ fn fight(
             order.retain(|kind| *kind != "stopped 30 s" || duration >= Duration::from_secs(150));
         }
         let kind = order.remove(rng.below(order.len() as u64) as usize);
-        let brick = if kind == "flipped blocks" { rotten } else { rng.below(BRICKS as u64) as usize };
+        let is_rotten = ["flipped blocks", "replaced disk"].contains(&kind);
+        let brick = if is_rotten { rotten } else { rng.below(BRICKS as u64) as usize };
         eprintln!("thrash: {:>4} s: {kind}: brick {brick}", begun.elapsed().as_secs());
         inflict(cluster, scene, kind, brick, &mut rng).with_context(|| format!("{kind}, brick {brick}"))?;
         *report.faults.entry(kind).or_default() += 1;
@@ -577,6 +599,11 @@ fn inflict(cluster: &mut HostCluster, scene: &Scene, kind: &str, brick: usize, r
             last(rng.between(1_000, 3_000));
             filler.remove()?;
             touch_all_chains(&scene.dir.join("touch"))?;
+        }
+        "replaced disk" => {
+            cluster.lose_disk(brick)?;
+            cluster.replacement(brick)?.ok()?;
+            cluster.bricks[brick].start()?;
         }
         "leader killed" => kill_leader(cluster)?,
         "drained" => {
@@ -650,6 +677,13 @@ fn flip(dir: &Path, rng: &mut Rng) -> Result<()> {
 }
 
 // --- afterwards -----------------------------------------------------------------------------------
+
+/// Converts every file of the volume. Returns the number of promises that are coded then.
+fn convert_the_rest(cluster: &HostCluster, volume: &Path) -> Result<u64> {
+    cluster.wait_whole(HEAL_LIMIT)?;
+    cluster.json("class apply --cold", Some(volume))?;
+    Ok(cluster.files_by_pool(&volume.join("promises"))?.get("archive").copied().unwrap_or(0))
+}
 
 fn aftermath(
     cluster: &mut HostCluster,

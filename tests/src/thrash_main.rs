@@ -39,6 +39,7 @@ fn run() -> Result<()> {
     }
     println!("  {:>5} rounds ended by a full disk", report.out_of_space);
     println!("  {:>5} fsynced files compared at the end", report.promises_kept);
+    println!("  {:>5} of them erasure-coded", report.promises_coded);
     println!("  longest wait for all copies after a fault: {:.1} s", report.longest_heal.as_secs_f64());
     Ok(())
 }

@@ -6,6 +6,7 @@
 mod acls;
 mod backup;
 mod bad_input;
+mod classes;
 mod clones;
 mod cluster;
 mod crash;
@@ -20,6 +21,7 @@ mod hosts_backup;
 mod hosts_bootstrap;
 mod hosts_cases;
 mod hosts_chaos;
+mod hosts_classes;
 mod hosts_clients;
 mod hosts_clocks;
 mod hosts_clones;

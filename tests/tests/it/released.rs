@@ -133,6 +133,25 @@ impl Node {
         self.expect("cd tree; echo new >written && sync written && cat written", "new")
     }
 
+    /// The released data is in the pool `default`. This moves the tree's two large files to a new pool.
+    fn verify_pools(&self, cluster: &str, redundancy: &str) -> Result<()> {
+        let default = json!({ "pools": [{ "name": "default", "copies": 2, "health": "healthy" }] });
+        eventually(|| self.expect_json(&format!("pool list {cluster}"), &default))?;
+        self.shell(&format!(
+            "brickyard pool create other {redundancy} {cluster}
+            brickyard class create aged --pool default --cold other --after 365d {cluster}
+            brickyard class set aged tree {cluster}"
+        ))?;
+        for name in ["4194305", "9437184"] {
+            let moved = json!({ "pools": { "other": { "files": 1 } } });
+            eventually(|| {
+                self.expect_json(&format!("class apply --cold tree/sizes/{name} {cluster}"), &moved)
+            })?;
+        }
+        self.shell("for file in tree/sizes/*; do dd if=$file iflag=nocache count=0 status=none; done")?;
+        self.verify_tree("tree")
+    }
+
     /// Makes the released tree a volume, and changes the files that a snapshot of it has.
     fn verify_snapshots(&self) -> Result<()> {
         self.shell("brickyard volume create tree; brickyard snapshot create tree released")?;
@@ -212,6 +231,7 @@ fn run_held_jobs(node: &Node, jobs: &str) -> Result<()> {
 }
 
 fn close_one_machine(node: &Node, mut up: Process) -> Result<()> {
+    node.verify_pools("--data /srv/brickyard", "--copies 1")?;
     node.verify_snapshots()?;
     node.shell("brickyard check --data-too --data /srv/brickyard")?;
     up.stop()
@@ -321,6 +341,7 @@ fn snapshot_three_members(node: &Node) -> Result<()> {
     // The mount learns of the finalization a moment after the command.
     let version = "getfattr --only-values -n user.brickyard.cluster_version .";
     eventually(|| node.expect(version, &node.protocol()?.to_string()))?;
+    node.verify_pools(&admin(), "--code 2+1")?;
     node.verify_snapshots()?;
     node.shell(&format!("brickyard check --data-too {}", admin())).map(drop)
 }
@@ -385,6 +406,8 @@ fn finalize(node: &Node, cluster: &mut ThreeMembers) -> Result<()> {
         "brickyard volume create tree 2>&1 | grep -o 'until its upgrade is finalized'",
         "until its upgrade is finalized",
     )?;
+    let create = format!("brickyard pool create other --copies 1 {} 2>&1", admin());
+    node.expect(&format!("{create} | grep -o 'finalized upgrade'"), "finalized upgrade")?;
 
     let protocol = node.protocol()?;
     let finalized = json!({ "cluster_version": protocol, "previous": 3, "evicted": [] });
