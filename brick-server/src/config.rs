@@ -1,9 +1,11 @@
 //! The settings and limits of a brick.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use store::Limits;
+use tokio::sync::Notify;
 use wire::id::{BrickId, ClusterId, NodeId};
 use wire::net::{CUT_THROUGH_BYTES, Endpoint};
 use wire::timing::BrickTiming;
@@ -56,6 +58,8 @@ pub struct Config {
     pub names_period: Duration,
     /// Numbers the store works by.
     pub limits: Limits,
+    /// Gets a permit when the leader asks this server for a worker. The bricks of a server should share it.
+    pub worker_wanted: Arc<Notify>,
 }
 
 impl Config {
@@ -90,6 +94,7 @@ impl Config {
             names_pause: Duration::from_secs(10),
             names_period: Duration::from_secs(24 * 3600),
             limits: Limits::default(),
+            worker_wanted: Arc::default(),
         }
     }
 }

@@ -3,7 +3,7 @@
 use wire::coded::Code;
 
 /// Why a stripe cannot be encoded, decoded or trusted.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The code is not allowed.
     #[error("{0} is not a valid code")]

@@ -30,6 +30,7 @@ impl Error {
             | Error::Deadline { .. }
             | Error::Unwritten { .. }
             | Error::Corrupt { .. }
+            | Error::Lost { .. }
             | Error::Protocol { .. }
             | Error::LockLost
             | Error::SessionOver

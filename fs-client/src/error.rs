@@ -51,6 +51,12 @@ pub enum Error {
         /// The chunk.
         key: ChunkKey,
     },
+    /// The only disk that had a chunk is gone, or a stripe has fewer than k fragments left.
+    #[error("chunk {key} is lost, and nothing is left from which to restore it")]
+    Lost {
+        /// The chunk.
+        key: ChunkKey,
+    },
     /// A server has sent an invalid reply.
     #[error("{who} sent an invalid reply: {detail}")]
     Protocol {
@@ -162,6 +168,11 @@ impl Error {
             CallError::Status(status) => Error::Refused { who: who.into(), status },
             error => Error::Net(error),
         }
+    }
+
+    /// The error for fragments that do not fit together.
+    pub(crate) fn of_codec(error: erasure::Error) -> Error {
+        Error::Protocol { who: "the bricks of a stripe".to_owned(), detail: error.to_string() }
     }
 
     /// The error for a reply of the wrong kind.

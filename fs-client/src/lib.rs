@@ -3,6 +3,7 @@
 //! | Item | Purpose |
 //! |---|---|
 //! | [`Client`] | an async, POSIX-like interface by inode and by path, with write-behind, read-ahead and retries |
+//! | [`Worker`] | runs the conversions, rebuilds and merges that the leader gives to a brick server |
 //! | [`Mount`] | translates the kernel's requests to calls of the library |
 //! | [`watch_from`], [`watch_position`] | the ioctls of an open `.brickyard.watch` |
 //! | [`volume`] | manages volumes and snapshots through a mount |
@@ -23,7 +24,9 @@ mod mount;
 mod saved;
 mod stuck;
 
-pub use client::{Client, Created, DirPage, FallocateMode, File, Lock, LockList, OpenOptions, SyncMode};
+pub use client::{
+    Client, Created, DirPage, FallocateMode, File, Lock, LockList, OpenOptions, SyncMode, Worker,
+};
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
 pub use metrics::{Metrics, Snapshot};

@@ -96,6 +96,8 @@ metrics! {
     sessions,
     /// Reads that found a corrupt replica and used another one.
     bad_copies,
+    /// Ranges of erasure-coded files that were decoded, because their fragment was unavailable, bad or late.
+    degraded_reads,
 }
 
 impl Metrics {

@@ -1,8 +1,10 @@
 //! `brickyard brick`: validates the brick directories, joins the cluster and formats new bricks before serving them.
 
 mod serve;
+mod worker;
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
@@ -211,7 +213,15 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     if options.prepare {
         bricks.iter().try_for_each(|brick_dir| save_for_next_start(brick_dir, &server))?;
     }
-    Ok(Prepared { copy_rate: options.copy_rate, net, credential, server, brick_dirs: bricks, unusable })
+    Ok(Prepared {
+        copy_rate: options.copy_rate,
+        worker_wanted: Arc::default(),
+        net,
+        credential,
+        server,
+        brick_dirs: bricks,
+        unusable,
+    })
 }
 
 /// Saves the server's address for `brick add`. A running brick would not see the change, so its directory is rejected.

@@ -35,7 +35,9 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::QueryVersions { .. } => role == Role::Brick,
         // The head's copy wins, also if the administrator asks.
         R::Reconcile { .. } => matches!(role, Role::Brick | Role::Admin),
-        R::Truncate { .. } | R::Files { .. } => matches!(role, Role::Namespace | Role::Admin),
+        R::Truncate { .. } | R::Files { .. } | R::StartWorker(_) => {
+            matches!(role, Role::Namespace | Role::Admin)
+        }
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }

@@ -81,7 +81,7 @@ pub async fn read_layers(reads: &Reads, map: MapEpoch, chain: ChainRef, read: La
     let view = reads.cluster.admit(map, chain, Access::Read).await?;
     let (reply, data) = layers::answer(&reads.disk, &Serving { reads, view }, &read).await?;
     reads.cluster.admit_now(chain, Access::Read)?;
-    if reply == BrickReply::Done {
+    if read.query.bytes().is_some() {
         reads.metrics.reads.add(1);
         reads.metrics.read_bytes.add(data.len() as u64);
     }

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use store::Cover;
-use wire::brick::{BrickReply, Extent, LayerQuery, LayerRead};
+use wire::brick::{Below, BrickReply, Extent, LayerQuery, LayerRead};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use wire::layer::{ChunkLayer, MAX_LAYERS};
 use wire::status::Status;
@@ -100,10 +100,10 @@ pub async fn answer(
     chunks: &impl Chunks,
     read: &LayerRead,
 ) -> Result<(BrickReply, Bytes), Status> {
-    let bytes = match read.query {
-        LayerQuery::Bytes(range) if range.len <= MAX_IO_BYTES => range.offset..range.end(),
-        LayerQuery::Bytes(_) => return Err(Status::Malformed),
-        LayerQuery::Data | LayerQuery::Covered => 0..read.layers.first().map_or(0, |top| top.visible_bytes),
+    let bytes = match read.query.bytes() {
+        Some(range) if range.len <= MAX_IO_BYTES => range.offset..range.end(),
+        Some(_) => return Err(Status::Malformed),
+        None => 0..read.layers.first().map_or(0, |top| top.visible_bytes),
     };
     if read.layers.len() > MAX_LAYERS || bytes.end > MAX_CHUNK_BYTES {
         return Err(Status::Malformed);
@@ -114,20 +114,21 @@ pub async fn answer(
         let key = ChunkKey { ino: layer.data, index: read.index };
         let _lock = chunks.lock(key).await?;
         let supplied = resolver.take(&disk.cover(key, blocks).await?);
-        match read.query {
-            LayerQuery::Bytes(_) => parts.extend(read_parts(disk, chunks, key, &supplied).await?),
-            LayerQuery::Data | LayerQuery::Covered => data.extend(supplied),
+        match read.query.bytes() {
+            Some(_) => parts.extend(read_parts(disk, chunks, key, &supplied).await?),
+            None => data.extend(supplied),
         }
     }
+    let payload = read.query.bytes().map_or_else(Bytes::new, |range| assemble(range.offset, parts));
     let extents = match read.query {
-        LayerQuery::Bytes(range) => return Ok((BrickReply::Done, assemble(range.offset, parts))),
-        LayerQuery::Covered => resolver.covered(),
+        LayerQuery::Bytes(_) => return Ok((BrickReply::Done, payload)),
+        LayerQuery::Covered | LayerQuery::CoveredBytes(_) => resolver.covered(),
         LayerQuery::Data => {
             data.sort_unstable_by_key(|extent| extent.offset);
             joined(data)
         }
     };
-    Ok((BrickReply::Extents { len: extents.last().map_or(0, Extent::end), extents }, Bytes::new()))
+    Ok((BrickReply::Extents { len: extents.last().map_or(0, Extent::end), extents }, payload))
 }
 
 /// Reads sorted ranges of a locked chunk. Returns each with its offset. It may be shorter at the end of the chunk.
@@ -178,21 +179,30 @@ pub async fn inherited_bytes(
     disk: &Disk,
     key: ChunkKey,
     blocks: Range<u32>,
-    below: &[ChunkLayer],
+    below: &Below,
 ) -> Result<u32, Status> {
-    if below.len() >= MAX_LAYERS {
+    if below.layers.len() >= MAX_LAYERS {
         return Err(Status::Malformed);
     }
     let mut resolver = Resolver::new(blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES);
     resolver.take(&disk.cover(key, blocks).await?);
-    let mut bytes = 0;
-    for layer in below {
+    let mut supplied = Vec::new();
+    for layer in &below.layers {
         let Some(blocks) = resolver.descend(layer) else { break };
-        let covers = disk.cover(ChunkKey { ino: layer.data, ..key }, blocks).await?;
-        bytes +=
-            resolver.take(&covers).iter().map(|extent| extent.len.next_multiple_of(BLOCK_BYTES)).sum::<u32>();
+        supplied.extend(resolver.take(&disk.cover(ChunkKey { ino: layer.data, ..key }, blocks).await?));
     }
-    Ok(bytes)
+    if !below.elsewhere.is_empty()
+        && let Some(blocks) = resolver.descend(&ChunkLayer { data: key.ino, visible_bytes: MAX_CHUNK_BYTES })
+    {
+        let cover = |block: u32| {
+            let next = below.elsewhere.partition_point(|extent| extent.end() <= block * BLOCK_BYTES);
+            let has_data =
+                below.elsewhere.get(next).is_some_and(|extent| extent.offset / BLOCK_BYTES <= block);
+            if has_data { Cover::Data } else { Cover::Clear }
+        };
+        supplied.extend(resolver.take(&blocks.map(cover).collect::<Vec<_>>()));
+    }
+    Ok(supplied.iter().map(|extent| extent.len.next_multiple_of(BLOCK_BYTES)).sum())
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Repair of corrupt blocks from a peer. The block's checksum decides whether the peer's bytes are right. A block that
-//! no replica can read is [logged once](super::lost).
+//! Repair of corrupt blocks from a peer, or from the [other fragments](super::fragments) of a stripe. The block's
+//! checksum decides whether the bytes are right. A block that none of them can supply is [logged once](super::lost).
 //!
 //! 1. A client waits while a replica that may have the block does not answer
 //!    (`a_damaged_block_waits_for_a_copy_out_of_reach`). Resync and scrub continue without the block.
 
 use bytes::Bytes;
-use wire::brick::{BrickReply, BrickRequest, ChainRef};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, Extent};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::id::{BrickId, ChunkVersion, MapEpoch};
 use wire::map::ReplicaState;
@@ -13,6 +13,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use super::Repair;
+use super::fragments::{Missing, Siblings};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::mutex::lock;
@@ -50,7 +51,8 @@ pub async fn repair_blocks(
     unanswered: Unanswered,
 ) -> Result<(), Status> {
     repair.metrics.corrupt_blocks.add(lock(&repair.lost).unknown(key, version, blocks).len() as u64);
-    let mut fetch = Fetch { repair, view, key, version, silent: Vec::new() };
+    let siblings = Siblings::of(repair, &view.map, view.chain.id, key);
+    let mut fetch = Fetch { repair, view, key, version, silent: Vec::new(), siblings };
     let (mut at, mut worst) = (0, Fate::Repaired);
     while at < blocks.len() {
         let first = blocks[at];
@@ -81,19 +83,19 @@ struct Fetch<'a> {
     version: ChunkVersion,
     /// One entry per network failure. A replica with two entries is skipped.
     silent: Vec<BrickId>,
+    siblings: Option<Siblings<'a>>,
 }
 
 impl Fetch<'_> {
     /// Repairs `count` consecutive blocks.
     async fn run(&mut self, first: u32, count: u32) -> Result<Fate, Status> {
         let Fetch { repair, view, key, version, .. } = *self;
-        let mut fate = Fate::Lost;
+        let (mut fate, offset, len) = (Fate::Lost, first * BLOCK_BYTES, count * BLOCK_BYTES);
         for (from, serves) in sources(view, repair.cluster.id)? {
             if self.silent.iter().filter(|silent| **silent == from).count() >= 2 {
                 fate = Fate::Open;
                 continue;
             }
-            let (offset, len) = (first * BLOCK_BYTES, count * BLOCK_BYTES);
             let request = BrickRequest::ReadCopy { chain: view.chain, key, offset, len };
             let data = match repair.cluster.ask(view, from, request, Bytes::new()).await {
                 // A replica that is behind may still have the same bytes in this block.
@@ -106,21 +108,22 @@ impl Fetch<'_> {
                     continue;
                 }
             };
-            let whole = repair
-                .disk
-                .run(move |store| {
-                    let mut whole = true;
-                    for (block, bytes) in (first..first + count).zip(parts(&data)) {
-                        whole &= store.repair(key, version, block, bytes)?;
-                    }
-                    Ok(whole)
-                })
-                .await?;
-            if whole {
-                lock(&repair.lost).found(key, first..first + count);
-                repair.metrics.repaired_blocks.add(u64::from(count));
+            if self.store(first, count, data).await? {
                 tracing::warn!(brick = %repair.cluster.id, chunk = %key, first, count, %from, "repaired blocks");
                 return Ok(Fate::Repaired);
+            }
+        }
+        if let Some(siblings) = &mut self.siblings {
+            let decoded = siblings.decode(Extent { offset, len }).await;
+            match decoded {
+                Ok(data) => {
+                    if self.store(first, count, data).await? {
+                        tracing::warn!(brick = %repair.cluster.id, chunk = %key, first, count, "repaired blocks from the other fragments");
+                        return Ok(Fate::Repaired);
+                    }
+                }
+                Err(Missing::Unanswered) => fate = Fate::Open,
+                Err(Missing::Lost) => {}
             }
         }
         if count == 1 && !lock(&repair.lost).unknown(key, version, &[first]).is_empty() {
@@ -130,6 +133,26 @@ impl Fetch<'_> {
             lock(&repair.lost).note(key, version, [first]);
         }
         Ok(fate)
+    }
+
+    /// Replaces the corrupt blocks whose checksums these bytes have. Returns whether that is all of them.
+    async fn store(&self, first: u32, count: u32, data: Bytes) -> Result<bool, Status> {
+        let Fetch { repair, key, version, .. } = *self;
+        let whole = repair
+            .disk
+            .run(move |store| {
+                let mut whole = true;
+                for (block, bytes) in (first..first + count).zip(parts(&data)) {
+                    whole &= store.repair(key, version, block, bytes)?;
+                }
+                Ok(whole)
+            })
+            .await?;
+        if whole {
+            lock(&repair.lost).found(key, first..first + count);
+            repair.metrics.repaired_blocks.add(u64::from(count));
+        }
+        Ok(whole)
     }
 }
 

@@ -3,6 +3,7 @@
 
 pub mod blocks;
 pub mod drain;
+mod fragments;
 pub mod handoff;
 mod lost;
 pub mod paths;

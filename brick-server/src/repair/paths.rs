@@ -7,6 +7,8 @@
 //! 1. A failure ends the round and affects nothing else.
 //! 2. The next round asks again for the paths that the namespace did not return
 //!    (`what_was_not_answered_is_asked_again`).
+//! 3. The layer of a conversion gets its path only after its last write. In a cluster with pools, the brick therefore asks
+//!    twice for a new data number without a path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Runs until `stop`.
 pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     let mut next_round = Instant::now() + repair.names_period.min(FIRST_ROUND);
-    let mut came = Vec::new();
+    let (mut came, mut nameless) = (Vec::new(), Vec::new());
     loop {
         tokio::select! {
             biased;
@@ -41,7 +43,7 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
         }
         let is_round = Instant::now() >= next_round;
         let done = async {
-            newcomers(&repair, &mut came).await?;
+            newcomers(&repair, &mut came, &mut nameless).await?;
             if is_round { round(&repair).await } else { Ok(()) }
         };
         let done = tokio::select! {
@@ -58,8 +60,13 @@ pub async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Stores the paths of new files. `came` holds the files whose paths are not stored yet.
-async fn newcomers(repair: &Repair, came: &mut Vec<Ino>) -> Result<(), Status> {
+/// Stores the paths of new files. `came` holds the files whose paths are not stored yet, and `nameless` those of rule 3.
+async fn newcomers(repair: &Repair, came: &mut Vec<Ino>, nameless: &mut Vec<Ino>) -> Result<(), Status> {
+    if !nameless.is_empty() {
+        let names = ask(repair, nameless.clone()).await?;
+        repair.disk.run(move |store| store.record_paths(&names)).await?;
+        nameless.clear();
+    }
     loop {
         if came.is_empty() {
             *came = repair.disk.store.new_inodes(PAGE);
@@ -68,6 +75,9 @@ async fn newcomers(repair: &Repair, came: &mut Vec<Ino>) -> Result<(), Status> {
             return Ok(());
         }
         let names = ask(repair, came.clone()).await?;
+        if repair.cluster.map().has_pools() {
+            nameless.extend(came.iter().filter(|ino| names.iter().all(|(named, _)| named != *ino)));
+        }
         repair.disk.run(move |store| store.record_paths(&names)).await?;
         came.clear();
     }

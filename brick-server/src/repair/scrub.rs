@@ -21,8 +21,8 @@ use wire::id::ChainId;
 use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
-use super::Repair;
 use super::blocks::{Unanswered, repair_blocks};
+use super::{Repair, fragments};
 use crate::cluster::ChainView;
 use crate::error::status_of;
 use crate::mutex::lock;
@@ -293,13 +293,13 @@ async fn wait_for_others(repair: &Repair) {
     }
 }
 
-/// Verifies a whole chunk, and repairs its corrupt blocks from a peer.
+/// Verifies a whole chunk, and repairs its corrupt blocks from a peer. A fragment is also checked against its header.
 pub async fn verify(repair: &Repair, key: ChunkKey) -> Result<BrickReply, Status> {
-    let (hash, corrupt_blocks) = repair.disk.run(move |store| store.verify(key)).await?;
-    if corrupt_blocks > 0
-        && let Some(header) = repair.disk.chunk(key).await?
-    {
-        repair_chunk(repair, key, header.chain).await?;
+    let (hash, mut corrupt_blocks) = repair.disk.run(move |store| store.verify(key)).await?;
+    match repair.disk.chunk(key).await? {
+        Some(header) if corrupt_blocks > 0 => repair_chunk(repair, key, header.chain).await?,
+        Some(header) => corrupt_blocks = fragments::wrong_blocks(repair, key, header).await?,
+        None => {}
     }
     Ok(BrickReply::Verified { hash, corrupt_blocks })
 }

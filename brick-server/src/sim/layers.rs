@@ -60,7 +60,11 @@ fn range_within(dice: &Dice, most: usize) -> Range<usize> {
 impl Layerer {
     pub fn new(cutter: Cutter) -> Layerer {
         let last_number = cutter.files[0].0 << 32;
-        let live = Version { layer: Layer::base(Ino(last_number)), content: Vec::new(), is_used: true };
+        let live = Version {
+            layer: Layer::base(Ino(last_number), FileLayout::default()),
+            content: Vec::new(),
+            is_used: true,
+        };
         Layerer { cutter, versions: vec![live], last_number }
     }
 
@@ -148,7 +152,7 @@ impl Layerer {
     fn take_snapshot(&mut self) {
         self.last_number += 1;
         let live = self.versions[0].clone();
-        let layer = Layer { data: Ino(self.last_number), limit: live.content.len() as u64 };
+        let layer = Layer { data: Ino(self.last_number), limit: live.content.len() as u64, ..live.layer };
         self.versions.insert(0, Version { layer, ..live });
     }
 
@@ -156,7 +160,7 @@ impl Layerer {
     async fn delete_snapshot(&mut self, depth: usize) {
         self.versions[depth].is_used = false;
         let (upper, lower) = (self.versions[depth - 1].layer, self.versions[depth].layer);
-        let merged = Layer { data: lower.data, limit: upper.limit.min(lower.limit) };
+        let merged = Layer { limit: upper.limit.min(lower.limit), ..lower };
         self.cutter.cut(lower.data, upper.limit).await;
         self.check_all().await;
         let merge = WriteOp::Merge(Added(Merge { from: key(upper), takes_mask: merged.limit > 0 }));

@@ -15,10 +15,9 @@
 
 use bytes::Bytes;
 use store::Header;
-use wire::brick::{BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
+use wire::brick::{Below, BrickReply, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::{BLOCK_BYTES, ChunkKey};
 use wire::id::{BootId, BrickId, CallSeq, ChunkVersion, MapEpoch};
-use wire::layer::ChunkLayer;
 use wire::status::Status;
 use wire::version::Added;
 
@@ -48,8 +47,8 @@ pub struct Request<'a> {
     pub answered_below: CallSeq,
     /// The change.
     pub change: WriteOp,
-    /// The layers below the chunk.
-    pub below: &'a [ChunkLayer],
+    /// What lies below the chunk.
+    pub below: &'a Below,
     /// The replicas that already have the payload.
     pub fed: Option<&'a Pipelined>,
 }

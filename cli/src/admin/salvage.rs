@@ -28,7 +28,7 @@ pub struct SalvageOptions {
 /// The most files that are listed only because they have chunks on other bricks. The rest are counted.
 const NAMED: usize = 1000;
 
-/// Exit code 0: everything on this brick was salvaged; 1: some data is lost, or its newest version is unknown.
+/// Exit code 0: everything on this brick was salvaged; 1: some data is lost or undecoded, or its newest version is unknown.
 ///
 /// # Errors
 /// The salvage could not run.
@@ -49,16 +49,17 @@ pub fn run(options: &SalvageOptions) -> Result<ExitCode> {
         eprintln!();
     }
     print!("{}", text(&report));
-    Ok(if report.notes.is_empty() && !report.partial.values().any(is_wrong) {
+    let is_incomplete = |partial: &Partial| is_wrong(partial) || partial.undecoded_bytes > 0;
+    Ok(if report.notes.is_empty() && !report.partial.values().any(is_incomplete) {
         ExitCode::SUCCESS
     } else {
         ExitCode::from(1)
     })
 }
 
-/// Whether a file has a problem other than chunks on other bricks.
+/// Whether a file has a problem other than data on other bricks.
 fn is_wrong(partial: &Partial) -> bool {
-    Partial { absent_chunks: 0, ..partial.clone() } != Partial::default()
+    Partial { absent_chunks: 0, undecoded_bytes: 0, ..partial.clone() } != Partial::default()
 }
 
 fn text(report: &Report) -> String {
@@ -77,6 +78,12 @@ fn text(report: &Report) -> String {
             out += &format!(
                 " {} not on this brick (on others, or holes)",
                 counted(partial.absent_chunks, "chunk", "chunks")
+            );
+        }
+        if partial.undecoded_bytes > 0 {
+            out += &format!(
+                " erasure-coded, and {} cannot be decoded from the bricks so far",
+                counted(partial.undecoded_bytes, "byte", "bytes")
             );
         }
         if let Some(first) = partial.bad_blocks.first() {

@@ -21,7 +21,7 @@ mod rpc;
 mod writeback;
 
 pub(crate) use api::{CAPABILITIES, Found, Frozen, Position, Reader, SavedClient, without_privileges};
-pub use api::{Client, Created, DirPage, FallocateMode, LockList};
+pub use api::{Client, Created, DirPage, FallocateMode, LockList, Worker};
 pub(crate) use file::InUse;
 pub use file::{File, Lock, OpenOptions, SyncMode};
 pub(crate) use lease::blank_attr;

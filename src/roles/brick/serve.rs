@@ -28,12 +28,14 @@ use cli::process::lifecycle::{self, StopSignals};
 use cli::process::notify;
 use cli::term::errors;
 use futures_util::future::join_all;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use wire::id::{BootId, BrickId, MapEpoch};
 use wire::meta::{BrickReport, ClusterRequest};
 use wire::net::{Credential, Endpoint, Net};
 use wire::status::Status;
 
+use super::worker;
 use crate::roles::exporter::{self, Exporter};
 use crate::roles::renewal;
 
@@ -64,6 +66,8 @@ pub struct Prepared {
     pub unusable: Vec<Unusable>,
     /// See [`brick_server::Config::copy_bytes_per_second`]. `None` means the default.
     pub copy_rate: Option<u64>,
+    /// See [`brick_server::Config::worker_wanted`].
+    pub worker_wanted: Arc<Notify>,
 }
 
 impl Prepared {
@@ -83,7 +87,7 @@ impl Prepared {
             self.credential.namespaces().to_vec(),
         );
         let copy_bytes_per_second = self.copy_rate.unwrap_or(usual.copy_bytes_per_second);
-        brick_server::Config { copy_bytes_per_second, ..usual }
+        brick_server::Config { copy_bytes_per_second, worker_wanted: self.worker_wanted.clone(), ..usual }
     }
 }
 
@@ -95,7 +99,9 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
     let net = prepared.net.clone();
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
     renewal::follow(net.clone(), prepared.brick_dirs.iter().map(BrickDir::credential_file).collect())?;
-    let configs = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
+    let configs: Vec<_> = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
+    let mut worker =
+        worker::OnDemand::new(configs.first().context("no directory has a brick")?.clone(), net.clone());
     let (running, refused) = tokio::select! {
         started = brick_server::start_all(configs, net.clone()) => started?,
         // Opening a hung disk never returns.
@@ -116,6 +122,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
     let outcome = tokio::select! {
         outcome = ready => outcome,
         never = waiting => never,
+        never = worker.run() => match never {},
         never = set.report_unusable(&admin) => match never {},
         () = exporter.serve("brick", || exporter::bricks(&set.running, &net)) => Ok(ExitCode::SUCCESS),
         () = stop.received() => Ok(ExitCode::SUCCESS),
@@ -125,6 +132,7 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
             Ok(ExitCode::from(lifecycle::EXIT_REMOVED))
         }
     };
+    worker.stop().await;
     let stopped = set.running.stop().await.context("a brick could not be closed cleanly");
     let code = outcome?;
     stopped?;

@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use wire::chunk::ChunkKey;
+use wire::map::ClusterMap;
 
 use super::catalog::{Chunk, Journal};
 use super::copies::{Copy, CopyVersion, Placement, Source, Variant, placements};
@@ -26,6 +27,10 @@ pub struct Output {
     pub source: Source,
     /// Chunks that this brick has.
     pub seen: BTreeSet<(u64, u64)>,
+    /// The fragments that this brick has.
+    pub fragments: BTreeSet<(u64, u64)>,
+    /// The brick's saved map.
+    pub map: Option<ClusterMap>,
     data: FileDisk,
     open: Option<(u64, File, PathBuf)>,
 }
@@ -34,7 +39,7 @@ pub struct Output {
 #[derive(Default)]
 pub struct Content {
     len: u32,
-    blocks: Vec<(u32, Vec<u8>)>,
+    pub blocks: Vec<(u32, Vec<u8>)>,
     bad: Vec<u32>,
     /// The digest of all its blocks, including the corrupt ones, and of its mask.
     digest: u64,
@@ -58,19 +63,36 @@ impl Content {
 }
 
 impl Output {
-    pub fn new(out: PathBuf, state: State, source: Source, data: FileDisk) -> Output {
-        Output { out, state, source, seen: BTreeSet::new(), data, open: None }
+    pub fn new(
+        out: PathBuf,
+        state: State,
+        source: Source,
+        data: FileDisk,
+        map: Option<ClusterMap>,
+    ) -> Output {
+        Output {
+            out,
+            state,
+            source,
+            seen: BTreeSet::new(),
+            fragments: BTreeSet::new(),
+            map,
+            data,
+            open: None,
+        }
     }
 
     /// Adds this brick's copy of a chunk.
     pub fn write(&mut self, key: ChunkKey, chunk: &Chunk, journal: &Journal) -> Result<(), SalvageError> {
-        let chunk_bytes = self.state.chunk_bytes;
+        let (chunk_bytes, content) = (self.state.chunk_bytes, self.content(chunk, journal));
+        if self.is_fragment(key, chunk, &content) {
+            return self.add_fragment(key, &content);
+        }
         if chunk.len > chunk_bytes {
             return Err(SalvageError::ChunkSize { ino: key.ino, len: chunk.len, chunk_bytes });
         }
         let key = (key.ino.0, key.index);
         self.seen.insert(key);
-        let content = self.content(chunk, journal);
         let known = chunk.header.map(|header| CopyVersion {
             chain: header.chain.0,
             version: header.version.0,
@@ -205,7 +227,7 @@ impl Output {
     }
 
     /// The file of an inode. A new one gets a temporary name.
-    fn file_of(&mut self, ino: u64) -> Result<(File, PathBuf), SalvageError> {
+    pub(super) fn file_of(&mut self, ino: u64) -> Result<(File, PathBuf), SalvageError> {
         if self.open.as_ref().is_none_or(|(open, ..)| *open != ino) {
             let place =
                 self.state.paths.entry(ino).or_insert_with(|| format!("{STATE_DIR}/new-{ino}").into_bytes());
@@ -225,6 +247,6 @@ impl Output {
     }
 }
 
-fn open(path: &std::path::Path) -> Result<File, SalvageError> {
+pub fn open(path: &std::path::Path) -> Result<File, SalvageError> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).map_err(at(path))
 }

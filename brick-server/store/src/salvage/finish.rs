@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 use super::copies::{Placement, Source};
 use super::extract::Output;
 use super::layers::Stacks;
-use super::state::{STATE_DIR, State};
+use super::state::{CodedLayer, STATE_DIR, State};
 use super::{Partial, Report, SalvageError, at};
 use crate::state::path_hints;
 
@@ -282,6 +282,7 @@ impl Output {
         for (ino, place) in &self.state.paths {
             let path = path_of(Path::new(""), place);
             let mut partial = report.partial.remove(&path).unwrap_or_default();
+            partial.undecoded_bytes = self.state.coded.get(ino).map_or(0, CodedLayer::undecoded_bytes);
             let (mut seen, mut last) = (0, None);
             for (key, variants) in self.state.chunks.range((*ino, 0)..=(*ino, u64::MAX)) {
                 partial.older |= variants.iter().any(|variant| variant.copies.iter().any(|copy| copy.older));
@@ -302,7 +303,9 @@ impl Output {
             for (path, is_lowest) in uses.get(ino).into_iter().flatten().cloned().chain(own) {
                 ours.extend(last.map(|_| path.clone()));
                 // A higher layer has only the chunks that were written.
-                partial.absent_chunks = last.filter(|_| is_lowest).map_or(0, |last| last + 1 - seen);
+                partial.absent_chunks = last
+                    .filter(|_| is_lowest && !self.state.coded.contains_key(ino))
+                    .map_or(0, |last| last + 1 - seen);
                 if partial != Partial::default() {
                     report.partial.entry(path).or_default().add(&partial);
                 }

@@ -4,9 +4,10 @@
 //! run, the layers move into the state directory, and their file is written from them.
 //!
 //! 1. Hints can be a day old, so several data numbers can name one file. The highest one is its top layer.
-//! 2. A layer that is missing has been merged into the next one, or is on another brick together with that one.
+//! 2. A layer that is missing has been merged into the next one, or is on another brick.
+//! 3. A coded layer stands in for a missing one that it has replaced (`coded_layer_lies_below_later_writes`).
 //!
-//! `layers_are_composed` checks both.
+//! `layers_are_composed` checks the first two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -45,12 +46,19 @@ pub struct Stacks {
 impl Stacks {
     pub fn of(state: &State) -> Stacks {
         let mut files = BTreeMap::new();
+        let replaced =
+            state.coded.iter().flat_map(|(data, layer)| layer.replaces.iter().map(move |old| (*old, *data)));
+        let successors: BTreeMap<u64, u64> =
+            replaced.filter(|(old, _)| !state.paths.contains_key(old)).collect();
         // Rule 1: a later entry replaces an earlier one.
         for (data, hints) in &state.names {
             let known = hints.values().filter_map(|hint| path_hints::split(hint).1);
             // A limit only falls, so the lowest one is the newest.
             let newest = known.min_by_key(|file| file.layers.first().map(|top| top.limit));
-            let (ino, layers) = newest.map_or((*data, Vec::new()), |file| (file.ino.0, file.layers));
+            let (ino, mut layers) = newest.map_or((*data, Vec::new()), |file| (file.ino.0, file.layers));
+            for layer in &mut layers {
+                layer.data.0 = successors.get(&layer.data.0).copied().unwrap_or(layer.data.0);
+            }
             files.insert(ino, (*data, layers));
         }
         let tops: BTreeSet<u64> = files.values().map(|(top, _)| *top).collect();

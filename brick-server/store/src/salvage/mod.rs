@@ -12,11 +12,13 @@
 //! 5. Without the index the files are the same, except for clones, holes and deletions
 //!    (`owner_table_replaces_a_lost_index`).
 //! 6. A file with layers has the content of all of them (`layers_are_composed`).
+//! 7. Any k disks of a placement group give its erasure-coded files (`any_k_disks_give_a_coded_file`).
 
 mod catalog;
 mod copies;
 mod extract;
 mod finish;
+mod fragments;
 mod journal_scan;
 mod layers;
 mod state;
@@ -37,6 +39,7 @@ use crate::journal::spill::{self, Spill};
 use crate::journal::write_buffer::WriteBuffer;
 use crate::owners::{self, Owner};
 use crate::state::path_hints::{self, HINTS_FILE};
+use crate::state::saved_map;
 use catalog::{Chunk, Journal, OwnerTable};
 use extract::Output;
 use state::{STATE_DIR, State};
@@ -145,6 +148,8 @@ pub struct Partial {
     pub bad_blocks: Vec<u64>,
     /// Chunks that are not on this brick: they are on others, or are holes.
     pub absent_chunks: u64,
+    /// The bytes of an erasure-coded file that the bricks so far cannot supply. The file has zeros there, or ends early.
+    pub undecoded_bytes: u64,
     /// Whether a lost part of the journal may have held newer content.
     pub older: bool,
     /// Files beside this one with other bricks' copies, which may be newer. The paths are relative to the output.
@@ -159,6 +164,7 @@ impl Partial {
     fn add(&mut self, layer: &Partial) {
         self.bad_blocks.extend(&layer.bad_blocks);
         self.absent_chunks += layer.absent_chunks;
+        self.undecoded_bytes += layer.undecoded_bytes;
         self.older |= layer.older;
         self.kept.extend_from_slice(&layer.kept);
         self.removed_on.extend(layer.removed_on.iter().cloned());
@@ -235,8 +241,9 @@ pub fn salvage(
         report.notes.push(format!("the file paths cannot be read: {error}"));
         BTreeMap::new()
     });
-    let journal = read_journal(dir);
-    let mut files = Output::new(out.to_owned(), state, source, data);
+    // Without the map, salvage knows a fragment by its header.
+    let (journal, map) = (read_journal(dir), saved_map::read(dir).unwrap_or_default());
+    let mut files = Output::new(out.to_owned(), state, source, data, map);
     let log_dir = out.join(STATE_DIR).join(LOG_DIR);
     std::fs::create_dir_all(&log_dir).map_err(at(&log_dir))?;
     let index = RocksIndex::open_read_only(&dir.join(INDEX_DIR), &log_dir)
@@ -261,12 +268,13 @@ pub fn salvage(
         let staleness = Staleness::of(&journal, journal.before(), &mut report);
         for (key, mut chunk) in owned.chunks(&journal) {
             // Keep the chunks that the index gave before its damage showed.
-            if !files.seen.contains(&(key.ino.0, key.index)) {
+            if [&files.seen, &files.fragments].iter().all(|keys| !keys.contains(&(key.ino.0, key.index))) {
                 chunk.older |= staleness.may_be_older(key);
                 write_one(&mut files, key, &chunk, &journal, &mut report, progress)?;
             }
         }
     }
+    files.decode_stripes(&mut report)?;
     for ino in files.seen.iter().map(|(ino, _)| *ino).collect::<BTreeSet<u64>>() {
         if let Some(name) = names.get(&Ino(ino)) {
             files.state.names.entry(ino).or_default().insert(source, name.clone());
@@ -289,7 +297,7 @@ fn note_removed(files: &mut Output, journal: &Journal, table: Option<&FileDisk>,
     let mut had: BTreeMap<(u64, u64), u64> = BTreeMap::new();
     let mut see = |owner: Owner| {
         let key = (owner.key.ino.0, owner.key.index);
-        if !files.seen.contains(&key) {
+        if !files.seen.contains(&key) && !files.state.coded.contains_key(&key.0) {
             let version = had.entry(key).or_default();
             *version = (*version).max(owner.version);
         }

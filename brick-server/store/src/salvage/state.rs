@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! OUT/.brickyard-salvage/state   "BYSALV" | version u16 | postcard of [`State`] | crc32c u32 of all before
-//! OUT/.brickyard-salvage/...     side files: variants of a chunk that may be the newest
+//! OUT/.brickyard-salvage/...     side files: variants of a chunk that may be the newest, and fragments
 //! ```
 //! The directory can be removed after the last brick is salvaged.
 //!
@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use wire::brick::Mask;
+use wire::coded::CodedLayout;
 use wire::publish::publish;
 
 use super::copies::{Source, Variant};
@@ -24,7 +25,7 @@ use super::{SalvageError, at};
 pub const STATE_DIR: &str = ".brickyard-salvage";
 const STATE_FILE: &str = "state";
 const MAGIC: &[u8; 6] = b"BYSALV";
-/// Version 1, of release 0.2.0, lacks the last field.
+/// Version 1, of release 0.2.0, lacks the last two fields.
 const VERSION: u16 = 2;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
@@ -50,6 +51,21 @@ pub struct State {
     pub chains: BTreeSet<(Source, u32)>,
     /// The blocks that a variant covers as a layer, by its chunk and digest. Other variants cover all their blocks.
     pub covers: BTreeMap<((u64, u64), u64), Mask>,
+    /// The erasure-coded layers, by data number.
+    pub coded: BTreeMap<u64, CodedLayer>,
+}
+
+/// What the output has of an erasure-coded layer.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CodedLayer {
+    /// Its layout, once a header has been readable.
+    pub layout: Option<CodedLayout>,
+    /// The data numbers of the layers that it has replaced.
+    pub replaces: Vec<u64>,
+    /// The intact blocks of each fragment in the state directory, by chunk index.
+    pub fragments: BTreeMap<u64, Mask>,
+    /// The bytes of each stripe that are in the layer's file.
+    pub recovered: BTreeMap<u64, u64>,
 }
 
 impl State {
@@ -97,7 +113,7 @@ impl State {
         let version = u16::from_le_bytes([body[HEAD_BYTES - 2], body[HEAD_BYTES - 1]]);
         let fields = match version {
             // One zero is an empty map.
-            1 => [&body[HEAD_BYTES..], &[0]].concat(),
+            1 => [&body[HEAD_BYTES..], &[0, 0]].concat(),
             VERSION => body[HEAD_BYTES..].to_vec(),
             _ => return Err(format!("it has version {version}, this program knows {VERSION}")),
         };

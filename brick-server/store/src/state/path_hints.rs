@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use wire::id::Ino;
 use wire::layer::{Layer, LayeredFile};
+use wire::layout::FileLayout;
 
 use crate::disk::watchdog::Watchdog;
 use crate::mutex::lock;
@@ -73,7 +74,7 @@ pub fn hint_with_layers(path: &[u8], file: &LayeredFile) -> Bytes {
     [path, b"\0", numbers.join(" ").as_bytes()].concat().into()
 }
 
-/// The path in a hint, and the file's layers if it has valid ones.
+/// The path in a hint, and the file's layers if it has valid ones. A hint has no placements.
 pub fn split(hint: &[u8]) -> (&[u8], Option<LayeredFile>) {
     let Some(end) = hint.iter().position(|byte| *byte == 0) else { return (hint, None) };
     let parse = |text: &[u8]| {
@@ -84,7 +85,10 @@ pub fn split(hint: &[u8]) -> (&[u8], Option<LayeredFile>) {
             .collect::<Option<_>>()?;
         let (ino, rest) = numbers.split_first()?;
         let (pairs @ [_, ..], []) = rest.as_chunks::<2>() else { return None };
-        let layers = pairs.iter().map(|&[data, limit]| Layer { data: Ino(data), limit }).collect();
+        let layers = pairs
+            .iter()
+            .map(|&[data, limit]| Layer { limit, ..Layer::base(Ino(data), FileLayout::default()) })
+            .collect();
         Some(LayeredFile { ino: Ino(*ino), layers })
     };
     (&hint[..end], parse(&hint[end + 1..]))
@@ -277,7 +281,8 @@ mod tests {
     /// The bytes are a disk format.
     #[test]
     fn layers_round_trip() {
-        let layers = vec![Layer { data: Ino(9), limit: 5000 }, Layer::base(Ino(7))];
+        let base = Layer::base(Ino(7), FileLayout::default());
+        let layers = vec![Layer { data: Ino(9), limit: 5000, ..base }, base];
         let file = LayeredFile { ino: Ino(7), layers };
         let hint = hint_with_layers(b"/a b", &file);
         assert_eq!(&hint[..], b"/a b\x007 9 5000 7 0");

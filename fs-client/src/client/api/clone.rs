@@ -82,7 +82,7 @@ impl Client {
     /// Returns whether a range can be cloned. A destination that has only zeros takes the source's layout for that.
     pub(super) async fn prepare_clone(&self, from: &File, to: &Arc<File>, span: Span) -> Result<bool, Error> {
         let source = self.settled(&from.inode).await?;
-        if source.kept || self.files.stack(&from.inode).await?.inherits_from(span.from) {
+        if source.kept || !self.files.stack(&from.inode).await?.is_flat_from(span.from) {
             return Ok(false);
         }
         let turn = self.begin_change(to).await?;
@@ -90,7 +90,9 @@ impl Client {
         let fits = |layout: FileLayout| self.is_colocated(&source.layout, &layout, span);
         let layout = || to.inode.state().stored.attr.layout;
         let is_layered = to.inode.state().stored.attr.layered.0;
-        if !fits(layout()) && fits(source.layout) && !is_layered {
+        // In another pool, the destination would not have the copies of its class.
+        let is_same_pool = source.layout.pool() == layout().pool();
+        if !fits(layout()) && fits(source.layout) && !is_layered && is_same_pool {
             self.files.sync(vec![to.inode.clone()]).await?;
             match self.has_only_zeros(to).await {
                 Ok(true) => self.files.change_layout(to, source.layout).await?,
@@ -140,10 +142,10 @@ impl Client {
                 self.files.update(inode, |state| (state.writeback.losses(), state.stored.attr.clone()));
             let (source_stack, stack) = (self.files.stack(&from.inode).await?, inode.state().stack(inode));
             if source.kept
-                || source_stack.inherits_from(span.from)
+                || !source_stack.is_flat_from(span.from)
                 || stack.inherits_from(span.to)
                 || source.size < span.from + span.len
-                || !self.is_colocated(&source.layout, &attr.layout, span)
+                || !self.is_colocated(&source_stack.layout, &attr.layout, span)
             {
                 return Ok(0);
             }
@@ -151,7 +153,7 @@ impl Client {
             let changes = self.plan_clone([from, to], &source_stack, span).await?;
             let cloned = self.files.share_blocks(|| self.clone_target(to), changes, &mut deltas).await;
             // A source whose layer has been merged and freed would have given holes.
-            let cloned = cloned.and_then(|()| source_stack.check());
+            let cloned = cloned.and_then(|()| self.rpc().check_layers(&source_stack));
             let delta = deltas.values_mut().map(std::mem::take).sum();
             self.change_cache((to, &turn), |state, now| {
                 state.writeback.modify(span.to + span.len, delta, now)

@@ -22,6 +22,7 @@ mod sync;
 mod trash;
 mod volumes;
 mod watch;
+mod worker;
 mod write;
 mod xattrs;
 
@@ -44,6 +45,7 @@ pub(crate) use open::Found;
 pub(crate) use privileges::{CAPABILITIES, without_privileges};
 pub(crate) use read::Reader;
 pub use space::FallocateMode;
+pub use worker::Worker;
 pub(crate) use write::Position;
 
 use super::file::Files;

@@ -141,7 +141,7 @@ impl Files {
         let asked = Some(asked).filter(|_| !self.rpc.is_leaderless());
         self.update(inode, |state| {
             state.learn((*file).clone(), asked);
-            state.confirm_layers(&file.layers, asked_at);
+            state.confirm_layers(&file, asked_at);
         });
         Ok(*file)
     }

@@ -43,7 +43,7 @@ impl Listener for Files {
         if !dirs.is_empty() {
             self.namespace.want_delegations(dirs);
         }
-        files.merges.iter().for_each(|job| self.start_merge(session, *job));
+        files.jobs.iter().for_each(|job| self.start_job(session, job));
         self.answer(files);
     }
 

@@ -198,10 +198,10 @@ impl State {
         self.foreign_writes += u64::from(is_foreign);
         self.version +=
             u64::from(is_foreign || (old.size, old.mtime, old.kept) != (new.size, new.mtime, new.kept));
-        self.saw(new);
-        if file.layers != self.stored.layers {
+        if (new.layered, &file.layers) != (old.layered, &self.stored.layers) {
             self.layers_confirmed = None;
         }
+        self.saw(new);
         (self.stored, self.is_known) = (file, true);
     }
 

@@ -13,7 +13,7 @@ use wire::brick::{Extent, Overlay, WriteOp};
 use wire::chunk::BLOCK_BYTES;
 use wire::layer::Layer;
 use wire::layout::Piece;
-use wire::meta::{CloneFile, FsReply, FsRequest, LeaseRequest};
+use wire::meta::{Attr, CloneFile, FileState, FsReply, FsRequest, LeaseRequest};
 use wire::status::FsError;
 use wire::version::Added;
 
@@ -27,20 +27,31 @@ use crate::error::Error;
 impl State {
     /// Where the file's chunks are, by the stored state.
     pub(crate) fn stack(&self, inode: &Inode) -> Stack {
-        Stack::new(inode.ino, self.stored.attr.layout, &self.stored.layers, self.validity())
+        let Attr { layout, layered, .. } = self.stored.attr;
+        if layered.0 && self.stored.layers.is_empty() {
+            // The state is made from attributes. This list has expired from the start.
+            return Stack::new(inode.ino, layout, &[Layer::base(inode.ino, layout)], Validity::Unconfirmed);
+        }
+        Stack::new(inode.ino, layout, &self.stored.layers, self.validity())
     }
 
     fn validity(&self) -> Validity {
         match self.layers_confirmed {
-            _ if !self.stored.attr.layered.0 => Validity::Lasting,
+            // The namespace converts no file that is leased.
+            _ if !self.stored.attr.layered.0 && self.writeback.lease.grant().is_some() => Validity::Lasting,
             Some(asked) => Validity::Confirmed(asked),
             None => Validity::Unconfirmed,
         }
     }
 
+    /// See [`Stack::is_old`].
+    fn is_list_old(&self) -> bool {
+        self.stored.attr.layered.0 && self.validity().is_old()
+    }
+
     /// Notes the layers in the reply to a request of this time.
-    pub(super) fn confirm_layers(&mut self, layers: &[Layer], asked: RequestTime) {
-        if !layers.is_empty() && layers == &self.stored.layers[..] {
+    pub(super) fn confirm_layers(&mut self, file: &FileState, asked: RequestTime) {
+        if (file.attr.layered, &file.layers) == (self.stored.attr.layered, &self.stored.layers) {
             self.layers_confirmed = Some(asked);
         }
     }
@@ -53,7 +64,7 @@ impl Files {
         inode: &Arc<Inode>,
         mut work: impl FnMut(Stack) -> F,
     ) -> Result<T, Error> {
-        let (mut retry, mut is_old) = (self.rpc.retry(), inode.state().validity().is_old());
+        let (mut retry, mut is_old) = (self.rpc.retry(), inode.state().is_list_old());
         loop {
             if is_old {
                 Box::pin(self.renew_layers(inode)).await?;
@@ -76,7 +87,8 @@ impl Files {
 
     /// A file's layers, with enough time left for some requests.
     pub(crate) async fn stack(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<Stack, Error> {
-        self.with_layers(inode, |stack| std::future::ready(stack.check().map(|()| stack))).await
+        self.with_layers(inode, |stack| std::future::ready(self.rpc.check_layers(&stack).map(|()| stack)))
+            .await
     }
 
     /// Where a chunk of a file holds data.
@@ -101,15 +113,16 @@ impl Files {
         };
         let overlay = Overlay { offset: piece.offset, len: piece.len, is_hole };
         let blocks = overlay.blocks();
-        let (before, after) = tokio::try_join!(
+        let (before, after, below) = tokio::try_join!(
             self.inherited(stack, piece.index, blocks.start * BLOCK_BYTES..overlay.offset),
             self.inherited(stack, piece.index, overlay.end()..blocks.end * BLOCK_BYTES),
+            self.rpc.below(stack, piece.index, blocks.clone()),
         )?;
         let zeros = vec![0; (overlay.offset % BLOCK_BYTES) as usize - before.len()];
         let parts = [&before[..], &zeros[..], &data[..], &after[..]];
         let has_edges = !(before.is_empty() && zeros.is_empty() && after.is_empty());
         let payload = if has_edges { parts.concat().into() } else { data };
-        Ok(Change::new(piece.index, WriteOp::Overlay(Added(overlay)), payload))
+        Ok(Change { below, ..Change::new(piece.index, WriteOp::Overlay(Added(overlay)), payload) })
     }
 
     /// Some bytes of a chunk, as far as the top layer may inherit them. Zeros follow. The read includes the top layer,

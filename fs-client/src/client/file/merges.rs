@@ -6,26 +6,25 @@
 //! 1. The worker reports a job only when the bricks have committed it, and no abandoned request of it is left.
 //! 2. It sends requests only in the session that has the job. The leader fences that session before it assigns the job
 //!    again.
-//! 3. It runs a job once, however often the leader repeats it (`repeated_job_starts_once`).
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedRwLockWriteGuard, RwLock, Semaphore};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use wire::brick::{Merge, WriteOp};
 use wire::chunk::ChunkKey;
-use wire::id::SessionId;
-use wire::layer::MergeJob;
+use wire::id::{MapEpoch, SessionId};
+use wire::job::{JobOutcome, JobReport, MergeTask};
 use wire::meta::{FsRequest, LeaseRequest};
 use wire::version::Added;
 
 use super::Files;
+use super::jobs::Assignment;
 use crate::client::rpc::{Change, ChunkListing, Existing, Stack};
 use crate::error::Error;
-use crate::locked;
 
 /// The most jobs that run at the same time.
 const MAX_JOBS: usize = 8;
@@ -33,24 +32,10 @@ const MAX_JOBS: usize = 8;
 const BATCH: usize = 32;
 /// The pause after a failure.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// How long the worker remembers a job that has ended. The long poll that repeats a job lasts much less.
-const REMEMBERED_FOR: Duration = Duration::from_secs(300);
-
-/// A job's id, with the session that has it.
-type JobKey = (SessionId, u64);
-
-/// The jobs that must not start again.
-#[derive(Debug, Default)]
-struct Known {
-    started: HashSet<JobKey>,
-    /// Those that have ended, oldest first.
-    ended: VecDeque<(Instant, JobKey)>,
-}
 
 /// The state of the worker.
 #[derive(Debug)]
 pub(crate) struct Merges {
-    known: Mutex<Known>,
     slots: Semaphore,
     /// Each step of a job shares it.
     steps: Arc<RwLock<()>>,
@@ -58,7 +43,7 @@ pub(crate) struct Merges {
 
 impl Default for Merges {
     fn default() -> Self {
-        Merges { known: Mutex::default(), slots: Semaphore::new(MAX_JOBS), steps: Arc::default() }
+        Merges { slots: Semaphore::new(MAX_JOBS), steps: Arc::default() }
     }
 }
 
@@ -68,47 +53,25 @@ impl Merges {
     pub(crate) async fn pause(&self) -> OwnedRwLockWriteGuard<()> {
         self.steps.clone().write_owned().await
     }
-
-    /// Rule 3. Returns whether the job is new.
-    fn begin(&self, job: JobKey) -> bool {
-        locked(&self.known).started.insert(job)
-    }
-
-    fn end(&self, job: JobKey, now: Instant) {
-        let Known { started, ended } = &mut *locked(&self.known);
-        let forgotten = ended.partition_point(|(at, _)| *at + REMEMBERED_FOR <= now);
-        for (_, old) in ended.drain(..forgotten) {
-            started.remove(&old);
-        }
-        ended.push_back((now, job));
-    }
 }
 
 /// A job in progress.
 struct Worker {
     files: Arc<Files>,
     session: SessionId,
-    job: MergeJob,
+    id: u64,
+    map: MapEpoch,
+    job: MergeTask,
     /// The chunks before this index are merged.
     next: u64,
     listing: Option<ChunkListing>,
 }
 
 impl Files {
-    /// Runs a job of a session in the background, unless it has started before.
-    pub(super) fn start_merge(self: &Arc<Self>, session: SessionId, job: MergeJob) {
-        if !self.merges.begin((session, job.id)) {
-            return;
-        }
-        let files = self.clone();
-        self.rpc.runtime.spawn(async move {
-            let worker = Worker { files: files.clone(), session, job, next: 0, listing: None };
-            tokio::select! {
-                () = worker.run() => {}
-                () = files.rpc.stopped() => {}
-            }
-            files.merges.end((session, job.id), Instant::now());
-        });
+    /// Returns when the merge is reported, or its session has ended.
+    pub(super) async fn merge(self: &Arc<Self>, assignment: Assignment, job: MergeTask) {
+        let Assignment { session, id, map } = assignment;
+        Worker { files: self.clone(), session, id, map, job, next: 0, listing: None }.run().await;
     }
 }
 
@@ -145,8 +108,8 @@ impl Worker {
 
     /// Merges the next chunks durably. Returns false if none was left.
     async fn merge_batch(&mut self) -> Result<bool, Error> {
-        let (rpc, MergeJob { layout, upper, lower, map, .. }) = (&self.files.rpc, self.job);
-        rpc.reach_map(map).await?;
+        let (rpc, MergeTask { layout, upper, lower }) = (&self.files.rpc, self.job);
+        rpc.reach_map(self.map).await?;
         let mut listing = match self.listing.take() {
             Some(listing) => listing,
             None => ChunkListing::begin(rpc, Stack::plain(upper.data, layout), self.next..u64::MAX).await?,
@@ -163,7 +126,8 @@ impl Worker {
     /// Rule 1.
     async fn report(&self) {
         self.files.rpc.abandoned.until_cancelled(self.job.lower.data).await;
-        let request = FsRequest::Lease(LeaseRequest::Merged(Added(self.job.id)));
+        let report = JobReport { id: self.id, outcome: JobOutcome::Done { allocated_bytes: 0 } };
+        let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
         while self.has_session()
             && let Err(error) = self.files.namespace.fs_in(self.session, request.clone()).await
         {
@@ -173,32 +137,8 @@ impl Worker {
 }
 
 /// The request that merges one chunk of the upper layer.
-fn merge_of(job: &MergeJob, &Existing { index, .. }: &Existing) -> Change {
+fn merge_of(job: &MergeTask, &Existing { index, .. }: &Existing) -> Change {
     let takes_mask = index.saturating_mul(job.layout.chunk_bytes.into()) < job.merged().limit;
     let merge = Merge { from: ChunkKey { ino: job.upper.data, index }, takes_mask };
     Change::new(index, WriteOp::Merge(Added(merge)), Bytes::new())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn repeated_job_starts_once() {
-        let (merges, now) = (Merges::default(), Instant::now());
-        let [first, second, of_next_session] =
-            [(1, 7), (1, 8), (2, 7)].map(|(session, id)| (SessionId(session), id));
-        assert_eq!(
-            [first, first, second, of_next_session].map(|job| merges.begin(job)),
-            [true, false, true, true]
-        );
-        merges.end(first, now);
-        assert!(!merges.begin(first), "the repetition has crossed the report");
-        merges.end(second, now + REMEMBERED_FOR);
-        assert_eq!(
-            locked(&merges.known).started.len(),
-            2,
-            "only the job that has ended long ago is forgotten"
-        );
-    }
 }

@@ -7,9 +7,11 @@
 //! | `creations` | the requests in flight that may bring the write lease of a new file |
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
 //! | `window`, `elastic` | limit the bytes that are dirty or in flight, by the measured rate |
+//! | `stalled` | keeps files with a dead chain outside those limits |
 //! | `current` | makes sure that a read sees the writes of other clients |
 //! | `layers` | renews a file's list of layers, and reads and writes through it |
-//! | `shares`, `merges` | make chunks share blocks durably: for clones, and for the merges that the leader assigns |
+//! | `shares` | changes chunks durably, past the write-back cache |
+//! | `jobs`, `merges` | run the merges, conversions and rebuilds that the leader assigns |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
 //! | `backlog` | closed files whose data is not sent yet |
@@ -29,6 +31,7 @@ mod guards;
 mod handle;
 mod inline;
 mod inode;
+mod jobs;
 mod layers;
 mod leasing;
 mod locks;
@@ -37,6 +40,7 @@ mod pages;
 mod saved;
 mod send;
 mod shares;
+mod stalled;
 mod table;
 mod ticker;
 mod window;
@@ -73,6 +77,7 @@ pub(crate) struct Files {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
+    pub(crate) jobs: jobs::Jobs,
     pub(crate) merges: merges::Merges,
     backlog: backlog::Backlog,
     guards: guards::Guards,
@@ -107,6 +112,7 @@ impl Files {
             namespace: Namespace::new(rpc.clone()),
             table: table::Table::default(),
             locks: locks::Locks::default(),
+            jobs: jobs::Jobs::default(),
             merges: merges::Merges::default(),
             backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),

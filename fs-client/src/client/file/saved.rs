@@ -241,6 +241,7 @@ impl Files {
             namespace: _,
             // Rule 1.
             backlog: _,
+            jobs: _,
             merges: _,
             creations: _,
             recalls: _,

@@ -1,4 +1,4 @@
-//! Sends the changes by which chunks share blocks: clones and merges.
+//! Sends the changes that pass by the write-back cache: clones, merges and the copies of a worker.
 //!
 //! The write-back cache cannot replay such a change later, because its source may be gone by then. The caller therefore
 //! waits until the bricks have committed it.
@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::stuck::part_of_operation;
 
 impl Files {
-    /// Sends changes of different chunks until the bricks have committed them. `target` gives the session and the file
+    /// Sends changes of different blocks until the bricks have committed them. `target` gives the session and the file
     /// for each round. `deltas` gets the change of each chunk's space, counted once.
     pub(crate) async fn share_blocks(
         self: &Arc<Self>,
@@ -27,16 +27,15 @@ impl Files {
         let mut retry = self.rpc.retry();
         while !changes.is_empty() {
             let mut all = BTreeMap::new();
-            for (index, changed) in self.send_all(target()?, &changes).await? {
-                deltas.entry(index).or_insert(changed.allocated_delta_bytes);
-                all.insert(index, changed.holders);
+            for (number, changed) in self.send_all(target()?, &changes).await? {
+                deltas.entry(changes[number].index).or_insert(changed.allocated_delta_bytes);
+                all.insert(number, changed.holders);
             }
             let bricks =
                 all.values().flat_map(|holders| holders.replicas.iter()).map(|holder| holder.brick).collect();
             let commits = self.rpc.commit(bricks, retry.deadline()).await;
-            changes.retain(|change| {
-                all.get(&change.index).is_none_or(|holders| commits.judge(holders) != Verdict::Durable)
-            });
+            let mut verdicts = all.values().map(|holders| commits.judge(holders));
+            changes.retain(|_| verdicts.next() != Some(Verdict::Durable));
             if !changes.is_empty() {
                 retry.pause("the bricks to commit", "one of them has restarted or does not answer").await?;
             }
@@ -44,19 +43,19 @@ impl Files {
         Ok(())
     }
 
-    /// Returns only when no request is in flight any more.
+    /// Returns only when no request is in flight any more. Each result has the position of its change.
     async fn send_all(
         self: &Arc<Self>,
         (session, stack): (SessionId, Stack),
         changes: &[Change],
-    ) -> Result<Vec<(u64, Changed)>, Error> {
+    ) -> Result<Vec<(usize, Changed)>, Error> {
         let mut calls = JoinSet::new();
-        for change in changes {
-            let (files, stack, index, change) = (self.clone(), stack.clone(), change.index, change.clone());
+        for (number, change) in changes.iter().enumerate() {
+            let (files, stack, change) = (self.clone(), stack.clone(), change.clone());
             calls.spawn(part_of_operation(async move {
                 let _slot = files.flight_slots.permits.acquire().await;
                 let changed = files.rpc.change((session, || true), &stack, change, files.rpc.deadline());
-                Ok((index, changed.await?))
+                Ok((number, changed.await?))
             }));
         }
         calls.join_all().await.into_iter().collect()

@@ -7,6 +7,7 @@
 //!    or stays queued for one (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
 //! 4. A request that is only slow is not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see
 //!    [`super::throttle`].
+//! 5. A request to a lost chain fails at once (`lost_chain_fails_reads_and_writes`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +15,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{
-    AbandonedWrite, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent,
-    LayerQuery, LayerRead, Need, WriteOp, WriterId,
+    AbandonedWrite, Below, BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, ChunkSummary, Need,
+    WriteOp, WriterId,
 };
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
 use wire::grant::AccessGrant;
-use wire::id::{BootId, BrickId, CallSeq, Ino, MapEpoch, SessionId};
-use wire::layer::ChunkLayer;
-use wire::layout::{FileLayout, Piece};
+use wire::id::{BootId, BrickId, CallSeq, ChainId, Ino, MapEpoch, SessionId};
+use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
 use wire::net::{Delivery, NetError};
 use wire::status::{Advice, Status};
-use wire::version::{Added, Since};
+use wire::version::Since;
 
 use super::abandoned::Attempts;
 use super::loads::Counted;
@@ -55,11 +55,15 @@ pub(crate) struct Change {
     pub(crate) payload: Bytes,
     /// The file that has the source of a clone.
     pub(crate) source: Option<Ino>,
+    /// The chain of a fragment. Any other chunk follows the file's layout.
+    pub(crate) chain: Option<ChainId>,
+    /// What lies below an overlay.
+    pub(crate) below: Below,
 }
 
 impl Change {
     pub(crate) fn new(index: u64, op: WriteOp, payload: Bytes) -> Change {
-        Change { index, op, payload, source: None }
+        Change { index, op, payload, source: None, chain: None, below: Below::default() }
     }
 }
 
@@ -75,20 +79,29 @@ fn may_come_back(chain: &Chain) -> bool {
     chain.members.iter().any(|m| matches!(m.state, ReplicaState::Offline | ReplicaState::LastServing))
 }
 
-fn chain_of<'a>(map: &'a ClusterMap, layout: &FileLayout, index: u64) -> Option<&'a Chain> {
-    map.chains.get(&layout.chain(map, index)?)
+/// How a request finds the chain of its chunk.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Route {
+    Layout(FileLayout),
+    Chain(ChainId),
 }
 
-fn extents_of((reply, _): (BrickReply, Bytes)) -> Result<Vec<Extent>, Error> {
-    match reply {
-        BrickReply::Extents { extents, .. } => Ok(extents),
-        _ => Err(Error::unexpected("a brick", "extents")),
+impl Route {
+    fn id(self, map: &ClusterMap, key: ChunkKey) -> Option<ChainId> {
+        match self {
+            Route::Layout(layout) => layout.chain(map, key.index),
+            Route::Chain(id) => Some(id),
+        }
+    }
+
+    fn chain(self, map: &ClusterMap, key: ChunkKey) -> Option<&Chain> {
+        map.chains.get(&self.id(map, key)?)
     }
 }
 
 impl Rpc {
     /// One attempt of a call whose turn has come.
-    async fn transfer(
+    pub(super) async fn transfer(
         &self,
         (map, chain): (&ClusterMap, &Chain),
         turn: Turn,
@@ -188,22 +201,25 @@ impl Rpc {
 
     /// Tries the serving replicas of a chunk's chain until one replies. The reply is expected to have the given amount
     /// of data.
-    async fn ask_members(
+    pub(super) async fn ask_members(
         &self,
-        (stack, key): (&Stack, ChunkKey),
+        (stack, route, key): (&Stack, Route, ChunkKey),
         (bytes, needs): (u32, impl Fn() -> Vec<Need>),
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
-        let (mut retry, layout) = (self.retry(), &stack.layout);
+        let mut retry = self.retry();
+        let checked = |answer: (BrickReply, Bytes)| {
+            let is_whole = stack.is_plain && bytes > 0 && answer.1.len() == bytes as usize;
+            if is_whole { Ok(answer) } else { self.check_layers(stack).map(|()| answer) }
+        };
         let needs = || needs().into_iter().map(|need| (stack.file, need)).collect();
         let (mut damaged_rounds, mut standing) = (0, Standing::New);
         let mut rejected = Vec::new();
         'round: loop {
-            stack.check()?;
             let grants = self.grants_for(&needs, &rejected, retry.deadline()).await?;
             let map = self.map();
             let mut last = format!("the chain of chunk {key} has no serving replica");
-            if let Some(chain) = chain_of(&map, layout, key.index) {
+            if let Some(chain) = route.chain(&map, key) {
                 let mut members = self.loads.rank(chain.serving().collect());
                 let asked = members.len();
                 let mut damaged = 0;
@@ -220,7 +236,7 @@ impl Rpc {
                     let call =
                         (request(ChainRef { id: chain.id, epoch: chain.epoch }), &grants[..], Bytes::new());
                     let error = match self.transfer((&map, chain), turn, call, &retry).await {
-                        Ok(answer) => return stack.check().map(|()| answer),
+                        Ok(answer) => return checked(answer),
                         Err(error) => error,
                     };
                     standing = Standing::Again;
@@ -251,20 +267,21 @@ impl Rpc {
                 }
             }
             if self.is_leaderless()
-                && let Some(chain) = chain_of(&map, layout, key.index)
+                && let Some(chain) = route.chain(&map, key)
                 && let Some(back) = request(ChainRef { id: chain.id, epoch: chain.epoch }).to_stale_read()
             {
                 let attempt = retry.attempt(self.config.attempt_timeout);
                 if let Some(answer) = self.ask_what_was(&map, chain, (back, &grants), attempt).await {
-                    return stack.check().map(|()| answer);
+                    return checked(answer);
                 }
             }
-            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
+            self.check_layers(stack)?;
+            self.pause_for_chain(&mut retry, &map, (route, key), &last).await?;
         }
     }
 
     /// Makes a stale read from a chain without a serving replica. It returns the data as of the loss of the namespace.
-    async fn ask_what_was(
+    pub(super) async fn ask_what_was(
         &self,
         map: &ClusterMap,
         chain: &Chain,
@@ -285,11 +302,14 @@ impl Rpc {
         &self,
         retry: &mut Retry<'_>,
         map: &ClusterMap,
-        (layout, key): (&FileLayout, ChunkKey),
+        (route, key): (Route, ChunkKey),
         last: &str,
     ) -> Result<(), Error> {
+        if route.id(map, key).is_some_and(|chain| map.is_lost(chain)) {
+            return Err(Error::Lost { key });
+        }
         self.pause_for_map(retry, map.epoch, "the bricks", last).await?;
-        let epoch_in = |map: &ClusterMap| chain_of(map, layout, key.index).map(|chain| chain.epoch);
+        let epoch_in = |map: &ClusterMap| route.chain(map, key).map(|chain| chain.epoch);
         if epoch_in(&self.map()) != epoch_in(map) {
             // A new head may need a moment, however long the client has waited for the old one.
             retry.hurry();
@@ -297,64 +317,38 @@ impl Rpc {
         Ok(())
     }
 
-    /// The bytes of a piece. Missing bytes at the end are zeros.
-    pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
-        let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
-        let answer = if stack.inherits_from(index * u64::from(stack.layout.chunk_bytes)) {
-            Box::pin(self.ask_layers(stack, index, LayerQuery::Bytes(Extent { offset, len }))).await?
-        } else {
-            let read = |chain| BrickRequest::Read { chain, key, offset, len };
-            self.ask_members((stack, key), (len, || vec![Need::Read(key.ino)]), read).await?
-        };
-        match answer {
-            (BrickReply::Read { .. } | BrickReply::Done, payload) if payload.len() <= len as usize => {
-                Ok(payload)
-            }
-            _ => Err(Error::unexpected("a brick", "the bytes asked for")),
-        }
-    }
-
-    /// Where a chunk holds data.
-    pub(crate) async fn extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
-        let key = stack.key(index);
-        extents_of(if stack.inherits_from(index * u64::from(stack.layout.chunk_bytes)) {
-            Box::pin(self.ask_layers(stack, index, LayerQuery::Data)).await?
-        } else {
-            let request = |chain| BrickRequest::Extents { chain, key };
-            self.ask_members((stack, key), (0, || vec![Need::Extents(key.ino)]), request).await?
-        })
-    }
-
-    /// Where the layers have data in a chunk, or a hole that hides lower layers.
-    pub(crate) async fn covered(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
-        extents_of(self.ask_layers(stack, index, LayerQuery::Covered).await?)
-    }
-
-    async fn ask_layers(
-        &self,
-        stack: &Stack,
-        index: u64,
-        query: LayerQuery,
-    ) -> Result<(BrickReply, Bytes), Error> {
-        let read = LayerRead { index, layers: stack.in_chunk(index), query };
-        let bytes = if let LayerQuery::Bytes(range) = query { range.len } else { 0 };
-        let request = |chain| BrickRequest::ReadLayers(Added((chain, read.clone())));
-        self.ask_members((stack, stack.key(index)), (bytes, || Need::of_layers(&read)), request).await
-    }
-
     /// Chunks of the layer `ino` that exist in the chain of chunk `lane`, in order from an index on, `max` at most; and
     /// whether none comes after.
     pub(crate) async fn file_chunks(
         &self,
-        (stack, ino): (&Stack, Ino),
+        (stack, ino, layout): (&Stack, Ino, FileLayout),
         lane: u64,
         from: u64,
         max: u32,
     ) -> Result<(Vec<ChunkSummary>, bool), Error> {
         let key = ChunkKey { ino, index: lane };
         let list = |chain| BrickRequest::ListFile { chain, ino, from, max };
-        match self.ask_members((stack, key), (0, || vec![Need::Extents(ino)]), list).await? {
+        match self
+            .ask_members((stack, Route::Layout(layout), key), (0, || vec![Need::Extents(ino)]), list)
+            .await?
+        {
             (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
+            _ => Err(Error::unexpected("a brick", "chunks")),
+        }
+    }
+
+    /// The next chunks of all files in a chain, in key order, and whether they are the last ones. No grant allows this.
+    pub(crate) async fn chain_chunks(
+        &self,
+        chain: ChainId,
+        after: Option<ChunkKey>,
+        max: u32,
+    ) -> Result<(Vec<ChunkSummary>, bool), Error> {
+        let key = after.unwrap_or(ChunkKey { ino: Ino(0), index: 0 });
+        let stack = Stack::plain(key.ino, FileLayout::default());
+        let list = |_| BrickRequest::List { chain: Some(chain), after, max };
+        match self.ask_members((&stack, Route::Chain(chain), key), (0, Vec::new), list).await? {
+            (BrickReply::Chunks { chunks, end }, _) if end || !chunks.is_empty() => Ok((chunks, end)),
             _ => Err(Error::unexpected("a brick", "chunks")),
         }
     }
@@ -368,13 +362,12 @@ impl Rpc {
         &self,
         (session, is_wanted): (SessionId, impl Fn() -> bool),
         stack: &Stack,
-        Change { index, op, payload, source }: Change,
+        Change { index, op, payload, source, chain, below }: Change,
         deadline: Instant,
     ) -> Result<Changed, Error> {
         let (key, number) = (stack.key(index), self.loads.number());
         let writer = WriterId { session, seq: CallSeq(number.seq) };
-        let below: Vec<ChunkLayer> =
-            if matches!(op, WriteOp::Overlay(_)) { stack.in_chunk(index).split_off(1) } else { Vec::new() };
+        let route = chain.map_or(Route::Layout(stack.layout), Route::Chain);
         let mut attempts = Attempts::new(self, stack.file);
         let request = |chain: ChainRef, current: SessionId| {
             if current != session || !is_wanted() {
@@ -386,12 +379,12 @@ impl Rpc {
         };
         let file_of = |need: Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
         let needs = || {
-            Need::of_write(key.ino, session, op, &below)
+            Need::of_write(key.ino, session, op, &below.layers)
                 .into_iter()
                 .map(|need| (file_of(need), need))
                 .collect()
         };
-        let answer = self.ask_head((&stack.layout, key), needs, request, payload, deadline).await;
+        let answer = self.ask_head((route, key), needs, request, payload, deadline).await;
         attempts.end(&answer);
         match answer? {
             (chain, BrickReply::Written { allocated_delta_bytes, replicas: members, .. })
@@ -406,7 +399,7 @@ impl Rpc {
     /// Sends a request to the current head of a chunk's chain until it replies. Also returns the chain at that time.
     async fn ask_head(
         &self,
-        (layout, key): (&FileLayout, ChunkKey),
+        (route, key): (Route, ChunkKey),
         needs: impl Fn() -> Vec<(Ino, Need)>,
         mut request: impl FnMut(ChainRef, SessionId) -> Result<BrickRequest, Error>,
         payload: Bytes,
@@ -417,7 +410,7 @@ impl Rpc {
         let mut rejected = Vec::new();
         loop {
             let grants = self.grants_for(&needs, &rejected, retry.deadline()).await?;
-            let head_in = |map: &ClusterMap| chain_of(map, layout, key.index).and_then(Chain::head);
+            let head_in = |map: &ClusterMap| route.chain(map, key).and_then(Chain::head);
             let turn =
                 self.writing.turn(head_in(&self.map()).as_slice(), payload.len() as u64, standing).await;
             retry.excuse(turn.as_ref().map_or(Duration::ZERO, |turn| turn.excused));
@@ -427,7 +420,7 @@ impl Rpc {
                 continue;
             }
             let mut last = format!("the chain of chunk {key} has no serving replica");
-            if let Some((chain, turn)) = chain_of(&map, layout, key.index).zip(turn) {
+            if let Some((chain, turn)) = route.chain(&map, key).zip(turn) {
                 let head = turn.brick;
                 let request = request(ChainRef { id: chain.id, epoch: chain.epoch }, session)?;
                 let call = (request, &grants[..], payload.clone());
@@ -453,7 +446,7 @@ impl Rpc {
                     _ => {}
                 }
             }
-            self.pause_for_chain(&mut retry, &map, (layout, key), &last).await?;
+            self.pause_for_chain(&mut retry, &map, (route, key), &last).await?;
         }
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use wire::brick::ChunkSummary;
 use wire::id::Ino;
+use wire::layer::Placement;
 
 use super::{Rpc, Stack};
 use crate::error::Error;
@@ -103,6 +104,15 @@ impl Lanes {
         lane.end = end || lane.from == before || lane.from >= self.until;
     }
 
+    /// Answers for a coded layer, which has one lane. The chunks before the index `whole` are full.
+    fn fill_without_holes(&mut self, whole: u64) {
+        for (lane, from) in self.wanted() {
+            let chunk =
+                |index| Existing { index, fill: if index < whole { Fill::Whole } else { Fill::Part } };
+            self.fill(lane, (from..).take(LARGEST_PAGE as usize).map(chunk), false);
+        }
+    }
+
     /// The index of the next chunk; only to be asked when nothing is wanted.
     fn peek(&self) -> Option<u64> {
         self.lanes.iter().filter_map(|lane| lane.found.front()).map(|chunk| chunk.index).min()
@@ -120,6 +130,7 @@ impl Lanes {
 /// The chunks of one layer.
 struct LayerListing {
     data: Ino,
+    placement: Placement,
     /// Higher layers hide it from this offset on.
     visible_end: u64,
     lanes: Lanes,
@@ -140,18 +151,27 @@ impl ChunkListing {
     /// # Errors
     /// The file's chains are unknown.
     pub(crate) async fn begin(rpc: &Arc<Rpc>, stack: Stack, indexes: Range<u64>) -> Result<Self, Error> {
-        let mut chains = stack.layout.chains(&rpc.map());
-        if chains.is_none() {
-            // The file is younger than the map: any question about it waits for a newer one.
-            rpc.extents(&stack, indexes.start).await?;
-            chains = stack.layout.chains(&rpc.map());
+        let (visible, mut layers) = (stack.visible().zip(stack.placements()).collect::<Vec<_>>(), Vec::new());
+        for ((data, visible_end), placement) in visible {
+            let (chains, end) = match placement {
+                Placement::Replicated(layout) => {
+                    if layout.chains(&rpc.map()).is_none() {
+                        // The layer is younger than the map: any question about it waits for a newer one.
+                        rpc.file_chunks((&stack, data, layout), 0, 0, 1).await?;
+                    }
+                    (layout.chains(&rpc.map()), visible_end)
+                }
+                Placement::Coded(layout) => (Some(1), visible_end.min(layout.size)),
+            };
+            let chains = chains.ok_or_else(|| Error::unexpected("the namespace", "the table of a file"))?;
+            let until = indexes.end.min(end.div_ceil(stack.layout.chunk_bytes.into()));
+            layers.push(LayerListing {
+                data,
+                placement,
+                visible_end,
+                lanes: Lanes::new(chains, indexes.start, until),
+            });
         }
-        let chains = chains.ok_or_else(|| Error::unexpected("the namespace", "the table of a file"))?;
-        let layer = |(data, visible_end): (Ino, u64)| {
-            let until = indexes.end.min(visible_end.div_ceil(stack.layout.chunk_bytes.into()));
-            LayerListing { data, visible_end, lanes: Lanes::new(chains, indexes.start, until) }
-        };
-        let layers = stack.visible().map(layer).collect();
         Ok(Self { rpc: rpc.clone(), stack: Arc::new(stack), layers, page: FIRST_PAGE })
     }
 
@@ -170,14 +190,22 @@ impl ChunkListing {
     async fn fetch(&mut self) -> Result<(), Error> {
         loop {
             let mut calls = JoinSet::new();
-            for (depth, LayerListing { data, lanes, .. }) in self.layers.iter().enumerate() {
+            let chunk_bytes = self.stack.layout.chunk_bytes;
+            for (depth, LayerListing { data, placement, lanes, .. }) in self.layers.iter_mut().enumerate() {
+                let layout = match *placement {
+                    Placement::Replicated(layout) => layout,
+                    Placement::Coded(layout) => {
+                        lanes.fill_without_holes(layout.size / u64::from(chunk_bytes));
+                        continue;
+                    }
+                };
                 for (lane, from) in lanes.wanted() {
                     // A brick reads the chunks of all its chains to fill a page, so a short range gets a short page.
                     let share = (lanes.until - from).div_ceil(lanes.lanes.len() as u64);
                     let page = u32::try_from(share).map_or(self.page, |share| share.min(self.page));
                     let (rpc, stack, data) = (self.rpc.clone(), self.stack.clone(), *data);
                     calls.spawn(part_of_operation(async move {
-                        (depth, lane, rpc.file_chunks((&stack, data), lane, from, page).await)
+                        (depth, lane, rpc.file_chunks((&stack, data, layout), lane, from, page).await)
                     }));
                 }
             }
@@ -187,7 +215,6 @@ impl ChunkListing {
             while let Some(done) = calls.join_next().await {
                 let (depth, lane, answer) = done.map_err(|_| Error::Stopping)?;
                 let (chunks, end) = answer?;
-                let chunk_bytes = self.stack.layout.chunk_bytes;
                 self.layers[depth].lanes.fill(
                     lane,
                     chunks.iter().map(|chunk| Existing::of(chunk, chunk_bytes)),

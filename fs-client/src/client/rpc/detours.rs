@@ -77,6 +77,11 @@ impl Contact {
         }
     }
 
+    /// Since when a request has been waiting without any reply from the brick.
+    pub(super) fn quiet_since(&self) -> Option<Instant> {
+        self.quiet
+    }
+
     fn is_to_be_probed(&self, now: Instant) -> bool {
         let is_quiet = self.quiet.is_some_and(|since| now.saturating_duration_since(since) >= PROBE_AFTER);
         self.deaf.is_some() || is_quiet

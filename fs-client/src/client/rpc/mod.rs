@@ -2,11 +2,15 @@
 
 mod abandoned;
 mod bricks;
+mod cells;
 mod chunks;
 mod clock;
+mod coded;
 mod commits;
 mod detours;
+mod extents;
 mod grants;
+mod layered;
 mod leaderless;
 mod loads;
 mod long_poll;
@@ -37,6 +41,7 @@ use wire::net::Net;
 pub(crate) use bricks::{Change, Changed};
 pub(crate) use chunks::{ChunkListing, Existing, Fill};
 pub(crate) use commits::Urgency;
+pub(crate) use extents::without;
 pub(crate) use leaderless::reads_file;
 pub(crate) use long_poll::LongPoll;
 pub(crate) use namespace::Answer;
@@ -67,7 +72,7 @@ pub(crate) trait Listener: Send + Sync {
     fn renewed_late(&self);
     /// The files to report to a new leader.
     fn open_files(&self) -> Vec<(Ino, Access)>;
-    /// Other clients wait for write leases or directory delegations, or the leader has merges for `session`.
+    /// Other clients wait for write leases or directory delegations, or the leader has jobs for `session`.
     fn recalled(self: Arc<Self>, session: SessionId, files: LeaseRecalls, dirs: &[Ino]);
     /// These locks have been broken.
     fn locks_broken(self: Arc<Self>, recalls: Vec<LockRecall>);
@@ -96,6 +101,7 @@ pub(crate) struct Rpc {
     grants: grants::Grants,
     loads: loads::Loads,
     batches: commits::Batches,
+    cells: cells::Cells,
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
@@ -141,6 +147,7 @@ impl Rpc {
             grants: grants::Grants::default(),
             loads: loads::Loads::default(),
             batches: commits::Batches::default(),
+            cells: cells::Cells::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),
@@ -203,6 +210,14 @@ impl Rpc {
         }
     }
 
+    /// Runs a computation that takes too long for a thread of the runtime.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.runtime.spawn_blocking(work).await.map_err(|_| Error::Stopping)
+    }
+
     pub(crate) fn is_restricted(&self) -> bool {
         self.net.holder().restrictions.any()
     }
@@ -227,9 +242,9 @@ impl Rpc {
         self.has_room.load(Ordering::Relaxed)
     }
 
-    /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than data has replicas.
+    /// The largest file to store inline, in bytes. It is 0 if the namespace has fewer servers than a pool has copies.
     pub(crate) fn inline_limit(&self) -> u64 {
-        let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().replicas);
+        let has_copies = self.voters.load(Ordering::Relaxed) >= usize::from(self.map().most_copies());
         if has_copies { self.config.kept_bytes.min(wire::meta::MAX_INLINE_BYTES) as u64 } else { 0 }
     }
 }

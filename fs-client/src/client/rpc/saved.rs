@@ -115,6 +115,7 @@ impl Rpc {
             grants: _,
             has_grants: _,
             batches: _,
+            cells: _,
             writing: _,
             reading: _,
             listener: _,

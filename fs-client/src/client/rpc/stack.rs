@@ -3,14 +3,19 @@
 //! The namespace merges and frees layers without a recall, so a list of layers is valid only for a time.
 //!
 //! 1. The client uses no reply of a brick that arrives after the list has expired (`list_of_layers_expires`).
+//! 2. A conversion frees the chunks of a *plain* file, which has no list, in the same way. Freed chunks read as holes. In
+//!    a cluster with pools, rule 1 therefore also covers each reply about a plain file that lacks some bytes
+//!    (`idle_reader_follows_a_conversion`).
 
 use std::time::Duration;
 
 use wire::chunk::ChunkKey;
+use wire::coded::CodedLayout;
 use wire::id::Ino;
-use wire::layer::{self, ChunkLayer, LIST_LIFETIME, Layer};
+use wire::layer::{self, ChunkLayer, LIST_LIFETIME, Layer, Placement};
 use wire::layout::FileLayout;
 
+use super::Rpc;
 use super::session::{RequestTime, slept};
 use crate::error::Error;
 
@@ -40,13 +45,24 @@ impl Validity {
     }
 }
 
+/// Adjacent layers of one chunk that one request can read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Run {
+    /// Layers with the same layout, from the top. There is at least one.
+    Replicated(FileLayout, Vec<ChunkLayer>),
+    Coded(CodedLayout, ChunkLayer),
+}
+
 /// The layers of one file. There is at least one.
 #[derive(Debug, Clone)]
 pub(crate) struct Stack {
     /// The file, for which the namespace issues access grants.
     pub(crate) file: Ino,
+    /// The layout of a leased top layer. All replicated layers have its chunk size.
     pub(crate) layout: FileLayout,
     layers: Vec<Layer>,
+    /// Whether the file has no list of layers.
+    pub(super) is_plain: bool,
     validity: Validity,
 }
 
@@ -58,8 +74,9 @@ impl Stack {
 
     /// An empty list stands for the chunks with the file's own number.
     pub(crate) fn new(file: Ino, layout: FileLayout, layers: &[Layer], validity: Validity) -> Stack {
-        let layers = if layers.is_empty() { vec![Layer::base(file)] } else { layers.to_vec() };
-        Stack { file, layout, layers, validity }
+        let is_plain = layers.is_empty();
+        let layers = if is_plain { vec![Layer::base(file, layout)] } else { layers.to_vec() };
+        Stack { file, layout, layers, is_plain, validity }
     }
 
     pub(crate) fn top(&self) -> Layer {
@@ -74,6 +91,36 @@ impl Stack {
     /// Whether a lower layer shows at this offset or after it.
     pub(crate) fn inherits_from(&self, offset: u64) -> bool {
         offset < self.top().limit
+    }
+
+    /// Whether the chunks that [`Stack::key`] and the file's layout name have all data from this offset on.
+    pub(crate) fn is_flat_from(&self, offset: u64) -> bool {
+        !self.inherits_from(offset) && self.top().placement == Placement::Replicated(self.layout)
+    }
+
+    /// The offset in the file at which a chunk begins.
+    pub(crate) fn start_of(&self, index: u64) -> u64 {
+        index.saturating_mul(self.layout.chunk_bytes.into())
+    }
+
+    /// The placement of each layer, from the top.
+    pub(super) fn placements(&self) -> impl Iterator<Item = Placement> {
+        self.layers.iter().map(|layer| layer.placement)
+    }
+
+    /// The layers that are visible in a chunk, grouped by the bricks that have them.
+    pub(super) fn runs(&self, index: u64) -> Vec<Run> {
+        let mut runs = Vec::new();
+        for (layer, placement) in self.in_chunk(index).into_iter().zip(self.placements()) {
+            match (placement, runs.last_mut()) {
+                (Placement::Replicated(layout), Some(Run::Replicated(above, layers))) if layout == *above => {
+                    layers.push(layer);
+                }
+                (Placement::Replicated(layout), _) => runs.push(Run::Replicated(layout, vec![layer])),
+                (Placement::Coded(layout), _) => runs.push(Run::Coded(layout, layer)),
+            }
+        }
+        runs
     }
 
     /// See [`layer::visible`].
@@ -92,17 +139,23 @@ impl Stack {
         Some(Stack { layers, ..*self })
     }
 
-    /// See [`Validity::is_old`].
+    /// See [`Validity::is_old`]. Most reads of a plain file need no confirmation, so it gets none in advance.
     pub(crate) fn is_old(&self) -> bool {
-        self.validity.is_old()
+        !self.is_plain && self.validity.is_old()
     }
 
-    /// Rule 1.
+    fn check(&self) -> Result<(), Error> {
+        if self.validity.has_age(LIST_LIFETIME) { Err(Error::LayersChanged) } else { Ok(()) }
+    }
+}
+
+impl Rpc {
+    /// Rules 1 and 2.
     ///
     /// # Errors
     /// [`Error::LayersChanged`] if the list has expired.
-    pub(crate) fn check(&self) -> Result<(), Error> {
-        if self.validity.has_age(LIST_LIFETIME) { Err(Error::LayersChanged) } else { Ok(()) }
+    pub(crate) fn check_layers(&self, stack: &Stack) -> Result<(), Error> {
+        if stack.is_plain && !self.map().has_had_pools() { Ok(()) } else { stack.check() }
     }
 }
 
@@ -113,7 +166,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn list_of_layers_expires() {
         let validities = [Validity::Lasting, Validity::Confirmed(RequestTime::now()), Validity::Unconfirmed];
-        let stack = |validity| Stack::new(Ino(5), FileLayout::default(), &[Layer::base(Ino(6))], validity);
+        let layout = FileLayout::default();
+        let stack = |validity| Stack::new(Ino(5), layout, &[Layer::base(Ino(6), layout)], validity);
         let states = || validities.map(|validity| (validity.is_old(), stack(validity).check().is_ok()));
         assert_eq!(states(), [(false, true), (false, true), (true, false)]);
         tokio::time::advance(LIST_LIFETIME / 2).await;

@@ -9,3 +9,4 @@ mod registration;
 mod rollback;
 mod status;
 mod truncations;
+mod workers;

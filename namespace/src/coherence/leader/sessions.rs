@@ -33,6 +33,8 @@ struct LiveSession {
     has_reported_opens: bool,
     /// Whether it can run merges: it polls for them, and its credential is not restricted.
     is_worker: bool,
+    /// Whether it also runs conversions and rebuilds: it is the worker of a brick server.
+    copies: bool,
     /// The session is evicted if it is unresponsive before this time.
     evict_until: Option<Instant>,
     /// The session loses its delegations if it is unresponsive before this time.
@@ -41,7 +43,15 @@ struct LiveSession {
 
 impl LiveSession {
     fn new(class: SessionClass, renewed: Instant, has_reported_opens: bool) -> Self {
-        Self { class, renewed, has_reported_opens, is_worker: false, evict_until: None, revoke_until: None }
+        Self {
+            class,
+            renewed,
+            has_reported_opens,
+            is_worker: false,
+            copies: false,
+            evict_until: None,
+            revoke_until: None,
+        }
     }
 }
 
@@ -153,6 +163,19 @@ impl Sessions {
         if let Some(live) = self.live.get_mut(&session) {
             live.is_worker = true;
         }
+    }
+
+    /// Records that a session is the worker of a brick server, which runs all kinds of jobs.
+    pub fn add_copy_worker(&mut self, session: SessionId) {
+        if let Some(live) = self.live.get_mut(&session) {
+            (live.is_worker, live.copies) = (true, true);
+        }
+    }
+
+    /// The responsive sessions that can run conversions and rebuilds.
+    pub fn copy_workers(&self, now: Instant) -> Vec<SessionId> {
+        let workers = self.live.iter().filter(|(_, live)| live.copies && !self.is_past_ttl(live, now));
+        workers.map(|(session, _)| *session).collect()
     }
 
     /// The responsive sessions that can run merges.

@@ -1,9 +1,9 @@
 //! Opens and ends sessions. The end of a session releases everything that it holds.
 
 use wire::id::{Ino, SessionId};
-use wire::meta::{SessionClass, Sharing};
+use wire::meta::{SessionClass, Sharing, WORKER_MOUNT};
 use wire::status::Status;
-use wire::version::ORDERED_DATA;
+use wire::version::{LAYERS, ORDERED_DATA};
 
 use crate::bricks::replicated::truncations::Targets;
 use crate::coherence::replicated::{dedup, delegations, locks, write_leases};
@@ -15,17 +15,18 @@ use crate::tree::replicated::{files, inline_data, inode_numbers};
 use crate::txn::{Txn, TxnResult, load};
 
 /// Opens a session, and evicts the earlier one of the same client. The session of an exclusive mount cannot coexist
-/// with any other.
+/// with any other, except the workers of brick servers. They change nothing that a mount caches.
 pub fn open(txn: &mut Txn<'_>, new: &NewSession) -> TxnResult<SessionId> {
     let NewSession { client, host, mount, sharing, class } = new;
     let mut earlier = None;
-    let mut others = false;
+    let (mut others, version) = (false, txn.map.version());
+    let is_worker = |mount: &str| version >= LAYERS && mount == WORKER_MOUNT;
     for (key, value) in txn.all(b"S")? {
         let other: Session = decode(&key, &value)?;
         if other.client == *client {
             earlier = keys::first(&key).map(SessionId);
         } else {
-            others = true;
+            others |= !is_worker(&other.mount) && !is_worker(mount);
         }
     }
     let sole = txn.load::<SessionId>(keys::EXCLUSIVE_SESSION)?;

@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::client::file::File;
 use crate::client::lease::Namespace;
 use crate::client::readahead::{FIRST_BYTES, MAX_WINDOW, Outcome};
-use crate::client::rpc::Stack;
+use crate::client::rpc::{Stack, Validity};
 use crate::locked;
 use crate::metrics::add;
 
@@ -91,7 +91,8 @@ impl Client {
             self.runtime().spawn(read_inline(self.namespace().clone(), inline));
         }
         for (attr, done) in on_bricks {
-            let (rpc, stack) = (self.rpc().clone(), Stack::plain(attr.ino, attr.layout));
+            let (rpc, stack) =
+                (self.rpc().clone(), Stack::new(attr.ino, attr.layout, &[], Validity::Unconfirmed));
             let Some(piece) = attr.layout.pieces(0, attr.size, FIRST_BYTES as u32).next() else { continue };
             self.runtime().spawn(async move {
                 tokio::select! {

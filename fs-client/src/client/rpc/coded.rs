@@ -1,0 +1,318 @@
+//! Reads an [erasure-coded](wire::coded) layer.
+//!
+//! A read asks the one brick that has the bytes. If that fragment is unavailable, bad or late, it asks k others for the
+//! same range and decodes them. Each further fragment in trouble adds another request. The first complete result counts.
+//!
+//! 1. Every byte is read right with any m fragments missing (`any_two_bricks_may_be_down`).
+//! 2. A short or absent fragment is bad, and never a hole (`missing_fragment_is_never_a_hole`).
+//! 3. A brick that is silent for [`HEDGE_AFTER`] delays a read no longer (`silent_brick_is_bypassed_after_a_second`). A
+//!    brick that answers other requests is not late, so a slow link does not multiply its own load.
+//! 4. A stream reads each range of a degraded stripe once (`degraded_stream_reads_each_range_once`).
+
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, Need};
+use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
+use wire::coded::{CodedLayout, HEADER_BYTES, PieceSpan};
+use wire::grant::AccessGrant;
+use wire::id::{BrickId, ChainId, Ino};
+use wire::layout::FileLayout;
+use wire::map::{Chain, ClusterMap};
+use wire::net::typed::CallError;
+use wire::status::{Advice, Status};
+
+use super::bricks::Route;
+use super::cells::CELL_BYTES;
+use super::retry::Retry;
+use super::throttle::Standing;
+use super::{Rpc, Stack};
+use crate::error::Error;
+use crate::metrics::add;
+
+/// See rule 3.
+const HEDGE_AFTER: Duration = Duration::from_secs(1);
+/// A read of this many bytes is likely to be part of a stream.
+const STREAM_BYTES: u64 = 512 << 10;
+
+/// A range of one piece.
+#[derive(Debug, Clone, Copy)]
+struct Wanted<'a> {
+    stack: &'a Stack,
+    data: Ino,
+    layout: &'a CodedLayout,
+    span: PieceSpan,
+    /// Whether the requests go through the [cells](super::cells). The span then lies within one.
+    is_shared: bool,
+}
+
+impl Wanted<'_> {
+    fn key(&self, position: usize) -> ChunkKey {
+        ChunkKey { ino: self.data, index: self.layout.code.chunk_of(self.span.stripe, position) }
+    }
+
+    /// The range to ask of each piece.
+    fn asked(&self) -> Range<u32> {
+        let (PieceSpan { offset, len, .. }, unit) =
+            (self.span, if self.is_shared { CELL_BYTES } else { BLOCK_BYTES });
+        offset / unit * unit..(offset + len).next_multiple_of(unit).min(self.layout.piece_bytes)
+    }
+}
+
+/// Why a fragment has not supplied its range.
+#[derive(Debug)]
+enum Miss {
+    /// It is lost, corrupt, short or absent.
+    Bad,
+    /// It may answer later.
+    Unavailable(String),
+    /// Its brick wants a new access grant.
+    NeedsGrant,
+    /// No retry can help.
+    Fatal(Error),
+}
+
+impl Miss {
+    fn of(brick: BrickId, error: CallError) -> Miss {
+        match (error.advice(), &error) {
+            (_, CallError::Status(Status::Corrupt)) => Miss::Bad,
+            (_, CallError::Status(Status::NeedsGrant(_))) => Miss::NeedsGrant,
+            (Advice::GiveUp, CallError::Status(_)) => {
+                Miss::Fatal(Error::of_call(format!("brick {brick}"), error))
+            }
+            _ => Miss::Unavailable(format!("brick {brick}: {error}")),
+        }
+    }
+}
+
+/// One attempt of a read, which asks each fragment at most once.
+struct Round<'a> {
+    rpc: &'a Rpc,
+    wanted: Wanted<'a>,
+    map: &'a ClusterMap,
+    grants: &'a [AccessGrant],
+    deadline: Instant,
+    standing: Standing,
+    /// A bit for each position that has failed or is late.
+    troubled: watch::Sender<u32>,
+}
+
+impl Round<'_> {
+    /// The bytes of [`Wanted::asked`], or the failures.
+    async fn run(&self) -> Result<Bytes, Vec<Miss>> {
+        let (code, wanted) = (self.wanted.layout.code, self.wanted.span.position);
+        let (k, mut troubles) = (usize::from(code.data), self.troubled.subscribe());
+        let (mut reads, mut started) = (FuturesUnordered::new(), 0);
+        let (mut sources, mut misses) = (Vec::new(), Vec::new());
+        reads.push(self.read(wanted));
+        loop {
+            // No other fragment is asked before the wanted one is in trouble.
+            let troubled = troubles.borrow_and_update().count_ones() as usize;
+            while troubled > 0 && started < (k + troubled - 1).min(code.width() - 1) {
+                reads.push(self.read(started + usize::from(started >= wanted)));
+                started += 1;
+            }
+            let done = tokio::select! {
+                biased;
+                done = reads.next() => done,
+                _ = troubles.changed() => continue,
+            };
+            match done {
+                Some((position, Ok(bytes))) if position == wanted => return Ok(bytes),
+                Some((position, Ok(bytes))) => sources.push((position, bytes)),
+                Some((position, Err(miss))) => {
+                    self.note_trouble(position);
+                    misses.push(miss);
+                }
+                None => return Err(misses),
+            }
+            if sources.len() == k {
+                drop(reads);
+                return self.decode(sources).await.map_err(|error| vec![Miss::Fatal(error)]);
+            }
+        }
+    }
+
+    fn note_trouble(&self, position: usize) {
+        self.troubled.send_modify(|troubled| *troubled |= 1 << position);
+    }
+
+    async fn decode(&self, sources: Vec<(usize, Bytes)>) -> Result<Bytes, Error> {
+        let (code, wanted) = (self.wanted.layout.code, self.wanted.span.position);
+        add(&self.rpc.metrics.degraded_reads, 1);
+        let decode = move || {
+            let sources: Vec<_> = sources.iter().map(|(position, bytes)| (*position, &bytes[..])).collect();
+            erasure::decode(code, &sources, wanted)
+        };
+        Ok(self.rpc.compute(decode).await?.map_err(Error::of_codec)?.into())
+    }
+
+    async fn read(&self, position: usize) -> (usize, Result<Bytes, Miss>) {
+        let group = self.wanted.layout.group_of(self.wanted.span.stripe);
+        let id = self.map.group(group).and_then(|group| group.chains.get(position).copied());
+        let Some((chain, head)) =
+            id.and_then(|id| self.map.chains.get(&id)).and_then(|chain| Some((chain, chain.head()?)))
+        else {
+            let is_lost = id.is_some_and(|id| self.map.is_lost(id));
+            let why = format!("position {position} of group {group} has no serving replica");
+            return (position, Err(if is_lost { Miss::Bad } else { Miss::Unavailable(why) }));
+        };
+        let key = self.wanted.key(position);
+        let read = async {
+            if !self.wanted.is_shared {
+                return self.ask_chain(chain, key).await;
+            }
+            let cell = self.rpc.cells.get(&self.rpc.runtime, (key, self.wanted.asked().start));
+            cell.get_or_try_init(|| self.ask_chain(chain, key)).await.cloned()
+        };
+        let mut read = std::pin::pin!(read);
+        tokio::select! {
+            biased;
+            done = &mut read => return (position, done),
+            () = self.rpc.until_silent(head) => self.note_trouble(position),
+        }
+        (position, read.await)
+    }
+
+    /// Asks the serving replicas. A chain has two of them only while it moves.
+    async fn ask_chain(&self, chain: &Chain, key: ChunkKey) -> Result<Bytes, Miss> {
+        let (rpc, asked) = (self.rpc, self.wanted.asked());
+        let (offset, len) = (HEADER_BYTES + asked.start, asked.end - asked.start);
+        let request =
+            BrickRequest::Read { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key, offset, len };
+        let whole = |answer: (BrickReply, Bytes)| match answer {
+            (BrickReply::Read { .. }, bytes) if bytes.len() == len as usize => Ok(bytes),
+            _ => Err(Miss::Bad),
+        };
+        let (mut retry, mut members) =
+            (Retry::until(&rpc.metrics, self.deadline), rpc.loads.rank(chain.serving().collect()));
+        let mut miss = Miss::Unavailable(format!("chain {} has no serving replica", chain.id));
+        while let Some(turn) = rpc.reading.turn(rpc.loads.best(&members), len.into(), self.standing).await {
+            let brick = turn.brick;
+            retry.excuse(turn.excused);
+            members.retain(|member| *member != brick);
+            let answer = rpc
+                .transfer((self.map, chain), turn, (request.clone(), self.grants, Bytes::new()), &retry)
+                .await;
+            miss = match answer.map_err(|error| Miss::of(brick, error)).and_then(whole) {
+                Ok(bytes) => return Ok(bytes),
+                Err(miss) => miss,
+            };
+            if matches!(miss, Miss::Bad) {
+                tracing::warn!(chunk = %key, %brick, "a fragment is corrupt, short or absent; decoding from the others");
+                add(&rpc.metrics.bad_copies, 1);
+            }
+        }
+        if rpc.is_leaderless()
+            && let Some(stale) = request.to_stale_read()
+            && let Some(answer) = rpc
+                .ask_what_was(
+                    self.map,
+                    chain,
+                    (stale, self.grants),
+                    retry.attempt(rpc.config.attempt_timeout),
+                )
+                .await
+        {
+            return whole(answer);
+        }
+        Err(miss)
+    }
+}
+
+impl Rpc {
+    /// The bytes of a range of a coded layer, up to its size. The range lies within an aligned [`MAX_IO_BYTES`].
+    pub(super) async fn read_coded(
+        &self,
+        stack: &Stack,
+        (data, layout): (Ino, &CodedLayout),
+        bytes: Range<u64>,
+    ) -> Result<Bytes, Error> {
+        if !layout.is_valid() {
+            return Err(Error::unexpected("the namespace", "a valid layout of a coded layer"));
+        }
+        let (map, is_stream, mut reads) = (self.map(), bytes.end - bytes.start >= STREAM_BYTES, Vec::new());
+        for span in layout.spans(bytes) {
+            let chains = map.group(layout.group_of(span.stripe)).map_or(&[][..], |group| &group.chains[..]);
+            let is_shared =
+                is_stream && chains.iter().take(layout.code.data.into()).any(|id| !map.is_served(*id));
+            let end = span.offset + span.len;
+            let edge = if is_shared { (span.offset + 1).next_multiple_of(CELL_BYTES).min(end) } else { end };
+            for (offset, end) in [(span.offset, edge), (edge, end)].into_iter().filter(|(from, to)| from < to)
+            {
+                let span = PieceSpan { offset, len: end - offset, ..span };
+                reads.push(self.read_span(Wanted { stack, data, layout, span, is_shared }));
+            }
+        }
+        let parts = try_join_all(reads).await?;
+        Ok(if let [only] = &parts[..] { only.clone() } else { parts.concat().into() })
+    }
+
+    async fn read_span(&self, wanted: Wanted<'_>) -> Result<Bytes, Error> {
+        let (Wanted { stack, data, layout, span, .. }, mut retry) = (wanted, self.retry());
+        let (mut rejected, mut standing) = (Vec::new(), Standing::New);
+        loop {
+            let (needs, deadline) = (|| vec![(stack.file, Need::Read(data))], retry.deadline());
+            let grants = self.grants_for(needs, &rejected, deadline).await?;
+            let (map, troubled) = (self.map(), watch::Sender::new(0));
+            let round = Round { rpc: self, wanted, map: &map, grants: &grants, deadline, standing, troubled };
+            let misses = match round.run().await {
+                Ok(bytes) => {
+                    let from = (span.offset - wanted.asked().start) as usize;
+                    return Ok(bytes.slice(from..from + span.len as usize));
+                }
+                Err(misses) => misses,
+            };
+            // The fragments of an expired layer may have been freed.
+            self.check_layers(stack)?;
+            let (mut bad, mut last) = (0, "its access grant has expired".to_owned());
+            for miss in misses {
+                match miss {
+                    Miss::Bad => bad += 1,
+                    Miss::Unavailable(why) => last = why,
+                    Miss::NeedsGrant => rejected.clone_from(&grants),
+                    Miss::Fatal(error) => return Err(error),
+                }
+            }
+            if bad > layout.code.parity {
+                return Err(Error::Lost { key: wanted.key(span.position) });
+            }
+            standing = Standing::Again;
+            self.pause_for_map(&mut retry, map.epoch, "enough fragments", &last).await?;
+        }
+    }
+
+    /// Returns when a brick has owed a reply for [`HEDGE_AFTER`], and has sent none.
+    async fn until_silent(&self, brick: BrickId) {
+        loop {
+            let (quiet, now) = (self.loads.contact(brick, |contact| contact.quiet_since()), Instant::now());
+            let due = quiet.unwrap_or(now) + HEDGE_AFTER;
+            if due <= now {
+                return;
+            }
+            sleep_until(due).await;
+        }
+    }
+
+    /// The first `len` bytes of a fragment, in parts. Missing bytes shorten their part. No grant allows this.
+    pub(crate) async fn read_fragment(
+        &self,
+        chain: ChainId,
+        key: ChunkKey,
+        len: u32,
+    ) -> Result<Vec<Bytes>, Error> {
+        let (stack, mut reads) = (Stack::plain(key.ino, FileLayout::default()), Vec::new());
+        for offset in (0..len).step_by(MAX_IO_BYTES as usize) {
+            let len = MAX_IO_BYTES.min(len - offset);
+            let read = move |chain| BrickRequest::Read { chain, key, offset, len };
+            reads.push(self.ask_members((&stack, Route::Chain(chain), key), (len, Vec::new), read));
+        }
+        Ok(try_join_all(reads).await?.into_iter().map(|(_, bytes)| bytes).collect())
+    }
+}

@@ -1,0 +1,177 @@
+//! Reads a chunk through the layers of its file. One brick resolves each [run](Run) of layers with the same layout. The
+//! client descends to the next run only for the blocks that are left.
+//!
+//! 1. A block comes from the highest layer that covers it, wherever that is (`converted_files_match_their_copies`).
+//! 2. A coded layer has data everywhere below its size.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use wire::brick::{Below, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Need};
+use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES};
+use wire::coded::CodedLayout;
+use wire::layer::ChunkLayer;
+use wire::layout::{FileLayout, Piece};
+use wire::version::Added;
+
+use super::bricks::Route;
+use super::extents::{extent, union, within, without};
+use super::stack::Run;
+use super::{Rpc, Stack};
+use crate::error::Error;
+
+fn extents_of((reply, _): (BrickReply, Bytes)) -> Result<Vec<Extent>, Error> {
+    match reply {
+        BrickReply::Extents { extents, .. } => Ok(extents),
+        _ => Err(Error::unexpected("a brick", "extents")),
+    }
+}
+
+/// The payload of the reply to a read of `len` bytes, and the covered blocks if the reply lists them.
+fn bytes_of((reply, payload): (BrickReply, Bytes), len: u32) -> Result<(Bytes, Vec<Extent>), Error> {
+    match reply {
+        BrickReply::Read { .. } | BrickReply::Done if payload.len() <= len as usize => {
+            Ok((payload, Vec::new()))
+        }
+        BrickReply::Extents { extents, .. } if payload.len() <= len as usize => Ok((payload, extents)),
+        _ => Err(Error::unexpected("a brick", "the bytes asked for")),
+    }
+}
+
+/// The bytes from `offset` to the end of the last part. A later part replaces an earlier one, and zeros fill the gaps.
+fn assemble(offset: u32, parts: &[(u32, Bytes)]) -> Bytes {
+    if let [(at, only)] = parts
+        && *at == offset
+    {
+        return only.clone();
+    }
+    let end = parts.iter().map(|(at, bytes)| (at - offset) as usize + bytes.len()).max();
+    let mut all = BytesMut::zeroed(end.unwrap_or(0));
+    for (at, bytes) in parts {
+        all[(at - offset) as usize..][..bytes.len()].copy_from_slice(bytes);
+    }
+    all.freeze()
+}
+
+/// The visible data of a coded layer in the chunk that begins at `start`.
+fn coded_data(layout: &CodedLayout, layer: &ChunkLayer, start: u64) -> Vec<Extent> {
+    extent(0..layout.size.saturating_sub(start).min(layer.visible_bytes.into()) as u32).into_iter().collect()
+}
+
+impl Rpc {
+    /// The bytes of a piece. Missing bytes at the end are zeros.
+    pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
+        let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
+        if !stack.is_flat_from(stack.start_of(index)) {
+            return Box::pin(self.read_runs(stack, index, Extent { offset, len })).await;
+        }
+        let read = |chain| BrickRequest::Read { chain, key, offset, len };
+        let (route, needs) = (Route::Layout(stack.layout), || vec![Need::Read(key.ino)]);
+        Ok(bytes_of(self.ask_members((stack, route, key), (len, needs), read).await?, len)?.0)
+    }
+
+    async fn read_runs(&self, stack: &Stack, index: u64, range: Extent) -> Result<Bytes, Error> {
+        let (runs, mut gaps, mut parts) = (stack.runs(index), vec![range], Vec::new());
+        for (depth, run) in runs.iter().enumerate() {
+            let visible_bytes = match run {
+                Run::Replicated(_, layers) => layers.first().map_or(0, |top| top.visible_bytes),
+                Run::Coded(_, layer) => layer.visible_bytes,
+            };
+            gaps = within(&gaps, 0..visible_bytes);
+            let Some((first, last)) = gaps.first().zip(gaps.last()) else { break };
+            let span = Extent { offset: first.offset, len: last.end() - first.offset };
+            let (bytes, covered) = match run {
+                Run::Replicated(layout, layers) => {
+                    let is_last = depth + 1 == runs.len();
+                    let query =
+                        if is_last { LayerQuery::Bytes(span) } else { LayerQuery::CoveredBytes(span) };
+                    bytes_of(self.ask_layers(stack, *layout, layers, index, query).await?, span.len)?
+                }
+                Run::Coded(layout, layer) => {
+                    let start = stack.start_of(index) + u64::from(span.offset);
+                    let bytes = start..start + u64::from(span.len);
+                    (self.read_coded(stack, (layer.data, layout), bytes).await?, vec![span])
+                }
+            };
+            for gap in within(&gaps, span.offset..span.offset + bytes.len() as u32) {
+                let from = (gap.offset - span.offset) as usize;
+                parts.push((gap.offset, bytes.slice(from..from + gap.len as usize)));
+            }
+            gaps = without(&gaps, &covered);
+        }
+        Ok(assemble(range.offset, &parts))
+    }
+
+    /// Where a chunk holds data.
+    pub(crate) async fn extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
+        if !stack.is_flat_from(stack.start_of(index)) {
+            return Box::pin(self.data_of(stack, &stack.runs(index), index)).await;
+        }
+        let key = stack.key(index);
+        let request = |chain| BrickRequest::Extents { chain, key };
+        let (route, needs) = (Route::Layout(stack.layout), || vec![Need::Extents(key.ino)]);
+        extents_of(self.ask_members((stack, route, key), (0, needs), request).await?)
+    }
+
+    /// Where these runs together show data.
+    async fn data_of(&self, stack: &Stack, runs: &[Run], index: u64) -> Result<Vec<Extent>, Error> {
+        let mut data = Vec::new();
+        for run in runs.iter().rev() {
+            if !data.is_empty() {
+                data = without(&data, &self.ask_run(stack, run, index, LayerQuery::Covered).await?);
+            }
+            data.extend(self.ask_run(stack, run, index, LayerQuery::Data).await?);
+            data = union(data);
+        }
+        Ok(data)
+    }
+
+    /// Where the layers have data in a chunk, or a hole that hides lower layers.
+    pub(crate) async fn covered(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
+        let (runs, mut covered) = (stack.runs(index), Vec::new());
+        for run in &runs {
+            covered.extend(self.ask_run(stack, run, index, LayerQuery::Covered).await?);
+        }
+        Ok(union(covered))
+    }
+
+    /// What lies below these blocks of the top layer, which has the file's layout.
+    pub(crate) async fn below(&self, stack: &Stack, index: u64, blocks: Range<u32>) -> Result<Below, Error> {
+        let runs = stack.runs(index);
+        let [Run::Replicated(_, layers), lower @ ..] = &runs[..] else { return Ok(Below::default()) };
+        let bytes = blocks.start * BLOCK_BYTES..(blocks.end * BLOCK_BYTES).min(MAX_CHUNK_BYTES);
+        let elsewhere = within(&self.data_of(stack, lower, index).await?, bytes);
+        Ok(Below { layers: layers[1..].to_vec(), elsewhere })
+    }
+
+    /// Answers a query for extents.
+    async fn ask_run(
+        &self,
+        stack: &Stack,
+        run: &Run,
+        index: u64,
+        query: LayerQuery,
+    ) -> Result<Vec<Extent>, Error> {
+        match run {
+            Run::Replicated(layout, layers) => {
+                extents_of(self.ask_layers(stack, *layout, layers, index, query).await?)
+            }
+            Run::Coded(layout, layer) => Ok(coded_data(layout, layer, stack.start_of(index))),
+        }
+    }
+
+    async fn ask_layers(
+        &self,
+        stack: &Stack,
+        layout: FileLayout,
+        layers: &[ChunkLayer],
+        index: u64,
+        query: LayerQuery,
+    ) -> Result<(BrickReply, Bytes), Error> {
+        let read = LayerRead { index, layers: layers.to_vec(), query };
+        let request = |chain| BrickRequest::ReadLayers(Added((chain, read.clone())));
+        let (chunk, bytes) =
+            ((stack, Route::Layout(layout), stack.key(index)), query.bytes().map_or(0, |range| range.len));
+        self.ask_members(chunk, (bytes, || Need::of_layers(&read)), request).await
+    }
+}
