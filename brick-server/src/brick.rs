@@ -13,6 +13,7 @@ use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
 use wire::version::Added;
 
+use crate::cluster::rules;
 use crate::cluster::{Cluster, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
 use crate::disk::Disk;
@@ -228,17 +229,17 @@ impl Brick {
         report
     }
 
-    /// Why the brick cannot commit, unless it is the only serving replica of some chain.
+    /// Why the brick cannot commit, unless it must stay in its chains anyway.
     fn commit_obstacle(&self) -> Option<String> {
         let silence = self.disk.store.stalled_for();
-        let why = if silence >= SILENT_FOR {
-            silent(silence)
+        let (map, me) = (self.cluster.map(), self.cluster.id);
+        if silence >= SILENT_FOR {
+            (!rules::is_needed(&map, me)).then(|| silent(silence))
         } else if self.disk.committer.refused_for() >= REFUSED_FOR {
-            "its disk is full".to_owned()
+            (!rules::stays_when_full(&map, me)).then(|| "its disk is full".to_owned())
         } else {
-            return None;
-        };
-        (!self.cluster.is_needed()).then_some(why)
+            None
+        }
     }
 
     /// Waits until the disk has hung for [`SILENT_FOR`], but at least for one heartbeat. Returns the report for that case.

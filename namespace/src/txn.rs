@@ -15,7 +15,7 @@ use crate::command::effects::Effects;
 use crate::error::Error;
 use crate::store::overlay::Overlay;
 pub use crate::store::records::load;
-use crate::store::records::{Counters, DelegationHolders, Entry, Inode, Trashes, decode, encode};
+use crate::store::records::{Classes, Counters, DelegationHolders, Entry, Inode, Trashes, decode, encode};
 use crate::store::{Changes, Footprint, Read, Visit, keys};
 
 /// Why a command failed.
@@ -79,6 +79,8 @@ pub struct Txn<'a> {
     pub map: Arc<ClusterMap>,
     /// The trash rules.
     pub trashes: Arc<Trashes>,
+    /// The storage classes and their directories.
+    pub classes: Arc<Classes>,
     /// The directory delegations.
     pub delegations: Arc<DelegationHolders>,
     /// The delegations to recall. A rejected command adds to it too.
@@ -97,6 +99,7 @@ pub struct Savepoint {
     journal: Journal,
     map: Arc<ClusterMap>,
     trashes: Arc<Trashes>,
+    classes: Arc<Classes>,
     delegations: Arc<DelegationHolders>,
     effects: Effects,
 }
@@ -108,7 +111,7 @@ impl<'a> Txn<'a> {
         counters: Counters,
         journal: Journal,
         map: Arc<ClusterMap>,
-        (trashes, estates): (Arc<Trashes>, Arc<DelegationHolders>),
+        (trashes, classes, estates): (Arc<Trashes>, Arc<Classes>, Arc<DelegationHolders>),
     ) -> Self {
         Self {
             base,
@@ -121,6 +124,7 @@ impl<'a> Txn<'a> {
             journal,
             map,
             trashes,
+            classes,
             delegations: estates,
             needed_delegations: Vec::new(),
             reserved_ino: None,
@@ -140,6 +144,7 @@ impl<'a> Txn<'a> {
             journal: self.journal,
             map: self.map.clone(),
             trashes: self.trashes.clone(),
+            classes: self.classes.clone(),
             delegations: self.delegations.clone(),
             effects: std::mem::take(&mut self.effects),
         }
@@ -153,6 +158,7 @@ impl<'a> Txn<'a> {
         let done = self.undo.len();
         let (counters, journal, trashes) = (self.counters.clone(), self.journal, self.trashes.clone());
         let (map, map_changed, estates) = (self.map.clone(), self.map_changed, self.delegations.clone());
+        let classes = self.classes.clone();
         let result = work(self);
         self.reserved_ino = None;
         match result {
@@ -162,6 +168,7 @@ impl<'a> Txn<'a> {
                 // The effects are only hints, so they need not be undone.
                 (self.counters, self.journal, self.trashes) = (counters, journal, trashes);
                 (self.map, self.map_changed, self.delegations) = (map, map_changed, estates);
+                self.classes = classes;
                 Ok(Err(status))
             }
             Err(fail) => Err(fail),
@@ -202,6 +209,7 @@ impl<'a> Txn<'a> {
         self.journal = savepoint.journal;
         self.map = savepoint.map;
         self.trashes = savepoint.trashes;
+        self.classes = savepoint.classes;
         self.delegations = savepoint.delegations;
         self.effects = savepoint.effects;
     }

@@ -272,7 +272,9 @@ impl Cluster {
         match self.disk.store.pressure() {
             Pressure::TooMuch => match self.disk.commit().await {
                 // Other replicas will take over soon.
-                Err(Status::Fs(FsError::NoSpace)) if !self.is_needed() => Err(Status::Busy),
+                Err(Status::Fs(FsError::NoSpace)) if !rules::stays_when_full(&self.map(), self.id) => {
+                    Err(Status::Busy)
+                }
                 done => done,
             },
             Pressure::Much => {
@@ -281,14 +283,6 @@ impl Cluster {
             }
             Pressure::Some | Pressure::Clean => Ok(()),
         }
-    }
-
-    /// Whether this brick is the only serving replica of some chain.
-    pub fn is_needed(&self) -> bool {
-        let map = self.map();
-        map.chains_of(self.id).any(|chain| {
-            chain.state_of(self.id) == Some(ReplicaState::Serving) && chain.serving().count() == 1
-        })
     }
 
     /// Fences the brick and tells the namespace, so that other replicas take over at once. Admitted requests run to

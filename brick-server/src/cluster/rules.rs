@@ -4,6 +4,8 @@
 //! 2. Only the head accepts writes. Only serving replicas that have peered answer reads (`roles_in_a_chain_decide`).
 //! 3. A brick has peered if it is the only serving replica. It has also peered if it has compared its chunks in this
 //!    incarnation and has served without a break since (`peering_lasts_only_through_unbroken_service`).
+//! 4. Chains of a pool with one replica keep no hung or full brick in its other chains
+//!    (`scratch_chains_do_not_make_a_brick_needed`).
 
 use std::collections::BTreeMap;
 
@@ -92,6 +94,17 @@ pub fn may(chain: &Chain, replica: Option<&LocalReplica>, me: BrickId, access: A
     }
 }
 
+/// Whether a brick must stay although it cannot commit: it is the only serving replica of a chain (invariant 4).
+pub fn is_needed(map: &ClusterMap, me: BrickId) -> bool {
+    map.chains_of(me).any(|chain| !map.is_unreplicated(chain.id.pool()) && chain.serving().eq([me]))
+}
+
+/// Whether a full brick stays. One without replicated chains stalls no other pool, and its data is still readable.
+pub fn stays_when_full(map: &ClusterMap, me: BrickId) -> bool {
+    is_needed(map, me)
+        || (map.has_pools() && map.chains_of(me).all(|chain| map.is_unreplicated(chain.id.pool())))
+}
+
 /// Whether all replicas serve.
 pub fn is_whole(chain: &Chain) -> bool {
     chain.serving().count() == chain.members.len()
@@ -147,6 +160,25 @@ mod tests {
             !peered(&next_states(&follower, &map(4, &[(ME, Serving), third]), ME)),
             "a new head compares"
         );
+    }
+
+    #[test]
+    fn scratch_chains_do_not_make_a_brick_needed() {
+        use ReplicaState::{Offline, Serving};
+        let with_scratch = |members: &[(BrickId, ReplicaState)]| {
+            let (mut map, pool, id) = (map(3, members), wire::id::PoolId(1), ChainId(1_000_001));
+            let record =
+                wire::map::PoolRecord::new(pool, "scratch".into(), None, wire::map::Redundancy::Copies(1));
+            map.pools.records.insert(pool, record);
+            let members = vec![Replica { brick: ME, state: Serving }];
+            map.chains.insert(id, Chain { id, epoch: ChainEpoch(1), members });
+            (is_needed(&map, ME), stays_when_full(&map, ME))
+        };
+        assert_eq!(with_scratch(&[(ME, Serving), (OTHER, Serving)]), (false, false));
+        assert_eq!(with_scratch(&[(ME, Serving), (OTHER, Offline)]), (true, true));
+        assert_eq!(with_scratch(&[(OTHER, Serving)]), (false, true));
+        let one_copy = ClusterMap { replicas: 1, ..map(3, &[(ME, Serving)]) };
+        assert!(is_needed(&one_copy, ME), "a cluster with one pool has nothing else to protect");
     }
 
     /// The caller learns what to refresh.

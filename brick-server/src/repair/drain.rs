@@ -4,12 +4,13 @@
 //! Period: at the first map of an incarnation, and whenever the brick leaves a chain. Budget: the copy rate, because
 //! the replicas read each chunk.
 //!
-//! 1. A chunk is freed only under a map in which its chain exists without this brick. No newer map is installed
+//! 1. A chunk is freed only under a map that has its chain without this brick, or has removed it. No newer map is installed
 //!    meanwhile, because the brick could rejoin and list the chunk as its copy (`a_chain_that_left_is_freed`).
 //! 2. That map is [saved](crate::cluster::saved_map) first. A rolled-back namespace therefore cannot make a brick free
 //!    the only copy (`hosts_rollback`).
 //! 3. A chunk is freed only after its [`handoff`]. If that fails, the chunks of other chains are still freed
-//!    (`what_nobody_can_be_asked_about_is_kept`).
+//!    (`what_nobody_can_be_asked_about_is_kept`). A lost or removed chain has no replica to take a handoff
+//!    (`chunks_of_lost_and_removed_chains_are_freed`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +87,13 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
             if !is_left(&map, header.chain, repair) || unasked.contains(&header.chain) {
                 continue;
             }
-            match handoff::hand_off(repair, &map, header.chain, key, header.len).await {
+            let is_lost = map.is_lost(header.chain);
+            let handed_off = if is_lost {
+                Ok(())
+            } else {
+                handoff::hand_off(repair, &map, header.chain, key, header.len).await
+            };
+            match handed_off {
                 Ok(()) => {
                     // A newer map does not restart the pass, but must be saved too.
                     repair.cluster.saved_map.until_saved(repair.cluster.map().epoch).await;
@@ -99,7 +106,9 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
                     outcome = Err(status);
                 }
             }
-            rate_limit.passed(u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
+            if !is_lost {
+                rate_limit.passed(u64::from(header.blocks) * u64::from(BLOCK_BYTES)).await;
+            }
         }
         if end || after.is_none() {
             break;
@@ -115,9 +124,9 @@ async fn pass(repair: &Arc<Repair>) -> Result<(), Status> {
     outcome
 }
 
-/// Whether the chain exists without this brick.
+/// Whether the chain exists without this brick, or has been removed.
 fn is_left(map: &ClusterMap, chain: ChainId, repair: &Repair) -> bool {
-    map.chains.get(&chain).is_some_and(|c| c.state_of(repair.cluster.id).is_none())
+    map.is_lost(chain) || map.chains.get(&chain).is_some_and(|c| c.state_of(repair.cluster.id).is_none())
 }
 
 /// Frees one chunk, if the brick is still outside its chain.

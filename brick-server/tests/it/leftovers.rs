@@ -185,3 +185,30 @@ async fn an_offer_changes_nothing_that_can_be_read() {
     assert_eq!(bad_blocks(&cluster, 1).await, 1);
     assert!(cluster.read(1, key(1, 0), 0, 1 << 20).await == marked()[..1 << 20]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunks_of_lost_and_removed_chains_are_freed() {
+    use wire::id::{ChainId, PoolId};
+    let cluster = Cluster::start(1).await;
+    let (pool, chains) = (PoolId(1), [1_000_001, 1_000_002, 1_000_003].map(ChainId));
+    cluster.namespace.change(|map| {
+        let record = wire::map::PoolRecord::new(pool, "p".into(), None, wire::map::Redundancy::Copies(1));
+        map.raise_version(4);
+        map.pools.last = pool;
+        map.pools.records.insert(pool, wire::map::PoolRecord { next_chain: ChainId(1_000_004), ..record });
+    });
+    for (ino, id) in (1..).zip(chains) {
+        cluster.namespace.set_chain(id, &[(0, Serving)]);
+        until("the chunk is written", async || {
+            let (chain, writer, change) = (cluster.chain(id), cluster.writer(), WriteOp::Write { offset: 0 });
+            let (key, answered_below, below) = (key(ino, 0), writer.seq, Default::default());
+            let request = BrickRequest::Write { chain, key, writer, answered_below, change, below };
+            cluster.call(0, request, Bytes::from_static(b"data")).await.is_ok()
+        })
+        .await;
+    }
+    cluster.namespace.set_chain(chains[0], &[]);
+    cluster.namespace.change(|map| drop(map.chains.remove(&chains[1])));
+    until("two chunks are freed", async || cluster.holds(0).await.len() < 2).await;
+    assert_eq!(cluster.holds(0).await.iter().map(|(chunk, ..)| chunk.key).collect::<Vec<_>>(), [key(3, 0)]);
+}

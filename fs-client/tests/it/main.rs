@@ -28,6 +28,7 @@ mod leases;
 mod locks;
 mod lost_leases;
 mod model;
+mod pools;
 mod replays;
 mod sessions;
 mod shared_writes;

@@ -517,11 +517,13 @@ impl Inner {
                 let locks = of_file.map(|(_, kind, held)| (*kind, *held)).collect();
                 Ok(FsReply::Locks { locks, places: Vec::new() })
             }
-            FsRequest::StatFs | FsRequest::StatFsAt { .. } => Ok(FsReply::StatFs(StatFs {
-                total_bytes: 1 << 40,
-                free_bytes: 1 << 39,
-                inodes: self.nodes.len() as u64,
-            })),
+            FsRequest::StatFs | FsRequest::StatFsAt { .. } | FsRequest::PoolSpace(_) => {
+                Ok(FsReply::StatFs(StatFs {
+                    total_bytes: 1 << 40,
+                    free_bytes: 1 << 39,
+                    inodes: self.nodes.len() as u64,
+                }))
+            }
             _ => Err(Status::Malformed),
         }
     }

@@ -171,6 +171,7 @@ impl Guard<'_> {
             | F::MayDropLocks { .. }
             | F::AwaitRecall { .. }
             | F::StatFs
+            | F::PoolSpace(_)
             | F::GetQuota(_) => Ok(()),
             F::ListQuotas | F::ListTrashes { of: None } => allow(self.restrictions.dir.is_none()),
             // The namespace sees delegated operations only after they have returned, which is too late to check them.

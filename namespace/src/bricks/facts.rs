@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::id::BrickId;
+use wire::id::{BrickId, GroupId, PoolId};
 use wire::map::{ClusterMap, ReplicaState};
 use wire::meta::DesiredState;
 
 use crate::bricks::Bricks;
+use crate::bricks::chain::groups;
 use crate::bricks::chain::plan::{Facts, Space};
 use crate::bricks::replicated::desired_state;
 use crate::error::Error;
 use crate::sync::lock;
 
-/// Whether a brick is a serving or last-serving replica of any chain.
+/// Whether a brick is a serving or last-serving replica of any chain. Chains of a pool with one replica do not count,
+/// because the brick would stay for them and stall its other chains.
 pub(super) fn serves(map: &ClusterMap, brick: BrickId) -> bool {
     let serves = |state| matches!(state, Some(ReplicaState::Serving | ReplicaState::LastServing));
-    map.chains_of(brick).any(|chain| serves(chain.state_of(brick)))
+    map.chains_of(brick).any(|chain| serves(chain.state_of(brick)) && !map.is_unreplicated(chain.id.pool()))
 }
 
 /// The unreachable bricks that serve no chain. The leader declares them dead once they have the current map, so the
@@ -29,6 +31,13 @@ pub fn departing_bricks(bricks: &Bricks, map: &ClusterMap) -> BTreeSet<BrickId> 
 }
 
 impl Bricks {
+    /// The placement groups of a pool that should take new layers.
+    pub(crate) fn open_groups(&self, pool: PoolId) -> Vec<GroupId> {
+        let reports = self.heartbeats().reports();
+        let space = reports.iter().map(|(brick, report)| (*brick, Space::of(report))).collect();
+        groups::open(&self.ctx.map(), pool, &space)
+    }
+
     /// Reads the map and the desired state of the same moment.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Computes the free space of the cluster from the reports of the bricks.
+//! Computes the space of each pool from the reports of the bricks.
 //!
 //! 1. Every replica stores all data of its chain, so the fullest replica limits the chain's free space
 //!    (`fullest_replica_limits_free_space`). The total covers the chains that take new files. It covers all
@@ -6,25 +6,72 @@
 //! 2. A brick that is down, or in no chain, adds no free space (`down_or_unused_brick_adds_no_free_space`).
 //! 3. Space does not count as low while a report is missing, or while all replicas of a chain are down
 //!    (`unknown_space_is_not_low`).
+//! 4. A pool counts only its own chains. The fullest chain limits a placement group (`each_pool_has_its_own_space`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BrickId, ChainId};
-use wire::map::{Chain, ClusterMap};
-use wire::meta::BrickReport;
+use wire::id::{BrickId, ChainId, PoolId};
+use wire::map::{Chain, ClusterMap, Pool};
+use wire::meta::{BrickReport, PoolStatus};
 
 /// Shares are computed in fractions of a byte, so that rounding errors do not add up.
 const SCALE: u128 = 1 << 16;
 
-/// The bytes of new files that the cluster can still store. A brick's chains share its free space evenly, as they share
-/// new data.
-pub fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
-    let Some(table) = map.current_table() else { return 0 };
-    let (open, all) = (table.iter().copied().collect(), map.chains.keys().copied().collect());
-    free_bytes_of(&open, map, reports).max(free_bytes_of(&all, map, reports))
+/// The status of a pool. `sizes` has the bytes of one copy of each chain.
+pub fn status(
+    map: &ClusterMap,
+    pool: &Pool<'_>,
+    reports: &[(BrickId, BrickReport)],
+    sizes: &BTreeMap<ChainId, u64>,
+) -> PoolStatus {
+    let stored = map.chains_in(pool.id).filter_map(|chain| sizes.get(&chain.id));
+    let stored = stored.fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
+    PoolStatus {
+        pool: pool.id,
+        total_bytes: total_bytes(map, pool, reports),
+        free_bytes: free_bytes(map, pool, reports),
+        stored_bytes: if pool.redundancy.code().is_some() {
+            pool.redundancy.usable_bytes(stored)
+        } else {
+            stored
+        },
+        tolerance: map.tolerance(pool.id),
+    }
 }
 
-fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
+/// The bytes of files that the bricks of a pool's disk class hold if they hold nothing else.
+pub fn total_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
+    let own =
+        reports.iter().filter(|(brick, _)| map.bricks.contains_key(brick) && map.accepts(pool.id, *brick));
+    pool.redundancy.usable_bytes(own.fold(0, |sum: u64, (_, report)| sum.saturating_add(report.total_bytes)))
+}
+
+/// The bytes of new files that a pool can still store. A brick's chains share its free space evenly, as they share new
+/// data.
+pub fn free_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
+    let all = || shares(&map.chains_in(pool.id).map(|chain| chain.id).collect(), map, reports);
+    let parts: u128 = match (pool.redundancy.code(), pool.current_table()) {
+        (Some(code), _) => {
+            let shares = all();
+            let least = |chains: &[ChainId]| chains.iter().filter_map(|id| shares.get(id)).min().copied();
+            map.groups_in(pool.id).filter_map(|group| least(&group.chains)).sum::<u128>()
+                * u128::from(code.data)
+        }
+        (None, Some(table)) => {
+            let open: u128 = shares(&table.iter().copied().collect(), map, reports).values().sum();
+            open.max(all().values().sum())
+        }
+        (None, None) => 0,
+    };
+    u64::try_from((parts + SCALE / 2) / SCALE).unwrap_or(u64::MAX)
+}
+
+/// The free space of each of these chains, in fractions of a byte.
+fn shares(
+    chains: &BTreeSet<ChainId>,
+    map: &ClusterMap,
+    reports: &[(BrickId, BrickReport)],
+) -> BTreeMap<ChainId, u128> {
     let chains = || chains.iter().filter_map(|id| map.chains.get(id));
     let mut chains_of: BTreeMap<BrickId, u128> = BTreeMap::new();
     for replica in chains().flat_map(|chain| &chain.members) {
@@ -39,11 +86,9 @@ fn free_bytes_of(chains: &BTreeSet<ChainId>, map: &ClusterMap, reports: &[(Brick
             Some((*brick, u128::from(report.free_bytes) * SCALE / chains))
         })
         .collect();
-    let of_chains = chains().map(|chain| {
-        chain.members.iter().filter_map(|replica| shares.get(&replica.brick)).min().copied().unwrap_or(0)
-    });
-    let parts: u128 = of_chains.sum();
-    u64::try_from((parts + SCALE / 2) / SCALE).unwrap_or(u64::MAX)
+    let least =
+        |chain: &Chain| chain.members.iter().filter_map(|replica| shares.get(&replica.brick)).min().copied();
+    chains().map(|chain| (chain.id, least(chain).unwrap_or(0))).collect()
 }
 
 /// A brick with this many free bytes does not fill up between two renewals of a session.
@@ -57,7 +102,9 @@ pub fn is_ample(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> bool {
         let mut bricks = chain.members.iter().map(|replica| replica.brick);
         chain.head().is_some() && bricks.all(|brick| ample.contains(&brick) || !map.is_alive(brick))
     };
-    map.current_table().is_some_and(|table| table.iter().all(|id| map.chains.get(id).is_some_and(has_space)))
+    let all_have_space = |table: &[ChainId]| table.iter().all(|id| map.chains.get(id).is_some_and(has_space));
+    let mut replicated = map.all_pools().filter(|pool| pool.redundancy.code().is_none());
+    replicated.all(|pool| pool.current_table().is_some_and(all_have_space))
 }
 
 /// Space is low when the free bytes are below the capacity divided by this.
@@ -65,22 +112,43 @@ const LOW_DIVISOR: u64 = 20;
 /// Space is also low below this many free bytes, or below a quarter of the capacity if that is less.
 const LOW_BYTES: u64 = 1 << 30;
 
-/// The bytes of files to delete so that space is no longer low, or 0 if it is not low.
-pub fn shortfall_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
+/// The pools for new data in which space is low.
+#[derive(Debug, Clone, Default)]
+pub struct Shortfall {
+    /// The pools.
+    pub pools: BTreeSet<PoolId>,
+    /// The most bytes of files that one of them needs deleted, or 0 without such a pool. Pools may share their bricks.
+    pub bytes: u64,
+}
+
+/// Finds the pools in which space is low. A full coded pool fails no write, so it is never among them.
+pub fn shortfall(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> Shortfall {
+    let mut shortfall = Shortfall::default();
+    for pool in map.all_pools() {
+        let bytes = shortfall_bytes(map, &pool, reports);
+        shortfall.pools.extend((bytes > 0).then_some(pool.id));
+        shortfall.bytes = shortfall.bytes.max(bytes);
+    }
+    shortfall
+}
+
+/// The bytes of files to delete so that a pool's space is no longer low, or 0 if it is not low.
+fn shortfall_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
     let alive = |brick: &BrickId| map.is_alive(*brick);
     let capacities: BTreeMap<BrickId, u64> =
         reports.iter().filter(|(brick, _)| alive(brick)).map(|(brick, r)| (*brick, r.total_bytes)).collect();
     let is_known = map.bricks.values().all(|info| !info.alive || capacities.contains_key(&info.id));
-    let table = map.current_table().unwrap_or_default();
+    let table = pool.current_table().unwrap_or_default();
     let is_served = |id: &ChainId| {
         map.chains.get(id).is_some_and(|chain| chain.members.iter().any(|replica| alive(&replica.brick)))
     };
     if !is_known || table.is_empty() || !table.iter().all(is_served) {
         return 0;
     }
-    let total = capacities.values().fold(0u64, |sum, bytes| sum.saturating_add(*bytes))
-        / u64::from(map.replicas.max(1));
-    let (free, threshold) = (free_bytes(map, reports), (total / LOW_DIVISOR).max(LOW_BYTES.min(total / 4)));
+    let own = capacities.iter().filter(|(brick, _)| map.accepts(pool.id, **brick));
+    let total = pool.redundancy.usable_bytes(own.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes)));
+    let (free, threshold) =
+        (free_bytes(map, pool, reports), (total / LOW_DIVISOR).max(LOW_BYTES.min(total / 4)));
     // The extra quarter keeps space from becoming low again at once.
     if free < threshold { (threshold + threshold / 4).saturating_sub(free) } else { 0 }
 }
@@ -92,6 +160,38 @@ mod tests {
     use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
     use wire::map::{BrickInfo, Replica, ReplicaState};
     use wire::net::Endpoint;
+
+    fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
+        super::free_bytes(map, &map.default_pool(), reports)
+    }
+
+    fn shortfall_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
+        shortfall(map, reports).bytes
+    }
+
+    #[test]
+    fn each_pool_has_its_own_space() {
+        use crate::bricks::chain::pool_tests::{add_pool, coded};
+        let mut map = map(6, &[(0, 1), (1, 2), (2, 0)]);
+        let class = |brick| if brick < 3 { "ssd" } else { "hdd" }.to_owned();
+        map.pools.disk_classes = (0..6).map(|brick| (BrickId(brick), class(brick))).collect();
+        map.pools.default_disks = Some(class(0));
+        let scratch = add_pool(&mut map, Some("hdd"), wire::map::Redundancy::Copies(1));
+        let archive = add_pool(&mut map, Some("hdd"), coded(2, 1, 3));
+        let report = |free_bytes| BrickReport { total_bytes: 6000, free_bytes, ..BrickReport::default() };
+        let of = |free: [u64; 6]| (0..6).map(BrickId).zip(free.map(report)).collect::<Vec<_>>();
+        let reports = of([0, 0, 0, 4000, 4000, 1600]);
+        let sizes = map.chains.keys().map(|chain| (*chain, 10)).collect();
+        let figures = |pool| {
+            let status = status(&map, &map.pool(pool).unwrap(), &reports, &sizes);
+            (status.total_bytes, status.free_bytes, status.stored_bytes)
+        };
+        assert_eq!(figures(PoolId::DEFAULT), (9000, 0, 30));
+        assert_eq!(figures(scratch), (18_000, 9600, 120));
+        assert_eq!(figures(archive), (12_000, 3200, 160));
+        assert_eq!(shortfall(&map, &reports).pools, [PoolId::DEFAULT].into());
+        assert_eq!(shortfall(&map, &of([6000, 6000, 6000, 0, 0, 0])).pools, [scratch].into());
+    }
 
     /// A map of live bricks, with chains of two replicas.
     fn map(bricks: u32, chains: &[(u32, u32)]) -> ClusterMap {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use wire::id::{BootId, BrickId, ChainEpoch, ChainId, Ino, MapEpoch, StoreId};
+use wire::id::{BootId, BrickId, ChainEpoch, ChainId, Ino, MapEpoch, PoolId, StoreId};
+use wire::meta::PoolChange;
 
 /// One change to the replicas of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +48,39 @@ impl ChainStep {
             | ChainStep::Stay { chain, .. } => *chain,
         }
     }
+}
+
+/// One change to the rebuilds of a placement group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RebuildStep {
+    /// Adds an empty chain for the position of another.
+    Begin {
+        /// The chain that is down or lost.
+        old: ChainId,
+        /// The brick of the new chain.
+        brick: BrickId,
+    },
+    /// Removes the new chain of a rebuild.
+    Cancel {
+        /// The chain.
+        new: ChainId,
+    },
+}
+
+/// A command about pools and storage classes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PoolOp {
+    /// An administrator's change. The leader turns the removal of a pool into [`PoolOp::Remove`].
+    Change(PoolChange),
+    /// Removes a pool in which the leader has found no data.
+    Remove {
+        /// The pool.
+        pool: PoolId,
+        /// The generation of the classes at that search. A later class may have put data into the pool.
+        generation: u64,
+    },
+    /// Applies the steps of a plan. Steps that no longer fit are skipped.
+    Rebuild(Vec<RebuildStep>),
 }
 
 /// Acknowledges that all live bricks have completed their pending truncation of a file that still exists.

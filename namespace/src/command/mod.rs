@@ -27,7 +27,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::command::bricks::{
-    ChainStep, HighWaterMarks, Incarnation, PartitionVerdict, PurgeAck, TruncationAck,
+    ChainStep, HighWaterMarks, Incarnation, PartitionVerdict, PoolOp, PurgeAck, TruncationAck,
 };
 use crate::command::effects::Effects;
 use crate::command::inconsistency::{Inconsistency, RepairAction};
@@ -261,6 +261,8 @@ pub enum Op {
     Snapshots(Added<4, SnapshotOp>),
     /// Maintains layers.
     Layers(Added<4, LayerOp>),
+    /// Changes pools or storage classes, or begins and cancels rebuilds.
+    Pools(Added<4, PoolOp>),
 }
 
 impl Op {

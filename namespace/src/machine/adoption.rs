@@ -46,6 +46,11 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
         let known = before.chains.get(&chain.id).map_or(0, |known| known.epoch.0);
         chain.epoch = ChainEpoch(skip(chain.epoch.0.max(known), ROLLBACK_EPOCH_GAP)?);
     }
+    for group in map.pools.groups.values_mut() {
+        let known = before.group(group.id).map_or(0, |known| known.epoch);
+        group.epoch = skip(group.epoch.max(known), ROLLBACK_EPOCH_GAP)?;
+    }
+    map.pools.last = map.pools.last.max(before.pools.last);
     let lost = (txn.counters.next_session, skip(txn.counters.next_session, LOST_SESSIONS)?);
     map.blocked.extend(&before.blocked);
     map.revoked.extend(&before.revoked);

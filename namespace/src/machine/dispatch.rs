@@ -12,7 +12,7 @@ use crate::coherence::replicated::{clones, delegations, locks, sessions, write_l
 use crate::command::snapshots::LayerOp;
 use crate::command::{Caller, NewSession, Op, Outcome};
 use crate::fsck::replicated;
-use crate::machine::adoption;
+use crate::machine::{adoption, pools};
 use crate::reclaim::replicated::{compaction, garbage, merges, orphans};
 use crate::snapshots;
 use crate::store::keys;
@@ -115,6 +115,7 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         }
         Op::Repair(inconsistency) => replicated::repair(txn, inconsistency),
         Op::Discard { of, names } => trash::discard(txn, *of, names),
+        Op::Pools(op) => pools::apply(txn, &op.0),
         Op::Snapshots(op) => snapshots::replicated::maintain(txn, &op.0).map(Outcome::from),
         Op::Layers(Added(LayerOp::Compact(entries))) => {
             for (ticket, layer) in entries {
@@ -197,6 +198,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         | F::GetXattr { .. }
         | F::ListXattr { .. }
         | F::StatFs
+        | F::PoolSpace(_)
         | F::GetQuota(_)
         | F::ListQuotas
         | F::ReadInline { .. }

@@ -18,6 +18,7 @@
 
 pub mod adoption;
 mod dispatch;
+mod pools;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -34,10 +35,10 @@ use crate::config::REPLIES_PER_SESSION;
 use crate::error::Error;
 use crate::machine::dispatch::run;
 use crate::store::maps::{decode_map, encode_map};
-use crate::store::records::{Counters, DelegationHolders, Trashes, decode, encode};
+use crate::store::records::{Classes, Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 use crate::tree::replicated::mkfs::{MkfsOptions, create};
-use crate::tree::replicated::{history, journal, trash, usage, usage_recount};
+use crate::tree::replicated::{classes, history, journal, trash, usage, usage_recount};
 use crate::txn::{Txn, TxnError, load};
 
 /// The replies that are stored for one session's retries.
@@ -55,6 +56,7 @@ pub struct Machine<S> {
     journal: Journal,
     map: Arc<ClusterMap>,
     trashes: Arc<Trashes>,
+    classes: Arc<Classes>,
     delegations: Arc<DelegationHolders>,
     windows: HashMap<SessionId, ReplyWindow>,
 }
@@ -88,6 +90,7 @@ impl<S: Write> Machine<S> {
             });
         }
         let trashes = Arc::new(trash::read(&*store)?);
+        let classes = Arc::new(classes::read(&*store)?);
         let delegations = Arc::new(delegations::read(&*store)?);
         let mut windows: HashMap<SessionId, ReplyWindow> = HashMap::new();
         for (key, value) in store.all(b"A")? {
@@ -101,7 +104,17 @@ impl<S: Write> Machine<S> {
             let answer = decode(&key, &value)?;
             windows.entry(SessionId(session)).or_default().answers.insert(CallSeq(seq), answer);
         }
-        Ok(Self { store, applied, counters, journal, map: Arc::new(map), trashes, delegations, windows })
+        Ok(Self {
+            store,
+            applied,
+            counters,
+            journal,
+            map: Arc::new(map),
+            trashes,
+            classes,
+            delegations,
+            windows,
+        })
     }
 
     /// The log index of the last applied command.
@@ -137,7 +150,8 @@ impl<S: Write> Machine<S> {
         records: &[Pair],
     ) -> Result<Applied, Error> {
         let store = self.store.clone();
-        let (map, settings) = (self.map.clone(), (self.trashes.clone(), self.delegations.clone()));
+        let (map, settings) =
+            (self.map.clone(), (self.trashes.clone(), self.classes.clone(), self.delegations.clone()));
         let mut txn = Txn::new(&*store, self.counters.clone(), self.journal, map, settings);
         let mut answers = Vec::with_capacity(entries.len());
         for (index, command) in entries {
@@ -147,6 +161,7 @@ impl<S: Write> Machine<S> {
         let journal_before = std::mem::replace(&mut self.journal, txn.journal);
         self.counters = txn.counters.clone();
         self.map = txn.map.clone();
+        self.classes = txn.classes.clone();
         let trashes_before = std::mem::replace(&mut self.trashes, txn.trashes.clone());
         let delegations_before = std::mem::replace(&mut self.delegations, txn.delegations.clone());
         let footprints = std::mem::take(&mut txn.footprints);

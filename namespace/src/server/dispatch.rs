@@ -211,6 +211,7 @@ impl Namespace {
             C::RemoveBrick { brick, force } => self.bricks.remove_brick(brick, force).await,
             C::Rebalance { on } => self.ctx.propose_admin(Op::Rebalance { on }).await,
             C::Configure(change) => self.ctx.propose_admin(Op::Configure(change)).await,
+            C::Pools(request) => Ok(ClusterReply::Pools(Added(self.pools(peer, request.0).await?))),
             C::Journal(change) => self.tree.journal(change).await,
             C::Servers => Ok(ClusterReply::Servers(self.ctx.servers())),
             C::QuorumStatus { map } => Ok(self.servers.quorum_status(map)),

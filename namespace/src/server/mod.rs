@@ -7,6 +7,7 @@ mod dispatch;
 pub(crate) mod liveness;
 mod namespace;
 mod observer;
+mod pools;
 mod rollback;
 pub(crate) mod solo;
 mod startup;

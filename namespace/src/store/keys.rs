@@ -49,6 +49,8 @@ pub const LIMITED: &[u8] = b"Climited";
 pub const COUNTS_USAGE: &[u8] = b"Cusage";
 /// The trash rules, by directory.
 pub const TRASHES: &[u8] = b"Ctrash";
+/// The storage classes and their directories.
+pub const CLASSES: &[u8] = b"Cclasses";
 /// The last time at which delegations were revoked from a session.
 pub const DELEGATIONS_REVOKED: &[u8] = b"Cestateslost";
 

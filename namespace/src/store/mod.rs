@@ -57,6 +57,7 @@
 //!   C "wishes"          -> DesiredState       the desired state of the bricks; missing in old directories
 //!   C "journal"         -> Journal            the bounds of the change journal; missing in old directories
 //!   C "trash"           -> Trashes            the trash rules; missing until the first one is set
+//!   C "classes"         -> Classes            the storage classes and their directories; missing until the first
 //!   C "tallies"         -> u64                how many repairs have corrected the counts; missing until the first
 //!   C "usage"           -> ()                 usage is recorded; missing in old directories until they are opened
 //!   C "limited"         -> {Ino}              the directories that have a quota

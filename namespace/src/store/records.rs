@@ -18,7 +18,7 @@ use wire::codec::{self, CodecError};
 use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
-use wire::meta::{Attr, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
+use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
 use wire::status::FsError;
 use wire::version::{OLDEST_VERSION, Since};
 
@@ -256,6 +256,34 @@ pub struct Trash {
 
 /// All directories that have a trash rule or a trash directory.
 pub type Trashes = BTreeMap<Ino, Trash>;
+
+/// The storage classes and their directories. The class `default` has no entry.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Classes {
+    /// Counts the creations and changes of classes.
+    pub generation: u64,
+    /// The classes by name.
+    pub defined: BTreeMap<String, Class>,
+    /// The name of the class of each directory that has a setting.
+    pub dirs: BTreeMap<Ino, String>,
+}
+
+impl Classes {
+    /// Whether no directory has a setting, so that every file has the class `default`.
+    pub fn is_empty(&self) -> bool {
+        self.dirs.is_empty()
+    }
+
+    /// The class that is set on a directory, or else the class `default`.
+    pub fn set_on(&self, dir: Option<Ino>) -> Class {
+        dir.and_then(|dir| self.defined.get(self.dirs.get(&dir)?)).cloned().unwrap_or_default()
+    }
+
+    /// The directories on which a class is set.
+    pub fn dirs_with<'a>(&'a self, class: &'a str) -> impl Iterator<Item = Ino> + 'a {
+        self.dirs.iter().filter(move |(_, name)| *name == class).map(|(dir, _)| *dir)
+    }
+}
 
 /// The holder of each directory delegation.
 pub type DelegationHolders = BTreeMap<Ino, SessionId>;

@@ -125,7 +125,11 @@ fn number_of_chains_stays_bounded() {
         let host = format!("host{}", id / 2);
         add(&mut world, id as u8 + 1, &host);
         register(&mut world, id, &host);
-        assert_eq!(growth::due(&world.machine.map(), &desired_state(&world)).len(), 0, "with {id}");
+        assert_eq!(
+            growth::due(&world.machine.map(), wire::id::PoolId::DEFAULT, &desired_state(&world)).len(),
+            0,
+            "with {id}"
+        );
     }
     assert_eq!(world.op(Op::Rebalance { on: true }), Ok(Outcome::Done));
     // Simulates years of adding and removing bricks.

@@ -114,7 +114,7 @@ impl Growing {
 
     /// Chooses the table as the leader does, and creates a file.
     fn create(&mut self) {
-        self.op(Op::SetLayoutChains(tables::open(&self.map(), &self.space())));
+        self.op(Op::SetLayoutChains(tables::open(&self.map(), &self.map().default_pool(), &self.space())));
         let map = self.map();
         let used: BTreeSet<BrickId> = (map.current_table().unwrap().iter())
             .flat_map(|chain| map.chains[chain].members.iter().map(|member| member.brick))

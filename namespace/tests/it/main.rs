@@ -18,6 +18,7 @@ mod journal;
 mod listing;
 mod locks;
 mod model;
+mod pools;
 mod posix;
 mod raft_cluster;
 mod raft_harness;

@@ -302,7 +302,7 @@ impl ClusterMap {
     }
 
     /// The chains of a pool.
-    pub fn chains_in(&self, pool: PoolId) -> impl Iterator<Item = &Chain> {
+    pub fn chains_in(&self, pool: PoolId) -> impl DoubleEndedIterator<Item = &Chain> {
         self.chains.range(ChainId(pool.first_number())..=ChainId(pool.last_number())).map(|(_, chain)| chain)
     }
 

@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use wire::chunk::MAX_FILE_BYTES;
-use wire::id::Ino;
 use wire::meta::{FsRequest, ReservationChange, Timestamp};
 use wire::status::FsError;
 use wire::version::RESERVATIONS;
@@ -68,7 +67,7 @@ impl Client {
         match mode {
             FallocateMode::Allocate { .. } => {
                 let needed = len - bytes_counted(&file.inode.state(), offset..end);
-                self.need_room(file.ino(), needed).await?;
+                self.need_room(file, needed).await?;
                 self.change_reservation(file, change(true)).await?;
             }
             FallocateMode::PunchHole => {
@@ -108,13 +107,20 @@ impl Client {
 
     /// Fails unless `bytes` bytes are free. If all bricks are down, it waits for them as a write does
     /// (`fallocate_waits_for_bricks_that_are_away`).
-    async fn need_room(&self, ino: Ino, bytes: u64) -> Result<(), Error> {
-        let mut retry = self.rpc().retry();
+    async fn need_room(&self, file: &File, bytes: u64) -> Result<(), Error> {
+        let (ino, mut retry) = (file.ino(), self.rpc().retry());
         loop {
             let map = self.map();
             // A reservation decides about the quotas itself, and reports them as such.
-            let request =
-                if map.version() < RESERVATIONS { FsRequest::StatFsAt { ino } } else { FsRequest::StatFs };
+            let request = if map.version() < RESERVATIONS {
+                FsRequest::StatFsAt { ino }
+            } else if map.has_pools() {
+                self.files.until_placed(&file.inode).await?;
+                let pool = file.inode.state().stored.attr.layout.pool();
+                FsRequest::PoolSpace(wire::version::Added(pool))
+            } else {
+                FsRequest::StatFs
+            };
             if self.room(request).await?.free_bytes >= bytes {
                 return Ok(());
             }

@@ -206,12 +206,16 @@ impl Files {
     /// Writes files back when their unstable data takes too much memory, and when the map casts doubt on it.
     pub(super) async fn keep_committing(self: Arc<Self>) {
         let mut maps = self.rpc.session.map_changes();
+        self.follow_stalls(&self.rpc.map());
         loop {
             let changed = tokio::select! {
                 () = self.commit_wanted.notified() => None,
                 Ok(()) = maps.changed() => Some(self.rpc.map()),
                 () = self.rpc.stopped() => return,
             };
+            if let Some(map) = &changed {
+                self.follow_stalls(map);
+            }
             let is_due = |State { writeback, .. }: &State| match &changed {
                 Some(map) => writeback
                     .uncommitted(&writeback.barrier())

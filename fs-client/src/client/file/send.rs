@@ -5,6 +5,7 @@
 //! 2. No brick accepts a write while the namespace is unreachable. The client keeps the data then, however long that
 //!    lasts (`what_nobody_waits_for_is_kept_while_the_namespace_is_silent`).
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -118,7 +119,8 @@ impl Files {
             (true, false) => subtract(&self.seeming_empty, 1),
             _ => {}
         }
-        self.window.settle(&mut state.upkeep.window, state.writeback.window_bytes());
+        let needed = self.account_stalled(state);
+        self.window.settle(&mut state.upkeep.window, needed);
         let unstable = state.writeback.unstable_bytes();
         let (before, total) = (
             std::mem::replace(&mut state.upkeep.unstable_bytes, unstable),
@@ -137,7 +139,8 @@ impl Files {
 
     /// Whether the unstable data exceeds `times` times the configured amount.
     pub(super) fn has_unstable_beyond(&self, times: u64) -> bool {
-        self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed)
+        let all = self.rpc.metrics.uncommitted_bytes_now.load(Ordering::Relaxed);
+        all.saturating_sub(self.window.stalled.unstable_bytes())
             > times * self.window.common.factor() * self.rpc.config.uncommitted_bytes as u64
     }
 
@@ -234,9 +237,18 @@ impl Files {
         } else {
             (&self.flight_slots, bytes)
         };
-        let _slot = timeout_at(deadline, slots.permits.acquire()).await;
+        let slot = timeout_at(deadline, slots.permits.acquire()).await;
         add(&metrics.flights_now, 1);
-        let result = self.rpc.change(condition, stack, change, deadline).await;
+        let index = change.index;
+        let mut sending = pin!(self.rpc.change(condition, stack, change, deadline));
+        let result = tokio::select! {
+            biased;
+            result = &mut sending => result,
+            () = self.until_stalled(&stack.layout, index) => {
+                drop(slot);
+                sending.await
+            }
+        };
         subtract(&metrics.flights_now, 1);
         if result.is_ok() {
             slots.note_completed(work);
@@ -319,6 +331,9 @@ impl Files {
     /// Reserves window space for a write, if any is free.
     pub(crate) fn try_reserve(&self, inode: &Inode, len: usize) -> Option<Room<'_>> {
         let state = inode.state();
+        if self.is_held_back(&state) {
+            return None;
+        }
         let is_small = state.upkeep.window.bytes + len as u64 <= BULK_BYTES as u64;
         // Streams keep the unstable data at its limit.
         let reserved = (is_small && !self.has_unstable_beyond(3)).then(|| self.window.try_take_reserved(len));
@@ -346,7 +361,7 @@ impl Files {
         }
         loop {
             let committed = self.committed.notified();
-            if !self.has_unstable_beyond(2) {
+            if !self.has_unstable_beyond(2) && !self.is_held_back(&inode.state()) {
                 break;
             }
             self.commit_wanted.notify_one();

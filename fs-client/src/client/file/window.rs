@@ -4,6 +4,7 @@
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::elastic::{BYTES_PER_SECOND, Elastic};
+use super::stalled::{Stalled, StalledPart};
 use crate::error::Error;
 
 /// The smallest window, in bytes.
@@ -35,6 +36,8 @@ pub(super) struct Share {
     pub(super) bytes: u64,
     /// The part of it that comes from the reserve.
     reserved: u64,
+    /// What the file holds outside the window.
+    pub(super) stalled: StalledPart,
 }
 
 impl Share {
@@ -50,6 +53,8 @@ impl Share {
 pub(super) struct Window {
     /// All but the reserve.
     pub(super) common: Elastic,
+    /// What files hold outside the window.
+    pub(super) stalled: Stalled,
     reserve: Semaphore,
     bytes: usize,
 }
@@ -59,7 +64,7 @@ impl Window {
         let bytes = bytes.max(MIN_BYTES);
         let reserve = bytes / RESERVE_DIVISOR;
         let common = Elastic::new(bytes - reserve, BYTES_PER_SECOND, max_growth);
-        Self { common, reserve: Semaphore::new(reserve), bytes }
+        Self { common, stalled: Stalled::default(), reserve: Semaphore::new(reserve), bytes }
     }
 
     /// The free bytes outside the reserve.

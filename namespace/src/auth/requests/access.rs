@@ -2,8 +2,8 @@
 
 use wire::id::{Ino, NodeId, SessionId};
 use wire::meta::{
-    ChangedEntries, ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, ReadLeaseRequest,
-    Sharing,
+    ChangedEntries, ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, PoolChange,
+    PoolRequest, ReadLeaseRequest, Sharing,
 };
 use wire::net::{Peer, Role};
 use wire::status::Status;
@@ -41,6 +41,12 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
         ) => {
             matches!(role, Role::Brick | Role::Admin)
         }
+        MetaRequest::Cluster(C::Pools(request)) => match request.0 {
+            // The handler checks that the bricks are the caller's own.
+            PoolRequest::Change(PoolChange::SetDiskClass { .. }) => matches!(role, Role::Brick | Role::Admin),
+            PoolRequest::Change(_) => role == Role::Admin,
+            PoolRequest::Classes | PoolRequest::ClassOf(_) => client,
+        },
         MetaRequest::Cluster(C::Suspect { .. }) => matches!(role, Role::Brick | Role::Client | Role::Admin),
         MetaRequest::Cluster(
             C::AddBricks(_)
@@ -140,6 +146,7 @@ impl Auth {
             ClusterRequest::Renew { open: Some(open), .. } => {
                 self.guard(peer, session, |guard| guard.admit_opens(open))
             }
+            ClusterRequest::Pools(_) => Err(Status::Denied),
             ClusterRequest::LockWaiters if peer.restrictions.dir.is_some() => Err(Status::Denied),
             _ => Ok(()),
         }

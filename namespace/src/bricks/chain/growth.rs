@@ -1,7 +1,7 @@
 //! Decides when to create chains and on which bricks: when a cluster first starts, and when a brick joins it.
 //!
 //! A replica moves as a whole, so a small cluster has several chains on each group of bricks. Their data can later
-//! spread over many more bricks. Chains are never deleted, because the layouts of files refer to them. New chains are
+//! spread over many more bricks. A replicated pool never deletes a chain, because layouts refer to it. New chains are
 //! empty and cost nothing. [`super::tables`] chooses the chains for new files.
 //!
 //! 1. No chain is created before there are enough bricks for all copies (`first_chains_wait_for_enough_bricks`).
@@ -14,45 +14,89 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::BrickId;
-use wire::map::ClusterMap;
+use wire::id::{BrickId, ChainEpoch, ChainId, PoolId};
+use wire::map::{Chain, ClusterMap, Redundancy, Replica, ReplicaState};
 use wire::meta::DesiredState;
+
+use super::groups;
+use super::tables::{self, Forms};
 
 /// The number of chains of which each brick is the head in a new cluster.
 pub const HEADS_PER_BRICK: usize = 4;
 /// No more chains are created once there are this many for each brick.
 pub const MAX_CHAINS_PER_BRICK: usize = 4 * HEADS_PER_BRICK;
 
-/// The chains to create, each as its replicas with the head first.
-pub fn due(map: &ClusterMap, desired: &DesiredState) -> Vec<Vec<BrickId>> {
-    let usable: Vec<_> = map
-        .bricks
-        .values()
-        .filter(|b| b.alive && !desired.draining.contains(&b.id))
-        .map(|b| (b.id, b.host.as_str()))
-        .collect();
+/// The bricks that can get new chains of a pool, each with its host.
+pub fn usable<'a>(map: &'a ClusterMap, pool: PoolId, desired: &DesiredState) -> Vec<(BrickId, &'a str)> {
+    let usable = map.bricks_for(pool).filter(|b| b.alive && !desired.draining.contains(&b.id));
+    usable.map(|b| (b.id, b.host.as_str())).collect()
+}
+
+/// The chains to create in a replicated pool, each as its replicas with the head first. For a coded pool, the groups.
+pub fn due(map: &ClusterMap, pool: PoolId, desired: &DesiredState) -> Vec<Vec<BrickId>> {
+    if is_coded(map, pool) {
+        return groups::due(map, pool, desired);
+    }
+    let usable = usable(map, pool, desired);
     // A new cluster waits for the configured number of bricks, or else for as many hosts as it has copies.
-    let can_start = !map.chains.is_empty()
+    let can_start = pool != PoolId::DEFAULT
+        || map.chains_in(pool).next().is_some()
         || if desired.initial_bricks == 0 {
             let hosts: BTreeSet<&str> = usable.iter().map(|(_, host)| *host).collect();
             hosts.len() >= usize::from(map.replicas)
         } else {
             usable.len() >= desired.initial_bricks as usize
         };
-    if can_start { of(map, &usable) } else { Vec::new() }
+    if can_start { of(map, pool, &usable) } else { Vec::new() }
+}
+
+fn is_coded(map: &ClusterMap, pool: PoolId) -> bool {
+    matches!(map.pool(pool).map(|pool| pool.redundancy), Some(Redundancy::Coded { .. }))
 }
 
 /// The chains to create on these bricks, however few hosts they span. The first chains cover all bricks, and later ones
-/// are for the bricks that are in no chain.
-pub fn of(map: &ClusterMap, bricks: &[(BrickId, &str)]) -> Vec<Vec<BrickId>> {
-    let replicas = usize::from(map.replicas.max(1));
+/// are for the bricks that are in no chain of the pool.
+pub fn of(map: &ClusterMap, pool: PoolId, bricks: &[(BrickId, &str)]) -> Vec<Vec<BrickId>> {
+    let Some(replicas) = map.pool(pool).map(|pool| usize::from(pool.redundancy.replicas())) else {
+        return Vec::new();
+    };
     if bricks.len() < replicas {
         Vec::new()
-    } else if map.chains.is_empty() {
+    } else if map.chains_in(pool).next().is_none() {
         initial(bricks, replicas)
     } else {
-        for_newcomers(map, bricks, replicas)
+        for_newcomers(map, pool, bricks, replicas)
     }
+}
+
+/// Creates what [`due`] or [`of`] has returned. New chains of a replicated pool join its table for new files.
+pub fn create(map: &mut ClusterMap, pool: PoolId, due: &[Vec<BrickId>], forms: Forms) {
+    if is_coded(map, pool) {
+        due.iter().for_each(|bricks| groups::create(map, pool, bricks));
+    } else if !due.is_empty() {
+        let current = map.pool(pool).and_then(|pool| pool.current_table()).unwrap_or_default();
+        let mut table: BTreeSet<ChainId> = current.iter().copied().filter(|id| !map.is_lost(*id)).collect();
+        table.extend(due.iter().map(|bricks| add_chain(map, pool, bricks)));
+        tables::make(map, &table, forms);
+    }
+}
+
+/// Adds an empty chain to a pool.
+pub fn add_chain(map: &mut ClusterMap, pool: PoolId, bricks: &[BrickId]) -> ChainId {
+    let id = match map.pools.records.get_mut(&pool) {
+        Some(record) => {
+            let next = ChainId(record.next_chain.0 + 1);
+            std::mem::replace(&mut record.next_chain, next)
+        }
+        None => ChainId(map.chains_in(pool).next_back().map_or(1, |last| last.id.0 + 1)),
+    };
+    let members =
+        bricks.iter().map(|brick| Replica { brick: *brick, state: ReplicaState::Serving }).collect();
+    let mut chain = Chain { id, epoch: ChainEpoch(1), members };
+    let down: Vec<BrickId> = bricks.iter().copied().filter(|brick| !map.is_alive(*brick)).collect();
+    super::died(&mut chain, &down);
+    map.chains.insert(id, chain);
+    id
 }
 
 /// The chains of a new cluster, in the order of its table: every head's first chain precedes any head's second.
@@ -63,9 +107,16 @@ fn initial(bricks: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
 }
 
 /// The chains for the bricks that are in none. Each gets as many as a brick of a new cluster.
-fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) -> Vec<Vec<BrickId>> {
+fn for_newcomers(
+    map: &ClusterMap,
+    pool: PoolId,
+    usable: &[(BrickId, &str)],
+    replicas: usize,
+) -> Vec<Vec<BrickId>> {
     let mut matcher = Matcher::new(usable);
-    for chain in map.chains.values() {
+    let mut chains = 0;
+    for chain in map.chains_in(pool).filter(|chain| !chain.is_lost()) {
+        chains += 1;
         let members: Vec<BrickId> = chain.members.iter().map(|m| m.brick).collect();
         matcher.count(&members);
     }
@@ -73,7 +124,7 @@ fn for_newcomers(map: &ClusterMap, usable: &[(BrickId, &str)], replicas: usize) 
     let newcomers: Vec<_> = usable.iter().filter(|(brick, _)| !matcher.chains.contains_key(brick)).collect();
     for (brick, _) in newcomers {
         for nth in 0..HEADS_PER_BRICK * replicas {
-            if map.chains.len() + groups.len() >= MAX_CHAINS_PER_BRICK * usable.len() {
+            if chains + groups.len() >= MAX_CHAINS_PER_BRICK * usable.len() {
                 return groups;
             }
             let mut group = matcher.group(*brick, replicas);

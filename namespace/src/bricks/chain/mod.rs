@@ -18,11 +18,13 @@
 //!    reads under its old map while the others acknowledge writes without it (`serving_replica_leaves_in_two_steps`).
 //!
 //! [`growth`] creates chains, [`plan`] moves replicas, [`absence`] predicts obstacles to a repair, and [`tables`]
-//! chooses the chains for new files.
+//! chooses the chains for new files. [`pools`] and [`groups`] add the rules for several pools.
 
 pub mod absence;
+pub mod groups;
 pub mod growth;
 pub mod plan;
+pub mod pools;
 pub mod tables;
 
 use std::collections::BTreeSet;
@@ -268,6 +270,8 @@ fn change(chain: &mut Chain, edit: impl FnMut(&mut Replica)) -> bool {
 
 #[cfg(test)]
 mod plan_tests;
+#[cfg(test)]
+pub(crate) mod pool_tests;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

@@ -24,16 +24,21 @@
 //!    replaced (`long_partitioned_replica_is_replaced`).
 //! 9. Free space is not reserved twice, because two resyncs that together fill a brick would both stall
 //!    (`free_space_is_not_reserved_twice`).
+//! 10. A chain has the copies and the disk class of its pool. Loads and limits count all pools together
+//!     (`histories_keep_every_group`).
+//! 11. One plan admits at most one brick to a placement group, so the map alone decides whether [`groups`] allows it.
+
+mod rebuilds;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BootId, BrickId, ChainId};
-use wire::map::{Chain, ClusterMap, ReplicaState};
+use wire::id::{BootId, BrickId, ChainId, GroupId};
+use wire::map::{Chain, ClusterMap, Group, ReplicaState};
 use wire::meta::{BrickReport, DesiredState, RepairObstacle, is_full};
 
-use crate::bricks::chain;
-use crate::command::bricks::ChainStep;
+use crate::bricks::chain::{self, groups};
+use crate::command::bricks::{ChainStep, RebuildStep};
 
 /// The weight of the largest brick. Other weights are proportional to size. The scale is coarse, so that small changes
 /// of size move no replica.
@@ -62,7 +67,7 @@ impl Space {
     }
 
     /// Whether the brick has almost no free space.
-    fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         is_full(self.total_bytes.max(self.disk_bytes), self.free_bytes)
     }
 }
@@ -96,6 +101,8 @@ pub fn pair(a: BrickId, b: BrickId) -> [BrickId; 2] {
 pub struct Plan {
     /// At most one step for each chain.
     pub steps: Vec<ChainStep>,
+    /// The rebuilds to begin or cancel.
+    pub rebuilds: Vec<RebuildStep>,
     /// The chains that lack a replica and cannot get one, each with the reason.
     pub stuck: Vec<(ChainId, RepairObstacle)>,
     /// Whether no move is in progress and none would make the loads more even.
@@ -117,11 +124,14 @@ pub fn apply_step(
                 && map.is_alive(brick)
                 && !desired.draining.contains(&brick)
                 && !truncating.contains(&brick)
-                && alive <= usize::from(map.replicas.max(1))
+                && map.accepts(chain.id.pool(), brick)
+                && map.group_of(chain.id).is_none_or(|place| groups::admits(map, place, brick))
+                && alive <= usize::from(map.replicas_of(chain.id))
                 && chain::join(chain, brick)
         }
         ChainStep::Leave { epoch, brick, .. } => {
-            epoch == chain.epoch && chain::leave(chain, brick, map.replicas)
+            let replicas = map.replicas_of(chain.id);
+            epoch == chain.epoch && chain::leave(chain, brick, replicas)
         }
         ChainStep::Stay { epoch, brick, .. } => epoch == chain.epoch && chain::cancel_leave(chain, brick),
     }
@@ -152,7 +162,11 @@ struct Planner<'a> {
     map: &'a ClusterMap,
     desired: &'a DesiredState,
     facts: &'a Facts,
-    replicas: usize,
+    /// The group and the position of each chain of a coded pool.
+    places: BTreeMap<ChainId, (&'a Group, u8)>,
+    /// The groups to which this plan admits a brick.
+    admitting: BTreeSet<GroupId>,
+    rebuilds: Vec<RebuildStep>,
     weight: BTreeMap<BrickId, u64>,
     /// The load that each chain puts on one replica.
     share: BTreeMap<ChainId, u64>,
@@ -179,7 +193,7 @@ pub fn plan(map: &ClusterMap, desired: &DesiredState, facts: &Facts) -> Plan {
     }
     let moving = map.chains.values().any(|c| c.syncing().chain(c.leaving()).next().is_some());
     let even = even && planner.steps.is_empty() && !moving;
-    Plan { steps: planner.steps.into_values().collect(), stuck, even }
+    Plan { steps: planner.steps.into_values().collect(), rebuilds: planner.rebuilds, stuck, even }
 }
 
 /// The chains that lack a replica and cannot get one.
@@ -191,8 +205,11 @@ impl<'a> Planner<'a> {
     /// Plans the replacement of replicas. Returns the chains that cannot get one.
     fn replace(&mut self) -> Vec<(ChainId, RepairObstacle)> {
         self.leave();
+        let mut stuck = self.rebuild();
         self.fill();
-        self.stuck()
+        stuck.extend(self.stuck());
+        stuck.sort_by_key(|(chain, _)| *chain);
+        stuck
     }
 
     fn new(map: &'a ClusterMap, desired: &'a DesiredState, facts: &'a Facts) -> Self {
@@ -206,7 +223,11 @@ impl<'a> Planner<'a> {
             map,
             desired,
             facts,
-            replicas: usize::from(map.replicas.max(1)),
+            places: (map.pools.groups.values())
+                .flat_map(|group| group.positions().map(move |(position, chain)| (chain, (group, position))))
+                .collect(),
+            admitting: BTreeSet::new(),
+            rebuilds: Vec::new(),
             weight: map.bricks.keys().map(|b| (*b, weigh(b))).collect(),
             share: BTreeMap::new(),
             load: BTreeMap::new(),
@@ -216,11 +237,12 @@ impl<'a> Planner<'a> {
             steps: BTreeMap::new(),
         };
         let share_of = |chain: ChainId| {
-            let size = u128::from(facts.sizes.get(&chain).copied().unwrap_or(0));
+            let size = u128::from(planner.known_size(chain).unwrap_or(0));
             let shares = size * u128::from(SHARES) / u128::from(largest);
             1 + u64::try_from(shares).unwrap_or(SHARES).min(SHARES)
         };
-        planner.share = map.chains.keys().map(|chain| (*chain, share_of(*chain))).collect();
+        let share = map.chains.keys().map(|chain| (*chain, share_of(*chain))).collect();
+        planner.share = share;
         for chain in map.chains.values() {
             let stays = |brick: &BrickId| planner.stays(chain, *brick);
             let planned: Vec<_> = chain.members.iter().map(|m| m.brick).filter(stays).collect();
@@ -234,7 +256,7 @@ impl<'a> Planner<'a> {
         }
         // A chain without a head stays unchanged until it has one.
         for chain in map.chains.values().filter(|c| c.head().is_some()) {
-            while planner.planned_replicas(chain.id).len() > planner.replicas {
+            while planner.planned_replicas(chain.id).len() > planner.replicas(chain) {
                 let Some(surplus) = planner.least_needed(chain.id) else { break };
                 planner.drop_from(chain.id, surplus);
             }
@@ -247,9 +269,24 @@ impl<'a> Planner<'a> {
         !self.desired.draining.contains(&brick) && !self.facts.lost.contains(&brick)
     }
 
+    /// Whether the brick is kept, and has the disk class of the chain's pool.
+    fn suits(&self, brick: BrickId, chain: &Chain) -> bool {
+        self.keeps(brick) && self.map.accepts(chain.id.pool(), brick)
+    }
+
+    /// Whether the chain's placement group, if it has one, allows the brick.
+    fn is_admitted(&self, brick: BrickId, chain: &Chain) -> bool {
+        self.places.get(&chain.id).is_none_or(|place| groups::admits(self.map, *place, brick))
+    }
+
+    /// The replicas that the chain should have.
+    fn replicas(&self, chain: &Chain) -> usize {
+        self.map.replicas_of(chain.id).into()
+    }
+
     /// Whether the brick should stay in the chain, unless the chain has too many replicas.
     fn stays(&self, chain: &Chain, brick: BrickId) -> bool {
-        self.keeps(brick) && !self.is_long_partitioned(chain, brick) && !self.is_too_full(chain, brick)
+        self.suits(brick, chain) && !self.is_long_partitioned(chain, brick) && !self.is_too_full(chain, brick)
     }
 
     /// Whether the brick is syncing in the chain and has long been partitioned from the head.
@@ -265,7 +302,7 @@ impl<'a> Planner<'a> {
         let is_candidate = |other: BrickId| self.is_up(other) && self.could_join(other, chain);
         chain.state_of(brick) == Some(ReplicaState::Syncing)
             && self.facts.space.get(&brick).is_some_and(Space::is_full)
-            && (others >= self.replicas || self.map.bricks.keys().any(|other| is_candidate(*other)))
+            && (others >= self.replicas(chain) || self.map.bricks.keys().any(|other| is_candidate(*other)))
     }
 
     fn share_of(&self, chain: ChainId) -> u64 {
@@ -295,8 +332,11 @@ impl<'a> Planner<'a> {
         for one in chain.head().into_iter().chain([brick]) {
             *self.syncs.entry(one).or_default() += 1;
         }
-        let bytes = self.size_of(chain).saturating_add(self.reserved_of(brick));
-        self.reserved.insert(brick, bytes);
+        self.reserve(brick, self.size_of(chain));
+    }
+
+    fn reserve(&mut self, brick: BrickId, bytes: u64) {
+        self.reserved.insert(brick, bytes.saturating_add(self.reserved_of(brick)));
     }
 
     fn reserved_of(&self, brick: BrickId) -> u64 {
@@ -310,6 +350,14 @@ impl<'a> Planner<'a> {
     /// Whether another of `members` is on the same host.
     fn shares_host(&self, brick: BrickId, members: &[BrickId]) -> bool {
         members.iter().any(|other| *other != brick && self.host(*other) == self.host(brick))
+    }
+
+    /// Whether the brick's host has too many of the chain's `planned` replicas, or too many chains of its group.
+    fn is_crowded(&self, chain: ChainId, brick: BrickId, planned: &[BrickId]) -> bool {
+        match self.places.get(&chain) {
+            Some(place) => groups::is_crowded(self.map, *place, brick),
+            None => self.shares_host(brick, planned),
+        }
     }
 
     fn weight_of(&self, brick: BrickId) -> u64 {
@@ -345,7 +393,7 @@ impl<'a> Planner<'a> {
         };
         // `max_by` returns the last of equal elements.
         planned.iter().rev().copied().max_by(|a, b| {
-            let hosts = self.shares_host(*a, planned).cmp(&self.shares_host(*b, planned));
+            let hosts = self.is_crowded(chain, *a, planned).cmp(&self.is_crowded(chain, *b, planned));
             leaves(*a).cmp(&leaves(*b)).then(hosts).then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
         })
     }
@@ -366,13 +414,13 @@ impl<'a> Planner<'a> {
                 // A syncing replica will soon be a copy. It leaves only if enough replicas serve, or if it is unwanted
                 // and replacements are planned.
                 let is_catching_up = is_up(replica.state) && replica.state != ReplicaState::Serving;
-                let has_replacements =
-                    !self.stays(chain, brick) && self.planned_replicas(chain.id).len() >= self.replicas;
-                let wait = is_catching_up && serving < self.replicas && !has_replacements;
+                let has_replacements = !self.stays(chain, brick)
+                    && self.planned_replicas(chain.id).len() >= self.replicas(chain);
+                let wait = is_catching_up && serving < self.replicas(chain) && !has_replacements;
                 if self.planned_replicas(chain.id).contains(&brick) || wait {
                     continue;
                 }
-                if chain::leave(&mut chain.clone(), brick, self.map.replicas) {
+                if chain::leave(&mut chain.clone(), brick, self.map.replicas_of(chain.id)) {
                     self.steps
                         .insert(chain.id, ChainStep::Leave { chain: chain.id, epoch: chain.epoch, brick });
                     break;
@@ -385,7 +433,7 @@ impl<'a> Planner<'a> {
     fn finish_leaving(&mut self, chain: &Chain, brick: BrickId) {
         let (id, epoch) = (chain.id, chain.epoch);
         let wanted = self.planned_replicas(id).contains(&brick);
-        let step = if !wanted && chain::leave(&mut chain.clone(), brick, self.map.replicas) {
+        let step = if !wanted && chain::leave(&mut chain.clone(), brick, self.map.replicas_of(chain.id)) {
             ChainStep::Leave { chain: id, epoch, brick }
         } else {
             ChainStep::Stay { chain: id, epoch, brick }
@@ -396,14 +444,18 @@ impl<'a> Planner<'a> {
     /// Whether the chain can take a new replica now.
     fn is_open(&self, chain: &Chain) -> bool {
         let up = chain.members.iter().filter(|m| is_up(m.state)).count();
-        chain.head().is_some() && up <= self.replicas && !self.steps.contains_key(&chain.id)
+        chain.head().is_some()
+            && up <= self.replicas(chain)
+            && !self.steps.contains_key(&chain.id)
+            && !self.is_being_filled(chain.id)
+            && self.places.get(&chain.id).is_none_or(|(group, _)| !self.admitting.contains(&group.id))
     }
 
     /// The size of one copy of the chain in bytes. Until the head reports it, the estimate is the head's used space
     /// divided by the number of its chains.
     fn size_of(&self, chain: &Chain) -> u64 {
-        if let Some(size) = self.facts.sizes.get(&chain.id) {
-            return *size;
+        if let Some(size) = self.known_size(chain.id) {
+            return size;
         }
         let used = |space: &Space| space.total_bytes.saturating_sub(space.free_bytes);
         let of_head = chain.head().and_then(|head| {
@@ -428,10 +480,11 @@ impl<'a> Planner<'a> {
     }
 
     fn could_join(&self, brick: BrickId, chain: &Chain) -> bool {
-        self.keeps(brick)
+        self.suits(brick, chain)
             && chain.state_of(brick).is_none()
             && chain.head().is_none_or(|head| !self.facts.partitioned.contains(&pair(head, brick)))
             && self.has_space(brick, chain)
+            && self.is_admitted(brick, chain)
     }
 
     fn is_up(&self, brick: BrickId) -> bool {
@@ -439,13 +492,18 @@ impl<'a> Planner<'a> {
             && self.facts.space.contains_key(&brick)
     }
 
-    /// Whether the brick can join the chain now.
-    fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
-        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_per_brick;
+    /// Whether the brick is up and could join the chain, and the space for it is not reserved.
+    fn can_hold(&self, brick: BrickId, chain: &Chain) -> bool {
         let needed = self.size_of(chain).saturating_add(self.reserved_of(brick));
         self.is_up(brick)
             && self.could_join(brick, chain)
             && self.facts.space.get(&brick).is_some_and(|space| Self::usable_bytes(space) >= needed)
+    }
+
+    /// Whether the brick can join the chain now.
+    fn can_join(&self, brick: BrickId, chain: &Chain) -> bool {
+        let busy = |brick| self.syncs.get(&brick).copied().unwrap_or(0) >= self.desired.syncs_per_brick;
+        self.can_hold(brick, chain)
             && !self.facts.truncating.contains(&brick)
             && !busy(brick)
             && !chain.head().is_none_or(busy)
@@ -454,6 +512,7 @@ impl<'a> Planner<'a> {
     fn join(&mut self, chain: &Chain, brick: BrickId) {
         self.add_to(chain.id, brick);
         self.begin_sync(chain, brick);
+        self.admitting.extend(self.places.get(&chain.id).map(|(group, _)| group.id));
         self.steps.insert(chain.id, ChainStep::Join { chain: chain.id, epoch: chain.epoch, brick });
     }
 
@@ -473,8 +532,12 @@ impl<'a> Planner<'a> {
 
     /// Adds a replica to the chains that lack one, starting with those that have the fewest copies.
     fn fill(&mut self) {
-        let mut short: Vec<&Chain> =
-            self.map.chains.values().filter(|c| self.planned_replicas(c.id).len() < self.replicas).collect();
+        let mut short: Vec<&Chain> = self
+            .map
+            .chains
+            .values()
+            .filter(|c| self.planned_replicas(c.id).len() < self.replicas(c))
+            .collect();
         short.sort_by_key(|c| (c.serving().filter(|b| self.keeps(*b)).count(), c.id));
         for chain in short {
             if self.is_open(chain)
@@ -490,8 +553,15 @@ impl<'a> Planner<'a> {
         if chain.head().is_none() {
             return Some(RepairObstacle::Unserved);
         }
-        let others =
-            || self.map.bricks.keys().copied().filter(|b| self.keeps(*b) && chain.state_of(*b).is_none());
+        self.why_no_brick(chain)
+    }
+
+    /// Why no brick can take a replica of the chain, or `None` if one can.
+    fn why_no_brick(&self, chain: &Chain) -> Option<RepairObstacle> {
+        let is_other = |b: &BrickId| {
+            self.suits(*b, chain) && chain.state_of(*b).is_none() && self.is_admitted(*b, chain)
+        };
+        let others = || self.map.bricks.keys().copied().filter(is_other);
         if others().next().is_none() {
             return Some(RepairObstacle::NoBrick);
         }
@@ -505,8 +575,12 @@ impl<'a> Planner<'a> {
 
     /// The chains that lack a replica and cannot get one.
     fn stuck(&self) -> Vec<(ChainId, RepairObstacle)> {
-        let lacks =
-            |c: &&Chain| self.planned_replicas(c.id).len() < self.replicas && !self.steps.contains_key(&c.id);
+        let lacks = |c: &&Chain| {
+            self.planned_replicas(c.id).len() < self.replicas(c)
+                && !self.steps.contains_key(&c.id)
+                && !c.is_lost()
+                && !self.is_left_to_rebuilds(c)
+        };
         let lacking = self.map.chains.values().filter(lacks);
         lacking.filter_map(|chain| Some((chain.id, self.why_stuck(chain)?))).collect()
     }
@@ -514,8 +588,8 @@ impl<'a> Planner<'a> {
     /// Whether the chain has exactly its serving replicas, and no move is in progress or planned.
     fn is_at_rest(&self, chain: &Chain) -> bool {
         self.is_open(chain)
-            && chain.members.len() == self.replicas
-            && self.planned_replicas(chain.id).len() == self.replicas
+            && chain.members.len() == self.replicas(chain)
+            && self.planned_replicas(chain.id).len() == self.replicas(chain)
             && chain.members.iter().all(|m| m.state == ReplicaState::Serving)
     }
 
@@ -523,8 +597,8 @@ impl<'a> Planner<'a> {
     fn spread(&mut self) {
         for chain in self.map.chains.values() {
             let planned = self.planned_replicas(chain.id).to_vec();
-            let crowded = planned.iter().any(|b| self.shares_host(*b, &planned));
-            if !crowded || !self.is_at_rest(chain) {
+            let crowded = planned.iter().any(|b| self.is_crowded(chain.id, *b, &planned));
+            if !crowded || !self.is_at_rest(chain) || self.is_group_moving(chain.id) {
                 continue;
             }
             let now = self.map.bricks.keys().copied().filter(|b| self.can_join(*b, chain));
@@ -596,7 +670,10 @@ impl<'a> Planner<'a> {
 
     fn can_be_more_even(&self) -> bool {
         let may = |planner: &Self, chain: &Chain, to| {
-            chain.head().is_some() && planner.is_up(to) && planner.could_join(to, chain)
+            chain.head().is_some()
+                && !planner.is_being_filled(chain.id)
+                && planner.is_up(to)
+                && planner.could_join(to, chain)
         };
         self.best_move(may).is_some()
     }

@@ -47,7 +47,7 @@ pub fn add_chain(map: &mut ClusterMap, members: &[u32]) -> ChainId {
 /// A new cluster with its initial chains.
 pub fn cluster(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = bricks(hosts, replicas);
-    for group in growth::due(&map, &DesiredState::new(1)) {
+    for group in growth::due(&map, wire::id::PoolId::DEFAULT, &DesiredState::new(1)) {
         add_chain(&mut map, &group.iter().map(|b| b.0).collect::<Vec<_>>());
     }
     map
@@ -389,7 +389,7 @@ fn rebalancing_evens_stored_bytes() {
     let old: Vec<_> = map.chains.keys().copied().collect();
     map.bricks.insert(BrickId(3), brick(3, 3));
     // The new brick gets as many empty chains as a brick of a new cluster.
-    for group in growth::due(&map, &DesiredState::new(1)) {
+    for group in growth::due(&map, wire::id::PoolId::DEFAULT, &DesiredState::new(1)) {
         add_chain(&mut map, &group.iter().map(|b| b.0).collect::<Vec<_>>());
     }
     assert_eq!(loads(&map)[3], 2 * growth::HEADS_PER_BRICK);

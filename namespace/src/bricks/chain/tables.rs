@@ -22,12 +22,14 @@
 //!    stays linear in the bricks (`map_grows_in_proportion_to_the_bricks`).
 //! 5. Once the tables have used up their share of the map, the largest one without a full chain is used
 //!    (`number_of_tables_is_bounded`). New chains always get a table.
+//! 6. Each replicated pool has its own tables. They omit lost chains, and dead chains with one replica
+//!    (`dead_scratch_chains_get_no_new_files`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BrickId, ChainId};
+use wire::id::{BrickId, ChainId, PoolId};
 use wire::layout::TableVersion;
-use wire::map::{Chain, ClusterMap, ReplicaState};
+use wire::map::{Chain, ClusterMap, Pool, ReplicaState};
 
 use crate::bricks::chain::plan::Space;
 
@@ -41,6 +43,8 @@ const LISTED_ENTRIES_ALONE: usize = 1 << 16;
 const COMPACT_TABLES: usize = 1 << 14;
 /// The same limit for the entries of their differences, which take two or three bytes each.
 const COMPACT_ENTRIES: usize = 1 << 17;
+/// A pool other than `default` has the limits on entries divided by this.
+const POOL_DIVISOR: usize = 8;
 /// A brick closes when less than its size divided by this is free. It reopens with that much more.
 const CLOSE_DIVISOR: u64 = 32;
 /// A brick also closes below this many free bytes, which a fast link fills in a second or two.
@@ -82,57 +86,78 @@ fn has_space(space: &Space, min_free_bytes: u64, is_open: bool) -> bool {
     space.free_bytes >= closes_below + if is_open { 0 } else { size / CLOSE_DIVISOR }
 }
 
-/// The chains that should take new files. A brick without a report is assumed to have space.
-pub fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
-    let now: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
+/// The chains of a pool that could take new files if they had space (invariant 6).
+fn candidates(map: &ClusterMap, pool: PoolId) -> Vec<&Chain> {
+    let mut chains: Vec<&Chain> = map.chains_in(pool).filter(|chain| !chain.is_lost()).collect();
+    if map.is_unreplicated(pool) && chains.iter().any(|chain| chain.head().is_some()) {
+        chains.retain(|chain| chain.head().is_some());
+    }
+    chains
+}
+
+/// The chains of a replicated pool that should take new files. A brick without a report is assumed to have space.
+pub fn open(map: &ClusterMap, pool: &Pool<'_>, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
+    let now: BTreeSet<ChainId> = pool.current_table().unwrap_or_default().iter().copied().collect();
+    let candidates = candidates(map, pool.id);
     let with_space = |min_free_bytes, open: &BTreeSet<ChainId>| -> BTreeSet<ChainId> {
         let all_have_space = |chain: &&Chain| {
             let holds = chain.members.iter().filter(|m| m.state != ReplicaState::Offline);
             let mut known = holds.filter_map(|replica| space.get(&replica.brick));
             known.all(|space| has_space(space, min_free_bytes, open.contains(&chain.id)))
         };
-        map.chains.values().filter(all_have_space).map(|chain| chain.id).collect()
+        candidates.iter().copied().filter(all_have_space).map(|chain| chain.id).collect()
     };
     // A chain that is not full does not close in favour of one with barely more space, or the table would change with
     // every file.
     let ample = with_space(MIN_FREE_BYTES, &now);
     let is_clear = ample == now || !with_space(MIN_FREE_BYTES, &BTreeSet::new()).is_empty();
     let chains = if is_clear && !ample.is_empty() { ample } else { with_space(0, &now) };
-    if chains.is_empty() { map.chains.keys().copied().collect() } else { chains }
+    if chains.is_empty() { candidates.iter().map(|chain| chain.id).collect() } else { chains }
 }
 
-/// Chooses the table for new files, given the `open` chains.
+/// The pool of these chains.
+fn pool_of<'a>(map: &'a ClusterMap, chains: &BTreeSet<ChainId>) -> Option<Pool<'a>> {
+    map.pool(chains.first()?.pool())
+}
+
+/// A pool's part of a limit on entries.
+fn entries_for(pool: &Pool<'_>, entries: usize) -> usize {
+    if pool.id == PoolId::DEFAULT { entries } else { entries / POOL_DIVISOR }
+}
+
+/// Chooses the table for new files, given the `open` chains of one pool.
 pub fn choose(map: &ClusterMap, open: &BTreeSet<ChainId>, forms: Forms) -> Choice {
     let is_same =
         |table: &[ChainId]| table.len() == open.len() && table.iter().all(|chain| open.contains(chain));
-    if open.is_empty() || map.current_table().is_some_and(is_same) {
+    let Some(pool) = pool_of(map, open).filter(|pool| !pool.current_table().is_some_and(is_same)) else {
         return Choice::Stay;
-    }
-    let largest = tables_within(map, open).max_by_key(|(_, chains)| *chains);
-    let differences = || map.compact_tables.differences();
-    let may_make = match forms {
-        Forms::Listed => may_list(map, open, LISTED_ENTRIES_ALONE),
-        Forms::Both => {
-            differences().len() < COMPACT_TABLES
-                && differences().map(|(_, chains)| chains.len()).sum::<usize>() < COMPACT_ENTRIES
-        }
     };
+    let largest = tables_within(&pool, open).max_by_key(|(_, chains)| *chains);
+    let differences = || pool.compact_tables.differences();
+    let has_lost = || pool.current_table().unwrap_or_default().iter().any(|chain| map.is_lost(*chain));
+    let may_make = match forms {
+        Forms::Listed => may_list(&pool, open, LISTED_ENTRIES_ALONE),
+        Forms::Both => {
+            let entries: usize = differences().map(|(_, chains)| chains.len()).sum();
+            differences().len() < COMPACT_TABLES && entries < entries_for(&pool, COMPACT_ENTRIES)
+        }
+    } || has_lost();
     match largest {
         Some((version, chains)) if chains == open.len() => Choice::Use(version),
         _ if may_make => Choice::Make,
-        Some((version, _)) if Some(version) != map.current => Choice::Use(version),
+        Some((version, _)) if Some(version) != pool.current => Choice::Use(version),
         _ => Choice::Stay,
     }
 }
 
 /// The tables that have only open chains, each with the number of its chains.
 fn tables_within<'a>(
-    map: &'a ClusterMap,
+    pool: &Pool<'a>,
     open: &'a BTreeSet<ChainId>,
-) -> impl Iterator<Item = (TableVersion, usize)> + 'a {
-    let listed = map.tables.iter().filter(|(_, table)| table.iter().all(|chain| open.contains(chain)));
+) -> impl Iterator<Item = (TableVersion, usize)> + use<'a> {
+    let listed = pool.tables.iter().filter(|(_, table)| table.iter().all(|chain| open.contains(chain)));
     let (mut inside, mut outside) = (BTreeSet::new(), BTreeSet::new());
-    let compact = map.compact_tables.differences().filter_map(move |(version, difference)| {
+    let compact = pool.compact_tables.differences().filter_map(move |(version, difference)| {
         for chain in difference {
             let side = if open.contains(chain) { &mut inside } else { &mut outside };
             if !side.remove(chain) {
@@ -144,18 +169,20 @@ fn tables_within<'a>(
     listed.map(|(version, table)| (*version, table.len())).chain(compact)
 }
 
-fn may_list(map: &ClusterMap, chains: &BTreeSet<ChainId>, max_entries: usize) -> bool {
-    let entries: usize = map.tables.values().map(Vec::len).sum();
-    map.tables.len() < LISTED_TABLES && entries + chains.len() <= max_entries
+fn may_list(pool: &Pool<'_>, chains: &BTreeSet<ChainId>, max_entries: usize) -> bool {
+    let entries: usize = pool.tables.values().map(Vec::len).sum();
+    pool.tables.len() < LISTED_TABLES && entries + chains.len() <= entries_for(pool, max_entries)
 }
 
 /// Creates a table of these chains for new files. A listed table spreads a file evenly even over a few bricks. The
 /// computed order of a compact table does so only over many.
 pub fn make(map: &mut ClusterMap, chains: &BTreeSet<ChainId>, forms: Forms) {
-    if forms == Forms::Listed || may_list(map, chains, LISTED_ENTRIES) {
-        map.add_table(interleave(map, chains));
+    let Some(pool) = pool_of(map, chains) else { return };
+    let id = pool.id;
+    if forms == Forms::Listed || may_list(&pool, chains, LISTED_ENTRIES) {
+        map.add_table_to(id, interleave(map, chains));
     } else {
-        map.add_compact_table(chains);
+        map.add_compact_table_to(id, chains);
     }
 }
 
@@ -180,6 +207,10 @@ pub fn interleave(map: &ClusterMap, chains: &BTreeSet<ChainId>) -> Vec<ChainId> 
 mod tests {
     use super::*;
     use crate::bricks::chain::plan_tests::cluster;
+
+    fn open(map: &ClusterMap, space: &BTreeMap<BrickId, Space>) -> BTreeSet<ChainId> {
+        super::open(map, &map.default_pool(), space)
+    }
 
     /// Disks of 3,200 GiB with this many GiB free.
     fn space(map: &ClusterMap, free: &[u64]) -> BTreeMap<BrickId, Space> {

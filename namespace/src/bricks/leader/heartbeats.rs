@@ -7,7 +7,7 @@
 //!    ended (`restart_of_all_bricks_has_no_survivors`).
 //! 3. The leader probes a brick before its deadline only if the connection of its last heartbeat has closed. A firewall
 //!    that refuses new connections to a live brick does not close that one (`closed_connection_marks_a_brick_for_probing`).
-//! 4. A brick that keeps dying is quarantined for longer each time, unless it is a last-serving replica
+//! 4. A brick that keeps dying is quarantined for longer each time, unless it is a last-serving copy of several
 //!    (`flapping_brick_is_quarantined`).
 //! 5. An incarnation gets no right to serve from the moment it is found dead, even before the map shows that. It would
 //!    otherwise answer reads while its chains continue without it (`brick_stays_condemned_until_it_registers`).
@@ -178,7 +178,8 @@ impl Heartbeats {
         let quarantine = FIRST_QUARANTINE.saturating_mul(1 << excess.min(16)).min(MAX_QUARANTINE);
         let left =
             (record.last_death? + quarantine).checked_duration_since(now).filter(|left| !left.is_zero())?;
-        let waited_for = map.chains_of(brick).any(|c| c.state_of(brick) == Some(ReplicaState::LastServing));
+        let mut replicated = map.chains_of(brick).filter(|c| !map.is_unreplicated(c.id.pool()));
+        let waited_for = replicated.any(|c| c.state_of(brick) == Some(ReplicaState::LastServing));
         (!waited_for).then_some(left)
     }
 

@@ -98,8 +98,8 @@ impl State {
         for (chain, brick) in &effects.lost_chains {
             tracing::error!(
                 %chain, %brick,
-                "a brick's disk was replaced while it had the only complete copy of this chain; data that only \
-                 this disk had is lost, and the chain continues with the data of the other replicas"
+                "a brick's disk was replaced or removed while it had the only complete copy of this chain; data \
+                 that only this disk had is lost"
             );
         }
     }

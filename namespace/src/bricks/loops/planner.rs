@@ -11,15 +11,16 @@ use std::sync::Arc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{info, warn};
 use wire::id::BrickId;
-use wire::map::ClusterMap;
+use wire::map::{ClusterMap, Pool};
 use wire::meta::DesiredState;
+use wire::version::Added;
 
 use crate::bricks::Bricks;
 use crate::bricks::chain::plan::{Facts, Plan, plan};
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::leader::quiesce::{MAX_QUIESCE_TRUNCATIONS, Quiescer};
 use crate::bricks::replicated::membership::is_rejoining;
-use crate::command::bricks::ChainStep;
+use crate::command::bricks::{ChainStep, PoolOp, RebuildStep};
 use crate::command::{Op, Outcome};
 use crate::context::stop::{Stop, stopped};
 use crate::error::Error;
@@ -64,11 +65,16 @@ async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Quiescer) -> Resul
     let (map, desired) = bricks.map_and_desired_state()?;
     lock(&bricks.leader.heartbeats).forget_removed(&map);
     let facts = bricks.facts(&map, &desired)?;
-    update_layout(bricks, &map, &facts, in_grace).await;
+    for pool in map.all_pools().filter(|pool| pool.redundancy.code().is_none()) {
+        update_layout(bricks, (&map, &pool), &facts, in_grace).await;
+    }
     if in_grace {
         return Ok(());
     }
     let planned = plan_with_known_sizes(&map, desired, &facts);
+    if !planned.rebuilds.is_empty() {
+        propose_rebuilds(bricks, planned.rebuilds).await;
+    }
     if !planned.steps.is_empty() {
         for step in &planned.steps {
             match step {
@@ -91,6 +97,20 @@ async fn pass(bricks: &Bricks, in_grace: bool, quiescer: &mut Quiescer) -> Resul
         }
     }
     Ok(())
+}
+
+async fn propose_rebuilds(bricks: &Bricks, steps: Vec<RebuildStep>) {
+    for step in &steps {
+        match step {
+            RebuildStep::Begin { old, brick } => {
+                info!(chain = %old, %brick, "rebuilding a chain's fragments")
+            }
+            RebuildStep::Cancel { new } => info!(chain = %new, "cancelling a rebuild"),
+        }
+    }
+    if let Err(status) = bricks.ctx.propose(Op::Pools(Added(PoolOp::Rebuild(steps)))).await {
+        warn!(%status, "could not begin or cancel rebuilds; retrying");
+    }
 }
 
 /// Plans, but rebalances only after the heads of all chains have reported their sizes.
@@ -124,18 +144,24 @@ fn blocked_by_truncations(
 
 /// Directs new files to the chains with free space, once all live bricks have reported. During the grace period any
 /// brick may be alive, so all must have reported (`table_for_new_files_awaits_dead_bricks_at_start`).
-async fn update_layout(bricks: &Bricks, map: &ClusterMap, facts: &Facts, in_grace: bool) {
+async fn update_layout(
+    bricks: &Bricks,
+    (map, pool): (&ClusterMap, &Pool<'_>),
+    facts: &Facts,
+    in_grace: bool,
+) {
     if map.bricks.values().any(|brick| (brick.alive || in_grace) && !facts.space.contains_key(&brick.id)) {
         return;
     }
-    let open = tables::open(map, &facts.space);
+    let open = tables::open(map, pool, &facts.space);
     if tables::choose(map, &open, Forms::Both) == Choice::Stay {
         return;
     }
     info!(
+        pool = pool.name,
         chains = open.len(),
-        of = map.chains.len(),
-        "changing the chains for new files because of free space"
+        of = map.chains_in(pool.id).count(),
+        "changing the chains for new files because of free space or failures"
     );
     if let Err(status) = bricks.ctx.propose(Op::SetLayoutChains(open)).await {
         warn!(%status, "could not change the chains for new files; retrying");

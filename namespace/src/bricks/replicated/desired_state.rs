@@ -8,11 +8,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use wire::id::{BootId, BrickId, ChainId, StoreId};
+use wire::id::{BootId, BrickId, ChainId, PoolId, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::meta::{BrickRejection, DesiredState, NewBrick, SettingsChange};
+use wire::meta::{BrickRejection, DesiredState, NewBrick, PoolRejection, SettingsChange};
 use wire::status::Status;
+use wire::version::Added;
 
+use crate::bricks::chain::pools::{self, Copies};
 use crate::bricks::chain::{self, plan};
 use crate::bricks::replicated::{membership, truncations};
 use crate::command::bricks::ChainStep;
@@ -96,12 +98,8 @@ pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> TxnResult<Option
     }
     let mut desired = load(txn)?;
     if drain {
-        let stays = |b: &&BrickId| **b != brick && !desired.draining.contains(b);
-        let left = txn.map.bricks.keys().filter(stays).count();
-        let holds = txn.map.chains_of(brick).next().is_some();
-        if holds && left < usize::from(txn.map.replicas) {
-            let left = u32::try_from(left).unwrap_or(u32::MAX);
-            return Ok(Some(BrickRejection::TooFewBricks { remaining: left, replicas: txn.map.replicas }));
+        if let Some(rejection) = obstacle_to_drain(&txn.map, &desired, brick) {
+            return Ok(Some(rejection));
         }
         desired.draining.insert(brick);
     } else {
@@ -109,6 +107,20 @@ pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> TxnResult<Option
     }
     store(txn, &desired)?;
     Ok(None)
+}
+
+/// Why the other bricks could not hold the chains of this one.
+fn obstacle_to_drain(map: &ClusterMap, desired: &DesiredState, brick: BrickId) -> Option<BrickRejection> {
+    let stays = |other: &BrickInfo| other.id != brick && !desired.draining.contains(&other.id);
+    let held: BTreeSet<PoolId> = map.chains_of(brick).map(|chain| chain.id.pool()).collect();
+    let mut held = held.into_iter().filter_map(|pool| map.pool(pool));
+    let rejection = held.find_map(|pool| pools::check_fit(map, &pool, Copies::Anywhere, stays).err())?;
+    Some(match rejection {
+        PoolRejection::TooFewBricks { found, disks: None, .. } if !map.has_pools() => {
+            BrickRejection::TooFewBricks { remaining: found, replicas: map.replicas }
+        }
+        other => BrickRejection::Pool(Added(other)),
+    })
 }
 
 /// Removes a brick from the map.
@@ -124,11 +136,14 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
             return Ok(Some(BrickRejection::Alive));
         }
         // A dead brick is never a head, so a chain with a head has another complete copy.
-        let only: Vec<ChainId> =
-            txn.map.chains_of(brick).filter(|c| c.head().is_none()).map(|c| c.id).collect();
+        let mut expendable = pools::lost_with(&txn.map, brick);
+        expendable.retain(|id| chain::groups::is_expendable(&txn.map, *id));
+        let unserved = txn.map.chains_of(brick).filter(|c| c.head().is_none()).map(|c| c.id);
+        let only: Vec<ChainId> = unserved.filter(|id| !expendable.contains(id)).collect();
         if !only.is_empty() {
             return Ok(Some(BrickRejection::OnlyCopy(only)));
         }
+        membership::lose_chains(txn, brick, &expendable);
         for chain in txn.change_map().chains.values_mut() {
             chain::expel(chain, brick);
         }
@@ -136,6 +151,7 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
     truncations::forget_brick(txn, brick)?;
     membership::set_accepted_loss(txn, brick, None)?;
     txn.change_map().bricks.remove(&brick);
+    txn.change_map().pools.disk_classes.remove(&brick);
     let mut desired = load(txn)?;
     desired.draining.remove(&brick);
     store(txn, &desired)?;

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use wire::id::{BootId, BrickId, ChainEpoch, ChainId, StoreId};
-use wire::map::{BrickInfo, Chain, ClusterMap, Replica, ReplicaState};
+use wire::id::{BootId, BrickId, ChainEpoch, ChainId, PoolId, StoreId};
+use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickRegistration, BrickRejection};
 use wire::status::Status;
 
 use crate::bricks::chain::tables::{self, Choice, Forms};
-use crate::bricks::chain::{self, NotSynced, Replaced, growth};
+use crate::bricks::chain::{self, NotSynced, Replaced, growth, pools};
 use crate::bricks::replicated::{desired_state, high_water, truncations};
 use crate::command::bricks::{Incarnation, PartitionVerdict};
 use crate::store::{Read, keys};
@@ -43,50 +43,47 @@ pub fn add(txn: &mut Txn<'_>, bricks: &[BrickRegistration]) -> TxnResult<()> {
         desired.next_brick = desired.next_brick.max(brick.brick.0.saturating_add(1));
     }
     desired_state::store(txn, &desired)?;
-    let all: Vec<_> = txn.map.bricks.values().map(|b| (b.id, b.host.as_str())).collect();
-    let groups = growth::of(&txn.map, &all);
-    make_chains(txn, groups)
+    let all: Vec<_> = txn.map.bricks_for(PoolId::DEFAULT).map(|b| (b.id, b.host.as_str())).collect();
+    let due = growth::of(&txn.map, PoolId::DEFAULT, &all);
+    make_chains(txn, PoolId::DEFAULT, &due)?;
+    if txn.map.has_pools() { grow(txn) } else { Ok(()) }
 }
 
-/// Creates the chains that are due on the live bricks, and adds them to the table for new files.
+/// Creates the chains and groups that are due on the live bricks, in every pool.
 pub fn grow(txn: &mut Txn<'_>) -> TxnResult<()> {
-    let due = growth::due(&txn.map, &desired_state::load(txn)?);
-    make_chains(txn, due)
+    let desired = desired_state::load(txn)?;
+    let pools: Vec<PoolId> = txn.map.all_pools().map(|pool| pool.id).collect();
+    for pool in pools {
+        let due = growth::due(&txn.map, pool, &desired);
+        make_chains(txn, pool, &due)?;
+    }
+    Ok(())
 }
 
 fn forms(txn: &Txn<'_>) -> TxnResult<Forms> {
     Ok(if txn.get(keys::COMPACT_TABLES)?.is_some() { Forms::Both } else { Forms::Listed })
 }
 
-fn make_chains(txn: &mut Txn<'_>, groups: Vec<Vec<BrickId>>) -> TxnResult<()> {
-    if groups.is_empty() {
-        return Ok(());
+fn make_chains(txn: &mut Txn<'_>, pool: PoolId, due: &[Vec<BrickId>]) -> TxnResult<()> {
+    if !due.is_empty() {
+        let forms = forms(txn)?;
+        growth::create(txn.change_map(), pool, due, forms);
     }
-    let forms = forms(txn)?;
-    let map = txn.change_map();
-    let mut table: BTreeSet<ChainId> = map.current_table().unwrap_or_default().iter().copied().collect();
-    for group in groups {
-        let id = ChainId(map.chains.keys().next_back().map_or(1, |last| last.0 + 1));
-        let members = group.iter().map(|b| Replica { brick: *b, state: ReplicaState::Serving }).collect();
-        let mut chain = Chain { id, epoch: ChainEpoch(1), members };
-        let is_down = |brick: &BrickId| !map.is_alive(*brick);
-        let down: Vec<BrickId> = group.into_iter().filter(is_down).collect();
-        chain::died(&mut chain, &down);
-        map.chains.insert(id, chain);
-        table.insert(id);
-    }
-    tables::make(map, &table, forms);
     Ok(())
 }
 
-/// Directs new files to these chains.
+/// Directs the new files of each replicated pool to those of these chains that it has.
 pub fn set_layout_chains(txn: &mut Txn<'_>, chains: &BTreeSet<ChainId>) -> TxnResult<()> {
     let forms = forms(txn)?;
-    let open = chains.iter().copied().filter(|chain| txn.map.chains.contains_key(chain)).collect();
-    match tables::choose(&txn.map, &open, forms) {
-        Choice::Stay => {}
-        Choice::Use(version) => txn.change_map().current = Some(version),
-        Choice::Make => tables::make(txn.change_map(), &open, forms),
+    let replicated = txn.map.all_pools().filter(|pool| pool.redundancy.code().is_none());
+    let pools: Vec<PoolId> = replicated.map(|pool| pool.id).collect();
+    for pool in pools {
+        let open = txn.map.chains_in(pool).map(|chain| chain.id).filter(|id| chains.contains(id)).collect();
+        match tables::choose(&txn.map, &open, forms) {
+            Choice::Stay => {}
+            Choice::Use(version) => txn.change_map().use_table(version),
+            Choice::Make => tables::make(txn.change_map(), &open, forms),
+        }
     }
     Ok(())
 }
@@ -118,13 +115,7 @@ pub fn register(
         txn.put(keys::FORMER_STORES.to_vec(), &former)?;
         set_accepted_loss(txn, id, None)?;
         truncations::forget_brick(txn, id)?;
-        let mut lost = Vec::new();
-        for chain in txn.change_map().chains.values_mut() {
-            if chain::replaced(chain, id) == Replaced::Lost {
-                lost.push((chain.id, id));
-            }
-        }
-        txn.effects.lost_chains.extend(lost);
+        lose_disk(txn, id);
     } else if !before.alive {
         admit(txn, id)?;
     } else if before.boot != brick.boot && before.boot != BootId(0) {
@@ -133,6 +124,37 @@ pub fn register(
         }
     }
     grow(txn)
+}
+
+/// Applies the replacement of a brick's disk to its chains.
+fn lose_disk(txn: &mut Txn<'_>, brick: BrickId) {
+    let chains = pools::lost_with(&txn.map, brick);
+    lose_chains(txn, brick, &chains);
+    let mut lost = Vec::new();
+    for chain in txn.change_map().chains.values_mut() {
+        if chain::replaced(chain, brick) == Replaced::Lost {
+            lost.push((chain.id, brick));
+        }
+    }
+    txn.effects.lost_chains.extend(lost);
+}
+
+/// Declares chains lost with a brick. New files avoid them from this command on.
+pub fn lose_chains(txn: &mut Txn<'_>, brick: BrickId, chains: &[ChainId]) {
+    if chains.is_empty() {
+        return;
+    }
+    let with_data = chains.iter().filter(|chain| !chain::groups::is_expendable(&txn.map, **chain));
+    txn.effects.lost_chains.extend(with_data.map(|chain| (*chain, brick)));
+    let map = txn.change_map();
+    pools::lose(map, chains);
+    for pool in chains.iter().map(|chain| chain.pool()).collect::<BTreeSet<_>>() {
+        let current = map.pool(pool).and_then(|pool| pool.current_table()).unwrap_or_default();
+        let left: BTreeSet<ChainId> = current.iter().copied().filter(|chain| !map.is_lost(*chain)).collect();
+        if left.len() < current.len() {
+            tables::make(map, &left, Forms::Both);
+        }
+    }
 }
 
 /// Checks that a disk may replace the brick's current one. A former disk would serve outdated data, and another brick's
@@ -152,13 +174,9 @@ pub fn check_replacement(state: &dyn Read, map: &ClusterMap, brick: &BrickRegist
 /// For each brick, the new disk for which the administrator has accepted a loss of data.
 type AcceptedLosses = BTreeMap<BrickId, StoreId>;
 
-/// The chains of which only this brick has a complete copy.
+/// The chains whose data only this brick has.
 fn sole_copies(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
-    map.chains
-        .values()
-        .filter(|chain| chain::has_only_complete_copy(chain, brick))
-        .map(|chain| chain.id)
-        .collect()
+    map.chains.values().filter(|chain| pools::loses_data(map, chain, brick)).map(|chain| chain.id).collect()
 }
 
 /// Announces a new disk for a brick. Only the permission to lose data is stored, because the registration checks again

@@ -5,10 +5,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::id::{BrickId, Ino};
 use wire::meta::{ClusterStatus, SessionStatus};
+use wire::version::POOLS;
 
-use crate::bricks::Bricks;
 use crate::bricks::chain::absence::repair_obstacles;
 use crate::bricks::chain::plan::plan;
+use crate::bricks::{Bricks, free_space};
 use crate::error::Error;
 use crate::store::records::Counters;
 use crate::sync::lock;
@@ -31,12 +32,16 @@ impl Bricks {
         let irreplaceable = repair_obstacles(&map, &desired, &facts, &down);
         let quarantine =
             |brick: &BrickId| heartbeats.quarantine_left(&map, *brick, now).map(|left| (*brick, ms(left)));
+        let reports = heartbeats.reports();
+        let pools = map.all_pools().filter(|_| map.version() >= POOLS);
+        let pools: Vec<_> =
+            pools.map(|pool| free_space::status(&map, &pool, &reports, &facts.sizes)).collect();
         Ok(ClusterStatus {
             skewed_clocks: Default::default(),
             snapshots: Default::default(),
-            pools: Default::default(),
+            pools: pools.into(),
             map: map.as_ref().clone(),
-            bricks: heartbeats.reports(),
+            bricks: reports,
             desired,
             stuck,
             irreplaceable,

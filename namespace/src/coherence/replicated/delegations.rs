@@ -37,7 +37,7 @@ use crate::store::records::{BackLink, DelegationHolders, Inode, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::dirs::{self, forget_delegation};
 use crate::tree::replicated::inline_data::{self, InlineWrite};
-use crate::tree::replicated::{files, flags, inode_numbers, lost_found, rename, trash, usage};
+use crate::tree::replicated::{classes, files, flags, inode_numbers, lost_found, rename, trash, usage};
 use crate::txn::{Txn, TxnResult};
 
 /// The most delegations of all sessions together.
@@ -424,7 +424,7 @@ fn resume_step(
             // flush.
             let dir: Option<Inode> = txn.load(&keys::inode(*parent))?;
             let template = dir.map(|dir| dir.layout).unwrap_or_default();
-            Ok(Some((*ino, dirs::layout_of(txn, *ino, template))))
+            Ok(Some((*ino, classes::layout_of(txn, *parent, *ino, template)?)))
         }
         DelegatedOp::Close { ino } => {
             files::close_for_write(txn, session, *ino)?;

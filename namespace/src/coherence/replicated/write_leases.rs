@@ -169,8 +169,9 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
             inline_data::end_move(txn, session, ino, inode.ctime)?;
         }
         Some(Storage::Layout(layout)) => {
-            if inode.is_inline() || *inode.layered || !layout.is_valid() || layout.chains(&txn.map).is_none()
-            {
+            // Another pool would give the file other copies than its class has.
+            let fits = layout.is_valid() && layout.pool() == inode.layout.pool();
+            if inode.is_inline() || *inode.layered || !fits || layout.chains(&txn.map).is_none() {
                 return Err(FsError::Invalid.into());
             }
             if inode.size > 0 {

@@ -13,7 +13,7 @@ impl Coherence {
     pub(super) async fn query(&self, request: &FsRequest) -> Result<FsReply, Status> {
         self.ctx.log.read_lease().await?;
         self.ctx.metrics.read();
-        if matches!(request, FsRequest::StatFs | FsRequest::StatFsAt { .. }) {
+        if matches!(request, FsRequest::StatFs | FsRequest::StatFsAt { .. } | FsRequest::PoolSpace(_)) {
             self.bricks.until_free_space_known().await;
         }
         self.query_local(request)
@@ -23,6 +23,9 @@ impl Coherence {
     pub(crate) fn query_local(&self, request: &FsRequest) -> Result<FsReply, Status> {
         match request {
             FsRequest::StatFs => self.ctx.to_status(self.tree.statfs(Ino::ROOT).map_err(TxnError::Store)),
+            FsRequest::PoolSpace(pool) => {
+                self.ctx.to_status(self.tree.pool_space(pool.0).map(FsReply::StatFs).map_err(TxnError::Store))
+            }
             FsRequest::StatFsAt { ino } => {
                 self.ctx.to_status(self.tree.statfs(*ino).map_err(TxnError::Store))
             }

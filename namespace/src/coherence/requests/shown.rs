@@ -31,7 +31,12 @@ impl Shown {
         }
         let is_everything = matches!(
             request,
-            F::StatFs | F::StatFsAt { .. } | F::GetQuota(_) | F::ListQuotas | F::ListTrashes { .. }
+            F::StatFs
+                | F::PoolSpace(_)
+                | F::StatFsAt { .. }
+                | F::GetQuota(_)
+                | F::ListQuotas
+                | F::ListTrashes { .. }
         );
         Self { inodes, is_everything, is_mutation: request.is_mutation() }
     }

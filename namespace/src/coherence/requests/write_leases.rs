@@ -223,7 +223,7 @@ impl Coherence {
 
     async fn flush(&self, caller: Caller, flush: Box<Flush>) -> Result<FsReply, Status> {
         let ino = flush.ino;
-        let has_copies = self.ctx.servers().len() >= usize::from(self.ctx.map().replicas);
+        let has_copies = self.ctx.servers().len() >= usize::from(self.ctx.map().most_copies());
         if matches!(flush.storage, Some(Storage::Inline(_))) && !has_copies {
             return Ok(FsReply::NotInline(self.describe(caller.session, ino)?.attr));
         }

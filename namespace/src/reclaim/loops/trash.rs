@@ -8,8 +8,9 @@
 //!    ([`WallClock`]; `clock_that_was_ahead_expires_nothing_early`).
 //! 2. When space is low, the oldest days of all trashes are deleted first, and no more than necessary
 //!    (`full_cluster_discards_the_oldest_trash`). Files that a snapshot may have stay, because deleting them frees nothing
-//!    (`low_space_leaves_trash_that_a_snapshot_has`).
+//!    (`low_space_leaves_trash_that_a_snapshot_has`). So do the files of pools that have space.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +18,11 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
-use wire::id::{DirCookie, Ino};
+use wire::id::{DirCookie, Ino, PoolId};
 use wire::meta::trash::Day;
 use wire::meta::{FileKind, Name, Timestamp, TrashRule};
 
-use crate::bricks::free_space;
+use crate::bricks::free_space::{self, Shortfall};
 use crate::clock::WallClock;
 use crate::command::{Op, Outcome};
 use crate::config::DISCARD_NAMES;
@@ -108,19 +109,20 @@ async fn pass(
     let (expired, mut left): (Vec<DayDir>, Vec<DayDir>) =
         day_dirs(reclaim, &trashes)?.into_iter().partition(|day_dir| day_dir.expires_s <= now_s);
     for day_dir in &expired {
-        discard(reclaim, day_dir, u64::MAX).await?;
+        discard(reclaim, day_dir, None).await?;
     }
     if is_settling(reclaim, *last_early_free)? {
         return Ok(());
     }
-    let short = free_space::shortfall_bytes(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
+    let Shortfall { pools, bytes: short } =
+        free_space::shortfall(&reclaim.ctx.map(), &reclaim.bricks.heartbeats().reports());
     if short == 0 || left.is_empty() {
         return Ok(());
     }
     left.sort_by_key(|day_dir| (day_dir.day, day_dir.of, day_dir.ino));
     let mut freed = 0;
     for day_dir in &left {
-        freed += discard(reclaim, day_dir, short.saturating_sub(freed)).await?;
+        freed += discard(reclaim, day_dir, Some((&pools, short.saturating_sub(freed)))).await?;
         if freed >= short {
             break;
         }
@@ -180,9 +182,14 @@ struct Cursor {
     name: Option<(Ino, Name)>,
 }
 
-/// Deletes a day directory with its contents, oldest first. Stops early once `enough` bytes are freed. Returns the
-/// bytes freed.
-async fn discard(reclaim: &Reclaim, day_dir: &DayDir, enough: u64) -> Result<u64, Error> {
+/// Deletes a day directory with its contents, oldest first. An `early` deletion takes only files of these pools, and
+/// stops once this many bytes are freed. Returns the bytes freed.
+async fn discard(
+    reclaim: &Reclaim,
+    day_dir: &DayDir,
+    early: Option<(&BTreeSet<PoolId>, u64)>,
+) -> Result<u64, Error> {
+    let enough = early.map_or(u64::MAX, |(_, bytes)| bytes);
     let entry = |parent: Ino, name: Name, ino: Ino| {
         flags::protect_entry(&*reclaim.ctx.db, parent, ino)
             .map(|is_protected| (!is_protected).then_some((parent, name)))
@@ -202,13 +209,16 @@ async fn discard(reclaim: &Reclaim, day_dir: &DayDir, enough: u64) -> Result<u64
                 continue;
             }
             Some(Listed { name, ino, .. }) => {
-                let (name, is_early) = (entry(cursor.dir, name, ino)?, enough < u64::MAX);
-                if name.is_some() && is_early {
-                    if history::may_hold(&*reclaim.ctx.db, ino)? {
+                let name = entry(cursor.dir, name, ino)?;
+                if let (Some(_), Some((pools, _))) = (&name, early) {
+                    let inode: Option<Inode> = crate::txn::load(&*reclaim.ctx.db, &keys::inode(ino))?;
+                    let is_elsewhere =
+                        inode.as_ref().is_some_and(|inode| !pools.contains(&inode.layout.pool()));
+                    if is_elsewhere || history::may_hold(&*reclaim.ctx.db, ino)? {
                         cursor.name = None;
                         continue;
                     }
-                    expected = expected.saturating_add(size(reclaim, ino)?);
+                    expected = expected.saturating_add(inode.map_or(0, |inode| inode.allocated_bytes));
                 }
                 name
             }
@@ -249,11 +259,4 @@ fn next(reclaim: &Reclaim, cursor: &mut Cursor) -> Result<Option<Listed>, Error>
         Ok(ControlFlow::Break(()))
     })?;
     Ok(next)
-}
-
-/// The allocated bytes of one copy of a file.
-fn size(reclaim: &Reclaim, ino: Ino) -> Result<u64, Error> {
-    let key = keys::inode(ino);
-    let inode: Option<Inode> = crate::txn::load(&*reclaim.ctx.db, &key)?;
-    Ok(inode.map_or(0, |inode| inode.allocated_bytes))
 }

@@ -4,18 +4,19 @@
 //!    (`oldest_snapshots_that_free_enough_are_chosen`).
 //! 2. The trash goes first: space must have been low for a grace. After a deletion, the loop waits until its space can
 //!    have returned (`low_space_deletes_scheduled_snapshots`).
+//! 3. A volume keeps its snapshots while the pool of its root's class has space.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use tracing::warn;
-use wire::id::Ino;
+use wire::id::{Ino, PoolId};
 use wire::meta::volume::{MAX_VOLUMES, SnapshotKind, SnapshotRef};
 use wire::status::Status;
 use wire::version::Added;
 
-use crate::bricks::free_space;
+use crate::bricks::free_space::{self, Shortfall};
 use crate::command::Op;
 use crate::command::snapshots::SnapshotOp;
 use crate::config::PRUNE_RECORDS;
@@ -25,6 +26,8 @@ use crate::error::Error;
 use crate::snapshots::Snapshots;
 use crate::store::Read;
 use crate::store::volumes::{all_visible, volumes};
+use crate::tree::replicated::classes;
+use crate::txn::TxnError;
 
 /// The graces after a deletion: one until the pruning, one until a merged layer is freed, and one for the work.
 const SETTLE_GRACES: u32 = 3;
@@ -37,7 +40,8 @@ pub async fn run(snapshots: Arc<Snapshots>, mut stop: Stop) {
 
 async fn pass(snapshots: &Snapshots, not_before: &mut Instant) -> Result<(), Error> {
     let (ctx, grace) = (&snapshots.ctx, snapshots.ctx.config.layer_grace);
-    let short = free_space::shortfall_bytes(&ctx.map(), &snapshots.bricks.heartbeats().reports());
+    let Shortfall { pools, bytes: short } =
+        free_space::shortfall(&ctx.map(), &snapshots.bricks.heartbeats().reports());
     if short == 0 {
         *not_before = (Instant::now() + grace).max(*not_before);
     }
@@ -45,14 +49,14 @@ async fn pass(snapshots: &Snapshots, not_before: &mut Instant) -> Result<(), Err
         return Ok(());
     }
     *not_before = Instant::now() + grace * SETTLE_GRACES;
-    if let Err(status) = evict(ctx, short).await {
+    if let Err(status) = evict(ctx, pools, short).await {
         warn!(%status, "could not delete scheduled snapshots to free space; retrying");
     }
     Ok(())
 }
 
-async fn evict(ctx: &Arc<Context>, bytes: u64) -> Result<(), Status> {
-    let chosen = choose(ctx.read_blocking(|ctx| candidates(&*ctx.db)).await?, bytes);
+async fn evict(ctx: &Arc<Context>, pools: BTreeSet<PoolId>, bytes: u64) -> Result<(), Status> {
+    let chosen = choose(ctx.read_blocking(move |ctx| candidates(&*ctx.db, &pools)).await?, bytes);
     for batch in chosen.chunks(PRUNE_RECORDS) {
         ctx.propose(Op::Snapshots(Added(SnapshotOp::Evict(batch.to_vec())))).await?;
         warn!(snapshots = batch.len(), "the cluster is nearly full; deleted the oldest scheduled snapshots");
@@ -61,9 +65,14 @@ async fn evict(ctx: &Arc<Context>, bytes: u64) -> Result<(), Status> {
 }
 
 /// The snapshots that may be deleted, each with the most bytes that this frees.
-fn candidates(state: &dyn Read) -> Result<Vec<(SnapshotRef, u64)>, Error> {
-    let mut candidates = Vec::new();
+fn candidates(state: &dyn Read, pools: &BTreeSet<PoolId>) -> Result<Vec<(SnapshotRef, u64)>, Error> {
+    let (mut candidates, classes) = (Vec::new(), classes::read(state)?);
     for (volume, _) in volumes(state, Ino(0), MAX_VOLUMES)? {
+        match classes::of_dir(state, &classes, volume) {
+            Ok(class) if pools.contains(&class.pool) => {}
+            Ok(_) | Err(TxnError::Status(_)) => continue,
+            Err(TxnError::Store(error)) => return Err(error),
+        }
         let mut snapshots = all_visible(state, volume)?;
         snapshots.retain(|info| matches!(info.kind, SnapshotKind::Scheduled(_)) && info.holds.is_empty());
         candidates

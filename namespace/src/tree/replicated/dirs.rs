@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use wire::id::{DirCookie, Ino, SessionId};
-use wire::layout::FileLayout;
 use wire::meta::{FileKind, FsReply, MAX_LINKS, MAX_SYMLINK_BYTES, Name, NewInode, What};
 use wire::status::FsError;
 
 use crate::store::records::{BackLink, Entry, Inode, Listed, encode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{touch_ctime, touch_mtime};
-use crate::tree::replicated::{acl, inode_numbers, journal, trash, volumes};
+use crate::tree::replicated::{acl, classes, inode_numbers, journal, trash, volumes};
 use crate::txn::{Txn, TxnResult};
 
 /// The first cookie of a directory. Clients use the lower ones, for `.` and `..`.
@@ -109,12 +108,6 @@ fn older_back_link(txn: &Txn<'_>, ino: Ino) -> TxnResult<Option<BackLink>> {
     Ok(found)
 }
 
-/// The layout of a new file, from the template in its directory.
-pub fn layout_of(txn: &Txn<'_>, ino: Ino, template: FileLayout) -> FileLayout {
-    // Consecutive files begin on consecutive chains. Only the low bits matter.
-    FileLayout { table: txn.map.current.unwrap_or_default(), seed: ino.0 as u32, ..template }
-}
-
 /// Builds an inode that inherits its group, layout and ACLs from a directory. The caller writes it, and adds its entry.
 pub fn new_inode(
     txn: &mut Txn<'_>,
@@ -128,7 +121,8 @@ pub fn new_inode(
     txn.counters.inodes += 1;
     let group_inherits = dir.mode & 0o2000 != 0;
     let (mode, acls) = acl::inherit(txn, (parent, dir), new, kind)?;
-    let layout = if kind == FileKind::File { layout_of(txn, ino, dir.layout) } else { dir.layout };
+    let layout =
+        if kind == FileKind::File { classes::layout_of(txn, parent, ino, dir.layout)? } else { dir.layout };
     let mut inode = Inode {
         kind,
         mode: mode | if is_dir && group_inherits { 0o2000 } else { 0 },
@@ -307,6 +301,7 @@ pub fn drop_link(txn: &mut Txn<'_>, ino: Ino) -> TxnResult<()> {
             // Wakes the watches, so that they report the removal of the directory.
             txn.effects.changed.push(ino);
             trash::forget(txn, ino, inode.parent);
+            classes::forget(txn, ino)?;
             forget_delegation(txn, ino);
             if *inode.is_volume {
                 volumes::dissolve(txn, ino, &mut inode)?;

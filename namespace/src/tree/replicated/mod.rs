@@ -2,6 +2,7 @@
 
 pub mod acl;
 mod ascent;
+pub mod classes;
 pub mod dirs;
 pub mod files;
 pub mod flags;

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use wire::id::Ino;
+use wire::id::{Ino, PoolId};
 use wire::layer::LayeredFile;
-use wire::meta::{BrickReport, ClusterReply, FsReply, FsRequest, MAX_PATHS, StatFs};
+use wire::meta::{ClusterReply, FsReply, FsRequest, MAX_PATHS, StatFs};
 use wire::status::Status;
 use wire::version::Added;
 
 use crate::bricks::free_space;
 use crate::config::PATHS_BYTES;
 use crate::error::Error;
-use crate::store::records::{Inode, load};
+use crate::store::records::{Classes, Inode, load};
 use crate::store::{Read, keys, layers};
 use crate::tree::Tree;
 use crate::tree::replicated::queries::{self, query};
-use crate::tree::replicated::usage;
+use crate::tree::replicated::{classes, usage};
+use crate::txn::TxnError;
 
 impl Tree {
     /// The paths of the files whose lists of layers begin with these data numbers.
@@ -38,21 +39,32 @@ impl Tree {
         self.ctx.to_status(query(&*self.ctx.db, &FsRequest::GetAttr { ino }))
     }
 
-    /// The total and free space of the filesystem, reduced by the tightest directory quota above the inode.
+    /// The total and free space of the pool for an inode's new data, reduced by the tightest directory quota above it.
     pub(crate) fn statfs(&self, ino: Ino) -> Result<FsReply, Error> {
-        let map = self.ctx.map();
-        let replicas = u64::from(map.replicas.max(1));
-        let reports = self.bricks.heartbeats().reports();
-        let sum = |of: fn(&BrickReport) -> u64| {
-            let known = reports.iter().filter(|(b, _)| map.bricks.contains_key(b));
-            known.map(|(_, report)| of(report)).fold(0u64, u64::saturating_add) / replicas
-        };
-        let (total, free) = (sum(|r| r.total_bytes), free_space::free_bytes(&map, &reports));
-        let (total_bytes, free_bytes) = match usage::tightest_byte_quota(&*self.ctx.db, ino)? {
-            Some((limit, left)) => (total.min(limit), free.min(left)),
-            None => (total, free),
-        };
-        Ok(FsReply::StatFs(StatFs { total_bytes, free_bytes, inodes: self.ctx.counters()?.inodes }))
+        let classes =
+            if self.ctx.map().has_pools() { classes::read(&*self.ctx.db)? } else { Classes::default() };
+        let mut space = self.pool_space(match classes::of_inode(&*self.ctx.db, &classes, ino) {
+            Ok(class) => class.pool,
+            // The root does not reach a directory in a cycle.
+            Err(TxnError::Status(_)) => PoolId::DEFAULT,
+            Err(TxnError::Store(error)) => return Err(error),
+        })?;
+        if let Some((limit, left)) = usage::tightest_byte_quota(&*self.ctx.db, ino)? {
+            (space.total_bytes, space.free_bytes) =
+                (space.total_bytes.min(limit), space.free_bytes.min(left));
+        }
+        Ok(FsReply::StatFs(space))
+    }
+
+    /// The total and free space of a pool, or of the pool `default` if that one does not exist.
+    pub(crate) fn pool_space(&self, pool: PoolId) -> Result<StatFs, Error> {
+        let (map, reports) = (self.ctx.map(), self.bricks.heartbeats().reports());
+        let pool = map.pool(pool).unwrap_or_else(|| map.default_pool());
+        Ok(StatFs {
+            total_bytes: free_space::total_bytes(&map, &pool, &reports),
+            free_bytes: free_space::free_bytes(&map, &pool, &reports),
+            inodes: self.ctx.counters()?.inodes,
+        })
     }
 }
 

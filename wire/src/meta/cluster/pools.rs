@@ -259,7 +259,8 @@ pub enum PoolRejection {
     },
     /// Files, snapshots or jobs use the pool.
     #[error(
-        "the pool {0} is in use by files or snapshots; delete them, or convert them with `brickyard class apply`"
+        "the pool {0} is in use by files or snapshots; delete them, or convert them with `brickyard class apply`; \
+         converted data is freed after 2 minutes"
     )]
     HoldsData(String),
     /// Directories have the class.

@@ -436,6 +436,8 @@ pub enum FsRequest {
     Volume(Added<4, Box<VolumeRequest>>),
     /// Reads a snapshot. The reply grants no read lease.
     InSnapshot(Added<4, Box<SnapshotRead>>),
+    /// Reads the total and free space of a pool, without regard to quotas. -> `StatFs`
+    PoolSpace(Added<4, crate::id::PoolId>),
 }
 
 impl FsRequest {
@@ -470,6 +472,7 @@ impl FsRequest {
                 | ListXattr { .. }
                 | StatFs
                 | StatFsAt { .. }
+                | PoolSpace(_)
                 | GetQuota(_)
                 | ListQuotas
                 | ReadInline { .. }
@@ -504,6 +507,7 @@ impl FsRequest {
             | GetQuota(_)
             | ListQuotas
             | StatFsAt { .. }
+            | PoolSpace(_)
             | ReadInline { .. }
             | GetTruncations { .. }
             | ListTrashes { .. }
