@@ -18,7 +18,6 @@ use crate::bricks::replicated::pools;
 use crate::command::bricks::PoolOp;
 use crate::command::{Op, Outcome};
 use crate::error::Error;
-use crate::jobs::replicated::table;
 use crate::server::namespace::Namespace;
 use crate::store::layers::SealedLayer;
 use crate::store::records::{Inode, decode};
@@ -92,16 +91,14 @@ fn plan_removal(
     })
 }
 
-/// Whether a job, a sealed layer or a live file is in a pool. The data of a snapshot is in one of those.
+/// Whether a sealed layer or a live file is in a pool. The data of snapshots and jobs is in those.
 fn holds_data(state: &dyn Read, pool: PoolId) -> Result<bool, Error> {
     let has_layer = |layer: SealedLayer| match layer.placement {
         Placement::Replicated(layout) => layout.pool() == pool,
         Placement::Coded(layout) => layout.groups().iter().any(|group| group.pool() == pool),
     };
     let has_file = |inode: Inode| inode.kind == FileKind::File && inode.layout.pool() == pool;
-    Ok(table::uses_pool(state, pool)?
-        || any_record(state, b"l", has_layer)?
-        || any_record(state, b"I", has_file)?)
+    Ok(any_record(state, b"l", has_layer)? || any_record(state, b"I", has_file)?)
 }
 
 fn any_record<T: DeserializeOwned>(

@@ -55,6 +55,12 @@ pub fn can_decode(map: &ClusterMap, (group, position): (&Group, u8)) -> bool {
     code_and_limit(map, group.id.pool()).is_some_and(|(code, _)| others >= usize::from(code.data))
 }
 
+/// Whether fewer than k chains of the group are not lost, so that none of its stripes can ever be decoded.
+pub fn is_beyond_repair(map: &ClusterMap, group: &Group) -> bool {
+    let left = group.chains.iter().filter(|chain| !map.is_lost(**chain)).count();
+    code_and_limit(map, group.id.pool()).is_some_and(|(code, _)| left < usize::from(code.data))
+}
+
 /// Whether a chain belongs to a group that loses no data with it.
 pub fn is_expendable(map: &ClusterMap, chain: ChainId) -> bool {
     map.group_of(chain).is_some_and(|place| !place.0.chains.contains(&chain) || can_decode(map, place))

@@ -320,6 +320,16 @@ fn rebuild_waits_for_a_brick_and_ends_when_the_old_one_returns() {
 }
 
 #[test]
+fn group_beyond_repair_gets_new_chains() {
+    let mut map = bricks(&hosts(3, 1), 1);
+    let pool = add_pool(&mut map, None, coded(2, 1, 1));
+    let lost: Vec<_> = map.chains_in(pool).filter(|c| c.head() != Some(BrickId(0))).map(|c| c.id).collect();
+    pools::lose(&mut map, &lost);
+    let mut world = World::new(map);
+    assert_eq!([world.plan().rebuilds.len(), world.plan().rebuilds.len()], [8, 8]);
+}
+
+#[test]
 fn lower_limit_spreads_groups_over_new_hosts() {
     let mut map = bricks(&hosts(1, 3), 1);
     let pool = add_pool(&mut map, None, coded(2, 1, 3));

@@ -3,7 +3,7 @@
 //! The invariants are tested by `histories_keep_every_group`.
 //!
 //! 1. A rebuild begins when a chain is lost, or is down and its brick is lost or draining. It needs k other chains that
-//!    serve. Groups with the fewest serving chains get their bricks first.
+//!    serve, unless the group is beyond repair. Groups with the fewest serving chains get their bricks first.
 //! 2. A rebuild is cancelled when the old chain serves again, or when the new brick can no longer take the position.
 //! 3. The new chain stays on its brick until the rebuild ends.
 
@@ -54,7 +54,9 @@ impl Planner<'_> {
         for group in damaged {
             for (position, id) in (0..=u8::MAX).zip(&group.chains) {
                 let Some(old) = map.chains.get(id).filter(|old| self.is_due(old)) else { continue };
-                if !groups::can_decode(map, (group, position)) {
+                // An empty chain makes such a group fit for new layers again.
+                let is_given_up = old.is_lost() && groups::is_beyond_repair(map, group);
+                if !groups::can_decode(map, (group, position)) && !is_given_up {
                     stuck.push((old.id, RepairObstacle::Unserved));
                 } else if !group.rebuilds.contains_key(&position) && !self.begin_rebuild(group, old) {
                     stuck.extend(self.why_no_brick(old).map(|obstacle| (old.id, obstacle)));
