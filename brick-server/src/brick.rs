@@ -195,6 +195,10 @@ impl Brick {
 
             R::Truncate { truncations: cuts, order } => truncate::trim(truncations, map, order, &cuts).await,
 
+            R::StartWorker(_) => {
+                self.config.worker_wanted.notify_one();
+                Ok(BrickReply::Done)
+            }
             R::Ping => return Ok((BrickReply::Done, payload)),
             R::Relay { to, request } => return relay::relay(cluster, role, map, to, &request, payload).await,
         };

@@ -23,6 +23,7 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use super::Repair;
+use crate::disk::Cost;
 
 /// The longest wait for another fragment. The chunk is locked meanwhile.
 const FRAGMENT_DEADLINE: Duration = Duration::from_secs(5);
@@ -76,7 +77,13 @@ impl<'a> Siblings<'a> {
             };
             Some(Bytes::from([&sources.first()?.1[..header], &piece[..]].concat()))
         };
-        self.repair.disk.pool.run(decode).await.map_err(|_| Missing::Unanswered)?.ok_or(Missing::Lost)
+        self.repair
+            .disk
+            .pool
+            .run_as(Cost::Bulk, decode)
+            .await
+            .map_err(|_| Missing::Unanswered)?
+            .ok_or(Missing::Lost)
     }
 
     /// The range of the first k other fragments that have it.

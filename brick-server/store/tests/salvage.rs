@@ -9,10 +9,13 @@ use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
 use brickyard_store::{ChunkStore, Limits, hint_with_layers};
 use bytes::Bytes;
+use erasure::{Origin, Stripe};
 use wire::brick::{Overlay, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
-use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, ClusterId, Ino, SessionId};
+use wire::coded::{Code, CodedLayout};
+use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, ClusterId, GroupId, Ino, SessionId};
 use wire::layer::{Layer, LayeredFile};
+use wire::layout::FileLayout;
 use wire::version::Added;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -647,7 +650,10 @@ fn layers_are_composed() {
     overlay(key(22, 0), 0, &[0; 4096]);
     let clone = [&[0; 4096][..], &source[4096..]].concat();
     let hint = |path: &str, ino, layers: &[(u64, u64)]| {
-        let layers: Vec<_> = layers.iter().map(|&(data, limit)| Layer { data: Ino(data), limit }).collect();
+        let layers: Vec<_> = layers
+            .iter()
+            .map(|&(data, limit)| Layer { limit, ..Layer::base(Ino(data), FileLayout::default()) })
+            .collect();
         (layers[0].data, hint_with_layers(path.as_bytes(), &LayeredFile { ino: Ino(ino), layers }))
     };
     let hints = [
@@ -666,4 +672,102 @@ fn layers_are_composed() {
         assert!(tree(out.path()) == expected, "{:?}", tree(out.path()).keys());
         assert_eq!((report.files, report.whole), (3, 3), "{report:?}");
     }
+}
+
+/// The hint of a file whose layers have these data numbers and limits.
+fn layered(path: &str, layers: &[(u64, u64)]) -> (Ino, Bytes) {
+    let layer =
+        |&(data, limit): &(u64, u64)| Layer { limit, ..Layer::base(Ino(data), FileLayout::default()) };
+    let file = LayeredFile { ino: Ino(7), layers: layers.iter().map(layer).collect() };
+    (file.layers[0].data, hint_with_layers(path.as_bytes(), &file))
+}
+
+/// Four bricks with the fragments of layer 8 at 2+2, which has replaced file 7. `more` gets each open store. Returns the
+/// bricks and the layer's content.
+fn coded_bricks(
+    size: usize,
+    piece_bytes: u32,
+    more: impl Fn(usize, &FileStore),
+) -> (Vec<tempfile::TempDir>, Vec<u8>) {
+    let content = wire::fuzz::Random(1).bytes(size);
+    let layout =
+        CodedLayout::from_parts(Code { data: 2, parity: 2 }, size as u64, piece_bytes, &[GroupId(1)])
+            .unwrap();
+    let origin = Origin { data: Ino(8), layout, file: Ino(7), replaces: vec![Ino(7)] };
+    let encode =
+        |(number, bytes): (u64, &[u8])| Stripe::encode(origin.clone(), number, bytes.to_vec()).unwrap();
+    let stripes: Vec<Stripe> = (0..).zip(content.chunks(2 * piece_bytes as usize)).map(encode).collect();
+    let brick = |position: usize| {
+        let dir = tempfile::tempdir().unwrap();
+        format(dir.path(), CLUSTER, BrickId(position as u32)).unwrap();
+        let held = LockedDir::acquire(dir.path(), CLUSTER, None).unwrap();
+        let store = held.open(Limits { small_bytes: 0, journal_data_bytes: 0, ..Limits::default() }).unwrap();
+        for stripe in &stripes {
+            for (part, bytes) in (0..).zip(stripe.fragment(position).chunks(CHUNK as usize)) {
+                write(&store, stripe.header.key(position), part * CHUNK, bytes.to_vec());
+            }
+        }
+        more(position, &store);
+        store.commit().unwrap();
+        drop((store, held));
+        dir
+    };
+    ((0..4).map(brick).collect(), content)
+}
+
+/// A fragment is longer than a chunk.
+#[test]
+fn any_k_disks_give_a_coded_file() {
+    let hint = |_: usize, store: &FileStore| store.record_paths(&[layered("/cold", &[(8, 0)])]).unwrap();
+    let (bricks, content) = coded_bricks(2 * CHUNK as usize + 5000, CHUNK, hint);
+    let expected = BTreeMap::from([(PathBuf::from("cold"), content)]);
+    for order in [&[0, 1][..], &[3, 2], &[2, 1, 0]] {
+        let out = tempfile::tempdir().unwrap();
+        let salvage = |brick: &usize| salvage(bricks[*brick].path(), out.path(), CHUNK, &mut |_| {}).unwrap();
+        let reports: Vec<Report> = order.iter().map(salvage).collect();
+        let lacking = if order[0] == 0 { CHUNK } else { 2 * CHUNK + 5000 };
+        assert_eq!(reports[0].partial[Path::new("cold")].undecoded_bytes, u64::from(lacking));
+        assert!(reports[1..].iter().all(|report| (report.files, report.whole) == (1, 1)), "{reports:?}");
+        assert!(tree(out.path()) == expected, "{order:?}");
+        assert_eq!(
+            std::fs::read_dir(out.path().join(".brickyard-salvage")).unwrap().count(),
+            1,
+            "fragments are left"
+        );
+    }
+}
+
+/// No two of the first three fragments are intact. The first brick has no index either.
+#[test]
+fn damaged_blocks_are_decoded_one_by_one() {
+    let ((bricks, content), out) =
+        (coded_bricks(8 * 4096, 4 * 4096, |_, _| {}), tempfile::tempdir().unwrap());
+    for (brick, block) in [(0, 1), (1, 4 + 2)] {
+        assert_eq!(flip(bricks[brick].path(), &content[block * 4096..][..16]), 1);
+    }
+    std::fs::remove_dir_all(bricks[0].path().join("index")).unwrap();
+    let undecoded = |brick: usize| {
+        let report = run(bricks[brick].path(), out.path());
+        report.partial.values().map(|partial| partial.undecoded_bytes / 4096).sum::<u64>()
+    };
+    assert_eq!([0, 1, 2].map(undecoded), [5, 2, 0]);
+    assert!(tree(out.path()) == BTreeMap::from([(PathBuf::from("ino-8"), content)]));
+}
+
+/// The hint of the top layer is from before the conversion.
+#[test]
+fn coded_layer_lies_below_later_writes() {
+    let top = |position: usize, store: &FileStore| {
+        if position == 3 {
+            write(store, key(9, 0), 4096, vec![5; 4096]);
+            store.record_paths(&[layered("/file", &[(9, 20_000), (7, 0)])]).unwrap();
+        }
+    };
+    let ((bricks, mut content), out) = (coded_bricks(30_000, 4 * 4096, top), tempfile::tempdir().unwrap());
+    for brick in [3, 0] {
+        run(bricks[brick].path(), out.path());
+    }
+    content.truncate(20_000);
+    content[4096..8192].fill(5);
+    assert!(tree(out.path()) == BTreeMap::from([(PathBuf::from("file"), content)]));
 }

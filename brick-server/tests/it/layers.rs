@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use wire::brick::{
-    AbandonedWrite, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Merge, Overlay, WriteOp,
+    AbandonedWrite, Below, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Merge, Overlay, WriteOp,
 };
 use wire::chunk::ChunkKey;
 use wire::id::{CallSeq, ChunkVersion, Ino};
@@ -27,7 +27,10 @@ fn overlay(offset: usize, len: usize, is_hole: bool) -> WriteOp {
 
 /// Sends an overlay, and returns by how many blocks the file's data has grown.
 async fn growth(cluster: &Cluster, change: WriteOp, payload: &[u8]) -> i64 {
-    let (chain, writer, below) = (cluster.chain(CHAIN), cluster.writer(), layers().split_off(1).into());
+    // Other bricks have a layer with data in blocks 2 and 6, and in the start of block 7.
+    let elsewhere = vec![Extent { offset: 2 * 4096, len: 4096 }, Extent { offset: 6 * 4096, len: 4097 }];
+    let below = Below { layers: layers().split_off(1), elsewhere }.into();
+    let (chain, writer) = (cluster.chain(CHAIN), cluster.writer());
     let write = BrickRequest::Write { chain, key: UPPER, writer, answered_below: CallSeq(0), change, below };
     match cluster.call(0, write, Bytes::copy_from_slice(payload)).await.unwrap().0 {
         BrickReply::Written { allocated_delta_bytes, .. } => allocated_delta_bytes / BLOCK as i64,
@@ -57,9 +60,28 @@ async fn inherited_blocks_count_once() {
     assert_eq!(growth(&cluster, overlay(BLOCK, 2 * BLOCK, true), &[]).await, -2);
     assert_eq!(growth(&cluster, overlay(BLOCK, BLOCK, false), &[3; BLOCK]).await, 1);
     assert_eq!(growth(&cluster, overlay(5, 1, false), &[1; BLOCK]).await, 0);
+    for new in [2, 0] {
+        assert_eq!(growth(&cluster, overlay(5 * BLOCK, 4 * BLOCK, false), &[4; 4 * BLOCK]).await, new);
+    }
     for brick in [0, 1] {
         expect(&cluster, brick, [1, 3, 0, 2]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_above_other_bricks_names_the_covered_blocks() {
+    let cluster = Cluster::pair().await;
+    cluster.change(UPPER, overlay(0, BLOCK, true), &[]).await;
+    cluster.change(UPPER, overlay(2 * BLOCK, BLOCK, false), &[2; BLOCK]).await;
+    let query = LayerQuery::CoveredBytes(Extent { offset: 96, len: 20_000 });
+    let read = BrickRequest::ReadLayers(Added((
+        cluster.chain(CHAIN),
+        LayerRead { index: 0, layers: layers(), query },
+    )));
+    let (reply, bytes) = cluster.call(0, read, Bytes::new()).await.unwrap();
+    let extents = [0, 8192].map(|offset| Extent { offset, len: 4096 }).to_vec();
+    assert_eq!(reply, BrickReply::Extents { len: 3 * 4096, extents });
+    assert!(bytes == [vec![0; 2 * BLOCK - 96], vec![2; BLOCK]].concat());
 }
 
 /// One replica misses a hole and a block of zeros, and then a merge.

@@ -9,6 +9,7 @@ mod clones;
 mod cut_through;
 mod dropping;
 mod failures;
+mod fragments;
 mod full_links;
 mod layers;
 mod leftovers;

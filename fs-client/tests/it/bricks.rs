@@ -1,6 +1,7 @@
 //! Mock bricks, and the cluster map that they share with the mock namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -61,7 +62,7 @@ impl FakeChunk {
         self.blocks.retain(|b| *b < offset.div_ceil(BLOCK_BYTES) || *b >= last);
     }
 
-    fn cut(&mut self, len: usize) {
+    pub fn cut(&mut self, len: usize) {
         self.data.truncate(len);
         self.blocks.retain(|b| (*b * BLOCK_BYTES) < len as u32);
         self.mask.retain(|b| (*b * BLOCK_BYTES) < len as u32);
@@ -164,18 +165,35 @@ impl FakeBrick {
             }
             shown.cut(layer.visible_bytes as usize);
         }
+        let at = |offset: u32| shown.data.len().min(offset as usize);
+        let bytes = read.query.bytes().map_or(0..0, |range| at(range.offset)..at(range.end()));
+        let payload = Bytes::copy_from_slice(&shown.data[bytes]);
         match read.query {
-            LayerQuery::Bytes(range) => {
-                let at = |offset: u32| shown.data.len().min(offset as usize);
-                return (
-                    BrickReply::Done,
-                    Bytes::copy_from_slice(&shown.data[at(range.offset)..at(range.end())]),
-                );
-            }
+            LayerQuery::Bytes(_) => return (BrickReply::Done, payload),
             LayerQuery::Data => {}
-            LayerQuery::Covered => shown.blocks.extend(&shown.mask),
+            LayerQuery::Covered | LayerQuery::CoveredBytes(_) => {
+                shown.blocks.extend(&shown.mask);
+                // A layer covers whole blocks.
+                shown.data.resize(shown.data.len().next_multiple_of(BLOCK_BYTES as usize), 0);
+            }
         }
-        (BrickReply::Extents { len: shown.data.len() as u32, extents: shown.extents() }, Bytes::new())
+        (BrickReply::Extents { len: shown.data.len() as u32, extents: shown.extents() }, payload)
+    }
+
+    /// The first chunks of a chain in a range of keys.
+    fn list(&self, chain: ChainId, keys: impl RangeBounds<ChunkKey>, max: u32) -> (BrickReply, Bytes) {
+        let summary = |(key, chunk): (&ChunkKey, &FakeChunk)| ChunkSummary {
+            key: *key,
+            chain,
+            version: ChunkVersion(1),
+            len: chunk.data.len() as u32,
+            allocated_bytes: chunk.blocks.len() as u32 * BLOCK_BYTES,
+            digest: 0,
+            writer: None,
+        };
+        let mut all = self.memory.range(keys).filter(|(_, chunk)| chunk.chain == Some(chain)).map(summary);
+        let chunks = all.by_ref().take(max as usize).collect();
+        (BrickReply::Chunks { chunks, end: all.next().is_none() }, Bytes::new())
     }
 }
 
@@ -414,23 +432,12 @@ impl World {
                 check(chain)?;
                 let first = ChunkKey { ino: *ino, index: *from };
                 let last = ChunkKey { ino: *ino, index: u64::MAX };
-                let mut chunks: Vec<ChunkSummary> = mine
-                    .memory
-                    .range(first..=last)
-                    .filter(|(_, chunk)| chunk.chain == Some(chain.id))
-                    .map(|(key, chunk)| ChunkSummary {
-                        key: *key,
-                        chain: chain.id,
-                        version: ChunkVersion(1),
-                        len: chunk.data.len() as u32,
-                        allocated_bytes: chunk.blocks.len() as u32 * BLOCK_BYTES,
-                        digest: 0,
-                        writer: None,
-                    })
-                    .collect();
-                let end = chunks.len() <= *max as usize;
-                chunks.truncate(*max as usize);
-                Ok((BrickReply::Chunks { chunks, end }, Bytes::new()))
+                Ok(mine.list(chain.id, first..=last, *max))
+            }
+            // Short pages make a caller join several.
+            BrickRequest::List { chain: Some(chain), after, max } => {
+                let keys = (after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+                Ok(mine.list(*chain, keys, (*max).min(2 + call.brick.0 % 2)))
             }
             _ => Err(Status::Malformed),
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use brickyard_fs_client::{Client, ClientConfig, OpenOptions};
+use brickyard_fs_client::{Client, ClientConfig, OpenOptions, Worker};
 use bytes::Bytes;
 use wire::brick::BrickProtocol;
 use wire::fuzz::Random;
@@ -58,11 +58,16 @@ fn net(authority: &Authority, hub: &MemoryHub, role: Role, node: u8) -> Net {
 
 impl Cluster {
     pub async fn start() -> Cluster {
+        Cluster::with_bricks(3).await
+    }
+
+    /// Only the first three bricks are in chains.
+    pub async fn with_bricks(count: u32) -> Cluster {
         let cluster = ClusterId([7; 16]);
         let authority = Authority::create(cluster).unwrap();
         let hub = MemoryHub::new();
         let mut map = ClusterMap::new(cluster, 2);
-        for number in 0..3 {
+        for number in 0..count {
             let id = BrickId(number);
             map.bricks.insert(
                 id,
@@ -76,6 +81,8 @@ impl Cluster {
                     alive: true,
                 },
             );
+        }
+        for number in 0..3 {
             let member = |brick| Replica { brick: BrickId(brick), state: ReplicaState::Serving };
             map.chains.insert(
                 ChainId(number),
@@ -98,7 +105,7 @@ impl Cluster {
                 .await
                 .unwrap(),
         ];
-        for number in 0..3 {
+        for number in 0..u64::from(count) {
             let handler = Typed::<BrickProtocol, _>::handler(Arc::new(BrickService(world.clone())));
             serving
                 .push(server.serve(&Endpoint::Memory(10 + number), Service::Brick, handler).await.unwrap());
@@ -118,6 +125,11 @@ impl Cluster {
 
     pub async fn client_with(&self, config: ClientConfig) -> Client {
         Client::connect(config, net(&self.authority, &self.hub, Role::Client, 5)).await.unwrap()
+    }
+
+    pub async fn worker(&self, bytes_per_second: u64) -> Worker {
+        let net = net(&self.authority, &self.hub, Role::Brick, 6);
+        Worker::connect(self.config(), net, bytes_per_second).await.unwrap()
     }
 
     /// A further member of the namespace, which is there for as long as the last of these.

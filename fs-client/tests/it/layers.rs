@@ -35,19 +35,18 @@ async fn snapshot(cluster: &Cluster, client: &Client, ino: Ino, name: &str) -> I
 }
 
 /// Two clients with one file, and the copies of the file and of its snapshots.
-struct Scene {
-    cluster: Cluster,
-    clients: Vec<(Client, Arc<File>)>,
-    random: Random,
-    ino: Ino,
+pub struct Scene {
+    pub cluster: Cluster,
+    pub clients: Vec<(Client, Arc<File>)>,
+    pub random: Random,
+    pub ino: Ino,
     live: Vec<u8>,
     /// Oldest first.
     snapshots: Vec<(Ino, Vec<u8>)>,
 }
 
 impl Scene {
-    async fn new(seed: u64) -> Scene {
-        let cluster = start().await;
+    pub async fn new(cluster: Cluster, seed: u64) -> Scene {
         let (first, second) = (cluster.patient_client(0).await, cluster.patient_client(0).await);
         let file = create(&first, "live").await;
         let (ino, other) = (file.ino(), second.open(file.ino(), read_write()).await.unwrap());
@@ -61,7 +60,7 @@ impl Scene {
         if self.random.one_in(3) { offset / 4096 * 4096 } else { offset }
     }
 
-    async fn step(&mut self, number: u32) {
+    pub async fn step(&mut self, number: u32) {
         let (client, file) = self.clients[self.random.below(2) as usize].clone();
         let (offset, len) = (self.offset(), 1 + self.random.below(12_000) as usize);
         match self.random.below(16) {
@@ -93,20 +92,21 @@ impl Scene {
         }
     }
 
-    /// Merges the snapshot's layer with the next one, unless another file begins with it.
+    /// Merges the snapshot's layer with the next one, unless another file begins with it or it has been converted.
     async fn delete_snapshot(&mut self, at: usize) {
         let namespace = &self.cluster.namespace;
         let (ino, _) = self.snapshots.remove(at);
         let unused = namespace.layers_of(ino)[0].data;
         namespace.forget(ino);
         let is_used = self.snapshots.iter().any(|(other, _)| namespace.layers_of(*other)[0].data == unused);
-        let depth = namespace.layers_of(self.ino).iter().position(|layer| layer.data == unused).unwrap();
-        if !is_used && depth > 0 {
+        let layers = namespace.layers_of(self.ino);
+        let depth = layers.iter().position(|layer| layer.data == unused).unwrap_or(0);
+        if !is_used && depth > 0 && layers[depth - 1].placement == layers[depth].placement {
             namespace.merge([FIRST, SECOND][self.random.below(2) as usize], self.ino, depth - 1).await;
         }
     }
 
-    async fn check(&self, client: &Client) {
+    pub async fn check(&self, client: &Client) {
         let mut older: Option<(Arc<File>, &Vec<u8>)> = None;
         for (ino, expected) in
             self.snapshots.iter().map(|(ino, copy)| (*ino, copy)).chain([(self.ino, &self.live)])
@@ -147,7 +147,7 @@ async fn layered_files_match_their_copies() {
     let chosen = std::env::var("BRICKYARD_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
     for seed in chosen.map_or(1..7, |seed| seed..seed + 1) {
         eprintln!("BRICKYARD_SEED={seed}");
-        let mut scene = Scene::new(seed).await;
+        let mut scene = Scene::new(start().await, seed).await;
         for number in 0..60 {
             scene.step(number).await;
         }

@@ -5,6 +5,7 @@
 // The mock cluster and the helpers.
 mod bricks;
 mod cluster;
+mod coded_pool;
 mod holds;
 mod namespace;
 mod namespace_layers;
@@ -16,6 +17,8 @@ mod operations;
 // The tests.
 mod appends;
 mod clones;
+mod coded;
+mod conversions;
 mod crashes;
 mod delegations;
 mod failures;
@@ -29,6 +32,7 @@ mod locks;
 mod lost_leases;
 mod model;
 mod pools;
+mod rebuilds;
 mod replays;
 mod sessions;
 mod shared_writes;

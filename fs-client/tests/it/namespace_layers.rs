@@ -1,7 +1,10 @@
-//! The mock namespace's layers. An unwritten clone stands in for a snapshot.
+//! The mock namespace's layers and jobs. An unwritten clone stands in for a snapshot.
+
+use std::ops::Range;
 
 use wire::id::{Ino, SessionId};
-use wire::layer::{Layer, MergeJob};
+use wire::job::{ConvertTask, Job, JobOutcome, MergeTask, Task};
+use wire::layer::{Layer, Placement, visible};
 use wire::meta::CloneFile;
 
 use crate::cluster::until;
@@ -15,7 +18,11 @@ impl Node {
     }
 
     fn stack(&self) -> Vec<Layer> {
-        if self.layers.is_empty() { vec![Layer::base(self.attr.ino)] } else { self.layers.clone() }
+        if self.layers.is_empty() {
+            vec![Layer::base(self.attr.ino, self.attr.layout)]
+        } else {
+            self.layers.clone()
+        }
     }
 }
 
@@ -42,17 +49,10 @@ impl Inner {
         if self.nodes[&ino].is_sealed {
             let data = self.give_numbers(1).first;
             let node = self.node(ino).unwrap();
-            node.layers = [vec![Layer { data, limit: node.attr.size }], node.stack()].concat();
+            node.layers =
+                [vec![Layer { limit: node.attr.size, ..Layer::base(data, node.attr.layout) }], node.stack()]
+                    .concat();
             (node.is_sealed, node.attr.layered.0) = (false, true);
-        }
-    }
-
-    pub fn finish_merge(&mut self, id: u64) {
-        let Some(job) = self.merge.take_if(|job| job.id == id) else { return };
-        for layers in self.nodes.values_mut().map(|node| &mut node.layers) {
-            if let Some(depth) = layers.iter().position(|layer| layer.data == job.upper.data) {
-                layers.splice(depth..depth + 2, [job.merged()]);
-            }
         }
     }
 }
@@ -71,24 +71,91 @@ impl FakeNamespace {
         assert!(self.inner.lock().unwrap().clone_file(clone));
     }
 
-    /// Has a session merge the layer at this depth of a file into the next one. The job is repeated after its report.
-    pub async fn merge(&self, session: SessionId, ino: Ino, depth: usize) -> MergeJob {
+    fn send_job(&self, session: SessionId, id: u64, task: Task) {
+        let job = Job { id, map: self.world.map.borrow().epoch, task };
+        self.questions.lock().unwrap().unsent.entry(session).or_default().jobs.push(job);
+        self.changed.notify_waiters();
+    }
+
+    /// A number that no file, layer or job has.
+    pub fn new_number(&self) -> Ino {
+        self.inner.lock().unwrap().give_numbers(1).first
+    }
+
+    /// Gives a job to a session, and returns its id.
+    pub fn start_job(&self, session: SessionId, task: Task) -> u64 {
+        let id = self.new_number().0;
+        self.inner.lock().unwrap().jobs.insert(id, None);
+        self.send_job(session, id, task);
+        id
+    }
+
+    /// The last report of a job.
+    pub fn report_of(&self, id: u64) -> Option<JobOutcome> {
+        self.inner.lock().unwrap().jobs[&id].clone()
+    }
+
+    /// Has a session run a job. The job is repeated after its final report.
+    pub async fn run_job(&self, session: SessionId, task: Task) -> JobOutcome {
+        let id = self.start_job(session, task.clone());
+        until("the report of the job", || self.report_of(id).is_some_and(|outcome| outcome.is_final())).await;
+        self.send_job(session, id, task);
+        self.report_of(id).unwrap()
+    }
+
+    /// Replaces these adjacent layers in every file that has them all.
+    fn replace(&self, old: &[Layer], new: Layer) {
+        for node in self.inner.lock().unwrap().nodes.values_mut() {
+            let mut layers = node.stack();
+            if let Some(depth) = layers.windows(old.len()).position(|layers| layers == old) {
+                layers.splice(depth..depth + old.len(), [new]);
+                (node.layers, node.attr.layered.0) = (layers, true);
+            }
+        }
+    }
+
+    /// Has a session merge the layer at this depth of a file into the next one.
+    pub async fn merge(&self, session: SessionId, ino: Ino, depth: usize) -> MergeTask {
         if depth == 0 {
             self.recall_for_reader(None, ino).await.unwrap();
         }
-        let (layers, layout, map) =
-            (self.layers_of(ino), self.attr_of(ino).layout, self.world.map.borrow().epoch);
-        let id = self.inner.lock().unwrap().give_numbers(1).first.0;
-        let job = MergeJob { id, layout, upper: layers[depth], lower: layers[depth + 1], map };
-        self.world.trim(job.lower.data, job.upper.limit);
-        self.inner.lock().unwrap().merge = Some(job);
-        let send = || {
-            self.questions.lock().unwrap().unsent.entry(session).or_default().merges.push(job);
-            self.changed.notify_waiters();
+        let layers = self.layers_of(ino);
+        let (upper, lower) = (layers[depth], layers[depth + 1]);
+        let Placement::Replicated(layout) = lower.placement else { panic!("{lower:?} is coded") };
+        let task = MergeTask { layout, upper, lower };
+        self.world.trim(lower.data, upper.limit);
+        self.run_job(session, Task::Merge(task)).await;
+        self.replace(&[upper, lower], task.merged());
+        task
+    }
+
+    /// Seals a file, and plans the conversion of its layers at these depths. `place` gets the size of the new layer.
+    pub async fn conversion(
+        &self,
+        file: Ino,
+        depths: Range<usize>,
+        place: impl FnOnce(u64) -> Placement,
+    ) -> ConvertTask {
+        self.recall_for_reader(None, file).await.unwrap();
+        let (layers, data) = (self.layers_of(file)[depths].to_vec(), self.new_number());
+        let mut inner = self.inner.lock().unwrap();
+        inner.node(file).unwrap().is_sealed = true;
+        let shown = |node: &Node| {
+            let stack = node.stack();
+            let end = visible(&stack).find(|(data, _)| *data == layers[0].data).map_or(0, |(_, end)| end);
+            end.min(node.attr.size)
         };
-        send();
-        until("the report of the merge", || self.inner.lock().unwrap().merge.is_none()).await;
-        send();
-        job
+        let size = inner.nodes.values().map(shown).max().unwrap().max(1);
+        let limit = layers.iter().map(|layer| layer.limit).min().unwrap();
+        ConvertTask { file, layers, size, to: Layer { data, limit, placement: place(size) } }
+    }
+
+    /// Has a session run a conversion, and uses the new layer if that succeeds.
+    pub async fn convert(&self, session: SessionId, task: &ConvertTask) -> JobOutcome {
+        let outcome = self.run_job(session, Task::Convert(task.clone())).await;
+        if matches!(outcome, JobOutcome::Done { .. }) {
+            self.replace(&task.layers, task.to);
+        }
+        outcome
     }
 }

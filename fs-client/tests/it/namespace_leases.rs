@@ -99,7 +99,11 @@ impl Inner {
                 return self.describe(world, session, clone.0.to, false);
             }
             LeaseRequest::CloneFile(_) => return Ok(FsReply::Superseded),
-            LeaseRequest::Merged(id) => self.finish_merge(id.0),
+            LeaseRequest::ReportJob(report) => match self.jobs.get_mut(&report.0.id) {
+                Some(Some(last)) if last.is_final() => {}
+                Some(last) => *last = Some(report.0.outcome.clone()),
+                None => return Ok(FsReply::Superseded),
+            },
         }
         Ok(FsReply::Done)
     }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use wire::id::{CallSeq, DataVersion, DirCookie, Ino, LockGeneration, MapEpoch, SessionId};
-use wire::layer::{Layer, MergeJob};
+use wire::job::JobOutcome;
+use wire::layer::Layer;
 use wire::layout::{FileLayout, TableVersion};
 use wire::meta::{
     Access, Attr, AttrChanges, DelegatedDirs, DelegatedOp, DelegatedStep, DirEntry, FileKind, FileLease,
@@ -65,8 +66,8 @@ pub struct Inner {
     pub gives_estates: bool,
     /// Those that were.
     pub estates: BTreeSet<Ino>,
-    /// The merge that a client has yet to report.
-    pub merge: Option<MergeJob>,
+    /// The jobs that are not cancelled, each with its last report.
+    pub jobs: BTreeMap<u64, Option<JobOutcome>>,
 }
 
 pub type Answer = Result<FsReply, Status>;

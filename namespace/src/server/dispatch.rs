@@ -167,8 +167,12 @@ impl Namespace {
             }
             C::CloseSession => self.coherence.close_session(session.ok_or(Status::Malformed)?).await,
             C::GetMap { after, wait_ms } => {
-                if let Some(session) = session.filter(|_| !peer.restrictions.any()) {
-                    self.coherence.sessions().add_worker(session);
+                match session.filter(|_| !peer.restrictions.any()) {
+                    Some(session) if peer.identity.role == wire::net::Role::Brick => {
+                        self.coherence.sessions().add_copy_worker(session);
+                    }
+                    Some(session) => self.coherence.sessions().add_worker(session),
+                    None => {}
                 }
                 self.coherence.get_map(session, after, wait_ms).await
             }

@@ -7,7 +7,7 @@
 //!    or stays queued for one (`writes_in_line_for_a_head_that_hangs_go_to_the_next_one`).
 //! 4. A request that is only slow is not sent again (`a_long_line_on_a_slow_link_fails_nobody`): see
 //!    [`super::throttle`].
-//! 5. A request to a lost chain fails at once (`lost_chain_fails_reads_and_writes`).
+//! 5. A request to a lost chain fails at once (`lost_chain_fails_at_once_and_never_reads_as_zeros`).
 
 use std::sync::Arc;
 use std::time::Duration;

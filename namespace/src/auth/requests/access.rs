@@ -2,8 +2,8 @@
 
 use wire::id::{Ino, NodeId, SessionId};
 use wire::meta::{
-    ChangedEntries, ClusterRequest, CredentialRequest, LeasePayload, MetaCall, MetaRequest, PoolChange,
-    PoolRequest, ReadLeaseRequest, Sharing,
+    ChangedEntries, ClusterRequest, CredentialRequest, FsRequest, LeasePayload, LeaseRequest, MetaCall,
+    MetaRequest, PoolChange, PoolRequest, ReadLeaseRequest, Sharing, WORKER_MOUNT,
 };
 use wire::net::{Peer, Role};
 use wire::status::Status;
@@ -18,11 +18,18 @@ use crate::txn::{TxnResult, load};
 fn role_allows(role: Role, request: &MetaRequest) -> bool {
     use ClusterRequest as C;
     let client = matches!(role, Role::Client | Role::Admin);
+    // A brick server has a session only as a worker.
+    let worker = role == Role::Brick;
     match request {
+        MetaRequest::Fs(FsRequest::Lease(LeaseRequest::ReportJob(_))) => client || worker,
         MetaRequest::Fs(_) | MetaRequest::StaleRead(_) => client,
         MetaRequest::Check(_) => role == Role::Admin,
         MetaRequest::Peer => false,
-        MetaRequest::Cluster(C::OpenSession { .. } | C::Renew { .. } | C::CloseSession) => client,
+        MetaRequest::Cluster(C::OpenSession { mount, sharing, .. }) if mount == WORKER_MOUNT => {
+            worker && *sharing == Sharing::Shared
+        }
+        MetaRequest::Cluster(C::OpenSession { .. }) => client,
+        MetaRequest::Cluster(C::Renew { .. } | C::CloseSession) => client || worker,
         MetaRequest::Cluster(
             C::Register { .. }
             | C::NextMap { .. }
@@ -90,6 +97,9 @@ impl Auth {
         if !role_allows(peer.identity.role, &call.request) {
             return Err(Status::Forbidden);
         }
+        if peer.identity.role == Role::Brick {
+            self.admit_worker(peer, call)?;
+        }
         if !peer.restrictions.any() {
             return Ok(());
         }
@@ -113,6 +123,21 @@ impl Auth {
                 self.restrict_cluster(peer, session, request)
             }
             MetaRequest::Check(_) | MetaRequest::Peer => Err(Status::Denied),
+        }
+    }
+
+    /// Keeps a brick server to the sessions of its own workers.
+    fn admit_worker(&self, peer: &Peer, call: &mut MetaCall) -> Result<(), Status> {
+        use ClusterRequest as C;
+        match &mut call.request {
+            MetaRequest::Cluster(C::OpenSession { client, .. }) => {
+                *client = peer.identity.node.for_purpose(&format!("worker {client}"));
+                Ok(())
+            }
+            // Every server answers these two, and neither uses the session.
+            MetaRequest::Cluster(C::Servers | C::QuorumStatus { .. }) => Ok(()),
+            _ if call.session.is_some() => self.check_session_owner(peer, call.session),
+            _ => Ok(()),
         }
     }
 

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use tokio::sync::{Notify, RwLock, mpsc, watch};
+use tokio::time::Instant;
 use wire::id::{BrickId, Ino};
 
 use crate::bricks::leader::heartbeats::Heartbeats;
@@ -57,6 +58,8 @@ pub struct State {
     pub(super) quiesce: RwLock<()>,
     /// The bricks that only their pending truncations keep out of a chain, as of the last plan.
     pub(super) blocked_bricks: watch::Sender<BTreeSet<BrickId>>,
+    /// The last request for a worker: its time, and its brick.
+    pub(super) last_worker_started: Mutex<Option<(Instant, BrickId)>>,
 }
 
 impl State {
@@ -77,6 +80,7 @@ impl State {
             truncation_progress: watch::Sender::new(0),
             quiesce: RwLock::default(),
             blocked_bricks: watch::Sender::default(),
+            last_worker_started: Mutex::default(),
         }
     }
 

@@ -1,0 +1,141 @@
+//! The repair of a fragment's corrupt blocks from the other fragments of its stripe.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use erasure::{Origin, Stripe};
+use wire::brick::{BrickReply, BrickRequest, WriteOp};
+use wire::coded::{Code, CodedLayout};
+use wire::fuzz::Random;
+use wire::id::{BrickId, CallSeq, ChainEpoch, ChainId, GroupId, Ino, PoolId};
+use wire::map::{Chain, Group, PoolRecord, Redundancy, Replica, ReplicaState};
+use wire::net::{CallError, Role};
+use wire::status::Status;
+
+use crate::support::{Cluster, flip, key, status, until};
+
+const CODE: Code = Code { data: 2, parity: 1 };
+const PIECE: usize = 4 * 4096;
+
+fn chain(position: u32) -> ChainId {
+    ChainId(1_000_001 + position)
+}
+
+/// Stripe 1 of a layer, with position i on brick i. Brick 3 is in no chain.
+struct Bed {
+    cluster: Cluster,
+    fragments: Vec<Vec<u8>>,
+}
+
+impl Bed {
+    async fn new() -> Bed {
+        let (cluster, pool, group) = (Cluster::start(4).await, PoolId(1), GroupId(1_000_000));
+        cluster.namespace.change(|map| {
+            map.raise_version(wire::version::POOLS);
+            let record =
+                PoolRecord::new(pool, "coded".into(), None, Redundancy::Coded { code: CODE, per_host: 1 });
+            map.pools.records.insert(pool, PoolRecord { next_chain: chain(3), ..record });
+            map.pools.last = pool;
+            for brick in 0..3 {
+                let members = vec![Replica { brick: BrickId(brick), state: ReplicaState::Serving }];
+                map.chains.insert(chain(brick), Chain { id: chain(brick), epoch: ChainEpoch(1), members });
+            }
+            let chains = (0..3).map(chain).collect();
+            map.pools.groups.insert(group, Group { id: group, epoch: 1, chains, rebuilds: BTreeMap::new() });
+        });
+        let layout = CodedLayout::from_parts(CODE, 4 * PIECE as u64, PIECE as u32, &[group]).unwrap();
+        let origin = Origin { data: Ino(8), layout, file: Ino(7), replaces: Vec::new() };
+        let stripe = Stripe::encode(origin, 1, Random(1).bytes(2 * PIECE)).unwrap();
+        let bed = Bed { cluster, fragments: (0..3).map(|position| stripe.fragment(position)).collect() };
+        for (position, fragment) in (0..).zip(&bed.fragments) {
+            bed.write(position, fragment).await;
+        }
+        bed
+    }
+
+    async fn write(&self, position: u32, fragment: &[u8]) {
+        let (chain, writer) = (self.cluster.chain(chain(position)), self.cluster.writer());
+        let (key, change) = (key(8, 3 + u64::from(position)), WriteOp::Write { offset: 0 });
+        let write = BrickRequest::Write {
+            chain,
+            key,
+            writer,
+            answered_below: CallSeq(0),
+            change,
+            below: Default::default(),
+        };
+        let send =
+            async || self.cluster.call(position, write.clone(), Bytes::copy_from_slice(fragment)).await;
+        until("the fragment is written", || async { send().await.is_ok() }).await;
+        self.cluster.commit(position).await;
+    }
+
+    fn flip(&self, position: u32, block: usize) {
+        assert_eq!(
+            flip(&self.cluster.dir_of(position), &self.fragments[position as usize][block * 4096..][..16]),
+            1
+        );
+    }
+
+    async fn read(&self, position: u32) -> Result<Bytes, CallError> {
+        let (chain, key) = (self.cluster.chain(chain(position)), key(8, 3 + u64::from(position)));
+        let read = BrickRequest::Read { chain, key, offset: 0, len: 1 << 20 };
+        Ok(self.cluster.call(self.cluster.head(chain.id), read, Bytes::new()).await?.1)
+    }
+
+    async fn corrupt_blocks(&self, brick: u32) -> u32 {
+        self.cluster.holds(brick).await[0].2
+    }
+}
+
+/// Each fragment has other corrupt blocks, one of them the header. A read, a scrub and a drain each repair one fragment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrupt_blocks_are_decoded_from_the_other_fragments() {
+    let bed = Bed::new().await;
+    let cluster = &bed.cluster;
+    for (position, block) in [(0, 0), (0, 1), (1, 2), (2, 4)] {
+        bed.flip(position, block);
+    }
+    assert!(bed.read(0).await.unwrap() == bed.fragments[0]);
+    assert_eq!(cluster.metrics(0).repaired_blocks, 2);
+
+    let (admin, epoch) = (cluster.net(Role::Admin), cluster.namespace.map().epoch);
+    let scrub = cluster.raw(&admin, 2, epoch, BrickRequest::Scrub { begin: true }, Bytes::new()).await;
+    assert!(matches!(scrub, Ok((BrickReply::Scrub(_), _))));
+    until("the scrubber has repaired the parity", || async { cluster.metrics(2).repaired_blocks == 1 }).await;
+    assert_eq!(bed.corrupt_blocks(2).await, 0);
+
+    cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::Serving), (3, ReplicaState::Syncing)]);
+    until("the new replica serves", || async {
+        cluster.namespace.map().chains[&chain(1)].serving().count() == 2
+    })
+    .await;
+    assert_eq!(bed.corrupt_blocks(3).await, 0);
+    cluster.namespace.set_chain(chain(1), &[(3, ReplicaState::Serving)]);
+    until("it has the fragment", || async { bed.read(1).await.is_ok_and(|bytes| bytes == bed.fragments[1]) })
+        .await;
+}
+
+/// The parity is wrong, although its brick has the right checksums for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wrong_decode_repairs_nothing() {
+    let bed = Bed::new().await;
+    let mut wrong = bed.fragments[2].clone();
+    wrong[5000] ^= 1;
+    bed.write(2, &wrong).await;
+    assert_eq!(
+        (bed.corrupt_blocks(1).await, bed.corrupt_blocks(2).await),
+        (0, 5),
+        "a check compares the hash"
+    );
+    bed.flip(0, 1);
+    assert_eq!(status(bed.read(0).await), Status::Corrupt);
+    bed.write(2, &bed.fragments[2]).await;
+    bed.cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::LastServing)]);
+    assert_eq!(status(bed.read(0).await), Status::Busy);
+    bed.cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::Serving)]);
+    until("the block is repaired", || async {
+        bed.read(0).await.is_ok_and(|bytes| bytes == bed.fragments[0])
+    })
+    .await;
+}
