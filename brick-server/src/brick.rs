@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use store::state::conversion_log;
 use tokio::sync::watch;
 use wire::brick::{BrickCall, BrickReply, BrickRequest, Extent};
 use wire::id::{BootId, MapEpoch, StoreId};
@@ -199,6 +200,16 @@ impl Brick {
                 self.config.worker_wanted.notify_one();
                 Ok(BrickReply::Done)
             }
+            R::StoreSegment(Added((id, segment))) => {
+                let stored = disk.in_directory(move |dir| conversion_log::write(dir, id, &segment)).await;
+                stored.map(|()| BrickReply::Done).map_err(|error| log_failed(&error))
+            }
+            R::ReadSegment(Added(id)) => {
+                let read = disk.in_directory(move |dir| conversion_log::read(dir, id)).await;
+                read.map(|bytes| BrickReply::Segment(Added(bytes.map(Bytes::from))))
+                    .map_err(|error| log_failed(&error))
+            }
+
             R::Ping => return Ok((BrickReply::Done, payload)),
             R::Relay { to, request } => return relay::relay(cluster, role, map, to, &request, payload).await,
         };
@@ -292,6 +303,12 @@ impl heartbeat::Service for Brick {
             self.dispatch(Role::Namespace, call, Bytes::new(), None).await.map(|(reply, _)| reply)
         })
     }
+}
+
+/// The namespace turns to other bricks.
+fn log_failed(error: &std::io::Error) -> Status {
+    tracing::warn!(%error, "could not access the conversion log");
+    Status::Fs(wire::status::FsError::NoSpace)
 }
 
 fn ms(time: Duration) -> u32 {

@@ -99,6 +99,16 @@ pub const DEEP_LAYERS: usize = wire::layer::MAX_LAYERS - 64;
 pub const MERGES_PER_WORKER: usize = 16;
 /// The most merges that all workers have at a time.
 pub const RUNNING_MERGES: usize = 128;
+/// The most conversions that one worker has at a time.
+pub const CONVERSIONS_PER_WORKER: usize = 4;
+/// The most conversions of one urgency that wait for a worker. A scan pauses while that many do.
+pub const WAITING_CONVERSIONS: usize = 64;
+/// The most directory entries in one page of a scan for misplaced files.
+pub const SCAN_ENTRIES: usize = 1024;
+/// The most files that one command of such a scan changes.
+pub const SCAN_STEPS: usize = 256;
+/// The most conversions in one segment of the conversion log.
+pub const SEGMENT_CONVERSIONS: usize = 1024;
 /// The most join tokens that exist at a time.
 pub const TOKENS: usize = 10_000;
 /// The longest lifetime of a join token, in seconds.
@@ -181,7 +191,7 @@ pub struct Config {
     pub layer_grace: Duration,
     /// The longest pause of a volume's writers for a snapshot. It is shorter than the clients' timeout. Default 8 s.
     pub pause_limit: Duration,
-    /// A session that blocks a snapshot or a merge is evicted when it has not been renewed for this long. Default 5 min.
+    /// A session that blocks a snapshot or a job is evicted when it has not been renewed for this long. Default 5 min.
     pub holder_patience: Duration,
     /// The authority that issues credentials to joining nodes. Without one, which is the default, no node can join.
     pub authority: Option<Arc<Authority>>,

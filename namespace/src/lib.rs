@@ -13,6 +13,7 @@
 //! | [`bricks`] | bricks, chains, the cluster map and pending truncations |
 //! | [`tree`] | directories, inodes, the trash, quotas, the change journal, layers and the history |
 //! | [`coherence`] | sessions, locks, leases and delegations |
+//! | [`jobs`] | merges, conversions and rebuilds |
 //! | [`reclaim`] | freeing orphans, trash, layers and chunks |
 //! | [`snapshots`] | volumes and their snapshots |
 //! | [`auth`], [`fsck`] | credentials and access control; check and repair |
@@ -48,6 +49,7 @@ pub mod context;
 pub mod disk;
 pub mod error;
 pub mod fsck;
+pub mod jobs;
 pub mod log;
 pub mod machine;
 pub mod metrics;

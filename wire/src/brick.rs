@@ -576,6 +576,10 @@ pub enum BrickRequest {
     Cancel(Added<4, AbandonedWrite>),
     /// Namespace to brick: jobs are waiting, so the brick's server should open a session as a worker. -> `Done`
     StartWorker(Added<4, ()>),
+    /// Namespace to brick: durably stores the segment of the conversion log with this id. -> `Done`
+    StoreSegment(Added<4, (u64, Bytes)>),
+    /// Namespace to brick: reads such a segment. The brick needs no map for it. -> `Segment`
+    ReadSegment(Added<4, u64>),
 }
 
 impl BrickRequest {
@@ -746,6 +750,8 @@ pub enum BrickReply {
     /// Whether the replica remembers removing the chunk, at that version or a later one.
     #[serde(rename = "Buried")]
     Tombstone(bool),
+    /// A segment of the conversion log, if the brick has it.
+    Segment(Added<4, Option<Bytes>>),
 }
 
 /// The bricks' protocol.

@@ -6,7 +6,7 @@
 //! map     cluster 16 | epoch | replicas 1 | n (brick) | n (chain) | n (table) | n (ended) | current | later
 //! later   nothing | inodes below, nonce | inodes below, nonce, n (compact table), n (revoked node 16), version
 //! version nothing | 1 cluster version | 1 cluster version, pools
-//! pools   last | class | n (pool) | n (group) | n (brick, length class)
+//! pools   last | class | n (pool) | n (group) | n (brick, length class) | nothing or last segment
 //! pool    number | length name | class | redundancy | next chain | current | n (table) | n (compact table)
 //! class   0 | 1 length name
 //! redundancy  0 copies 1 | 1 k 1 m 1 per host 1
@@ -161,7 +161,7 @@ impl HashInput {
     }
 
     fn pools(&mut self, pools: &Pools) {
-        let Pools { last, default_disks, records, groups, disk_classes } = pools;
+        let Pools { last, default_disks, records, groups, disk_classes, last_segment } = pools;
         self.number(last.0.into());
         self.disk_class(default_disks.as_deref());
         self.count(records.len());
@@ -178,6 +178,9 @@ impl HashInput {
         for (brick, class) in disk_classes {
             self.number(brick.0.into());
             self.text(class);
+        }
+        if *last_segment != 0 {
+            self.number(*last_segment);
         }
     }
 

@@ -10,13 +10,15 @@
 //! 4. All replicated layers of a file have the chunk size of its layout. A leased top has that layout itself. Only the
 //!    lowest layer can be coded.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::coded::{CodedLayout, FRAGMENT_CHUNK_BYTES};
-use crate::id::Ino;
+use crate::id::{ChainId, Ino, PoolId};
 use crate::layout::FileLayout;
+use crate::map::ClusterMap;
 
 /// The most layers of one file.
 pub const MAX_LAYERS: usize = 512;
@@ -35,6 +37,26 @@ pub enum Placement {
 }
 
 impl Placement {
+    /// The pool of its chains.
+    pub fn pool(&self) -> PoolId {
+        match self {
+            Placement::Replicated(layout) => layout.pool(),
+            Placement::Coded(layout) => layout.group_of(0).pool(),
+        }
+    }
+
+    /// The chains that can have chunks for these bytes. For a coded layer they are all chains of its groups, with those
+    /// that rebuilds fill.
+    pub fn chains(&self, map: &ClusterMap, bytes: Range<u64>) -> Vec<ChainId> {
+        match self {
+            Placement::Replicated(layout) => layout.chains_of(map, bytes).collect(),
+            Placement::Coded(layout) => {
+                let groups = layout.groups().iter().filter_map(|id| map.group(*id));
+                groups.flat_map(|group| group.positions().map(|(_, chain)| chain)).collect()
+            }
+        }
+    }
+
     /// A size that no chunk exceeds, in bytes.
     pub fn chunk_bytes(&self) -> u32 {
         match self {

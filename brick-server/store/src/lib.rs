@@ -9,6 +9,7 @@
 //! DIR/index/        RocksDB: chunk -> version, length, blocks, checksums (see `index`)
 //! DIR/owners.N      block -> the chunk that it was written for (see `owners`)
 //! DIR/hints         inode -> path (see `state::path_hints`)
+//! DIR/conversions/  segments of the namespace's conversion log (see `state::conversion_log`)
 //! DIR/lives         the brick's incarnations (see `state::incarnations`)
 //! DIR/map           the newest cluster map (see `state::saved_map`)
 //! DIR/scrub         the scrubber's position (see `state::scrub_position`)

@@ -12,7 +12,7 @@ use wire::id::BrickId;
 use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, JournalLimits, ServerInfo, ServerRejection};
 
 use crate::admin::namespace_backup;
-use crate::admin::status::numbers;
+use crate::admin::status::{LACKS_CONVERSIONS, numbers};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::connect::quorum::{self, QuorumStatus};
 use crate::dirs::namespace_dir;
@@ -66,6 +66,9 @@ pub struct AdoptOptions {
     /// The lost bricks, among those that `brickyard status` waits for
     #[arg(long, value_name = "BRICK,...", value_delimiter = ',')]
     pub without: Vec<u32>,
+    /// Resume without a missing part of the conversion log; the files that it has moved can then read as zeros
+    #[arg(long)]
+    pub lose_data: bool,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -157,7 +160,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
 async fn adopt(options: &AdoptOptions) -> Result<()> {
     let admin = Admin::of(&options.cluster)?;
     let without = options.without.iter().copied().map(BrickId).collect();
-    match admin.cluster(ClusterRequest::Adopt { without }).await? {
+    match admin.cluster(ClusterRequest::Adopt { without, lose_data: options.lose_data.into() }).await? {
         ClusterReply::Adopted(epoch) => {
             println!("resuming with the bricks' state of map {epoch}; see `brickyard status`");
             Ok(())
@@ -165,6 +168,7 @@ async fn adopt(options: &AdoptOptions) -> Result<()> {
         ClusterReply::AdoptRejected(AdoptRejection::NotRolledBack) => {
             bail!("there is nothing to adopt: no running brick has seen a newer state than the namespace")
         }
+        ClusterReply::AdoptRejected(AdoptRejection::LacksConversions(_)) => bail!("{LACKS_CONVERSIONS}"),
         ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(bricks)) => {
             let bricks = numbers(&bricks);
             bail!(

@@ -176,10 +176,16 @@ pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
     now.rollback.is_none() && brick.0 < now.desired.next_brick && !now.map.bricks.contains_key(&brick)
 }
 
+/// Why a rolled-back namespace stays so although all bricks have reported.
+pub const LACKS_CONVERSIONS: &str = "files have moved between pools since, and no running brick has the whole log of that: \
+    start the stopped bricks, or restore a newer backup; `brickyard namespace adopt --lose-data` resumes without the log, \
+    and those files can then read as zeros";
+
 /// The summary for a rolled-back namespace, with the bricks that it waits for.
 pub fn rollback_as_text(here: MapEpoch, behind: &Rollback) -> String {
-    let Rollback { newest, by, waits_for } = behind;
+    let Rollback { newest, by, waits_for, lacks_conversions } = behind;
     let waits = match waits_for.len() {
+        0 if **lacks_conversions => LACKS_CONVERSIONS.to_owned(),
         0 => "their state is being adopted".to_owned(),
         n => format!(
             "nothing is read or changed until {} {} reported what {} seen: start {}; if {}: `brickyard namespace adopt --without {}`",
@@ -521,7 +527,12 @@ pub(crate) mod tests {
             last_log_index: None,
             down: Some(Downtime { ms: 5000, at_least: false }),
         };
-        let behind = Rollback { newest: MapEpoch(9), by: BrickId(0), waits_for: BTreeSet::new() };
+        let behind = Rollback {
+            newest: MapEpoch(9),
+            by: BrickId(0),
+            waits_for: BTreeSet::new(),
+            lacks_conversions: false.into(),
+        };
         let all = [
             whole(),
             no_chains,

@@ -223,7 +223,7 @@ impl Guard<'_> {
                 let may_read = |guard: &Guard<'_>| guard.require(clone.from, READ).map(drop);
                 clone.snapshot.map_or_else(|| may_read(self), |snapshot| self.in_snapshot(snapshot, may_read))
             }
-            LeaseRequest::Merged(_) => allow(false),
+            LeaseRequest::ReportJob(_) => allow(false),
             LeaseRequest::RecallTree(top) => self.require_reachable(top.0),
             LeaseRequest::Acquire { ino, .. } => self.require(*ino, WRITE).map(drop),
             // The grant proves that the client may write.

@@ -12,8 +12,9 @@ use crate::coherence::replicated::{clones, delegations, locks, sessions, write_l
 use crate::command::snapshots::LayerOp;
 use crate::command::{Caller, NewSession, Op, Outcome};
 use crate::fsck::replicated;
+use crate::jobs::replicated::{conversions, log, rebuilds, table};
 use crate::machine::{adoption, pools};
-use crate::reclaim::replicated::{compaction, garbage, merges, orphans};
+use crate::reclaim::replicated::{compaction, garbage, orphans};
 use crate::snapshots;
 use crate::store::keys;
 use crate::tree::replicated::{
@@ -100,7 +101,10 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::Revoke(node) => credentials::revoke(txn, *node).map(|()| Outcome::Done),
         Op::RaiseVersion(version) => raise_version(txn, version.0).map(|()| Outcome::Done),
         Op::AdoptV4(map) => adoption::adopt(txn, &map.as_ref().clone().into()),
-        Op::ForceAdmit(brick) => high_water::force_admit(txn, *brick).map(brick_outcome),
+        Op::ForceAdmit(brick) => match high_water::force_admit(txn, *brick)? {
+            None => rebuilds::refill_brick(txn, *brick).map(|()| Outcome::Done),
+            rejection => Ok(brick_outcome(rejection)),
+        },
         Op::Adopt(map) => adoption::adopt(txn, map),
         Op::RecordHighWater(marks) => high_water::store_marks(txn, marks).map(|()| Outcome::Done),
         Op::FreeLost => {
@@ -117,13 +121,23 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::Discard { of, names } => trash::discard(txn, *of, names),
         Op::Pools(op) => pools::apply(txn, &op.0),
         Op::Snapshots(op) => snapshots::replicated::maintain(txn, &op.0).map(Outcome::from),
-        Op::Layers(Added(LayerOp::Compact(entries))) => {
-            for (ticket, layer) in entries {
-                compaction::compact(txn, *ticket, *layer)?;
-            }
-            Ok(Outcome::Done)
+        Op::Layers(Added(op)) => maintain_layers(txn, op).map(|()| Outcome::Done),
+    }
+}
+
+fn maintain_layers(txn: &mut Txn<'_>, op: &LayerOp) -> TxnResult<()> {
+    match op {
+        LayerOp::Compact(entries) => {
+            entries.iter().try_for_each(|(ticket, layer)| compaction::compact(txn, *ticket, *layer))
         }
-        Op::Layers(Added(LayerOp::Assign(merges))) => merges::assign(txn, merges).map(|()| Outcome::Done),
+        LayerOp::Assign { reviewed, assigned } => {
+            reviewed.iter().try_for_each(|key| table::review(txn, *key))?;
+            assigned.iter().try_for_each(|(key, worker)| table::assign(txn, *key, *worker))
+        }
+        LayerOp::Place(placing) => conversions::apply(txn, placing),
+        LayerOp::Refill(chain) => rebuilds::refill(txn, *chain),
+        LayerOp::Logged { segment, previous, through } => log::logged(txn, *segment, *previous, *through),
+        LayerOp::Replay { segment, replacements } => log::replay(txn, *segment, replacements),
     }
 }
 
@@ -155,7 +169,7 @@ fn mutate(txn: &mut Txn<'_>, session: SessionId, request: &FsRequest) -> TxnResu
         F::SetXattr { ino, name, value, mode, .. } => xattrs::set(txn, session, *ino, name, value, *mode),
         F::RemoveXattr { ino, name, .. } => xattrs::remove(txn, *ino, name),
         F::Lease(LeaseRequest::CloneFile(clone)) => clones::apply(txn, session, &clone.0),
-        F::Lease(LeaseRequest::Merged(job)) => merges::finish(txn, session, job.0).map(|()| FsReply::Done),
+        F::Lease(LeaseRequest::ReportJob(report)) => table::report(txn, session, &report.0),
         F::Volume(request) => snapshots::replicated::apply(txn, &request.0).map(FsReply::from),
         F::Lease(request) => write_leases::apply(txn, session, request),
         F::Lock(request) => locks::lock(txn, session, request),

@@ -38,7 +38,7 @@ use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Classes, Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 use crate::tree::replicated::mkfs::{MkfsOptions, create};
-use crate::tree::replicated::{classes, history, journal, trash, usage, usage_recount};
+use crate::tree::replicated::{classes, history, journal, misplaced, trash, usage, usage_recount};
 use crate::txn::{Txn, TxnError, load};
 
 /// The replies that are stored for one session's retries.
@@ -219,6 +219,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| {
                 delegations::reject_conflicts(txn, &delegations, session, &command.op).map(|()| outcome)
             })
+            .and_then(|outcome| misplaced::follow(txn).map(|()| outcome))
             .and_then(|outcome| history::follow(txn).map(|()| outcome))
             .and_then(|outcome| truncations::pass_to_new_replicas(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::update(txn, &command.op).map(|()| outcome))

@@ -52,7 +52,6 @@ impl Reclaim {
         tasks.spawn(loops::garbage::run(self.clone(), stop.clone()));
         tasks.spawn(loops::trash::run(self.clone(), stop.clone()));
         tasks.spawn(loops::compaction::run(self.clone(), stop.clone()));
-        tasks.spawn(loops::merges::run(self.clone(), stop.clone()));
         tasks.spawn(loops::truncations::run(self.clone(), stop.clone()));
     }
 }

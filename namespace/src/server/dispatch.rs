@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use wire::id::{CallSeq, SessionId};
 use wire::meta::{
-    CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, MetaCall, MetaProtocol, MetaReply,
-    MetaRequest, RenewalNews,
+    CheckRequest, ClusterReply, ClusterRequest, FsReply, FsRequest, LeaseRequest, MetaCall, MetaProtocol,
+    MetaReply, MetaRequest, RenewalNews,
 };
 use wire::net::{BoxFuture, Peer, Restrictions, TypedHandler};
 use wire::status::Status;
@@ -74,6 +74,9 @@ impl Namespace {
                 RequestHeader { session: call.session, seq: call.seq, answered_below: call.answered_below };
             if matches!(request, FsRequest::Volume(_) | FsRequest::InSnapshot(_)) {
                 return (self.snapshots.serve(caller, request).await.map(MetaReply::Fs), Bytes::new());
+            }
+            if let FsRequest::Lease(LeaseRequest::ReportJob(Added(report))) = request {
+                return (self.jobs.report(caller, report).await.map(MetaReply::Fs), Bytes::new());
             }
             let (mut reply, payload) = self.coherence.fs_under_lease(caller, request, payload).await;
             if let Ok(FsReply::Recalled { entries, .. }) = &mut reply {
@@ -185,7 +188,7 @@ impl Namespace {
             }
             C::NextMap { brick, seen: saw, wait_ms } => self.bricks.next_map(brick, saw, wait_ms).await,
             C::ReportMap { map, .. } => self.bricks.report_map(*map),
-            C::Adopt { without } => self.adopt(&without).await,
+            C::Adopt { without, lose_data } => self.adopt(&without, *lose_data).await,
             C::FreeLost => self.ctx.propose_admin(Op::FreeLost).await,
             C::EndSession(session) => self.coherence.end_session(session).await,
             C::ForceAdmit(brick) => self.ctx.propose_admin(Op::ForceAdmit(brick)).await,
@@ -233,6 +236,8 @@ impl Namespace {
                 paths
             }
             C::LayeredFiles(numbers) => self.tree.layered_files(numbers.0).await,
+            C::ScanTree(scan) => self.jobs.scan_tree(scan.0).await,
+            C::RefillChain(chain) => self.jobs.refill(chain.0).await,
             C::Holdings { brick, boot, bytes } => Ok(self.bricks.holdings(brick, boot, bytes)),
             C::Unreachable { by, brick } => Ok(self.bricks.unreachable(by, brick).await),
         }

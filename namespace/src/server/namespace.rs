@@ -12,6 +12,7 @@ use crate::coherence::Coherence;
 use crate::context::Context;
 use crate::error::Error;
 use crate::fsck::Fsck;
+use crate::jobs::Jobs;
 use crate::raft::Servers;
 use crate::raft::raft_log::RaftLog;
 use crate::reclaim::Reclaim;
@@ -29,6 +30,7 @@ pub struct Namespace {
     pub bricks: Arc<Bricks>,
     pub tree: Arc<Tree>,
     pub coherence: Arc<Coherence>,
+    pub jobs: Arc<Jobs>,
     pub reclaim: Arc<Reclaim>,
     pub snapshots: Arc<Snapshots>,
     pub auth: Arc<Auth>,
@@ -51,6 +53,7 @@ impl Namespace {
         let tree = Arc::new(Tree::new(ctx.clone(), observer.tree, bricks.clone()));
         let coherence =
             Arc::new(Coherence::new(ctx.clone(), observer.coherence, bricks.clone(), tree.clone()));
+        let jobs = Arc::new(Jobs::new(ctx.clone(), bricks.clone(), coherence.clone()));
         let reclaim = Arc::new(Reclaim::new(
             ctx.clone(),
             bricks.clone(),
@@ -65,7 +68,21 @@ impl Namespace {
         let exports = Exports::new(ctx.clone());
         let skew = Arc::new(Skew::new(ctx.clone(), coherence.clone()));
         let servers = Servers::new(ctx.clone(), coherence.clone(), raft);
-        Self { ctx, bricks, tree, coherence, reclaim, snapshots, auth, fsck, upgrade, exports, skew, servers }
+        Self {
+            ctx,
+            bricks,
+            tree,
+            coherence,
+            jobs,
+            reclaim,
+            snapshots,
+            auth,
+            fsck,
+            upgrade,
+            exports,
+            skew,
+            servers,
+        }
     }
 
     /// Resets the leader state, at the start of a term and after an adoption. Every session and brick gets its full time

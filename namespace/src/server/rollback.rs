@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use wire::id::BrickId;
 use wire::meta::{AdoptRejection, ClusterReply, ClusterRequest, MetaRequest};
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::command::Op;
 use crate::server::namespace::Namespace;
@@ -31,8 +32,13 @@ pub fn is_served_after_rollback(request: &MetaRequest) -> bool {
 }
 
 impl Namespace {
-    /// Adopts the newest map that bricks have seen, once all bricks except those in `without` have reported.
-    pub(super) async fn adopt(&self, without: &BTreeSet<BrickId>) -> Result<ClusterReply, Status> {
+    /// Adopts the newest map that bricks have seen, once all bricks except those in `without` have reported. The
+    /// conversion log comes first, unless it is incomplete and `lose_data` is not set.
+    pub(super) async fn adopt(
+        &self,
+        without: &BTreeSet<BrickId>,
+        lose_data: bool,
+    ) -> Result<ClusterReply, Status> {
         let due = self.bricks.seen_maps().map_to_adopt(without).cloned();
         let map = match due {
             Ok(map) => map,
@@ -41,6 +47,9 @@ impl Namespace {
             }
             Err(waits_for) => return Ok(ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(waits_for))),
         };
+        if !self.jobs.replay_log(&map, lose_data).await? {
+            return Ok(ClusterReply::AdoptRejected(AdoptRejection::LacksConversions(Added(()))));
+        }
         let adopted = map.epoch;
         self.ctx.propose_anyway(Op::Adopt(Box::new(map))).await?;
         // The new map gives every brick and session its full time to report.
@@ -58,7 +67,11 @@ impl Namespace {
     /// Adopts the newest map automatically, once all bricks have reported.
     pub(super) async fn adopt_if_due(&self) {
         let due = self.bricks.seen_maps().map_to_adopt(&BTreeSet::new()).is_ok();
-        if due && let Err(status) = self.adopt(&BTreeSet::new()).await {
+        let pauses = self.jobs.log_missed().is_some_and(|at| at.elapsed() < self.ctx.config.sweep);
+        if due
+            && !pauses
+            && let Err(status) = self.adopt(&BTreeSet::new(), false).await
+        {
             tracing::warn!(%status, "could not adopt the newest map that bricks have seen; trying again");
         }
     }

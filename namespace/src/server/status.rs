@@ -18,7 +18,12 @@ impl Namespace {
         let counters = self.ctx.counters()?;
         let sessions = self.coherence.session_statuses()?;
         let skewed_clocks = self.skew.machines(&sessions).into();
-        let status = self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)?;
-        Ok(ClusterStatus { skewed_clocks, snapshots: self.snapshots.status()?.into(), ..status })
+        let mut status =
+            self.bricks.cluster_status(&counters, sessions, inode_numbers::lost(&*self.ctx.db)?)?;
+        if let Some(rollback) = &mut status.rollback {
+            rollback.lacks_conversions = self.jobs.log_missed().is_some().into();
+        }
+        let (snapshots, jobs) = (self.snapshots.status()?.into(), self.jobs.status()?.into());
+        Ok(ClusterStatus { skewed_clocks, snapshots, jobs, ..status })
     }
 }

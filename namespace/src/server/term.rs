@@ -96,6 +96,7 @@ pub fn begin(namespace: &Arc<Namespace>) -> Result<Term, Error> {
     loops.spawn(namespace.skew.clone().run(stopped.clone()));
     namespace.bricks.spawn_loops(&mut loops, &stopped);
     namespace.tree.spawn_loops(&mut loops, &stopped);
+    namespace.jobs.spawn_loops(&mut loops, &stopped);
     namespace.reclaim.spawn_loops(&mut loops, &stopped);
     namespace.snapshots.spawn_loops(&mut loops, &stopped);
     namespace.auth.spawn_loops(&mut loops, &stopped);

@@ -6,6 +6,7 @@ use wire::join::TokenHash;
 use wire::meta::volume::SnapshotRef;
 use wire::meta::{LockKind, Name};
 
+use crate::store::jobs::{JobKey, Queue};
 use crate::store::layers::{LayerId, Ticket, User};
 use crate::store::records::BackLink;
 
@@ -80,10 +81,16 @@ pub const FENCES: &[u8] = b"f";
 pub const DATA_OWNERS: &[u8] = b"a";
 /// The prefix of the layers that have lost a user.
 pub const RELEASED_LAYERS: &[u8] = b"g";
-/// The prefix of the merges that wait for a worker.
-pub const WAITING_MERGES: &[u8] = b"j";
-/// The prefix of the merges that have a worker.
-pub const RUNNING_MERGES: &[u8] = b"r";
+/// The prefix of the jobs.
+pub const JOBS: &[u8] = b"j";
+/// The prefix of the assignments of jobs to workers.
+pub const ASSIGNMENTS: &[u8] = b"r";
+/// The prefix of the conversions that the conversion log lacks.
+pub const UNLOGGED: &[u8] = b"y";
+/// The last segment of the conversion log whose conversions this state has.
+pub const LAST_SEGMENT: &[u8] = b"Csegment";
+/// The prefix of the files and trees that may be outside their class.
+pub const MISPLACED: &[u8] = b"z";
 /// The prefix of the volumes.
 pub const VOLUMES: &[u8] = b"o";
 /// The prefix of the deleted snapshots.
@@ -363,14 +370,29 @@ pub fn released_layer(ticket: Ticket, layer: LayerId) -> Vec<u8> {
     numbered(b'g', ticket.0, &layer.0.to_be_bytes())
 }
 
-/// `j layer`: a merge into this layer that waits for a worker.
-pub fn waiting_merge(lower: LayerId) -> Vec<u8> {
-    numbered(b'j', lower.0, &[])
+/// `j queue number`: a job.
+pub fn job(key: JobKey) -> Vec<u8> {
+    numbered(b'j', key.queue as u64, &key.number.to_be_bytes())
 }
 
-/// `r job`: a merge that has a worker.
-pub fn running_merge(job: u64) -> Vec<u8> {
-    numbered(b'r', job, &[])
+/// `j queue`: the prefix of a queue's jobs.
+pub fn jobs(queue: Queue) -> Vec<u8> {
+    numbered(b'j', queue as u64, &[])
+}
+
+/// `r id`: the assignment of a job to a worker.
+pub fn assignment(id: u64) -> Vec<u8> {
+    numbered(b'r', id, &[])
+}
+
+/// `y ticket`: a conversion that the conversion log lacks.
+pub fn unlogged(ticket: Ticket) -> Vec<u8> {
+    numbered(b'y', ticket.0, &[])
+}
+
+/// `z ino`: a file or a tree that may be outside its class.
+pub fn misplaced(ino: Ino) -> Vec<u8> {
+    numbered(b'z', ino.0, &[])
 }
 
 /// `o root`: a volume.
@@ -529,8 +551,10 @@ mod tests {
             layer_user(id, User::Snapshot(ino, number)),
             layer_user(id, User::File(ino)),
             released_layer(ticket, id),
-            waiting_merge(id),
-            running_merge(0x45),
+            job(JobKey { queue: Queue::Merges, number: id.0 }),
+            assignment(0x45),
+            unlogged(ticket),
+            misplaced(ino),
             volume(ino),
             snapshot(SnapshotRef { volume: ino, id: number }),
             deleted_snapshot(ticket),
@@ -539,7 +563,7 @@ mod tests {
         ];
         assert_eq!(
             keys.map(text).join(" "),
-            r"f.A b.A l.B a.A m.B.A.D m.B.A.\x00 g.C.B j.B r.E o.A s.A.D x.C hI.A.\x00D u.DI.A"
+            r"f.A b.A l.B a.A m.B.A.D m.B.A.\x00 g.C.B j.\x03.B r.E y.C z.A o.A s.A.D x.C hI.A.\x00D u.DI.A"
         );
         assert_eq!(split_history(&history(&inode(ino), number)), Some((&inode(ino)[..], number)));
         assert!(history(&xattr(ino, b"a"), SnapshotId(u64::MAX)) < history(&xattr(ino, b"a\x01"), number));

@@ -9,18 +9,19 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use wire::id::{Ino, SessionId, SnapshotId};
-use wire::layer::{Layer, MAX_LAYERS, MergeJob};
+use wire::id::{Ino, SnapshotId};
+use wire::layer::{Layer, MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 
 use crate::error::Error;
+use crate::store::jobs::JobKey;
 use crate::store::records::{Inode, decode, load};
 use crate::store::{Read, keys};
 
 /// A search for the files on a layer reads at most this many of its users.
 const USERS_SEARCHED: usize = 64;
 
-/// Identifies a sealed layer. It is drawn from the inode numbers, and stays when a merge changes the data number.
+/// Identifies a sealed layer. It is drawn from the inode numbers, and stays when a job changes the data number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LayerId(pub u64);
 
@@ -66,13 +67,13 @@ impl Stack {
     }
 }
 
-/// A layer that no client writes. A merge changes its chunks, but not what its users read.
+/// A layer that no client writes. A job changes its chunks, but not what its users read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedLayer {
     /// The data number of its chunks.
     pub data: Ino,
-    /// Their layout.
-    pub layout: FileLayout,
+    /// Where they are.
+    pub placement: Placement,
     /// The offset at which its data ends.
     pub size: u64,
     /// The bytes allocated for one replica, or 0 if they are unknown.
@@ -81,8 +82,20 @@ pub struct SealedLayer {
     pub backing: Option<Backing>,
     /// When it last lost a user. The clients of that user may read it until the grace has passed.
     pub released: Ticket,
-    /// The lower layer of the merge in which it takes part.
-    pub merge: Option<LayerId>,
+    /// The merge or the conversion in which it takes part.
+    pub job: Option<JobKey>,
+}
+
+impl SealedLayer {
+    /// The offset up to which it shows the next lower layer.
+    pub fn limit(&self) -> u64 {
+        self.backing.map_or(0, |backing| backing.limit)
+    }
+
+    /// The layer as clients get it.
+    pub fn listed(&self) -> Layer {
+        Layer { data: self.data, limit: self.limit(), placement: self.placement }
+    }
 }
 
 /// What refers to a sealed layer, or owns a data number.
@@ -96,19 +109,6 @@ pub enum User {
     Snapshot(Ino, SnapshotId),
 }
 
-/// A merge that has a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RunningMerge {
-    /// The layer that takes the blocks.
-    pub lower: LayerId,
-    /// Its only user.
-    pub upper: LayerId,
-    /// The session that runs the merge.
-    pub worker: SessionId,
-    /// The order that the worker gets.
-    pub job: MergeJob,
-}
-
 /// The record that keeps the chunks of a data number alive.
 #[derive(Debug)]
 pub enum Owner {
@@ -119,11 +119,11 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// The layout of the chunks.
-    pub fn layout(&self) -> FileLayout {
+    /// Where the chunks are.
+    pub fn placement(&self) -> Placement {
         match self {
-            Self::File(_, inode) => inode.layout,
-            Self::Layer(_, layer) => layer.layout,
+            Self::File(_, inode) => Placement::Replicated(inode.layout),
+            Self::Layer(_, layer) => layer.placement,
         }
     }
 
@@ -135,14 +135,14 @@ impl Owner {
         }
     }
 
-    /// Whether a client may have put data past that offset.
+    /// Whether a client or a worker may have put data past that offset.
     ///
     /// # Errors
     /// The state cannot be read.
     pub fn may_grow(&self, state: &dyn Read) -> Result<bool, Error> {
         match self {
             Self::File(ino, inode) => Ok(inode.dirty_tail || state.any(&keys::writers(*ino))?),
-            Self::Layer(_, layer) => Ok(layer.merge.is_some()),
+            Self::Layer(_, layer) => Ok(layer.job.is_some()),
         }
     }
 }
@@ -215,37 +215,36 @@ pub fn users(state: &dyn Read, id: LayerId, max: usize) -> Result<Vec<User>, Err
     state.page(&prefix, &keys::after(&prefix), max)?.iter().map(|(key, value)| decode(key, value)).collect()
 }
 
-/// The layers of a file of this size, as clients get them. `None` if damage has left a layer missing or made a cycle.
+/// The layers of a file of this size, as clients get them. Its top has this layout. `None` if damage has left a layer
+/// missing or made a cycle.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn list(state: &dyn Read, stack: Stack, size: u64) -> Result<Option<Vec<Layer>>, Error> {
-    let on = |data, backing: Option<Backing>| Layer { data, limit: backing.map_or(0, |b| b.limit.min(size)) };
-    let mut layers: Vec<Layer> = stack.top.map(|data| on(data, stack.backing)).into_iter().collect();
+pub fn list(
+    state: &dyn Read,
+    stack: Stack,
+    layout: FileLayout,
+    size: u64,
+) -> Result<Option<Vec<Layer>>, Error> {
+    let limit = stack.backing.map_or(0, |backing| backing.limit.min(size));
+    let mut layers = Vec::from_iter(stack.top.map(|data| Layer { limit, ..Layer::base(data, layout) }));
     let mut next = stack.backing;
     while let Some(backing) = next {
         let Some(layer) = sealed(state, backing.layer)?.filter(|_| layers.len() < MAX_LAYERS) else {
             return Ok(None);
         };
-        layers.push(on(layer.data, layer.backing));
+        layers.push(Layer { limit: layer.limit().min(size), ..layer.listed() });
         next = layer.backing;
     }
     Ok(Some(layers))
 }
 
-/// The merges that have a worker.
-///
-/// # Errors
-/// The state cannot be read.
-pub fn running_merges(state: &dyn Read) -> Result<Vec<RunningMerge>, Error> {
-    state.all(keys::RUNNING_MERGES)?.iter().map(|(key, value)| decode(key, value)).collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use wire::id::{MapEpoch, TableVersion};
+    use wire::id::TableVersion;
 
     use super::*;
+    use crate::store::jobs::Queue;
     use crate::store::records::tests::golden;
 
     #[test]
@@ -253,19 +252,14 @@ mod tests {
         let layout = FileLayout { table: TableVersion(1), seed: 9, stripe: 2, chunk_bytes: 1 << 20 };
         let backing = Some(Backing { layer: LayerId(7), limit: 300 });
         golden(Stack { top: Some(Ino(5)), backing }, "0101050107ac02");
-        let (released, merge) = (Ticket(8), Some(LayerId(7)));
+        let (released, job) = (Ticket(8), Some(JobKey { queue: Queue::Merges, number: 7 }));
+        let placement = Placement::Replicated(layout);
         golden(
-            SealedLayer { data: Ino(5), layout, size: 4, allocated_bytes: 3, backing, released, merge },
-            "010501090280804004030107ac02080107",
+            SealedLayer { data: Ino(5), placement, size: 4, allocated_bytes: 3, backing, released, job },
+            "01050001090280804004030107ac0208010307",
         );
         golden(User::File(Ino(5)), "010005");
         golden(User::Layer(LayerId(7)), "010107");
         golden(User::Snapshot(Ino(5), SnapshotId(6)), "01020506");
-        let (upper, lower) = (Layer { data: Ino(5), limit: 4 }, Layer::base(Ino(3)));
-        let job = MergeJob { id: 10, layout, upper, lower, map: MapEpoch(2) };
-        golden(
-            RunningMerge { lower: LayerId(7), upper: LayerId(8), worker: SessionId(6), job },
-            "010708060a0109028080400504030002",
-        );
     }
 }

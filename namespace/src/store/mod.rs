@@ -37,8 +37,10 @@
 //!   a data              -> User               the file or the layer that has the chunks with this data number
 //!   m layer n snapshot  -> User               a user of a layer: a file, a higher layer, or a file in a snapshot
 //!   g ticket layer      -> ()                 the layer has lost a user, and may be freed or merged after the grace
-//!   j layer             -> LayerId            the layer waits for a worker to merge this child into it
-//!   r job               -> RunningMerge       a merge that a worker has
+//!   j queue number      -> JobRecord          a merge, a conversion or a rebuild
+//!   r id                -> Assignment         the worker of a job, and its order
+//!   y ticket            -> Replacement        a finished conversion that the conversion log on the bricks lacks
+//!   z ino               -> u64                a file or a tree that may be outside its class, with a mark
 //!   o root              -> Volume             a volume: its schedule and its newest snapshot
 //!   s root snapshot     -> Snapshot           a snapshot
 //!   x ticket            -> SnapshotRef        a deleted snapshot, whose history is pruned after the grace
@@ -64,16 +66,18 @@
 //!   C "compact"         -> ()                 new chain tables may be compact; missing until a leader sets it
 //!   C "flags"           -> ()                 an inode has had the immutable or append-only flag
 //!   C "estateslost"     -> Timestamp          the last revocation of delegations; missing until the first
+//!   C "segment"         -> u64                the last segment of the conversion log; missing until the first
 //!   C "raft"            -> (LogId, servers)   the last applied entry of the Raft log; missing without Raft
 //! ```
 //!
 //! [`identity`] owns the identity file, and [`keys`] lists every key. Each value begins with the version of its own
-//! format. [`records`], [`layers`] and [`volumes`] define the values, and their golden tests pin the bytes. `T` and `F`
+//! format. [`records`], [`layers`], [`jobs`] and [`volumes`] define the values, and their golden tests pin the bytes. `T` and `F`
 //! are keyed by a data number, which is the inode number of a file without layers.
 
 pub mod db;
 pub mod hold;
 pub mod identity;
+pub mod jobs;
 pub mod keys;
 pub mod layers;
 pub mod maps;

@@ -132,7 +132,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
         ClusterRequest::Rebalance { on: true },
         ClusterRequest::Paths(vec![Ino(1), Ino(2)]),
         ClusterRequest::Holdings { brick, boot, bytes: vec![(ChainId(1), 1 << 30)] },
-        ClusterRequest::Adopt { without: BTreeSet::from([brick]) },
+        ClusterRequest::Adopt { without: BTreeSet::from([brick]), lose_data: false.into() },
     ]
 }
 

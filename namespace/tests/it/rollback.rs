@@ -239,8 +239,10 @@ async fn rolled_back_service_adopts_the_newest_map() {
     assert!(client.renew(None).await.is_err());
     let stopping = ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(1) };
     assert_eq!(cluster.request(stopping).await, Err(Status::NamespaceBehind));
-    let adopt =
-        |without: &[u32]| ClusterRequest::Adopt { without: without.iter().copied().map(BrickId).collect() };
+    let adopt = |without: &[u32]| ClusterRequest::Adopt {
+        without: without.iter().copied().map(BrickId).collect(),
+        lose_data: false.into(),
+    };
     let rejected = cluster.request(adopt(&[])).await.unwrap();
     assert!(matches!(rejected, ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(_))), "{rejected:?}");
     for id in 0..2 {

@@ -194,6 +194,8 @@ pub struct Pools {
     pub groups: BTreeMap<GroupId, Group>,
     /// The disk class of each brick that has one.
     pub disk_classes: BTreeMap<BrickId, String>,
+    /// The id of the last segment of the conversion log, or 0. A rolled-back namespace replays the log up to it.
+    pub last_segment: u64,
 }
 
 impl Pools {

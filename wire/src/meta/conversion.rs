@@ -6,7 +6,7 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Ino, PoolId};
-use crate::meta::Name;
+use crate::meta::{Name, Timestamp};
 
 /// The most entries of [`ScanCounts::failures`].
 pub const MAX_FAILURES: usize = 16;
@@ -27,9 +27,9 @@ impl TreeCursor {
 pub enum ScanAction {
     /// It counts the file.
     Count,
-    /// It also starts a conversion, unless the last one has failed.
+    /// It also starts a conversion. After a failure it does so only when a pause has passed.
     Convert,
-    /// It starts a conversion even then.
+    /// It forgets the failures, and starts a conversion.
     Retry,
 }
 
@@ -40,8 +40,8 @@ pub struct TreeScan {
     pub cursor: TreeCursor,
     /// Whether conversions start. A page then ends early while their queue is full.
     pub action: ScanAction,
-    /// Whether every file counts as cold.
-    pub ignores_age: bool,
+    /// A file whose ctime is not after this time counts as cold, whatever the age of its class.
+    pub cold_until: Option<Timestamp>,
 }
 
 /// Some files and their bytes.
@@ -69,7 +69,7 @@ pub struct ScanCounts {
     pub waiting: FileCount,
     /// The files that have one.
     pub converting: FileCount,
-    /// The files whose last conversion has failed, or could not start.
+    /// The files whose conversion has failed three times, or whose pool takes no data.
     pub failed: FileCount,
     /// The files that survive fewer failures than their class until they are converted.
     pub underprotected: FileCount,

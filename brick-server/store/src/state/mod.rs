@@ -1,5 +1,6 @@
 //! The small state files of a brick directory. None of them holds chunk data or is covered by the journal.
 
+pub mod conversion_log;
 pub mod dirty_ranges;
 pub mod incarnations;
 pub(crate) mod path_hints;

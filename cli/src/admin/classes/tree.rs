@@ -87,7 +87,7 @@ fn examined(counts: &ScanCounts) -> String {
 pub(super) async fn status(cluster: &ClusterOptions, path: &Path) -> Result<ExitCode> {
     let admin = Admin::of(cluster)?;
     let ino = inode(&admin, path).await?;
-    let scan = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Count, ignores_age: false };
+    let scan = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Count, cold_until: None };
     let mut line = ProgressLine::new("counting");
     let counts = walk(&admin, scan, |counts| line.show_text(|| examined(counts))).await;
     drop(line);
@@ -97,7 +97,12 @@ pub(super) async fn status(cluster: &ClusterOptions, path: &Path) -> Result<Exit
 pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bool) -> Result<ExitCode> {
     let admin = Admin::of(cluster)?;
     let ino = inode(&admin, path).await?;
-    let first = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Retry, ignores_age };
+    // Files that change from now on stay warm, so the walks come to an end.
+    let cold_until = match send(&admin, ClusterRequest::Clock(Added(None))).await? {
+        ClusterReply::Clock(Added(reading)) => ignores_age.then_some(reading.time),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
+    };
+    let first = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Retry, cold_until };
     let counts = until_converted(&admin, first).await.with_context(|| shown(path))?;
     print(&admin, cluster, path, ino, &counts).await?;
     ensure!(

@@ -64,6 +64,8 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Configure(_)
             | C::Adopt { .. }
             | C::FreeLost
+            | C::ScanTree(_)
+            | C::RefillChain(_)
             | C::ForceAdmit(_)
             | C::EndSession(_)
             | C::RemoveServer { .. }

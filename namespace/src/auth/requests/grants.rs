@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::grant::{GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity, LeaderTime, Right};
 use wire::id::{Ino, SessionId};
+use wire::layout::FileLayout;
 use wire::meta::volume::{SnapshotQuery, SnapshotRef};
 use wire::meta::{ClusterReply, FsReply, FsRequest};
 use wire::net::Peer;
@@ -55,7 +56,7 @@ impl WantedGrant {
                 let view = View::with_inode(state, snapshot, ino)?;
                 view.layers(ino, &files::regular(&view, ino)?)?
             }
-            None => layers::list(state, stack(state, ino)?, u64::MAX)?,
+            None => layers::list(state, stack(state, ino)?, FileLayout::default(), u64::MAX)?,
         };
         let mut numbers = layers.into_iter().map(|layer| layer.data);
         Ok((numbers.next().ok_or(Status::Malformed)?, numbers.collect()))

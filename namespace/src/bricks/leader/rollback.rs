@@ -88,7 +88,7 @@ impl SeenMaps {
         if !self.has(newest) {
             waits_for.insert(by);
         }
-        Some(Rollback { newest, by, waits_for })
+        Some(Rollback { newest, by, waits_for, lacks_conversions: false.into() })
     }
 
     /// The map to adopt, if the leader awaits no bricks except those in `without`.
@@ -149,7 +149,12 @@ mod tests {
         maps.record(BrickId(0), None, at(10), true);
         assert_eq!(
             maps.rollback().unwrap(),
-            Rollback { newest: MapEpoch(12), by: BrickId(2), waits_for: set(&[2]) }
+            Rollback {
+                newest: MapEpoch(12),
+                by: BrickId(2),
+                waits_for: set(&[2]),
+                lacks_conversions: false.into()
+            }
         );
         assert_eq!(maps.map_to_adopt(&set(&[2])), Err(set(&[2])), "no brick has sent the map yet");
     }
@@ -173,7 +178,12 @@ mod tests {
         assert!(maps.record(BrickId(3), None, at(15), false));
         assert_eq!(
             maps.rollback().unwrap(),
-            Rollback { newest: MapEpoch(15), by: BrickId(3), waits_for: set(&[3, 4]) }
+            Rollback {
+                newest: MapEpoch(15),
+                by: BrickId(3),
+                waits_for: set(&[3, 4]),
+                lacks_conversions: false.into()
+            }
         );
         assert_eq!(
             maps.map_to_adopt(&set(&[3, 4])).unwrap().epoch,

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, ChainId, Ino};
-use wire::layout::FileLayout;
+use wire::layer::Placement;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::meta::FileKind;
 use wire::version::LAYERS;
@@ -39,9 +39,9 @@ pub enum Targets {
 }
 
 /// Resolves `targets` to bricks.
-fn bricks_of(map: &ClusterMap, layout: &FileLayout, targets: Targets) -> BTreeSet<BrickId> {
+fn bricks_of(map: &ClusterMap, placement: Placement, targets: Targets) -> BTreeSet<BrickId> {
     let Targets::Range(from, to) = targets else { return map.bricks.keys().copied().collect() };
-    let chains = layout.chains_of(map, from..to).filter_map(|id| map.chains.get(&id));
+    let chains = placement.chains(map, from..to).into_iter().filter_map(|id| map.chains.get(&id));
     chains.flat_map(|chain| chain.members.iter().map(|replica| replica.brick)).collect()
 }
 
@@ -51,17 +51,17 @@ pub fn record(txn: &mut Txn<'_>, ino: Ino, inode: &Inode, size: u64, targets: Ta
         return Ok(());
     }
     let Some(data) = layers::stack_of(txn, ino, inode)?.top else { return Ok(()) };
-    let bricks = bricks_of(&txn.map, &inode.layout, targets);
+    let bricks = bricks_of(&txn.map, Placement::Replicated(inode.layout), targets);
     add_pending(txn, data, inode.layout.chunk_bytes, size, bricks)
 }
 
-/// Records a truncation of a sealed layer to `size`, if it is longer.
+/// Records a truncation of a sealed layer to `size`, if it is longer. A coded layer is truncated only to 0.
 pub fn record_for_layer(txn: &mut Txn<'_>, layer: &SealedLayer, size: u64) -> TxnResult<()> {
     if size >= layer.size {
         return Ok(());
     }
-    let bricks = bricks_of(&txn.map, &layer.layout, Targets::Range(size, layer.size));
-    add_pending(txn, layer.data, layer.layout.chunk_bytes, size, bricks)
+    let bricks = bricks_of(&txn.map, layer.placement, Targets::Range(size, layer.size));
+    add_pending(txn, layer.data, layer.placement.chunk_bytes(), size, bricks)
 }
 
 /// Marks the pending truncation of `data` as one that follows the eviction of a writer of `ino`. Until a brick has
@@ -236,7 +236,8 @@ pub fn pass_to_new_replicas(txn: &mut Txn<'_>, before: &ClusterMap) -> TxnResult
         let Some(ino) = keys::first(&key).map(Ino) else { continue };
         // Copied chunks cannot bring a deleted file back.
         let Some(owner) = layers::owner(txn, ino)? else { continue };
-        let Some(table) = txn.map.table(owner.layout().table).map(<[_]>::to_vec) else { continue };
+        let Placement::Replicated(layout) = owner.placement() else { continue };
+        let Some(table) = txn.map.table(layout.table).map(<[_]>::to_vec) else { continue };
         for (_, truncating, new) in joined.iter().filter(|(chain, ..)| table.contains(chain)) {
             let least = truncating.iter().filter_map(|brick| truncation.pending.get(brick)).min();
             if let Some(size) = least {

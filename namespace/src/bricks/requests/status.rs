@@ -39,6 +39,7 @@ impl Bricks {
         Ok(ClusterStatus {
             skewed_clocks: Default::default(),
             snapshots: Default::default(),
+            jobs: Default::default(),
             pools: pools.into(),
             map: map.as_ref().clone(),
             bricks: reports,

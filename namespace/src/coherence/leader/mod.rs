@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
@@ -67,8 +67,6 @@ pub struct State {
     pub(super) recall_notifiers: RecallNotifiers,
     /// The volumes whose writers are paused, each with the number of snapshots that wait for that.
     pub(super) pauses: watch::Sender<BTreeMap<Ino, usize>>,
-    /// Signals that a worker has reported a merge, and can take another.
-    pub(super) merge_reported: Notify,
 }
 
 impl State {
@@ -88,7 +86,6 @@ impl State {
             releases: watch::Sender::new(0),
             recall_notifiers: RecallNotifiers::default(),
             pauses: watch::Sender::new(BTreeMap::new()),
-            merge_reported: Notify::new(),
         }
     }
 

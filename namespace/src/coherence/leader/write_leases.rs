@@ -8,15 +8,15 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::{Mutex, oneshot};
 use wire::id::{DataVersion, Ino, SessionId};
-use wire::layer::MergeJob;
+use wire::job::Job;
 use wire::meta::{LeaseRecalls, MAX_LEASE_BATCH, RecalledFor, Written};
 
-/// The recalls, glimpses and merges that the leader has yet to deliver to one session.
+/// The recalls, glimpses and jobs that the leader has yet to deliver to one session.
 #[derive(Debug, Default)]
 struct Outbox {
     leases: BTreeMap<Ino, (DataVersion, RecalledFor)>,
     glimpses: BTreeMap<u64, Ino>,
-    merges: BTreeMap<u64, MergeJob>,
+    jobs: BTreeMap<u64, Job>,
     /// See [`WriteLeases::is_turn_of_locks`].
     is_turn_of_locks: bool,
 }
@@ -54,9 +54,9 @@ impl WriteLeases {
         *queued = (grant, reason).max(*queued);
     }
 
-    /// Queues a merge for its worker.
-    pub fn send_merge(&mut self, worker: SessionId, job: MergeJob) {
-        self.outboxes.entry(worker).or_default().merges.insert(job.id, job);
+    /// Queues a job for its worker.
+    pub fn send_job(&mut self, worker: SessionId, job: Job) {
+        self.outboxes.entry(worker).or_default().jobs.insert(job.id, job);
     }
 
     /// Numbers a glimpse of a session's unflushed writes, for [`WriteLeases::send_glimpse`].
@@ -101,14 +101,14 @@ impl WriteLeases {
         outbox.is_turn_of_locks
     }
 
-    /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each, and its merges.
+    /// Takes a session's recalls and glimpses, at most [`MAX_LEASE_BATCH`] of each, and its jobs.
     pub fn take(&mut self, session: SessionId) -> LeaseRecalls {
         let Some(outbox) = self.outboxes.get_mut(&session) else { return LeaseRecalls::default() };
         let leases = std::iter::from_fn(|| outbox.leases.pop_first()).take(MAX_LEASE_BATCH);
         let leases = leases.map(|(ino, (grant, reason))| (ino, grant, reason)).collect();
         let glimpses = std::iter::from_fn(|| outbox.glimpses.pop_first()).take(MAX_LEASE_BATCH).collect();
-        let merges: Vec<MergeJob> = std::mem::take(&mut outbox.merges).into_values().collect();
-        LeaseRecalls { leases, glimpses, merges: merges.into() }
+        let jobs: Vec<Job> = std::mem::take(&mut outbox.jobs).into_values().collect();
+        LeaseRecalls { leases, glimpses, jobs: jobs.into() }
     }
 
     /// Forgets a session. Requests that wait for its answer to a glimpse stop waiting.

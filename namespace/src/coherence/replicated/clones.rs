@@ -3,10 +3,13 @@
 //! 1. Both files keep their own bytes, whatever happens to the other (`snapshots_and_clones_equal_their_copies`).
 //! 2. A clone that the files do not allow changes nothing, so the client can copy instead
 //!    (`clone_is_declined_where_it_could_lose_data`).
+//! 3. A clone has all its layers in the pools of its own class (`clone_across_classes_is_declined`).
 
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, SessionId};
-use wire::meta::{CloneFile, FileKind, FsReply, What};
+use wire::layer::Layer;
+use wire::layout::FileLayout;
+use wire::meta::{Class, CloneFile, FileKind, FsReply, What};
 
 use crate::coherence::replicated::write_leases;
 use crate::config::CLONE_LAYERS;
@@ -14,6 +17,7 @@ use crate::store::layers::{Backing, Stack, stack};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{regular, touch_mtime};
+use crate::tree::replicated::misplaced::ClassFinder;
 use crate::tree::replicated::view::View;
 use crate::tree::replicated::{history, inline_data, journal, layers};
 use crate::txn::{Txn, TxnResult};
@@ -22,25 +26,29 @@ use crate::txn::{Txn, TxnResult};
 struct File {
     inode: Inode,
     stack: Stack,
+    /// The layout of the stack's top. A snapshot has a top only where it shows the live stack.
+    top_layout: FileLayout,
 }
 
 impl File {
-    fn read(state: &dyn Read, ino: Ino) -> TxnResult<Self> {
-        Ok(Self { inode: regular(state, ino)?, stack: stack(state, ino)? })
+    /// Reads a file in the live state, or in a view of it.
+    fn read(live: &Txn<'_>, state: &dyn Read, ino: Ino) -> TxnResult<Self> {
+        let (inode, stack) = (regular(state, ino)?, stack(state, ino)?);
+        let top_layout = live.load::<Inode>(&keys::inode(ino))?.map_or(inode.layout, |live| live.layout);
+        Ok(Self { inode, stack, top_layout })
     }
 }
 
 /// Applies a clone from the log.
 pub fn apply(txn: &mut Txn<'_>, session: SessionId, clone: &CloneFile) -> TxnResult<FsReply> {
     let source = match clone.snapshot {
-        Some(snapshot) => File::read(&View::with_inode(txn, snapshot, clone.from)?, clone.from)?,
-        None => File::read(txn, clone.from)?,
+        Some(snapshot) => File::read(txn, &View::with_inode(txn, snapshot, clone.from)?, clone.from)?,
+        None => File::read(txn, txn, clone.from)?,
     };
     if !is_possible(txn, clone, &source)? {
         return Ok(FsReply::Superseded);
     }
     let backing = if source.stack.top.is_some() {
-        // A snapshot has a top only where it shows the live stack.
         let mut live = txn.inode(clone.from)?;
         layers::seal(txn, clone.from, &mut live)?
     } else {
@@ -52,18 +60,32 @@ pub fn apply(txn: &mut Txn<'_>, session: SessionId, clone: &CloneFile) -> TxnRes
 }
 
 fn is_possible(txn: &Txn<'_>, clone: &CloneFile, source: &File) -> TxnResult<bool> {
-    let destination = File::read(txn, clone.to)?;
+    let destination = File::read(txn, txn, clone.to)?;
     let sealed_layer =
         |stack: Stack| stack.backing.filter(|_| stack.top.is_none()).map(|backing| backing.layer);
     // The destination is then a prefix of the source.
     let is_extended = destination.inode.size <= clone.len
         && sealed_layer(destination.stack).is_some_and(|layer| sealed_layer(source.stack) == Some(layer));
+    let layers = layers::list(txn, source.stack, source.top_layout, source.inode.size)?;
     Ok(source.inode.has_chunks()
         && (1..=source.inode.size).contains(&clone.len)
         && (destination.inode.size == 0 || is_extended)
         && layers::can_seal(txn, &txn.map, clone.to)?
         && (source.stack.top.is_none() || layers::can_seal(txn, &txn.map, clone.from)?)
-        && layers::list(txn, source.stack, source.inode.size)?.len() < CLONE_LAYERS)
+        && layers.len() < CLONE_LAYERS
+        && stays_in_class(txn, clone.to, &source.inode, &layers)?)
+}
+
+/// Invariant 3.
+fn stays_in_class(txn: &Txn<'_>, to: Ino, source: &Inode, layers: &[Layer]) -> TxnResult<bool> {
+    if !txn.map.has_had_pools() {
+        return Ok(true);
+    }
+    let inode = txn.inode(to)?;
+    // A file without a link has only the pool of the directory in which it was made.
+    let class = ClassFinder::new(txn, &txn.map, &txn.classes, &txn.trashes).of_file(to, &inode)?;
+    let class = class.unwrap_or(Class { pool: inode.layout.pool(), ..Class::default() });
+    Ok(source.layout.pool() == class.pool && layers.iter().all(|layer| class.uses(layer.placement.pool())))
 }
 
 /// Gives a file the data of `source` that `backing` refers to. Its own top is empty, and is dropped.

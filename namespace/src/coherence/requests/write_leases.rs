@@ -53,7 +53,8 @@ impl Coherence {
                 Ok(FsReply::File(Box::new(self.describe(session, ino.0)?)))
             }
             LeaseRequest::CloneFile(clone) => self.clone_file(caller, clone.0).await,
-            LeaseRequest::Merged(job) => self.merged(caller, job.0).await,
+            // The server passes it to `crate::jobs`.
+            LeaseRequest::ReportJob(_) => Err(Status::Malformed),
             LeaseRequest::RecallTree(top) => self.recall_tree(session, top.0).await.map(|()| FsReply::Done),
             LeaseRequest::Acquire { ino, mode, resume } => self.acquire(caller, ino, mode, resume).await,
             LeaseRequest::Flush(flush) => self.flush(caller, flush).await,

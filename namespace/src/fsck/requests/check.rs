@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use wire::id::Ino;
+use wire::layer::Placement;
 use wire::layout::FileLayout;
 use wire::meta::{CheckReply, CheckRequest, FileKind, InodeSummary};
 use wire::status::Status;
@@ -108,12 +109,17 @@ fn summary(state: &dyn Read, data: Ino, owner: &Owner) -> Result<InodeSummary, E
         Owner::File(_, inode) => inode.allocated_bytes,
         Owner::Layer(_, layer) => layer.allocated_bytes,
     };
+    let (layout, coded) = match owner.placement() {
+        Placement::Replicated(layout) => (layout, None),
+        Placement::Coded(coded) => (FileLayout::default(), Some(coded)),
+    };
     Ok(InodeSummary {
         ino: data,
         kind: FileKind::File,
         size: owner.size(),
         allocated_bytes,
-        layout: owner.layout(),
+        layout,
+        coded: coded.into(),
         open_for_write: owner.may_grow(state)?,
         truncating: state.get(&keys::pending_truncation(data))?.is_some(),
     })
@@ -137,6 +143,7 @@ fn deleted(state: &dyn Read, first: Ino, last: Option<Ino>) -> Result<Vec<InodeS
                 layout,
                 open_for_write: false,
                 truncating: true,
+                coded: None.into(),
             });
         }
         Ok(ControlFlow::Continue(()))

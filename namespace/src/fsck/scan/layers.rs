@@ -1,15 +1,17 @@
-//! Checks the stacks, the sealed layers, and the indexes that connect them. Each reference is looked up from both ends,
+//! Checks the stacks, the sealed layers, the jobs, and the indexes that connect them. Each reference is looked up from both ends,
 //! so the scan counts nothing in memory.
 //!
 //! No repair follows. A wrong guess about who uses a layer would free another file's data
 //! (`check_finds_every_lost_record_of_layers_and_snapshots`).
 
 use wire::id::Ino;
+use wire::layer::Placement;
 use wire::meta::FileKind;
 
 use super::{Found, Report, each, find, ino_of, inode, record};
 use crate::error::Error;
-use crate::store::layers::{Backing, LayerId, RunningMerge, SealedLayer, Stack, Ticket, User};
+use crate::store::jobs::{Assignment, Conversion, JobRecord, Work};
+use crate::store::layers::{Backing, LayerId, SealedLayer, Stack, Ticket, User};
 use crate::store::{Read, keys};
 use crate::tree::replicated::history;
 
@@ -18,18 +20,19 @@ pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         Some(stack) => check_stack(state, report, ino_of(key), stack),
         None => Ok(()),
     })?;
-    let mut merging = Vec::new();
-    each(state, keys::RUNNING_MERGES, |key, value| {
-        let Some(RunningMerge { lower, upper, .. }) = record(report, key, value) else { return Ok(()) };
-        merging.push(lower);
-        check_merge(state, report, lower, upper)
-    })?;
-    each(state, keys::WAITING_MERGES, |key, value| match record(report, key, value) {
-        Some(upper) => check_merge(state, report, layer_of(key), upper),
+    each(state, keys::JOBS, |key, value| match record(report, key, value) {
+        Some(job) => check_job(state, report, key, job),
         None => Ok(()),
     })?;
+    each(state, keys::ASSIGNMENTS, |key, value| {
+        let Some(Assignment { key, order, .. }) = record(report, key, value) else { return Ok(()) };
+        let is_current =
+            passes(find(state, &keys::job(key))?, |job: JobRecord| job.assignment == Some(order.id));
+        report.check(is_current, || format!("assignment {} belongs to no job", order.id));
+        Ok(())
+    })?;
     each(state, b"l", |key, value| match record(report, key, value) {
-        Some(layer) => check_layer(state, report, (layer_of(key), &layer), &merging),
+        Some(layer) => check_layer(state, report, layer_of(key), &layer),
         None => Ok(()),
     })?;
     indexes(state, report)
@@ -100,18 +103,17 @@ fn check_stack(state: &dyn Read, report: &mut Report, ino: Ino, stack: Stack) ->
     check_backing(state, report, User::File(ino), stack.backing)
 }
 
-/// `merging` has the lower layers of the running merges.
-fn check_layer(
-    state: &dyn Read,
-    report: &mut Report,
-    (id, layer): (LayerId, &SealedLayer),
-    merging: &[LayerId],
-) -> Result<(), Error> {
+fn check_layer(state: &dyn Read, report: &mut Report, id: LayerId, layer: &SealedLayer) -> Result<(), Error> {
     check_owner(state, report, User::Layer(id), layer.data)?;
     check_backing(state, report, User::Layer(id), layer.backing)?;
-    if let Some(lower) = layer.merge {
-        let has_merge = merging.contains(&lower) || state.get(&keys::waiting_merge(lower))?.is_some();
-        report.check(has_merge, || format!("layer {id} waits for a merge that does not exist"));
+    if let Placement::Coded(layout) = layer.placement {
+        let fits = layout.is_valid() && layout.size == layer.size && layer.backing.is_none();
+        report.check(fits, || format!("coded layer {id} disagrees with its layout"));
+    }
+    if let Some(job) = layer.job {
+        report.check(state.get(&keys::job(job))?.is_some(), || {
+            format!("layer {id} waits for a job that does not exist")
+        });
     } else {
         let is_queued = state.get(&keys::released_layer(layer.released, id))?.is_some();
         report.check(is_queued || state.any(&keys::layer_users(id))?, || {
@@ -121,13 +123,28 @@ fn check_layer(
     Ok(())
 }
 
-fn check_merge(state: &dyn Read, report: &mut Report, lower: LayerId, upper: LayerId) -> Result<(), Error> {
-    let takes_part = |layer: &SealedLayer| layer.merge == Some(lower);
-    let is_above = |layer: &SealedLayer| layer.backing.is_some_and(|backing| backing.layer == lower);
-    let fits = passes(layer(state, lower)?, |layer| takes_part(&layer))
-        && passes(layer(state, upper)?, |layer| takes_part(&layer) && is_above(&layer));
-    report
-        .check(fits, || format!("the merge of layer {upper} into layer {lower} disagrees with those layers"));
+/// Checks that the layers of a job name it, and that its assignment exists.
+fn check_job(state: &dyn Read, report: &mut Report, key: &[u8], job: JobRecord) -> Result<(), Error> {
+    let number = keys::second(key).unwrap_or_default();
+    let takes_part = |layer: &SealedLayer| layer.job.is_some_and(|job| keys::job(job) == key);
+    let fits = match job.work {
+        Work::Merge { lower, upper } => {
+            let is_above = |layer: &SealedLayer| layer.backing.is_some_and(|backing| backing.layer == lower);
+            passes(layer(state, lower)?, |layer| takes_part(&layer))
+                && passes(layer(state, upper)?, |layer| takes_part(&layer) && is_above(&layer))
+        }
+        Work::Convert(Conversion { source, target, .. }) => {
+            passes(layer(state, source)?, |layer| takes_part(&layer))
+                && passes(layer(state, target)?, |layer| takes_part(&layer))
+        }
+        Work::Rebuild { .. } => true,
+    };
+    report.check(fits, || format!("the job for layer {number} disagrees with its layers"));
+    if let Some(id) = job.assignment {
+        report.check(state.get(&keys::assignment(id))?.is_some(), || {
+            format!("job {number} has lost its assignment {id}")
+        });
+    }
     Ok(())
 }
 

@@ -2,7 +2,6 @@
 
 pub mod compaction;
 pub mod garbage;
-pub mod merges;
 pub mod orphans;
 pub mod trash;
 pub mod truncation_rounds;

@@ -5,8 +5,11 @@
 //! | none | Its chunks are freed. |
 //! | one file without a top | It becomes that file's top again. |
 //! | one file with a top | That top is sealed, and merged into it. |
-//! | one layer | That layer is merged into it ([`super::merges`]). |
+//! | one layer | That layer is merged into it ([`merges`]). |
 //! | several, or a snapshot | It stays. |
+//!
+//! A layer also stays below a layer with another placement, and outside the pool of its file's layout. Only a
+//! [conversion](crate::jobs::replicated::conversions) joins those.
 //!
 //! The invariants are tested by `snapshots_and_clones_equal_their_copies`.
 //!
@@ -14,13 +17,14 @@
 //! 2. Without snapshots and shared data, every file ends up with one layer, and no other chunks remain.
 
 use wire::id::Ino;
+use wire::layer::Placement;
 use wire::map::ClusterMap;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
-use crate::reclaim::replicated::merges;
+use crate::jobs::replicated::{log, merges, table};
 use crate::store::layers::{LayerId, SealedLayer, Stack, Ticket, User, sealed, stack, users};
-use crate::store::records::Inode;
+use crate::store::records::{Inode, load};
 use crate::store::{Read, keys};
 use crate::tree::replicated::layers;
 use crate::txn::{Txn, TxnResult};
@@ -28,7 +32,7 @@ use crate::txn::{Txn, TxnResult};
 /// The next step for a released layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// It leaves the queue. Its next release, or the end of the merge that is in its way, queues it again.
+    /// It leaves the queue. Its next release, or the end of the job that is in its way, queues it again.
     Keep,
     Free,
     Unseal(Ino),
@@ -40,19 +44,29 @@ enum Step {
 
 fn next_step(state: &dyn Read, map: &ClusterMap, id: LayerId, layer: &SealedLayer) -> Result<Step, Error> {
     let users = users(state, id, 2)?;
-    if let Some(lower) = layer.merge {
-        // A worker's requests cannot be taken back, so only a merge that has none is dropped.
-        let is_needless = users.is_empty() && state.get(&keys::waiting_merge(lower))?.is_some();
+    if let Some(job) = layer.job {
+        let is_needless = users.is_empty() && table::can_cancel(state, job)?;
         return Ok(if is_needless { Step::Free } else { Step::Keep });
     }
+    let can_merge = |upper: SealedLayer| upper.job.is_none() && upper.placement == layer.placement;
     Ok(match users[..] {
         [] => Step::Free,
-        [User::File(ino)] if stack(state, ino)?.top.is_none() => Step::Unseal(ino),
-        [User::File(ino)] if layers::can_seal(state, map, ino)? => Step::SealAndMerge(ino),
-        [User::File(ino)] => Step::Wait(ino),
-        [User::Layer(upper)] if sealed(state, upper)?.is_some_and(|upper| upper.merge.is_none()) => {
-            Step::Merge(upper)
-        }
+        [User::File(ino)] => step_below_file(state, map, layer, ino)?,
+        [User::Layer(upper)] if sealed(state, upper)?.is_some_and(can_merge) => Step::Merge(upper),
+        _ => Step::Keep,
+    })
+}
+
+fn step_below_file(state: &dyn Read, map: &ClusterMap, layer: &SealedLayer, ino: Ino) -> Result<Step, Error> {
+    let (Some(inode), Placement::Replicated(layout)) =
+        (load::<Inode>(state, &keys::inode(ino))?, layer.placement)
+    else {
+        return Ok(Step::Keep);
+    };
+    Ok(match stack(state, ino)?.top {
+        None if layout.pool() == inode.layout.pool() => Step::Unseal(ino),
+        Some(_) if layout == inode.layout && layers::can_seal(state, map, ino)? => Step::SealAndMerge(ino),
+        Some(_) if layout == inode.layout => Step::Wait(ino),
         _ => Step::Keep,
     })
 }
@@ -69,7 +83,8 @@ pub fn blocking_file(state: &dyn Read, map: &ClusterMap, id: LayerId) -> Result<
     })
 }
 
-/// The first `max` entries of the queue after `after` whose tickets are below `expired_below`.
+/// The first `max` entries of the queue after `after` whose tickets are below `expired_below`. They stop at the first
+/// conversion that the [`log`] lacks.
 ///
 /// # Errors
 /// The state cannot be read.
@@ -82,6 +97,8 @@ pub fn expired(
     let from = after.map_or(keys::RELEASED_LAYERS.to_vec(), |(ticket, id)| {
         keys::successor(&keys::released_layer(ticket, id))
     });
+    let expired_below =
+        log::unlogged(state, 1)?.first().map_or(expired_below, |(first, _)| expired_below.min(*first));
     let entries = state.page(&from, &keys::released_layer(expired_below, LayerId(0)), max)?;
     let parts = |key: &[u8]| Some((Ticket(keys::first(key)?), LayerId(keys::second(key)?)));
     Ok(entries.iter().filter_map(|(key, _)| parts(key)).collect())
@@ -108,8 +125,8 @@ pub fn compact(txn: &mut Txn<'_>, ticket: Ticket, id: LayerId) -> TxnResult<()> 
 }
 
 fn free(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer) -> TxnResult<()> {
-    if let Some(lower) = layer.merge {
-        merges::cancel(txn, lower)?;
+    if let Some(job) = layer.job {
+        table::cancel(txn, job)?;
     }
     layers::delete_layer(txn, id, layer);
     truncations::record_for_layer(txn, layer, 0)?;
@@ -123,6 +140,9 @@ fn unseal(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer, ino: Ino) -> TxnR
     // The file can be a clone of a prefix. The next writer waits for this truncation.
     truncations::record_for_layer(txn, layer, inode.size)?;
     let backing = layer.backing.map(|backing| backing.up_to(inode.size));
+    if let Placement::Replicated(layout) = layer.placement {
+        inode.layout = layout;
+    }
     layers::set_stack(txn, ino, &mut inode, Stack { top: Some(layer.data), backing })
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use wire::chunk::ChunkKey;
 use wire::id::BrickId;
+use wire::layer::Placement;
 use wire::layout::FileLayout;
 use wire::meta::FileKind;
 
@@ -48,7 +49,9 @@ pub fn as_garbage(state: &dyn Read, next_ino: u64, chunk: ChunkKey) -> Result<Op
         }
         return Ok(Some(Garbage { chunk_bytes: FileLayout::default().chunk_bytes, size: 0 }));
     };
-    let (chunk_bytes, size) = (owner.layout().chunk_bytes, owner.size());
+    // The fragments of a coded layer are freed only all together.
+    let Placement::Replicated(FileLayout { chunk_bytes, .. }) = owner.placement() else { return Ok(None) };
+    let size = owner.size();
     let start = chunk.index.saturating_mul(u64::from(chunk_bytes));
     let has_chunks = !matches!(&owner, Owner::File(_, inode) if inode.kind != FileKind::File);
     let beyond = has_chunks && start >= size && !owner.may_grow(state)?;

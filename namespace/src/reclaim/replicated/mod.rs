@@ -2,5 +2,4 @@
 
 pub mod compaction;
 pub mod garbage;
-pub mod merges;
 pub mod orphans;

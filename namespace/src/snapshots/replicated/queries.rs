@@ -14,6 +14,7 @@ use wire::status::{FsError, Status};
 use crate::config::PATHS_BYTES;
 use crate::error::Error;
 use crate::snapshots::replicated::{diff, schedules};
+use crate::store::jobs::{self, JobKey, Queue};
 use crate::store::records::{BackLink, InlineRecord, Listed, load};
 use crate::store::volumes::{Volume, all_visible, deleted, volume, volumes};
 use crate::store::{Read, keys};
@@ -30,7 +31,7 @@ const OVERDUE_S: u64 = 300;
 const MAX_OVERDUE: usize = 16;
 /// The most late holds that the status names.
 const MAX_LATE_HOLDS: usize = 64;
-/// The status counts the waiting merges up to this number.
+/// The status counts the merges up to this number.
 const MAX_COUNTED_MERGES: usize = 10_000;
 
 /// The path of an inode, or an empty one if it is unknown.
@@ -96,8 +97,8 @@ fn list(state: &dyn Read, after: Ino, now: Timestamp) -> Result<Vec<VolumeInfo>,
 /// # Errors
 /// The state cannot be read.
 pub fn status(state: &dyn Read, now: Timestamp) -> Result<SnapshotStatus, Error> {
-    let waiting = state.page(keys::WAITING_MERGES, &keys::after(keys::WAITING_MERGES), MAX_COUNTED_MERGES)?;
-    let merges = (waiting.len() + state.all(keys::RUNNING_MERGES)?.len()).min(MAX_COUNTED_MERGES) as u64;
+    let merges =
+        jobs::page(state, JobKey { queue: Queue::Merges, number: 0 }, MAX_COUNTED_MERGES)?.len() as u64;
     let mut status =
         SnapshotStatus { merges, deleting: deleted(state)?.len() as u64, ..SnapshotStatus::default() };
     for (root, volume) in volumes(state, Ino(0), MAX_VOLUMES)? {

@@ -262,6 +262,10 @@ pub fn apply_flush(
     let is_written = *report != LegacyFlush { known_ctime: report.known_ctime, ..LegacyFlush::NOTHING };
     inode.size = inode.size.max(report.end);
     inode.allocated_bytes = inode.allocated_bytes.saturating_add_signed(report.allocated_delta_bytes);
+    if *inode.layered {
+        // A brick cannot see that a write replaces blocks of a layer on other chains.
+        inode.allocated_bytes = inode.allocated_bytes.min(inode.size.next_multiple_of(BLOCK_BYTES.into()));
+    }
     inode.written |= !inode.is_inline();
     // The writer's clock may be ahead of the leader's, but no write is in the future.
     let written_at = report.mtime.min(txn.at);

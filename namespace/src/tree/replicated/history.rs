@@ -17,6 +17,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
+use wire::layout::FileLayout;
 use wire::meta::volume::SnapshotRef;
 
 use crate::config::DEEP_LAYERS;
@@ -238,7 +239,8 @@ fn had_no_link(state: &dyn Read, ino: Ino, snapshot: SnapshotId) -> Result<bool,
 /// # Errors
 /// The state cannot be read.
 pub fn is_deep(state: &dyn Read, stack: Stack) -> Result<bool, Error> {
-    Ok(crate::store::layers::list(state, stack, u64::MAX)?.is_some_and(|layers| layers.len() >= DEEP_LAYERS))
+    let layers = crate::store::layers::list(state, stack, FileLayout::default(), u64::MAX)?;
+    Ok(layers.is_some_and(|layers| layers.len() >= DEEP_LAYERS))
 }
 
 /// Removes the value that a deleted snapshot has for `key`. If `previous`, the next older snapshot, reads that value,

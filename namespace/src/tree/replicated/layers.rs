@@ -6,10 +6,12 @@
 //! 2. A file has a top while a session holds its write lease, and that top stays the same meanwhile.
 //! 3. The index of users lists every reference to a sealed layer. A layer that loses a user is queued for
 //!    [`crate::reclaim`], which changes it only after a grace.
-//! 4. A file whose only layer has its inode number has no record here.
+//! 4. A top has the layout of its inode. That layout changes only while the top has no chunks.
+//! 5. A file whose only layer has its inode number has no record here.
 
 use wire::id::Ino;
-use wire::layer::{Layer, MAX_LAYERS};
+use wire::layer::{Layer, MAX_LAYERS, Placement};
+use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::status::FsError;
 
@@ -22,13 +24,17 @@ use crate::tree::replicated::inode_numbers::next_number;
 use crate::txn::{Txn, TxnResult};
 
 /// The layers of a stack. A damaged stack fails only the requests about its file.
-pub fn list(state: &dyn Read, stack: Stack, size: u64) -> TxnResult<Vec<Layer>> {
-    Ok(layers::list(state, stack, size)?.ok_or(FsError::Stale)?)
+pub fn list(state: &dyn Read, stack: Stack, layout: FileLayout, size: u64) -> TxnResult<Vec<Layer>> {
+    Ok(layers::list(state, stack, layout, size)?.ok_or(FsError::Stale)?)
 }
 
 /// The layers of a live file, as clients get them. The list is empty for a file that is not layered.
 pub fn of_file(state: &dyn Read, ino: Ino, inode: &Inode) -> TxnResult<Vec<Layer>> {
-    if *inode.layered { list(state, layers::stack(state, ino)?, inode.size) } else { Ok(Vec::new()) }
+    if *inode.layered {
+        list(state, layers::stack(state, ino)?, inode.layout, inode.size)
+    } else {
+        Ok(Vec::new())
+    }
 }
 
 /// Adds a user to the layer that `backing` refers to.
@@ -55,6 +61,12 @@ pub fn release(txn: &mut Txn<'_>, id: LayerId, ticket: Ticket) -> TxnResult<()> 
     txn.delete(keys::released_layer(layer.released, id));
     txn.put(keys::released_layer(released, id), &())?;
     txn.put(keys::layer(id), &SealedLayer { released, ..layer })
+}
+
+/// Records that a layer takes part in no job any more.
+pub fn end_job(txn: &mut Txn<'_>, id: LayerId) -> TxnResult<()> {
+    layers::sealed(txn, id)?
+        .map_or(Ok(()), |layer| txn.put(keys::layer(id), &SealedLayer { job: None, ..layer }))
 }
 
 /// Writes a sealed layer with its entries in the indexes.
@@ -118,12 +130,12 @@ pub fn seal(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<Option<
     let Some(data) = top else { return Ok(backing) };
     let layer = SealedLayer {
         data,
-        layout: inode.layout,
+        placement: Placement::Replicated(inode.layout),
         size: inode.size,
         allocated_bytes: if *inode.layered { 0 } else { inode.allocated_bytes },
         backing,
         released: Ticket::default(),
-        merge: None,
+        job: None,
     };
     let sealed = Backing { layer: LayerId(next_number(txn)), limit: inode.size };
     set_stack(txn, ino, inode, Stack { top: None, backing: Some(sealed) })?;
@@ -137,7 +149,7 @@ pub fn ensure_top(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<(
     if stack.top.is_some() {
         return Ok(());
     }
-    if list(txn, stack, inode.size)?.len() >= MAX_LAYERS {
+    if list(txn, stack, inode.layout, inode.size)?.len() >= MAX_LAYERS {
         return Err(FsError::NoSpace.into());
     }
     let top = Some(Ino(next_number(txn)));

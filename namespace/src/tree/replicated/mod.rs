@@ -12,6 +12,7 @@ pub mod inode_numbers;
 pub mod journal;
 pub mod layers;
 pub mod lost_found;
+pub mod misplaced;
 pub mod mkfs;
 pub mod queries;
 pub mod recheck;

@@ -14,7 +14,7 @@ use wire::status::FsError;
 use crate::error::Error;
 use crate::store::layers::stack;
 use crate::store::overlay::Overlay;
-use crate::store::records::Inode;
+use crate::store::records::{Inode, load};
 use crate::store::volumes::visible;
 use crate::store::{Changes, Read, Visit, keys};
 use crate::tree::replicated::history::{decode_value, first_saved, inode_of, is_versioned, predates};
@@ -46,10 +46,11 @@ impl<'a> View<'a> {
     /// The layers of a regular file. One without chunks gets a data number that no chunk has.
     pub fn layers(&self, ino: Ino, inode: &Inode) -> TxnResult<Vec<Layer>> {
         if !inode.has_chunks() {
-            return Ok(vec![Layer::base(Ino(self.snapshot.id.0))]);
+            return Ok(vec![Layer::base(Ino(self.snapshot.id.0), inode.layout)]);
         }
-        // The inode's own flag is that of another moment than the stack.
-        layers::list(self.live, stack(self, ino)?, inode.size)
+        // The inode's own flag and layout are those of another moment than the stack. Only the live stack has a top.
+        let live: Option<Inode> = load(self.live, &keys::inode(ino))?;
+        layers::list(self.live, stack(self, ino)?, live.as_ref().unwrap_or(inode).layout, inode.size)
     }
 
     /// Whether a live record without a saved value was there at the snapshot. An orphan's records were all saved with its

@@ -105,6 +105,6 @@ fn layered_file(state: &dyn Read, data: Ino) -> Result<Option<LayeredFile>, Erro
     let Some(inode) = load::<Inode>(state, &keys::inode(ino))?.filter(|inode| *inode.layered) else {
         return Ok(None);
     };
-    let layers = layers::list(state, layers::stack(state, ino)?, inode.size)?;
+    let layers = layers::list(state, layers::stack(state, ino)?, inode.layout, inode.size)?;
     Ok(layers.map(|layers| LayeredFile { ino, layers }))
 }

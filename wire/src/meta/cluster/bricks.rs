@@ -190,6 +190,8 @@ pub enum AdoptRejection {
     NotRolledBack,
     /// These bricks may have seen a newer map.
     WaitsFor(BTreeSet<BrickId>),
+    /// No brick has sent a part of the conversion log that the namespace needs.
+    LacksConversions(crate::version::Added<4, ()>),
 }
 
 #[cfg(test)]

@@ -244,6 +244,8 @@ pub enum ClusterRequest {
     Adopt {
         /// The bricks not to wait for.
         without: BTreeSet<BrickId>,
+        /// Continues although a part of the conversion log is missing.
+        lose_data: crate::version::Since<4, bool>,
     },
     /// Frees the chunks of files whose inodes were lost. -> `Done`
     FreeLost,
@@ -325,7 +327,10 @@ mod tests {
                 ClusterRequest::ReportMap { brick: BrickId(3), map },
                 format!("1c03{}0102000000 000000000000", "01".repeat(16)).replace(' ', ""),
             ),
-            (ClusterRequest::Adopt { without: BTreeSet::from([BrickId(5)]) }, "1d0105".to_owned()),
+            (
+                ClusterRequest::Adopt { without: BTreeSet::from([BrickId(5)]), lose_data: false.into() },
+                "1d0105".to_owned(),
+            ),
             (ClusterRequest::FreeLost, "1e".to_owned()),
         ];
         for (request, hex) in golden {

@@ -107,6 +107,8 @@ pub struct Rollback {
     pub by: BrickId,
     /// Bricks that may have seen a newer map and have not reported yet.
     pub waits_for: BTreeSet<BrickId>,
+    /// No brick has sent a part of the conversion log that the namespace needs.
+    pub lacks_conversions: Since<4, bool>,
 }
 
 /// A process whose registration as a brick was rejected.

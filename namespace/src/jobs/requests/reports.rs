@@ -1,0 +1,84 @@
+//! Takes the reports of workers, and the administrator's order to refill a chain.
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+use wire::id::ChainId;
+use wire::job::{JobOutcome, JobReport, MAX_UNDECODABLE, Task};
+use wire::meta::{ClusterReply, FsReply, FsRequest, LeaseRequest};
+use wire::status::Status;
+use wire::version::Added;
+
+use crate::coherence::requests::dispatch::RequestHeader;
+use crate::command::snapshots::LayerOp;
+use crate::command::{Caller, Op, Outcome};
+use crate::jobs::Jobs;
+use crate::store::jobs::{Assignment, assignment, job};
+use crate::sync::lock;
+
+impl Jobs {
+    /// Serves a worker's report.
+    pub(crate) async fn report(&self, header: RequestHeader, report: JobReport) -> Result<FsReply, Status> {
+        let session = self.coherence.session(header.session)?;
+        if matches!(&report.outcome, JobOutcome::Undecodable { data, .. } if data.len() > MAX_UNDECODABLE) {
+            return Err(Status::Malformed);
+        }
+        // A former leader must not cancel a job that it does not know yet.
+        self.ctx.log.read_lease().await?;
+        let running = assignment(&*self.ctx.db, report.id).map_err(|error| self.ctx.store_failed(&error))?;
+        let running = running.filter(|running| running.worker == session);
+        if let JobOutcome::Running { copied_bytes } = report.outcome {
+            if running.is_none() {
+                return Ok(FsReply::Superseded);
+            }
+            lock(&self.attempts).progress.insert(report.id, copied_bytes);
+            return Ok(FsReply::Done);
+        }
+        // The failure is recorded first, so that no loop repeats the work without a pause.
+        if let Some(running) = &running {
+            self.record(running, &report.outcome);
+        }
+        let caller = Caller { session, seq: header.seq, answered_below: header.answered_below };
+        let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
+        let outcome = self.ctx.propose_for(caller, Op::Fs(request)).await;
+        self.ended.send_replace(());
+        let Outcome::Fs(reply) = outcome? else { return Err(Status::Malformed) };
+        if let Some(Assignment { key, order, .. }) = running
+            && let Task::Rebuild(task) = order.task
+            && reply == FsReply::Done
+            && job(&*self.ctx.db, key).map_err(|error| self.ctx.store_failed(&error))?.is_none()
+        {
+            lock(&self.attempts).chains.remove(&task.chain);
+            info!(group = %task.group, position = task.position, chain = %task.chain, "rebuilt a chain of fragments");
+        }
+        Ok(reply)
+    }
+
+    fn record(&self, running: &Assignment, outcome: &JobOutcome) {
+        let (mut attempts, now) = (lock(&self.attempts), Instant::now());
+        attempts.progress.remove(&running.order.id);
+        let reason = match outcome {
+            JobOutcome::Failed(reason) => Some(reason.as_str()),
+            JobOutcome::Undecodable { .. } => Some("some stripes have too few readable fragments"),
+            JobOutcome::Running { .. } | JobOutcome::Done { .. } => None,
+        };
+        match (&running.order.task, reason) {
+            (Task::Convert(task), None) => drop(attempts.files.remove(&task.file)),
+            (Task::Convert(task), Some(reason)) => {
+                warn!(file = %task.file, reason, "could not convert a file");
+                attempts.file_failed(task.file, reason, now);
+            }
+            (Task::Rebuild(task), Some(reason)) => {
+                warn!(group = %task.group, chain = %task.chain, reason, "could not rebuild all fragments of a chain");
+                attempts.chain_failed(task.chain, running.chain_epochs, reason, now);
+            }
+            (Task::Rebuild(_), None) | (Task::Merge(_), _) => {}
+        }
+    }
+
+    /// Serves [`ClusterRequest::RefillChain`](wire::meta::ClusterRequest::RefillChain).
+    pub(crate) async fn refill(&self, chain: ChainId) -> Result<ClusterReply, Status> {
+        let reply = self.ctx.propose_admin(Op::Layers(Added(LayerOp::Refill(chain)))).await;
+        self.added.notify_one();
+        reply
+    }
+}
