@@ -1,6 +1,6 @@
 //! One namespace server on an in-memory network, with fake bricks that record the truncations they receive.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,6 +21,7 @@ use wire::net::{
     TypedHandler,
 };
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::harness::{CLUSTER, registration};
 
@@ -63,6 +64,10 @@ pub struct FakeBrick {
     pub free_bytes: AtomicU64,
     /// The number of chunks that heartbeats report.
     pub chunk_count: AtomicU64,
+    /// Whether the leader has asked for a worker.
+    pub has_worker: AtomicBool,
+    /// The segments of the conversion log.
+    pub segments: Mutex<BTreeMap<u64, Bytes>>,
 }
 
 impl TypedHandler<BrickProtocol> for FakeBrick {
@@ -101,6 +106,8 @@ impl FakeBrick {
             listings: AtomicU64::new(0),
             free_bytes: AtomicU64::new(500 << 30),
             chunk_count: AtomicU64::new(0),
+            has_worker: AtomicBool::new(false),
+            segments: Mutex::default(),
         }
     }
 
@@ -123,6 +130,17 @@ impl FakeBrick {
                 Ok(BrickReply::Truncated(results))
             }
             BrickRequest::Files { after, max, .. } => Ok(self.list(after, max)),
+            BrickRequest::StartWorker(_) => {
+                self.has_worker.store(true, Ordering::SeqCst);
+                Ok(BrickReply::Done)
+            }
+            BrickRequest::StoreSegment(Added((id, segment))) => {
+                self.segments.lock().unwrap().insert(id, segment);
+                Ok(BrickReply::Done)
+            }
+            BrickRequest::ReadSegment(Added(id)) => {
+                Ok(BrickReply::Segment(Added(self.segments.lock().unwrap().get(&id).cloned())))
+            }
             _ => Err(Status::Malformed),
         }
     }

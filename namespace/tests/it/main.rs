@@ -41,6 +41,7 @@ mod service_flags;
 mod service_free_space;
 mod service_glimpses;
 mod service_helpers;
+mod service_jobs;
 mod service_locks;
 mod service_open_files;
 mod service_read_leases;

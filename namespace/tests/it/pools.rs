@@ -16,11 +16,11 @@ use crate::cluster::{Cluster, call, until};
 use crate::harness::{ROOT, World, name, new, registration};
 use crate::service_helpers::mkdir;
 
-fn coded(data: u8, parity: u8, per_host: u8) -> Redundancy {
+pub fn coded(data: u8, parity: u8, per_host: u8) -> Redundancy {
     Redundancy::Coded { code: Code { data, parity }, per_host }
 }
 
-fn create(name: &str, redundancy: Redundancy) -> PoolChange {
+pub fn create(name: &str, redundancy: Redundancy) -> PoolChange {
     PoolChange::CreatePool { name: name.into(), disks: None, redundancy }
 }
 
@@ -28,12 +28,12 @@ fn set_copies(name: &str, copies: u8) -> PoolChange {
     PoolChange::SetPool { name: name.into(), copies: Some(copies), per_host: None, disks: None }
 }
 
-fn class(name: &str, pool: &str, cold: Option<&str>) -> PoolChange {
+pub fn class(name: &str, pool: &str, cold: Option<&str>) -> PoolChange {
     let cold = cold.map(|pool| (pool.to_owned(), 60));
     PoolChange::PutClass { name: name.into(), pool: pool.into(), cold, exists: false }
 }
 
-fn set_class(dir: Ino, class: Option<&str>) -> PoolChange {
+pub fn set_class(dir: Ino, class: Option<&str>) -> PoolChange {
     PoolChange::SetClass { dir, class: class.map(str::to_owned) }
 }
 
@@ -283,7 +283,7 @@ fn disk_with_fragments_is_replaced_while_its_groups_can_be_decoded() {
     }
 }
 
-async fn ask(cluster: &Cluster, change: PoolChange) -> PoolReply {
+pub async fn ask(cluster: &Cluster, change: PoolChange) -> PoolReply {
     match cluster.request(ClusterRequest::Pools(Added(PoolRequest::Change(change)))).await {
         Ok(ClusterReply::Pools(reply)) => reply.0,
         other => panic!("{other:?}"),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use wire::grant::GrantRequest;
 use wire::id::{Ino, NodeId};
-use wire::layer::{Layer, LayeredFile, MergeJob};
+use wire::job::{JobOutcome, MergeTask, Task};
+use wire::layer::{Layer, LayeredFile};
 use wire::meta::volume::*;
 use wire::meta::*;
 use wire::net::Restrictions;
@@ -40,10 +41,6 @@ async fn snapshots(client: &Client, volume: Ino) -> Vec<SnapshotInfo> {
         VolumeReply::Snapshots(all) => all,
         other => panic!("{other:?}"),
     }
-}
-
-async fn next_merge(worker: &Client) -> MergeJob {
-    until("a merge is assigned", async || worker.recalls(1000).await.merges.first().copied()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +113,7 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     let snapshot = taken(volume, first.fs(take(volume, "s")).await);
     let granted = first.acquire(file).await;
     let [upper, lower] = granted.layers[..] else { panic!("{granted:?}") };
-    assert_eq!((upper.limit, lower), (SIZE, Layer::base(file)));
+    assert_eq!((upper.limit, lower), (SIZE, Layer::base(file, granted.attr.layout)));
     let salvaged = vec![Some(LayeredFile { ino: file, layers: vec![upper, lower] }), None];
     let numbers = vec![upper.data, lower.data];
     let reply = cluster.request(ClusterRequest::LayeredFiles(Added(numbers.clone()))).await;
@@ -129,16 +126,16 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     first.fs(manage(VolumeRequest::Delete(snapshot))).await.unwrap();
     first.until_recalled(file, granted.versions.data).await;
     first.write_and_release(file, granted.versions.data, 2 * SIZE).await;
-    let abandoned = next_merge(&first).await;
-    assert_eq!((abandoned.upper, abandoned.lower), (upper, lower));
+    let abandoned = first.next_job().await;
+    assert_eq!(abandoned.task, Task::Merge(MergeTask { layout: granted.attr.layout, upper, lower }));
     first.cluster(ClusterRequest::CloseSession).await.unwrap();
-    let job = next_merge(&second).await;
+    let job = second.next_job().await;
     assert!(job.id != abandoned.id && job.map > abandoned.map);
     cluster.restart().await;
-    assert_eq!(next_merge(&second).await, job);
+    assert_eq!(second.next_job().await, job);
     assert_eq!((cluster.status().await.snapshots.merges, cluster.status().await.snapshots.workers), (1, 1));
 
-    second.fs(FsRequest::Lease(LeaseRequest::Merged(Added(job.id)))).await.unwrap();
+    second.report(job.id, JobOutcome::Done { allocated_bytes: 0 }).await;
     until("the file is plain, and its old top is freed", async || {
         let is_plain = !*second.attr(FsRequest::GetAttr { ino: file }).await.unwrap().layered;
         (is_plain && cluster.truncated_by(upper.data, 0).len() == 2).then_some(())
@@ -162,7 +159,8 @@ async fn clone_recalls_the_writers_of_both_files() {
     writer.write_and_release(from, CREATORS_GRANT, SIZE).await;
     caller.until_recalled(to, CREATORS_GRANT).await;
     caller.fs(release(to, CREATORS_GRANT)).await.unwrap();
-    assert_eq!(*file_state(cloning.await.unwrap()).layers, [Layer::base(from)]);
+    let clone = file_state(cloning.await.unwrap());
+    assert_eq!(*clone.layers, [Layer::base(from, clone.attr.layout)]);
 }
 
 /// A check compares this list with the chunks on the bricks.

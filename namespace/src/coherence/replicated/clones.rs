@@ -6,14 +6,15 @@
 //! 3. A clone has all its layers in the pools of its own class (`clone_across_classes_is_declined`).
 
 use wire::chunk::BLOCK_BYTES;
-use wire::id::{Ino, SessionId};
+use wire::id::{Ino, PoolId, SessionId};
 use wire::layer::Layer;
 use wire::layout::FileLayout;
 use wire::meta::{Class, CloneFile, FileKind, FsReply, What};
 
 use crate::coherence::replicated::write_leases;
 use crate::config::CLONE_LAYERS;
-use crate::store::layers::{Backing, Stack, stack};
+use crate::store::jobs::{JobRecord, Work, job};
+use crate::store::layers::{Backing, Owner, SealedLayer, Stack, owner, sealed, stack};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{regular, touch_mtime};
@@ -85,7 +86,23 @@ fn stays_in_class(txn: &Txn<'_>, to: Ino, source: &Inode, layers: &[Layer]) -> T
     // A file without a link has only the pool of the directory in which it was made.
     let class = ClassFinder::new(txn, &txn.map, &txn.classes, &txn.trashes).of_file(to, &inode)?;
     let class = class.unwrap_or(Class { pool: inode.layout.pool(), ..Class::default() });
-    Ok(source.layout.pool() == class.pool && layers.iter().all(|layer| class.uses(layer.placement.pool())))
+    for layer in layers {
+        if !class.uses(layer.placement.pool())
+            || next_pool(txn, layer.data)?.is_some_and(|pool| !class.uses(pool))
+        {
+            return Ok(false);
+        }
+    }
+    Ok(source.layout.pool() == class.pool)
+}
+
+/// The pool to which a conversion is moving a layer.
+fn next_pool(txn: &Txn<'_>, data: Ino) -> TxnResult<Option<PoolId>> {
+    let Some(Owner::Layer(_, SealedLayer { job: Some(key), .. })) = owner(txn, data)? else {
+        return Ok(None);
+    };
+    let Some(JobRecord { work: Work::Convert(conversion), .. }) = job(txn, key)? else { return Ok(None) };
+    Ok(sealed(txn, conversion.target)?.map(|target| target.placement.pool()))
 }
 
 /// Gives a file the data of `source` that `backing` refers to. Its own top is empty, and is dropped.

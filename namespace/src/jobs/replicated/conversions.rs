@@ -115,9 +115,11 @@ fn take_step(txn: &mut Txn<'_>, ino: Ino, placing: &Placing) -> TxnResult<bool> 
     let inode = txn.load::<Inode>(&keys::inode(ino))?;
     let Some(mut inode) = inode.filter(|inode| inode.kind == FileKind::File) else { return Ok(true) };
     let ages = Ages { now: txn.at, cold_until: placing.cold_until };
-    let Verdict { plan, is_foreign, is_underprotected, .. } =
+    let Verdict { plan, is_foreign, is_underprotected, conversion, .. } =
         Judge::new(txn, &txn.map, (&txn.classes, &txn.trashes), ages).verdict(ino, &inode)?;
-    let Some(plan) = plan.filter(|plan| !plan.is_busy) else { return Ok(!is_foreign) };
+    let Some(plan) = plan.filter(|plan| !plan.is_busy) else {
+        return Ok(!is_foreign && conversion.is_none());
+    };
     let is_free = !plan.seals || layers::can_seal(txn, &txn.map, ino)?;
     let destination = destination(&txn.map, (ino, &inode), &plan, &placing.open_groups);
     let Some(Destination { layout, copy }) = destination.ok().filter(|_| is_free) else {

@@ -61,8 +61,9 @@ pub fn follow(txn: &mut Txn<'_>) -> TxnResult<()> {
             continue;
         };
         // An inode without an earlier link comes from the directory in which it was made.
+        let was_unnamed = old.is_none() && inode.btime != txn.at;
         let from = old.map_or(Ok(inode.parent), |old| decode(&key, &old).map(|old: BackLink| old.parent))?;
-        if from != link.parent && needs_visit(txn, &inode, from, link.parent)? {
+        if (was_unnamed || from != link.parent) && needs_visit(txn, &inode, from, link.parent)? {
             note(txn, ino)?;
         }
     }

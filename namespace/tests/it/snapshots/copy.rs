@@ -19,6 +19,11 @@ pub struct Node {
     pub data: Data,
 }
 
+/// The attributes that programs see. The others say where the data is.
+fn visible(attr: &Attr) -> Attr {
+    Attr { layered: false.into(), layout: Default::default(), ..attr.clone() }
+}
+
 /// The inodes that a root reaches.
 pub type Tree = BTreeMap<Ino, Node>;
 
@@ -46,8 +51,7 @@ impl Reader<'_> {
     }
 
     fn attr(&mut self, ino: Ino, query: SnapshotQuery) -> Attr {
-        // The flag differs between the live tree and a snapshot.
-        Attr { layered: false.into(), ..self.ask(ino, query).attr().unwrap().clone() }
+        visible(self.ask(ino, query).attr().unwrap())
     }
 
     fn xattrs(&mut self, ino: Ino) -> BTreeMap<Bytes, Bytes> {
@@ -137,7 +141,7 @@ pub fn patch(old: &Tree, new: &Tree, root: Ino, differences: &[Difference]) -> T
                 let ino = change.after.ino;
                 assert_eq!((old_paths[&change.old_path], new_paths[&change.new_path]), (ino, ino));
                 let node = patched.get_mut(&ino).unwrap();
-                node.attr = Attr { layered: false.into(), ..change.after.clone() };
+                node.attr = visible(&change.after);
                 node.xattrs = new[&ino].xattrs.clone();
                 if change.has_new_data {
                     node.data = new[&ino].data.clone();

@@ -6,21 +6,31 @@
 //!
 //! `BRICKYARD_SEED` selects the histories, and `BRICKYARD_FUZZ_SECONDS` runs them for that long.
 
+mod class_rules;
+mod classes;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::{LayerOp, SnapshotOp};
+use namespace::jobs::replicated::rebuilds;
+use namespace::jobs::replicated::table::to_review;
+use namespace::machine::Machine;
 use namespace::reclaim::replicated::compaction::expired;
 use namespace::snapshots::replicated::lifecycle::saved_keys;
-use namespace::store::layers::{LayerId, RunningMerge, Ticket, running_merges, sealed, stack, users};
+use namespace::store::jobs::{Assignment, Queue, assignments, queued};
+use namespace::store::layers::{LayerId, Ticket, sealed, stack, users};
 use namespace::store::records::{Counters, PendingTruncation, decode, load};
 use namespace::store::volumes::deleted;
 use namespace::store::{Read, keys};
 use wire::chunk::ChunkKey;
 use wire::fuzz::{Campaign, Random};
 use wire::id::{Ino, SessionId};
+use wire::job::{JobOutcome, JobReport, Task};
+use wire::layer::Placement;
 use wire::meta::volume::*;
 use wire::meta::*;
 use wire::status::Status;
@@ -29,7 +39,8 @@ use wire::version::Added;
 use super::bricks::{Bricks, CHUNK, Data, chunks, layers_of};
 use super::copy::{Reader, Tree, diff, patch, paths};
 use super::{clone_file, manage, manual, taken};
-use crate::harness::{ROOT, World, file_state, name, new, release, truncation};
+use crate::harness::{CLUSTER, ROOT, World, file_state, name, new, release, truncation};
+use crate::store::MemStore;
 
 const HISTORIES: u64 = 12;
 const STEPS: usize = 700;
@@ -91,6 +102,26 @@ impl Simulation {
             worker,
             grace: Default::default(),
             events: BTreeMap::new(),
+        }
+    }
+
+    /// An independent copy of a simulation that has no writer and no cached list.
+    fn fork(&self) -> Self {
+        let (store, World { now, seq, session, .. }) = (MemStore::default(), &self.world);
+        self.world.store().dump().into_iter().for_each(|(key, value)| store.put_raw(&key, Some(value)));
+        let machine = Machine::open(Arc::new(store), CLUSTER, 2, Timestamp::default()).unwrap();
+        Self {
+            world: World { machine, now: *now, seq: *seq, session: *session },
+            random: Random(self.random.0),
+            bricks: self.bricks.clone(),
+            contents: self.contents.clone(),
+            snapshots: self.snapshots.clone(),
+            leased: BTreeMap::new(),
+            late: Vec::new(),
+            reserved: Vec::new(),
+            lists: Vec::new(),
+            events: BTreeMap::new(),
+            ..*self
         }
     }
 
@@ -211,9 +242,11 @@ impl Simulation {
             self.leased.insert(ino, file);
         }
         self.lists.retain(|list| !list.is_live || list.file.attr.ino != ino);
-        let top = layers_of(&self.leased[&ino])[0].data;
-        self.run_truncation(top);
-        top
+        let top = layers_of(&self.leased[&ino])[0];
+        assert_eq!(top.placement, Placement::Replicated(self.leased[&ino].attr.layout));
+        self.run_truncation(top.data);
+        self.bricks.place(top);
+        top.data
     }
 
     fn flush(&mut self, ino: Ino, fill: impl FnOnce(Flush) -> Flush) {
@@ -227,7 +260,7 @@ impl Simulation {
         let top = self.lease(ino);
         if self.leased[&ino].attr.kept {
             self.flush(ino, |empty| Flush { storage: Some(Storage::Moving), ..empty });
-            self.bricks.0.insert((top, 0), self.contents[&ino][0]);
+            self.bricks.chunks.insert((top, 0), self.contents[&ino][0]);
             self.flush(ino, |empty| Flush { storage: Some(Storage::Moved), ..empty });
         }
         top
@@ -243,14 +276,26 @@ impl Simulation {
             self.contents.insert(ino, vec![value]);
             return;
         }
+        self.write_chunk(ino, index, value);
+    }
+
+    fn write_chunk(&mut self, ino: Ino, index: u64, value: u8) {
         let top = self.lease_chunks(ino);
-        self.bricks.0.insert((top, index), value);
-        let written =
-            Some(Written { end: (index + 1) * CHUNK, mtime: self.world.at(), allocated_delta_bytes: 0 });
-        self.flush(ino, |empty| Flush { written, ..empty });
+        self.bricks.chunks.insert((top, index), value);
         let content = self.contents.get_mut(&ino).unwrap();
         content.resize(content.len().max(index as usize + 1), 0);
-        content[index as usize] = value;
+        let is_new = std::mem::replace(&mut content[index as usize], value) == 0;
+        let allocated_delta_bytes = if is_new { CHUNK as i64 } else { 0 };
+        let written =
+            Some(Written { end: (index + 1) * CHUNK, mtime: self.world.at(), allocated_delta_bytes });
+        self.flush(ino, |empty| Flush { written, ..empty });
+    }
+
+    fn empty(&mut self, ino: Ino) {
+        self.lease(ino);
+        let then = truncation(0, self.world.at());
+        self.flush(ino, |empty| Flush { then, ..empty });
+        self.contents.insert(ino, Data::new());
     }
 
     fn resize(&mut self, ino: Ino) {
@@ -270,9 +315,10 @@ impl Simulation {
     /// Evicts the writer, which has one more write to each of its files in flight.
     fn evict_writer(&mut self) {
         for (ino, file) in std::mem::take(&mut self.leased).into_iter().filter(|(_, file)| !file.attr.kept) {
-            let top = layers_of(&file)[0].data;
-            self.run_truncation(top);
-            self.late.push((ino, top, self.random.below(MAX_CHUNKS), 255));
+            let top = layers_of(&file)[0];
+            self.run_truncation(top.data);
+            self.bricks.place(top);
+            self.late.push((ino, top.data, self.random.below(MAX_CHUNKS), 255));
         }
         self.world.session = self.world.open_session(1);
     }
@@ -361,13 +407,21 @@ impl Simulation {
             load(self.world.store(), &keys::pending_truncation(data)).unwrap();
         let Some(PendingTruncation { pending, .. }) = pending else { return };
         for (ino, _, index, value) in self.late.extract_if(.., |late| late.1 == data).collect::<Vec<_>>() {
-            self.bricks.0.insert((data, index), value);
+            self.bricks.chunks.insert((data, index), value);
             if let Some(chunk) =
                 self.contents.get_mut(&ino).and_then(|content| content.get_mut(index as usize))
             {
                 *chunk = value;
                 self.count("late write");
             }
+        }
+        let map = self.world.machine.map();
+        for (.., chain) in self.bricks.fragments.keys().filter(|key| key.0 == data) {
+            let replicas = map.chains.get(chain).into_iter().flat_map(|chain| &chain.members);
+            assert!(
+                replicas.into_iter().all(|replica| pending.get(&replica.brick) == Some(&0)),
+                "{data} on {chain}"
+            );
         }
         self.bricks.truncate(data, *pending.values().min().unwrap());
         let ack = TruncationAck {
@@ -387,7 +441,8 @@ impl Simulation {
 
     /// Offers every chunk to the garbage collector.
     fn collect(&mut self) {
-        let all = self.bricks.0.keys().map(|(ino, index)| ChunkKey { ino: *ino, index: *index }).collect();
+        let all =
+            self.bricks.chunks.keys().map(|(ino, index)| ChunkKey { ino: *ino, index: *index }).collect();
         self.world.op(Op::Collect(all)).unwrap();
     }
 
@@ -410,35 +465,46 @@ impl Simulation {
 
     fn compact(&mut self) -> Option<()> {
         let entry = self.pick(expired(self.world.store(), None, self.grace[0], usize::MAX).unwrap())?;
-        let waiting = self.numbers(keys::WAITING_MERGES).len();
+        let jobs = self.numbers(keys::JOBS).len();
         self.world.op(Op::Layers(Added(LayerOp::Compact(vec![entry])))).unwrap();
-        if self.numbers(keys::WAITING_MERGES).len() < waiting {
-            self.count("cancelled merge");
+        if self.numbers(keys::JOBS).len() < jobs {
+            self.count("cancelled job");
         }
         Some(())
     }
 
     fn assign(&mut self) {
-        let waiting =
-            self.numbers(keys::WAITING_MERGES).into_iter().map(|lower| (LayerId(lower), self.worker));
-        self.world.op(Op::Layers(Added(LayerOp::Assign(waiting.collect())))).unwrap();
+        let (store, map) = (self.world.store(), self.world.machine.map());
+        let queued = [Queue::UrgentConversions, Queue::Conversions, Queue::Merges]
+            .map(|queue| queued(store, queue).unwrap());
+        let rebuilds = rebuilds::all(store, &map).unwrap().into_iter().map(|rebuild| rebuild.key);
+        let assigned =
+            rebuilds.chain(queued.concat().into_iter().map(|(key, _)| key)).map(|key| (key, self.worker));
+        let op = LayerOp::Assign { reviewed: to_review(store, &map).unwrap(), assigned: assigned.collect() };
+        self.world.op(Op::Layers(Added(op))).unwrap();
+    }
+
+    fn report(&mut self, session: SessionId, id: u64, outcome: JobOutcome) -> FsReply {
+        let report = FsRequest::Lease(LeaseRequest::ReportJob(Added(JobReport { id, outcome })));
+        self.world.as_session(session, |world| world.fs(report)).unwrap()
     }
 
     /// Merges some chunks, or all of them and reports that.
     fn work(&mut self, completes: bool) -> Option<()> {
-        let mut running = running_merges(self.world.store()).unwrap();
-        running.retain(|merge| merge.worker == self.worker);
-        let RunningMerge { job, worker, .. } = self.pick(running)?;
+        let mut running = assignments(self.world.store()).unwrap();
+        running.retain(|job| job.worker == self.worker && job.key.queue == Queue::Merges);
+        let Assignment { order, worker, .. } = self.pick(running)?;
+        let Task::Merge(job) = order.task else { panic!("{order:?}") };
+        assert_eq!([job.upper.placement, job.lower.placement], [Placement::Replicated(job.layout); 2]);
+        [job.upper, job.lower].into_iter().for_each(|layer| self.bricks.place(layer));
         for (index, value) in self.bricks.chunks_of(job.upper.data) {
             if completes || self.random.one_in(2) {
-                self.bricks.0.insert((job.lower.data, index), value);
+                self.bricks.chunks.insert((job.lower.data, index), value);
             }
         }
         // The report of another session must change nothing.
         let reporter = if completes { worker } else { self.world.session };
-        self.world
-            .as_session(reporter, |world| world.fs(FsRequest::Lease(LeaseRequest::Merged(Added(job.id)))))
-            .unwrap();
+        self.report(reporter, order.id, JobOutcome::Done { allocated_bytes: 0 });
         self.count(if completes { "merge" } else { "partial merge" });
         Some(())
     }
@@ -555,10 +621,7 @@ impl Simulation {
         }
         self.settle();
         while let Some(ino) = self.sharing_file() {
-            self.lease(ino);
-            let then = truncation(0, self.world.at());
-            self.flush(ino, |empty| Flush { then, ..empty });
-            self.contents.insert(ino, Data::new());
+            self.empty(ino);
             self.settle();
         }
         self.world.assert_consistent();
@@ -571,7 +634,11 @@ impl Simulation {
             let [only] = layers_of(&file)[..] else { panic!("{file:?}") };
             needed.extend((0..chunks(file.attr.size)).map(|index| (only.data, index)));
         }
-        assert_eq!(self.bricks.0.keys().find(|chunk| !needed.contains(chunk)), None, "a chunk has leaked");
+        assert_eq!(
+            self.bricks.chunks.keys().find(|chunk| !needed.contains(chunk)),
+            None,
+            "a chunk has leaked"
+        );
         for (key, value) in self.world.store().all(keys::VOLUMES).unwrap() {
             assert_eq!(decode::<namespace::store::volumes::Volume>(&key, &value).unwrap().newest, None);
         }

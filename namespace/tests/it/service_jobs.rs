@@ -1,0 +1,257 @@
+//! The leader's part of conversions and rebuilds: scans, the dispatch to workers, and the conversion log.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use namespace::config::WAITING_CONVERSIONS;
+use wire::fingerprint::MapFingerprint;
+use wire::id::{BootId, BrickId, Ino, NodeId, PoolId};
+use wire::job::{Job, JobOutcome, JobReport, Task};
+use wire::map::Redundancy;
+use wire::meta::conversion::{ScanAction, ScanCounts, ScanPage, TreeCursor, TreeScan};
+use wire::meta::*;
+use wire::net::Role;
+use wire::version::Added;
+
+use crate::cluster::{Client, Cluster, call, copy_dir, until};
+use crate::harness::{ROOT, file_state, name, registration};
+use crate::pools::{ask, class, coded, create, set_class};
+use crate::service_helpers::CREATORS_GRANT;
+
+const SIZE: u64 = 2 << 20;
+const ONE: PoolId = PoolId(1);
+const ARCHIVE: PoolId = PoolId(2);
+
+/// Four bricks with the classes `scratch` and `cold`, and the directory `/scratch`.
+async fn site() -> (Cluster, Client, Ino) {
+    let cluster = Cluster::new(4, |config| {
+        config.layer_grace = Duration::from_millis(100);
+        config.plan_every = Duration::from_millis(20);
+        config.brick_grace = Duration::from_secs(1);
+    })
+    .await;
+    let client = cluster.client(1).await;
+    let dir = client.mkdir_in(ROOT, "scratch").await;
+    for step in [
+        create("one", Redundancy::Copies(1)),
+        create("archive", coded(2, 1, 1)),
+        class("scratch", "one", None),
+        PoolChange::PutClass {
+            name: "cold".into(),
+            pool: "default".into(),
+            cold: Some(("archive".into(), 86_400)),
+            exists: false,
+        },
+        set_class(dir, Some("scratch")),
+    ] {
+        assert_eq!(ask(&cluster, step).await, PoolReply::Done);
+    }
+    (cluster, client, dir)
+}
+
+/// The session of a brick server's worker.
+async fn worker(cluster: &Cluster, node: u8) -> Client {
+    let (net, to) = (cluster.net(Role::Brick, node), cluster.endpoint());
+    let request = ClusterRequest::OpenSession {
+        client: NodeId([node; 16]),
+        host: "host".into(),
+        mount: WORKER_MOUNT.into(),
+        sharing: Sharing::Shared,
+        class: SessionClass::Standard,
+        attempt: SessionAttempt::next(),
+    };
+    let reply = call(&net, to, None, 0, MetaRequest::Cluster(request)).await;
+    let Ok(MetaReply::Cluster(ClusterReply::Session(grant))) = reply else { panic!("{reply:?}") };
+    Client { net, to, session: grant.session, seq: AtomicU64::new(0) }
+}
+
+const DONE: JobOutcome = JobOutcome::Done { allocated_bytes: SIZE };
+
+impl Client {
+    pub async fn report(&self, id: u64, outcome: JobOutcome) -> FsReply {
+        self.retried(FsRequest::Lease(LeaseRequest::ReportJob(Added(JobReport { id, outcome }))))
+            .await
+            .unwrap()
+    }
+
+    pub async fn next_job(&self) -> Job {
+        until("a job is assigned", async || self.recalls(1000).await.jobs.first().cloned()).await
+    }
+
+    /// Reports this outcome for every job that has arrived.
+    async fn work(&self, outcome: JobOutcome) {
+        for job in self.recalls(20).await.jobs.0 {
+            self.report(job.id, outcome.clone()).await;
+        }
+    }
+
+    async fn pool_of(&self, ino: Ino) -> PoolId {
+        let file = file_state(self.retried(FsRequest::Lease(LeaseRequest::Layers(Added(ino)))).await);
+        file.layers.last().map_or(file.attr.layout.pool(), |layer| layer.placement.pool())
+    }
+
+    async fn move_out(&self, parent: Ino, text: &str) {
+        let (name, new_name, mode) = (name(text), name(text), RenameMode::Replace);
+        let rename =
+            FsRequest::Rename { parent, name, new_parent: ROOT, new_name, mode, checked: None.into() };
+        self.retried(rename).await.unwrap();
+    }
+}
+
+/// One page of a scan for which every file is cold.
+async fn scan(cluster: &Cluster, cursor: TreeCursor, action: ScanAction) -> ScanPage {
+    let cold_until = Some(Timestamp { secs: i64::MAX, nanos: 0 });
+    match cluster.request(ClusterRequest::ScanTree(Added(TreeScan { cursor, action, cold_until }))).await {
+        Ok(ClusterReply::TreeScanned(page)) => *page.0,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn counts(cluster: &Cluster, root: Ino, action: ScanAction) -> ScanCounts {
+    let page = scan(cluster, TreeCursor::at(root), action).await;
+    assert_eq!(page.next, None);
+    page.counts
+}
+
+/// The file is leased when it moves. The first worker goes away, and so does the leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn moved_file_is_converted_by_a_worker() {
+    let (mut cluster, client, scratch) = site().await;
+    let file = client.create_in(scratch, "f").await;
+    client.move_out(scratch, "f").await;
+    client.until_recalled(file, CREATORS_GRANT).await;
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    let is_asked = || cluster.bricks.iter().any(|brick| brick.has_worker.load(Ordering::SeqCst));
+    until("a brick server is asked for a worker", async || is_asked().then_some(())).await;
+    assert_eq!(*client.recalls(0).await.jobs, [], "a mount copies nothing");
+
+    let first = worker(&cluster, 0).await;
+    let abandoned = first.next_job().await;
+    assert_eq!(first.report(abandoned.id, JobOutcome::Running { copied_bytes: 7 }).await, FsReply::Done);
+    let seen = counts(&cluster, file, ScanAction::Count).await;
+    assert_eq!((seen.converting.files, seen.underprotected.bytes, seen.copied_bytes), (1, SIZE, 7));
+    assert!(seen.pools.keys().eq([&ONE]));
+    first.cluster(ClusterRequest::CloseSession).await.unwrap();
+    cluster.restart().await;
+    let second = worker(&cluster, 1).await;
+    let job = second.next_job().await;
+    let (Task::Convert(old), Task::Convert(new)) = (&abandoned.task, &job.task) else { panic!("{job:?}") };
+    assert!(old.to.data != new.to.data && old.layers == new.layers);
+    assert_eq!(second.report(abandoned.id, DONE).await, FsReply::Superseded);
+    assert_eq!(client.pool_of(file).await, ONE);
+    assert_eq!(second.report(job.id, DONE).await, FsReply::Done);
+    assert_eq!(client.pool_of(file).await, PoolId::DEFAULT);
+    let is_freed = |data| !cluster.truncated_by(data, 0).is_empty();
+    until("both unused layers are freed", async || (is_freed(file) && is_freed(old.to.data)).then_some(()))
+        .await;
+    assert!(cluster.bricks.iter().all(|brick| brick.segments.lock().unwrap().len() == 1));
+    assert!(!is_freed(new.to.data));
+    cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tree_is_converted_through_a_short_queue() {
+    let (cluster, client, _) = site().await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    let files = WAITING_CONVERSIONS as u64 + 3;
+    for number in 0..files {
+        client.file(&format!("f{number}"), SIZE).await;
+    }
+    assert_eq!(counts(&cluster, ROOT, ScanAction::Count).await.waiting.files, files);
+    let stalled = scan(&cluster, TreeCursor::at(ROOT), ScanAction::Retry).await;
+    assert_eq!((stalled.counts.waiting.files, stalled.next.is_some()), (files - 3, true));
+    assert_eq!(cluster.status().await.jobs.conversions_waiting, files - 3);
+    let worker = worker(&cluster, 0).await;
+    let done = until("all files are in their class", async || {
+        worker.work(DONE).await;
+        let ScanPage { counts, next } = scan(&cluster, TreeCursor::at(ROOT), ScanAction::Convert).await;
+        (next.is_none() && counts.placed.files == files).then_some(counts)
+    })
+    .await;
+    assert!(done.pools.keys().eq([&ARCHIVE]));
+    cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lasting_failure_is_reported_with_its_reason() {
+    let (cluster, client, _) = site().await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    let (file, worker) = (client.file("f", SIZE).await, worker(&cluster, 0).await);
+    let failed = until("the file counts as failed", async || {
+        worker.work(JobOutcome::Failed("no space".into())).await;
+        Some(counts(&cluster, file, ScanAction::Convert).await).filter(|counts| counts.failed.files == 1)
+    })
+    .await;
+    assert_eq!(failed.failures, [(file, "no space".to_owned())]);
+    assert_eq!(cluster.status().await.jobs.conversions_failed, 1);
+    assert_eq!(counts(&cluster, file, ScanAction::Retry).await.failed.files, 0);
+    worker.report(worker.next_job().await.id, DONE).await;
+    assert_eq!(client.pool_of(file).await, ARCHIVE);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_rebuild_the_chains_of_a_lost_brick() {
+    let (cluster, ..) = site().await;
+    let settings = SettingsChange { repair_after_ms: Some(0), syncs_per_brick: None };
+    cluster.request(ClusterRequest::Configure(settings)).await.unwrap();
+    cluster.bricks[0].sends_heartbeats.store(false, Ordering::SeqCst);
+    cluster.request(ClusterRequest::BrickStopping { brick: BrickId(0), boot: BootId(1) }).await.unwrap();
+    let worker = worker(&cluster, 1).await;
+    let job = worker.next_job().await;
+    worker.report(job.id, JobOutcome::Running { copied_bytes: 7 }).await;
+    let rebuilds = cluster.status().await.jobs.0.rebuilds;
+    assert!(
+        rebuilds
+            .iter()
+            .any(|found| (Task::Rebuild(found.task), found.copied_bytes) == (job.task.clone(), Some(7)))
+    );
+    worker.report(job.id, JobOutcome::Failed("a brick restarts".into())).await;
+    until("every group is whole", async || {
+        worker.work(DONE).await;
+        let map = cluster.map().await;
+        map.groups_in(ARCHIVE).all(|group| group.is_whole(&map)).then_some(())
+    })
+    .await;
+    assert_eq!(cluster.status().await.jobs.rebuilds, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_waits_for_the_conversion_log() {
+    let (mut cluster, client, scratch) = site().await;
+    let file = client.create_in(scratch, "f").await;
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    cluster.stop().await;
+    let backup = cluster.dir.path().join("backup");
+    copy_dir(&cluster.config.dir, &backup);
+    cluster.restart_stopped().await;
+    client.move_out(scratch, "f").await;
+    let worker = worker(&cluster, 0).await;
+    worker.report(worker.next_job().await.id, DONE).await;
+    until("the old layer is freed", async || cluster.truncated_by(file, 0).pop_first()).await;
+    let newest = cluster.map().await;
+
+    cluster.stop().await;
+    let segments: Vec<_> =
+        cluster.bricks.iter().map(|brick| std::mem::take(&mut *brick.segments.lock().unwrap())).collect();
+    cluster.config.dir = backup;
+    cluster.restart_stopped().await;
+    let seen = Some(SeenMap { epoch: newest.epoch, fingerprint: MapFingerprint::of(&newest) });
+    for (id, brick) in &newest.bricks {
+        let brick = registration(id.0, 1, brick.endpoint);
+        cluster
+            .request(ClusterRequest::Register { brick, incarnations: Vec::new(), seen, records: 0 })
+            .await
+            .unwrap();
+    }
+    cluster.request(ClusterRequest::ReportMap { brick: BrickId(0), map: Box::new(newest) }).await.unwrap();
+    let adopt = ClusterRequest::Adopt { without: BTreeSet::new(), lose_data: false.into() };
+    let rejection = AdoptRejection::LacksConversions(Added(()));
+    assert_eq!(cluster.request(adopt).await, Ok(ClusterReply::AdoptRejected(rejection)));
+    assert!(*cluster.status().await.rollback.unwrap().lacks_conversions);
+
+    cluster.bricks[2].segments.lock().unwrap().clone_from(&segments[2]);
+    until("the map is adopted", async || cluster.status().await.rollback.is_none().then_some(())).await;
+    assert_eq!(cluster.client(2).await.pool_of(file).await, PoolId::DEFAULT);
+    cluster.assert_consistent().await;
+}
