@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use wire::id::SessionId;
 use wire::job::{Job, JobOutcome, JobReport, Task};
-use wire::map::ClusterMap;
+use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
 use wire::meta::FsReply;
 use wire::status::Status;
 
@@ -73,9 +73,11 @@ fn fate(state: &dyn Read, map: &ClusterMap, record: JobRecord) -> Result<Fate, E
     let running = record.assignment.map(|id| assignment(state, id)).transpose()?.flatten();
     let is_obsolete = match (record.work, &running) {
         (Work::Merge { .. }, _) => false,
-        (Work::Convert(conversion), Some(running)) => {
-            conversions::task(state, map, conversion)?.map(Task::Convert).as_ref()
-                != Some(&running.order.task)
+        (Work::Convert(conversion), Some(Assignment { order, .. })) => {
+            // A lost state may have freed or changed the chunks that the worker has written.
+            let is_rolled_back = map.epoch.0.saturating_sub(order.map.0) >= ROLLBACK_EPOCH_GAP;
+            is_rolled_back
+                || conversions::task(state, map, conversion)?.map(Task::Convert).as_ref() != Some(&order.task)
         }
         (work, _) => readiness(state, map, work)? == Readiness::Obsolete,
     };
