@@ -154,6 +154,8 @@ pub fn seal(
         // With this record, a repeated create gets no lease under the layout that it knows.
         let lease = write_leases::get(txn, ino)?;
         txn.put(keys::file_lease(ino), &lease)?;
+        // A layer in the new pool can become the top again.
+        first.map_or(Ok(()), |first| layers::release(txn, first, Ticket::default()))?;
     }
     if let Some(shared) = first
         && is_own_copy

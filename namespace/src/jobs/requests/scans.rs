@@ -87,7 +87,7 @@ impl Examiner<'_> {
             }
             verdict => verdict?,
         };
-        if self.action == ScanAction::Retry || (verdict.conversion.is_none() && verdict.plan.is_none()) {
+        if self.action == ScanAction::Retry {
             lock(&self.jobs.attempts).files.remove(&ino);
         }
         let examined = if let Some(key) = verdict.conversion {
