@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result};
+use cli::admin::status::pools::unavailable;
 use cli::roles::MetricsOptions;
 use dashboard::http::{Scrape, serve_metrics};
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
@@ -158,7 +159,7 @@ fn network(net: &Net) -> [Sample; 7] {
 /// The metrics of a namespace server.
 pub fn namespace(running: &namespace::Running, net: &Net) -> Vec<Sample> {
     let (counted, map) = (running.metrics(), running.map());
-    let unserved = map.chains.values().filter(|chain| chain.head().is_none()).count();
+    let unserved = unavailable(&map, |chain| chain.head().is_some()).len();
     let own = [
         ("commands", counted.commands, "Commands applied."),
         ("batches", counted.batches, "Batches of commands."),
@@ -179,7 +180,7 @@ pub fn namespace(running: &namespace::Running, net: &Net) -> Vec<Sample> {
             "Running bricks.",
         ),
         ("chains_now", map.chains.len() as u64, "All chains."),
-        ("chains_unserved_now", unserved as u64, "Chains with no serving replica."),
+        ("chains_unserved_now", unserved as u64, "Chains that can be neither read nor decoded."),
     ];
     own.map(sample).into_iter().chain(network(net)).collect()
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use files::units;
+use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use wire::id::Ino;
@@ -97,6 +98,11 @@ pub(super) async fn status(cluster: &ClusterOptions, path: &Path) -> Result<Exit
 pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bool) -> Result<ExitCode> {
     let admin = Admin::of(cluster)?;
     let ino = inode(&admin, path).await?;
+    // The leader knows a file's size and time only after its mount has sent them. Only root sees this attribute.
+    match rustix::fs::getxattr(path, fs_client::SYNC_XATTR, &mut [0_u8; 0]) {
+        Ok(_) | Err(Errno::NODATA) => {}
+        Err(error) => eprintln!("brickyard: warning: the mount cannot write all its buffered data: {error}"),
+    }
     // Files that change from now on stay warm, so the walks come to an end.
     let cold_until = match send(&admin, ClusterRequest::Clock(Added(None))).await? {
         ClusterReply::Clock(Added(reading)) => ignores_age.then_some(reading.time),
@@ -112,8 +118,8 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
     );
     ensure!(
         counts.waiting.files == 0,
-        "no conversion of {} has begun for {} s: a program writes there, or the pool is full or lacks a brick; see \
-         `brickyard pool list`",
+        "no conversion of {} has begun for {} s: a writer, a truncation or a merge is in the way; see `brickyard \
+         status`",
         counted(counts.waiting.files, "file", "files"),
         STALL_LIMIT.as_secs()
     );
@@ -123,7 +129,7 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
 /// Repeats the walk until no conversion is pending or can begin. Returns the counts of the last walk.
 async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts> {
     let (mut line, begun) = (ProgressLine::new("converting"), Instant::now());
-    let (mut progress, mut last_converting) = (Progress::default(), begun);
+    let (mut progress, mut files_left, mut last_active) = (Progress::default(), u64::MAX, begun);
     loop {
         let show = |counts: &ScanCounts| {
             line.show_text(|| match progress.total {
@@ -132,11 +138,13 @@ async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts
             });
         };
         let counts = walk(admin, scan.clone(), show).await?;
-        if counts.converting.files > 0 {
-            last_converting = Instant::now();
-        }
         let left = pending(&counts);
-        if left.files == 0 || last_converting.elapsed() >= STALL_LIMIT {
+        // A walk counts the conversions that it starts as waiting, and short ones end before the next walk.
+        if counts.converting.files > 0 || left.files < files_left {
+            last_active = Instant::now();
+        }
+        files_left = left.files;
+        if left.files == 0 || last_active.elapsed() >= STALL_LIMIT {
             return Ok(counts);
         }
         let total = progress.total.max(left.bytes);
