@@ -29,6 +29,8 @@ pub const QUEUE_COMMANDS: usize = 4096;
 pub const BATCH_COMMANDS: usize = 1024;
 /// The most replies that are stored for one session. A session that has not acknowledged them gets `Busy`.
 pub const REPLIES_PER_SESSION: usize = 8192;
+/// The same limit for the requests that release write leases and delegations.
+pub const REPLIES_WITH_RELEASES: usize = 8 * REPLIES_PER_SESSION;
 /// The most inodes that one command frees.
 pub const RECLAIM_INODES: usize = 256;
 /// The most truncations that one command acknowledges.
@@ -89,6 +91,10 @@ pub const DISCARD_NAMES: usize = 256;
 pub const PRUNE_RECORDS: usize = 256;
 /// The hard links that one command examines for a new volume. It also completes the last inode.
 pub const VOLUME_CHECK_LINKS: usize = 4096;
+/// The most snapshots that a user other than root has in a volume of another.
+pub const SNAPSHOTS_PER_GUEST: usize = 32;
+/// Such users leave this many of a volume's snapshots to root and to the owner.
+pub const RESERVED_SNAPSHOTS: usize = 16;
 /// The most history records that one page of a diff examines.
 pub const DIFF_RECORDS: usize = 512;
 /// A file with this many layers is not cloned, because each layer slows its reads.

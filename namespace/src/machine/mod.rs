@@ -18,8 +18,9 @@
 
 pub mod adoption;
 mod dispatch;
+mod replies;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use wire::id::{CallSeq, ClusterId, SessionId};
@@ -30,22 +31,15 @@ use wire::status::Status;
 use crate::bricks::replicated::{map_history, truncations};
 use crate::coherence::replicated::delegations;
 use crate::command::{Answer, Applied, Command, LogIndex, Op};
-use crate::config::REPLIES_PER_SESSION;
 use crate::error::Error;
 use crate::machine::dispatch::run;
+use crate::machine::replies::ReplyWindow;
 use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 use crate::tree::replicated::mkfs::{MkfsOptions, create};
 use crate::tree::replicated::{history, journal, trash, usage, usage_recount};
 use crate::txn::{Txn, TxnError, load};
-
-/// The replies that are stored for one session's retries.
-#[derive(Debug, Default)]
-struct ReplyWindow {
-    below: CallSeq,
-    answers: BTreeMap<CallSeq, Answer>,
-}
 
 /// The state machine, with the parts of the state that every command needs in memory.
 pub struct Machine<S> {
@@ -193,7 +187,7 @@ impl<S: Write> Machine<S> {
                 // The network delayed a duplicate. Its caller already has the reply.
                 return Ok(Err(Status::Malformed));
             }
-            if window.answers.len() >= REPLIES_PER_SESSION {
+            if !window.admits(caller.seq, &command.op, txn.map.version()) {
                 return Ok(Err(Status::Busy));
             }
         }

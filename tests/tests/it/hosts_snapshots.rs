@@ -26,16 +26,28 @@ const BRICKS: usize = 3;
 const MOST_SNAPSHOTS: usize = 3;
 /// The offset of the counter in a relay file. It is past the size of an inline file.
 const COUNTER_AT: u64 = 8192;
+const LEDGER_BYTES: usize = 300_000;
 
 /// Changes the files of one host and a shared one, until a call fails. Between two changes it relays a counter: the first
-/// host raises its own, and each other host copies that of the host before it.
+/// host raises its own, and each other host copies that of the host before it. It also keeps one file mapped, and
+/// makes the writes of [`ledger`].
 const WRITER: &str = r#"
-import mmap, os, random, sys, time
+import itertools, mmap, os, random, sys, time
 volume, host, rng, sys.stderr = sys.argv[1], int(sys.argv[2]), random.Random(sys.argv[3]), open(sys.argv[4], "a")
 own, source = os.open(f"{volume}/relay{host}", os.O_RDWR), os.open(f"{volume}/relay{max(host - 1, 0)}", os.O_RDONLY)
 shared = os.open(f"{volume}/shared", os.O_RDWR)
 def any_path(): return f"{volume}/host{host}/{rng.choice('ab')}/{rng.randrange(3)}"
-while True:
+def new_file(name):
+    file = os.open(f"{volume}/host{host}/new", os.O_RDWR | os.O_CREAT | os.O_TRUNC)
+    os.ftruncate(file, 300_000)
+    os.rename(f"{volume}/host{host}/new", f"{volume}/host{host}/{name}")
+    return file
+ledger, mapped = new_file("ledger"), mmap.mmap(new_file("mapped"), 0)
+for step in itertools.count(1):
+    os.pwrite(ledger, bytes([step % 255 + 1]) * (step * 7919 % 9000), 8 + step * 104_729 % 290_000)
+    os.pwrite(ledger, step.to_bytes(8, "little"), 0)
+    mapped[rng.randrange(len(mapped))] = rng.randrange(256)
+    if rng.randrange(8) == 0: mapped.flush()
     counter = int.from_bytes(os.pread(source, 8, 8192), "little") + (host == 0)
     os.pwrite(own, counter.to_bytes(8, "little"), 8192)
     path, at, data = any_path(), rng.randrange(300_000), rng.randbytes(rng.choice([1, 700, 4096, 90_000]))
@@ -57,6 +69,26 @@ fn counter(dir: &Path, host: usize) -> Result<u64> {
     let mut bytes = [0; 8];
     File::open(dir.join(format!("relay{host}")))?.read_exact_at(&mut bytes, COUNTER_AT)?;
     Ok(u64::from_le_bytes(bytes))
+}
+
+/// The content of a writer's ledger after so many steps, without the count in its first eight bytes.
+fn ledger(steps: usize) -> Vec<u8> {
+    let mut bytes = vec![0; LEDGER_BYTES - 8];
+    for step in 1..=steps {
+        bytes[step * 104_729 % 290_000..][..step * 7919 % 9000].fill((step % 255 + 1) as u8);
+    }
+    bytes
+}
+
+/// A snapshot has all writes of the steps that a ledger counts, and at most those of the next one.
+fn verify_ledger(snapshot: &Path, host: usize) -> Result<()> {
+    let found = uncached::read(snapshot.join(format!("host{host}/ledger")))?;
+    ensure!(found.len() == LEDGER_BYTES, "ledger {host} has {} bytes", found.len());
+    let steps = usize::from_le_bytes(found[..8].try_into()?);
+    let (before, after) = (ledger(steps), ledger(steps + 1));
+    let wrong = (0..before.len()).find(|at| ![before[*at], after[*at]].contains(&found[8 + at]));
+    ensure!(steps > 0 && wrong.is_none(), "ledger {host} differs at {wrong:?} after {steps} steps");
+    Ok(())
 }
 
 /// Three hosts that run [`WRITER`] in one volume.
@@ -154,6 +186,10 @@ impl Story {
         let counters = (0..HOSTS).map(|host| counter(&snapshot, host)).collect::<Result<Vec<_>>>()?;
         ensure!(counters[0] >= before, "{name} lacks a write that had returned: {counters:?} after {before}");
         ensure!(counters.iter().rev().is_sorted(), "{name} has an effect without its cause: {counters:?}");
+        // A killed mount loses its unsynced writes in any order.
+        (0..HOSTS)
+            .filter(|writer| round % 3 != 2 || *writer != (host + 1) % HOSTS)
+            .try_for_each(|writer| verify_ledger(&snapshot, writer))?;
         self.snapshots.insert(name, Checksums::of(&snapshot)?);
         self.verify(&self.volumes[(host + 2) % HOSTS])
     }

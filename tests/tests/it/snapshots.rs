@@ -37,26 +37,67 @@ here = number(os.stat(".").st_ino)
 def take(name, volume=here): return b"\0\3" + volume + number(len(name)) + name + b"\0\0\0"
 "#;
 
-/// A cluster with a volume that belongs to [`ANN`].
-struct Site {
-    cluster: Cluster,
+/// A new directory on the mount of a cluster, with a volume that belongs to [`ANN`].
+struct Site<'a> {
+    cluster: &'a mut Cluster,
+    dir: PathBuf,
     volume: PathBuf,
 }
 
-impl Site {
-    fn start(more: &[&str]) -> Result<Site> {
-        let more = more.iter().map(Into::into).collect();
-        let cluster =
-            Cluster::start(Options { bricks: Some(1), replicas: Some(1), more, ..Options::default() })?;
-        let volume = snapshots::new_volume(cluster.mount(), "volume")?;
+type Case = fn(Site<'_>) -> Result<()>;
+
+/// Runs all cases on one cluster, and reports each that fails.
+fn run_cases(more: &[&str], cases: &[Case]) -> Result<()> {
+    let more = more.iter().map(Into::into).collect();
+    let mut cluster =
+        Cluster::start(Options { bricks: Some(1), replicas: Some(1), more, ..Options::default() })?;
+    let mut failures = Vec::new();
+    for (number, case) in cases.iter().enumerate() {
+        let dir = cluster.dir(&number.to_string())?;
+        let volume = snapshots::new_volume(&dir, "volume")?;
         chown(&volume, Some(ANN), Some(ANN))?;
-        Ok(Site { cluster, volume })
+        if let Err(error) = case(Site { cluster: &mut cluster, dir, volume }) {
+            failures.push(format!("case {number}: {error:#}"));
+        }
     }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    cluster.check()?;
+    cluster.finish()
+}
 
-    fn shared() -> Result<Site> {
-        Site::start(&["--shared"])
-    }
+#[test]
+fn snapshots_work_on_an_exclusive_mount() -> Result<()> {
+    run_cases(
+        &[],
+        &[
+            snapshot_equals_the_tree_of_its_time,
+            snapshot_has_the_permissions_of_its_time,
+            snapshot_grants_no_privileges,
+            deleted_snapshot_is_stale_for_its_users,
+        ],
+    )
+}
 
+#[test]
+fn snapshots_work_on_a_shared_mount() -> Result<()> {
+    run_cases(
+        &["--shared"],
+        &[
+            // It needs a mount that has given out few handles.
+            control_file_is_no_way_into_an_open_file,
+            copies_from_a_snapshot_keep_their_own_bytes,
+            nobody_changes_a_snapshot,
+            snapshot_has_the_permissions_of_its_time,
+            snapshot_grants_no_privileges,
+            users_manage_only_their_own_snapshots,
+            read_only_mount_takes_and_deletes_no_snapshot,
+            no_inode_crosses_the_edge_of_a_volume,
+            deleted_snapshot_is_stale_for_its_users,
+        ],
+    )
+}
+
+impl Site<'_> {
     /// A script that starts in the volume. `python CODE` runs the code after [`CONTROL`].
     fn script(&self, uid: u32, script: &str) -> Run {
         let prelude = r#"umask 022; python() { /usr/bin/python3 -c "$CONTROL$1"; }"#;
@@ -85,11 +126,6 @@ impl Site {
         );
         Ok(())
     }
-
-    fn finish(self) -> Result<()> {
-        self.cluster.check()?;
-        self.cluster.finish()
-    }
 }
 
 /// One entry of each kind, files of each kind of storage, and a directory of several pages.
@@ -100,9 +136,7 @@ const TREE: &str = "
     setfattr -n user.note -v old large; setfacl -m u:2002:r dir/small; touch many/{1..300}";
 
 /// The reference is a copy on the local disk, and `rsync` compares.
-#[test]
-fn snapshot_equals_the_tree_of_its_time() -> Result<()> {
-    let mut site = Site::start(&[])?;
+fn snapshot_equals_the_tree_of_its_time(site: Site<'_>) -> Result<()> {
     let copy = site.cluster.workshop().path().join("copy");
     site.run(ROOT, TREE)?;
     let mut unsynced = File::create(site.volume.join("unsynced"))?;
@@ -142,13 +176,11 @@ fn snapshot_equals_the_tree_of_its_time() -> Result<()> {
     ensure!(rustix::fs::seek(&sparse, SeekFrom::Data(0))? == 8 * MIB);
     ensure!(Mapping::read_only(&sparse, 9 * MIB as usize)?.read(8 * MIB as usize, 5) == b"data\0");
     drop(sparse);
-    site.finish()
+    Ok(())
 }
 
 /// The larger file shares its layers, and the smaller one its blocks.
-#[test]
-fn copies_from_a_snapshot_keep_their_own_bytes() -> Result<()> {
-    let site = Site::shared()?;
+fn copies_from_a_snapshot_keep_their_own_bytes(site: Site<'_>) -> Result<()> {
     for size in [2 * MIB, 65 * MIB] {
         let (name, end) = (size.to_string(), seed::bytes(size, 0, MIB as usize));
         let file = open(&site.volume.join(&name))?;
@@ -156,7 +188,7 @@ fn copies_from_a_snapshot_keep_their_own_bytes() -> Result<()> {
         let old = snapshots::take(&site.volume, &name)?.join(&name);
         file.write_all_at(b"live", size - 10)?;
         // One copy leaves the volume.
-        let copies = [site.volume.join("restored"), site.cluster.mount().join("outside")];
+        let copies = [site.volume.join("restored"), site.dir.join("outside")];
         for copy in &copies {
             Run::new(binary()?).arg("clone").arg(&old).arg(copy).ok()?;
         }
@@ -177,12 +209,10 @@ fn copies_from_a_snapshot_keep_their_own_bytes() -> Result<()> {
         expect(&copies[1], None)?;
         copies.iter().try_for_each(fs::remove_file)?;
     }
-    site.finish()
+    Ok(())
 }
 
-#[test]
-fn nobody_changes_a_snapshot() -> Result<()> {
-    let site = Site::shared()?;
+fn nobody_changes_a_snapshot(site: Site<'_>) -> Result<()> {
     site.run(
         ANN,
         "mkdir dir; head -c 9000 /dev/urandom >file; setfattr -n user.a -v 1 file; mkdir .snapshots/s",
@@ -228,43 +258,35 @@ fn nobody_changes_a_snapshot() -> Result<()> {
     site.fails(ROOT, "flock .snapshots/s/file true", "No locks available")?;
     site.run(ANN, "flock -s .snapshots/s/file true; rm -r file dir")?;
     checksums.verify(&snapshot)?;
-    site.finish()
-}
-
-#[test]
-fn snapshot_has_the_permissions_of_its_time() -> Result<()> {
-    for site in [Site::start(&[])?, Site::shared()?] {
-        site.run(
-            ANN,
-            "mkdir hidden unlisted; for file in public secret granted barred {hidden,unlisted}/file; do echo text >$file; done
-             chmod 600 secret granted; chmod 700 hidden; chmod 711 unlisted
-             setfacl -m u:2002:r granted; setfacl -m u:2002:- barred; setfattr -n user.a -v 1 secret
-             mkdir .snapshots/s
-             setfacl -Rb .; chmod -R a+rX .; chmod 600 public granted",
-        )?;
-        // Root has filled the kernel's caches before.
-        site.run(ROOT, "getfacl -R .snapshots/s >/dev/null; cat .snapshots/s/{secret,barred,hidden/file}")?;
-        site.run(BOB, "cat secret barred hidden/file")?;
-        site.prints(BOB, "cd .snapshots/s; cat public granted unlisted/file", "text\ntext\ntext")?;
-        for read in
-            ["cat secret", "cat barred", "cat hidden/file", "ls unlisted", "getfattr -n user.a secret"]
-        {
-            site.fails(BOB, &format!("cd .snapshots/s; {read}"), DENIED)?;
-        }
-        site.fails(ANN, "cat .snapshots/.raw/s/public", DENIED)?;
-        // The way to a snapshot leads through the live root.
-        site.run(ANN, "chmod 700 .")?;
-        site.fails(BOB, "cat .snapshots/s/public", DENIED)?;
-        site.finish()?;
-    }
     Ok(())
 }
 
-#[test]
-fn snapshot_grants_no_privileges() -> Result<()> {
+fn snapshot_has_the_permissions_of_its_time(site: Site<'_>) -> Result<()> {
+    site.run(
+            ANN,
+            "mkdir hidden unlisted; for file in public secret granted barred {hidden,unlisted}/file; do echo text >$file; done
+         chmod 600 secret granted; chmod 700 hidden; chmod 711 unlisted
+         setfacl -m u:2002:r granted; setfacl -m u:2002:- barred; setfattr -n user.a -v 1 secret
+         mkdir .snapshots/s
+         setfacl -Rb .; chmod -R a+rX .; chmod 600 public granted",
+        )?;
+    // Root has filled the kernel's caches before.
+    site.run(ROOT, "getfacl -R .snapshots/s >/dev/null; cat .snapshots/s/{secret,barred,hidden/file}")?;
+    site.run(BOB, "cat secret barred hidden/file")?;
+    site.prints(BOB, "cd .snapshots/s; cat public granted unlisted/file", "text\ntext\ntext")?;
+    for read in ["cat secret", "cat barred", "cat hidden/file", "ls unlisted", "getfattr -n user.a secret"] {
+        site.fails(BOB, &format!("cd .snapshots/s; {read}"), DENIED)?;
+    }
+    site.fails(ANN, "cat .snapshots/.raw/s/public", DENIED)?;
+    // The way to a snapshot leads through the live root.
+    site.run(ANN, "chmod 700 .")?;
+    site.fails(BOB, "cat .snapshots/s/public", DENIED)?;
+    Ok(())
+}
+
+fn snapshot_grants_no_privileges(site: Site<'_>) -> Result<()> {
     /// What `setcap cap_sys_admin+ep` sets.
     const CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    let site = Site::shared()?;
     site.run(ROOT, "install -m 6755 /usr/bin/id id; install /usr/bin/grep grep; mkdir -m 2755 dir")?;
     rustix::fs::setxattr(
         site.volume.join("grep"),
@@ -279,12 +301,10 @@ fn snapshot_grants_no_privileges() -> Result<()> {
     site.prints(ROOT, &format!("cd .snapshots/.raw/s; {shown}"), "6755\n2755\n1")?;
     site.prints(ROOT, &format!("cd .snapshots/s; ls -l >/dev/null; {shown}"), "755\n2755\n0")?;
     site.prints(BOB, &format!("cd .snapshots/s; {privileges}"), "2002\n2002\n1")?;
-    site.finish()
+    Ok(())
 }
 
-#[test]
-fn users_manage_only_their_own_snapshots() -> Result<()> {
-    let site = Site::shared()?;
+fn users_manage_only_their_own_snapshots(site: Site<'_>) -> Result<()> {
     site.run(ROOT, "mkdir .snapshots/root")?;
     site.run(ANN, "mkdir dir .snapshots/ann")?;
     site.run(BOB, "mkdir .snapshots/job-{1..32}")?;
@@ -311,12 +331,10 @@ fn users_manage_only_their_own_snapshots() -> Result<()> {
     site.run(ANN, r#"python 'assert call(take(b"claimed"))[0] == 0'; rmdir .snapshots/{claimed,ann}"#)?;
     site.run(BOB, "rmdir .snapshots/job-1; mkdir .snapshots/job-33")?;
     site.prints(ROOT, "rmdir .snapshots/job-*; ls .snapshots", "root")?;
-    site.finish()
+    Ok(())
 }
 
-#[test]
-fn read_only_mount_takes_and_deletes_no_snapshot() -> Result<()> {
-    let site = Site::shared()?;
+fn read_only_mount_takes_and_deletes_no_snapshot(site: Site<'_>) -> Result<()> {
     let bound = site.cluster.workshop().dir("bound")?;
     site.run(ROOT, &format!("mkdir .snapshots/s; mount -o bind,ro . {}", bound.display()))?;
     let there = |script: &str| format!("cd {}; {script}", bound.display());
@@ -332,13 +350,11 @@ fn read_only_mount_takes_and_deletes_no_snapshot() -> Result<()> {
     let listed = Run::new(binary()?).args(["snapshot", "list", "--json"]).arg(&bound).ok()?.text();
     ensure!(listed.contains("\"s\""), "{listed}");
     Run::new("umount").arg(&bound).ok()?;
-    site.finish()
+    Ok(())
 }
 
 /// The kernel names the destination of a copy only by its handle. The user tries every early number for it.
-#[test]
-fn control_file_is_no_way_into_an_open_file() -> Result<()> {
-    let site = Site::shared()?;
+fn control_file_is_no_way_into_an_open_file(site: Site<'_>) -> Result<()> {
     let mut roots = File::create(site.volume.join("roots"))?;
     roots.write_all(b"unchanged")?;
     let copies = r#"echo forged >source; python '
@@ -350,14 +366,12 @@ for _ in range(64):
 '"#;
     site.prints(ANN, &format!("{copies}; cat roots"), "unchanged")?;
     drop(roots);
-    site.finish()
+    Ok(())
 }
 
-#[test]
-fn no_inode_crosses_the_edge_of_a_volume() -> Result<()> {
-    let site = Site::shared()?;
-    let (inside, outside) = (site.volume.join("dir"), site.cluster.dir("outside")?);
-    fs::create_dir(&inside)?;
+fn no_inode_crosses_the_edge_of_a_volume(site: Site<'_>) -> Result<()> {
+    let (inside, outside) = (site.volume.join("dir"), site.dir.join("outside"));
+    [&inside, &outside].into_iter().try_for_each(fs::create_dir)?;
     // The mount gets the delegations of both directories, and their files exist only there at first.
     for (from, to) in [(&inside, &outside), (&outside, &inside)].repeat(2) {
         (0..10).try_for_each(|number| fs::write(from.join(number.to_string()), "text"))?;
@@ -382,12 +396,10 @@ fn no_inode_crosses_the_edge_of_a_volume() -> Result<()> {
     // Outside a volume's root the name is an ordinary one.
     site.run(ROOT, "mkdir -p dir/.snapshots/s; touch dir/.snapshots/s/file; getfattr -n user.brickyard.snapshots .snapshots")?;
     site.fails(ROOT, "getfattr -n user.brickyard.snapshots dir/.snapshots", "No such attribute")?;
-    site.finish()
+    Ok(())
 }
 
-#[test]
-fn deleted_snapshot_is_stale_for_its_users() -> Result<()> {
-    let site = Site::start(&[])?;
+fn deleted_snapshot_is_stale_for_its_users(site: Site<'_>) -> Result<()> {
     let (old, file) = (seed::bytes(1, 0, 100_000), site.volume.join("file"));
     fs::write(&file, &old)?;
     fs::write(site.volume.join("unseen"), "text")?;
@@ -409,5 +421,5 @@ fn deleted_snapshot_is_stale_for_its_users() -> Result<()> {
         Err(error) => ensure!(Errno::from_io_error(&error) == Some(Errno::STALE), "{error}"),
     }
     drop((dir, reader));
-    site.finish()
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Which users may make which requests about volumes. The namespace checks credentials, and knows no users.
+//! Which users may make which requests about volumes. The namespace checks credentials, and cannot identify users.
 //!
 //! | request | users |
 //! |---|---|
@@ -16,16 +16,15 @@ use wire::meta::Name;
 use wire::meta::volume::{
     NewSnapshot, SnapshotInfo, SnapshotRef, VolumeRejection, VolumeReply, VolumeRequest,
 };
+use wire::status::FsError;
 use wire::version::SNAPSHOTS;
 
 use super::{Allowed, VolumeError};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Every user may take a snapshot whose name begins with this.
+/// Every user may take a snapshot whose name begins with this. The namespace limits their number.
 pub(super) const JOB_PREFIX: &str = "job-";
-/// The most such snapshots of a user in a volume that belongs to another. Concurrent requests can exceed it.
-pub(super) const MAX_JOB_SNAPSHOTS: usize = 32;
 
 /// A user of a mount.
 #[derive(Debug, Clone, Copy)]
@@ -83,14 +82,11 @@ impl User<'_> {
     }
 
     async fn check_take(self, new: &NewSnapshot) -> Result<(), VolumeError> {
-        if self.client.getattr(new.volume).await?.uid == self.uid {
+        let is_for_job = new.name.as_bytes().starts_with(JOB_PREFIX.as_bytes());
+        if is_for_job || self.client.getattr(new.volume).await?.uid == self.uid {
             return Ok(());
         }
-        if !new.name.as_bytes().starts_with(JOB_PREFIX.as_bytes()) {
-            return Err(VolumeError::NotPermitted(Allowed::Owner));
-        }
-        let taken = self.snapshots(new.volume).await?.iter().filter(|info| info.uid == self.uid).count();
-        if taken < MAX_JOB_SNAPSHOTS { Ok(()) } else { Err(VolumeError::TooManyJobSnapshots) }
+        Err(VolumeError::NotPermitted(Allowed::Owner))
     }
 
     async fn find(
@@ -109,9 +105,11 @@ impl User<'_> {
     }
 
     async fn send(self, request: VolumeRequest) -> Result<VolumeReply, VolumeError> {
-        match self.client.volume_request(request).await? {
-            VolumeReply::Rejected(rejection) => Err(rejection.into()),
-            reply => Ok(reply),
+        let is_take = matches!(request, VolumeRequest::Take(_));
+        match self.client.volume_request(request).await {
+            Ok(VolumeReply::Rejected(rejection)) => Err(rejection.into()),
+            Err(Error::Fs(FsError::QuotaExceeded)) if is_take => Err(VolumeError::TooManyJobSnapshots),
+            reply => Ok(reply?),
         }
     }
 }

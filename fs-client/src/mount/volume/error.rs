@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use wire::meta::volume::VolumeRejection;
 
-use super::access::{JOB_PREFIX, MAX_JOB_SNAPSHOTS};
+use super::access::JOB_PREFIX;
 use crate::error::Error;
 
 /// The users who may make a request.
@@ -52,7 +52,7 @@ pub enum VolumeError {
     NotPermitted(Allowed),
     /// The calling user has the most snapshots for jobs.
     #[error(
-        "a user has at most {MAX_JOB_SNAPSHOTS} snapshots named {JOB_PREFIX}* in a volume; wait until jobs have ended"
+        "you have as many snapshots named {JOB_PREFIX}* in the volume as one user may; wait until jobs have ended"
     )]
     TooManyJobSnapshots,
     /// The mount's client has failed.

@@ -11,6 +11,8 @@
 //! 3. A deleted snapshot keeps its data for the grace. Once it is being pruned, it gets no more history, so pruning
 //!    ends however busy the volume is (`snapshots_and_clones_equal_their_copies`).
 //! 4. A snapshot with a hold is never deleted (`holds_keep_a_snapshot`).
+//! 5. Other users cannot use up the snapshots that root, the owner and the schedule need
+//!    (`other_users_leave_snapshots_to_the_owner`).
 
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
@@ -22,6 +24,7 @@ use wire::meta::volume::{
 use wire::status::{FsError, Status};
 
 use crate::coherence::replicated::activity::Activity;
+use crate::config::{RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST};
 use crate::error::Error;
 use crate::store::layers::{Ticket, stack};
 use crate::store::volumes::{Snapshot, Volume, all_visible, records, visible, volume};
@@ -32,6 +35,8 @@ use crate::txn::{Txn, TxnResult};
 
 /// The most snapshot records of a volume. Deleted snapshots and held scheduled ones can exceed [`MAX_SNAPSHOTS`].
 const MAX_RECORDS: usize = 2 * MAX_SNAPSHOTS;
+/// From this many records on, only root, the owner and the schedule take snapshots.
+const MAX_RECORDS_FOR_GUESTS: usize = MAX_RECORDS - MAX_SNAPSHOTS / 2;
 
 /// Changes the record of a volume, if it still exists.
 pub(super) fn change_volume(txn: &mut Txn<'_>, root: Ino, change: impl FnOnce(&mut Volume)) -> TxnResult<()> {
@@ -110,9 +115,13 @@ pub fn take(txn: &mut Txn<'_>, new: &NewSnapshot) -> TxnResult<VolumeReply> {
     add(txn, new, kind).map(VolumeReply::Snapshot)
 }
 
-fn check_new(state: &dyn Read, new: &NewSnapshot) -> Result<Option<VolumeRejection>, Error> {
-    let Some(volume) = volume(state, new.volume)? else { return Ok(Some(VolumeRejection::NotVolume)) };
-    let snapshots = all_visible(state, new.volume)?;
+/// Fails with `QuotaExceeded` if the user has [`SNAPSHOTS_PER_GUEST`].
+fn check_new(txn: &Txn<'_>, new: &NewSnapshot) -> TxnResult<Option<VolumeRejection>> {
+    let Some(volume) = volume(txn, new.volume)? else { return Ok(Some(VolumeRejection::NotVolume)) };
+    let snapshots = all_visible(txn, new.volume)?;
+    // Invariant 5.
+    let is_guest = new.uid != 0 && new.uid != txn.inode(new.volume)?.uid;
+    let reserved = volume.schedule().total() + if is_guest { RESERVED_SNAPSHOTS } else { 0 };
     if is_too_long(&new.name) || new.hold.as_ref().is_some_and(is_too_long) {
         Ok(Some(VolumeRejection::NameTooLong))
     } else if new.uid != 0 && Period::claims(new.name.as_bytes()) {
@@ -120,10 +129,14 @@ fn check_new(state: &dyn Read, new: &NewSnapshot) -> Result<Option<VolumeRejecti
         Ok(Some(VolumeRejection::ScheduledName))
     } else if snapshots.iter().any(|info| info.name == new.name) {
         Ok(Some(VolumeRejection::NameTaken))
-    } else if count_unscheduled(&snapshots) + volume.schedule().total() >= MAX_SNAPSHOTS {
+    } else if is_guest && snapshots.iter().filter(|info| info.uid == new.uid).count() >= SNAPSHOTS_PER_GUEST {
+        Err(FsError::QuotaExceeded.into())
+    } else if count_unscheduled(&snapshots) + reserved >= MAX_SNAPSHOTS {
         Ok(Some(VolumeRejection::TooManySnapshots))
+    } else if is_guest && records(txn, new.volume)?.len() >= MAX_RECORDS_FOR_GUESTS {
+        Ok(Some(VolumeRejection::Backlog))
     } else {
-        obstacle(state, new.volume, &volume)
+        Ok(obstacle(txn, new.volume, &volume)?)
     }
 }
 

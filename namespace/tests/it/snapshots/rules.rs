@@ -3,7 +3,10 @@
 use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::{LayerOp, SnapshotOp};
-use namespace::config::{CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, VOLUME_CHECK_LINKS};
+use namespace::config::{
+    CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, REPLIES_PER_SESSION, RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST,
+    VOLUME_CHECK_LINKS,
+};
 use namespace::fsck::scan::verify;
 use namespace::reclaim::replicated::compaction::expired;
 use namespace::store::keys;
@@ -288,6 +291,54 @@ fn snapshot_needs_a_volume_without_writers() {
     let ack = TruncationAck { ino: file, map: world.machine.map().epoch, bricks };
     world.op(Op::TruncationsDone { acks: vec![ack], freed: Vec::new() }).unwrap();
     taken(volume, world.fs(take));
+}
+
+/// The session works elsewhere while its request for a snapshot waits, so it can acknowledge no reply.
+#[test]
+fn full_reply_window_does_not_block_a_snapshot() {
+    let (mut world, volume) = World::with_volume();
+    let dir = world.mkdir(volume, "dir");
+    let file = world.written_file(volume, "f", CHUNK);
+    world.acquire(file);
+    world.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 }).unwrap();
+    let take = world.command(manage(VolumeRequest::Take(manual(volume, "s"))));
+    assert_eq!(world.batch(vec![take.clone()]).answers, [Err(Status::Busy)]);
+    let elsewhere = (0..REPLIES_PER_SESSION).map(|_| world.command(rmdir(ROOT, "absent"))).collect();
+    world.batch(elsewhere);
+    assert_eq!(world.fs(rmdir(ROOT, "absent")), Err(Status::Busy));
+
+    world.flush(file, |flush| flush);
+    world.release(file);
+    world.fs(FsRequest::ReleaseDelegation { dir }).unwrap();
+    assert!(world.batch(vec![take]).answers[0].is_ok());
+    assert_eq!(names(&mut world, volume), "s");
+}
+
+#[test]
+fn other_users_leave_snapshots_to_the_owner() {
+    let (mut world, volume) = World::with_volume();
+    let take = |world: &mut World, uid: usize| {
+        let new = NewSnapshot { uid: uid as u32, ..manual(volume, &world.seq.to_string()) };
+        world.fs(manage(VolumeRequest::Take(new)))
+    };
+    let (first_guest, last_guest) = (100, 999);
+    let mut of_guests = Vec::new();
+    for nth in 0..MAX_SNAPSHOTS - RESERVED_SNAPSHOTS {
+        of_guests.push(taken(volume, take(&mut world, first_guest + nth / SNAPSHOTS_PER_GUEST)));
+    }
+    assert_eq!(take(&mut world, first_guest), Err(FsError::QuotaExceeded.into()));
+    assert_eq!(take(&mut world, last_guest), Ok(VolumeReply::from(VolumeRejection::TooManySnapshots).into()));
+    world.snapshot(volume, "owner");
+
+    // Deleted snapshots have their records until the grace has passed.
+    of_guests.into_iter().for_each(|snapshot| _ = world.manage(VolumeRequest::Delete(snapshot)));
+    let mut reply = take(&mut world, first_guest);
+    while reply != Ok(VolumeReply::from(VolumeRejection::Backlog).into()) {
+        world.manage(VolumeRequest::Delete(taken(volume, reply)));
+        reply = take(&mut world, first_guest);
+    }
+    taken(volume, take(&mut world, 0));
+    world.snapshot(volume, "again");
 }
 
 #[test]

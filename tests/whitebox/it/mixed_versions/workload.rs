@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::seed;
+use brickyard_tests::{seed, snapshots, wait};
+use fs_client::volume::{Volume, VolumeError};
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 use wire::fuzz::Random;
@@ -29,10 +30,20 @@ pub struct Workload {
     /// The index in `inodes` of each path.
     paths: BTreeMap<String, usize>,
     inodes: Vec<Inode>,
+    /// The model of each snapshot. `None` until the directory is a volume.
+    snapshots: Option<Vec<Workload>>,
 }
 
 fn open(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).open(path)?)
+}
+
+/// Returns false if the mount refuses because the upgrade is not finalized.
+pub fn try_make_volume(root: &Path) -> Result<bool> {
+    match Volume::create(root, || ()) {
+        Err(VolumeError::NotFinalized) => Ok(false),
+        created => Ok(created.map(|_| true)?),
+    }
 }
 
 impl Workload {
@@ -44,7 +55,22 @@ impl Workload {
         };
         set(&root.join(DIRS[1]), "user.brickyard.trash", "1d min-age 0s").context("the trash")?;
         set(root, "user.brickyard.quota", "bytes=1000000000000 files=1000000").context("the quota")?;
-        Ok(Workload { random: Random(seed), paths: BTreeMap::new(), inodes: Vec::new() })
+        Ok(Workload { random: Random(seed), paths: BTreeMap::new(), inodes: Vec::new(), snapshots: None })
+    }
+
+    /// Makes the directory of an unrestricted mount a volume, as soon as the mount knows of the finalization.
+    pub fn make_volume(&mut self, root: &Path) -> Result<()> {
+        wait::until_true("the mount creates a volume", Duration::from_secs(90), || try_make_volume(root))?;
+        self.snapshots = Some(Vec::new());
+        self.take_snapshot(root)
+    }
+
+    fn take_snapshot(&mut self, root: &Path) -> Result<()> {
+        let Some(models) = &mut self.snapshots else { return Ok(()) };
+        snapshots::take(root, &models.len().to_string())?;
+        let (paths, inodes) = (self.paths.clone(), self.inodes.clone());
+        models.push(Workload { random: Random(0), paths, inodes, snapshots: None });
+        Ok(())
     }
 
     /// Runs some operations. A few in a row use the same mount.
@@ -57,6 +83,9 @@ impl Workload {
                 self.step(root, operation, &path, &other).with_context(context)?;
                 // The operations should last about as long as a fault.
                 std::thread::sleep(Duration::from_millis(20));
+            }
+            if self.random.one_in(4) {
+                self.take_snapshot(root)?;
             }
         }
         Ok(())
@@ -197,8 +226,11 @@ impl Workload {
         Ok(())
     }
 
-    /// Compares all entries and files of a mount with the model.
+    /// Compares all entries, files and snapshots of a mount with the model.
     pub fn verify(&self, root: &Path) -> Result<()> {
+        for (number, model) in self.snapshots.iter().flatten().enumerate() {
+            model.verify(&snapshots::path(root, &number.to_string()))?;
+        }
         let mut listed = BTreeSet::new();
         for dir in DIRS {
             for entry in fs::read_dir(root.join(dir))? {

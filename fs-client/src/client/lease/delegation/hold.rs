@@ -38,6 +38,8 @@ const MOST_SHARED: Duration = Duration::from_secs(3600);
 /// The same for a directory that was released for an operation that only the namespace can do.
 const ASKED: Duration = Duration::from_secs(2);
 const MOST_ASKED: Duration = Duration::from_secs(60);
+/// Either time starts from its least again if the last one ended this long ago. Hourly snapshots recall every delegation.
+const FORGOTTEN: Duration = Duration::from_secs(600);
 /// How long the client acquires no delegation after a change with an unknown outcome, which may still be applied.
 const DOUBT: Duration = Duration::from_secs(120);
 /// Most names and inodes that are known.
@@ -151,7 +153,8 @@ impl State {
     pub(super) fn give(&mut self, dir: Ino, others_need_it: bool) {
         let (first, most) = if others_need_it { (SHARED, MOST_SHARED) } else { (ASKED, MOST_ASKED) };
         let changes = self.changes(dir);
-        let wait = changes.not_before.map_or(first, |(_, last)| (last * 4).clamp(first, most.max(last)));
+        let recent = changes.not_before.filter(|(until, _)| until.elapsed() < FORGOTTEN);
+        let wait = recent.map_or(first, |(_, last)| (last * 4).clamp(first, most.max(last)));
         changes.not_before = Some((Instant::now() + wait, wait));
         *self.giving.entry(dir).or_default() += 1;
         self.tasks.push(Task::Give(dir));
@@ -482,6 +485,16 @@ mod tests {
         assert_eq!((left, state.tasks.len()), (vec![Ino(1), Ino(3)], 2));
         assert_eq!([1, 2, 3].map(|ino| state.trees.is_own(Ino(ino))), [false, true, false]);
         assert!(state.leave(&[Ino(1)], true).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_frequent_recalls_lengthen_the_wait() {
+        let mut state = State::default();
+        for (pause, wait) in [(SHARED, SHARED), (SHARED, SHARED * 4), (FORGOTTEN * 2, SHARED)] {
+            tokio::time::advance(pause).await;
+            state.give(Ino(1), true);
+            assert_eq!(state.changes(Ino(1)).not_before.map(|(_, wait)| wait), Some(wait));
+        }
     }
 
     /// Where lists may be inherited nothing is made without asking: such a directory is not taken again and again.
