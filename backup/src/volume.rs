@@ -43,6 +43,9 @@ pub trait Volume {
     /// The differences between two snapshots.
     fn diff(&self, old: &Snapshot, new: &Snapshot) -> Result<Diff>;
 
+    /// The paths of all links that an inode has in a snapshot, relative to the volume's root.
+    fn links(&self, snapshot: &Snapshot, inode: u64) -> Result<Vec<PathBuf>>;
+
     /// The ranges within `bytes` in which a file may differ. Elsewhere, its new version equals the old one after a
     /// truncation or an extension to the new size.
     fn changed_ranges(
@@ -95,7 +98,7 @@ pub struct Change {
 pub(crate) struct Changes<'a> {
     pub volume: &'a dyn Volume,
     old: &'a Snapshot,
-    new: &'a Snapshot,
+    pub new: &'a Snapshot,
     /// The top directory of the old snapshot.
     pub old_root: Node,
     pub diff: Diff,

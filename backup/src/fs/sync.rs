@@ -36,6 +36,6 @@ pub(crate) fn sync_unless_local(file: &File) -> io::Result<()> {
     if is_fuse(file)? { file.sync_all() } else { Ok(()) }
 }
 
-fn is_fuse(file: &File) -> io::Result<bool> {
+pub(super) fn is_fuse(file: &File) -> io::Result<bool> {
     Ok(fs::fstatfs(file)?.f_type == FUSE_SUPER_MAGIC)
 }

@@ -13,26 +13,36 @@ use crate::volume::{Snapshot, Volume};
 pub enum Role {
     /// A run reads it. It means nothing to a later run.
     Scratch,
+    /// It is the target's last copy from before entries began to fail, or else its first one.
+    Fallback,
     /// It shows the target before a run that has not finished.
     Receiving,
     /// A run copies it to the target.
     Sending,
-    /// The target has a complete copy of it.
+    /// The target has a copy of it.
     Source,
-    /// It is a complete copy, and only the mirror may change its volume.
+    /// It is a copy, and only the mirror may change its volume.
     Target,
-    /// It is a complete copy, and users have taken over its volume.
+    /// It is a copy, and users have taken over its volume.
     Promoted,
 }
 
 impl Role {
-    const ALL: [Role; 6] =
-        [Role::Scratch, Role::Receiving, Role::Sending, Role::Source, Role::Target, Role::Promoted];
+    const ALL: [Role; 7] = [
+        Role::Scratch,
+        Role::Fallback,
+        Role::Receiving,
+        Role::Sending,
+        Role::Source,
+        Role::Target,
+        Role::Promoted,
+    ];
 
     /// The word for it in a tag.
     pub fn word(self) -> &'static str {
         match self {
             Role::Scratch => "scratch",
+            Role::Fallback => "fallback",
             Role::Receiving => "receiving",
             Role::Sending => "sending",
             Role::Source => "source",
@@ -100,12 +110,12 @@ impl Side<'_> {
         Hold::parse(tag).filter(|hold| hold.mirror == self.mirror)
     }
 
-    /// The snapshots that the mirror holds for more than scratch, oldest first.
+    /// The snapshots that the mirror holds as the start of a run, oldest first.
     pub fn held(&self) -> Result<Vec<Held>> {
         let held = |snapshot: Snapshot| {
             let Hold { role, max_lag_s, .. } =
                 snapshot.holds.iter().filter_map(|tag| self.parse(tag)).max_by_key(|hold| hold.role)?;
-            (role != Role::Scratch).then_some(Held { snapshot, role, max_lag_s })
+            (role > Role::Fallback).then_some(Held { snapshot, role, max_lag_s })
         };
         Ok(self.volume.snapshots()?.into_iter().filter_map(held).collect())
     }
@@ -115,13 +125,29 @@ impl Side<'_> {
         taken.with_context(|| format!("cannot take a snapshot of {}", self.volume.root().display()))
     }
 
-    /// Gives these snapshots their roles, and then releases all other holds of the mirror.
+    /// Gives these snapshots their roles, and then releases all other holds of the mirror except the fallback.
     pub fn keep_only(&self, kept: &[(&Snapshot, Role)]) -> Result<()> {
         let tags = Vec::from_iter(kept.iter().map(|(snapshot, role)| (snapshot.id, self.tag(*role))));
         for ((snapshot, _), (_, tag)) in kept.iter().zip(&tags) {
             self.volume.hold(snapshot, tag).with_context(|| format!("cannot hold {}", snapshot.name))?;
         }
-        self.release(|id, tag, _| !tags.iter().any(|kept| kept.0 == id && kept.1 == tag))
+        self.release(|id, tag, role| {
+            role != Role::Fallback && !tags.iter().any(|kept| kept.0 == id && kept.1 == tag)
+        })
+    }
+
+    pub fn fallback(&self) -> Result<Option<Snapshot>> {
+        let is_fallback = |tag: &String| self.parse(tag).is_some_and(|hold| hold.role == Role::Fallback);
+        Ok(self.volume.snapshots()?.into_iter().find(|snapshot| snapshot.holds.iter().any(is_fallback)))
+    }
+
+    pub fn set_fallback(&self, snapshot: Option<&Snapshot>) -> Result<()> {
+        let kept = self.tag(Role::Fallback);
+        if let Some(snapshot) = snapshot {
+            self.volume.hold(snapshot, &kept).with_context(|| format!("cannot hold {}", snapshot.name))?;
+        }
+        let is_kept = |id, tag: &str| snapshot.is_some_and(|snapshot| snapshot.id == id) && tag == kept;
+        self.release(|id, tag, role| role == Role::Fallback && !is_kept(id, tag))
     }
 
     pub fn release_scratch(&self) -> Result<()> {

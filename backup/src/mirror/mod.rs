@@ -1,7 +1,7 @@
 //! Keeps a volume equal to another one, which is usually on a second cluster.
 //!
 //! A run takes a snapshot of the source, makes the target equal to it, and takes a snapshot of the same name there. The
-//! next run starts from this *common snapshot*. The holds on these snapshots are the mirror's only state.
+//! next run starts from this *common snapshot*. The holds on these snapshots say how far a run has come.
 //!
 //! | step | the source holds | the target holds |
 //! |---|---|---|
@@ -10,45 +10,52 @@
 //! | the target equals `B` | `A` source, `B` sending | `B` target |
 //! | after | `B` source | `B` target |
 //!
-//! 1. From the end of the first run on, both volumes hold a common snapshot, and the target's copy is complete
-//!    (`a_mirror_equals_its_source_after_any_interruption`).
-//! 2. A run discards changes of users only with force, and keeps them in a snapshot
-//!    (`changes_in_the_target_need_force`). It cannot tell them from its own while a run is unfinished.
-//! 3. A promoted target equals its last copy, and no run changes it without force
-//!    (`a_promotion_undoes_an_unfinished_run`).
-//! 4. An entry that cannot be copied stops the mirror only until it is removed or replaced
-//!    (`a_run_leaves_a_snapshot_that_it_cannot_copy`).
+//! 1. From the end of the first run on, both volumes hold a common snapshot. The target's copy equals it, except for the
+//!    listed failures (`a_mirror_equals_its_source_after_any_interruption`).
+//! 2. A run overwrites changes in an open volume only with force, and keeps them in a snapshot
+//!    (`changes_in_an_open_target_need_force`).
+//! 3. A change in a closed target does not stop the mirror. The run reports it
+//!    (`changes_in_a_closed_target_are_undone_and_reported`).
+//! 4. An entry that cannot be copied does not stop the mirror. The target keeps its last complete copy meanwhile
+//!    (`an_entry_that_cannot_be_copied_is_tried_again`).
 //!
 //! `docs/internals/mirror.md` describes the design.
 
 mod counterparts;
+mod failures;
 mod holds;
+mod root;
 mod start;
+mod switch;
 mod update;
 mod verify;
 mod workspace;
 
-use std::os::unix::fs::MetadataExt;
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 
 pub use holds::{Hold, Role};
+pub use switch::{forget, promote};
 pub use update::Work;
 
 use crate::Monitor;
-use crate::fs::Node;
+use crate::fs::{MAX_DEPTH, Node};
 use crate::volume::{self, Changes, Diff, Snapshot, Volume, unique_name};
 use counterparts::Divergence;
+use failures::Failures;
 use holds::Side;
 use start::{Objection, START_SUFFIX, Start};
-use update::{CannotCopy, Goal};
+use update::Goal;
 use workspace::{Workspace, may_be_omitted};
 
 /// The longest name of a mirror. The names of its snapshots and holds must fit into 64 bytes.
 pub const MAX_NAME_BYTES: usize = 24;
 /// The suffix of a snapshot that keeps what a run has discarded.
 const DISCARDED_SUFFIX: &str = "-discarded";
+/// The most such snapshots that changes in a closed target cause. A volume can have only so many snapshots.
+const MAX_DISCARDED: usize = 8;
 
 /// How to run a mirror.
 #[derive(Debug, Clone, Default)]
@@ -73,16 +80,33 @@ pub struct Report {
     pub snapshot: String,
     /// What it took to get there.
     pub work: Work,
-    /// The target's snapshot that keeps what was discarded.
-    pub discarded: Option<String>,
-    /// The number of entries in which the verification found a difference.
+    /// One of the paths at which the run has undone a change of another process.
+    pub overwritten: Option<PathBuf>,
+    /// The target's snapshots that keep what was discarded.
+    pub discarded: Vec<String>,
+    /// The number of entries that could not be copied.
+    pub failed: u64,
+    /// The target's last snapshot from before entries began to fail.
+    pub fallback: Option<String>,
+    /// The number of other entries in which the verification found a difference.
     pub differences: Option<u64>,
 }
 
-/// Makes the target equal to the source as it is now. It first finishes an interrupted run.
+/// The error for an entry that lies too deep.
+#[derive(Debug)]
+struct TooDeep;
+
+impl fmt::Display for TooDeep {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "the path has more than {MAX_DEPTH} components")
+    }
+}
+
+/// Makes the target equal to the source as it is now. It first finishes an interrupted run. The monitor gets the entries
+/// that still differ, and the next run copies them again.
 ///
 /// # Errors
-/// The target may not be changed, or an entry cannot be copied. The target keeps its last complete copy as a snapshot.
+/// The target may not be changed, or a cluster fails. The target keeps its last copy as a snapshot.
 pub fn run(
     options: &Options,
     source: &dyn Volume,
@@ -100,24 +124,24 @@ pub fn run(
     // A volume that is refused gets no workspace.
     run.start()?;
     let workspace = Workspace::lock(target.root())?;
-    let (original, copy) = loop {
+    let (original, copy, mut failures) = loop {
         let start = run.start()?;
-        match (run.pass(&start, &workspace, monitor), &start.sending) {
-            (copied, None) => break copied?,
-            // The snapshot of an interrupted run can be old, so another pass follows.
-            (Ok(_), Some(_)) => run.is_full = false,
-            (Err(error), Some(sent)) if run.is_outdated(sent, &error) => {
-                run.source.keep_only(&Vec::from_iter(
-                    start.common.iter().map(|(common, _)| (common, Role::Source)),
-                ))?;
-            }
-            (Err(error), Some(_)) => return Err(error),
+        let copied = run.pass(&start, &workspace, monitor)?;
+        // The snapshot of an interrupted run can be old, so another pass follows.
+        if start.sending.is_none() {
+            break copied;
         }
+        run.is_full = false;
     };
+    run.report.failed = failures.count();
     if options.verify {
-        let (original, copy) = (volume::open(source, &original)?, volume::open(target, &copy)?);
-        run.report.differences = Some(verify::run(&original, &copy, monitor)?);
+        let tops = (volume::open(source, &original)?, volume::open(target, &copy)?);
+        let found = verify::everything(&tops.0, &tops.1, &failures, monitor)?;
+        run.report.differences = Some(found.count());
+        failures.extend(found);
+        failures.store(&workspace, &copy.name)?;
     }
+    failures.report(monitor);
     Ok(Report { snapshot: copy.name, ..run.report })
 }
 
@@ -162,24 +186,34 @@ impl Run<'_> {
         Ok(start)
     }
 
-    /// Copies one snapshot. Returns it and its copy.
+    /// Copies one snapshot. Returns it, its copy, and the entries in which they differ.
     fn pass(
         &mut self,
         start: &Start,
         workspace: &Workspace,
         monitor: &mut dyn Monitor,
-    ) -> Result<(Snapshot, Snapshot)> {
+    ) -> Result<(Snapshot, Snapshot, Failures)> {
         let (source, target, name) = (self.source, self.target, unique_name(&self.options.name));
-        target.release_scratch()?;
-        let present = target.take(&format!("{name}{START_SUFFIX}"), Role::Scratch)?;
         let (common, common_copy) = start.common.as_ref().map(|(original, copy)| (original, copy)).unzip();
+        target.release_scratch()?;
+        let is_ours = start.objection.is_none() && (common.is_some() || start.unfinished.is_some());
+        let admitted = match root::stand_in(&workspace.root)? {
+            Some(_) if is_ours => None,
+            _ => match self.admit(common_copy, workspace) {
+                Ok(admitted) => Some(admitted),
+                Err(refusal) => return target.release_scratch().and(Err(refusal)),
+            },
+        };
+        let present = target.take(&format!("{name}{START_SUFFIX}"), Role::Scratch)?;
         let in_target =
             common_copy.map(|copy| Changes::between(target.volume, copy, &present)).transpose()?;
-        if let Err(refusal) =
-            self.protect_target(start, &present, in_target.as_ref().map(|changes| &changes.diff), &name)
-        {
-            return target.release_scratch().and(Err(refusal));
-        }
+        let changed = match &admitted {
+            Some(admitted) => first_change(&target.volume.diff(admitted, &present)?),
+            // The changes are those of the unfinished run.
+            None if start.unfinished.is_some() => None,
+            None => in_target.as_ref().and_then(|changes| first_change(&changes.diff)),
+        };
+        changed.map(|path| self.overwrite(path)).transpose()?;
 
         let resumed = start.sending.as_ref().zip(start.unfinished.as_ref());
         let (sent, before) = match resumed {
@@ -199,65 +233,74 @@ impl Run<'_> {
         let common = common.filter(|_| !self.is_full);
         let in_source = common.map(|common| Changes::between(source.volume, common, &sent)).transpose()?;
         let done = resumed.map(|(_, before)| target.volume.diff(before, &present)).transpose()?;
+        let mut earlier = Failures::default();
+        if let Some(common) = common {
+            // After a switch, the former target has the list.
+            earlier = Failures::load(source.volume.root(), &common.name)?;
+            earlier.extend(Failures::load(target.volume.root(), &common.name)?);
+        }
         let goal = Goal {
             volume: source.volume,
             root: volume::open(source.volume, &sent)?,
-            since: in_source
-                .as_ref()
-                .zip(in_target.as_ref())
-                .map(|(source, target)| Divergence { source, target }),
+            since: in_source.as_ref().zip(in_target.as_ref()).map(|(source, target)| Divergence {
+                source,
+                target,
+                failures: &earlier,
+            }),
             resumed: done.as_ref(),
         };
-        update::run(&goal, workspace, &name, &mut self.report.work, monitor)?;
+        let mut failures = update::run(&goal, workspace, &name, &mut self.report.work, monitor)?;
 
         let copy = target.take(&sent.name, Role::Scratch)?;
-        // The snapshot counts as a copy only if this run still had its lock afterwards.
-        workspace.sync()?;
+        let (during, top) =
+            (Changes::between(target.volume, &present, &copy)?, volume::open(target.volume, &copy)?);
+        failures.extend(verify::changes(&goal.root, &top, &during, &failures, monitor)?);
+        // The snapshot counts as a copy only if this run still has its lock afterwards.
+        failures.store(workspace, &copy.name)?;
+        let fallback = target.fallback()?.or(common_copy.cloned()).unwrap_or(copy.clone());
+        let fallback = (failures.count() > 0).then_some(fallback);
+        target.set_fallback(fallback.as_ref())?;
+        self.report.fallback = fallback.map(|snapshot| snapshot.name);
         target.keep_only(&[(&copy, Role::Target)])?;
         source.keep_only(&[(&sent, Role::Source)])?;
-        Ok((sent.clone(), copy))
+        Failures::remove_others(workspace, &copy.name)?;
+        Ok((sent.clone(), copy, failures))
     }
 
-    /// Invariant 4: whether a pass has failed on an entry that the live source no longer has in that state. After any
-    /// other failure, the same snapshot saves the finished files.
-    fn is_outdated(&self, sent: &Snapshot, error: &anyhow::Error) -> bool {
-        let (volume, Some(CannotCopy(path))) = (self.source.volume, error.downcast_ref()) else {
-            return false;
-        };
-        let differs = || -> Result<bool> {
-            let old = volume::open(volume, sent)?.get(path)?.meta;
-            let Some(Node { meta: live, .. }) = Node::open_directory(volume.root())?.find(path)? else {
-                return Ok(true);
-            };
-            let is_rewritten = old.is_file() && old.modified()? != live.modified()?;
-            Ok(is_rewritten || volume.inode(&old) != live.ino())
-        };
-        // The first error is the one to report.
-        differs().unwrap_or(false)
-    }
-
-    /// Invariant 2. `present` shows the target now, and `changes` are those since the common snapshot.
-    fn protect_target(
-        &mut self,
-        start: &Start,
-        present: &Snapshot,
-        changes: Option<&Diff>,
-        name: &str,
-    ) -> Result<()> {
-        let is_same = self.source.volume.snapshots()?.iter().any(|snapshot| snapshot.name == present.name);
+    /// Invariant 2: closes a volume in which users may have worked. Returns a snapshot from just before that.
+    fn admit(&mut self, common: Option<&Snapshot>, workspace: &Workspace) -> Result<Snapshot> {
+        let (source, target) = (self.source.volume, self.target.volume);
+        let present = self.target.take(&unique_name(&self.options.name), Role::Scratch)?;
+        let is_same = source.snapshots()?.iter().any(|snapshot| snapshot.name == present.name);
         ensure!(!is_same, "the source and the target are the same volume");
-        let changed = match changes {
-            _ if start.unfinished.is_some() && start.objection.is_none() => None,
-            Some(changes) => first_change(changes),
-            None => first_entry(&self.target.volume.path(present)?)?,
+        let changed = match common {
+            // The source lacks what the mirror could not copy to it before a switch.
+            Some(common) => {
+                first_change(&target.diff(common, &present)?).or(Failures::load(source.root(), &common.name)?
+                    .iter()
+                    .next()
+                    .map(|(path, _)| path.to_owned()))
+            }
+            None => first_entry(&target.path(&present)?)?,
         };
         if let Some(path) = changed {
             ensure!(
                 self.options.force,
-                "the target was changed at {path:?} since the last run; --force discards all such changes, and keeps \
-                 them in a snapshot"
+                "the target has changes that the source lacks, such as {path:?}; --force discards them, and keeps them \
+                 in a snapshot"
             );
-            self.report.discarded = Some(keep_discarded(self.target, name)?);
+            self.report.overwritten = Some(path);
+            self.report.discarded.push(keep_discarded(self.target)?);
+        }
+        root::close(workspace).map(|()| present)
+    }
+
+    /// Invariant 3.
+    fn overwrite(&mut self, path: PathBuf) -> Result<()> {
+        self.report.overwritten = Some(path);
+        let kept = self.target.volume.snapshots()?;
+        if kept.iter().filter(|snapshot| snapshot.name.ends_with(DISCARDED_SUFFIX)).count() < MAX_DISCARDED {
+            self.report.discarded.push(keep_discarded(self.target)?);
         }
         Ok(())
     }
@@ -283,52 +326,7 @@ fn first_change(diff: &Diff) -> Option<PathBuf> {
 }
 
 /// Takes a snapshot that stays until an administrator deletes it. Returns its name.
-fn keep_discarded(target: Side<'_>, name: &str) -> Result<String> {
-    let taken = target.volume.take(&format!("{name}{DISCARDED_SUFFIX}"), None);
+fn keep_discarded(target: Side<'_>) -> Result<String> {
+    let taken = target.volume.take(&format!("{}{DISCARDED_SUFFIX}", unique_name(target.mirror)), None);
     Ok(taken.context("cannot keep the target's changes in a snapshot")?.name)
-}
-
-/// Hands a target over to its users. It undoes an unfinished run, and needs no source.
-///
-/// # Errors
-/// The volume has no complete copy, or a run is using it.
-pub fn promote(name: &str, volume: &dyn Volume, monitor: &mut dyn Monitor) -> Result<Report> {
-    let target = Side { volume, mirror: name, max_lag_s: None };
-    let last_copy = || -> Result<(Snapshot, Option<Snapshot>)> {
-        let held = target.held()?;
-        let copy = held.iter().rfind(|held| matches!(held.role, Role::Target | Role::Promoted));
-        let copy = copy.with_context(|| format!("it has no complete copy from a mirror named {name}"))?;
-        Ok((copy.snapshot.clone(), start::unfinished(&held).cloned()))
-    };
-    // A volume that is refused gets no workspace.
-    last_copy()?;
-    let workspace = Workspace::lock(volume.root())?;
-    let (copy, unfinished) = last_copy()?;
-    let mut report = Report { snapshot: copy.name.clone(), ..Report::default() };
-    if let Some(before) = &unfinished {
-        target.keep_only(&[(&copy, Role::Promoted), (before, Role::Receiving)])?;
-        let name = unique_name(name);
-        // Users may have written since the interruption.
-        report.discarded = Some(keep_discarded(target, &name)?);
-        let present = target.take(&name, Role::Scratch)?;
-        let (source, target) =
-            (&Changes::between(volume, &copy, &copy)?, &Changes::between(volume, &copy, &present)?);
-        let root = volume::open(volume, &copy)?;
-        let goal = Goal { volume, root, since: Some(Divergence { source, target }), resumed: None };
-        update::run(&goal, &workspace, &name, &mut report.work, monitor)?;
-    }
-    target.keep_only(&[(&copy, Role::Promoted)])?;
-    Ok(report)
-}
-
-/// Releases the holds of a mirror in one of its volumes, which deletes its snapshots there.
-///
-/// # Errors
-/// The volume has no such mirror.
-pub fn forget(name: &str, volume: &dyn Volume) -> Result<()> {
-    let side = Side { volume, mirror: name, max_lag_s: None };
-    let is_known = !side.held()?.is_empty();
-    side.keep_only(&[])?;
-    ensure!(is_known, "it has no mirror named {name}");
-    Ok(())
 }

@@ -8,26 +8,35 @@
 //!    them (`a_resumed_run_keeps_the_finished_files`).
 //! 3. Every file that an update writes in place has changed durably before. No crash can hide such a write from the
 //!    next diff.
-//! 4. No symbolic link is followed. An old inode is changed only if its number proves that it is the counterpart.
+//! 4. No symbolic link is followed. An old inode is changed only if its number proves that it is the counterpart
+//!    (`changes_during_a_run_are_found_and_repaired`).
+//! 5. An entry that cannot be copied does not end the update. A file then keeps its previous version
+//!    (`a_lost_block_fails_one_file`).
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use rustix::io::Errno;
 
 use super::counterparts::{Counterpart, Counterparts, Divergence};
+use super::failures::{Failures, Scope};
 use super::workspace::{self, Workspace, is_omitted, remove};
+use super::{TooDeep, root};
 use crate::Monitor;
 use crate::fs::{self, Attributes, Flags, MAX_DEPTH, Node};
 use crate::volume::{Diff, Volume};
 
 /// The most files that stay open for their `fsync`. A mount writes their data meanwhile, and commits it together.
 const MAX_UNSYNCED: usize = 128;
+/// The name in the pool of a file that will replace another one.
+const REPLACEMENT: &str = "new";
 
 /// What an update has done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -75,31 +84,36 @@ struct Slot<'a> {
     is_intact: bool,
 }
 
-/// Makes the target equal to the goal, durably. `pool` is a name that no earlier run has used.
+/// Makes the target equal to the goal, durably, except for the entries that it returns. `pool` is a name that no earlier
+/// run has used.
 pub(super) fn run(
     goal: &Goal<'_>,
     workspace: &Workspace,
     pool: &str,
     work: &mut Work,
     monitor: &mut dyn Monitor,
-) -> Result<()> {
-    let pool = workspace.create_pool(pool)?;
-    let gather = |since| Counterparts::gather(since, &workspace.root, &pool, monitor);
+) -> Result<Failures> {
+    let (pool, top) = (workspace.create_pool(pool)?, Path::new(""));
+    let gather = |since| Counterparts::gather(since, (&goal.root, &workspace.root), &pool, monitor);
     let counterparts = goal.since.map(gather).transpose()?.unwrap_or_default();
     // Invariant 3: the links in the pool have advanced the change times.
     workspace.sync()?;
+    let (unsynced, flagged, failures) = Default::default();
     let mut update =
-        Update { goal, pool, counterparts, unsynced: Vec::new(), flagged: Vec::new(), work, monitor };
+        Update { goal, workspace, pool, counterparts, unsynced, flagged, failures, work, monitor };
     let origin = if goal.since.is_some() { Origin::Common } else { Origin::Unknown };
-    update.directory(Path::new(""), &goal.root, &workspace.root, origin)?;
+    update.directory(top, &goal.root, &workspace.root, origin)?;
     update.sync_files()?;
     workspace.remove_pools()?;
-    update.set_flags(&workspace.root)?;
-    workspace.sync()
+    update.set_flags()?;
+    let set = root::attributes(&goal.root).and_then(|all| root::set_attributes(workspace, &all));
+    update.note(top, Scope::Attributes, set)?;
+    workspace.sync().map(|()| update.failures)
 }
 
 struct Update<'a> {
     goal: &'a Goal<'a>,
+    workspace: &'a Workspace,
     pool: Node,
     /// An inode loses its pair once it is up to date. New files with several links join the pool.
     counterparts: Counterparts,
@@ -107,59 +121,84 @@ struct Update<'a> {
     unsynced: Vec<(PathBuf, Node, Attributes)>,
     /// The inodes that get flags at the end. An immutable file can neither get a link nor lose one.
     flagged: Vec<(PathBuf, u64, Flags)>,
+    failures: Failures,
     work: &'a mut Work,
     monitor: &'a mut dyn Monitor,
 }
 
-/// The context of an error that concerns the entry at this path.
+/// The context of an error that ends the update.
 #[derive(Debug)]
-pub(super) struct CannotCopy(pub PathBuf);
+struct Fatal;
 
-impl fmt::Display for CannotCopy {
+impl fmt::Display for Fatal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "cannot copy {:?}", Path::new(".").join(&self.0))
+        formatter.write_str("the run cannot continue")
     }
 }
 
-fn cannot_copy(path: &Path) -> CannotCopy {
-    CannotCopy(path.to_owned())
+/// Whether all further entries would fail too.
+fn is_fatal(error: &anyhow::Error) -> bool {
+    let kind = error
+        .downcast_ref::<io::Error>()
+        .map(io::Error::kind)
+        .or(error.downcast_ref::<Errno>().map(|errno| errno.kind()));
+    error.is::<Fatal>()
+        || matches!(
+            kind,
+            Some(ErrorKind::StorageFull | ErrorKind::NotConnected | ErrorKind::ConnectionAborted)
+        )
+}
+
+fn cannot_copy(path: &Path) -> String {
+    format!("cannot copy {:?}", Path::new(".").join(path))
 }
 
 impl Update<'_> {
+    /// Invariant 5: notes the error of one entry, and returns `None` for it.
+    fn note<T>(&mut self, path: &Path, scope: Scope, result: Result<T>) -> Result<Option<T>> {
+        let error = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => error,
+        };
+        // A cluster that is down, or a lost lock, makes every entry fail.
+        if is_fatal(&error) || self.workspace.sync().is_err() || self.goal.volume.snapshots().is_err() {
+            return Err(error.context(cannot_copy(path)));
+        }
+        self.failures.add(path, scope, format!("{error:#}"));
+        Ok(None)
+    }
+
     fn directory(&mut self, path: &Path, original: &Node, copy: &Node, origin: Origin) -> Result<()> {
         let pair = self.counterparts.pairs.remove(&self.goal.volume.inode(&original.meta));
-        // The workspace changes the root.
-        let has_changed = pair.is_some() || origin != Origin::Common || path.as_os_str().is_empty();
+        let (renewed, is_root) = (self.counterparts.renewed.remove(path), path.as_os_str().is_empty());
+        let has_changed = pair.is_some() || renewed.is_some() || origin != Origin::Common;
         let prepare = || -> Result<BTreeSet<OsString>> {
             if has_changed {
                 Flags::clear(copy)?;
             }
             Ok(match origin {
-                Origin::Common => pair.map(|pair| pair.names).unwrap_or_default(),
+                Origin::Common => pair.map(|pair| pair.names).into_iter().chain(renewed).flatten().collect(),
                 _ => original.names()?.into_iter().chain(copy.names()?).collect(),
             })
         };
-        let changed = prepare().with_context(|| cannot_copy(path))?;
+        let changed = if is_root { Some(prepare()?) } else { self.note(path, Scope::Entry, prepare())? };
+        let Some(changed) = changed else { return Ok(()) };
         let selected = self.counterparts.selected.remove(path).unwrap_or_default();
         for name in changed.union(&selected) {
             self.monitor.checkpoint()?;
             self.work.examined += 1;
             let (path, is_intact) = (path.join(name), origin == Origin::Common && !changed.contains(name));
-            let slot = Slot { path: &path, parent: copy, name, origin, is_intact };
-            if let Some((original, copy, origin)) =
-                self.entry(original, slot).with_context(|| cannot_copy(&path))?
-            {
+            let placed = self.entry(original, Slot { path: &path, parent: copy, name, origin, is_intact });
+            if let Some((original, copy, origin)) = self.note(&path, Scope::Entry, placed)?.flatten() {
                 self.directory(&path, &original, &copy, origin)?;
             }
             if self.unsynced.len() >= MAX_UNSYNCED {
                 self.sync_files()?;
             }
         }
-        if has_changed {
-            let attributes = Attributes::of_source(original);
-            attributes
-                .and_then(|all| self.set_attributes(path, copy, &all))
-                .with_context(|| cannot_copy(path))?;
+        if has_changed && !is_root {
+            let set = Attributes::of_source(original).and_then(|all| self.set_attributes(path, copy, &all));
+            self.note(path, Scope::Attributes, set)?;
         }
         Ok(())
     }
@@ -173,7 +212,7 @@ impl Update<'_> {
             }
             return Ok(None);
         };
-        ensure!(slot.path.iter().count() <= MAX_DEPTH, "the path has more than {MAX_DEPTH} components");
+        ensure!(slot.path.iter().count() <= MAX_DEPTH, TooDeep);
         let found = found.filter(|found| found.meta.file_type() == original.meta.file_type());
         let inode = self.goal.volume.inode(&original.meta);
         if original.meta.is_dir() {
@@ -240,10 +279,27 @@ impl Update<'_> {
         let Some(ranges) = self.stale_ranges(inode, &pair)? else {
             return self.set_attributes(slot.path, &copy, &attributes);
         };
-        let file = File::options().write(true).open(copy.handle())?;
-        fs::patch(&original.open()?, &file, &ranges, &mut |bytes| self.count(bytes))?;
+        let (from, file) = (original.open()?, File::options().write(true).open(copy.handle())?);
+        let patched = fs::patch(&from, &file, &ranges, &mut |bytes| self.count(bytes));
+        let attributes = match &patched {
+            Ok(()) => attributes,
+            Err(error) if is_fatal(error) => return patched,
+            Err(error) => self
+                .roll_back(&pair, &file, ranges)
+                .with_context(|| format!("cannot bring back its previous version after: {error:#}"))
+                .context(Fatal)?,
+        };
         self.unsynced.push((slot.path.to_owned(), Node::new(file)?, attributes));
-        Ok(())
+        patched
+    }
+
+    /// Invariant 5: gives a file the bytes of the target's last copy again. Returns the attributes that it had there.
+    fn roll_back(&self, pair: &Counterpart, file: &File, mut ranges: Vec<Range<u64>>) -> Result<Attributes> {
+        let previous =
+            self.goal.since.context("there is no last copy")?.target.old_root.get(&pair.old_path)?;
+        ranges.push(file.metadata()?.len()..previous.meta.len());
+        fs::patch(&previous.open()?, file, &union(ranges), &mut |_| Ok(()))?;
+        Attributes::of_source(&previous)
     }
 
     /// The ranges that have changed on either side, in order. `None` if neither side has changed the bytes or the size.
@@ -261,6 +317,7 @@ impl Update<'_> {
     /// Creates anything but a directory, unless an interrupted run has finished it.
     fn create(&mut self, original: &Node, inode: u64, slot: Slot<'_>, found: Option<Node>) -> Result<()> {
         let attributes = Attributes::of_source(original)?;
+        let has_previous = found.is_some();
         let mut finished = found.filter(|found| {
             original.meta.is_file() && found.meta.len() == original.meta.len() && self.is_resumed(found, slot)
         });
@@ -272,14 +329,24 @@ impl Update<'_> {
         if let Some(copy) = finished {
             return self.offer_links(original, inode, &copy);
         }
-        remove(slot.parent, slot.name)?;
         if !original.meta.is_file() {
+            remove(slot.parent, slot.name)?;
             let copy = fs::copy_content(original, slot.parent, slot.name)?;
             self.offer_links(original, inode, &copy)?;
             return self.set_attributes(slot.path, &copy, &attributes);
         }
-        let copy = Node::new(slot.parent.create(slot.name)?)?;
-        fs::fill(&original.open()?, &copy.fd, original.meta.len(), &mut |bytes| self.count(bytes))?;
+        // Invariant 5: the previous version stays until the new one is written.
+        let pool = has_previous.then(|| self.pool.fd.try_clone().and_then(Node::new)).transpose()?;
+        let (directory, name) =
+            pool.as_ref().map_or((slot.parent, slot.name), |pool| (pool, OsStr::new(REPLACEMENT)));
+        remove(directory, name)?;
+        let (from, size) = (original.open()?, original.meta.len());
+        let copy =
+            fs::create_file(directory, name, |to| fs::fill(&from, to, size, &mut |bytes| self.count(bytes)))?;
+        if has_previous {
+            remove(slot.parent, slot.name)?;
+            directory.rename(name, slot.parent, slot.name)?;
+        }
         self.offer_links(original, inode, &copy)?;
         self.unsynced.push((slot.path.to_owned(), copy, attributes));
         Ok(())
@@ -297,7 +364,7 @@ impl Update<'_> {
     fn count(&mut self, bytes: u64) -> Result<()> {
         self.work.bytes += bytes;
         self.monitor.copied(bytes);
-        self.monitor.checkpoint()
+        self.monitor.checkpoint().context(Fatal)
     }
 
     /// Invariant 2.
@@ -309,7 +376,8 @@ impl Update<'_> {
         }
         for (path, file, attributes) in &files {
             self.monitor.checkpoint()?;
-            self.set_attributes(path, file, attributes).with_context(|| cannot_copy(path))?;
+            let set = self.set_attributes(path, file, attributes);
+            self.note(path, Scope::Entry, set)?;
         }
         Ok(())
     }
@@ -321,12 +389,14 @@ impl Update<'_> {
         attributes.replace(copy)
     }
 
-    fn set_flags(&mut self, root: &Node) -> Result<()> {
+    fn set_flags(&mut self) -> Result<()> {
         for (path, inode, flags) in std::mem::take(&mut self.flagged) {
             self.monitor.checkpoint()?;
-            let copy = root.get(&path)?;
-            ensure!(copy.meta.ino() == inode, "another process has replaced {path:?}");
-            flags.apply(&copy).with_context(|| cannot_copy(&path))?;
+            let set = self.workspace.root.get(&path).and_then(|copy| {
+                ensure!(copy.meta.ino() == inode, "another process has replaced it");
+                flags.apply(&copy)
+            });
+            self.note(&path, Scope::Entry, set)?;
         }
         Ok(())
     }

@@ -1,55 +1,136 @@
-//! Compares two trees in full: names, types, attributes, hard links and bytes. It uses no diff.
+//! Compares a copy with its snapshot.
+//!
+//! 1. After each run, [`changes`] finds what another process has done to the target meanwhile, unless that has left the
+//!    size, the mode, the owner and the modification time right (`changes_during_a_run_are_found_and_repaired`).
+//! 2. [`everything`] compares names, types, attributes, hard links and bytes, and uses no diff
+//!    (`a_verification_finds_what_no_diff_shows`).
 
 use std::collections::{BTreeSet, HashMap};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result};
 
-use super::workspace::child;
+use super::failures::{Failures, Scope};
+use super::workspace::{child, find};
+use super::{TooDeep, root};
 use crate::Monitor;
 use crate::fs::{Attributes, MAX_DEPTH, Node, next_data};
+use crate::volume::Changes;
 
 const BUFFER_BYTES: u64 = 1 << 20;
 
-/// Reports each entry that differs to the monitor, and returns their number.
-pub(super) fn run(original: &Node, copy: &Node, monitor: &mut dyn Monitor) -> Result<u64> {
-    let mut comparison =
-        Comparison { copies: HashMap::new(), originals: HashMap::new(), differences: 0, monitor };
-    comparison.entry(Path::new(""), original, copy)?;
-    Ok(comparison.differences)
+/// The differences between two trees, apart from the known ones.
+pub(super) fn everything(
+    original: &Node,
+    copy: &Node,
+    known: &Failures,
+    monitor: &mut dyn Monitor,
+) -> Result<Failures> {
+    let mut comparison = Comparison::new(None, known, monitor);
+    if !known.contains(Path::new("")) && root::attributes(original)? != root::attributes(copy)? {
+        comparison.found.add(Path::new(""), Scope::Attributes, "the attributes differ".to_owned());
+    }
+    comparison.entries(Path::new(""), original, copy)?;
+    Ok(comparison.found)
+}
+
+/// The same for the entries that have changed in the target during a run. It reads no data.
+pub(super) fn changes(
+    original: &Node,
+    copy: &Node,
+    during: &Changes<'_>,
+    known: &Failures,
+    monitor: &mut dyn Monitor,
+) -> Result<Failures> {
+    let mut comparison = Comparison::new(Some(during), known, monitor);
+    for change in during.diff.changed.values() {
+        let path = &change.new_path;
+        if known.covers(path) || path.iter().count() > MAX_DEPTH {
+            continue;
+        }
+        let (Some(original), Some(copy)) = (find(original, path)?, find(copy, path)?) else { continue };
+        if !path.as_os_str().is_empty() {
+            comparison.inode(path, &original, &copy, Scope::Attributes)?;
+        }
+        for name in &change.names {
+            comparison.entry(&path.join(name), &original, &copy)?;
+        }
+    }
+    Ok(comparison.found)
 }
 
 struct Comparison<'a> {
+    /// The changes to which the comparison is limited.
+    during: Option<&'a Changes<'a>>,
     /// The copy of each original with several links, by inode numbers.
     copies: HashMap<u64, u64>,
     /// The reverse of `copies`.
     originals: HashMap<u64, u64>,
-    differences: u64,
+    known: &'a Failures,
+    found: Failures,
     monitor: &'a mut dyn Monitor,
 }
 
-impl Comparison<'_> {
-    fn entry(&mut self, path: &Path, original: &Node, copy: &Node) -> Result<()> {
-        self.monitor.checkpoint()?;
-        let cannot = || format!("cannot compare {path:?}");
-        if let Some(what) = self.difference(original, copy).with_context(cannot)? {
-            self.report(path, what);
-        }
-        if !original.meta.is_dir() || !copy.meta.is_dir() {
+impl<'a> Comparison<'a> {
+    fn new(during: Option<&'a Changes<'a>>, known: &'a Failures, monitor: &'a mut dyn Monitor) -> Self {
+        let (copies, originals, found) = Default::default();
+        Comparison { during, copies, originals, known, found, monitor }
+    }
+
+    /// Compares all entries of two directories.
+    fn entries(&mut self, path: &Path, original: &Node, copy: &Node) -> Result<()> {
+        let cannot = || format!("cannot list {path:?}");
+        let lists = [original.names().with_context(cannot)?, copy.names().with_context(cannot)?];
+        let names: BTreeSet<_> = lists.into_iter().flatten().collect();
+        names.into_iter().try_for_each(|name| self.entry(&path.join(name), original, copy))
+    }
+
+    /// Compares the entries of two parents that have this path.
+    fn entry(&mut self, path: &Path, original_parent: &Node, copy_parent: &Node) -> Result<()> {
+        if self.known.covers(path) {
             return Ok(());
         }
-        ensure!(path.iter().count() <= MAX_DEPTH, "{path:?} has more than {MAX_DEPTH} components");
-        let lists = [original.names().with_context(cannot)?, copy.names().with_context(cannot)?];
-        for name in lists.into_iter().flatten().collect::<BTreeSet<_>>() {
-            let path = path.join(name);
-            match (child(original, &path)?, child(copy, &path)?) {
-                (Some(original), Some(copy)) => self.entry(&path, &original, &copy)?,
-                (Some(_), None) => self.report(&path, "the target lacks it"),
-                (None, Some(_)) => self.report(&path, "only the target has it"),
-                (None, None) => {}
+        match (child(original_parent, path)?, child(copy_parent, path)?) {
+            (Some(_), _) if path.iter().count() > MAX_DEPTH => {
+                self.report(path, Scope::Entry, &TooDeep.to_string())
             }
+            (Some(original), Some(copy)) => {
+                // A changed name can lead to another directory.
+                let scope = if self.during.is_some() { Scope::Entry } else { Scope::Attributes };
+                self.inode(path, &original, &copy, scope)?;
+                if original.meta.is_dir() && copy.meta.is_dir() && !self.has_own_changes(&copy) {
+                    self.entries(path, &original, &copy)?;
+                }
+            }
+            (Some(_), None) => self.report(path, Scope::Entry, "the target lacks it"),
+            (None, Some(_)) => self.report(path, Scope::Entry, "only the target has it"),
+            (None, None) => {}
+        }
+        Ok(())
+    }
+
+    /// Whether the diff lists the changed names of this directory.
+    fn has_own_changes(&self, copy: &Node) -> bool {
+        self.during.is_some_and(|during| during.diff.changed.contains_key(&during.volume.inode(&copy.meta)))
+    }
+
+    /// `scope` applies to a difference between two directories.
+    fn inode(&mut self, path: &Path, original: &Node, copy: &Node, scope: Scope) -> Result<()> {
+        self.monitor.checkpoint()?;
+        if self.known.covers(path) || self.known.contains(path) {
+            return Ok(());
+        }
+        let scope = if original.meta.is_dir() && copy.meta.is_dir() { scope } else { Scope::Entry };
+        let difference = match self.during {
+            Some(_) => Ok((summary(&original.meta) != summary(&copy.meta)).then_some("the copy differs")),
+            None => self.difference(original, copy),
+        };
+        match difference {
+            Ok(None) => {}
+            Ok(Some(what)) => self.report(path, scope, what),
+            Err(error) => self.report(path, scope, &format!("cannot compare it: {error:#}")),
         }
         Ok(())
     }
@@ -102,8 +183,18 @@ impl Comparison<'_> {
         }
     }
 
-    fn report(&mut self, path: &Path, what: &'static str) {
-        self.differences += 1;
-        self.monitor.failed(path, &anyhow!(what));
+    fn report(&mut self, path: &Path, scope: Scope, what: &str) {
+        let cause = if self.during.is_some() {
+            "another process has changed the target during the run: "
+        } else {
+            ""
+        };
+        self.found.add(path, scope, format!("{cause}{what}"));
     }
+}
+
+/// What one `stat` says about an inode, as far as a copy has it too.
+fn summary(meta: &Metadata) -> impl PartialEq {
+    let size = if meta.is_dir() { 0 } else { meta.len() };
+    (meta.mode(), meta.uid(), meta.gid(), meta.mtime(), meta.mtime_nsec(), size)
 }

@@ -1,9 +1,10 @@
 //! The mirror's own directory in the target, and the entries that a mirror omits.
 //!
 //! 1. One run at a time changes a target (`two_runs_exclude_each_other`). The mount fences a run that has lost its lock.
+//! 2. A tree of any depth can be removed (`an_entry_that_cannot_be_copied_is_tried_again`).
 
-use std::ffi::OsStr;
-use std::fs::File;
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -14,10 +15,14 @@ use rustix::fs::{self, AtFlags, FlockOperation, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;
 
 use crate::fs::{Flags, Node, TRASH, is_trash};
+use crate::volume::random_digits;
 
 /// The name of the directory in the target's root.
-const DIRECTORY: &str = ".brickyard-mirror";
+pub(super) const DIRECTORY: &str = ".brickyard-mirror";
 const LOCK: &str = "lock";
+const POOL_PREFIX: &str = "pool-";
+/// The most levels that a removal holds open.
+const REMOVAL_DEPTH: usize = 64;
 /// Makes a mount reject this process's changes once its lock has ended (`docs/user/locks.md`).
 const GUARD_XATTR: &str = "user.brickyard.lock.guard";
 /// How long a run waits for the lock. The kernel releases that of a killed process in the background.
@@ -28,7 +33,7 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 pub(super) struct Workspace {
     /// The target's root.
     pub root: Node,
-    directory: Node,
+    pub directory: Node,
     lock: File,
 }
 
@@ -36,9 +41,7 @@ impl Workspace {
     pub fn lock(root: &Path) -> Result<Workspace> {
         let root = Node::open_directory(root)?;
         let directory = root.ensure_directory(DIRECTORY)?;
-        let is_private =
-            directory.meta.uid() == rustix::process::geteuid().as_raw() && directory.meta.mode() & 0o077 == 0;
-        ensure!(is_private, "other users can change {DIRECTORY}; remove it");
+        ensure!(is_private(&directory.meta), "other users can change {DIRECTORY}; remove it");
         // The guard of this process's previous run has ended with its lock.
         optional(fs::removexattr(directory.handle(), GUARD_XATTR)).context("cannot lift the guard")?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -58,13 +61,17 @@ impl Workspace {
 
     /// Creates the directory in which a run keeps the inodes that it has yet to place.
     pub fn create_pool(&self, name: &str) -> Result<Node> {
-        self.directory.ensure_directory(name)
+        self.directory.ensure_directory(format!("{POOL_PREFIX}{name}"))
     }
 
     /// Removes the pools of this run and of interrupted ones.
     pub fn remove_pools(&self) -> Result<()> {
-        let pools = self.directory.names()?.into_iter().filter(|name| name != LOCK);
-        pools.into_iter().try_for_each(|name| remove(&self.directory, &name))
+        self.remove_where(|name| name.starts_with(POOL_PREFIX))
+    }
+
+    pub fn remove_where(&self, is_done: impl Fn(&str) -> bool) -> Result<()> {
+        let done = self.directory.names()?.into_iter().filter(|name| name.to_str().is_some_and(&is_done));
+        done.into_iter().try_for_each(|name| remove(&self.directory, &name))
     }
 
     /// Makes all metadata operations of the mount durable. It fails if the lock was lost.
@@ -88,15 +95,49 @@ fn optional(result: Result<(), Errno>) -> Result<(), Errno> {
     }
 }
 
+/// Whether only the user of this process can enter a directory.
+pub(super) fn is_private(directory: &Metadata) -> bool {
+    directory.is_dir()
+        && directory.uid() == rustix::process::geteuid().as_raw()
+        && directory.mode() & 0o077 == 0
+}
+
+/// The workspace of a volume or of a snapshot, unless a user has made it.
+pub(super) fn directory(root: &Node) -> io::Result<Option<Node>> {
+    Ok(root.child(DIRECTORY)?.filter(|directory| is_private(&directory.meta)))
+}
+
 /// Removes an entry with everything below it, whatever their flags. It enters no other filesystem.
 pub(super) fn remove(parent: &Node, name: &OsStr) -> Result<()> {
+    let mut pending = vec![name.to_owned()];
+    while let Some(name) = pending.pop() {
+        remove_levels(parent, &name, REMOVAL_DEPTH, (parent, &mut pending))?;
+    }
+    Ok(())
+}
+
+/// Removes so many levels. It moves deeper directories to `top`, and adds their names there to `pending`.
+fn remove_levels(
+    parent: &Node,
+    name: &OsStr,
+    levels: usize,
+    (top, pending): (&Node, &mut Vec<OsString>),
+) -> Result<()> {
     let Some(node) = parent.child(name)? else { return Ok(()) };
     ensure!(node.meta.dev() == parent.meta.dev(), "another filesystem is mounted at {name:?}");
     Flags::clear(&node)?;
     if !node.meta.is_dir() {
         return Ok(fs::unlinkat(&parent.fd, name, AtFlags::empty())?);
     }
-    node.names()?.iter().try_for_each(|name| remove(&node, name))?;
+    if levels == 0 {
+        let moved = OsString::from(format!("{DIRECTORY}-{}{}", random_digits(), random_digits()));
+        parent.rename(name, top, &moved)?;
+        pending.push(moved);
+        return Ok(());
+    }
+    for name in node.names()? {
+        remove_levels(&node, &name, levels - 1, (top, pending))?;
+    }
     Ok(fs::unlinkat(&parent.fd, name, AtFlags::REMOVEDIR)?)
 }
 

@@ -83,8 +83,14 @@ impl<'a> Site<'a> {
     }
 }
 
+/// A closed root appears with the attributes that it will have once it is open.
 fn tree(root: &Path) -> Result<snapshot::Snapshot> {
-    snapshot::take_except(root, Some(".brickyard-mirror"))
+    let (mut tree, stand_in) =
+        (snapshot::take_except(root, Some(".brickyard-mirror"))?, root.join(".brickyard-mirror/root"));
+    if stand_in.exists() {
+        tree.extend(snapshot::take(&stand_in)?);
+    }
+    Ok(tree)
 }
 
 struct Pair<'a> {
@@ -132,10 +138,18 @@ impl<'a> Pair<'a> {
     fn run(&self) -> Result<Report> {
         let report = self.try_run(&self.options)?;
         snapshot::ensure_equal(&tree(self.source.volume.root())?, &tree(self.target.volume.root())?)?;
-        assert_eq!(report.differences, Some(0));
+        assert_eq!((report.failed, report.differences), (0, Some(0)));
         assert_eq!((self.source.roles()?, self.target.roles()?), (vec![Role::Source], vec![Role::Target]));
-        assert_eq!(fs::read_dir(self.target.volume.root().join(".brickyard-mirror"))?.count(), 1);
+        assert_eq!(fs::read_dir(self.target.volume.root().join(".brickyard-mirror"))?.count(), 2);
         Ok(report)
+    }
+
+    /// Runs the mirror, and a script in the target at the run's first step. Returns the failures.
+    fn run_beside(&self, script: &str) -> Result<Vec<String>> {
+        let mut script = Some(script);
+        let mut monitor = hook(|| script.take().map_or(Ok(()), |script| self.target.sh(script)));
+        mirror::run(&self.options, &self.source.volume, &self.target.volume, &mut monitor)?;
+        Ok(monitor.failures)
     }
 
     /// Does something with a limit on its steps. Returns whether it was interrupted.
@@ -226,30 +240,93 @@ fn a_planned_switch_needs_no_force() -> Result<()> {
         pair.reverse();
         pair.source.sh("echo more >> three")?;
         let report = pair.run()?;
-        assert_eq!((report.work.files, report.discarded), (1, None));
+        assert_eq!((report.work.files, report.overwritten), (1, None));
     }
     Ok(())
 }
 
 #[test]
-fn changes_in_the_target_need_force() -> Result<()> {
+fn changes_in_an_open_target_need_force() -> Result<()> {
     let fuse = Fuse::default();
     let mut pair = Pair::new(&fuse)?;
     pair.source.sh(FILL)?;
     for change in
         ["echo mine > mine", "echo mine > mine", "echo mine > two/file", "chmod 700 one", "rm -r one"]
     {
-        pair.target.sh(change)?;
+        pair.target.sh(&format!("chmod 755 .; {change}"))?;
         let changed = tree(pair.target.volume.root())?;
         pair.options.force = false;
         assert!(pair.refusal().contains("--force"), "{change}: {}", pair.refusal());
         snapshot::ensure_equal(&changed, &tree(pair.target.volume.root())?)?;
         pair.options.force = true;
-        let discarded = pair.target.snapshot(&pair.run()?.discarded.context("nothing was kept")?)?;
+        let discarded = pair.target.snapshot(&pair.run()?.discarded.pop().context("nothing was kept")?)?;
         let kept = tree(&pair.target.volume.path(&discarded)?)?;
         assert_eq!(snapshot::contents(&changed), snapshot::contents(&kept));
     }
     Ok(())
+}
+
+#[test]
+fn a_target_is_closed_until_its_promotion() -> Result<()> {
+    let fuse = Fuse::default();
+    let (pair, mut third) = (Pair::new(&fuse)?, Pair::new(&fuse)?);
+    pair.source.sh("chown 1234:5678 .; chmod 3775 .; setfacl -m u:42:rwx,d:u:43:rx .")?;
+    pair.target.sh("chown 99 .; setfacl -m u:42:rwx .")?;
+    pair.run()?;
+    let root = pair.target.volume.root().metadata()?;
+    assert_eq!((root.uid(), root.mode() & 0o777), (0, 0o700));
+
+    third.options.name = "onward".into();
+    mirror::run(&third.options, &pair.target.volume, &third.target.volume, &mut hook(|| Ok(())))?;
+    mirror::forget("onward", &third.target.volume)?;
+    mirror::forget("onward", &pair.target.volume)?;
+    assert_eq!(pair.target.volume.root().metadata()?.uid(), 0);
+    pair.promote()?;
+    for site in [&pair.target, &third.target] {
+        let found = snapshot::take_except(site.volume.root(), Some(".brickyard-mirror"))?;
+        snapshot::ensure_equal(&tree(pair.source.volume.root())?, &found)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn changes_in_a_closed_target_are_undone_and_reported() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh("echo original > file")?;
+    pair.run()?;
+    for round in 0..10 {
+        pair.target.sh("echo mine > file")?;
+        let Report { overwritten, discarded, .. } = pair.run()?;
+        assert_eq!((overwritten, discarded.len()), (Some("file".into()), usize::from(round < 8)));
+        for name in discarded {
+            assert_eq!(
+                fs::read(pair.target.volume.path(&pair.target.snapshot(&name)?)?.join("file"))?,
+                b"mine\n"
+            );
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn changes_during_a_run_are_found_and_repaired() -> Result<()> {
+    let (fuse, outside) = (Fuse::default(), tempfile::tempdir()?);
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh("mkdir a b c; echo 1 | tee a/file b/file c/file c/other; ln c/file link")?;
+    pair.run()?;
+    fs::write(outside.path().join("file"), "not the mirror's")?;
+    let before = snapshot::take(outside.path())?;
+    pair.source.sh("echo 2 | tee a/file a/new b/file")?;
+    let failures = pair.run_beside(&format!(
+        "rm -r a b/file c/other; ln -s {0} a; ln -s {0}/file b/file; echo mine >> link; touch c/stray",
+        outside.path().display()
+    ))?;
+    let paths = Vec::from_iter(failures.iter().filter_map(|failure| failure.split(':').next()));
+    assert_eq!(paths, ["c", "c/other", "c/stray", "link"], "{failures:?}");
+    pair.source.sh("mv c d")?;
+    pair.run()?;
+    snapshot::ensure_equal(&before, &snapshot::take(outside.path())?)
 }
 
 #[test]
@@ -299,38 +376,59 @@ fn a_resumed_run_keeps_the_finished_files() -> Result<()> {
 }
 
 #[test]
-fn a_run_leaves_a_snapshot_that_it_cannot_copy() -> Result<()> {
+fn an_entry_that_cannot_be_copied_is_tried_again() -> Result<()> {
     let fuse = Fuse::default();
-    let pair = Pair::diverged(&fuse)?;
-    pair.source.sh(&format!("mkdir -p {}", "d/".repeat(257)))?;
-    for _ in 0..2 {
-        assert!(pair.refusal().contains("cannot copy \"./d/d/"));
+    let mut pair = Pair::new(&fuse)?;
+    let (complete, deep) = (pair.run()?.snapshot, "d/".repeat(256));
+    pair.source.sh(&format!("mkdir -p {deep}; echo deep > {deep}file"))?;
+    for round in ["1", "2"] {
+        pair.source.sh(&format!("printf {round} > later"))?;
+        assert_eq!(pair.run_beside("")?, [format!("{deep}file: the path has more than 256 components")]);
+        assert_eq!(fs::read_to_string(pair.target.volume.root().join("later"))?, round);
+        assert_eq!(pair.target.roles()?, [Role::Fallback, Role::Target]);
     }
-    pair.ensure_copies_are_complete()?;
-    pair.source.sh("rm -r d")?;
+    pair.source.sh("mv d/d e")?;
+    pair.run()?;
+    assert!(pair.target.snapshot(&complete).is_err());
+
+    // The first site has an entry that the second one never got.
+    pair.source.sh(&format!("mkdir -p e/{}", "d/".repeat(256)))?;
+    assert_eq!(pair.try_run(&pair.options)?.failed, 1);
+    let promoted = pair.promote()?;
+    assert!(promoted.failed == 1 && promoted.fallback.is_some());
+    pair.reverse();
+    assert!(pair.refusal().contains("--force"));
+    pair.source.sh("rm -r e")?;
+    pair.options.force = true;
+    pair.try_run(&pair.options)?;
+    snapshot::ensure_equal(&tree(pair.source.volume.root())?, &tree(pair.target.volume.root())?)
+}
+
+#[test]
+fn hard_links_stay_joined_around_a_failed_entry() -> Result<()> {
+    let fuse = Fuse::default();
+    let (pair, deep) = (Pair::new(&fuse)?, "d/".repeat(257));
+    // The diff names the last link of a file.
+    pair.source.sh(&format!("mkdir -p {deep}; echo 1 | tee a b; ln a b {deep}"))?;
+    pair.try_run(&pair.options)?;
+    pair.source.sh("printf 2 > a")?;
+    assert_eq!(pair.try_run(&pair.options)?.failed, 1);
+    assert_eq!(fs::read(pair.target.volume.root().join("a"))?, b"2");
+    pair.source.sh("mv d/d/d e")?;
     pair.run().map(drop)
 }
 
 #[test]
 fn a_verification_finds_what_no_diff_shows() -> Result<()> {
     let fuse = Fuse::default();
-    let mut pair = Pair::diverged(&fuse)?;
-    let (mut is_done, target) = (false, &pair.target);
-    // A user writes to the target during a run.
-    let mut monitor = hook(|| match std::mem::replace(&mut is_done, true) {
-        false => target.sh("echo 0 | dd of=one/deep/large conv=notrunc status=none
-            echo stray > source/stray"),
-        true => Ok(()),
-    });
-    let report = mirror::run(&pair.options, &pair.source.volume, &target.volume, &mut monitor)?;
-    let expected = [
-        "deep/large: the contents differ",
-        "source: the attributes differ",
-        "source/stray: only the target has it",
-    ];
-    assert_eq!((report.differences, monitor.failures), (Some(3), expected.map(str::to_owned).to_vec()));
-    pair.options.full = true;
-    pair.run().map(drop)
+    let pair = Pair::diverged(&fuse)?;
+    // The run gives this file its time afterwards.
+    let failures = pair.run_beside("echo 0 | dd of=one/deep/large conv=notrunc status=none")?;
+    assert_eq!(failures, ["deep/large: the contents differ"]);
+    assert_eq!(pair.run()?.work.files, 1);
+    let full = pair.try_run(&Options { full: true, ..pair.options.clone() })?;
+    assert!(full.work.files > 1 && full.differences == Some(0));
+    Ok(())
 }
 
 #[test]

@@ -180,6 +180,13 @@ impl Volume for FakeVolume<'_> {
         Ok(diff)
     }
 
+    fn links(&self, snapshot: &Snapshot, inode: u64) -> Result<Vec<PathBuf>> {
+        let all = self.taken.borrow();
+        let inodes = &all[position(&all, snapshot)?].inodes;
+        let links = inodes.get(&inode).into_iter().flat_map(|(inode, _)| &inode.links);
+        Ok(links.map(|(parent, name)| inodes[parent].1.join(name)).collect())
+    }
+
     fn changed_ranges(
         &self,
         old: &Snapshot,

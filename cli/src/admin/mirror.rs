@@ -24,6 +24,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// By default a service lags after so many intervals, but not before [`MIN_DEFAULT_LAG`].
 const DEFAULT_LAG_INTERVALS: u32 = 3;
 const MIN_DEFAULT_LAG: Duration = Duration::from_secs(3600);
+/// The most entries that a run names.
+const MAX_NAMED: u64 = 100;
 
 /// Options of `brickyard mirror`.
 #[derive(Debug, Clone, Args)]
@@ -34,7 +36,7 @@ pub struct Options {
     /// The volume to copy
     #[arg(value_name = "SOURCE", required = true)]
     source: Option<PathBuf>,
-    /// The volume that gets the copy; it must be empty at the first run
+    /// The volume that gets the copy; it must be empty at the first run, and only root can enter it afterwards
     #[arg(value_name = "TARGET", required = true)]
     target: Option<PathBuf>,
     #[command(flatten)]
@@ -69,14 +71,14 @@ struct NameOption {
 
 #[derive(Debug, Clone, Subcommand)]
 enum Command {
-    /// Hand a target over to its users, to switch to its site
+    /// Open a target to its users, to switch to its site
     ///
-    /// It undoes an unfinished run, so that the volume equals its last complete copy. The mirror then refuses to change the
+    /// It undoes an unfinished run, so that the volume equals its last copy. The mirror then refuses to change the
     /// volume, but can run in the other direction. It needs no source.
     Promote(OneVolume),
     /// End a mirror in one of its volumes, and delete its snapshots there
     ///
-    /// Stop its service first, and run this for both volumes. The files stay.
+    /// Stop its service first, and run this for both volumes. The files stay, and users can enter a target again.
     Forget(OneVolume),
 }
 
@@ -101,18 +103,22 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     interval.ok_or_else(|| format!("give {} s or more", MIN_INTERVAL.as_secs()))
 }
 
-/// Runs `brickyard mirror`. The exit code is 1 if the verification finds a difference.
+/// Runs `brickyard mirror`. The exit code is 1 if an entry of the copy differs from the source.
 ///
 /// # Errors
-/// A volume is refused, or an entry cannot be copied. A service only logs these.
+/// A volume is refused, or a cluster fails. A service only logs these.
 pub fn run(options: &Options, log: &LogOptions) -> Result<ExitCode> {
     ensure!(rustix::process::geteuid().is_root(), "only root may run a mirror");
     match &options.command {
         Some(Command::Promote(OneVolume { dir, name })) => {
             let report = mirror::promote(&name.name, &open(dir)?, &mut Messages::new(dir))
                 .with_context(|| format!("cannot promote {}", shown(dir)))?;
-            print_discarded(&report);
-            println!("{} is writable, and continues from the snapshot {}", shown(dir), report.snapshot);
+            warnings(&report).iter().for_each(|warning| eprintln!("brickyard: {warning}"));
+            println!(
+                "{} is open to its users, and continues from the snapshot {}",
+                shown(dir),
+                report.snapshot
+            );
         }
         Some(Command::Forget(OneVolume { dir, name })) => {
             mirror::forget(&name.name, &open(dir)?)
@@ -150,7 +156,11 @@ fn copy(options: &Options, log: &LogOptions) -> Result<ExitCode> {
     }
     let report = once()?;
     print_report(&report, options.json);
-    Ok(if report.differences.unwrap_or(0) == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.failed + report.differences.unwrap_or(0) == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Repeats the runs until a signal ends the process. A run can be killed at any point, so no signal is caught.
@@ -158,15 +168,9 @@ fn serve(interval: Duration, once: impl Fn() -> Result<Report>) -> ! {
     loop {
         let begun = Instant::now();
         let pause = match once() {
-            Ok(Report { snapshot, differences: Some(differences @ 1..), .. }) => {
-                tracing::error!(
-                    snapshot,
-                    differences,
-                    "the copy differs from the source; repair it with --full"
-                );
-                interval
-            }
-            Ok(Report { snapshot, work, .. }) => {
+            Ok(report) => {
+                warnings(&report).iter().for_each(|warning| tracing::warn!("{warning}"));
+                let Report { snapshot, work, .. } = report;
                 let seconds = begun.elapsed().as_secs();
                 tracing::info!(
                     snapshot,
@@ -187,42 +191,61 @@ fn serve(interval: Duration, once: impl Fn() -> Result<Report>) -> ! {
     }
 }
 
-fn print_discarded(report: &Report) {
-    if let Some(name) = &report.discarded {
-        println!("the snapshot {name} keeps what was discarded; delete it when you no longer need it");
+/// What an administrator must know about a run or a promotion.
+fn warnings(report: &Report) -> Vec<String> {
+    let mut all = Vec::new();
+    if let Some(path) = &report.overwritten {
+        all.push(format!("the run has undone changes in the target, such as {}", shown(path)));
+        if report.discarded.is_empty() {
+            all.push("no snapshot keeps them, because the target has too many named *-discarded".to_owned());
+        }
     }
+    all.extend(report.discarded.iter().map(|name| {
+        format!("the snapshot {name} keeps what was discarded; delete it when you no longer need it")
+    }));
+    if report.failed > 0 {
+        all.push(format!("the mirror could not copy {}", show::counted(report.failed, "entry", "entries")));
+    }
+    if let Some(name) = report.fallback.as_ref().filter(|name| **name != report.snapshot) {
+        all.push(format!("the snapshot {name} keeps the copy from before these failures"));
+    }
+    if let Some(count @ 1..) = report.differences {
+        all.push(format!(
+            "the next run repairs {}",
+            show::counted(count, "entry that differs", "entries that differ")
+        ));
+    }
+    all
 }
 
 fn print_report(report: &Report, json: bool) {
-    let Report { snapshot, work, discarded, differences } = report;
+    let Report { snapshot, work, discarded, failed, differences, .. } = report;
+    warnings(report).iter().for_each(|warning| eprintln!("brickyard: {warning}"));
     if json {
         let object = json!({
             "snapshot": snapshot,
             "examined": work.examined,
             "files": work.files,
             "bytes": work.bytes,
+            "failed": failed,
             "discarded": discarded,
             "differences": differences,
         });
         return println!("{object}");
     }
-    print_discarded(report);
     let (examined, files) =
         (show::counted(work.examined, "entry", "entries"), show::counted(work.files, "file", "files"));
     println!("snapshot {snapshot}: examined {examined}, copied {} into {files}", units::size(work.bytes));
-    match differences {
-        Some(0) => println!("the copy equals the source"),
-        Some(count) => errors::report(&anyhow!(
-            "{}; repair the copy with --full",
-            show::counted(*count, "entry differs", "entries differ")
-        )),
-        None => {}
+    if (*failed, *differences) == (0, Some(0)) {
+        println!("the copy equals the source");
     }
 }
 
 /// Shows the progress of a run, and the differences that it finds.
 struct Messages<'a> {
     target: &'a Path,
+    /// The number of entries that have failed.
+    failed: u64,
     copied: (ProgressLine, u64),
     compared: (ProgressLine, u64),
 }
@@ -231,6 +254,7 @@ impl Messages<'_> {
     fn new(target: &Path) -> Messages<'_> {
         Messages {
             target,
+            failed: 0,
             copied: (ProgressLine::new("copying"), 0),
             compared: (ProgressLine::new("comparing"), 0),
         }
@@ -244,7 +268,10 @@ fn advance((line, done): &mut (ProgressLine, u64), bytes: u64) {
 
 impl backup::Monitor for Messages<'_> {
     fn failed(&mut self, path: &Path, error: &anyhow::Error) {
-        errors::report(&anyhow!("{}: {}", shown(&self.target.join(path)), errors::one_line(error)));
+        self.failed += 1;
+        if self.failed <= MAX_NAMED {
+            errors::report(&anyhow!("{}: {}", shown(&self.target.join(path)), errors::one_line(error)));
+        }
     }
 
     fn copied(&mut self, bytes: u64) {

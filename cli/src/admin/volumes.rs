@@ -84,6 +84,10 @@ impl backup::Volume for MountedVolume {
         Ok(diff)
     }
 
+    fn links(&self, snapshot: &Snapshot, inode: u64) -> Result<Vec<PathBuf>> {
+        Ok(self.0.paths(SnapshotId(snapshot.id), Ino(inode))?.iter().map(|path| relative(path)).collect())
+    }
+
     fn changed_ranges(
         &self,
         old: &Snapshot,

@@ -4,8 +4,10 @@ use anyhow::{Result, ensure};
 use brickyard_tests::fleet::{ALERTS, Fleet, LIMIT};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::inbox::{DESTINATIONS, Inbox};
-use brickyard_tests::{HostCluster, wait};
+use brickyard_tests::{HostCluster, Run, Shape, wait};
 use rustix::process::Signal;
+
+use crate::hosts_clocks::FakeClock;
 
 /// A cluster with a dashboard on its first machine.
 struct Watched {
@@ -125,4 +127,48 @@ fn failovers_metrics_and_a_hung_mount_are_announced() -> Result<()> {
     w.fleet.nodes[0].mount.signal(Signal::CONT)?;
     w.inbox.expect("resolved", "mount_down", "RESOLVED: ")?;
     w.dashboard.stop()
+}
+
+#[test]
+fn a_mirror_runs_as_a_service_and_late_snapshots_raise_alerts() -> Result<()> {
+    let mut storage = HostCluster::prepare_with_bricks(Shape { bricks: 1, replicas: 1 })?;
+    let file = storage.workshop().path().join("clock");
+    let clock = FakeClock::give(&mut storage.namespace, file, 0)?;
+    storage.namespace.stop()?;
+    storage.namespace.start()?;
+    storage.start_mount()?;
+    let rules = "[rule]\nmirror_lag.after = '0s'\nsnapshot_late.after = '0s'\nclock_skew.enabled = false\n";
+    let w = Watched::start(storage, 1, rules)?;
+    let node = &w.fleet.nodes[0];
+    node.sh(r#"mkdir home copy; brickyard volume create home; brickyard volume create copy; echo first > home/file
+        echo "command = ['brickyard', 'mirror', '$PWD/home', '$PWD/copy', '--every', '10s']" > /var/lib/mirror.toml
+        brickyard service add /var/lib/mirror.toml"#)?;
+    node.until("cat copy/.snapshots/*Z-????????/file", "first")?;
+    node.sh("echo second > home/file")?;
+    node.until("cat copy/.snapshots/*Z-????????/file", "second")?;
+    node.until("brickyard snapshot list copy", "mirror:mirror:target@3600")?;
+    node.sh("brickyard service remove mirror")?;
+
+    node.until("brickyard mirror home copy --alert-after 1s", "examined")?;
+    // Each volume has an alert, and the two need not begin in the same second.
+    node.until("brickyard alert list | grep -c '^mirror_lag:/work/'", "2")?;
+    node.sh("brickyard mirror home copy --alert-after 0s")?;
+    node.until("brickyard alert list | grep -c '^mirror_lag'", "0")?;
+
+    // No snapshot is taken while a writer is partitioned.
+    let (storage, log) = (&w.fleet.storage, w.fleet.storage.mountpoint().join("work/home/log"));
+    node.sh("brickyard snapshot schedule home minutely=2")?;
+    node.until("ls home/.snapshots", "minutely-")?;
+    let writer = Run::sh("while :; do echo line; sleep 0.05; done >> $LOG").env("LOG", &log).start()?;
+    wait::until_true("the writer writes", LIMIT, || Ok(log.metadata().is_ok_and(|meta| meta.len() > 0)))?;
+    storage.client().cut()?;
+    clock.set(600)?;
+    let listed = node.until("brickyard alert list", "snapshot_late:/work/home");
+    storage.client().heal()?;
+    drop(writer);
+    listed?;
+    node.until("brickyard alert list | grep -c '^snapshot_late'", "0")?;
+    let Watched { mut dashboard, fleet, .. } = w;
+    dashboard.stop()?;
+    fleet.finish()
 }

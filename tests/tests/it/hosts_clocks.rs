@@ -11,11 +11,11 @@ use brickyard_tests::{HostCluster, Run, Shape, wait};
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// The system clock of a process, as an offset in a file that libfaketime reads.
-struct FakeClock(PathBuf);
+pub struct FakeClock(PathBuf);
 
 impl FakeClock {
     /// It applies from the next start of the process.
-    fn give(process: &mut Process, file: PathBuf, offset_s: i64) -> Result<Self> {
+    pub fn give(process: &mut Process, file: PathBuf, offset_s: i64) -> Result<Self> {
         let library =
             Run::sh("ls /usr/lib/*/faketime/libfaketimeMT.so.1").ok().context("faketime is not installed")?;
         process.set_env("LD_PRELOAD", &library.text());
@@ -26,7 +26,7 @@ impl FakeClock {
         clock.set(offset_s).map(|()| clock)
     }
 
-    fn set(&self, offset_s: i64) -> Result<()> {
+    pub fn set(&self, offset_s: i64) -> Result<()> {
         let draft = self.0.with_extension("new");
         fs::write(&draft, format!("{offset_s:+}"))?;
         Ok(fs::rename(draft, &self.0)?)

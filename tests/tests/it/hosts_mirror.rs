@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::{binary, unmount_below};
+use brickyard_tests::run::NOBODY;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::setting;
 use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, tree, wait};
@@ -22,7 +23,7 @@ const FILL: &str = "mkdir -p a/deep b many frozen; head -c 5M /dev/urandom > a/d
     chown -h 1234:5678 tool dangling b; chmod 6755 tool; setfattr -n user.note -v x a/deep/large b
     setfattr -n security.capability -v 0x0100000200200000000000000000000000000000 tool
     setfacl -m u:42:r a/file; setfacl -d -m g:43:rx b; touch -h -d '2001-02-03 04:05:06.789' dangling b
-    echo fixed > frozen/file; chattr +i frozen/file frozen";
+    echo fixed > frozen/file; chattr +i frozen/file frozen; chmod 1777 .";
 /// It can be repeated. `$N` is the round.
 const CHANGE: &str =
     "mv a/deep deep; mv a b/a; mv b/a/file deep/file; mv b/a a; mv deep a/deep; mv a/deep/file a/file
@@ -32,12 +33,12 @@ const CHANGE: &str =
     rm -rf new-$((N - 1)); mkdir new-$N; for n in {1..20}; do seq $((n * N * 50)) > new-$N/$n; done
     chattr -i frozen frozen/file; echo $N >> frozen/file; touch frozen/$N; chattr +i frozen/file frozen
     setfattr -n user.note -v $N a; chown $N tool; chmod 4755 tool";
-/// What the system's tools say about a tree, apart from the mirror's own directory.
-const DESCRIBE: &str = r#"all() { find . -path ./.brickyard-mirror -prune -o "$@"; }
+/// What the system's tools say about a tree, apart from its root and the mirror's own directory.
+const DESCRIBE: &str = r#"all() { find . -mindepth 1 -path ./.brickyard-mirror -prune -o "$@"; }
     all -printf '%p %y %m %U %G %T@ %l\n' | sort; all ! -type d -printf '%p %n %s\n' | sort
     all -print0 | sort -z | xargs -0 getfattr -h -d -m - -e hex
     all \( -type f -o -type d \) -print0 | sort -z | xargs -0 lsattr -d
-    all -type f -print0 | sort -z | xargs -0 sha256sum; all -samefile link -print | sort"#;
+    all -samefile link -print | sort"#;
 
 fn sh(dir: &Path, script: &str) -> Result<String> {
     let done = Run::bash(script).cwd(dir).env("B", binary()?).ok()?;
@@ -60,6 +61,9 @@ fn ensure_equal(original: &Path, copy: &Path) -> Result<()> {
     let [expected, found] = [sh(original, DESCRIBE)?, sh(copy, DESCRIBE)?];
     let difference = expected.lines().zip(found.lines()).find(|(expected, found)| expected != found);
     ensure!(expected == found, "the trees differ, first in {difference:?}");
+    let compare = "rsync -naHAXci --delete --exclude=/.brickyard-mirror ./ $COPY/";
+    let listed = Run::sh(compare).cwd(original).env("COPY", copy).ok()?.text();
+    ensure!(listed.lines().all(|line| line.ends_with(" ./")), "rsync finds differences:\n{listed}");
     for name in ["holes", "a/deep/large"] {
         let [expected, found] = [extents(&original.join(name))?, extents(&copy.join(name))?];
         ensure!(expected == found, "{name} has the extents {found:?} instead of {expected:?}");
@@ -215,12 +219,19 @@ fn a_site_switches_over_and_back() -> Result<()> {
         Ok(lag(sites.near.status_json()?) && lag(sites.far.status()?))
     })?;
     let health = sites.near.command("health")?.args(["storage", "--data"]).arg(sites.near.data()).run()?;
-    ensure!(health.text().contains("the mirror `mirror` of /home has finished no run"), "{}", health.text());
+    ensure!(
+        health.text().contains("the mirror `mirror` of /home has made no complete copy"),
+        "{}",
+        health.text()
+    );
 
     File::options().write(true).open(sites.source.join("a/deep/large"))?.write_all_at(&[7; 8192], 1 << 20)?;
     sh(&sites.source, "mv many renamed; mv renamed many; mv a/deep/large large; mv large a/deep/large")?;
     let report = sites.run(&["--alert-after", "0s"])?;
     ensure!(report["bytes"] == 8192 && !lag(sites.near.status_json()?), "{report}");
+
+    let as_user = |dir: &Path| Run::as_user(NOBODY, "touch").arg(dir.join("of-a-user")).run();
+    ensure!(as_user(&sites.target)?.error_text().contains("Permission denied"));
 
     // The first site fails during a run.
     sites.change()?;
@@ -229,6 +240,7 @@ fn a_site_switches_over_and_back() -> Result<()> {
     let promoted = wait::until("the killed run has lost its lock", LIMIT, promote)?;
     let snapshot = promoted.split_whitespace().last().context("no snapshot")?;
     ensure_equal(&sites.source.join(".snapshots/.raw").join(snapshot), &sites.target)?;
+    as_user(&sites.target)?.success()?;
     sites.ensure_refused("promoted")?;
     sh(&sites.source, "echo unsent > unsent")?;
 
@@ -236,7 +248,7 @@ fn a_site_switches_over_and_back() -> Result<()> {
     sites.change()?;
     sites.ensure_refused("--force")?;
     let report = sites.run(&["--force", "--verify"])?;
-    let discarded = report["discarded"].as_str().context("nothing was kept")?;
+    let discarded = report["discarded"][0].as_str().context("nothing was kept")?;
     tree::hash_file(&sites.target.join(".snapshots").join(discarded).join("unsent"))?;
 
     sh(&sites.target, "$B mirror promote .")?;

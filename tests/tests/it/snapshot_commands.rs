@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::run::NOBODY;
-use brickyard_tests::{Cluster, Options, Run, tree, wait};
+use brickyard_tests::{Cluster, Options, Run, rot, seed, tree, wait};
 use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -223,6 +223,30 @@ fn a_killed_backup_leaves_no_snapshot() -> Result<()> {
     let report = wait::until("the killed backup has lost its lock", LIMIT, || Ok(site.json(BACKUP).ok()))?;
     ensure!(site.snapshots()? == [report["snapshot"].as_str().context("no snapshot")?]);
     site.sh("diff -r own $LOCAL/backup/current")?;
+    site.cluster.finish()
+}
+
+#[test]
+fn a_lost_block_fails_one_file() -> Result<()> {
+    const MIRROR: &str = "brickyard mirror . ../copy";
+    let mut site = Site::start(Options { bricks: Some(1), replicas: Some(1), ..Options::default() })?;
+    site.cluster.allow_log("WARN");
+    site.cluster.allow_log("ERROR");
+    site.sh(&format!(
+        "mkdir ../copy; brickyard volume create ../copy; head -c 6M /dev/urandom > file; cp -p file $LOCAL/old; {MIRROR}"
+    ))?;
+    std::fs::write(site.cluster.workshop().path().join("new"), seed::bytes(7, 0, 2 << 20))?;
+    let rewrite = "dd if=$LOCAL/new of=file bs=2M seek=2 conv=notrunc,fsync";
+    site.sh(&format!("printf x | dd of=file conv=notrunc; {rewrite}; echo copied > other"))?;
+    site.cluster.stop()?;
+    for brick in std::fs::read_dir(site.cluster.data().join("bricks"))? {
+        ensure!(rot::flip_in(&brick?.path(), &seed::bytes(7, 1 << 20, 64))? > 0);
+    }
+    site.cluster.up()?;
+
+    site.ensure_refused(0, MIRROR, "copy/file: Input/output error")?;
+    site.sh("cmp other ../copy/other; cmp $LOCAL/old ../copy/file; test ! ../copy/file -nt $LOCAL/old")?;
+    site.sh(&format!("{rewrite}; {MIRROR} --verify; cmp file ../copy/file"))?;
     site.cluster.finish()
 }
 

@@ -34,7 +34,7 @@ fn problems(status: &SnapshotStatus) -> Vec<Problem> {
     }
     for ((path, name), age_s) in lagging_mirrors(status) {
         let message =
-            format!("the mirror `{name}` of {path} has finished no run for {}", units::duration(age_s));
+            format!("the mirror `{name}` of {path} has made no complete copy for {}", units::duration(age_s));
         problems.push(Problem { kind: Kind::MirrorLag, subject: format!("{path}:{name}"), message });
     }
     if status.merges > 0 && status.workers == 0 {
@@ -121,7 +121,7 @@ mod tests {
             String::new(),
             "2 volumes, 9 snapshots, 0 being freed, 1 merge pending".to_owned(),
             format!("the scheduled snapshot of /data is {} late", units::duration(600)),
-            format!("the mirror `b` of /home has finished no run for {}", units::duration(7200)),
+            format!("the mirror `b` of /home has made no complete copy for {}", units::duration(7200)),
             "deleted snapshots keep their space, because no mount with an unrestricted credential runs"
                 .to_owned(),
         ];
