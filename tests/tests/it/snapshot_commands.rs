@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::binary;
+use brickyard_tests::cluster::link_binary;
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::{Cluster, Options, Run, rot, seed, tree, wait};
 use serde_json::Value;
@@ -23,7 +23,7 @@ impl Site {
     fn start(options: Options) -> Result<Site> {
         let cluster = Cluster::start(options)?;
         let (home, bin) = (cluster.dir("home")?, cluster.workshop().dir("bin")?);
-        std::fs::copy(binary()?, bin.join("brickyard"))?;
+        link_binary(&bin.join("brickyard"))?;
         let site = Site { cluster, home, path: format!("{}:{}", bin.display(), std::env::var("PATH")?) };
         site.sh(&format!("brickyard volume create .; install -d -o {NOBODY} -g {NOBODY} own"))?;
         Ok(site)

@@ -1,7 +1,8 @@
-//! `./dev bench snapshots`: the cost of [`taking`] a snapshot, the [`overhead`] of having some, and a mirror's run.
+//! `./dev bench snapshots`: the cost of [`taking`] a snapshot, the [`overhead`] of having some, and [`large`] files.
 //!
 //! Each part has its own cluster, with four bricks and two replicas. Each host is a network namespace.
 
+mod large;
 mod overhead;
 mod taking;
 
@@ -12,7 +13,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use brickyard_benches::measure::median;
 use brickyard_tests::cluster::binary;
 use brickyard_tests::run::Done;
 use brickyard_tests::{HostCluster, Run, Shape, janitor, seed};
@@ -36,9 +36,12 @@ struct Options {
     /// The size of a stream, and of the file with layers
     #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..))]
     stream_mib: u64,
-    /// The size of the mirror's file
+    /// The size of the file that is copied and mirrored
     #[arg(long, value_name = "N", default_value_t = 10_240, value_parser = clap::value_parser!(u64).range(1..))]
-    mirror_mib: u64,
+    large_mib: u64,
+    /// The replicas in the mirror's target, each of which stores that file in full
+    #[arg(long, value_name = "N", default_value_t = SHAPE.replicas)]
+    target_replicas: u32,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -51,6 +54,8 @@ enum Part {
     Writes,
     /// Random reads through 16 layers
     Layers,
+    /// `cp` of a large file
+    Clone,
     /// A mirror's run after 1 MiB has changed
     Mirror,
 }
@@ -69,7 +74,8 @@ fn run() -> Result<()> {
             Part::Pause => taking::pause(&mut cluster, &options),
             Part::Writes => overhead::writes(&cluster, &options),
             Part::Layers => overhead::layers(&cluster, &options),
-            Part::Mirror => mirror(&cluster, &options),
+            Part::Clone => large::copy(&cluster, &options),
+            Part::Mirror => large::mirror(&cluster, &options),
         }?;
         finish(cluster)?;
     }
@@ -99,36 +105,4 @@ fn write_file(path: &Path, mib: u64) -> Result<File> {
     (0..mib).try_for_each(|number| file.write_all_at(&block, number * MIB as u64))?;
     file.sync_all()?;
     Ok(file)
-}
-
-/// The traffic is that on the link of each mount, in both directions.
-fn mirror(first: &HostCluster, options: &Options) -> Result<()> {
-    let second = HostCluster::start(SHAPE)?;
-    let (source, target) = (create_volume(first, "volume")?, create_volume(&second, "volume")?);
-    let file = write_file(&source.join("large"), options.mirror_mib)?;
-    let run = || Run::new(binary()?).arg("mirror").arg(&source).arg(&target).limit(LIMIT).ok();
-    let traffic =
-        |cluster: &HostCluster| anyhow::Ok(cluster.mount.sent_bytes()? + cluster.mount.received_bytes()?);
-    let whole = run()?.took.as_secs_f64();
-    let (mut seconds, mut mib) = (Vec::new(), [Vec::new(), Vec::new()]);
-    for round in 0..options.rounds {
-        let offset = options.mirror_mib * round / options.rounds * MIB as u64;
-        file.write_all_at(&seed::bytes(2 + round, 0, MIB), offset)?;
-        file.sync_all()?;
-        let before = [traffic(first)?, traffic(&second)?];
-        seconds.push(run()?.took.as_secs_f64());
-        for (side, cluster) in [first, &second].into_iter().enumerate() {
-            mib[side].push((traffic(cluster)? - before[side]) as f64 / MIB as f64);
-        }
-    }
-    Run::new("cmp").arg(source.join("large")).arg(target.join("large")).limit(LIMIT).ok()?;
-    println!(
-        "a mirror of a file of {} MiB: the first run {whole:.1} s; after a change of 1 MiB {:.2} s, with {:.2} MiB on the \
-         source's link and {:.2} MiB on the target's",
-        options.mirror_mib,
-        median(&seconds),
-        median(&mib[0]),
-        median(&mib[1])
-    );
-    finish(second)
 }
