@@ -8,14 +8,16 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::thread::{Scope, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::kernel::{Mapping, own_files};
-use brickyard_tests::{seed, wait};
+use brickyard_tests::{Run, seed, wait};
 use rustix::fs::{
     FallocateFlags, IFlags, OFlags, XattrFlags, fallocate, fcntl_setfl, ioctl_setflags, sendfile, setxattr,
 };
+use rustix::io::retry_on_intr;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::Signal;
 
@@ -28,7 +30,7 @@ const PAGE: usize = 4096;
 fn sent(file: &File) -> Result<Vec<u8>> {
     let (sender, mut receiver) = UnixStream::pair()?;
     let mut offset = 0;
-    while sendfile(&sender, file, Some(&mut offset), 8 * PAGE)? > 0 {}
+    while retry_on_intr(|| sendfile(&sender, file, Some(&mut offset), 8 * PAGE))? > 0 {}
     drop(sender);
     let mut bytes = Vec::new();
     receiver.read_to_end(&mut bytes)?;
@@ -82,6 +84,61 @@ fn a_size_that_returns_to_its_old_value_reaches_the_kernel() -> Result<()> {
             grow(&reader, &other)?;
             other.set_len(SIZE as u64)?;
         }
+    }
+    cluster.finish()
+}
+
+/// Starts a thread with a real-time priority on one processor, and waits until it sleeps in a system call or has ended.
+fn start_call<'scope, T: Send + 'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    (processor, priority): (usize, u32),
+    call: libc::c_long,
+    work: impl FnOnce() -> Result<T> + Send + 'scope,
+) -> Result<ScopedJoinHandle<'scope, Result<T>>> {
+    let (started, start) = std::sync::mpsc::channel();
+    let thread = scope.spawn(move || {
+        let id = rustix::thread::gettid().as_raw_nonzero();
+        Run::sh(&format!("taskset -cp {processor} {id} && chrt --fifo -p {priority} {id}")).ok()?;
+        started.send(id)?;
+        work()
+    });
+    // A thread that has failed reports that when it is joined.
+    let Ok(id) = start.recv() else { return Ok(thread) };
+    let sleeps = || {
+        fs::read_to_string(format!("/proc/self/task/{id}/syscall"))
+            .is_ok_and(|text| text.starts_with(&format!("{call} ")))
+    };
+    wait::until_true("the call sleeps", LIMIT, || Ok(thread.is_finished() || sleeps()))?;
+    Ok(thread)
+}
+
+/// The kernel's size is too large after another host's truncation, and each append raises it. Recent kernels drop the
+/// pages of an append after its reply, so the appender waits for the read. The priorities then run the appender before
+/// the reader, and both before the mount.
+#[test]
+fn an_append_that_waits_for_a_read_shows_no_padding() -> Result<()> {
+    const SIZE: usize = 2 * PAGE + 800;
+    let (mut cluster, [here, there]) = two_mounts()?;
+    cluster.allow_log("WARN");
+    let processor = rustix::thread::sched_getcpu();
+    Run::sh(&format!("taskset -acp {processor} {}", cluster.mount.pid()?)).ok()?;
+    for round in 0..3 {
+        let path = here.join(round.to_string());
+        fs::write(&path, [1; 3 * PAGE])?;
+        let (reader, appender) = (File::open(&path)?, File::options().append(true).open(&path)?);
+        open(&there.join(round.to_string()))?.set_len(SIZE as u64)?;
+        let append = || Ok((&appender).write_all(&[1; 8])?);
+        append()?;
+        cluster.mount.signal(Signal::STOP)?;
+        let found = std::thread::scope(|scope| -> Result<Vec<u8>> {
+            let appending = start_call(scope, (processor, 2), libc::SYS_write, append);
+            let reading = start_call(scope, (processor, 1), libc::SYS_sendfile, || sent(&reader));
+            cluster.mount.signal(Signal::CONT)?;
+            appending?.join().ok().context("the appender has panicked")??;
+            reading?.join().ok().context("the reader has panicked")?
+        })?;
+        ensure_bytes(&found, &vec![1; found.len().clamp(SIZE + 8, SIZE + 16)])?;
+        ensure_bytes(&fs::read(&path)?, &[1; SIZE + 16])?;
     }
     cluster.finish()
 }

@@ -140,7 +140,7 @@ impl WriteLease {
 
     /// The kernel is between two calls of `write`.
     pub(crate) fn end_append(&mut self) {
-        (self.next_part_until, self.is_spent) = (None, true);
+        (self.next_part_until, self.is_spent) = (None, self.is_end_requested);
     }
 
     /// What an operation has to do before it may write.
@@ -243,6 +243,8 @@ mod tests {
         let start = Instant::now();
         let (mut lease, now) = (held(WriteMode::Exclusive, start), start + MIN_HOLD);
         assert!(!lease.request_end_of_append(now), "no append is under way");
+        lease.end_append();
+        assert!(matches!(lease.next(Need::Exclusive, now), Next::Proceed(_)), "nobody waits for the lease");
         lease.used(true, start);
         assert_eq!([start, now, now].map(|now| lease.request_end_of_append(now)), [false, true, false]);
         assert!(matches!(lease.next(Need::Exclusive, now), Next::Proceed(_)), "the next part");

@@ -1,17 +1,15 @@
 //! Delays the reply to a change until the kernel may apply it.
 //!
 //! 1. A change is recorded only when no reader holds the size. The mirror lets reads end early until then.
-//! 2. The mirror learns when the reply has been sent, however long that took.
 
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Instant;
 
 use super::POLL_PERIOD;
 use super::file::CachedFile;
 use super::mirror::{Change, Purge};
 
-/// A change that has succeeded. It is dropped after its reply.
+/// A change that has succeeded, and has no reply yet.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct PendingChange {
@@ -32,24 +30,13 @@ impl PendingChange {
     }
 
     /// Waits until the reply may be sent.
-    pub(crate) async fn ready(mut self) -> Self {
+    pub(crate) async fn ready(mut self) {
         while self.purge.is_pending() {
             tokio::time::sleep(POLL_PERIOD).await;
             self.purge = self.file.try_record(self.change);
         }
         if let Poll::Ready(Some(purge)) = self.purge {
             self.file.purge(self.change, purge).await;
-            self.purge = Poll::Ready(None);
-        }
-        self
-    }
-}
-
-impl Drop for PendingChange {
-    /// Rule 2.
-    fn drop(&mut self) {
-        if self.purge.is_ready() {
-            self.file.mirror().answered(Instant::now());
         }
     }
 }

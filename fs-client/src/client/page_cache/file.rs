@@ -2,9 +2,12 @@
 //!
 //! 1. A request that holds a locked page never waits for the turn, and waits only a limited time for the kernel.
 //! 2. A read whose size cannot be corrected fails (`tests`: `reads_are_right_on_mounts_of_an_ordinary_user`).
+//! 3. A page is padded only when no change can raise the size past its data
+//!    (`tests`: `an_append_that_waits_for_a_read_shows_no_padding`).
 
 use std::io;
 use std::ops::Range;
+use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -25,6 +28,8 @@ use crate::locked;
 const CORRECTION_LIMIT: Duration = Duration::from_secs(60);
 /// The waits of a read that ends early for the kernel to lower its size, in milliseconds.
 const LOWERING_WAITS_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 160, 250, 250];
+/// A correction waits so long for the inode's lock, and then does without. `lseek` holds it while it waits for the size.
+const INODE_LOCK_WAIT: Duration = Duration::from_millis(30);
 /// A change waits so long for a page that another request has locked.
 const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 
@@ -118,7 +123,7 @@ impl CachedFile {
 
     /// The same after any update that the read needs.
     pub(crate) async fn start_read(self: &Arc<Self>) -> Result<Attr, Error> {
-        let (begun, mut turn) = (Instant::now(), None);
+        let (begun, mut turn, mut has_locked) = (Instant::now(), None, false);
         let deadline = begun + CORRECTION_LIMIT;
         loop {
             let (attr, content) = self.client.content(&self.inode).await?;
@@ -130,6 +135,10 @@ impl CachedFile {
                 turn = Some(self.turn.clone().lock_owned().await);
                 continue;
             };
+            if self.mirror().may_exceed(attr.size) && !std::mem::replace(&mut has_locked, true) {
+                turn = Some(self.lock_inode(held, attr.size).await);
+                continue;
+            }
             match self.update(held, attr.size, Some(content), deadline).await? {
                 Ok(()) => {
                     self.mirror().size_is_right(&content);
@@ -140,6 +149,33 @@ impl CachedFile {
                 Err(error) => return Err(self.uncorrected(begun, &error)),
             }
         }
+    }
+
+    /// Lets the changes in progress end, and keeps the inode's lock until the turn ends. An append that waited for the
+    /// turn instead would keep its offset, and raise the corrected size again.
+    async fn lock_inode(&self, mut turn: OwnedMutexGuard<()>, size: u64) -> OwnedMutexGuard<()> {
+        let (until, mut call) = (Instant::now() + INODE_LOCK_WAIT, None);
+        while self.awaits_change(size, &mut call) && Instant::now() < until {
+            drop(turn);
+            turn = self.turn.clone().lock_owned().await;
+            tokio::time::sleep(POLL_PERIOD).await;
+        }
+        turn
+    }
+
+    /// Whether a change may still raise the kernel's size past this one. The first such answer starts `call`.
+    fn awaits_change(&self, size: u64, call: &mut Option<Receiver<()>>) -> bool {
+        let may_exceed = self.mirror().may_exceed(size);
+        if may_exceed && call.get_or_insert_with(|| self.kernel.lock_inode(self.inode.ino)).try_recv().is_ok()
+        {
+            self.changes_have_ended();
+        }
+        may_exceed
+    }
+
+    /// Rule 3. One of the mount's own threads has the inode's lock.
+    pub(crate) fn changes_have_ended(&self) {
+        self.mirror().changes_have_ended();
     }
 
     /// Rule 2.
@@ -189,6 +225,8 @@ impl CachedFile {
     pub(crate) async fn show(self: &Arc<Self>, size: u64) -> Result<(), Error> {
         if !self.try_show(size) {
             let turn = self.turn.clone().lock_owned().await;
+            // The next `stat` then needs no correction.
+            self.awaits_change(size, &mut None);
             if let Err(error) = self.update(turn, size, None, Instant::now()).await? {
                 tracing::debug!(%error, "could not correct the kernel's size of a file");
             }
@@ -253,7 +291,7 @@ impl CachedFile {
         let mut mirror = self.mirror();
         self.kernel.void_replies(self.inode.ino);
         let size = probe.size()?;
-        mirror.measured(size, Instant::now());
+        mirror.measured(size);
         Ok(size)
     }
 
@@ -305,7 +343,7 @@ impl CachedFile {
     }
 
     /// The same in any case. The kernel pads a short reply with zeros, so such a reply waits until the kernel's size
-    /// has fallen. Returns `None` if it does not fall: a write that waits for one of these pages prevents that.
+    /// has fallen. Returns `None` if it may not stay there: a write that waits for one of these pages prevents that.
     pub(crate) async fn fill(
         self: &Arc<Self>,
         file: &Arc<File>,
@@ -341,8 +379,9 @@ impl CachedFile {
     fn lower_size(&self, end: u64, wait: Duration) -> io::Result<()> {
         let probe = self.kernel.probe(self.inode.ino)?;
         // The fetch cannot be awaited. After it has set the size, it waits for the pages of this read.
-        let (until, mut fetch) = (Instant::now() + wait, None);
+        let (until, mut fetch, mut call) = (Instant::now() + wait, None, None);
         loop {
+            self.awaits_change(end, &mut call);
             if probe.size()? > end {
                 fetch.get_or_insert_with(|| probe.fetch());
             } else {

@@ -8,13 +8,14 @@
 //! 3. The size rises only after the page at the old end is dropped (`the_last_page_goes_before_the_size_rises`).
 //! 4. A page that is read during its write is dropped (`a_page_that_is_read_during_its_write_is_dropped`).
 //! 5. Only a correction lowers the size after another client's truncation (`only_a_correction_lowers_the_size`).
-//! 6. The upper bound covers a change for as long as its reply is delayed (`a_delayed_reply_keeps_the_upper_bound`).
+//! 6. The upper bound covers a change until its call has released the inode's lock
+//!    (`a_change_keeps_the_upper_bound_until_its_call_has_ended`).
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use super::reads::Reads;
-use super::{APPLIED_WITHIN, page_bytes, page_start};
+use super::{page_bytes, page_start};
 use crate::client::file::{Content, ContentToken, Progress};
 
 /// A read that has started goes on within this time.
@@ -39,7 +40,8 @@ impl Bounds {
     }
 }
 
-/// An operation of this kernel that has succeeded. The kernel applies its effect on the size without a check.
+/// An operation of this kernel that has succeeded. The kernel applies its effect on the size without a check, at any time
+/// until the call releases the inode's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     /// A write through the pages. The offset of an append is where the kernel expects the data.
@@ -48,7 +50,7 @@ pub(crate) enum Change {
     Direct { end: u64 },
     /// `fallocate`. The end is 0 if it keeps the size.
     Allocate { end: u64 },
-    /// `SETATTR`, with the size in its reply.
+    /// `SETATTR` or `LINK`, with the size in its reply.
     Attributes { size: u64, truncates: bool },
 }
 
@@ -92,10 +94,8 @@ pub(super) struct Mirror {
     sizes: Bounds,
     /// The last size that the kernel was allowed to take.
     allowed: u64,
-    /// The size from the last changes, and the time of their last reply. No notification voids it.
-    unchecked: Option<(u64, Instant)>,
-    /// The changes that are recorded and have no reply yet.
-    unanswered: usize,
+    /// The change that the kernel may have yet to apply. No notification voids it.
+    unapplied: Option<Change>,
     /// [`Progress::foreign_writes`] when the size was last right. While that count stays, the size lacks only changes
     /// that are in progress.
     size_at: Option<u64>,
@@ -117,8 +117,7 @@ impl Mirror {
             reread: None,
             sizes: Bounds::UNKNOWN,
             allowed: 0,
-            unchecked: None,
-            unanswered: 0,
+            unapplied: None,
             size_at: None,
             written_to: 0,
             read_at: None,
@@ -143,6 +142,16 @@ impl Mirror {
             size_at: (sizes == Bounds::exactly(now.size)).then_some(now.foreign_writes),
             ..Mirror::unknown()
         }
+    }
+
+    /// The change that may outlast all handles, because its call needs none.
+    pub(super) fn unapplied_attributes(&self) -> Option<Change> {
+        self.unapplied.filter(|change| matches!(change, Change::Attributes { .. }))
+    }
+
+    /// Takes over such a change from before the first open.
+    pub(super) fn after(self, unapplied: Option<Change>) -> Mirror {
+        Mirror { unapplied, ..self }
     }
 
     /// The kernel has used a handle.
@@ -300,11 +309,8 @@ impl Mirror {
     }
 
     /// The kernel has this size, and the replies so far are void.
-    pub(super) fn measured(&mut self, size: u64, now: Instant) {
-        if self.unanswered == 0 {
-            self.unchecked.take_if(|(unchecked, at)| *unchecked == size || now >= *at + APPLIED_WITHIN);
-        }
-        let high = self.unchecked.map_or(size, |(unchecked, _)| unchecked.max(size));
+    pub(super) fn measured(&mut self, size: u64) {
+        let high = self.unapplied.map_or(size, |change| change.end().max(size));
         if high < self.sizes.high {
             self.reads.size_fell(high);
         }
@@ -338,8 +344,10 @@ impl Mirror {
             self.sizes = Bounds { low, high: self.sizes.high.max(end) };
             self.allowed.max(end)
         };
-        let earlier = self.unchecked.filter(|_| self.unanswered > 0).map_or(0, |(size, _)| size);
-        (self.unchecked, self.unanswered) = (Some((end.max(earlier), now)), self.unanswered + 1);
+        // Direct writes can run in parallel. Any other change has the inode's lock alone, so earlier calls have ended.
+        if !(matches!(change, Change::Direct { .. }) && self.may_exceed(end)) {
+            self.unapplied = Some(change);
+        }
         let mut to = u64::MAX;
         if let Change::Write { offset, appends, .. } = change {
             if end - offset >= page_bytes() {
@@ -362,10 +370,14 @@ impl Mirror {
         from.map(|from| Purge { to, ..self.purge(from, size) })
     }
 
-    /// Rule 6. The kernel has the reply to a recorded change.
-    pub(super) fn answered(&mut self, now: Instant) {
-        self.unanswered -= 1;
-        self.unchecked = self.unchecked.map(|(size, _)| (size, now));
+    /// Whether a change may still raise the kernel's size past this one.
+    pub(super) fn may_exceed(&self, size: u64) -> bool {
+        self.unapplied.is_some_and(|change| change.end() > size)
+    }
+
+    /// Rule 6. No call that changes the file is in progress.
+    pub(super) fn changes_have_ended(&mut self) {
+        self.unapplied = None;
     }
 }
 
@@ -374,6 +386,7 @@ mod tests {
     use wire::id::DataVersion;
     use wire::meta::Timestamp;
 
+    use super::super::reads::CHECKS_SIZE_WITHIN;
     use super::*;
 
     /// The content after so many grants to other clients.
@@ -404,30 +417,50 @@ mod tests {
         mirror.read_pages(first.clone());
         mirror.read_pages(second.clone());
         assert!(!mirror.pad(&first, 10));
-        mirror.measured(10, now);
+        mirror.measured(10);
         assert!(mirror.pad(&first, 10));
         mirror.end_read(&first, now);
-        let later = now + 10 * APPLIED_WITHIN;
+        let later = now + 10 * CHECKS_SIZE_WITHIN;
         assert!(mirror.holds(append, later) && !mirror.holds(Change::Direct { end: 10 }, later));
         mirror.end_read(&second, later);
-        assert!(mirror.holds(append, later) && !mirror.holds(append, later + APPLIED_WITHIN));
+        assert!(mirror.holds(append, later) && !mirror.holds(append, later + CHECKS_SIZE_WITHIN));
     }
 
-    /// Rule 6. The reply waits for a locked page, or the mount is paused.
+    /// Rule 6. Another client has truncated the file. The writer waits for the page of the read that is to be padded.
     #[test]
-    fn a_delayed_reply_keeps_the_upper_bound() {
+    fn a_change_keeps_the_upper_bound_until_its_call_has_ended() {
         let now = Instant::now();
-        let (mut mirror, later) = (read_file(now), now + 10 * APPLIED_WITHIN);
-        mirror.changed(Change::Direct { end: 90 }, progress(2, 5), now);
-        mirror.changed(Change::Direct { end: 8 }, progress(2, 8), now);
-        mirror.answered(now);
-        mirror.measured(8, later);
-        assert!(!mirror.may_pad(8));
-        mirror.answered(later);
-        mirror.measured(8, later);
-        assert!(!mirror.may_pad(8), "the writer has not run yet");
-        mirror.measured(8, later + APPLIED_WITHIN);
-        assert!(mirror.may_pad(8));
+        for change in [
+            Change::Direct { end: 90 },
+            Change::Write { offset: 80, end: 90, appends: false },
+            Change::Allocate { end: 90 },
+            Change::Attributes { size: 90, truncates: false },
+        ] {
+            let mut mirror = read_file(now);
+            mirror.changed(change, progress(2, 8), now);
+            // The kernel may have had the same size before the change.
+            for size in [8, 90, 8] {
+                mirror.measured(size);
+                assert!(mirror.may_exceed(8) && !mirror.may_pad(8), "{change:?}");
+            }
+            mirror.changes_have_ended();
+            assert!(!mirror.may_pad(8), "the kernel may have applied the change since the measurement");
+            mirror.measured(8);
+            assert!(mirror.may_pad(8));
+        }
+    }
+
+    /// Rule 6. A truncation waits for the pages of a read while it holds the lock.
+    #[test]
+    fn only_a_call_that_has_the_lock_alone_ends_earlier_changes() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        mirror.changed(Change::Direct { end: 90 }, progress(1, 90), now);
+        mirror.changed(Change::Direct { end: 8 }, progress(1, 90), now);
+        assert!(mirror.may_exceed(89) && mirror.unapplied_attributes().is_none());
+        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        let reopened = read_file(now).after(mirror.unapplied_attributes());
+        assert!([mirror, reopened].iter().all(|mirror| mirror.may_exceed(4) && !mirror.may_exceed(5)));
     }
 
     /// Rule 1.
@@ -441,7 +474,7 @@ mod tests {
             mirror.show(next.token.size);
             mirror.purged(mirror.purge(0, next.token.size), Some(&next));
             assert_eq!(mirror.may_read(&next, now), next.token.size == 10, "the kernel may ignore a size");
-            mirror.measured(next.token.size, now);
+            mirror.measured(next.token.size);
             assert!(mirror.may_read(&next, now));
             mirror.fill(page_bytes());
         }
@@ -470,17 +503,9 @@ mod tests {
         assert!(
             mirror.changed(Change::Attributes { size: 0, truncates: true }, progress(1, 0), now).is_none()
         );
-        mirror.answered(now);
         assert!(mirror.may_pad(10) && !mirror.may_pad(0));
-        mirror.measured(0, now);
+        mirror.measured(0);
         assert!(mirror.may_pad(0));
-
-        mirror.changed(Change::Write { offset: 10, end: 20, appends: true }, progress(2, 10), now);
-        mirror.answered(now);
-        mirror.measured(10, now);
-        assert!(!mirror.may_pad(10), "the kernel has yet to add the append");
-        mirror.measured(10, now + APPLIED_WITHIN);
-        assert!(mirror.may_pad(10));
     }
 
     /// Rule 3.

@@ -22,7 +22,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use wire::id::Ino;
 use wire::meta::{Attr, FileKind};
@@ -43,10 +43,6 @@ const MAX_CLOSED_FILES: usize = 1 << 18;
 const SIZE_SLOTS: usize = 4096;
 /// The pause between two renewals of the leases of open files that have pages.
 const RENEWAL_PERIOD: Duration = Duration::from_secs(1);
-/// A request that a notification has made void gets its reply within this time.
-const REPLY_WITHIN: Duration = Duration::from_secs(60);
-/// A thread applies a reply within this time. It does so when it runs again.
-const APPLIED_WITHIN: Duration = Duration::from_millis(120);
 /// The pause between two checks of the kernel's size, or of whether it may rise.
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 
@@ -73,8 +69,11 @@ pub(crate) trait Kernel: std::fmt::Debug + Send + Sync {
     /// Opens a file through the mount. It blocks, and fails with `TimedOut` while the kernel cannot walk the path.
     fn probe(&self, ino: Ino) -> io::Result<Box<dyn Probe + '_>>;
 
-    /// Has [`Client::end_append`] called when no `write` of the file is in progress. It never blocks.
-    fn report_end_of_write(&self, ino: Ino);
+    /// Has a thread take the inode's lock, which each change holds, and send a request with it. The mount then calls
+    /// [`Client::end_append`] and [`CachedFile::changes_have_ended`]. It never blocks.
+    ///
+    /// The receiver gets a message if the kernel refuses the call without a request, as on a read-only mount.
+    fn lock_inode(&self, ino: Ino) -> Receiver<()>;
 }
 
 /// A file that the mount has opened through itself.
@@ -86,19 +85,29 @@ pub(crate) trait Probe {
     fn fetch(&self) -> Receiver<io::Result<u64>>;
 }
 
+/// The sizes that the kernel may have of a closed file. Replies only widen them, because the kernel may ignore any reply.
+#[derive(Debug, Clone, Copy)]
+struct Slot {
+    ino: Ino,
+    sizes: Bounds,
+    unapplied: Option<Change>,
+}
+
 #[derive(Debug)]
 struct Table {
     /// Each with the number of its handles.
     open: HashMap<Ino, (Arc<CachedFile>, usize)>,
     /// The content of which the kernel may have pages.
     closed: HashMap<Ino, ContentToken>,
-    /// The sizes in the last replies about closed files, and the time until which a new reply only widens them.
-    sizes: Vec<Option<(Ino, Bounds, Instant)>>,
+    slots: Vec<Option<Slot>>,
 }
 
 impl Table {
-    fn slot(&mut self, ino: Ino) -> &mut Option<(Ino, Bounds, Instant)> {
-        &mut self.sizes[ino.0 as usize % SIZE_SLOTS]
+    /// The slot of a file. A file that has none takes it from another, and starts with `sizes`.
+    fn slot(&mut self, ino: Ino, sizes: Bounds) -> &mut Slot {
+        let slot = &mut self.slots[ino.0 as usize % SIZE_SLOTS];
+        slot.take_if(|slot| slot.ino != ino);
+        slot.get_or_insert(Slot { ino, sizes, unapplied: None })
     }
 }
 
@@ -113,10 +122,10 @@ pub(crate) struct PageCache {
 
 impl PageCache {
     pub(crate) fn new(client: Client, kernel: Arc<dyn Kernel>) -> Self {
-        let table = Table { open: HashMap::new(), closed: HashMap::new(), sizes: vec![None; SIZE_SLOTS] };
+        let table = Table { open: HashMap::new(), closed: HashMap::new(), slots: vec![None; SIZE_SLOTS] };
         // The client outlives the mount, and must not keep its device open.
         let weak = Arc::downgrade(&kernel);
-        client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| it.report_end_of_write(ino)));
+        client.follow_appends(move |ino| weak.upgrade().iter().for_each(|it| drop(it.lock_inode(ino))));
         Self { client, kernel, table: Mutex::new(table) }
     }
 
@@ -146,17 +155,25 @@ impl PageCache {
 
     /// Records attributes before a reply, unless they are those of an open file. Returns that file.
     pub(crate) fn show_if_closed(&self, attr: &Attr) -> Option<Arc<CachedFile>> {
+        self.record_if_closed(attr, None)
+    }
+
+    /// Records attributes before a reply to `SETATTR` or `LINK`, which the kernel applies without a check.
+    pub(crate) fn show_unchecked(&self, attr: &Attr, truncates: bool) -> Option<PendingChange> {
+        let change = Change::Attributes { size: attr.size, truncates };
+        self.record_if_closed(attr, Some(change)).map(|file| PendingChange::new(file, change))
+    }
+
+    fn record_if_closed(&self, attr: &Attr, change: Option<Change>) -> Option<Arc<CachedFile>> {
         if attr.kind != FileKind::File {
             return None;
         }
-        let (mut table, now) = (locked(&self.table), Instant::now());
+        let mut table = locked(&self.table);
         if let Some((file, _)) = table.open.get(&attr.ino) {
             return Some(file.clone());
         }
-        let slot = table.slot(attr.ino);
-        let crossing = slot.filter(|(ino, _, until)| *ino == attr.ino && now < *until);
-        let (_, sizes, until) = crossing.unwrap_or((attr.ino, Bounds::exactly(attr.size), now));
-        *slot = Some((attr.ino, sizes.with(attr.size), until.max(now + APPLIED_WITHIN)));
+        let slot = table.slot(attr.ino, Bounds::exactly(attr.size));
+        (slot.sizes, slot.unapplied) = (slot.sizes.with(attr.size), change.or(slot.unapplied));
         None
     }
 
@@ -167,10 +184,7 @@ impl PageCache {
 
     /// Records a notification about a file before it is sent. The kernel may ignore the size in the next reply.
     pub(crate) fn voiding(&self, ino: Ino) {
-        let mut table = locked(&self.table);
-        let slot = table.slot(ino);
-        let sizes = slot.filter(|slot| slot.0 == ino).map_or(Bounds::UNKNOWN, |slot| slot.1);
-        *slot = Some((ino, sizes, Instant::now() + REPLY_WITHIN));
+        locked(&self.table).slot(ino, Bounds::UNKNOWN);
     }
 
     /// Counts a new handle. Returns whether the kernel of a shared mount is to keep its pages, which it never does
@@ -185,11 +199,11 @@ impl PageCache {
             return token.is_some() && cached.mirror().token() == token;
         }
         let is_kept = table.closed.remove(&ino).is_some_and(|closed| Some(closed) == token);
-        let sizes = table.slot(ino).filter(|slot| slot.0 == ino).map_or(Bounds::UNKNOWN, |slot| slot.1);
+        let Slot { sizes, unapplied, .. } = *table.slot(ino, Bounds::UNKNOWN);
         // A new file has no token.
         let has_pages = is_kept || (self.client.sharing() == Sharing::Sole && file.token.is_some());
         let mirror = Mirror::opened(file.token, has_pages, sizes, file.inode.state().progress());
-        table.open.insert(ino, (self.cached_file(file, mirror), 1));
+        table.open.insert(ino, (self.cached_file(file, mirror.after(unapplied)), 1));
         is_kept
     }
 
@@ -212,13 +226,13 @@ impl PageCache {
         if was_delivered {
             mirror.confirm_open();
         }
-        let (token, sizes) = (mirror.token(), mirror.sizes());
+        let (token, sizes, unapplied) = (mirror.token(), mirror.sizes(), mirror.unapplied_attributes());
         drop(mirror);
         if !is_last {
             return;
         }
         table.open.remove(&ino);
-        *table.slot(ino) = Some((ino, sizes, Instant::now() + APPLIED_WITHIN));
+        *table.slot(ino, sizes) = Slot { ino, sizes, unapplied };
         if let Some(token) = token.filter(|_| self.client.sharing() == Sharing::Shared) {
             if table.closed.len() >= MAX_CLOSED_FILES {
                 table.closed.clear();

@@ -129,10 +129,9 @@ fn answer_nothing(reply: Reply, result: Result<(), Error>) {
 
 /// Sends the reply to a change when the kernel may apply it.
 async fn after(change: Option<PendingChange>, answer: impl FnOnce()) {
-    let _change = match change {
-        Some(change) => Some(change.ready().await),
-        None => None,
-    };
+    if let Some(change) = change {
+        change.ready().await;
+    }
     answer();
 }
 
@@ -395,8 +394,14 @@ impl Adapter {
             }
             O::Link { node, name: entry } => {
                 let entry = or_reply!(reply, name(entry));
-                let recheck = self.recheck(caller, self.ino(node));
-                self.spawn_entry(reply, |client| async move { recheck.link(&client, ino, &entry).await });
+                let (recheck, pages) = (self.recheck(caller, self.ino(node)), self.pages.clone());
+                self.spawn_entry(reply, |client| async move {
+                    let attr = recheck.link(&client, ino, &entry).await?;
+                    if let Some(change) = pages.show_unchecked(&attr, false) {
+                        change.ready().await;
+                    }
+                    Ok(attr)
+                });
             }
             O::Open { flags } => self.open(request.pid, ino, flags, reply),
             O::Create { name, flags, mode, umask } => {

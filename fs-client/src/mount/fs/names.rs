@@ -7,7 +7,7 @@ use wire::meta::{AttrChanges, FileKind, KernelCheck, RenameMode};
 use wire::status::FsError;
 
 use super::{Adapter, after, snapshots};
-use crate::client::{Change, PendingChange, is_virtual};
+use crate::client::is_virtual;
 use crate::config::Sharing;
 use crate::error::Error;
 use crate::mount::caching::Validity;
@@ -231,8 +231,7 @@ impl Adapter {
                 (Sharing::Shared, None) => recheck.set_attr(&client, changes).await,
             };
             let attr = or_reply!(reply, done);
-            let change = Change::Attributes { size: attr.size, truncates: size.is_some() && !cleans_up };
-            let change = pages.show_if_closed(&attr).map(|file| PendingChange::new(file, change));
+            let change = pages.show_unchecked(&attr, size.is_some() && !cleans_up);
             let answer = move || {
                 lent.note(&attr, ReplyKind::Set);
                 reply.attr(valid.of(attr.kind), &attr);

@@ -68,10 +68,17 @@ impl Adapter {
                 self.lent.count_lookup(ino);
                 reply.entry(ino.0, Duration::ZERO, Duration::ZERO, &file.void_lookup());
             }
-            // `removexattr` holds the file's lock.
+            // `removexattr` holds the file's lock, and keeps it until an update of the size has ended.
             _ => {
                 self.client.end_append(Ino(request.node));
-                reply.error(Errno::OPNOTSUPP);
+                let Some(file) = self.pages.get(Ino(request.node)) else {
+                    return reply.error(Errno::OPNOTSUPP);
+                };
+                file.changes_have_ended();
+                self.spawn(reply, |_, reply| async move {
+                    file.until_updated().await;
+                    reply.error(Errno::OPNOTSUPP);
+                });
             }
         }
     }

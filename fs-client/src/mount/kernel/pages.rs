@@ -1,4 +1,4 @@
-//! Drops the kernel's pages, reads and refreshes its size of a file, and finds the end of a `write`.
+//! Drops the kernel's pages, reads and refreshes its size of a file, and takes the lock that a change holds.
 //!
 //! FUSE has no message that lowers a size or ends a call. The mount therefore opens the file through its own private
 //! directory (`fs/private.rs`), and makes system calls on it.
@@ -17,6 +17,7 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags, statx};
+use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 use wire::id::Ino;
@@ -157,17 +158,20 @@ impl Kernel for KernelPages {
         Ok(Box::new(OwnFile { asks: Some(asks), thread: Some(thread), _running }))
     }
 
-    fn report_end_of_write(&self, ino: Ino) {
-        // The call needs no permission, and takes the lock that an append holds. The mount always refuses it.
-        let lock = |file: OwnedFd| {
-            Ok(rustix::fs::removexattr(
-                format!("/proc/thread-self/fd/{}", file.as_raw_fd()),
-                "system.brickyard",
-            )?)
+    fn lock_inode(&self, ino: Ino) -> Receiver<()> {
+        let (refused, refusal) = channel();
+        // The call needs no permission. The mount always answers it with `EOPNOTSUPP`.
+        let lock = move |file: OwnedFd| {
+            let path = format!("/proc/thread-self/fd/{}", file.as_raw_fd());
+            if rustix::fs::removexattr(path, "system.brickyard") != Err(Errno::OPNOTSUPP) {
+                // The caller need not wait for this message.
+                let _ = refused.send(());
+            }
         };
-        if let Err(error) = self.with_file(ino, move |file| drop(file.and_then(lock))) {
-            tracing::warn!(%error, "could not ask the kernel for the end of an append");
+        if let Err(error) = self.with_file(ino, move |file| drop(file.map(lock))) {
+            tracing::warn!(%error, "could not ask the kernel for the end of a write");
         }
+        refusal
     }
 }
 
