@@ -6,14 +6,16 @@
 //!    (`grant_expires_by_the_clock_of_its_leader`).
 //! 3. A stale read needs a grant from a server whose state is of the brick's leader term, or newer
 //!    (`stale_grant_allows_only_stale_reads_of_its_term`).
-//! 4. Other callers cost one test of their certificate's restrictions.
+//! 4. A client reads a lower layer only through all layers above it, so it gets no bytes that have been overwritten
+//!    (`lower_layers_are_read_only_through_the_higher_ones`).
+//! 5. Other callers cost one test of their certificate's restrictions.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, Need};
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantValidity, LeaderTime, Verifier};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, Need, StaleRead};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantValidity, LeaderTime, Verifier};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Peer;
@@ -83,7 +85,8 @@ pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(
         return Ok(());
     }
     for need in needs.ok_or(Status::Denied)? {
-        let grant = call.grants.iter().find(|grant| grant.claims.covers(need)).ok_or(NEEDS_GRANT)?;
+        let fits = |claims: &GrantClaims| claims.covers(need) && skips_no_layer(request, need, claims);
+        let grant = call.grants.iter().find(|grant| fits(&grant.claims)).ok_or(NEEDS_GRANT)?;
         check_origin(cluster, peer, grant)?;
         let is_valid = match grant.claims.validity {
             validity if is_stale_read => allows_stale_read(validity, &map),
@@ -95,6 +98,24 @@ pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(
         }
     }
     Ok(())
+}
+
+/// Rule 4. A write counts too, because the head can complete its blocks from the lower layers.
+fn skips_no_layer(request: &BrickRequest, need: Need, claims: &GrantClaims) -> bool {
+    let (top, below) = match (request, need) {
+        (
+            BrickRequest::ReadLayers(Added((_, read)))
+            | BrickRequest::StaleRead { read: StaleRead::Layers(Added(read)), .. },
+            Need::Read(_),
+        ) => match read.layers.split_first() {
+            Some((top, below)) => (top.data, below),
+            None => return true,
+        },
+        (BrickRequest::Write { below, .. }, Need::Write(top, _)) => (top, &below[..]),
+        (_, Need::Read(top)) => (top, &[][..]),
+        _ => return true,
+    };
+    top == claims.ino && below.iter().map(|layer| &layer.data).eq(claims.below.iter().take(below.len()))
 }
 
 /// Removes the digests from a listing. They would let a client that may only write a file test guesses of its content.
@@ -150,9 +171,52 @@ async fn leader_time(cluster: &Cluster, clock: u64) -> Result<LeaderTime, Status
 
 #[cfg(test)]
 mod tests {
-    use wire::id::{ClusterId, MapEpoch};
+    use wire::brick::{ChainRef, Extent, LayerQuery, LayerRead, WriteOp, WriterId};
+    use wire::chunk::ChunkKey;
+    use wire::grant::Right;
+    use wire::id::{CallSeq, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId};
+    use wire::layer::ChunkLayer;
 
     use super::*;
+
+    #[test]
+    fn lower_layers_are_read_only_through_the_higher_ones() {
+        let (chain, session) = (ChainRef { id: ChainId(1), epoch: ChainEpoch(1) }, SessionId(3));
+        let validity = GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 });
+        let claims = GrantClaims {
+            holder: NodeId([1; 16]),
+            ino: Ino(9),
+            below: vec![Ino(8), Ino(7)],
+            right: Right::Read,
+            validity,
+        };
+        let passes = |request: &BrickRequest| {
+            Need::of(request)
+                .is_some_and(|needs| needs.into_iter().all(|need| skips_no_layer(request, need, &claims)))
+        };
+        let key = |ino| ChunkKey { ino: Ino(ino), index: 0 };
+        let write = |change, below: Vec<ChunkLayer>| {
+            let (writer, below) = (WriterId { session, seq: CallSeq(1) }, below.into());
+            BrickRequest::Write { chain, key: key(9), writer, answered_below: CallSeq(0), change, below }
+        };
+        let lists: [(&[u64], bool); 5] =
+            [(&[9, 8, 7], true), (&[9, 8], true), (&[9, 7], false), (&[9, 7, 8], false), (&[8, 7], false)];
+        for (list, expected) in lists {
+            let layers =
+                Vec::from_iter(list.iter().map(|data| ChunkLayer { data: Ino(*data), visible_bytes: 9 }));
+            let overlay = write(WriteOp::Write { offset: 0 }, layers[1..].to_vec());
+            let query = LayerQuery::Bytes(Extent { offset: 0, len: 1 });
+            let read = BrickRequest::ReadLayers(Added((chain, LayerRead { index: 0, layers, query })));
+            for request in read.to_stale_read().into_iter().chain([read, overlay]) {
+                assert_eq!(passes(&request), expected, "{request:?}");
+            }
+        }
+        for ino in [9, 8] {
+            let read = BrickRequest::Read { chain, key: key(ino), offset: 0, len: 1 };
+            let clone = write(WriteOp::Clone { from: key(ino), offset: 0, len: 4096 }, Vec::new());
+            assert_eq!([passes(&read), passes(&clone)], [ino == 9; 2]);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn grant_expires_by_the_clock_of_its_leader() {

@@ -26,7 +26,7 @@ use super::apply::{Publication, check_range, prepare_with_repair, publish, range
 use super::forward::{Ack, forward_all, rejection};
 use super::pipeline::Pipelined;
 use super::replies::Reply;
-use super::{Writes, clone};
+use super::{Writes, clone, inherit};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::version_of;
@@ -58,12 +58,20 @@ pub struct Request<'a> {
 pub async fn write(
     writes: &Writes,
     map: MapEpoch,
-    request: Request<'_>,
-    payload: Bytes,
+    mut request: Request<'_>,
+    mut payload: Bytes,
 ) -> Result<BrickReply, Status> {
     let Request { chain, key, writer, change, .. } = request;
     check_range(key, &change, &payload)?;
     writes.cluster.admit(map, chain, Access::Write).await?;
+    if let WriteOp::Overlay(Added(overlay)) = change
+        && let Some(whole) =
+            Box::pin(inherit::complete(&writes.reads, map, &request, overlay, &payload)).await?
+    {
+        check_range(key, &change, &whole)?;
+        // The replicas may have the client's payload already.
+        (payload, request.fed) = (whole, None);
+    }
     writes.cluster.throttle().await?;
     let _locks = clone::lock_chunks(&writes.disk, key, change).await?;
     // This comes before the session check, so a write of an ended session is either rejected or known to be in flight.

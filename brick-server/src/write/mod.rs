@@ -7,6 +7,7 @@ pub mod cancel;
 mod clone;
 mod forward;
 pub mod head;
+mod inherit;
 mod payloads;
 pub mod pipeline;
 pub mod replica;

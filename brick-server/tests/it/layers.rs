@@ -11,7 +11,7 @@ use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::status::Status;
 use wire::version::Added;
 
-use crate::support::{CHAIN, Cluster, flip, key, status};
+use crate::support::{CHAIN, Cluster, flip, key, status, until};
 
 const BLOCK: usize = 4096;
 const LOWER: ChunkKey = ChunkKey { ino: Ino(1), index: 0 };
@@ -127,4 +127,37 @@ async fn cancelled_write_never_applies() {
     for brick in [0, 1] {
         assert_eq!(&cluster.read(brick, chunk, 0, 6).await[..], b"sealed");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn head_completes_the_blocks_of_a_client_that_cannot_read() {
+    let cluster = Cluster::pair().await;
+    cluster.write(LOWER, 0, &[1; 4 * BLOCK]).await;
+    growth(&cluster, overlay(BLOCK + 5, 10, false), &[&[0; 5][..], &[2; 10]].concat()).await;
+    growth(&cluster, overlay(2 * BLOCK + 5, BLOCK, true), &[0; 5]).await;
+    let mut expected = vec![1; 4 * BLOCK];
+    expected[BLOCK + 5..BLOCK + 15].fill(2);
+    expected[2 * BLOCK + 5..3 * BLOCK + 5].fill(0);
+    for brick in [0, 1] {
+        cluster.until_readable(&[brick]).await;
+        let read = read_of(&cluster, layers(), 0, 4 * BLOCK as u32);
+        assert!(cluster.call(brick, read, Bytes::new()).await.unwrap().1 == expected, "at brick {brick}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_read_goes_through_the_layers() {
+    let cluster = Cluster::pair().await;
+    cluster.write(LOWER, 0, &[1; 3 * BLOCK]).await;
+    cluster.change(UPPER, overlay(0, BLOCK, true), &[]).await;
+    cluster.change(UPPER, overlay(BLOCK, BLOCK, false), &[2; BLOCK]).await;
+    expect(&cluster, 0, [0, 2, 1, 0]).await;
+    cluster.namespace.be_silent(true);
+    let request = read_of(&cluster, layers(), 0, 4 * BLOCK as u32).to_stale_read().unwrap();
+    until("the brick serves stale reads", || async {
+        let Ok((_, found)) = cluster.call(0, request.clone(), Bytes::new()).await else { return false };
+        assert!(found == [[0; BLOCK], [2; BLOCK], [1; BLOCK]].concat());
+        true
+    })
+    .await;
 }

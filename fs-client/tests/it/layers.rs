@@ -1,7 +1,7 @@
 //! Files in layers, against a model that copies the whole file at each snapshot.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, OpenOptions};
@@ -10,6 +10,7 @@ use wire::brick::BrickRequest;
 use wire::fuzz::Random;
 use wire::id::Ino;
 use wire::layer::RETIRED_LAYER_LIFETIME;
+use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::status::Status;
 use wire::version::LAYERS;
 
@@ -102,7 +103,8 @@ impl Scene {
         let is_used = self.snapshots.iter().any(|(other, _)| namespace.layers_of(*other)[0].data == unused);
         let depth = namespace.layers_of(self.ino).iter().position(|layer| layer.data == unused).unwrap();
         if !is_used && depth > 0 {
-            namespace.merge([FIRST, SECOND][self.random.below(2) as usize], self.ino, depth - 1).await;
+            let worker = [FIRST, SECOND][self.random.below(2) as usize];
+            namespace.merge(worker, (self.ino, depth - 1), self.random.one_in(2)).await;
         }
     }
 
@@ -204,7 +206,7 @@ async fn reads_outlive_merges() {
     }
     client.write_at(&file, 2 * CHUNK, b"top").await.unwrap();
     assert_eq!(&client.read_at(&file, 0, 7).await.unwrap()[..], b"new new");
-    let job = cluster.namespace.merge(FIRST, file.ino(), 1).await;
+    let job = cluster.namespace.merge(FIRST, (file.ino(), 1), false).await;
     sleep(RETIRED_LAYER_LIFETIME).await;
     cluster.world.trim(job.upper.data, 0);
     client.write_at(&file, 0, b"the").await.unwrap();
@@ -253,4 +255,59 @@ async fn lease_is_kept_until_a_failed_write_is_cancelled() {
     assert_eq!(cluster.world.cancelled.lock().unwrap().len(), 1);
     sleep(delay).await;
     assert_eq!(cluster.world.changes.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_is_released_at_last_if_the_head_stays_unreachable() {
+    let cluster = start().await;
+    let client =
+        cluster.client_with(ClientConfig { deadline: Duration::from_secs(1), ..cluster.config() }).await;
+    let file = create(&client, "live").await;
+    let ino = file.ino();
+    cluster.world.fault(|_, _| Some(Fault::Refuse(Status::Busy)));
+    client.write_at(&file, 0, b"lost").await.unwrap();
+    client.fsync(&file).await.unwrap_err();
+    // The close may report the error again.
+    let _ = client.release(file).await;
+    sleep(Duration::from_secs(290)).await;
+    assert!(cluster.namespace.is_leased(ino));
+    until("the release", || !cluster.namespace.is_leased(ino)).await;
+}
+
+/// The restored namespace may let clients write the job's destination.
+#[tokio::test(start_paused = true)]
+async fn rollback_ends_a_merge() {
+    let cluster = start().await;
+    let client = cluster.patient_client(0).await;
+    let ino = create(&client, "live").await.ino();
+    write_synced(&client, ino, 0, b"old").await;
+    snapshot(&cluster, &client, ino, "snapshot").await;
+    write_synced(&client, ino, 0, b"new").await;
+    let (changes, attempts) = (cluster.world.changes.load(Ordering::SeqCst), Arc::new(AtomicU64::new(0)));
+    let counted = attempts.clone();
+    cluster.world.fault(move |_, request| {
+        let is_write = matches!(request, BrickRequest::Write { .. });
+        counted.fetch_add(is_write.into(), Ordering::SeqCst);
+        is_write.then_some(Fault::Refuse(Status::Busy))
+    });
+    cluster.namespace.send_job(FIRST, cluster.namespace.merge_job(ino, 0));
+    until("the first attempt", || attempts.load(Ordering::SeqCst) > 0).await;
+    cluster.world.map.send_modify(|map| map.epoch.0 += ROLLBACK_EPOCH_GAP);
+    sleep(Duration::from_secs(10)).await;
+    cluster.world.heal();
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(cluster.world.changes.load(Ordering::SeqCst), changes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn truncation_uncounts_the_inherited_data_of_a_sparse_file() {
+    let cluster = start().await;
+    let client = cluster.patient_client(0).await;
+    let ino = create(&client, "live").await.ino();
+    for offset in [0, CHUNK, 3 * CHUNK] {
+        write_synced(&client, ino, offset, &pattern(1, 3 * 4096)).await;
+    }
+    snapshot(&cluster, &client, ino, "snapshot").await;
+    resize(&client, ino, CHUNK + 5000).await.unwrap();
+    assert_eq!(cluster.namespace.attr_of(ino).allocated_bytes, 5 * 4096);
 }

@@ -48,9 +48,16 @@ impl Inner {
     }
 
     pub fn finish_merge(&mut self, id: u64) {
-        let Some(job) = self.merge.take_if(|job| job.id == id) else { return };
+        self.merge.take_if(|job| job.id == id);
+    }
+
+    /// Replaces both layers of a job with its destination.
+    fn replace_layers(&mut self, job: MergeJob) {
         for layers in self.nodes.values_mut().map(|node| &mut node.layers) {
-            if let Some(depth) = layers.iter().position(|layer| layer.data == job.upper.data) {
+            let pair = [job.upper.data, job.lower.data];
+            if layers.iter().filter(|layer| pair.contains(&layer.data)).count() == 2
+                && let Some(depth) = layers.iter().position(|layer| pair.contains(&layer.data))
+            {
                 layers.splice(depth..depth + 2, [job.merged()]);
             }
         }
@@ -71,24 +78,40 @@ impl FakeNamespace {
         assert!(self.inner.lock().unwrap().clone_file(clone));
     }
 
-    /// Has a session merge the layer at this depth of a file into the next one. The job is repeated after its report.
-    pub async fn merge(&self, session: SessionId, ino: Ino, depth: usize) -> MergeJob {
-        if depth == 0 {
-            self.recall_for_reader(None, ino).await.unwrap();
-        }
+    /// The job that merges the layer at this depth of a file into the next one.
+    pub fn merge_job(&self, ino: Ino, depth: usize) -> MergeJob {
         let (layers, layout, map) =
             (self.layers_of(ino), self.attr_of(ino).layout, self.world.map.borrow().epoch);
         let id = self.inner.lock().unwrap().give_numbers(1).first.0;
-        let job = MergeJob { id, layout, upper: layers[depth], lower: layers[depth + 1], map };
-        self.world.trim(job.lower.data, job.upper.limit);
+        MergeJob { id, layout, upper: layers[depth], lower: layers[depth + 1], map }
+    }
+
+    pub fn send_job(&self, session: SessionId, job: MergeJob) {
+        self.questions.lock().unwrap().unsent.entry(session).or_default().merges.push(job);
+        self.changed.notify_waiters();
+    }
+
+    /// The job is repeated after its report.
+    async fn run_job(&self, session: SessionId, job: MergeJob) {
         self.inner.lock().unwrap().merge = Some(job);
-        let send = || {
-            self.questions.lock().unwrap().unsent.entry(session).or_default().merges.push(job);
-            self.changed.notify_waiters();
-        };
-        send();
+        self.send_job(session, job);
         until("the report of the merge", || self.inner.lock().unwrap().merge.is_none()).await;
-        send();
+        self.send_job(session, job);
+    }
+
+    /// Has a session merge the layer at this depth of a file with the next one. Returns the last job.
+    pub async fn merge(&self, session: SessionId, (ino, depth): (Ino, usize), goes_up: bool) -> MergeJob {
+        if depth == 0 {
+            self.recall_for_reader(None, ino).await.unwrap();
+        }
+        let mut job = self.merge_job(ino, depth);
+        self.world.trim(job.lower.data, job.upper.limit);
+        self.run_job(session, job).await;
+        if goes_up {
+            job = MergeJob { upper: job.lower, lower: job.upper, ..self.merge_job(ino, depth) };
+            self.run_job(session, job).await;
+        }
+        self.inner.lock().unwrap().replace_layers(job);
         job
     }
 }

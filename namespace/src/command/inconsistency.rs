@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use wire::id::{BrickId, DirCookie, Ino, JournalIndex, SessionId};
 use wire::meta::{Name, Timestamp};
+use wire::version::Added;
 
 /// A directory and the name of an entry in it.
 pub type EntryName = (Ino, Name);
@@ -131,6 +133,12 @@ pub enum Inconsistency {
     /// An inode disagrees with its record of inline data.
     #[serde(rename = "Content")]
     InlineData(Ino),
+    /// The record with this key lacks one that derives from it. It is a stack, a layer, a snapshot or a value of the
+    /// history.
+    MissingIndex(Added<4, Bytes>),
+    /// The record with this key keeps a layer or a snapshot that nothing needs. Its repair can free data, so a scan
+    /// lists it only if all other records are consistent.
+    Leftover(Added<4, Bytes>),
 }
 
 impl Inconsistency {
@@ -157,6 +165,8 @@ impl Inconsistency {
             Inconsistency::OldChanges(_) | Inconsistency::Change { .. } => 8,
             Inconsistency::Counters(_) => 9,
             Inconsistency::Usage => 10,
+            Inconsistency::MissingIndex(_) => 11,
+            Inconsistency::Leftover(_) => 12,
         }
     }
 
@@ -295,6 +305,8 @@ mod tests {
             ),
             (Inconsistency::Usage, "18"),
             (Inconsistency::InlineData(ino), "19ac02"),
+            (Inconsistency::MissingIndex(Added("ab".into())), "1a026162"),
+            (Inconsistency::Leftover(Added("ab".into())), "1b026162"),
         ];
         for (inconsistency, hex) in golden {
             let bytes = postcard::to_allocvec(&inconsistency).unwrap();

@@ -5,6 +5,8 @@
 //!    new one (`adoption_reuses_no_lost_number`).
 //! 2. Bricks keep the chunks of inodes that only the lost states knew, until the administrator frees them
 //!    (`chunks_of_lost_inodes_are_kept`).
+//! 3. Snapshots that the lost states deleted stay deleted, and merges begin again
+//!    (`rollback_keeps_unchanged_files_and_snapshots`).
 
 use std::collections::BTreeSet;
 
@@ -18,6 +20,8 @@ use crate::bricks::replicated::map_history::knows;
 use crate::bricks::replicated::{desired_state, membership, truncations};
 use crate::coherence::replicated::sessions;
 use crate::command::Outcome;
+use crate::reclaim::replicated::merges;
+use crate::snapshots;
 use crate::store::records::{Session, decode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
@@ -65,6 +69,8 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     keep_desired_state(txn, &before)?;
     truncations::renew(txn)?;
     end_sessions(txn)?;
+    snapshots::replicated::rollback::adopt(txn)?;
+    merges::restart_all(txn)?;
     let alive: Vec<_> = txn.map.bricks.values().filter(|b| b.alive).map(|b| b.id).collect();
     for brick in alive {
         membership::admit(txn, brick)?;

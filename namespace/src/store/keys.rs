@@ -72,6 +72,10 @@ pub const COMPACT_TABLES: &[u8] = b"Ccompact";
 pub const CREDENTIALS: &[u8] = b"i";
 /// The prefix of the sessions' owners.
 pub const OWNERS: &[u8] = b"c";
+/// The session numbers that are set aside for snapshots.
+pub const SNAPSHOT_SESSIONS: &[u8] = b"Csnapshotsessions";
+/// The prefix of the snapshots of all volumes.
+pub const SNAPSHOTS: &[u8] = b"s";
 /// The prefix of the truncations that fence evicted writers.
 pub const FENCES: &[u8] = b"f";
 /// The prefix of the owners of data numbers.

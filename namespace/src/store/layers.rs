@@ -96,17 +96,47 @@ pub enum User {
     Snapshot(Ino, SnapshotId),
 }
 
+impl fmt::Display for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(ino) => write!(f, "file {ino}"),
+            Self::Layer(id) => write!(f, "layer {id}"),
+            Self::Snapshot(ino, snapshot) => write!(f, "file {ino} in snapshot {snapshot}"),
+        }
+    }
+}
+
+/// The direction in which a job of a merge shares blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Direction {
+    /// The lower layer takes the blocks of the upper one. Every merge begins so.
+    Down,
+    /// The upper layer then takes all blocks of the lower one.
+    Up,
+}
+
+/// A merge that waits for a worker. Its key has the lower layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitingMerge {
+    /// The only user of the lower layer.
+    pub upper: LayerId,
+    /// The direction of its next job.
+    pub direction: Direction,
+}
+
 /// A merge that has a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningMerge {
-    /// The layer that takes the blocks.
+    /// The lower layer.
     pub lower: LayerId,
     /// Its only user.
     pub upper: LayerId,
     /// The session that runs the merge.
     pub worker: SessionId,
-    /// The order that the worker gets.
+    /// The order that the worker gets. It has the two layers swapped if the blocks go up.
     pub job: MergeJob,
+    /// The direction of that job.
+    pub direction: Direction,
 }
 
 /// The record that keeps the chunks of a data number alive.
@@ -263,9 +293,11 @@ mod tests {
         golden(User::Snapshot(Ino(5), SnapshotId(6)), "01020506");
         let (upper, lower) = (Layer { data: Ino(5), limit: 4 }, Layer::base(Ino(3)));
         let job = MergeJob { id: 10, layout, upper, lower, map: MapEpoch(2) };
+        let (lower, upper, direction) = (LayerId(7), LayerId(8), Direction::Down);
         golden(
-            RunningMerge { lower: LayerId(7), upper: LayerId(8), worker: SessionId(6), job },
-            "010708060a0109028080400504030002",
+            RunningMerge { lower, upper, worker: SessionId(6), job, direction },
+            "010708060a010902808040050403000200",
         );
+        golden(WaitingMerge { upper, direction: Direction::Up }, "010801");
     }
 }

@@ -37,7 +37,7 @@
 //!   a data              -> User               the file or the layer that has the chunks with this data number
 //!   m layer n snapshot  -> User               a user of a layer: a file, a higher layer, or a file in a snapshot
 //!   g ticket layer      -> ()                 the layer has lost a user, and may be freed or merged after the grace
-//!   j layer             -> LayerId            the layer waits for a worker to merge this child into it
+//!   j layer             -> WaitingMerge       the layer waits for a worker to merge it with its child
 //!   r job               -> RunningMerge       a merge that a worker has
 //!   o root              -> Volume             a volume: its schedule and its newest snapshot
 //!   s root snapshot     -> Snapshot           a snapshot
@@ -57,6 +57,7 @@
 //!   C "wishes"          -> DesiredState       the desired state of the bricks; missing in old directories
 //!   C "journal"         -> Journal            the bounds of the change journal; missing in old directories
 //!   C "trash"           -> Trashes            the trash rules; missing until the first one is set
+//!   C "snapshotsessions" -> Pools             session numbers that are set aside for snapshots; missing until the first
 //!   C "tallies"         -> u64                how many repairs have corrected the counts; missing until the first
 //!   C "usage"           -> ()                 usage is recorded; missing in old directories until they are opened
 //!   C "limited"         -> {Ino}              the directories that have a quota

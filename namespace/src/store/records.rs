@@ -362,7 +362,7 @@ pub fn load<T: DeserializeOwned>(from: &(impl Read + ?Sized), key: &[u8]) -> Res
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use std::collections::BTreeSet;
     use wire::id::{DataVersion, JournalIndex};
@@ -373,7 +373,7 @@ pub(super) mod tests {
         bytes.iter().map(|b| format!("{b:02x}")).collect()
     }
 
-    pub(in crate::store) fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
+    pub(crate) fn golden<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(
         record: T,
         expected: &str,
     ) {

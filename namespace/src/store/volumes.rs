@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use wire::id::{Ino, SnapshotId};
+use wire::id::{Ino, SessionId, SnapshotId};
 use wire::meta::volume::{Period, Schedule, SnapshotInfo, SnapshotRef};
 
 use crate::error::Error;
@@ -52,6 +52,8 @@ pub struct Snapshot {
     /// A deleted snapshot answers no query. It keeps its data until the grace has passed, because clients may still
     /// have lists of its layers.
     pub is_deleted: bool,
+    /// A session number that no client has. The cluster map blocks it before the snapshot's data changes.
+    pub session: SessionId,
 }
 
 /// A volume, if the directory is the root of one.
@@ -140,7 +142,10 @@ mod tests {
             holds: [name("b")].into(),
             changed_bytes: 300,
         };
-        golden(Snapshot { info, is_deleted: true }, "010901610205070201010162ac0201");
+        golden(
+            Snapshot { info, is_deleted: true, session: SessionId(3) },
+            "010901610205070201010162ac020103",
+        );
         golden(SnapshotRef { volume: Ino(5), id: SnapshotId(9) }, "010509");
     }
 }

@@ -32,7 +32,7 @@ fn with_bricks(count: u32) -> World {
 }
 
 /// Copies the state, as a backup and its restore would.
-fn copy(world: &World) -> World {
+pub fn copy(world: &World) -> World {
     let store = MemStore::default();
     let all = world.machine.store().dump().into_iter().map(|(key, value)| (key, Some(value))).collect();
     store.write(&all).unwrap();

@@ -107,7 +107,7 @@ async fn unresponsive_holder_delays_a_snapshot_until_its_eviction() {
     );
 }
 
-/// The file is leased when its merge is due. The first worker goes away, and so does the leader.
+/// The file is leased when its merge is due, and grows. The first worker goes away, and so does the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_snapshot_is_merged_by_a_worker() {
     let mut cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
@@ -139,12 +139,16 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     assert_eq!((cluster.status().await.snapshots.merges, cluster.status().await.snapshots.workers), (1, 1));
 
     second.fs(FsRequest::Lease(LeaseRequest::Merged(Added(job.id)))).await.unwrap();
-    until("the file is plain, and its old top is freed", async || {
-        let is_plain = !*second.attr(FsRequest::GetAttr { ino: file }).await.unwrap().layered;
-        (is_plain && cluster.truncated_by(upper.data, 0).len() == 2).then_some(())
+    let upward = until("the second job is assigned", async || {
+        second.recalls(1000).await.merges.iter().copied().find(|next| next.id != job.id)
     })
     .await;
-    assert_eq!(cluster.truncated_by(file, 0), BTreeSet::new());
+    assert_eq!((upward.upper, upward.lower), (lower, upper));
+    second.fs(FsRequest::Lease(LeaseRequest::Merged(Added(upward.id)))).await.unwrap();
+    until("the old layer is freed", async || (cluster.truncated_by(file, 0).len() == 2).then_some(())).await;
+    let merged = file_state(second.fs(FsRequest::Lease(LeaseRequest::Layers(Added(file)))).await);
+    assert_eq!(*merged.layers, [Layer::base(upper.data)]);
+    assert_eq!(cluster.truncated_by(upper.data, 0), BTreeSet::new());
     assert_eq!(
         *cluster.status().await.snapshots,
         SnapshotStatus { volumes: 1, workers: 1, ..Default::default() }

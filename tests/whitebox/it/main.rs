@@ -4,5 +4,6 @@
 mod credentials;
 mod grants;
 mod hosts_leaders;
+mod layers;
 mod mixed_versions;
 mod repair;

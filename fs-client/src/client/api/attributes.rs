@@ -283,6 +283,9 @@ impl Client {
         };
         if changes.size.is_some() || follows_writes {
             let turn = self.files.lease_alone(&inode).await?;
+            if let Some(size) = changes.size {
+                Box::pin(self.files.uncount_from(&inode, size)).await?;
+            }
             self.files.change_attributes((&inode, &turn), through, &changes).await?;
             let state = inode.state();
             return Ok(state.view_of(&state.stored.attr));

@@ -14,13 +14,13 @@ use wire::chunk::BLOCK_BYTES;
 use wire::layer::Layer;
 use wire::layout::Piece;
 use wire::meta::{CloneFile, FsReply, FsRequest, LeaseRequest};
-use wire::status::FsError;
+use wire::status::{FsError, Status};
 use wire::version::Added;
 
 use super::Files;
 use super::handle::File;
 use super::inode::{Inode, State};
-use crate::client::rpc::{Change, ChunkListing, Existing, RequestTime, Stack, Validity, is_virtual};
+use crate::client::rpc::{Change, ChunkListing, Existing, Fill, RequestTime, Stack, Validity, is_virtual};
 use crate::client::writeback::Content;
 use crate::error::Error;
 
@@ -88,6 +88,44 @@ impl Files {
         self.with_layers(inode, |stack| async move { self.rpc.extents(&stack, index).await }).await
     }
 
+    /// Takes the data past `size` off the allocated bytes of a sparse file that is about to be truncated. The bricks report
+    /// nothing of the lower layers, which the truncation only hides. The caller has the exclusive lease.
+    pub(crate) async fn uncount_from(self: &Arc<Self>, inode: &Arc<Inode>, size: u64) -> Result<(), Error> {
+        if size == 0 || !inode.state().stack(inode).inherits_from(0) {
+            return Ok(());
+        }
+        self.send(inode).await?;
+        let attr = inode.state().view();
+        // The size alone determines the space of a file without holes.
+        if size >= attr.size || attr.allocated_bytes >= attr.size {
+            return Ok(());
+        }
+        let (block, chunk_bytes) = (u64::from(BLOCK_BYTES), u64::from(attr.layout.chunk_bytes));
+        let removed = size.next_multiple_of(block)..attr.size.next_multiple_of(block);
+        let mut chunks = FileChunks::new(self, inode, size / chunk_bytes..attr.size.div_ceil(chunk_bytes));
+        let mut bytes: u64 = 0;
+        while let Some(Existing { index, fill }) = chunks.next().await? {
+            let extents = match fill {
+                Fill::Empty => Vec::new(),
+                Fill::Part => self.extents(inode, index).await?,
+                Fill::Whole => vec![Extent { offset: 0, len: attr.layout.chunk_bytes }],
+            };
+            let in_file =
+                |offset: u32| (index * chunk_bytes + u64::from(offset)).clamp(removed.start, removed.end);
+            for extent in extents {
+                bytes +=
+                    in_file(extent.end()).next_multiple_of(block) - in_file(extent.offset) / block * block;
+            }
+        }
+        let now = self.rpc.clock.now();
+        self.update(inode, |state| {
+            if bytes > 0 && state.is_exclusive() {
+                state.writeback.modify(0, -bytes.cast_signed(), now);
+            }
+        });
+        Ok(())
+    }
+
     /// The request for a write or a hole that begins in a block which the top layer inherits (rule 2).
     pub(super) async fn overlay(
         &self,
@@ -116,9 +154,14 @@ impl Files {
     /// so that a corrupt block fails no write once it is hidden.
     async fn inherited(&self, stack: &Stack, index: u64, bytes: Range<u32>) -> Result<Bytes, Error> {
         let limit = stack.in_chunk(index).get(1).map_or(0, |below| below.visible_bytes);
-        match bytes.end.min(limit).saturating_sub(bytes.start) {
-            0 => Ok(Bytes::new()),
-            len => self.rpc.read_piece(stack, Piece { index, offset: bytes.start, len, at: 0 }).await,
+        let len = bytes.end.min(limit).saturating_sub(bytes.start);
+        if len == 0 {
+            return Ok(Bytes::new());
+        }
+        match self.rpc.read_piece(stack, Piece { index, offset: bytes.start, len, at: 0 }).await {
+            // A restricted client may be allowed to write the file, but not to read it. The head replaces the zeros.
+            Err(Error::Refused { status: Status::Denied, .. }) => Ok(Bytes::new()),
+            read => read,
         }
     }
 

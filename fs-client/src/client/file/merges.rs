@@ -1,12 +1,13 @@
-//! The worker that merges a [layer](wire::layer) into its parent. The leader assigns such jobs to any client that may
-//! write all files. The bricks do the work, and no data passes through the client.
+//! The worker that gives one [layer](wire::layer) the blocks of another. The leader assigns such jobs to any client that
+//! may write all files. The bricks do the work, and no data passes through the client.
 //!
-//! The parent becomes writable again once the job is reported. A request of the job would then overwrite newer data.
+//! The destination can become writable again once the job is reported. A request of the job would then overwrite newer data.
 //!
 //! 1. The worker reports a job only when the bricks have committed it, and no abandoned request of it is left.
 //! 2. It sends requests only in the session that has the job. The leader fences that session before it assigns the job
 //!    again.
 //! 3. It runs a job once, however often the leader repeats it (`repeated_job_starts_once`).
+//! 4. It drops its jobs at a rollback of the namespace, which may not know them (`rollback_ends_a_merge`).
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -70,17 +71,17 @@ impl Merges {
     }
 
     /// Rule 3. Returns whether the job is new.
-    fn begin(&self, job: JobKey) -> bool {
-        locked(&self.known).started.insert(job)
-    }
-
-    fn end(&self, job: JobKey, now: Instant) {
+    fn begin(&self, job: JobKey, now: Instant) -> bool {
         let Known { started, ended } = &mut *locked(&self.known);
         let forgotten = ended.partition_point(|(at, _)| *at + REMEMBERED_FOR <= now);
         for (_, old) in ended.drain(..forgotten) {
             started.remove(&old);
         }
-        ended.push_back((now, job));
+        started.insert(job)
+    }
+
+    fn end(&self, job: JobKey, now: Instant) {
+        locked(&self.known).ended.push_back((now, job));
     }
 }
 
@@ -97,7 +98,7 @@ struct Worker {
 impl Files {
     /// Runs a job of a session in the background, unless it has started before.
     pub(super) fn start_merge(self: &Arc<Self>, session: SessionId, job: MergeJob) {
-        if !self.merges.begin((session, job.id)) {
+        if !self.merges.begin((session, job.id), Instant::now()) {
             return;
         }
         let files = self.clone();
@@ -113,11 +114,11 @@ impl Files {
 }
 
 impl Worker {
-    /// Returns when the job is reported, or its session has ended.
+    /// Returns when the job is reported, or is no longer this worker's.
     async fn run(mut self) {
         let files = self.files.clone();
         let _slot = files.merges.slots.acquire().await;
-        while self.has_session() {
+        while self.is_assigned() {
             let step = files.merges.steps.read().await;
             match self.merge_batch().await {
                 Ok(true) => {}
@@ -131,13 +132,14 @@ impl Worker {
         }
     }
 
-    fn has_session(&self) -> bool {
-        self.files.rpc.session.id() == self.session
+    /// Rules 2 and 4.
+    fn is_assigned(&self) -> bool {
+        self.files.rpc.session.id() == self.session && !self.files.is_rolled_back_since(self.job.map)
     }
 
     async fn pause_after(&self, error: &Error) {
         let (upper, lower) = (self.job.upper.data, self.job.lower.data);
-        if self.has_session() {
+        if self.is_assigned() {
             tracing::warn!(%upper, %lower, %error, "could not merge two layers; trying again");
             sleep(RETRY_AFTER).await;
         }
@@ -154,7 +156,11 @@ impl Worker {
         let chunks = listing.next_batch(BATCH).await?;
         let Some(last) = chunks.last() else { return Ok(false) };
         let changes = chunks.iter().map(|chunk| merge_of(&self.job, chunk)).collect();
-        let target = || Ok((self.session, Stack::plain(lower.data, layout)));
+        let target = || {
+            self.is_assigned()
+                .then(|| (self.session, Stack::plain(lower.data, layout)))
+                .ok_or(Error::SessionOver)
+        };
         self.files.share_blocks(target, changes, &mut BTreeMap::new()).await?;
         (self.next, self.listing) = (last.index + 1, Some(listing));
         Ok(true)
@@ -164,7 +170,7 @@ impl Worker {
     async fn report(&self) {
         self.files.rpc.abandoned.until_cancelled(self.job.lower.data).await;
         let request = FsRequest::Lease(LeaseRequest::Merged(Added(self.job.id)));
-        while self.has_session()
+        while self.is_assigned()
             && let Err(error) = self.files.namespace.fs_in(self.session, request.clone()).await
         {
             self.pause_after(&error).await;
@@ -189,16 +195,12 @@ mod tests {
         let [first, second, of_next_session] =
             [(1, 7), (1, 8), (2, 7)].map(|(session, id)| (SessionId(session), id));
         assert_eq!(
-            [first, first, second, of_next_session].map(|job| merges.begin(job)),
+            [first, first, second, of_next_session].map(|job| merges.begin(job, now)),
             [true, false, true, true]
         );
         merges.end(first, now);
-        assert!(!merges.begin(first), "the repetition has crossed the report");
-        merges.end(second, now + REMEMBERED_FOR);
-        assert_eq!(
-            locked(&merges.known).started.len(),
-            2,
-            "only the job that has ended long ago is forgotten"
-        );
+        assert!(!merges.begin(first, now), "the repetition has crossed the report");
+        let again = [first, second].map(|job| merges.begin(job, now + REMEMBERED_FOR));
+        assert_eq!(again, [true, false], "a restored namespace can still have a job that has ended");
     }
 }

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use tokio::task::JoinSet;
 use wire::durability::Verdict;
-use wire::id::SessionId;
+use wire::id::{MapEpoch, SessionId};
+use wire::map::ROLLBACK_EPOCH_GAP;
 
 use super::Files;
 use crate::client::rpc::{Change, Changed, Stack};
@@ -16,6 +17,11 @@ use crate::error::Error;
 use crate::stuck::part_of_operation;
 
 impl Files {
+    /// Whether the namespace has been rolled back since it had this map.
+    pub(super) fn is_rolled_back_since(&self, map: MapEpoch) -> bool {
+        self.rpc.map().epoch.0.saturating_sub(map.0) >= ROLLBACK_EPOCH_GAP
+    }
+
     /// Sends changes of different chunks until the bricks have committed them. `target` gives the session and the file
     /// for each round. `deltas` gets the change of each chunk's space, counted once.
     pub(crate) async fn share_blocks(
@@ -26,8 +32,8 @@ impl Files {
     ) -> Result<(), Error> {
         let mut retry = self.rpc.retry();
         while !changes.is_empty() {
-            let mut all = BTreeMap::new();
-            for (index, changed) in self.send_all(target()?, &changes).await? {
+            let (mut all, map) = (BTreeMap::new(), self.rpc.map().epoch);
+            for (index, changed) in self.send_all(target()?, map, &changes).await? {
                 deltas.entry(index).or_insert(changed.allocated_delta_bytes);
                 all.insert(index, changed.holders);
             }
@@ -44,10 +50,11 @@ impl Files {
         Ok(())
     }
 
-    /// Returns only when no request is in flight any more.
+    /// Returns only when no request is in flight any more. No request is repeated after a rollback since `map`.
     async fn send_all(
         self: &Arc<Self>,
         (session, stack): (SessionId, Stack),
+        map: MapEpoch,
         changes: &[Change],
     ) -> Result<Vec<(u64, Changed)>, Error> {
         let mut calls = JoinSet::new();
@@ -55,7 +62,8 @@ impl Files {
             let (files, stack, index, change) = (self.clone(), stack.clone(), change.index, change.clone());
             calls.spawn(part_of_operation(async move {
                 let _slot = files.flight_slots.permits.acquire().await;
-                let changed = files.rpc.change((session, || true), &stack, change, files.rpc.deadline());
+                let is_wanted = || !files.is_rolled_back_since(map);
+                let changed = files.rpc.change((session, is_wanted), &stack, change, files.rpc.deadline());
                 Ok((index, changed.await?))
             }));
         }

@@ -7,15 +7,17 @@
 //!    (`lease_is_kept_until_a_failed_write_is_cancelled`).
 //! 2. A write stops counting when its head has cancelled it, when its session has ended, or when its chain has a new
 //!    epoch. Bricks reject its attempts in each of these cases.
+//! 3. A client that reaches only the namespace blocks the file for at most [`LONGEST_WAIT`]
+//!    (`lease_is_released_at_last_if_the_head_stays_unreachable`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wire::brick::{AbandonedWrite, BrickRequest, ChainRef, Need};
+use wire::brick::{AbandonedWrite, BrickRequest, ChainRef, Need, WriterId};
 use wire::id::Ino;
 use wire::net::typed::CallError;
 use wire::status::Advice;
@@ -26,6 +28,9 @@ use crate::error::Error;
 
 /// The pause after a round in which a head has not answered.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// How long the client tries to cancel a write. The connections of its attempts have ended by then, and a head that had
+/// stalled for so long has left its chain.
+const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
 /// The abandoned writes, each with its file.
 #[derive(Debug, Default)]
@@ -86,9 +91,9 @@ impl Drop for Attempts<'_> {
 impl Rpc {
     pub(super) async fn keep_cancelling(self: Arc<Self>) {
         let work = async {
-            let mut writes = self.abandoned.changes();
+            let (mut writes, mut since) = (self.abandoned.changes(), HashMap::new());
             while writes.wait_for(|all| !all.is_empty()).await.is_ok() {
-                if !self.cancel_all().await {
+                if !self.cancel_all(&mut since).await {
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
             }
@@ -99,8 +104,8 @@ impl Rpc {
         }
     }
 
-    /// One round. Returns whether every head has answered.
-    async fn cancel_all(&self) -> bool {
+    /// One round. `since` has the time of the first round for each write. Returns whether every head has answered.
+    async fn cancel_all(&self, since: &mut HashMap<WriterId, Instant>) -> bool {
         let (all, mut unanswered) = (self.abandoned.0.borrow().clone(), BTreeSet::new());
         for (file, write) in all {
             let chain = write.chain.id;
@@ -110,7 +115,12 @@ impl Rpc {
             if !is_cancelled {
                 unanswered.insert(chain);
             }
-            if is_cancelled || self.map().epoch_of(chain) != Some(write.chain.epoch) {
+            let is_overdue = since.entry(write.writer).or_insert_with(Instant::now).elapsed() >= LONGEST_WAIT;
+            if is_overdue {
+                tracing::warn!(inode = %file, chunk = %write.key, "stopped trying to cancel a failed write");
+            }
+            if is_cancelled || is_overdue || self.map().epoch_of(chain) != Some(write.chain.epoch) {
+                since.remove(&write.writer);
                 self.abandoned.0.send_modify(|all| all.retain(|(_, other)| other.writer != write.writer));
             }
         }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::Need;
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity};
 use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
@@ -42,6 +42,12 @@ impl Grants {
         }
         slots.entry(request).or_default().clone()
     }
+}
+
+/// Whether a grant serves the first need of a request that no other grant covers. A read begins with its highest layer, and
+/// bricks serve it only if that is the highest layer of the grant.
+fn serves(claims: &GrantClaims, need: Need) -> bool {
+    claims.covers(need) && (!matches!(need, Need::Read(_)) || claims.ino == need.data())
 }
 
 impl Rpc {
@@ -97,7 +103,7 @@ impl Rpc {
         let wants_stale = !request.write && self.is_leaderless();
         if let Some((grant, asked)) = &*cached
             && asked.elapsed() < GRANT_LIFETIME / 2
-            && grant.claims.covers(need)
+            && serves(&grant.claims, need)
             && matches!(grant.claims.validity, GrantValidity::Stale { .. }) == wants_stale
             && !rejected.contains(grant)
         {
@@ -109,7 +115,7 @@ impl Rpc {
         };
         let (asked, request) = (Instant::now(), FsRequest::Grant(Added(request)));
         match self.call((&request, Bytes::new()), deadline, may_send).await?.reply {
-            FsReply::Grant(Added(grant)) if !grant.claims.covers(need) => Err(Error::LayersChanged),
+            FsReply::Grant(Added(grant)) if !serves(&grant.claims, need) => Err(Error::LayersChanged),
             FsReply::Grant(Added(grant)) => Ok(cached.insert((*grant, asked)).0.clone()),
             _ => Err(Error::unexpected("the namespace", "an access grant")),
         }

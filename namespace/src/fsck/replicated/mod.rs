@@ -14,6 +14,7 @@
 
 mod counts;
 mod entries;
+mod layers;
 mod numbers;
 mod sessions;
 
@@ -92,6 +93,8 @@ pub fn repair(txn: &mut Txn<'_>, inconsistency: &Inconsistency) -> TxnResult<Out
         Inconsistency::Change { dir, index } => numbers::change(txn, *dir, *index, &mut repairs),
         Inconsistency::Counters(tally) => numbers::tally(txn, tally, &mut repairs),
         Inconsistency::Usage => numbers::usage(txn, &mut repairs),
+        Inconsistency::MissingIndex(key) => layers::missing_index(txn, &key.0, &mut repairs),
+        Inconsistency::Leftover(key) => layers::leftover(txn, &key.0, &mut repairs),
     };
     result.map(|()| Outcome::Repaired(repairs))
 }

@@ -1,19 +1,19 @@
 //! Checks the stacks, the sealed layers, and the indexes that connect them. Each reference is looked up from both ends,
 //! so the scan counts nothing in memory.
 //!
-//! No repair follows. A wrong guess about who uses a layer would free another file's data
-//! (`check_finds_every_lost_record_of_layers_and_snapshots`).
+//! The indexes can be repaired. A lost stack or layer cannot, and the scan then offers no repair that frees anything
+//! (`lost_records_of_layers_and_snapshots_are_repaired_or_reported`).
 
 use wire::id::Ino;
 use wire::meta::FileKind;
 
 use super::{Found, Report, each, find, ino_of, inode, record};
 use crate::error::Error;
-use crate::store::layers::{Backing, LayerId, RunningMerge, SealedLayer, Stack, Ticket, User};
+use crate::store::layers::{Backing, LayerId, RunningMerge, SealedLayer, Stack, Ticket, User, WaitingMerge};
 use crate::store::{Read, keys};
 use crate::tree::replicated::history;
 
-pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+pub(super) fn check(state: &dyn Read, report: &mut Report, leftovers: &mut Report) -> Result<(), Error> {
     each(state, b"b", |key, value| match record(report, key, value) {
         Some(stack) => check_stack(state, report, ino_of(key), stack),
         None => Ok(()),
@@ -25,14 +25,14 @@ pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         check_merge(state, report, lower, upper)
     })?;
     each(state, keys::WAITING_MERGES, |key, value| match record(report, key, value) {
-        Some(upper) => check_merge(state, report, layer_of(key), upper),
+        Some(WaitingMerge { upper, .. }) => check_merge(state, report, layer_of(key), upper),
         None => Ok(()),
     })?;
     each(state, b"l", |key, value| match record(report, key, value) {
-        Some(layer) => check_layer(state, report, (layer_of(key), &layer), &merging),
+        Some(layer) => check_layer(state, (report, leftovers), (layer_of(key), &layer), &merging),
         None => Ok(()),
     })?;
-    indexes(state, report)
+    indexes(state, report, leftovers)
 }
 
 fn layer_of(key: &[u8]) -> LayerId {
@@ -52,11 +52,12 @@ fn passes<T>(found: Found<T>, test: impl FnOnce(T) -> bool) -> bool {
     }
 }
 
-fn describe(user: User) -> String {
+/// The key of a user's own record.
+fn key_of(user: User) -> Vec<u8> {
     match user {
-        User::File(ino) => format!("file {ino}"),
-        User::Layer(id) => format!("layer {id}"),
-        User::Snapshot(ino, snapshot) => format!("file {ino} in snapshot {snapshot}"),
+        User::File(ino) => keys::stack(ino),
+        User::Layer(id) => keys::layer(id),
+        User::Snapshot(ino, snapshot) => keys::history(&keys::stack(ino), snapshot),
     }
 }
 
@@ -68,19 +69,20 @@ pub(super) fn check_backing(
     backing: Option<Backing>,
 ) -> Result<(), Error> {
     let Some(Backing { layer: id, .. }) = backing else { return Ok(()) };
-    report.check(layer(state, id)?.exists(), || {
-        format!("{} refers to layer {id}, which does not exist", describe(user))
-    });
-    report.check(state.get(&keys::layer_user(id, user))?.is_some(), || {
-        format!("{} is missing among the users of layer {id}", describe(user))
-    });
+    if layer(state, id)?.exists() {
+        report.check_index(state.get(&keys::layer_user(id, user))?.is_some(), &key_of(user), || {
+            format!("{user} is missing among the users of layer {id}")
+        });
+    } else {
+        report.add_problem(format!("{user} refers to layer {id}, which does not exist"));
+    }
     Ok(())
 }
 
 fn check_owner(state: &dyn Read, report: &mut Report, owner: User, data: Ino) -> Result<(), Error> {
     let is_recorded = passes(find::<User>(state, &keys::data_owner(data))?, |recorded| recorded == owner);
-    report.check(is_recorded, || {
-        format!("{} is not recorded as the owner of data number {data}", describe(owner))
+    report.check_index(is_recorded, &key_of(owner), || {
+        format!("{owner} is not recorded as the owner of data number {data}")
     });
     Ok(())
 }
@@ -103,7 +105,7 @@ fn check_stack(state: &dyn Read, report: &mut Report, ino: Ino, stack: Stack) ->
 /// `merging` has the lower layers of the running merges.
 fn check_layer(
     state: &dyn Read,
-    report: &mut Report,
+    (report, leftovers): (&mut Report, &mut Report),
     (id, layer): (LayerId, &SealedLayer),
     merging: &[LayerId],
 ) -> Result<(), Error> {
@@ -111,10 +113,12 @@ fn check_layer(
     check_backing(state, report, User::Layer(id), layer.backing)?;
     if let Some(lower) = layer.merge {
         let has_merge = merging.contains(&lower) || state.get(&keys::waiting_merge(lower))?.is_some();
-        report.check(has_merge, || format!("layer {id} waits for a merge that does not exist"));
+        report.check_index(has_merge, &keys::layer(id), || {
+            format!("layer {id} waits for a merge that does not exist")
+        });
     } else {
         let is_queued = state.get(&keys::released_layer(layer.released, id))?.is_some();
-        report.check(is_queued || state.any(&keys::layer_users(id))?, || {
+        leftovers.check_needed(is_queued || state.any(&keys::layer_users(id))?, &keys::layer(id), || {
             format!("layer {id} has no user, and will never be freed")
         });
     }
@@ -131,45 +135,37 @@ fn check_merge(state: &dyn Read, report: &mut Report, lower: LayerId, upper: Lay
     Ok(())
 }
 
-/// The data number that a user owns, and its reference to the next lower layer.
 fn references(state: &dyn Read, user: User) -> Result<Found<Stack>, Error> {
-    match user {
-        User::File(ino) => find(state, &keys::stack(ino)),
-        User::Layer(id) => {
-            Ok(layer(state, id)?.map(|layer| Stack { top: Some(layer.data), backing: layer.backing }))
-        }
-        User::Snapshot(ino, snapshot) => {
-            let (key, history_key) = (keys::stack(ino), keys::history(&keys::stack(ino), snapshot));
-            let Some(stored) = state.get(&history_key)? else { return Ok(Found::Missing) };
-            let backing = history::decode_value(&history_key, &stored)
-                .and_then(|value| history::backing_of(&key, &value));
-            Ok(backing.map_or(Found::Unreadable, |backing| Found::Record(Stack { top: None, backing })))
-        }
+    match history::references(state, user) {
+        Err(Error::Corrupt { .. }) => Ok(Found::Unreadable),
+        found => Ok(found?.map_or(Found::Missing, Found::Record)),
     }
 }
 
 /// Checks that no entry of an index outlives what it stands for.
-fn indexes(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+fn indexes(state: &dyn Read, report: &mut Report, leftovers: &mut Report) -> Result<(), Error> {
     each(state, b"m", |key, value| {
         let (Some(user), id) = (record(report, key, value), layer_of(key)) else { return Ok(()) };
         let uses = passes(references(state, user)?, |stack| {
             stack.backing.is_some_and(|backing| backing.layer == id)
         });
-        report.check(uses, || format!("layer {id} is kept for {}, which does not use it", describe(user)));
+        leftovers.check_needed(uses, key, || format!("layer {id} is kept for {user}, which does not use it"));
         Ok(())
     })?;
     each(state, keys::DATA_OWNERS, |key, value| {
         let (Some(owner), data) = (record(report, key, value), ino_of(key)) else { return Ok(()) };
         let owns = passes(references(state, owner)?, |stack| stack.top == Some(data));
-        report.check(owns, || {
-            format!("data number {data} is kept for {}, which does not have it", describe(owner))
+        leftovers.check_needed(owns, key, || {
+            format!("data number {data} is kept for {owner}, which does not have it")
         });
         Ok(())
     })?;
     each(state, keys::RELEASED_LAYERS, |key, _| {
         let (ticket, id) = (Ticket(ino_of(key).0), LayerId(keys::second(key).unwrap_or_default()));
         let is_current = passes(layer(state, id)?, |layer| layer.released == ticket);
-        report.check(is_current, || format!("layer {id} is queued with a release that it does not have"));
+        leftovers.check_needed(is_current, key, || {
+            format!("layer {id} is queued with a release that it does not have")
+        });
         Ok(())
     })
 }

@@ -22,8 +22,10 @@ mod tree;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use wire::id::Ino;
+use wire::version::Added;
 
 use crate::command::inconsistency::Inconsistency;
 use crate::config::{CHECK_INCONSISTENCIES, CHECK_PAGE, CHECK_PROBLEMS};
@@ -76,6 +78,28 @@ impl Report {
         }
     }
 
+    /// Reports a problem of the record with this key unless `holds`. The repair adds what derives from that record.
+    fn check_index(&mut self, holds: bool, key: &[u8], problem: impl FnOnce() -> String) {
+        self.check_repairable(holds, || {
+            (problem(), Inconsistency::MissingIndex(Added(Bytes::copy_from_slice(key))))
+        });
+    }
+
+    /// Reports the record with this key as a leftover unless `holds`.
+    fn check_needed(&mut self, holds: bool, key: &[u8], problem: impl FnOnce() -> String) {
+        self.check_repairable(holds, || {
+            (problem(), Inconsistency::Leftover(Added(Bytes::copy_from_slice(key))))
+        });
+    }
+
+    /// Adds a report of leftovers. Any other problem may be the loss of the record that needs them, so they stay then.
+    fn add_leftovers(&mut self, leftovers: Report) {
+        if self.problems.is_empty() {
+            self.inconsistencies.extend(leftovers.inconsistencies);
+        }
+        leftovers.problems.into_iter().for_each(|problem| self.add_problem(problem));
+    }
+
     /// The number of repairable inconsistencies.
     pub fn repairable(&self) -> u64 {
         self.inconsistencies.values().map(|flaws| flaws.len() as u64).sum()
@@ -118,9 +142,11 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
         // The usage derives from the other records, so it can be checked only if those are consistent.
         sums.report(state, &mut report)?;
     }
-    // These come last, because no repair removes their problems, and those must not keep the usage from being checked.
-    layers::check(state, &mut report)?;
-    snapshots::check(state, &mut report)?;
+    // These come last, because some of their problems have no repair, and must not keep the usage from being checked.
+    let mut leftovers = Report::default();
+    layers::check(state, &mut report, &mut leftovers)?;
+    snapshots::check(state, &mut report, &mut leftovers)?;
+    report.add_leftovers(leftovers);
     Ok(report)
 }
 
@@ -134,14 +160,6 @@ enum Found<T> {
 impl<T> Found<T> {
     fn exists(&self) -> bool {
         !matches!(self, Found::Missing)
-    }
-
-    fn map<U>(self, convert: impl FnOnce(T) -> U) -> Found<U> {
-        match self {
-            Found::Missing => Found::Missing,
-            Found::Unreadable => Found::Unreadable,
-            Found::Record(record) => Found::Record(convert(record)),
-        }
     }
 
     fn readable(self) -> Option<T> {

@@ -1,4 +1,4 @@
-//! Checks the volumes, their snapshots, and the history with its index. No repair follows.
+//! Checks the volumes, their snapshots, their edges, and the history with its index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,10 @@ use crate::store::records::Counters;
 use crate::store::volumes::{Snapshot, Volume};
 use crate::store::{Read, keys};
 use crate::tree::replicated::history::{backing_of, decode_value, inode_of, is_versioned, predates};
+use crate::tree::replicated::volumes::Finder;
+
+/// The search for hard links across an edge forgets its directories after this many links.
+const LINKS_REMEMBERED: u64 = 4096;
 
 /// What the snapshot records say about a volume.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,7 +26,7 @@ struct Tally {
     visible: u32,
 }
 
-pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+pub(super) fn check(state: &dyn Read, report: &mut Report, leftovers: &mut Report) -> Result<(), Error> {
     let mut deleted = BTreeSet::new();
     each(state, keys::DELETED_SNAPSHOTS, |key, value| {
         deleted.extend(record::<SnapshotRef>(report, key, value).map(|snapshot| snapshot.id));
@@ -30,25 +34,33 @@ pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
     })?;
     let last = find::<Counters>(state, keys::COUNTERS)?.readable().map(|counters| *counters.last_snapshot);
     let (mut known, mut tallies) = (deleted.clone(), BTreeMap::<Ino, Tally>::new());
-    each(state, b"s", |key, value| {
+    each(state, keys::SNAPSHOTS, |key, value| {
         let id = SnapshotId(keys::second(key).unwrap_or_default());
-        let is_deleted = deleted.contains(&id);
-        if let Some(snapshot) = record::<Snapshot>(report, key, value) {
-            report.check(snapshot.is_deleted == is_deleted, || {
-                format!("snapshot {id} disagrees with the list of deleted snapshots")
-            });
-        }
-        report.check(last.is_none_or(|last| id <= last), || format!("snapshot {id} is ahead of its counter"));
+        let is_listed = deleted.contains(&id);
+        let is_deleted =
+            record::<Snapshot>(report, key, value).map_or(is_listed, |snapshot| snapshot.is_deleted);
+        report.check(is_deleted || !is_listed, || format!("snapshot {id} is wrongly listed as deleted"));
+        leftovers.check_needed(is_listed || !is_deleted, key, || {
+            format!("snapshot {id} is deleted, and will never be pruned")
+        });
+        report.check_index(last.is_none_or(|last| id <= last), key, || {
+            format!("snapshot {id} is ahead of its counter")
+        });
         let tally = tallies.entry(ino_of(key)).or_default();
         (tally.newest, tally.visible) = (Some(id), tally.visible + u32::from(!is_deleted));
         known.insert(id);
         Ok(())
     })?;
-    volumes(state, report, tallies)?;
+    volumes(state, (report, leftovers), tallies)?;
+    edges(state, report)?;
     history(state, report, &known)
 }
 
-fn volumes(state: &dyn Read, report: &mut Report, mut tallies: BTreeMap<Ino, Tally>) -> Result<(), Error> {
+fn volumes(
+    state: &dyn Read,
+    (report, leftovers): (&mut Report, &mut Report),
+    mut tallies: BTreeMap<Ino, Tally>,
+) -> Result<(), Error> {
     each(state, keys::VOLUMES, |key, value| {
         let (root, tally) = (ino_of(key), tallies.remove(&ino_of(key)).unwrap_or_default());
         let is_root = match inode(state, root)? {
@@ -57,9 +69,11 @@ fn volumes(state: &dyn Read, report: &mut Report, mut tallies: BTreeMap<Ino, Tal
         };
         report.check(is_root, || format!("volume {root} has no root directory"));
         if let Some(volume) = record::<Volume>(report, key, value) {
-            report.check(tally == Tally { newest: volume.newest, visible: volume.snapshots }, || {
-                format!("volume {root} disagrees with the records of its snapshots")
-            });
+            leftovers.check_needed(
+                tally == Tally { newest: volume.newest, visible: volume.snapshots },
+                key,
+                || format!("volume {root} disagrees with the records of its snapshots"),
+            );
         }
         Ok(())
     })?;
@@ -68,6 +82,30 @@ fn volumes(state: &dyn Read, report: &mut Report, mut tallies: BTreeMap<Ino, Tal
         report.check(tally.visible == 0, || format!("volume {root} has snapshots, but does not exist"));
     }
     Ok(())
+}
+
+/// Finds the hard links that cross the edge of a volume. A change through the outer link could reach its snapshots.
+fn edges(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+    if !state.any(keys::VOLUMES)? {
+        return Ok(());
+    }
+    let (mut finder, mut links) = (Finder::default(), 0);
+    each(state, b"Y", |key, _| {
+        links += 1;
+        if links % LINKS_REMEMBERED == 0 {
+            finder = Finder::default();
+        }
+        let (ino, parent) = (ino_of(key), Ino(keys::second(key).unwrap_or_default()));
+        let roots = [finder.of(state, ino)?, finder.of_dir(state, parent)?];
+        for root in roots.into_iter().flatten().filter(|_| roots[0] != roots[1]) {
+            // The creation of a volume is still looking for such links.
+            let is_ready = find::<Volume>(state, &keys::volume(root))?
+                .readable()
+                .is_some_and(|volume| volume.unchecked_from.is_none());
+            report.check(!is_ready, || format!("file {ino} has links inside and outside of volume {root}"));
+        }
+        Ok(())
+    })
 }
 
 /// `known` has the snapshots that may have history.
@@ -80,7 +118,7 @@ fn history(state: &dyn Read, report: &mut Report, known: &BTreeSet<SnapshotId>) 
         };
         let belongs = known.contains(&id) && predates(inode_of(key), id);
         report.check(belongs, || format!("history {name}: belongs to no snapshot"));
-        report.check(state.get(&keys::history_index(id, key))?.is_some(), || {
+        report.check_index(state.get(&keys::history_index(id, key))?.is_some(), history_key, || {
             format!("history {name}: is missing in the index")
         });
         match decode_value(history_key, stored).and_then(|value| backing_of(key, &value)) {

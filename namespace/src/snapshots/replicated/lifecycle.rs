@@ -26,6 +26,7 @@ use wire::status::{FsError, Status};
 use crate::coherence::replicated::activity::Activity;
 use crate::config::{RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST};
 use crate::error::Error;
+use crate::snapshots::replicated::rollback;
 use crate::store::layers::{Ticket, stack};
 use crate::store::volumes::{Snapshot, Volume, all_visible, records, visible, volume};
 use crate::store::{Read, keys};
@@ -45,8 +46,11 @@ pub(super) fn change_volume(txn: &mut Txn<'_>, root: Ino, change: impl FnOnce(&m
     txn.put(keys::volume(root), &volume)
 }
 
+/// Changes the record of a snapshot.
 fn put(txn: &mut Txn<'_>, volume: Ino, info: SnapshotInfo, is_deleted: bool) -> TxnResult<()> {
-    txn.put(keys::snapshot(SnapshotRef { volume, id: info.id }), &Snapshot { info, is_deleted })
+    let key = keys::snapshot(SnapshotRef { volume, id: info.id });
+    let stored: Snapshot = txn.load(&key)?.ok_or(FsError::Stale)?;
+    txn.put(key, &Snapshot { info, is_deleted, ..stored })
 }
 
 /// Stores a snapshot whose holds have changed.
@@ -94,6 +98,9 @@ pub(super) fn add(txn: &mut Txn<'_>, new: &NewSnapshot, kind: SnapshotKind) -> T
     let holds = new.hold.iter().cloned().collect();
     let info =
         SnapshotInfo { id, name: new.name.clone(), at: txn.at, uid: new.uid, kind, holds, changed_bytes: 0 };
+    let session = rollback::next_session(txn, new.volume, kind)?;
+    let snapshot = Snapshot { info: info.clone(), is_deleted: false, session };
+    txn.put(keys::snapshot(SnapshotRef { volume: new.volume, id }), &snapshot)?;
     put_holds(txn, new.volume, info.clone())?;
     Ok(info)
 }
@@ -175,6 +182,14 @@ pub fn delete(txn: &mut Txn<'_>, snapshot: SnapshotRef) -> TxnResult<VolumeReply
     Ok(VolumeReply::Done)
 }
 
+/// Deletes a snapshot, even if it has holds.
+pub(super) fn force_delete(txn: &mut Txn<'_>, volume: Ino, mut info: SnapshotInfo) -> TxnResult<()> {
+    let snapshot = SnapshotRef { volume, id: info.id };
+    info.holds.clear();
+    put_holds(txn, volume, info)?;
+    delete(txn, snapshot).map(drop)
+}
+
 /// The first `max` keys after `after` for which a snapshot has history.
 ///
 /// # Errors
@@ -191,7 +206,8 @@ pub fn prune(txn: &mut Txn<'_>, ticket: Ticket, saved: &[Bytes]) -> TxnResult<()
     let Some(snapshot) = txn.load::<SnapshotRef>(&keys::deleted_snapshot(ticket))? else { return Ok(()) };
     let mut others: Vec<SnapshotId> =
         records(txn, snapshot.volume)?.iter().map(|other| other.info.id).collect();
-    if others.contains(&snapshot.id) {
+    if let Some(stored) = txn.load::<Snapshot>(&keys::snapshot(snapshot))? {
+        rollback::announce_deletion(txn, &stored)?;
         others.retain(|id| *id != snapshot.id);
         txn.delete(keys::snapshot(snapshot));
         change_volume(txn, snapshot.volume, |volume| volume.newest = others.last().copied())?;

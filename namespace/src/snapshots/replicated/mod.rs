@@ -6,6 +6,7 @@
 pub mod diff;
 pub mod lifecycle;
 pub mod queries;
+pub mod rollback;
 pub mod schedules;
 pub mod volumes;
 

@@ -21,9 +21,9 @@ use wire::meta::volume::SnapshotRef;
 
 use crate::config::DEEP_LAYERS;
 use crate::error::Error;
-use crate::store::layers::{Backing, Stack, Ticket, User};
+use crate::store::layers::{Backing, Stack, Ticket, User, sealed};
 use crate::store::overlay::Overlay;
-use crate::store::records::{Inode, decode, encode};
+use crate::store::records::{Inode, decode, encode, load};
 use crate::store::volumes::{Snapshot, Volume, volume};
 use crate::store::{Read, keys};
 use crate::tree::replicated::layers;
@@ -117,6 +117,25 @@ pub fn backing_of(key: &[u8], value: &Value) -> Result<Option<Backing>, Error> {
     }
 }
 
+/// What a user's own record says: the data number that it owns, and its reference to the next lower layer. `None` if that
+/// record does not exist.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn references(state: &dyn Read, user: User) -> Result<Option<Stack>, Error> {
+    match user {
+        User::File(ino) => load(state, &keys::stack(ino)),
+        User::Layer(id) => {
+            Ok(sealed(state, id)?.map(|layer| Stack { top: Some(layer.data), backing: layer.backing }))
+        }
+        User::Snapshot(ino, snapshot) => {
+            let (key, history_key) = (keys::stack(ino), keys::history(&keys::stack(ino), snapshot));
+            let Some(stored) = state.get(&history_key)? else { return Ok(None) };
+            Ok(Some(Stack { top: None, backing: backing_of(&key, &decode_value(&history_key, &stored)?)? }))
+        }
+    }
+}
+
 /// Saves a value for a snapshot.
 fn save(txn: &mut Txn<'_>, snapshot: SnapshotRef, key: &[u8], value: Value) -> TxnResult<()> {
     if let Some(backing) = backing_of(key, &value)? {
@@ -158,7 +177,7 @@ pub fn follow(txn: &mut Txn<'_>) -> TxnResult<()> {
 fn changes(txn: &Txn<'_>) -> Result<Vec<Change>, Error> {
     let last = *txn.counters.last_snapshot;
     let is_old = |key: &[u8]| is_followed(key) && predates(inode_of(key), last);
-    if !txn.written_keys().any(is_old) {
+    if last == SnapshotId::default() || !txn.written_keys().any(is_old) {
         return Ok(Vec::new());
     }
     // The walk from an old inode can pass new directories.

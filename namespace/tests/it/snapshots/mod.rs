@@ -2,6 +2,7 @@
 
 mod bricks;
 mod copy;
+mod damage;
 mod rules;
 mod simulation;
 

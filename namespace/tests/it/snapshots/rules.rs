@@ -2,15 +2,13 @@
 
 use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
-use namespace::command::snapshots::{LayerOp, SnapshotOp};
+use namespace::command::snapshots::SnapshotOp;
 use namespace::config::{
     CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, REPLIES_PER_SESSION, RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST,
     VOLUME_CHECK_LINKS,
 };
-use namespace::fsck::scan::verify;
-use namespace::reclaim::replicated::compaction::expired;
 use namespace::store::keys;
-use namespace::store::layers::Ticket;
+use namespace::store::volumes::deleted;
 use wire::id::{BrickId, Ino, SnapshotId};
 use wire::meta::volume::*;
 use wire::meta::*;
@@ -49,7 +47,7 @@ fn names(world: &mut World, volume: Ino) -> String {
 }
 
 /// Writes to a file, which adds a layer if a snapshot or a clone has its data.
-fn touch(world: &mut World, ino: Ino) -> FileState {
+pub fn touch(world: &mut World, ino: Ino) -> FileState {
     let file = world.acquire(ino);
     world.release(ino);
     file
@@ -501,40 +499,46 @@ fn volume_takes_no_snapshot_while_a_file_has_too_many_layers() {
     world.snapshot(volume, "s");
 }
 
+/// The volumes take turns, and one period keeps its snapshots for longer.
 #[test]
-fn check_finds_every_lost_record_of_layers_and_snapshots() {
-    let (mut world, volume) = World::with_volume();
-    let (file, clone) = (world.written_file(volume, "f", CHUNK), world.file(ROOT, "clone"));
-    let (source, unused) =
-        (world.written_file(ROOT, "source", CHUNK), world.written_file(ROOT, "unused", CHUNK));
-    let deleted = world.snapshot(volume, "deleted");
-    touch(&mut world, file);
-    world.snapshot(volume, "kept");
-    touch(&mut world, file);
-    world.manage(VolumeRequest::Delete(deleted));
-    // One layer waits for a merge, and one has no user.
-    for (from, compacts) in [(source, true), (unused, false)] {
-        world.fs(clone_file(from, None, clone, CHUNK)).unwrap();
-        world.set_size(clone, 0);
-        touch(&mut world, from);
-        if compacts {
-            let entries = expired(world.store(), None, Ticket(u64::MAX), 9).unwrap();
-            world.op(Op::Layers(Added(LayerOp::Compact(entries)))).unwrap();
+fn scheduled_snapshots_keep_the_map_small() {
+    let (mut world, first) = World::with_volume();
+    let volumes = [first, world.make_volume(ROOT, "w"), world.make_volume(ROOT, "x")];
+    for volume in volumes {
+        world.manage(VolumeRequest::Schedule { volume, schedule: "minutely=1,hourly=9".parse().unwrap() });
+    }
+    for hour in 1..6 {
+        world.now = hour * 3600;
+        for volume in volumes {
+            world.op(Op::Snapshots(Added(SnapshotOp::TakeDue(volume)))).unwrap();
         }
+        let before = world.machine.map().epoch;
+        for (ticket, _) in deleted(world.store()).unwrap() {
+            world.op(Op::Snapshots(Added(SnapshotOp::Prune { ticket, keys: Vec::new() }))).unwrap();
+        }
+        let map = world.machine.map();
+        assert_eq!([map.epoch.0 - before.0, map.blocked.ranges() as u64], [u64::from(hour > 1); 2]);
     }
-    world.set_size(unused, 0);
-    world.assert_consistent();
-    let mut tags = Vec::new();
-    for (key, value) in world.store().dump().into_iter().filter(|(key, _)| b"abghjlmosux".contains(&key[0])) {
-        world.store().put_raw(&key, None);
-        let report = verify(world.store()).unwrap();
-        // A deleted snapshot loses its record when its pruning begins. The volume then still finds the newer one.
-        let is_harmless = key == keys::snapshot(deleted);
-        assert_eq!(report.problems.is_empty(), is_harmless, "{}", key.escape_ascii());
-        assert_eq!(report.repairable(), 0);
-        world.store().put_raw(&key, Some(value));
-        tags.push(key[0]);
-    }
-    tags.dedup();
-    assert_eq!(tags, b"abghjlmosux");
+}
+
+#[test]
+fn snapshot_that_was_pruned_after_a_backup_stays_deleted() {
+    let (mut world, volume) = World::with_volume();
+    let new = NewSnapshot { hold: Some(name("job")), is_temporary: true, ..manual(volume, "held") };
+    let held = taken(volume, world.fs(manage(VolumeRequest::Take(new))));
+    world.snapshot(volume, "kept");
+    let mut restored = crate::rollback::copy(&world);
+    let lost = world.snapshot(volume, "lost");
+    world.manage(VolumeRequest::Delete(lost));
+    world.manage(VolumeRequest::Release(held, name("job")));
+    let (ticket, _) = deleted(world.store()).unwrap()[0];
+    world.op(Op::Snapshots(Added(SnapshotOp::Prune { ticket, keys: Vec::new() }))).unwrap();
+    restored.op(Op::Adopt(Box::new((*world.machine.map()).clone()))).unwrap();
+    assert!(restored.snapshot(volume, "new").id > lost.id);
+    // A second rollback must not mistake the new snapshot for the lost one.
+    let mut again = crate::rollback::copy(&restored);
+    restored.evict(restored.session);
+    again.op(Op::Adopt(Box::new((*restored.machine.map()).clone()))).unwrap();
+    assert_eq!(names(&mut again, volume), "kept new");
+    again.assert_consistent();
 }

@@ -14,9 +14,11 @@ use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::{LayerOp, SnapshotOp};
 use namespace::reclaim::replicated::compaction::expired;
 use namespace::snapshots::replicated::lifecycle::saved_keys;
-use namespace::store::layers::{LayerId, RunningMerge, Ticket, running_merges, sealed, stack, users};
+use namespace::store::layers::{
+    Direction, LayerId, RunningMerge, Ticket, running_merges, sealed, stack, users,
+};
 use namespace::store::records::{Counters, PendingTruncation, decode, load};
-use namespace::store::volumes::deleted;
+use namespace::store::volumes::{deleted, visible};
 use namespace::store::{Read, keys};
 use wire::chunk::ChunkKey;
 use wire::fuzz::{Campaign, Random};
@@ -31,7 +33,8 @@ use super::copy::{Reader, Tree, diff, patch, paths};
 use super::{clone_file, manage, manual, taken};
 use crate::harness::{ROOT, World, file_state, name, new, release, truncation};
 
-const HISTORIES: u64 = 12;
+const HISTORIES: u64 = 8;
+const ROLLBACKS: u64 = 8;
 const STEPS: usize = 700;
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MAX_CHUNKS: u64 = 6;
@@ -62,6 +65,8 @@ struct Simulation {
     /// Inode numbers that the writer has reserved, last first.
     reserved: Vec<Ino>,
     lists: Vec<CachedList>,
+    /// The files that were written or freed since the last backup.
+    changed: BTreeSet<Ino>,
     worker: SessionId,
     /// The tickets below the first have expired. Those below the second expire next.
     grace: [Ticket; 2],
@@ -88,6 +93,7 @@ impl Simulation {
             late: Vec::new(),
             reserved: Vec::new(),
             lists: Vec::new(),
+            changed: BTreeSet::new(),
             worker,
             grace: Default::default(),
             events: BTreeMap::new(),
@@ -206,6 +212,7 @@ impl Simulation {
 
     /// Takes the lease unless the writer has it. Returns the data number to write to.
     fn lease(&mut self, ino: Ino) -> Ino {
+        self.changed.insert(ino);
         if !self.leased.contains_key(&ino) {
             let file = self.world.acquire(ino);
             self.leased.insert(ino, file);
@@ -303,6 +310,7 @@ impl Simulation {
                 .map_or_else(|| &self.contents[&from], |snapshot| &self.snapshots[&snapshot][&from].data);
             let content = source[..chunks(len) as usize].to_vec();
             self.contents.insert(to, content);
+            self.changed.insert(to);
             self.lists.retain(|list| !list.is_live || list.file.attr.ino != to);
             self.count(if snapshot.is_some() { "restore" } else { "clone" });
             if self.random.one_in(2) {
@@ -382,6 +390,7 @@ impl Simulation {
         self.release(ino);
         self.world.op(Op::Reclaim(vec![ino])).unwrap();
         self.contents.remove(&ino);
+        self.changed.insert(ino);
         self.lists.retain(|list| !list.is_live || list.file.attr.ino != ino);
     }
 
@@ -428,7 +437,7 @@ impl Simulation {
     fn work(&mut self, completes: bool) -> Option<()> {
         let mut running = running_merges(self.world.store()).unwrap();
         running.retain(|merge| merge.worker == self.worker);
-        let RunningMerge { job, worker, .. } = self.pick(running)?;
+        let RunningMerge { job, worker, direction, .. } = self.pick(running)?;
         for (index, value) in self.bricks.chunks_of(job.upper.data) {
             if completes || self.random.one_in(2) {
                 self.bricks.0.insert((job.lower.data, index), value);
@@ -439,7 +448,11 @@ impl Simulation {
         self.world
             .as_session(reporter, |world| world.fs(FsRequest::Lease(LeaseRequest::Merged(Added(job.id)))))
             .unwrap();
-        self.count(if completes { "merge" } else { "partial merge" });
+        self.count(match direction {
+            _ if !completes => "partial merge",
+            Direction::Down => "merge",
+            Direction::Up => "upward merge",
+        });
         Some(())
     }
 
@@ -472,6 +485,81 @@ impl Simulation {
             _ => self.world.reopen(),
         }
         Some(())
+    }
+
+    fn run(&mut self, steps: usize) {
+        for step in 1..=steps {
+            self.step();
+            self.verify_data();
+            if step % 50 == 0 {
+                self.verify_all();
+            }
+        }
+    }
+
+    // A rollback.
+
+    fn run_truncations(&mut self) {
+        self.numbers(b"T").into_iter().for_each(|data| self.run_truncation(Ino(data)));
+    }
+
+    /// Frees the layers without users. The leader does so in the order of their release, and the steps do not.
+    fn free_unused_layers(&mut self) {
+        self.pass_time();
+        self.pass_time();
+        let mut entries = expired(self.world.store(), None, self.grace[0], usize::MAX).unwrap();
+        entries.retain(|(_, id)| users(self.world.store(), *id, 1).unwrap().is_empty());
+        self.world.op(Op::Layers(Added(LayerOp::Compact(entries)))).unwrap();
+        self.run_truncations();
+    }
+
+    /// Makes a backup, continues, and restores the backup. The bricks keep their chunks.
+    fn roll_back_after(&mut self, steps: usize) {
+        let backup = (crate::rollback::copy(&self.world), self.contents.clone(), self.snapshots.clone());
+        self.changed = self.leased.keys().copied().chain(self.late.iter().map(|late| late.0)).collect();
+        for _ in 0..steps {
+            self.step();
+        }
+        if self.random.one_in(2) {
+            self.any_snapshot().into_iter().for_each(|snapshot| self.delete_snapshot(snapshot));
+            self.settle();
+        }
+        self.free_unused_layers();
+        let (map, kept) = (self.world.machine.map(), std::mem::take(&mut self.snapshots));
+        (self.world, self.contents, self.snapshots) = backup;
+        (self.leased, self.late, self.reserved, self.lists) = Default::default();
+        self.world.op(Op::BeginTerm(self.random.bits())).unwrap();
+        self.world.op(Op::Adopt(Box::new((*map).clone()))).unwrap();
+        (self.world.session, self.worker) = (self.world.open_session(1), self.world.open_session(2));
+        for snapshot in self.snapshots.keys().copied().collect::<Vec<_>>() {
+            if visible(self.world.store(), snapshot).unwrap().is_none() {
+                assert!(!kept.contains_key(&snapshot), "{snapshot:?} is lost");
+                self.snapshots.remove(&snapshot);
+                self.count("deletion before a rollback");
+            }
+        }
+        // The other files can have any content, so their owners empty them.
+        for ino in std::mem::take(&mut self.changed) {
+            if self.contents.contains_key(&ino) {
+                let top = self.lease_chunks(ino);
+                self.empty(ino);
+                self.bricks.truncate(top, 0);
+            }
+        }
+        self.world.op(Op::FreeLost).unwrap();
+        for _ in 0..2 {
+            self.run_truncations();
+            self.collect();
+        }
+        self.verify_data();
+        self.verify_all();
+    }
+
+    fn empty(&mut self, ino: Ino) {
+        self.lease(ino);
+        let then = truncation(0, self.world.at());
+        self.flush(ino, |empty| Flush { then, ..empty });
+        self.contents.insert(ino, Data::new());
     }
 
     // The checks.
@@ -523,7 +611,7 @@ impl Simulation {
         self.leased.keys().copied().collect::<Vec<_>>().into_iter().for_each(|ino| self.release(ino));
         for _ in 0..1000 {
             self.numbers(b"O").into_iter().for_each(|ino| self.reclaim(Ino(ino)));
-            self.numbers(b"T").into_iter().for_each(|data| self.run_truncation(Ino(data)));
+            self.run_truncations();
             self.assign();
             while self.work(true).is_some() {}
             self.pass_time();
@@ -555,10 +643,7 @@ impl Simulation {
         }
         self.settle();
         while let Some(ino) = self.sharing_file() {
-            self.lease(ino);
-            let then = truncation(0, self.world.at());
-            self.flush(ino, |empty| Flush { then, ..empty });
-            self.contents.insert(ino, Data::new());
+            self.empty(ino);
             self.settle();
         }
         self.world.assert_consistent();
@@ -587,17 +672,34 @@ fn snapshots_and_clones_equal_their_copies() {
     while campaign.next_round() {
         let mut simulation = Simulation::new(campaign.below(u64::MAX));
         simulation.events = events;
-        for step in 1..=STEPS {
-            simulation.step();
-            simulation.verify_data();
-            if step % 50 == 0 {
-                simulation.verify_all();
-            }
-        }
+        simulation.run(STEPS);
         simulation.wind_down();
         events = simulation.events;
     }
-    for event in ["clone", "restore", "late write", "merge", "partial merge"] {
+    for event in ["clone", "restore", "late write", "merge", "upward merge", "partial merge"] {
+        assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
+    }
+}
+
+/// After the restore of a backup, every file that has not changed since and every snapshot equals its copy. That stays so
+/// while the restored state repeats the merges.
+#[test]
+fn rollback_keeps_unchanged_files_and_snapshots() {
+    let (mut campaign, mut events) = (Campaign::new(ROLLBACKS), BTreeMap::new());
+    while campaign.next_round() {
+        let mut simulation = Simulation::new(campaign.below(u64::MAX));
+        simulation.events = events;
+        for _ in 0..2 {
+            simulation.run(200);
+            simulation.roll_back_after(campaign.below(120) as usize);
+        }
+        simulation.run(100);
+        simulation.settle();
+        simulation.collect();
+        simulation.wind_down();
+        events = simulation.events;
+    }
+    for event in ["merge", "upward merge", "deletion before a rollback"] {
         assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
     }
 }

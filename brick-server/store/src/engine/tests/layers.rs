@@ -171,3 +171,27 @@ fn merged_blocks_belong_to_the_lower_layer() {
     assert_eq!(lock(&store.pending_owners)[&position].key, lower);
     assert_eq!(store.taken_blocks(), 2);
 }
+
+/// The deletion of a snapshot must be able to free space.
+#[test]
+fn full_store_merges_layers() {
+    let (store, lower, upper) = (open(&Machine::new(4 << 20, SEGMENT)), key(0), key(3));
+    let blocks =
+        |first, count, is_hole| Overlay { offset: first * BLOCK_BYTES, len: count * BLOCK_BYTES, is_hole };
+    write(&store, lower, 0, &[1; 4 * BLOCK]).unwrap();
+    overlay(&store, upper, blocks(0, 2, false), &[2; 2 * BLOCK]);
+    let mut index = 0;
+    while write(&store, ChunkKey { ino: Ino(99), index }, 0, &[9; BLOCK]).is_ok() {
+        index += 1;
+    }
+    store.commit().unwrap();
+    let overwrite = WriteOp::Overlay(Added(blocks(3, 1, false)));
+    assert_eq!(apply(&store, upper, overwrite, &[3; BLOCK]), Err(StoreError::NoSpace));
+    overlay(&store, upper, blocks(2, 1, true), &[]);
+    merge(&store, upper, lower, false);
+    merge(&store, lower, upper, false);
+    store.remove(lower, ChunkVersion(u64::MAX)).unwrap();
+    store.commit().unwrap();
+    assert_eq!(layer(&store, upper).bytes, [[2; BLOCK], [2; BLOCK], [0; BLOCK], [1; BLOCK]].concat());
+    write(&store, ChunkKey { ino: Ino(99), index }, 0, &[9; 3 * BLOCK]).unwrap();
+}
