@@ -7,7 +7,7 @@ use std::time::Duration;
 use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, OpenOptions};
 use tokio::time::sleep;
 use wire::brick::BrickRequest;
-use wire::fuzz::Random;
+use wire::fuzz::{Campaign, Random};
 use wire::id::Ino;
 use wire::layer::RETIRED_LAYER_LIFETIME;
 use wire::map::ROLLBACK_EPOCH_GAP;
@@ -146,10 +146,9 @@ async fn check_holes(client: &Client, file: &Arc<File>, expected: &[u8]) {
 
 #[tokio::test(start_paused = true)]
 async fn layered_files_match_their_copies() {
-    let chosen = std::env::var("BRICKYARD_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
-    for seed in chosen.map_or(1..7, |seed| seed..seed + 1) {
-        eprintln!("BRICKYARD_SEED={seed}");
-        let mut scene = Scene::new(seed).await;
+    let mut campaign = Campaign::new(6);
+    while campaign.next_round() {
+        let mut scene = Scene::new(campaign.below(u64::MAX)).await;
         for number in 0..60 {
             scene.step(number).await;
         }
