@@ -304,7 +304,7 @@ impl Update<'_> {
 
     /// The ranges that have changed on either side, in order. `None` if neither side has changed the bytes or the size.
     fn stale_ranges(&self, inode: u64, pair: &Counterpart) -> Result<Option<Vec<Range<u64>>>> {
-        let Some(Divergence { source, target }) = self.goal.since else { return Ok(None) };
+        let Some(Divergence { source, target, .. }) = self.goal.since else { return Ok(None) };
         let sides = [source.ranges(inode)?, target.ranges(pair.inode)?];
         if sides.iter().all(Option::is_none) {
             return Ok(None);
