@@ -131,7 +131,7 @@ impl Site<'_> {
 /// One entry of each kind, files of each kind of storage, and a directory of several pages.
 const TREE: &str = "
     mkdir -p dir/empty many; echo inline >dir/small; : >dir/void; head -c 5000000 /dev/urandom >large
-    ln large dir/hard; ln -s ../large dir/soft; mkfifo dir/fifo; mknod dir/null c 1 3
+    ln large dir/hard; ln -s ../large dir/soft; mkfifo dir/fifo; mknod -m 0 dir/null c 1 3
     truncate -s 9M sparse; printf data | dd of=sparse bs=1M seek=8 conv=notrunc status=none
     setfattr -n user.note -v old large; setfacl -m u:2002:r dir/small; touch many/{1..300}";
 
@@ -288,6 +288,7 @@ fn snapshot_grants_no_privileges(site: Site<'_>) -> Result<()> {
     /// What `setcap cap_sys_admin+ep` sets.
     const CAPABILITIES: [u8; 20] = [1, 0, 0, 2, 0, 0, 0x20, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     site.run(ROOT, "install -m 6755 /usr/bin/id id; install /usr/bin/grep grep; mkdir -m 2755 dir")?;
+    site.run(ROOT, "mknod -m 666 null c 1 3; setfacl -m u:2002:rw null")?;
     rustix::fs::setxattr(
         site.volume.join("grep"),
         "security.capability",
@@ -296,12 +297,13 @@ fn snapshot_grants_no_privileges(site: Site<'_>) -> Result<()> {
     )?;
     snapshots::take(&site.volume, "s")?;
     let privileges = "./id -u; ./id -g; ./grep -c 'CapEff:.0*$' /proc/self/status || true";
-    let shown = "stat -c %a id dir; getfattr -m security.cap grep | grep -c ^security || true";
+    let shown = "stat -c %a id dir null; getfattr -m security.cap grep | grep -c ^security || true";
     site.prints(BOB, privileges, "0\n0\n0")?;
-    site.prints(ROOT, &format!("cd .snapshots/.raw/s; {shown}"), "6755\n2755\n1")?;
-    site.prints(ROOT, &format!("cd .snapshots/s; ls -l >/dev/null; {shown}"), "755\n2755\n0")?;
+    site.prints(ROOT, &format!("cd .snapshots/.raw/s; {shown}"), "6755\n2755\n666\n1")?;
+    site.prints(ROOT, &format!("cd .snapshots/s; ls -l >/dev/null; {shown}"), "755\n2755\n0\n0")?;
     site.prints(BOB, &format!("cd .snapshots/s; {privileges}"), "2002\n2002\n1")?;
-    Ok(())
+    site.run(BOB, "cat null")?;
+    site.fails(BOB, "cat .snapshots/s/null", DENIED)
 }
 
 fn users_manage_only_their_own_snapshots(site: Site<'_>) -> Result<()> {

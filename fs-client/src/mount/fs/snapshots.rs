@@ -6,7 +6,7 @@
 //! 1. No request changes a snapshot (`tests`: `nobody_changes_a_snapshot`).
 //! 2. The kernel checks the owners, modes and ACLs that the snapshot has (`snapshot_has_the_permissions_of_its_time`).
 //! 3. No program gains privileges from a file that only a snapshot still has. Only the raw view, which is root's, shows
-//!    set-ID bits and capabilities (`snapshot_grants_no_privileges`).
+//!    set-ID bits, capabilities and the permissions of devices (`snapshot_grants_no_privileges`).
 
 use std::time::Duration;
 
@@ -26,6 +26,7 @@ use crate::mount::xattrs::answer_xattr;
 /// How long the kernel may cache what never changes.
 const CACHED_FOR: Duration = Duration::from_secs(3600);
 const SET_ID_BITS: u16 = 0o6000;
+const PERMISSION_BITS: u16 = 0o777;
 /// The volume's inode number. Only a snapshot directory has this attribute, so it tells one from a stored directory.
 const MARKER: &[u8] = b"user.brickyard.snapshots";
 
@@ -41,8 +42,13 @@ fn shown_number(client: &Client, ino: Ino) -> Ino {
 
 /// The attributes that programs see.
 fn shown(client: &Client, attr: Attr) -> Attr {
-    let hidden =
-        if attr.kind == FileKind::File && hides_privileges(client, attr.ino) { SET_ID_BITS } else { 0 };
+    let privileges = match attr.kind {
+        FileKind::File => SET_ID_BITS,
+        // The kernel opens the device without a request. It ignores an ACL if the group bits are clear.
+        FileKind::BlockDevice | FileKind::CharDevice => PERMISSION_BITS,
+        _ => 0,
+    };
+    let hidden = if hides_privileges(client, attr.ino) { privileges } else { 0 };
     Attr { ino: shown_number(client, attr.ino), mode: attr.mode & !hidden, ..attr }
 }
 
