@@ -11,22 +11,27 @@ use serde_json::Value;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// A cluster with the volume `home`, in which the directory `own` belongs to a user without rights.
+/// A cluster with a volume, in which the directory `own` belongs to a user without rights.
 struct Site {
     cluster: Cluster,
     home: PathBuf,
-    /// The search path, with a copy of the program that every user can run.
+    /// The search path, with a link to the program that every user can run.
     path: String,
 }
 
 impl Site {
     fn start(options: Options) -> Result<Site> {
-        let cluster = Cluster::start(options)?;
-        let (home, bin) = (cluster.dir("home")?, cluster.workshop().dir("bin")?);
+        let cluster = Cluster::start(Options { bricks: Some(1), replicas: Some(1), ..options })?;
+        let bin = cluster.workshop().dir("bin")?;
         link_binary(&bin.join("brickyard"))?;
-        let site = Site { cluster, home, path: format!("{}:{}", bin.display(), std::env::var("PATH")?) };
-        site.sh(&format!("brickyard volume create .; install -d -o {NOBODY} -g {NOBODY} own"))?;
-        Ok(site)
+        let path = format!("{}:{}", bin.display(), std::env::var("PATH")?);
+        let mut site = Site { cluster, home: PathBuf::new(), path };
+        site.enter_new_volume("home").map(|()| site)
+    }
+
+    fn enter_new_volume(&mut self, name: &str) -> Result<()> {
+        self.home = self.cluster.dir(name)?;
+        self.sh(&format!("brickyard volume create .; install -d -o {NOBODY} -g {NOBODY} own")).map(drop)
     }
 
     fn script(&self, uid: u32, script: &str) -> Run {
@@ -64,9 +69,28 @@ fn ensure_lines(found: &str, expected: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// The cases share a cluster, and each has a volume of its own.
 #[test]
-fn snapshots_are_taken_held_scheduled_and_deleted() -> Result<()> {
-    let site = Site::start(Options::default())?;
+fn the_commands_for_snapshots_work() -> Result<()> {
+    type Case = fn(&Site) -> Result<()>;
+    let mut site = Site::start(Options::with_scheduler(1))?;
+    snapshots_are_taken_held_scheduled_and_deleted(&site)?;
+    for (name, case) in [
+        ("diff", a_diff_lists_what_its_user_may_see as Case),
+        ("restore", a_restore_loses_nothing),
+        ("links", a_restore_follows_no_link_of_a_user),
+        ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
+        ("killed", a_killed_backup_leaves_no_snapshot),
+        ("job", a_job_reads_its_directory_as_it_was_at_the_submission),
+    ] {
+        site.enter_new_volume(name)
+            .and_then(|()| case(&site))
+            .with_context(|| format!("in the case {name}"))?;
+    }
+    site.cluster.finish()
+}
+
+fn snapshots_are_taken_held_scheduled_and_deleted(site: &Site) -> Result<()> {
     ensure!(site.sh("brickyard snapshot create . first")?.ends_with("/home/.snapshots/first"));
     site.sh("brickyard snapshot hold . first audit; brickyard snapshot schedule . daily=2")?;
     for (uid, command, words) in [
@@ -100,12 +124,10 @@ fn snapshots_are_taken_held_scheduled_and_deleted() -> Result<()> {
     site.sh("brickyard snapshot schedule . off; brickyard snapshot release . first audit
         brickyard snapshot delete . $(ls .snapshots)")?;
     ensure!(site.snapshots()?.is_empty() && site.cluster.status_json()?["snapshots"]["snapshots"] == 0);
-    site.cluster.finish()
+    Ok(())
 }
 
-#[test]
-fn a_diff_lists_what_its_user_may_see() -> Result<()> {
-    let site = Site::start(Options::default())?;
+fn a_diff_lists_what_its_user_may_see(site: &Site) -> Result<()> {
     site.sh("mkdir -p dir/sub gone secret; chmod 700 secret; touch dir/sub/same gone/file mode; echo 1 > own/text
         brickyard snapshot create . a
         mkdir new; mv dir new/; rm -r gone; chmod 600 mode; echo 2 > own/text; touch new/link; touch secret/plan
@@ -131,12 +153,10 @@ fn a_diff_lists_what_its_user_may_see() -> Result<()> {
         partial.text()
     );
     site.ensure_refused(0, "brickyard snapshot diff . b a", "older one first")?;
-    site.cluster.finish()
+    Ok(())
 }
 
-#[test]
-fn a_restore_loses_nothing() -> Result<()> {
-    let site = Site::start(Options::default())?;
+fn a_restore_loses_nothing(site: &Site) -> Result<()> {
     site.as_user("cd own; mkdir tree; seq 90000 > tree/large; ln tree/large tree/link; chmod 4755 tree/large; echo old > note")?;
     let before = tree::list(&site.home.join("own/tree"))?;
     site.sh("brickyard snapshot create . a; rm -r own/tree; echo new > own/note")?;
@@ -152,12 +172,10 @@ fn a_restore_loses_nothing() -> Result<()> {
     )?;
     ensure_lines(&site.sh("cat own/copy own/note own/note.restore-*")?, &["old", "old", "new"])?;
     site.sh("brickyard snapshot restore . a --to whole; cmp whole/own/note own/note")?;
-    site.cluster.finish()
+    Ok(())
 }
 
-#[test]
-fn a_restore_follows_no_link_of_a_user() -> Result<()> {
-    let site = Site::start(Options::default())?;
+fn a_restore_follows_no_link_of_a_user(site: &Site) -> Result<()> {
     site.sh("mkdir -m 700 secret; echo hidden > secret/file")?;
     site.as_user("ln -s ../secret own/dir")?;
     site.sh("brickyard snapshot create . a")?;
@@ -169,14 +187,12 @@ fn a_restore_follows_no_link_of_a_user() -> Result<()> {
             "has no own/dir/file",
         )?;
     }
-    site.cluster.finish()
+    Ok(())
 }
 
 const BACKUP: &str = "brickyard backup $PWD/own $LOCAL/backup --json";
 
-#[test]
-fn a_backup_reads_only_the_changed_ranges_of_a_snapshot() -> Result<()> {
-    let site = Site::start(Options::default())?;
+fn a_backup_reads_only_the_changed_ranges_of_a_snapshot(site: &Site) -> Result<()> {
     site.sh("cd own; mkdir dir; head -c 9M /dev/urandom > dir/large; seq 9000 > tool; chmod 4755 tool; ln tool ../outside
         touch many-{1..50}")?;
     let own = site.home.join("own");
@@ -209,13 +225,11 @@ fn a_backup_reads_only_the_changed_ranges_of_a_snapshot() -> Result<()> {
         site.sh(&format!("brickyard restore $LOCAL/backup $LOCAL/{version} --at {version}"))?;
         tree::ensure_same(&expected, &tree::list(&site.cluster.workshop().path().join(version))?)?;
     }
-    site.cluster.finish()
+    Ok(())
 }
 
-#[test]
-fn a_killed_backup_leaves_no_snapshot() -> Result<()> {
-    let site = Site::start(Options::default())?;
-    site.sh("touch own/{1..300}")?;
+fn a_killed_backup_leaves_no_snapshot(site: &Site) -> Result<()> {
+    site.sh("rm -rf $LOCAL/backup; touch own/{1..100}")?;
     // The test holds wherever the signal hits.
     let running = site.script(0, BACKUP).start()?;
     wait::until_true("the backup has its snapshot", LIMIT, || Ok(!site.snapshots()?.is_empty()))?;
@@ -223,13 +237,13 @@ fn a_killed_backup_leaves_no_snapshot() -> Result<()> {
     let report = wait::until("the killed backup has lost its lock", LIMIT, || Ok(site.json(BACKUP).ok()))?;
     ensure!(site.snapshots()? == [report["snapshot"].as_str().context("no snapshot")?]);
     site.sh("diff -r own $LOCAL/backup/current")?;
-    site.cluster.finish()
+    Ok(())
 }
 
 #[test]
 fn a_lost_block_fails_one_file() -> Result<()> {
     const MIRROR: &str = "brickyard mirror . ../copy";
-    let mut site = Site::start(Options { bricks: Some(1), replicas: Some(1), ..Options::default() })?;
+    let mut site = Site::start(Options::default())?;
     site.cluster.allow_log("WARN");
     site.cluster.allow_log("ERROR");
     site.sh(&format!(
@@ -250,9 +264,7 @@ fn a_lost_block_fails_one_file() -> Result<()> {
     site.cluster.finish()
 }
 
-#[test]
-fn a_job_reads_its_directory_as_it_was_at_the_submission() -> Result<()> {
-    let site = Site::start(Options::with_scheduler(1))?;
+fn a_job_reads_its_directory_as_it_was_at_the_submission(site: &Site) -> Result<()> {
     let job = site.as_user(
         r#"cd own; echo submitted > input
         echo 'cat "$BRICKYARD_SNAPSHOT/input" input; touch "$BRICKYARD_SNAPSHOT/new" 2>/dev/null || echo read-only' |
@@ -264,5 +276,5 @@ fn a_job_reads_its_directory_as_it_was_at_the_submission() -> Result<()> {
     site.as_user(&format!("brickyard qrls {job}"))?;
     wait::until_true("the master deletes the job's snapshot", LIMIT, || Ok(site.snapshots()?.is_empty()))?;
     ensure_lines(&site.sh("tail -3 own/output")?, &["submitted", "edited", "read-only"])?;
-    site.cluster.finish()
+    Ok(())
 }
