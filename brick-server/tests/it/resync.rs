@@ -411,7 +411,8 @@ async fn files_that_come_and_go_do_not_hold_up_a_resync() {
     let begun = std::time::Instant::now();
     until_serving(&cluster, 1).await;
     assert!(begun.elapsed() < Duration::from_millis(100 * WAY_MS), "it took {:?}", begun.elapsed());
-    assert_eq!(cluster.holds(0).await, cluster.holds(1).await);
+    // A copy can arrive between the truncations of the two bricks. The head announces its removal in the background.
+    cluster.until_equal(0, 1).await;
     assert_eq!(cluster.holds(1).await.len(), 1);
 }
 
