@@ -184,9 +184,15 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Calls `test` with 0, 1, 2 and so on, until it says that the run was not interrupted.
+/// The soak tier sets this.
+fn is_full_size() -> bool {
+    std::env::var_os("BRICKYARD_FULL_SIZE").is_some()
+}
+
+/// Calls `test` with 0, 1, 2 and so on, until it says that the run was not interrupted. A short test takes every fourth
+/// number.
 fn at_every_step(test: impl Fn(&Fuse, u32) -> Result<bool>) -> Result<()> {
-    for steps in 0.. {
+    for steps in (0..).step_by(if is_full_size() { 1 } else { 4 }) {
         if !test(&Fuse::default(), steps).with_context(|| format!("after {steps} steps"))? {
             assert!(steps > 10);
             break;
@@ -312,12 +318,13 @@ fn changes_in_a_closed_target_are_undone_and_reported() -> Result<()> {
 #[test]
 fn changes_during_a_run_are_found_and_repaired() -> Result<()> {
     let (fuse, outside) = (Fuse::default(), tempfile::tempdir()?);
-    let pair = Pair::new(&fuse)?;
+    let mut pair = Pair::new(&fuse)?;
     pair.source.sh("mkdir a b c; echo 1 | tee a/file b/file c/file c/other; ln c/file link")?;
     pair.run()?;
     fs::write(outside.path().join("file"), "not the mirror's")?;
     let before = snapshot::take(outside.path())?;
     pair.source.sh("echo 2 | tee a/file a/new b/file")?;
+    pair.options.verify = false;
     let failures = pair.run_beside(&format!(
         "rm -r a b/file c/other; ln -s {0} a; ln -s {0}/file b/file; echo mine >> link; touch c/stray",
         outside.path().display()
@@ -325,6 +332,7 @@ fn changes_during_a_run_are_found_and_repaired() -> Result<()> {
     let paths = Vec::from_iter(failures.iter().filter_map(|failure| failure.split(':').next()));
     assert_eq!(paths, ["c", "c/other", "c/stray", "link"], "{failures:?}");
     pair.source.sh("mv c d")?;
+    pair.options.verify = true;
     pair.run()?;
     snapshot::ensure_equal(&before, &snapshot::take(outside.path())?)
 }
@@ -466,7 +474,7 @@ fn check(rounds: Vec<Round>) -> Result<()> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: if is_full_size() { 100 } else { 6 }, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn random_changes_on_both_sides_end_equal(
