@@ -186,7 +186,7 @@ impl<'a> Pair<'a> {
 
 /// The soak tier sets this.
 fn is_full_size() -> bool {
-    std::env::var_os("BRICKYARD_FULL_SIZE").is_some()
+    std::env::var_os("BRICKYARD_FULL_SIZE").is_some_and(|value| value != "0")
 }
 
 /// Calls `test` with 0, 1, 2 and so on, until it says that the run was not interrupted. A short test takes every fourth
