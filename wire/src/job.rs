@@ -37,8 +37,8 @@ pub enum Task {
     Rebuild(RebuildTask),
 }
 
-/// Merges a sealed layer into its parent, which has no other use. The bricks have already truncated the parent to the
-/// child's limit.
+/// Gives a sealed layer's blocks to its parent, which has no other use. The bricks have already truncated the parent to
+/// the child's limit. The second job of a merge has the two layers swapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeTask {
     /// The layout of both layers.

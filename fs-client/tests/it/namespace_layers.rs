@@ -114,17 +114,27 @@ impl FakeNamespace {
         }
     }
 
-    /// Has a session merge the layer at this depth of a file into the next one.
-    pub async fn merge(&self, session: SessionId, ino: Ino, depth: usize) -> MergeTask {
-        if depth == 0 {
-            self.recall_for_reader(None, ino).await.unwrap();
-        }
+    /// The task that merges the layer at this depth of a file into the next one.
+    pub fn merge_task(&self, ino: Ino, depth: usize) -> MergeTask {
         let layers = self.layers_of(ino);
         let (upper, lower) = (layers[depth], layers[depth + 1]);
         let Placement::Replicated(layout) = lower.placement else { panic!("{lower:?} is coded") };
-        let task = MergeTask { layout, upper, lower };
+        MergeTask { layout, upper, lower }
+    }
+
+    /// Has a session merge the layer at this depth of a file with the next one. Returns the last task.
+    pub async fn merge(&self, session: SessionId, (ino, depth): (Ino, usize), goes_up: bool) -> MergeTask {
+        if depth == 0 {
+            self.recall_for_reader(None, ino).await.unwrap();
+        }
+        let mut task = self.merge_task(ino, depth);
+        let MergeTask { layout, upper, lower } = task;
         self.world.trim(lower.data, upper.limit);
         self.run_job(session, Task::Merge(task)).await;
+        if goes_up {
+            task = MergeTask { layout, upper: lower, lower: upper };
+            self.run_job(session, Task::Merge(task)).await;
+        }
         self.replace(&[upper, lower], task.merged());
         task
     }

@@ -51,12 +51,14 @@ pub struct JobRecord {
 /// What a job does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Work {
-    /// It merges a layer into the one below.
+    /// It merges a layer with the one below.
     Merge {
-        /// The layer that takes the blocks.
+        /// The lower layer.
         lower: LayerId,
         /// Its only user.
         upper: LayerId,
+        /// Which of them takes the blocks.
+        direction: Direction,
     },
     /// It copies layers to another placement.
     Convert(Conversion),
@@ -67,6 +69,15 @@ pub enum Work {
         /// The layers that the last attempt could not decode.
         undecodable_layers: u64,
     },
+}
+
+/// The direction in which a job of a merge shares blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Direction {
+    /// The lower layer takes the blocks of the upper one. Every merge begins so.
+    Down,
+    /// The upper layer then takes all blocks of the lower one.
+    Up,
 }
 
 /// The layers that a conversion copies.
@@ -201,7 +212,10 @@ mod tests {
     fn job_records_are_golden() {
         let (source, target, chain) = (LayerId(7), LayerId(8), ChainId(4));
         let waiting = |work| JobRecord { work, assignment: None };
-        golden(waiting(Work::Merge { lower: source, upper: target }), "0100070800");
+        golden(
+            waiting(Work::Merge { lower: source, upper: target, direction: Direction::Up }),
+            "010007080100",
+        );
         let conversion = Conversion { file: Ino(5), source, scope: Scope::Tail, target, group_epochs: 3 };
         golden(JobRecord { work: Work::Convert(conversion), assignment: Some(10) }, "01010507010803010a");
         golden(waiting(Work::Rebuild { chain, undecodable_layers: 2 }), "0102040200");

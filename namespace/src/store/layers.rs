@@ -109,6 +109,16 @@ pub enum User {
     Snapshot(Ino, SnapshotId),
 }
 
+impl fmt::Display for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(ino) => write!(f, "file {ino}"),
+            Self::Layer(id) => write!(f, "layer {id}"),
+            Self::Snapshot(ino, snapshot) => write!(f, "file {ino} in snapshot {snapshot}"),
+        }
+    }
+}
+
 /// The record that keeps the chunks of a data number alive.
 #[derive(Debug)]
 pub enum Owner {

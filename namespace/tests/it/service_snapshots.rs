@@ -104,7 +104,7 @@ async fn unresponsive_holder_delays_a_snapshot_until_its_eviction() {
     );
 }
 
-/// The file is leased when its merge is due. The first worker goes away, and so does the leader.
+/// The file is leased when its merge is due, and grows. The first worker goes away, and so does the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_snapshot_is_merged_by_a_worker() {
     let mut cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
@@ -136,12 +136,19 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     assert_eq!((cluster.status().await.snapshots.merges, cluster.status().await.snapshots.workers), (1, 1));
 
     second.report(job.id, JobOutcome::Done { allocated_bytes: 0 }).await;
-    until("the file is plain, and its old top is freed", async || {
-        let is_plain = !*second.attr(FsRequest::GetAttr { ino: file }).await.unwrap().layered;
-        (is_plain && cluster.truncated_by(upper.data, 0).len() == 2).then_some(())
+    let upward = until("the second job is assigned", async || {
+        second.recalls(1000).await.jobs.0.into_iter().find(|next| next.id != job.id)
     })
     .await;
-    assert_eq!(cluster.truncated_by(file, 0), BTreeSet::new());
+    assert_eq!(
+        upward.task,
+        Task::Merge(MergeTask { layout: granted.attr.layout, upper: lower, lower: upper })
+    );
+    second.report(upward.id, JobOutcome::Done { allocated_bytes: 0 }).await;
+    until("the old layer is freed", async || (cluster.truncated_by(file, 0).len() == 2).then_some(())).await;
+    let merged = file_state(second.fs(FsRequest::Lease(LeaseRequest::Layers(Added(file)))).await);
+    assert_eq!(*merged.layers, [Layer::base(upper.data, granted.attr.layout)]);
+    assert_eq!(cluster.truncated_by(upper.data, 0), BTreeSet::new());
     assert_eq!(
         *cluster.status().await.snapshots,
         SnapshotStatus { volumes: 1, workers: 1, ..Default::default() }

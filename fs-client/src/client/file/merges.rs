@@ -1,11 +1,12 @@
-//! The worker that merges a [layer](wire::layer) into its parent. The leader assigns such jobs to any client that may
-//! write all files. The bricks do the work, and no data passes through the client.
+//! The worker that gives one [layer](wire::layer) the blocks of another. The leader assigns such jobs to any client that
+//! may write all files. The bricks do the work, and no data passes through the client.
 //!
-//! The parent becomes writable again once the job is reported. A request of the job would then overwrite newer data.
+//! The destination can become writable again once the job is reported. A request of the job would then overwrite newer data.
 //!
 //! 1. The worker reports a job only when the bricks have committed it, and no abandoned request of it is left.
 //! 2. It sends requests only in the session that has the job. The leader fences that session before it assigns the job
 //!    again.
+//! 3. It drops its jobs at a rollback of the namespace, which may not know them (`rollback_ends_a_merge`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -76,11 +77,11 @@ impl Files {
 }
 
 impl Worker {
-    /// Returns when the job is reported, or its session has ended.
+    /// Returns when the job is reported, or is no longer this worker's.
     async fn run(mut self) {
         let files = self.files.clone();
         let _slot = files.merges.slots.acquire().await;
-        while self.has_session() {
+        while self.is_assigned() {
             let step = files.merges.steps.read().await;
             match self.merge_batch().await {
                 Ok(true) => {}
@@ -94,13 +95,14 @@ impl Worker {
         }
     }
 
-    fn has_session(&self) -> bool {
-        self.files.rpc.session.id() == self.session
+    /// Rules 2 and 3.
+    fn is_assigned(&self) -> bool {
+        self.files.rpc.session.id() == self.session && !self.files.is_rolled_back_since(self.map)
     }
 
     async fn pause_after(&self, error: &Error) {
         let (upper, lower) = (self.job.upper.data, self.job.lower.data);
-        if self.has_session() {
+        if self.is_assigned() {
             tracing::warn!(%upper, %lower, %error, "could not merge two layers; trying again");
             sleep(RETRY_AFTER).await;
         }
@@ -117,7 +119,11 @@ impl Worker {
         let chunks = listing.next_batch(BATCH).await?;
         let Some(last) = chunks.last() else { return Ok(false) };
         let changes = chunks.iter().map(|chunk| merge_of(&self.job, chunk)).collect();
-        let target = || Ok((self.session, Stack::plain(lower.data, layout)));
+        let target = || {
+            self.is_assigned()
+                .then(|| (self.session, Stack::plain(lower.data, layout)))
+                .ok_or(Error::SessionOver)
+        };
         self.files.share_blocks(target, changes, &mut BTreeMap::new()).await?;
         (self.next, self.listing) = (last.index + 1, Some(listing));
         Ok(true)
@@ -128,7 +134,7 @@ impl Worker {
         self.files.rpc.abandoned.until_cancelled(self.job.lower.data).await;
         let report = JobReport { id: self.id, outcome: JobOutcome::Done { allocated_bytes: 0 } };
         let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
-        while self.has_session()
+        while self.is_assigned()
             && let Err(error) = self.files.namespace.fs_in(self.session, request.clone()).await
         {
             self.pause_after(&error).await;

@@ -108,6 +108,11 @@ impl Stack {
         self.layers.iter().map(|layer| layer.placement)
     }
 
+    /// Whether one chain has all layers that are visible in a chunk.
+    pub(crate) fn is_on_one_chain(&self, index: u64) -> bool {
+        matches!(self.runs(index)[..], [Run::Replicated(..)])
+    }
+
     /// The layers that are visible in a chunk, grouped by the bricks that have them.
     pub(super) fn runs(&self, index: u64) -> Vec<Run> {
         let mut runs = Vec::new();

@@ -1,8 +1,8 @@
 //! Checks the stacks, the sealed layers, the jobs, and the indexes that connect them. Each reference is looked up from both ends,
 //! so the scan counts nothing in memory.
 //!
-//! No repair follows. A wrong guess about who uses a layer would free another file's data
-//! (`check_finds_every_lost_record_of_layers_and_snapshots`).
+//! The indexes can be repaired. A lost stack or layer cannot, and the scan then offers no repair that frees anything
+//! (`lost_records_of_layers_and_snapshots_are_repaired_or_reported`).
 
 use wire::id::Ino;
 use wire::layer::Placement;
@@ -15,7 +15,7 @@ use crate::store::layers::{Backing, LayerId, SealedLayer, Stack, Ticket, User};
 use crate::store::{Read, keys};
 use crate::tree::replicated::history;
 
-pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+pub(super) fn check(state: &dyn Read, report: &mut Report, leftovers: &mut Report) -> Result<(), Error> {
     each(state, b"b", |key, value| match record(report, key, value) {
         Some(stack) => check_stack(state, report, ino_of(key), stack),
         None => Ok(()),
@@ -25,17 +25,17 @@ pub(super) fn check(state: &dyn Read, report: &mut Report) -> Result<(), Error> 
         None => Ok(()),
     })?;
     each(state, keys::ASSIGNMENTS, |key, value| {
-        let Some(Assignment { key, order, .. }) = record(report, key, value) else { return Ok(()) };
+        let Some(Assignment { key: job, order, .. }) = record(report, key, value) else { return Ok(()) };
         let is_current =
-            passes(find(state, &keys::job(key))?, |job: JobRecord| job.assignment == Some(order.id));
-        report.check(is_current, || format!("assignment {} belongs to no job", order.id));
+            passes(find(state, &keys::job(job))?, |job: JobRecord| job.assignment == Some(order.id));
+        leftovers.check_needed(is_current, key, || format!("assignment {} belongs to no job", order.id));
         Ok(())
     })?;
     each(state, b"l", |key, value| match record(report, key, value) {
-        Some(layer) => check_layer(state, report, layer_of(key), &layer),
+        Some(layer) => check_layer(state, (report, leftovers), layer_of(key), &layer),
         None => Ok(()),
     })?;
-    indexes(state, report)
+    indexes(state, report, leftovers)
 }
 
 fn layer_of(key: &[u8]) -> LayerId {
@@ -55,11 +55,12 @@ fn passes<T>(found: Found<T>, test: impl FnOnce(T) -> bool) -> bool {
     }
 }
 
-fn describe(user: User) -> String {
+/// The key of a user's own record.
+fn key_of(user: User) -> Vec<u8> {
     match user {
-        User::File(ino) => format!("file {ino}"),
-        User::Layer(id) => format!("layer {id}"),
-        User::Snapshot(ino, snapshot) => format!("file {ino} in snapshot {snapshot}"),
+        User::File(ino) => keys::stack(ino),
+        User::Layer(id) => keys::layer(id),
+        User::Snapshot(ino, snapshot) => keys::history(&keys::stack(ino), snapshot),
     }
 }
 
@@ -71,19 +72,20 @@ pub(super) fn check_backing(
     backing: Option<Backing>,
 ) -> Result<(), Error> {
     let Some(Backing { layer: id, .. }) = backing else { return Ok(()) };
-    report.check(layer(state, id)?.exists(), || {
-        format!("{} refers to layer {id}, which does not exist", describe(user))
-    });
-    report.check(state.get(&keys::layer_user(id, user))?.is_some(), || {
-        format!("{} is missing among the users of layer {id}", describe(user))
-    });
+    if layer(state, id)?.exists() {
+        report.check_index(state.get(&keys::layer_user(id, user))?.is_some(), &key_of(user), || {
+            format!("{user} is missing among the users of layer {id}")
+        });
+    } else {
+        report.add_problem(format!("{user} refers to layer {id}, which does not exist"));
+    }
     Ok(())
 }
 
 fn check_owner(state: &dyn Read, report: &mut Report, owner: User, data: Ino) -> Result<(), Error> {
     let is_recorded = passes(find::<User>(state, &keys::data_owner(data))?, |recorded| recorded == owner);
-    report.check(is_recorded, || {
-        format!("{} is not recorded as the owner of data number {data}", describe(owner))
+    report.check_index(is_recorded, &key_of(owner), || {
+        format!("{owner} is not recorded as the owner of data number {data}")
     });
     Ok(())
 }
@@ -103,7 +105,12 @@ fn check_stack(state: &dyn Read, report: &mut Report, ino: Ino, stack: Stack) ->
     check_backing(state, report, User::File(ino), stack.backing)
 }
 
-fn check_layer(state: &dyn Read, report: &mut Report, id: LayerId, layer: &SealedLayer) -> Result<(), Error> {
+fn check_layer(
+    state: &dyn Read,
+    (report, leftovers): (&mut Report, &mut Report),
+    id: LayerId,
+    layer: &SealedLayer,
+) -> Result<(), Error> {
     check_owner(state, report, User::Layer(id), layer.data)?;
     check_backing(state, report, User::Layer(id), layer.backing)?;
     if let Placement::Coded(layout) = layer.placement {
@@ -111,12 +118,12 @@ fn check_layer(state: &dyn Read, report: &mut Report, id: LayerId, layer: &Seale
         report.check(fits, || format!("coded layer {id} disagrees with its layout"));
     }
     if let Some(job) = layer.job {
-        report.check(state.get(&keys::job(job))?.is_some(), || {
+        report.check_index(state.get(&keys::job(job))?.is_some(), &keys::layer(id), || {
             format!("layer {id} waits for a job that does not exist")
         });
     } else {
         let is_queued = state.get(&keys::released_layer(layer.released, id))?.is_some();
-        report.check(is_queued || state.any(&keys::layer_users(id))?, || {
+        leftovers.check_needed(is_queued || state.any(&keys::layer_users(id))?, &keys::layer(id), || {
             format!("layer {id} has no user, and will never be freed")
         });
     }
@@ -128,7 +135,7 @@ fn check_job(state: &dyn Read, report: &mut Report, key: &[u8], job: JobRecord) 
     let number = keys::second(key).unwrap_or_default();
     let takes_part = |layer: &SealedLayer| layer.job.is_some_and(|job| keys::job(job) == key);
     let fits = match job.work {
-        Work::Merge { lower, upper } => {
+        Work::Merge { lower, upper, .. } => {
             let is_above = |layer: &SealedLayer| layer.backing.is_some_and(|backing| backing.layer == lower);
             passes(layer(state, lower)?, |layer| takes_part(&layer))
                 && passes(layer(state, upper)?, |layer| takes_part(&layer) && is_above(&layer))
@@ -141,52 +148,44 @@ fn check_job(state: &dyn Read, report: &mut Report, key: &[u8], job: JobRecord) 
     };
     report.check(fits, || format!("the job for layer {number} disagrees with its layers"));
     if let Some(id) = job.assignment {
-        report.check(state.get(&keys::assignment(id))?.is_some(), || {
+        report.check_index(state.get(&keys::assignment(id))?.is_some(), key, || {
             format!("job {number} has lost its assignment {id}")
         });
     }
     Ok(())
 }
 
-/// The data number that a user owns, and its reference to the next lower layer.
 fn references(state: &dyn Read, user: User) -> Result<Found<Stack>, Error> {
-    match user {
-        User::File(ino) => find(state, &keys::stack(ino)),
-        User::Layer(id) => {
-            Ok(layer(state, id)?.map(|layer| Stack { top: Some(layer.data), backing: layer.backing }))
-        }
-        User::Snapshot(ino, snapshot) => {
-            let (key, history_key) = (keys::stack(ino), keys::history(&keys::stack(ino), snapshot));
-            let Some(stored) = state.get(&history_key)? else { return Ok(Found::Missing) };
-            let backing = history::decode_value(&history_key, &stored)
-                .and_then(|value| history::backing_of(&key, &value));
-            Ok(backing.map_or(Found::Unreadable, |backing| Found::Record(Stack { top: None, backing })))
-        }
+    match history::references(state, user) {
+        Err(Error::Corrupt { .. }) => Ok(Found::Unreadable),
+        found => Ok(found?.map_or(Found::Missing, Found::Record)),
     }
 }
 
 /// Checks that no entry of an index outlives what it stands for.
-fn indexes(state: &dyn Read, report: &mut Report) -> Result<(), Error> {
+fn indexes(state: &dyn Read, report: &mut Report, leftovers: &mut Report) -> Result<(), Error> {
     each(state, b"m", |key, value| {
         let (Some(user), id) = (record(report, key, value), layer_of(key)) else { return Ok(()) };
         let uses = passes(references(state, user)?, |stack| {
             stack.backing.is_some_and(|backing| backing.layer == id)
         });
-        report.check(uses, || format!("layer {id} is kept for {}, which does not use it", describe(user)));
+        leftovers.check_needed(uses, key, || format!("layer {id} is kept for {user}, which does not use it"));
         Ok(())
     })?;
     each(state, keys::DATA_OWNERS, |key, value| {
         let (Some(owner), data) = (record(report, key, value), ino_of(key)) else { return Ok(()) };
         let owns = passes(references(state, owner)?, |stack| stack.top == Some(data));
-        report.check(owns, || {
-            format!("data number {data} is kept for {}, which does not have it", describe(owner))
+        leftovers.check_needed(owns, key, || {
+            format!("data number {data} is kept for {owner}, which does not have it")
         });
         Ok(())
     })?;
     each(state, keys::RELEASED_LAYERS, |key, _| {
         let (ticket, id) = (Ticket(ino_of(key).0), LayerId(keys::second(key).unwrap_or_default()));
         let is_current = passes(layer(state, id)?, |layer| layer.released == ticket);
-        report.check(is_current, || format!("layer {id} is queued with a release that it does not have"));
+        leftovers.check_needed(is_current, key, || {
+            format!("layer {id} is queued with a release that it does not have")
+        });
         Ok(())
     })
 }

@@ -1,10 +1,15 @@
-//! Merges a sealed layer into the one below it, which has no other user. A worker moves the blocks.
+//! Merges a sealed layer with the one below it, which has no other user. A worker has the bricks share the blocks.
+//!
+//! The first job gives the lower layer the upper one's blocks. If the upper layer has bytes past its limit, a second job
+//! gives it all blocks of the lower one. The layer that has taken blocks last keeps its chunks.
 //!
 //! The invariants are tested by `snapshots_and_clones_equal_their_copies`.
 //!
-//! 1. A merge changes only bytes of the lower layer that the upper one hides, so it can stop and repeat at any point.
+//! 1. No job changes a visible byte, so a merge can stop and repeat at any point.
 //! 2. A worker gets a merge only after the live bricks have truncated the lower layer to the upper one's limit.
-//! 3. The upper layer's old chunks stay for a grace, because clients may still have them in their lists.
+//! 3. The replaced chunks stay for a grace, because clients may still have them in their lists.
+//! 4. A merge leaves every byte where the older lists of layers find it. A namespace that is restored from a backup has
+//!    such lists (`rollback_keeps_unchanged_files_and_snapshots`).
 
 use wire::job::{MergeTask, Task};
 use wire::layer::Placement;
@@ -14,7 +19,7 @@ use crate::bricks::replicated::truncations;
 use crate::error::Error;
 use crate::jobs::replicated::table::{self, Readiness};
 use crate::store::Read;
-use crate::store::jobs::{JobKey, Queue, Work};
+use crate::store::jobs::{Direction, JobKey, Queue, Work};
 use crate::store::keys;
 use crate::store::layers::{LayerId, SealedLayer, Ticket, User, sealed, stack, users};
 use crate::tree::replicated::layers;
@@ -37,7 +42,41 @@ pub fn begin(txn: &mut Txn<'_>, lower_id: LayerId, upper_id: LayerId) -> TxnResu
     let (size, key) = (upper.size, JobKey { queue: Queue::Merges, number: lower_id.0 });
     txn.put(keys::layer(lower_id), &SealedLayer { size, allocated_bytes: 0, job: Some(key), ..lower })?;
     txn.put(keys::layer(upper_id), &SealedLayer { job: Some(key), ..upper })?;
-    table::add(txn, key, Work::Merge { lower: lower_id, upper: upper_id })
+    enqueue(txn, lower_id, upper_id, Direction::Down)
+}
+
+/// Lets a job of a merge wait for a worker.
+pub fn enqueue(txn: &mut Txn<'_>, lower: LayerId, upper: LayerId, direction: Direction) -> TxnResult<()> {
+    table::add(txn, JobKey { queue: Queue::Merges, number: lower.0 }, Work::Merge { lower, upper, direction })
+}
+
+/// [`enqueue`] for a merge that has had a worker. Its upper layer may have lost its last user while the merge could not
+/// be cancelled.
+pub fn requeue(txn: &mut Txn<'_>, lower: LayerId, upper: LayerId, direction: Direction) -> TxnResult<()> {
+    enqueue(txn, lower, upper, direction)?;
+    layers::release(txn, upper, Ticket::default())
+}
+
+/// Begins a merge again after a rollback. The adoption has dropped the pending truncations of its layers.
+pub fn restart(txn: &mut Txn<'_>, lower_id: LayerId, upper_id: LayerId) -> TxnResult<()> {
+    if let Some((lower, upper)) = pair(txn, lower_id, upper_id)? {
+        for (data, size) in [(lower.data, upper.limit()), (upper.data, upper.size)] {
+            let bricks = txn.map.bricks.keys().copied().collect();
+            truncations::add_pending(txn, data, lower.placement.chunk_bytes(), size, bricks)?;
+        }
+    }
+    requeue(txn, lower_id, upper_id, Direction::Down)
+}
+
+fn source_and_destination(
+    direction: Direction,
+    lower: SealedLayer,
+    upper: SealedLayer,
+) -> (SealedLayer, SealedLayer) {
+    match direction {
+        Direction::Down => (upper, lower),
+        Direction::Up => (lower, upper),
+    }
 }
 
 /// Drops a waiting merge whose upper layer is being freed.
@@ -53,27 +92,42 @@ pub fn cancel(txn: &mut Txn<'_>, lower_id: LayerId, upper_id: LayerId) -> TxnRes
 pub fn readiness(
     state: &dyn Read,
     map: &ClusterMap,
-    lower_id: LayerId,
-    upper_id: LayerId,
+    (lower_id, upper_id): (LayerId, LayerId),
+    direction: Direction,
 ) -> Result<Readiness, Error> {
     let Some((lower, upper)) = pair(state, lower_id, upper_id)? else { return Ok(Readiness::Later) };
     let Placement::Replicated(layout) = lower.placement else { return Ok(Readiness::Later) };
     if truncations::is_pending(state, map, lower.data)? || truncations::is_pending(state, map, upper.data)? {
         return Ok(Readiness::Later);
     }
-    Ok(Readiness::Ready(Task::Merge(MergeTask { layout, upper: upper.listed(), lower: lower.listed() })))
+    let (source, destination) = source_and_destination(direction, lower, upper);
+    Ok(Readiness::Ready(Task::Merge(MergeTask {
+        layout,
+        upper: source.listed(),
+        lower: destination.listed(),
+    })))
 }
 
-/// Completes a merge. The two records swap their chunks: the upper one keeps its users and takes
-/// the merged chunks. The lower one is left with the old chunks and without a user, so compaction frees it.
-pub fn finish(txn: &mut Txn<'_>, lower_id: LayerId, upper_id: LayerId) -> TxnResult<()> {
+/// Completes a job. After the last one, the upper record keeps its users and has the merged chunks. The lower one is
+/// left with the other chunks and without a user, so compaction frees it.
+pub fn finish(
+    txn: &mut Txn<'_>,
+    lower_id: LayerId,
+    upper_id: LayerId,
+    direction: Direction,
+) -> TxnResult<()> {
     let Some((lower, upper)) = pair(txn, lower_id, upper_id)? else { return Ok(()) };
+    // Invariant 4: an older list hides the lower layer from the limit on.
+    if direction == Direction::Down && upper.size > upper.limit() {
+        return requeue(txn, lower_id, upper_id, Direction::Up);
+    }
+    let (source, destination) = source_and_destination(direction, lower, upper);
     layers::delete_layer(txn, lower_id, &lower);
     layers::delete_layer(txn, upper_id, &upper);
-    let retired = SealedLayer { backing: None, allocated_bytes: 0, job: None, ..upper };
+    let retired = SealedLayer { data: source.data, backing: None, allocated_bytes: 0, job: None, ..upper };
     let backing = lower.backing.map(|backing| backing.up_to(upper.limit()));
     layers::put_layer(txn, lower_id, &retired)?;
-    layers::put_layer(txn, upper_id, &SealedLayer { data: lower.data, backing, ..retired })?;
+    layers::put_layer(txn, upper_id, &SealedLayer { data: destination.data, backing, ..retired })?;
 
     let now = layers::new_ticket(txn);
     layers::release(txn, lower_id, now)?;

@@ -20,17 +20,15 @@ use std::collections::BTreeSet;
 
 use wire::id::SessionId;
 use wire::job::{Job, JobOutcome, JobReport, Task};
-use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
+use wire::map::ClusterMap;
 use wire::meta::FsReply;
 use wire::status::Status;
 
 use crate::error::Error;
 use crate::jobs::replicated::{conversions, merges, rebuilds};
 use crate::store::jobs::{Assignment, JobKey, JobRecord, Queue, Work, assignment, assignments, job, queued};
-use crate::store::layers::Ticket;
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::next_number;
-use crate::tree::replicated::layers;
 use crate::txn::{Txn, TxnResult};
 
 /// Whether a worker can run a job.
@@ -55,7 +53,7 @@ pub fn add(txn: &mut Txn<'_>, key: JobKey, work: Work) -> TxnResult<()> {
 /// The state cannot be read.
 pub fn readiness(state: &dyn Read, map: &ClusterMap, work: Work) -> Result<Readiness, Error> {
     match work {
-        Work::Merge { lower, upper } => merges::readiness(state, map, lower, upper),
+        Work::Merge { lower, upper, direction } => merges::readiness(state, map, (lower, upper), direction),
         Work::Convert(conversion) => conversions::readiness(state, map, conversion),
         Work::Rebuild { chain, .. } => Ok(rebuilds::readiness(map, chain)),
     }
@@ -74,10 +72,7 @@ fn fate(state: &dyn Read, map: &ClusterMap, record: JobRecord) -> Result<Fate, E
     let is_obsolete = match (record.work, &running) {
         (Work::Merge { .. }, _) => false,
         (Work::Convert(conversion), Some(Assignment { order, .. })) => {
-            // A lost state may have freed or changed the chunks that the worker has written.
-            let is_rolled_back = map.epoch.0.saturating_sub(order.map.0) >= ROLLBACK_EPOCH_GAP;
-            is_rolled_back
-                || conversions::task(state, map, conversion)?.map(Task::Convert).as_ref() != Some(&order.task)
+            conversions::task(state, map, conversion)?.map(Task::Convert).as_ref() != Some(&order.task)
         }
         (work, _) => readiness(state, map, work)? == Readiness::Obsolete,
     };
@@ -116,12 +111,29 @@ pub fn review(txn: &mut Txn<'_>, key: JobKey) -> TxnResult<()> {
         (Fate::Continues, _) => Ok(()),
         (Fate::Obsolete, _) | (Fate::Abandoned, Work::Convert(_)) => cancel(txn, key),
         (Fate::Abandoned, Work::Rebuild { .. }) => take_back(txn, key, record),
-        (Fate::Abandoned, Work::Merge { upper, .. }) => {
-            take_back(txn, key, record)?;
-            // The upper layer may have lost its last user while the merge could not be cancelled.
-            layers::release(txn, upper, Ticket::default())
+        (Fate::Abandoned, Work::Merge { lower, upper, direction }) => {
+            remove(txn, key, record);
+            merges::requeue(txn, lower, upper, direction)
         }
     }
+}
+
+/// Begins all jobs again after a rollback. The workers drop theirs when they see the adopted map, and the lost state may
+/// have freed or changed what they have written.
+pub fn restart_all(txn: &mut Txn<'_>) -> TxnResult<()> {
+    for queue in [Queue::Rebuilds, Queue::UrgentConversions, Queue::Conversions, Queue::Merges] {
+        for (key, record) in queued(txn, queue)? {
+            match record.work {
+                Work::Merge { lower, upper, .. } => {
+                    remove(txn, key, record);
+                    merges::restart(txn, lower, upper)?;
+                }
+                Work::Convert(_) => cancel(txn, key)?,
+                Work::Rebuild { .. } => take_back(txn, key, record)?,
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Gives a waiting job to a session, if it is ready.
@@ -146,14 +158,15 @@ pub fn assign(txn: &mut Txn<'_>, key: JobKey, worker: SessionId) -> TxnResult<()
 pub fn report(txn: &mut Txn<'_>, session: SessionId, report: &JobReport) -> TxnResult<FsReply> {
     let running = assignment(txn, report.id)?.filter(|running| running.worker == session);
     let Some(Assignment { key, order, chain_epochs, .. }) = running else { return Ok(FsReply::Superseded) };
-    let Some(record) = job(txn, key)? else { return Ok(FsReply::Superseded) };
+    let record = job(txn, key)?.filter(|record| record.assignment == Some(report.id));
+    let Some(record) = record else { return Ok(FsReply::Superseded) };
     if fate(txn, &txn.map, record)? == Fate::Obsolete {
         return cancel(txn, key).map(|()| FsReply::Superseded);
     }
     match (record.work, &report.outcome) {
-        (Work::Merge { lower, upper }, JobOutcome::Done { .. }) => {
+        (Work::Merge { lower, upper, direction }, JobOutcome::Done { .. }) => {
             remove(txn, key, record);
-            merges::finish(txn, lower, upper)?;
+            merges::finish(txn, lower, upper, direction)?;
         }
         (Work::Merge { .. }, _) | (_, JobOutcome::Running { .. }) => return Err(Status::Malformed.into()),
         (Work::Convert(conversion), JobOutcome::Done { allocated_bytes }) => {
@@ -184,7 +197,7 @@ pub fn cancel(txn: &mut Txn<'_>, key: JobKey) -> TxnResult<()> {
     let Some(record) = find(txn, key)? else { return Ok(()) };
     remove(txn, key, record);
     match record.work {
-        Work::Merge { lower, upper } => merges::cancel(txn, lower, upper),
+        Work::Merge { lower, upper, .. } => merges::cancel(txn, lower, upper),
         Work::Convert(conversion) => conversions::cancel(txn, conversion),
         Work::Rebuild { chain, .. } => {
             rebuilds::cancel(txn, chain);

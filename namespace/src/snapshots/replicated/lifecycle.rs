@@ -11,6 +11,8 @@
 //! 3. A deleted snapshot keeps its data for the grace. Once it is being pruned, it gets no more history, so pruning
 //!    ends however busy the volume is (`snapshots_and_clones_equal_their_copies`).
 //! 4. A snapshot with a hold is never deleted (`holds_keep_a_snapshot`).
+//! 5. Other users cannot use up the snapshots that root, the owner and the schedule need
+//!    (`other_users_leave_snapshots_to_the_owner`).
 
 use bytes::Bytes;
 use wire::id::{Ino, SnapshotId};
@@ -22,7 +24,9 @@ use wire::meta::volume::{
 use wire::status::{FsError, Status};
 
 use crate::coherence::replicated::activity::Activity;
+use crate::config::{RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST};
 use crate::error::Error;
+use crate::snapshots::replicated::rollback;
 use crate::store::layers::{Ticket, stack};
 use crate::store::volumes::{Snapshot, Volume, all_visible, records, visible, volume};
 use crate::store::{Read, keys};
@@ -32,6 +36,8 @@ use crate::txn::{Txn, TxnResult};
 
 /// The most snapshot records of a volume. Deleted snapshots and held scheduled ones can exceed [`MAX_SNAPSHOTS`].
 const MAX_RECORDS: usize = 2 * MAX_SNAPSHOTS;
+/// From this many records on, only root, the owner and the schedule take snapshots.
+const MAX_RECORDS_FOR_GUESTS: usize = MAX_RECORDS - MAX_SNAPSHOTS / 2;
 
 /// Changes the record of a volume, if it still exists.
 pub(super) fn change_volume(txn: &mut Txn<'_>, root: Ino, change: impl FnOnce(&mut Volume)) -> TxnResult<()> {
@@ -40,8 +46,11 @@ pub(super) fn change_volume(txn: &mut Txn<'_>, root: Ino, change: impl FnOnce(&m
     txn.put(keys::volume(root), &volume)
 }
 
+/// Changes the record of a snapshot.
 fn put(txn: &mut Txn<'_>, volume: Ino, info: SnapshotInfo, is_deleted: bool) -> TxnResult<()> {
-    txn.put(keys::snapshot(SnapshotRef { volume, id: info.id }), &Snapshot { info, is_deleted })
+    let key = keys::snapshot(SnapshotRef { volume, id: info.id });
+    let stored: Snapshot = txn.load(&key)?.ok_or(FsError::Stale)?;
+    txn.put(key, &Snapshot { info, is_deleted, ..stored })
 }
 
 /// Stores a snapshot whose holds have changed.
@@ -89,6 +98,9 @@ pub(super) fn add(txn: &mut Txn<'_>, new: &NewSnapshot, kind: SnapshotKind) -> T
     let holds = new.hold.iter().cloned().collect();
     let info =
         SnapshotInfo { id, name: new.name.clone(), at: txn.at, uid: new.uid, kind, holds, changed_bytes: 0 };
+    let session = rollback::next_session(txn, new.volume, kind)?;
+    let snapshot = Snapshot { info: info.clone(), is_deleted: false, session };
+    txn.put(keys::snapshot(SnapshotRef { volume: new.volume, id }), &snapshot)?;
     put_holds(txn, new.volume, info.clone())?;
     Ok(info)
 }
@@ -110,9 +122,13 @@ pub fn take(txn: &mut Txn<'_>, new: &NewSnapshot) -> TxnResult<VolumeReply> {
     add(txn, new, kind).map(VolumeReply::Snapshot)
 }
 
-fn check_new(state: &dyn Read, new: &NewSnapshot) -> Result<Option<VolumeRejection>, Error> {
-    let Some(volume) = volume(state, new.volume)? else { return Ok(Some(VolumeRejection::NotVolume)) };
-    let snapshots = all_visible(state, new.volume)?;
+/// Fails with `QuotaExceeded` if the user has [`SNAPSHOTS_PER_GUEST`].
+fn check_new(txn: &Txn<'_>, new: &NewSnapshot) -> TxnResult<Option<VolumeRejection>> {
+    let Some(volume) = volume(txn, new.volume)? else { return Ok(Some(VolumeRejection::NotVolume)) };
+    let snapshots = all_visible(txn, new.volume)?;
+    // Invariant 5.
+    let is_guest = new.uid != 0 && new.uid != txn.inode(new.volume)?.uid;
+    let reserved = volume.schedule().total() + if is_guest { RESERVED_SNAPSHOTS } else { 0 };
     if is_too_long(&new.name) || new.hold.as_ref().is_some_and(is_too_long) {
         Ok(Some(VolumeRejection::NameTooLong))
     } else if new.uid != 0 && Period::claims(new.name.as_bytes()) {
@@ -120,10 +136,14 @@ fn check_new(state: &dyn Read, new: &NewSnapshot) -> Result<Option<VolumeRejecti
         Ok(Some(VolumeRejection::ScheduledName))
     } else if snapshots.iter().any(|info| info.name == new.name) {
         Ok(Some(VolumeRejection::NameTaken))
-    } else if count_unscheduled(&snapshots) + volume.schedule().total() >= MAX_SNAPSHOTS {
+    } else if is_guest && snapshots.iter().filter(|info| info.uid == new.uid).count() >= SNAPSHOTS_PER_GUEST {
+        Err(FsError::QuotaExceeded.into())
+    } else if count_unscheduled(&snapshots) + reserved >= MAX_SNAPSHOTS {
         Ok(Some(VolumeRejection::TooManySnapshots))
+    } else if is_guest && records(txn, new.volume)?.len() >= MAX_RECORDS_FOR_GUESTS {
+        Ok(Some(VolumeRejection::Backlog))
     } else {
-        obstacle(state, new.volume, &volume)
+        Ok(obstacle(txn, new.volume, &volume)?)
     }
 }
 
@@ -162,6 +182,14 @@ pub fn delete(txn: &mut Txn<'_>, snapshot: SnapshotRef) -> TxnResult<VolumeReply
     Ok(VolumeReply::Done)
 }
 
+/// Deletes a snapshot, even if it has holds.
+pub(super) fn force_delete(txn: &mut Txn<'_>, volume: Ino, mut info: SnapshotInfo) -> TxnResult<()> {
+    let snapshot = SnapshotRef { volume, id: info.id };
+    info.holds.clear();
+    put_holds(txn, volume, info)?;
+    delete(txn, snapshot).map(drop)
+}
+
 /// The first `max` keys after `after` for which a snapshot has history.
 ///
 /// # Errors
@@ -178,7 +206,8 @@ pub fn prune(txn: &mut Txn<'_>, ticket: Ticket, saved: &[Bytes]) -> TxnResult<()
     let Some(snapshot) = txn.load::<SnapshotRef>(&keys::deleted_snapshot(ticket))? else { return Ok(()) };
     let mut others: Vec<SnapshotId> =
         records(txn, snapshot.volume)?.iter().map(|other| other.info.id).collect();
-    if others.contains(&snapshot.id) {
+    if let Some(stored) = txn.load::<Snapshot>(&keys::snapshot(snapshot))? {
+        rollback::announce_deletion(txn, &stored)?;
         others.retain(|id| *id != snapshot.id);
         txn.delete(keys::snapshot(snapshot));
         change_volume(txn, snapshot.volume, |volume| volume.newest = others.last().copied())?;

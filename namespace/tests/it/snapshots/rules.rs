@@ -2,12 +2,13 @@
 
 use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
-use namespace::command::snapshots::{LayerOp, SnapshotOp};
-use namespace::config::{CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, VOLUME_CHECK_LINKS};
-use namespace::fsck::scan::verify;
-use namespace::reclaim::replicated::compaction::expired;
+use namespace::command::snapshots::SnapshotOp;
+use namespace::config::{
+    CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, REPLIES_PER_SESSION, RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST,
+    VOLUME_CHECK_LINKS,
+};
 use namespace::store::keys;
-use namespace::store::layers::Ticket;
+use namespace::store::volumes::deleted;
 use wire::id::{BrickId, Ino, SnapshotId};
 use wire::meta::volume::*;
 use wire::meta::*;
@@ -46,7 +47,7 @@ fn names(world: &mut World, volume: Ino) -> String {
 }
 
 /// Writes to a file, which adds a layer if a snapshot or a clone has its data.
-fn touch(world: &mut World, ino: Ino) -> FileState {
+pub fn touch(world: &mut World, ino: Ino) -> FileState {
     let file = world.acquire(ino);
     world.release(ino);
     file
@@ -290,6 +291,54 @@ fn snapshot_needs_a_volume_without_writers() {
     taken(volume, world.fs(take));
 }
 
+/// The session works elsewhere while its request for a snapshot waits, so it can acknowledge no reply.
+#[test]
+fn full_reply_window_does_not_block_a_snapshot() {
+    let (mut world, volume) = World::with_volume();
+    let dir = world.mkdir(volume, "dir");
+    let file = world.written_file(volume, "f", CHUNK);
+    world.acquire(file);
+    world.fs(FsRequest::TakeDelegation { dir, uid: 10, reserve: 0 }).unwrap();
+    let take = world.command(manage(VolumeRequest::Take(manual(volume, "s"))));
+    assert_eq!(world.batch(vec![take.clone()]).answers, [Err(Status::Busy)]);
+    let elsewhere = (0..REPLIES_PER_SESSION).map(|_| world.command(rmdir(ROOT, "absent"))).collect();
+    world.batch(elsewhere);
+    assert_eq!(world.fs(rmdir(ROOT, "absent")), Err(Status::Busy));
+
+    world.flush(file, |flush| flush);
+    world.release(file);
+    world.fs(FsRequest::ReleaseDelegation { dir }).unwrap();
+    assert!(world.batch(vec![take]).answers[0].is_ok());
+    assert_eq!(names(&mut world, volume), "s");
+}
+
+#[test]
+fn other_users_leave_snapshots_to_the_owner() {
+    let (mut world, volume) = World::with_volume();
+    let take = |world: &mut World, uid: usize| {
+        let new = NewSnapshot { uid: uid as u32, ..manual(volume, &world.seq.to_string()) };
+        world.fs(manage(VolumeRequest::Take(new)))
+    };
+    let (first_guest, last_guest) = (100, 999);
+    let mut of_guests = Vec::new();
+    for nth in 0..MAX_SNAPSHOTS - RESERVED_SNAPSHOTS {
+        of_guests.push(taken(volume, take(&mut world, first_guest + nth / SNAPSHOTS_PER_GUEST)));
+    }
+    assert_eq!(take(&mut world, first_guest), Err(FsError::QuotaExceeded.into()));
+    assert_eq!(take(&mut world, last_guest), Ok(VolumeReply::from(VolumeRejection::TooManySnapshots).into()));
+    world.snapshot(volume, "owner");
+
+    // Deleted snapshots have their records until the grace has passed.
+    of_guests.into_iter().for_each(|snapshot| _ = world.manage(VolumeRequest::Delete(snapshot)));
+    let mut reply = take(&mut world, first_guest);
+    while reply != Ok(VolumeReply::from(VolumeRejection::Backlog).into()) {
+        world.manage(VolumeRequest::Delete(taken(volume, reply)));
+        reply = take(&mut world, first_guest);
+    }
+    taken(volume, take(&mut world, 0));
+    world.snapshot(volume, "again");
+}
+
 #[test]
 fn names_and_counts_of_snapshots_are_limited() {
     let (mut world, volume) = World::with_volume();
@@ -450,40 +499,46 @@ fn volume_takes_no_snapshot_while_a_file_has_too_many_layers() {
     world.snapshot(volume, "s");
 }
 
+/// The volumes take turns, and one period keeps its snapshots for longer.
 #[test]
-fn check_finds_every_lost_record_of_layers_and_snapshots() {
-    let (mut world, volume) = World::with_volume();
-    let (file, clone) = (world.written_file(volume, "f", CHUNK), world.file(ROOT, "clone"));
-    let (source, unused) =
-        (world.written_file(ROOT, "source", CHUNK), world.written_file(ROOT, "unused", CHUNK));
-    let deleted = world.snapshot(volume, "deleted");
-    touch(&mut world, file);
-    world.snapshot(volume, "kept");
-    touch(&mut world, file);
-    world.manage(VolumeRequest::Delete(deleted));
-    // One layer waits for a merge, and one has no user.
-    for (from, compacts) in [(source, true), (unused, false)] {
-        world.fs(clone_file(from, None, clone, CHUNK)).unwrap();
-        world.set_size(clone, 0);
-        touch(&mut world, from);
-        if compacts {
-            let entries = expired(world.store(), None, Ticket(u64::MAX), 9).unwrap();
-            world.op(Op::Layers(Added(LayerOp::Compact(entries)))).unwrap();
+fn scheduled_snapshots_keep_the_map_small() {
+    let (mut world, first) = World::with_volume();
+    let volumes = [first, world.make_volume(ROOT, "w"), world.make_volume(ROOT, "x")];
+    for volume in volumes {
+        world.manage(VolumeRequest::Schedule { volume, schedule: "minutely=1,hourly=9".parse().unwrap() });
+    }
+    for hour in 1..6 {
+        world.now = hour * 3600;
+        for volume in volumes {
+            world.op(Op::Snapshots(Added(SnapshotOp::TakeDue(volume)))).unwrap();
         }
+        let before = world.machine.map().epoch;
+        for (ticket, _) in deleted(world.store()).unwrap() {
+            world.op(Op::Snapshots(Added(SnapshotOp::Prune { ticket, keys: Vec::new() }))).unwrap();
+        }
+        let map = world.machine.map();
+        assert_eq!([map.epoch.0 - before.0, map.blocked.ranges() as u64], [u64::from(hour > 1); 2]);
     }
-    world.set_size(unused, 0);
-    world.assert_consistent();
-    let mut tags = Vec::new();
-    for (key, value) in world.store().dump().into_iter().filter(|(key, _)| b"abghjlmosux".contains(&key[0])) {
-        world.store().put_raw(&key, None);
-        let report = verify(world.store()).unwrap();
-        // A deleted snapshot loses its record when its pruning begins. The volume then still finds the newer one.
-        let is_harmless = key == keys::snapshot(deleted);
-        assert_eq!(report.problems.is_empty(), is_harmless, "{}", key.escape_ascii());
-        assert_eq!(report.repairable(), 0);
-        world.store().put_raw(&key, Some(value));
-        tags.push(key[0]);
-    }
-    tags.dedup();
-    assert_eq!(tags, b"abghjlmosux");
+}
+
+#[test]
+fn snapshot_that_was_pruned_after_a_backup_stays_deleted() {
+    let (mut world, volume) = World::with_volume();
+    let new = NewSnapshot { hold: Some(name("job")), is_temporary: true, ..manual(volume, "held") };
+    let held = taken(volume, world.fs(manage(VolumeRequest::Take(new))));
+    world.snapshot(volume, "kept");
+    let mut restored = crate::rollback::copy(&world);
+    let lost = world.snapshot(volume, "lost");
+    world.manage(VolumeRequest::Delete(lost));
+    world.manage(VolumeRequest::Release(held, name("job")));
+    let (ticket, _) = deleted(world.store()).unwrap()[0];
+    world.op(Op::Snapshots(Added(SnapshotOp::Prune { ticket, keys: Vec::new() }))).unwrap();
+    restored.op(Op::Adopt(Box::new((*world.machine.map()).clone()))).unwrap();
+    assert!(restored.snapshot(volume, "new").id > lost.id);
+    // A second rollback must not mistake the new snapshot for the lost one.
+    let mut again = crate::rollback::copy(&restored);
+    restored.evict(restored.session);
+    again.op(Op::Adopt(Box::new((*restored.machine.map()).clone()))).unwrap();
+    assert_eq!(names(&mut again, volume), "kept new");
+    again.assert_consistent();
 }

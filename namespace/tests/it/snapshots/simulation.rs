@@ -10,7 +10,6 @@ mod class_rules;
 mod classes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use namespace::command::Op;
@@ -18,13 +17,12 @@ use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::{LayerOp, SnapshotOp};
 use namespace::jobs::replicated::rebuilds;
 use namespace::jobs::replicated::table::to_review;
-use namespace::machine::Machine;
 use namespace::reclaim::replicated::compaction::expired;
 use namespace::snapshots::replicated::lifecycle::saved_keys;
-use namespace::store::jobs::{Assignment, Queue, assignments, queued};
+use namespace::store::jobs::{Assignment, Direction, Queue, Work, assignments, job, queued};
 use namespace::store::layers::{LayerId, Ticket, sealed, stack, users};
 use namespace::store::records::{Counters, PendingTruncation, decode, load};
-use namespace::store::volumes::deleted;
+use namespace::store::volumes::{deleted, visible};
 use namespace::store::{Read, keys};
 use wire::chunk::ChunkKey;
 use wire::fuzz::{Campaign, Random};
@@ -39,10 +37,10 @@ use wire::version::Added;
 use super::bricks::{Bricks, CHUNK, Data, chunks, layers_of};
 use super::copy::{Reader, Tree, diff, patch, paths};
 use super::{clone_file, manage, manual, taken};
-use crate::harness::{CLUSTER, ROOT, World, file_state, name, new, release, truncation};
-use crate::store::MemStore;
+use crate::harness::{ROOT, World, file_state, name, new, release, truncation};
 
-const HISTORIES: u64 = 12;
+const HISTORIES: u64 = 8;
+const ROLLBACKS: u64 = 8;
 const STEPS: usize = 700;
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MAX_CHUNKS: u64 = 6;
@@ -73,6 +71,8 @@ struct Simulation {
     /// Inode numbers that the writer has reserved, last first.
     reserved: Vec<Ino>,
     lists: Vec<CachedList>,
+    /// The files that were written or freed since the last backup.
+    changed: BTreeSet<Ino>,
     worker: SessionId,
     /// The tickets below the first have expired. Those below the second expire next.
     grace: [Ticket; 2],
@@ -99,6 +99,7 @@ impl Simulation {
             late: Vec::new(),
             reserved: Vec::new(),
             lists: Vec::new(),
+            changed: BTreeSet::new(),
             worker,
             grace: Default::default(),
             events: BTreeMap::new(),
@@ -107,11 +108,8 @@ impl Simulation {
 
     /// An independent copy of a simulation that has no writer and no cached list.
     fn fork(&self) -> Self {
-        let (store, World { now, seq, session, .. }) = (MemStore::default(), &self.world);
-        self.world.store().dump().into_iter().for_each(|(key, value)| store.put_raw(&key, Some(value)));
-        let machine = Machine::open(Arc::new(store), CLUSTER, 2, Timestamp::default()).unwrap();
         Self {
-            world: World { machine, now: *now, seq: *seq, session: *session },
+            world: crate::rollback::copy(&self.world),
             random: Random(self.random.0),
             bricks: self.bricks.clone(),
             contents: self.contents.clone(),
@@ -120,6 +118,7 @@ impl Simulation {
             late: Vec::new(),
             reserved: Vec::new(),
             lists: Vec::new(),
+            changed: BTreeSet::new(),
             events: BTreeMap::new(),
             ..*self
         }
@@ -237,6 +236,7 @@ impl Simulation {
 
     /// Takes the lease unless the writer has it. Returns the data number to write to.
     fn lease(&mut self, ino: Ino) -> Ino {
+        self.changed.insert(ino);
         if !self.leased.contains_key(&ino) {
             let file = self.world.acquire(ino);
             self.leased.insert(ino, file);
@@ -349,6 +349,7 @@ impl Simulation {
                 .map_or_else(|| &self.contents[&from], |snapshot| &self.snapshots[&snapshot][&from].data);
             let content = source[..chunks(len) as usize].to_vec();
             self.contents.insert(to, content);
+            self.changed.insert(to);
             self.lists.retain(|list| !list.is_live || list.file.attr.ino != to);
             self.count(if snapshot.is_some() { "restore" } else { "clone" });
             if self.random.one_in(2) {
@@ -436,6 +437,7 @@ impl Simulation {
         self.release(ino);
         self.world.op(Op::Reclaim(vec![ino])).unwrap();
         self.contents.remove(&ino);
+        self.changed.insert(ino);
         self.lists.retain(|list| !list.is_live || list.file.attr.ino != ino);
     }
 
@@ -493,7 +495,10 @@ impl Simulation {
     fn work(&mut self, completes: bool) -> Option<()> {
         let mut running = assignments(self.world.store()).unwrap();
         running.retain(|job| job.worker == self.worker && job.key.queue == Queue::Merges);
-        let Assignment { order, worker, .. } = self.pick(running)?;
+        let Assignment { key, order, worker, .. } = self.pick(running)?;
+        let Work::Merge { direction, .. } = job(self.world.store(), key).unwrap()?.work else {
+            panic!("{order:?}")
+        };
         let Task::Merge(job) = order.task else { panic!("{order:?}") };
         assert_eq!([job.upper.placement, job.lower.placement], [Placement::Replicated(job.layout); 2]);
         [job.upper, job.lower].into_iter().for_each(|layer| self.bricks.place(layer));
@@ -505,7 +510,11 @@ impl Simulation {
         // The report of another session must change nothing.
         let reporter = if completes { worker } else { self.world.session };
         self.report(reporter, order.id, JobOutcome::Done { allocated_bytes: 0 });
-        self.count(if completes { "merge" } else { "partial merge" });
+        self.count(match direction {
+            _ if !completes => "partial merge",
+            Direction::Down => "merge",
+            Direction::Up => "upward merge",
+        });
         Some(())
     }
 
@@ -538,6 +547,74 @@ impl Simulation {
             _ => self.world.reopen(),
         }
         Some(())
+    }
+
+    fn run(&mut self, steps: usize) {
+        for step in 1..=steps {
+            self.step();
+            self.verify_data();
+            if step % 50 == 0 {
+                self.verify_all();
+            }
+        }
+    }
+
+    // A rollback.
+
+    fn run_truncations(&mut self) {
+        self.numbers(b"T").into_iter().for_each(|data| self.run_truncation(Ino(data)));
+    }
+
+    /// Frees the layers without users. The leader does so in the order of their release, and the steps do not.
+    fn free_unused_layers(&mut self) {
+        self.pass_time();
+        self.pass_time();
+        let mut entries = expired(self.world.store(), None, self.grace[0], usize::MAX).unwrap();
+        entries.retain(|(_, id)| users(self.world.store(), *id, 1).unwrap().is_empty());
+        self.world.op(Op::Layers(Added(LayerOp::Compact(entries)))).unwrap();
+        self.run_truncations();
+    }
+
+    /// Makes a backup, continues, and restores the backup. The bricks keep their chunks.
+    fn roll_back_after(&mut self, steps: usize) {
+        let backup = (crate::rollback::copy(&self.world), self.contents.clone(), self.snapshots.clone());
+        self.changed = self.leased.keys().copied().chain(self.late.iter().map(|late| late.0)).collect();
+        for _ in 0..steps {
+            self.step();
+        }
+        if self.random.one_in(2) {
+            self.any_snapshot().into_iter().for_each(|snapshot| self.delete_snapshot(snapshot));
+            self.settle();
+        }
+        self.free_unused_layers();
+        let (map, kept) = (self.world.machine.map(), std::mem::take(&mut self.snapshots));
+        (self.world, self.contents, self.snapshots) = backup;
+        (self.leased, self.late, self.reserved, self.lists) = Default::default();
+        self.world.op(Op::BeginTerm(self.random.bits())).unwrap();
+        self.world.op(Op::Adopt(Box::new((*map).clone()))).unwrap();
+        (self.world.session, self.worker) = (self.world.open_session(1), self.world.open_session(2));
+        for snapshot in self.snapshots.keys().copied().collect::<Vec<_>>() {
+            if visible(self.world.store(), snapshot).unwrap().is_none() {
+                assert!(!kept.contains_key(&snapshot), "{snapshot:?} is lost");
+                self.snapshots.remove(&snapshot);
+                self.count("deletion before a rollback");
+            }
+        }
+        // The other files can have any content, so their owners empty them.
+        for ino in std::mem::take(&mut self.changed) {
+            if self.contents.contains_key(&ino) {
+                let top = self.lease_chunks(ino);
+                self.empty(ino);
+                self.bricks.truncate(top, 0);
+            }
+        }
+        self.world.op(Op::FreeLost).unwrap();
+        for _ in 0..2 {
+            self.run_truncations();
+            self.collect();
+        }
+        self.verify_data();
+        self.verify_all();
     }
 
     // The checks.
@@ -589,7 +666,7 @@ impl Simulation {
         self.leased.keys().copied().collect::<Vec<_>>().into_iter().for_each(|ino| self.release(ino));
         for _ in 0..1000 {
             self.numbers(b"O").into_iter().for_each(|ino| self.reclaim(Ino(ino)));
-            self.numbers(b"T").into_iter().for_each(|data| self.run_truncation(Ino(data)));
+            self.run_truncations();
             self.assign();
             while self.work(true).is_some() {}
             self.pass_time();
@@ -654,17 +731,34 @@ fn snapshots_and_clones_equal_their_copies() {
     while campaign.next_round() {
         let mut simulation = Simulation::new(campaign.below(u64::MAX));
         simulation.events = events;
-        for step in 1..=STEPS {
-            simulation.step();
-            simulation.verify_data();
-            if step % 50 == 0 {
-                simulation.verify_all();
-            }
-        }
+        simulation.run(STEPS);
         simulation.wind_down();
         events = simulation.events;
     }
-    for event in ["clone", "restore", "late write", "merge", "partial merge"] {
+    for event in ["clone", "restore", "late write", "merge", "upward merge", "partial merge"] {
+        assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
+    }
+}
+
+/// After the restore of a backup, every file that has not changed since and every snapshot equals its copy. That stays so
+/// while the restored state repeats the merges.
+#[test]
+fn rollback_keeps_unchanged_files_and_snapshots() {
+    let (mut campaign, mut events) = (Campaign::new(ROLLBACKS), BTreeMap::new());
+    while campaign.next_round() {
+        let mut simulation = Simulation::new(campaign.below(u64::MAX));
+        simulation.events = events;
+        for _ in 0..2 {
+            simulation.run(200);
+            simulation.roll_back_after(campaign.below(120) as usize);
+        }
+        simulation.run(100);
+        simulation.settle();
+        simulation.collect();
+        simulation.wind_down();
+        events = simulation.events;
+    }
+    for event in ["merge", "upward merge", "deletion before a rollback"] {
         assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
     }
 }

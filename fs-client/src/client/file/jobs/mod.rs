@@ -140,7 +140,9 @@ impl Copier {
     }
 
     fn has_session(&self) -> bool {
+        // A rolled-back namespace may not know the job.
         self.files.rpc.session.id() == self.assignment.session
+            && !self.files.is_rolled_back_since(self.assignment.map)
     }
 
     /// Reports the progress (rule 3).

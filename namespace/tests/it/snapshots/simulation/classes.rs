@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
 
 use namespace::command::bricks::{PoolOp, RebuildStep};
 use namespace::command::snapshots::{LayerOp, Placing};
@@ -30,7 +29,6 @@ use super::super::bricks::{Data, chunks, layers_of};
 use super::super::copy::Tree;
 use super::Simulation;
 use crate::harness::{ROOT, World, registration};
-use crate::store::MemStore;
 
 const HISTORIES: u64 = 6;
 const STEPS: usize = 600;
@@ -50,7 +48,7 @@ const CLASSES: [(&str, &str, Option<(&str, u64)>); 4] = [
 
 /// What a namespace backup has, and what the model knows at that time.
 pub struct Backup {
-    records: BTreeMap<Vec<u8>, Vec<u8>>,
+    world: World,
     contents: BTreeMap<Ino, Data>,
     snapshots: BTreeMap<volume::SnapshotRef, Tree>,
 }
@@ -338,7 +336,7 @@ impl Simulation {
 
     pub fn back_up(&self) -> Backup {
         Backup {
-            records: self.world.store().dump(),
+            world: crate::rollback::copy(&self.world),
             contents: self.contents.clone(),
             snapshots: self.snapshots.clone(),
         }
@@ -346,9 +344,8 @@ impl Simulation {
 
     /// Restores the namespace, and does what the leader does when the bricks report their map.
     pub fn restore(&mut self, backup: Backup) {
-        let (newest, store) = (self.world.machine.map(), MemStore::default());
-        backup.records.into_iter().for_each(|(key, value)| store.put_raw(&key, Some(value)));
-        self.world = World { now: self.world.now, seq: self.world.seq, ..World::over(Arc::new(store)) };
+        let newest = self.world.machine.map();
+        self.world = World { now: self.world.now, seq: self.world.seq, ..backup.world };
         (self.contents, self.snapshots) = (backup.contents, backup.snapshots);
         self.lists.clear();
         self.leased.clear();
@@ -368,13 +365,14 @@ impl Simulation {
         (self.world.session, self.worker) = (self.world.open_session(1), self.world.open_session(2));
     }
 
-    /// One piece of the work that changes no file. Merges are left out.
+    /// One piece of the work that changes no file.
     fn class_step(&mut self) -> Option<()> {
         match self.random.below(100) {
             0..6 => self.change_a_class(),
             6..18 => self.scan(ROOT, None),
             18..30 => self.pick(self.listed()).map(|(ino, mark)| self.scan(ino, Some(mark)))?,
-            30..44 => self.assign(),
+            30..41 => self.assign(),
+            41..44 => self.work(true)?,
             44..64 => self.pick(self.orders()).map(|job| self.finish(&job))?,
             64..68 => self.orders().iter().for_each(|job| self.finish(job)),
             68..73 => self.pick(self.orders()).map(|job| drop(self.copy(&job, false)))?,
@@ -398,7 +396,7 @@ impl Simulation {
         for _ in self.numbers(b"g") {
             self.compact();
         }
-        self.numbers(b"T").into_iter().for_each(|data| self.run_truncation(Ino(data)));
+        self.run_truncations();
     }
 
     /// Takes a backup, converts and frees for a while, and restores the backup.
@@ -412,6 +410,7 @@ impl Simulation {
                 self.free_space();
             }
         }
+        self.free_unused_layers();
         self.restore(backup);
     }
 
