@@ -75,6 +75,8 @@ pub struct GrantClaims {
     pub ino: Ino,
     /// The data numbers of its lower layers.
     pub below: Vec<Ino>,
+    /// Those of them whose placement differs from that of the layer above. No brick has both, so a read can begin there.
+    pub apart: Vec<Ino>,
     /// The access.
     pub right: Right,
     /// The period.
@@ -164,6 +166,7 @@ mod tests {
         holder: NodeId([1; 16]),
         ino: FILE,
         below: Vec::new(),
+        apart: Vec::new(),
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };
@@ -194,6 +197,7 @@ mod tests {
             GrantClaims { holder: NodeId([9; 16]), ..CLAIMS },
             GrantClaims { ino: Ino(8), ..CLAIMS },
             GrantClaims { below: vec![Ino(8)], ..CLAIMS },
+            GrantClaims { apart: vec![Ino(8)], ..CLAIMS },
             GrantClaims { right: Right::Write(SESSION), ..CLAIMS },
             GrantClaims { validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1001 }), ..CLAIMS },
         ];

@@ -6,8 +6,8 @@
 //!    (`grant_expires_by_the_clock_of_its_leader`).
 //! 3. A stale read needs a grant from a server whose state is of the brick's leader term, or newer
 //!    (`stale_grant_allows_only_stale_reads_of_its_term`).
-//! 4. A client reads a lower layer only through all layers above it, so it gets no bytes that have been overwritten
-//!    (`lower_layers_are_read_only_through_the_higher_ones`).
+//! 4. A client reads a lower layer only through the adjacent layers above it that have the same placement. It gets no
+//!    bytes that those have overwritten (`lower_layers_are_read_only_through_the_higher_ones`).
 //! 5. Other callers cost one test of their certificate's restrictions.
 
 use std::sync::Mutex;
@@ -111,11 +111,16 @@ fn skips_no_layer(request: &BrickRequest, need: Need, claims: &GrantClaims) -> b
             Some((top, below)) => (top.data, below),
             None => return true,
         },
-        (BrickRequest::Write { below, .. }, Need::Write(top, _)) => (top, &below[..]),
+        (BrickRequest::Write { below, .. }, Need::Write(top, _)) => (top, &below.layers[..]),
         (_, Need::Read(top)) => (top, &[][..]),
         _ => return true,
     };
-    top == claims.ino && below.iter().map(|layer| &layer.data).eq(claims.below.iter().take(below.len()))
+    let next = match claims.below.iter().position(|data| *data == top) {
+        None if top == claims.ino => 0,
+        Some(depth) if claims.apart.contains(&top) => depth + 1,
+        _ => return false,
+    };
+    below.iter().map(|layer| &layer.data).eq(claims.below[next..].iter().take(below.len()))
 }
 
 /// Removes the digests from a listing. They would let a client that may only write a file test guesses of its content.
@@ -171,7 +176,7 @@ async fn leader_time(cluster: &Cluster, clock: u64) -> Result<LeaderTime, Status
 
 #[cfg(test)]
 mod tests {
-    use wire::brick::{ChainRef, Extent, LayerQuery, LayerRead, WriteOp, WriterId};
+    use wire::brick::{Below, ChainRef, Extent, LayerQuery, LayerRead, WriteOp, WriterId};
     use wire::chunk::ChunkKey;
     use wire::grant::Right;
     use wire::id::{CallSeq, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId};
@@ -186,7 +191,8 @@ mod tests {
         let claims = GrantClaims {
             holder: NodeId([1; 16]),
             ino: Ino(9),
-            below: vec![Ino(8), Ino(7)],
+            below: vec![Ino(8), Ino(7), Ino(6), Ino(5), Ino(4)],
+            apart: vec![Ino(6)],
             right: Right::Read,
             validity,
         };
@@ -195,7 +201,8 @@ mod tests {
                 .is_some_and(|needs| needs.into_iter().all(|need| skips_no_layer(request, need, &claims)))
         };
         let key = |ino| ChunkKey { ino: Ino(ino), index: 0 };
-        let write = |change, below: Vec<ChunkLayer>| {
+        let write = |change, layers: Vec<ChunkLayer>| {
+            let below = Below { layers, elsewhere: Vec::new() };
             let (writer, below) = (WriterId { session, seq: CallSeq(1) }, below.into());
             BrickRequest::Write { chain, key: key(9), writer, answered_below: CallSeq(0), change, below }
         };
@@ -211,10 +218,16 @@ mod tests {
                 assert_eq!(passes(&request), expected, "{request:?}");
             }
         }
-        for ino in [9, 8] {
+        for (list, expected) in [([6, 5], true), ([6, 4], false), ([5, 4], false)] {
+            let layers = list.map(|data| ChunkLayer { data: Ino(data), visible_bytes: 9 }).to_vec();
+            let query = LayerQuery::CoveredBytes(Extent { offset: 0, len: 1 });
+            let read = BrickRequest::ReadLayers(Added((chain, LayerRead { index: 0, layers, query })));
+            assert_eq!(passes(&read), expected, "{list:?}");
+        }
+        for ino in [9, 8, 6] {
             let read = BrickRequest::Read { chain, key: key(ino), offset: 0, len: 1 };
             let clone = write(WriteOp::Clone { from: key(ino), offset: 0, len: 4096 }, Vec::new());
-            assert_eq!([passes(&read), passes(&clone)], [ino == 9; 2]);
+            assert_eq!([passes(&read), passes(&clone)], [ino != 8; 2]);
         }
     }
 

@@ -48,14 +48,16 @@ async fn missing(
     bytes: Range<u32>,
 ) -> Result<Option<Bytes>, Status> {
     let is_zeros = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    let limit = request.below.first().map_or(0, |below| below.visible_bytes);
+    let limit = request.below.layers.first().map_or(0, |below| below.visible_bytes);
     let len = bytes.end.min(limit).saturating_sub(bytes.start);
     if len == 0 || !is_zeros(sent) {
         return Ok(None);
     }
     let top = ChunkLayer { data: request.key.ino, visible_bytes: MAX_CHUNK_BYTES };
-    let (layers, query) =
-        ([&[top][..], request.below].concat(), LayerQuery::Bytes(Extent { offset: bytes.start, len }));
+    let (layers, query) = (
+        [&[top][..], &request.below.layers[..]].concat(),
+        LayerQuery::Bytes(Extent { offset: bytes.start, len }),
+    );
     let read = LayerRead { index: request.key.index, layers, query };
     let (_, found) = data::read_layers(reads, map, request.chain, read).await?;
     Ok(Some(found).filter(|found| !is_zeros(found)))

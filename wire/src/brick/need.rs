@@ -94,6 +94,7 @@ mod tests {
         holder: NodeId([1; 16]),
         ino: FILE,
         below: Vec::new(),
+        apart: Vec::new(),
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };

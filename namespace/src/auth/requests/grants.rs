@@ -13,7 +13,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use wire::grant::{GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity, LeaderTime, Right};
 use wire::id::{Ino, SessionId};
-use wire::layout::FileLayout;
 use wire::meta::volume::{SnapshotQuery, SnapshotRef};
 use wire::meta::{ClusterReply, FsReply, FsRequest};
 use wire::net::Peer;
@@ -48,18 +47,20 @@ impl WantedGrant {
         }
     }
 
-    /// The data number of the file's first layer, and those of the others.
-    fn data_numbers(self, state: &dyn Read) -> TxnResult<(Ino, Vec<Ino>)> {
+    /// The data number of the file's first layer, those of the others, and [`GrantClaims::apart`].
+    fn data_numbers(self, state: &dyn Read) -> TxnResult<(Ino, Vec<Ino>, Vec<Ino>)> {
         let ino = self.request.ino;
         let layers = match self.snapshot {
             Some(snapshot) => {
                 let view = View::with_inode(state, snapshot, ino)?;
                 view.layers(ino, &files::regular(&view, ino)?)?
             }
-            None => layers::list(state, stack(state, ino)?, FileLayout::default(), u64::MAX)?,
+            None => layers::list(state, stack(state, ino)?, files::regular(state, ino)?.layout, u64::MAX)?,
         };
+        let pairs = layers.windows(2).filter(|pair| pair[0].placement != pair[1].placement);
+        let apart = pairs.map(|pair| pair[1].data).collect();
         let mut numbers = layers.into_iter().map(|layer| layer.data);
-        Ok((numbers.next().ok_or(Status::Malformed)?, numbers.collect()))
+        Ok((numbers.next().ok_or(Status::Malformed)?, numbers.collect(), apart))
     }
 }
 
@@ -125,9 +126,9 @@ impl Auth {
         if self.ctx.map().version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
             return Err(Status::Malformed);
         }
-        let (ino, below) =
+        let (ino, below, apart) =
             self.ctx.to_status(self.ctx.db.with_snapshot(|state| wanted.data_numbers(state)))?;
-        let claims = GrantClaims { holder: peer.identity.node, ino, below, right, validity };
+        let claims = GrantClaims { holder: peer.identity.node, ino, below, apart, right, validity };
         let grant = claims.sign(&self.ctx.net).map_err(|error| {
             tracing::error!(%error, "could not sign an access grant");
             Status::Busy
