@@ -307,7 +307,7 @@ async fn copies_change_online() {
             cluster.finish_resyncs().await;
             let map = cluster.map().await;
             let has_them = |chain: &wire::map::Chain| {
-                [chain.members.len(), chain.serving().count()] == [copies.into(); 2]
+                [chain.members.len(), chain.serving().count()] == [usize::from(copies); 2]
             };
             map.chains.values().all(has_them).then_some(())
         })

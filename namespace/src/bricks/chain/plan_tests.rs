@@ -463,8 +463,9 @@ fn full_syncing_replica_is_replaced() {
 #[test]
 fn first_chains_wait_for_enough_bricks() {
     let mut map = bricks(&[0, 0, 0], 2);
-    let chains =
-        |map: &ClusterMap, initial_bricks| growth::due(map, &DesiredState::new(initial_bricks)).len();
+    let chains = |map: &ClusterMap, initial_bricks| {
+        growth::due(map, wire::id::PoolId::DEFAULT, &DesiredState::new(initial_bricks)).len()
+    };
     assert_eq!(chains(&map, 0), 0, "all bricks are on one host");
     assert_eq!(chains(&map, 3), 3 * growth::HEADS_PER_BRICK);
     assert_eq!(chains(&map, 4), 0);
