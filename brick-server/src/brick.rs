@@ -15,7 +15,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::cluster::rules;
-use crate::cluster::{Cluster, heartbeat, holdings, probe, relay, roles, saved_map};
+use crate::cluster::{Cluster, grants, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
 use crate::disk::Disk;
 use crate::disk::pool::PoolError;
@@ -195,6 +195,7 @@ impl Brick {
             }
 
             R::Truncate { truncations: cuts, order } => truncate::trim(truncations, map, order, &cuts).await,
+            R::RecheckGrants(_) => grants::recheck(cluster, map).await,
 
             R::StartWorker(_) => {
                 self.config.worker_wanted.notify_one();
@@ -211,7 +212,9 @@ impl Brick {
             }
 
             R::Ping => return Ok((BrickReply::Done, payload)),
-            R::Relay { to, request } => return relay::relay(cluster, role, map, to, &request, payload).await,
+            R::Relay { to, request } => {
+                return relay::relay(cluster, role, map, to, (&request[..], call.grants.0), payload).await;
+            }
         };
         reply.map(|reply| (reply, Bytes::new()))
     }

@@ -13,7 +13,7 @@ use wire::net::{Arriving, BoxFuture, CutShort, Peer, TypedHandler};
 use wire::status::{FsError, Status};
 
 use crate::brick::Brick;
-use crate::cluster::grants;
+use crate::cluster::grants::{self, Admission};
 use crate::cluster::roles::{only_reads, permitted};
 use crate::config::PIPELINE_DEADLINE;
 use crate::write::pipeline::{self, Windows};
@@ -67,7 +67,7 @@ impl Server {
     }
 
     /// The brick that a call is for, if it answers and the caller may ask this.
-    async fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<Arc<Brick>, Status> {
+    async fn brick_for(&self, peer: &Peer, call: &BrickCall) -> Result<(Arc<Brick>, Admission), Status> {
         let brick = match self.states.read().unwrap_or_else(PoisonError::into_inner).get(&call.brick) {
             Some(BrickState::Open(brick)) => brick.clone(),
             Some(BrickState::Down) => return Err(Status::Busy),
@@ -85,8 +85,8 @@ impl Server {
             tracing::info!(brick = %call.brick, %role, from = peer.address, "rejected a request that this role may not send");
             return Err(Status::Forbidden);
         }
-        grants::admit(&brick.cluster, peer, call).await?;
-        Ok(brick)
+        let admission = grants::admit(&brick.cluster, peer, call).await?;
+        Ok((brick, admission))
     }
 }
 
@@ -109,7 +109,8 @@ impl TypedHandler<BrickProtocol> for Server {
         mut payload: Arriving,
     ) -> BoxFuture<'static, Result<Answered<BrickProtocol>, CutShort>> {
         Box::pin(async move {
-            let fed = match self.brick_for(&peer, &call).await {
+            // A client that is slow to send its payload must not delay a revocation.
+            let fed = match self.brick_for(&peer, &call).await.map(|(brick, _)| brick) {
                 // The deadline keeps a slow client from holding a brick that is closing.
                 Ok(brick) => timeout(
                     PIPELINE_DEADLINE,
@@ -120,8 +121,8 @@ impl TypedHandler<BrickProtocol> for Server {
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
             let payload = payload.whole().await?;
-            let brick = match self.brick_for(&peer, &call).await {
-                Ok(brick) => brick,
+            let (brick, _admission) = match self.brick_for(&peer, &call).await {
+                Ok(admitted) => admitted,
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
             Ok(match brick.dispatch(peer.identity.role, call, payload, fed.as_ref()).await {

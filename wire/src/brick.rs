@@ -21,7 +21,7 @@ use crate::status::Status;
 use crate::version::{Added, Since};
 
 pub use layers::{Below, LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
-pub use need::Need;
+pub use need::{LayerBytes, Need};
 
 /// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -580,6 +580,9 @@ pub enum BrickRequest {
     StoreSegment(Added<4, (u64, Bytes)>),
     /// Namespace to brick: reads such a segment. The brick needs no map for it. -> `Segment`
     ReadSegment(Added<4, u64>),
+    /// Namespace to brick: write grants have been revoked. The brick finishes the writes that it has admitted under a
+    /// grant, and asks for the [`GrantStatus`](crate::grant::GrantStatus) before the next one. -> `Done`
+    RecheckGrants(Added<4, ()>),
 }
 
 impl BrickRequest {

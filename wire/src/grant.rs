@@ -3,10 +3,11 @@
 //! Bricks know no directories, owners or modes. They demand a grant from a client whose credential
 //! [hides files](crate::net::Restrictions::hides_files) (`docs/internals/access-grants.md`).
 //!
-//! Only the key of a namespace server makes a valid grant, and no claim of it can be changed
-//! (`only_a_namespace_server_can_sign`).
+//! 1. Only the key of a namespace server makes a valid grant, and no claim of it can be changed
+//!    (`only_a_namespace_server_can_sign`).
+//! 2. A grant names each layer of its file, and the offset from which the file hides that layer.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,7 +15,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::coded::CodedLayout;
 use crate::id::{Ino, MapEpoch, NodeId, SessionId};
+use crate::layer::{Layer, Placement};
 use crate::net::{CredentialError, Net};
 
 /// How long bricks accept a grant. A client replaces it after half of this time.
@@ -43,6 +46,15 @@ pub struct LeaderTime {
     pub ms: u64,
 }
 
+/// What a brick needs from the leader to decide whether a grant is still valid.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GrantStatus {
+    /// The present time.
+    pub now: LeaderTime,
+    /// The sessions whose write grants are revoked, each with the latest expiry of those grants on that clock.
+    pub revoked: BTreeMap<SessionId, u64>,
+}
+
 /// What a grant allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Right {
@@ -66,17 +78,52 @@ pub enum GrantValidity {
     },
 }
 
+/// One [layer](crate::layer) in a grant.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GrantedLayer {
+    /// The data number.
+    pub data: Ino,
+    /// The file shows none of the layer's bytes from this offset on.
+    pub end: u64,
+    /// Whether its placement differs from that of the layer above. No brick has both, so a read can begin here.
+    pub is_apart: bool,
+}
+
+/// The data of the file that a grant is for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct GrantScope {
+    /// The layers, from the top.
+    pub layers: Vec<GrantedLayer>,
+    /// The chunk size of the replicated ones, in bytes.
+    pub chunk_bytes: u32,
+    /// The layout of the lowest one, if that is coded.
+    pub coded: Option<CodedLayout>,
+}
+
+impl GrantScope {
+    /// What a list of layers shows before the offset `end`.
+    pub fn new(layers: &[Layer], mut end: u64) -> GrantScope {
+        let (mut scope, mut above) = (GrantScope::default(), None);
+        for layer in layers {
+            let is_apart = above.replace(layer.placement).is_some_and(|above| above != layer.placement);
+            scope.layers.push(GrantedLayer { data: layer.data, end, is_apart });
+            end = end.min(layer.limit);
+            match layer.placement {
+                Placement::Replicated(layout) => scope.chunk_bytes = layout.chunk_bytes,
+                Placement::Coded(layout) => scope.coded = Some(layout),
+            }
+        }
+        scope
+    }
+}
+
 /// The signed content of a grant.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GrantClaims {
     /// The node in the client's certificate.
     pub holder: NodeId,
-    /// The file, or the data number of its top [layer](crate::layer).
-    pub ino: Ino,
-    /// The data numbers of its lower layers.
-    pub below: Vec<Ino>,
-    /// Those of them whose placement differs from that of the layer above. No brick has both, so a read can begin there.
-    pub apart: Vec<Ino>,
+    /// The data.
+    pub scope: GrantScope,
     /// The access.
     pub right: Right,
     /// The period.
@@ -158,15 +205,14 @@ fn check_once<T: Clone + Eq + Hash>(
 mod tests {
     use super::*;
     use crate::id::ClusterId;
+    use crate::layout::FileLayout;
     use crate::net::{Authority, MemoryHub, NetConfig, Role};
 
     const FILE: Ino = Ino(7);
     const SESSION: SessionId = SessionId(3);
     const CLAIMS: GrantClaims = GrantClaims {
         holder: NodeId([1; 16]),
-        ino: FILE,
-        below: Vec::new(),
-        apart: Vec::new(),
+        scope: GrantScope { layers: Vec::new(), chunk_bytes: 0, coded: None },
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };
@@ -193,11 +239,10 @@ mod tests {
             assert!(verifier.verify(&brick, grant).is_err(), "{number}");
         }
         verifier.verify(&brick, &valid).unwrap();
+        let layers = [Layer::base(FILE, FileLayout::default())];
         let changed = [
             GrantClaims { holder: NodeId([9; 16]), ..CLAIMS },
-            GrantClaims { ino: Ino(8), ..CLAIMS },
-            GrantClaims { below: vec![Ino(8)], ..CLAIMS },
-            GrantClaims { apart: vec![Ino(8)], ..CLAIMS },
+            GrantClaims { scope: GrantScope::new(&layers, 9), ..CLAIMS },
             GrantClaims { right: Right::Write(SESSION), ..CLAIMS },
             GrantClaims { validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1001 }), ..CLAIMS },
         ];

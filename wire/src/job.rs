@@ -37,15 +37,17 @@ pub enum Task {
     Rebuild(RebuildTask),
 }
 
-/// Gives a sealed layer's blocks to its parent, which has no other use. The bricks have already truncated the parent to
-/// the child's limit. The second job of a merge has the two layers swapped.
+/// Gives one of two adjacent sealed layers the blocks that the other covers.
+///
+/// In the first job of a merge, the source is the higher layer. The bricks have already truncated the destination to the
+/// source's limit. In the second job, the source is the lower layer, which has all blocks by then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MergeTask {
     /// The layout of both layers.
     pub layout: FileLayout,
-    /// The child, which stays unchanged.
+    /// The source, which stays unchanged.
     pub upper: Layer,
-    /// The parent, which takes the child's blocks.
+    /// The destination, which takes the source's blocks.
     pub lower: Layer,
 }
 

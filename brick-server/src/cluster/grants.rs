@@ -6,16 +6,19 @@
 //!    (`grant_expires_by_the_clock_of_its_leader`).
 //! 3. A stale read needs a grant from a server whose state is of the brick's leader term, or newer
 //!    (`stale_grant_allows_only_stale_reads_of_its_term`).
-//! 4. A client reads a lower layer only through the adjacent layers above it that have the same placement. It gets no
-//!    bytes that those have overwritten (`lower_layers_are_read_only_through_the_higher_ones`).
+//! 4. After [`recheck`] has returned, no write under a revoked grant takes effect (`revoked_grant_allows_no_write`,
+//!    `tests/whitebox`: `old_write_grant_changes_no_shared_layer`). A brick that the leader could not ask has restarted,
+//!    or needs a newer map before it serves. It asks the leader again in both cases.
 //! 5. Other callers cost one test of their certificate's restrictions.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, Need, StaleRead};
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantValidity, LeaderTime, Verifier};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, Need};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantStatus, GrantValidity, LeaderTime, Verifier};
+use wire::id::{MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Peer;
@@ -29,18 +32,23 @@ const NEEDS_GRANT: Status = Status::NeedsGrant(Added(()));
 /// The age at which the brick reads the leader's clock again. It limits the effect of clocks that run at different rates.
 const MAX_SAMPLE_AGE: Duration = GRANT_LIFETIME;
 
-/// A reading of the leader's clock.
-#[derive(Debug, Clone, Copy)]
+/// The leader's last answer.
+#[derive(Debug)]
 struct Sample {
-    time: LeaderTime,
+    status: GrantStatus,
     /// When the brick asked. The reading is later, so a slow reply shortens grants and never extends them.
     asked: Instant,
+    /// The brick's map at that time.
+    map: MapEpoch,
 }
 
 impl Sample {
-    fn now(self) -> LeaderTime {
+    /// Whether a grant that expires at `end` is valid. `writer` is the session of a write.
+    fn allows(&self, end: LeaderTime, writer: Option<SessionId>) -> bool {
+        let GrantStatus { now, revoked } = &self.status;
         let passed = u64::try_from(self.asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        LeaderTime { ms: self.time.ms.saturating_add(passed), ..self.time }
+        let is_revoked = writer.and_then(|session| revoked.get(&session)).is_some_and(|last| end.ms <= *last);
+        now.clock == end.clock && now.ms.saturating_add(passed) < end.ms && !is_revoked
     }
 }
 
@@ -48,21 +56,37 @@ impl Sample {
 #[derive(Debug, Default)]
 pub struct Grants {
     verifier: Verifier,
-    sample: Mutex<Option<Sample>>,
-    /// Held by the one task that reads the leader's clock. It holds the start of the last attempt.
+    sample: Mutex<Option<Arc<Sample>>>,
+    /// Held by the one task that asks the leader. It holds the start of the last attempt.
     last_asked: tokio::sync::Mutex<Option<Instant>>,
+    /// Shared by the writes that have been admitted under a grant.
+    writes: Arc<RwLock<()>>,
 }
 
-/// Checks the grants of a call.
+/// The proof that a call has passed [`admit`]. The caller keeps it until the call has ended.
+#[derive(Debug, Default)]
+pub struct Admission {
+    _write: Option<OwnedRwLockReadGuard<()>>,
+}
+
+/// Checks the grants of a call. A relaying brick passes them on, because they can be revoked while its call is in transit.
 ///
 /// # Errors
-/// [`Status::NeedsGrant`] if one is missing or has expired. [`Status::Denied`] if one is not the caller's or has an invalid
-/// signature, or if no grant allows the request.
-pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), Status> {
-    if !peer.restrictions.hides_files() {
-        return Ok(());
+/// [`Status::NeedsGrant`] if one is missing, has expired or is revoked. [`Status::Denied`] if one is not the caller's or
+/// has an invalid signature, or if no grant allows the request.
+pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<Admission, Status> {
+    if !peer.restrictions.hides_files() && call.grants.is_empty() {
+        return Ok(Admission::default());
     }
-    // The target of a relay trusts this brick.
+    // This comes before the check, so a write either sees a revocation or delays it.
+    let write = match call.request {
+        BrickRequest::Write { .. } => Some(cluster.grants.writes.clone().read_owned().await),
+        _ => None,
+    };
+    check(cluster, peer, call).await.map(|()| Admission { _write: write })
+}
+
+async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), Status> {
     let relayed: BrickRequest;
     let request = match &call.request {
         BrickRequest::Relay { request, .. } => {
@@ -76,21 +100,31 @@ pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(
         return Ok(());
     }
     let is_stale_read = matches!(request, BrickRequest::StaleRead { .. });
-    // A fenced brick may have missed the finalization, and cannot read the leader's clock.
-    if cluster.fence.is_closed() && !is_stale_read {
-        return Err(Status::Busy);
+    if !is_stale_read {
+        // A fenced brick may have missed the finalization, and cannot read the leader's clock.
+        if cluster.fence.is_closed() {
+            return Err(Status::Busy);
+        }
+        // The request must not run under a newer map than its check.
+        cluster.need_map(call.map).await?;
     }
     let map = cluster.newest_map().ok_or(Status::Busy)?;
     if map.version() < ACCESS_GRANTS {
         return Ok(());
     }
     for need in needs.ok_or(Status::Denied)? {
-        let fits = |claims: &GrantClaims| claims.covers(need) && skips_no_layer(request, need, claims);
-        let grant = call.grants.iter().find(|grant| fits(&grant.claims)).ok_or(NEEDS_GRANT)?;
+        let grant = call.grants.iter().find(|grant| grant.claims.covers(&need, &map)).ok_or(NEEDS_GRANT)?;
         check_origin(cluster, peer, grant)?;
+        // A cancellation needs no protection, because it adds no write.
+        let writer = match (request, &need) {
+            (BrickRequest::Write { .. }, Need::Write(session, _)) => Some(*session),
+            _ => None,
+        };
         let is_valid = match grant.claims.validity {
             validity if is_stale_read => allows_stale_read(validity, &map),
-            GrantValidity::Until(end) => is_before(leader_time(cluster, end.clock).await?, end),
+            GrantValidity::Until(end) => {
+                current_sample(cluster, end.clock, map.epoch).await?.allows(end, writer)
+            }
             GrantValidity::Stale { .. } => false,
         };
         if !is_valid {
@@ -100,27 +134,18 @@ pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(
     Ok(())
 }
 
-/// Rule 4. A write counts too, because the head can complete its blocks from the lower layers.
-fn skips_no_layer(request: &BrickRequest, need: Need, claims: &GrantClaims) -> bool {
-    let (top, below) = match (request, need) {
-        (
-            BrickRequest::ReadLayers(Added((_, read)))
-            | BrickRequest::StaleRead { read: StaleRead::Layers(Added(read)), .. },
-            Need::Read(_),
-        ) => match read.layers.split_first() {
-            Some((top, below)) => (top.data, below),
-            None => return true,
-        },
-        (BrickRequest::Write { below, .. }, Need::Write(top, _)) => (top, &below.layers[..]),
-        (_, Need::Read(top)) => (top, &[][..]),
-        _ => return true,
-    };
-    let next = match claims.below.iter().position(|data| *data == top) {
-        None if top == claims.ino => 0,
-        Some(depth) if claims.apart.contains(&top) => depth + 1,
-        _ => return false,
-    };
-    below.iter().map(|layer| &layer.data).eq(claims.below[next..].iter().take(below.len()))
+/// Rule 4. The leader's map fences the heads that it could not ask.
+///
+/// # Errors
+/// [`Status::MapBehind`] if that map is unavailable.
+pub async fn recheck(cluster: &Cluster, map: MapEpoch) -> Result<BrickReply, Status> {
+    let Grants { sample, last_asked, writes, .. } = &cluster.grants;
+    cluster.need_map(map).await?;
+    let _no_write = writes.write().await;
+    // An answer that is in transit may be older than the revocation.
+    let _no_request = last_asked.lock().await;
+    *lock(sample) = None;
+    Ok(BrickReply::Done)
 }
 
 /// Removes the digests from a listing. They would let a client that may only write a file test guesses of its content.
@@ -132,9 +157,9 @@ pub fn redact(peer: &Peer, reply: &mut BrickReply) {
     }
 }
 
-/// Checks that a namespace server has issued the grant to this caller.
+/// Checks that a namespace server has issued the grant to this caller. A relaying brick has checked the holder.
 fn check_origin(cluster: &Cluster, peer: &Peer, grant: &AccessGrant) -> Result<(), Status> {
-    if grant.claims.holder != peer.identity.node {
+    if peer.restrictions.hides_files() && grant.claims.holder != peer.identity.node {
         tracing::info!(brick = %cluster.id, from = peer.address, "rejected the access grant of another client");
         return Err(Status::Denied);
     }
@@ -144,102 +169,65 @@ fn check_origin(cluster: &Cluster, peer: &Peer, grant: &AccessGrant) -> Result<(
     })
 }
 
-fn is_before(now: LeaderTime, end: LeaderTime) -> bool {
-    now.clock == end.clock && now.ms < end.ms
-}
-
 fn allows_stale_read(validity: GrantValidity, known: &ClusterMap) -> bool {
     matches!(validity, GrantValidity::Stale { leader_nonce, map } if leader_nonce == known.reign || map > known.epoch)
 }
 
-/// The time on the leader's clock. The brick asks the leader if its sample is old, or is not of `clock`.
-async fn leader_time(cluster: &Cluster, clock: u64) -> Result<LeaderTime, Status> {
+/// The leader's answer. The brick asks again if it is old, is not of `clock`, or is from before the map `map`.
+async fn current_sample(cluster: &Cluster, clock: u64, map: MapEpoch) -> Result<Arc<Sample>, Status> {
     let Grants { sample, last_asked, .. } = &cluster.grants;
+    let usable = || lock(sample).clone().filter(|sample| sample.map >= map);
     let is_current = || {
-        lock(sample)
-            .is_some_and(|sample| sample.time.clock == clock && sample.asked.elapsed() < MAX_SAMPLE_AGE)
+        usable()
+            .is_some_and(|sample| sample.status.now.clock == clock && sample.asked.elapsed() < MAX_SAMPLE_AGE)
     };
     if !is_current() {
         let arrived = Instant::now();
         let mut last_asked = last_asked.lock().await;
         // One request serves all callers that have waited since before it.
         if !is_current() && last_asked.is_none_or(|asked| asked <= arrived) {
-            let asked = *last_asked.insert(Instant::now());
-            match cluster.namespace.ask(ClusterRequest::LeaderTime(Added(()))).await {
-                Ok(ClusterReply::LeaderTime(Added(time))) => *lock(sample) = Some(Sample { time, asked }),
+            let (asked, map) = (*last_asked.insert(Instant::now()), cluster.map().epoch);
+            match cluster.namespace.ask(ClusterRequest::GrantStatus(Added(()))).await {
+                Ok(ClusterReply::GrantStatus(Added(status))) => {
+                    *lock(sample) = Some(Arc::new(Sample { status, asked, map }));
+                }
                 reply => tracing::debug!(brick = %cluster.id, ?reply, "could not read the leader's clock"),
             }
         }
     }
-    lock(sample).map(Sample::now).ok_or(Status::Busy)
+    usable().ok_or(Status::Busy)
 }
 
 #[cfg(test)]
 mod tests {
-    use wire::brick::{Below, ChainRef, Extent, LayerQuery, LayerRead, WriteOp, WriterId};
-    use wire::chunk::ChunkKey;
-    use wire::grant::Right;
-    use wire::id::{CallSeq, ChainEpoch, ChainId, ClusterId, Ino, MapEpoch, NodeId, SessionId};
-    use wire::layer::ChunkLayer;
+    use wire::id::ClusterId;
 
     use super::*;
 
-    #[test]
-    fn lower_layers_are_read_only_through_the_higher_ones() {
-        let (chain, session) = (ChainRef { id: ChainId(1), epoch: ChainEpoch(1) }, SessionId(3));
-        let validity = GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 });
-        let claims = GrantClaims {
-            holder: NodeId([1; 16]),
-            ino: Ino(9),
-            below: vec![Ino(8), Ino(7), Ino(6), Ino(5), Ino(4)],
-            apart: vec![Ino(6)],
-            right: Right::Read,
-            validity,
-        };
-        let passes = |request: &BrickRequest| {
-            Need::of(request)
-                .is_some_and(|needs| needs.into_iter().all(|need| skips_no_layer(request, need, &claims)))
-        };
-        let key = |ino| ChunkKey { ino: Ino(ino), index: 0 };
-        let write = |change, layers: Vec<ChunkLayer>| {
-            let below = Below { layers, elsewhere: Vec::new() };
-            let (writer, below) = (WriterId { session, seq: CallSeq(1) }, below.into());
-            BrickRequest::Write { chain, key: key(9), writer, answered_below: CallSeq(0), change, below }
-        };
-        let lists: [(&[u64], bool); 5] =
-            [(&[9, 8, 7], true), (&[9, 8], true), (&[9, 7], false), (&[9, 7, 8], false), (&[8, 7], false)];
-        for (list, expected) in lists {
-            let layers =
-                Vec::from_iter(list.iter().map(|data| ChunkLayer { data: Ino(*data), visible_bytes: 9 }));
-            let overlay = write(WriteOp::Write { offset: 0 }, layers[1..].to_vec());
-            let query = LayerQuery::Bytes(Extent { offset: 0, len: 1 });
-            let read = BrickRequest::ReadLayers(Added((chain, LayerRead { index: 0, layers, query })));
-            for request in read.to_stale_read().into_iter().chain([read, overlay]) {
-                assert_eq!(passes(&request), expected, "{request:?}");
-            }
-        }
-        for (list, expected) in [([6, 5], true), ([6, 4], false), ([5, 4], false)] {
-            let layers = list.map(|data| ChunkLayer { data: Ino(data), visible_bytes: 9 }).to_vec();
-            let query = LayerQuery::CoveredBytes(Extent { offset: 0, len: 1 });
-            let read = BrickRequest::ReadLayers(Added((chain, LayerRead { index: 0, layers, query })));
-            assert_eq!(passes(&read), expected, "{list:?}");
-        }
-        for ino in [9, 8, 6] {
-            let read = BrickRequest::Read { chain, key: key(ino), offset: 0, len: 1 };
-            let clone = write(WriteOp::Clone { from: key(ino), offset: 0, len: 4096 }, Vec::new());
-            assert_eq!([passes(&read), passes(&clone)], [ino != 8; 2]);
-        }
+    const REVOKED: SessionId = SessionId(3);
+
+    fn sample() -> Sample {
+        let status =
+            GrantStatus { now: LeaderTime { clock: 1, ms: 5_000 }, revoked: [(REVOKED, 9_000)].into() };
+        Sample { status, asked: Instant::now(), map: MapEpoch(1) }
     }
 
     #[tokio::test(start_paused = true)]
     async fn grant_expires_by_the_clock_of_its_leader() {
-        let sample = Sample { time: LeaderTime { clock: 1, ms: 5_000 }, asked: Instant::now() };
-        let end = LeaderTime { clock: 1, ms: 6_000 };
+        let (sample, end) = (sample(), LeaderTime { clock: 1, ms: 6_000 });
         tokio::time::advance(Duration::from_millis(999)).await;
-        assert!(is_before(sample.now(), end));
-        assert!(!is_before(sample.now(), LeaderTime { clock: 2, ms: u64::MAX }), "it is of another term");
+        assert!(sample.allows(end, None));
+        assert!(!sample.allows(LeaderTime { clock: 2, ms: u64::MAX }, None), "it is of another term");
         tokio::time::advance(Duration::from_millis(1)).await;
-        assert!(!is_before(sample.now(), end));
+        assert!(!sample.allows(end, None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn revoked_grant_allows_no_write() {
+        let allowed =
+            [(9_000, Some(REVOKED)), (9_001, Some(REVOKED)), (9_000, Some(SessionId(4))), (9_000, None)]
+                .map(|(ms, writer)| sample().allows(LeaderTime { clock: 1, ms }, writer));
+        assert_eq!(allowed, [false, true, true, true]);
     }
 
     #[test]

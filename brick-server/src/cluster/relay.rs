@@ -1,12 +1,13 @@
 //! Relays requests of a client that cannot reach another brick.
 //!
 //! 1. A brick relays only what the client may send itself, and never another relay request. It has checked the
-//!    client's [grants](super::grants) before, and the other brick trusts it.
+//!    client's [grants](super::grants) before, and passes them on.
 //! 2. The reply is that of the other brick, or [`Status::Busy`] if there is none.
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
+use wire::grant::AccessGrant;
 use wire::id::{BrickId, MapEpoch};
 use wire::net::{CallError, Role};
 use wire::status::Status;
@@ -42,7 +43,7 @@ pub async fn relay(
     role: Role,
     map: MapEpoch,
     to: BrickId,
-    request: &[u8],
+    (request, grants): (&[u8], Vec<AccessGrant>),
     payload: Bytes,
 ) -> Result<(BrickReply, Bytes), Status> {
     let request: BrickRequest = wire::codec::decode(request).map_err(|_| Status::Malformed)?;
@@ -53,7 +54,7 @@ pub async fn relay(
     let known = cluster.map();
     let Some(endpoint) = known.endpoint_of(to) else { return Err(Status::OldMap(known.epoch)) };
     cluster.metrics.relayed.add(1);
-    let call = BrickCall::new(to, map, request);
+    let call = BrickCall { brick: to, map, request, grants: grants.into() };
     let deadline = Instant::now() + PEER_DEADLINE;
     match cluster.net.request::<BrickProtocol>(endpoint, &call, payload, deadline).await {
         Ok(answer) => Ok(answer),

@@ -38,7 +38,7 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         R::Truncate { .. } | R::Files { .. } | R::StartWorker(_) => {
             matches!(role, Role::Namespace | Role::Admin)
         }
-        R::StoreSegment(_) | R::ReadSegment(_) => role == Role::Namespace,
+        R::StoreSegment(_) | R::ReadSegment(_) | R::RecheckGrants(_) => role == Role::Namespace,
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }

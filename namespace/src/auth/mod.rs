@@ -13,7 +13,6 @@ use std::time::Instant;
 use tokio::task::JoinSet;
 use wire::meta::Timestamp;
 
-use crate::auth::requests::grants::GrantClock;
 pub(crate) use crate::auth::requests::grants::WantedGrant;
 use crate::bricks::Bricks;
 use crate::clock::SteadyClock;
@@ -32,18 +31,16 @@ pub(crate) struct Auth {
     coherence: Arc<Coherence>,
     /// The clock by which join tokens expire.
     clock: Mutex<SteadyClock>,
-    grant_clock: Mutex<GrantClock>,
 }
 
 impl Auth {
     pub(crate) fn new(ctx: Arc<Context>, bricks: Arc<Bricks>, coherence: Arc<Coherence>) -> Self {
         let clock = Mutex::new(SteadyClock::new(Timestamp::default(), Instant::now()));
-        Self { ctx, bricks, coherence, clock, grant_clock: Mutex::new(GrantClock::start()) }
+        Self { ctx, bricks, coherence, clock }
     }
 
-    /// Restarts the tokens' clock at the latest time that the replicated state has seen. Earlier grants become invalid.
+    /// Restarts the tokens' clock at the latest time that the replicated state has seen.
     pub(crate) fn reset(&self) -> Result<(), Error> {
-        *lock(&self.grant_clock) = GrantClock::start();
         let seen = load(&*self.ctx.db, keys::CLOCK)?.unwrap_or_default();
         *lock(&self.clock) = SteadyClock::new(seen, Instant::now());
         Ok(())

@@ -66,6 +66,11 @@ fn unprivileged(is_unprivileged: bool) -> TxnResult<()> {
     if is_unprivileged { Ok(()) } else { Err(FsError::NotPermitted.into()) }
 }
 
+/// Rejects a file whose data a snapshot or a clone may share. Only the grant of the write lease gives it a layer of its own.
+pub(super) fn require_unshared(state: &dyn Read, ino: Ino, inode: &Inode) -> TxnResult<()> {
+    allow(!*inode.layered && volumes::of(state, ino)?.is_none())
+}
+
 /// Keeps the items that pass a check.
 fn retain<T>(items: &mut Vec<T>, check: impl Fn(&T) -> TxnResult<()>) -> TxnResult<()> {
     for item in std::mem::take(items) {
@@ -311,8 +316,7 @@ impl Guard<'_> {
             return Ok(());
         }
         let inode = self.require(ino, WRITE)?;
-        // Only the grant of the lease gives such a file a layer that no snapshot or clone shares.
-        allow(!*inode.layered && volumes::of(self.state, ino)?.is_none())?;
+        require_unshared(self.state, ino, &inode)?;
         unprivileged(!flags::of(self.state, ino, &inode)?.immutable)
     }
 

@@ -13,6 +13,7 @@ use std::sync::{Arc, MutexGuard};
 use wire::map::ClusterMap;
 
 use crate::bricks::Bricks;
+use crate::coherence::leader::access_grants::AccessGrants;
 use crate::coherence::leader::opens::Opens;
 use crate::coherence::leader::read_leases::ReadLeases;
 use crate::coherence::leader::sessions::Sessions;
@@ -52,6 +53,11 @@ impl Coherence {
     /// Locks the table of read leases.
     pub(crate) fn read_leases(&self) -> MutexGuard<'_, ReadLeases> {
         lock(&self.leader.read_leases)
+    }
+
+    /// Locks the record of access grants.
+    pub(crate) fn access_grants(&self) -> MutexGuard<'_, AccessGrants> {
+        lock(&self.leader.access_grants)
     }
 
     /// Resets the leader state for a term that begins with `map`. Glimpses get numbers above `first_number`.

@@ -66,6 +66,9 @@ pub struct FakeBrick {
     pub chunk_count: AtomicU64,
     /// Whether the leader has asked for a worker.
     pub has_worker: AtomicBool,
+    /// Counts the requests to check access grants again. Such a request fails while `rejects_rechecks` is set.
+    pub rechecks: AtomicU64,
+    pub rejects_rechecks: AtomicBool,
     /// The segments of the conversion log.
     pub segments: Mutex<BTreeMap<u64, Bytes>>,
 }
@@ -107,6 +110,8 @@ impl FakeBrick {
             free_bytes: AtomicU64::new(500 << 30),
             chunk_count: AtomicU64::new(0),
             has_worker: AtomicBool::new(false),
+            rechecks: AtomicU64::new(0),
+            rejects_rechecks: AtomicBool::new(false),
             segments: Mutex::default(),
         }
     }
@@ -130,6 +135,14 @@ impl FakeBrick {
                 Ok(BrickReply::Truncated(results))
             }
             BrickRequest::Files { after, max, .. } => Ok(self.list(after, max)),
+            BrickRequest::RecheckGrants(_) => {
+                self.rechecks.fetch_add(1, Ordering::SeqCst);
+                if self.rejects_rechecks.load(Ordering::SeqCst) {
+                    Err(Status::Busy)
+                } else {
+                    Ok(BrickReply::Done)
+                }
+            }
             BrickRequest::StartWorker(_) => {
                 self.has_worker.store(true, Ordering::SeqCst);
                 Ok(BrickReply::Done)

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use wire::grant::GrantRequest;
-use wire::id::{Ino, NodeId};
+use wire::grant::{GrantClaims, GrantRequest, GrantStatus, GrantValidity};
+use wire::id::{BrickId, Ino, NodeId};
 use wire::job::{JobOutcome, MergeTask, Task};
 use wire::layer::{Layer, LayeredFile};
 use wire::meta::volume::*;
@@ -254,22 +254,109 @@ async fn low_space_deletes_scheduled_snapshots() {
     assert_eq!(left[0].id, kept.id);
 }
 
+async fn restricted_client(cluster: &Cluster, node: u8) -> Client {
+    let (node, restrictions) =
+        (NodeId([node; 16]), Restrictions { dir: Some(ROOT), ..Restrictions::default() });
+    connect(cluster, &cluster.authority.issue_restricted(node, restrictions).unwrap(), node).await
+}
+
+fn grant(ino: Ino, write: bool) -> FsRequest {
+    FsRequest::Grant(Added(GrantRequest { ino, write }))
+}
+
+async fn claims(client: &Client, request: FsRequest) -> GrantClaims {
+    match client.fs(request).await {
+        Ok(FsReply::Grant(Added(grant))) => grant.claims,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Gets a write grant under a lease, and releases the lease. Returns the grant's expiry.
+async fn keep_write_grant(client: &Client, file: Ino) -> u64 {
+    let lease = client.acquire(file).await.versions.data;
+    let GrantValidity::Until(end) = claims(client, grant(file, true)).await.validity else { panic!("stale") };
+    client.fs(release(file, lease)).await.unwrap();
+    end.ms
+}
+
+async fn grant_status(cluster: &Cluster) -> GrantStatus {
+    match cluster.request(ClusterRequest::GrantStatus(Added(()))).await {
+        Ok(ClusterReply::GrantStatus(Added(status))) => status,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_recent_write_grants_cost_a_revocation() {
+    let mut cluster = Cluster::new(2, |_| {}).await;
+    let brick = cluster.bricks[0].clone();
+    let is_asked = || brick.rechecks.swap(0, Ordering::SeqCst) > 0;
+    let [owner] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&owner).await;
+    let (outside, copy) = (owner.create_in(ROOT, "outside").await, owner.create_in(ROOT, "copy").await);
+    owner.write_and_release(outside, CREATORS_GRANT, SIZE).await;
+    owner.fs(release(copy, CREATORS_GRANT)).await.unwrap();
+    let snapshot = async |text: &str| {
+        let reply = until("a leader answers", async || owner.fs(take(volume, text)).await.ok()).await;
+        taken(volume, Ok(reply));
+    };
+    cluster.restart().await;
+    snapshot("unrestricted").await;
+    let (writer, other) = (restricted_client(&cluster, 7).await, restricted_client(&cluster, 8).await);
+    claims(&writer, grant(file, false)).await;
+    keep_write_grant(&other, outside).await;
+    snapshot("unwritten").await;
+    assert!(!is_asked());
+
+    let end = keep_write_grant(&writer, file).await;
+    snapshot("written").await;
+    let revoked = grant_status(&cluster).await.revoked;
+    assert!(is_asked() && revoked.len() == 1 && revoked[&writer.session] >= end, "{revoked:?}");
+    file_state(owner.fs(clone_file(outside, None, copy, SIZE)).await);
+    assert!(is_asked() && grant_status(&cluster).await.revoked.contains_key(&other.session));
+    snapshot("revoked").await;
+    assert!(!is_asked());
+
+    cluster.restart().await;
+    snapshot("inherited").await;
+    assert!(is_asked());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_waits_until_the_bricks_know_of_a_revocation() {
+    let cluster = Cluster::new(3, |config| config.pause_limit = Duration::from_secs(15)).await;
+    let [owner] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&owner).await;
+    keep_write_grant(&restricted_client(&cluster, 7).await, file).await;
+    let brick = &cluster.bricks[1];
+    brick.rejects_rechecks.store(true, Ordering::SeqCst);
+    let taking = owner.spawn(take(volume, "s"));
+    until("the brick is asked again", async || (brick.rechecks.load(Ordering::SeqCst) > 1).then_some(()))
+        .await;
+    assert!(snapshots(&owner, volume).await.is_empty());
+    brick.sends_heartbeats.store(false, Ordering::SeqCst);
+    taken(volume, taking.await.unwrap());
+    assert!(!cluster.map().await.is_alive(BrickId(1)));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_names_the_layers_of_its_file() {
     let cluster = Cluster::new(0, |_| {}).await;
     let [owner] = cluster.clients().await;
     let (volume, file) = volume_with_file(&owner).await;
+    let prefix = owner.create_in(volume, "prefix").await;
+    owner.fs(release(prefix, CREATORS_GRANT)).await.unwrap();
     let snapshot = taken(volume, owner.fs(take(volume, "s")).await);
-    let restrictions = Restrictions { dir: Some(volume), ..Restrictions::default() };
-    let credential = cluster.authority.issue_restricted(NodeId([7; 16]), restrictions).unwrap();
-    let client = connect(&cluster, &credential, NodeId([7; 16])).await;
+    file_state(owner.fs(clone_file(file, Some(snapshot), prefix, 5000)).await);
+    let client = restricted_client(&cluster, 7).await;
     let top = client.acquire(file).await.layers[0].data;
     for (request, expected) in [
-        (FsRequest::Grant(Added(GrantRequest { ino: file, write: true })), (top, vec![file])),
-        (in_snapshot(snapshot, file, SnapshotQuery::Grant), (file, Vec::new())),
+        (grant(file, true), vec![(top, u64::MAX), (file, SIZE)]),
+        (grant(prefix, false), vec![(file, 5000)]),
+        (in_snapshot(snapshot, file, SnapshotQuery::Grant), vec![(file, SIZE)]),
     ] {
-        let Ok(FsReply::Grant(Added(grant))) = client.fs(request).await else { panic!("no grant") };
-        assert_eq!((grant.claims.ino, grant.claims.below), expected);
+        let layers = claims(&client, request).await.scope.layers;
+        assert_eq!(Vec::from_iter(layers.iter().map(|layer| (layer.data, layer.end))), expected);
     }
     client.recalls(0).await;
     assert_eq!(cluster.status().await.snapshots.workers, 0, "a restricted client is a worker");

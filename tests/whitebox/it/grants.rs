@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,8 +13,9 @@ use fs_client::{Client, ClientConfig, OpenOptions};
 use tokio::time::{Instant, sleep};
 use wire::brick::{BrickCall, BrickProtocol, BrickRequest, ChainRef, WriteOp, WriterId};
 use wire::chunk::{ChunkKey, MAX_IO_BYTES};
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantRequest, Right};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantRequest, GrantScope, Right};
 use wire::id::{BrickId, CallSeq, ClusterId, Ino, NodeId, SessionId};
+use wire::layer::Layer;
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::meta::{
@@ -27,8 +29,8 @@ use wire::version::{Added, Since};
 use crate::credentials::{FILE_BYTES, Scene};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const SERVED: Result<(), Status> = Ok(());
-const NEEDS_GRANT: Result<(), Status> = Err(Status::NeedsGrant(Added(())));
+pub const SERVED: Result<(), Status> = Ok(());
+pub const NEEDS_GRANT: Result<(), Status> = Err(Status::NeedsGrant(Added(())));
 const DENIED: Result<(), Status> = Err(Status::Denied);
 
 fn status_of<T>(reply: Result<T, CallError>) -> Result<Result<T, Status>> {
@@ -53,9 +55,9 @@ async fn ask(
 
 /// The first chunk of a file.
 #[derive(Debug, Clone, Copy)]
-struct Chunk {
-    chain: ChainRef,
-    key: ChunkKey,
+pub struct Chunk {
+    pub chain: ChainRef,
+    pub key: ChunkKey,
 }
 
 impl Chunk {
@@ -69,7 +71,7 @@ impl Chunk {
         [self.read(), BrickRequest::Extents { chain, key }, list]
     }
 
-    fn write(self, session: SessionId, change: WriteOp) -> BrickRequest {
+    pub fn write(self, session: SessionId, change: WriteOp) -> BrickRequest {
         let (Chunk { chain, key }, writer) = (self, WriterId { session, seq: CallSeq(1) });
         BrickRequest::Write {
             chain,
@@ -83,15 +85,16 @@ impl Chunk {
 }
 
 /// A program that has a session, and sends its own requests.
-struct Program {
+pub struct Program {
     net: Net,
     namespace: Endpoint,
-    session: SessionId,
+    pub session: SessionId,
+    last_seq: AtomicU64,
     map: ClusterMap,
 }
 
 impl Program {
-    async fn start(net: &Net, namespace: Endpoint) -> Result<Program> {
+    pub async fn start(net: &Net, namespace: Endpoint) -> Result<Program> {
         let open = ClusterRequest::OpenSession {
             client: NodeId([99; 16]),
             host: "program".into(),
@@ -101,14 +104,37 @@ impl Program {
             attempt: SessionAttempt::next(),
         };
         match ask(net, namespace, None, MetaRequest::Cluster(open)).await? {
-            MetaReply::Cluster(ClusterReply::Session(new)) => {
-                Ok(Program { net: net.clone(), namespace, session: new.session, map: new.map })
-            }
+            MetaReply::Cluster(ClusterReply::Session(new)) => Ok(Program {
+                net: net.clone(),
+                namespace,
+                session: new.session,
+                last_seq: AtomicU64::new(0),
+                map: new.map,
+            }),
             reply => bail!("{reply:?}"),
         }
     }
 
-    async fn grant(&self, ino: Ino, write: bool) -> Result<Result<AccessGrant, Status>> {
+    /// Sends a request that may change the namespace.
+    pub async fn fs(&self, request: FsRequest) -> Result<FsReply> {
+        let (seq, request) =
+            (CallSeq(self.last_seq.fetch_add(1, Ordering::SeqCst) + 1), MetaRequest::Fs(request));
+        let (call, until) = (
+            MetaCall { session: Some(self.session), seq, answered_below: seq, request },
+            Instant::now() + LIMIT,
+        );
+        loop {
+            match status_of(
+                self.net.request::<MetaProtocol>(&self.namespace, &call, Default::default(), until).await,
+            )? {
+                Ok((MetaReply::Fs(reply), _)) => return Ok(reply),
+                Err(Status::Busy) => sleep(Duration::from_millis(50)).await,
+                reply => bail!("{reply:?}"),
+            }
+        }
+    }
+
+    pub async fn grant(&self, ino: Ino, write: bool) -> Result<Result<AccessGrant, Status>> {
         let request = MetaRequest::Fs(FsRequest::Grant(Added(GrantRequest { ino, write })));
         match status_of(ask(&self.net, self.namespace, Some(self.session), request).await)? {
             Ok(MetaReply::Fs(FsReply::Grant(grant))) => Ok(Ok(*grant.0)),
@@ -117,13 +143,13 @@ impl Program {
         }
     }
 
-    fn chunk(&self, ino: Ino, layout: FileLayout) -> Result<Chunk> {
+    pub fn chunk(&self, ino: Ino, layout: FileLayout) -> Result<Chunk> {
         let chain = &self.map.chains[&layout.chain(&self.map, 0).context("no chain")?];
         Ok(Chunk { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key: ChunkKey { ino, index: 0 } })
     }
 
     /// Sends a request to the head of a chunk's chain, directly and through a relay. Both must answer alike.
-    async fn send(
+    pub async fn send(
         &self,
         chunk: Chunk,
         request: BrickRequest,
@@ -176,7 +202,7 @@ impl Program {
         self.map.chains[&chunk.chain.id].head().context("no head")
     }
 
-    async fn finish(self) -> Result<()> {
+    pub async fn finish(self) -> Result<()> {
         ask(
             &self.net,
             self.namespace,
@@ -228,7 +254,8 @@ async fn bricks_serve_only_granted_files() -> Result<()> {
 
     // The program changes the claims of a grant, or signs claims with its own key.
     let made_up = |ino, right| -> Result<[AccessGrant; 2]> {
-        let claims = GrantClaims { ino, right, ..held[0].claims.clone() };
+        let scope = GrantScope::new(&[Layer::base(ino, layout)], u64::MAX);
+        let claims = GrantClaims { scope, right, ..held[0].claims.clone() };
         Ok([AccessGrant { claims: claims.clone(), ..held[0].clone() }, claims.sign(&scene.net)?])
     };
     let clone_of = |from: Chunk| WriteOp::Clone { from: from.key, offset: 0, len: 4096 };

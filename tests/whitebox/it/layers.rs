@@ -8,12 +8,21 @@ use brickyard_tests::cluster::Workshop;
 use brickyard_tests::{Run, seed};
 use fs_client::{Client, ClientConfig, OpenOptions};
 use tokio::time::{Instant, sleep};
-use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest};
+use wire::brick::{
+    BrickCall, BrickProtocol, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, WriteOp,
+};
 use wire::id::{BrickId, CallSeq, ClusterId, Ino, NodeId};
+use wire::layer::ChunkLayer;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::volume::{NewSnapshot, SnapshotRef, VolumeReply, VolumeRequest};
-use wire::meta::{AttrChanges, ClusterRequest, MetaCall, MetaProtocol, MetaRequest, Name, NewInode};
+use wire::meta::{
+    AttrChanges, CloneFile, ClusterRequest, FsReply, FsRequest, LeaseRequest, MetaCall, MetaProtocol,
+    MetaRequest, Name, NewInode, WriteMode,
+};
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Restrictions, Role};
+use wire::version::Added;
+
+use crate::grants::{NEEDS_GRANT, Program, SERVED};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterId = ClusterId([5; 16]);
@@ -71,6 +80,12 @@ impl Site {
     async fn client(&self) -> Result<Client> {
         Ok(Client::connect(ClientConfig::new(NodeId([3; 16]), vec![NAMESPACE]), self.net(Role::Client, 3)?)
             .await?)
+    }
+
+    /// The network of a client that is confined to a directory.
+    fn confined(&self, dir: Ino) -> Result<Net> {
+        let restrictions = Restrictions { dir: Some(dir), ..Restrictions::default() };
+        self.net_of(&self.authority.issue_restricted(NodeId([4; 16]), restrictions)?)
     }
 
     /// Waits until the brick has this many chunks.
@@ -203,6 +218,101 @@ async fn restricted_client_uses_layered_files() -> Result<()> {
     ensure!(expect(&client, "/v/log", &log).await.is_err(), "the client may read the log");
     write(&trusted, "/v/open", &mut open, 20_000, 10).await?;
     expect(&client, "/v/open", &open).await?;
+    client.shutdown().await?;
+    trusted.shutdown().await?;
+    brick.stop().await?;
+    server.stop().await;
+    Ok(())
+}
+
+async fn create_empty(client: &Client, path: &str) -> Result<Ino> {
+    let file = client.create_path(path.as_bytes(), 0o644, OpenOptions::read_write()).await?;
+    let ino = file.ino();
+    client.fsync(&file).await?;
+    client.release(file).await?;
+    Ok(ino)
+}
+
+async fn clone_file(program: &Program, from: Ino, to: Ino, len: usize) -> Result<()> {
+    let clone = CloneFile { from, snapshot: None, to, len: len as u64 };
+    let reply = program.fs(FsRequest::Lease(LeaseRequest::CloneFile(Added(clone)))).await?;
+    ensure!(matches!(reply, FsReply::File(_)), "{reply:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_write_grant_changes_no_shared_layer() -> Result<()> {
+    let (site, server, brick) = Site::start().await?;
+    let trusted = site.client().await?;
+    let volume = make_volume(&trusted).await?;
+    let (copy, clone) =
+        (create(&trusted, "/v/file", 0o644).await?, create_empty(&trusted, "/v/clone").await?);
+    let ino = trusted.resolve(b"/v/file", true).await?.ino;
+    let program = Program::start(&site.confined(volume)?, NAMESPACE).await?;
+    for is_snapshot in [true, false] {
+        let acquire = LeaseRequest::Acquire { ino, mode: WriteMode::Exclusive, resume: None };
+        let FsReply::File(file) = program.fs(FsRequest::Lease(acquire)).await? else { bail!("no lease") };
+        let grant = [program.grant(ino, true).await??];
+        let chunk = program.chunk(grant[0].claims.scope.layers[0].data, file.attr.layout)?;
+        let punch = |len| chunk.write(program.session, WriteOp::Punch { offset: 0, len });
+        program.fs(FsRequest::Lease(LeaseRequest::Release(vec![(ino, file.versions.data)]))).await?;
+        assert_eq!(program.send(chunk, punch(0), &grant).await?, SERVED);
+        if is_snapshot {
+            snapshot(&trusted, volume, "s").await?;
+        } else {
+            clone_file(&program, ino, clone, BYTES).await?;
+        }
+        assert_eq!(program.send(chunk, punch(4096), &grant).await?, NEEDS_GRANT);
+        ensure!(program.grant(ino, true).await?.is_err(), "a shared layer has got a write grant");
+    }
+    for path in ["/v/file", "/v/clone", "/v/.snapshots/s/file"] {
+        expect(&trusted, path, &copy).await?;
+    }
+    program.finish().await?;
+    trusted.shutdown().await?;
+    brick.stop().await?;
+    server.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restricted_client_reads_no_byte_past_a_limit() -> Result<()> {
+    let (site, server, brick) = Site::start().await?;
+    let trusted = site.client().await?;
+    let volume = make_volume(&trusted).await?;
+    let (copy, prefix) =
+        (create(&trusted, "/v/file", 0o644).await?, create_empty(&trusted, "/v/prefix").await?);
+    let attr = trusted.resolve(b"/v/file", true).await?;
+    let net = site.confined(volume)?;
+    let program = Program::start(&net, NAMESPACE).await?;
+    let client = Client::connect(ClientConfig::new(NodeId([4; 16]), vec![NAMESPACE]), net).await?;
+    let chunk = program.chunk(attr.ino, attr.layout)?;
+
+    // In each second round, the client has a grant with the limit of the first.
+    for end in [10_000, 50_000] {
+        clone_file(&program, attr.ino, prefix, end).await?;
+        expect(&client, "/v/prefix", &copy[..end]).await?;
+        let grant = [program.grant(prefix, false).await??];
+        for (len, expected) in [(end as u32, SERVED), (end as u32 + 1, NEEDS_GRANT)] {
+            let read = BrickRequest::Read { chain: chunk.chain, key: chunk.key, offset: 0, len };
+            assert_eq!(program.send(chunk, read, &grant).await?, expected);
+        }
+    }
+    for end in [30_000, 5_000] {
+        trusted.setattr(attr.ino, AttrChanges { size: Some(end as u64), ..AttrChanges::default() }).await?;
+        let mut grown = copy[..end].to_vec();
+        write(&client, "/v/file", &mut grown, 60_000, 10).await?;
+        expect(&client, "/v/file", &grown).await?;
+        let grant = [program.grant(attr.ino, false).await??];
+        let top = ChunkLayer { data: grant[0].claims.scope.layers[0].data, visible_bytes: BYTES as u32 };
+        for (visible_bytes, expected) in [(end as u32, SERVED), (end as u32 + 1, NEEDS_GRANT)] {
+            let layers = vec![top, ChunkLayer { data: attr.ino, visible_bytes }];
+            let query = LayerQuery::Bytes(Extent { offset: 0, len: BYTES as u32 });
+            let read = BrickRequest::ReadLayers(Added((chunk.chain, LayerRead { index: 0, layers, query })));
+            assert_eq!(program.send(chunk, read, &grant).await?, expected);
+        }
+    }
+    program.finish().await?;
     client.shutdown().await?;
     trusted.shutdown().await?;
     brick.stop().await?;

@@ -141,10 +141,12 @@ impl Client {
             let (losses, attr) =
                 self.files.update(inode, |state| (state.writeback.losses(), state.stored.attr.clone()));
             let (source_stack, stack) = (self.files.stack(&from.inode).await?, inode.state().stack(inode));
+            // The source may have been truncated since the last round.
+            let source_size = source.size.min(from.inode.state().size());
             if source.kept
                 || !source_stack.is_flat_from(span.from)
                 || stack.inherits_from(span.to)
-                || source.size < span.from + span.len
+                || source_size < span.from + span.len
                 || !self.is_colocated(&source_stack.layout, &attr.layout, span)
             {
                 return Ok(0);

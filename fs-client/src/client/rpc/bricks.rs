@@ -377,11 +377,11 @@ impl Rpc {
             let (answered_below, below) = (number.answered_below(), Since(below.clone()));
             Ok(BrickRequest::Write { chain, key, writer, answered_below, change: op, below })
         };
-        let file_of = |need: Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
+        let file_of = |need: &Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
         let needs = || {
-            Need::of_write(key.ino, session, op, &below.layers)
+            Need::of_write(key, session, op, &below.layers)
                 .into_iter()
-                .map(|need| (file_of(need), need))
+                .map(|need| (file_of(&need), need))
                 .collect()
         };
         let answer = self.ask_head((route, key), needs, request, payload, deadline).await;

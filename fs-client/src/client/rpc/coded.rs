@@ -63,6 +63,16 @@ impl Wanted<'_> {
             (self.span, if self.is_shared { CELL_BYTES } else { BLOCK_BYTES });
         offset / unit * unit..(offset + len).next_multiple_of(unit).min(self.layout.piece_bytes)
     }
+
+    /// The same for one fragment. The wanted one needs no padding, which an access grant may not cover.
+    fn asked_of(&self, key: ChunkKey) -> Range<u32> {
+        let (asked, span) = (self.asked(), self.span);
+        if self.is_shared || key != self.key(span.position) {
+            asked
+        } else {
+            asked.start..span.offset + span.len
+        }
+    }
 }
 
 /// Why a fragment has not supplied its range.
@@ -104,7 +114,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// The bytes of [`Wanted::asked`], or the failures.
+    /// The bytes of [`Wanted::asked`], at least up to the end of the span, or the failures.
     async fn run(&self) -> Result<Bytes, Vec<Miss>> {
         let (code, wanted) = (self.wanted.layout.code, self.wanted.span.position);
         let (k, mut troubles) = (usize::from(code.data), self.troubled.subscribe());
@@ -182,7 +192,7 @@ impl Round<'_> {
 
     /// Asks the serving replicas. A chain has two of them only while it moves.
     async fn ask_chain(&self, chain: &Chain, key: ChunkKey) -> Result<Bytes, Miss> {
-        let (rpc, asked) = (self.rpc, self.wanted.asked());
+        let (rpc, asked) = (self.rpc, self.wanted.asked_of(key));
         let (offset, len) = (HEADER_BYTES + asked.start, asked.end - asked.start);
         let request =
             BrickRequest::Read { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key, offset, len };
@@ -254,11 +264,13 @@ impl Rpc {
         Ok(if let [only] = &parts[..] { only.clone() } else { parts.concat().into() })
     }
 
-    async fn read_span(&self, wanted: Wanted<'_>) -> Result<Bytes, Error> {
-        let (Wanted { stack, data, layout, span, .. }, mut retry) = (wanted, self.retry());
+    async fn read_span(&self, mut wanted: Wanted<'_>) -> Result<Bytes, Error> {
+        let (Wanted { stack, layout, span, .. }, mut retry) = (wanted, self.retry());
+        let key = wanted.key(span.position);
         let (mut rejected, mut standing) = (Vec::new(), Standing::New);
         loop {
-            let (needs, deadline) = (|| vec![(stack.file, Need::Read(data))], retry.deadline());
+            let needs = || vec![(stack.file, Need::read(key, HEADER_BYTES + span.offset, span.len))];
+            let deadline = retry.deadline();
             let grants = self.grants_for(needs, &rejected, deadline).await?;
             let (map, troubled) = (self.map(), watch::Sender::new(0));
             let round = Round { rpc: self, wanted, map: &map, grants: &grants, deadline, standing, troubled };
@@ -276,12 +288,16 @@ impl Rpc {
                 match miss {
                     Miss::Bad => bad += 1,
                     Miss::Unavailable(why) => last = why,
-                    Miss::NeedsGrant => rejected.clone_from(&grants),
+                    Miss::NeedsGrant => {
+                        rejected.clone_from(&grants);
+                        // The grant may not cover the whole cell.
+                        wanted.is_shared = false;
+                    }
                     Miss::Fatal(error) => return Err(error),
                 }
             }
             if bad > layout.code.parity {
-                return Err(Error::Lost { key: wanted.key(span.position) });
+                return Err(Error::Lost { key });
             }
             standing = Standing::Again;
             self.pause_for_map(&mut retry, map.epoch, "enough fragments", &last).await?;

@@ -7,6 +7,8 @@
 //! 2. Concurrent requests for one file share one fetch.
 //! 3. A grant is replaced before it expires, and when a brick rejects it (`tests/whitebox`:
 //!    `restricted_mount_outlives_its_grants`).
+//! 4. A grant that does not cover a request is replaced. If the new one does not either, the request's list of layers is
+//!    outdated (`tests/whitebox`: `restricted_client_reads_no_byte_past_a_limit`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::time::Instant;
 use wire::brick::Need;
-use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity};
+use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantRequest, GrantValidity};
 use wire::id::Ino;
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
@@ -44,18 +46,12 @@ impl Grants {
     }
 }
 
-/// Whether a grant serves the first need of a request that no other grant covers. A read begins with its highest layer, and
-/// bricks serve it only if that is the highest layer of the grant.
-fn serves(claims: &GrantClaims, need: Need) -> bool {
-    claims.covers(need) && (!matches!(need, Need::Read(_)) || claims.ino == need.data())
-}
-
 impl Rpc {
     /// The grants for a request to a brick. Each need comes with the file whose layer it names. It returns none of those that a brick has `rejected`.
     ///
     /// # Errors
     /// The namespace denies the access or is unreachable. [`Error::SessionOver`] if a write's session has ended.
-    /// [`Error::LayersChanged`] if the file no longer has that layer.
+    /// [`Error::LayersChanged`] if the file no longer shows those bytes of those layers.
     pub(super) async fn grants_for(
         &self,
         needs: impl FnOnce() -> Vec<(Ino, Need)>,
@@ -65,9 +61,9 @@ impl Rpc {
         let mut grants: Vec<AccessGrant> = Vec::new();
         if self.net.holder().restrictions.hides_files() && self.map().version() >= ACCESS_GRANTS {
             for (file, need) in needs() {
-                if !grants.iter().any(|grant| grant.claims.covers(need)) {
+                if !grants.iter().any(|grant| grant.claims.covers(&need, &self.map())) {
                     // The box keeps the futures of all other clients small.
-                    grants.push(Box::pin(self.grant_for((file, need), rejected, deadline)).await?);
+                    grants.push(Box::pin(self.grant_for((file, &need), rejected, deadline)).await?);
                 }
             }
         }
@@ -76,7 +72,7 @@ impl Rpc {
 
     async fn grant_for(
         &self,
-        (ino, need): (Ino, Need),
+        (ino, need): (Ino, &Need),
         rejected: &[AccessGrant],
         deadline: Instant,
     ) -> Result<AccessGrant, Error> {
@@ -94,7 +90,7 @@ impl Rpc {
     async fn cached_grant(
         &self,
         request: GrantRequest,
-        need: Need,
+        need: &Need,
         rejected: &[AccessGrant],
         deadline: Instant,
     ) -> Result<AccessGrant, Error> {
@@ -103,19 +99,21 @@ impl Rpc {
         let wants_stale = !request.write && self.is_leaderless();
         if let Some((grant, asked)) = &*cached
             && asked.elapsed() < GRANT_LIFETIME / 2
-            && serves(&grant.claims, need)
+            && grant.claims.covers(need, &self.map())
             && matches!(grant.claims.validity, GrantValidity::Stale { .. }) == wants_stale
             && !rejected.contains(grant)
         {
             return Ok(grant.clone());
         }
         let may_send = |current| match need {
-            Need::Write(_, session) if session != current => Err(Error::SessionOver),
+            Need::Write(session, _) if *session != current => Err(Error::SessionOver),
             _ => Ok(()),
         };
         let (asked, request) = (Instant::now(), FsRequest::Grant(Added(request)));
         match self.call((&request, Bytes::new()), deadline, may_send).await?.reply {
-            FsReply::Grant(Added(grant)) if !serves(&grant.claims, need) => Err(Error::LayersChanged),
+            FsReply::Grant(Added(grant)) if !grant.claims.covers(need, &self.map()) => {
+                Err(Error::LayersChanged)
+            }
             FsReply::Grant(Added(grant)) => Ok(cached.insert((*grant, asked)).0.clone()),
             _ => Err(Error::unexpected("the namespace", "an access grant")),
         }

@@ -66,7 +66,7 @@ impl Rpc {
             return Box::pin(self.read_runs(stack, index, Extent { offset, len })).await;
         }
         let read = |chain| BrickRequest::Read { chain, key, offset, len };
-        let (route, needs) = (Route::Layout(stack.layout), || vec![Need::Read(key.ino)]);
+        let (route, needs) = (Route::Layout(stack.layout), || vec![Need::read(key, offset, len)]);
         Ok(bytes_of(self.ask_members((stack, route, key), (len, needs), read).await?, len)?.0)
     }
 

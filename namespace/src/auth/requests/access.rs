@@ -43,7 +43,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::LayeredFiles(_)
             | C::Unreachable { .. }
             | C::Holdings { .. }
-            | C::LeaderTime(_)
+            | C::GrantStatus(_)
             | C::ReplaceBrick { .. },
         ) => {
             matches!(role, Role::Brick | Role::Admin)

@@ -66,7 +66,8 @@ impl Auth {
 
     async fn register_if_unknown(&self, holder: Holder, host: &str) {
         // Without an authority, as in `brickyard up`, the processes make their own credentials at every start.
-        if self.ctx.config.authority.is_none() {
+        // A new leader must know of the restricted ones, whose access grants it inherits.
+        if self.ctx.config.authority.is_none() && !holder.restrictions.hides_files() {
             return;
         }
         let known = load::<CredentialInfo>(&*self.ctx.db, &keys::credential(holder.identity.node));

@@ -5,14 +5,13 @@
 //!
 //! 1. Only the present leader issues a grant for normal reads and writes. It expires by that leader's monotonic clock.
 //! 2. A server without a quorum issues grants for stale reads only.
-//! 3. A grant names the data numbers of the file's layers (`grant_names_the_layers_of_its_file`).
-
-use std::hash::{BuildHasher, RandomState};
-use std::time::Duration;
+//! 3. A grant names the file's layers, and where the file hides each (`grant_names_the_layers_of_its_file`).
+//! 4. A write grant names a top that nothing shares. The leader records it, and revokes it before that changes.
 
 use tokio::time::Instant;
-use wire::grant::{GRANT_LIFETIME, GrantClaims, GrantRequest, GrantValidity, LeaderTime, Right};
-use wire::id::{Ino, SessionId};
+use wire::grant::{GRANT_LIFETIME, GrantClaims, GrantRequest, GrantScope, GrantValidity, Right};
+use wire::id::SessionId;
+use wire::map::ClusterMap;
 use wire::meta::volume::{SnapshotQuery, SnapshotRef};
 use wire::meta::{ClusterReply, FsReply, FsRequest};
 use wire::net::Peer;
@@ -20,9 +19,10 @@ use wire::status::Status;
 use wire::version::{ACCESS_GRANTS, Added};
 
 use crate::auth::Auth;
-use crate::store::Read;
+use crate::auth::restrictions::require_unshared;
+use crate::bricks::replicated::truncations;
 use crate::store::layers::stack;
-use crate::sync::lock;
+use crate::store::{Read, keys};
 use crate::tree::replicated::view::View;
 use crate::tree::replicated::{files, layers};
 use crate::txn::TxnResult;
@@ -47,38 +47,30 @@ impl WantedGrant {
         }
     }
 
-    /// The data number of the file's first layer, those of the others, and [`GrantClaims::apart`].
-    fn data_numbers(self, state: &dyn Read) -> TxnResult<(Ino, Vec<Ino>, Vec<Ino>)> {
+    /// The data that the file shows.
+    fn scope(self, state: &dyn Read, map: &ClusterMap, right: Right) -> TxnResult<GrantScope> {
         let ino = self.request.ino;
-        let layers = match self.snapshot {
-            Some(snapshot) => {
-                let view = View::with_inode(state, snapshot, ino)?;
-                view.layers(ino, &files::regular(&view, ino)?)?
-            }
-            None => layers::list(state, stack(state, ino)?, files::regular(state, ino)?.layout, u64::MAX)?,
+        if let Some(snapshot) = self.snapshot {
+            let view = View::with_inode(state, snapshot, ino)?;
+            let inode = files::regular(&view, ino)?;
+            return Ok(GrantScope::new(&view.layers(ino, &inode)?, inode.size));
+        }
+        let (inode, stack) = (files::regular(state, ino)?, stack(state, ino)?);
+        // A top has only the file's own bytes, and can grow. A sealed layer can have another file's bytes past the size.
+        let is_own = match (right, stack.top) {
+            (_, None) => false,
+            (Right::Write(_), Some(_)) => true,
+            // It may have been sealed until just now.
+            (Right::Read, Some(top)) => !(*inode.layered && truncations::is_pending(state, map, top)?),
         };
-        let pairs = layers.windows(2).filter(|pair| pair[0].placement != pair[1].placement);
-        let apart = pairs.map(|pair| pair[1].data).collect();
-        let mut numbers = layers.into_iter().map(|layer| layer.data);
-        Ok((numbers.next().ok_or(Status::Malformed)?, numbers.collect(), apart))
-    }
-}
-
-/// The clock by which the grants of one leader term expire.
-pub(in crate::auth) struct GrantClock {
-    id: u64,
-    started: Instant,
-}
-
-impl GrantClock {
-    pub(in crate::auth) fn start() -> Self {
-        Self { id: RandomState::new().hash_one(()), started: Instant::now() }
-    }
-
-    /// The time at which `wait` will have passed.
-    fn after(&self, wait: Duration) -> LeaderTime {
-        let ms = (self.started.elapsed() + wait).as_millis();
-        LeaderTime { clock: self.id, ms: u64::try_from(ms).unwrap_or(u64::MAX) }
+        // The session may have released its lease since the access check.
+        if let Right::Write(session) = right
+            && state.get(&keys::writer(ino, session))?.is_none()
+        {
+            require_unshared(state, ino, &inode)?;
+        }
+        let layers = layers::list(state, stack, inode.layout, inode.size)?;
+        Ok(GrantScope::new(&layers, if is_own { u64::MAX } else { inode.size }))
     }
 }
 
@@ -92,43 +84,51 @@ impl Auth {
     ) -> Result<FsReply, Status> {
         let session = self.coherence.session(session)?;
         // The time is read first, so that a wait for the quorum does not extend the grant.
-        let validity = GrantValidity::Until(lock(&self.grant_clock).after(GRANT_LIFETIME));
+        let end = self.coherence.access_grants().time(Instant::now() + GRANT_LIFETIME);
         self.ctx.log.read_lease().await?;
-        let right = if wanted.request.write { Right::Write(session) } else { Right::Read };
-        self.sign_grant(peer, wanted, right, validity)
+        let validity = GrantValidity::Until(end);
+        let claims = if wanted.request.write {
+            let _unshared = self.coherence.exclude_sharing().await;
+            let claims = self.claims(peer, wanted, Right::Write(session), validity)?;
+            self.coherence.access_grants().add_writer(wanted.request.ino, session, Instant::now());
+            claims
+        } else {
+            self.claims(peer, wanted, Right::Read, validity)?
+        };
+        self.sign_grant(claims)
     }
 
     /// Issues a grant for stale reads. The caller has checked that this server may serve those.
     pub(crate) fn stale_grant(&self, peer: &Peer, wanted: WantedGrant) -> Result<FsReply, Status> {
         let map = self.ctx.map();
-        self.sign_grant(
-            peer,
-            wanted,
-            Right::Read,
-            GrantValidity::Stale { leader_nonce: map.reign, map: map.epoch },
-        )
+        let validity = GrantValidity::Stale { leader_nonce: map.reign, map: map.epoch };
+        self.sign_grant(self.claims(peer, wanted, Right::Read, validity)?)
     }
 
-    /// Reads the clock by which grants expire, for a brick.
-    pub(crate) async fn leader_time(&self) -> Result<ClusterReply, Status> {
+    /// Tells a brick which grants are still valid.
+    pub(crate) async fn grant_status(&self) -> Result<ClusterReply, Status> {
         self.ctx.log.read_lease().await?;
-        Ok(ClusterReply::LeaderTime(Added(lock(&self.grant_clock).after(Duration::ZERO))))
+        Ok(ClusterReply::GrantStatus(Added(self.coherence.access_grants().status(Instant::now()))))
     }
 
-    fn sign_grant(
+    fn claims(
         &self,
         peer: &Peer,
         wanted: WantedGrant,
         right: Right,
         validity: GrantValidity,
-    ) -> Result<FsReply, Status> {
+    ) -> Result<GrantClaims, Status> {
+        let map = self.ctx.map();
         // The access check has not looked at the file for a client without restrictions.
-        if self.ctx.map().version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
+        if map.version() < ACCESS_GRANTS || !peer.restrictions.hides_files() {
             return Err(Status::Malformed);
         }
-        let (ino, below, apart) =
-            self.ctx.to_status(self.ctx.db.with_snapshot(|state| wanted.data_numbers(state)))?;
-        let claims = GrantClaims { holder: peer.identity.node, ino, below, apart, right, validity };
+        let scope =
+            self.ctx.to_status(self.ctx.db.with_snapshot(|state| wanted.scope(state, &map, right)))?;
+        Ok(GrantClaims { holder: peer.identity.node, scope, right, validity })
+    }
+
+    fn sign_grant(&self, claims: GrantClaims) -> Result<FsReply, Status> {
         let grant = claims.sign(&self.ctx.net).map_err(|error| {
             tracing::error!(%error, "could not sign an access grant");
             Status::Busy

@@ -1,5 +1,6 @@
 //! The leader's volatile state about sessions. Renewals and repeated requests rebuild it after an election.
 
+pub mod access_grants;
 pub mod closings;
 pub mod delegations;
 pub mod lock_waits;
@@ -13,11 +14,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
+use wire::meta::CredentialInfo;
+use wire::version::ACCESS_GRANTS;
 
+use crate::coherence::leader::access_grants::AccessGrants;
 use crate::coherence::leader::closings::Closings;
 use crate::coherence::leader::delegations::DelegationTable;
 use crate::coherence::leader::lock_waits::LockWaits;
@@ -31,6 +35,7 @@ use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::Context;
 use crate::error::Error;
+use crate::store::records::decode;
 use crate::store::{Batch, Read, WriteObserver, keys};
 use crate::sync::lock;
 
@@ -67,6 +72,10 @@ pub struct State {
     pub(super) recall_notifiers: RecallNotifiers,
     /// The volumes whose writers are paused, each with the number of snapshots that wait for that.
     pub(super) pauses: watch::Sender<BTreeMap<Ino, usize>>,
+    /// The clock of access grants, and the recent write grants.
+    pub(super) access_grants: Mutex<AccessGrants>,
+    /// Snapshots and clones hold it for reading while they share data. The issue of a write grant holds it for writing.
+    pub(super) sharing: RwLock<()>,
 }
 
 impl State {
@@ -86,6 +95,8 @@ impl State {
             releases: watch::Sender::new(0),
             recall_notifiers: RecallNotifiers::default(),
             pauses: watch::Sender::new(BTreeMap::new()),
+            access_grants: Mutex::new(AccessGrants::new(false, Instant::now())),
+            sharing: RwLock::default(),
         }
     }
 
@@ -148,8 +159,19 @@ impl State {
         lock(&self.read_leases).begin_term(map.reign, map.version());
         lock(&self.delegations).set_holders(Arc::new(replicated::delegations::read(&*ctx.db)?));
         *lock(&self.opens) = Opens::default();
+        let has_inherited = map.version() >= ACCESS_GRANTS && has_restricted_credential(&*ctx.db)?;
+        *lock(&self.access_grants) = AccessGrants::new(has_inherited, Instant::now());
         Ok(())
     }
+}
+
+/// Whether the register has a credential that can get write grants. An unreadable record counts as one.
+fn has_restricted_credential(state: &dyn Read) -> Result<bool, Error> {
+    let gets_grants = |info: CredentialInfo| info.restrictions.hides_files() && !info.restrictions.read_only;
+    Ok(state
+        .all(keys::CREDENTIALS)?
+        .iter()
+        .any(|(key, value)| decode(key, value).ok().is_none_or(gets_grants)))
 }
 
 impl WriteObserver for State {

@@ -9,6 +9,7 @@ use wire::meta::{CloneFile, FsReply, FsRequest, LeaseRequest};
 use wire::status::Status;
 use wire::version::Added;
 
+use super::revocations::Shared;
 use super::write_leases::RECALL_TIMEOUT;
 use crate::coherence::Coherence;
 use crate::command::Caller;
@@ -19,6 +20,10 @@ impl Coherence {
         // A file in a snapshot shares no top with a writer.
         let live_source = clone.snapshot.is_none().then_some(clone.from);
         let _turns = self.without_writers(live_source.into_iter().chain([clone.to]).collect()).await?;
+        let _revoked = match live_source {
+            Some(file) => Some(self.revoke_write_grants(Shared::File(file)).await?),
+            None => None,
+        };
         self.propose(caller, FsRequest::Lease(LeaseRequest::CloneFile(Added(clone)))).await
     }
 

@@ -14,6 +14,7 @@ mod pauses;
 mod queries;
 mod read_leases;
 mod recalls;
+mod revocations;
 pub mod sessions;
 mod shown;
 mod unflushed;

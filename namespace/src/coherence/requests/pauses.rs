@@ -19,6 +19,7 @@ use wire::meta::{Access, FsRequest, LeaseRequest, RecalledFor};
 use wire::status::Status;
 
 use super::dispatch::RequestHeader;
+use super::revocations::Shared;
 use super::write_leases::{RECALL_TIMEOUT, RESEND_AFTER};
 use crate::coherence::Coherence;
 use crate::coherence::replicated::activity::Activity;
@@ -86,7 +87,7 @@ impl Drop for Pause<'_> {
 impl Coherence {
     /// Proposes a command that the state machine answers with `Busy` while the volume has activity.
     pub(crate) async fn propose_when_quiet(&self, volume: Ino, caller: Option<Caller>, op: Op) -> Answer {
-        let propose = || self.ctx.propose_as(caller, op.clone());
+        let propose = || self.propose_without_grants(volume, caller, op.clone());
         // An idle volume needs no pause. Nor does a retry that has its reply, or a request that is rejected anyway.
         match propose().await {
             Err(Status::Busy) => {}
@@ -120,6 +121,11 @@ impl Coherence {
             }
         }
         Ok(VolumeReply::from(VolumeRejection::Timeout).into())
+    }
+
+    async fn propose_without_grants(&self, volume: Ino, caller: Option<Caller>, op: Op) -> Answer {
+        let _revoked = self.revoke_write_grants(Shared::Volume(volume)).await?;
+        self.ctx.propose_as(caller, op).await
     }
 
     async fn activity(&self, volume: Ino) -> Result<Activity, Status> {

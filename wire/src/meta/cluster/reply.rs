@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::brick::BrickRequest;
-use crate::grant::LeaderTime;
+use crate::grant::GrantStatus;
 use crate::id::{BrickId, ClusterId, Ino, MapEpoch};
 use crate::layer::LayeredFile;
 use crate::map::{ClusterMap, MapChange};
@@ -134,8 +134,8 @@ pub enum ClusterReply {
     Backup(Added<4, BackupReply>),
     /// The server's clocks.
     Clock(Added<4, ClockReading>),
-    /// The time on the clock by which access grants expire.
-    LeaderTime(Added<4, LeaderTime>),
+    /// The time on the clock by which access grants expire, and the revoked ones.
+    GrantStatus(Added<4, GrantStatus>),
     /// For each of the first data numbers of the request, the layered file whose list begins with it.
     LayeredFiles(Added<4, Vec<Option<LayeredFile>>>),
     /// A page of the walk of a tree.

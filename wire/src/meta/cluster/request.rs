@@ -284,8 +284,8 @@ pub enum ClusterRequest {
     /// Reads the clocks of the leader, or without a session those of the receiving server. A mount includes the last
     /// [offset](super::ClockReading::offset_ms) that it has measured. -> `Clock`
     Clock(Added<4, Option<i64>>),
-    /// From a brick: reads the clock by which access grants expire. -> `LeaderTime`
-    LeaderTime(Added<4, ()>),
+    /// From a brick: asks which access grants are still valid. -> `GrantStatus`
+    GrantStatus(Added<4, ()>),
     /// From a brick: asks which of these data numbers are the first layer of a layered file. The reply covers only as
     /// many of them as fit. -> `LayeredFiles`
     LayeredFiles(Added<4, Vec<Ino>>),
