@@ -71,7 +71,11 @@ impl Files {
             }
             let (stack, begun) = (inode.state().stack(inode), Instant::now());
             match work(stack).await {
-                Err(Error::LayersChanged) => is_old = true,
+                Err(Error::LayersChanged) if !is_old => {
+                    is_old = true;
+                    continue;
+                }
+                Err(Error::LayersChanged) => {}
                 done => return done,
             }
             // The work has its own deadline.

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use erasure::Header;
 use futures_util::future::{join_all, try_join_all};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use wire::brick::ChunkSummary;
 use wire::chunk::ChunkKey;
 use wire::coded::{Code, FRAGMENT_CHUNK_BYTES, HEADER_BYTES};
@@ -50,8 +51,9 @@ impl Copier {
         let code = rpc.map().pool(task.group.pool()).and_then(|pool| pool.redundancy.code());
         let code = code.filter(|code| code.is_valid() && usize::from(task.position) < code.width());
         let code = code.ok_or_else(|| Error::unexpected("the namespace", "a position in a coded pool"))?;
-        let rebuild = Rebuild { copier: self.clone(), task, code };
+        let (rebuild, mut retry) = (Rebuild { copier: self.clone(), task, code }, rpc.retry());
         loop {
+            let (seen, begun) = (rpc.map().epoch, Instant::now());
             let holders = rebuild.holders()?;
             let undecodable = rebuild.pass().await?;
             let bricks = holders.replicas.iter().map(|holder| holder.brick).collect();
@@ -68,7 +70,8 @@ impl Copier {
                     JobOutcome::Undecodable { data, more }
                 });
             }
-            rpc.refresh_map(rpc.map().epoch).await;
+            retry.excuse(begun.elapsed());
+            rpc.pause_for_map(&mut retry, seen, "the new chain to commit", "its brick has restarted").await?;
         }
     }
 }
