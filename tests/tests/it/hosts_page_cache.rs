@@ -8,6 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::mpsc::channel;
 use std::thread::{Scope, ScopedJoinHandle};
 use std::time::Duration;
 
@@ -88,28 +89,29 @@ fn a_size_that_returns_to_its_old_value_reaches_the_kernel() -> Result<()> {
     cluster.finish()
 }
 
-/// Starts a thread with a real-time priority on one processor, and waits until it sleeps in a system call or has ended.
-fn start_call<'scope, T: Send + 'scope>(
+/// Starts a thread with a real-time priority on one processor. The result lets it do its work, and waits until it sleeps
+/// in the system call `call` or has ended. No program can start once the mount is stopped, because `exec` closes files.
+fn prepare_call<'scope, T: Send + 'scope>(
     scope: &'scope Scope<'scope, '_>,
     (processor, priority): (usize, u32),
     call: libc::c_long,
     work: impl FnOnce() -> Result<T> + Send + 'scope,
-) -> Result<ScopedJoinHandle<'scope, Result<T>>> {
-    let (started, start) = std::sync::mpsc::channel();
+) -> Result<impl FnOnce() -> Result<ScopedJoinHandle<'scope, Result<T>>>> {
+    let ((started, start), (go, gone)) = (channel(), channel());
     let thread = scope.spawn(move || {
-        let id = rustix::thread::gettid().as_raw_nonzero();
-        Run::sh(&format!("taskset -cp {processor} {id} && chrt --fifo -p {priority} {id}")).ok()?;
-        started.send(id)?;
+        started.send(rustix::thread::gettid().as_raw_nonzero())?;
+        gone.recv()?;
         work()
     });
-    // A thread that has failed reports that when it is joined.
-    let Ok(id) = start.recv() else { return Ok(thread) };
-    let sleeps = || {
-        fs::read_to_string(format!("/proc/self/task/{id}/syscall"))
-            .is_ok_and(|text| text.starts_with(&format!("{call} ")))
-    };
-    wait::until_true("the call sleeps", LIMIT, || Ok(thread.is_finished() || sleeps()))?;
-    Ok(thread)
+    let id = start.recv()?;
+    Run::sh(&format!("taskset -cp {processor} {id}; chrt --fifo -p {priority} {id}")).ok()?;
+    let (path, prefix) = (format!("/proc/self/task/{id}/syscall"), format!("{call} "));
+    Ok(move || {
+        go.send(())?;
+        let sleeps = || fs::read_to_string(&path).is_ok_and(|text| text.starts_with(&prefix));
+        wait::until_true("the call sleeps", LIMIT, || Ok(thread.is_finished() || sleeps()))?;
+        Ok(thread)
+    })
 }
 
 /// The kernel's size is too large after another host's truncation, and each append raises it. Recent kernels drop the
@@ -128,11 +130,13 @@ fn an_append_that_waits_for_a_read_shows_no_padding() -> Result<()> {
         let (reader, appender) = (File::open(&path)?, File::options().append(true).open(&path)?);
         open(&there.join(round.to_string()))?.set_len(SIZE as u64)?;
         let append = || Ok((&appender).write_all(&[1; 8])?);
-        append()?;
-        cluster.mount.signal(Signal::STOP)?;
         let found = std::thread::scope(|scope| -> Result<Vec<u8>> {
-            let appending = start_call(scope, (processor, 2), libc::SYS_write, append);
-            let reading = start_call(scope, (processor, 1), libc::SYS_sendfile, || sent(&reader));
+            let start_append = prepare_call(scope, (processor, 2), libc::SYS_write, append)?;
+            let start_read = prepare_call(scope, (processor, 1), libc::SYS_sendfile, || sent(&reader))?;
+            // The mount has the write lease again, so it answers the next append at once.
+            append()?;
+            cluster.mount.signal(Signal::STOP)?;
+            let (appending, reading) = (start_append(), start_read());
             cluster.mount.signal(Signal::CONT)?;
             appending?.join().ok().context("the appender has panicked")??;
             reading?.join().ok().context("the reader has panicked")?
