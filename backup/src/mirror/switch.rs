@@ -65,9 +65,10 @@ pub fn forget(name: &str, volume: &dyn Volume) -> Result<()> {
     let held = side.held()?;
     // In a chain of mirrors, a source is also the target of another one.
     let is_target = held.iter().any(|held| !matches!(held.role, Role::Source | Role::Sending));
-    if is_target && root::stand_in(&Node::open_directory(volume.root())?)?.is_some() {
-        root::open(&Workspace::lock(volume.root())?)?;
-    }
+    let is_closed = is_target && root::stand_in(&Node::open_directory(volume.root())?)?.is_some();
+    // The lock's guard rejects every change of this process once the workspace is dropped.
+    let workspace = is_closed.then(|| Workspace::lock(volume.root())).transpose()?;
+    workspace.as_ref().map(root::open).transpose()?;
     side.set_fallback(None)?;
     side.keep_only(&[])?;
     ensure!(!held.is_empty(), "it has no mirror named {name}");
