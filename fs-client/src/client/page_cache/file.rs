@@ -28,8 +28,8 @@ use crate::locked;
 const CORRECTION_LIMIT: Duration = Duration::from_secs(60);
 /// The waits of a read that ends early for the kernel to lower its size, in milliseconds.
 const LOWERING_WAITS_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 160, 250, 250];
-/// A correction waits so long for the inode's lock, and then does without. `lseek` holds it while it waits for the size.
-const INODE_LOCK_WAIT: Duration = Duration::from_millis(30);
+/// A correction checks so often for the inode's lock, and then does without. `lseek` holds it while it waits for the size.
+const INODE_LOCK_POLLS: usize = 100;
 /// A change waits so long for a page that another request has locked.
 const LOCKED_PAGE_WAIT: Duration = Duration::from_millis(100);
 
@@ -135,8 +135,8 @@ impl CachedFile {
                 turn = Some(self.turn.clone().lock_owned().await);
                 continue;
             };
-            if self.mirror().may_exceed(attr.size) && !std::mem::replace(&mut has_locked, true) {
-                turn = Some(self.lock_inode(held, attr.size).await);
+            if !has_locked && self.mirror().needs_lock(&content) {
+                (turn, has_locked) = (Some(self.lock_inode(held, attr.size).await), true);
                 continue;
             }
             match self.update(held, attr.size, Some(content), deadline).await? {
@@ -154,10 +154,14 @@ impl CachedFile {
     /// Lets the changes in progress end, and keeps the inode's lock until the turn ends. An append that waited for the
     /// turn instead would keep its offset, and raise the corrected size again.
     async fn lock_inode(&self, mut turn: OwnedMutexGuard<()>, size: u64) -> OwnedMutexGuard<()> {
-        let (until, mut call) = (Instant::now() + INODE_LOCK_WAIT, None);
-        while self.awaits_change(size, &mut call) && Instant::now() < until {
+        let mut call = None;
+        for _ in 0..INODE_LOCK_POLLS {
+            if !self.awaits_change(size, &mut call) {
+                break;
+            }
             drop(turn);
             turn = self.turn.clone().lock_owned().await;
+            self.until_unlocked().await;
             tokio::time::sleep(POLL_PERIOD).await;
         }
         turn

@@ -96,6 +96,8 @@ pub(super) struct Mirror {
     allowed: u64,
     /// The change that the kernel may have yet to apply. No notification voids it.
     unapplied: Option<Change>,
+    /// A write has bypassed the pages, as an append does.
+    has_direct_writes: bool,
     /// [`Progress::foreign_writes`] when the size was last right. While that count stays, the size lacks only changes
     /// that are in progress.
     size_at: Option<u64>,
@@ -118,6 +120,7 @@ impl Mirror {
             sizes: Bounds::UNKNOWN,
             allowed: 0,
             unapplied: None,
+            has_direct_writes: false,
             size_at: None,
             written_to: 0,
             read_at: None,
@@ -345,7 +348,9 @@ impl Mirror {
             self.allowed.max(end)
         };
         // Direct writes can run in parallel. Any other change has the inode's lock alone, so earlier calls have ended.
-        if !(matches!(change, Change::Direct { .. }) && self.may_exceed(end)) {
+        let is_direct = matches!(change, Change::Direct { .. });
+        self.has_direct_writes |= is_direct;
+        if !(is_direct && self.may_exceed(end)) {
             self.unapplied = Some(change);
         }
         let mut to = u64::MAX;
@@ -373,6 +378,17 @@ impl Mirror {
     /// Whether a change may still raise the kernel's size past this one.
     pub(super) fn may_exceed(&self, size: u64) -> bool {
         self.unapplied.is_some_and(|change| change.end() > size)
+    }
+
+    /// Whether the correction for this content needs the inode's lock. After another client's truncation, an append that
+    /// has not arrived yet may have its offset from the old size. It then counts as a change in progress.
+    pub(super) fn needs_lock(&mut self, content: &Content) -> bool {
+        let (size, high) = (content.token.size, self.sizes.high);
+        let is_foreign = content.foreign_writes.is_none() || self.size_at != content.foreign_writes;
+        if self.has_direct_writes && is_foreign && size < high {
+            self.unapplied = Some(Change::Direct { end: high });
+        }
+        self.may_exceed(size)
     }
 
     /// Rule 6. No call that changes the file is in progress.
@@ -448,6 +464,18 @@ mod tests {
             mirror.measured(8);
             assert!(mirror.may_pad(8));
         }
+    }
+
+    #[test]
+    fn a_correction_needs_the_lock_only_after_another_client_has_truncated_under_an_appender() {
+        let now = Instant::now();
+        let mut mirror = read_file(now);
+        assert!(!mirror.needs_lock(&content(2, 5)), "nobody appends");
+        mirror.changed(Change::Direct { end: 20 }, progress(1, 20), now);
+        mirror.changed(Change::Attributes { size: 5, truncates: true }, progress(1, 5), now);
+        assert!(!mirror.needs_lock(&content(1, 5)) && !mirror.needs_lock(&content(2, 30)));
+        mirror.changes_have_ended();
+        assert!(mirror.needs_lock(&content(2, 5)));
     }
 
     /// Rule 6. A truncation waits for the pages of a read while it holds the lock.
