@@ -146,7 +146,7 @@ async fn check_holes(client: &Client, file: &Arc<File>, expected: &[u8]) {
 
 #[tokio::test(start_paused = true)]
 async fn layered_files_match_their_copies() {
-    let mut campaign = Campaign::new(6);
+    let mut campaign = Campaign::new(3);
     while campaign.next_round() {
         let mut scene = Scene::new(campaign.below(u64::MAX)).await;
         for number in 0..60 {

@@ -309,7 +309,7 @@ mod tests {
             (Inconsistency::Leftover(Added("ab".into())), "1b026162"),
         ];
         for (inconsistency, hex) in golden {
-            let bytes = postcard::to_allocvec(&inconsistency).unwrap();
+            let bytes = wire::codec::in_version(4, || postcard::to_allocvec(&inconsistency)).unwrap();
             let found: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
             assert_eq!(found, hex.replace(' ', ""), "{inconsistency:?}");
             assert_eq!(postcard::from_bytes::<Inconsistency>(&bytes).unwrap(), inconsistency);

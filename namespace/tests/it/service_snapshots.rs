@@ -176,8 +176,17 @@ async fn check_lists_each_layer_under_its_data_number() {
     let [client] = cluster.clients().await;
     let (volume, file) = volume_with_file(&client).await;
     let plain = client.file("plain", 300).await;
-    taken(volume, client.fs(take(volume, "s")).await);
+    let snapshot = taken(volume, client.fs(take(volume, "s")).await);
     let top = client.acquire(file).await.layers[0].data;
+    let others = [(plain, 300, 300, false), (top, SIZE, 0, true)];
+    assert_eq!(listed_for_check(&cluster).await, [(file, SIZE, SIZE, false), others[0], others[1]]);
+    // A check must not report a loss if a lost state has merged this layer.
+    client.fs(manage(VolumeRequest::Delete(snapshot))).await.unwrap();
+    assert_eq!(listed_for_check(&cluster).await, [(file, SIZE, 0, false), others[0], others[1]]);
+}
+
+/// Each data number with its size, its allocated bytes, and whether it may grow.
+async fn listed_for_check(cluster: &Cluster) -> Vec<(Ino, u64, u64, bool)> {
     let (mut listed, mut after) = (Vec::new(), Ino(0));
     loop {
         let request = MetaRequest::Check(CheckRequest::Files { after, max: 2 });
@@ -191,7 +200,7 @@ async fn check_lists_each_layer_under_its_data_number() {
         }
         after = inodes.last().unwrap().ino;
     }
-    assert_eq!(listed, [(file, SIZE, SIZE, false), (plain, 300, 300, false), (top, SIZE, 0, true)]);
+    listed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

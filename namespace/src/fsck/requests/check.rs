@@ -1,9 +1,10 @@
 //! Serves check requests. The scans run on blocking threads, so that they delay no other request.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use wire::id::Ino;
+use wire::id::{Ino, SnapshotId};
 use wire::layout::FileLayout;
 use wire::meta::{CheckReply, CheckRequest, FileKind, InodeSummary};
 use wire::status::Status;
@@ -13,9 +14,9 @@ use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
 use crate::fsck::scan::{Report, verify};
-use crate::store::layers::{self, Owner};
+use crate::store::layers::{self, LayerId, Owner, User};
 use crate::store::records::{Inode, PendingTruncation, decode};
-use crate::store::{Read, keys};
+use crate::store::{Read, keys, volumes};
 
 impl Fsck {
     /// Serves one check request.
@@ -80,8 +81,9 @@ fn files(state: &dyn Read, after: Ino, max: u32) -> Result<CheckReply, Error> {
     // If a full page is the last one, the next page is empty.
     let last = owners.get(max - 1).map(|(data, _)| *data);
     let mut inodes = deleted(state, first, last)?;
+    let deleted_snapshots = volumes::deleted(state)?.into_iter().map(|(_, snapshot)| snapshot.id).collect();
     for (data, owner) in &owners {
-        inodes.push(summary(state, *data, owner)?);
+        inodes.push(summary(state, *data, owner, &deleted_snapshots)?);
     }
     inodes.sort_by_key(|summary| summary.ino);
     Ok(CheckReply::Inodes { inodes, end: last.is_none() })
@@ -101,11 +103,32 @@ fn plain_files(state: &dyn Read, first: Ino, max: usize) -> Result<Vec<(Ino, Own
     Ok(files)
 }
 
-fn summary(state: &dyn Read, data: Ino, owner: &Owner) -> Result<InodeSummary, Error> {
+/// Whether a layer is about to be freed or merged. After a rollback, the lost state may have freed its chunks already.
+fn is_expendable(
+    state: &dyn Read,
+    id: LayerId,
+    deleted_snapshots: &BTreeSet<SnapshotId>,
+) -> Result<bool, Error> {
+    let mut users = layers::users(state, id, deleted_snapshots.len() + 2)?;
+    users.retain(|user| !matches!(user, User::Snapshot(_, snapshot) if deleted_snapshots.contains(snapshot)));
+    Ok(match users[..] {
+        [] | [User::Layer(_)] => true,
+        [User::File(ino)] => layers::stack(state, ino)?.top.is_some(),
+        _ => false,
+    })
+}
+
+fn summary(
+    state: &dyn Read,
+    data: Ino,
+    owner: &Owner,
+    deleted_snapshots: &BTreeSet<SnapshotId>,
+) -> Result<InodeSummary, Error> {
     let allocated_bytes = match owner {
         // Inline data takes no space on bricks, and the share of a top in its file's space is unknown.
         Owner::File(_, inode) if inode.is_inline() || *inode.layered => 0,
         Owner::File(_, inode) => inode.allocated_bytes,
+        Owner::Layer(id, _) if is_expendable(state, *id, deleted_snapshots)? => 0,
         Owner::Layer(_, layer) => layer.allocated_bytes,
     };
     Ok(InodeSummary {
