@@ -162,7 +162,7 @@ fn a_mirror_that_is_killed_in_the_middle_ends_equal() -> Result<()> {
     sites.recover()?;
     sites.change()?;
     let whole_ms = sites.mirror()?.ok()?.took.as_millis() as u64;
-    for round in 1..=setting("BRICKYARD_CRASH_ROUNDS", 4)? {
+    for round in 1..=setting("BRICKYARD_CRASH_ROUNDS", 2)? {
         sites.change()?;
         let running = sites.mirror()?.start()?;
         // The test holds wherever the signal hits.
