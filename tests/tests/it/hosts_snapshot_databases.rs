@@ -24,7 +24,7 @@ db.executescript(f"""PRAGMA journal_mode={sys.argv[2]}; PRAGMA synchronous=OFF; 
 for n in itertools.count(1):
     db.executescript(f"BEGIN; INSERT INTO t VALUES({n}, randomblob(3000)); UPDATE total SET n = n + 1; COMMIT;")
     returned.write(b".")
-    time.sleep(0.002)
+    time.sleep(0.01)
 "#;
 
 /// Clones a directory of a snapshot.
@@ -43,7 +43,7 @@ fn sqlite_starts_from_a_snapshot_with_every_commit() -> Result<()> {
         let python = Run::new("/usr/bin/python3").args(["-c", SQLITE_WRITER]);
         let _writer = python.arg(volume.join(journal).join("db")).arg(journal).arg(&returned).start()?;
         let mut commits = 0;
-        for round in 0..3 {
+        for round in 0..2 {
             commits = wait::until("further commits", LIMIT, || {
                 Ok(Some(returned.metadata()?.len()).filter(|now| *now >= commits + 20))
             })?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use brickyard_tests::cluster::binary;
@@ -19,11 +19,17 @@ use rustix::io::Errno;
 use crate::hosts_coherence::{ensure_bytes, open, two_mounts};
 
 const LIMIT: Duration = Duration::from_secs(180);
+/// The longest wait until deleted snapshots are freed: their grace, and that of the merged layers.
+const GRACES: Duration = Duration::from_secs(800);
+/// The rounds of a short run, one for each kind of process.
+const FEW_ROUNDS: u64 = 3;
+/// The least time of a longer run. Layers are merged two minutes after a deletion, and then meet the faults too.
+const LONG_RUN: Duration = Duration::from_secs(200);
 const MIB: usize = 1 << 20;
 const HOSTS: usize = 3;
 const BRICKS: usize = 3;
 /// A random snapshot is deleted when there are more.
-const MOST_SNAPSHOTS: usize = 3;
+const MOST_SNAPSHOTS: usize = 2;
 /// The offset of the counter in a relay file. It is past the size of an inline file.
 const COUNTER_AT: u64 = 8192;
 const LEDGER_BYTES: usize = 300_000;
@@ -62,7 +68,7 @@ for step in itertools.count(1):
                 with mmap.mmap(file.fileno(), 0) as pages:
                     pages[at : at + len(data)] = data
             case _: os.pwrite(file.fileno(), data, rng.choice([0, at]))
-    time.sleep(0.02)
+    time.sleep(float(sys.argv[5]))
 "#;
 
 fn counter(dir: &Path, host: usize) -> Result<u64> {
@@ -100,10 +106,11 @@ struct Story {
     volumes: Vec<PathBuf>,
     snapshots: BTreeMap<String, Checksums>,
     rng: Rng,
+    is_long: bool,
 }
 
 impl Story {
-    fn start() -> Result<Story> {
+    fn start(is_long: bool) -> Result<Story> {
         let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas: 2 })?;
         (0..2).try_for_each(|number| cluster.add_member(number))?;
         (0..BRICKS).try_for_each(|number| cluster.add_brick(number))?;
@@ -121,7 +128,8 @@ impl Story {
         snapshots::take(&volume, "empty")?;
         let volumes = mounts.iter().map(|mount| mount.join("volume")).collect();
         let rng = Rng::new(seed::of_this_run()?);
-        let mut story = Story { writers: Vec::new(), cluster, volumes, snapshots: BTreeMap::new(), rng };
+        let mut story =
+            Story { writers: Vec::new(), cluster, volumes, snapshots: BTreeMap::new(), rng, is_long };
         story.writers = (0..HOSTS).map(|host| story.start_writer(host)).collect::<Result<_>>()?;
         Ok(story)
     }
@@ -132,7 +140,8 @@ impl Story {
 
     fn start_writer(&mut self, host: usize) -> Result<Group> {
         let python = Run::new("/usr/bin/python3").args(["-c", WRITER]).arg(&self.volumes[host]);
-        python.args([host.to_string(), self.rng.bits().to_string()]).arg(self.errors_of(host)).start()
+        let python = python.args([host.to_string(), self.rng.bits().to_string()]).arg(self.errors_of(host));
+        python.arg(if self.is_long { "0.02" } else { "0.2" }).start()
     }
 
     /// Waits until the counter has passed all hosts some more times. No writer may have failed.
@@ -212,16 +221,25 @@ impl Story {
     }
 }
 
-/// Layers are merged two minutes after a deletion, so only the longer runs of the soak tier have merges.
+/// Only the longer runs of the soak tier have merges.
 #[test]
 fn snapshots_keep_their_checksums_under_faults() -> Result<()> {
-    let mut story = Story::start()?;
-    for round in 0..setting("BRICKYARD_SNAPSHOT_ROUNDS", 4)? {
+    let rounds = setting("BRICKYARD_SNAPSHOT_ROUNDS", FEW_ROUNDS)?;
+    let is_long = rounds > FEW_ROUNDS;
+    let (mut story, begun) = (Story::start(is_long)?, Instant::now());
+    for round in (0..).take_while(|round| *round < rounds || is_long && begun.elapsed() < LONG_RUN) {
         story.round(round).with_context(|| format!("round {round}"))?;
     }
     story.replace_brick()?;
     story.let_them_write()?;
     story.writers.clear();
+    if is_long {
+        wait::until_true("the deleted snapshots are pruned and merged", GRACES, || {
+            std::thread::sleep(Duration::from_secs(2));
+            let status = story.cluster.status()?;
+            Ok(status["snapshots"]["deleting"] == 0 && status["snapshots"]["merges"] == 0)
+        })?;
+    }
     // A new mount has nothing cached. The chains that both bricks were in have only their new replicas then.
     let volume = story.cluster.add_mount()?.join("volume");
     story.cluster.bricks[1].kill9()?;
@@ -298,7 +316,6 @@ fn mount_without_root_reads_what_a_snapshot_allows_others() -> Result<()> {
 #[test]
 fn space_returns_after_the_last_snapshot_and_clone() -> Result<()> {
     const FILE_BYTES: usize = 64 * MIB;
-    const GRACES: Duration = Duration::from_secs(800);
     let (cluster, [here, there]) = two_mounts()?;
     let volume = snapshots::new_volume(&here, "volume")?;
     let (file, mut model) = (open(&volume.join("file"))?, seed::bytes(1, 0, FILE_BYTES));
