@@ -244,6 +244,8 @@ impl Image {
     /// Makes the empty file `to` a clone of one of its files. On a Brickyard mount they share their blocks.
     pub(crate) fn clone_file(&self, name: &str, to: &mut File) -> Result<()> {
         let Some(mut from) = self.file(name)? else { return self.damaged(format!("it has no {name}")) };
+        // `io::copy` asks for half of what a mount shares in one step. It does the rest, and reports any error.
+        while let Ok(1..) = rustix::fs::copy_file_range(&from, None, &*to, None, 2 << 30) {}
         std::io::copy(&mut from, to).map(drop).at("clone", &self.dir.path().join(name))
     }
 
