@@ -32,6 +32,9 @@ const MAX_OVERDUE: usize = 16;
 const MAX_LATE_HOLDS: usize = 64;
 /// The status counts the waiting merges up to this number.
 const MAX_COUNTED_MERGES: usize = 10_000;
+/// A longer path in a snapshot is shortened, so that its reply fits into a message. It then still has more components than
+/// backups and mirrors copy, and they report it (`diff_of_a_very_long_path_fits_into_a_message`).
+const MAX_PATH_BYTES: usize = 128 << 10;
 
 /// The path of an inode, or an empty one if it is unknown.
 pub(super) fn path_of(state: &dyn Read, ino: Ino) -> Result<Bytes, Error> {
@@ -168,7 +171,11 @@ impl Paths {
 
     /// The path of an inode of the volume. `None` if the snapshot does not have it.
     pub(super) fn of(&mut self, view: &View<'_>, ino: Ino) -> Result<Option<Bytes>, Error> {
-        Ok(queries::path(view, ino, &mut self.0)?.map(Bytes::from))
+        let Some(mut path) = queries::path(view, ino, &mut self.0)? else { return Ok(None) };
+        if let Some(start) = path.get(..=MAX_PATH_BYTES) {
+            path.truncate(start.iter().rposition(|byte| *byte == b'/').unwrap_or_default());
+        }
+        Ok(Some(path.into()))
     }
 }
 

@@ -24,6 +24,8 @@ use crate::txn::{TxnResult, load};
 
 /// The most directories in a path.
 const MAX_DEPTH: usize = 8192;
+/// A longer path is cached only for an inode's parent. The paths of all its ancestors could take gigabytes.
+const MAX_CACHED_PATH_BYTES: usize = 4096;
 
 /// Answers a query of the tree, except `statfs`, which also needs the bricks' reports. For listings and paths, `state` must
 /// not change meanwhile.
@@ -160,7 +162,8 @@ pub fn path(
             path.push(b'/');
             path.extend_from_slice(&name);
         }
-        if here != ino {
+        let is_short = found.as_ref().is_none_or(|path| path.len() <= MAX_CACHED_PATH_BYTES);
+        if here != ino && (is_short || below.len() == 1) {
             dirs.insert(here, found.clone());
         }
     }

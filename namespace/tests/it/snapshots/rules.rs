@@ -364,6 +364,21 @@ fn names_and_counts_of_snapshots_are_limited() {
 }
 
 #[test]
+fn diff_of_a_very_long_path_fits_into_a_message() {
+    let (mut world, volume) = World::with_volume();
+    let deepest = (0..600).fold(volume, |parent, _| world.mkdir(parent, &"n".repeat(255)));
+    let old = world.snapshot(volume, "old");
+    world.mkdir(deepest, "new");
+    let new = world.snapshot(volume, "new");
+    let paths = Vec::from_iter(diff(&mut world, old, new).into_iter().map(|difference| match difference {
+        Difference::Entry(entry) => entry.old_dir_path,
+        Difference::Inode(inode) => inode.new_path,
+    }));
+    assert!(!paths.is_empty());
+    assert!(paths.iter().all(|path| path.len() == 512 * 256 && path.ends_with(b"n")));
+}
+
+#[test]
 fn status_names_the_late_holds_of_root() {
     let (mut world, volume) = World::with_volume();
     let [of_root, _] = [0, 10].map(|uid| {
