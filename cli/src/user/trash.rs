@@ -13,6 +13,7 @@
 mod moves;
 mod permissions;
 mod restore;
+mod volumes;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -201,7 +202,7 @@ fn describe_rule(dir: &Path) -> String {
                 "{shown}: removed files that lived for {} or longer are kept for {} in {}",
                 units::duration(min_age_s.into()),
                 units::duration(for_s.into()),
-                at.join(OsStr::from_bytes(TRASH_NAME)).display()
+                volumes::top(dir, at).join(OsStr::from_bytes(TRASH_NAME)).display()
             )
         }
         Some((at, _)) => format!("{shown}: removed files are freed at once, by the rule of {}", at.display()),
@@ -256,8 +257,17 @@ impl Selection {
         Ok(Self { path: was, stored: Some(path) })
     }
 
-    /// The day directories of all trashes above the path, newest first.
+    /// The day directories of all trashes above the path, newest first. It names the trashes of the volumes below the path.
     fn days(&self) -> Result<Vec<(Day, Vec<DayDir>)>> {
+        for volume in volumes::below(&self.path) {
+            let trash = std::fs::read_dir(volume.join(OsStr::from_bytes(TRASH_NAME)));
+            if self.stored.is_none() && trash.is_ok_and(|mut days| days.next().is_some()) {
+                errors::report(&anyhow!(
+                    "skipping the trash of the volume {}; give that path to reach it",
+                    volume.display()
+                ));
+            }
+        }
         let mut days: BTreeMap<Day, Vec<DayDir>> = BTreeMap::new();
         let mut any = false;
         for top in same_filesystem(&self.path) {

@@ -81,6 +81,7 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("links", a_restore_follows_no_link_of_a_user),
         ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
         ("killed", a_killed_backup_leaves_no_snapshot),
+        ("trash", a_command_above_a_volume_names_its_trash),
         ("job", a_job_reads_its_directory_as_it_was_at_the_submission),
     ] {
         site.enter_new_volume(name)
@@ -188,6 +189,15 @@ fn a_restore_follows_no_link_of_a_user(site: &Site) -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+fn a_command_above_a_volume_names_its_trash(site: &Site) -> Result<()> {
+    site.sh("brickyard trash keep .. --for 1d --min-age 0s; echo old > own/file; rm own/file")?;
+    ensure!(site.sh("brickyard trash keep own")?.ends_with(&format!(" in {}/.trash", site.home.display())));
+    ensure!(site.sh("brickyard trash list")?.contains("own/file"));
+    let said = site.script(0, "brickyard trash empty ..").run()?.error_text();
+    ensure!(said.contains(&format!("skipping the trash of the volume {};", site.home.display())), "{said}");
+    site.sh("brickyard trash keep .. --for inherit").map(drop)
 }
 
 const BACKUP: &str = "brickyard backup $PWD/own $LOCAL/backup --json";
