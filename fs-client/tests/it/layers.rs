@@ -105,6 +105,8 @@ impl Scene {
         if !is_used && depth > 0 {
             let worker = [FIRST, SECOND][self.random.below(2) as usize];
             namespace.merge(worker, (self.ino, depth - 1), self.random.one_in(2)).await;
+        } else if !is_used {
+            namespace.make_writable(self.ino);
         }
     }
 

@@ -78,6 +78,11 @@ impl FakeNamespace {
         assert!(self.inner.lock().unwrap().clone_file(clone));
     }
 
+    /// Makes a file's first layer its top again, because nothing shares it any more.
+    pub fn make_writable(&self, ino: Ino) {
+        self.inner.lock().unwrap().node(ino).unwrap().is_sealed = false;
+    }
+
     /// The job that merges the layer at this depth of a file into the next one.
     pub fn merge_job(&self, ino: Ino, depth: usize) -> MergeJob {
         let (layers, layout, map) =
