@@ -56,6 +56,7 @@ pub const MAX_NAME_BYTES: usize = 24;
 const DISCARDED_SUFFIX: &str = "-discarded";
 /// The most such snapshots that changes in a closed target cause. A volume can have only so many snapshots.
 const MAX_DISCARDED: usize = 8;
+const SAME_VOLUME: &str = "the source and the target are the same volume";
 
 /// How to run a mirror.
 #[derive(Debug, Clone, Default)]
@@ -122,6 +123,7 @@ pub fn run(
         report: Report::default(),
     };
     // A volume that is refused gets no workspace.
+    ensure!(source.root() != target.root(), SAME_VOLUME);
     run.start()?;
     let workspace = Workspace::lock(target.root())?;
     let (original, copy, mut failures) = loop {
@@ -173,7 +175,9 @@ impl Run<'_> {
                 bail!("the target has no snapshot in common with this source; --force overwrites it")
             }
             Some(Objection::OtherTarget) => {
-                bail!("the source has another target; give another --name, or --force to replace that target")
+                bail!(
+                    "the source has another target; give another --name, or --force to overwrite this one and use it instead"
+                )
             }
             None if start.common.is_none() && start.unfinished.is_none() => {
                 ensure!(
@@ -272,7 +276,8 @@ impl Run<'_> {
         let (source, target) = (self.source.volume, self.target.volume);
         let present = self.target.take(&unique_name(&self.options.name), Role::Scratch)?;
         let is_same = source.snapshots()?.iter().any(|snapshot| snapshot.name == present.name);
-        ensure!(!is_same, "the source and the target are the same volume");
+        // The two paths can be on different mounts.
+        ensure!(!is_same, SAME_VOLUME);
         let changed = match common {
             // The source lacks what the mirror could not copy to it before a switch.
             Some(common) => {

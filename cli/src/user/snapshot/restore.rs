@@ -36,6 +36,7 @@ pub struct Options {
 
 pub(super) fn run(options: &Options) -> Result<()> {
     let (volume, below) = volume::locate(&options.path)?;
+    ensure!(!below.starts_with(".snapshots"), "give the path in the live volume, and not that in a snapshot");
     let snapshot = find(&volume, &options.name)?.name;
     // Only this view has the set-ID bits and the capabilities.
     let top = if rustix::process::geteuid().is_root() {
