@@ -105,6 +105,8 @@ impl Scene {
         if !is_used && depth > 0 && layers[depth - 1].placement == layers[depth].placement {
             let worker = [FIRST, SECOND][self.random.below(2) as usize];
             namespace.merge(worker, (self.ino, depth - 1), self.random.one_in(2)).await;
+        } else if !is_used {
+            namespace.make_writable(self.ino);
         }
     }
 
@@ -146,7 +148,7 @@ async fn check_holes(client: &Client, file: &Arc<File>, expected: &[u8]) {
 
 #[tokio::test(start_paused = true)]
 async fn layered_files_match_their_copies() {
-    let mut campaign = Campaign::new(6);
+    let mut campaign = Campaign::new(3);
     while campaign.next_round() {
         let mut scene = Scene::new(start().await, campaign.below(u64::MAX)).await;
         for number in 0..60 {

@@ -71,6 +71,13 @@ impl FakeNamespace {
         assert!(self.inner.lock().unwrap().clone_file(clone));
     }
 
+    /// Makes a file's first layer its top again, because nothing shares it any more. A converted layer stays sealed.
+    pub fn make_writable(&self, ino: Ino) {
+        let mut inner = self.inner.lock().unwrap();
+        let node = inner.node(ino).unwrap();
+        node.is_sealed &= node.stack()[0].placement != Placement::Replicated(node.attr.layout);
+    }
+
     fn send_job(&self, session: SessionId, id: u64, task: Task) {
         let job = Job { id, map: self.world.map.borrow().epoch, task };
         self.questions.lock().unwrap().unsent.entry(session).or_default().jobs.push(job);
