@@ -95,6 +95,8 @@ pub const VOLUME_CHECK_LINKS: usize = 4096;
 pub const SNAPSHOTS_PER_GUEST: usize = 32;
 /// Such users leave this many of a volume's snapshots to root and to the owner.
 pub const RESERVED_SNAPSHOTS: usize = 16;
+/// The age in seconds at which the leader deletes a snapshot named `job-*`.
+pub const JOB_SNAPSHOT_AGE_S: i64 = 30 * 86_400;
 /// The most history records that one page of a diff examines.
 pub const DIFF_RECORDS: usize = 512;
 /// A file with this many layers is not cloned, because each layer slows its reads.

@@ -15,7 +15,8 @@ pub enum Role {
     Scratch,
     /// It is the target's last copy from before entries began to fail, or else its first one.
     Fallback,
-    /// It shows the target before a run that has not finished.
+    /// It shows the target before a run that has not finished. The cluster knows this tag, and takes no scheduled
+    /// snapshot meanwhile.
     Receiving,
     /// A run copies it to the target.
     Sending,

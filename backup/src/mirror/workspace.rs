@@ -2,6 +2,7 @@
 //!
 //! 1. One run at a time changes a target (`two_runs_exclude_each_other`). The mount fences a run that has lost its lock.
 //! 2. A tree of any depth can be removed (`an_entry_that_cannot_be_copied_is_tried_again`).
+//! 3. Nothing that is removed from the directory goes to a trash (`a_target_shows_no_work_of_its_mirror`).
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, Metadata};
@@ -25,6 +26,10 @@ const POOL_PREFIX: &str = "pool-";
 const REMOVAL_DEPTH: usize = 64;
 /// Makes a mount reject this process's changes once its lock has ended (`docs/user/locks.md`).
 const GUARD_XATTR: &str = "user.brickyard.lock.guard";
+/// The trash rule of a directory (`docs/user/trash.md`).
+const TRASH_RULE_XATTR: &str = "user.brickyard.trash";
+/// Lists the trash rules of the whole cluster.
+const TRASH_RULES_XATTR: &str = "user.brickyard.trash.all";
 /// How long a run waits for the lock. The kernel releases that of a killed process in the background.
 const LOCK_PATIENCE: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
@@ -56,7 +61,9 @@ impl Workspace {
         }
         optional(fs::fsetxattr(&lock, GUARD_XATTR, b"process", XattrFlags::empty()))
             .context("cannot set the guard")?;
-        Ok(Workspace { root, directory, lock })
+        let workspace = Workspace { root, directory, lock };
+        disable_trash(&workspace.directory).context("cannot turn off the trash in its workspace")?;
+        Ok(workspace)
     }
 
     /// Creates the directory in which a run keeps the inodes that it has yet to place.
@@ -84,6 +91,24 @@ impl Drop for Workspace {
     fn drop(&mut self) {
         // Closing the file releases the lock too, but in the background.
         let _released_at_close = fs::flock(&self.lock, FlockOperation::Unlock);
+    }
+}
+
+/// Invariant 3. A cluster without trash rules gets none, because the first one makes all its removals slower.
+fn disable_trash(directory: &Node) -> Result<(), Errno> {
+    let has = |attribute: &str| match fs::getxattr(directory.handle(), attribute, &mut [0_u8; 1][..]) {
+        Ok(length) => Ok(length > 0),
+        Err(Errno::RANGE) => Ok(true),
+        Err(Errno::NODATA | Errno::NOTSUP) => Ok(false),
+        Err(error) => Err(error),
+    };
+    if has(TRASH_RULE_XATTR)? || !has(TRASH_RULES_XATTR)? {
+        return Ok(());
+    }
+    match fs::setxattr(directory.handle(), TRASH_RULE_XATTR, b"off", XattrFlags::empty()) {
+        // The cluster has as many rules as it can have. The copy matters more than a tidy trash.
+        Err(Errno::NOSPC) => Ok(()),
+        set => set,
     }
 }
 

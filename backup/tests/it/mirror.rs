@@ -179,6 +179,18 @@ impl<'a> Pair<'a> {
         snapshot::ensure_equal(&tree(&original)?, &tree(&self.target.volume.path(copy)?)?)
     }
 
+    /// The cluster takes scheduled snapshots of a target unless it has this role.
+    fn ensure_a_mixed_target_is_marked(&self) -> Result<()> {
+        if self.target.roles()?.contains(&Role::Receiving) {
+            return Ok(());
+        }
+        let is_copy = |tag: &String| Hold::parse(tag).is_some_and(|hold| hold.role == Role::Target);
+        let snapshots = self.target.volume.snapshots()?;
+        let copy =
+            snapshots.iter().rfind(|snapshot| snapshot.holds.iter().any(is_copy)).context("no copy")?;
+        snapshot::ensure_equal(&tree(&self.target.volume.path(copy)?)?, &tree(self.target.volume.root())?)
+    }
+
     fn promote(&self) -> Result<Report> {
         mirror::promote(NAME, &self.target.volume, &mut hook(|| self.fuse.step()))
     }
@@ -210,6 +222,7 @@ fn a_mirror_equals_its_source_after_any_interruption() -> Result<()> {
         pair.run()?;
         pair.source.sh(CHANGE)?;
         let second = pair.interrupt(steps)?;
+        pair.ensure_a_mixed_target_is_marked()?;
         pair.source.sh(CHANGE_AGAIN)?;
         pair.interrupt(steps / 2 + 8)?;
         pair.run().map(|_| first || second)

@@ -4,7 +4,9 @@
 //! The name `job-ID-RANDOM` ties a snapshot to its job. The submitter takes it after the claim of the number. Every
 //! claimed number ends as a finished job or is abandoned, so the master can delete every such snapshot in the end.
 //!
-//! 1. Only the snapshots of jobs that are over are deleted (`only_snapshots_of_ended_jobs_are_deleted`).
+//! 1. A snapshot named `job-*` is deleted only if its job is over, or if its name can be that of no job
+//!    (`only_snapshots_without_a_job_are_deleted`). One with a number that nobody has claimed is left to the namespace,
+//!    which limits the age of all these snapshots.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -20,7 +22,7 @@ const SNAPSHOTS: &str = ".snapshots";
 /// Only that directory has this extended attribute, and not one that a user has named so.
 const MARKER: &str = "user.brickyard.snapshots";
 /// A mount lets every user take snapshots whose names begin with this.
-const PREFIX: &str = "job-";
+pub const PREFIX: &str = "job-";
 /// The random digits keep other users from taking the name of a future job.
 const RANDOM_DIGITS: usize = 8;
 
@@ -98,14 +100,17 @@ fn job_of(name: &str) -> Option<JobId> {
     plain_number(number).filter(|_| is_random).map(JobId)
 }
 
-/// Deletes the snapshots of a volume whose jobs are over. One with a hold stays.
+/// Deletes the snapshots named `job-*` of a volume that no job needs. One with a hold stays.
 ///
 /// # Errors
 /// The snapshots cannot be listed, or one cannot be deleted.
 pub fn delete_ended(volume: &Path, is_over: impl Fn(JobId) -> bool) -> Result<()> {
     let snapshots = volume.join(SNAPSHOTS);
-    for name in disk::names(&snapshots)?.into_iter().filter(|name| job_of(name).is_some_and(&is_over)) {
-        let snapshot = snapshots.join(name);
+    for snapshot in disk::paths(&snapshots)? {
+        let name = snapshot.file_name().unwrap_or_default().to_string_lossy();
+        if !name.starts_with(PREFIX) || job_of(&name).is_some_and(|job| !is_over(job)) {
+            continue;
+        }
         match rustix::fs::rmdir(&snapshot) {
             Err(Errno::NOENT | Errno::BUSY) => {}
             deleted => deleted.at("delete the snapshot", &snapshot)?,
@@ -120,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_snapshots_of_ended_jobs_are_deleted() {
+    fn only_snapshots_without_a_job_are_deleted() {
         let volume = tempfile::tempdir().unwrap();
         let (snapshots, work) =
             (volume.path().canonicalize().unwrap().join(SNAPSHOTS), volume.path().join("a/b"));
@@ -134,9 +139,9 @@ mod tests {
             snapshot.take(JobId(job)).unwrap();
             PathBuf::from(snapshot.path.strip_suffix("/a/b").unwrap())
         });
-        let manual = snapshots.join("job-7-before");
-        std::fs::create_dir(&manual).unwrap();
+        let (stray, manual) = (snapshots.join("job-8"), snapshots.join("before-job-7"));
+        [&stray, &manual].into_iter().try_for_each(std::fs::create_dir).unwrap();
         delete_ended(volume.path(), |job| job == JobId(7)).unwrap();
-        assert_eq!([ended, running, manual].map(|path| path.exists()), [false, true, true]);
+        assert_eq!([ended, running, stray, manual].map(|path| path.exists()), [false, true, false, true]);
     }
 }

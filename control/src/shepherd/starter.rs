@@ -138,6 +138,9 @@ fn enter(dir: &Path, role: Option<Role>, supervisor: &mut Option<File>) -> Resul
     let limit = || rlimits::set(&limits).map_err(cant_limit);
     let begin = || {
         change_directory(&work, &mut places, role)?;
+        if role == Role::Job {
+            require_snapshot(&work)?;
+        }
         if let Role::Notice(interruption) = role {
             let line = format!("{}\n", interruption.notice(&work));
             let mut stderr = open_files(&work, &mut places, role)?.stderr;
@@ -226,6 +229,17 @@ fn change_directory(work: &Work, places: &mut JobPaths, role: Role) -> Result<()
         Ok(()) => {}
     }
     Ok(())
+}
+
+/// Refuses a job of `qsub -snapshot` whose snapshot is gone.
+fn require_snapshot(work: &Work) -> Result<(), Refusal> {
+    let Some(path) = work.spec.snapshot.as_ref().map(|snapshot| &snapshot.path) else { return Ok(()) };
+    let reason = match Path::new(path).try_exists() {
+        Ok(true) => return Ok(()),
+        Ok(false) => format!("its snapshot {path} was deleted, or isn't on this host; submit the job again"),
+        Err(e) => format!("can't reach its snapshot {path}: {e}"),
+    };
+    Err(Refusal::new(failed::CHDIR, reason))
 }
 
 fn hook_command(work: &Work, places: &JobPaths, role: Role, line: &str) -> Command {

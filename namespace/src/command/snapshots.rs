@@ -14,7 +14,7 @@ use crate::store::layers::{LayerId, Ticket};
 pub enum SnapshotOp {
     /// Takes the snapshots that are due in this volume, and deletes those that its schedule no longer keeps.
     TakeDue(Ino),
-    /// Deletes scheduled snapshots because space is low.
+    /// Deletes snapshots because space is low, or because they have expired.
     Evict(Vec<SnapshotRef>),
     /// Removes history of a deleted snapshot whose grace has passed.
     Prune {

@@ -34,5 +34,6 @@ impl Snapshots {
         tasks.spawn(loops::schedules::run(self.clone(), stop.clone()));
         tasks.spawn(loops::pruning::run(self.clone(), stop.clone()));
         tasks.spawn(loops::low_space::run(self.clone(), stop.clone()));
+        tasks.spawn(loops::expiry::run(self.clone(), stop.clone()));
     }
 }

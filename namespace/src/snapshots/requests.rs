@@ -1,6 +1,7 @@
 //! Serves the requests about volumes, and the queries of snapshots. None of them grants a read lease.
 
 use tokio::time::Instant;
+use tracing::warn;
 use wire::meta::volume::{SnapshotStatus, VolumeRequest};
 use wire::meta::{FsReply, FsRequest};
 use wire::status::Status;
@@ -11,7 +12,9 @@ use crate::command::{Caller, Op, Outcome};
 use crate::context::Context;
 use crate::error::Error;
 use crate::snapshots::Snapshots;
+use crate::snapshots::loops::schedules::take_due;
 use crate::snapshots::replicated::queries;
+use crate::snapshots::replicated::schedules::suspends;
 use crate::txn::TxnResult;
 
 fn query(ctx: &Context, request: &FsRequest) -> TxnResult<FsReply> {
@@ -58,6 +61,14 @@ impl Snapshots {
                 let outcome = self.ctx.propose_for(caller, op).await?;
                 // Other mounts may have cached that the directory is, or is not, a volume.
                 self.coherence.until_all_recalled().await;
+                outcome
+            }
+            VolumeRequest::Release(snapshot, tag) if suspends(&tag) => {
+                let outcome = self.ctx.propose_for(caller, op).await?;
+                // The schedule's loop would miss the moment between two runs of a busy mirror.
+                if let Err(reason) = take_due(self, snapshot.volume).await {
+                    warn!(volume = %snapshot.volume, %reason, "could not take a scheduled snapshot after a mirror's run");
+                }
                 outcome
             }
             _ => self.ctx.propose_for(caller, op).await?,

@@ -105,6 +105,23 @@ pub fn all_visible(state: &dyn Read, root: Ino) -> Result<Vec<SnapshotInfo>, Err
         .collect())
 }
 
+/// [`all_visible`] for those who ask what a deletion frees. A snapshot may inherit the files of the deleted ones that
+/// follow it, so their bytes count as its own until they are pruned. The result must not be stored.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn listing(state: &dyn Read, root: Ino) -> Result<Vec<SnapshotInfo>, Error> {
+    let mut listing: Vec<SnapshotInfo> = Vec::new();
+    for Snapshot { info, is_deleted, .. } in records(state, root)? {
+        if !is_deleted {
+            listing.push(info);
+        } else if let Some(heir) = listing.last_mut() {
+            heir.changed_bytes = heir.changed_bytes.saturating_add(info.changed_bytes);
+        }
+    }
+    Ok(listing)
+}
+
 /// The deleted snapshots of all volumes that may still have history, in the order of their deletion.
 ///
 /// # Errors

@@ -79,6 +79,23 @@ async fn pause_ends_if_a_holder_keeps_its_lease() {
     assert!(!*granted.attr.layered);
 }
 
+/// The pause ends before the holder's time to live.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_pause_names_a_silent_holder() {
+    let cluster = Cluster::new(0, |config| {
+        config.session_ttl = Duration::from_secs(2);
+        config.pause_limit = Duration::from_millis(1200);
+        // A stall of the test machine would extend the holder's session.
+        config.stall = Duration::from_secs(3600);
+    })
+    .await;
+    let [caller, writer] = cluster.clients().await;
+    let (volume, file) = volume_with_file(&caller).await;
+    writer.acquire(file).await;
+    let unresponsive = VolumeRejection::Unresponsive { host: "host2".into(), mount: "/mnt".into() };
+    assert_eq!(volume_reply(caller.fs(take(volume, "s")).await), unresponsive.into());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_holder_delays_a_snapshot_until_its_eviction() {
     let mut cluster = Cluster::new(2, |config| {
@@ -242,17 +259,34 @@ async fn leader_follows_the_schedule() {
     assert_eq!(info.kind, SnapshotKind::Scheduled(Period::Monthly));
 }
 
+/// The next run of the mirror may begin as soon as it has the reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn low_space_deletes_scheduled_snapshots() {
+async fn scheduled_snapshot_is_taken_as_the_run_of_a_mirror_ends() {
+    let cluster = Cluster::new(0, |_| {}).await;
+    let [client] = cluster.clients().await;
+    let (volume, _) = volume_with_file(&client).await;
+    let tag = name("mirror:a:receiving");
+    let new = NewSnapshot { uid: 0, hold: Some(tag.clone()), is_temporary: true, ..manual(volume, "start") };
+    let start = taken(volume, client.fs(manage(VolumeRequest::Take(new))).await);
+    let schedule = "monthly=1".parse().unwrap();
+    client.fs(manage(VolumeRequest::Schedule { volume, schedule })).await.unwrap();
+    client.fs(manage(VolumeRequest::Release(start, tag))).await.unwrap();
+    let kinds = Vec::from_iter(snapshots(&client, volume).await.iter().map(|info| info.kind));
+    assert_eq!(kinds, [SnapshotKind::Scheduled(Period::Monthly)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_space_deletes_scheduled_snapshots_and_those_for_jobs() {
     let cluster = Cluster::new(2, |config| config.layer_grace = SHORT_GRACE).await;
     let [client] = cluster.clients().await;
     let (volume, file) = volume_with_file(&client).await;
     let kept = taken(volume, client.fs(take(volume, "manual")).await);
+    let for_job = taken(volume, client.fs(take(volume, "job-77")).await);
     client
         .fs(manage(VolumeRequest::Schedule { volume, schedule: "monthly=9".parse().unwrap() }))
         .await
         .unwrap();
-    until("a snapshot is taken", async || (snapshots(&client, volume).await.len() > 1).then_some(())).await;
+    until("a snapshot is taken", async || (snapshots(&client, volume).await.len() > 2).then_some(())).await;
     client.set_size(file, 0).await.unwrap();
     cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(1 << 30, Ordering::SeqCst));
     let left = until("the scheduled snapshot is deleted", async || {
@@ -261,6 +295,7 @@ async fn low_space_deletes_scheduled_snapshots() {
     })
     .await;
     assert_eq!(left[0].id, kept.id);
+    assert!(left.iter().all(|info| info.id != for_job.id), "{left:?}");
 }
 
 async fn restricted_client(cluster: &Cluster, node: u8) -> Client {

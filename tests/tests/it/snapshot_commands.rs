@@ -82,7 +82,10 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("ranges", a_backup_reads_only_the_changed_ranges_of_a_snapshot),
         ("killed", a_killed_backup_leaves_no_snapshot),
         ("trash", a_command_above_a_volume_names_its_trash),
+        ("mirror", a_target_shows_no_work_of_its_mirror),
         ("job", a_job_reads_its_directory_as_it_was_at_the_submission),
+        ("deleted", a_job_without_its_snapshot_does_not_start),
+        ("pinned", a_user_cannot_pin_a_snapshot),
     ] {
         site.enter_new_volume(name)
             .and_then(|()| case(&site))
@@ -200,6 +203,25 @@ fn a_command_above_a_volume_names_its_trash(site: &Site) -> Result<()> {
     site.sh("brickyard trash keep .. --for inherit").map(drop)
 }
 
+fn a_target_shows_no_work_of_its_mirror(site: &Site) -> Result<()> {
+    site.sh("mkdir ../target; brickyard volume create ../target; brickyard trash keep ../target --for 1d --min-age 0s
+        echo 1 | tee own/changed own/removed; brickyard mirror . ../target; echo 2 >> own/changed; rm own/removed")?;
+    let report = site.json("brickyard mirror . ../target --json")?;
+    let trash = site.sh("brickyard trash list ../target")?;
+    ensure!(trash.contains("own/removed") && !trash.contains(".brickyard-mirror"), "{trash}");
+
+    site.sh("brickyard mirror promote ../target")?;
+    let snapshot = report["snapshot"].as_str().context("no snapshot")?;
+    for command in ["diff ../target/own", "restore ../target/own/changed"] {
+        site.ensure_refused(
+            NOBODY,
+            &format!("brickyard snapshot {command} {snapshot}"),
+            "the target of a mirror",
+        )?;
+    }
+    Ok(())
+}
+
 const BACKUP: &str = "brickyard backup $PWD/own $LOCAL/backup --json";
 
 fn a_backup_reads_only_the_changed_ranges_of_a_snapshot(site: &Site) -> Result<()> {
@@ -287,4 +309,28 @@ fn a_job_reads_its_directory_as_it_was_at_the_submission(site: &Site) -> Result<
     wait::until_true("the master deletes the job's snapshot", LIMIT, || Ok(site.snapshots()?.is_empty()))?;
     ensure_lines(&site.sh("tail -3 own/output")?, &["submitted", "edited", "read-only"])?;
     Ok(())
+}
+
+fn a_job_without_its_snapshot_does_not_start(site: &Site) -> Result<()> {
+    let job = site.as_user("cd own; brickyard qsub -terse -h -cwd -snapshot -b y touch started")?;
+    site.sh("brickyard snapshot delete . $(ls .snapshots)")?;
+    site.as_user(&format!("brickyard qrls {job}"))?;
+    let details = wait::until("the job is in error", LIMIT, || {
+        let details = site.as_user(&format!("brickyard qstat -j {job}"))?;
+        Ok(details.contains("error reason").then_some(details))
+    })?;
+    ensure!(details.contains("was deleted") && !site.home.join("own/started").exists(), "{details}");
+    site.as_user(&format!("brickyard qdel {job}")).map(drop)
+}
+
+fn a_user_cannot_pin_a_snapshot(site: &Site) -> Result<()> {
+    // The master leaves this one, because a job may yet get its number.
+    const FUTURE: &str = "job-999999-0123abcd";
+    site.ensure_refused(NOBODY, "brickyard snapshot create . job-77", "qsub -snapshot")?;
+    site.as_user(&format!("mkdir .snapshots/{FUTURE} .snapshots/job-77"))?;
+    site.ensure_refused(NOBODY, &format!("brickyard snapshot hold . {FUTURE} x"), "the owner of the volume")?;
+    wait::until_true("the master deletes the snapshot of no job", LIMIT, || {
+        Ok(site.snapshots()? == [FUTURE])
+    })?;
+    site.sh(&format!("brickyard snapshot delete . {FUTURE}")).map(drop)
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 use wire::meta::volume::{Difference, EntryChange, InodeChange, SnapshotInfo};
 use wire::meta::{Attr, FileKind, Name};
 
-use super::{find, parse_name};
+use super::{find, parse_name, require_access};
 use crate::term::errors;
 use crate::user::volume::{self, entry_path, relative, shown};
 
@@ -107,6 +107,7 @@ pub(super) fn run(options: &Options) -> Result<ExitCode> {
     let (lines, is_complete) = match &to {
         Some(to) if rustix::process::geteuid().is_root() => (from_cluster(&volume, &from, to)?, true),
         _ => {
+            to.iter().chain([&from]).try_for_each(|snapshot| require_access(&volume, &snapshot.name))?;
             let new = to.map_or_else(|| volume.path().to_owned(), |to| volume.snapshot_path(&to.name));
             walk([&volume.snapshot_path(&from.name), &new], &top)?
         }

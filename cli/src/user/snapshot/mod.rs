@@ -5,13 +5,17 @@
 mod diff;
 mod restore;
 
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use files::{units, users};
 use fs_client::volume::Volume;
+use namespace::snapshots::replicated::schedules::suspends;
+use queue::job_snapshots;
 use serde_json::{Value, json};
 use wire::meta::Name;
 use wire::meta::volume::{MAX_SNAPSHOT_NAME_BYTES, Schedule, SnapshotInfo, SnapshotKind};
@@ -76,7 +80,7 @@ pub enum Command {
     /// Each line begins with + (added), - (removed), M (modified) or R (renamed). Only root sees renames, and only between
     /// two snapshots.
     Diff(diff::Options),
-    /// Keep a snapshot from being deleted, also by its schedule
+    /// Keep a snapshot from being deleted, also by its schedule (root, and the volume's owner for own snapshots)
     Hold(HoldOptions),
     /// Release a hold
     Release(HoldOptions),
@@ -114,11 +118,7 @@ fn now() -> String {
 /// The directory is no volume, or the request is rejected.
 pub fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Create { dir, name } => {
-            let (volume, name) = (volume::open(&dir)?, name.map_or_else(|| Name::new(now()), Ok)?);
-            volume.take(&name, None).with_context(|| format!("cannot take a snapshot of {}", shown(&dir)))?;
-            println!("{}", shown(&volume.snapshot_path(&name)));
-        }
+        Command::Create { dir, name } => create(&dir, &name.map_or_else(|| Name::new(now()), Ok)?)?,
         Command::Delete { dir, names } => return Ok(delete(&volume::open(&dir)?, &names)),
         Command::List { dir, json } => list(&dir, json)?,
         Command::Schedule { dir, schedule: None } => println!("{}", volume::open(&dir)?.info().schedule),
@@ -144,6 +144,40 @@ pub fn run(command: Command) -> Result<ExitCode> {
 
 fn find(volume: &Volume, name: &Name) -> Result<SnapshotInfo> {
     volume.snapshot(name).with_context(|| format!("cannot find {name:?} in {}", shown(volume.path())))
+}
+
+/// Refuses a snapshot that the user may not enter. The error of a path in it would blame that path.
+fn require_access(volume: &Volume, name: &Name) -> Result<()> {
+    let root = volume.snapshot_path(name);
+    let is_denied = root.join(".").metadata().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+    if is_denied && let Ok(meta) = root.metadata() {
+        let (owner, mode) = (users::label(meta.uid()), meta.mode() & 0o777);
+        let is_closed = (meta.uid(), mode) == (0, 0o700);
+        bail!(
+            "you may not enter the snapshot {name:?}: when it was taken, the volume belonged to {owner} and had the mode \
+             {mode:04o}{}",
+            if is_closed { ", as the target of a mirror does; ask root for its files" } else { "" }
+        );
+    }
+    Ok(())
+}
+
+fn create(dir: &Path, name: &Name) -> Result<()> {
+    let prefix = job_snapshots::PREFIX;
+    ensure!(
+        !name.as_bytes().starts_with(prefix.as_bytes()),
+        "names that begin with `{prefix}` are for `qsub -snapshot`, and the cluster deletes such snapshots"
+    );
+    let volume = volume::open(dir)?;
+    volume.take(name, None).with_context(|| format!("cannot take a snapshot of {}", shown(dir)))?;
+    println!("{}", shown(&volume.snapshot_path(name)));
+    let snapshots = volume.snapshots().context("the snapshot exists, but cannot be listed")?;
+    if snapshots.iter().any(|info| info.uid == 0 && info.holds.iter().any(suspends)) {
+        eprintln!(
+            "brickyard: a mirror has not finished its run here, so the snapshot may mix two states of the source"
+        );
+    }
+    Ok(())
 }
 
 /// A snapshot that fails does not keep the others from being deleted.
@@ -213,7 +247,21 @@ fn holds(snapshot: &SnapshotInfo) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use backup::mirror::{Hold, Role};
+
     use super::*;
+
+    /// The namespace and the mirror share no crate.
+    #[test]
+    fn only_an_unfinished_run_of_a_mirror_suspends_the_schedule() {
+        for role in [Role::Scratch, Role::Sending, Role::Receiving, Role::Target] {
+            for max_lag_s in [None, Some(3600)] {
+                let tag = Hold { mirror: "receiving", role, max_lag_s }.to_string();
+                let is_suspended = Name::new(tag.clone()).is_ok_and(|tag| suspends(&tag));
+                assert_eq!(is_suspended, role == Role::Receiving, "{tag}");
+            }
+        }
+    }
 
     #[test]
     fn a_name_is_one_visible_component() {

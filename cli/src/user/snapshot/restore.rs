@@ -13,7 +13,7 @@ use clap::Args;
 use rustix::fs::{CWD, RenameFlags};
 use wire::meta::Name;
 
-use super::{find, now, parse_name};
+use super::{find, now, parse_name, require_access};
 use crate::user::clone::{self, Node};
 use crate::user::volume::{self, shown};
 
@@ -38,6 +38,7 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let (volume, below) = volume::locate(&options.path)?;
     ensure!(!below.starts_with(".snapshots"), "give the path in the live volume, and not that in a snapshot");
     let snapshot = find(&volume, &options.name)?.name;
+    require_access(&volume, &snapshot)?;
     // Only this view has the set-ID bits and the capabilities.
     let top = if rustix::process::geteuid().is_root() {
         volume.raw_path(&snapshot)

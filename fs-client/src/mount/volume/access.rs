@@ -3,13 +3,15 @@
 //! | request | users |
 //! |---|---|
 //! | find a volume, list its snapshots | all who can search the directory |
-//! | take a snapshot | root and the owner of the volume's root; all for a name that begins with `job-` |
-//! | delete, hold or release a snapshot | root and the user who took it |
+//! | take a snapshot | root and the owner of the volume's root; all for a name that begins with `job-`, without a hold |
+//! | delete a snapshot | root and the user who took it |
+//! | hold or release a snapshot | root, and the owner of the volume's root if the owner took it |
 //! | any other | root |
 //!
 //! 1. Only root gets a reply with paths below a volume's root, because no permission is checked along them (`tests`:
 //!    `users_manage_only_their_own_snapshots`).
 //! 2. A snapshot records the user whom the kernel names, whatever the request says (the same test).
+//! 3. Other users than root and the owner cannot keep a snapshot from being deleted (`a_user_cannot_pin_a_snapshot`).
 
 use wire::id::Ino;
 use wire::meta::Name;
@@ -23,7 +25,7 @@ use super::{Allowed, VolumeError};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Every user may take a snapshot whose name begins with this. The namespace limits their number.
+/// Every user may take a snapshot whose name begins with this. The namespace limits their number and their age.
 pub(super) const JOB_PREFIX: &str = "job-";
 
 /// A user of a mount.
@@ -70,10 +72,14 @@ impl User<'_> {
         use VolumeRequest as V;
         match request {
             V::Find { .. } | V::Snapshots { .. } => Ok(()),
-            V::Take(new) => self.check_take(new).await,
-            V::Delete(snapshot) | V::Hold(snapshot, _) | V::Release(snapshot, _) => {
-                let taker = self.find(snapshot.volume, |info| info.id == snapshot.id).await?.uid;
-                if taker == self.uid { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Taker)) }
+            V::Take(new) if new.hold.is_none() && new.name.as_bytes().starts_with(JOB_PREFIX.as_bytes()) => {
+                Ok(())
+            }
+            V::Take(new) => self.require_owner(new.volume).await,
+            V::Delete(snapshot) => self.require_taker(*snapshot).await,
+            V::Hold(snapshot, _) | V::Release(snapshot, _) => {
+                self.require_owner(snapshot.volume).await?;
+                self.require_taker(*snapshot).await
             }
             V::Create { .. } | V::Remove { .. } | V::Schedule { .. } | V::List { .. } | V::Diff(_) => {
                 self.require_root()
@@ -81,12 +87,14 @@ impl User<'_> {
         }
     }
 
-    async fn check_take(self, new: &NewSnapshot) -> Result<(), VolumeError> {
-        let is_for_job = new.name.as_bytes().starts_with(JOB_PREFIX.as_bytes());
-        if is_for_job || self.client.getattr(new.volume).await?.uid == self.uid {
-            return Ok(());
-        }
-        Err(VolumeError::NotPermitted(Allowed::Owner))
+    async fn require_owner(self, volume: Ino) -> Result<(), VolumeError> {
+        let owner = self.client.getattr(volume).await?.uid;
+        if owner == self.uid { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Owner)) }
+    }
+
+    async fn require_taker(self, snapshot: SnapshotRef) -> Result<(), VolumeError> {
+        let taker = self.find(snapshot.volume, |info| info.id == snapshot.id).await?.uid;
+        if taker == self.uid { Ok(()) } else { Err(VolumeError::NotPermitted(Allowed::Taker)) }
     }
 
     async fn find(

@@ -216,7 +216,7 @@ impl Volume {
     }
 
     /// Takes a snapshot, which may have a hold from the start. Root and the owner of the volume's root may, and all users
-    /// if the name begins with `job-`.
+    /// if the name begins with `job-` and there is no hold.
     pub fn take(&self, name: &Name, hold: Option<&Name>) -> Result<SnapshotInfo, VolumeError> {
         self.take_new(name, hold, false)
     }
@@ -251,12 +251,12 @@ impl Volume {
         self.root.request(VolumeRequest::Delete(self.reference(snapshot))).map(drop)
     }
 
-    /// Adds a hold, unless the snapshot has one with this tag. The users of [`Volume::delete`] may.
+    /// Adds a hold, unless the snapshot has one with this tag. Root may, and the volume's owner for own snapshots.
     pub fn hold(&self, snapshot: SnapshotId, tag: &Name) -> Result<(), VolumeError> {
         self.root.request(VolumeRequest::Hold(self.reference(snapshot), tag.clone())).map(drop)
     }
 
-    /// Releases the hold with this tag, if there is one. The users of [`Volume::delete`] may.
+    /// Releases the hold with this tag, if there is one. The users of [`Volume::hold`] may.
     pub fn release(&self, snapshot: SnapshotId, tag: &Name) -> Result<(), VolumeError> {
         self.root.request(VolumeRequest::Release(self.reference(snapshot), tag.clone())).map(drop)
     }

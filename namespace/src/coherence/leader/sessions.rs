@@ -213,6 +213,13 @@ impl Sessions {
         self.live.get(&session).is_some_and(|live| self.is_past_ttl(live, now))
     }
 
+    /// Whether a session has not been renewed for half its time to live, in which a client renews twice.
+    pub fn has_missed_renewals(&self, session: SessionId, now: Instant) -> bool {
+        let is_late =
+            |live: &LiveSession| now.saturating_duration_since(live.renewed) >= self.ttls.of(live.class) / 2;
+        self.live.get(&session).is_some_and(is_late)
+    }
+
     /// All sessions that have not been renewed for their time to live.
     pub fn unresponsive(&self, now: Instant) -> Vec<SessionId> {
         self.live

@@ -8,6 +8,8 @@
 //! 2. A pause ends after [`pause_limit`](crate::Config::pause_limit) (`pause_ends_if_a_holder_keeps_its_lease`).
 //! 3. No pause begins while a holder is unresponsive. The leader evicts that holder after
 //!    [`holder_patience`](crate::Config::holder_patience) (`unresponsive_holder_delays_a_snapshot_until_its_eviction`).
+//! 4. A pause is shorter than a session's time to live. One that ends without a snapshot therefore names a holder that
+//!    has only missed renewals (`failed_pause_names_a_silent_holder`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -120,7 +122,9 @@ impl Coherence {
                 return Err(Status::Busy);
             }
         }
-        Ok(VolumeReply::from(VolumeRejection::Timeout).into())
+        drop(pause);
+        let activity = self.activity(volume).await?;
+        Ok(VolumeReply::from(self.explain_timeout(&activity)?).into())
     }
 
     async fn propose_without_grants(&self, volume: Ino, caller: Option<Caller>, op: Op) -> Answer {
@@ -140,14 +144,26 @@ impl Coherence {
             if !self.is_unresponsive(holder) || self.evict_if_abandoned(holder) {
                 continue;
             }
-            let session = load(&*self.ctx.db, &keys::session(holder));
-            if let Some(Session { host, mount, .. }) =
-                session.map_err(|error| self.ctx.store_failed(&error))?
-            {
-                return Ok(Some(VolumeRejection::Unresponsive { host, mount }));
+            if let Some(rejection) = self.name_holder(holder)? {
+                return Ok(Some(rejection));
             }
         }
         Ok(None)
+    }
+
+    /// Invariant 4.
+    fn explain_timeout(&self, activity: &Activity) -> Result<VolumeRejection, Status> {
+        let now = Instant::now();
+        let silent = activity.holders().find(|holder| self.sessions().has_missed_renewals(*holder, now));
+        let named = silent.map(|holder| self.name_holder(holder)).transpose()?;
+        Ok(named.flatten().unwrap_or(VolumeRejection::Timeout))
+    }
+
+    /// The rejection that names the mount of a holder, unless its session has ended.
+    fn name_holder(&self, holder: SessionId) -> Result<Option<VolumeRejection>, Status> {
+        let session: Option<Session> =
+            load(&*self.ctx.db, &keys::session(holder)).map_err(|error| self.ctx.store_failed(&error))?;
+        Ok(session.map(|Session { host, mount, .. }| VolumeRejection::Unresponsive { host, mount }))
     }
 
     /// Has a session evicted that blocks background work, if it has been silent for long. Returns whether it has.

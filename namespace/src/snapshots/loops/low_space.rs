@@ -1,9 +1,9 @@
-//! Deletes the oldest scheduled snapshots while the cluster is nearly full.
+//! Deletes the oldest scheduled snapshots, and the oldest of jobs, while the cluster is nearly full.
 //!
-//! 1. Only scheduled snapshots without a hold are deleted, and no more than may be necessary
+//! 1. Only such snapshots without a hold are deleted, and no more than may be necessary
 //!    (`oldest_snapshots_that_free_enough_are_chosen`).
 //! 2. The trash goes first: space must have been low for a grace. After a deletion, the loop waits until its space can
-//!    have returned (`low_space_deletes_scheduled_snapshots`).
+//!    have returned (`low_space_deletes_scheduled_snapshots_and_those_for_jobs`).
 //! 3. A volume keeps its snapshots while the pool of its root's class has space.
 
 use std::collections::{BTreeSet, HashMap};
@@ -24,8 +24,9 @@ use crate::context::Context;
 use crate::context::stop::Stop;
 use crate::error::Error;
 use crate::snapshots::Snapshots;
+use crate::snapshots::replicated::job_snapshots::is_for_job;
 use crate::store::Read;
-use crate::store::volumes::{all_visible, volumes};
+use crate::store::volumes::{listing, volumes};
 use crate::tree::replicated::classes;
 use crate::txn::TxnError;
 
@@ -50,7 +51,7 @@ async fn pass(snapshots: &Snapshots, not_before: &mut Instant) -> Result<(), Err
     }
     *not_before = Instant::now() + grace * SETTLE_GRACES;
     if let Err(status) = evict(ctx, pools, short).await {
-        warn!(%status, "could not delete scheduled snapshots to free space; retrying");
+        warn!(%status, "could not delete snapshots to free space; retrying");
     }
     Ok(())
 }
@@ -59,7 +60,10 @@ async fn evict(ctx: &Arc<Context>, pools: BTreeSet<PoolId>, bytes: u64) -> Resul
     let chosen = choose(ctx.read_blocking(move |ctx| candidates(&*ctx.db, &pools)).await?, bytes);
     for batch in chosen.chunks(PRUNE_RECORDS) {
         ctx.propose(Op::Snapshots(Added(SnapshotOp::Evict(batch.to_vec())))).await?;
-        warn!(snapshots = batch.len(), "the cluster is nearly full; deleted the oldest scheduled snapshots");
+        warn!(
+            snapshots = batch.len(),
+            "the cluster is nearly full; deleted the oldest snapshots of schedules and jobs"
+        );
     }
     Ok(())
 }
@@ -73,8 +77,10 @@ fn candidates(state: &dyn Read, pools: &BTreeSet<PoolId>) -> Result<Vec<(Snapsho
             Ok(_) | Err(TxnError::Status(_)) => continue,
             Err(TxnError::Store(error)) => return Err(error),
         }
-        let mut snapshots = all_visible(state, volume)?;
-        snapshots.retain(|info| matches!(info.kind, SnapshotKind::Scheduled(_)) && info.holds.is_empty());
+        let mut snapshots = listing(state, volume)?;
+        snapshots.retain(|info| {
+            (matches!(info.kind, SnapshotKind::Scheduled(_)) || is_for_job(info)) && info.holds.is_empty()
+        });
         candidates
             .extend(snapshots.iter().map(|info| (SnapshotRef { volume, id: info.id }, info.changed_bytes)));
     }

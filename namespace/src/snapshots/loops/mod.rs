@@ -1,5 +1,6 @@
 //! The leader's background work on snapshots.
 
+pub mod expiry;
 pub mod low_space;
 pub mod pruning;
 pub mod schedules;

@@ -36,7 +36,7 @@ async fn pass(snapshots: &Arc<Snapshots>, failed: &mut HashMap<Ino, Instant>) ->
     failed.retain(|_, at| at.elapsed() < RETRY_AFTER);
     let (now, mut attempts) = (snapshots.ctx.read_clock().time, Vec::new());
     for (root, volume) in volumes(&*snapshots.ctx.db, Ino(0), MAX_VOLUMES)? {
-        if !failed.contains_key(&root) && due(&volume, now).next().is_some() {
+        if !failed.contains_key(&root) && !due(&*snapshots.ctx.db, root, &volume, now)?.is_empty() {
             attempts.push(take(snapshots.clone(), root));
         }
     }
@@ -52,13 +52,18 @@ async fn pass(snapshots: &Arc<Snapshots>, failed: &mut HashMap<Ino, Instant>) ->
 
 /// Returns the volume and the reason if the attempt fails.
 async fn take(snapshots: Arc<Snapshots>, volume: Ino) -> Result<(), (Ino, String)> {
+    take_due(&snapshots, volume).await.map_err(|reason| (volume, reason))
+}
+
+/// Takes the snapshots that are due in a volume, if there are any. The error is the reason for the log.
+pub async fn take_due(snapshots: &Snapshots, volume: Ino) -> Result<(), String> {
     let op = Op::Snapshots(Added(SnapshotOp::TakeDue(volume)));
     match snapshots.coherence.propose_when_quiet(volume, None, op).await {
         Ok(Outcome::Fs(FsReply::Volume(Added(reply)))) => match *reply {
-            VolumeReply::Rejected(rejection) => Err((volume, rejection.to_string())),
+            VolumeReply::Rejected(rejection) => Err(rejection.to_string()),
             _ => Ok(()),
         },
         Ok(_) => Ok(()),
-        Err(status) => Err((volume, status.to_string())),
+        Err(status) => Err(status.to_string()),
     }
 }

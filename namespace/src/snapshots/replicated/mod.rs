@@ -4,6 +4,7 @@
 //! anything.
 
 pub mod diff;
+pub mod job_snapshots;
 pub mod lifecycle;
 pub mod queries;
 pub mod rollback;

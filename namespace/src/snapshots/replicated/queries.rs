@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::snapshots::replicated::{diff, schedules};
 use crate::store::jobs::{self, JobKey, Queue};
 use crate::store::records::{BackLink, InlineRecord, Listed, load};
-use crate::store::volumes::{Volume, all_visible, deleted, volume, volumes};
+use crate::store::volumes::{Volume, all_visible, deleted, listing, volume, volumes};
 use crate::store::{Read, keys};
 use crate::tree::replicated::view::{View, normalize};
 use crate::tree::replicated::volumes::of as volume_of;
@@ -42,9 +42,10 @@ pub(super) fn path_of(state: &dyn Read, ino: Ino) -> Result<Bytes, Error> {
     Ok(queries::path(state, ino, &mut BTreeMap::new())?.unwrap_or_default().into())
 }
 
-fn overdue_s(volume: &Volume, now: Timestamp) -> u64 {
-    let late = schedules::due(volume, now).map(|(_, rule)| now.secs.saturating_sub(rule.due_s));
-    late.max().and_then(|late| u64::try_from(late).ok()).unwrap_or_default()
+fn overdue_s(state: &dyn Read, root: Ino, volume: &Volume, now: Timestamp) -> Result<u64, Error> {
+    let due = schedules::due(state, root, volume, now)?;
+    let late = due.iter().map(|(_, rule)| now.secs.saturating_sub(rule.due_s)).max();
+    Ok(late.and_then(|late| u64::try_from(late).ok()).unwrap_or_default())
 }
 
 /// A volume as clients see it.
@@ -60,7 +61,7 @@ pub(super) fn describe(
         is_ready: volume.unchecked_from.is_none(),
         schedule: volume.schedule(),
         snapshots: volume.snapshots,
-        overdue_s: overdue_s(volume, now),
+        overdue_s: overdue_s(state, root, volume, now)?,
     })
 }
 
@@ -74,7 +75,7 @@ pub fn query(state: &dyn Read, request: &VolumeRequest, now: Timestamp) -> TxnRe
         }
         VolumeRequest::List { after } => Ok(VolumeReply::Volumes(list(state, *after, now)?)),
         VolumeRequest::Snapshots { volume: root } => match volume(state, *root)? {
-            Some(_) => Ok(VolumeReply::Snapshots(all_visible(state, *root)?)),
+            Some(_) => Ok(VolumeReply::Snapshots(listing(state, *root)?)),
             None => Ok(VolumeRejection::NotVolume.into()),
         },
         VolumeRequest::Diff(request) => diff::page(state, request),
@@ -107,7 +108,7 @@ pub fn status(state: &dyn Read, now: Timestamp) -> Result<SnapshotStatus, Error>
     for (root, volume) in volumes(state, Ino(0), MAX_VOLUMES)? {
         status.volumes += 1;
         status.snapshots += u64::from(volume.snapshots);
-        if overdue_s(&volume, now) > OVERDUE_S && status.overdue.len() < MAX_OVERDUE {
+        if overdue_s(state, root, &volume, now)? > OVERDUE_S && status.overdue.len() < MAX_OVERDUE {
             status.overdue.push(describe(state, root, &volume, now)?);
         }
         let left = MAX_LATE_HOLDS - status.late_holds.len();

@@ -4,6 +4,8 @@
 //!    get none (`schedule_takes_one_snapshot_an_interval_and_keeps_the_newest`).
 //! 2. A snapshot is deleted only when its period has enough newer ones, so a wrong clock cannot expire them all at once
 //!    (the same test).
+//! 3. No snapshot is due in the target of a mirror whose run is unfinished, because the volume then mixes two states
+//!    of the source (`schedule_waits_for_the_run_of_a_mirror`).
 
 use wire::id::Ino;
 use wire::meta::volume::{
@@ -12,9 +14,10 @@ use wire::meta::volume::{
 use wire::meta::{Name, Timestamp};
 use wire::status::{FsError, Status};
 
+use crate::error::Error;
 use crate::snapshots::replicated::lifecycle;
-use crate::store::keys;
 use crate::store::volumes::{Rule, Volume, all_visible, volume};
+use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult};
 
 /// Replaces a schedule. A new period is due at once.
@@ -39,19 +42,39 @@ pub fn set(txn: &mut Txn<'_>, root: Ino, schedule: &Schedule) -> TxnResult<Volum
     Ok(VolumeReply::Done)
 }
 
+/// Whether a hold with this tag suspends the schedule, if it is on a snapshot of root. A mirror has such a hold in its
+/// target until a run has finished: `mirror:NAME:receiving`, which a deadline can follow.
+pub fn suspends(tag: &Name) -> bool {
+    let role = tag.as_bytes().split(|byte| *byte == b'@').next().unwrap_or_default();
+    role.starts_with(b"mirror:") && role.ends_with(b":receiving")
+}
+
 /// The periods whose snapshot is due, each with its rule.
-pub fn due(volume: &Volume, now: Timestamp) -> impl Iterator<Item = (Period, Rule)> {
-    volume.rules.iter().map(|(period, rule)| (*period, *rule)).filter(move |(period, rule)| {
+///
+/// # Errors
+/// The state cannot be read.
+pub fn due(
+    state: &dyn Read,
+    root: Ino,
+    volume: &Volume,
+    now: Timestamp,
+) -> Result<Vec<(Period, Rule)>, Error> {
+    let is_due = |(period, rule): &(Period, Rule)| {
         // A due time far ahead was computed by a clock that has been corrected since.
         let wait_s = rule.due_s.saturating_sub(now.secs);
         wait_s <= 0 || wait_s > 2 * period.max_len_s()
-    })
+    };
+    let due = Vec::from_iter(volume.rules.iter().map(|(period, rule)| (*period, *rule)).filter(is_due));
+    // Invariant 3.
+    let is_suspended = !due.is_empty()
+        && all_visible(state, root)?.iter().any(|info| info.uid == 0 && info.holds.iter().any(suspends));
+    Ok(if is_suspended { Vec::new() } else { due })
 }
 
 /// Takes the snapshots that are due, and deletes those that they replace.
 pub fn take_due(txn: &mut Txn<'_>, root: Ino) -> TxnResult<VolumeReply> {
     let Some(volume) = volume(txn, root)? else { return Ok(VolumeReply::Done) };
-    let due: Vec<(Period, Rule)> = due(&volume, txn.at).collect();
+    let due = due(txn, root, &volume, txn.at)?;
     if due.is_empty() {
         return Ok(VolumeReply::Done);
     }

@@ -4,9 +4,11 @@ use namespace::command::Op;
 use namespace::command::bricks::TruncationAck;
 use namespace::command::snapshots::SnapshotOp;
 use namespace::config::{
-    CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, REPLIES_PER_SESSION, RESERVED_SNAPSHOTS, SNAPSHOTS_PER_GUEST,
-    VOLUME_CHECK_LINKS,
+    CLONE_LAYERS, DEEP_LAYERS, DIFF_RECORDS, JOB_SNAPSHOT_AGE_S, REPLIES_PER_SESSION, RESERVED_SNAPSHOTS,
+    SNAPSHOTS_PER_GUEST, VOLUME_CHECK_LINKS,
 };
+use namespace::snapshots::replicated::job_snapshots;
+use namespace::snapshots::replicated::lifecycle::saved_keys;
 use namespace::store::keys;
 use namespace::store::volumes::deleted;
 use wire::id::{BrickId, Ino, SnapshotId};
@@ -450,6 +452,55 @@ fn schedule_takes_one_snapshot_an_interval_and_keeps_the_newest() {
     assert_eq!(at(&mut world, 480 * HOUR), "hourly-01-0500 hourly-21-0000 daily-21");
     assert_eq!(at(&mut world, 8 * HOUR), "hourly-21-0000 hourly-01-0800 daily-01");
     world.assert_consistent();
+}
+
+#[test]
+fn schedule_waits_for_the_run_of_a_mirror() {
+    let (mut world, volume) = World::with_volume();
+    let tag = name("mirror:a:receiving@3600");
+    let [of_root, _] = [0, 10].map(|uid| {
+        let new = NewSnapshot { uid, hold: Some(tag.clone()), ..manual(volume, &uid.to_string()) };
+        taken(volume, world.fs(manage(VolumeRequest::Take(new))))
+    });
+    world.manage(VolumeRequest::Schedule { volume, schedule: "daily=2".parse().unwrap() });
+    world.now += 1000;
+    let take_due = |world: &mut World| {
+        world.op(Op::Snapshots(Added(SnapshotOp::TakeDue(volume)))).unwrap();
+        names(world, volume)
+    };
+    assert_eq!(take_due(&mut world), "0 10");
+    let found = world.manage(VolumeRequest::Find { ino: volume });
+    assert!(matches!(found, VolumeReply::Volume(VolumeInfo { overdue_s: 0, .. })), "{found:?}");
+    world.manage(VolumeRequest::Release(of_root, tag));
+    assert_eq!(take_due(&mut world), "0 10 daily-1970-01-01");
+}
+
+#[test]
+fn snapshots_for_jobs_expire() {
+    let (mut world, volume) = World::with_volume();
+    let [old, held, _] = ["job-1", "job-2", "manual"].map(|text| world.snapshot(volume, text));
+    world.manage(VolumeRequest::Hold(held, name("audit")));
+    let now = Timestamp { secs: world.now + JOB_SNAPSHOT_AGE_S, nanos: 0 };
+    world.snapshot(volume, "job-3");
+    assert_eq!(job_snapshots::expired(world.store(), now).unwrap(), [old]);
+}
+
+#[test]
+fn changed_bytes_include_those_of_a_deleted_successor() {
+    let (mut world, volume) = World::with_volume();
+    let file = world.written_file(volume, "f", CHUNK);
+    let [_, second] = ["first", "second"].map(|text| world.snapshot(volume, text));
+    touch(&mut world, file);
+    world.snapshot(volume, "third");
+    let changed =
+        |world: &mut World| Vec::from_iter(snapshots(world, volume).iter().map(|info| info.changed_bytes));
+    assert_eq!(changed(&mut world), [0, CHUNK, 0]);
+    world.manage(VolumeRequest::Delete(second));
+    assert_eq!(changed(&mut world), [CHUNK, 0]);
+    let (ticket, _) = deleted(world.store()).unwrap()[0];
+    let keys = saved_keys(world.store(), second.id, &[], 100).unwrap();
+    world.op(Op::Snapshots(Added(SnapshotOp::Prune { ticket, keys }))).unwrap();
+    assert_eq!(changed(&mut world), [CHUNK, 0]);
 }
 
 #[test]
