@@ -154,7 +154,10 @@ mod tests {
         for code in all_codes() {
             all.update(&stripe(code, 20 << 10)[code.data.into()..].concat());
         }
-        assert_eq!(all.finalize().to_hex().as_str(), "GOLDEN_PARITY");
+        assert_eq!(
+            all.finalize().to_hex().as_str(),
+            "76a245f5e4f0624657b7cc663b2c5d49c59b72b5cc51203ef0767783fe6138c4"
+        );
     }
 
     #[test]
