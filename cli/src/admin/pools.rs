@@ -33,6 +33,7 @@ pub enum Command {
     Remove {
         /// The pool
         name: String,
+        /// The cluster
         #[command(flatten)]
         cluster: ClusterOptions,
     },
