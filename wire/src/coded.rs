@@ -225,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn padding_is_below_a_block_a_piece(data in 2..=MAX_DATA, size in 1..=MAX_FILE_BYTES, shift in 0..60) {
+        fn padding_is_below_a_block_a_piece(data in 2..=MAX_DATA, size in 1..=MAX_FILE_BYTES, shift in 0..60u32) {
             let size = (size >> shift).max(1);
             let layout = CodedLayout::new(Code { data, parity: 1 }, size, &GROUPS).unwrap();
             let pieces = layout.stripes() * u64::from(data);
