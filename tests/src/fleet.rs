@@ -21,6 +21,20 @@ pub const LIMIT: Duration = Duration::from_secs(90);
 /// Timeouts that keep tests short.
 pub const SHORT_TIMEOUTS: &str = "lock_timeout = '2s'\nhost_timeout = '5s'\nlost_after = '10s'\n";
 
+/// A script that prints `no jobs` once the queue is empty and the accounting file is complete.
+///
+/// A job leaves `qstat` when the master journals its end, and the master appends the job's line after that. `qacct` also
+/// reads the journal, so it knows how many lines are due.
+#[must_use]
+pub fn drained() -> String {
+    format!(
+        "jobs=$(brickyard qstat -u '*'); [ -z \"$jobs\" ] || {{ echo \"$jobs\"; exit; }}
+         due=$(brickyard qacct -j | grep ^jobnumber | wc -l)
+         lines=$(zcat -f {ROOT}/accounting* | grep -v '^#' | wc -l)
+         [ $lines -ge $due ] && echo no jobs || echo $lines of $due accounting lines"
+    )
+}
+
 /// A machine with a mount. Its master and its agent run once they are started.
 #[derive(Debug)]
 pub struct Node {
@@ -215,11 +229,9 @@ impl Fleet {
         text.lines().filter(|line| !line.starts_with('#')).map(parse).collect()
     }
 
-    /// Waits until the queue is empty.
+    /// Waits until the queue is empty and the accounting file is complete.
     pub fn drain(&self, node: usize) -> Result<()> {
-        self.nodes[node]
-            .until("jobs=$(brickyard qstat -u '*'); echo \"${jobs:-no jobs}\"", "no jobs")
-            .map(drop)
+        self.nodes[node].until(&drained(), "no jobs").map(drop)
     }
 
     /// Stops everything in order. Warnings are expected in these tests, and panics are not.

@@ -62,9 +62,9 @@ fn a_standby_replaces_a_master_that_steps_down_hangs_or_is_cut_off() -> Result<(
     ensure!(fleet.nodes[0].master.ended_with()? == 1);
     // The agent of that host has lost its session, and goes on.
     fleet.drain(1)?;
-    ensure!(
-        fleet.accounts(1)?.iter().map(|account| (account.job, account.succeeded)).eq([(1, true), (2, true)])
-    );
+    let accounts = fleet.accounts(1)?;
+    let ends = accounts.iter().map(|account| (account.job, account.succeeded));
+    ensure!(ends.eq([(1, true), (2, true)]), "{accounts:?}");
 
     fleet.nodes[1].master.stop()?;
     fleet.nodes[1].script("brickyard master status").run()?.exited_with(&[3])?;

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::fleet::{ROOT, WORK};
+use brickyard_tests::fleet::{ROOT, WORK, drained};
 use brickyard_tests::managed::{LIMIT, Managed};
 use brickyard_tests::{kernel, seed, still, wait};
 
@@ -114,7 +114,7 @@ impl Load {
     /// Stops it. Another mount must then have every file, and every job must have succeeded exactly once.
     pub fn finish(mut self, cluster: &Managed) -> Result<()> {
         self.stop(cluster)?;
-        cluster.until("server2", "jobs=$(brickyard qstat -u '*'); echo \"${jobs:-no jobs}\"", "no jobs")?;
+        cluster.until("server2", &drained(), "no jobs")?;
         let (machine, files) = (cluster.machine("server2")?, self.shared.files.load(Relaxed));
         let dir = machine.path(WORK);
         (0..files).try_for_each(|number| verify(&dir, number))?;
