@@ -1,6 +1,7 @@
 //! One cluster of one test: `brickyard up` in a directory of its own.
 
 use std::ffi::OsString;
+use std::io::ErrorKind;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -192,6 +193,18 @@ pub fn binary() -> Result<PathBuf> {
         path.display()
     );
     Ok(path)
+}
+
+/// Puts the binary under test at `path`, where other users can run it. The test must not change that file.
+///
+/// A hard link spares the copy of a large file, and lets all tests share its pages.
+pub fn link_binary(path: &Path) -> Result<()> {
+    let binary = binary()?.canonicalize()?;
+    let placed = match std::fs::hard_link(&binary, path) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => std::fs::copy(&binary, path).map(drop),
+        linked => linked,
+    };
+    placed.with_context(|| format!("cannot put the program at {}", path.display()))
 }
 
 /// A running (or stopped, or killed) cluster of this test.

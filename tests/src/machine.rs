@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal};
 
-use crate::cluster::binary;
+use crate::cluster::link_binary;
 use crate::hosts::Process;
 use crate::netns::Host;
 use crate::run::Run;
@@ -41,15 +41,20 @@ impl Machine {
     /// A machine on a host; what is in its `/srv/brickyard` lies in `dir`.
     pub fn new(name: &str, host: &Host, dir: &Path) -> Result<Machine> {
         std::fs::create_dir_all(dir.join("srv"))?;
-        let sbin = dir.join("sbin");
+        let (bin, sbin) = (dir.join("local-bin"), dir.join("sbin"));
+        std::fs::create_dir_all(&bin)?;
         std::fs::create_dir_all(&sbin)?;
+        // The overlay copies the program only if a test changes it.
+        link_binary(&bin.join("brickyard"))?;
         for helper in ["mount.brickyard", "mount.fuse.brickyard", "umount.fuse.brickyard"] {
             std::os::unix::fs::symlink("/usr/local/bin/brickyard", sbin.join(helper))?;
         }
         let script = format!(
             "set -e
              hostname {name}
-             mount -t tmpfs -o mode=755 none /usr/local/bin && cp {binary} /usr/local/bin/brickyard
+             mount -t tmpfs none /usr/local/bin
+             mkdir -m 755 /usr/local/bin/upper /usr/local/bin/work
+             mount -t overlay none -o lowerdir={bin},upperdir=/usr/local/bin/upper,workdir=/usr/local/bin/work /usr/local/bin
              mount -t overlay none -o lowerdir={sbin}:/usr/sbin /usr/sbin
              mkdir -p /run/mount
              for d in /srv /mnt /var/lib /var/log /run/mount; do mount -t tmpfs none $d; done
@@ -57,7 +62,7 @@ impl Machine {
              mount --bind {srv} /srv/brickyard
              echo made
              exec sleep infinity",
-            binary = binary()?.display(),
+            bin = bin.display(),
             sbin = sbin.display(),
             srv = dir.join("srv").display(),
         );

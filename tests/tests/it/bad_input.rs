@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::{Workshop, binary, mounts_below};
+use brickyard_tests::cluster::{Workshop, binary, link_binary, mounts_below};
 use brickyard_tests::run::{Done, NOBODY};
 use brickyard_tests::{Cluster, Options, Run, tree};
 
@@ -433,7 +433,7 @@ fn without_rights_it_says_so() -> Result<()> {
     }
     // Where a user without rights can run it.
     let program = workshop.path().join("brickyard");
-    std::fs::copy(binary()?, &program)?;
+    link_binary(&program)?;
     let run = Run::as_user(NOBODY, &program).arg("up").arg("--data").arg(&data).arg("--mount").arg(&mount);
     refused("no rights", &run.limit(LIMIT).run()?, &["root"])?;
     ensure!(mounts_below(&mount).is_empty());

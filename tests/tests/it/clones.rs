@@ -6,14 +6,14 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::cluster::binary;
+use brickyard_tests::cluster::link_binary;
 use brickyard_tests::run::{Done, NOBODY};
 use brickyard_tests::{Cluster, Options, Run, tree};
 
 /// A cluster with a shared mount, and a copy of the program that every user can run.
 fn start() -> Result<Cluster> {
     let cluster = Cluster::start(Options { more: vec!["--shared".into()], ..Options::default() })?;
-    fs::copy(binary()?, cluster.workshop().path().join("brickyard"))?;
+    link_binary(&cluster.workshop().path().join("brickyard"))?;
     Ok(cluster)
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::binary;
+use brickyard_tests::cluster::link_binary;
 use brickyard_tests::run::NOBODY;
 use brickyard_tests::{Cluster, Options, Run, sources, wait};
 
@@ -28,7 +28,7 @@ impl Lab {
     fn start_with(options: Options) -> Result<Self> {
         let cluster = Cluster::start(options)?;
         let bin = cluster.workshop().dir("bin")?;
-        std::fs::copy(binary()?, bin.join("brickyard"))?;
+        link_binary(&bin.join("brickyard"))?;
         for name in ["qsub", "qstat", "qdel", "qhold", "qrls", "qmod", "qacct"] {
             std::os::unix::fs::symlink("brickyard", bin.join(name))?;
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::cluster::binary;
+use brickyard_tests::cluster::{binary, link_binary};
 use brickyard_tests::run::{Done, NOBODY};
 use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, wait};
 
@@ -16,7 +16,7 @@ fn quota(cluster: &Cluster, args: &[&str], dir: &Path) -> Result<Done> {
     // Where others can run it, too.
     let program = cluster.workshop().path().join("brickyard");
     if !program.exists() {
-        std::fs::copy(binary()?, &program)?;
+        link_binary(&program)?;
     }
     Run::as_user(0, &program).arg("quota").args(args).arg(dir).cwd("/").run()
 }

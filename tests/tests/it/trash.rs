@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use brickyard_tests::cluster::binary;
+use brickyard_tests::cluster::link_binary;
 use brickyard_tests::run::{Done, NOBODY, need};
 use brickyard_tests::{Cluster, Options, Run, seed, tree, wait};
 
@@ -33,7 +33,7 @@ impl Kept {
 
     fn of(cluster: Cluster) -> Result<Self> {
         let program = cluster.workshop().path().join("brickyard");
-        std::fs::copy(binary()?, &program)?;
+        link_binary(&program)?;
         let top = cluster.dir("top")?;
         let kept = Self { cluster, program, top };
         kept.trash(0, &["keep", "--for", "30d", "--min-age", "0s"], &kept.top)?.success()?;
