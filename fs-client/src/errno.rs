@@ -34,6 +34,7 @@ impl Error {
             | Error::LockLost
             | Error::SessionOver
             | Error::ChainChanged
+            | Error::LayersChanged
             | Error::Overtaken
             | Error::InDoubt
             | Error::Stopping => Errno::IO,
@@ -73,6 +74,7 @@ fn of_rule(rule: FsError) -> Errno {
         FsError::Deadlock => Errno::DEADLK,
         FsError::QuotaExceeded => Errno::DQUOT,
         FsError::TextBusy => Errno::TXTBSY,
+        FsError::CrossesVolume(_) => Errno::XDEV,
     }
 }
 

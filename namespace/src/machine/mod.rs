@@ -18,8 +18,9 @@
 
 pub mod adoption;
 mod dispatch;
+mod replies;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use wire::id::{CallSeq, ClusterId, SessionId};
@@ -29,23 +30,16 @@ use wire::status::Status;
 
 use crate::bricks::replicated::{map_history, truncations};
 use crate::coherence::replicated::delegations;
-use crate::command::{Answer, Applied, Command, LogIndex};
-use crate::config::REPLIES_PER_SESSION;
+use crate::command::{Answer, Applied, Command, LogIndex, Op};
 use crate::error::Error;
 use crate::machine::dispatch::run;
+use crate::machine::replies::ReplyWindow;
 use crate::store::maps::{decode_map, encode_map};
 use crate::store::records::{Counters, DelegationHolders, Trashes, decode, encode};
 use crate::store::{Pair, Read, Write, keys};
 use crate::tree::replicated::mkfs::{MkfsOptions, create};
-use crate::tree::replicated::{journal, trash, usage, usage_recount};
+use crate::tree::replicated::{history, journal, trash, usage, usage_recount};
 use crate::txn::{Txn, TxnError, load};
-
-/// The replies that are stored for one session's retries.
-#[derive(Debug, Default)]
-struct ReplyWindow {
-    below: CallSeq,
-    answers: BTreeMap<CallSeq, Answer>,
-}
 
 /// The state machine, with the parts of the state that every command needs in memory.
 pub struct Machine<S> {
@@ -193,7 +187,7 @@ impl<S: Write> Machine<S> {
                 // The network delayed a duplicate. Its caller already has the reply.
                 return Ok(Err(Status::Malformed));
             }
-            if window.answers.len() >= REPLIES_PER_SESSION {
+            if !window.admits(caller.seq, &command.op, txn.map.version()) {
                 return Ok(Err(Status::Busy));
             }
         }
@@ -204,6 +198,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| {
                 delegations::reject_conflicts(txn, &delegations, session, &command.op).map(|()| outcome)
             })
+            .and_then(|outcome| history::follow(txn).map(|()| outcome))
             .and_then(|outcome| truncations::pass_to_new_replicas(txn, &before).map(|()| outcome))
             .and_then(|outcome| usage::update(txn, &command.op).map(|()| outcome))
             .and_then(|outcome| usage::mark_if_full(txn, &command.op, outcome));
@@ -218,6 +213,13 @@ impl<S: Write> Machine<S> {
             Err(TxnError::Status(status)) => {
                 txn.revert(savepoint);
                 Err(status)
+            }
+            // An invalid record fails only these commands, and not the machine. `check` reports it.
+            Err(TxnError::Store(Error::Corrupt { .. }))
+                if matches!(command.op, Op::Snapshots(_) | Op::Layers(_) | Op::Repair(_)) =>
+            {
+                txn.revert(savepoint);
+                Err(Status::Malformed)
             }
             Err(TxnError::Store(error)) => return Err(error),
         };

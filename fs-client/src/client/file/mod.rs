@@ -4,9 +4,12 @@
 //! |---|---|
 //! | `inode`, `table`, `handle` | the state of an inode, the set of inodes, and open files |
 //! | `leasing` | acquires and releases write leases, and answers recalls |
+//! | `creations` | the requests in flight that may bring the write lease of a new file |
 //! | `send`, `commit`, `flush`, `inline` | take writes to the bricks and the namespace |
 //! | `window`, `elastic` | limit the bytes that are dirty or in flight, by the measured rate |
 //! | `current` | makes sure that a read sees the writes of other clients |
+//! | `layers` | renews a file's list of layers, and reads and writes through it |
+//! | `shares`, `merges` | make chunks share blocks durably: for clones, and for the merges that the leader assigns |
 //! | `events`, `ticker` | react to the namespace and to time |
 //! | `locks`, `guards` | locks, and the operations that depend on them |
 //! | `backlog` | closed files whose data is not sent yet |
@@ -17,6 +20,7 @@
 
 mod backlog;
 mod commit;
+mod creations;
 mod current;
 mod elastic;
 mod events;
@@ -25,11 +29,14 @@ mod guards;
 mod handle;
 mod inline;
 mod inode;
+mod layers;
 mod leasing;
 mod locks;
+mod merges;
 mod pages;
 mod saved;
 mod send;
+mod shares;
 mod table;
 mod ticker;
 mod window;
@@ -38,13 +45,14 @@ use std::collections::HashSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tokio::sync::{Notify, RwLock, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use wire::id::{DataVersion, Ino};
 
 pub(crate) use current::{Content, Progress};
 pub(crate) use handle::ContentToken;
 pub use handle::{File, OpenOptions, SyncMode};
 pub(crate) use inode::{Inode, State};
+pub(crate) use layers::FileChunks;
 pub(crate) use leasing::Turn;
 pub use locks::Lock;
 pub(crate) use pages::PAGE_BYTES;
@@ -65,12 +73,12 @@ pub(crate) struct Files {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) table: table::Table,
     pub(crate) locks: locks::Locks,
+    pub(crate) merges: merges::Merges,
     backlog: backlog::Backlog,
     guards: guards::Guards,
     /// The number of the last handle.
     handles: AtomicU64,
-    /// A create shares this from its request until its lease is recorded.
-    pub(crate) creating: RwLock<()>,
+    pub(crate) creations: creations::Creations,
     /// The recalls that are being answered.
     recalls: Mutex<HashSet<(Ino, DataVersion)>>,
     /// Asks the mount to call [`Inode::end_append`].
@@ -99,10 +107,11 @@ impl Files {
             namespace: Namespace::new(rpc.clone()),
             table: table::Table::default(),
             locks: locks::Locks::default(),
+            merges: merges::Merges::default(),
             backlog: backlog::Backlog::default(),
             guards: guards::Guards::default(),
             handles: AtomicU64::new(0),
-            creating: RwLock::default(),
+            creations: creations::Creations::default(),
             recalls: Mutex::default(),
             report_end_of_write: OnceLock::new(),
             window: window::Window::new(config.window_bytes, config.max_growth),

@@ -150,6 +150,7 @@ impl Inode {
             // These belong to caches.
             version: _,
             harmless_xattrs: _,
+            layers_confirmed: _,
         } = &*self.state();
         if *handles == 0 && !failures.is_unreported {
             return Ok(None);
@@ -240,7 +241,8 @@ impl Files {
             namespace: _,
             // Rule 1.
             backlog: _,
-            creating: _,
+            merges: _,
+            creations: _,
             recalls: _,
             report_end_of_write: _,
             window: _,

@@ -5,6 +5,8 @@
 //!
 //! 1. The namespace learns of an open file no later than of the release of its write lease, or of this client's own
 //!    `unlink`. Either could otherwise free the file (`the_namespace_knows_what_is_open`).
+//! 2. The release of a lease stays queued while an abandoned write of its file may still take effect
+//!    (`lease_is_kept_until_a_failed_write_is_cancelled`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -15,6 +17,7 @@ use wire::id::{DataVersion, Ino};
 use wire::meta::{Access, FsRequest, LeaseRequest, MAX_LEASE_BATCH};
 
 use super::Namespace;
+use crate::client::rpc::is_virtual;
 use crate::error::Error;
 use crate::locked;
 
@@ -67,6 +70,10 @@ impl Notices {
     }
 
     fn change(&self, key: Key, change: impl FnOnce(&mut Open)) {
+        // No open file keeps a snapshot.
+        if is_virtual(key.0) {
+            return;
+        }
         let mut state = locked(&self.state);
         let open = state.open.entry(key).or_default();
         change(open);
@@ -128,6 +135,15 @@ impl Notices {
 }
 
 impl State {
+    /// The releases that can be sent (rule 2).
+    fn take_released(&mut self, is_held: impl Fn(Ino) -> bool) -> Vec<(Ino, DataVersion)> {
+        let free = self.released.extract_if(.., |(ino, _)| !is_held(*ino)).collect();
+        // The leader repeats its recalls, and each one queues the grant again.
+        self.released.sort_unstable();
+        self.released.dedup();
+        free
+    }
+
     /// The next batch: files that are open, and files that are closed.
     fn take_changes(&mut self) -> (Vec<Key>, Vec<Key>) {
         let (mut opened, mut closed) = (Vec::new(), Vec::new());
@@ -179,7 +195,7 @@ impl Namespace {
 
     /// Sends all notices now.
     pub(crate) async fn send_notices(&self) -> Result<(), Error> {
-        let released = std::mem::take(&mut locked(&self.notices.state).released);
+        let released = locked(&self.notices.state).take_released(|ino| self.rpc.abandoned.has(ino));
         let mut batch = Batch { notices: &self.notices, changed: Vec::new(), released };
         self.send_opens().await?;
         while !batch.released.is_empty() {
@@ -192,9 +208,11 @@ impl Namespace {
     }
 
     pub(super) async fn keep_sending_notices(self: Arc<Self>) {
+        let mut abandoned = self.rpc.abandoned.changes();
         loop {
             tokio::select! {
                 () = self.notices.pending.notified() => {}
+                Ok(()) = abandoned.changed() => {}
                 () = self.rpc.stopped() => return,
             }
             if !self.rpc.sleep_unless_stopping(self.rpc.config.closes_every).await {

@@ -1,27 +1,31 @@
 //! Cross-checks all records of one snapshot: entries, inodes, listings, back links, link counts, directory sizes,
-//! orphans, extended attributes, writers, counters and the map.
+//! orphans, extended attributes, writers, layers, snapshots, counters and the map.
 //!
 //! 1. The scan describes each problem in words. It adds an [`Inconsistency`] if [`crate::fsck::replicated`] may repair the
 //!    problem, and never adds one without a problem (`each_inconsistency_is_repaired`).
 //! 2. An unreadable record is a problem of its own. Nothing that depends on it is reported or repaired
 //!    (`unreadable_record_is_left_alone`).
 //! 3. Two servers with the same state report the same problems in the same order.
-//! 4. The scan's memory grows with the damage and with the number of users, but not with the number of files. `entries`
+//! 4. The scan's memory grows with the damage and with the numbers of users and snapshots, but not with the number of files. `entries`
 //!    reads the entries one by one, and `inodes` reads the inodes in pages (`page_size_does_not_change_the_scan`).
 
 mod entries;
 mod inodes;
+mod layers;
 mod names;
 mod numbers;
 mod sessions;
+mod snapshots;
 mod sums;
 mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use wire::id::Ino;
+use wire::version::Added;
 
 use crate::command::inconsistency::Inconsistency;
 use crate::config::{CHECK_INCONSISTENCIES, CHECK_PAGE, CHECK_PROBLEMS};
@@ -74,6 +78,28 @@ impl Report {
         }
     }
 
+    /// Reports a problem of the record with this key unless `holds`. The repair adds what derives from that record.
+    fn check_index(&mut self, holds: bool, key: &[u8], problem: impl FnOnce() -> String) {
+        self.check_repairable(holds, || {
+            (problem(), Inconsistency::MissingIndex(Added(Bytes::copy_from_slice(key))))
+        });
+    }
+
+    /// Reports the record with this key as a leftover unless `holds`.
+    fn check_needed(&mut self, holds: bool, key: &[u8], problem: impl FnOnce() -> String) {
+        self.check_repairable(holds, || {
+            (problem(), Inconsistency::Leftover(Added(Bytes::copy_from_slice(key))))
+        });
+    }
+
+    /// Adds a report of leftovers. Any other problem may be the loss of the record that needs them, so they stay then.
+    fn add_leftovers(&mut self, leftovers: Report) {
+        if self.problems.is_empty() {
+            self.inconsistencies.extend(leftovers.inconsistencies);
+        }
+        leftovers.problems.into_iter().for_each(|problem| self.add_problem(problem));
+    }
+
     /// The number of repairable inconsistencies.
     pub fn repairable(&self) -> u64 {
         self.inconsistencies.values().map(|flaws| flaws.len() as u64).sum()
@@ -116,6 +142,11 @@ pub fn verify_in_pages(state: &dyn Read, page: usize) -> Result<Report, Error> {
         // The usage derives from the other records, so it can be checked only if those are consistent.
         sums.report(state, &mut report)?;
     }
+    // These come last, because some of their problems have no repair, and must not keep the usage from being checked.
+    let mut leftovers = Report::default();
+    layers::check(state, &mut report, &mut leftovers)?;
+    snapshots::check(state, &mut report, &mut leftovers)?;
+    report.add_leftovers(leftovers);
     Ok(report)
 }
 
