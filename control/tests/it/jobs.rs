@@ -823,9 +823,11 @@ fn the_agent_leaves_no_zombies() {
             .map(|entry| entry.file_name().to_string_lossy().into_owned())
             .collect()
     };
-    let [server] = &children(&c.agent.as_ref().unwrap().id().to_string())[..] else {
-        panic!("the server of shepherds is not the agent's only child");
-    };
+    // A new agent also runs QEMU, to learn what the host can virtualize.
+    let agent = c.agent.as_ref().unwrap().id().to_string();
+    let [server] = &eventually("the server of shepherds is the agent's only child", || {
+        <[String; 1]>::try_from(children(&agent)).ok()
+    });
     eventually("the server has no child", || children(server).is_empty().then_some(()));
     // The agent replaces a server that has died.
     c.ok(&format!("kill -KILL {server}"));
