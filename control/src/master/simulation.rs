@@ -183,6 +183,8 @@ impl Shepherds {
         let disk = Disk::default();
         let killed = dir.join("kill").exists();
         let task = (key.job, key.task);
+        // A replay recognises an accounting line by its text, and all runs here fall into about one second.
+        let own_ms = now_ms() + 10_000 * i64::from(key.run);
         match life {
             JobState::Fresh => {
                 if spool::read_exit(&dir).unwrap().is_some() || spool::read_started(&dir).unwrap().is_some() {
@@ -194,7 +196,7 @@ impl Shepherds {
                 } else if !self.healed && rng.u64(..12) == 0 {
                     self.live.remove(&key);
                 } else {
-                    spool::write_started(&disk, &dir, now_ms(), false).unwrap();
+                    spool::write_started(&disk, &dir, own_ms, false).unwrap();
                     let times = self.started.entry(key).or_default();
                     *times += 1;
                     assert_eq!(*times, 1, "{key} was started twice");
@@ -225,8 +227,8 @@ impl Shepherds {
                     if self.healed || key.run > 3 { &[0] } else { &[0, 0, 0, 0, 1, 99, 100] };
                 let status = if killed { 137 } else { statuses[rng.usize(..statuses.len())] };
                 let exit = Exit {
-                    started_ms: Some(now_ms()),
-                    ended_ms: now_ms(),
+                    started_ms: Some(own_ms),
+                    ended_ms: own_ms,
                     exit_status: status,
                     ..Exit::default()
                 };
@@ -609,6 +611,14 @@ impl World {
             let task = (key.job.0, key.task.0);
             if lines.get(&task) > runs.get(&task) {
                 *runs.entry(task).or_default() += 1;
+            }
+        }
+        // The runs that have lost their start time can still have equal lines, of which a replay writes only one.
+        for (task, count) in &mut runs {
+            let hits = self.shepherds.hit.iter().filter(|key| (key.job.0, key.task.0) == *task).count();
+            let found = lines.get(task).copied().unwrap_or(0);
+            if found < *count && ((*count - found) as usize) < hits {
+                *count = found;
             }
         }
         assert_eq!(lines, runs, "accounting lines and runs disagree");

@@ -182,24 +182,28 @@ fn fallocate_counts_each_byte_once_and_zeroing_reserves() -> Result<()> {
     cluster.finish()
 }
 
-/// Each clone is more than half a step, and all destinations exist before the first one is counted.
+/// All destinations exist before the first clone is counted. The namespace checks a large clone before it makes it.
 #[test]
 fn parallel_clones_exceed_a_quota_by_one_step() -> Result<()> {
-    const BYTES: u64 = 130 * MIB;
+    const LARGE: u64 = 130 * MIB;
+    /// Such clones share blocks instead of layers. Four of them fit into a step.
+    const SMALL: u64 = 60 * MIB;
     let cluster = Cluster::start(Options { bricks: Some(1), replicas: Some(1), ..Options::default() })?;
     let (dir, source) = (cluster.dir("limited")?, cluster.mount().join("source"));
-    std::fs::write(&source, vec![1; BYTES as usize])?;
+    std::fs::write(&source, vec![1; LARGE as usize])?;
     let source = std::fs::File::open(source)?;
     source.sync_all()?;
     quota(&cluster, &["set", "--size", "1M"], &dir)?.success()?;
-    let clones = (0..4).map(|number| std::fs::File::create(dir.join(number.to_string())));
-    let clone = |to: std::fs::File| {
-        let source = &source;
-        move || Ok(rustix::fs::copy_file_range(source, Some(&mut 0), &to, Some(&mut 0), BYTES as usize))
-    };
-    let results = wait::together(clones.map(|to| to.map(clone)).collect::<Result<Vec<_>, _>>()?)?;
-    let refused = results.iter().filter(|result| **result == Err(rustix::io::Errno::DQUOT)).count();
-    ensure!(refused == 3 && used(&cluster, &dir)?.0 == BYTES, "{results:?}");
+    for (bytes, allowed) in [(LARGE, 0..=0), (SMALL, 1..=4)] {
+        let clones = (0..8).map(|number| std::fs::File::create(dir.join(format!("{bytes}-{number}"))));
+        let clone = |to: std::fs::File| {
+            let source = &source;
+            move || Ok(rustix::fs::copy_file_range(source, Some(&mut 0), &to, Some(&mut 0), bytes as usize))
+        };
+        let results = wait::together(clones.map(|to| to.map(clone)).collect::<Result<Vec<_>, _>>()?)?;
+        let made = results.iter().filter(|result| **result != Err(rustix::io::Errno::DQUOT)).count() as u64;
+        ensure!(allowed.contains(&made) && used(&cluster, &dir)?.0 == made * bytes, "{results:?}");
+    }
     drop(source);
     cluster.finish()
 }
