@@ -1,7 +1,7 @@
 //! `brickyard brick`: validates the brick directories, joins the cluster and formats new bricks before serving them.
 
 mod serve;
-mod worker;
+pub mod worker;
 
 use std::process::ExitCode;
 use std::sync::Arc;

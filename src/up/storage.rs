@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -29,6 +30,7 @@ use wire::net::{CallError, Endpoint, Net, Role};
 use wire::status::Status;
 
 use super::credentials::Credentials;
+use crate::roles::brick::worker::OnDemand;
 
 /// The longest wait for every chain to be served. A brick is marked dead 2.5 s after its last heartbeat, and compares
 /// its chunks with its peers before it serves.
@@ -51,6 +53,8 @@ pub struct Storage {
     data_dir: UpDir,
     namespace: namespace::Running,
     bricks: Vec<brick_server::Running>,
+    /// One worker serves all bricks.
+    worker: Option<OnDemand>,
     client: Client,
     mount: Mount,
 }
@@ -99,7 +103,7 @@ impl Storage {
                 State::Creating => None,
             };
             let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&data_dir, &known.map))?;
-            let mut configs = Vec::new();
+            let (mut configs, worker_wanted) = (Vec::new(), Arc::default());
             for number in 0..data_dir.identity.bricks {
                 let dir = data_dir.brick(number);
                 if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
@@ -132,8 +136,10 @@ impl Storage {
                 );
                 // They stop together, and the namespace right after them.
                 config.farewell = false;
+                config.worker_wanted = Arc::clone(&worker_wanted);
                 configs.push(config);
             }
+            let first_brick = configs.first().cloned();
             starting.start_bricks(configs, &brick_net).await?;
             add_bricks(&admin, &namespaces[0], &starting.bricks, &data_dir).await?;
             data_dir.set_ready()?;
@@ -156,12 +162,12 @@ impl Storage {
                 ..MountConfig::default()
             };
             let mount = Mount::start(client.clone(), &options.mount, mount_config).await?;
-            anyhow::Ok((client, mount))
+            anyhow::Ok((first_brick.map(|brick| OnDemand::start(brick, brick_net)), client, mount))
         }
         .await;
         match (started, starting.namespace.take()) {
-            (Ok((client, mount)), Some(namespace)) => {
-                Ok(Storage { data_dir, namespace, bricks: starting.bricks, client, mount })
+            (Ok((worker, client, mount)), Some(namespace)) => {
+                Ok(Storage { data_dir, namespace, bricks: starting.bricks, worker, client, mount })
             }
             (Err(error), namespace) => {
                 starting.namespace = namespace;
@@ -206,6 +212,9 @@ impl Storage {
             tracing::info!(%error, "not everything is written yet");
         }
         let closed = self.client.shutdown_within(FLUSH_LIMIT).await.context("stopped with data unwritten");
+        if let Some(worker) = self.worker {
+            worker.stop().await;
+        }
         self.namespace.expect_bricks_to_stop();
         let committed = stop_bricks(self.bricks).await;
         self.namespace.stop().await;

@@ -100,8 +100,8 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
     let admin = Admin::over(net.clone(), prepared.credential.namespaces().to_vec())?;
     renewal::follow(net.clone(), prepared.brick_dirs.iter().map(BrickDir::credential_file).collect())?;
     let configs: Vec<_> = prepared.bricks().map(|(brick, dir)| prepared.config(dir, brick)).collect();
-    let mut worker =
-        worker::OnDemand::new(configs.first().context("no directory has a brick")?.clone(), net.clone());
+    let worker =
+        worker::OnDemand::start(configs.first().context("no directory has a brick")?.clone(), net.clone());
     let (running, refused) = tokio::select! {
         started = brick_server::start_all(configs, net.clone()) => started?,
         // Opening a hung disk never returns.
@@ -122,7 +122,6 @@ pub async fn serve(prepared: Prepared, exporter: Exporter, mut stop: StopSignals
     let outcome = tokio::select! {
         outcome = ready => outcome,
         never = waiting => never,
-        never = worker.run() => match never {},
         never = set.report_unusable(&admin) => match never {},
         () = exporter.serve("brick", || exporter::bricks(&set.running, &net)) => Ok(ExitCode::SUCCESS),
         () = stop.received() => Ok(ExitCode::SUCCESS),
