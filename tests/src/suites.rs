@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::run::Run;
+use crate::run::{Group, Run};
 
 /// What pjdfstest found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -56,6 +56,12 @@ pub fn fsx(dir: &Path, operations: u64, seed: u64) -> Result<()> {
     let run = Run::new(own_file("suites/fsx.sh")).arg(dir).arg(operations.to_string()).arg(seed.to_string());
     run.limit(Duration::from_secs(500).max(Duration::from_millis(25 * operations))).ok()?;
     Ok(())
+}
+
+/// Starts an fsx that ends only when it fails. `local` is a directory for its output, `fsx.log`, and its temporary files.
+pub fn start_fsx(dir: &Path, local: &Path, seed: u64) -> Result<Group> {
+    let run = Run::sh(r#"exec "$0" "$@" >"$TMPDIR/fsx.log" 2>&1"#).env("TMPDIR", local);
+    run.arg(own_file("suites/fsx.sh")).arg(dir).arg(u32::MAX.to_string()).arg(seed.to_string()).start()
 }
 
 /// The tests of pjdfstest that `docs/semantics.md` lists as failing: the first column of its table.

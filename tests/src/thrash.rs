@@ -75,6 +75,12 @@ pub struct Report {
     pub promises_kept: u64,
     /// Those of them that were erasure-coded.
     pub promises_coded: u64,
+    /// Those that were coded when the faults began, and when they ended.
+    pub coded_during_faults: [u64; 2],
+    /// Chains of fragments that were lost with a disk and rebuilt.
+    pub chains_rebuilt: u64,
+    /// Snapshots taken.
+    pub snapshots_taken: u64,
     /// Longest time from a fault's end until every chain had all copies.
     pub longest_heal: Duration,
 }
@@ -86,6 +92,8 @@ struct Scene {
     dir: PathBuf,
     /// Its snapshots, oldest first.
     snapshots: Mutex<VecDeque<Snapshot>>,
+    snapshots_taken: AtomicU64,
+    has_classes: bool,
     stop: AtomicBool,
     /// A disk is full, or was a moment ago.
     tight: AtomicBool,
@@ -259,13 +267,14 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
     let scene = Arc::new(Scene {
         dir: snapshots::new_volume(cluster.mountpoint(), "thrash")?,
         snapshots: Mutex::default(),
+        snapshots_taken: AtomicU64::new(0),
+        has_classes: !without.iter().any(|kind| kind == CLASSES),
         stop: AtomicBool::new(false),
         tight: AtomicBool::new(false),
         times_tight: AtomicU64::new(0),
         out_of_space: AtomicU64::new(0),
     });
-    let has_classes = !without.iter().any(|kind| kind == CLASSES);
-    if has_classes {
+    if scene.has_classes {
         cluster.each(&[ARCHIVE, CLASS])?;
         cluster.json("class set aging", Some(&scene.dir))?;
     }
@@ -285,7 +294,8 @@ pub fn run(duration: Duration, seed: u64, replicas: u32, without: &[String]) -> 
         return Err(error.context(format!("thrash with seed {seed}; the check says: {checked}")));
     }
     report.out_of_space = scene.out_of_space.load(Ordering::Relaxed);
-    if has_classes {
+    report.snapshots_taken = scene.snapshots_taken.load(Ordering::Relaxed);
+    if scene.has_classes {
         report.promises_coded = convert_the_rest(&cluster, &scene.dir)
             .with_context(|| format!("converting after thrash with seed {seed}"))?;
     }
@@ -481,6 +491,7 @@ fn snapshot_round(scene: &Scene, promises: &Promises, round: u64) -> Result<()> 
     let has_space = space.f_bavail > space.f_blocks / 2;
     if snapshots.back().is_none_or(|newest| has_space && newest.taken_at.elapsed() >= SNAPSHOT_EVERY) {
         snapshots.push_back(Snapshot::take(&scene.dir, round.to_string(), promises)?);
+        scene.snapshots_taken.fetch_add(1, Ordering::Relaxed);
     }
     snapshots.iter().try_for_each(Snapshot::check)?;
     if snapshots.len() > SNAPSHOTS
@@ -524,6 +535,11 @@ fn fight(
             |program: &Program| program.rounds.load(Ordering::Relaxed) > 0 || program.thread.is_finished();
         Ok(programs.iter().all(done))
     })?;
+    if scene.has_classes {
+        report.coded_during_faults[0] = wait::until("a file is coded", HEAL_LIMIT, || {
+            Ok(Some(coded_promises(cluster, &scene.dir)?).filter(|count| *count > 0))
+        })?;
+    }
     let begun = Instant::now();
     // Blocks are flipped on one brick only: the same block on both copies would be lost rightly. So would a flipped
     // block whose other copy is on a replaced disk.
@@ -539,10 +555,16 @@ fn fight(
             // In a short run the long stop would be all there is.
             order.retain(|kind| *kind != "stopped 30 s" || duration >= Duration::from_secs(150));
         }
-        let kind = order.remove(rng.below(order.len() as u64) as usize);
+        // Even the shortest run has a rebuild.
+        let is_last_chance = scene.has_classes && report.faults.values().sum::<u64>() + 1 == LEAST_FAULTS;
+        let rebuild = order.iter().position(|kind| is_last_chance && *kind == "replaced disk");
+        let kind = order.remove(rebuild.unwrap_or_else(|| rng.below(order.len() as u64) as usize));
         let is_rotten = ["flipped blocks", "replaced disk"].contains(&kind);
         let brick = if is_rotten { rotten } else { rng.below(BRICKS as u64) as usize };
         eprintln!("thrash: {:>4} s: {kind}: brick {brick}", begun.elapsed().as_secs());
+        if kind == "replaced disk" {
+            report.chains_rebuilt += fragment_chains(cluster, brick)?;
+        }
         inflict(cluster, scene, kind, brick, &mut rng).with_context(|| format!("{kind}, brick {brick}"))?;
         *report.faults.entry(kind).or_default() += 1;
         let healing = Instant::now();
@@ -550,7 +572,23 @@ fn fight(
         report.longest_heal = report.longest_heal.max(healing.elapsed());
         scene.tight.store(false, Ordering::Relaxed);
     }
+    if scene.has_classes {
+        report.coded_during_faults[1] = coded_promises(cluster, &scene.dir)?;
+    }
     Ok(())
+}
+
+/// The number of promises that are erasure-coded.
+fn coded_promises(cluster: &HostCluster, volume: &Path) -> Result<u64> {
+    Ok(cluster.files_by_pool(&volume.join("promises"))?.get("archive").copied().unwrap_or(0))
+}
+
+/// The number of a brick's chains in the coded pool.
+fn fragment_chains(cluster: &HostCluster, brick: usize) -> Result<u64> {
+    let status = cluster.status()?;
+    let chains = status["chains"].as_array().context("no chains")?.iter();
+    Ok(chains.filter(|chain| chain["pool"] == "archive" && chain["members"][0]["brick"] == brick).count()
+        as u64)
 }
 
 /// Time that a fault lasts: the one thing that is simply waited for.
@@ -682,7 +720,7 @@ fn flip(dir: &Path, rng: &mut Rng) -> Result<()> {
 fn convert_the_rest(cluster: &HostCluster, volume: &Path) -> Result<u64> {
     cluster.wait_whole(HEAL_LIMIT)?;
     cluster.json("class apply --cold", Some(volume))?;
-    Ok(cluster.files_by_pool(&volume.join("promises"))?.get("archive").copied().unwrap_or(0))
+    coded_promises(cluster, volume)
 }
 
 fn aftermath(

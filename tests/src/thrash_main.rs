@@ -39,7 +39,13 @@ fn run() -> Result<()> {
     }
     println!("  {:>5} rounds ended by a full disk", report.out_of_space);
     println!("  {:>5} fsynced files compared at the end", report.promises_kept);
-    println!("  {:>5} of them erasure-coded", report.promises_coded);
+    let [before, after] = report.coded_during_faults;
+    println!(
+        "  {:>5} of them erasure-coded ({before} before the faults, {after} after them)",
+        report.promises_coded
+    );
+    println!("  {:>5} chains of fragments rebuilt", report.chains_rebuilt);
+    println!("  {:>5} snapshots taken", report.snapshots_taken);
     println!("  longest wait for all copies after a fault: {:.1} s", report.longest_heal.as_secs_f64());
     Ok(())
 }

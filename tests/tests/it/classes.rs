@@ -1,4 +1,4 @@
-//! Pools and storage classes in one cluster of `brickyard up`.
+//! Pools and storage classes in one cluster of `brickyard up`, which the commands of `docs/admin/classes.md` set up.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -6,8 +6,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::classes::Administered;
+use brickyard_tests::cluster::binary;
+use brickyard_tests::page::{Step, steps};
 use brickyard_tests::{Cluster, Options, Run, seed, status, uncached, wait};
 use serde_json::{Value, json};
 
@@ -52,17 +54,17 @@ struct Story {
 
 impl Story {
     fn start() -> Result<Story> {
-        let more = ["--disk-classes", "ssd,ssd,ssd,hdd,hdd,hdd"].map(Into::into).into();
-        let cluster = Cluster::start(Options { more, ..Options::default() })?;
-        cluster.each(&[
-            "pool create single --copies 1 --disks ssd",
-            "pool create triple --copies 3 --disks ssd",
-            "pool create archive --code 4+2",
-            "class create scratch --pool single",
-            "class create home --pool triple --cold archive --after 30d",
-        ])?;
-        let scratch = cluster.class_dir(cluster.mount(), "scratch")?;
-        let home = cluster.class_dir(cluster.mount(), "home")?;
+        let more = ["--disk-classes", "ssd,ssd,ssd,hdd,hdd,hdd,hdd,hdd,hdd"].map(Into::into).into();
+        let cluster = Cluster::start(Options { bricks: Some(9), more, ..Options::default() })?;
+        ensure!(cluster.json("pool set default --disks hdd", None)?["bricks"] == 6);
+        for step in steps("admin/classes.md")? {
+            let Step::Run(_, line) = step else { bail!("not expected on this page: {step:?}") };
+            let line = line.replace("/mnt/brickyard", "\"$MOUNT\"");
+            let script = format!("brickyard() {{ \"$PROGRAM\" \"$@\" --data \"$DATA\"; }}; {line}");
+            let run = Run::sh(&script).env("PROGRAM", binary()?).env("DATA", cluster.data());
+            run.env("MOUNT", cluster.mount()).ok()?;
+        }
+        let [scratch, home] = ["scratch", "home"].map(|name| cluster.mount().join(name));
         wait_healthy(&cluster)?;
         Ok(Story { cluster, scratch, home })
     }
@@ -70,10 +72,10 @@ impl Story {
     fn impossible_changes_are_refused(&self) -> Result<()> {
         let Story { cluster, home, .. } = self;
         for (line, reason) in [
-            ("pool create wide --code 8+3", "needs 11 bricks, and would have 6"),
+            ("pool create wide --code 8+3", "needs 11 bricks, and would have 9"),
             (
-                "pool create wide --code 2+2 --disks hdd",
-                "needs 4 bricks of the disk class hdd, and would have 3",
+                "pool create wide --code 2+2 --disks ssd",
+                "needs 4 bricks of the disk class ssd, and would have 3",
             ),
             ("pool create wide --code 17+2", "17+2 is too wide"),
             ("pool create wide --copies 4", "1 to 3 copies"),
@@ -81,7 +83,7 @@ impl Story {
             ("pool remove archive", "in use by the class home"),
             ("class create cold --pool archive", "takes only cold data"),
             ("class remove home", "is set on directories"),
-            ("brick set-class hdd 0", "the pool triple needs 3 bricks"),
+            ("brick set-class hdd 0", "the pool fast needs 3 bricks"),
         ] {
             refused(cluster.run(line)?, reason).context(line)?;
         }
@@ -95,13 +97,10 @@ impl Story {
         let pools = shown["pools"].as_array().context("no pools")?;
         let tolerances =
             Value::from_iter(pools.iter().map(|pool| json!([pool["name"], pool["survives_disks"]])));
-        ensure!(
-            tolerances == json!([["default", 1], ["single", 0], ["triple", 2], ["archive", 2]]),
-            "{shown}"
-        );
+        ensure!(tolerances == json!([["default", 1], ["single", 0], ["fast", 2], ["archive", 2]]), "{shown}");
         let listed = cluster.json("class list", None)?;
         let expected = json!({
-            "name": "home", "pool": "triple", "cold": "archive", "after_s": 30 * 86_400, "directories": ["/home"],
+            "name": "home", "pool": "fast", "cold": "archive", "after_s": 30 * 86_400, "directories": ["/home"],
         });
         ensure!(listed["classes"].as_array().is_some_and(|all| all.contains(&expected)), "{listed}");
         let line = cluster.run("health storage")?.run()?.text();
@@ -122,10 +121,10 @@ impl Story {
         ensure!(cluster.files_by_pool(scratch)? == in_pools([("single", 3)]));
         Run::new("cp").arg(scratch.join("copied")).arg(home).ok()?;
         File::open(home.join("copied"))?.sync_all()?;
-        ensure!(cluster.files_by_pool(home)? == in_pools([("triple", 1)]));
+        ensure!(cluster.files_by_pool(home)? == in_pools([("fast", 1)]));
         Run::new("mv").args([scratch.join("moved"), scratch.join("dir")]).arg(home).ok()?;
         wait::until_true("the moved files have three copies", LIMIT, || {
-            Ok(cluster.files_by_pool(home)? == in_pools([("triple", 3)]))
+            Ok(cluster.files_by_pool(home)? == in_pools([("fast", 3)]))
         })?;
         ["copied", "moved", "dir/moved"].iter().try_for_each(|name| ensure_content(&home.join(name), &bytes))
     }
@@ -143,7 +142,7 @@ impl Story {
         ensure!(report["pools"].get("archive").is_none(), "a new file counts as cold: {report}");
         let report = cluster.json("class apply --cold", Some(home))?;
         ensure!(report["placed"]["files"] == 4 && report["set_on"] == "/home", "{report}");
-        ensure!(cluster.files_by_pool(home)? == in_pools([("archive", 1), ("triple", 3)]));
+        ensure!(cluster.files_by_pool(home)? == in_pools([("archive", 1), ("fast", 3)]));
         ensure!(attributes(path.metadata()?) == before, "the conversion has changed the attributes");
         ensure_content(&path, &bytes)?;
 
@@ -158,7 +157,7 @@ impl Story {
         let Story { cluster, scratch, .. } = self;
         let _open = File::open(scratch.join("copied"))?;
         fs::remove_file(scratch.join("copied"))?;
-        cluster.each(&["class change scratch --pool triple"])?;
+        cluster.each(&["class change scratch --pool fast"])?;
         refused(cluster.run("pool remove single")?, "in use by files")?;
         ensure!(cluster.json("class unset", Some(scratch))?["class"] == "default");
         cluster.each(&[

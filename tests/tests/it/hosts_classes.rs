@@ -9,10 +9,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use brickyard_tests::classes::{self, Administered, SSDS};
+use brickyard_tests::cluster::binary;
+use brickyard_tests::hosts::Process;
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::test_dir::sized;
-use brickyard_tests::{HostCluster, figure, rot, status, wait};
+use brickyard_tests::{HostCluster, Run, figure, rot, status, suites, wait};
 use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process_group};
 
 const LIMIT: Duration = Duration::from_secs(180);
 const MIB: usize = 1 << 20;
@@ -92,8 +95,22 @@ impl Changing {
     }
 }
 
+/// Changes a few rows of a database of 1.5 MB, and checks all of them. `done` is the number of earlier calls.
+fn transaction(database: &Path, done: u64) -> Result<()> {
+    let sql = "create table if not exists t as select value n, 0 changes, zeroblob(3000) b, sha3(zeroblob(3000)) h \
+               from generate_series(0, 399); \
+               begin; update t set b = randomblob(3000), changes = changes + 1 where n % 50 = (select abs(random() % 50)); \
+               update t set h = sha3(b) where changes % 2 = 1; update t set changes = changes + 1 where changes % 2 = 1; commit; \
+               pragma integrity_check; select sum(changes) / 16, sum(h <> sha3(b)) from t";
+    let found = Run::new("sqlite3").arg("-bail").arg(database).arg(sql).limit(LIMIT).ok()?.text();
+    ensure!(found == format!("ok\n{}|0", done + 1), "after {done} transactions: {found}");
+    Ok(())
+}
+
 struct Story {
     cluster: HostCluster,
+    /// The second mount.
+    other: PathBuf,
     /// The coded files, on a mount that has never known their replicas.
     files: Vec<(PathBuf, Vec<u8>)>,
     /// A coded file with a replicated layer above.
@@ -122,11 +139,12 @@ impl Story {
         let pools = cluster.files_by_pool(&dir)?;
         ensure!(pools == [("archive".to_owned(), files.len() as u64)].into(), "{pools:?}");
 
-        let dir = cluster.add_mount()?.join("data");
+        let other = cluster.add_mount()?;
+        let dir = other.join("data");
         let (name, bytes) = files.pop().context("no files")?;
         let changing = Changing { path: dir.join(name), bytes, rng: Rng::new(seed) };
         let files = files.into_iter().map(|(name, bytes)| (dir.join(name), bytes)).collect();
-        Ok(Story { cluster, files, changing })
+        Ok(Story { cluster, other, files, changing })
     }
 
     fn verify(&self) -> Result<()> {
@@ -150,6 +168,68 @@ impl Story {
         })
     }
 
+    /// Waits until a page of the dashboard has a line with all these parts.
+    fn wait_for_page(&self, page: &str, parts: &[&str]) -> Result<()> {
+        let mut last = String::new();
+        wait::until_true(&format!("/{page} shows {parts:?}"), LIMIT, || {
+            let curl = self.cluster.client().run("curl").arg("-sSf").arg(format!("127.0.0.1:7080/{page}"));
+            last = curl.ok()?.text();
+            Ok(last.lines().any(|line| parts.iter().all(|part| line.contains(part))))
+        })
+        .context(last)
+    }
+
+    fn start_dashboard(&self) -> Result<Process> {
+        let (cluster, credential) = (&self.cluster, self.cluster.admin_credential());
+        let root = cluster.mountpoint().join(".cluster");
+        let args = vec!["dashboard".into(), "--root".into(), root.into(), "--cred".into(), credential.into()];
+        let mut dashboard = Process::new("dashboard", cluster.client(), &binary()?, args);
+        dashboard.start().map(|_| dashboard)
+    }
+
+    /// fsx runs on one mount, and SQLite on both, while their files move between two replicated pools and the coded one.
+    fn programs_work_on_files_that_are_converted(&self) -> Result<()> {
+        let cluster = &self.cluster;
+        cluster.each(&[
+            "pool create triple --copies 3 --disks hdd",
+            "class create busy --pool default --cold archive --after 30d",
+        ])?;
+        cluster.wait_whole(LIMIT)?;
+        let (dir, local) = (cluster.class_dir(cluster.mountpoint(), "busy")?, cluster.workshop().dir("fsx")?);
+        let (databases, mut done) = ([dir.join("db"), self.other.join("busy/db")], 0);
+        let mut change = || transaction(&databases[done as usize % 2], done).map(|()| done += 1);
+        change()?;
+        let mut fsx = suites::start_fsx(&dir, &local, seed::of_this_run()?)?;
+        let (group, exercised) = (Pid::from_child(&fsx.0), dir.join(format!("fsx.{}", fsx.0.id())));
+        let mut fsx_goes_on = || {
+            let changed = || exercised.metadata().and_then(|found| found.modified()).ok();
+            (0..5).try_for_each(|_| {
+                let before = changed();
+                wait::until_true("fsx changes its file", LIMIT, || {
+                    ensure!(fsx.0.try_wait()?.is_none(), "{}", fs::read_to_string(local.join("fsx.log"))?);
+                    Ok(changed() != before)
+                })
+            })
+        };
+        for pool in ["triple", "default"].iter().cycle().take(sized(2, 30)?) {
+            fsx_goes_on()?;
+            beside(&mut change, || {
+                cluster.each(&[&format!("class change busy --pool {pool}")])?;
+                cluster.json("class apply", Some(&dir))
+            })?;
+            let pools = cluster.files_by_pool(&dir)?;
+            ensure!(pools.keys().all(|name| name == pool || name == "archive"), "{pool}: {pools:?}");
+            // Only a file that does not change is cold.
+            kill_process_group(group, Signal::STOP)?;
+            cluster.json("class apply --cold", Some(&dir))?;
+            let pools = cluster.files_by_pool(&databases[0])?;
+            ensure!(pools == [("archive".to_owned(), 1)].into(), "{pools:?}");
+            kill_process_group(group, Signal::CONT)?;
+        }
+        change()?;
+        fsx_goes_on()
+    }
+
     /// A read finds one of the two blocks, and the scrubber the other.
     fn flipped_blocks_are_repaired(&self) -> Result<()> {
         let (cluster, (path, bytes)) = (&self.cluster, &self.files[0]);
@@ -171,7 +251,7 @@ impl Story {
     }
 
     fn a_replaced_disk_is_rebuilt_under_load(&mut self) -> Result<()> {
-        let Story { cluster, files, changing } = self;
+        let Story { cluster, files, changing, .. } = self;
         let mut next = files.iter().cycle();
         let read = || next.next().map_or(Ok(()), |(path, bytes)| ensure_readable(path, bytes));
         let replace = || {
@@ -200,7 +280,9 @@ impl Story {
                 // The first reads begin before the cluster has noticed.
                 self.verify()?;
                 self.wait_for_pool("degraded", Some(0))?;
-                self.verify()
+                self.verify()?;
+                self.wait_for_page("storage", &["archive", "4+2 coding", "0 disks, or 0 machines"])?;
+                self.wait_for_page("metrics", &["brickyard_alert{", "pool_at_risk", "archive"])
             })
         })
     }
@@ -209,7 +291,9 @@ impl Story {
     fn three_hosts_give_errors_and_no_wrong_byte(&self) -> Result<()> {
         self.without(&[SSDS, SSDS + 2, SSDS + 5], || {
             self.wait_for_pool("unavailable", None)?;
-            ensure_each_fails(&self.files)
+            ensure_each_fails(&self.files)?;
+            self.wait_for_page("storage", &["archive", "data is unavailable"])?;
+            self.wait_for_page("metrics", &["brickyard_alert{", "data_unavailable", "archive"])
         })?;
         self.verify()
     }
@@ -308,10 +392,13 @@ fn coded_and_scratch_files_never_read_wrong() -> Result<()> {
     story.verify()?;
     story.flipped_blocks_are_repaired().context("flipped blocks")?;
     story.a_replaced_disk_is_rebuilt_under_load().context("a replaced disk")?;
+    let mut dashboard = story.start_dashboard()?;
     story.any_two_hosts_can_be_cut_off()?;
     story.three_hosts_give_errors_and_no_wrong_byte()?;
+    dashboard.stop()?;
     story.a_lost_scratch_disk_stalls_nothing_else().context("a lost scratch disk")?;
     story.verify()?;
+    story.programs_work_on_files_that_are_converted().context("fsx and SQLite")?;
     story.cluster.check(true)?;
     story.cluster.finish()
 }

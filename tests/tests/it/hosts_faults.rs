@@ -573,6 +573,7 @@ fn a_short_thrashing_loses_nothing() -> Result<()> {
     ensure!(report.faults.values().sum::<u64>() >= 3, "hardly anything went wrong: {report:?}");
     ensure!(report.rounds.values().all(|rounds| *rounds > 0), "a program did nothing: {report:?}");
     ensure!(report.promises_kept > 0 && report.promises_coded > 0, "{report:?}");
+    ensure!(report.chains_rebuilt > 0 && report.snapshots_taken > 0, "{report:?}");
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Upgrades from the last release, whose program `BRICKYARD_RELEASED_BIN` names. `./dev test --upgrade` runs them.
 
 mod load;
+mod pools;
 mod vms;
 
 use std::path::{Path, PathBuf};
@@ -184,7 +185,10 @@ impl Story {
 fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
     let mut story = Story::begin()?;
     story.cluster.manage("node1")?;
+    pools::write_large_files(&story.cluster)?;
+    pools::are_refused(&story.cluster)?;
     story.roll(true)?;
+    pools::are_refused(&story.cluster)?;
     ensure!(story.versions()? == (RELEASE.1, Vec::new()), "{:?}", story.versions()?);
     let gated = [
         "echo true | brickyard qsub -l h_locks=9 -h -w v",
@@ -213,6 +217,7 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
 
     // From now on, neither a mount nor a leader needs any preparation.
     story.cluster.sh(&story.load.machine, &format!("brickyard upgrade mount {MOUNT}"))?;
+    pools::convert_old_files(&story.cluster)?;
     story.load.advance()?;
     story.load.take_longest_step();
     for _ in 0..3 {
