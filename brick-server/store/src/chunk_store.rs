@@ -345,8 +345,8 @@ pub trait ChunkStore: Send + Sync + 'static {
     /// [`StoreError::Failed`].
     fn mask(&self, key: ChunkKey) -> Result<Mask, StoreError>;
 
-    /// What a chunk has in each of these blocks. The list stops at the end of the chunk. It is `None` only if a lookup in
-    /// memory is not enough.
+    /// What a chunk has in each of these blocks. The list stops at the end of the chunk, or earlier if the other blocks
+    /// are clear. It is `None` only if a lookup in memory is not enough.
     ///
     /// # Errors
     /// [`StoreError::Failed`].

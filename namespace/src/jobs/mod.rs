@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+use wire::id::SessionId;
 
 use crate::bricks::Bricks;
 use crate::coherence::Coherence;
@@ -26,7 +27,7 @@ pub(crate) struct Jobs {
     bricks: Arc<Bricks>,
     coherence: Arc<Coherence>,
     attempts: Mutex<Attempts>,
-    /// Signals that jobs have been added.
+    /// Signals that jobs or workers have been added.
     added: Notify,
     /// Changes when a job has ended.
     ended: watch::Sender<()>,
@@ -41,6 +42,13 @@ impl Jobs {
             attempts: Mutex::default(),
             added: Notify::new(),
             ended: watch::Sender::new(()),
+        }
+    }
+
+    /// Records that a session is the worker of a brick server.
+    pub(crate) fn add_copy_worker(&self, session: SessionId) {
+        if self.coherence.sessions().add_copy_worker(session) {
+            self.added.notify_one();
         }
     }
 

@@ -172,7 +172,7 @@ impl Namespace {
             C::GetMap { after, wait_ms } => {
                 match session.filter(|_| !peer.restrictions.any()) {
                     Some(session) if peer.identity.role == wire::net::Role::Brick => {
-                        self.coherence.sessions().add_copy_worker(session);
+                        self.jobs.add_copy_worker(session);
                     }
                     Some(session) => self.coherence.sessions().add_worker(session),
                     None => {}

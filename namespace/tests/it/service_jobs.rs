@@ -25,7 +25,13 @@ const ARCHIVE: PoolId = PoolId(2);
 
 /// Four bricks with the classes `scratch` and `cold`, and the directory `/scratch`.
 async fn site() -> (Cluster, Client, Ino) {
+    site_with(None).await
+}
+
+/// The same with another interval of the leader's sweeps.
+async fn site_with(sweep: Option<Duration>) -> (Cluster, Client, Ino) {
     let cluster = Cluster::new(4, |config| {
+        config.sweep = sweep.unwrap_or(config.sweep);
         config.layer_grace = Duration::from_millis(100);
         config.plan_every = Duration::from_millis(20);
         config.brick_grace = Duration::from_secs(1);
@@ -171,6 +177,21 @@ async fn tree_is_converted_through_a_short_queue() {
     .await;
     assert!(done.pools.keys().eq([&ARCHIVE]));
     cluster.assert_consistent().await;
+}
+
+/// No sweep comes, so each worker gets its job because it has started.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversions_spread_over_the_servers() {
+    let (cluster, client, _) = site_with(Some(Duration::from_secs(3600))).await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    for name in ["f", "g", "h"] {
+        client.file(name, SIZE).await;
+    }
+    assert_eq!(counts(&cluster, ROOT, ScanAction::Retry).await.waiting.files, 3);
+    for (node, waiting) in [(0, 2), (1, 1), (2, 0)] {
+        worker(&cluster, node).await.next_job().await;
+        assert_eq!(cluster.status().await.jobs.conversions_waiting, waiting);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,7 +21,7 @@ use crate::index::record::{GROUP_BLOCKS, Group, Header};
 use crate::{Cover, StoreError};
 
 /// The numbers of the groups that hold these blocks.
-fn groups_with(blocks: &Range<u32>) -> Range<u32> {
+pub(super) fn groups_with(blocks: &Range<u32>) -> Range<u32> {
     blocks.start / GROUP_BLOCKS..blocks.end.div_ceil(GROUP_BLOCKS)
 }
 

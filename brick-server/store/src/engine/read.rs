@@ -14,7 +14,7 @@ use wire::brick::LostBlock;
 use wire::chunk::ChunkKey;
 use wire::id::ChunkVersion;
 
-use super::layers::cover_in;
+use super::layers::{bits_in, cover_in, groups_with};
 use super::{Engine, corrupt_slots, slots_in};
 use crate::chunk_store::{Lookup, PlannedRead};
 use crate::counters::add;
@@ -121,6 +121,12 @@ impl<D: Disk, I: Index> Engine<D, I> {
     /// [`crate::ChunkStore::cover`], or `None` if that would block.
     pub(super) fn cached_cover(&self, key: ChunkKey, blocks: Range<u32>) -> Option<Vec<Cover>> {
         let _shared = self.stripes[Self::stripe_of(key)].lock.try_read().ok()?;
+        // A small read passes most layers. Their headers would double its lookups.
+        let groups = groups_with(&blocks);
+        let is_clear = |group: Group| group.covered() & bits_in(groups.start, &blocks) == 0;
+        if groups.len() == 1 && self.cached_group(key, groups.start).is_some_and(is_clear) {
+            return Some(Vec::new());
+        }
         cover_in(self.cached_header(key)?, blocks, |number| self.cached_group(key, number).ok_or(())).ok()
     }
 

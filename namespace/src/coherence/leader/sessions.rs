@@ -165,11 +165,11 @@ impl Sessions {
         }
     }
 
-    /// Records that a session is the worker of a brick server, which runs all kinds of jobs.
-    pub fn add_copy_worker(&mut self, session: SessionId) {
-        if let Some(live) = self.live.get_mut(&session) {
-            (live.is_worker, live.copies) = (true, true);
-        }
+    /// Records that a session is the worker of a brick server, which runs all kinds of jobs. Returns whether that is new.
+    pub fn add_copy_worker(&mut self, session: SessionId) -> bool {
+        let Some(live) = self.live.get_mut(&session) else { return false };
+        live.is_worker = true;
+        !std::mem::replace(&mut live.copies, true)
     }
 
     /// The responsive sessions that can run conversions and rebuilds.

@@ -1,11 +1,13 @@
-//! Gives the waiting [jobs](crate::jobs::replicated::table) to workers. The loop runs when jobs are added or end, and
-//! every `sweep`.
+//! Gives the waiting [jobs](crate::jobs::replicated::table) to workers. The loop runs when jobs are added or end,
+//! when a brick server's worker starts, when the map changes during a rebuild, and every `sweep`.
 //!
 //! 1. A worker gets its jobs again every `sweep`, because a long poll can be lost or the leader can change.
 //! 2. A job moves to another worker when the session of its worker ends (`deleted_snapshot_is_merged_by_a_worker`).
 //! 3. A worker's copy rate serves all its jobs, so a worker with a rebuild gets no further conversion.
+//! 4. For the same reason, a job waits until the next `sweep` for an idle worker while some servers have none
+//!    (`conversions_spread_over_the_servers`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -52,11 +54,14 @@ impl Load {
 }
 
 /// The choices of one pass.
+#[derive(Default)]
 struct Choices {
     loads: BTreeMap<SessionId, Load>,
     assignments: Vec<(JobKey, SessionId)>,
     /// How many more workers the jobs could use.
     missing_workers: usize,
+    /// Whether a worker can get a second conversion or rebuild (invariant 4).
+    may_share: bool,
 }
 
 impl Choices {
@@ -77,6 +82,7 @@ impl Choices {
 pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
     let (mut sweeps, mut ended) = (interval(jobs.ctx.config.sweep), jobs.ended.subscribe());
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut maps = jobs.ctx.maps.subscribe();
     let mut dispatcher = Dispatcher { jobs: jobs.clone(), next_merge: 0, last_sent: 0 };
     loop {
         let is_sweep = tokio::select! {
@@ -84,6 +90,12 @@ pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
             _ = sweeps.tick() => true,
             () = jobs.added.notified() => false,
             Ok(()) = ended.changed() => false,
+            Ok(()) = maps.changed() => {
+                if jobs.ctx.map().pools.groups.values().all(|group| group.rebuilds.is_empty()) {
+                    continue;
+                }
+                false
+            }
         };
         if !jobs.ctx.is_rolled_back()
             && let Err(error) = dispatcher.pass(is_sweep).await
@@ -106,7 +118,7 @@ impl Dispatcher {
                 .retain(|id, _| running.binary_search_by_key(id, |running| running.order.id).is_ok());
             attempts.expire(Instant::now());
         }
-        let Choices { assignments: assigned, missing_workers, .. } = self.choose(&map, &running)?;
+        let Choices { assignments: assigned, missing_workers, .. } = self.choose(&map, &running, is_sweep)?;
         if missing_workers > 0 {
             jobs.bricks.start_workers(missing_workers);
         }
@@ -126,13 +138,16 @@ impl Dispatcher {
         Ok(())
     }
 
-    fn choose(&mut self, map: &ClusterMap, running: &[Assignment]) -> Result<Choices, Error> {
-        let mut choices = Choices { loads: BTreeMap::new(), assignments: Vec::new(), missing_workers: 0 };
+    fn choose(&mut self, map: &ClusterMap, running: &[Assignment], is_sweep: bool) -> Result<Choices, Error> {
+        let mut choices = Choices::default();
         for running in running {
             choices.loads.entry(running.worker).or_default().add(running.key.queue);
         }
         if map.has_had_pools() {
             let workers = self.jobs.coherence.sessions().copy_workers(Instant::now());
+            let servers: HashSet<_> =
+                map.bricks.values().filter(|brick| brick.alive).map(|brick| brick.endpoint).collect();
+            choices.may_share = is_sweep || workers.len() >= servers.len();
             self.choose_rebuilds(map, &workers, &mut choices)?;
             self.choose_conversions(map, &workers, &mut choices)?;
         }
@@ -155,7 +170,7 @@ impl Dispatcher {
             let is_waiting = rebuild.record.assignment.is_none() && !pauses;
             if is_waiting && matches!(rebuilds::readiness(map, chain), Readiness::Ready(_)) {
                 // A group that survives no further failure does not wait for another group's rebuild to end.
-                let most = if rebuild.margin == 0 { 2 } else { 1 };
+                let most = if rebuild.margin == 0 && choices.may_share { 2 } else { 1 };
                 match choices.free(workers, |load| load.rebuilds < most) {
                     Some(worker) => choices.give(rebuild.key, worker),
                     None => choices.missing_workers += 1,
@@ -173,10 +188,9 @@ impl Dispatcher {
     ) -> Result<(), Error> {
         let db = &*self.jobs.ctx.db;
         let conversions = [queued(db, Queue::UrgentConversions)?, queued(db, Queue::Conversions)?].concat();
+        let most = if choices.may_share { CONVERSIONS_PER_WORKER } else { 1 };
         for (key, record) in conversions.into_iter().filter(|(_, record)| record.assignment.is_none()) {
-            match choices
-                .free(workers, |load| load.rebuilds == 0 && load.conversions < CONVERSIONS_PER_WORKER)
-            {
+            match choices.free(workers, |load| load.rebuilds == 0 && load.conversions < most) {
                 None => choices.missing_workers += 1,
                 Some(_) if readiness(db, map, record.work)? == Readiness::Later => {}
                 Some(worker) => choices.give(key, worker),

@@ -128,6 +128,12 @@ fn layers_match_the_model() {
                     .zip(covers)
                     .all(|(block, cover)| (cover != Cover::Clear) == model[0].mask.contains(&block))
             );
+            for block in 0..BLOCKS {
+                let Some(covers) = store.cover(key(0), block..block + 1, Lookup::InMemory).unwrap() else {
+                    continue;
+                };
+                assert_eq!(covers.iter().any(|cover| *cover != Cover::Clear), model[0].mask.contains(&block));
+            }
             assert_eq!(store.verify(key(0)).unwrap().1, 0, "a stored hash is outdated");
             drop(store);
             machine = machine.crash(&mut random);
