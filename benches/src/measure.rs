@@ -103,6 +103,15 @@ pub fn rate(count: usize, start: Instant) -> f64 {
     count as f64 / start.elapsed().as_secs_f64().max(1e-9)
 }
 
+/// How many `units` a second some work does.
+///
+/// # Errors
+/// If the work fails.
+pub fn rate_of<T>(units: f64, work: impl FnOnce() -> Result<T>) -> Result<f64> {
+    let begun = Instant::now();
+    work().map(|_| units / begun.elapsed().as_secs_f64())
+}
+
 /// Runs one workload on both sides in turns, the first to begin changing with each repetition.
 ///
 /// # Errors

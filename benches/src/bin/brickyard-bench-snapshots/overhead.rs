@@ -3,12 +3,11 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 use anyhow::Result;
 use brickyard_benches::cold::drop_caches;
 use brickyard_benches::fio::{fio, need_fio};
-use brickyard_benches::measure::median;
+use brickyard_benches::measure::{median, rate_of};
 use brickyard_tests::seed::{self, Rng};
 use brickyard_tests::{HostCluster, Run, sources};
 
@@ -42,12 +41,6 @@ fn compare(
     Ok(())
 }
 
-/// How many `units` a second some work does.
-fn rate<T>(units: f64, work: impl FnOnce() -> Result<T>) -> Result<f64> {
-    let begun = Instant::now();
-    work().map(|_| units / begun.elapsed().as_secs_f64())
-}
-
 pub fn writes(cluster: &HostCluster, options: &Options) -> Result<()> {
     let volumes = [create_volume(cluster, "plain")?, create_volume(cluster, "layered")?];
     let (tree, archive) = (sources::big_tree()?, cluster.workshop().path().join("tree.tar"));
@@ -64,20 +57,20 @@ pub fn writes(cluster: &HostCluster, options: &Options) -> Result<()> {
 
     let megabytes = (options.stream_mib * MIB as u64) as f64 / 1e6;
     compare(("a stream into a new file, with 50 snapshots", "MB/s"), &volumes, options, |volume, round| {
-        rate(megabytes, || write_file(&volume.join(format!("new-{round}")), options.stream_mib))
+        rate_of(megabytes, || write_file(&volume.join(format!("new-{round}")), options.stream_mib))
     })?;
     compare(("a stream over a file of the snapshots", "MB/s"), &volumes, options, |volume, round| {
-        rate(megabytes, || write_file(&old(volume, round), options.stream_mib))
+        rate_of(megabytes, || write_file(&old(volume, round), options.stream_mib))
     })?;
     compare(("a cold read of that file", "MB/s"), &volumes, options, |volume, round| {
         drop_caches()?;
-        rate(megabytes, || Ok(std::io::copy(&mut File::open(old(volume, round))?, &mut std::io::sink())?))
+        rate_of(megabytes, || Ok(std::io::copy(&mut File::open(old(volume, round))?, &mut std::io::sink())?))
     })?;
     let files = sources::count_files(&tree) as f64;
     compare(("tar x", "files/s"), &volumes, options, |volume, round| {
         let dir = volume.join(format!("tree-{round}"));
         std::fs::create_dir(&dir)?;
-        rate(files, || Run::new("tar").arg("xf").arg(&archive).arg("-C").arg(&dir).limit(LIMIT).ok())
+        rate_of(files, || Run::new("tar").arg("xf").arg(&archive).arg("-C").arg(&dir).limit(LIMIT).ok())
     })
 }
 

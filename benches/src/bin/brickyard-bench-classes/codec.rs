@@ -1,11 +1,12 @@
-//! Measures the codec on one core, against a copy of the same bytes: `cargo bench -p brickyard-erasure`.
+//! Measures the codec on one core, against a copy of the same bytes.
 //!
 //! The times are the thread's CPU time, so other load matters little. Each is the median of seven samples.
 
 use std::hint::black_box;
 use std::time::Duration;
 
-use brickyard_erasure::{Error, decode, encode};
+use anyhow::{Result, ensure};
+use erasure::{Error, decode, encode};
 use rustix::time::{ClockId, clock_gettime};
 use wire::coded::{Code, MAX_PIECE_BYTES};
 use wire::fuzz::Random;
@@ -47,7 +48,7 @@ fn report(what: &str, sources: &[&[u8]], time: Duration) -> Result<(), Error> {
     Ok(())
 }
 
-fn main() -> Result<(), Error> {
+pub fn run() -> Result<()> {
     for code in [Code { data: 4, parity: 2 }, Code { data: 8, parity: 3 }] {
         let bytes = Random(1).bytes(usize::from(code.data) * PIECE_BYTES);
         let data: Vec<&[u8]> = bytes.chunks(PIECE_BYTES).collect();
@@ -57,7 +58,7 @@ fn main() -> Result<(), Error> {
             let mut pieces: Vec<&[u8]> = data[1..].iter().map(|piece| &piece[..len]).collect();
             pieces.push(&parity[0][..len]);
             let sources: Vec<(usize, &[u8])> = (1..).zip(pieces.iter().copied()).collect();
-            assert!(decode(code, &sources, 0)? == data[0][..len]);
+            ensure!(decode(code, &sources, 0)? == data[0][..len], "{code} has decoded wrong bytes");
             report(&format!("{code} decode"), &pieces, measure(len, || decode(code, &sources, 0))?)?;
         }
     }
