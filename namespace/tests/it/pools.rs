@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use namespace::command::bricks::PoolOp;
 use namespace::command::{Op, Outcome};
+use namespace::machine::Machine;
 use wire::id::{BootId, BrickId, Ino, PoolId, StoreId};
 use wire::map::{Code, Redundancy};
 use wire::meta::*;
@@ -13,7 +14,7 @@ use wire::status::{FsError, Status};
 use wire::version::{Added, POOLS};
 
 use crate::cluster::{Cluster, call, until};
-use crate::harness::{ROOT, World, name, new, registration};
+use crate::harness::{CLUSTER, ROOT, World, name, new, registration};
 use crate::service_helpers::mkdir;
 
 pub fn coded(data: u8, parity: u8, per_host: u8) -> Redundancy {
@@ -264,6 +265,30 @@ fn lost_scratch_chain_never_serves_again() {
     let table = map.pool(pool).unwrap().current_table().unwrap();
     assert!(table.iter().all(|chain| map.is_served(*chain)));
     assert_eq!((table.len(), on(&world, 0).len()), (20, 4), "the new disk has new chains");
+}
+
+/// Release 0.2.0 continues such a chain from the empty disk, and so does a cluster until its upgrade is finalized.
+#[test]
+fn lone_pool_loses_its_chains_too() {
+    for (bricks, is_finalized) in [(1, false), (1, true), (3, true)] {
+        let at = Timestamp { secs: 1000, nanos: 0 };
+        let mut world =
+            World { machine: Machine::open(Default::default(), CLUSTER, 1, at).unwrap(), ..World::new() };
+        world.op(Op::AddBricks((0..bricks).map(brick).collect())).unwrap();
+        if is_finalized {
+            world.op(Op::RaiseVersion(Added(POOLS))).unwrap();
+        }
+        let held: Vec<_> = world.machine.map().chains_of(BrickId(0)).map(|chain| chain.id).collect();
+        kill(&mut world, &[0]);
+        world.op(Op::ReplaceBrick { brick: BrickId(0), store: StoreId([100; 16]), lose_data: true }).unwrap();
+        register_new_disk(&mut world, 0).unwrap();
+        let map = world.machine.map();
+        map.verify().unwrap();
+        assert!(!held.is_empty() && held.iter().all(|chain| map.is_lost(*chain) == is_finalized));
+        let table = map.default_pool().current_table().unwrap();
+        assert!(table.iter().all(|chain| map.is_served(*chain)), "new files avoid the lost chains");
+        assert!(map.chains_of(BrickId(0)).any(|chain| table.contains(&chain.id)));
+    }
 }
 
 #[test]

@@ -1,14 +1,15 @@
 //! The rules of pools: which bricks can hold one, and what the loss of a disk means for it. The functions are pure.
 //!
 //! 1. A pool that its bricks cannot hold is rejected with the numbers (`pool_needs_its_bricks_and_hosts`).
-//! 2. In a cluster with several pools, a chain never continues from an empty disk, which would read as zeros. It becomes
-//!    [lost](Chain::is_lost) (`lost_scratch_chain_never_serves_again`).
+//! 2. From cluster version 4 on, a chain never continues from an empty disk, which would read as zeros. It becomes
+//!    [lost](Chain::is_lost) (`lost_scratch_chain_never_serves_again`, `lone_pool_loses_its_chains_too`).
 
 use std::collections::BTreeMap;
 
 use wire::id::{BrickId, ChainId, PoolId};
 use wire::map::{BrickInfo, Chain, ClusterMap, MAX_COPIES, Pool, Redundancy};
 use wire::meta::{MAX_CLASS_NAME_BYTES, PoolRejection};
+use wire::version::POOLS;
 
 use super::{groups, has_only_complete_copy};
 
@@ -104,7 +105,10 @@ pub fn lost_with(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
     let is_lost = |chain: &&Chain| {
         has_only_complete_copy(chain, brick) && (chain.members.len() == 1 || map.replicas_of(chain.id) == 1)
     };
-    map.chains_of(brick).filter(|chain| map.has_pools() && is_lost(chain)).map(|chain| chain.id).collect()
+    map.chains_of(brick)
+        .filter(|chain| map.version() >= POOLS && is_lost(chain))
+        .map(|chain| chain.id)
+        .collect()
 }
 
 /// Whether the loss of a brick's disk loses data of this chain.
