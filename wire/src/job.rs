@@ -9,7 +9,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ChainId, GroupId, Ino, MapEpoch};
-use crate::layer::Layer;
+use crate::layer::{Layer, Placement};
 use crate::layout::FileLayout;
 
 /// The most data numbers in [`JobOutcome::Undecodable`].
@@ -149,4 +149,51 @@ pub struct RebuildStatus {
     pub undecodable_layers: u64,
     /// Why its last attempt has failed.
     pub failure: Option<String>,
+}
+
+/// The layers that a conversion copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// One layer, which keeps its parent.
+    Layer,
+    /// A layer with all lower ones, which have no other user.
+    Tail,
+    /// All layers of a file. Their other users keep them.
+    OwnCopy,
+}
+
+impl Scope {
+    /// Whether the copy has no parent.
+    pub fn flattens(self) -> bool {
+        self != Self::Layer
+    }
+}
+
+/// The result of a conversion, as the conversion log has it. It names no layer, because an older state may not know
+/// those.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The file that has caused the conversion.
+    pub file: Ino,
+    /// The data numbers of the sources, from the top.
+    pub sources: Vec<Ino>,
+    /// Which layers those are.
+    pub scope: Scope,
+    /// The data number of the copy.
+    pub data: Ino,
+    /// Where the copy is.
+    pub placement: Placement,
+    /// The offset at which it ends.
+    pub size: u64,
+    /// Its bytes on one replica.
+    pub allocated_bytes: u64,
+}
+
+/// A part of the conversion log. Bricks store it, in the encoding of a record of the namespace, and salvage reads it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Segment {
+    /// The id of the previous segment, or 0.
+    pub previous: u64,
+    /// The conversions, the oldest first.
+    pub replacements: Vec<Replacement>,
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use brickyard_store::dir::{FileStore, LockedDir, format};
 use brickyard_store::salvage::{Report, salvage};
+use brickyard_store::state::conversion_log;
 use brickyard_store::{ChunkStore, Limits, hint_with_layers};
 use bytes::Bytes;
 use erasure::{Origin, Stripe};
@@ -14,7 +15,8 @@ use wire::brick::{Overlay, WriteOp, WriterId};
 use wire::chunk::ChunkKey;
 use wire::coded::{Code, CodedLayout};
 use wire::id::{BrickId, CallSeq, ChainId, ChunkVersion, ClusterId, GroupId, Ino, SessionId};
-use wire::layer::{Layer, LayeredFile};
+use wire::job::{Replacement, Scope, Segment};
+use wire::layer::{Layer, LayeredFile, Placement};
 use wire::layout::FileLayout;
 use wire::version::Added;
 
@@ -770,4 +772,51 @@ fn coded_layer_lies_below_later_writes() {
     content.truncate(20_000);
     content[4096..8192].fill(5);
     assert!(tree(out.path()) == BTreeMap::from([(PathBuf::from("file"), content)]));
+}
+
+/// The hint of the top layer is from before two conversions. The first has moved layer 8, and the second has given the
+/// file its own copy, with a hole where layer 7 has data. Layer 7 stays for a snapshot.
+#[test]
+fn converted_layer_lies_below_later_writes() {
+    let brick = |number, fill: &dyn Fn(&FileStore)| {
+        let dir = tempfile::tempdir().unwrap();
+        format(dir.path(), CLUSTER, BrickId(number)).unwrap();
+        let held = LockedDir::acquire(dir.path(), CLUSTER, None).unwrap();
+        let store = held.open(Limits::default()).unwrap();
+        fill(&store);
+        store.commit().unwrap();
+        dir
+    };
+    let mut content = noise(1, 20_000);
+    content[..4096].fill(0);
+    let old = brick(0, &|store| {
+        write(store, key(7, 0), 0, vec![7; 20_000]);
+        write(store, key(9, 0), 8192, vec![5; 4096]);
+        store.record_paths(&[layered("/file", &[(9, 20_000), (8, 20_000), (7, 0)])]).unwrap();
+    });
+    let new = brick(1, &|store| write(store, key(11, 0), 4096, content[4096..].to_vec()));
+    let logged = [(&old, vec![Ino(8)], Scope::Layer, 10), (&new, vec![Ino(10), Ino(7)], Scope::OwnCopy, 11)];
+    for (dir, sources, scope, data) in logged {
+        let (file, placement) = (Ino(7), Placement::Replicated(FileLayout::default()));
+        let copy = Replacement {
+            file,
+            sources,
+            scope,
+            data: Ino(data),
+            placement,
+            size: 20_000,
+            allocated_bytes: 0,
+        };
+        let segment = postcard::to_stdvec(&Segment { previous: 0, replacements: vec![copy] }).unwrap();
+        conversion_log::write(dir.path(), data, &[&[1], &segment[..]].concat()).unwrap();
+    }
+    content[8192..12_288].fill(5);
+    for order in [[&old, &new], [&new, &old]] {
+        let out = tempfile::tempdir().unwrap();
+        for dir in order {
+            assert_eq!(run(dir.path(), out.path()).notes, Vec::<String>::new());
+        }
+        let expected = [("file", content.clone()), ("ino-7", vec![7; 20_000])];
+        assert!(tree(out.path()) == expected.map(|(path, bytes)| (PathBuf::from(path), bytes)).into());
+    }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use wire::id::{ChainId, Ino, SessionId};
 use wire::job::Job;
-use wire::layer::Placement;
+pub use wire::job::{Replacement, Scope, Segment};
 
 use crate::error::Error;
 use crate::store::layers::LayerId;
@@ -78,53 +78,6 @@ pub enum Direction {
     Down,
     /// The upper layer then takes all blocks of the lower one.
     Up,
-}
-
-/// The layers that a conversion copies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Scope {
-    /// One layer, which keeps its parent.
-    Layer,
-    /// A layer with all lower ones, which have no other user.
-    Tail,
-    /// All layers of a file. Their other users keep them.
-    OwnCopy,
-}
-
-impl Scope {
-    /// Whether the copy has no parent.
-    pub fn flattens(self) -> bool {
-        self != Self::Layer
-    }
-}
-
-/// The result of a conversion, as the conversion log has it. It names no layer, because an older state may not know
-/// those.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replacement {
-    /// The file that has caused the conversion.
-    pub file: Ino,
-    /// The data numbers of the sources, from the top.
-    pub sources: Vec<Ino>,
-    /// Which layers those are.
-    pub scope: Scope,
-    /// The data number of the copy.
-    pub data: Ino,
-    /// Where the copy is.
-    pub placement: Placement,
-    /// The offset at which it ends.
-    pub size: u64,
-    /// Its bytes on one replica.
-    pub allocated_bytes: u64,
-}
-
-/// A part of the conversion log. Bricks store it, in the encoding of a record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Segment {
-    /// The id of the previous segment, or 0.
-    pub previous: u64,
-    /// The conversions, the oldest first.
-    pub replacements: Vec<Replacement>,
 }
 
 /// A conversion.
@@ -203,6 +156,7 @@ pub fn assignments(state: &dyn Read) -> Result<Vec<Assignment>, Error> {
 mod tests {
     use wire::id::{GroupId, MapEpoch, TableVersion};
     use wire::job::{RebuildTask, Task};
+    use wire::layer::Placement;
     use wire::layout::FileLayout;
 
     use super::*;

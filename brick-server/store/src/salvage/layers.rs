@@ -5,13 +5,16 @@
 //!
 //! 1. Hints can be a day old, so several data numbers can name one file. The highest one is its top layer.
 //! 2. A layer that is missing has been merged into the next one, or is on another brick.
-//! 3. A coded layer stands in for a missing one that it has replaced (`coded_layer_lies_below_later_writes`).
+//! 3. A hint can name a lower layer that a conversion has replaced. Bricks free such a layer only after the conversion
+//!    log names its copy (`converted_layer_lies_below_later_writes`).
+//! 4. Without that part of the log, the header of a coded copy names the layer (`coded_layer_lies_below_later_writes`).
 //!
 //! `layers_are_composed` checks the first two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use wire::brick::Mask;
 use wire::chunk::BLOCK_BYTES;
@@ -21,15 +24,75 @@ use super::catalog::Chunk;
 use super::copies::Placement;
 use super::extract::Output;
 use super::finish::path_of;
-use super::state::State;
+use super::state::{State, Successor};
 use super::{SalvageError, at};
-use crate::state::path_hints;
+use crate::state::{conversion_log, path_hints};
 
 /// The blocks that a chunk covers, unless those are all of its blocks.
 pub fn partial_cover(chunk: &Chunk) -> Option<Mask> {
     let blocks = 0..chunk.len.div_ceil(BLOCK_BYTES);
     let is_covered = |block: &u32| chunk.blocks.contains_key(block) || chunk.mask.contains(*block);
     (!blocks.clone().all(|block| is_covered(&block))).then(|| blocks.filter(is_covered).collect())
+}
+
+/// Adds a brick's part of the conversion log to the state (rule 3).
+pub fn read_conversions(dir: &Path, state: &mut State, notes: &mut Vec<String>) {
+    let ids = conversion_log::ids(dir).unwrap_or_else(|error| {
+        notes.push(format!("the conversion log cannot be read: {error}"));
+        Vec::new()
+    });
+    for id in ids {
+        let bytes = conversion_log::read(dir, id).ok().flatten();
+        let Some(segment) = bytes.as_deref().and_then(conversion_log::decode) else {
+            notes.push(format!(
+                "segment {id:016x} of the conversion log cannot be read; other bricks have copies"
+            ));
+            continue;
+        };
+        for copy in segment.replacements {
+            // The lower sources of a file's own copy stay with their other users.
+            let Some(source) = copy.sources.first() else { continue };
+            let successor = Successor { data: copy.data.0, flattens: copy.scope.flattens() };
+            // A restored namespace can convert a layer a second time.
+            let known = state.successors.entry(source.0).or_insert(successor);
+            if known.data < successor.data {
+                *known = successor;
+            }
+        }
+    }
+}
+
+/// The copies of layers (rules 3 and 4).
+struct Successors<'a> {
+    state: &'a State,
+    /// The coded copies of the layers that the output lacks.
+    coded: BTreeMap<u64, Successor>,
+}
+
+impl Successors<'_> {
+    fn of(state: &State) -> Successors<'_> {
+        let copies = state.coded.iter().filter_map(|(&data, layer)| {
+            let source = layer.replaces.first().filter(|source| !state.paths.contains_key(source))?;
+            Some((*source, Successor { data, flattens: true }))
+        });
+        Successors { state, coded: copies.collect() }
+    }
+
+    /// Replaces each lower layer with its newest copy in the output.
+    fn apply(&self, layers: &mut [Layer]) {
+        for layer in layers.iter_mut().skip(1) {
+            let (mut data, mut limit) = (layer.data.0, layer.limit);
+            // Data numbers only rise, so even a damaged log gives no cycle.
+            while let Some(next) = self.state.successors.get(&data).or(self.coded.get(&data))
+                && next.data > data
+            {
+                (data, limit) = (next.data, if next.flattens { 0 } else { limit });
+                if self.state.paths.contains_key(&data) {
+                    (layer.data.0, layer.limit) = (data, limit);
+                }
+            }
+        }
+    }
 }
 
 /// What the hints say about the data numbers in the output.
@@ -45,20 +108,16 @@ pub struct Stacks {
 
 impl Stacks {
     pub fn of(state: &State) -> Stacks {
-        let mut files = BTreeMap::new();
-        let replaced =
-            state.coded.iter().flat_map(|(data, layer)| layer.replaces.iter().map(move |old| (*old, *data)));
-        let successors: BTreeMap<u64, u64> =
-            replaced.filter(|(old, _)| !state.paths.contains_key(old)).collect();
+        let (mut files, successors) = (BTreeMap::new(), Successors::of(state));
         // Rule 1: a later entry replaces an earlier one.
         for (data, hints) in &state.names {
             let known = hints.values().filter_map(|hint| path_hints::split(hint).1);
             // A limit only falls, so the lowest one is the newest.
             let newest = known.min_by_key(|file| file.layers.first().map(|top| top.limit));
             let (ino, mut layers) = newest.map_or((*data, Vec::new()), |file| (file.ino.0, file.layers));
-            for layer in &mut layers {
-                layer.data.0 = successors.get(&layer.data.0).copied().unwrap_or(layer.data.0);
-            }
+            successors.apply(&mut layers);
+            let lowest = layers.iter().skip(1).position(|layer| layer.limit == 0);
+            layers.truncate(lowest.map_or(usize::MAX, |below_top| below_top + 2));
             files.insert(ino, (*data, layers));
         }
         let tops: BTreeSet<u64> = files.values().map(|(top, _)| *top).collect();
@@ -82,12 +141,7 @@ impl Stacks {
 
 impl Output {
     /// Writes the content of these layers to an empty file. Zeros become holes.
-    pub(super) fn compose(
-        &self,
-        layers: &[Layer],
-        file: &File,
-        path: &std::path::Path,
-    ) -> Result<(), SalvageError> {
+    pub(super) fn compose(&self, layers: &[Layer], file: &File, path: &Path) -> Result<(), SalvageError> {
         let mut covered: BTreeMap<u64, Mask> = BTreeMap::new();
         let mut len = layers.first().map_or(0, |top| top.limit);
         for (data, visible_end) in visible(layers) {

@@ -241,6 +241,7 @@ pub fn salvage(
         report.notes.push(format!("the file paths cannot be read: {error}"));
         BTreeMap::new()
     });
+    layers::read_conversions(dir, &mut state, &mut report.notes);
     // Without the map, salvage knows a fragment by its header.
     let (journal, map) = (read_journal(dir), saved_map::read(dir).unwrap_or_default());
     let mut files = Output::new(out.to_owned(), state, source, data, map);

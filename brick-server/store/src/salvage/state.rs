@@ -25,7 +25,7 @@ use super::{SalvageError, at};
 pub const STATE_DIR: &str = ".brickyard-salvage";
 const STATE_FILE: &str = "state";
 const MAGIC: &[u8; 6] = b"BYSALV";
-/// Version 1, of release 0.2.0, lacks the last two fields.
+/// Version 1, of release 0.2.0, lacks the last three fields.
 const VERSION: u16 = 2;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
 
@@ -53,6 +53,17 @@ pub struct State {
     pub covers: BTreeMap<((u64, u64), u64), Mask>,
     /// The erasure-coded layers, by data number.
     pub coded: BTreeMap<u64, CodedLayer>,
+    /// The copies that the conversion log names, by the data number of their highest source.
+    pub successors: BTreeMap<u64, Successor>,
+}
+
+/// The copy that has replaced a layer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Successor {
+    /// Its data number.
+    pub data: u64,
+    /// Whether it has also replaced all lower layers.
+    pub flattens: bool,
 }
 
 /// What the output has of an erasure-coded layer.
@@ -113,7 +124,7 @@ impl State {
         let version = u16::from_le_bytes([body[HEAD_BYTES - 2], body[HEAD_BYTES - 1]]);
         let fields = match version {
             // One zero is an empty map.
-            1 => [&body[HEAD_BYTES..], &[0, 0]].concat(),
+            1 => [&body[HEAD_BYTES..], &[0, 0, 0]].concat(),
             VERSION => body[HEAD_BYTES..].to_vec(),
             _ => return Err(format!("it has version {version}, this program knows {VERSION}")),
         };

@@ -1,5 +1,5 @@
 //! Segments of the namespace's conversion log. The brick stores them without reading them. A namespace that is restored
-//! from a backup asks for those that it lacks (`docs/internals/conversion.md`).
+//! from a backup asks for those that it lacks (`docs/internals/conversion.md`). Salvage reads them all.
 //!
 //! ```text
 //! DIR/conversions/ID   crc32c of the rest, 4 bytes little-endian | the segment
@@ -14,7 +14,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use wire::codec;
+use wire::job::Segment;
 use wire::publish::publish;
+use wire::version::OLDEST_VERSION;
 
 const DIR: &str = "conversions";
 /// How long a segment stays.
@@ -52,6 +55,28 @@ pub fn read(dir: &Path, id: u64) -> io::Result<Option<Vec<u8>>> {
     let valid =
         bytes.split_first_chunk().filter(|(crc, rest)| u32::from_le_bytes(**crc) == crc32c::crc32c(rest));
     Ok(valid.map(|(_, segment)| segment.to_vec()))
+}
+
+/// The ids of the segments in a brick directory.
+///
+/// # Errors
+/// Any I/O error.
+pub fn ids(dir: &Path) -> io::Result<Vec<u64>> {
+    let entries = match fs::read_dir(dir.join(DIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut ids = Vec::new();
+    for entry in entries {
+        ids.extend(entry?.file_name().to_str().and_then(|name| u64::from_str_radix(name, 16).ok()));
+    }
+    Ok(ids)
+}
+
+/// Decodes a segment. Its first byte is 1 for the oldest protocol version, and one more for each later one.
+pub fn decode(segment: &[u8]) -> Option<Segment> {
+    let (format, body) = segment.split_first()?;
+    codec::decode_body(OLDEST_VERSION + u16::from(format.checked_sub(1)?), body).ok()
 }
 
 fn expire(dir: &Path) -> io::Result<()> {
