@@ -10,13 +10,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use erasure::Header;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 use wire::brick::{BrickCall, BrickProtocol, BrickReply, BrickRequest, ChainRef, Extent};
-use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
-use wire::coded::{Code, FRAGMENT_CHUNK_BYTES, HEADER_BYTES};
+use wire::chunk::ChunkKey;
+use wire::coded::{Code, HEADER_BYTES};
 use wire::id::ChainId;
 use wire::map::ClusterMap;
 use wire::net::CallError;
@@ -112,51 +111,38 @@ impl<'a> Siblings<'a> {
     }
 }
 
-/// Reads a whole range of another chain's chunk. It bypasses `Cluster::ask`, because a brick outside a chain must not
-/// report its replicas as unreachable.
+/// Reads a whole range of another chain's chunk.
 async fn read_copy(
     repair: &Repair,
     map: &ClusterMap,
     (id, key): (ChainId, ChunkKey),
-    range: Extent,
+    Extent { offset, len }: Extent,
 ) -> Result<Bytes, Missing> {
-    let chain = map.chains.get(&id).filter(|chain| !chain.is_lost()).ok_or(Missing::Lost)?;
-    let (head, endpoint) =
-        chain.head().and_then(|head| Some((head, map.endpoint_of(head)?))).ok_or(Missing::Unanswered)?;
-    let (chain, Extent { offset, len }) = (ChainRef { id, epoch: chain.epoch }, range);
-    let call = BrickCall::new(head, map.epoch, BrickRequest::ReadCopy { chain, key, offset, len });
-    let deadline = Instant::now() + FRAGMENT_DEADLINE;
-    match repair.cluster.net.request::<BrickProtocol>(endpoint, &call, Bytes::new(), deadline).await {
-        Ok((BrickReply::Read { .. }, bytes)) if bytes.len() == len as usize => Ok(bytes),
-        Ok(_) | Err(CallError::Status(Status::Corrupt)) => Err(Missing::Lost),
-        Err(error) => {
-            tracing::debug!(brick = %repair.cluster.id, chunk = %key, from = %head, %error, "could not fetch a fragment for repair");
-            Err(Missing::Unanswered)
-        }
+    match ask_head(repair, map, id, |chain| BrickRequest::ReadCopy { chain, key, offset, len }).await? {
+        (BrickReply::Read { .. }, bytes) if bytes.len() == len as usize => Ok(bytes),
+        _ => Err(Missing::Lost),
     }
 }
 
-/// The blocks of a chunk if it is a complete fragment that differs from the hash in its header, and otherwise 0. A worker
-/// may still be writing an incomplete one.
-pub async fn wrong_blocks(repair: &Repair, key: ChunkKey, chunk: store::Header) -> Result<u32, Status> {
-    let is_coded =
-        repair.cluster.map().pool(chunk.chain.pool()).is_some_and(|pool| pool.redundancy.code().is_some());
-    if !is_coded || chunk.len > FRAGMENT_CHUNK_BYTES || chunk.blocks * BLOCK_BYTES != chunk.len {
-        return Ok(0);
-    }
-    let _lock = repair.disk.lock_shared(key).await?;
-    let is_wrong = repair.disk.run(move |store| {
-        let mut fragment = Vec::new();
-        for offset in (0..chunk.len).step_by(MAX_IO_BYTES as usize) {
-            fragment.extend_from_slice(&store.read(key, offset, MAX_IO_BYTES.min(chunk.len - offset))?.data);
+/// Sends a request to the head of another chain. It bypasses `Cluster::ask`, because a brick outside a chain must not
+/// report its replicas as unreachable.
+pub async fn ask_head(
+    repair: &Repair,
+    map: &ClusterMap,
+    id: ChainId,
+    request: impl FnOnce(ChainRef) -> BrickRequest,
+) -> Result<(BrickReply, Bytes), Missing> {
+    let chain = map.chains.get(&id).filter(|chain| !chain.is_lost()).ok_or(Missing::Lost)?;
+    let (head, endpoint) =
+        chain.head().and_then(|head| Some((head, map.endpoint_of(head)?))).ok_or(Missing::Unanswered)?;
+    let call = BrickCall::new(head, map.epoch, request(ChainRef { id, epoch: chain.epoch }));
+    let deadline = Instant::now() + FRAGMENT_DEADLINE;
+    match repair.cluster.net.request::<BrickProtocol>(endpoint, &call, Bytes::new(), deadline).await {
+        Ok(reply) => Ok(reply),
+        Err(CallError::Status(Status::Corrupt)) => Err(Missing::Lost),
+        Err(error) => {
+            tracing::debug!(brick = %repair.cluster.id, chain = %id, from = %head, %error, "another chain of a group does not answer");
+            Err(Missing::Unanswered)
         }
-        let is_short = |header: Header| fragment.len() < header.origin.layout.fragment_bytes() as usize;
-        let is_incomplete = fragment.is_empty() || Header::decode(&fragment).is_ok_and(is_short);
-        Ok(!is_incomplete && Header::of_fragment(key, &fragment).is_err())
-    });
-    if !is_wrong.await? {
-        return Ok(0);
     }
-    tracing::error!(brick = %repair.cluster.id, chunk = %key, "a fragment differs from the hash in its header");
-    Ok(chunk.blocks)
 }

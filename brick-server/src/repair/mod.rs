@@ -8,6 +8,7 @@ pub mod handoff;
 mod lost;
 pub mod paths;
 pub mod scrub;
+mod stripes;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

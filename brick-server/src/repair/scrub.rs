@@ -1,4 +1,5 @@
-//! The scrubber verifies every block and repairs corrupt ones from a peer.
+//! The scrubber verifies every block and repairs corrupt ones from a peer. It also [checks whole
+//! fragments](super::stripes).
 //!
 //! Period: a round is spread over `scrub_period`. A requested round runs at the full rate and replaces a scheduled one
 //! (`a_scrub_that_is_asked_for_waits_for_no_slow_one`). Budget: `scrub_bytes_per_second`. The scrubber yields to client
@@ -22,7 +23,7 @@ use wire::rate_limit::RateLimit;
 use wire::status::Status;
 
 use super::blocks::{Unanswered, repair_blocks};
-use super::{Repair, fragments};
+use super::{Repair, stripes};
 use crate::cluster::ChainView;
 use crate::error::status_of;
 use crate::mutex::lock;
@@ -170,6 +171,7 @@ async fn round(repair: &Arc<Repair>, mut bookmark: Option<&mut ScrubPosition>) -
             break;
         }
     }
+    stripes::find_absent(repair).await?;
     let mut report = lock(&repair.scrubber.report);
     if !hurried && repair.scrubber.hurried.load(Ordering::Relaxed) {
         // A round was just requested, and the report belongs to that one.
@@ -196,7 +198,8 @@ async fn chunk(
     chain: ChainId,
     throttle: &mut Throttle,
 ) -> Result<(), Status> {
-    let (_, extents) = repair.disk.run(move |store| store.extents(key)).await?;
+    let (header, extents) = repair.disk.run(move |store| store.extents(key)).await?;
+    let (fragment, mut parts) = (header.filter(|header| stripes::is_fragment(repair, header)), Vec::new());
     let (mut bad, mut lost) = (0, 0);
     for extent in extents {
         for offset in (extent.offset..extent.end()).step_by(MAX_IO_BYTES as usize) {
@@ -205,7 +208,7 @@ async fn chunk(
             let chunk_lock = repair.disk.lock_shared(key).await?;
             let found = repair.disk.try_run(move |store| store.read(key, offset, piece)).await?;
             match found {
-                Ok(_) => {}
+                Ok(found) => parts.extend(fragment.map(|_| found.data)),
                 Err(StoreError::Corrupt { version, blocks, .. }) => {
                     bad += blocks.len() as u64;
                     let repaired = match view_of(repair, chain) {
@@ -231,6 +234,12 @@ async fn chunk(
             lock(&repair.scrubber.report).done_bytes += u64::from(piece);
             throttle.rate_limit.passed(piece.into()).await;
         }
+    }
+    if let Some(fragment) = fragment.filter(|_| bad == 0)
+        && stripes::is_wrong(repair, key, parts).await?
+    {
+        bad = u64::from(fragment.blocks);
+        lost = if stripes::rewrite(repair, key, fragment).await? { 0 } else { bad };
     }
     if bad > 0 {
         let mut report = lock(&repair.scrubber.report);
@@ -298,8 +307,13 @@ pub async fn verify(repair: &Repair, key: ChunkKey) -> Result<BrickReply, Status
     let (hash, mut corrupt_blocks) = repair.disk.run(move |store| store.verify(key)).await?;
     match repair.disk.chunk(key).await? {
         Some(header) if corrupt_blocks > 0 => repair_chunk(repair, key, header.chain).await?,
-        Some(header) => corrupt_blocks = fragments::wrong_blocks(repair, key, header).await?,
-        None => {}
+        Some(header) if stripes::is_fragment(repair, &header) => {
+            if stripes::is_wrong(repair, key, stripes::read(repair, key, header.len).await?).await? {
+                corrupt_blocks = header.blocks;
+                stripes::rewrite(repair, key, header).await?;
+            }
+        }
+        Some(_) | None => {}
     }
     Ok(BrickReply::Verified { hash, corrupt_blocks })
 }

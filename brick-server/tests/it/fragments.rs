@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use erasure::{Origin, Stripe};
-use wire::brick::{BrickReply, BrickRequest, WriteOp};
+use erasure::{Header, Origin, Stripe};
+use wire::brick::{BrickReply, BrickRequest, ScrubReport, WriteOp};
 use wire::coded::{Code, CodedLayout};
 use wire::fuzz::Random;
 use wire::id::{BrickId, CallSeq, ChainEpoch, ChainId, GroupId, Ino, PoolId};
@@ -54,8 +54,12 @@ impl Bed {
     }
 
     async fn write(&self, position: u32, fragment: &[u8]) {
+        self.write_to_stripe(1, position, fragment).await;
+    }
+
+    async fn write_to_stripe(&self, stripe: u64, position: u32, fragment: &[u8]) {
         let (chain, writer) = (self.cluster.chain(chain(position)), self.cluster.writer());
-        let (key, change) = (key(8, 3 + u64::from(position)), WriteOp::Write { offset: 0 });
+        let (key, change) = (key(8, 3 * stripe + u64::from(position)), WriteOp::Write { offset: 0 });
         let write = BrickRequest::Write {
             chain,
             key,
@@ -83,6 +87,22 @@ impl Bed {
         Ok(self.cluster.call(self.cluster.head(chain.id), read, Bytes::new()).await?.1)
     }
 
+    /// Runs a whole round.
+    async fn scrub(&self, brick: u32) -> ScrubReport {
+        let (admin, epoch) = (self.cluster.net(Role::Admin), self.cluster.namespace.map().epoch);
+        let ask = async |begin| match self
+            .cluster
+            .raw(&admin, brick, epoch, BrickRequest::Scrub { begin }, Bytes::new())
+            .await
+        {
+            Ok((BrickReply::Scrub(report), _)) => report,
+            other => panic!("{other:?}"),
+        };
+        ask(true).await;
+        until("the round ends", || async { !ask(false).await.running }).await;
+        ask(false).await
+    }
+
     async fn corrupt_blocks(&self, brick: u32) -> u32 {
         self.cluster.holds(brick).await[0].2
     }
@@ -99,10 +119,8 @@ async fn corrupt_blocks_are_decoded_from_the_other_fragments() {
     assert!(bed.read(0).await.unwrap() == bed.fragments[0]);
     assert_eq!(cluster.metrics(0).repaired_blocks, 2);
 
-    let (admin, epoch) = (cluster.net(Role::Admin), cluster.namespace.map().epoch);
-    let scrub = cluster.raw(&admin, 2, epoch, BrickRequest::Scrub { begin: true }, Bytes::new()).await;
-    assert!(matches!(scrub, Ok((BrickReply::Scrub(_), _))));
-    until("the scrubber has repaired the parity", || async { cluster.metrics(2).repaired_blocks == 1 }).await;
+    bed.scrub(2).await;
+    assert_eq!(cluster.metrics(2).repaired_blocks, 1);
     assert_eq!(bed.corrupt_blocks(2).await, 0);
 
     cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::Serving), (3, ReplicaState::Syncing)]);
@@ -123,12 +141,12 @@ async fn wrong_decode_repairs_nothing() {
     let mut wrong = bed.fragments[2].clone();
     wrong[5000] ^= 1;
     bed.write(2, &wrong).await;
+    bed.flip(0, 1);
     assert_eq!(
         (bed.corrupt_blocks(1).await, bed.corrupt_blocks(2).await),
         (0, 5),
         "a check compares the hash"
     );
-    bed.flip(0, 1);
     assert_eq!(status(bed.read(0).await), Status::Corrupt);
     bed.write(2, &bed.fragments[2]).await;
     bed.cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::LastServing)]);
@@ -138,4 +156,42 @@ async fn wrong_decode_repairs_nothing() {
         bed.read(0).await.is_ok_and(|bytes| bytes == bed.fragments[0])
     })
     .await;
+}
+
+/// With two wrong fragments, the decoded one is wrong too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrubber_rewrites_a_wrong_fragment() {
+    let bed = Bed::new().await;
+    let mut wrong = bed.fragments.clone();
+    for position in [0, 2] {
+        wrong[position][5000 + 4096 * position] ^= 1;
+        bed.write(position as u32, &wrong[position]).await;
+    }
+    let report = bed.scrub(0).await;
+    assert_eq!((report.bad_chunks, report.lost_blocks), (1, 5));
+    assert!(bed.read(0).await.unwrap() == wrong[0]);
+
+    bed.write(2, &bed.fragments[2]).await;
+    let report = bed.scrub(0).await;
+    assert_eq!((report.bad_chunks, report.lost_blocks), (1, 0));
+    assert!(bed.read(0).await.unwrap() == bed.fragments[0]);
+    assert_eq!(bed.scrub(0).await.bad_chunks, 0);
+}
+
+/// Stripe 0 is whole on brick 0, short on brick 1 and absent on brick 2.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrubber_notices_an_absent_fragment() {
+    let bed = Bed::new().await;
+    let refills_after_scrubs = async || {
+        for brick in 0..4 {
+            bed.scrub(brick).await;
+        }
+        bed.cluster.namespace.refills.lock().unwrap().clone()
+    };
+    assert_eq!(refills_after_scrubs().await, []);
+    let origin = Header::decode(&bed.fragments[0]).unwrap().origin;
+    let stripe = Stripe::encode(origin, 0, Random(2).bytes(2 * PIECE)).unwrap();
+    bed.write_to_stripe(0, 0, &stripe.fragment(0)).await;
+    bed.write_to_stripe(0, 1, &stripe.fragment(1)[..8192]).await;
+    assert_eq!(refills_after_scrubs().await, [chain(1), chain(2)]);
 }

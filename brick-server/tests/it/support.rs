@@ -40,6 +40,8 @@ pub struct FakeNamespace {
     reports: Mutex<BTreeMap<BrickId, (BootId, BrickReport)>>,
     silent: AtomicBool,
     complaints: AtomicU64,
+    /// The chains for which bricks have asked for a rebuild.
+    pub refills: Mutex<Vec<ChainId>>,
     directory: Mutex<(String, usize)>,
 }
 
@@ -50,6 +52,7 @@ impl FakeNamespace {
             reports: Mutex::default(),
             silent: AtomicBool::new(false),
             complaints: AtomicU64::new(0),
+            refills: Mutex::default(),
             directory: Mutex::new(("old".to_owned(), 0)),
         }
     }
@@ -147,6 +150,10 @@ impl FakeNamespace {
                     ino.0.is_multiple_of(2).then(|| Bytes::from(format!("/{}/{ino}", directory.0)))
                 };
                 Ok(ClusterReply::Paths(inodes.iter().take(2).map(name).collect()))
+            }
+            ClusterRequest::RefillChain(chain) => {
+                self.refills.lock().unwrap().push(chain.0);
+                Ok(ClusterReply::Done)
             }
             ClusterRequest::Unreachable { .. } => {
                 self.complaints.fetch_add(1, Ordering::Relaxed);

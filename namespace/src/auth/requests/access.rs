@@ -41,6 +41,7 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::BrickStopping { .. }
             | C::Paths(_)
             | C::LayeredFiles(_)
+            | C::RefillChain(_)
             | C::Unreachable { .. }
             | C::Holdings { .. }
             | C::GrantStatus(_)
@@ -65,7 +66,6 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Adopt { .. }
             | C::FreeLost
             | C::ScanTree(_)
-            | C::RefillChain(_)
             | C::ForceAdmit(_)
             | C::EndSession(_)
             | C::RemoveServer { .. }
