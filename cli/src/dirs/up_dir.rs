@@ -282,7 +282,8 @@ fn compare(identity: &Identity, size: ClusterSize, dir: &Path) -> Result<()> {
     }
     if let Some(replicas) = size.replicas.filter(|r| *r != identity.replicas) {
         bail!(
-            "{} keeps {}, not {replicas}: omit --replicas to use it",
+            "{} was created with {}, not {replicas}: omit --replicas to use it; `brickyard pool set default --copies \
+             N` changes the number",
             dir.display(),
             counted(identity.replicas, "replica", "replicas")
         );
