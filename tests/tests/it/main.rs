@@ -9,6 +9,7 @@ mod bad_input;
 mod classes;
 mod clones;
 mod cluster;
+mod conversions;
 mod crash;
 mod databases;
 mod destinations;
