@@ -412,8 +412,9 @@ async fn a_directory_with_a_change_in_doubt_is_not_taken() {
     m.end().await;
 }
 
-/// A file that is replaced is no reason to take its directory: the third change is one.
-#[tokio::test(flavor = "multi_thread")]
+/// A file that is replaced is no reason to take its directory: the third change is one. The clock is paused, because
+/// only changes in quick succession count, and the log has a request twice if it times out.
+#[tokio::test(start_paused = true)]
 async fn a_directory_is_taken_after_three_changes() {
     let Some(m) = mounted(SessionClass::Standard).await else { return };
     m.run(|root| {

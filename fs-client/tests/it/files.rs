@@ -472,8 +472,9 @@ async fn small_writes_are_gathered() {
     client.shutdown().await.unwrap();
 }
 
-/// Never more than the window is on its way, and writers get through all the same.
-#[tokio::test(flavor = "multi_thread")]
+/// Never more than the window is on its way, and writers get through all the same. The clock is paused, because a
+/// busy machine would let the session of one second expire.
+#[tokio::test(start_paused = true)]
 async fn the_window_is_never_exceeded() {
     let cluster = Cluster::start().await;
     let mut config = cluster.config();
