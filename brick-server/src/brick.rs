@@ -14,6 +14,7 @@ use wire::net::{BoxFuture, Endpoint, Net, Role};
 use wire::status::Status;
 use wire::version::Added;
 
+use crate::cluster::grants::Admission;
 use crate::cluster::rules;
 use crate::cluster::{Cluster, grants, heartbeat, holdings, probe, relay, roles, saved_map};
 use crate::config::{Config, REFUSED_FOR, SILENT_FOR};
@@ -71,7 +72,8 @@ impl Brick {
         let cluster =
             Arc::new(Cluster::new(&config, registration, saved_map, net, disk.clone(), metrics.clone()));
         let repair = Arc::new(Repair::new(&config, disk.clone(), cluster.clone(), metrics.clone()));
-        let reads = Arc::new(Reads::new(disk.clone(), cluster.clone(), repair.clone(), metrics.clone()));
+        let reads =
+            Arc::new(Reads::new(&config, disk.clone(), cluster.clone(), repair.clone(), metrics.clone()));
         let needs = || Needs {
             disk: disk.clone(),
             cluster: cluster.clone(),
@@ -116,7 +118,7 @@ impl Brick {
     /// Executes a request that `role` may send. `fed` names the replicas that already have its payload.
     pub async fn dispatch(
         &self,
-        role: Role,
+        (role, admission): (Role, &Admission),
         call: BrickCall,
         payload: Bytes,
         fed: Option<&Pipelined>,
@@ -126,8 +128,16 @@ impl Brick {
         let map = call.map;
         let reply = match call.request {
             R::Write { chain, key, writer, answered_below, change, below } => {
-                let request =
-                    head::Request { chain, key, writer, answered_below, change, below: &below, fed };
+                let request = head::Request {
+                    chain,
+                    key,
+                    writer,
+                    answered_below,
+                    change,
+                    below: &below,
+                    fed,
+                    admission,
+                };
                 head::write(writes, map, request, payload).await
             }
             R::Cancel(Added(write)) => cancel::cancel(writes, map, write).await,
@@ -146,7 +156,10 @@ impl Brick {
             R::Read { chain, key, offset, len } => {
                 return data::read(reads, map, chain, key, offset, len).await;
             }
-            R::ReadLayers(Added((chain, read))) => return data::read_layers(reads, map, chain, read).await,
+            R::ReadLayers(Added((chain, read))) => {
+                let answer = data::read_layers(reads, map, chain, read).await?;
+                return admission.confirm(cluster).map(|()| answer);
+            }
             R::Extents { chain, key } => data::extents(reads, map, chain, key).await,
             R::QueryVersions { chain, keys, wait } => {
                 version_query::answer(reads, map, chain, keys, wait).await
@@ -303,7 +316,9 @@ impl heartbeat::Service for Brick {
                 return Err(Status::Forbidden);
             }
             let call = BrickCall::new(self.cluster.id, map, request);
-            self.dispatch(Role::Namespace, call, Bytes::new(), None).await.map(|(reply, _)| reply)
+            self.dispatch((Role::Namespace, &Admission::default()), call, Bytes::new(), None)
+                .await
+                .map(|(reply, _)| reply)
         })
     }
 }

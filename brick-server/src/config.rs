@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use store::Limits;
 use tokio::sync::Notify;
+use wire::brick::RemoteReader;
 use wire::id::{BrickId, ClusterId, NodeId};
 use wire::net::{CUT_THROUGH_BYTES, Endpoint};
 use wire::timing::BrickTiming;
@@ -60,6 +61,8 @@ pub struct Config {
     pub limits: Limits,
     /// Gets a permit when the leader asks this server for a worker. The bricks of a server should share it.
     pub worker_wanted: Arc<Notify>,
+    /// Reads converted files for restricted clients. The bricks of a server should share it. Without one, such reads fail.
+    pub remote_reader: Option<Arc<dyn RemoteReader>>,
 }
 
 impl Config {
@@ -95,6 +98,7 @@ impl Config {
             names_period: Duration::from_secs(24 * 3600),
             limits: Limits::default(),
             worker_wanted: Arc::default(),
+            remote_reader: None,
         }
     }
 }

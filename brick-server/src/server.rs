@@ -121,11 +121,11 @@ impl TypedHandler<BrickProtocol> for Server {
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
             let payload = payload.whole().await?;
-            let (brick, _admission) = match self.brick_for(&peer, &call).await {
+            let (brick, admission) = match self.brick_for(&peer, &call).await {
                 Ok(admitted) => admitted,
                 Err(status) => return Ok((Err(status), Bytes::new())),
             };
-            Ok(match brick.dispatch(peer.identity.role, call, payload, fed.as_ref()).await {
+            Ok(match brick.dispatch((peer.identity.role, &admission), call, payload, fed.as_ref()).await {
                 Ok((mut reply, payload)) => {
                     grants::redact(&peer, &mut reply);
                     (Ok(reply), payload)

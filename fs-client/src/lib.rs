@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`Client`] | an async, POSIX-like interface by inode and by path, with write-behind, read-ahead and retries |
 //! | [`Worker`] | runs the conversions, rebuilds and merges that the leader gives to a brick server |
+//! | [`LayerReader`] | lets a brick server read converted files for restricted clients |
 //! | [`Mount`] | translates the kernel's requests to calls of the library |
 //! | [`watch_from`], [`watch_position`] | the ioctls of an open `.brickyard.watch` |
 //! | [`volume`] | manages volumes and snapshots through a mount |
@@ -25,7 +26,7 @@ mod saved;
 mod stuck;
 
 pub use client::{
-    Client, Created, DirPage, FallocateMode, File, Lock, LockList, OpenOptions, SyncMode, Worker,
+    Client, Created, DirPage, FallocateMode, File, LayerReader, Lock, LockList, OpenOptions, SyncMode, Worker,
 };
 pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
 pub use error::{Error, MountProblem};

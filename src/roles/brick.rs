@@ -216,6 +216,7 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
     Ok(Prepared {
         copy_rate: options.copy_rate,
         worker_wanted: Arc::default(),
+        remote_reader: fs_client::LayerReader::shared(net.clone(), credential.namespaces().to_vec()),
         net,
         credential,
         server,

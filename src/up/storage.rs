@@ -104,6 +104,7 @@ impl Storage {
             };
             let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&data_dir, &known.map))?;
             let (mut configs, worker_wanted) = (Vec::new(), Arc::default());
+            let remote_reader = fs_client::LayerReader::shared(brick_net.clone(), namespaces.clone());
             for number in 0..data_dir.identity.bricks {
                 let dir = data_dir.brick(number);
                 if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
@@ -137,6 +138,7 @@ impl Storage {
                 // They stop together, and the namespace right after them.
                 config.farewell = false;
                 config.worker_wanted = Arc::clone(&worker_wanted);
+                config.remote_reader = Some(remote_reader.clone());
                 configs.push(config);
             }
             let first_brick = configs.first().cloned();

@@ -8,6 +8,7 @@
 
 mod layers;
 mod need;
+mod remote;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,7 @@ use crate::version::{Added, Since};
 
 pub use layers::{Below, LayerQuery, LayerRead, Mask, Merge, Overlay, OverlayPayload};
 pub use need::{LayerBytes, Need};
+pub use remote::{Remote, RemoteRead, RemoteReader};
 
 /// A chain at the epoch that the caller knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //!
 //! 1. Only the key of a namespace server makes a valid grant, and no claim of it can be changed
 //!    (`only_a_namespace_server_can_sign`).
-//! 2. A grant names each layer of its file, and the offset from which the file hides that layer.
+//! 2. A grant names each layer of its file, its placement, and the offset from which the file hides that layer.
 
 use std::collections::{BTreeMap, HashSet};
 use std::hash::Hash;
@@ -15,7 +15,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::coded::CodedLayout;
 use crate::id::{Ino, MapEpoch, NodeId, SessionId};
 use crate::layer::{Layer, Placement};
 use crate::net::{CredentialError, Net};
@@ -85,8 +84,8 @@ pub struct GrantedLayer {
     pub data: Ino,
     /// The file shows none of the layer's bytes from this offset on.
     pub end: u64,
-    /// Whether its placement differs from that of the layer above. No brick has both, so a read can begin here.
-    pub is_apart: bool,
+    /// Where its chunks are.
+    pub placement: Placement,
 }
 
 /// The data of the file that a grant is for.
@@ -94,26 +93,17 @@ pub struct GrantedLayer {
 pub struct GrantScope {
     /// The layers, from the top.
     pub layers: Vec<GrantedLayer>,
-    /// The chunk size of the replicated ones, in bytes.
-    pub chunk_bytes: u32,
-    /// The layout of the lowest one, if that is coded.
-    pub coded: Option<CodedLayout>,
 }
 
 impl GrantScope {
     /// What a list of layers shows before the offset `end`.
     pub fn new(layers: &[Layer], mut end: u64) -> GrantScope {
-        let (mut scope, mut above) = (GrantScope::default(), None);
-        for layer in layers {
-            let is_apart = above.replace(layer.placement).is_some_and(|above| above != layer.placement);
-            scope.layers.push(GrantedLayer { data: layer.data, end, is_apart });
-            end = end.min(layer.limit);
-            match layer.placement {
-                Placement::Replicated(layout) => scope.chunk_bytes = layout.chunk_bytes,
-                Placement::Coded(layout) => scope.coded = Some(layout),
-            }
-        }
-        scope
+        let granted = |&Layer { data, limit, placement }: &Layer| {
+            let layer = GrantedLayer { data, end, placement };
+            end = end.min(limit);
+            layer
+        };
+        GrantScope { layers: layers.iter().map(granted).collect() }
     }
 }
 
@@ -212,7 +202,7 @@ mod tests {
     const SESSION: SessionId = SessionId(3);
     const CLAIMS: GrantClaims = GrantClaims {
         holder: NodeId([1; 16]),
-        scope: GrantScope { layers: Vec::new(), chunk_bytes: 0, coded: None },
+        scope: GrantScope { layers: Vec::new() },
         right: Right::Read,
         validity: GrantValidity::Until(LeaderTime { clock: 5, ms: 1000 }),
     };

@@ -9,16 +9,18 @@
 //! 4. After [`recheck`] has returned, no write under a revoked grant takes effect (`revoked_grant_allows_no_write`,
 //!    `tests/whitebox`: `old_write_grant_changes_no_shared_layer`). A brick that the leader could not ask has restarted,
 //!    or needs a newer map before it serves. It asks the leader again in both cases.
-//! 5. Other callers cost one test of their certificate's restrictions.
+//! 5. A truncation or a deletion uncovers the lower layers of a file. An older grant reads nothing there
+//!    (`tests/whitebox`: `old_grant_reads_nothing_that_a_truncation_uncovers`).
+//! 6. Other callers cost one test of their certificate's restrictions.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 use tokio::time::Instant;
-use wire::brick::{BrickCall, BrickReply, BrickRequest, Need};
+use wire::brick::{BrickCall, BrickReply, BrickRequest, ChainRef, Need};
 use wire::grant::{AccessGrant, GRANT_LIFETIME, GrantStatus, GrantValidity, LeaderTime, Verifier};
-use wire::id::{MapEpoch, SessionId};
+use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
 use wire::meta::{ClusterReply, ClusterRequest};
 use wire::net::Peer;
@@ -31,6 +33,8 @@ use crate::mutex::lock;
 const NEEDS_GRANT: Status = Status::NeedsGrant(Added(()));
 /// The age at which the brick reads the leader's clock again. It limits the effect of clocks that run at different rates.
 const MAX_SAMPLE_AGE: Duration = GRANT_LIFETIME;
+/// The size of [`TruncationTimes`]. It is prime, so that no stride of data numbers keeps to a few slots.
+const TRUNCATION_SLOTS: u64 = 4093;
 
 /// The leader's last answer.
 #[derive(Debug)]
@@ -50,6 +54,30 @@ impl Sample {
         let is_revoked = writer.and_then(|session| revoked.get(&session)).is_some_and(|last| end.ms <= *last);
         now.clock == end.clock && now.ms.saturating_add(passed) < end.ms && !is_revoked
     }
+
+    /// The earliest moment at which the leader can have issued a grant that expires at `end`.
+    fn issued(&self, end: LeaderTime) -> Option<Instant> {
+        let expires =
+            self.asked.checked_add(Duration::from_millis(end.ms.checked_sub(self.status.now.ms)?))?;
+        expires.checked_sub(GRANT_LIFETIME + Duration::from_millis(1))
+    }
+}
+
+/// When the brick last began to truncate each layer. Layers share slots, which costs a client at most a new grant.
+#[derive(Debug)]
+struct TruncationTimes(Vec<Instant>);
+
+impl Default for TruncationTimes {
+    /// An earlier incarnation may have truncated any layer.
+    fn default() -> Self {
+        TruncationTimes(vec![Instant::now(); TRUNCATION_SLOTS as usize])
+    }
+}
+
+impl TruncationTimes {
+    fn of(&mut self, data: Ino) -> &mut Instant {
+        &mut self.0[(data.0 % TRUNCATION_SLOTS) as usize]
+    }
 }
 
 /// What a brick knows about grants.
@@ -61,12 +89,31 @@ pub struct Grants {
     last_asked: tokio::sync::Mutex<Option<Instant>>,
     /// Shared by the writes that have been admitted under a grant.
     writes: Arc<RwLock<()>>,
+    truncated: Mutex<TruncationTimes>,
 }
 
 /// The proof that a call has passed [`admit`]. The caller keeps it until the call has ended.
 #[derive(Debug, Default)]
 pub struct Admission {
     _write: Option<OwnedRwLockReadGuard<()>>,
+    /// The layers that hide lower ones from the call, each with the time at which its grant was issued.
+    upper: Vec<(Ino, Instant)>,
+}
+
+impl Admission {
+    /// Rule 5. It must follow the read of the layers.
+    ///
+    /// # Errors
+    /// [`Status::NeedsGrant`] if the grant may be older than a truncation.
+    pub fn confirm(&self, cluster: &Cluster) -> Result<(), Status> {
+        let is_older = |&(data, issued): &(Ino, Instant)| issued <= *lock(&cluster.grants.truncated).of(data);
+        if self.upper.iter().any(is_older) { Err(NEEDS_GRANT) } else { Ok(()) }
+    }
+}
+
+/// Rule 5. It must come before the brick frees anything. The namespace has changed the file's layers by then.
+pub fn note_truncation(cluster: &Cluster, data: Ino) {
+    *lock(&cluster.grants.truncated).of(data) = Instant::now();
 }
 
 /// Checks the grants of a call. A relaying brick passes them on, because they can be revoked while its call is in transit.
@@ -83,10 +130,11 @@ pub async fn admit(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<A
         BrickRequest::Write { .. } => Some(cluster.grants.writes.clone().read_owned().await),
         _ => None,
     };
-    check(cluster, peer, call).await.map(|()| Admission { _write: write })
+    check(cluster, peer, call).await.map(|upper| Admission { _write: write, upper })
 }
 
-async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), Status> {
+/// Returns [`Admission::upper`].
+async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<Vec<(Ino, Instant)>, Status> {
     let relayed: BrickRequest;
     let request = match &call.request {
         BrickRequest::Relay { request, .. } => {
@@ -95,9 +143,9 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), S
         }
         request => request,
     };
-    let needs = Need::of(request);
+    let (needs, mut upper) = (Need::of(request), Vec::new());
     if needs.as_ref().is_some_and(Vec::is_empty) {
-        return Ok(());
+        return Ok(upper);
     }
     let is_stale_read = matches!(request, BrickRequest::StaleRead { .. });
     if !is_stale_read {
@@ -110,11 +158,14 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), S
     }
     let map = cluster.newest_map().ok_or(Status::Busy)?;
     if map.version() < ACCESS_GRANTS {
-        return Ok(());
+        return Ok(upper);
     }
     for need in needs.ok_or(Status::Denied)? {
-        let grant = call.grants.iter().find(|grant| grant.claims.covers(&need, &map)).ok_or(NEEDS_GRANT)?;
+        let grant = call.grants.iter().find(|grant| grant.claims.covers(&need)).ok_or(NEEDS_GRANT)?;
         check_origin(cluster, peer, grant)?;
+        if chain_of(request).is_some_and(|chain| !grant.claims.allows_chain(&need, chain.id, &map)) {
+            return Err(NEEDS_GRANT);
+        }
         // A cancellation needs no protection, because it adds no write.
         let writer = match (request, &need) {
             (BrickRequest::Write { .. }, Need::Write(session, _)) => Some(*session),
@@ -123,7 +174,10 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), S
         let is_valid = match grant.claims.validity {
             validity if is_stale_read => allows_stale_read(validity, &map),
             GrantValidity::Until(end) => {
-                current_sample(cluster, end.clock, map.epoch).await?.allows(end, writer)
+                let sample = current_sample(cluster, end.clock, map.epoch).await?;
+                let issued = sample.issued(end).ok_or(NEEDS_GRANT)?;
+                upper.extend(need.upper_layers().into_iter().map(|data| (data, issued)));
+                sample.allows(end, writer)
             }
             GrantValidity::Stale { .. } => false,
         };
@@ -131,7 +185,19 @@ async fn check(cluster: &Cluster, peer: &Peer, call: &BrickCall) -> Result<(), S
             return Err(NEEDS_GRANT);
         }
     }
-    Ok(())
+    Ok(upper)
+}
+
+/// The chain of a request that reads or changes bytes.
+fn chain_of(request: &BrickRequest) -> Option<ChainRef> {
+    use BrickRequest as R;
+    match *request {
+        R::Read { chain, .. }
+        | R::StaleRead { chain, .. }
+        | R::Write { chain, .. }
+        | R::ReadLayers(Added((chain, _))) => Some(chain),
+        _ => None,
+    }
 }
 
 /// Rule 4. The leader's map fences the heads that it could not ask.

@@ -7,8 +7,8 @@ use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::id::MapEpoch;
 use wire::status::Status;
 
-use super::layers::{self, Chunks};
-use super::{Reads, version_query};
+use super::layers::Chunks;
+use super::{Reads, remote, version_query};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::disk::locks::ChunkGuard;
@@ -79,9 +79,10 @@ impl Chunks for Serving<'_> {
 /// Reads a chunk through the layers of its file.
 pub async fn read_layers(reads: &Reads, map: MapEpoch, chain: ChainRef, read: LayerRead) -> Answer {
     let view = reads.cluster.admit(map, chain, Access::Read).await?;
-    let (reply, data) = layers::answer(&reads.disk, &Serving { reads, view }, &read).await?;
+    let is_for_bytes = read.query.bytes().is_some();
+    let (reply, data) = remote::answer(reads, &Serving { reads, view }, read, false).await?;
     reads.cluster.admit_now(chain, Access::Read)?;
-    if read.query.bytes().is_some() {
+    if is_for_bytes {
         reads.metrics.reads.add(1);
         reads.metrics.read_bytes.add(data.len() as u64);
     }

@@ -12,17 +12,19 @@ pub mod in_flight;
 pub mod layers;
 pub mod list;
 pub mod pending;
+pub mod remote;
 pub mod stale;
 pub mod version_query;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use wire::brick::ChainRef;
+use wire::brick::{ChainRef, RemoteReader};
 use wire::chunk::ChunkKey;
 use wire::id::{ChainId, ChunkVersion, MapEpoch};
 
 use crate::cluster::Cluster;
+use crate::config::Config;
 use crate::disk::Disk;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
@@ -38,6 +40,7 @@ pub struct Reads {
     pending: Mutex<PendingVersions>,
     /// For each chain, the map epoch at which its head had no unresolved write of an ended session.
     cleared: Mutex<BTreeMap<ChainId, MapEpoch>>,
+    remote_reader: Option<Arc<dyn RemoteReader>>,
     disk: Arc<Disk>,
     cluster: Arc<Cluster>,
     repair: Arc<Repair>,
@@ -45,12 +48,19 @@ pub struct Reads {
 }
 
 impl Reads {
-    pub fn new(disk: Arc<Disk>, cluster: Arc<Cluster>, repair: Arc<Repair>, metrics: Arc<Metrics>) -> Reads {
+    pub fn new(
+        config: &Config,
+        disk: Arc<Disk>,
+        cluster: Arc<Cluster>,
+        repair: Arc<Repair>,
+        metrics: Arc<Metrics>,
+    ) -> Reads {
         Reads {
             divergent: Divergent::new(cluster.maps.clone()),
             in_flight: InFlightWrites::default(),
             pending: Mutex::default(),
             cleared: Mutex::default(),
+            remote_reader: config.remote_reader.clone(),
             disk,
             cluster,
             repair,

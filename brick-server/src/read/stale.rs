@@ -12,9 +12,9 @@ use wire::id::MapEpoch;
 use wire::status::Status;
 use wire::version::Added;
 
-use super::Reads;
-use super::layers::{self, Chunks};
+use super::layers::Chunks;
 use super::list::file_page;
+use super::{Reads, remote};
 use crate::cluster::ChainView;
 use crate::config::LIST_MAX;
 use crate::disk::locks::ChunkGuard;
@@ -54,7 +54,7 @@ pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(Br
             let chunks = found.iter().map(|(key, header)| summary(*key, header)).collect();
             (BrickReply::Chunks { chunks, end }, Bytes::new())
         }
-        StaleRead::Layers(Added(read)) => layers::answer(&reads.disk, &chunks, &read).await?,
+        StaleRead::Layers(Added(read)) => remote::answer(reads, &chunks, read, true).await?,
     };
     // If contact has returned, others may have written the chunk meanwhile.
     reads.cluster.admit_stale(chain)?;

@@ -100,7 +100,12 @@ impl Layerer {
     }
 
     async fn ask(&mut self, layers: &[Layer], query: LayerQuery) -> (BrickReply, Bytes) {
-        let read = LayerRead { index: 0, layers: in_chunk(layers, &FileLayout::default(), 0), query };
+        let read = LayerRead {
+            index: 0,
+            layers: in_chunk(layers, &FileLayout::default(), 0),
+            remote: Default::default(),
+            query,
+        };
         self.client().look_through(&read).await
     }
 

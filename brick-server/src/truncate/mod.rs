@@ -21,7 +21,7 @@ use wire::id::{ChunkVersion, Ino, MapEpoch};
 use wire::map::Chain;
 use wire::status::{Advice, Status};
 
-use crate::cluster::{ChainView, Cluster};
+use crate::cluster::{ChainView, Cluster, grants};
 use crate::config::TRIM_PAGE;
 use crate::disk::{Disk, key_before};
 use crate::error::status_of;
@@ -101,6 +101,7 @@ async fn truncate_file(
     let _turn = truncations.disk.lock(ChunkKey { ino, index: u64::MAX }).await?;
     let job = Job { truncations, map, ino, order };
     job.is_due()?;
+    grants::note_truncation(&truncations.cluster, ino);
     let first = ChunkKey { ino, index: size / u64::from(chunk_bytes) };
     let inside = (size % u64::from(chunk_bytes)) as u32;
     let mut after = key_before(first);

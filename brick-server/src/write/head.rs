@@ -27,6 +27,7 @@ use super::pipeline::Pipelined;
 use super::replies::Reply;
 use super::{Writes, clone, inherit};
 use crate::cluster::ChainView;
+use crate::cluster::grants::Admission;
 use crate::cluster::rules::Access;
 use crate::disk::version_of;
 use crate::mutex::lock;
@@ -51,6 +52,8 @@ pub struct Request<'a> {
     pub below: &'a Below,
     /// The replicas that already have the payload.
     pub fed: Option<&'a Pipelined>,
+    /// The result of the check of its grants.
+    pub admission: &'a Admission,
 }
 
 /// Executes a change on all replicas.
@@ -68,6 +71,7 @@ pub async fn write(
             Box::pin(inherit::complete(&writes.reads, map, &request, overlay, &payload)).await?
     {
         check_range(key, &change, &whole)?;
+        request.admission.confirm(&writes.cluster)?;
         // The replicas may have the client's payload already.
         (payload, request.fed) = (whole, None);
     }

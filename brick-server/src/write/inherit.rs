@@ -3,12 +3,13 @@
 //! Such a client sends zeros in their place. Any other client sends zeros only if it has read zeros, and the head then
 //! finds the same.
 //!
-//! 1. A write keeps the inherited bytes beside it (`head_completes_the_blocks_of_a_client_that_cannot_read`).
+//! 1. A write keeps the inherited bytes beside it (`head_completes_the_blocks_of_a_client_that_cannot_read`), also
+//!    those of remote layers (`tests/whitebox`: `restricted_client_uses_a_coded_file`).
 
 use std::ops::Range;
 
 use bytes::Bytes;
-use wire::brick::{Extent, LayerQuery, LayerRead, Overlay};
+use wire::brick::{Below, Extent, LayerQuery, LayerRead, Overlay};
 use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES};
 use wire::id::MapEpoch;
 use wire::layer::ChunkLayer;
@@ -48,17 +49,17 @@ async fn missing(
     bytes: Range<u32>,
 ) -> Result<Option<Bytes>, Status> {
     let is_zeros = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    let limit = request.below.layers.first().map_or(0, |below| below.visible_bytes);
+    let Below { layers: local, remote, .. } = request.below;
+    let next = local.first().or(remote.layers.first().map(|(layer, _)| layer));
+    let limit = next.map_or(0, |below| below.visible_bytes);
     let len = bytes.end.min(limit).saturating_sub(bytes.start);
     if len == 0 || !is_zeros(sent) {
         return Ok(None);
     }
     let top = ChunkLayer { data: request.key.ino, visible_bytes: MAX_CHUNK_BYTES };
-    let (layers, query) = (
-        [&[top][..], &request.below.layers[..]].concat(),
-        LayerQuery::Bytes(Extent { offset: bytes.start, len }),
-    );
-    let read = LayerRead { index: request.key.index, layers, query };
+    let (layers, query) =
+        ([&[top][..], &local[..]].concat(), LayerQuery::Bytes(Extent { offset: bytes.start, len }));
+    let read = LayerRead { index: request.key.index, layers, remote: remote.clone(), query };
     let (_, found) = data::read_layers(reads, map, request.chain, read).await?;
     Ok(Some(found).filter(|found| !is_zeros(found)))
 }

@@ -29,7 +29,7 @@ fn overlay(offset: usize, len: usize, is_hole: bool) -> WriteOp {
 async fn growth(cluster: &Cluster, change: WriteOp, payload: &[u8]) -> i64 {
     // Other bricks have a layer with data in blocks 2 and 6, and in the start of block 7.
     let elsewhere = vec![Extent { offset: 2 * 4096, len: 4096 }, Extent { offset: 6 * 4096, len: 4097 }];
-    let below = Below { layers: layers().split_off(1), elsewhere }.into();
+    let below = Below { layers: layers().split_off(1), elsewhere, ..Below::default() }.into();
     let (chain, writer) = (cluster.chain(CHAIN), cluster.writer());
     let write = BrickRequest::Write { chain, key: UPPER, writer, answered_below: CallSeq(0), change, below };
     match cluster.call(0, write, Bytes::copy_from_slice(payload)).await.unwrap().0 {
@@ -40,7 +40,10 @@ async fn growth(cluster: &Cluster, change: WriteOp, payload: &[u8]) -> i64 {
 
 fn read_of(cluster: &Cluster, layers: Vec<ChunkLayer>, offset: u32, len: u32) -> BrickRequest {
     let query = LayerQuery::Bytes(Extent { offset, len });
-    BrickRequest::ReadLayers(Added((cluster.chain(CHAIN), LayerRead { index: 0, layers, query })))
+    BrickRequest::ReadLayers(Added((
+        cluster.chain(CHAIN),
+        LayerRead { index: 0, layers, remote: Default::default(), query },
+    )))
 }
 
 /// Checks the first four blocks, each of which has one value.
@@ -76,7 +79,7 @@ async fn read_above_other_bricks_names_the_covered_blocks() {
     let query = LayerQuery::CoveredBytes(Extent { offset: 96, len: 20_000 });
     let read = BrickRequest::ReadLayers(Added((
         cluster.chain(CHAIN),
-        LayerRead { index: 0, layers: layers(), query },
+        LayerRead { index: 0, layers: layers(), remote: Default::default(), query },
     )));
     let (reply, bytes) = cluster.call(0, read, Bytes::new()).await.unwrap();
     let extents = [0, 8192].map(|offset| Extent { offset, len: 4096 }).to_vec();

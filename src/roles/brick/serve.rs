@@ -30,6 +30,7 @@ use cli::term::errors;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use wire::brick::RemoteReader;
 use wire::id::{BootId, BrickId, MapEpoch};
 use wire::meta::{BrickReport, ClusterRequest};
 use wire::net::{Credential, Endpoint, Net};
@@ -68,6 +69,8 @@ pub struct Prepared {
     pub copy_rate: Option<u64>,
     /// See [`brick_server::Config::worker_wanted`].
     pub worker_wanted: Arc<Notify>,
+    /// See [`brick_server::Config::remote_reader`].
+    pub remote_reader: Arc<dyn RemoteReader>,
 }
 
 impl Prepared {
@@ -87,7 +90,12 @@ impl Prepared {
             self.credential.namespaces().to_vec(),
         );
         let copy_bytes_per_second = self.copy_rate.unwrap_or(usual.copy_bytes_per_second);
-        brick_server::Config { copy_bytes_per_second, worker_wanted: self.worker_wanted.clone(), ..usual }
+        brick_server::Config {
+            copy_bytes_per_second,
+            worker_wanted: self.worker_wanted.clone(),
+            remote_reader: Some(self.remote_reader.clone()),
+            ..usual
+        }
     }
 }
 

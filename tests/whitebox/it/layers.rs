@@ -308,7 +308,10 @@ async fn restricted_client_reads_no_byte_past_a_limit() -> Result<()> {
         for (visible_bytes, expected) in [(end as u32, SERVED), (end as u32 + 1, NEEDS_GRANT)] {
             let layers = vec![top, ChunkLayer { data: attr.ino, visible_bytes }];
             let query = LayerQuery::Bytes(Extent { offset: 0, len: BYTES as u32 });
-            let read = BrickRequest::ReadLayers(Added((chunk.chain, LayerRead { index: 0, layers, query })));
+            let read = BrickRequest::ReadLayers(Added((
+                chunk.chain,
+                LayerRead { index: 0, layers, remote: Default::default(), query },
+            )));
             assert_eq!(program.send(chunk, read, &grant).await?, expected);
         }
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use super::Extent;
+use super::{Extent, Remote};
 use crate::chunk::{BLOCK_BYTES, ChunkKey, MAX_CHUNK_BYTES, MAX_IO_BYTES};
 use crate::layer::ChunkLayer;
 
@@ -69,6 +69,8 @@ pub struct Below {
     pub layers: Vec<ChunkLayer>,
     /// The ranges in which the layers below those supply data, in order. Other bricks have it.
     pub elsewhere: Vec<Extent>,
+    /// From a restricted client: the layers below those. The head may have to read the inherited bytes there.
+    pub remote: Remote,
 }
 
 /// Gives a chunk every block that a chunk of the layer above it covers. The two share the blocks.
@@ -85,8 +87,10 @@ pub struct Merge {
 pub struct LayerRead {
     /// The index of the chunk.
     pub index: u64,
-    /// The layers, from the top.
+    /// The layers in the request's chain, from the top.
     pub layers: Vec<ChunkLayer>,
+    /// The layers below those. Only a query for [`LayerQuery::Bytes`] can have any.
+    pub remote: Remote,
     /// The question.
     pub query: LayerQuery,
 }

@@ -1,20 +1,20 @@
 //! Which [access grants](crate::grant) a request to a brick needs. Bricks and clients decide that with the same code.
 //!
 //! 1. A request needs a grant for every file that it names (`requests_need_a_grant_for_each_file`).
-//! 2. A request reaches a lower layer only through the adjacent layers above it that have the same placement. It gets no
-//!    bytes that those have overwritten (`lower_layers_are_read_only_through_the_higher_ones`).
+//! 2. A request reaches a lower layer only through all layers above it, in the chain of the top one. It gets no bytes that
+//!    those have overwritten (`lower_layers_are_read_only_through_the_higher_ones`).
 //! 3. It reaches no byte of a layer past that layer's end in the grant (`bytes_past_a_limit_are_not_covered`).
-//! 4. The only exception is the stripe of a coded layer in which the end lies, while its readers have to decode it
-//!    (`stripe_with_the_limit_is_covered_whole_only_while_degraded`).
+//! 4. It reaches a layer with another placement only as a [remote](Remote) one, and never a fragment
+//!    (`coded_layer_is_covered_only_as_a_remote_one`).
 
 use std::ops::Range;
 
-use super::{BrickRequest, LayerRead, StaleRead, WriteOp};
+use super::{Below, BrickRequest, LayerRead, Remote, StaleRead, WriteOp};
 use crate::chunk::{ChunkKey, MAX_CHUNK_BYTES};
-use crate::coded::{CodedLayout, HEADER_BYTES};
 use crate::grant::{GrantClaims, GrantScope, Right};
-use crate::id::{Ino, SessionId};
-use crate::layer::ChunkLayer;
+use crate::id::{ChainId, Ino, SessionId};
+use crate::layer::{ChunkLayer, Placement};
+use crate::layout::FileLayout;
 use crate::map::ClusterMap;
 use crate::version::Added;
 
@@ -23,14 +23,16 @@ use crate::version::Added;
 pub struct LayerBytes {
     index: u64,
     bytes: Range<u32>,
-    /// From the top.
+    /// The layers in the request's chain, from the top.
     layers: Vec<ChunkLayer>,
+    remote: Remote,
 }
 
 impl LayerBytes {
-    fn new(key: ChunkKey, bytes: Range<u32>, below: &[ChunkLayer]) -> LayerBytes {
+    fn new(key: ChunkKey, bytes: Range<u32>, below: &Below) -> LayerBytes {
         let top = ChunkLayer { data: key.ino, visible_bytes: u32::MAX };
-        LayerBytes { index: key.index, bytes, layers: [&[top][..], below].concat() }
+        let (layers, remote) = ([&[top][..], &below.layers[..]].concat(), below.remote.clone());
+        LayerBytes { index: key.index, bytes, layers, remote }
     }
 }
 
@@ -48,16 +50,16 @@ pub enum Need {
 impl Need {
     /// The need of a read of one chunk.
     pub fn read(key: ChunkKey, offset: u32, len: u32) -> Need {
-        Need::Read(LayerBytes::new(key, offset..offset.saturating_add(len), &[]))
+        Need::Read(LayerBytes::new(key, offset..offset.saturating_add(len), &Below::default()))
     }
 
     /// The need of a change of one chunk.
-    pub fn write(key: ChunkKey, session: SessionId, below: &[ChunkLayer]) -> Need {
+    pub fn write(key: ChunkKey, session: SessionId, below: &Below) -> Need {
         Need::Write(session, LayerBytes::new(key, 0..MAX_CHUNK_BYTES, below))
     }
 
     /// The needs of a write. A clone or a merge also reads its source.
-    pub fn of_write(key: ChunkKey, session: SessionId, change: WriteOp, below: &[ChunkLayer]) -> Vec<Need> {
+    pub fn of_write(key: ChunkKey, session: SessionId, change: WriteOp, below: &Below) -> Vec<Need> {
         let source = match change {
             WriteOp::Clone { from, offset, len } => Some(Need::read(from, offset, len)),
             _ => change.source().map(|from| Need::read(from, 0, MAX_CHUNK_BYTES)),
@@ -70,7 +72,7 @@ impl Need {
         match read.query.bytes() {
             Some(range) => {
                 let (bytes, layers) = (range.offset..range.end(), read.layers.clone());
-                vec![Need::Read(LayerBytes { index: read.index, bytes, layers })]
+                vec![Need::Read(LayerBytes { index: read.index, bytes, layers, remote: read.remote.clone() })]
             }
             None => read.layers.iter().map(|layer| Need::Extents(layer.data)).collect(),
         }
@@ -94,75 +96,79 @@ impl Need {
             R::ReadLayers(Added((_, ref read)))
             | R::StaleRead { read: StaleRead::Layers(Added(ref read)), .. } => Need::of_layers(read),
             R::Write { key, writer, change, ref below, .. } => {
-                Need::of_write(key, writer.session, change, &below.layers)
+                Need::of_write(key, writer.session, change, below)
             }
-            R::Cancel(Added(write)) => vec![Need::write(write.key, write.writer.session, &[])],
+            R::Cancel(Added(write)) => vec![Need::write(write.key, write.writer.session, &Below::default())],
             _ => return None,
         })
+    }
+
+    /// The layers in the request's chain that hide bytes of a lower one from it.
+    pub fn upper_layers(&self) -> Vec<Ino> {
+        let (Need::Read(wanted) | Need::Write(_, wanted)) = self else { return Vec::new() };
+        let count = (wanted.layers.len() + wanted.remote.layers.len()).saturating_sub(1);
+        wanted.layers.iter().take(count).map(|layer| layer.data).collect()
     }
 }
 
 impl GrantClaims {
     /// Whether the claims allow an access. No claims allow a write to a lower layer.
-    pub fn covers(&self, need: &Need, map: &ClusterMap) -> bool {
+    pub fn covers(&self, need: &Need) -> bool {
         let scope = &self.scope;
         match need {
-            Need::Read(wanted) => {
-                let can_begin = |depth: &usize| *depth == 0 || scope.layers[*depth].is_apart;
-                let mut depths = (0..scope.layers.len()).filter(can_begin);
-                self.right == Right::Read && depths.any(|depth| scope.shows(depth, wanted, map))
-            }
+            Need::Read(wanted) => self.right == Right::Read && scope.shows(wanted),
             Need::Extents(data) => scope.layers.iter().any(|layer| layer.data == *data),
-            Need::Write(session, wanted) => {
-                self.right == Right::Write(*session) && scope.shows(0, wanted, map)
-            }
+            Need::Write(session, wanted) => self.right == Right::Write(*session) && scope.shows(wanted),
         }
+    }
+
+    /// Whether a covered access may go to this chain. Another chain would find nothing of the top layer that hides the
+    /// lower ones.
+    pub fn allows_chain(&self, need: &Need, chain: ChainId, map: &ClusterMap) -> bool {
+        let (Need::Read(wanted) | Need::Write(_, wanted)) = need else { return true };
+        self.scope.top_layout().is_none_or(|layout| layout.chain(map, wanted.index) == Some(chain))
     }
 }
 
 impl GrantScope {
-    /// Whether the wanted layers are those from `depth` on, and the file shows the wanted bytes of each.
-    fn shows(&self, depth: usize, wanted: &LayerBytes, map: &ClusterMap) -> bool {
-        let (start, mut bytes) = (wanted.index.saturating_mul(self.chunk_bytes.into()), wanted.bytes.clone());
-        (depth..).zip(&wanted.layers).all(|(depth, layer)| {
-            let Some(granted) = self.layers.get(depth).filter(|granted| granted.data == layer.data) else {
-                return false;
-            };
-            bytes.end = bytes.end.min(layer.visible_bytes);
-            match self.coded.filter(|_| depth + 1 == self.layers.len()) {
-                Some(layout) => shows_fragment(&layout, wanted.index, &bytes, granted.end, map),
-                None => start.saturating_add(bytes.end.into()) <= granted.end,
-            }
+    /// The layout of the top layer, unless that is coded.
+    fn top_layout(&self) -> Option<FileLayout> {
+        match self.layers.first()?.placement {
+            Placement::Replicated(layout) => Some(layout),
+            Placement::Coded(_) => None,
+        }
+    }
+
+    /// Whether the wanted layers are the highest ones, and the file shows the wanted bytes of each.
+    fn shows(&self, wanted: &LayerBytes) -> bool {
+        let (top, remote) = (self.top_layout(), &wanted.remote);
+        let chunk_bytes = top.map_or(remote.chunk_bytes, |layout| layout.chunk_bytes);
+        let is_remote_valid = remote.chunk_bytes == chunk_bytes && remote.is_valid(wanted.index);
+        // The brick itself must have the top layer, unless that is coded.
+        if wanted.layers.is_empty() != top.is_none() || !(remote.layers.is_empty() || is_remote_valid) {
+            return false;
+        }
+        let (start, mut end) = (wanted.index.saturating_mul(chunk_bytes.into()), wanted.bytes.end);
+        let local = wanted.layers.iter().filter_map(|layer| Some((*layer, Placement::Replicated(top?))));
+        local.chain(remote.layers.iter().copied()).enumerate().all(|(depth, (layer, placement))| {
+            end = end.min(layer.visible_bytes);
+            self.layers.get(depth).is_some_and(|granted| {
+                (granted.data, granted.placement) == (layer.data, placement)
+                    && start.saturating_add(end.into()) <= granted.end
+            })
         })
     }
-}
-
-/// Whether a client needs these bytes of a fragment to read a coded layer up to `end`.
-fn shows_fragment(layout: &CodedLayout, index: u64, bytes: &Range<u32>, end: u64, map: &ClusterMap) -> bool {
-    let (stripe, position) = layout.code.fragment_of(index);
-    let start = stripe.saturating_mul(layout.stripe_bytes());
-    if start.saturating_add(layout.stripe_bytes()).min(layout.size) <= end {
-        return true;
-    }
-    // Parity counts as lying after the data. It depends on the hidden bytes, and so does the header.
-    let in_stripe =
-        position as u64 * u64::from(layout.piece_bytes) + u64::from(bytes.end.saturating_sub(HEADER_BYTES));
-    let is_visible = bytes.start >= HEADER_BYTES && start.saturating_add(in_stripe) <= end;
-    let chains = map.group(layout.group_of(stripe)).map_or(&[][..], |group| &group.chains[..]);
-    is_visible || (start < end && chains.iter().take(layout.code.data.into()).any(|id| !map.is_served(*id)))
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::brick::{Below, ChainRef, Extent, LayerQuery, Merge, Overlay, WriterId};
-    use crate::coded::Code;
+    use crate::brick::{ChainRef, Extent, LayerQuery, Merge, Overlay, WriterId};
+    use crate::coded::{Code, CodedLayout, HEADER_BYTES};
     use crate::grant::{GrantValidity, LeaderTime};
-    use crate::id::{CallSeq, ChainEpoch, ChainId, ClusterId, GroupId, NodeId};
-    use crate::layer::{Layer, Placement};
-    use crate::layout::FileLayout;
-    use crate::map::Group;
+    use crate::id::{CallSeq, ChainEpoch, ClusterId, GroupId, NodeId, PoolId};
+    use crate::layer::Layer;
 
     const CHAIN: ChainRef = ChainRef { id: ChainId(1), epoch: ChainEpoch(1) };
     const SESSION: SessionId = SessionId(3);
@@ -170,7 +176,7 @@ mod tests {
     const PUNCH: WriteOp = WriteOp::Punch { offset: 0, len: 1 };
     const OVERLAY: WriteOp = WriteOp::Overlay(Added(Overlay { offset: 0, len: 1, is_hole: true }));
 
-    /// Layers with different seeds are apart.
+    /// Layers with different seeds are in different chains.
     fn layer(data: u64, limit: u64, seed: u32) -> Layer {
         let layout = FileLayout { seed, chunk_bytes: CHUNK, ..FileLayout::default() };
         Layer { limit, ..Layer::base(Ino(data), layout) }
@@ -199,13 +205,26 @@ mod tests {
     }
 
     fn read_layers(index: u64, layers: &[(u64, u32)], len: u32) -> BrickRequest {
-        let query = LayerQuery::Bytes(Extent { offset: 0, len });
-        BrickRequest::ReadLayers(Added((CHAIN, LayerRead { index, layers: in_chunk(layers), query })))
+        read_remote(index, layers, Remote::default(), len)
+    }
+
+    fn read_remote(index: u64, layers: &[(u64, u32)], remote: Remote, len: u32) -> BrickRequest {
+        let (layers, query) = (in_chunk(layers), LayerQuery::Bytes(Extent { offset: 0, len }));
+        BrickRequest::ReadLayers(Added((CHAIN, LayerRead { index, layers, remote, query })))
+    }
+
+    fn remote(layers: &[Layer], visible_bytes: u32) -> Remote {
+        let named = |layer: &Layer| (ChunkLayer { data: layer.data, visible_bytes }, layer.placement);
+        Remote { chunk_bytes: CHUNK, layers: layers.iter().map(named).collect() }
     }
 
     fn write(key: ChunkKey, change: WriteOp, below: &[(u64, u32)]) -> BrickRequest {
+        write_remote(key, change, below, Remote::default())
+    }
+
+    fn write_remote(key: ChunkKey, change: WriteOp, below: &[(u64, u32)], remote: Remote) -> BrickRequest {
         let writer = WriterId { session: SESSION, seq: CallSeq(1) };
-        let below = Below { layers: in_chunk(below), elsewhere: Vec::new() }.into();
+        let below = Below { layers: in_chunk(below), elsewhere: Vec::new(), remote }.into();
         BrickRequest::Write { chain: CHAIN, key, writer, answered_below: CallSeq(0), change, below }
     }
 
@@ -213,8 +232,7 @@ mod tests {
         if let Some(stale) = request.to_stale_read() {
             assert_eq!(Need::of(&stale), Need::of(request));
         }
-        let map = ClusterMap::new(ClusterId([1; 16]), 1);
-        let is_covered = |need: &Need| grants.iter().any(|claims| claims.covers(need, &map));
+        let is_covered = |need: &Need| grants.iter().any(|claims| claims.covers(need));
         Need::of(request).is_some_and(|needs| needs.iter().all(is_covered))
     }
 
@@ -243,30 +261,46 @@ mod tests {
 
     #[test]
     fn lower_layers_are_read_only_through_the_higher_ones() {
-        let grants =
-            both(&[(9, 0), (8, 0), (7, 0), (6, 1), (5, 1), (4, 1)].map(|(data, seed)| layer(data, 9, seed)));
-        let lists: [(&[u64], bool, bool); 8] = [
-            (&[9, 8, 7], true, true),
-            (&[9, 8], true, true),
-            (&[9, 7], false, false),
-            (&[9, 7, 8], false, false),
-            (&[8, 7], false, false),
-            (&[6, 5], true, false),
-            (&[6, 4], false, false),
-            (&[5, 4], false, false),
+        let all = [(9, 0), (8, 0), (7, 0), (6, 1), (5, 1)].map(|(data, seed)| layer(data, 9, seed));
+        let grants = both(&all);
+        let lists: [(&[u64], &[Layer], bool); 12] = [
+            (&[9, 8, 7], &[], true),
+            (&[9, 8], &[], true),
+            (&[9, 7], &[], false),
+            (&[9, 7, 8], &[], false),
+            (&[8, 7], &[], false),
+            (&[6, 5], &[], false),
+            (&[9, 8, 7, 6], &[], false),
+            (&[9, 8, 7], &all[3..], true),
+            (&[9, 8, 7], &all[4..], false),
+            (&[9, 8], &all[3..], false),
+            (&[9, 8, 7], &[layer(6, 9, 2), all[4]], false),
+            (&[9, 8, 7], &[all[3], all[4], all[4]], false),
         ];
-        for (list, may_read, may_write) in lists {
-            let layers = Vec::from_iter(list.iter().map(|data| (*data, 9)));
-            let requests = [read_layers(0, &layers, 1), write(key(list[0], 0), OVERLAY, &layers[1..])];
-            assert_eq!(requests.map(|request| passes(&grants, &request)), [may_read, may_write], "{list:?}");
+        for (list, lower, expected) in lists {
+            let (layers, lower) = (Vec::from_iter(list.iter().map(|data| (*data, 9))), remote(lower, 9));
+            let requests = [
+                read_remote(0, &layers, lower.clone(), 1),
+                write_remote(key(list[0], 0), OVERLAY, &layers[1..], lower.clone()),
+            ];
+            assert_eq!(
+                requests.map(|request| passes(&grants, &request)),
+                [expected; 2],
+                "{list:?}, {lower:?}"
+            );
         }
+        assert!(!passes(&grants, &read_remote(0, &[], remote(&all, 9), 1)));
         for data in [9, 8, 6] {
             let clone = write(key(9, 1), WriteOp::Clone { from: key(data, 0), offset: 0, len: 9 }, &[]);
             assert_eq!(
                 [read(key(data, 0), 0, 1), clone].map(|request| passes(&grants, &request)),
-                [data != 8; 2]
+                [data == 9; 2]
             );
         }
+        let mut map = ClusterMap::new(ClusterId([1; 16]), 1);
+        map.add_table_to(PoolId(0), vec![ChainId(1), ChainId(2)]);
+        let need = Need::read(key(9, 1), 0, 1);
+        assert_eq!([1, 2].map(|id| grants[0].allows_chain(&need, ChainId(id), &map)), [false, true]);
     }
 
     #[test]
@@ -286,9 +320,8 @@ mod tests {
             (&grants, read_layers(2, &[(9, CHUNK), (8, 1)], 1), false),
             (&grants, read_layers(u64::MAX, &[(9, CHUNK), (8, 1)], 1), false),
             (&grants, read(key(9, 70), 0, CHUNK), true),
-            // The limit of the top layer also hides a layer that is apart.
-            (&grants, read(key(7, 1), 99, 1), true),
-            (&grants, read(key(7, 1), 100, 1), false),
+            (&grants, read_remote(1, &[(9, CHUNK), (8, 100)], remote(&layers[2..], 100), CHUNK), true),
+            (&grants, read_remote(1, &[(9, CHUNK), (8, 101)], remote(&layers[2..], 100), CHUNK), false),
             (&grants, write(key(9, 1), OVERLAY, &[(8, 100)]), true),
             (&grants, write(key(9, 1), OVERLAY, &[(8, 101)]), false),
             (&prefix, read(key(8, 0), 4096, 904), true),
@@ -304,28 +337,29 @@ mod tests {
     }
 
     #[test]
-    fn stripe_with_the_limit_is_covered_whole_only_while_degraded() {
-        // The layer has three stripes of two blocks. The file ends in the second piece of the second one.
-        let (code, id) = (Code { data: 2, parity: 1 }, GroupId(1));
-        let layout = CodedLayout::from_parts(code, 6 * 4096, 4096, &[id]).unwrap();
-        let layers = [Layer { data: Ino(7), limit: 0, placement: Placement::Coded(layout) }];
-        let [whole, prefix] = [layout.size, 3 * 4096 + 10].map(|end| claims(&layers, end, Right::Read));
-        // This map has no chain that is down.
-        let healthy = ClusterMap::new(ClusterId([1; 16]), 1);
-        let (mut degraded, chains) = (healthy.clone(), vec![ChainId(1), ChainId(2), ChainId(3)]);
-        degraded.pools.groups.insert(id, Group { id, epoch: 1, chains, rebuilds: Default::default() });
-        for (index, offset, len, expected) in [
-            (2, HEADER_BYTES, 4096, [true, true]),
-            (3, HEADER_BYTES, 4096, [true, true]),
-            (3, 0, 100, [false, true]),
-            (4, HEADER_BYTES, 10, [true, true]),
-            (4, HEADER_BYTES, 11, [false, true]),
-            (5, HEADER_BYTES, 1, [false, true]),
-            (6, HEADER_BYTES, 1, [false, false]),
+    fn coded_layer_is_covered_only_as_a_remote_one() {
+        let layout = CodedLayout::new(Code { data: 2, parity: 1 }, 4 << 20, &[GroupId(1)]).unwrap();
+        let coded = [Layer { data: Ino(7), limit: 0, placement: Placement::Coded(layout) }];
+        let end = u64::from(CHUNK) + 10;
+        let alone = [claims(&coded, end, Right::Read)];
+        let below = [claims(&[layer(9, end, 0), coded[0]], u64::MAX, Right::Read)];
+        let sized = |chunk_bytes, visible_bytes| Remote { chunk_bytes, ..remote(&coded, visible_bytes) };
+        for (grants, request, expected) in [
+            (&alone, read(key(7, 0), HEADER_BYTES, 1), false),
+            (&below, read(key(7, 0), HEADER_BYTES, 1), false),
+            (&alone, read_layers(0, &[(7, CHUNK)], 1), false),
+            (&alone, read_remote(1, &[], remote(&coded, CHUNK), 10), true),
+            (&alone, read_remote(1, &[], remote(&coded, CHUNK), 11), false),
+            (&alone, read_remote(1, &[], sized(2 * CHUNK, CHUNK), 10), false),
+            (&alone, read_remote(1, &[], sized(0, 0), 10), false),
+            (&below, read_remote(0, &[], remote(&coded, CHUNK), 1), false),
+            (&below, read_remote(1, &[(9, CHUNK)], remote(&coded, 10), CHUNK), true),
+            (&below, read_remote(1, &[(9, CHUNK)], remote(&coded, 11), CHUNK), false),
+            // The top layer would be read in another chunk than the coded one.
+            (&below, read_remote(1, &[(9, CHUNK)], sized(2 * CHUNK, 10), 10), false),
+            (&below, read_remote(0, &[(9, 2 * CHUNK)], remote(&coded, CHUNK + 10), CHUNK + 10), false),
         ] {
-            let need = Need::read(key(7, index), offset, len);
-            assert_eq!([&healthy, &degraded].map(|map| prefix.covers(&need, map)), expected, "{need:?}");
-            assert!(whole.covers(&need, &healthy));
+            assert_eq!(passes(grants, &request), expected, "{request:?}");
         }
     }
 }

@@ -176,11 +176,8 @@ impl Files {
             return Ok(Bytes::new());
         }
         match self.rpc.read_piece(stack, Piece { index, offset: bytes.start, len, at: 0 }).await {
-            // A restricted client may be allowed to write the file, but not to read it. The head replaces the zeros,
-            // if it has the layers.
-            Err(Error::Refused { status: Status::Denied, .. }) if stack.is_on_one_chain(index) => {
-                Ok(Bytes::new())
-            }
+            // A restricted client may be allowed to write the file, but not to read it. The head replaces the zeros.
+            Err(Error::Refused { status: Status::Denied, .. }) => Ok(Bytes::new()),
             read => read,
         }
     }

@@ -130,7 +130,7 @@ impl Rpc {
     /// Asks the head once. Returns false if another attempt may do more.
     async fn cancel(&self, file: Ino, write: AbandonedWrite) -> bool {
         let deadline = Instant::now() + self.config.attempt_timeout;
-        let needs = || vec![(file, Need::write(write.key, write.writer.session, &[]))];
+        let needs = || vec![(file, Need::write(write.key, write.writer.session, &Default::default()))];
         let grants = match self.grants_for(needs, &[], deadline).await {
             Ok(grants) => grants,
             // A file that is deleted or no longer leased has nothing to protect.

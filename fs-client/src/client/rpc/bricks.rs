@@ -21,7 +21,7 @@ use wire::brick::{
 use wire::chunk::ChunkKey;
 use wire::durability::Holders;
 use wire::grant::AccessGrant;
-use wire::id::{BootId, BrickId, CallSeq, ChainId, Ino, MapEpoch, SessionId};
+use wire::id::{BootId, BrickId, CallSeq, ChainId, GroupId, Ino, MapEpoch, SessionId};
 use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap, ReplicaState};
 use wire::net::typed::CallError;
@@ -84,6 +84,8 @@ fn may_come_back(chain: &Chain) -> bool {
 pub(super) enum Route {
     Layout(FileLayout),
     Chain(ChainId),
+    /// Any chain of a group will do. The first served one from this position on is asked.
+    Group(GroupId, usize),
 }
 
 impl Route {
@@ -91,6 +93,21 @@ impl Route {
         match self {
             Route::Layout(layout) => layout.chain(map, key.index),
             Route::Chain(id) => Some(id),
+            Route::Group(id, position) => {
+                let chains = &map.group(id)?.chains;
+                let in_turn = || chains.iter().copied().cycle().skip(position).take(chains.len());
+                in_turn()
+                    .find(|id| map.is_served(*id))
+                    .or_else(|| in_turn().min_by_key(|id| map.is_lost(*id)))
+            }
+        }
+    }
+
+    /// The route after a round without a reply.
+    fn next(self) -> Route {
+        match self {
+            Route::Group(id, position) => Route::Group(id, position + 1),
+            fixed => fixed,
         }
     }
 
@@ -203,7 +220,7 @@ impl Rpc {
     /// of data.
     pub(super) async fn ask_members(
         &self,
-        (stack, route, key): (&Stack, Route, ChunkKey),
+        (stack, mut route, key): (&Stack, Route, ChunkKey),
         (bytes, needs): (u32, impl Fn() -> Vec<Need>),
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
@@ -277,6 +294,7 @@ impl Rpc {
             }
             self.check_layers(stack)?;
             self.pause_for_chain(&mut retry, &map, (route, key), &last).await?;
+            route = route.next();
         }
     }
 
@@ -379,10 +397,7 @@ impl Rpc {
         };
         let file_of = |need: &Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
         let needs = || {
-            Need::of_write(key, session, op, &below.layers)
-                .into_iter()
-                .map(|need| (file_of(&need), need))
-                .collect()
+            Need::of_write(key, session, op, &below).into_iter().map(|need| (file_of(&need), need)).collect()
         };
         let answer = self.ask_head((route, key), needs, request, payload, deadline).await;
         attempts.end(&answer);

@@ -18,10 +18,9 @@ use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use wire::brick::{BrickReply, BrickRequest, ChainRef, Need};
+use wire::brick::{BrickReply, BrickRequest, ChainRef};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::coded::{CodedLayout, HEADER_BYTES, PieceSpan};
-use wire::grant::AccessGrant;
 use wire::id::{BrickId, ChainId, Ino};
 use wire::layout::FileLayout;
 use wire::map::{Chain, ClusterMap};
@@ -63,16 +62,6 @@ impl Wanted<'_> {
             (self.span, if self.is_shared { CELL_BYTES } else { BLOCK_BYTES });
         offset / unit * unit..(offset + len).next_multiple_of(unit).min(self.layout.piece_bytes)
     }
-
-    /// The same for one fragment. The wanted one needs no padding, which an access grant may not cover.
-    fn asked_of(&self, key: ChunkKey) -> Range<u32> {
-        let (asked, span) = (self.asked(), self.span);
-        if self.is_shared || key != self.key(span.position) {
-            asked
-        } else {
-            asked.start..span.offset + span.len
-        }
-    }
 }
 
 /// Why a fragment has not supplied its range.
@@ -82,8 +71,6 @@ enum Miss {
     Bad,
     /// It may answer later.
     Unavailable(String),
-    /// Its brick wants a new access grant.
-    NeedsGrant,
     /// No retry can help.
     Fatal(Error),
 }
@@ -92,7 +79,6 @@ impl Miss {
     fn of(brick: BrickId, error: CallError) -> Miss {
         match (error.advice(), &error) {
             (_, CallError::Status(Status::Corrupt)) => Miss::Bad,
-            (_, CallError::Status(Status::NeedsGrant(_))) => Miss::NeedsGrant,
             (Advice::GiveUp, CallError::Status(_)) => {
                 Miss::Fatal(Error::of_call(format!("brick {brick}"), error))
             }
@@ -106,7 +92,6 @@ struct Round<'a> {
     rpc: &'a Rpc,
     wanted: Wanted<'a>,
     map: &'a ClusterMap,
-    grants: &'a [AccessGrant],
     deadline: Instant,
     standing: Standing,
     /// A bit for each position that has failed or is late.
@@ -114,7 +99,7 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    /// The bytes of [`Wanted::asked`], at least up to the end of the span, or the failures.
+    /// The bytes of [`Wanted::asked`], or the failures.
     async fn run(&self) -> Result<Bytes, Vec<Miss>> {
         let (code, wanted) = (self.wanted.layout.code, self.wanted.span.position);
         let (k, mut troubles) = (usize::from(code.data), self.troubled.subscribe());
@@ -192,7 +177,7 @@ impl Round<'_> {
 
     /// Asks the serving replicas. A chain has two of them only while it moves.
     async fn ask_chain(&self, chain: &Chain, key: ChunkKey) -> Result<Bytes, Miss> {
-        let (rpc, asked) = (self.rpc, self.wanted.asked_of(key));
+        let (rpc, asked) = (self.rpc, self.wanted.asked());
         let (offset, len) = (HEADER_BYTES + asked.start, asked.end - asked.start);
         let request =
             BrickRequest::Read { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key, offset, len };
@@ -207,9 +192,8 @@ impl Round<'_> {
             let brick = turn.brick;
             retry.excuse(turn.excused);
             members.retain(|member| *member != brick);
-            let answer = rpc
-                .transfer((self.map, chain), turn, (request.clone(), self.grants, Bytes::new()), &retry)
-                .await;
+            let answer =
+                rpc.transfer((self.map, chain), turn, (request.clone(), &[], Bytes::new()), &retry).await;
             miss = match answer.map_err(|error| Miss::of(brick, error)).and_then(whole) {
                 Ok(bytes) => return Ok(bytes),
                 Err(miss) => miss,
@@ -222,12 +206,7 @@ impl Round<'_> {
         if rpc.is_leaderless()
             && let Some(stale) = request.to_stale_read()
             && let Some(answer) = rpc
-                .ask_what_was(
-                    self.map,
-                    chain,
-                    (stale, self.grants),
-                    retry.attempt(rpc.config.attempt_timeout),
-                )
+                .ask_what_was(self.map, chain, (stale, &[]), retry.attempt(rpc.config.attempt_timeout))
                 .await
         {
             return whole(answer);
@@ -264,16 +243,14 @@ impl Rpc {
         Ok(if let [only] = &parts[..] { only.clone() } else { parts.concat().into() })
     }
 
-    async fn read_span(&self, mut wanted: Wanted<'_>) -> Result<Bytes, Error> {
+    async fn read_span(&self, wanted: Wanted<'_>) -> Result<Bytes, Error> {
         let (Wanted { stack, layout, span, .. }, mut retry) = (wanted, self.retry());
         let key = wanted.key(span.position);
-        let (mut rejected, mut standing) = (Vec::new(), Standing::New);
+        let mut standing = Standing::New;
         loop {
-            let needs = || vec![(stack.file, Need::read(key, HEADER_BYTES + span.offset, span.len))];
             let deadline = retry.deadline();
-            let grants = self.grants_for(needs, &rejected, deadline).await?;
             let (map, troubled) = (self.map(), watch::Sender::new(0));
-            let round = Round { rpc: self, wanted, map: &map, grants: &grants, deadline, standing, troubled };
+            let round = Round { rpc: self, wanted, map: &map, deadline, standing, troubled };
             let misses = match round.run().await {
                 Ok(bytes) => {
                     let from = (span.offset - wanted.asked().start) as usize;
@@ -283,16 +260,11 @@ impl Rpc {
             };
             // The fragments of an expired layer may have been freed.
             self.check_layers(stack)?;
-            let (mut bad, mut last) = (0, "its access grant has expired".to_owned());
+            let (mut bad, mut last) = (0, String::new());
             for miss in misses {
                 match miss {
                     Miss::Bad => bad += 1,
                     Miss::Unavailable(why) => last = why,
-                    Miss::NeedsGrant => {
-                        rejected.clone_from(&grants);
-                        // The grant may not cover the whole cell.
-                        wanted.is_shared = false;
-                    }
                     Miss::Fatal(error) => return Err(error),
                 }
             }
@@ -316,7 +288,7 @@ impl Rpc {
         }
     }
 
-    /// The first `len` bytes of a fragment, in parts. Missing bytes shorten their part. No grant allows this.
+    /// The first `len` bytes of a fragment, in parts. Missing bytes shorten their part.
     pub(crate) async fn read_fragment(
         &self,
         chain: ChainId,

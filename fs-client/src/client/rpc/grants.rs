@@ -47,6 +47,11 @@ impl Grants {
 }
 
 impl Rpc {
+    /// Whether bricks demand grants from this client, once the cluster has them.
+    pub(super) fn needs_grants(&self) -> bool {
+        self.net.holder().restrictions.hides_files()
+    }
+
     /// The grants for a request to a brick. Each need comes with the file whose layer it names. It returns none of those that a brick has `rejected`.
     ///
     /// # Errors
@@ -59,9 +64,9 @@ impl Rpc {
         deadline: Instant,
     ) -> Result<Vec<AccessGrant>, Error> {
         let mut grants: Vec<AccessGrant> = Vec::new();
-        if self.net.holder().restrictions.hides_files() && self.map().version() >= ACCESS_GRANTS {
+        if self.needs_grants() && self.map().version() >= ACCESS_GRANTS {
             for (file, need) in needs() {
-                if !grants.iter().any(|grant| grant.claims.covers(&need, &self.map())) {
+                if !grants.iter().any(|grant| grant.claims.covers(&need)) {
                     // The box keeps the futures of all other clients small.
                     grants.push(Box::pin(self.grant_for((file, &need), rejected, deadline)).await?);
                 }
@@ -99,7 +104,7 @@ impl Rpc {
         let wants_stale = !request.write && self.is_leaderless();
         if let Some((grant, asked)) = &*cached
             && asked.elapsed() < GRANT_LIFETIME / 2
-            && grant.claims.covers(need, &self.map())
+            && grant.claims.covers(need)
             && matches!(grant.claims.validity, GrantValidity::Stale { .. }) == wants_stale
             && !rejected.contains(grant)
         {
@@ -111,9 +116,7 @@ impl Rpc {
         };
         let (asked, request) = (Instant::now(), FsRequest::Grant(Added(request)));
         match self.call((&request, Bytes::new()), deadline, may_send).await?.reply {
-            FsReply::Grant(Added(grant)) if !grant.claims.covers(need, &self.map()) => {
-                Err(Error::LayersChanged)
-            }
+            FsReply::Grant(Added(grant)) if !grant.claims.covers(need) => Err(Error::LayersChanged),
             FsReply::Grant(Added(grant)) => Ok(cached.insert((*grant, asked)).0.clone()),
             _ => Err(Error::unexpected("the namespace", "an access grant")),
         }

@@ -3,14 +3,15 @@
 //!
 //! 1. A block comes from the highest layer that covers it, wherever that is (`converted_files_match_their_copies`).
 //! 2. A coded layer has data everywhere below its size.
+//! 3. A restricted client has one brick do all that (`tests/whitebox`: `restricted_client_uses_a_coded_file`).
 
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use wire::brick::{Below, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Need};
+use wire::brick::{Below, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, Need, Remote};
 use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES};
 use wire::coded::CodedLayout;
-use wire::layer::ChunkLayer;
+use wire::layer::{ChunkLayer, Placement};
 use wire::layout::{FileLayout, Piece};
 use wire::version::Added;
 
@@ -63,14 +64,36 @@ impl Rpc {
     pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
         let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
         if !stack.is_flat_from(stack.start_of(index)) {
-            return Box::pin(self.read_runs(stack, index, Extent { offset, len })).await;
+            let range = Extent { offset, len };
+            if self.needs_grants() {
+                return Box::pin(self.read_at_one_brick(stack, index, range)).await;
+            }
+            return Box::pin(self.read_runs(stack, index, range)).await;
         }
         let read = |chain| BrickRequest::Read { chain, key, offset, len };
         let (route, needs) = (Route::Layout(stack.layout), || vec![Need::read(key, offset, len)]);
         Ok(bytes_of(self.ask_members((stack, route, key), (len, needs), read).await?, len)?.0)
     }
 
-    async fn read_runs(&self, stack: &Stack, index: u64, range: Extent) -> Result<Bytes, Error> {
+    /// Rule 3. A grant allows no request for a fragment, or for a layer without those above it.
+    async fn read_at_one_brick(&self, stack: &Stack, index: u64, range: Extent) -> Result<Bytes, Error> {
+        let route = match stack.top().placement {
+            Placement::Replicated(layout) => Route::Layout(layout),
+            Placement::Coded(layout) if layout.is_valid() => {
+                let start = stack.start_of(index).saturating_add(range.offset.into());
+                let Some(span) = layout.spans(start..u64::MAX).next() else { return Ok(Bytes::new()) };
+                Route::Group(layout.group_of(span.stripe), span.position)
+            }
+            Placement::Coded(_) => {
+                return Err(Error::unexpected("the namespace", "a valid layout of a coded layer"));
+            }
+        };
+        let (layers, remote) = stack.local_and_remote(index);
+        let read = LayerRead { index, layers, remote, query: LayerQuery::Bytes(range) };
+        Ok(bytes_of(self.send_layer_read(stack, route, read).await?, range.len)?.0)
+    }
+
+    pub(super) async fn read_runs(&self, stack: &Stack, index: u64, range: Extent) -> Result<Bytes, Error> {
         let (runs, mut gaps, mut parts) = (stack.runs(index), vec![range], Vec::new());
         for (depth, run) in runs.iter().enumerate() {
             let visible_bytes = match run {
@@ -141,7 +164,8 @@ impl Rpc {
         let [Run::Replicated(_, layers), lower @ ..] = &runs[..] else { return Ok(Below::default()) };
         let bytes = blocks.start * BLOCK_BYTES..(blocks.end * BLOCK_BYTES).min(MAX_CHUNK_BYTES);
         let elsewhere = within(&self.data_of(stack, lower, index).await?, bytes);
-        Ok(Below { layers: layers[1..].to_vec(), elsewhere })
+        let remote = if self.needs_grants() { stack.local_and_remote(index).1 } else { Remote::default() };
+        Ok(Below { layers: layers[1..].to_vec(), elsewhere, remote })
     }
 
     /// Answers a query for extents.
@@ -168,10 +192,19 @@ impl Rpc {
         index: u64,
         query: LayerQuery,
     ) -> Result<(BrickReply, Bytes), Error> {
-        let read = LayerRead { index, layers: layers.to_vec(), query };
+        let read = LayerRead { index, layers: layers.to_vec(), remote: Remote::default(), query };
+        self.send_layer_read(stack, Route::Layout(layout), read).await
+    }
+
+    async fn send_layer_read(
+        &self,
+        stack: &Stack,
+        route: Route,
+        read: LayerRead,
+    ) -> Result<(BrickReply, Bytes), Error> {
         let request = |chain| BrickRequest::ReadLayers(Added((chain, read.clone())));
         let (chunk, bytes) =
-            ((stack, Route::Layout(layout), stack.key(index)), query.bytes().map_or(0, |range| range.len));
+            ((stack, route, stack.key(read.index)), read.query.bytes().map_or(0, |range| range.len));
         self.ask_members(chunk, (bytes, || Need::of_layers(&read)), request).await
     }
 }

@@ -53,6 +53,12 @@ const ASKED_FOR: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(crate) struct Leaderless(Mutex<Option<Endpoint>>);
 
+impl Leaderless {
+    pub(super) fn with(server: Option<Endpoint>) -> Leaderless {
+        Leaderless(Mutex::new(server))
+    }
+}
+
 /// A server that is partitioned from the others.
 #[derive(Debug)]
 struct Left {

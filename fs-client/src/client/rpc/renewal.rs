@@ -55,7 +55,7 @@ impl Rpc {
     /// A call about the cluster, within the session.
     pub(super) fn cluster_call(&self, request: ClusterRequest) -> MetaCall {
         MetaCall {
-            session: Some(self.session.id()),
+            session: Some(self.session.id()).filter(|id| *id != super::session::NO_SESSION),
             seq: CallSeq(0),
             answered_below: self.session.answered_below(),
             request: MetaRequest::Cluster(request),

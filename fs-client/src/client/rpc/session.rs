@@ -32,6 +32,8 @@ use crate::saved::boot_time;
 
 /// A successor skips this many request numbers, because the renewals of a frozen session may still take some.
 const SKIPPED_NUMBERS: u64 = 1 << 16;
+/// The id of a client that has opened no session. The namespace never issues it.
+pub(super) const NO_SESSION: SessionId = SessionId(0);
 
 /// How long this machine has been suspended since it booted.
 pub(crate) fn slept() -> Duration {

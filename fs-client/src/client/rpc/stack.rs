@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use wire::brick::Remote;
 use wire::chunk::ChunkKey;
 use wire::coded::CodedLayout;
 use wire::id::Ino;
@@ -108,9 +109,15 @@ impl Stack {
         self.layers.iter().map(|layer| layer.placement)
     }
 
-    /// Whether one chain has all layers that are visible in a chunk.
-    pub(crate) fn is_on_one_chain(&self, index: u64) -> bool {
-        matches!(self.runs(index)[..], [Run::Replicated(..)])
+    /// The layers that are visible in a chunk: those in the chain of the top one, and the others.
+    pub(super) fn local_and_remote(&self, index: u64) -> (Vec<ChunkLayer>, Remote) {
+        let is_local = |placement: &Placement| {
+            matches!(placement, Placement::Replicated(_)) && *placement == self.top().placement
+        };
+        let (mut local, count) = (self.in_chunk(index), self.placements().take_while(is_local).count());
+        let lower = local.split_off(count.min(local.len()));
+        let layers = lower.into_iter().zip(self.placements().skip(count)).collect();
+        (local, Remote { chunk_bytes: self.layout.chunk_bytes, layers })
     }
 
     /// The layers that are visible in a chunk, grouped by the bricks that have them.
