@@ -6,6 +6,8 @@
 //!    not run it.
 //! 2. A job gets another worker only after a final report or the end of the session, and then has another id.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ChainId, GroupId, Ino, MapEpoch};
@@ -14,6 +16,8 @@ use crate::layout::FileLayout;
 
 /// The most data numbers in [`JobOutcome::Undecodable`].
 pub const MAX_UNDECODABLE: usize = 4096;
+/// How long a [`Segment`] of the conversion log is kept.
+pub const SEGMENT_RETENTION: Duration = Duration::from_secs(90 * 86_400);
 
 /// The order to one worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,7 +179,7 @@ impl Scope {
 pub struct Replacement {
     /// The file that has caused the conversion.
     pub file: Ino,
-    /// The data numbers of the sources, from the top.
+    /// The data numbers of the layers that the copy has replaced, from the top. An own copy replaces only the first.
     pub sources: Vec<Ino>,
     /// Which layers those are.
     pub scope: Scope,
@@ -194,6 +198,8 @@ pub struct Replacement {
 pub struct Segment {
     /// The id of the previous segment, or 0.
     pub previous: u64,
+    /// When the leader first stored it, in seconds since 1970.
+    pub stored_at_s: i64,
     /// The conversions, the oldest first.
     pub replacements: Vec<Replacement>,
 }

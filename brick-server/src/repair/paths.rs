@@ -18,6 +18,7 @@ use store::{PathRewrite, hint_with_layers};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use wire::id::Ino;
+use wire::layer::LayeredFile;
 use wire::meta::{ClusterReply, ClusterRequest, MAX_PATHS};
 use wire::status::Status;
 use wire::version::{Added, LAYERS};
@@ -109,40 +110,51 @@ async fn round(repair: &Repair) -> Result<(), Status> {
     Ok(())
 }
 
-/// The hints of those files that have a path.
-async fn ask(repair: &Repair, inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
-    let mut hints = ask_paths(repair, inodes).await?;
-    let mut done = if repair.cluster.map().version() < LAYERS { hints.len() } else { 0 };
-    while done < hints.len() {
-        let asked = hints[done..].iter().take(PAGE).map(|(ino, _)| *ino).collect();
-        let files = match repair.cluster.namespace.ask(ClusterRequest::LayeredFiles(Added(asked))).await {
-            Ok(ClusterReply::LayeredFiles(Added(files))) if !files.is_empty() => files,
-            Ok(_) => return Err(Status::Malformed),
-            Err(error) => return Err(error.status().unwrap_or(Status::Busy)),
-        };
-        for ((_, hint), file) in hints[done..].iter_mut().zip(&files) {
-            if let Some(file) = file {
-                *hint = hint_with_layers(hint, file);
-            }
-        }
-        done += files.len();
-    }
-    Ok(hints)
+/// The hints of those data numbers that are the first layer of a file with a path.
+async fn ask(repair: &Repair, numbers: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
+    let files = ask_files(repair, &numbers).await?;
+    let mut firsts: Vec<(Ino, Option<LayeredFile>)> = numbers.into_iter().zip(files).collect();
+    firsts.retain(|(data, file)| {
+        file.as_ref().is_none_or(|file| file.layers.first().is_some_and(|first| first.data == *data))
+    });
+    let inodes: Vec<Ino> =
+        firsts.iter().map(|(data, file)| file.as_ref().map_or(*data, |file| file.ino)).collect();
+    let paths = ask_paths(repair, &inodes).await?;
+    let hints = firsts.into_iter().zip(paths).filter_map(|((data, file), path)| match file {
+        Some(file) => Some((data, hint_with_layers(&path?, &file))),
+        None => Some((data, path?)),
+    });
+    Ok(hints.collect())
 }
 
-/// The paths of those files that have one.
-async fn ask_paths(repair: &Repair, mut inodes: Vec<Ino>) -> Result<Vec<(Ino, Bytes)>, Status> {
-    let mut names = Vec::with_capacity(inodes.len());
-    while !inodes.is_empty() {
-        let asked = inodes[..inodes.len().min(MAX_PATHS)].to_vec();
-        let reply = repair.cluster.namespace.ask(ClusterRequest::Paths(asked)).await;
-        let paths = match reply {
-            Ok(ClusterReply::Paths(paths)) if (1..=inodes.len()).contains(&paths.len()) => paths,
+/// For each data number, the layered file that it belongs to.
+async fn ask_files(repair: &Repair, numbers: &[Ino]) -> Result<Vec<Option<LayeredFile>>, Status> {
+    if repair.cluster.map().version() < LAYERS {
+        return Ok(vec![None; numbers.len()]);
+    }
+    let mut all = Vec::with_capacity(numbers.len());
+    while all.len() < numbers.len() {
+        let asked = numbers[all.len()..].iter().take(PAGE).copied().collect();
+        match repair.cluster.namespace.ask(ClusterRequest::LayeredFiles(Added(asked))).await {
+            Ok(ClusterReply::LayeredFiles(Added(files))) if !files.is_empty() => all.extend(files),
             Ok(_) => return Err(Status::Malformed),
             Err(error) => return Err(error.status().unwrap_or(Status::Busy)),
-        };
-        let told = inodes.drain(..paths.len());
-        names.extend(told.zip(paths).filter_map(|(ino, path)| Some((ino, path?))));
+        }
     }
-    Ok(names)
+    Ok(all)
+}
+
+/// The path of each inode, if it has one.
+async fn ask_paths(repair: &Repair, inodes: &[Ino]) -> Result<Vec<Option<Bytes>>, Status> {
+    let mut all = Vec::with_capacity(inodes.len());
+    while all.len() < inodes.len() {
+        let asked: Vec<Ino> = inodes[all.len()..].iter().take(MAX_PATHS).copied().collect();
+        let count = asked.len();
+        match repair.cluster.namespace.ask(ClusterRequest::Paths(asked)).await {
+            Ok(ClusterReply::Paths(paths)) if (1..=count).contains(&paths.len()) => all.extend(paths),
+            Ok(_) => return Err(Status::Malformed),
+            Err(error) => return Err(error.status().unwrap_or(Status::Busy)),
+        }
+    }
+    Ok(all)
 }

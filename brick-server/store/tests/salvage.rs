@@ -807,7 +807,8 @@ fn converted_layer_lies_below_later_writes() {
             size: 20_000,
             allocated_bytes: 0,
         };
-        let segment = postcard::to_stdvec(&Segment { previous: 0, replacements: vec![copy] }).unwrap();
+        let segment =
+            postcard::to_stdvec(&Segment { previous: 0, stored_at_s: 0, replacements: vec![copy] }).unwrap();
         conversion_log::write(dir.path(), data, &[&[1], &segment[..]].concat()).unwrap();
     }
     content[8192..12_288].fill(5);

@@ -20,6 +20,7 @@
 mod findings;
 mod fragments;
 mod pages;
+mod paths;
 mod repair;
 mod servers;
 
@@ -84,8 +85,9 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             findings.repairs_done = repairs_done.lines;
             findings.notes.extend(repairs_done.notes);
         }
-        let paths = admin.paths(&findings.files()).await?;
-        Ok((findings, paths, admin.status().await?))
+        let status = admin.status().await?;
+        let paths = paths::of_data(&admin, &status.map, &findings.files()).await?;
+        Ok((findings, paths, status))
     });
     let (findings, paths, status) = match scanned {
         Ok(result) => result,

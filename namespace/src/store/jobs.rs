@@ -188,8 +188,8 @@ mod tests {
             allocated_bytes: 3,
         };
         golden(
-            Segment { previous: 7, replacements: vec![replacement] },
-            "01070105020605020b000109028080400403",
+            Segment { previous: 7, stored_at_s: 6, replacements: vec![replacement] },
+            "01070c0105020605020b000109028080400403",
         );
     }
 }

@@ -18,8 +18,8 @@ use crate::store::jobs::JobKey;
 use crate::store::records::{Inode, decode, load};
 use crate::store::{Read, keys};
 
-/// A search for the files on a layer reads at most this many of its users.
-const USERS_SEARCHED: usize = 64;
+/// A search for the files on a layer reads at most this many users.
+const USERS_SEARCHED: usize = 1024;
 
 /// Identifies a sealed layer. It is drawn from the inode numbers, and stays when a job changes the data number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -172,24 +172,57 @@ pub fn owner(state: &dyn Read, data: Ino) -> Result<Option<Owner>, Error> {
     })
 }
 
-/// The live file whose list of layers begins with this data number. Of several, it is the oldest.
+/// A live file that has this data number. The oldest one whose list of layers begins with it is preferred.
 ///
 /// # Errors
 /// The state cannot be read.
-pub fn file_beginning_with(state: &dyn Read, data: Ino) -> Result<Option<Ino>, Error> {
+pub fn file_with(state: &dyn Read, data: Ino) -> Result<Option<Ino>, Error> {
     let id = match owner(state, data)? {
         None => return Ok(None),
         Some(Owner::File(ino, _)) => return Ok(Some(ino)),
         Some(Owner::Layer(id, _)) => id,
     };
-    for user in users(state, id, USERS_SEARCHED)? {
-        if let User::File(ino) = user
-            && stack(state, ino)?.top.is_none()
-        {
-            return Ok(Some(ino));
+    let files = files_on(state, id)?;
+    let first = files.iter().find(|file| file.is_first).or(files.first());
+    Ok(first.map(|file| file.ino))
+}
+
+/// A live file that has a certain sealed layer.
+#[derive(Debug, Clone, Copy)]
+pub struct FileOnLayer {
+    /// The file.
+    pub ino: Ino,
+    /// The offset from which the limits above the layer hide it.
+    pub visible_bytes: u64,
+    /// Whether the file's list begins with the layer.
+    pub is_first: bool,
+}
+
+/// The live files that have a layer, as far as a bounded search finds them. Its direct users come first.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn files_on(state: &dyn Read, id: LayerId) -> Result<Vec<FileOnLayer>, Error> {
+    let (mut layers, mut files, mut left) = (vec![(id, u64::MAX)], Vec::new(), USERS_SEARCHED);
+    while left > 0
+        && let Some((next, end)) = layers.pop()
+    {
+        for user in users(state, next, left)? {
+            left -= 1;
+            match user {
+                User::Layer(upper) => {
+                    layers.extend(sealed(state, upper)?.map(|layer| (upper, end.min(layer.limit()))));
+                }
+                User::File(ino) => {
+                    let Stack { top, backing } = stack(state, ino)?;
+                    let visible_bytes = backing.map_or(0, |backing| backing.limit.min(end));
+                    files.push(FileOnLayer { ino, visible_bytes, is_first: next == id && top.is_none() });
+                }
+                User::Snapshot(..) => {}
+            }
         }
     }
-    Ok(None)
+    Ok(files)
 }
 
 /// The stack of a file.

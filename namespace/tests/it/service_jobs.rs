@@ -18,6 +18,7 @@ use crate::cluster::{Client, Cluster, call, copy_dir, until};
 use crate::harness::{ROOT, file_state, name, registration};
 use crate::pools::{ask, class, coded, create, set_class};
 use crate::service_helpers::CREATORS_GRANT;
+use crate::service_snapshots::listed_for_check;
 
 const SIZE: u64 = 2 << 20;
 const ONE: PoolId = PoolId(1);
@@ -235,6 +236,59 @@ async fn workers_rebuild_the_chains_of_a_lost_brick() {
     })
     .await;
     assert_eq!(cluster.status().await.jobs.rebuilds, []);
+}
+
+/// No merge frees a layer below a top in another pool, so a check expects its chunks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn check_expects_and_names_the_layers_of_a_converted_file() {
+    let (cluster, client, scratch) = site().await;
+    let file = client.create_in(scratch, "f").await;
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    client.move_out(scratch, "f").await;
+    let worker = worker(&cluster, 0).await;
+    let job = worker.next_job().await;
+    let Task::Convert(task) = &job.task else { panic!("{job:?}") };
+    let granted = client.acquire(file).await;
+    assert!(listed_for_check(&cluster).await.contains(&(file, SIZE, SIZE, true)));
+
+    worker.report(job.id, DONE).await;
+    let reply = cluster.request(ClusterRequest::LayeredFiles(Added(vec![task.to.data]))).await;
+    let Ok(ClusterReply::LayeredFiles(Added(files))) = reply else { panic!("{reply:?}") };
+    assert_eq!(files[0].as_ref().map(|found| found.ino), Some(file));
+
+    client.write_and_release(file, granted.versions.data, SIZE).await;
+    until("the merged layer has the file's allocated bytes", async || {
+        worker.work(DONE).await;
+        client.work(DONE).await;
+        let listed = listed_for_check(&cluster).await;
+        (listed == [(task.to.data, SIZE, SIZE, false)]).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversion_log_follows_a_drain() {
+    let (cluster, client, scratch) = site().await;
+    let worker = worker(&cluster, 0).await;
+    for text in ["f", "g"] {
+        let file = client.create_in(scratch, text).await;
+        client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+        client.move_out(scratch, text).await;
+        until("the old layer is freed", async || {
+            worker.work(DONE).await;
+            cluster.truncated_by(file, 0).pop_first()
+        })
+        .await;
+    }
+    let segments = |brick: usize| cluster.bricks[brick].segments.lock().unwrap().clone();
+    assert_eq!(segments(0).len(), 2);
+    cluster.bricks[1..].iter().for_each(|brick| brick.segments.lock().unwrap().clear());
+    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
+    assert_eq!(cluster.request(drain).await, Ok(ClusterReply::Done));
+    until("the other bricks have the log", async || {
+        (1..4).all(|id| segments(id) == segments(0)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

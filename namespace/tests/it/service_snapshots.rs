@@ -131,13 +131,13 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     let granted = first.acquire(file).await;
     let [upper, lower] = granted.layers[..] else { panic!("{granted:?}") };
     assert_eq!((upper.limit, lower), (SIZE, Layer::base(file, granted.attr.layout)));
-    let salvaged = vec![Some(LayeredFile { ino: file, layers: vec![upper, lower] }), None];
-    let numbers = vec![upper.data, lower.data];
-    let reply = cluster.request(ClusterRequest::LayeredFiles(Added(numbers.clone()))).await;
-    assert_eq!(reply, Ok(ClusterReply::LayeredFiles(Added(salvaged))));
+    let layered = Some(LayeredFile { ino: file, layers: vec![upper, lower] });
+    let reply =
+        cluster.request(ClusterRequest::LayeredFiles(Added(vec![upper.data, lower.data, volume]))).await;
+    assert_eq!(reply, Ok(ClusterReply::LayeredFiles(Added(vec![layered.clone(), layered, None]))));
     assert_eq!(
-        cluster.request(ClusterRequest::Paths(numbers)).await,
-        Ok(ClusterReply::Paths(vec![Some("/v/f".into()), None]))
+        cluster.request(ClusterRequest::Paths(vec![file])).await,
+        Ok(ClusterReply::Paths(vec![Some("/v/f".into())]))
     );
 
     first.fs(manage(VolumeRequest::Delete(snapshot))).await.unwrap();
@@ -204,7 +204,7 @@ async fn check_lists_each_layer_under_its_data_number() {
 }
 
 /// Each data number with its size, its allocated bytes, and whether it may grow.
-async fn listed_for_check(cluster: &Cluster) -> Vec<(Ino, u64, u64, bool)> {
+pub async fn listed_for_check(cluster: &Cluster) -> Vec<(Ino, u64, u64, bool)> {
     let (mut listed, mut after) = (Vec::new(), Ino(0));
     loop {
         let request = MetaRequest::Check(CheckRequest::Files { after, max: 2 });

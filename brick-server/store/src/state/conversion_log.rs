@@ -21,7 +21,7 @@ use wire::version::OLDEST_VERSION;
 
 const DIR: &str = "conversions";
 /// How long a segment stays.
-pub const RETENTION: Duration = Duration::from_secs(90 * 86_400);
+pub const RETENTION: Duration = wire::job::SEGMENT_RETENTION;
 /// One in this many writes deletes the old segments. The ids are random.
 const EXPIRE_EVERY: u64 = 256;
 

@@ -7,7 +7,7 @@
 
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, PoolId, SessionId};
-use wire::layer::Layer;
+use wire::layer::{Layer, Placement};
 use wire::layout::FileLayout;
 use wire::meta::{Class, CloneFile, FileKind, FsReply, What};
 
@@ -113,7 +113,11 @@ fn replace_data(txn: &mut Txn<'_>, ino: Ino, source: &Inode, backing: Backing) -
         inline_data::delete(txn, ino, &mut inode);
     }
     inode.size = backing.limit;
-    inode.allocated_bytes = source.allocated_bytes.min(backing.limit.next_multiple_of(BLOCK_BYTES.into()));
+    // A coded layer has no holes, though a snapshot's inode may be from before the conversion.
+    let is_coded =
+        sealed(txn, backing.layer)?.is_some_and(|layer| matches!(layer.placement, Placement::Coded(_)));
+    let whole = backing.limit.next_multiple_of(BLOCK_BYTES.into());
+    inode.allocated_bytes = if is_coded { whole } else { source.allocated_bytes.min(whole) };
     inode.layout = source.layout;
     inode.written = true;
     touch_mtime(&mut inode, txn.at);

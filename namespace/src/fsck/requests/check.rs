@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use wire::id::{Ino, SnapshotId};
-use wire::layer::Placement;
+use wire::layer::{MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 use wire::meta::{CheckReply, CheckRequest, FileKind, InodeSummary};
 use wire::status::Status;
@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
 use crate::fsck::scan::{Report, verify};
-use crate::store::layers::{self, LayerId, Owner, User};
+use crate::store::layers::{self, LayerId, Owner, SealedLayer, User};
 use crate::store::records::{Inode, PendingTruncation, decode};
 use crate::store::{Read, keys, volumes};
 
@@ -107,16 +107,32 @@ fn plain_files(state: &dyn Read, first: Ino, max: usize) -> Result<Vec<(Ino, Own
 /// Whether a layer is about to be freed or merged. After a rollback, the lost state may have freed its chunks already.
 fn is_expendable(
     state: &dyn Read,
-    id: LayerId,
+    (mut id, layer): (LayerId, &SealedLayer),
     deleted_snapshots: &BTreeSet<SnapshotId>,
 ) -> Result<bool, Error> {
-    let mut users = layers::users(state, id, deleted_snapshots.len() + 2)?;
-    users.retain(|user| !matches!(user, User::Snapshot(_, snapshot) if deleted_snapshots.contains(snapshot)));
-    Ok(match users[..] {
-        [] | [User::Layer(_)] => true,
-        [User::File(ino)] => layers::stack(state, ino)?.top.is_some(),
-        _ => false,
-    })
+    // The walk goes up because a layer is freed with its only user. Only adjacent layers of one placement are merged.
+    for depth in 0..MAX_LAYERS {
+        let mut users = layers::users(state, id, deleted_snapshots.len() + 2)?;
+        users.retain(
+            |user| !matches!(user, User::Snapshot(_, snapshot) if deleted_snapshots.contains(snapshot)),
+        );
+        let merges_with = |upper: Option<Placement>| depth == 0 && upper == Some(layer.placement);
+        match users[..] {
+            [] => return Ok(true),
+            [User::Layer(upper)]
+                if merges_with(layers::sealed(state, upper)?.map(|upper| upper.placement)) =>
+            {
+                return Ok(true);
+            }
+            [User::Layer(upper)] => id = upper,
+            [User::File(ino)] => {
+                let top = layers::stack(state, ino)?.top.map(|top| layers::owner(state, top)).transpose()?;
+                return Ok(merges_with(top.flatten().map(|top| top.placement())));
+            }
+            _ => break,
+        }
+    }
+    Ok(false)
 }
 
 fn summary(
@@ -126,10 +142,14 @@ fn summary(
     deleted_snapshots: &BTreeSet<SnapshotId>,
 ) -> Result<InodeSummary, Error> {
     let allocated_bytes = match owner {
-        // Inline data takes no space on bricks, and the share of a top in its file's space is unknown.
-        Owner::File(_, inode) if inode.is_inline() || *inode.layered => 0,
+        // Inline data takes no space on bricks. The share of a top in the space of several layers is unknown.
+        Owner::File(ino, inode)
+            if inode.is_inline() || layers::stack_of(state, *ino, inode)?.backing.is_some() =>
+        {
+            0
+        }
         Owner::File(_, inode) => inode.allocated_bytes,
-        Owner::Layer(id, _) if is_expendable(state, *id, deleted_snapshots)? => 0,
+        Owner::Layer(id, layer) if is_expendable(state, (*id, layer), deleted_snapshots)? => 0,
         Owner::Layer(_, layer) => layer.allocated_bytes,
     };
     let (layout, coded) = match owner.placement() {

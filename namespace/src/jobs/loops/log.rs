@@ -1,18 +1,25 @@
 //! Stores the [conversion log](crate::jobs::replicated::log) on bricks. The loop runs twice in a grace, so it delays no
 //! compaction.
+//!
+//! 1. When a brick begins to drain, is removed or gets a new disk, each segment gets all its copies on the other bricks
+//!    (`conversion_log_follows_a_drain`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 use wire::brick::BrickRequest;
+use wire::id::StoreId;
+use wire::job::SEGMENT_RETENTION;
 use wire::map::{BrickInfo, ClusterMap};
 use wire::status::Status;
 use wire::version::Added;
 
+use crate::bricks::replicated::desired_state;
 use crate::command::Op;
 use crate::command::snapshots::LayerOp;
 use crate::config::SEGMENT_CONVERSIONS;
@@ -35,14 +42,61 @@ pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
             let has_more =
                 stored.inspect_err(|status| warn!(%status, "could not store the conversion log; retrying"));
             if has_more != Ok(true) {
-                sleep((jobs.ctx.config.layer_grace / 2).max(jobs.ctx.config.sweep)).await;
+                sleep(pause(&jobs)).await;
             }
         }
     };
     tokio::select! {
         () = stopped(&mut stop) => {}
         () = rounds => {}
+        () = follow_bricks(&jobs) => {}
     }
+}
+
+fn pause(jobs: &Jobs) -> Duration {
+    (jobs.ctx.config.layer_grace / 2).max(jobs.ctx.config.sweep)
+}
+
+/// The disks of the bricks that are not draining.
+fn staying(jobs: &Jobs, map: &ClusterMap) -> Result<BTreeSet<StoreId>, Status> {
+    let desired = desired_state::read(&*jobs.ctx.db, map).map_err(|error| jobs.ctx.store_failed(&error))?;
+    Ok(map
+        .bricks
+        .values()
+        .filter(|brick| !desired.draining.contains(&brick.id))
+        .map(|brick| brick.store)
+        .collect())
+}
+
+/// Invariant 1. A new leader repeats the work for the drains that are under way.
+async fn follow_bricks(jobs: &Jobs) {
+    let mut disks: BTreeSet<StoreId> = jobs.ctx.map().bricks.values().map(|brick| brick.store).collect();
+    loop {
+        sleep(pause(jobs)).await;
+        if !jobs.ctx.is_rolled_back() {
+            match spread_again(jobs, &disks).await {
+                Ok(now) => disks = now,
+                Err(status) => warn!(%status, "could not copy the conversion log to other bricks; retrying"),
+            }
+        }
+    }
+}
+
+/// Stores the segments again if one of these disks no longer stays. Returns the disks that stay.
+async fn spread_again(jobs: &Jobs, before: &BTreeSet<StoreId>) -> Result<BTreeSet<StoreId>, Status> {
+    let map = jobs.ctx.map();
+    let (disks, oldest_s) =
+        (staying(jobs, &map)?, jobs.ctx.wall_now().secs.saturating_sub_unsigned(SEGMENT_RETENTION.as_secs()));
+    let mut next = if before.is_subset(&disks) { 0 } else { map.pools.last_segment };
+    let mut seen = BTreeSet::from([0]);
+    while seen.insert(next) {
+        let map = jobs.ctx.map();
+        let segment = jobs.fetch_segment(&map, next).await.filter(|segment| segment.stored_at_s >= oldest_s);
+        let Some(segment) = segment else { break };
+        spread(jobs, &map, next, &segment).await?;
+        next = segment.previous;
+    }
+    Ok(disks)
 }
 
 /// All bricks, in the order in which they get a segment: the live ones first, and each host once before any twice.
@@ -75,22 +129,22 @@ async fn store_segment(jobs: &Jobs) -> Result<bool, Status> {
     let [a, b, c, d, e, f, g, h, ..] = wire::net::pki::random_id().map_err(|_| Status::Busy)?;
     let (segment, previous) = (u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1), map.pools.last_segment);
     let replacements = waiting.into_iter().map(|(_, replacement)| replacement).collect();
-    let bytes = encode(&Segment { previous, replacements }).map_err(|error| ctx.store_failed(&error))?;
-    if spread(jobs, &map, segment, bytes.into()).await == 0 {
-        return Err(Status::Busy);
-    }
+    spread(jobs, &map, segment, &Segment { previous, stored_at_s: ctx.wall_now().secs, replacements })
+        .await?;
     ctx.propose(Op::Layers(Added(LayerOp::Logged { segment, previous, through }))).await?;
     Ok(has_more)
 }
 
-/// Sends a segment to live bricks until enough have stored it. Returns their number.
-async fn spread(jobs: &Jobs, map: &ClusterMap, segment: u64, bytes: Bytes) -> usize {
-    let (mut untried, mut copies) = (holders(map, segment), 0);
+/// Sends a segment to live bricks until enough have stored it. Draining bricks come last. It fails if none has.
+async fn spread(jobs: &Jobs, map: &ClusterMap, id: u64, segment: &Segment) -> Result<(), Status> {
+    let bytes = Bytes::from(encode(segment).map_err(|error| jobs.ctx.store_failed(&error))?);
+    let (mut untried, mut copies, disks) = (holders(map, id), 0, staying(jobs, map)?);
     untried.retain(|brick| brick.alive);
+    untried.sort_by_key(|brick| !disks.contains(&brick.store));
     while copies < SEGMENT_COPIES && !untried.is_empty() {
         let (deadline, mut requests) = (Instant::now() + jobs.ctx.config.list_timeout, Vec::new());
         for brick in untried.drain(..untried.len().min(SEGMENT_COPIES - copies)) {
-            let request = BrickRequest::StoreSegment(Added((segment, bytes.clone())));
+            let request = BrickRequest::StoreSegment(Added((id, bytes.clone())));
             requests.push(jobs.bricks.request_brick(brick, map.epoch, request, deadline));
         }
         for result in join_all(requests).await {
@@ -100,5 +154,5 @@ async fn spread(jobs: &Jobs, map: &ClusterMap, segment: u64, bytes: Bytes) -> us
             }
         }
     }
-    copies
+    if copies == 0 { Err(Status::Busy) } else { Ok(()) }
 }

@@ -5,11 +5,13 @@
 //!
 //! The invariants are tested by `files_survive_conversions_and_rebuilds`.
 //!
-//! 1. A conversion changes no byte, inode number, time or quota of any file.
+//! 1. A conversion changes no byte, inode number or time of any file. It changes a file's usage only by the holes that
+//!    coding fills with zeros (`filled_holes_count_as_used`).
 //! 2. The copy replaces its sources only if they and its groups are as they were when the worker got its order.
 //! 3. The old chunks stay for a grace, because clients may still have them in their lists.
 //! 4. A writer never waits for a conversion. It gets a new top, in the pool of the file's class.
 
+use wire::chunk::BLOCK_BYTES;
 use wire::coded::{CodedLayout, MAX_GROUPS};
 use wire::id::{GroupId, Ino, PoolId};
 use wire::job::{ConvertTask, Task};
@@ -26,7 +28,9 @@ use crate::error::Error;
 use crate::jobs::replicated::policy::{Ages, Judge, Plan, Transfer, Verdict};
 use crate::jobs::replicated::table::{self, Readiness};
 use crate::store::jobs::{Conversion, JobKey, Queue, Replacement, Scope, Work};
-use crate::store::layers::{self as stored, Backing, LayerId, SealedLayer, Stack, Ticket, sealed, users};
+use crate::store::layers::{
+    self as stored, Backing, FileOnLayer, LayerId, SealedLayer, Stack, Ticket, sealed, users,
+};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::next_number;
@@ -255,8 +259,9 @@ pub fn finish(
 ) -> TxnResult<()> {
     let Conversion { file, source, scope, target, .. } = conversion;
     let ticket = swap(txn, source, target, scope, allocated_bytes)?;
+    let replaced = if scope == Scope::OwnCopy { 1 } else { usize::MAX };
     let (sources, Layer { data, placement, .. }) =
-        (order.layers.iter().map(|layer| layer.data).collect(), order.to);
+        (order.layers.iter().take(replaced).map(|layer| layer.data).collect(), order.to);
     let replacement =
         Replacement { file, sources, scope, data, placement, size: order.size, allocated_bytes };
     txn.put(keys::unlogged(ticket), &replacement)?;
@@ -286,11 +291,28 @@ pub fn swap(
         &SealedLayer { allocated_bytes, backing, released: old.released, job: None, ..copy },
     )?;
     layers::put_layer(txn, target, &SealedLayer { backing: None, job: None, ..old })?;
+    if matches!(copy.placement, Placement::Coded(_)) && old.allocated_bytes < old.size {
+        count_filled_holes(txn, source, old.size - old.allocated_bytes)?;
+    }
     let now = release(txn, source, target)?;
     if let Some(below) = old.backing.filter(|_| scope.flattens()) {
         layers::release(txn, below.layer, now)?;
     }
     Ok(now)
+}
+
+/// Adds the former holes of a coded layer to the usage of its files, because a write over them counts as a replacement.
+/// The layer had at most `holes` bytes of them.
+fn count_filled_holes(txn: &mut Txn<'_>, id: LayerId, holes: u64) -> TxnResult<()> {
+    for FileOnLayer { ino, visible_bytes, .. } in stored::files_on(txn, id)? {
+        let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
+        let filled = inode.allocated_bytes.saturating_add(holes.min(visible_bytes));
+        let allocated_bytes = filled.min(inode.size).next_multiple_of(BLOCK_BYTES.into());
+        if allocated_bytes > inode.allocated_bytes && inode.allocated_bytes < inode.size {
+            txn.put_inode(ino, &Inode { allocated_bytes, ..inode })?;
+        }
+    }
+    Ok(())
 }
 
 /// Drops a conversion. The worker may still write to the copy, so that is freed only after a grace.

@@ -10,6 +10,11 @@
 //! 1. No layer that a conversion has released changes before the map names a segment with that conversion.
 //! 2. After the replay, each file that has not changed since the older state reads as it did then.
 //! 3. A replay needs no chain or pool of the later map, and can be repeated.
+//! 4. A copy goes to the layer that it has replaced, whoever uses that by now. Only the copy of a layer that is newer
+//!    than the state goes to the file (`replay_follows_the_layer_and_not_the_file`).
+//! 5. A conversion that the state has finished is not replayed (`replay_skips_what_the_backup_has`).
+
+use std::collections::BTreeSet;
 
 use wire::id::{Ino, SessionId};
 use wire::layer::Placement;
@@ -17,7 +22,7 @@ use wire::layout::FileLayout;
 
 use crate::error::Error;
 use crate::jobs::replicated::{conversions, table};
-use crate::store::jobs::{Replacement, Scope};
+use crate::store::jobs::Replacement;
 use crate::store::layers::{LayerId, Owner, Ticket, owner, sealed};
 use crate::store::records::{Inode, decode, load};
 use crate::store::{Read, keys};
@@ -58,7 +63,8 @@ pub fn logged(txn: &mut Txn<'_>, segment: u64, previous: u64, through: Ticket) -
 
 /// Applies a segment of a lost state.
 pub fn replay(txn: &mut Txn<'_>, segment: u64, replacements: &[Replacement]) -> TxnResult<()> {
-    for replacement in replacements {
+    let finished: BTreeSet<Ino> = unlogged(txn, usize::MAX)?.iter().map(|(_, known)| known.data).collect();
+    for replacement in replacements.iter().filter(|replacement| !finished.contains(&replacement.data)) {
         if let Err(status) = txn.step(|txn| replace(txn, replacement))? {
             tracing::error!(file = %replacement.file, %status, "could not replay the conversion of a damaged file");
         }
@@ -98,12 +104,11 @@ fn claim(txn: &mut Txn<'_>, data: Ino) -> TxnResult<bool> {
 
 /// The layer of this state that the copy replaces: the highest source that it knows, or else all data of the file.
 fn source_of(txn: &mut Txn<'_>, replacement: &Replacement) -> TxnResult<Option<LayerId>> {
-    // The sources of an own copy stay with their other users.
-    for data in replacement.sources.iter().filter(|_| replacement.scope != Scope::OwnCopy) {
+    for data in &replacement.sources {
         match owner(txn, *data)? {
             Some(Owner::File(ino, _)) => return seal(txn, ino, None),
-            Some(Owner::Layer(id, _)) if txn.any(&keys::layer_users(id))? => return Ok(Some(id)),
-            Some(Owner::Layer(..)) | None => {}
+            Some(Owner::Layer(id, _)) => return Ok(Some(id)),
+            None => {}
         }
     }
     if replacement.scope.flattens() {

@@ -66,7 +66,7 @@ impl Jobs {
     }
 
     /// Asks the bricks for a segment, its likely holders first.
-    async fn fetch_segment(&self, map: &ClusterMap, id: u64) -> Option<Segment> {
+    pub(in crate::jobs) async fn fetch_segment(&self, map: &ClusterMap, id: u64) -> Option<Segment> {
         for bricks in holders(map, id).chunks(4 * SEGMENT_COPIES) {
             let (deadline, mut replies) =
                 (Instant::now() + self.ctx.config.list_timeout, FuturesUnordered::new());

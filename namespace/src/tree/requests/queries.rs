@@ -72,11 +72,8 @@ impl Tree {
 fn paths(state: &dyn Read, inodes: &[Ino]) -> Result<ClusterReply, Error> {
     let (mut paths, mut bytes) = (Vec::with_capacity(inodes.len()), 0);
     let mut dirs = BTreeMap::new();
-    for data in inodes {
-        let path = match layers::file_beginning_with(state, *data)? {
-            Some(ino) => queries::path(state, ino, &mut dirs)?,
-            None => None,
-        };
+    for ino in inodes {
+        let path = queries::path(state, *ino, &mut dirs)?;
         bytes += path.as_ref().map_or(0, Vec::len);
         if bytes > PATHS_BYTES && !paths.is_empty() {
             break;
@@ -101,7 +98,7 @@ fn layered_files(state: &dyn Read, numbers: &[Ino]) -> Result<ClusterReply, Erro
 }
 
 fn layered_file(state: &dyn Read, data: Ino) -> Result<Option<LayeredFile>, Error> {
-    let Some(ino) = layers::file_beginning_with(state, data)? else { return Ok(None) };
+    let ino = layers::file_with(state, data)?.unwrap_or(data);
     let Some(inode) = load::<Inode>(state, &keys::inode(ino))?.filter(|inode| *inode.layered) else {
         return Ok(None);
     };

@@ -593,6 +593,11 @@ impl Simulation {
         self.world.op(Op::BeginTerm(self.random.bits())).unwrap();
         self.world.op(Op::Adopt(Box::new((*map).clone()))).unwrap();
         (self.world.session, self.worker) = (self.world.open_session(1), self.world.open_session(2));
+        self.drop_lost_changes(&kept);
+    }
+
+    /// Updates the model after a rollback, and checks the rest. `kept` are the snapshots of the lost state.
+    fn drop_lost_changes(&mut self, kept: &BTreeMap<SnapshotRef, Tree>) {
         for snapshot in self.snapshots.keys().copied().collect::<Vec<_>>() {
             if visible(self.world.store(), snapshot).unwrap().is_none() {
                 assert!(!kept.contains_key(&snapshot), "{snapshot:?} is lost");
@@ -603,6 +608,9 @@ impl Simulation {
         // The other files can have any content, so their owners empty them.
         for ino in std::mem::take(&mut self.changed) {
             if self.contents.contains_key(&ino) {
+                // The lost state may have written the top with another layout.
+                let top = stack(self.world.store(), ino).unwrap().top;
+                top.into_iter().for_each(|top| self.bricks.truncate(top, 0));
                 let top = self.lease_chunks(ino);
                 self.empty(ino);
                 self.bricks.truncate(top, 0);

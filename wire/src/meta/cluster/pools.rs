@@ -259,8 +259,8 @@ pub enum PoolRejection {
     },
     /// Files, snapshots or jobs use the pool.
     #[error(
-        "the pool {0} is in use by files or snapshots; delete them, or convert them with `brickyard class apply`; \
-         converted data is freed after 2 minutes"
+        "the pool {0} is in use; convert its files with `brickyard class apply`; snapshots and the trash are not \
+         converted, so delete the older snapshots and empty the trash; the data is freed 2 minutes later"
     )]
     HoldsData(String),
     /// Directories have the class.

@@ -136,7 +136,8 @@ pub enum ClusterReply {
     Clock(Added<4, ClockReading>),
     /// The time on the clock by which access grants expire, and the revoked ones.
     GrantStatus(Added<4, GrantStatus>),
-    /// For each of the first data numbers of the request, the layered file whose list begins with it.
+    /// For each of the first data numbers of the request, a layered file that has it in its list. A file whose list
+    /// begins with it is preferred. Without any, it is the layered file with that inode number.
     LayeredFiles(Added<4, Vec<Option<LayeredFile>>>),
     /// A page of the walk of a tree.
     TreeScanned(Added<4, Box<ScanPage>>),

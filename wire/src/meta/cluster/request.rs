@@ -286,8 +286,8 @@ pub enum ClusterRequest {
     Clock(Added<4, Option<i64>>),
     /// From a brick: asks which access grants are still valid. -> `GrantStatus`
     GrantStatus(Added<4, ()>),
-    /// From a brick: asks which of these data numbers are the first layer of a layered file. The reply covers only as
-    /// many of them as fit. -> `LayeredFiles`
+    /// Finds the layered files that have these data numbers. The reply covers only as many of them as
+    /// fit. -> `LayeredFiles`
     LayeredFiles(Added<4, Vec<Ino>>),
     /// Compares the files of a tree with their storage classes, and can start their conversion. -> `TreeScanned`
     ScanTree(Added<4, TreeScan>),

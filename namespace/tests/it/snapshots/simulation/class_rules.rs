@@ -105,6 +105,27 @@ fn conversion_changes_no_attribute_and_no_usage() {
 }
 
 #[test]
+fn filled_holes_count_as_used() {
+    let (mut site, home, _) = site();
+    let file = site.file(home, "f");
+    site.write_chunk(file, 4, 9);
+    site.release(file);
+    let [same, longer] = ["a", "b"].map(|text| site.clone_into(file, home, text).unwrap());
+    site.write_chunk(longer, 7, 9);
+    site.release(longer);
+    let snapshot = site.keep_snapshot();
+    site.world.now += 1000;
+    site.scan(file, None);
+    site.finish_all();
+    assert_eq!(site.pools_of(file), [ARCHIVE]);
+    let restored = site.world.file(home, "restored");
+    site.world.fs(clone_file(file, Some(snapshot), restored, 5 * CHUNK)).unwrap();
+    let used = [file, same, longer, restored].map(|ino| site.world.attr(ino).allocated_bytes / CHUNK);
+    assert_eq!(used, [5, 5, 6, 5]);
+    site.verify_all();
+}
+
+#[test]
 fn coded_layer_is_rewritten_with_its_cold_upper_layer() {
     let (mut site, home, _) = site();
     let file = site.coded_file(home);
@@ -296,6 +317,54 @@ fn restored_state_finds_converted_files() {
     assert_eq!([plain, open, rewritten, moved].map(|ino| site.pools_of(ino)), [[SLOW]; 4]);
     site.free_lost();
     site.wind_down_classes();
+}
+
+/// The backup has a running conversion, and the file has left that conversion's layer to a snapshot or to nobody.
+#[test]
+fn replay_follows_the_layer_and_not_the_file() {
+    for has_snapshot in [true, false] {
+        let (mut site, home, scratch) = site();
+        let file = site.file(scratch, "f");
+        let other = has_snapshot.then(|| site.clone_into(file, scratch, "other").unwrap());
+        site.world.rename((scratch, "f"), (home, "f"), RenameMode::Replace).unwrap();
+        site.scan_listed();
+        site.assign();
+        if let Some(other) = other {
+            // The lost state merges this write into the shared layer, after the snapshot has got the copy.
+            site.write_chunk(other, 1, 50);
+            site.keep_snapshot();
+        }
+        site.empty(file);
+        site.write_chunk(file, 0, 60);
+        site.release(file);
+        let backup = site.back_up();
+        site.finish_all();
+        site.converge(false);
+        site.restore(backup);
+        site.verify_data();
+        site.verify_all();
+    }
+}
+
+/// The backup has a finished conversion that is not in the log yet. A clone has since replaced the copy.
+#[test]
+fn replay_skips_what_the_backup_has() {
+    let (mut site, home, scratch) = site();
+    let (file, source) = (site.file(scratch, "f"), site.file(home, "source"));
+    site.world.rename((scratch, "f"), (home, "f"), RenameMode::Replace).unwrap();
+    site.scan(file, None);
+    site.finish_all();
+    site.free_space();
+    site.free_space();
+    site.empty(file);
+    site.release(file);
+    site.world.fs(clone_file(source, None, file, 3 * CHUNK)).unwrap();
+    site.contents.insert(file, site.contents[&source].clone());
+    site.verify_data();
+    let backup = site.back_up();
+    site.converge(false);
+    site.restore(backup);
+    site.verify_data();
 }
 
 /// What fails between two steps.

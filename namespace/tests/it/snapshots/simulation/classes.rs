@@ -31,6 +31,7 @@ use super::Simulation;
 use crate::harness::{ROOT, World, registration};
 
 const HISTORIES: u64 = 6;
+const RESTORES: u64 = 4;
 const STEPS: usize = 600;
 /// The bricks of the coded pools.
 pub const CODED_BRICKS: std::ops::Range<u32> = 2..8;
@@ -38,8 +39,10 @@ pub const CODED_BRICKS: std::ops::Range<u32> = 2..8;
 pub const ONE: PoolId = PoolId(1);
 pub const SLOW: PoolId = PoolId(2);
 pub const ARCHIVE: PoolId = PoolId(3);
-/// Each class with its pool, its cold pool, and its age. Each command takes a second.
-const CLASSES: [(&str, &str, Option<(&str, u64)>); 4] = [
+/// A cold pool with its age in seconds. Each command takes a second.
+type Cold = Option<(&'static str, u64)>;
+/// Each class with its pools.
+const CLASSES: [(&str, &str, Cold); 4] = [
     ("scratch", "one", None),
     ("home", "default", Some(("archive", 40))),
     ("work", "one", Some(("wide", 20))),
@@ -151,7 +154,7 @@ impl Simulation {
         let (through, segment) = (waiting.last()?.0, self.random.bits().max(1));
         let previous = self.world.machine.map().pools.last_segment;
         let replacements = waiting.into_iter().map(|(_, replacement)| replacement).collect();
-        self.bricks.segments.insert(segment, Segment { previous, replacements });
+        self.bricks.segments.insert(segment, Segment { previous, stored_at_s: self.world.now, replacements });
         if confirms {
             self.maintain(LayerOp::Logged { segment, previous, through });
         }
@@ -355,6 +358,7 @@ impl Simulation {
         let ids = std::iter::successors(Some(newest.pools.last_segment), previous);
         for segment in ids.take_while(|id| *id != known).collect::<Vec<_>>().into_iter().rev() {
             let replacements = self.bricks.segments[&segment].replacements.clone();
+            println!("replaying {replacements:?}");
             // A new leader can repeat a segment.
             for _ in 0..=self.random.below(2) {
                 self.maintain(LayerOp::Replay { segment, replacements: replacements.clone() });
@@ -412,6 +416,34 @@ impl Simulation {
         }
         self.free_unused_layers();
         self.restore(backup);
+    }
+
+    /// Takes a backup, lets all kinds of work continue, and restores the backup.
+    fn lose_changes(&mut self, steps: usize) {
+        let backup = self.back_up();
+        self.changed = self.leased.keys().copied().chain(self.late.iter().map(|late| late.0)).collect();
+        for step in 1..=steps {
+            self.any_step();
+            if step % 15 == 0 {
+                self.free_space();
+            }
+        }
+        if self.random.one_in(2) {
+            self.converge(true);
+        }
+        self.free_unused_layers();
+        let kept = self.snapshots.clone();
+        self.late.clear();
+        self.restore(backup);
+        self.drop_lost_changes(&kept);
+    }
+
+    fn any_step(&mut self) {
+        if self.random.one_in(3) {
+            self.class_step();
+        } else {
+            self.step();
+        }
     }
 
     // The checks.
@@ -560,10 +592,8 @@ fn files_survive_conversions_and_rebuilds() {
         for step in 1..=STEPS {
             if step == restore_at {
                 simulation.lose_the_namespace();
-            } else if simulation.random.one_in(3) {
-                simulation.class_step();
             } else {
-                simulation.step();
+                simulation.any_step();
             }
             simulation.verify_data();
             simulation.verify_fragments();
@@ -586,4 +616,29 @@ fn files_survive_conversions_and_rebuilds() {
         assert!(events.contains_key(event), "no history has had a {event}: {events:?}");
     }
     println!("{events:?}");
+}
+
+/// After the restore of a backup, every file that has not changed since and every snapshot equals its copy, whatever the
+/// lost state has written, converted and merged.
+#[test]
+fn restore_keeps_unchanged_files_and_snapshots() {
+    let (mut campaign, mut events) = (Campaign::new(RESTORES), BTreeMap::new());
+    while campaign.next_round() {
+        let mut simulation = Simulation::with_classes(campaign.below(u64::MAX));
+        simulation.events = events;
+        simulation.set_class(simulation.roots[0], "home");
+        simulation.set_class(simulation.roots[1], "scratch");
+        for _ in 0..2 {
+            for _ in 0..200 {
+                simulation.any_step();
+                simulation.verify_data();
+            }
+            simulation.verify_all();
+            simulation.lose_changes(campaign.below(120) as usize);
+        }
+        simulation.verify_data();
+        simulation.verify_all();
+        events = simulation.events;
+    }
+    assert!(events.contains_key("replay"), "no history has had a replay: {events:?}");
 }
