@@ -65,3 +65,17 @@ fn reads(request: &BrickRequest) -> bool {
             | R::Ping
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use wire::version::Added;
+
+    use super::*;
+
+    #[test]
+    fn no_client_starts_a_worker() {
+        let allowed = [Role::Client, Role::Brick, Role::Admin, Role::Namespace]
+            .map(|role| permitted(role, &BrickRequest::StartWorker(Added(()))));
+        assert_eq!(allowed, [false, false, true, true]);
+    }
+}

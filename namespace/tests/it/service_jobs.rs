@@ -11,7 +11,8 @@ use wire::job::{Job, JobOutcome, JobReport, Task};
 use wire::map::Redundancy;
 use wire::meta::conversion::{ScanAction, ScanCounts, ScanPage, TreeCursor, TreeScan};
 use wire::meta::*;
-use wire::net::Role;
+use wire::net::{Restrictions, Role};
+use wire::status::Status;
 use wire::version::Added;
 
 use crate::cluster::{Client, Cluster, call, copy_dir, until};
@@ -329,4 +330,63 @@ async fn restore_waits_for_the_conversion_log() {
     until("the map is adopted", async || cluster.status().await.rollback.is_none().then_some(())).await;
     assert_eq!(cluster.client(2).await.pool_of(file).await, PoolId::DEFAULT);
     cluster.assert_consistent().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_brick_server_is_a_worker_and_it_is_nothing_else() {
+    let (cluster, client, scratch) = site().await;
+    let file = client.create_in(scratch, "f").await;
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    client.move_out(scratch, "f").await;
+    let (own, other) = (worker(&cluster, 0).await, cluster.net(Role::Brick, 3));
+    let job = own.next_job().await;
+    let to = cluster.endpoint();
+    let restrictions = Restrictions { dir: Some(ROOT), ..Restrictions::default() };
+    let credential = cluster.authority.issue_restricted(NodeId([7; 16]), restrictions).unwrap();
+    let restricted = crate::service_credentials::connect(&cluster, &credential, NodeId([7; 16])).await;
+    let admin = cluster.net(Role::Admin, 8);
+
+    let open = |mount: &str, sharing| {
+        let (class, attempt) = (SessionClass::Standard, SessionAttempt::next());
+        let (client, host, mount) = (NodeId([9; 16]), "host".into(), mount.into());
+        MetaRequest::Cluster(ClusterRequest::OpenSession { client, host, mount, sharing, class, attempt })
+    };
+    for (net, request) in [
+        (&client.net, open(WORKER_MOUNT, Sharing::Shared)),
+        (&restricted.net, open(WORKER_MOUNT, Sharing::Shared)),
+        (&admin, open(WORKER_MOUNT, Sharing::Shared)),
+        (&own.net, open(WORKER_MOUNT, Sharing::Sole)),
+        (&own.net, open("/mnt", Sharing::Shared)),
+    ] {
+        assert_eq!(call(net, to, None, 0, request).await, Err(Status::Forbidden));
+    }
+    for request in [
+        FsRequest::GetAttr { ino: ROOT },
+        FsRequest::Lease(LeaseRequest::Layers(Added(file))),
+        FsRequest::Lease(LeaseRequest::Acquire { ino: file, mode: WriteMode::Exclusive, resume: None }),
+    ] {
+        assert_eq!(own.fs(request.clone()).await, Err(Status::Forbidden));
+        assert_eq!(
+            call(&own.net, to, None, 0, MetaRequest::StaleRead(request)).await,
+            Err(Status::Forbidden)
+        );
+    }
+    for session in [client.session, own.session] {
+        let close = MetaRequest::Cluster(ClusterRequest::CloseSession);
+        assert_eq!(call(&other, to, Some(session), 0, close).await, Err(Status::SessionGone));
+    }
+
+    let report = FsRequest::Lease(LeaseRequest::ReportJob(Added(JobReport { id: job.id, outcome: DONE })));
+    for net in [&client.net, &restricted.net, &admin, &other] {
+        let reply = call(net, to, Some(own.session), 99, MetaRequest::Fs(report.clone())).await;
+        assert_eq!(reply, Err(Status::SessionGone));
+    }
+    assert_eq!(restricted.fs(report.clone()).await, Err(Status::Denied));
+    assert_eq!(client.retried(report).await, Ok(FsReply::Superseded));
+    assert_eq!(client.pool_of(file).await, ONE);
+
+    own.renew(None).await.unwrap();
+    assert_eq!(own.report(job.id, DONE).await, FsReply::Done);
+    assert_eq!(client.pool_of(file).await, PoolId::DEFAULT);
+    own.cluster(ClusterRequest::CloseSession).await.unwrap();
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use brickyard_tests::classes::Administered;
 use brickyard_tests::cluster::{Workshop, binary, mounts_below};
 use brickyard_tests::{Run, seed, uncached, wait};
 use fs_client::{Client, ClientConfig, OpenOptions};
@@ -334,6 +335,22 @@ async fn restricted_mount_outlives_its_grants() -> Result<()> {
         Ok(())
     };
     work("before")?;
+
+    // The bricks of the real program read a coded file for the mount.
+    scene.cluster.each(&[
+        "pool create archive --code 4+2",
+        "class create old --pool default --cold archive --after 30d",
+    ])?;
+    let (old, mut coded) =
+        (scene.cluster.class_dir(&unrestricted.join("own"), "old")?, seed::bytes(4, 0, 2 << 20));
+    fs::write(old.join("coded"), &coded)?;
+    File::open(old.join("coded"))?.sync_all()?;
+    scene.cluster.json("class apply --cold", Some(&old))?;
+    ensure!(scene.cluster.files_by_pool(&old)?.keys().eq(["archive"]));
+    ensure!(uncached::read(dir.join("old/coded"))? == coded);
+    File::options().write(true).open(dir.join("old/coded"))?.write_all_at(b"new", 5000)?;
+    coded[5000..5003].copy_from_slice(b"new");
+    ensure!(uncached::read(dir.join("old/coded"))? == coded);
 
     assert_eq!(program.send(chunk, chunk.read(), &[program.grant(attr.ino, false).await??]).await?, SERVED);
     program.read_until_rejected(chunk, &grant, GRANT_LIFETIME + LIMIT).await?;

@@ -6,55 +6,88 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use brickyard_tests::cluster::Workshop;
 use brickyard_tests::{Run, seed};
-use fs_client::{Client, ClientConfig, OpenOptions};
+use fs_client::{Client, ClientConfig, LayerReader, OpenOptions};
 use tokio::time::{Instant, sleep};
 use wire::brick::{
     BrickCall, BrickProtocol, BrickReply, BrickRequest, Extent, LayerQuery, LayerRead, WriteOp,
 };
+use wire::grant::GrantedLayer;
 use wire::id::{BrickId, CallSeq, ClusterId, Ino, NodeId};
 use wire::layer::ChunkLayer;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::volume::{NewSnapshot, SnapshotRef, VolumeReply, VolumeRequest};
 use wire::meta::{
     AttrChanges, CloneFile, ClusterRequest, FsReply, FsRequest, LeaseRequest, MetaCall, MetaProtocol,
-    MetaRequest, Name, NewInode, WriteMode,
+    MetaReply, MetaRequest, Name, NewInode, WriteMode,
 };
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Restrictions, Role};
 use wire::version::Added;
 
 use crate::grants::{NEEDS_GRANT, Program, SERVED};
 
-const LIMIT: Duration = Duration::from_secs(60);
+pub const LIMIT: Duration = Duration::from_secs(60);
 const CLUSTER: ClusterId = ClusterId([5; 16]);
-const NAMESPACE: Endpoint = Endpoint::Memory(1);
-const BRICK: Endpoint = Endpoint::Memory(2);
+pub const NAMESPACE: Endpoint = Endpoint::Memory(1);
+/// The first brick.
+const BRICK: Endpoint = Endpoint::Memory(10);
 /// It ends within a block.
 const BYTES: usize = 100_000;
 
-struct Site {
+pub struct Site {
     workshop: Workshop,
     hub: MemoryHub,
     authority: Authority,
+    replicas: u8,
+    layer_grace: Duration,
 }
 
 impl Site {
     /// A namespace and one brick.
     async fn start() -> Result<(Site, namespace::Running, brick_server::Running)> {
+        let (site, server, mut bricks) = Site::with_bricks(1, Duration::ZERO).await?;
+        Ok((site, server, bricks.remove(0)))
+    }
+
+    /// Each brick has its own host. Files have two copies if there are that many bricks.
+    pub async fn with_bricks(
+        count: u8,
+        layer_grace: Duration,
+    ) -> Result<(Site, namespace::Running, Vec<brick_server::Running>)> {
         let site = Site {
             workshop: Workshop::new()?,
             hub: MemoryHub::new(),
             authority: Authority::create(CLUSTER)?,
+            replicas: count.min(2),
+            layer_grace,
         };
-        let server = site.start_namespace().await?;
-        let (dir, id, node) = (site.workshop.dir("brick")?, BrickId(0), NodeId([2; 16]));
-        brick_server::format(&dir, CLUSTER, id)?;
-        let config = brick_server::Config::new(dir, id, CLUSTER, node, "host".into(), BRICK, vec![NAMESPACE]);
-        let brick = brick_server::start(config, site.net(Role::Brick, 2)?).await?;
-        let request = MetaRequest::Cluster(ClusterRequest::AddBricks(brick.registrations()));
+        let (server, mut bricks) = (site.start_namespace().await?, Vec::new());
+        for number in 0..count {
+            let (host, id, node) = (format!("brick{number}"), BrickId(number.into()), 10 + number);
+            let (dir, net) = (site.workshop.dir(&host)?, site.net(Role::Brick, node)?);
+            brick_server::format(&dir, CLUSTER, id)?;
+            let listen = Endpoint::Memory(node.into());
+            let mut config = brick_server::Config::new(
+                dir,
+                id,
+                CLUSTER,
+                NodeId([node; 16]),
+                host,
+                listen,
+                vec![NAMESPACE],
+            );
+            config.remote_reader = Some(LayerReader::shared(net.clone(), vec![NAMESPACE]));
+            bricks.push(brick_server::start(config, net).await?);
+        }
+        let registrations = bricks.iter().flat_map(brick_server::Running::registrations).collect();
+        site.administer(ClusterRequest::AddBricks(registrations)).await?;
+        Ok((site, server, bricks))
+    }
+
+    pub async fn administer(&self, request: ClusterRequest) -> Result<MetaReply> {
+        let request = MetaRequest::Cluster(request);
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-        let admin = site.net(Role::Admin, 5)?;
-        admin.request::<MetaProtocol>(&NAMESPACE, &call, Default::default(), Instant::now() + LIMIT).await?;
-        Ok((site, server, brick))
+        let (admin, until) = (self.net(Role::Admin, 5)?, Instant::now() + LIMIT);
+        Ok(admin.request::<MetaProtocol>(&NAMESPACE, &call, Default::default(), until).await?.0)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -65,19 +98,20 @@ impl Site {
         Ok(Net::new(credential, self.hub.clone(), NetConfig::default())?)
     }
 
-    fn net(&self, role: Role, node: u8) -> Result<Net> {
+    pub fn net(&self, role: Role, node: u8) -> Result<Net> {
         self.net_of(&self.authority.issue(role, NodeId([node; 16]))?)
     }
 
     async fn start_namespace(&self) -> Result<namespace::Running> {
         let mut config = namespace::Config::new(self.path("namespace"), NAMESPACE);
-        (config.replicas, config.sweep, config.layer_grace) = (1, Duration::from_millis(100), Duration::ZERO);
+        config.replicas = self.replicas;
+        (config.sweep, config.layer_grace) = (Duration::from_millis(100), self.layer_grace);
         let server = namespace::start(config, self.net(Role::Namespace, 1)?).await?;
         server.await_leader(LIMIT).await;
         Ok(server)
     }
 
-    async fn client(&self) -> Result<Client> {
+    pub async fn client(&self) -> Result<Client> {
         Ok(Client::connect(ClientConfig::new(NodeId([3; 16]), vec![NAMESPACE]), self.net(Role::Client, 3)?)
             .await?)
     }
@@ -85,6 +119,12 @@ impl Site {
     /// The network of a client that is confined to a directory.
     fn confined(&self, dir: Ino) -> Result<Net> {
         let restrictions = Restrictions { dir: Some(dir), ..Restrictions::default() };
+        self.net_of(&self.authority.issue_restricted(NodeId([4; 16]), restrictions)?)
+    }
+
+    /// The same without the rights of root.
+    pub fn workstation(&self, dir: Ino) -> Result<Net> {
+        let restrictions = Restrictions { read_only: false, no_root: true, dir: Some(dir) };
         self.net_of(&self.authority.issue_restricted(NodeId([4; 16]), restrictions)?)
     }
 
@@ -103,14 +143,14 @@ impl Site {
     }
 }
 
-async fn make_volume(client: &Client) -> Result<Ino> {
+pub async fn make_volume(client: &Client) -> Result<Ino> {
     let new = NewInode { mode: 0o755, umask: 0, uid: 0, gid: 0 };
     let dir = client.mkdir(Ino::ROOT, Name::new("v")?, new).await?.ino;
     client.volume_request(VolumeRequest::Create { dir }).await?;
     Ok(dir)
 }
 
-async fn snapshot(client: &Client, volume: Ino, name: &'static str) -> Result<SnapshotRef> {
+pub async fn snapshot(client: &Client, volume: Ino, name: &'static str) -> Result<SnapshotRef> {
     let new = NewSnapshot { volume, name: Name::new(name)?, uid: 0, hold: None, is_temporary: false };
     match client.volume_request(VolumeRequest::Take(new)).await? {
         VolumeReply::Snapshot(info) => Ok(SnapshotRef { volume, id: info.id }),
@@ -118,7 +158,7 @@ async fn snapshot(client: &Client, volume: Ino, name: &'static str) -> Result<Sn
     }
 }
 
-async fn create(client: &Client, path: &str, mode: u16) -> Result<Vec<u8>> {
+pub async fn create(client: &Client, path: &str, mode: u16) -> Result<Vec<u8>> {
     let file = client.create_path(path.as_bytes(), mode, OpenOptions::read_write()).await?;
     client.release(file).await?;
     let mut copy = Vec::new();
@@ -126,7 +166,7 @@ async fn create(client: &Client, path: &str, mode: u16) -> Result<Vec<u8>> {
 }
 
 /// Writes to a file and to its copy.
-async fn write(client: &Client, path: &str, copy: &mut Vec<u8>, offset: usize, len: usize) -> Result<()> {
+pub async fn write(client: &Client, path: &str, copy: &mut Vec<u8>, offset: usize, len: usize) -> Result<()> {
     let options = OpenOptions { read: false, ..OpenOptions::read_write() };
     let (file, data) =
         (client.open_path(path.as_bytes(), options).await?, seed::bytes(offset as u64, 0, len));
@@ -137,9 +177,9 @@ async fn write(client: &Client, path: &str, copy: &mut Vec<u8>, offset: usize, l
     Ok(client.release(file).await?)
 }
 
-async fn expect(client: &Client, path: &str, copy: &[u8]) -> Result<()> {
+pub async fn expect(client: &Client, path: &str, copy: &[u8]) -> Result<()> {
     let file = client.open_path(path.as_bytes(), OpenOptions::read_only()).await?;
-    ensure!(client.read_at(&file, 0, 4 * BYTES).await? == copy, "{path} differs from its copy");
+    ensure!(client.read_at(&file, 0, copy.len() + BYTES).await? == copy, "{path} differs from its copy");
     Ok(client.release(file).await?)
 }
 
@@ -201,10 +241,8 @@ async fn restricted_client_uses_layered_files() -> Result<()> {
         let changes = AttrChanges { mode: Some(mode), uid: Some(0), gid: Some(0), ..AttrChanges::default() };
         trusted.setattr(trusted.resolve(path.as_bytes(), true).await?.ino, changes).await?;
     }
-    let (node, restrictions) =
-        (NodeId([4; 16]), Restrictions { read_only: false, no_root: true, dir: Some(volume) });
-    let net = site.net_of(&site.authority.issue_restricted(node, restrictions)?)?;
-    let client = Client::connect(ClientConfig::new(node, vec![NAMESPACE]), net).await?;
+    let config = ClientConfig::new(NodeId([4; 16]), vec![NAMESPACE]);
+    let client = Client::connect(config, site.workstation(volume)?).await?;
     // Each round leaves the client with grants for the layers of the round before.
     for (name, offset) in [("first", 5), ("second", BYTES), ("third", 7000)] {
         let before = open.clone();
@@ -317,6 +355,69 @@ async fn restricted_client_reads_no_byte_past_a_limit() -> Result<()> {
     }
     program.finish().await?;
     client.shutdown().await?;
+    trusted.shutdown().await?;
+    brick.stop().await?;
+    server.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_grant_reads_nothing_that_a_truncation_uncovers() -> Result<()> {
+    let (site, server, brick) = Site::start().await?;
+    let trusted = site.client().await?;
+    let volume = make_volume(&trusted).await?;
+    for path in ["/v/truncated", "/v/deleted"] {
+        create(&trusted, path, 0o644).await?;
+    }
+    snapshot(&trusted, volume, "s").await?;
+    let program = Program::start(&site.confined(volume)?, NAMESPACE).await?;
+    for name in ["truncated", "deleted"] {
+        let path = format!("/v/{name}");
+        write(&trusted, &path, &mut Vec::new(), 0, BYTES).await?;
+        let attr = trusted.resolve(path.as_bytes(), true).await?;
+        let (chunk, grant) =
+            (program.chunk(attr.ino, attr.layout)?, [program.grant(attr.ino, false).await??]);
+        let in_chunk = |layer: &GrantedLayer| ChunkLayer { data: layer.data, visible_bytes: BYTES as u32 };
+        let layers = grant[0].claims.scope.layers.iter().map(in_chunk).collect();
+        let query = LayerQuery::Bytes(Extent { offset: 0, len: 4096 });
+        let read = LayerRead { index: 0, layers, remote: Default::default(), query };
+        let read = BrickRequest::ReadLayers(Added((chunk.chain, read)));
+        assert_eq!(program.send(chunk, read.clone(), &grant).await?, SERVED);
+        if name == "deleted" {
+            trusted.unlink(volume, Name::new(name)?).await?;
+        } else {
+            trusted.setattr(attr.ino, AttrChanges { size: Some(0), ..AttrChanges::default() }).await?;
+        }
+        // Only the snapshot's layers are left.
+        site.until_chunks(&trusted, 2).await?;
+        assert_eq!(program.send(chunk, read, &grant).await?, NEEDS_GRANT, "{name}");
+    }
+    program.finish().await?;
+    trusted.shutdown().await?;
+    brick.stop().await?;
+    server.stop().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn plain_punch_uncovers_no_lower_layer() -> Result<()> {
+    let (site, server, brick) = Site::start().await?;
+    let trusted = site.client().await?;
+    let volume = make_volume(&trusted).await?;
+    create(&trusted, "/v/file", 0o644).await?;
+    snapshot(&trusted, volume, "s").await?;
+    write(&trusted, "/v/file", &mut Vec::new(), 0, BYTES).await?;
+    let ino = trusted.resolve(b"/v/file", true).await?.ino;
+    let program = Program::start(&site.confined(volume)?, NAMESPACE).await?;
+    let acquire = LeaseRequest::Acquire { ino, mode: WriteMode::Exclusive, resume: None };
+    let FsReply::File(file) = program.fs(FsRequest::Lease(acquire)).await? else { bail!("no lease") };
+    let (chunk, grant) =
+        (program.chunk(file.layers[0].data, file.attr.layout)?, [program.grant(ino, true).await??]);
+    let punch = WriteOp::Punch { offset: 0, len: file.attr.layout.chunk_bytes };
+    assert_eq!(program.send(chunk, chunk.write(program.session, punch), &grant).await?, SERVED);
+    program.fs(FsRequest::Lease(LeaseRequest::Release(vec![(ino, file.versions.data)]))).await?;
+    expect(&trusted, "/v/file", &vec![0; BYTES]).await?;
+    program.finish().await?;
     trusted.shutdown().await?;
     brick.stop().await?;
     server.stop().await;

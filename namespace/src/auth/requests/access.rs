@@ -102,6 +102,13 @@ impl Auth {
         if peer.identity.role == Role::Brick {
             self.admit_worker(peer, call)?;
         }
+        // A false report would replace a file's data. A mount reports only merges, in its own session.
+        if matches!(call.request, MetaRequest::Fs(FsRequest::Lease(LeaseRequest::ReportJob(_))))
+            && let Some(session) = call.session
+            && self.session_owner(session)?.is_some_and(|owner| owner != peer.identity.node)
+        {
+            return Err(Status::SessionGone);
+        }
         if !peer.restrictions.any() {
             return Ok(());
         }
@@ -183,9 +190,16 @@ impl Auth {
     fn check_session_owner(&self, peer: &Peer, session: Option<SessionId>) -> Result<(), Status> {
         self.ctx.check_leader()?;
         let Some(session) = session else { return Ok(()) };
-        let owner: Option<NodeId> =
-            load(&*self.ctx.db, &keys::owner(session)).map_err(|error| self.ctx.store_failed(&error))?;
-        if owner == Some(peer.identity.node) { Ok(()) } else { Err(Status::SessionGone) }
+        if self.session_owner(session)? == Some(peer.identity.node) {
+            Ok(())
+        } else {
+            Err(Status::SessionGone)
+        }
+    }
+
+    /// The node whose credential has opened a session, if that is recorded.
+    fn session_owner(&self, session: SessionId) -> Result<Option<NodeId>, Status> {
+        load(&*self.ctx.db, &keys::owner(session)).map_err(|error| self.ctx.store_failed(&error))
     }
 
     /// Whether the reply may grant read leases. Under a read lease, a client opens a file without a request. The reply
