@@ -10,7 +10,7 @@ use wire::net::{BoxFuture, JoinHandler, Restrictions};
 use wire::status::Status;
 
 use crate::auth::Auth;
-use crate::bricks::chain::has_only_complete_copy;
+use crate::bricks::chain::pools::loses_data;
 use crate::command::{NewToken, Op, Outcome};
 use crate::config::{MAX_TOKEN_TTL_S, MAX_TOKEN_USES};
 use crate::store::{Read, keys};
@@ -69,7 +69,7 @@ impl Auth {
             Some(known) if known.alive => Some(JoinRejection::LivingBrick(brick)),
             Some(_) if replaced.lose_data => None,
             Some(_) => {
-                let is_only = map.chains.values().any(|chain| has_only_complete_copy(chain, brick));
+                let is_only = map.chains.values().any(|chain| loses_data(&map, chain, brick));
                 is_only.then_some(JoinRejection::OnlyCopy(brick))
             }
         }
