@@ -3,6 +3,7 @@
 use std::io::Write;
 
 use anyhow::{Context, Result, ensure};
+use brickyard_tests::classes::Administered;
 use brickyard_tests::cluster::binary;
 use brickyard_tests::fleet::{Fleet, LIMIT};
 use brickyard_tests::{HostCluster, Run, Shape, seed, uncached, wait};
@@ -193,12 +194,15 @@ fn one_of_several_servers_keeps_its_address() -> Result<()> {
     cluster.finish()
 }
 
-/// The mount needs new grants from a new leader, and then from a server without a quorum.
+/// The mount needs new grants from a new leader, and then from a server without a quorum. Bricks read the coded
+/// file for it.
 #[test]
 fn restricted_mount_reads_on_without_its_leader() -> Result<()> {
-    let mut cluster = HostCluster::prepare(SHAPE)?;
+    let mut cluster = HostCluster::prepare(Shape { bricks: 3, ..SHAPE })?;
     (0..2).try_for_each(|number| cluster.add_member(number))?;
-    cluster.add_brick(0)?;
+    for number in 0..3 {
+        cluster.add_brick(number)?;
+    }
     cluster.allow_log("");
     let trusted = cluster.add_mount()?;
     let data = seed::bytes(1, 0, 100_000);
@@ -207,6 +211,15 @@ fn restricted_mount_reads_on_without_its_leader() -> Result<()> {
         file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
         file.write_all(&data).and_then(|()| file.sync_all())?;
     }
+    cluster.each(&[
+        "pool create archive --code 2+1",
+        "class create old --pool default --cold archive --after 30d",
+    ])?;
+    let (old, coded) = (cluster.class_dir(&trusted, "old")?, seed::bytes(2, 0, 1_500_000));
+    std::fs::write(old.join("coded"), &coded)?;
+    std::fs::File::open(old.join("coded"))?.sync_all()?;
+    cluster.json("class apply --cold", Some(&old))?;
+    ensure!(cluster.files_by_pool(&old)?.keys().eq(["archive"]));
     let token = cluster.token("client", &["--no-root"])?;
     cluster.start_mount_with(&format!(",token={token}"))?;
     let dir = cluster.mountpoint().to_owned();
@@ -231,6 +244,7 @@ fn restricted_mount_reads_on_without_its_leader() -> Result<()> {
     ensure!(
         uncached::read(dir.join("unread"))? == data && uncached::read(dir.join("shared"))? == data.repeat(3)
     );
+    ensure!(uncached::read(dir.join("old/coded"))? == coded);
     for server in cluster.namespace_processes().into_iter().filter(|server| !server.runs()) {
         server.start()?;
     }
