@@ -31,8 +31,8 @@ struct Options {
     /// The number of measurements of which each rate is the median
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
-    /// The size of each file
-    #[arg(long, value_name = "N", default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..))]
+    /// The size of each file; as in most files, the default gives pieces that are no whole MiB
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     mib: u64,
     /// The rates of all links for the streams, in Mbit/s; 0 means no limit
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "0,1000")]
