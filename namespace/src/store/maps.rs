@@ -194,13 +194,13 @@ mod tests {
         let fifth = encode_map(&map).unwrap();
         map.raise_version(4);
         let sixth = encode_map(&map).unwrap();
-        assert_eq!(sixth, [&[6], &fifth[1..], &[1, 4, 0, 0, 0, 0, 0]].concat());
+        assert_eq!(sixth, [&[6], &fifth[1..], &[1, 4, 0, 0, 0, 0, 0, 0]].concat());
         assert_eq!(decode_map(b"Cmap", &sixth).unwrap(), map);
         let (id, copies) = (wire::id::PoolId(1), wire::map::Redundancy::Copies(3));
         map.pools.last = id;
         map.pools.records.insert(id, wire::map::PoolRecord::new(id, "p".into(), Some("d".into()), copies));
         let pooled = encode_map(&map).unwrap();
-        assert!(hex(&pooled).ends_with("01040100010101700101640003c1843d0000000000"), "{}", hex(&pooled));
+        assert!(hex(&pooled).ends_with("01040100010101700101640003c1843d000000000000"), "{}", hex(&pooled));
         assert_eq!(decode_map(b"Cmap", &pooled).unwrap(), map);
     }
 

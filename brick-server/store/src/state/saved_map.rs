@@ -209,10 +209,10 @@ mod tests {
         let mut finalized = map.clone();
         finalized.raise_version(4);
         let (body, protocol) = codec::encode_body(&finalized, |_| Vec::new()).unwrap();
-        assert_eq!(encode(&body, protocol, 0), golden(5, &[0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 0]));
+        assert_eq!(encode(&body, protocol, 0), golden(5, &[0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 0, 0]));
         assert_eq!(decode(&encode(&body, protocol, 99)), Ok(Some(finalized.clone())));
         finalized.pools.disk_classes.insert(wire::id::BrickId(3), "a".into());
-        let ends = [0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 1, 3, 1, b'a'];
+        let ends = [0xac, 2, 7, 0, 0, 1, 4, 0, 0, 0, 0, 1, 3, 1, b'a', 0];
         assert_eq!(decode(&golden(5, &ends)), Ok(Some(finalized)));
         assert_eq!(decode(&golden(4, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
         assert_eq!(decode(&golden(3, &[0xac, 2, 7, 0, 0])), Ok(Some(map.clone())));
