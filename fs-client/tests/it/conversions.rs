@@ -7,6 +7,7 @@ use std::time::Duration;
 use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
 use tokio::time::{Instant, sleep};
 use wire::brick::BrickRequest;
+use wire::fuzz::Campaign;
 use wire::id::{BrickId, SessionId};
 use wire::job::{JobOutcome, Task};
 use wire::layer::{Placement, RETIRED_LAYER_LIFETIME};
@@ -39,10 +40,9 @@ async fn convert_at_random(scene: &mut Scene) {
 
 #[tokio::test(start_paused = true)]
 async fn converted_files_match_their_copies() {
-    let chosen = std::env::var("BRICKYARD_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
-    for seed in chosen.map_or(1..5, |seed| seed..seed + 1) {
-        eprintln!("BRICKYARD_SEED={seed}");
-        let mut scene = Scene::new(cluster_with_pools().await, seed).await;
+    let mut campaign = Campaign::new(2);
+    while campaign.next_round() {
+        let mut scene = Scene::new(cluster_with_pools().await, campaign.below(u64::MAX)).await;
         let worker = scene.cluster.worker(u64::MAX).await;
         for number in 0..50 {
             scene.step(number).await;
