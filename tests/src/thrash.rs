@@ -530,11 +530,11 @@ fn fight(
 ) -> Result<()> {
     let mut rng = Rng::new(seed);
     // Faults that hit nothing show nothing.
-    wait::until_true("every program has come round once", HEAL_LIMIT, || {
-        let done =
-            |program: &Program| program.rounds.load(Ordering::Relaxed) > 0 || program.thread.is_finished();
-        Ok(programs.iter().all(done))
-    })?;
+    for program in programs {
+        wait::until_true(&format!("the first round of {} ends", program.name), HEAL_LIMIT, || {
+            Ok(program.rounds.load(Ordering::Relaxed) > 0 || program.thread.is_finished())
+        })?;
+    }
     if scene.has_classes {
         report.coded_during_faults[0] = wait::until("a file is coded", HEAL_LIMIT, || {
             Ok(Some(coded_promises(cluster, &scene.dir)?).filter(|count| *count > 0))

@@ -66,7 +66,7 @@ pub fn free_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickR
     u64::try_from((parts + SCALE / 2) / SCALE).unwrap_or(u64::MAX)
 }
 
-/// The free space of each of these chains, in fractions of a byte.
+/// The free space of each of these chains that has a live brick, in fractions of a byte.
 fn shares(
     chains: &BTreeSet<ChainId>,
     map: &ClusterMap,
@@ -88,7 +88,7 @@ fn shares(
         .collect();
     let least =
         |chain: &Chain| chain.members.iter().filter_map(|replica| shares.get(&replica.brick)).min().copied();
-    chains().map(|chain| (chain.id, least(chain).unwrap_or(0))).collect()
+    chains().filter_map(|chain| Some((chain.id, least(chain)?))).collect()
 }
 
 /// A brick with this many free bytes does not fill up between two renewals of a session.
@@ -191,6 +191,9 @@ mod tests {
         assert_eq!(figures(archive), (12_000, 3200, 160));
         assert_eq!(shortfall(&map, &reports).pools, [PoolId::DEFAULT].into());
         assert_eq!(shortfall(&map, &of([6000, 6000, 6000, 0, 0, 0])).pools, [scratch].into());
+        map.bricks.get_mut(&BrickId(4)).unwrap().alive = false;
+        let free = super::free_bytes(&map, &map.pool(archive).unwrap(), &reports);
+        assert_eq!(free, 3200, "a dead brick does not make the pool look full");
     }
 
     /// A map of live bricks, with chains of two replicas.
