@@ -343,8 +343,9 @@ mod tests {
         finalized.raise_version(4);
         let mut pooled = crate::map::pools::tests::with_pools();
         pooled.pools.default_disks = Some("hdd".into());
+        pooled.pools.last_segment = 77;
         pooled.pools.groups.values_mut().for_each(|group| group.rebuilds = [(3, ChainId(2_000_009))].into());
-        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0), (finalized, 5), (pooled, 0)] {
+        for (map, unused) in [(map(), 4), (newer(), 2), (newest, 0), (finalized, 6), (pooled, 0)] {
             let encoded = crate::codec::encode_body(&map, |_| Vec::new()).map(|(bytes, _)| bytes);
             assert_eq!(encoded, Ok([hash_input(&map), vec![0; unused]].concat()));
         }
