@@ -609,8 +609,9 @@ impl Simulation {
         for ino in std::mem::take(&mut self.changed) {
             if self.contents.contains_key(&ino) {
                 // The lost state may have written the top with another layout.
-                let top = stack(self.world.store(), ino).unwrap().top;
-                top.into_iter().for_each(|top| self.bricks.truncate(top, 0));
+                let file = self.world.acquire(ino);
+                self.bricks.truncate(layers_of(&file)[0].data, 0);
+                self.leased.insert(ino, file);
                 let top = self.lease_chunks(ino);
                 self.empty(ino);
                 self.bricks.truncate(top, 0);
