@@ -17,6 +17,10 @@ use brickyard_benches::measure::{median, rate_of};
 use brickyard_tests::{HostCluster, Run, Shape, janitor, seed, sources};
 use clap::{Parser, ValueEnum};
 
+/// The codec allocates its results, so it is measured with the program's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const MIB: u64 = 1 << 20;
 const LIMIT: Duration = Duration::from_secs(3600);
 /// A file repeats so many different MiB. The number is prime, so the pieces of a stripe differ.

@@ -287,7 +287,8 @@ pub(crate) mod tests {
             (&[1][..], "degraded", "no disk"),
             (&[0, 2][..], "unavailable", "(DATA UNAVAILABLE)"),
         ] {
-            let status = of(map_without(down));
+            let mut status = of(map_without(down));
+            status.down_ms = down.iter().map(|brick| (BrickId(*brick), 1000)).collect();
             assert_eq!((health(&status).0, as_json(&status)[1]["health"].as_str()), (word, Some(word)));
             assert!(as_text(&status).trim_end().ends_with(survives), "{}", as_text(&status));
             let notes = crate::admin::status::bricks_as_text(&status);
