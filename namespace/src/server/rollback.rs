@@ -47,7 +47,8 @@ impl Namespace {
             }
             Err(waits_for) => return Ok(ClusterReply::AdoptRejected(AdoptRejection::WaitsFor(waits_for))),
         };
-        if !self.jobs.replay_log(&map, lose_data).await? {
+        let reachable = self.bricks.seen_maps().with_present_endpoints(&map);
+        if !self.jobs.replay_log(&reachable, lose_data).await? {
             return Ok(ClusterReply::AdoptRejected(AdoptRejection::LacksConversions(Added(()))));
         }
         let adopted = map.epoch;

@@ -312,8 +312,11 @@ async fn restore_waits_for_the_conversion_log() {
         cluster.bricks.iter().map(|brick| std::mem::take(&mut *brick.segments.lock().unwrap())).collect();
     cluster.config.dir = backup;
     cluster.restart_stopped().await;
+    // The brick that gets the segment back has restarted at another address.
+    let (present, mut newest) = (newest.bricks.clone(), newest);
+    newest.bricks.get_mut(&BrickId(2)).unwrap().endpoint = wire::net::Endpoint::Memory(u64::MAX);
     let seen = Some(SeenMap { epoch: newest.epoch, fingerprint: MapFingerprint::of(&newest) });
-    for (id, brick) in &newest.bricks {
+    for (id, brick) in &present {
         let brick = registration(id.0, 1, brick.endpoint);
         cluster
             .request(ClusterRequest::Register { brick, incarnations: Vec::new(), seen, records: 0 })

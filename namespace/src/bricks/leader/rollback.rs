@@ -16,11 +16,12 @@
 //!
 //! Only the leader's memory holds this table. Bricks report again to the next leader.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use wire::id::{BrickId, MapEpoch, StoreId};
 use wire::map::{BrickInfo, ClusterMap};
-use wire::meta::Rollback;
+use wire::meta::{BrickRegistration, Rollback};
+use wire::net::Endpoint;
 
 /// The reports of the bricks on the maps that they have seen.
 #[derive(Debug, Default)]
@@ -31,6 +32,8 @@ pub struct SeenMaps {
     newest: Option<(MapEpoch, BrickId)>,
     /// The newest unknown map that a brick has sent.
     received: Option<ClusterMap>,
+    /// The address at which each disk has last tried to register.
+    endpoints: HashMap<(BrickId, StoreId), Endpoint>,
 }
 
 impl SeenMaps {
@@ -52,6 +55,20 @@ impl SeenMaps {
             self.newest = Some((epoch, brick));
         }
         newer
+    }
+
+    /// Records the address of a brick that registers. No map gets it while the state is rolled back.
+    pub fn record_endpoint(&mut self, brick: &BrickRegistration) {
+        self.endpoints.insert((brick.brick, brick.store), brick.endpoint);
+    }
+
+    /// A copy of a map with the addresses at which its bricks listen now.
+    pub fn with_present_endpoints(&self, map: &ClusterMap) -> ClusterMap {
+        let mut map = map.clone();
+        for brick in map.bricks.values_mut() {
+            brick.endpoint = self.endpoints.get(&(brick.id, brick.store)).copied().unwrap_or(brick.endpoint);
+        }
+        map
     }
 
     fn has(&self, epoch: MapEpoch) -> bool {
@@ -110,7 +127,6 @@ impl SeenMaps {
 mod tests {
     use super::*;
     use wire::id::{BootId, ClusterId, NodeId};
-    use wire::net::Endpoint;
 
     fn map(epoch: u64, bricks: &[(u32, bool)]) -> ClusterMap {
         let mut map = ClusterMap { epoch: MapEpoch(epoch), ..ClusterMap::new(ClusterId([1; 16]), 2) };

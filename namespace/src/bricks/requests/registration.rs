@@ -167,6 +167,7 @@ impl Bricks {
         seen: Option<SeenMap>,
         records: u64,
     ) -> Result<ClusterReply, Status> {
+        self.seen_maps().record_endpoint(&brick);
         match self.check_seen_map(brick.brick, Some(brick.store), seen)? {
             Some(reply) => Ok(reply),
             None => self.register_brick(brick, incarnations, records).await,
