@@ -436,6 +436,7 @@ fn as_text(status: &ClusterStatus) -> String {
             let members: Vec<_> =
                 chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
             let members = if chain.is_lost() { "lost".to_owned() } else { members.join(", ") };
+            let members = members + &pools::chain_remark(map, &chain_health, chain.id);
             chains.row([chain.id.to_string(), chain.epoch.to_string(), members]);
         }
         text.push_str("\nchains that lack a replica:\n");

@@ -20,9 +20,10 @@ use crate::command::{Op, Outcome};
 use crate::error::Error;
 use crate::server::namespace::Namespace;
 use crate::store::layers::SealedLayer;
-use crate::store::records::{Inode, decode};
+use crate::store::records::{Inode, decode, load};
 use crate::store::{Read, keys};
-use crate::tree::replicated::classes;
+use crate::tree::replicated::misplaced::ClassFinder;
+use crate::tree::replicated::{classes, trash};
 use crate::txn::TxnResult;
 
 impl Namespace {
@@ -36,7 +37,7 @@ impl Namespace {
                     .read_blocking(|ctx| ctx.db.with_snapshot(|moment| classes::list(moment)))
                     .await;
             }
-            PoolRequest::ClassOf(ino) => return self.ctx.to_status(class_of(&*self.ctx.db, ino)),
+            PoolRequest::ClassOf(ino) => return self.ctx.to_status(class_of(&*self.ctx.db, &map, ino)),
             PoolRequest::Change(_) if map.version() < POOLS => Err(PoolRejection::NotFinalized),
             PoolRequest::Change(PoolChange::RemovePool(name)) => {
                 self.ctx
@@ -69,10 +70,14 @@ impl Namespace {
     }
 }
 
-fn class_of(state: &dyn Read, ino: Ino) -> TxnResult<PoolReply> {
-    state.get(&keys::inode(ino))?.ok_or(FsError::Stale)?;
-    let classes = classes::read(state)?;
-    let from = classes::setting_of(state, &classes, ino)?;
+fn class_of(state: &dyn Read, map: &ClusterMap, ino: Ino) -> TxnResult<PoolReply> {
+    let inode: Inode = load(state, &keys::inode(ino))?.ok_or(FsError::Stale)?;
+    let (classes, trashes) = (classes::read(state)?, trash::read(state)?);
+    let link = match inode.kind {
+        FileKind::File => ClassFinder::new(state, map, &classes, &trashes).deciding_link(ino, &inode)?,
+        _ => None,
+    };
+    let from = classes::setting_of(state, &classes, link.map_or(ino, |(dir, _)| dir))?;
     Ok(PoolReply::Class { class: classes.set_on(from), from })
 }
 

@@ -146,6 +146,12 @@ impl Story {
         ensure!(attributes(path.metadata()?) == before, "the conversion has changed the attributes");
         ensure_content(&path, &bytes)?;
 
+        let link = self.scratch.join("link");
+        fs::hard_link(&path, &link)?;
+        let report = cluster.json("class status", Some(&link))?;
+        ensure!(report["class"]["name"] == "home", "a further link has changed the class: {report}");
+        fs::remove_file(link)?;
+
         let file = File::options().write(true).open(&path)?;
         file.write_all_at(b"later", 5000).and_then(|()| file.sync_all())?;
         bytes[5000..5005].copy_from_slice(b"later");
@@ -158,7 +164,7 @@ impl Story {
         let _open = File::open(scratch.join("copied"))?;
         fs::remove_file(scratch.join("copied"))?;
         cluster.each(&["class change scratch --pool fast"])?;
-        refused(cluster.run("pool remove single")?, "in use by files")?;
+        refused(cluster.run("pool remove single")?, "is in use; convert its files")?;
         ensure!(cluster.json("class unset", Some(scratch))?["class"] == "default");
         cluster.each(&[
             "class remove scratch",

@@ -55,6 +55,8 @@ pub enum Command {
         cluster: ClusterOptions,
     },
     /// Show the class of a file or tree, the pools that hold it, and what waits for a conversion
+    ///
+    /// It needs the administrator's credential, as all commands of `class` do.
     Status {
         /// A file or directory on a mount
         #[arg(default_value = ".")]

@@ -118,7 +118,7 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
     let [only, one_of] = [only, one_of].map(|of| of.iter().map(|chain| chain.id).collect::<Vec<ChainId>>());
     let is_waited_for = |chain: &ChainId| only.contains(chain) || one_of.contains(chain);
     let mine = status.irreplaceable.iter().filter(|(of, chain, _)| *of == brick && !is_waited_for(chain));
-    let stuck: Vec<RepairObstacle> = mine.map(|(_, _, why)| *why).collect();
+    let stuck: Vec<(ChainId, RepairObstacle)> = mine.map(|(_, chain, why)| (*chain, *why)).collect();
     let mut notes = Vec::new();
     if !only.is_empty() {
         notes.push(format!("no other brick has all data of {}: bring it back", named(&only)));
@@ -129,9 +129,10 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
             named(&one_of)
         ));
     }
-    if let Some(why) = stuck.first() {
+    if let Some((chain, why)) = stuck.first() {
         let chains = counted(stuck.len(), "chain", "chains");
-        notes.push(format!("cannot be replaced in {chains}: {}", stuck_advice(*why)));
+        let disks = status.map.pool(chain.pool()).and_then(|pool| pool.disks);
+        notes.push(format!("cannot be replaced in {chains}: {}", stuck_advice(*why, disks)));
     }
     let free = chains.saturating_sub(waiting.len() + stuck.len());
     if free > 0 {
@@ -146,15 +147,15 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
     notes
 }
 
-/// The reason why a dead brick has no replacement, with advice.
-fn stuck_advice(why: RepairObstacle) -> String {
+/// The reason why a dead brick has no replacement, with advice. `disks` is the disk class of the pool.
+fn stuck_advice(why: RepairObstacle, disks: Option<&str>) -> String {
+    let kind = disks.map(|class| format!(" of the disk class {class}")).unwrap_or_default();
     match why {
-        RepairObstacle::NoBrick => {
-            "every other brick has a replica already, is draining or is down; bring it back, or add a brick"
-                .to_owned()
-        }
+        RepairObstacle::NoBrick => format!(
+            "every other brick{kind} has a replica already, is draining or is down; bring it back, or add a brick{kind}"
+        ),
         RepairObstacle::NoSpace { needed_bytes, .. } => format!(
-            "no other brick has free space for about {}; bring it back, free some space, or add a brick",
+            "no other brick{kind} has free space for about {}; bring it back, free some space, or add a brick{kind}",
             units::size(needed_bytes)
         ),
         RepairObstacle::BricksDown => {

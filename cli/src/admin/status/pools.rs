@@ -55,6 +55,20 @@ pub(crate) fn name_of(map: &ClusterMap, pool: PoolId) -> String {
     map.pool(pool).map_or_else(|| format!("#{}", pool.0), |pool| pool.name.to_owned())
 }
 
+/// What follows the replicas of a chain that lacks one. It is empty in a cluster with one pool.
+pub(super) fn chain_remark(map: &ClusterMap, health: &ChainHealth, chain: ChainId) -> String {
+    let is_decoded = health.get(&chain) == Some(&Health::Degraded)
+        && map.group_of(chain).is_some_and(|(group, _)| {
+            let code = map.pool(chain.pool()).and_then(|pool| pool.redundancy.code());
+            code.is_some_and(|code| group.serving(map) >= usize::from(code.data))
+        });
+    match (map.has_pools(), is_decoded) {
+        (false, _) => String::new(),
+        (true, false) => format!(" (pool {})", name_of(map, chain.pool())),
+        (true, true) => format!(" (pool {}; reads decode its fragments)", name_of(map, chain.pool())),
+    }
+}
+
 pub(crate) fn redundancy(redundancy: Redundancy) -> String {
     match redundancy {
         Redundancy::Copies(copies) => counted(copies, "copy", "copies"),
@@ -291,6 +305,8 @@ pub(crate) mod tests {
             status.down_ms = down.iter().map(|brick| (BrickId(*brick), 1000)).collect();
             assert_eq!((health(&status).0, as_json(&status)[1]["health"].as_str()), (word, Some(word)));
             assert!(as_text(&status).trim_end().ends_with(survives), "{}", as_text(&status));
+            let remarks = FRAGMENTS.map(|id| chain_remark(&status.map, &chain_health(&status), id)).concat();
+            assert_eq!(remarks.contains("(pool archive; reads decode"), word == "degraded", "{remarks}");
             let notes = crate::admin::status::bricks_as_text(&status);
             assert_eq!(notes.contains("bring it back"), word == "unavailable", "{notes}");
         }

@@ -100,6 +100,11 @@ impl<'a> ClassFinder<'a> {
     /// The class of a file's newest link, unless another link's class has more copies. `None` for an orphan and for a
     /// file in a trash, which stay where they are.
     pub fn of_file(&mut self, ino: Ino, inode: &Inode) -> TxnResult<Option<Class>> {
+        Ok(self.deciding_link(ino, inode)?.map(|(_, class)| class))
+    }
+
+    /// The same with the directory of that link.
+    pub fn deciding_link(&mut self, ino: Ino, inode: &Inode) -> TxnResult<Option<(Ino, Class)>> {
         let mut dirs = Vec::new();
         if inode.nlink as usize > MAX_LINKS {
             return Ok(None);
@@ -108,9 +113,9 @@ impl<'a> ClassFinder<'a> {
             dirs.extend(links.iter().filter_map(|(key, _)| keys::second(key).map(Ino)));
         }
         dirs.extend(load::<BackLink>(self.state, &keys::back_link(ino))?.map(|link| link.parent));
-        let classes: Vec<_> = dirs.into_iter().map(|dir| self.of_dir(dir)).collect::<TxnResult<_>>()?;
-        let copies = |class: &Class| self.map.pool(class.pool).map(|pool| pool.redundancy.spare());
-        Ok(classes.into_iter().flatten().max_by_key(copies))
+        let classes: Vec<_> = dirs.iter().map(|dir| self.of_dir(*dir)).collect::<TxnResult<_>>()?;
+        let links = dirs.into_iter().zip(classes).filter_map(|(dir, class)| Some((dir, class?)));
+        Ok(links.max_by_key(|(_, class)| self.map.pool(class.pool).map(|pool| pool.redundancy.spare())))
     }
 
     /// `None` for a directory in a trash, and for one that the root does not reach.
