@@ -18,7 +18,7 @@ use tokio::sync::{RwLock, watch};
 use tokio::time::Instant;
 use wire::id::{Ino, MapEpoch, SessionId};
 use wire::map::ClusterMap;
-use wire::meta::CredentialInfo;
+use wire::meta::{CredentialInfo, WORKER_MOUNT};
 use wire::version::ACCESS_GRANTS;
 
 use crate::coherence::leader::access_grants::AccessGrants;
@@ -35,7 +35,7 @@ use crate::command::effects::Effects;
 use crate::config::Config;
 use crate::context::Context;
 use crate::error::Error;
-use crate::store::records::decode;
+use crate::store::records::{Session, decode};
 use crate::store::{Batch, Read, WriteObserver, keys};
 use crate::sync::lock;
 
@@ -145,9 +145,12 @@ impl State {
 
     pub(super) fn reset(&self, ctx: &Context, map: &ClusterMap, first_number: u64) -> Result<(), Error> {
         let mut sessions = Sessions::new(ctx.config.session_ttls(), map.epoch);
-        for (key, _) in ctx.db.all(b"S")? {
+        for (key, value) in ctx.db.all(b"S")? {
             let session = SessionId(keys::first(&key).unwrap_or_default());
             sessions.restore(session, replicated::sessions::class(&*ctx.db, session)?, Instant::now());
+            if decode::<Session>(&key, &value)?.mount == WORKER_MOUNT {
+                sessions.add_copy_worker(session);
+            }
         }
         let mut broken_locks = BTreeMap::new();
         for (key, _) in ctx.db.all(b"B")? {

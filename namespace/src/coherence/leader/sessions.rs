@@ -11,6 +11,8 @@
 //!    (`late_open_attempt_ends_no_session`).
 //! 5. A list of open files that was made for an earlier leader term does not count as the session's report
 //!    (`open_files_survive_a_restart`).
+//! 6. The worker of a brick server has no data to lose, so it is evicted as soon as it is unresponsive. Its jobs then go
+//!    to other workers (`dead_worker_is_evicted_at_once`).
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -233,12 +235,13 @@ impl Sessions {
         now.saturating_duration_since(live.renewed) >= self.ttls.of(live.class)
     }
 
-    /// The sessions to evict: the unresponsive ones that are marked, or have not been renewed for `max_silence`.
+    /// The sessions to evict: the unresponsive ones that are marked or are workers of brick servers, or have not been
+    /// renewed for `max_silence`.
     pub fn due_for_eviction(&self, now: Instant, max_silence: Duration) -> Vec<SessionId> {
         let is_due = |live: &LiveSession| {
             let is_marked = live.evict_until.is_some_and(|until| until >= now);
             let is_abandoned = now.saturating_duration_since(live.renewed) >= max_silence;
-            self.is_past_ttl(live, now) && (is_marked || is_abandoned)
+            self.is_past_ttl(live, now) && (is_marked || is_abandoned || live.copies)
         };
         self.live.iter().filter(|(_, live)| is_due(live)).map(|(session, _)| *session).collect()
     }
@@ -317,6 +320,17 @@ mod tests {
         assert!(sessions.due_for_eviction(start + TTL, MAX_SILENCE).is_empty());
         sessions.ended(SessionId(1));
         assert_eq!(sessions.renew(SessionId(1), later, None), None);
+    }
+
+    #[test]
+    fn dead_worker_is_evicted_at_once() {
+        let (start, mut sessions) = (Instant::now(), no_sessions());
+        let [mount, worker] = [1, 2].map(SessionId);
+        [mount, worker].into_iter().for_each(|session| sessions.began(session, STANDARD, start));
+        sessions.add_worker(mount);
+        sessions.add_copy_worker(worker);
+        assert!(sessions.due_for_eviction(start + TTL / 2, MAX_SILENCE).is_empty());
+        assert_eq!(sessions.due_for_eviction(start + TTL, MAX_SILENCE), [worker]);
     }
 
     /// After a restart, the leader asks a session for its open files until it reports them.
