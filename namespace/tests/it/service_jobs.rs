@@ -214,6 +214,24 @@ async fn lasting_failure_is_reported_with_its_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failure_of_a_deleted_file_is_forgotten() {
+    let (cluster, client, scratch) = site().await;
+    let (file, worker) = (client.create_in(scratch, "f").await, worker(&cluster, 0).await);
+    client.write_and_release(file, CREATORS_GRANT, SIZE).await;
+    client.move_out(scratch, "f").await;
+    let until_failed = async |files: u64| {
+        until("the status has that many failures", async || {
+            worker.work(JobOutcome::Failed("no space".into())).await;
+            (cluster.status().await.jobs.conversions_failed == files).then_some(())
+        })
+        .await;
+    };
+    until_failed(1).await;
+    client.retried(FsRequest::Unlink { parent: ROOT, name: name("f"), checked: None.into() }).await.unwrap();
+    until_failed(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_rebuild_the_chains_of_a_lost_brick() {
     let (cluster, ..) = site().await;
     let settings = SettingsChange { repair_after_ms: Some(0), syncs_per_brick: None };

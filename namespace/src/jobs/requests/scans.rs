@@ -77,6 +77,7 @@ impl Examiner<'_> {
     pub fn examine(&mut self, ino: Ino) -> TxnResult<Examined> {
         let inode = load::<Inode>(self.state, &keys::inode(ino))?;
         let Some(inode) = inode.filter(|inode| inode.kind == FileKind::File) else {
+            self.forget_failures(ino);
             return Ok(Examined::Settled);
         };
         let file = FileCount { files: 1, bytes: inode.size };
@@ -88,7 +89,7 @@ impl Examiner<'_> {
             verdict => verdict?,
         };
         if self.action == ScanAction::Retry {
-            lock(&self.jobs.attempts).files.remove(&ino);
+            self.forget_failures(ino);
         }
         let examined = if let Some(key) = verdict.conversion {
             self.count_conversion(ino, file, key)?;
@@ -96,6 +97,7 @@ impl Examiner<'_> {
         } else if let Some(plan) = &verdict.plan {
             self.advance((ino, &inode), &verdict, plan)?
         } else {
+            self.forget_failures(ino);
             self.findings.counts.placed += file;
             Examined::Settled
         };
@@ -131,8 +133,8 @@ impl Examiner<'_> {
         let file = FileCount { files: 1, bytes: inode.size };
         let obstacle = self.obstacle((ino, inode), plan);
         let (sweep, now) = (self.jobs.ctx.config.sweep, Instant::now());
-        let pauses =
-            lock(&self.jobs.attempts).files.get(&ino).is_some_and(|failure| !failure.is_due(sweep, now));
+        let is_due = lock(&self.jobs.attempts).files.get(&ino).map(|failure| failure.is_due(sweep, now));
+        let (has_failed, pauses) = (is_due.is_some(), is_due == Some(false));
         let starts = self.action != ScanAction::Count && obstacle.is_none() && !pauses && !plan.is_busy;
         if starts {
             let queue = if verdict.is_underprotected { Queue::UrgentConversions } else { Queue::Conversions };
@@ -152,7 +154,12 @@ impl Examiner<'_> {
             Some(reason) => self.count_failure(ino, file, reason),
             None => self.findings.counts.waiting += file,
         }
-        Ok(if verdict.is_foreign && !starts { Examined::Pending } else { Examined::Settled })
+        // A failed file stays in the list, so the leader notices when it needs no conversion any more.
+        Ok(if (verdict.is_foreign || has_failed) && !starts { Examined::Pending } else { Examined::Settled })
+    }
+
+    fn forget_failures(&self, ino: Ino) {
+        lock(&self.jobs.attempts).files.remove(&ino);
     }
 
     /// Why a plan cannot start until the cluster changes.
