@@ -98,10 +98,37 @@ async fn lost_chain_fails_at_once_and_never_reads_as_zeros() {
     let began = tokio::time::Instant::now();
     let file = reader.open(lost[0].ino(), brickyard_fs_client::OpenOptions::read_only()).await.unwrap();
     assert_eq!(reader.read_at(&file, 0, 7).await.unwrap_err().errno(), Errno::IO);
-    writer.write_at(&lost[0], 0, b"more").await.unwrap();
-    assert_eq!(writer.fsync(&lost[0]).await.unwrap_err().errno(), Errno::IO);
+    assert_eq!(writer.write_at(&lost[0], 0, b"more").await.unwrap_err().errno(), Errno::IO);
     assert_eq!(crate::operations::text(&reader, others[0].ino()).await, "scratch");
     assert!(began.elapsed() < Duration::from_secs(5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn emptied_file_leaves_a_lost_chain() {
+    let cluster = with_scratch().await;
+    let (writer, reader) = (cluster.client().await, cluster.client().await);
+    let (first, later) = files(&cluster, &writer, 3).await;
+    for file in first.iter().chain(&later) {
+        writer.write_at(file, 0, b"scratch").await.unwrap();
+        writer.fsync(file).await.unwrap();
+    }
+    cluster.world.map.send_modify(|map| {
+        map.epoch.0 += 1;
+        let chain = map.chains.get_mut(&ChainId(0)).unwrap();
+        chain.epoch.0 += 1;
+        chain.members.clear();
+        map.add_table(vec![ChainId(1), ChainId(2)]);
+    });
+    until("the clients have the map", || [&writer, &reader].iter().all(|c| c.map().is_lost(ChainId(0))))
+        .await;
+    let data = pattern(1, 3 * MIB);
+    for file in first.iter().chain(&later) {
+        crate::operations::resize(&writer, file.ino(), 0).await.unwrap();
+        writer.write_at(file, 0, &data[..10]).await.unwrap();
+        writer.write_at(file, 10, &data[10..]).await.unwrap();
+        writer.fsync(file).await.unwrap();
+        assert!(crate::operations::content(&reader, file.ino()).await == data);
+    }
 }
 
 /// A file that is stored inline can be renamed into any class.

@@ -7,6 +7,7 @@ mod copy;
 mod differences;
 mod handover;
 mod locks;
+mod lost_chains;
 mod mapping;
 mod names;
 mod open;

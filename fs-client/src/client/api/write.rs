@@ -88,7 +88,11 @@ impl Client {
             return None;
         }
         let _order = file.inode.order.try_read().ok()?;
-        let is_plain = |state: &State| state.is_exclusive() && !may_be_refused(state, to, data.len());
+        let is_plain = |state: &State| {
+            state.is_exclusive()
+                && !may_be_refused(state, to, data.len())
+                && self.fresh_layout(state).is_none()
+        };
         if !is_plain(&file.inode.state()) {
             return None;
         }
@@ -134,6 +138,10 @@ impl Client {
         }
         files.until_trusted(Some(file)).await?;
         self.within_quota(file, to, data.len()).await?;
+        let has_lost_chains = self.fresh_layout(&inode.state()).is_some();
+        if has_lost_chains && !matches!(to, Position::Page(_)) {
+            Box::pin(self.leave_lost_chains(file)).await?;
+        }
         // No other append may come between the parts of a long one.
         let is_long_append = matches!(to, Position::End { .. }) && data.len() as u64 > PIECE_BYTES;
         let alone = if is_long_append { Some(Box::pin(files.lease_alone(inode)).await?) } else { None };
@@ -195,6 +203,9 @@ impl Client {
                 if let Position::Part(meant) = to { state.place_part(meant, len) } else { to.offset(state) };
             if offset.saturating_add(len) > MAX_FILE_BYTES {
                 return Err(FsError::TooLarge.into());
+            }
+            if !matches!(to, Position::Page(_)) {
+                self.check_chains(state, offset..offset + len)?;
             }
             state.writeback.write(offset, data, mtime);
             state.writeback.lease.used(to == Position::End { goes_on: true }, now);
