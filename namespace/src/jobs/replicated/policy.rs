@@ -45,6 +45,8 @@ pub struct Ages {
 pub struct Verdict {
     /// The pools of its layers.
     pub pools: BTreeSet<PoolId>,
+    /// Whether a class applies to it. None does to a deleted file or one in a trash.
+    pub has_class: bool,
     /// Whether it has a layer, or would put new data, outside its class.
     pub is_foreign: bool,
     /// Whether such a layer survives fewer failures than the class's pool.
@@ -134,7 +136,7 @@ impl<'a> Judge<'a> {
         let conversion = levels.iter().filter_map(|level| level.job).find(|job| job.queue.converts());
         let plan =
             if conversion.is_some() { None } else { self.plan(&Subject { ino, inode, class }, &levels)? };
-        Ok(Verdict { pools, is_foreign, is_underprotected, conversion, plan })
+        Ok(Verdict { pools, has_class: true, is_foreign, is_underprotected, conversion, plan })
     }
 
     fn spare(&self, pool: PoolId) -> u8 {

@@ -88,7 +88,7 @@ impl Examiner<'_> {
             }
             verdict => verdict?,
         };
-        if self.action == ScanAction::Retry {
+        if self.action == ScanAction::Retry || !verdict.has_class {
             self.forget_failures(ino);
         }
         let examined = if let Some(key) = verdict.conversion {
@@ -97,9 +97,13 @@ impl Examiner<'_> {
         } else if let Some(plan) = &verdict.plan {
             self.advance((ino, &inode), &verdict, plan)?
         } else {
-            self.forget_failures(ino);
             self.findings.counts.placed += file;
-            Examined::Settled
+            // Its conversion may have failed for a command that treats it as cold.
+            if lock(&self.jobs.attempts).files.contains_key(&ino) {
+                Examined::Pending
+            } else {
+                Examined::Settled
+            }
         };
         if examined != Examined::Postponed {
             let counts = &mut self.findings.counts;
@@ -154,7 +158,7 @@ impl Examiner<'_> {
             Some(reason) => self.count_failure(ino, file, reason),
             None => self.findings.counts.waiting += file,
         }
-        // A failed file stays in the list, so the leader notices when it needs no conversion any more.
+        // A failed file stays in the list, so the leader notices when it is deleted.
         Ok(if (verdict.is_foreign || has_failed) && !starts { Examined::Pending } else { Examined::Settled })
     }
 
