@@ -339,7 +339,7 @@ fn start_programs(
     let (volume, of_snapshots, promises) = (scene.clone(), promises.clone(), promises.clone());
     let mut rng = Rng::new(seed ^ 0x0070_726f_6d69_7365);
     vec![
-        program("fsx", Box::new(move |round| fsx_round(&fsx, seed.wrapping_add(round), &mount_log))),
+        program("fsx", Box::new(move |round| fsx_round(&fsx, round, seed.wrapping_add(round), &mount_log))),
         program("fio", Box::new(move |round| fio_round(&fio, seed.wrapping_add(round)))),
         program("tar and diff", Box::new(move |_| tree_round(&source, &tree))),
         program("sqlite", Box::new(move |round| sqlite_round(&sqlite, round))),
@@ -382,12 +382,14 @@ fn end_programs(programs: Vec<Program>, report: &mut Report) -> Result<()> {
 }
 
 /// A cached write that finds no space is reported by the next write, `fsync` or `close`. fsx can read the range before that.
-fn fsx_round(dir: &Path, seed: u64, mount_log: &Log) -> Result<()> {
+fn fsx_round(dir: &Path, round: u64, seed: u64, mount_log: &Log) -> Result<()> {
     if dir.exists() {
         std::fs::remove_dir_all(dir)?;
     }
     std::fs::create_dir_all(dir)?;
-    let Err(error) = suites::fsx(dir, 1_000, seed) else { return Ok(()) };
+    // The faults wait for the first round.
+    let operations = if round == 0 { 100 } else { 1_000 };
+    let Err(error) = suites::fsx(dir, operations, seed) else { return Ok(()) };
     let Some(file) = std::fs::read_dir(dir)?.next() else { return Err(error) };
     let inode = format!("inode={} ", file?.metadata()?.ino());
     let is_loss = |line: &String| line.contains("written data is lost") && line.contains(&inode);
