@@ -18,8 +18,8 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
         | R::Ping => anybody,
         // A brick sends this as a relay, after it has checked the client's role.
         R::Write { .. } | R::Cancel(_) => matches!(role, Role::Client | Role::Admin | Role::Brick),
-        // The relayed request is checked after it is decoded.
-        R::Relay { .. } => matches!(role, Role::Client | Role::Admin),
+        // The relayed request is checked after it is decoded. A brick server's worker is a client too.
+        R::Relay { .. } => matches!(role, Role::Client | Role::Admin | Role::Brick),
         R::Forward { .. }
         | R::Pipeline { .. }
         | R::Patch { .. }
@@ -71,6 +71,12 @@ mod tests {
     use wire::version::Added;
 
     use super::*;
+
+    #[test]
+    fn worker_may_use_a_relay() {
+        let relay = BrickRequest::Relay { to: wire::id::BrickId(1), request: bytes::Bytes::new() };
+        assert!(permitted(Role::Brick, &relay) && !permitted(Role::Namespace, &relay));
+    }
 
     #[test]
     fn no_client_starts_a_worker() {

@@ -2,6 +2,8 @@
 //!
 //! 1. A fragment on a chain that is down or lost is not reported, because a rebuild restores it
 //!    (`only_serving_chains_lack_fragments`).
+//! 2. The copy of a conversion that has not succeeded has no allocated bytes. Nothing reads it, so it may lack anything
+//!    (the same test).
 
 use std::collections::BTreeMap;
 
@@ -29,9 +31,11 @@ pub(super) fn is_in_transit(map: &ClusterMap, layout: &CodedLayout, chain: Chain
 
 /// Whether a file has data that was given up with its disks.
 pub(super) fn has_lost_data(map: &ClusterMap, file: &InodeSummary) -> bool {
+    if file.allocated_bytes == 0 {
+        return false;
+    }
     let Some(layout) = *file.coded else {
-        return file.allocated_bytes > 0
-            && file.layout.chains_of(map, 0..file.size).any(|id| map.is_lost(id));
+        return file.layout.chains_of(map, 0..file.size).any(|id| map.is_lost(id));
     };
     let lost = |chains: &[ChainId]| chains.iter().filter(|id| map.is_lost(**id)).count();
     let mut groups = layout.groups().iter().filter_map(|id| map.group(*id));
@@ -62,7 +66,8 @@ impl Seen {
     /// Reports the fragments that a file lacks. All its chunks must have been added.
     pub(super) fn finish(&mut self, map: &ClusterMap, file: &InodeSummary, findings: &mut Findings) {
         let seen = self.0.remove(&file.ino).unwrap_or_default();
-        let Some(layout) = file.coded.filter(|_| !file.open_for_write && !file.truncating) else { return };
+        let is_in_use = file.allocated_bytes > 0 && !file.open_for_write && !file.truncating;
+        let Some(layout) = file.coded.filter(|_| is_in_use) else { return };
         let mut expected = BTreeMap::<ChainId, u64>::new();
         for (first, id) in (0..).zip(layout.groups()) {
             let Some(group) = map.group(*id) else {
@@ -127,6 +132,10 @@ mod tests {
         assert_eq!(incomplete(&[], damaged, false), FRAGMENTS[1..]);
         assert_eq!(incomplete(&[2], damaged, false), [FRAGMENTS[1]]);
         assert!(incomplete(&[], damaged, true).is_empty(), "a conversion is writing it");
+        let abandoned = InodeSummary { coded: Since(Some(layout)), allocated_bytes: 0, ..file(2) };
+        let mut findings = Findings::default();
+        Seen::default().finish(&map_without(&[]), &abandoned, &mut findings);
+        assert!(findings.problems.is_empty());
     }
 
     #[test]
