@@ -63,7 +63,7 @@ as() { setpriv --reuid "$1" --regid "$1" --init-groups env HOME="/srv/$1" USER="
 shown() { qstat -j "$id" | grep -E "^($(IFS='|' && echo "$*"))"; }
 accounted() { await qacct -j "$id"; qacct -j "$id" | grep -E "^($(IFS='|' && echo "$*")) "; }
 # Hides measured numbers and the blanks that align them.
-shape() { sed -E 's/(^|[ =:])[0-9][0-9.]*[KMGT]?/\1N/g; s/ +/ /g'; }
+shape() { sed -E 's/(^|[ =:])[0-9][0-9.]*[KMGT]?/\1N/g; s,N/[0-9]{2}/[0-9]{4},N/N/N,g; s/ +/ /g'; }
 outline() { /usr/bin/python3 -IS /run/outline.py; }
 # Prints the top element of that name, with all that it contains.
 element() { outline | awk -v name="$1:" '{ depth = match($0, /[^ ]/) } depth <= top { top = 0 } !top && $1 == name { top = depth } top'; }
