@@ -183,6 +183,10 @@ fn a_mount_follows_the_name_of_its_server() -> Result<()> {
         wait::until_true(order[1], LIMIT, || Ok(storage.admin(&order)?.run()?.status.success()))?;
     }
     storage.namespace.signal(Signal::KILL)?;
-    node.sh(&format!("echo '{new} server' >/srv/hosts; kill -CONT {pid}"))?;
-    node.until("mkdir -p /mnt/m/new && ls /mnt/m", "new").map(drop)
+    // The machine's first mount knows only the old address, and may have missed the change too. These scripts avoid it.
+    let bash = |script: &str| node.machine.run("bash").args(["-ec", script]).limit(LIMIT);
+    bash(&format!("echo '{new} server' >/srv/hosts; kill -CONT {pid}")).ok()?;
+    wait::until_true("the mount reaches the new server", LIMIT, || {
+        Ok(bash("mkdir -p /mnt/m/new && ls /mnt/m").run()?.text().contains("new"))
+    })
 }
