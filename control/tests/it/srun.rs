@@ -5,6 +5,7 @@ use crate::jobs::sleepers;
 
 pub const TESTS: &[(&str, fn())] = &[
     ("srun::tasks_get_their_ranks_input_and_files", tasks_get_their_ranks_input_and_files),
+    ("srun::a_closed_output_ends_a_step_without_a_word", a_closed_output_ends_a_step_without_a_word),
     ("srun::signals_reach_the_tasks_on_every_host", signals_reach_the_tasks_on_every_host),
     ("srun::variables_stand_for_options", variables_stand_for_options),
     (
@@ -73,6 +74,16 @@ fn tasks_get_their_ranks_input_and_files() {
     eventually("no stream is left", || {
         c.ok(&format!("ls -A {}/streams", c.root().display())).is_empty().then_some(())
     });
+}
+
+/// The second host's task server is stopped, so the reader leaves before the step has begun there.
+fn a_closed_output_ends_a_step_without_a_word() {
+    let c = two_hosts();
+    let script = r#"
+        server=$(srun -N1 -n1 -w node2 sh -c 'echo $PPID'); kill -STOP $server
+        srun yes | head -n 1; echo status ${PIPESTATUS[0]}
+        kill -CONT $server"#;
+    assert_eq!(job(&c, "-N2", script), "y\nstatus 137\n");
 }
 
 fn signals_reach_the_tasks_on_every_host() {

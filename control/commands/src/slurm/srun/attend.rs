@@ -108,7 +108,7 @@ struct Attendant<'a> {
     /// When the tasks get SIGTERM, and why.
     terminate_at: Option<(Instant, &'static str)>,
     kill_at: Option<Instant>,
-    /// The output cannot be written, and the tasks are being killed.
+    /// The output cannot be written, and the tasks are being killed. Their ends are not reported.
     is_broken: bool,
 }
 
@@ -155,9 +155,11 @@ impl Attendant<'_> {
     }
 
     fn lose(&mut self, place: usize, failure: &Failure) {
-        self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
         self.worst = self.worst.max(LOST);
-        self.end_within(Some(Duration::ZERO), "a host is lost");
+        if !self.is_broken {
+            self.errors.push(format!("{}: {}", self.hosts[place], failure.text));
+            self.end_within(Some(Duration::ZERO), "a host is lost");
+        }
     }
 
     fn enforce_deadlines(&mut self) {
