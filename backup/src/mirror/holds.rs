@@ -102,7 +102,7 @@ pub(super) struct Side<'a> {
 }
 
 impl Side<'_> {
-    fn tag(&self, role: Role) -> String {
+    pub fn tag(&self, role: Role) -> String {
         let max_lag_s = self.max_lag_s.filter(|_| !matches!(role, Role::Scratch | Role::Promoted));
         Hold { mirror: self.mirror, role, max_lag_s }.to_string()
     }

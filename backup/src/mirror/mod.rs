@@ -18,6 +18,7 @@
 //!    (`changes_in_a_closed_target_are_undone_and_reported`).
 //! 4. An entry that cannot be copied does not stop the mirror. The target keeps its last complete copy meanwhile
 //!    (`an_entry_that_cannot_be_copied_is_tried_again`).
+//! 5. A run copies no source that another mirror is changing (`a_chain_passes_on_only_finished_copies`).
 //!
 //! `docs/internals/mirror.md` describes the design.
 
@@ -27,6 +28,7 @@ mod holds;
 mod root;
 mod start;
 mod switch;
+mod unfinished;
 mod update;
 mod verify;
 mod workspace;
@@ -38,6 +40,8 @@ use anyhow::{Context, Result, bail, ensure};
 
 pub use holds::{Hold, Role};
 pub use switch::{forget, promote};
+pub use unfinished::UnfinishedRun;
+pub(crate) use unfinished::take_between_runs;
 pub use update::Work;
 
 use crate::Monitor;
@@ -187,7 +191,22 @@ impl Run<'_> {
             }
             None => {}
         }
+        if start.sending.is_none()
+            && let Some(run) = UnfinishedRun::find(&self.source.volume.snapshots()?, None)
+        {
+            return Err(run).with_context(|| self.no_snapshot());
+        }
         Ok(start)
+    }
+
+    /// Invariant 5. The other mirror can have begun a run since [`Run::start`].
+    fn take_source(&self, name: &str) -> Result<Snapshot> {
+        let taken = take_between_runs(self.source.volume, name, &self.source.tag(Role::Sending));
+        taken.and_then(|taken| Ok(taken?)).with_context(|| self.no_snapshot())
+    }
+
+    fn no_snapshot(&self) -> String {
+        format!("cannot take a snapshot of {}", self.source.volume.root().display())
     }
 
     /// Copies one snapshot. Returns it, its copy, and the entries in which they differ.
@@ -222,7 +241,7 @@ impl Run<'_> {
         let resumed = start.sending.as_ref().zip(start.unfinished.as_ref());
         let (sent, before) = match resumed {
             Some((sent, before)) => (sent.clone(), before),
-            None => (source.take(&name, Role::Sending)?, &present),
+            None => (self.take_source(&name)?, &present),
         };
         // The target's roles come first. They are the permission to continue after an interruption.
         let roles = [(before, Role::Receiving), (&present, Role::Scratch)];

@@ -53,6 +53,8 @@ pub struct BackupReport {
     pub version: Version,
     /// The snapshot that the version shows, if the run read one.
     pub snapshot: Option<String>,
+    /// The mirror whose run into the volume was unfinished. The snapshot is then from before that run.
+    pub unfinished_mirror: Option<String>,
     /// Why the run scanned the tree. `None` if it used the journal or a diff.
     pub scan: Option<ScanReason>,
     /// Entries compared with the mirror.
@@ -150,7 +152,18 @@ fn finish(
 ) -> Result<BackupReport> {
     let expired = options.keep.map_or(Ok(0), |keep| repository.expire(options.now, keep, monitor))?;
     let Outcome { examined, copied, bytes, read_bytes, failed, .. } = outcome;
-    Ok(BackupReport { version, snapshot: None, scan, examined, copied, bytes, read_bytes, failed, expired })
+    Ok(BackupReport {
+        version,
+        snapshot: None,
+        unfinished_mirror: None,
+        scan,
+        examined,
+        copied,
+        bytes,
+        read_bytes,
+        failed,
+        expired,
+    })
 }
 
 fn open_destination(path: &Path, source: &Path) -> Result<Repository> {

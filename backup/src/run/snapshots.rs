@@ -6,6 +6,8 @@
 //! 1. The state names a snapshot only if the mirror was copied from it. A run that lacks this snapshot scans the tree.
 //! 2. The state has the tag of the holds before the first one exists. A later run therefore releases the snapshot of
 //!    an interrupted one (`a_killed_backup_leaves_no_snapshot`).
+//! 3. A version of a mirror's target shows no part of an unfinished run of that mirror
+//!    (`a_backup_of_a_target_shows_one_copy_at_each_step_of_a_run`).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,6 +23,7 @@ use super::stamp::{self, Mirror};
 use super::{BackupOptions, BackupReport, ScanReason, begin, finish};
 use crate::Monitor;
 use crate::fs::Node;
+use crate::mirror::take_between_runs;
 use crate::repository::{CURRENT, Index, Repository, Series, Version};
 use crate::volume::{self, Changes, Snapshot, Volume, random_digits, unique_name};
 
@@ -37,7 +40,8 @@ impl fmt::Display for NoSnapshot {
 /// Adds a version that shows a directory in a volume at one moment. `cluster` is the ID of its cluster, if it is known.
 ///
 /// # Errors
-/// The destination is refused or cannot be written, or there is [`NoSnapshot`]. All versions stay restorable.
+/// The destination is refused or cannot be written, a mirror's first run into the volume is unfinished, or there is
+/// [`NoSnapshot`]. All versions stay restorable.
 pub fn backup_snapshot(
     options: &BackupOptions,
     volume: &dyn Volume,
@@ -49,8 +53,10 @@ pub fn backup_snapshot(
     let (mut repository, incoming) = begin(options, &real_path, cluster.as_deref(), monitor)?;
     let series = series(&mut repository)?;
     let previous = keep_only(volume, &series.tag, series.newest.as_deref())?;
-    let snapshot = volume.take(&unique_name("backup"), Some(&series.tag)).context(NoSnapshot)?;
-    let source = volume::open(volume, &snapshot)?.get(below)?;
+    let (snapshot, unfinished_mirror) = hold_snapshot(volume, &series.tag, previous.as_ref())?;
+    let source = volume::open(volume, &snapshot)?.get(below);
+    let source =
+        source.with_context(|| format!("cannot open the directory in the snapshot {}", snapshot.name))?;
 
     let (root, state) = (&repository.root, &repository.state);
     let changes = match &previous {
@@ -87,7 +93,36 @@ pub fn backup_snapshot(
 
     keep_only(volume, &series.tag, series.newest.as_deref())?;
     let report = finish(options, &repository, (version, changes.err()), outcome, monitor)?;
-    Ok(BackupReport { snapshot: Some(snapshot.name.clone()), ..report })
+    Ok(BackupReport { snapshot: Some(snapshot.name.clone()), unfinished_mirror, ..report })
+}
+
+/// Invariant 3. Returns a new snapshot, or else an existing one and the name of the mirror whose run is unfinished.
+fn hold_snapshot(
+    volume: &dyn Volume,
+    tag: &str,
+    previous: Option<&Snapshot>,
+) -> Result<(Snapshot, Option<String>)> {
+    loop {
+        let run = match take_between_runs(volume, &unique_name("backup"), tag).context(NoSnapshot)? {
+            Ok(taken) => return Ok((taken, None)),
+            Err(run) => run,
+        };
+        let copy = run.last_copy.with_context(|| {
+            format!(
+                "the mirror `{}` has not finished its first run into this volume, so there is no complete copy to back \
+                 up; try again after the run",
+                run.mirror
+            )
+        })?;
+        // A diff leads only to a later snapshot. The previous one, too, was taken between two runs.
+        let snapshot = previous.filter(|previous| previous.id > copy.id).cloned().unwrap_or(copy);
+        match volume.hold(&snapshot, tag) {
+            Ok(()) => return Ok((snapshot, Some(run.mirror))),
+            // The run has finished meanwhile, and has replaced its copy.
+            Err(_) if volume.snapshots()?.iter().all(|other| other.id != snapshot.id) => {}
+            Err(error) => return Err(error.context(format!("cannot hold {}", snapshot.name))),
+        }
+    }
 }
 
 /// Invariant 2.

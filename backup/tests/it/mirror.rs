@@ -1,20 +1,21 @@
 //! Mirrors between two directories of a local filesystem. A run can end at each of its steps, as if it were killed.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use brickyard_backup::mirror::{self, Hold, Options, Report, Role};
-use brickyard_backup::{Snapshot, Volume};
+use brickyard_backup::mirror::{self, Hold, Options, Report, Role, UnfinishedRun};
+use brickyard_backup::{BackupOptions, NoSnapshot, Snapshot, Volume, backup_snapshot};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::fixture::{Fixture, hook};
 use crate::random::{Operation, perform};
 use crate::snapshot;
-use crate::volume::{BLOCK, FakeVolume, Fuse};
+use crate::volume::{BLOCK, FakeVolume, Fuse, Race, Raced};
 
 const NAME: &str = "a-name-of-the-full-size.";
 const FILL: &str = "mkdir -p one/deep two three; echo one > one/file; echo two > two/file; ln one/file link
@@ -74,6 +75,25 @@ impl<'a> Site<'a> {
             .collect())
     }
 
+    /// The entries below the root, apart from the workspace.
+    fn entries(&self) -> Result<snapshot::Snapshot> {
+        snapshot::take(self.volume.root()).map(copied_entries)
+    }
+
+    fn raced<'r>(&'r self, race: Race<'r>) -> Raced<'r> {
+        Raced { volume: &self.volume, race: Cell::new(Some(race)) }
+    }
+
+    /// Backs up the whole volume, and returns the restored entries.
+    fn backup(&self, race: Race<'_>) -> Result<snapshot::Snapshot> {
+        let options = BackupOptions { source: self.volume.root().to_owned(), ..self.files.options.clone() };
+        let report = backup_snapshot(&options, &self.raced(race), None, &mut hook(|| Ok(())))?;
+        let is_held = |held: &Snapshot| held.holds.iter().any(|tag| tag.starts_with("backup:"));
+        let held = Vec::from_iter(self.volume.snapshots()?.into_iter().filter(is_held).map(|held| held.name));
+        assert_eq!((report.failed, held), (0, Vec::from_iter(report.snapshot)));
+        self.files.restored(None).map(copied_entries)
+    }
+
     fn snapshot(&self, name: &str) -> Result<Snapshot> {
         self.volume
             .snapshots()?
@@ -91,6 +111,11 @@ fn tree(root: &Path) -> Result<snapshot::Snapshot> {
         tree.extend(snapshot::take(&stand_in)?);
     }
     Ok(tree)
+}
+
+fn copied_entries(mut tree: snapshot::Snapshot) -> snapshot::Snapshot {
+    tree.retain(|path, _| !path.as_os_str().is_empty() && !path.starts_with(".brickyard-mirror"));
+    tree
 }
 
 struct Pair<'a> {
@@ -167,6 +192,16 @@ impl<'a> Pair<'a> {
         let was_interrupted =
             self.limited(steps, || self.try_run(&Options { verify: false, ..self.options.clone() }))?;
         self.ensure_copies_are_complete().map(|()| was_interrupted)
+    }
+
+    /// Ends a run as soon as it has changed the target.
+    fn leave_unfinished(&self) -> Result<()> {
+        let before = self.target.entries()?;
+        let mut monitor = hook(|| snapshot::ensure_equal(&before, &self.target.entries()?));
+        let result = mirror::run(&self.options, &self.source.volume, &self.target.volume, &mut monitor);
+        assert!(result.is_err() && self.target.entries()? != before);
+        assert_ne!(self.target.entries()?, self.source.entries()?);
+        Ok(())
     }
 
     fn ensure_copies_are_complete(&self) -> Result<()> {
@@ -464,6 +499,65 @@ fn two_runs_exclude_each_other() -> Result<()> {
     mirror::run(&pair.options, &pair.source.volume, &pair.target.volume, &mut monitor)?;
     assert!(refusal.is_some_and(|refusal| refusal.contains("another run")));
     Ok(())
+}
+
+#[test]
+fn a_backup_of_a_target_shows_one_copy_at_each_step_of_a_run() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::diverged(&fuse)?;
+    // Before the second run, the backup has a snapshot that is newer than the mirror's.
+    for change in [CHANGE_AGAIN, "true"] {
+        let (before, mut steps) = (pair.target.entries()?, 0);
+        let mut monitor = hook(|| {
+            steps += 1;
+            snapshot::ensure_equal(&before, &pair.target.backup(&|| Ok(()))?)
+        });
+        let options = Options { verify: false, ..pair.options.clone() };
+        assert_eq!(mirror::run(&options, &pair.source.volume, &pair.target.volume, &mut monitor)?.failed, 0);
+        assert!(steps > 3);
+        snapshot::ensure_equal(&pair.source.entries()?, &pair.target.backup(&|| Ok(()))?)?;
+        pair.source.sh(change)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_of_a_target_shows_one_copy_while_runs_begin_and_end() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::diverged(&fuse)?;
+    let before = pair.target.entries()?;
+    snapshot::ensure_equal(&before, &pair.target.backup(&|| pair.leave_unfinished())?)?;
+    pair.run()?;
+    pair.source.sh(CHANGE_AGAIN)?;
+    pair.leave_unfinished()?;
+    snapshot::ensure_equal(&pair.source.entries()?, &pair.target.backup(&|| pair.run().map(drop))?)
+}
+
+#[test]
+fn a_target_has_no_backup_before_its_first_copy() -> Result<()> {
+    let fuse = Fuse::default();
+    let pair = Pair::new(&fuse)?;
+    pair.source.sh(FILL)?;
+    pair.leave_unfinished()?;
+    let error = pair.target.backup(&|| Ok(())).err().context("the backup has succeeded")?;
+    // The command would read the live files after `NoSnapshot`.
+    assert!(error.to_string().contains("first run") && !error.is::<NoSnapshot>(), "{error:#}");
+    pair.run()?;
+    snapshot::ensure_equal(&pair.source.entries()?, &pair.target.backup(&|| Ok(()))?)
+}
+
+#[test]
+fn a_chain_passes_on_only_finished_copies() -> Result<()> {
+    let fuse = Fuse::default();
+    let (pair, third) = (Pair::diverged(&fuse)?, Pair::new(&fuse)?.target);
+    let options = Options { name: "onward".into(), ..Options::default() };
+    let onward =
+        |race: Race<'_>| mirror::run(&options, &pair.target.raced(race), &third.volume, &mut hook(|| Ok(())));
+    assert!(onward(&|| pair.leave_unfinished()).is_err_and(|error| error.is::<UnfinishedRun>()));
+    assert!(onward(&|| Ok(())).is_err_and(|error| error.is::<UnfinishedRun>()));
+    pair.run()?;
+    onward(&|| Ok(()))?;
+    snapshot::ensure_equal(&pair.source.entries()?, &third.entries()?)
 }
 
 /// The operations on the source and on the target, and the steps after which two runs end.

@@ -48,6 +48,64 @@ struct Taken {
     inodes: BTreeMap<u64, (Inode, PathBuf)>,
 }
 
+pub type Race<'a> = &'a dyn Fn() -> Result<()>;
+
+/// A volume in which something else happens just before the first new snapshot or hold.
+pub struct Raced<'a> {
+    pub volume: &'a dyn Volume,
+    pub race: Cell<Option<Race<'a>>>,
+}
+
+impl Volume for Raced<'_> {
+    fn root(&self) -> &Path {
+        self.volume.root()
+    }
+
+    fn snapshots(&self) -> Result<Vec<Snapshot>> {
+        self.volume.snapshots()
+    }
+
+    fn take(&self, name: &str, hold: Option<&str>) -> Result<Snapshot> {
+        self.race.take().map(|race| race()).transpose()?;
+        self.volume.take(name, hold)
+    }
+
+    fn hold(&self, snapshot: &Snapshot, tag: &str) -> Result<()> {
+        self.race.take().map(|race| race()).transpose()?;
+        self.volume.hold(snapshot, tag)
+    }
+
+    fn release(&self, snapshot: &Snapshot, tag: &str) -> Result<()> {
+        self.volume.release(snapshot, tag)
+    }
+
+    fn path(&self, snapshot: &Snapshot) -> Result<PathBuf> {
+        self.volume.path(snapshot)
+    }
+
+    fn inode(&self, entry: &Metadata) -> u64 {
+        self.volume.inode(entry)
+    }
+
+    fn diff(&self, old: &Snapshot, new: &Snapshot) -> Result<Diff> {
+        self.volume.diff(old, new)
+    }
+
+    fn links(&self, snapshot: &Snapshot, inode: u64) -> Result<Vec<PathBuf>> {
+        self.volume.links(snapshot, inode)
+    }
+
+    fn changed_ranges(
+        &self,
+        old: &Snapshot,
+        new: &Snapshot,
+        inode: u64,
+        bytes: Range<u64>,
+    ) -> Result<Vec<Range<u64>>> {
+        self.volume.changed_ranges(old, new, inode, bytes)
+    }
+}
+
 pub struct FakeVolume<'a> {
     root: PathBuf,
     copies: PathBuf,

@@ -115,6 +115,7 @@ pub fn run_backup(options: &BackupOptions) -> Result<ExitCode> {
             "failed": report.failed,
             "expired": report.expired,
             "snapshot": report.snapshot,
+            "unfinished_mirror": report.unfinished_mirror,
             "read_bytes": report.read_bytes,
         });
         println!("{object}");
@@ -169,6 +170,11 @@ fn print_backup(report: &backup::BackupReport) {
     );
     if let Some(snapshot) = &report.snapshot {
         println!("read {} from the snapshot {snapshot}", units::size(report.read_bytes));
+    }
+    if let Some(mirror) = &report.unfinished_mirror {
+        println!(
+            "the mirror `{mirror}` has not finished its run, so this version shows the volume before that run"
+        );
     }
     if report.expired > 0 {
         println!("removed {}", show::counted(report.expired, "old version", "old versions"));

@@ -9,10 +9,10 @@ use anyhow::Result;
 use backup::{Change, Diff, Snapshot};
 use fs_client::volume::{Volume, VolumeError};
 use wire::id::{Ino, SnapshotId};
-use wire::meta::volume::{Difference, EntryChange, InodeChange, SnapshotInfo, VolumeRejection};
+use wire::meta::volume::{Difference, EntryChange, InodeChange, VolumeRejection};
 use wire::meta::{FileKind, Name};
 
-use crate::user::volume::relative;
+use crate::user::volume::{relative, snapshots_of_root, to_snapshot};
 
 /// How often a snapshot is tried whose pause has timed out. Each try leaves the writers less buffered data.
 const TAKE_ATTEMPTS: u32 = 3;
@@ -23,22 +23,13 @@ fn name(text: &str) -> Result<Name> {
     Ok(Name::new(text.to_owned())?)
 }
 
-fn snapshot(info: SnapshotInfo) -> Snapshot {
-    Snapshot {
-        id: info.id.0,
-        name: info.name.to_string(),
-        holds: info.holds.iter().map(Name::to_string).collect(),
-    }
-}
-
 impl backup::Volume for MountedVolume {
     fn root(&self) -> &Path {
         self.0.path()
     }
 
-    /// Only root can hold or delete root's snapshots, so no other user can forge or break the state of a run.
     fn snapshots(&self) -> Result<Vec<Snapshot>> {
-        Ok(self.0.snapshots()?.into_iter().filter(|info| info.uid == 0).map(snapshot).collect())
+        snapshots_of_root(&self.0)
     }
 
     fn take(&self, text: &str, hold: Option<&str>) -> Result<Snapshot> {
@@ -58,7 +49,7 @@ impl backup::Volume for MountedVolume {
             hold.as_ref().map_or_else(|| self.0.delete(info.id), |hold| self.0.release(info.id, hold))?;
             anyhow::bail!("the credential of this mount has --no-root or --dir");
         }
-        Ok(snapshot(info))
+        Ok(to_snapshot(&info))
     }
 
     fn hold(&self, snapshot: &Snapshot, tag: &str) -> Result<()> {

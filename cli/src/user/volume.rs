@@ -10,7 +10,7 @@ use clap::Subcommand;
 use fs_client::volume::{Volume, VolumeError};
 use serde_json::{Value, json};
 use wire::meta::Name;
-use wire::meta::volume::{VolumeInfo, VolumeRejection};
+use wire::meta::volume::{SnapshotInfo, VolumeInfo, VolumeRejection};
 
 use crate::term::progress::ProgressLine;
 use crate::term::show::{self, Table};
@@ -161,4 +161,19 @@ pub fn relative(path: &[u8]) -> PathBuf {
 /// The relative path of an entry in a directory of a diff.
 pub fn entry_path(dir: &[u8], name: &Name) -> PathBuf {
     relative(dir).join(OsStr::from_bytes(name.as_bytes()))
+}
+
+/// The snapshots that have the state of backups and mirrors, oldest first. Only root can hold or delete root's snapshots,
+/// so no other user can forge or break that state.
+pub(crate) fn snapshots_of_root(volume: &Volume) -> Result<Vec<backup::Snapshot>> {
+    Ok(volume.snapshots()?.iter().filter(|info| info.uid == 0).map(to_snapshot).collect())
+}
+
+/// A snapshot as backups and mirrors see it.
+pub(crate) fn to_snapshot(info: &SnapshotInfo) -> backup::Snapshot {
+    backup::Snapshot {
+        id: info.id.0,
+        name: info.name.to_string(),
+        holds: info.holds.iter().map(Name::to_string).collect(),
+    }
 }

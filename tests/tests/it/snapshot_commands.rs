@@ -83,6 +83,7 @@ fn the_commands_for_snapshots_work() -> Result<()> {
         ("killed", a_killed_backup_leaves_no_snapshot),
         ("trash", a_command_above_a_volume_names_its_trash),
         ("mirror", a_target_shows_no_work_of_its_mirror),
+        ("unfinished", no_command_keeps_a_part_of_a_mirrors_run),
         ("job", a_job_reads_its_directory_as_it_was_at_the_submission),
         ("deleted", a_job_without_its_snapshot_does_not_start),
         ("pinned", a_user_cannot_pin_a_snapshot),
@@ -220,6 +221,33 @@ fn a_target_shows_no_work_of_its_mirror(site: &Site) -> Result<()> {
         )?;
     }
     Ok(())
+}
+
+/// The crate `backup` interrupts real runs. This case sets the hold of a run by hand, so it needs no timing.
+fn no_command_keeps_a_part_of_a_mirrors_run(site: &Site) -> Result<()> {
+    let backup = "brickyard backup $(realpath ../second) $LOCAL/second --json";
+    let first = site.json(
+        "mkdir ../second; brickyard volume create ../second >&2; echo old | tee a > b
+        brickyard mirror . ../second --json",
+    )?;
+    site.sh("echo new | tee a > b; cd ../second; brickyard snapshot create . start
+        brickyard snapshot hold . start mirror:mirror:receiving; echo new > a")?;
+    for _ in 0..2 {
+        let report = site.json(backup)?;
+        ensure_lines(&site.sh("cat $LOCAL/second/current/{a,b}")?, &["old", "old"])?;
+        ensure!(
+            report["snapshot"] == first["snapshot"] && report["unfinished_mirror"] == "mirror",
+            "{report}"
+        );
+    }
+    site.ensure_refused(0, "brickyard snapshot create ../second manual", "has not finished its run")?;
+
+    site.sh("brickyard mirror . ../second; brickyard snapshot create ../second manual")?;
+    let report = site.json(backup)?;
+    ensure!(report["scanned"] == false && report["unfinished_mirror"].is_null(), "{report}");
+    ensure_lines(&site.sh("cat $LOCAL/second/current/{a,b}")?, &["new", "new"])?;
+    let replaced = first["snapshot"].as_str().context("no snapshot")?;
+    site.sh(&format!("! ls ../second/.snapshots | grep {replaced}")).map(drop)
 }
 
 const BACKUP: &str = "brickyard backup $PWD/own $LOCAL/backup --json";

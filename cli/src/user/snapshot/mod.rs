@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail, ensure};
+use backup::mirror::UnfinishedRun;
 use clap::{Args, Subcommand};
 use files::{units, users};
 use fs_client::volume::Volume;
-use namespace::snapshots::replicated::schedules::suspends;
 use queue::job_snapshots;
 use serde_json::{Value, json};
 use wire::meta::Name;
@@ -30,7 +30,7 @@ pub enum Command {
     /// Take a snapshot of a volume (root and the volume's owner)
     ///
     /// It has every write that had returned on any machine. Programs that write in the volume wait until their buffered
-    /// data is stored. The command prints the snapshot's path.
+    /// data is stored. The command prints the snapshot's path. It refuses the target of a mirror whose run is unfinished.
     Create {
         /// The volume
         #[arg(value_name = "DIR")]
@@ -169,15 +169,23 @@ fn create(dir: &Path, name: &Name) -> Result<()> {
         "names that begin with `{prefix}` are for `qsub -snapshot`, and the cluster deletes such snapshots"
     );
     let volume = volume::open(dir)?;
-    volume.take(name, None).with_context(|| format!("cannot take a snapshot of {}", shown(dir)))?;
+    take_between_runs(&volume, name).with_context(|| format!("cannot take a snapshot of {}", shown(dir)))?;
     println!("{}", shown(&volume.snapshot_path(name)));
-    let snapshots = volume.snapshots().context("the snapshot exists, but cannot be listed")?;
-    if snapshots.iter().any(|info| info.uid == 0 && info.holds.iter().any(suspends)) {
-        eprintln!(
-            "brickyard: a mirror has not finished its run here, so the snapshot may mix two states of the source"
-        );
-    }
     Ok(())
+}
+
+/// Takes a snapshot, unless it could mix two states of a mirror's source.
+fn take_between_runs(volume: &Volume, name: &Name) -> Result<()> {
+    let unfinished = |taken| volume::snapshots_of_root(volume).map(|all| UnfinishedRun::find(&all, taken));
+    if let Some(run) = unfinished(None)? {
+        return Err(run.into());
+    }
+    let taken = volume.take(name, None)?.id;
+    let found =
+        unfinished(Some(taken.0)).context("it exists, but the check for a mirror's run has failed")?;
+    let Some(run) = found else { return Ok(()) };
+    volume.delete(taken).context("it was taken during a mirror's run, and cannot be deleted")?;
+    Err(run.into())
 }
 
 /// A snapshot that fails does not keep the others from being deleted.
@@ -248,6 +256,7 @@ fn holds(snapshot: &SnapshotInfo) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use backup::mirror::{Hold, Role};
+    use namespace::snapshots::replicated::schedules::suspends;
 
     use super::*;
 
