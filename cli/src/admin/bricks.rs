@@ -360,10 +360,15 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
 async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
+    // Only a forced removal takes a brick that has chains.
+    let warnings = if options.force { pools::short_without(&admin.map().await?, brick) } else { Vec::new() };
     if options.lose_data {
         pools::change(&admin, PoolChange::LoseData(brick)).await?;
     }
     send(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
+    for warning in warnings {
+        eprintln!("brickyard: warning: {warning}");
+    }
     print_result(&options.cluster, json!({ "removed": brick.0 }), &format!("brick {brick} is removed"))
 }
 
@@ -707,6 +712,28 @@ mod tests {
             map.bricks.insert(BrickId(brick), info);
         }
         map
+    }
+
+    #[test]
+    fn removal_warns_of_pools_that_lack_bricks() {
+        use wire::id::PoolId;
+        use wire::map::{Code, PoolRecord, Redundancy};
+        let warnings = |redundancy, disks: Option<&str>| {
+            let mut map = three_bricks();
+            let record = PoolRecord::new(PoolId(1), "p".into(), disks.map(str::to_owned), redundancy);
+            map.pools.records.insert(PoolId(1), record);
+            pools::short_without(&map, BrickId(1)).join("\n")
+        };
+        let coded = Redundancy::Coded { code: Code { data: 2, parity: 1 }, per_host: 3 };
+        let text = warnings(coded, None);
+        assert!(
+            text.contains("pool p has too few bricks left for 2+1 coding: no file can be converted"),
+            "{text}"
+        );
+        let text = warnings(Redundancy::Copies(3), None);
+        assert!(text.contains("pool p has too few bricks left for 3 copies"), "{text}");
+        assert_eq!(warnings(Redundancy::Copies(2), None), "");
+        assert_eq!(warnings(coded, Some("hdd")), "", "the brick is not in that pool");
     }
 
     /// A brick outside all chains is waited for until it reports no chunks, as long as its count keeps falling.

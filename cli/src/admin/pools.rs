@@ -4,9 +4,11 @@ use std::process::ExitCode;
 
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args, Subcommand};
+use namespace::bricks::chain::pools::{Copies, check_fit};
 use serde_json::json;
 use wire::coded::Code;
-use wire::map::Redundancy;
+use wire::id::BrickId;
+use wire::map::{ClusterMap, Pool, Redundancy};
 use wire::meta::{
     ClusterReply, ClusterRequest, MAX_CLASS_NAME_BYTES, PoolChange, PoolRejection, PoolReply, PoolRequest,
 };
@@ -163,6 +165,28 @@ pub(super) async fn send(admin: &Admin, request: ClusterRequest) -> Result<Clust
         Some(Status::Fs(reason)) => anyhow::anyhow!("{reason}"),
         _ => error,
     })
+}
+
+/// A warning for each pool of a brick that cannot hold one chain or group without it.
+pub(super) fn short_without(map: &ClusterMap, brick: BrickId) -> Vec<String> {
+    let warning = |pool: Pool<'_>| {
+        let lacking = match check_fit(map, &pool, Copies::Anywhere, |other| other.id != brick).err()? {
+            PoolRejection::TooFewHosts { .. } => "machines",
+            _ => "bricks",
+        };
+        let effect = match pool.redundancy {
+            Redundancy::Copies(_) => "its lost replicas are not replaced",
+            Redundancy::Coded { .. } => {
+                "no file can be converted into it, and its lost fragments are not rebuilt,"
+            }
+        };
+        Some(format!(
+            "the pool {} has too few {lacking} left for {}: {effect} until you add {lacking}",
+            pool.name,
+            shown::redundancy(pool.redundancy)
+        ))
+    };
+    map.all_pools().filter(|pool| map.accepts(pool.id, brick)).filter_map(warning).collect()
 }
 
 /// Sends a request about pools or classes. A rejection is an error.

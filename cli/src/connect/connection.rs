@@ -31,6 +31,8 @@ use crate::term::{errors, show};
 const CALL_DEADLINE: Duration = Duration::from_secs(120);
 /// How long a request looks for the leader, or retries a single server that may have stalled.
 const RETRY_LIMIT: Duration = Duration::from_secs(10);
+/// How long a request waits for the namespace after [`Admin::wait_through_restarts`].
+const RESTART_LIMIT: Duration = Duration::from_secs(60);
 /// The timeout for reaching one particular namespace server.
 const REACH_LIMIT: Duration = Duration::from_secs(3);
 /// The longest wait for a refused connection.
@@ -68,6 +70,8 @@ pub struct ClusterOptions {
 pub struct Admin {
     net: Net,
     namespaces: NamespaceServers,
+    /// Whether a request is also repeated while no server listens.
+    waits_through_restarts: bool,
 }
 
 impl Admin {
@@ -138,7 +142,12 @@ impl Admin {
         if namespaces.is_empty() {
             bail!("it has no namespace address: give --join ADDR:PORT");
         }
-        Ok(Admin { net, namespaces: NamespaceServers::new(namespaces) })
+        Ok(Admin { net, namespaces: NamespaceServers::new(namespaces), waits_through_restarts: false })
+    }
+
+    /// Makes later requests wait for a namespace that restarts. They must be safe to repeat.
+    pub fn wait_through_restarts(&mut self) {
+        self.waits_through_restarts = true;
     }
 
     /// The transport.
@@ -354,6 +363,7 @@ impl Admin {
         let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
         let begun = Instant::now();
         let deadline = begun + CALL_DEADLINE;
+        let limit = if self.waits_through_restarts { RESTART_LIMIT } else { RETRY_LIMIT };
         let mut answered = None;
         loop {
             let Some(namespace) = self.namespaces.target() else {
@@ -380,8 +390,8 @@ impl Admin {
             // Several servers have a leader, or will elect one soon.
             let alone = self.namespaces.count() == 1 && failed.status().is_none();
             let is_final = !NamespaceServers::retry_may_find_leader(&failed)
-                || begun.elapsed() > RETRY_LIMIT
-                || (alone && !self.may_answer_yet(&namespace, &failed).await);
+                || begun.elapsed() > limit
+                || (alone && !self.waits_through_restarts && !self.may_answer_yet(&namespace, &failed).await);
             let is_answer = failed.status().is_some();
             let from_leader = is_answer && !NamespaceServers::retry_may_find_leader(&failed);
             let asked_for = match begun.elapsed() {
@@ -453,7 +463,7 @@ pub fn runtime() -> Result<tokio::runtime::Runtime> {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::AsyncReadExt;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpSocket};
     use wire::id::ClusterId;
     use wire::net::{Authority, Role};
 
@@ -480,5 +490,27 @@ mod tests {
         });
         assert!(admin.map().await.is_err());
         assert!(silent.is_finished(), "it was asked once");
+    }
+
+    /// The server refuses the first attempt, and gets another one when it listens again.
+    #[tokio::test]
+    async fn lone_server_is_awaited_through_a_restart() {
+        let authority = Authority::create(ClusterId([1; 16])).unwrap();
+        let credential = authority.issue(Role::Admin, NodeId([1; 16])).unwrap();
+        let net = Net::new(&credential, MemoryHub::new(), NetConfig::default()).unwrap();
+        // A socket that is bound and does not listen keeps its port, and refuses connections.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let mut admin = Admin::over(net, vec![Endpoint::Tls(socket.local_addr().unwrap())]).unwrap();
+        assert!(admin.map().await.is_err(), "other commands fail at once");
+        admin.wait_through_restarts();
+        let restart = async {
+            tokio::time::sleep(3 * PAUSE).await;
+            socket.listen(1).unwrap().accept().await.unwrap()
+        };
+        tokio::select! {
+            ended = admin.map() => panic!("{:?}", ended.err()),
+            _ = restart => {}
+        }
     }
 }

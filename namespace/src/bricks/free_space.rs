@@ -7,12 +7,17 @@
 //! 3. Space does not count as low while a report is missing, or while all replicas of a chain are down
 //!    (`unknown_space_is_not_low`).
 //! 4. A pool counts only its own chains. The fullest chain limits a placement group (`each_pool_has_its_own_space`).
+//! 5. In a cluster with several pools, space that a pool's chains cannot reach is neither used nor free
+//!    (`uneven_chains_use_no_space`). A cluster with one pool shows the capacity of its bricks, as 0.2.0 does.
+//! 6. A coded pool whose bricks cannot hold one group has no free space (`coded_pool_needs_bricks_for_a_group`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use wire::id::{BrickId, ChainId, PoolId};
 use wire::map::{Chain, ClusterMap, Pool};
 use wire::meta::{BrickReport, PoolStatus};
+
+use super::chain::pools::{Copies, check_fit};
 
 /// Shares are computed in fractions of a byte, so that rounding errors do not add up.
 const SCALE: u128 = 1 << 16;
@@ -26,10 +31,11 @@ pub fn status(
 ) -> PoolStatus {
     let stored = map.chains_in(pool.id).filter_map(|chain| sizes.get(&chain.id));
     let stored = stored.fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
+    let (total_bytes, free_bytes) = total_and_free(map, pool, reports);
     PoolStatus {
         pool: pool.id,
-        total_bytes: total_bytes(map, pool, reports),
-        free_bytes: free_bytes(map, pool, reports),
+        total_bytes,
+        free_bytes,
         stored_bytes: if pool.redundancy.code().is_some() {
             pool.redundancy.usable_bytes(stored)
         } else {
@@ -39,18 +45,29 @@ pub fn status(
     }
 }
 
-/// The bytes of files that the bricks of a pool's disk class hold if they hold nothing else.
-pub fn total_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
-    let own =
-        reports.iter().filter(|(brick, _)| map.bricks.contains_key(brick) && map.accepts(pool.id, *brick));
-    pool.redundancy.usable_bytes(own.fold(0, |sum: u64, (_, report)| sum.saturating_add(report.total_bytes)))
+/// The total and the free bytes of a pool, in bytes of files. `df` shows their difference as used.
+pub fn total_and_free(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> (u64, u64) {
+    let sum = |bytes: fn(&BrickReport) -> u64| {
+        let own = reports
+            .iter()
+            .filter(|(brick, _)| map.bricks.contains_key(brick) && map.accepts(pool.id, *brick));
+        pool.redundancy.usable_bytes(own.fold(0, |sum: u64, (_, report)| sum.saturating_add(bytes(report))))
+    };
+    let in_chains = free_bytes(map, pool, reports);
+    if !map.has_pools() {
+        return (sum(|report| report.total_bytes), in_chains);
+    }
+    // A chain that lacks a replica will need the space for it.
+    let free = in_chains.min(sum(|report| report.free_bytes));
+    (sum(|report| report.total_bytes.saturating_sub(report.free_bytes)).saturating_add(free), free)
 }
 
 /// The bytes of new files that a pool can still store. A brick's chains share its free space evenly, as they share new
 /// data.
-pub fn free_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
+fn free_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, BrickReport)]) -> u64 {
     let all = || shares(&map.chains_in(pool.id).map(|chain| chain.id).collect(), map, reports);
     let parts: u128 = match (pool.redundancy.code(), pool.current_table()) {
+        (Some(_), _) if check_fit(map, pool, Copies::Anywhere, |_| true).is_err() => 0,
         (Some(code), _) => {
             let shares = all();
             let least = |chains: &[ChainId]| chains.iter().filter_map(|id| shares.get(id)).min().copied();
@@ -157,8 +174,9 @@ fn shortfall_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, Brick
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
+    use crate::bricks::chain::pool_tests::{add_pool, coded};
     use wire::id::{BootId, ChainEpoch, ClusterId, NodeId, StoreId};
-    use wire::map::{BrickInfo, Replica, ReplicaState};
+    use wire::map::{BrickInfo, PoolRecord, Redundancy, Replica, ReplicaState};
     use wire::net::Endpoint;
 
     fn free_bytes(map: &ClusterMap, reports: &[(BrickId, BrickReport)]) -> u64 {
@@ -171,12 +189,11 @@ mod tests {
 
     #[test]
     fn each_pool_has_its_own_space() {
-        use crate::bricks::chain::pool_tests::{add_pool, coded};
         let mut map = map(6, &[(0, 1), (1, 2), (2, 0)]);
         let class = |brick| if brick < 3 { "ssd" } else { "hdd" }.to_owned();
         map.pools.disk_classes = (0..6).map(|brick| (BrickId(brick), class(brick))).collect();
         map.pools.default_disks = Some(class(0));
-        let scratch = add_pool(&mut map, Some("hdd"), wire::map::Redundancy::Copies(1));
+        let scratch = add_pool(&mut map, Some("hdd"), Redundancy::Copies(1));
         let archive = add_pool(&mut map, Some("hdd"), coded(2, 1, 3));
         let report = |free_bytes| BrickReport { total_bytes: 6000, free_bytes, ..BrickReport::default() };
         let of = |free: [u64; 6]| (0..6).map(BrickId).zip(free.map(report)).collect::<Vec<_>>();
@@ -188,12 +205,53 @@ mod tests {
         };
         assert_eq!(figures(PoolId::DEFAULT), (9000, 0, 30));
         assert_eq!(figures(scratch), (18_000, 9600, 120));
-        assert_eq!(figures(archive), (12_000, 3200, 160));
+        assert_eq!(figures(archive), (8800, 3200, 160));
         assert_eq!(shortfall(&map, &reports).pools, [PoolId::DEFAULT].into());
         assert_eq!(shortfall(&map, &of([6000, 6000, 6000, 0, 0, 0])).pools, [scratch].into());
         map.bricks.get_mut(&BrickId(4)).unwrap().alive = false;
         let free = super::free_bytes(&map, &map.pool(archive).unwrap(), &reports);
         assert_eq!(free, 3200, "a dead brick does not make the pool look full");
+    }
+
+    /// Bricks of 6000 bytes, of which each has used 60.
+    fn nearly_empty(bricks: u32) -> Vec<(BrickId, BrickReport)> {
+        let report = BrickReport { total_bytes: 6000, free_bytes: 5940, ..BrickReport::default() };
+        (0..bricks).map(|brick| (BrickId(brick), report.clone())).collect()
+    }
+
+    #[test]
+    fn uneven_chains_use_no_space() {
+        // Brick 0 is in every chain, and brick 3 has been drained.
+        let mut map = map(4, &[(0, 1), (0, 2)]);
+        let space = |map: &ClusterMap| total_and_free(map, &map.default_pool(), &nearly_empty(4));
+        assert_eq!(space(&map), (12_000, 5940), "the figures of 0.2.0");
+        let other = PoolRecord::new(PoolId(1), "p".into(), None, Redundancy::Copies(1));
+        map.pools.records.insert(PoolId(1), other);
+        assert_eq!(space(&map), (5940 + 4 * 60 / 2, 5940));
+    }
+
+    #[test]
+    fn more_copies_lower_the_free_space_at_once() {
+        let mut map = map(3, &[(0, 1), (1, 2), (2, 0)]);
+        let pool = add_pool(&mut map, None, Redundancy::Copies(1));
+        let space = |map: &ClusterMap| total_and_free(map, &map.pool(pool).unwrap(), &nearly_empty(3));
+        assert_eq!(space(&map), (18_000, 17_820));
+        map.pools.records.get_mut(&pool).unwrap().redundancy = Redundancy::Copies(3);
+        assert_eq!(space(&map), (6000, 5940));
+    }
+
+    #[test]
+    fn coded_pool_needs_bricks_for_a_group() {
+        let mut map = map(4, &[(0, 1)]);
+        let pool = add_pool(&mut map, None, coded(2, 1, 3));
+        let mut free_without = |brick| {
+            let chains = Vec::from_iter(map.chains_of(brick).map(|chain| chain.id));
+            crate::bricks::chain::pools::lose(&mut map, &chains);
+            map.bricks.remove(&brick);
+            total_and_free(&map, &map.pool(pool).unwrap(), &nearly_empty(4)).1
+        };
+        assert_eq!(free_without(BrickId(3)), 2 * 5940, "rebuilds make the groups whole");
+        assert_eq!(free_without(BrickId(2)), 0);
     }
 
     /// A map of live bricks, with chains of two replicas.

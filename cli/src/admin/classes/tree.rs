@@ -96,7 +96,7 @@ pub(super) async fn status(cluster: &ClusterOptions, path: &Path) -> Result<Exit
 }
 
 pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bool) -> Result<ExitCode> {
-    let admin = Admin::of(cluster)?;
+    let mut admin = Admin::of(cluster)?;
     let ino = inode(&admin, path).await?;
     // The leader knows a file's size and time only after its mount has sent them. Only root sees this attribute.
     match rustix::fs::getxattr(path, fs_client::SYNC_XATTR, &mut [0_u8; 0]) {
@@ -108,6 +108,7 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
         ClusterReply::Clock(Added(reading)) => ignores_age.then_some(reading.time),
         other => bail!("unexpected reply from the namespace: {other:?}"),
     };
+    admin.wait_through_restarts();
     let first = TreeScan { cursor: TreeCursor::at(ino), action: ScanAction::Retry, cold_until };
     let counts = until_converted(&admin, first).await.with_context(|| shown(path))?;
     print(&admin, cluster, path, ino, &counts).await?;
@@ -129,7 +130,7 @@ pub(super) async fn apply(cluster: &ClusterOptions, path: &Path, ignores_age: bo
 /// Repeats the walk until no conversion is pending or can begin. Returns the counts of the last walk.
 async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts> {
     let (mut line, begun) = (ProgressLine::new("converting"), Instant::now());
-    let (mut progress, mut files_left, mut last_active) = (Progress::default(), u64::MAX, begun);
+    let (mut progress, mut files_left, mut idle_since) = (Progress::default(), u64::MAX, None::<Instant>);
     loop {
         let show = |counts: &ScanCounts| {
             line.show_text(|| match progress.total {
@@ -140,11 +141,11 @@ async fn until_converted(admin: &Admin, mut scan: TreeScan) -> Result<ScanCounts
         let counts = walk(admin, scan.clone(), show).await?;
         let left = pending(&counts);
         // A walk counts the conversions that it starts as waiting, and short ones end before the next walk.
-        if counts.converting.files > 0 || left.files < files_left {
-            last_active = Instant::now();
-        }
+        let is_idle = counts.converting.files == 0 && left.files >= files_left;
+        // The time begins after a walk, because the walk may have waited for the namespace.
+        idle_since = is_idle.then(|| idle_since.unwrap_or_else(Instant::now));
         files_left = left.files;
-        if left.files == 0 || last_active.elapsed() >= STALL_LIMIT {
+        if left.files == 0 || idle_since.is_some_and(|since| since.elapsed() >= STALL_LIMIT) {
             return Ok(counts);
         }
         let total = progress.total.max(left.bytes);

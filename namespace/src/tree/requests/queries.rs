@@ -60,11 +60,8 @@ impl Tree {
     pub(crate) fn pool_space(&self, pool: PoolId) -> Result<StatFs, Error> {
         let (map, reports) = (self.ctx.map(), self.bricks.heartbeats().reports());
         let pool = map.pool(pool).unwrap_or_else(|| map.default_pool());
-        Ok(StatFs {
-            total_bytes: free_space::total_bytes(&map, &pool, &reports),
-            free_bytes: free_space::free_bytes(&map, &pool, &reports),
-            inodes: self.ctx.counters()?.inodes,
-        })
+        let (total_bytes, free_bytes) = free_space::total_and_free(&map, &pool, &reports);
+        Ok(StatFs { total_bytes, free_bytes, inodes: self.ctx.counters()?.inodes })
     }
 }
 
