@@ -537,7 +537,7 @@ fn a_backup_of_a_target_shows_one_copy_while_runs_begin_and_end() -> Result<()> 
 fn a_target_has_no_backup_before_its_first_copy() -> Result<()> {
     let fuse = Fuse::default();
     let pair = Pair::new(&fuse)?;
-    pair.source.sh(FILL)?;
+    pair.source.sh("mkdir a; echo b > b")?;
     pair.leave_unfinished()?;
     let error = pair.target.backup(&|| Ok(())).err().context("the backup has succeeded")?;
     // The command would read the live files after `NoSnapshot`.
