@@ -150,12 +150,16 @@ pub fn rebuilds(options: &Options) -> Result<()> {
     for &(mbit, copy_mib) in &options.limits {
         set_copy_rate(&mut cluster, copy_mib)?;
         with_links(&mut cluster, mbit, |cluster, links| {
+            let before = cluster.bricks[SSDS].received_bytes()?;
             let measured = median_of(options, |_| rebuild(cluster, megabytes))?;
+            let received = (cluster.bricks[SSDS].received_bytes()? - before) as f64;
             let allowed = allowed_rate(mbit, copy_mib, workers);
             println!(
                 "a rebuild of {megabytes:.0} MB in {groups} groups, with {links} and --copy-rate {copy_mib}M: \
-                 {measured:.1} MB/s, of {allowed:.1} MB/s that they allow ({:.0} %)",
-                measured / allowed * 100.0
+                 {measured:.1} MB/s, of {allowed:.1} MB/s that they allow ({:.0} %), and {:.2} bytes on the new \
+                 brick's link for each",
+                measured / allowed * 100.0,
+                received / (options.rounds * lost) as f64
             );
             Ok(())
         })?;
