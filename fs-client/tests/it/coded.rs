@@ -9,12 +9,14 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use tokio::time::Instant;
 use wire::brick::{BrickRequest, Extent};
+use wire::id::BrickId;
+use wire::map::ReplicaState;
 use wire::status::Status;
 
 use crate::bricks::Fault;
 use crate::cluster::{read_write, until};
 use crate::coded_pool::{Bed, CODED_BRICKS, PIECE, take_down};
-use crate::operations::{content, create};
+use crate::operations::{content, create, write_synced};
 
 /// Two stripes and a part of a third.
 const SIZE: usize = 9 * PIECE + 1234;
@@ -77,11 +79,50 @@ async fn read_waits_for_a_third_brick_and_then_fails() {
     bed.expect(3 * PIECE, PIECE).await;
     let error = bed.read(0, 10).await.unwrap_err();
     assert!(matches!(error, Error::Deadline { .. }) && error.errno() == Errno::IO, "{error}");
+    // A read that follows at once would share that timeout.
+    tokio::time::sleep(Duration::from_secs(10)).await;
     let returns = async {
         tokio::time::sleep(Duration::from_secs(5)).await;
         bed.take_down(&[3, 4]).await;
     };
     tokio::join!(bed.expect(0, 10), returns);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reads_of_a_stripe_share_one_timeout() {
+    let bed = Bed::coded(SIZE, PIECE).await;
+    bed.take_down(&[3, 4, 5]).await;
+    let begun = Instant::now();
+    for piece in 0..3 {
+        assert_eq!(bed.read(piece * PIECE, 10).await.unwrap_err().errno(), Errno::IO);
+    }
+    assert_eq!(begun.elapsed().as_secs(), bed.cluster.config().deadline.as_secs());
+    bed.expect(3 * PIECE, PIECE).await;
+    // Two bricks stay down, but this outage of the stripe is a new one.
+    let set_state = |state| bed.cluster.world.set_state(BrickId(5), state);
+    set_state(ReplicaState::Serving);
+    bed.expect(0, 10).await;
+    set_state(ReplicaState::LastServing);
+    until("the client has the map", || bed.client.map().epoch == bed.cluster.world.map.borrow().epoch).await;
+    let returns = async {
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        set_state(ReplicaState::Serving);
+    };
+    tokio::join!(bed.expect(0, 10), returns);
+}
+
+/// The write reads the rest of its block. Its data would be lost if that failed together with the reads.
+#[tokio::test(start_paused = true)]
+async fn write_keeps_its_timeout_after_reads_have_failed() {
+    let bed = Bed::coded(SIZE, PIECE).await;
+    bed.take_down(&[3, 4, 5]).await;
+    bed.read(0, 10).await.unwrap_err();
+    let returns = async {
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        bed.take_down(&[]).await;
+    };
+    tokio::join!(write_synced(&bed.client, bed.ino, 1, b"new"), returns);
+    assert_eq!(bed.read(1, 3).await.unwrap(), "new");
 }
 
 /// The first fragment is absent, the second is short, and then the third is corrupt.

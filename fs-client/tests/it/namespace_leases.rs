@@ -2,6 +2,7 @@
 
 use wire::chunk::BLOCK_BYTES;
 use wire::id::{CallSeq, DataVersion, Ino, SessionId};
+use wire::layer::Layer;
 use wire::meta::{
     Access, Denial, FLAGS_XATTR, FileFlags, FileKind, FileState, Flush, FsReply, LeaseRequest,
     MAX_INLINE_BYTES, Storage, WriteMode, Written,
@@ -39,7 +40,8 @@ impl Node {
     }
 
     fn store(&mut self, world: &World, storage: &Storage) -> Result<(), Status> {
-        let attr = &mut self.attr;
+        let (top, attr) = (self.top(), &mut self.attr);
+        let inherits = self.layers.first().is_some_and(|top| top.limit > 0);
         match storage {
             Storage::Inline(bytes) if bytes.is_empty() || bytes.len() > MAX_INLINE_BYTES => {
                 return Err(FsError::Invalid.into());
@@ -50,9 +52,12 @@ impl Node {
             }
             Storage::Moving | Storage::Reserve(_) => {}
             Storage::Moved => (self.content, attr.kept, attr.ctime) = (None, false, attr.ctime.next()),
-            Storage::Layout(_) if attr.kept => return Err(FsError::Invalid.into()),
+            Storage::Layout(_) if attr.kept || inherits => return Err(FsError::Invalid.into()),
             Storage::Layout(layout) => {
-                world.trim(attr.ino, 0);
+                world.trim(top, 0);
+                if *attr.layered {
+                    self.layers = vec![Layer::base(top, *layout)];
+                }
                 (attr.layout, attr.allocated_bytes) = (*layout, 0);
             }
         }

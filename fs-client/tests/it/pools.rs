@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use brickyard_fs_client::{Client, ClientConfig, File};
+use brickyard_fs_client::{Client, ClientConfig, Error, File, OpenOptions};
 use rustix::io::Errno;
 use wire::id::{BrickId, ChainId, PoolId};
 use wire::map::{PoolRecord, Redundancy, ReplicaState};
@@ -96,7 +96,7 @@ async fn lost_chain_fails_at_once_and_never_reads_as_zeros() {
     until("the clients have the map", || [&writer, &reader].iter().all(|c| c.map().is_lost(ChainId(0))))
         .await;
     let began = tokio::time::Instant::now();
-    let file = reader.open(lost[0].ino(), brickyard_fs_client::OpenOptions::read_only()).await.unwrap();
+    let file = reader.open(lost[0].ino(), OpenOptions::read_only()).await.unwrap();
     assert_eq!(reader.read_at(&file, 0, 7).await.unwrap_err().errno(), Errno::IO);
     assert_eq!(writer.write_at(&lost[0], 0, b"more").await.unwrap_err().errno(), Errno::IO);
     assert_eq!(crate::operations::text(&reader, others[0].ino()).await, "scratch");
@@ -112,6 +112,19 @@ async fn emptied_file_leaves_a_lost_chain() {
         writer.write_at(file, 0, b"scratch").await.unwrap();
         writer.fsync(file).await.unwrap();
     }
+    // These files have layers.
+    let (mut all, mut snapshots) = ([&first[..], &later[..]].concat(), Vec::new());
+    for number in 0..3 {
+        let (file, snapshot) = (
+            create(&writer, &format!("layered{number}")).await,
+            create(&writer, &format!("s{number}")).await,
+        );
+        writer.write_at(&file, 0, b"scratch").await.unwrap();
+        writer.fsync(&file).await.unwrap();
+        cluster.namespace.take_snapshot(file.ino(), snapshot.ino()).await;
+        snapshots.push(snapshot.ino());
+        all.push(file);
+    }
     cluster.world.map.send_modify(|map| {
         map.epoch.0 += 1;
         let chain = map.chains.get_mut(&ChainId(0)).unwrap();
@@ -122,13 +135,62 @@ async fn emptied_file_leaves_a_lost_chain() {
     until("the clients have the map", || [&writer, &reader].iter().all(|c| c.map().is_lost(ChainId(0))))
         .await;
     let data = pattern(1, 3 * MIB);
-    for file in first.iter().chain(&later) {
+    for file in &all {
         crate::operations::resize(&writer, file.ino(), 0).await.unwrap();
         writer.write_at(file, 0, &data[..10]).await.unwrap();
         writer.write_at(file, 10, &data[10..]).await.unwrap();
         writer.fsync(file).await.unwrap();
         assert!(crate::operations::content(&reader, file.ino()).await == data);
     }
+    let mut lost = 0;
+    for ino in snapshots {
+        let file = reader.open(ino, OpenOptions::read_only()).await.unwrap();
+        match reader.read_at(&file, 0, 100).await {
+            Err(Error::Lost { .. }) => lost += 1,
+            read => assert_eq!(read.unwrap(), "scratch"),
+        }
+    }
+    assert_eq!(lost, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn successive_reads_share_one_timeout() {
+    let cluster = with_scratch().await;
+    let (client, timeout, data) = (cluster.client().await, cluster.config().deadline, pattern(1, 3 * MIB));
+    let written = files(&cluster, &client, 3).await.0.remove(0);
+    client.write_at(&written, 0, &data).await.unwrap();
+    client.fsync(&written).await.unwrap();
+    let read = async || {
+        let file = client.open(written.ino(), OpenOptions::read_only()).await.unwrap();
+        client.read_at(&file, 0, MIB).await.map(|bytes| assert!(bytes == data[..MIB]))
+    };
+    let set_state = async |state| {
+        cluster.world.set_state(BrickId(0), state);
+        until("the client has the map", || client.map().epoch == cluster.world.map.borrow().epoch).await;
+    };
+    let back_in_time = async || {
+        tokio::time::sleep(timeout - Duration::from_secs(2)).await;
+        set_state(ReplicaState::Serving).await;
+    };
+    let fail = async || {
+        set_state(ReplicaState::LastServing).await;
+        let began = tokio::time::Instant::now();
+        for _ in 0..3 {
+            assert_eq!(read().await.unwrap_err().errno(), Errno::IO);
+        }
+        assert_eq!(began.elapsed().as_secs(), timeout.as_secs());
+    };
+    // The client need not have the map in which the brick is back.
+    fail().await;
+    cluster.world.set_state(BrickId(0), ReplicaState::Serving);
+    read().await.unwrap();
+    // The next outage has a timeout of its own.
+    set_state(ReplicaState::LastServing).await;
+    tokio::join!(read(), back_in_time()).0.unwrap();
+    // So has a later read in the same outage.
+    fail().await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    tokio::join!(read(), back_in_time()).0.unwrap();
 }
 
 /// A file that is stored inline can be renamed into any class.

@@ -2,8 +2,8 @@
 //!
 //! 1. A write to such a chain fails at once, because many programs ignore the result of `close`
 //!    (`lost_chain_fails_at_once_and_never_reads_as_zeros`).
-//! 2. An empty file without layers first takes its pool's table for new files, so a program can overwrite a damaged
-//!    file (`emptied_file_leaves_a_lost_chain`).
+//! 2. An empty file first takes its pool's table for new files, so a program can overwrite a damaged file. Such a file
+//!    has no lower layers (`emptied_file_leaves_a_lost_chain`).
 
 use std::ops::Range;
 
@@ -31,7 +31,7 @@ impl Client {
     /// The layout that a file has to take by rule 2, if any.
     pub(super) fn fresh_layout(&self, state: &State) -> Option<FileLayout> {
         let layout = state.stored.attr.layout;
-        if state.size() > 0 || state.stored.attr.layered.0 || !layout.is_valid() {
+        if state.size() > 0 || !layout.is_valid() {
             return None;
         }
         let map = self.rpc().map();

@@ -103,6 +103,14 @@ impl Route {
         }
     }
 
+    /// The chain that has the data, whether it serves or not.
+    pub(super) fn home(self, map: &ClusterMap, key: ChunkKey) -> Option<ChainId> {
+        match self {
+            Route::Group(id, position) => map.group(id)?.chains.get(position).copied(),
+            fixed => fixed.id(map, key),
+        }
+    }
+
     /// The route after a round without a reply.
     fn next(self) -> Route {
         match self {
@@ -224,7 +232,7 @@ impl Rpc {
         (bytes, needs): (u32, impl Fn() -> Vec<Need>),
         request: impl Fn(ChainRef) -> BrickRequest,
     ) -> Result<(BrickReply, Bytes), Error> {
-        let mut retry = self.retry();
+        let (mut retry, first) = (self.retry(), route);
         let checked = |answer: (BrickReply, Bytes)| {
             let is_whole = stack.is_plain && bytes > 0 && answer.1.len() == bytes as usize;
             if is_whole { Ok(answer) } else { self.check_layers(stack).map(|()| answer) }
@@ -294,6 +302,7 @@ impl Rpc {
             }
             self.check_layers(stack)?;
             self.pause_for_chain(&mut retry, &map, (route, key), &last).await?;
+            self.check_outage(stack, first.home(&self.map(), key), &retry)?;
             route = route.next();
         }
     }

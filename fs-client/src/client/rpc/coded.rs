@@ -273,6 +273,8 @@ impl Rpc {
             }
             standing = Standing::Again;
             self.pause_for_map(&mut retry, map.epoch, "enough fragments", &last).await?;
+            let route = Route::Group(layout.group_of(span.stripe), span.position);
+            self.check_outage(stack, route.home(&self.map(), key), &retry)?;
         }
     }
 

@@ -15,6 +15,7 @@ mod leaderless;
 mod loads;
 mod long_poll;
 mod namespace;
+mod outages;
 mod remote;
 mod renewal;
 mod resting;
@@ -104,6 +105,7 @@ pub(crate) struct Rpc {
     loads: loads::Loads,
     batches: commits::Batches,
     cells: cells::Cells,
+    outages: outages::Outages,
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
@@ -150,6 +152,7 @@ impl Rpc {
             loads: loads::Loads::default(),
             batches: commits::Batches::default(),
             cells: cells::Cells::default(),
+            outages: outages::Outages::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),

@@ -116,6 +116,7 @@ impl Rpc {
             has_grants: _,
             batches: _,
             cells: _,
+            outages: _,
             writing: _,
             reading: _,
             listener: _,

@@ -65,6 +65,8 @@ pub(crate) struct Stack {
     /// Whether the file has no list of layers.
     pub(super) is_plain: bool,
     validity: Validity,
+    /// Whether its reads [share the timeout](super::outages) of an outage.
+    pub(super) shares_timeout: bool,
 }
 
 impl Stack {
@@ -77,7 +79,12 @@ impl Stack {
     pub(crate) fn new(file: Ino, layout: FileLayout, layers: &[Layer], validity: Validity) -> Stack {
         let is_plain = layers.is_empty();
         let layers = if is_plain { vec![Layer::base(file, layout)] } else { layers.to_vec() };
-        Stack { file, layout, layers, is_plain, validity }
+        Stack { file, layout, layers, is_plain, validity, shares_timeout: false }
+    }
+
+    /// The same layers for the read of a program.
+    pub(crate) fn for_program(self) -> Stack {
+        Stack { shares_timeout: true, ..self }
     }
 
     pub(crate) fn top(&self) -> Layer {

@@ -18,6 +18,7 @@ use wire::version::ORDERED_DATA;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
+use crate::store::layers::stack_of;
 use crate::store::records::{InlineRecord, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{self, is_unleased, regular};
@@ -171,12 +172,14 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
         Some(Storage::Layout(layout)) => {
             // Another pool would give the file other copies than its class has.
             let fits = layout.is_valid() && layout.pool() == inode.layout.pool();
-            if inode.is_inline() || *inode.layered || !fits || layout.chains(&txn.map).is_none() {
+            // Only the top's chunks are dropped. An emptied file has dropped its other layers.
+            let stack = stack_of(txn, ino, &inode)?;
+            if inode.is_inline() || stack.backing.is_some() || !fits || layout.chains(&txn.map).is_none() {
                 return Err(FsError::Invalid.into());
             }
             if inode.size > 0 {
                 // The holder has found only zeros, whose chunks would be on the wrong chains.
-                truncations::expect_nothing(txn, ino)?;
+                truncations::expect_nothing(txn, stack.top.unwrap_or(ino))?;
                 truncations::record(txn, ino, &inode, 0, truncations::Targets::AllBricks)?;
             }
             txn.put_inode(ino, &Inode { layout: *layout, allocated_bytes: 0, ..inode.clone() })?;

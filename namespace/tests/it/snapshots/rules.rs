@@ -12,6 +12,8 @@ use namespace::snapshots::replicated::lifecycle::saved_keys;
 use namespace::store::keys;
 use namespace::store::volumes::deleted;
 use wire::id::{BrickId, Ino, SnapshotId};
+use wire::layer::Layer;
+use wire::layout::FileLayout;
 use wire::meta::volume::*;
 use wire::meta::*;
 use wire::status::{FsError, Status};
@@ -20,7 +22,7 @@ use wire::version::Added;
 use super::bricks::{Bricks, CHUNK};
 use super::copy::{Reader, Tree, diff, patch};
 use super::{clone_file, manage, manual, taken};
-use crate::harness::{IMMUTABLE, ROOT, World, file_state, name, new, set_flags};
+use crate::harness::{IMMUTABLE, ROOT, World, file_state, name, new, set_flags, truncation};
 
 const CROSSES: Status = Status::Fs(FsError::CrossesVolume(Added(())));
 const STALE: Result<FsReply, Status> = Err(Status::Fs(FsError::Stale));
@@ -529,6 +531,34 @@ fn clone_is_declined_where_it_could_lose_data() {
     declined(&mut world, source, empty, CHUNK);
     touch(&mut world, source);
     declined(&mut world, source, empty, 3 * CHUNK);
+    world.assert_consistent();
+}
+
+#[test]
+fn layered_file_takes_another_layout_once_it_is_empty() {
+    let (mut world, volume) = World::with_volume();
+    let (file, clone) = (world.written_file(volume, "f", 9000), world.file(volume, "clone"));
+    world.fs(clone_file(file, None, clone, 9000)).unwrap();
+    let snapshot = world.snapshot(volume, "s");
+    let saved = |world: &World, ino| file_state(world.read_in(snapshot, ino, SnapshotQuery::Layers));
+    let old = world.attr(file).layout;
+    let layout = FileLayout { seed: old.seed ^ 1, ..old };
+    let take = |empty| Flush { storage: Some(Storage::Layout(layout)), ..empty };
+    for ino in [file, clone] {
+        let top = world.acquire(ino).layers[0].data;
+        for size in [9000, 1] {
+            let then = truncation(size, world.at());
+            world.flush(ino, |empty| Flush { then, ..empty });
+            assert_eq!(world.try_flush(ino, take).map(drop), Err(FsError::Invalid.into()));
+        }
+        let then = truncation(0, world.at());
+        world.flush(ino, |empty| Flush { then, ..empty });
+        let emptied = world.flush(ino, take);
+        assert_eq!((emptied.attr.layout, &emptied.layers[..]), (layout, &[Layer::base(top, layout)][..]));
+        world.release(ino);
+        let kept = saved(&world, ino);
+        assert_eq!((kept.attr.size, &kept.layers[..]), (9000, &[Layer::base(file, old)][..]));
+    }
     world.assert_consistent();
 }
 

@@ -74,7 +74,7 @@ impl Plan {
         } else {
             Vec::new()
         };
-        Plan { range, file, stack: state.stack(inode), wanted, overlay }
+        Plan { range, file, stack: state.stack(inode).for_program(), wanted, overlay }
     }
 
     /// Whether a piece may come from a lower layer. A truncation can uncover old bytes there, instead of shortening the
