@@ -177,10 +177,13 @@ impl Cluster {
         self.agent = Some(agent.spawn().unwrap());
     }
 
+    /// Also waits for `node1`, if its agent runs. A command warns of a job that the known hosts cannot run.
     pub fn start_host(&mut self, host: &str, slots: u32) {
         let agent = self.spawn_agent(host, self.dir.path().join(format!("spool.{host}")), slots);
         self.hosts.insert(host.to_owned(), agent);
-        eventually("the host is known", || self.root().join("status").join(host).exists().then_some(()));
+        for host in self.agent.as_ref().map(|_| "node1").into_iter().chain([host]) {
+            eventually("the host is known", || self.root().join("status").join(host).exists().then_some(()));
+        }
     }
 
     pub fn kill_host(&mut self, host: &str) {

@@ -177,7 +177,11 @@ fn listings_show_queues_hosts_and_requests() {
         &c.ok("qstat -r"),
         &[&format!("Full jobname: {name}\n"), "Granted PE: smp 2\n", "Hard Resources: h_vmem=1G\n"],
     );
-    assert_has(&c.ok("qstat -ext"), &["ntckts name user project", " p defaultdep r NA NA NA 180 0 0 180 0 "]);
+    // The running job has a usage as soon as its agent has published one.
+    assert_has(
+        &c.ok("qstat -ext"),
+        &["ntckts name user project", " p defaultdep r ", " 180 0 0 180 0 ", " defaultdep qw NA NA NA "],
+    );
     assert_has(&c.ok("qstat -g c | cut -c1-10,40-"), &["all.q 2 0 2 4 0 0\nother.q 0 0 0 4 0 4\n"]);
     assert_eq!(c.ok("for q in all.q other.q; do qstat -q $q | awk 'NR > 2 { print $1 }'; done"), "1\n2\n");
     assert_has(

@@ -383,7 +383,8 @@ fn deleting_a_running_job_kills_all_its_processes() {
     }
 }
 
-/// Processes `sleep N.7` of these tests whose number begins with `start`.
+/// Processes `sleep N.7` on this machine whose number begins with `start`. Tests run at the same time, so each one needs
+/// numbers of its own.
 pub fn sleepers(start: &str) -> Vec<u32> {
     let ours = |word: &String| word.starts_with(start) && word.ends_with(".7");
     processes(|words| words[0].ends_with("sleep") && words.get(1).is_some_and(ours))

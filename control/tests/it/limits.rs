@@ -35,10 +35,10 @@ fn a_job_over_its_memory_is_killed_with_all_its_processes() {
     let id = c.submit(
         &["-l", "h_vmem=100M"],
         &format!(
-            "grep brickyard /proc/self/cgroup >cgroup\nsetsid sleep 371.7 &\n{hog} &\n{hog}\nsleep 372.7\n"
+            "grep brickyard /proc/self/cgroup >cgroup\nsetsid sleep 381.7 &\n{hog} &\n{hog}\nsleep 382.7\n"
         ),
     );
-    assert_eq!((outcome(&c, id), sleepers("37")), (["37".into(), "137".into()], vec![]));
+    assert_eq!((outcome(&c, id), sleepers("38")), (["37".into(), "137".into()], vec![]));
     let peak: f64 = c.accounting(id)[0][42].parse().unwrap();
     assert!((90e6..110e6).contains(&peak), "{peak}");
     let name = c.text("cgroup").unwrap().trim().rsplit('/').next().unwrap().to_owned();
