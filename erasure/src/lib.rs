@@ -8,7 +8,7 @@
 //!
 //! 1. The parity and the header never change, because they are a disk format (`parity_is_pinned`, `header_is_pinned`).
 //! 2. Any k pieces of a stripe give the others (`any_k_pieces_give_the_others`).
-//! 3. [`Header::rebuild`] returns no piece that differs from the one that was encoded (`wrong_decode_is_rejected`).
+//! 3. [`Header::rebuild`] returns no fragment that differs from the one that was encoded (`wrong_decode_is_rejected`).
 //!
 //! [`wire::coded`] says which bytes of a layer are in which fragment.
 

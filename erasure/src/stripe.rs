@@ -62,27 +62,50 @@ impl Header {
 
     /// Whether this is the piece at a position.
     pub fn has_piece(&self, position: usize, piece: &[u8]) -> bool {
-        self.hashes.get(position) == Some(blake3::hash(piece).as_bytes())
+        self.has_parts(position, std::iter::once(piece))
     }
 
-    /// Checks a whole chunk as the fragment with this key, and returns its header.
+    /// Whether these parts make up the piece at a position.
+    fn has_parts<'a>(&self, position: usize, parts: impl Iterator<Item = &'a [u8]>) -> bool {
+        let mut hasher = blake3::Hasher::new();
+        parts.for_each(|part| _ = hasher.update(part));
+        self.hashes.get(position) == Some(hasher.finalize().as_bytes())
+    }
+
+    /// Checks a whole chunk as the fragment with this key, and returns its header. The first part has all of the header.
     ///
     /// # Errors
     /// Its header is invalid or is that of another stripe, or its piece differs from the hash.
-    pub fn of_fragment(key: ChunkKey, fragment: &[u8]) -> Result<Header, Error> {
-        let header = Header::decode(fragment)?;
+    pub fn of_fragment(key: ChunkKey, parts: &[impl AsRef<[u8]>]) -> Result<Header, Error> {
+        let header = Header::decode(parts.first().ok_or(Error::NoHeader)?.as_ref())?;
         let position = header.position_of(key).ok_or(Error::NoHeader)?;
-        let is_intact = header.has_piece(position, &fragment[HEADER_BYTES as usize..]);
+        let is_intact = header.has_parts(position, without_header(parts));
         if is_intact { Ok(header) } else { Err(Error::WrongPiece { position }) }
     }
 
-    /// The piece at the position `wanted`, from k whole pieces with their positions.
+    /// The fragment at the position `wanted`, from k whole fragments with their positions. They must be divided into
+    /// parts in the same way, at multiples of 64 bytes. The result has those parts too.
     ///
     /// # Errors
     /// [`Error::WrongDecode`], and those of [`decode`].
-    pub fn rebuild(&self, sources: &[(usize, &[u8])], wanted: usize) -> Result<Vec<u8>, Error> {
-        let piece = decode(self.code(), sources, wanted)?;
-        if self.has_piece(wanted, &piece) { Ok(piece) } else { Err(Error::WrongDecode { position: wanted }) }
+    pub fn rebuild(
+        &self,
+        sources: &[(usize, &[impl AsRef<[u8]>])],
+        wanted: usize,
+    ) -> Result<Vec<Vec<u8>>, Error> {
+        let decode_part = |number: usize| {
+            let ranges = sources.iter().filter_map(|(at, parts)| Some((*at, parts.get(number)?.as_ref())));
+            decode(self.code(), &Vec::from_iter(ranges), wanted)
+        };
+        let count = sources.first().map_or(0, |(_, parts)| parts.len());
+        let mut parts: Vec<_> = (0..count).map(decode_part).collect::<Result<_, _>>()?;
+        // The code does not cover the header.
+        match parts.first_mut().and_then(|first| first.get_mut(..HEADER_BYTES as usize)) {
+            Some(block) => block.copy_from_slice(&self.encode()),
+            None => return Err(Error::Pieces(self.code())),
+        }
+        let is_right = self.has_parts(wanted, without_header(&parts));
+        if is_right { Ok(parts) } else { Err(Error::WrongDecode { position: wanted }) }
     }
 
     /// Checks all k+m fragments of this stripe. It also decodes the first m pieces, which uses all the parity.
@@ -106,6 +129,12 @@ impl Header {
     }
 }
 
+/// The piece in the parts of a fragment.
+fn without_header(parts: &[impl AsRef<[u8]>]) -> impl Iterator<Item = &[u8]> {
+    let starts = std::iter::once(HEADER_BYTES as usize).chain(std::iter::repeat(0));
+    parts.iter().zip(starts).map(|(part, start)| part.as_ref().get(start..).unwrap_or_default())
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
@@ -121,6 +150,10 @@ mod tests {
         Stripe::encode(origin, 0, Random(1).bytes(30_000)).unwrap()
     }
 
+    fn parts(fragment: &[u8]) -> Vec<&[u8]> {
+        fragment.chunks(2 * HEADER_BYTES as usize).collect()
+    }
+
     fn verify(header: &Header, fragments: &[Vec<u8>]) -> Result<(), Error> {
         header.verify(&fragments.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
@@ -131,10 +164,16 @@ mod tests {
         let mut fragments: Vec<_> = (0..6).map(|position| stripe.fragment(position)).collect();
         assert_eq!(verify(&stripe.header, &fragments), Ok(()));
         assert_eq!(verify(&stripe.header, &fragments[..5]), Err(Error::WrongPiece { position: 5 }));
-        assert_eq!(Header::of_fragment(key(8, 4), &fragments[4]).as_ref(), Ok(&stripe.header));
-        assert_eq!(Header::of_fragment(key(8, 3), &fragments[4]), Err(Error::WrongPiece { position: 3 }));
+        assert_eq!(Header::of_fragment(key(8, 4), &[&fragments[4]]).as_ref(), Ok(&stripe.header));
+        assert_eq!(Header::of_fragment(key(8, 4), &parts(&fragments[4])).as_ref(), Ok(&stripe.header));
+        assert_eq!(
+            Header::of_fragment(key(8, 4), &parts(&fragments[4])[..1]),
+            Err(Error::WrongPiece { position: 4 })
+        );
+        assert_eq!(Header::of_fragment(key(8, 4), &parts(&[])), Err(Error::NoHeader));
+        assert_eq!(Header::of_fragment(key(8, 3), &[&fragments[4]]), Err(Error::WrongPiece { position: 3 }));
         for other in [key(9, 4), key(8, 10)] {
-            assert_eq!(Header::of_fragment(other, &fragments[4]), Err(Error::NoHeader));
+            assert_eq!(Header::of_fragment(other, &[&fragments[4]]), Err(Error::NoHeader));
         }
         fragments[3].pop();
         assert_eq!(verify(&stripe.header, &fragments), Err(Error::WrongPiece { position: 3 }));
@@ -148,11 +187,14 @@ mod tests {
         stripe.header.hashes[5] = *blake3::hash(&stripe.parity[1]).as_bytes();
         let fragments: Vec<_> = (0..6).map(|position| stripe.fragment(position)).collect();
         assert_eq!(verify(&stripe.header, &fragments), Err(Error::WrongDecode { position: 0 }));
-        let piece = |position: usize| (position, &fragments[position][HEADER_BYTES as usize..]);
-        assert_eq!(stripe.header.rebuild(&[1, 2, 3, 4].map(piece), 0).unwrap(), piece(0).1);
-        assert_eq!(
-            stripe.header.rebuild(&[1, 2, 3, 5].map(piece), 0),
-            Err(Error::WrongDecode { position: 0 })
-        );
+        let mut divided = Vec::from_iter(fragments.iter().map(|fragment| parts(fragment)));
+        let rebuild = |divided: &[Vec<&[u8]>], positions: [usize; 4]| {
+            stripe.header.rebuild(&positions.map(|position| (position, &divided[position][..])), 0)
+        };
+        assert_eq!(rebuild(&divided, [1, 2, 3, 4]).unwrap(), divided[0]);
+        assert_eq!(rebuild(&divided, [1, 2, 3, 5]), Err(Error::WrongDecode { position: 0 }));
+        divided[1].pop();
+        assert_eq!(rebuild(&divided, [1, 2, 3, 4]), Err(Error::WrongDecode { position: 0 }));
+        assert_eq!(rebuild(&divided, [2, 1, 3, 4]), Err(Error::Pieces(stripe.header.code())));
     }
 }

@@ -42,7 +42,7 @@ pub async fn is_wrong(repair: &Repair, key: ChunkKey, parts: Vec<Bytes>) -> Resu
         let fragment = parts.concat();
         let is_short = |header: Header| fragment.len() < header.origin.layout.fragment_bytes() as usize;
         let is_incomplete = fragment.is_empty() || Header::decode(&fragment).is_ok_and(is_short);
-        !is_incomplete && Header::of_fragment(key, &fragment).is_err()
+        !is_incomplete && Header::of_fragment(key, &[fragment]).is_err()
     };
     repair.disk.pool.run_as(Cost::Bulk, check).await.map_err(|_| Status::Busy)
 }
@@ -105,7 +105,7 @@ async fn decode(
         let Ok(part) = siblings.decode(range).await else { return Ok(None) };
         parts.push(part);
     }
-    let check = move || Header::of_fragment(key, &parts.concat()).is_ok().then_some(parts);
+    let check = move || Header::of_fragment(key, &parts).is_ok().then_some(parts);
     repair.disk.pool.run_as(Cost::Bulk, check).await.map_err(|_| Status::Busy)
 }
 

@@ -107,7 +107,7 @@ async fn wrong_decode_is_never_committed() {
     );
     for (position, key) in keys[1..].iter().enumerate() {
         let fragment = [&header[..], &stripe.fragment(position)[4096..]].concat();
-        assert!(Header::of_fragment(*key, &fragment).is_ok());
+        assert!(Header::of_fragment(*key, &[&fragment]).is_ok());
         bed.on_brick(3 + position as u32, |chunks| chunks.get_mut(key).unwrap().data = fragment);
     }
     let outcome = bed.rebuild(bed.begin_rebuild(&[4])).await;

@@ -105,7 +105,7 @@ impl Copier {
         let (header, fragments) = rpc.compute(encode).await?.map_err(Error::of_codec)?;
         let (mut writes, mut reads) = (Vec::new(), Vec::new());
         for (position, (chain, fragment)) in chains.into_iter().zip(fragments).enumerate() {
-            writes.extend(fragment_writes(chain, header.key(position), fragment));
+            writes.extend(fragment_writes(chain, header.key(position), [fragment]));
             reads.push(rpc.read_fragment(chain, header.key(position), layout.fragment_bytes()));
         }
         self.write((header.origin.data, source.layout), writes).await?;

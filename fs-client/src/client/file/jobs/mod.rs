@@ -183,14 +183,17 @@ impl Copier {
     }
 }
 
-/// The writes of a whole fragment, in ascending order.
-fn fragment_writes(chain: ChainId, key: ChunkKey, fragment: Vec<u8>) -> Vec<Change> {
-    let fragment = Bytes::from(fragment);
-    let write = |(offset, part): (u32, &[u8])| Change {
-        chain: Some(chain),
-        ..Change::new(key.index, WriteOp::Write { offset }, fragment.slice_ref(part))
-    };
-    (0..).step_by(MAX_IO_BYTES as usize).zip(fragment.chunks(MAX_IO_BYTES as usize)).map(write).collect()
+/// The writes for the consecutive parts of a whole fragment, in ascending order.
+fn fragment_writes(chain: ChainId, key: ChunkKey, parts: impl IntoIterator<Item = Vec<u8>>) -> Vec<Change> {
+    let (mut writes, mut offset) = (Vec::new(), 0);
+    for part in parts.into_iter().map(Bytes::from) {
+        for bytes in part.chunks(MAX_IO_BYTES as usize) {
+            let write = Change::new(key.index, WriteOp::Write { offset }, part.slice_ref(bytes));
+            writes.push(Change { chain: Some(chain), ..write });
+            offset += bytes.len() as u32;
+        }
+    }
+    writes
 }
 
 #[cfg(test)]

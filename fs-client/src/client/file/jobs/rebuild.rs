@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use wire::brick::ChunkSummary;
 use wire::chunk::ChunkKey;
-use wire::coded::{Code, FRAGMENT_CHUNK_BYTES, HEADER_BYTES};
+use wire::coded::{Code, FRAGMENT_CHUNK_BYTES};
 use wire::durability::{Holders, Verdict};
 use wire::id::{ChainId, Ino};
 use wire::job::{JobOutcome, MAX_UNDECODABLE, RebuildTask};
@@ -175,8 +175,8 @@ impl Rebuild {
         self.copier.paced(bytes.into(), work).await
     }
 
-    /// The fragment with this key, unless too few intact ones are left (rule 1).
-    async fn decode(&self, key: ChunkKey, mut candidates: Fragments) -> Result<Option<Vec<u8>>, Error> {
+    /// The parts of the fragment with this key, unless too few intact ones are left (rule 1).
+    async fn decode(&self, key: ChunkKey, mut candidates: Fragments) -> Result<Option<Vec<Vec<u8>>>, Error> {
         let (rpc, k) = (&self.copier.files.rpc, usize::from(self.code.data));
         let (mut sources, mut failure): (Vec<Source>, _) = (Vec::new(), None);
         while sources.len() < k {
@@ -194,10 +194,9 @@ impl Rebuild {
         }
         let (code, position) = (self.code, self.task.position.into());
         let decode = move || {
-            let header = &sources[0].header;
-            let pieces: Vec<_> =
-                sources.iter().map(|source| (code.fragment_of(source.index).1, &source.piece[..])).collect();
-            header.rebuild(&pieces, position).map(|piece| [header.encode(), piece].concat())
+            let fragments: Vec<_> =
+                sources.iter().map(|source| (code.fragment_of(source.index).1, &source.parts[..])).collect();
+            sources[0].header.rebuild(&fragments, position)
         };
         let fragment = rpc.compute(decode).await?;
         Ok(fragment
@@ -219,12 +218,8 @@ impl Rebuild {
             Err(Error::Corrupt { .. } | Error::Lost { .. }) => return Ok(None),
             parts => parts?,
         };
-        let check = move || {
-            let fragment = Bytes::from(parts.concat());
-            let source =
-                |header| Source { header, index: key.index, piece: fragment.slice(HEADER_BYTES as usize..) };
-            Header::of_fragment(key, &fragment).map(source)
-        };
+        let check =
+            move || Header::of_fragment(key, &parts).map(|header| Source { header, index: key.index, parts });
         let source = rpc.compute(check).await?;
         Ok(source
             .inspect_err(
@@ -239,7 +234,7 @@ struct Source {
     header: Header,
     /// The index of its chunk.
     index: u64,
-    piece: Bytes,
+    parts: Vec<Bytes>,
 }
 
 fn finished(done: Result<Result<Option<Ino>, Error>, tokio::task::JoinError>) -> Result<Option<Ino>, Error> {
