@@ -147,34 +147,42 @@ pub fn rebuilds(options: &Options) -> Result<()> {
     let chains = status["chains"].as_array().context("no chains")?;
     let groups = chains.iter().filter(|chain| chain["pool"] == "coded").count() / WIDTH;
     let (workers, megabytes) = (groups.min(cluster.bricks.len()), lost as f64 / 1e6);
+    let mut replaced = 0;
     for &(mbit, copy_mib) in &options.limits {
         set_copy_rate(&mut cluster, copy_mib)?;
         with_links(&mut cluster, mbit, |cluster, links| {
-            let before = cluster.bricks[SSDS].received_bytes()?;
-            let measured = median_of(options, |_| rebuild(cluster, megabytes))?;
-            let received = (cluster.bricks[SSDS].received_bytes()? - before) as f64;
+            let mut received = 0;
+            let measured = median_of(options, |_| {
+                // The disks take turns, because the leader quarantines a brick that keeps dying.
+                let brick = SSDS + replaced % WIDTH;
+                let before = cluster.bricks[brick].received_bytes()?;
+                let rate = rebuild(cluster, brick, megabytes)?;
+                received += cluster.bricks[brick].received_bytes()? - before;
+                replaced += 1;
+                Ok(rate)
+            })?;
             let allowed = allowed_rate(mbit, copy_mib, workers);
             println!(
                 "a rebuild of {megabytes:.0} MB in {groups} groups, with {links} and --copy-rate {copy_mib}M: \
                  {measured:.1} MB/s, of {allowed:.1} MB/s that they allow ({:.0} %), and {:.2} bytes on the new \
                  brick's link for each",
                 measured / allowed * 100.0,
-                received / (options.rounds * lost) as f64
+                received as f64 / (options.rounds * lost) as f64
             );
             Ok(())
         })?;
     }
-    ensure!(hdd_bytes(&cluster)?[0] == lost, "the new disk has another size than the lost one");
+    ensure!(hdd_bytes(&cluster)? == [lost; WIDTH], "a new disk has another size than the lost one");
     cluster.check(true)?;
     finish(cluster)
 }
 
 /// Replaces a disk. Returns MB/s, from the start of the new brick until every group is whole.
-fn rebuild(cluster: &mut HostCluster, megabytes: f64) -> Result<f64> {
-    cluster.lose_disk(SSDS)?;
-    cluster.replacement(SSDS)?.ok()?;
+fn rebuild(cluster: &mut HostCluster, brick: usize, megabytes: f64) -> Result<f64> {
+    cluster.lose_disk(brick)?;
+    cluster.replacement(brick)?.ok()?;
     rate_of(megabytes, || {
-        cluster.bricks[SSDS].start()?;
+        cluster.bricks[brick].start()?;
         wait::until_true("every group is whole", LIMIT, || {
             std::thread::sleep(POLL_EVERY);
             status::all_whole(&cluster.status()?)
