@@ -59,8 +59,15 @@ pub fn fsx(dir: &Path, operations: u64, seed: u64) -> Result<()> {
 }
 
 /// Starts an fsx that ends only when it fails. `local` is a directory for its output, `fsx.log`, and its temporary files.
+///
+/// The caller may stop and continue it, so it makes no `sendfile` calls. A signal shortens such a call on any filesystem, and
+/// fsx then waits for the rest for ever.
 pub fn start_fsx(dir: &Path, local: &Path, seed: u64) -> Result<Group> {
-    let run = Run::sh(r#"exec "$0" "$@" >"$TMPDIR/fsx.log" 2>&1"#).env("TMPDIR", local);
+    let (config, all) = (local.join("fsx.toml"), std::fs::read_to_string(own_file("suites/fsx.toml"))?);
+    let lines = all.lines().map(|line| if line.starts_with("sendfile") { "sendfile = 0" } else { line });
+    std::fs::write(&config, Vec::from_iter(lines).join("\n"))?;
+    let run =
+        Run::sh(r#"exec "$0" "$@" >"$TMPDIR/fsx.log" 2>&1"#).env("TMPDIR", local).env("FSX_CONFIG", config);
     run.arg(own_file("suites/fsx.sh")).arg(dir).arg(u32::MAX.to_string()).arg(seed.to_string()).start()
 }
 

@@ -28,7 +28,7 @@ trap 'exit 2' INT TERM
 round=100000
 while [ "$operations" -gt 0 ]; do
     now=$((operations < round ? operations : round))
-    if ! fsx -f "$here/fsx.toml" -N "$now" -S "$seed" -P "$artifacts" "$1/fsx.$$" >"$artifacts/out" 2>&1; then
+    if ! fsx -f "${FSX_CONFIG:-$here/fsx.toml}" -N "$now" -S "$seed" -P "$artifacts" "$1/fsx.$$" >"$artifacts/out" 2>&1; then
         # fsx prints the error before its log. The error goes last here, because callers keep only the end.
         tail -n 60 "$artifacts/out" >&2
         grep -vE '^\[ERROR fsx\] +[0-9]+ ' "$artifacts/out" | head -n 20 >&2
