@@ -139,7 +139,12 @@ fn compare_streams(
     cluster.wait_whole(LIMIT)
 }
 
+/// The leader quarantines a brick that keeps dying. So each pair of limits gets a new cluster, and its disks take turns.
 pub fn rebuilds(options: &Options) -> Result<()> {
+    options.limits.iter().try_for_each(|&(mbit, copy_mib)| rebuilds_within(options, mbit, copy_mib))
+}
+
+fn rebuilds_within(options: &Options, mbit: u32, copy_mib: u32) -> Result<()> {
     let mut cluster = start(WIDTH)?;
     file_in_pool(&cluster, options, "coded", "--code 4+2")?;
     let lost = hdd_bytes(&cluster)?[0];
@@ -147,31 +152,26 @@ pub fn rebuilds(options: &Options) -> Result<()> {
     let chains = status["chains"].as_array().context("no chains")?;
     let groups = chains.iter().filter(|chain| chain["pool"] == "coded").count() / WIDTH;
     let (workers, megabytes) = (groups.min(cluster.bricks.len()), lost as f64 / 1e6);
-    let mut replaced = 0;
-    for &(mbit, copy_mib) in &options.limits {
-        set_copy_rate(&mut cluster, copy_mib)?;
-        with_links(&mut cluster, mbit, |cluster, links| {
-            let mut received = 0;
-            let measured = median_of(options, |_| {
-                // The disks take turns, because the leader quarantines a brick that keeps dying.
-                let brick = SSDS + replaced % WIDTH;
-                let before = cluster.bricks[brick].received_bytes()?;
-                let rate = rebuild(cluster, brick, megabytes)?;
-                received += cluster.bricks[brick].received_bytes()? - before;
-                replaced += 1;
-                Ok(rate)
-            })?;
-            let allowed = allowed_rate(mbit, copy_mib, workers);
-            println!(
-                "a rebuild of {megabytes:.0} MB in {groups} groups, with {links} and --copy-rate {copy_mib}M: \
-                 {measured:.1} MB/s, of {allowed:.1} MB/s that they allow ({:.0} %), and {:.2} bytes on the new \
-                 brick's link for each",
-                measured / allowed * 100.0,
-                received as f64 / (options.rounds * lost) as f64
-            );
-            Ok(())
+    set_copy_rate(&mut cluster, copy_mib)?;
+    with_links(&mut cluster, mbit, |cluster, links| {
+        let mut received = 0;
+        let measured = median_of(options, |round| {
+            let brick = SSDS + round as usize % WIDTH;
+            let before = cluster.bricks[brick].received_bytes()?;
+            let rate = rebuild(cluster, brick, megabytes)?;
+            received += cluster.bricks[brick].received_bytes()? - before;
+            Ok(rate)
         })?;
-    }
+        let allowed = allowed_rate(mbit, copy_mib, workers);
+        println!(
+            "a rebuild of {megabytes:.0} MB in {groups} groups, with {links} and --copy-rate {copy_mib}M: \
+             {measured:.1} MB/s, of {allowed:.1} MB/s that they allow ({:.0} %), and {:.2} bytes on the new \
+             brick's link for each",
+            measured / allowed * 100.0,
+            received as f64 / (options.rounds * lost) as f64
+        );
+        Ok(())
+    })?;
     ensure!(hdd_bytes(&cluster)? == [lost; WIDTH], "a new disk has another size than the lost one");
     cluster.check(true)?;
     finish(cluster)
