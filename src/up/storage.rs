@@ -102,12 +102,15 @@ impl Storage {
                 State::Ready => Some(status(&admin, &namespaces[0]).await?),
                 State::Creating => None,
             };
+            let removed = |brick| known.as_ref().is_some_and(|known| is_removed(known, brick));
+            let members = (0..data_dir.identity.bricks).map(BrickId).filter(|brick| !removed(*brick));
+            refuse_foreign_bricks(&data_dir, cluster, members)?;
             let irreplaceable = known.as_ref().map_or(Ok(BTreeMap::new()), |known| irreplaceable(&data_dir, &known.map))?;
             let (mut configs, worker_wanted) = (Vec::new(), Arc::default());
             let remote_reader = fs_client::LayerReader::shared(brick_net.clone(), namespaces.clone());
             for number in 0..data_dir.identity.bricks {
                 let dir = data_dir.brick(number);
-                if known.as_ref().is_some_and(|known| is_removed(known, BrickId(number))) {
+                if removed(BrickId(number)) {
                     tracing::info!(brick = number, dir = %dir.display(), "the brick was removed from the cluster, and is not opened");
                     continue;
                 }
@@ -242,7 +245,7 @@ impl Starting {
         for (brick, started) in join_all(configs.into_iter().map(start)).await {
             match started {
                 Ok(running) => self.bricks.push(running),
-                Err(error) if is_loss(&error) => {
+                Err(brick_server::Error::Dir(error)) if is_loss(&error) => {
                     tracing::error!(
                         %brick, %error,
                         "a brick is damaged: continuing with the other replicas. Keep its directory while `brickyard \
@@ -331,6 +334,23 @@ fn sole_holders(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId,
     only
 }
 
+/// Refuses a directory of another cluster, brick or format. This precedes the start of any brick, which writes to its own
+/// directory.
+fn refuse_foreign_bricks(
+    data_dir: &UpDir,
+    cluster: ClusterId,
+    bricks: impl Iterator<Item = BrickId>,
+) -> Result<()> {
+    for brick in bricks {
+        if let Err(error) = dir::identify_as(&data_dir.brick(brick.0), cluster, Some(brick))
+            && !is_loss(&error)
+        {
+            return Err(error).with_context(|| format!("cannot start brick {brick}"));
+        }
+    }
+    Ok(())
+}
+
 /// Formats a brick if its directory is missing or empty.
 fn prepare_brick(data_dir: &UpDir, path: &Path, cluster: ClusterId, brick: BrickId) -> Result<()> {
     if !is_missing(path)? {
@@ -360,17 +380,15 @@ async fn replace_disk(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &P
 }
 
 /// Whether the error means a damaged disk or brick, as opposed to a foreign one.
-fn is_loss(error: &brick_server::Error) -> bool {
+fn is_loss(error: &DirError) -> bool {
     matches!(
         error,
-        brick_server::Error::Dir(
-            DirError::NoBrick { .. }
-                | DirError::Damaged { .. }
-                | DirError::Missing { .. }
-                | DirError::Io { .. }
-                | DirError::Index { .. }
-                | DirError::Store { .. }
-        )
+        DirError::NoBrick { .. }
+            | DirError::Damaged { .. }
+            | DirError::Missing { .. }
+            | DirError::Io { .. }
+            | DirError::Index { .. }
+            | DirError::Store { .. }
     )
 }
 

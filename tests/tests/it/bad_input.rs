@@ -276,6 +276,9 @@ fn foreign_data_is_refused_and_left_alone() -> Result<()> {
     let aside = workshop.path().join("aside");
     std::fs::rename(&ours, &aside)?;
     Run::new("cp").arg("-a").arg(&theirs).arg(&ours).ok()?;
+    // A start would recreate this brick.
+    let (absent, kept) = (first.data().join("bricks/0"), workshop.path().join("kept"));
+    std::fs::rename(&absent, &kept)?;
     untouched(
         "a brick of another cluster",
         first.data(),
@@ -284,6 +287,7 @@ fn foreign_data_is_refused_and_left_alone() -> Result<()> {
     )?;
     std::fs::remove_dir_all(&ours)?;
     std::fs::rename(&aside, &ours)?;
+    std::fs::rename(&kept, &absent)?;
 
     // A format from the future, in the cluster's identity and in a brick's.
     for name in ["cluster.json", "bricks/2/brick.json"] {

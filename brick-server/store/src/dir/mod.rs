@@ -259,6 +259,21 @@ pub fn identify(dir: &Path) -> Result<Identity, DirError> {
     }
 }
 
+/// Reads the identity of a directory that must belong to `cluster`, and be `brick` if that is given.
+///
+/// # Errors
+/// Those of [`identify`], [`DirError::OtherCluster`], [`DirError::OtherBrick`].
+pub fn identify_as(dir: &Path, cluster: ClusterId, brick: Option<BrickId>) -> Result<Identity, DirError> {
+    let identity = identify(dir)?;
+    if identity.cluster != cluster {
+        return Err(DirError::OtherCluster { dir: dir.to_owned(), found: identity.cluster, ours: cluster });
+    }
+    if let Some(wanted) = brick.filter(|wanted| *wanted != identity.brick) {
+        return Err(DirError::OtherBrick { dir: dir.to_owned(), found: identity.brick, wanted });
+    }
+    Ok(identity)
+}
+
 fn read_identity(dir: &Path, name: &str) -> Result<Identity, DirError> {
     let file = dir.join(name);
     let text = match fs::read_to_string(&file) {
@@ -372,17 +387,7 @@ impl LockedDir {
     /// # Errors
     /// See [`DirError`]; nothing was changed.
     pub fn acquire(dir: &Path, cluster: ClusterId, brick: Option<BrickId>) -> Result<LockedDir, DirError> {
-        let identity = identify(dir)?;
-        if identity.cluster != cluster {
-            return Err(DirError::OtherCluster {
-                dir: dir.to_owned(),
-                found: identity.cluster,
-                ours: cluster,
-            });
-        }
-        if let Some(wanted) = brick.filter(|wanted| *wanted != identity.brick) {
-            return Err(DirError::OtherBrick { dir: dir.to_owned(), found: identity.brick, wanted });
-        }
+        let identity = identify_as(dir, cluster, brick)?;
         let device = fs::metadata(dir).map_err(at(dir))?.dev();
         let current = format!("{INDEX_DIR}/CURRENT");
         let data = file_name(0);
