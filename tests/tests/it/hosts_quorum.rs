@@ -371,11 +371,12 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
     // The one that is left followed, and then it led.
     for (round, leads) in [second, first].iter().enumerate() {
         cluster.admin(&["namespace", "lead", leads])?.ok()?;
-        let said = |cluster: &HostCluster| {
-            let lines = cluster.mount.log().lines();
-            lines.iter().filter(|line| line.contains("READ-ONLY: most namespace servers")).count()
+        let count = |cluster: &HostCluster, text| {
+            cluster.mount.log().lines().iter().filter(|line| line.contains(text)).count()
         };
-        let before = said(&cluster);
+        let said = |cluster: &HostCluster| count(cluster, "READ-ONLY: most namespace servers");
+        let left = |cluster: &HostCluster| count(cluster, "files are writable again");
+        let (before, left_before) = (said(&cluster), left(&cluster));
         cluster.members.iter_mut().try_for_each(Process::kill9)?;
         // For a moment it is made without asking: only its mount knows of it.
         let made = if round == 0 { fs::File::create_new(busy.join("made")).ok() } else { None };
@@ -419,6 +420,8 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         }
         let list = cluster.admin(&["namespace", "list"])?.ok()?.text();
         ensure!(list.contains("nothing can be changed, and mounts only read") && !list.contains("  leads  "));
+        // The former leader still answers the notices about the files that were opened.
+        ensure!(left(&cluster) == left_before, "the mount has left the read-only mode without a quorum");
         if round == 0 {
             cluster.members.iter_mut().try_for_each(|member| member.start().map(drop))?;
             wait::until_true("files can be changed again", LIMIT, || {

@@ -7,7 +7,7 @@
 //! ```text
 //! has a leader ── no renewal for LEADERLESS_AFTER, and no server reports a leader ──> read-only
 //!      ^                                                                                  │
-//!      └─── a server reports a leader, a renewal succeeds, or a stale read is rejected ───┘
+//!      └─ a server reports a leader, a renewal or change succeeds, or a stale read fails ─┘
 //! ```
 //!
 //! 1. The client makes no stale read while it can find a server that leads or has contact with a leader. It keeps
