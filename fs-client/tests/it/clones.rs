@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use brickyard_fs_client::{Client, File};
+use brickyard_fs_client::{Client, ClientConfig, File};
 use rustix::io::Errno;
 use wire::brick::{BrickRequest, WriteOp};
 use wire::id::Ino;
@@ -57,6 +58,23 @@ fn is_flush_of_clone(request: &FsRequest) -> bool {
     as_flush(request)
         .and_then(|flush| flush.written)
         .is_some_and(|written| written.end == LEN as u64 / 4096 * 4096)
+}
+
+/// The request for the quota opens the destination at the namespace, before the client has reported its own open.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quick_clone_does_not_stay_open() {
+    let cluster = Cluster::start().await;
+    let closes_every = Duration::from_secs(3600);
+    let client = cluster.client_with(ClientConfig { closes_every, ..cluster.patient_config() }).await;
+    let from = create(&client, "from").await;
+    client.write_at(&from, 0, &pattern(1, LEN)).await.unwrap();
+    let to = create(&client, "to").await;
+    let ino = to.ino();
+    assert_eq!(client.copy_range(&from, 0, &to, 0, 1 << 30).await.unwrap(), LEN as u64);
+    assert!(cluster.namespace.is_open(ino));
+    client.release(to).await.unwrap();
+    client.unlink(Ino::ROOT, name("to")).await.unwrap();
+    assert!(!cluster.namespace.is_open(ino), "the namespace could never free the file");
 }
 
 #[tokio::test(flavor = "multi_thread")]

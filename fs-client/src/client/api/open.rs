@@ -9,9 +9,7 @@
 use std::sync::Arc;
 
 use wire::id::{DataVersion, Ino, SessionId};
-use wire::meta::{
-    Access, Attr, AttrChanges, FileFlags, FileKind, FsReply, FsRequest, LeaseRequest, Name, NewInode,
-};
+use wire::meta::{Access, Attr, AttrChanges, FileFlags, FileKind, FsReply, FsRequest, Name, NewInode};
 use wire::status::FsError;
 
 use super::Client;
@@ -120,8 +118,8 @@ impl Client {
         (ino, found): (Ino, Found),
         options: OpenOptions,
     ) -> Result<Arc<File>, Error> {
-        let (inode, opening) = (self.files.table.enter(ino), self.files.begin_open(ino, access, true));
-        let stored = self.files.fetch(&inode, LeaseRequest::Open { ino, access }).await?;
+        let inode = self.files.table.enter(ino);
+        let (stored, opening) = self.files.fetch_by_open(&inode, access).await?;
         check_flags(stored.flags, options)?;
         let attr = {
             let mut state = inode.state();

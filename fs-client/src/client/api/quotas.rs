@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio::sync::SemaphorePermit;
 use wire::id::Ino;
-use wire::meta::{Access, FileState, FsReply, FsRequest, LeaseRequest, Limits, Quota, QuotaOf};
+use wire::meta::{Access, FileState, FsReply, FsRequest, Limits, Quota, QuotaOf};
 use wire::status::FsError;
 use wire::version::RESERVATIONS;
 
@@ -112,8 +112,7 @@ impl Client {
 
     /// Asks the namespace for the current quotas and reservation of a file.
     async fn quota_state(&self, inode: &Arc<Inode>) -> Result<FileState, Error> {
-        let file =
-            self.files.fetch(inode, LeaseRequest::Open { ino: inode.ino, access: Access::Write }).await?;
+        let (file, _opening) = self.files.fetch_by_open(inode, Access::Write).await?;
         inode.state().is_full = file.is_full;
         Ok(file)
     }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use wire::meta::{Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
+use wire::meta::{Access, Attr, FileKind, FileState, FsReply, FsRequest, LeaseRequest};
 
 use super::Files;
-use super::handle::ContentToken;
+use super::handle::{ContentToken, Opening};
 use super::inode::{Inode, State};
 use crate::client::rpc::{RequestTime, is_virtual};
 use crate::config::Sharing;
@@ -124,8 +124,19 @@ impl Files {
         }
     }
 
+    /// Opens a file at the namespace, and returns its state. The namespace keeps the file until the client reports the end of
+    /// the [`Opening`].
+    pub(crate) async fn fetch_by_open(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        access: Access,
+    ) -> Result<(FileState, Opening<'_>), Error> {
+        let opening = self.begin_open(inode.ino, access, true);
+        Ok((self.fetch(inode, LeaseRequest::Open { ino: inode.ino, access }).await?, opening))
+    }
+
     /// Sends a request that returns the file's state and grants no write lease.
-    pub(crate) async fn fetch(
+    pub(super) async fn fetch(
         self: &Arc<Self>,
         inode: &Arc<Inode>,
         request: LeaseRequest,
