@@ -5,21 +5,41 @@
 //! 2. A file that `create` finds or creates counts as open before it can be freed
 //!    (`orphans_wait_for_pending_creates`).
 //! 3. A close that arrives after a later open has no effect (`late_close_frees_no_file`).
+//! 4. An open that arrives after a later close has no effect, because no other close would follow it
+//!    (`late_open_keeps_no_file`).
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use wire::id::{CallSeq, Ino, SessionId};
-use wire::meta::Access;
+use wire::meta::{Access, MAX_LEASE_BATCH};
+
+/// How many closes of a session are remembered for invariant 4.
+const RECENT_CLOSES: usize = MAX_LEASE_BATCH;
 
 /// A `create` in progress, which will open the file that it finds or creates.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PendingCreate(u64);
 
+/// The files of one session.
+#[derive(Debug, Default)]
+struct SessionFiles {
+    /// The open files, each with the last request that opened it.
+    open: HashMap<(Ino, Access), CallSeq>,
+    /// The latest closes with their requests, in the order of arrival.
+    closed: VecDeque<((Ino, Access), CallSeq)>,
+}
+
+impl SessionFiles {
+    /// Whether a request after `seq` has closed the file. A client sends its closes in order.
+    fn is_closed_after(&self, key: (Ino, Access), seq: CallSeq) -> bool {
+        self.closed.iter().rev().take_while(|(_, closed)| *closed > seq).any(|(other, _)| *other == key)
+    }
+}
+
 /// The open files of all sessions.
 #[derive(Debug, Default)]
 pub struct Opens {
-    /// The open files of each session, each with the last request that opened it.
-    by_session: HashMap<SessionId, HashMap<(Ino, Access), CallSeq>>,
+    by_session: HashMap<SessionId, SessionFiles>,
     holders: HashMap<Ino, BTreeSet<(Access, SessionId)>>,
     /// Opens that wait for other sessions, and may still fail.
     pending: HashMap<Ino, Vec<(Access, SessionId)>>,
@@ -43,9 +63,12 @@ impl Opens {
         if self.freeing.contains(&ino) {
             return false;
         }
-        let opened = self.by_session.entry(session).or_default().entry((ino, kind(access))).or_insert(seq);
-        *opened = seq.max(*opened);
-        self.holders.entry(ino).or_default().insert((kind(access), session));
+        let (files, key) = (self.by_session.entry(session).or_default(), (ino, kind(access)));
+        if !files.is_closed_after(key, seq) {
+            let opened = files.open.entry(key).or_insert(seq);
+            *opened = seq.max(*opened);
+            self.holders.entry(ino).or_default().insert((kind(access), session));
+        }
         true
     }
 
@@ -73,21 +96,20 @@ impl Opens {
 
     /// Records a close, unless a request later than `seq` has opened the file.
     pub fn close(&mut self, session: SessionId, seq: CallSeq, ino: Ino, access: Access) {
-        let key = (ino, kind(access));
-        if let Some(files) = self.by_session.get_mut(&session)
-            && files.get(&key).is_some_and(|opened| *opened <= seq)
-        {
-            files.remove(&key);
-            if files.is_empty() {
-                self.by_session.remove(&session);
-            }
+        let (files, key) = (self.by_session.entry(session).or_default(), (ino, kind(access)));
+        if files.closed.len() == RECENT_CLOSES {
+            files.closed.pop_front();
+        }
+        files.closed.push_back((key, seq));
+        if files.open.get(&key).is_some_and(|opened| *opened <= seq) {
+            files.open.remove(&key);
             self.release(session, key);
         }
     }
 
     /// Closes all files of a session.
     pub fn end_session(&mut self, session: SessionId) {
-        for key in self.by_session.remove(&session).unwrap_or_default().into_keys() {
+        for key in self.by_session.remove(&session).unwrap_or_default().open.into_keys() {
             self.release(session, key);
         }
     }
@@ -184,6 +206,20 @@ mod tests {
         assert!(opens.begin_free(&[X]).is_empty());
         opens.end_free(&[X]);
         assert!(opens.open(A, CALL, X, Access::Read));
+    }
+
+    /// Invariant 4. The list of open files that a client sends to a new leader can arrive after the next close.
+    #[test]
+    fn late_open_keeps_no_file() {
+        let (mut opens, other) = (Opens::default(), Ino(8));
+        opens.close(A, CallSeq(2), X, Access::Read);
+        opens.close(A, CallSeq(3), Ino(9), Access::Read);
+        assert!(opens.open(A, CallSeq(1), X, Access::Write) && !opens.is_open(X));
+        assert!(opens.open(A, CallSeq(1), other, Access::Read) && opens.is_open(other));
+        assert!(opens.open(A, CallSeq(1), X, Access::Execute) && opens.executors(X) == [A]);
+        opens.close(A, CallSeq(4), X, Access::Execute);
+        assert!(opens.open(B, CallSeq(1), X, Access::Read) && opens.has_open(B, X) && !opens.has_open(A, X));
+        assert!(opens.open(A, CallSeq(5), X, Access::Read) && opens.has_open(A, X));
     }
 
     #[test]

@@ -73,7 +73,11 @@ impl Coherence {
         if !lock(&self.leader.opens).open(session, seq, ino, access) {
             return Err(FsError::Stale.into());
         }
-        // The session may have ended while the request waited.
+        self.confirm_session(session)
+    }
+
+    /// Drops what a request has just recorded for a session that has ended meanwhile.
+    fn confirm_session(&self, session: SessionId) -> Result<(), Status> {
         self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end_session(session))
     }
 
@@ -99,7 +103,7 @@ impl Coherence {
         if closed.iter().any(|(_, access)| *access == Access::Execute) {
             self.leader.releases.send_modify(|n| *n += 1);
         }
-        Ok(FsReply::Done)
+        self.confirm_session(session).map(|()| FsReply::Done)
     }
 
     /// Invariant 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the rejection
