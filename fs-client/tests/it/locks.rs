@@ -8,7 +8,7 @@ use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, Lock
 use tokio::sync::Notify;
 use wire::brick::BrickRequest;
 use wire::id::{Ino, LockGeneration, LockOwner, MapEpoch};
-use wire::meta::{AttrChanges, LockKind, LockMode, LockRange, Name, NewInode};
+use wire::meta::{AttrChanges, FsRequest, LockKind, LockMode, LockRange, Name, NewInode};
 use wire::status::{FsError, Status};
 
 use crate::bricks::Fault;
@@ -16,6 +16,10 @@ use crate::cluster::{Cluster, pattern, until};
 
 fn lock(owner: u64, mode: LockMode) -> Lock {
     Lock { kind: LockKind::Range, owner: LockOwner(owner), range: LockRange::ALL, mode, pid: 7 }
+}
+
+fn is_lock(request: &FsRequest) -> bool {
+    matches!(request, FsRequest::Lock(_))
 }
 
 async fn made(client: &Client, name: &str) -> Arc<File> {
@@ -98,6 +102,55 @@ async fn locks_end_with_their_file() {
     assert!(matches!(waiter.await.unwrap(), Err(Error::Locked)));
     assert_eq!(cluster.namespace.locks(), 0);
     client.shutdown().await.unwrap();
+}
+
+/// One thread unlocks while another locks. The namespace applies the unlock first, and either reply may arrive first.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_beside_a_release_can_be_released() {
+    for is_lock_answered_first in [true, false] {
+        let cluster = Cluster::start().await;
+        let (client, namespace) = (cluster.patient_client(0).await, &cluster.namespace);
+        let file = made(&client, "f").await;
+        let unlock = || client.unlock(&file, LockKind::Range, LockOwner(1), LockRange::ALL);
+        locked(&client, &file, 1).await;
+        if is_lock_answered_first {
+            let hold = namespace.hold_replies(|request| matches!(request, FsRequest::Unlock { .. }));
+            let (unlocked, ()) = tokio::join!(unlock(), async {
+                hold.until_caught().await;
+                locked(&client, &file, 1).await;
+                drop(hold);
+            });
+            unlocked.unwrap();
+        } else {
+            let hold = namespace.hold_requests(is_lock);
+            tokio::join!(locked(&client, &file, 1), async {
+                hold.until_caught().await;
+                unlock().await.unwrap();
+                drop(hold);
+            });
+        }
+        assert_eq!(namespace.locks(), 1);
+        unlock().await.unwrap();
+        assert_eq!(namespace.locks(), 0, "the lock was answered first: {is_lock_answered_first}");
+        assert!(!client.may_hold(file.ino(), LockKind::Range, LockOwner(1)));
+    }
+}
+
+/// A process is killed while its request for a lock is in flight, and the close overtakes that request.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_that_is_granted_after_the_close_is_released() {
+    let cluster = Cluster::start().await;
+    let client = cluster.patient_client(0).await;
+    let file = made(&client, "f").await;
+    let hold = cluster.namespace.hold_requests(is_lock);
+    let (taken, ()) = tokio::join!(client.lock(&file, lock(1, LockMode::Exclusive), None), async {
+        hold.until_caught().await;
+        client.release(file.clone()).await.unwrap();
+        drop(hold);
+    });
+    assert!(matches!(taken, Err(Error::Locked)), "{taken:?}");
+    assert_eq!(cluster.namespace.locks(), 0);
+    assert!(!client.may_hold(file.ino(), LockKind::Range, LockOwner(1)));
 }
 
 /// With the session its locks are gone: what was written through their file and did not reach the bricks never does, and the

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use wire::id::SessionId;
-use wire::meta::{FsRequest, LockRecall};
+use wire::meta::LockRecall;
 
 use super::AGAIN;
 use crate::client::file::{File, Files};
@@ -49,8 +49,6 @@ impl Files {
         if let Some(file) = file.filter(|file| file.options.write) {
             self.write_back(&file.inode).await?;
         }
-        self.namespace.fs(FsRequest::DropLocks { ino, handle }).await?;
-        self.locks.forget_handle(ino, handle);
-        Ok(())
+        self.release_handle(ino, handle).await
     }
 }

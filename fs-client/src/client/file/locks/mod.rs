@@ -12,6 +12,8 @@
 //! 6. The kernel does not wait for the release of a closed file's locks, so a conflicting request waits instead. That
 //!    holds on this mount (`a_lock_of_a_closed_file_is_in_nobodys_way`), and through the namespace on others
 //!    (`locks_exclude_between_mounts`).
+//! 7. A lock keeps its record if a release overlaps its request, because the namespace may apply them in either order
+//!    (`lock_beside_a_release_can_be_released`).
 
 mod broken;
 mod table;
@@ -111,15 +113,17 @@ impl Files {
             self.locks.note(file, &lock);
             let session = self.rpc.session.id();
             let reply = match cancelled {
-                Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await?,
-                None => self.ask_past_closed(FsRequest::Lock, wish).await?,
+                Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await,
+                None => self.ask_past_closed(FsRequest::Lock, wish).await,
             };
-            match reply {
+            // Rule 7. A request that has failed may be granted too.
+            self.locks.note(file, &lock);
+            if file.closed.load(Ordering::Acquire) {
+                self.drop_locks(file).await?;
+                return Err(Error::Locked);
+            }
+            match reply? {
                 FsReply::Locked { generation, map } => {
-                    if file.closed.load(Ordering::Acquire) {
-                        self.drop_locks(file).await?;
-                        return Err(Error::Locked);
-                    }
                     self.rpc.reach_map(map).await?;
                     // Granted to a session that is gone is not granted.
                     if self.rpc.session.id() != session {
@@ -199,9 +203,10 @@ impl Files {
         }
         self.end_guards(Ending::Released, ino, |lock| (lock.kind, lock.owner) == (kind, owner)).await;
         let shown = self.write_back(&file.inode).await;
+        let begun = self.locks.mark();
         self.namespace.fs(FsRequest::Unlock { ino, kind, owner, range }).await?;
         if range == LockRange::ALL {
-            self.locks.forget(ino, |taken| (taken.kind, taken.owner) == (kind, owner));
+            self.locks.forget(ino, begun, |taken| (taken.kind, taken.owner) == (kind, owner));
         }
         shown
     }
@@ -214,27 +219,28 @@ impl Files {
         self.end_guards(Ending::Released, ino, |lock| lock.handle == handle).await;
         let shown = self.write_back(&file.inode).await;
         let session = self.rpc.session.id();
-        match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {
-            Ok(_) => self.locks.forget(ino, |taken| taken.handle == handle),
-            Err(error) => {
-                self.rpc.runtime.spawn(self.clone().drop_later(ino, handle, session));
-                return Err(error);
-            }
+        if let Err(error) = self.release_handle(ino, handle).await {
+            self.rpc.runtime.spawn(self.clone().drop_later(ino, handle, session));
+            return Err(error);
         }
         shown
+    }
+
+    /// Releases all locks that were taken through one open file.
+    async fn release_handle(&self, ino: Ino, handle: LockHandle) -> Result<(), Error> {
+        let begun = self.locks.mark();
+        self.namespace.fs(FsRequest::DropLocks { ino, handle }).await?;
+        self.locks.forget(ino, begun, |taken| taken.handle == handle);
+        Ok(())
     }
 
     /// Retries a release in the background until the locks are gone, at the latest with their session.
     async fn drop_later(self: Arc<Self>, ino: Ino, handle: LockHandle, session: SessionId) {
         while self.rpc.session.id() == session && self.rpc.sleep_unless_stopping(AGAIN).await {
-            match self.namespace.fs(FsRequest::DropLocks { ino, handle }).await {
-                Ok(_) => break,
-                Err(error) => {
-                    tracing::debug!(inode = %ino, %error, "could not release the locks of a closed file yet")
-                }
-            }
+            let Err(error) = self.release_handle(ino, handle).await else { return };
+            tracing::debug!(inode = %ino, %error, "could not release the locks of a closed file yet");
         }
-        self.locks.forget(ino, |taken| taken.handle == handle);
+        self.locks.forget(ino, self.locks.mark(), |taken| taken.handle == handle);
     }
 
     /// Goes on with the releases that a predecessor process was retrying.

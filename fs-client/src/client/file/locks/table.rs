@@ -1,7 +1,7 @@
 //! The locks that this client holds or has lost, with the open files that they were taken through.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,10 @@ impl Lock {
     }
 }
 
+/// A position in the sequence of calls of [`Locks::note`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Mark(u64);
+
 /// An owner that may hold locks.
 #[derive(Debug)]
 pub(super) struct Taken {
@@ -49,6 +53,8 @@ pub(super) struct Taken {
     guardable_by: Option<u32>,
     /// When a descriptor of the file was closed last.
     flushed: Option<Instant>,
+    /// When the owner last sent a request for a lock, or got the reply.
+    noted: Mark,
 }
 
 impl Taken {
@@ -74,6 +80,8 @@ struct Lost {
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
     taken: Mutex<HashMap<Ino, Vec<Taken>>>,
+    /// Counts the calls of [`Locks::note`].
+    notes: AtomicU64,
     /// The open files that have lost locks.
     lost: Mutex<HashMap<Ino, Vec<Lost>>>,
     /// The broken locks that are being released.
@@ -81,22 +89,25 @@ pub(crate) struct Locks {
 }
 
 impl Locks {
+    /// Records that an owner may hold a lock from now on.
     pub(super) fn note(&self, file: &Arc<File>, lock: &Lock) {
         let (kind, owner, handle) = (lock.kind, lock.owner, file.handle);
         let mut taken = locked(&self.taken);
+        let noted = Mark(self.notes.fetch_add(1, Ordering::SeqCst) + 1);
         let of_file = taken.entry(file.ino()).or_default();
-        if !of_file.iter().any(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
-            let file = Arc::downgrade(file);
-            of_file.push(Taken {
-                kind,
-                owner,
-                handle,
-                file,
-                granted: false,
-                guardable_by: None,
-                flushed: None,
-            });
+        match of_file.iter_mut().find(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
+            Some(known) => known.noted = noted,
+            None => {
+                let file = Arc::downgrade(file);
+                let (granted, guardable_by, flushed) = (false, None, None);
+                of_file.push(Taken { kind, owner, handle, file, granted, guardable_by, flushed, noted });
+            }
         }
+    }
+
+    /// The current position, for [`Locks::forget`].
+    pub(super) fn mark(&self) -> Mark {
+        Mark(self.notes.load(Ordering::SeqCst))
     }
 
     pub(super) fn granted(&self, file: &File, lock: &Lock) {
@@ -191,14 +202,12 @@ impl Locks {
         lost.get(&ino).is_some_and(|of_file| of_file.iter().any(|lost| which(lost.handle)))
     }
 
-    pub(crate) fn forget_handle(&self, ino: Ino, handle: LockHandle) {
-        self.forget(ino, |taken| taken.handle == handle);
-    }
-
-    pub(super) fn forget(&self, ino: Ino, which: impl Fn(&Taken) -> bool) {
+    /// Forgets the owners whose release began at `begun`. One that was noted later stays, because the namespace may have
+    /// granted its lock after the release.
+    pub(super) fn forget(&self, ino: Ino, begun: Mark, which: impl Fn(&Taken) -> bool) {
         let mut taken = locked(&self.taken);
         if let Some(of_file) = taken.get_mut(&ino) {
-            of_file.retain(|t| !which(t));
+            of_file.retain(|t| t.noted > begun || !which(t));
             if of_file.is_empty() {
                 taken.remove(&ino);
             }
@@ -236,10 +245,10 @@ impl Locks {
 
     pub(crate) fn save(&self) -> Vec<SavedLock> {
         // Each file knows whether it has lost a lock, and the leader repeats its recalls.
-        let Locks { taken, lost: _, recalls: _ } = self;
+        let Locks { taken, notes: _, lost: _, recalls: _ } = self;
         let mut saved = Vec::new();
         for (&ino, of_file) in locked(taken).iter() {
-            for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _ } in of_file {
+            for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _, noted: _ } in of_file {
                 let is_flushed = flushed.is_some();
                 saved.push(SavedLock { ino, kind, owner, handle, granted, guardable_by, is_flushed });
             }
@@ -259,6 +268,7 @@ impl Locks {
                 granted,
                 guardable_by,
                 flushed: is_flushed.then(Instant::now),
+                noted: Mark::default(),
             };
             locked(&self.taken).entry(ino).or_default().push(taken);
         }
