@@ -21,6 +21,7 @@ use crate::cluster::{FakeBrick, net, until};
 use crate::harness::{CLUSTER, name, new, registration};
 
 use crate::raft_harness::{Caller, Load, RaftCluster, address, node};
+use crate::service_helpers::close;
 
 /// The leader is killed repeatedly. Acknowledged mutations survive, each request is executed once, reads see all
 /// acknowledged mutations, and the servers end with identical states.
@@ -296,6 +297,8 @@ async fn server_without_a_quorum_serves_only_stale_reads() {
             caller.call_once(to, 0, MetaRequest::Fs(lookup.clone())).await.is_err(),
             "the server answered a normal read"
         );
+        let notice = MetaRequest::Fs(close(Ino::ROOT, Access::Read));
+        assert!(caller.call_once(to, 0, notice).await.is_err(), "the server accepted a batch of notices");
         let change = FsRequest::Mkdir { parent: Ino::ROOT, name: name("d"), new: new(0o755) };
         assert_eq!(rejection(MetaRequest::StaleRead(change)).await, Some(Status::Malformed));
         for other in (0..3).filter(|other| *other != survivor) {

@@ -150,7 +150,7 @@ impl Rpc {
             let attempt = retry.attempt(self.config.attempt_timeout + wait_of(request));
             let error = match self.meta_with_payload(&call, beside.clone(), attempt).await {
                 Ok((MetaReply::Fs(reply), beside)) => {
-                    // A leader that has lost its quorum still answers notices and polls, but commits nothing.
+                    // A leader that has lost its quorum still answers polls, but commits nothing.
                     if request.is_mutation() {
                         self.is_led();
                     }

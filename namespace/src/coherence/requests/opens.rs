@@ -81,7 +81,8 @@ impl Coherence {
         self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end_session(session))
     }
 
-    pub(super) fn record_opens(
+    /// The client does not repeat a batch that has succeeded, so a deposed leader must not accept it.
+    pub(super) async fn record_opens(
         &self,
         session: SessionId,
         seq: CallSeq,
@@ -103,7 +104,8 @@ impl Coherence {
         if closed.iter().any(|(_, access)| *access == Access::Execute) {
             self.leader.releases.send_modify(|n| *n += 1);
         }
-        self.confirm_session(session).map(|()| FsReply::Done)
+        self.confirm_session(session)?;
+        self.still_leads().await.map(|()| FsReply::Done)
     }
 
     /// Invariant 3 of [`super::write_leases`]. A client reports the exit of a program a moment later, so the rejection

@@ -40,7 +40,7 @@ impl Coherence {
         match request {
             LeaseRequest::Open { ino, access } => self.open(session, caller.seq, ino, access).await,
             LeaseRequest::Opens { opened, closed } => {
-                self.record_opens(session, caller.seq, &opened, &closed)
+                self.record_opens(session, caller.seq, &opened, &closed).await
             }
             LeaseRequest::Read { ino } => {
                 self.recall_writers(Some(session), ino).await?;
