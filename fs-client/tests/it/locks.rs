@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use brickyard_fs_client::{Client, ClientConfig, Error, FallocateMode, File, Lock, OpenOptions, Sharing};
+use rustix::fs::{FlockOperation, XattrFlags};
+use rustix::io::Errno;
 use tokio::sync::Notify;
 use wire::brick::BrickRequest;
 use wire::id::{Ino, LockGeneration, LockOwner, MapEpoch};
@@ -13,6 +15,7 @@ use wire::status::{FsError, Status};
 
 use crate::bricks::Fault;
 use crate::cluster::{Cluster, pattern, until};
+use crate::fuse;
 
 fn lock(owner: u64, mode: LockMode) -> Lock {
     Lock { kind: LockKind::Range, owner: LockOwner(owner), range: LockRange::ALL, mode, pid: 7 }
@@ -227,6 +230,50 @@ async fn a_lock_is_used_by_a_map_that_blocks_its_former_holder() {
 
 async fn generation(client: &Client, ino: Ino) -> LockGeneration {
     client.locks_on(ino).await.unwrap().locks[0].1.generation
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_that_is_broken_before_its_reply_is_lost() {
+    let cluster = Cluster::start().await;
+    let (client, other) = (cluster.patient_client(0).await, cluster.client().await);
+    let file = made(&client, "f").await;
+    let hold = cluster.namespace.hold_replies(is_lock);
+    let (taken, ()) = tokio::join!(client.lock(&file, lock(1, LockMode::Exclusive), None), async {
+        hold.until_caught().await;
+        other.break_lock(file.ino(), generation(&other, file.ino()).await).await.unwrap();
+        until("the release of the broken lock", || cluster.namespace.locks() == 0).await;
+        drop(hold);
+    });
+    assert!(matches!(taken, Err(Error::LockLost)), "{taken:?}");
+}
+
+/// One thread locks while another unlocks, and the namespace applies the unlock last.
+#[tokio::test(flavor = "multi_thread")]
+async fn lock_beside_a_release_takes_no_guard() {
+    let cluster = Cluster::start().await;
+    let config = cluster.patient_config();
+    let Some(mounted) = fuse::mounted_with(cluster, config, fuse::config()).await else { return };
+    let file = Arc::new(mounted.run(|dir| std::fs::File::create(dir.join("f")).unwrap()).await);
+    let flock = |operation| {
+        let file = file.clone();
+        mounted.run(move |_| rustix::fs::flock(&*file, operation).unwrap())
+    };
+    let guard = || {
+        let (file, name) = (file.clone(), "user.brickyard.lock.guard");
+        mounted.run(move |_| rustix::fs::fsetxattr(&*file, name, b"process", XattrFlags::empty()))
+    };
+    let hold = mounted.cluster.namespace.hold_replies(is_lock);
+    tokio::join!(flock(FlockOperation::LockExclusive), async {
+        hold.until_caught().await;
+        flock(FlockOperation::Unlock).await;
+        drop(hold);
+    });
+    assert_eq!(mounted.cluster.namespace.locks(), 0);
+    assert_eq!(guard().await, Err(Errno::NOLCK));
+    flock(FlockOperation::LockExclusive).await;
+    assert_eq!(guard().await, Ok(()));
+    mounted.run(move |_| drop(file)).await;
+    mounted.end().await;
 }
 
 /// An open file whose lock somebody broke takes no change from then on; what was written through it before is on the bricks, with its

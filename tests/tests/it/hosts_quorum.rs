@@ -420,7 +420,7 @@ fn what_is_left_of_three_is_read_until_it_is_recovered() -> Result<()> {
         }
         let list = cluster.admin(&["namespace", "list"])?.ok()?.text();
         ensure!(list.contains("nothing can be changed, and mounts only read") && !list.contains("  leads  "));
-        // The former leader still answers the notices about the files that were opened.
+        // No reply of the former leader may count as a sign of a quorum.
         ensure!(left(&cluster) == left_before, "the mount has left the read-only mode without a quorum");
         if round == 0 {
             cluster.members.iter_mut().try_for_each(|member| member.start().map(drop))?;

@@ -13,7 +13,7 @@
 //!    holds on this mount (`a_lock_of_a_closed_file_is_in_nobodys_way`), and through the namespace on others
 //!    (`locks_exclude_between_mounts`).
 //! 7. A lock keeps its record if a release overlaps its request, because the namespace may apply them in either order
-//!    (`lock_beside_a_release_can_be_released`).
+//!    (`lock_beside_a_release_can_be_released`). It takes no guard (`lock_beside_a_release_takes_no_guard`).
 
 mod broken;
 mod table;
@@ -110,7 +110,7 @@ impl Files {
             }
             self.rpc.may_ask(&FsRequest::Lock(wish))?;
             // Recorded before the grant, so that a concurrent close releases it.
-            self.locks.note(file, &lock);
+            let asked = self.locks.note(file, &lock);
             let session = self.rpc.session.id();
             let reply = match cancelled {
                 Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await,
@@ -129,8 +129,8 @@ impl Files {
                     if self.rpc.session.id() != session {
                         continue;
                     }
-                    self.locks.granted(file, &lock);
-                    if self.rpc.session.id() != session {
+                    self.locks.granted(file, &lock, asked);
+                    if self.rpc.session.id() != session || file.is_lost() {
                         continue;
                     }
                     return Ok(generation);

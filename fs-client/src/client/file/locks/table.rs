@@ -36,7 +36,7 @@ impl Lock {
     }
 }
 
-/// A position in the sequence of calls of [`Locks::note`].
+/// A position in the order of this client's requests for locks, their replies and the releases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Mark(u64);
 
@@ -55,6 +55,8 @@ pub(super) struct Taken {
     flushed: Option<Instant>,
     /// When the owner last sent a request for a lock, or got the reply.
     noted: Mark,
+    /// When the record was made or last outlived a release. That release may have ended the lock of any earlier request.
+    since: Mark,
 }
 
 impl Taken {
@@ -80,8 +82,7 @@ struct Lost {
 #[derive(Debug, Default)]
 pub(crate) struct Locks {
     taken: Mutex<HashMap<Ino, Vec<Taken>>>,
-    /// Counts the calls of [`Locks::note`].
-    notes: AtomicU64,
+    marks: AtomicU64,
     /// The open files that have lost locks.
     lost: Mutex<HashMap<Ino, Vec<Lost>>>,
     /// The broken locks that are being released.
@@ -90,31 +91,42 @@ pub(crate) struct Locks {
 
 impl Locks {
     /// Records that an owner may hold a lock from now on.
-    pub(super) fn note(&self, file: &Arc<File>, lock: &Lock) {
+    pub(super) fn note(&self, file: &Arc<File>, lock: &Lock) -> Mark {
         let (kind, owner, handle) = (lock.kind, lock.owner, file.handle);
         let mut taken = locked(&self.taken);
-        let noted = Mark(self.notes.fetch_add(1, Ordering::SeqCst) + 1);
-        let of_file = taken.entry(file.ino()).or_default();
+        let (of_file, now) = (taken.entry(file.ino()).or_default(), self.mark());
         match of_file.iter_mut().find(|t| (t.kind, t.owner, t.handle) == (kind, owner, handle)) {
-            Some(known) => known.noted = noted,
-            None => {
-                let file = Arc::downgrade(file);
-                let (granted, guardable_by, flushed) = (false, None, None);
-                of_file.push(Taken { kind, owner, handle, file, granted, guardable_by, flushed, noted });
-            }
+            Some(known) => known.noted = now,
+            None => of_file.push(Taken {
+                kind,
+                owner,
+                handle,
+                file: Arc::downgrade(file),
+                granted: false,
+                guardable_by: None,
+                flushed: None,
+                noted: now,
+                since: now,
+            }),
         }
+        now
     }
 
-    /// The current position, for [`Locks::forget`].
+    /// A position after all earlier ones.
     pub(super) fn mark(&self) -> Mark {
-        Mark(self.notes.load(Ordering::SeqCst))
+        Mark(self.marks.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    pub(super) fn granted(&self, file: &File, lock: &Lock) {
+    /// Records the grant of the request that was noted at `asked`. A guard needs a lock that is certainly held.
+    pub(super) fn granted(&self, file: &File, lock: &Lock, asked: Mark) {
         let mut taken = locked(&self.taken);
         let of_file = taken.get_mut(&file.ino()).into_iter().flatten();
-        let own = |t: &&mut Taken| (t.kind, t.owner, t.handle) == (lock.kind, lock.owner, file.handle);
-        of_file.filter(own).for_each(|t| (t.granted, t.guardable_by) = (true, Some(lock.pid)));
+        for own in of_file.filter(|t| (t.kind, t.owner, t.handle) == (lock.kind, lock.owner, file.handle)) {
+            own.granted = true;
+            if own.since <= asked && !file.is_lost() {
+                own.guardable_by = Some(lock.pid);
+            }
+        }
     }
 
     /// A lock on a file that a process has taken and is not releasing.
@@ -208,6 +220,9 @@ impl Locks {
         let mut taken = locked(&self.taken);
         if let Some(of_file) = taken.get_mut(&ino) {
             of_file.retain(|t| t.noted > begun || !which(t));
+            for kept in of_file.iter_mut().filter(|t| which(t)) {
+                (kept.since, kept.guardable_by) = (self.mark(), None);
+            }
             if of_file.is_empty() {
                 taken.remove(&ino);
             }
@@ -245,10 +260,12 @@ impl Locks {
 
     pub(crate) fn save(&self) -> Vec<SavedLock> {
         // Each file knows whether it has lost a lock, and the leader repeats its recalls.
-        let Locks { taken, notes: _, lost: _, recalls: _ } = self;
+        let Locks { taken, marks: _, lost: _, recalls: _ } = self;
         let mut saved = Vec::new();
         for (&ino, of_file) in locked(taken).iter() {
-            for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _, noted: _ } in of_file {
+            for &Taken { kind, owner, handle, granted, guardable_by, flushed, file: _, noted: _, since: _ } in
+                of_file
+            {
                 let is_flushed = flushed.is_some();
                 saved.push(SavedLock { ino, kind, owner, handle, granted, guardable_by, is_flushed });
             }
@@ -269,6 +286,7 @@ impl Locks {
                 guardable_by,
                 flushed: is_flushed.then(Instant::now),
                 noted: Mark::default(),
+                since: Mark::default(),
             };
             locked(&self.taken).entry(ino).or_default().push(taken);
         }
