@@ -277,6 +277,15 @@ impl HostCluster {
         Ok(cluster)
     }
 
+    /// The same with three namespace servers. They start first, because a running brick or mount needs seconds to learn of
+    /// a new one.
+    pub fn prepare_with_three_servers(shape: Shape) -> Result<HostCluster> {
+        let mut cluster = HostCluster::prepare(shape)?;
+        (0..2).try_for_each(|number| cluster.add_member(number))?;
+        (0..shape.bricks).try_for_each(|number| cluster.add_brick(number))?;
+        Ok(cluster)
+    }
+
     /// The same with the namespace alone: bricks and mount are to be started.
     pub fn prepare(shape: Shape) -> Result<HostCluster> {
         let workshop = Workshop::new()?;

@@ -410,9 +410,8 @@ fn a_limit_is_held_to_the_last_file() -> Result<()> {
 /// Who leads may die while a tree is made: nobody notices but by the time it takes.
 #[test]
 fn a_tree_is_made_while_leaders_die() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    cluster.add_member(2)?;
-    cluster.add_member(3)?;
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
+    cluster.start_mount()?;
     cluster.allow_log("");
     let (here, there) = (cluster.add_mount()?, cluster.mountpoint().to_owned());
     std::fs::create_dir(here.join("tree"))?;

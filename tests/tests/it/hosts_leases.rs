@@ -226,9 +226,8 @@ fn an_open_directory_is_never_old() -> Result<()> {
 /// What the one knew who led before is not believed by the next one.
 #[test]
 fn directories_are_never_old_when_leaders_die() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    cluster.add_member(2)?;
-    cluster.add_member(3)?;
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
+    cluster.start_mount()?;
     cluster.allow_log("");
     nobody_sees_old_ones(&mut cluster, |cluster, done| {
         for _ in 0..3 {
@@ -245,9 +244,8 @@ fn directories_are_never_old_when_leaders_die() -> Result<()> {
 /// Nor is what was known by leases of a leader that has handed over to another one, as before its machine is maintained.
 #[test]
 fn directories_are_never_old_when_another_one_is_to_lead() -> Result<()> {
-    let mut cluster = HostCluster::start(Shape { bricks: 2, replicas: 2 })?;
-    cluster.add_member(2)?;
-    cluster.add_member(3)?;
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
+    cluster.start_mount()?;
     cluster.allow_log("");
     nobody_sees_old_ones(&mut cluster, |cluster, done| {
         for _ in 0..6 {

@@ -253,9 +253,8 @@ fn three_mounts_are_linearizable() -> Result<()> {
 #[test]
 fn three_mounts_are_linearizable_while_bricks_and_leaders_die() -> Result<()> {
     let rounds = setting("BRICKYARD_CRASH_ROUNDS", 2)? as usize;
-    let mut cluster = HostCluster::start(Shape { bricks: 3, replicas: 2 })?;
-    cluster.add_member(2)?;
-    cluster.add_member(3)?;
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 3, replicas: 2 })?;
+    cluster.start_mount()?;
     cluster.allow_log("WARN");
     check_history(&mut cluster, |cluster, progress| {
         for round in 0..rounds {

@@ -162,13 +162,7 @@ fn calls_go_on_when_links_are_back() -> Result<()> {
 fn a_mount_that_is_cut_off_is_not_read_only() -> Result<()> {
     // With members that answer it would be after 20 s without a leader.
     const AWAY: Duration = Duration::from_secs(28);
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     cluster.allow_log("");
     let root = cluster.mountpoint().to_owned();

@@ -534,13 +534,7 @@ fn round_of_locks(
 /// Nobody loses a lock, or the wait for one, when the namespace's leader dies; and nobody has it twice.
 #[test]
 fn locks_outlast_leaders() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     let there = cluster.add_mount()?;
     let here = cluster.mountpoint().to_owned();

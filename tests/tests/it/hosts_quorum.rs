@@ -70,13 +70,7 @@ impl Names {
 /// that was acknowledged is lost.
 #[test]
 fn a_killed_leader_loses_no_acknowledged_name() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     // Each name waits for who leads.
     cluster.start_mount_with(",dirsync")?;
     let dir = cluster.mountpoint().join("names");
@@ -107,13 +101,7 @@ fn a_killed_leader_loses_no_acknowledged_name() -> Result<()> {
 /// a new one, and of two of three lost, the one that is left becomes a cluster of one with everything in it.
 #[test]
 fn members_are_replaced_and_the_last_one_goes_on() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     let dir = cluster.mountpoint().join("names");
     fs::create_dir(&dir)?;
@@ -261,13 +249,7 @@ fn a_new_mount_knows_all_members() -> Result<()> {
 
 /// Three members, the first of which leads, and two bricks.
 fn three() -> Result<HostCluster> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.wait_whole(LIMIT)?;
     cluster.admin(&["namespace", "lead", &address(&cluster.namespace)])?.ok()?;
     cluster.allow_log("");

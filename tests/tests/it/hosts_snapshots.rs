@@ -111,9 +111,7 @@ struct Story {
 
 impl Story {
     fn start(is_long: bool) -> Result<Story> {
-        let mut cluster = HostCluster::prepare(Shape { bricks: BRICKS, replicas: 2 })?;
-        (0..2).try_for_each(|number| cluster.add_member(number))?;
-        (0..BRICKS).try_for_each(|number| cluster.add_brick(number))?;
+        let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: BRICKS, replicas: 2 })?;
         cluster.allow_log("WARN");
         let mounts = (0..HOSTS).map(|_| cluster.add_mount()).collect::<Result<Vec<_>>>()?;
         let volume = snapshots::new_volume(&mounts[0], "volume")?;

@@ -36,13 +36,7 @@ fn replay(lines: &[Value]) -> BTreeSet<String> {
 /// the lines give the listing. Who begins again from any line is told the rest.
 #[test]
 fn changes_of_other_mounts_are_told_over_leaders() -> Result<()> {
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     let there = cluster.add_mount()?;
     let here = cluster.mountpoint().to_owned();

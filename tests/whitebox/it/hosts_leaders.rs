@@ -447,13 +447,7 @@ fn three_mounts_claim_names_while_leaders_die() -> Result<()> {
     let seconds = setting("BRICKYARD_LEADER_SECONDS", 40)?;
     let seed = seed::of_this_run()?;
     let mut rng = Rng::new(seed);
-    let mut cluster = HostCluster::prepare(Shape { bricks: 2, replicas: 2 })?;
-    for number in 0..2 {
-        cluster.add_member(number)?;
-    }
-    for number in 0..2 {
-        cluster.add_brick(number)?;
-    }
+    let mut cluster = HostCluster::prepare_with_three_servers(Shape { bricks: 2, replicas: 2 })?;
     cluster.start_mount()?;
     cluster.allow_log("");
     let mut mounts = vec![cluster.mountpoint().to_owned()];
