@@ -334,8 +334,8 @@ fn sole_holders(map: &ClusterMap, gone: &BTreeSet<BrickId>) -> BTreeMap<BrickId,
     only
 }
 
-/// Refuses a directory of another cluster, brick or format. This precedes the start of any brick, which writes to its own
-/// directory.
+/// Refuses a directory of another cluster, brick or format. It runs before any brick starts, so that a refused start
+/// changes no brick's directory.
 fn refuse_foreign_bricks(
     data_dir: &UpDir,
     cluster: ClusterId,

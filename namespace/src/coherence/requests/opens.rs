@@ -81,7 +81,7 @@ impl Coherence {
         self.session(Some(session)).map(drop).inspect_err(|_| lock(&self.leader.opens).end_session(session))
     }
 
-    /// The client does not repeat a batch that has succeeded, so a deposed leader must not accept it.
+    /// Records a batch of opens and closes. A deposed leader must fail it, or the client would not send it to the new one.
     pub(super) async fn record_opens(
         &self,
         session: SessionId,

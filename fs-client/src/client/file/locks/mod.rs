@@ -12,8 +12,9 @@
 //! 6. The kernel does not wait for the release of a closed file's locks, so a conflicting request waits instead. That
 //!    holds on this mount (`a_lock_of_a_closed_file_is_in_nobodys_way`), and through the namespace on others
 //!    (`locks_exclude_between_mounts`).
-//! 7. A lock keeps its record if a release overlaps its request, because the namespace may apply them in either order
-//!    (`lock_beside_a_release_can_be_released`). It takes no guard (`lock_beside_a_release_takes_no_guard`).
+//! 7. If a request for a lock overlaps a release, the namespace may apply them in either order. The client therefore keeps
+//!    the lock's record (`lock_beside_a_release_can_be_released`), and refuses a guard on the lock
+//!    (`lock_beside_a_release_takes_no_guard`).
 
 mod broken;
 mod table;
@@ -116,7 +117,7 @@ impl Files {
                 Some(_) => self.namespace.fs(FsRequest::Lock(wish)).await,
                 None => self.ask_past_closed(FsRequest::Lock, wish).await,
             };
-            // Rule 7. A request that has failed may be granted too.
+            // Rule 7. This also follows an error, because the namespace may have granted the lock anyway.
             self.locks.note(file, &lock);
             if file.closed.load(Ordering::Acquire) {
                 self.drop_locks(file).await?;

@@ -55,7 +55,7 @@ pub(super) struct Taken {
     flushed: Option<Instant>,
     /// When the owner last sent a request for a lock, or got the reply.
     noted: Mark,
-    /// When the record was made or last outlived a release. That release may have ended the lock of any earlier request.
+    /// When the record was created, or last kept despite a release. The lock of an earlier request may be gone.
     since: Mark,
 }
 
@@ -214,8 +214,8 @@ impl Locks {
         lost.get(&ino).is_some_and(|of_file| of_file.iter().any(|lost| which(lost.handle)))
     }
 
-    /// Forgets the owners whose release began at `begun`. One that was noted later stays, because the namespace may have
-    /// granted its lock after the release.
+    /// Forgets the matching owners after a release that began at `begun`. An owner that was noted since then stays, because
+    /// the namespace may have granted its lock after the release.
     pub(super) fn forget(&self, ino: Ino, begun: Mark, which: impl Fn(&Taken) -> bool) {
         let mut taken = locked(&self.taken);
         if let Some(of_file) = taken.get_mut(&ino) {
