@@ -60,7 +60,7 @@ pub const JOURNAL_PAGE: usize = 1024;
 /// The most repairs in flight.
 pub const REPAIRS_AT_ONCE: usize = 64;
 /// The most files in one page of a check.
-pub const CHECK_FILES: u32 = 4096;
+pub const CHECK_FILES: u32 = 2048;
 /// The most bytes of paths in one reply. The first path may exceed it.
 pub const PATHS_BYTES: usize = 256 << 10;
 /// The most locks of one kind on one file.

@@ -315,6 +315,9 @@ pub enum BrickRequest {
         /// For a [`WriteOp::Overlay`]: the lower layers. The reply does not count a block as new that replaces one of
         /// theirs.
         below: Since<4, Below>,
+        /// The offset in the chunk at which the file's committed data before this write ends. The head rejects the
+        /// write with [`Status::DataLost`] if the chunk is shorter.
+        follows: Since<5, u32>,
     },
     /// Makes every write that this brick has acknowledged durable. -> `Committed`
     Commit,
@@ -585,6 +588,9 @@ pub enum BrickRequest {
     /// Namespace to brick: write grants have been revoked. The brick finishes the writes that it has admitted under a
     /// grant, and asks for the [`GrantStatus`](crate::grant::GrantStatus) before the next one. -> `Done`
     RecheckGrants(Added<4, ()>),
+    /// Lists the corrupt blocks that this brick has found and could not repair, in the chunks after this one. It reads
+    /// no data. -> `BadBlocks`
+    ListBadBlocks(Added<5, Option<ChunkKey>>),
 }
 
 impl BrickRequest {
@@ -757,6 +763,8 @@ pub enum BrickReply {
     Tombstone(bool),
     /// A segment of the conversion log, if the brick has it.
     Segment(Added<4, Option<Bytes>>),
+    /// The next chunks in key order, each with the numbers of its unreadable blocks. The list is empty at the end.
+    BadBlocks(Added<5, Vec<(ChunkKey, Vec<u32>)>>),
 }
 
 /// The bricks' protocol.

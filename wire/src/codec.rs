@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::version::context::in_version;
 use crate::version::context::take_required;
-use crate::version::{OLDEST_VERSION, PROTOCOL_VERSION};
+use crate::version::{FORMAT_BASE, PROTOCOL_VERSION};
 
 const MARKER: [u8; 10] = [0xFF; 10];
 
@@ -39,7 +39,7 @@ pub enum CodecError {
 
 /// Repeats `attempt` in the version that a field asks for, until it ends for another reason.
 fn in_lowest_version<R>(mut attempt: impl FnMut(u16) -> postcard::Result<R>) -> Result<(R, u16), CodecError> {
-    let mut version = OLDEST_VERSION;
+    let mut version = FORMAT_BASE;
     loop {
         match in_version(version, || attempt(version)) {
             Ok(encoded) => return Ok((encoded, version)),
@@ -57,7 +57,7 @@ fn in_lowest_version<R>(mut attempt: impl FnMut(u16) -> postcard::Result<R>) -> 
 /// The value's `Serialize` fails.
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, CodecError> {
     let head = |version: u16| match version {
-        OLDEST_VERSION => Vec::new(),
+        FORMAT_BASE => Vec::new(),
         later => [&MARKER[..], &later.to_le_bytes()].concat(),
     };
     encode_body(value, head).map(|(bytes, _)| bytes)
@@ -87,7 +87,7 @@ pub fn version_of<T: Serialize + ?Sized>(value: &T) -> Result<u16, CodecError> {
 pub fn split(bytes: &[u8]) -> (u16, &[u8]) {
     match bytes.strip_prefix(&MARKER).and_then(<[u8]>::split_first_chunk) {
         Some((version, body)) => (u16::from_le_bytes(*version), body),
-        None => (OLDEST_VERSION, bytes),
+        None => (FORMAT_BASE, bytes),
     }
 }
 

@@ -8,6 +8,7 @@
 //! version nothing | 1 cluster version | 1 cluster version, pools
 //! pools   last | class | n (pool) | n (group) | n (brick, length class) | nothing or last segment
 //! pool    number | length name | class | redundancy | next chain | current | n (table) | n (compact table)
+//! missed  n (chain, brick, epoch) | n (chain, n (first epoch, last epoch)); it follows the pools
 //! class   0 | 1 length name
 //! redundancy  0 copies 1 | 1 k 1 m 1 per host 1
 //! group   number | number | epoch | n (chain) | n (position 1, chain)
@@ -35,7 +36,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainId, TableVersion};
-use crate::map::{BrickInfo, Chain, ClusterMap, Group, PoolRecord, Pools, Redundancy, ReplicaState};
+use crate::map::{BrickInfo, Chain, ClusterMap, Group, MissedWrites, PoolRecord, Pools, Redundancy, ReplicaState};
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -67,6 +68,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         revoked,
         finalized,
         pools,
+        missed,
     } = map;
     let mut input = HashInput(Vec::new());
     input.bytes(&cluster.0);
@@ -111,6 +113,9 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
     }
     if **pools != Pools::default() {
         input.pools(pools);
+    }
+    if **missed != MissedWrites::default() {
+        input.missed(missed);
     }
     input.0
 }
@@ -181,6 +186,25 @@ impl HashInput {
         }
         if *last_segment != 0 {
             self.number(*last_segment);
+        }
+    }
+
+    fn missed(&mut self, missed: &MissedWrites) {
+        let MissedWrites { replicas, gaps } = missed;
+        self.count(replicas.len());
+        for ((chain, brick), since) in replicas {
+            self.number(chain.0.into());
+            self.number(brick.0.into());
+            self.number(since.0);
+        }
+        self.count(gaps.len());
+        for (chain, gaps) in gaps {
+            self.number(chain.0.into());
+            self.count(gaps.len());
+            for gap in gaps {
+                self.number(gap.first.0);
+                self.number(gap.last.0);
+            }
         }
     }
 

@@ -98,7 +98,7 @@ pub struct GrantScope {
 impl GrantScope {
     /// What a list of layers shows before the offset `end`.
     pub fn new(layers: &[Layer], mut end: u64) -> GrantScope {
-        let granted = |&Layer { data, limit, placement }: &Layer| {
+        let granted = |&Layer { data, limit, placement, .. }: &Layer| {
             let layer = GrantedLayer { data, end, placement };
             end = end.min(limit);
             layer

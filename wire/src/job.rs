@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use crate::id::{ChainId, GroupId, Ino, MapEpoch};
 use crate::layer::{Layer, Placement};
 use crate::layout::FileLayout;
+use crate::ranges::Ranges;
+use crate::version::Since;
 
 /// The most data numbers in [`JobOutcome::Undecodable`].
 pub const MAX_UNDECODABLE: usize = 4096;
@@ -73,6 +75,9 @@ pub struct ConvertTask {
     pub size: u64,
     /// The new layer, which has no chunks yet. Its limit is the lowest one of the sources, and 0 if it is coded.
     pub to: Layer,
+    /// The bytes in which the sources are [known to have data](crate::meta::Attr::data). It is empty unless the sources
+    /// include the lowest layer.
+    pub data: Since<5, Ranges>,
 }
 
 /// Decodes the fragments of one position of a group that a chain lacks, and writes them to that chain.
@@ -139,6 +144,8 @@ pub struct JobStatus {
     pub rebuilds: Vec<RebuildStatus>,
     /// The brick servers that have a worker now. The leader starts workers when jobs wait.
     pub workers: u64,
+    /// The members of placement groups that are known to lack a fragment, or blocks of one.
+    pub incomplete: Since<5, Vec<ChainId>>,
 }
 
 /// One rebuild.

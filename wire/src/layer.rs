@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::coded::{CodedLayout, FRAGMENT_CHUNK_BYTES};
 use crate::id::{ChainId, Ino, PoolId};
 use crate::layout::FileLayout;
-use crate::map::ClusterMap;
+use crate::map::{ClusterMap, Epochs};
+use crate::version::Since;
 
 /// The most layers of one file.
 pub const MAX_LAYERS: usize = 512;
@@ -76,12 +77,14 @@ pub struct Layer {
     pub limit: u64,
     /// Where its chunks are.
     pub placement: Placement,
+    /// When its chunks were last written. See [`ClusterMap::written_now`].
+    pub written: Since<5, Epochs>,
 }
 
 impl Layer {
     /// A replicated layer without lower ones. A file without a list of layers has only this one, under its inode number.
     pub fn base(data: Ino, layout: FileLayout) -> Layer {
-        Layer { data, limit: 0, placement: Placement::Replicated(layout) }
+        Layer { data, limit: 0, placement: Placement::Replicated(layout), written: Since::default() }
     }
 }
 

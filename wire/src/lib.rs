@@ -1,6 +1,7 @@
 //! The cluster's protocol: the types that the other crates exchange, and the transports that carry them.
 //!
 //! - [`id`], [`chunk`], [`layout`], [`layer`], [`coded`], [`map`]: identifiers, and the location of file data
+//! - [`ranges`]: sets of bytes of a file
 //! - [`meta`], [`brick`]: requests to the namespace and to a brick
 //! - [`job`]: the merges, conversions and rebuilds that workers run
 //! - [`status`]: the errors that a service returns, and the caller's reaction to each
@@ -49,6 +50,7 @@ pub mod ping;
 #[cfg(test)]
 mod pinned;
 pub mod publish;
+pub mod ranges;
 pub mod rate_limit;
 pub mod schema;
 pub mod status;

@@ -13,12 +13,13 @@
 
 mod change;
 mod compact;
+mod outdated;
 pub(crate) mod pools;
 mod tolerance;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::ended::EndedSessions;
 use crate::endpoint::Endpoint;
@@ -26,11 +27,12 @@ use crate::handshake::{Identity, Role};
 use crate::id::{
     BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, PoolId, StoreId, TableVersion,
 };
-use crate::version::{OLDEST_VERSION, Since};
+use crate::version::{FORMAT_BASE, Since};
 
 pub use crate::coded::Code;
 pub use change::MapChange;
 pub use compact::CompactTables;
+pub use outdated::{Epochs, MissedWrites};
 pub use pools::{DEFAULT_NAME, Group, MAX_COPIES, MAX_POOLS, Pool, PoolRecord, Pools, Redundancy};
 pub use tolerance::Tolerance;
 
@@ -180,9 +182,16 @@ pub struct ClusterMap {
     /// The holders of revoked credentials.
     pub revoked: BTreeSet<NodeId>,
     /// The cluster version, once an upgrade has been finalized. See [`ClusterMap::version`].
+    #[serde(serialize_with = "serialize_finalized")]
     pub finalized: Since<4, Option<u16>>,
     /// The other pools, their placement groups, and the disk classes of bricks.
     pub pools: Since<4, Pools>,
+    /// The writes that replicas and chains have missed.
+    pub missed: Since<5, MissedWrites>,
+}
+
+fn serialize_finalized<S: Serializer>(version: &Since<4, Option<u16>>, to: S) -> Result<S::Ok, S::Error> {
+    crate::version::serialize_naming(version.unwrap_or(FORMAT_BASE), version, to)
 }
 
 impl ClusterMap {
@@ -203,12 +212,13 @@ impl ClusterMap {
             revoked: BTreeSet::new(),
             finalized: Since(None),
             pools: Since::default(),
+            missed: Since::default(),
         }
     }
 
     /// The cluster version. No program sends or stores anything that a later protocol version has added.
     pub fn version(&self) -> u16 {
-        self.finalized.unwrap_or(OLDEST_VERSION)
+        self.finalized.unwrap_or(FORMAT_BASE)
     }
 
     /// Raises the cluster version. A lower one changes nothing.

@@ -21,7 +21,7 @@ use serde::de::value::{Error, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, Visitor};
 
 use crate::codec;
-use crate::version::{OLDEST_VERSION, PROTOCOL_VERSION, RELEASED_VERSION};
+use crate::version::{FORMAT_BASE, PROTOCOL_VERSION, RELEASED_VERSION};
 
 /// Set this variable to let a test write the pinned file of an unreleased version.
 pub const UPDATE_VARIABLE: &str = "BRICKYARD_PIN";
@@ -133,7 +133,7 @@ impl Schema {
 /// # Panics
 /// With the lines that differ and what to do.
 pub fn assert_pinned(dir: &Path, name: &str, add: Describe) {
-    for version in OLDEST_VERSION..=PROTOCOL_VERSION {
+    for version in FORMAT_BASE..=PROTOCOL_VERSION {
         let file = dir.join(format!("{name}-{version}.txt"));
         if let Err(message) = check(&file, version, add) {
             panic!("{}: {message}", file.display());

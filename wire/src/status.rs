@@ -121,6 +121,9 @@ pub enum Status {
     /// The request lacks an access grant, or its grant has expired. The client fetches a new one.
     #[error("the request has no current access grant")]
     NeedsGrant(Added<4, ()>),
+    /// The chunk has lost bytes that lie before the write. They would become a hole.
+    #[error("the chunk has lost data before this write")]
+    DataLost(Added<5, ()>),
 }
 
 impl Status {
@@ -147,6 +150,7 @@ impl Status {
             | Status::Denied
             | Status::NotAlone
             | Status::OtherDisk
+            | Status::DataLost(_)
             | Status::SetBack => Advice::GiveUp,
         }
     }

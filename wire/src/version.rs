@@ -9,6 +9,7 @@
 //! | 2 | none | file leases and clones |
 //! | 3 | 0.2.0 | changes of the map, compact tables, revocation |
 //! | 4 | 0.3.0 | the cluster version, and every [`Since<4, _>`](Since) and [`Added<4, _>`](Added) |
+//! | 5 | 0.4.0 | every [`Since<5, _>`](Since) and [`Added<5, _>`](Added) |
 //!
 //! 1. A released field or variant is never removed, moved or changed (`pinned::every_message_is_pinned`).
 //! 2. A new field is a [`Since`]. A new variant goes to the end of its enum and contains an [`Added`].
@@ -21,11 +22,14 @@ use std::ops::{Deref, DerefMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The newest protocol version, which this program offers first. All changes up to the next release share it.
-pub const PROTOCOL_VERSION: u16 = 4;
+pub const PROTOCOL_VERSION: u16 = 5;
 /// The version of the last release. Its encodings are frozen.
-pub const RELEASED_VERSION: u16 = 3;
-/// The oldest version that this program speaks. It is also the version of a map that names none.
+pub const RELEASED_VERSION: u16 = 4;
+/// The oldest version that this program speaks.
 pub const OLDEST_VERSION: u16 = 3;
+/// The version of a value without a marker, and of a map that names none. The numbers of stored formats count from it, so
+/// it never changes.
+pub const FORMAT_BASE: u16 = 3;
 /// From this cluster version on, the trash keeps removed directories.
 pub const TRASH_KEEPS_DIRECTORIES: u16 = 4;
 /// Since this version a rename waits for the data of other clients, and the loss of a writer changes the file's ctime.
@@ -57,14 +61,36 @@ pub const LAYERS: u16 = 4;
 pub const SNAPSHOTS: u16 = 4;
 /// From this cluster version on, a cluster can have several [pools](crate::map::Pool), and storage classes.
 pub const POOLS: u16 = 4;
+/// From this cluster version on, files know [where they have data](crate::meta::Attr::data), and the map knows
+/// [which writes a chain has missed](crate::map::MissedWrites).
+pub const LOSS_DETECTION: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {
     match version {
         1 => Some("0.1.0"),
         3 => Some("0.2.0"),
+        4 => Some("0.3.0"),
         PROTOCOL_VERSION => Some(env!("CARGO_PKG_VERSION")),
         _ => None,
+    }
+}
+
+/// Serializes a value that names a cluster version. The value needs that version, so that an older program rejects
+/// the files that store it.
+///
+/// # Errors
+/// The encoder is in an older version. [`crate::codec`] then starts again.
+pub fn serialize_naming<S: Serializer>(
+    version: u16,
+    value: &impl Serialize,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let needed = version.min(PROTOCOL_VERSION);
+    if serializer.is_human_readable() || context::version() >= needed {
+        value.serialize(serializer)
+    } else {
+        Err(context::require(needed))
     }
 }
 

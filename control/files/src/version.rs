@@ -16,7 +16,7 @@ use crate::disk::is_on_fuse;
 use crate::{At, Error, Result, shown};
 
 /// The protocol version of this program. The crate `cli` checks that it equals the one in `wire`.
-pub const PROGRAM: u16 = 4;
+pub const PROGRAM: u16 = 5;
 /// The version of a mount, a daemon or a system image that states none. Release 0.2.0 states none.
 pub const UNSTATED: u16 = 3;
 

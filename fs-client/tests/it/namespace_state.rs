@@ -140,6 +140,8 @@ impl Inner {
             kept: false,
             layered: false.into(),
             is_volume: false.into(),
+            data: Default::default(),
+            written: Default::default(),
         };
         self.nodes.insert(
             ino,

@@ -177,6 +177,8 @@ pub enum Op {
         store: StoreId,
         /// Whether to proceed even if the brick has the only complete copy of a chain.
         lose_data: bool,
+        /// The pools in which it may have that. An empty list stands for all pools.
+        pools: wire::version::Since<5, Vec<wire::id::PoolId>>,
     },
     /// Chooses the chains for new files. Chains that do not exist are ignored.
     #[serde(rename = "LayOut")]
@@ -256,13 +258,19 @@ pub enum Op {
     /// Revokes the credential of a node, and ends its sessions.
     Revoke(NodeId),
     /// Raises the cluster version.
-    RaiseVersion(Added<4, u16>),
+    RaiseVersion(#[serde(serialize_with = "serialize_version")] Added<4, u16>),
     /// Maintains snapshots.
     Snapshots(Added<4, SnapshotOp>),
     /// Maintains layers.
     Layers(Added<4, LayerOp>),
     /// Changes pools or storage classes, or begins and cancels rebuilds.
     Pools(Added<4, PoolOp>),
+    /// Records evidence of lost file data.
+    ReportLoss(Added<5, wire::meta::LossReport>),
+}
+
+fn serialize_version<S: serde::Serializer>(version: &Added<4, u16>, to: S) -> Result<S::Ok, S::Error> {
+    wire::version::serialize_naming(version.0, version, to)
 }
 
 impl Op {

@@ -7,6 +7,8 @@ pub mod replicated;
 mod requests;
 pub mod scan;
 
+pub use requests::readers;
+
 use std::sync::Arc;
 
 use crate::context::Context;

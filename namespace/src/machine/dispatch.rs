@@ -20,6 +20,8 @@ use crate::store::keys;
 use crate::tree::replicated::{
     dirs, files, flags, inode_numbers, journal, recheck, rename, retired, trash, usage, xattrs,
 };
+use crate::bricks::replicated::losses;
+use crate::bricks::replicated::membership::AcceptedLoss;
 use crate::txn::{Txn, TxnResult};
 use crate::upgrade::replicated::raise_version;
 
@@ -76,9 +78,11 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::Rebalance { on } => desired_state::rebalance(txn, *on).map(|()| Outcome::Done),
         Op::Configure(change) => desired_state::configure(txn, change).map(|()| Outcome::Done),
         Op::Move(steps) => desired_state::apply_steps(txn, steps).map(Outcome::Moved),
-        Op::ReplaceBrick { brick, store, lose_data } => {
-            membership::replace(txn, *brick, *store, *lose_data).map(brick_outcome)
+        Op::ReplaceBrick { brick, store, lose_data, pools } => {
+            let accepted = lose_data.then(|| AcceptedLoss { store: *store, pools: pools.clone() });
+            membership::replace(txn, *brick, accepted).map(brick_outcome)
         }
+        Op::ReportLoss(report) => losses::report(txn, report.0).map(|()| Outcome::Done),
         Op::Journal(change) => journal::configure(txn, change).map(Outcome::Journal),
         Op::ResolvePartition(verdict) => {
             membership::resolve_partition(txn, *verdict);

@@ -213,6 +213,7 @@ impl<S: Write> Machine<S> {
             .and_then(|outcome| {
                 delegations::reject_conflicts(txn, &delegations, session, &command.op).map(|()| outcome)
             })
+            .inspect(|_| crate::bricks::replicated::losses::follow(txn, &before))
             .and_then(|outcome| misplaced::follow(txn).map(|()| outcome))
             .and_then(|outcome| history::follow(txn).map(|()| outcome))
             .and_then(|outcome| truncations::pass_to_new_replicas(txn, &before).map(|()| outcome))

@@ -48,7 +48,8 @@ fn run(txn: &mut Txn<'_>, op: &PoolOp) -> Result<(), Failure> {
         }
         PoolChange::RemovePool(_) => Err(TxnError::from(Status::Malformed).into()),
         PoolChange::SetDiskClass { bricks, class } => pools::set_disk_class(txn, bricks, class.as_deref()),
-        PoolChange::LoseData(brick) => pools::lose_data(txn, *brick),
+        PoolChange::LoseData(brick) => pools::lose_data(txn, *brick, &[]),
+        PoolChange::LoseDataIn(Added((brick, only))) => pools::lose_data(txn, *brick, only),
         PoolChange::PutClass { name, pool, cold, exists } => {
             classes::put(txn, name, pool, cold.as_ref(), *exists)
         }

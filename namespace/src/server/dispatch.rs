@@ -210,9 +210,10 @@ impl Namespace {
             C::AddBrick(brick) => self.ctx.propose_admin(Op::AddBrick(brick)).await,
             C::PiggybackedReply { number, answer } => self.bricks.piggybacked_reply(number, answer).await,
             C::BrickStopping { brick, boot } => self.bricks.brick_stopping(brick, boot).await,
-            C::ReplaceBrick { brick, store, lose_data } => {
-                self.ctx.propose_admin(Op::ReplaceBrick { brick, store, lose_data }).await
+            C::ReplaceBrick { brick, store, lose_data, pools } => {
+                self.ctx.propose_admin(Op::ReplaceBrick { brick, store, lose_data, pools }).await
             }
+            C::ReportLoss(report) => self.bricks.report_loss(report.0).await,
             C::Suspect { brick, boot } => Ok(self.bricks.suspect(brick, boot)),
             C::DrainBrick { brick, drain } => self.ctx.propose_admin(Op::DrainBrick { brick, drain }).await,
             C::RemoveBrick { brick, force } => self.bricks.remove_brick(brick, force).await,

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first format |
 //! | 2 | 0.3.0 | the log and the database may contain protocol version 4 |
+//! | 3 | 0.4.0 | they may contain protocol version 5 |
 //!
 //! 1. A directory of another cluster or of a newer format is rejected and left unchanged
 //!    (`foreign_directories_are_rejected_unchanged`).
@@ -18,7 +19,7 @@ use std::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use wire::id::ClusterId;
 use wire::publish::publish;
-use wire::version::{OLDEST_VERSION, PROTOCOL_VERSION};
+use wire::version::{FORMAT_BASE, PROTOCOL_VERSION};
 
 use crate::error::Error;
 use crate::sync::lock;
@@ -40,7 +41,7 @@ struct Identity {
 
 /// The format of a directory that stores this protocol version.
 const fn format_for(version: u16) -> u32 {
-    1 + (version - OLDEST_VERSION) as u32
+    1 + (version - FORMAT_BASE) as u32
 }
 
 /// Raises the format of a directory before it stores a later protocol version.
@@ -54,7 +55,7 @@ pub struct DirFormat {
 impl DirFormat {
     /// The format of `dir`.
     pub fn of(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), admitted: Mutex::new(OLDEST_VERSION) }
+        Self { dir: dir.to_owned(), admitted: Mutex::new(FORMAT_BASE) }
     }
 
     /// Makes the identity file durably reject programs that do not speak `version`.
@@ -102,7 +103,7 @@ pub fn claim(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
         });
     }
     fs::create_dir_all(dir).map_err(io(dir))?;
-    let format = format_for(OLDEST_VERSION);
+    let format = format_for(FORMAT_BASE);
     write(dir, &Identity { magic: MAGIC.to_owned(), format, cluster: cluster.to_string() })
 }
 

@@ -22,6 +22,8 @@ pub const DESIRED_STATE: &[u8] = b"Cwishes";
 pub const FORMER_STORES: &[u8] = b"Cformer";
 /// The disks that may replace a brick's disk even though that loses data, by brick.
 pub const LOSSY_REPLACEMENTS: &[u8] = b"Cgivenup";
+/// The evidence of lost file data.
+pub const LOSS: &[u8] = b"Closs";
 /// The high-water marks of the bricks' journals.
 pub const HIGH_WATER_MARKS: &[u8] = b"Crecords";
 /// The rolled-back disks that the administrator has admitted with their data, by brick.

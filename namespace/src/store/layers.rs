@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use wire::id::{Ino, SnapshotId};
 use wire::layer::{Layer, MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
+use wire::map::Epochs;
+use wire::ranges::Ranges;
+use wire::version::Since;
 
 use crate::error::Error;
 use crate::store::jobs::JobKey;
@@ -68,7 +71,7 @@ impl Stack {
 }
 
 /// A layer that no client writes. A job changes its chunks, but not what its users read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedLayer {
     /// The data number of its chunks.
     pub data: Ino,
@@ -84,6 +87,10 @@ pub struct SealedLayer {
     pub released: Ticket,
     /// The merge or the conversion in which it takes part.
     pub job: Option<JobKey>,
+    /// The bytes in which it or a lower layer is [known to have data](wire::meta::Attr::data).
+    pub known: Since<5, Ranges>,
+    /// When its chunks were last written.
+    pub written: Since<5, Epochs>,
 }
 
 impl SealedLayer {
@@ -94,7 +101,7 @@ impl SealedLayer {
 
     /// The layer as clients get it.
     pub fn listed(&self) -> Layer {
-        Layer { data: self.data, limit: self.limit(), placement: self.placement }
+        Layer { data: self.data, limit: self.limit(), placement: self.placement, written: self.written }
     }
 }
 
@@ -298,7 +305,7 @@ mod tests {
         let (released, job) = (Ticket(8), Some(JobKey { queue: Queue::Merges, number: 7 }));
         let placement = Placement::Replicated(layout);
         golden(
-            SealedLayer { data: Ino(5), placement, size: 4, allocated_bytes: 3, backing, released, job },
+            SealedLayer { data: Ino(5), placement, size: 4, allocated_bytes: 3, backing, released, job, known: Since::default(), written: Since::default() },
             "01050001090280804004030107ac0208010307",
         );
         golden(User::File(Ino(5)), "010005");

@@ -8,6 +8,7 @@
 //! | 4 | 0.1.0 | adds the bound on inode numbers and the last leader nonce |
 //! | 5 | 0.2.0 | adds compact tables and revoked credentials |
 //! | 6 | 0.3.0 | protocol version 4: adds the cluster version and pools |
+//! | 7 | 0.4.0 | protocol version 5 |
 //!
 //! Older formats are still read, and the next change of the map writes 5 or later (`old_maps_are_read`). Format 6 begins
 //! with the finalization.
@@ -129,7 +130,7 @@ pub fn decode_epoch(key: &[u8], bytes: &[u8]) -> Result<MapEpoch, Error> {
 
 /// Decodes one value, and rejects trailing bytes.
 fn decode_exact<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, String> {
-    wire::codec::decode_body(wire::version::OLDEST_VERSION, bytes).map_err(|error| error.to_string())
+    wire::codec::decode_body(wire::version::FORMAT_BASE, bytes).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | 1 | 0.1.0 | the first format |
 //! | 2 | 0.3.0 | protocol version 4 |
+//! | 3 | 0.4.0 | protocol version 5 |
 //!
 //! 1. The bytes of a format never change (`records_are_golden`). A record has the lowest format that holds it, so each
 //!    later protocol version has a format ([`wire::codec`]).
@@ -19,13 +20,15 @@ use wire::handshake::Role;
 use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
 use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
+use wire::map::Epochs;
+use wire::ranges::Ranges;
 use wire::status::FsError;
-use wire::version::{OLDEST_VERSION, Since};
+use wire::version::{FORMAT_BASE, Since};
 
 use crate::error::Error;
 use crate::store::Read;
 
-/// The format of a record of [`OLDEST_VERSION`].
+/// The format of a record of [`FORMAT_BASE`].
 pub const FORMAT: u8 = 1;
 
 /// The [`Inode::target`] of a file with inline data.
@@ -83,6 +86,10 @@ pub struct Inode {
     pub layered: Since<4, bool>,
     /// Whether the directory has a [`Volume`](crate::store::volumes::Volume) record.
     pub is_volume: Since<4, bool>,
+    /// See [`Attr::data`].
+    pub data: Since<5, Ranges>,
+    /// When the chunks of the file's top were last written.
+    pub epochs: Since<5, Epochs>,
 }
 
 impl Inode {
@@ -107,6 +114,8 @@ impl Inode {
             kept: self.is_inline(),
             layered: self.layered,
             is_volume: self.is_volume,
+            data: self.data.clone(),
+            written: self.epochs,
         }
     }
 
@@ -351,7 +360,7 @@ pub(super) fn encode_from<T: Serialize>(first: u8, record: &T) -> Result<Vec<u8>
     let head = |version: u16| {
         // This fits an inode, the most frequent record.
         let mut bytes = Vec::with_capacity(128);
-        bytes.push(first + (version - OLDEST_VERSION) as u8);
+        bytes.push(first + (version - FORMAT_BASE) as u8);
         bytes
     };
     match codec::encode_body(record, head) {
@@ -364,7 +373,7 @@ pub(super) fn encode_from<T: Serialize>(first: u8, record: &T) -> Result<Vec<u8>
 pub(super) fn decode_from<T: DeserializeOwned>(first: u8, bytes: &[u8]) -> Result<T, String> {
     let (format, body) = bytes.split_first().ok_or("empty")?;
     let unknown = || format!("record format {format} is unknown");
-    let version = OLDEST_VERSION + u16::from(format.checked_sub(first).ok_or_else(unknown)?);
+    let version = FORMAT_BASE + u16::from(format.checked_sub(first).ok_or_else(unknown)?);
     codec::decode_body(version, body).map_err(|error| match error {
         CodecError::Newer(_) => unknown(),
         error => error.to_string(),
@@ -442,6 +451,8 @@ pub(crate) mod tests {
                 reserved: Default::default(),
                 layered: false.into(),
                 is_volume: false.into(),
+                data: Default::default(),
+                epochs: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BrickInfo, Chain, ClusterMap, Pools};
+use super::{BrickInfo, Chain, ClusterMap, MissedWrites, Pools};
 use crate::ended::EndedSessions;
 use crate::id::{BrickId, ChainId, MapEpoch, NodeId, PoolId, TableVersion};
 use crate::version::Since;
@@ -28,6 +28,7 @@ pub struct MapChange {
     revoked: Vec<NodeId>,
     removed_chains: Since<4, Vec<ChainId>>,
     pools: Since<4, Option<Box<Pools>>>,
+    missed: Since<5, Option<Box<MissedWrites>>>,
 }
 
 impl MapChange {
@@ -55,6 +56,7 @@ impl MapChange {
             revoked: new.revoked.difference(&old.revoked).copied().collect(),
             removed_chains: Since(removed_chains.copied().collect()),
             pools: Since((new.pools != old.pools).then(|| Box::new(new.pools.0.clone()))),
+            missed: Since((new.missed != old.missed).then(|| Box::new(new.missed.0.clone()))),
         };
         // This comparison fails for any difference that a change cannot express.
         (old.with_changes(std::slice::from_ref(&change))? == *new).then_some(change)
@@ -71,7 +73,8 @@ impl MapChange {
             self.tables.iter().chain(&self.compact_tables).map(|(_, table)| table.len()).sum();
         let blocked = self.blocked.as_ref().map_or(0, EndedSessions::ranges);
         let pools = self.removed_chains.len() + self.pools.as_deref().map_or(0, Pools::entries);
-        1 + self.bricks.len() + self.chains.len() + self.revoked.len() + tables + blocked + pools
+        let missed = self.missed.as_deref().map_or(0, |missed| missed.replicas.len() + missed.gaps.len());
+        1 + self.bricks.len() + self.chains.len() + self.revoked.len() + tables + blocked + pools + missed
     }
 
     fn apply(&self, map: &mut ClusterMap) -> Option<()> {
@@ -99,6 +102,9 @@ impl MapChange {
         }
         if let Some(pools) = self.pools.as_deref() {
             map.pools.0.clone_from(pools);
+        }
+        if let Some(missed) = self.missed.as_deref() {
+            map.missed.0.clone_from(missed);
         }
         Some(())
     }

@@ -5,7 +5,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Ino;
+use crate::layer::Layer;
 use crate::layout::FileLayout;
+use crate::map::Epochs;
+use crate::ranges::Ranges;
 use crate::version::Since;
 
 /// A point in time: seconds since 1970, negative before it, and nanoseconds after that second.
@@ -150,6 +153,21 @@ pub struct Attr {
     pub layered: Since<4, bool>,
     /// Whether the directory is the root of a [volume](crate::meta::volume).
     pub is_volume: Since<4, bool>,
+    /// Bytes that the bricks have committed, in any layer. If one of them is absent, it is lost. Any other absent byte
+    /// is a hole. The set has at most [`MAX_DATA_RANGES`], and lacks what older releases have written.
+    pub data: Since<5, Ranges>,
+    /// The [`Layer::written`] of a file that is not layered.
+    pub written: Since<5, Epochs>,
+}
+
+/// The most ranges in [`Attr::data`]. A file with more forgets the shortest ones.
+pub const MAX_DATA_RANGES: usize = 16;
+
+impl Attr {
+    /// The only layer of a file that is not layered.
+    pub fn plain_layer(&self) -> Layer {
+        Layer { written: self.written, ..Layer::base(self.ino, self.layout) }
+    }
 }
 
 #[cfg(test)]

@@ -4,13 +4,16 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::coded::CodedLayout;
-use crate::id::Ino;
+use crate::id::{Ino, SnapshotId};
+use crate::layer::{Layer, Placement};
 use crate::layout::FileLayout;
+use crate::map::Epochs;
 use crate::meta::FileKind;
-use crate::version::Since;
+use crate::ranges::Ranges;
+use crate::version::{Added, Since};
 
 /// The fields of an inode that a check compares with the chunks on the bricks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InodeSummary {
     /// The inode.
     pub ino: Ino,
@@ -30,6 +33,55 @@ pub struct InodeSummary {
     pub truncating: bool,
     /// Set for a coded layer, whose chunks are fragments. `layout` then means nothing.
     pub coded: Since<4, Option<CodedLayout>>,
+    /// The bytes of [`Attr::data`](super::Attr::data) that no lower layer is known to have.
+    pub data: Since<5, Ranges>,
+    /// See [`Layer::written`].
+    pub written: Since<5, Epochs>,
+}
+
+impl InodeSummary {
+    /// The layer that has the chunks, without those below it.
+    pub fn layer(&self) -> Layer {
+        let placement = self.coded.map_or(Placement::Replicated(self.layout), Placement::Coded);
+        Layer { data: self.ino, limit: 0, placement, written: self.written }
+    }
+}
+
+/// Asks which files read some layers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadersQuery {
+    /// The data numbers of the layers.
+    pub data: Vec<Ino>,
+    /// [`Readers::after`] of the previous reply.
+    pub after: Option<(Ino, SnapshotId)>,
+}
+
+/// The files that read the first layers of a [`ReadersQuery`]. A file appears once for each of them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Readers {
+    /// The files.
+    pub files: Vec<FileVersion>,
+    /// The number of layers that have no further files.
+    pub finished: u32,
+    /// The last file that is listed for the layer after those, if there is one.
+    pub after: Option<(Ino, SnapshotId)>,
+}
+
+/// A file that has a name, as it is now or as a snapshot shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    /// The file.
+    pub ino: Ino,
+    /// The snapshot, or 0 for the live file.
+    pub snapshot: SnapshotId,
+    /// Its path from the root of the filesystem, if that is known. For a snapshot it leads through `.snapshots`.
+    pub path: Option<Bytes>,
+    /// Its size, in bytes.
+    pub size: u64,
+    /// See [`Attr::data`](super::Attr::data).
+    pub data: Ranges,
+    /// Its layers, from the top.
+    pub layers: Vec<Layer>,
 }
 
 /// The requests of a check.
@@ -57,6 +109,8 @@ pub enum CheckRequest {
     /// Continues to wait for a request that was answered with [`CheckReply::Running`]. Only the server that gave the
     /// number knows it.
     Await(u64),
+    /// Lists the files that read some layers, with those in snapshots. -> `Readers`
+    Readers(Added<5, ReadersQuery>),
 }
 
 /// The replies to [`CheckRequest`].
@@ -107,6 +161,8 @@ pub enum CheckReply {
     /// The operation outlasts one request. The server abandons it unless the caller sends [`CheckRequest::Await`] with
     /// this number.
     Running(u64),
+    /// A page of the files that read some layers.
+    Readers(Added<5, Readers>),
 }
 
 /// The most repairs in one reply.

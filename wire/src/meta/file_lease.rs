@@ -19,10 +19,13 @@ use crate::layer::Layer;
 use crate::layout::FileLayout;
 use crate::meta::volume::SnapshotRef;
 use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
+use crate::ranges::Ranges;
 use crate::version::{Added, Since};
 
 /// Most files in one [`LeaseRequest::Opens`], [`LeaseRequest::Release`] or [`LeaseRequest::Glimpsed`].
 pub const MAX_LEASE_BATCH: usize = 1024;
+/// Most ranges in [`Flush::data`].
+pub const MAX_FLUSHED_RANGES: usize = 64;
 
 /// The kind of a write lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -39,7 +42,7 @@ pub enum WriteMode {
 pub struct FileVersions {
     /// Rises with each grant of a write lease. It also identifies that grant.
     pub data: DataVersion,
-    /// Rises with each change of the size by `truncate`.
+    /// Rises with each change of the size by `truncate`, and with each [`Storage::Forget`].
     pub truncations: u64,
 }
 
@@ -202,6 +205,8 @@ pub enum Storage {
     Layout(FileLayout),
     /// Reserves or releases a range. A quota may reject the reservation, and with it the whole flush.
     Reserve(Added<4, ReservationChange>),
+    /// Removes the bytes from one offset to another from [`Attr::data`], because they are about to become a hole.
+    Forget(Added<5, (u64, u64)>),
 }
 
 /// An attribute flush. The namespace applies its parts in the order of the fields, all or none.
@@ -215,6 +220,8 @@ pub struct Flush {
     pub storage: Option<Storage>,
     /// Writes since the last flush. The bricks have committed them, unless the client is of release 0.2.0.
     pub written: Option<Written>,
+    /// Bytes to add to [`Attr::data`], in at most [`MAX_FLUSHED_RANGES`].
+    pub data: Since<5, Ranges>,
     /// Attribute changes after those writes. A new size needs the exclusive lease.
     pub then: Option<DeferredSetAttr>,
     /// The client releases the lease. The bricks have committed all its writes.

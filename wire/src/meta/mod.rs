@@ -30,12 +30,14 @@ use crate::handshake::Service;
 use crate::id::{CallSeq, SessionId};
 use crate::net::Protocol;
 
-pub use attr::{Attr, FileKind, SetTime, Timestamp};
-pub use check::{CheckReply, CheckRequest, InodeSummary, MAX_REPAIRS, Repair};
+pub use attr::{Attr, FileKind, MAX_DATA_RANGES, SetTime, Timestamp};
+pub use check::{
+    CheckReply, CheckRequest, FileVersion, InodeSummary, MAX_REPAIRS, Readers, ReadersQuery, Repair,
+};
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
-    Cold, DesiredState, Downtime, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP,
+    Cold, DesiredState, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_CLOCK_STEP,
     MAX_MAP_BYTES, MAX_PATHS, NewBrick, PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus,
     Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback, SeenMap,
     ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus, SettingsChange,
@@ -48,7 +50,7 @@ pub use delegation::{
 };
 pub use file_lease::{
     CloneFile, Denial, FileLease, FileState, FileVersions, Flush, LeaseRecalls, LeaseRequest,
-    MAX_LEASE_BATCH, RecalledFor, Storage, WriteMode, Written,
+    MAX_FLUSHED_RANGES, MAX_LEASE_BATCH, RecalledFor, Storage, WriteMode, Written,
 };
 pub use flags::{FLAGS_XATTR, FileFlags};
 pub use fs::{

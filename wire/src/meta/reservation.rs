@@ -13,14 +13,15 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::chunk::{BLOCK_BYTES, MAX_FILE_BYTES};
+use crate::ranges::Ranges;
 
 /// The most separate ranges of one file.
 pub const MAX_RESERVED_RANGES: usize = 64;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// The reserved ranges of one file, each as its start and its end.
+/// The reserved ranges of one file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Reservation(Vec<(u64, u64)>);
+pub struct Reservation(Ranges);
 
 /// A change of a [`Reservation`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ pub struct ReservationChange {
 impl Reservation {
     /// The number of reserved bytes.
     pub fn bytes(&self) -> u64 {
-        self.bytes_in(0..u64::MAX)
+        self.0.bytes()
     }
 
     /// The number of reserved bytes in a range.
@@ -46,55 +47,32 @@ impl Reservation {
 
     /// The parts of a range that are reserved, in order.
     pub fn parts_of(&self, range: Range<u64>) -> impl Iterator<Item = Range<u64>> + '_ {
-        let within = move |&(start, end): &(u64, u64)| start.max(range.start)..end.min(range.end);
-        self.0.iter().map(within).filter(|part| !part.is_empty())
+        self.0.parts_of(range)
     }
 
     /// The parts of a range that are not reserved, in order.
     pub fn gaps_in(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        let (mut gaps, mut at) = (Vec::new(), range.start);
-        for part in self.parts_of(range.clone()).chain(std::iter::once(range.end..range.end)) {
-            gaps.extend((at < part.start).then_some(at..part.start));
-            at = part.end;
-        }
-        gaps
+        self.0.gaps_in(range)
     }
 
     /// Reserves every block that a range touches.
     pub fn reserve(&mut self, range: Range<u64>) {
         let range = range.start..range.end.min(MAX_FILE_BYTES);
-        if range.is_empty() {
-            return;
+        if !range.is_empty() {
+            self.0.insert(range.start / BLOCK * BLOCK..range.end.next_multiple_of(BLOCK));
+            self.limit_ranges();
         }
-        let (mut start, mut end) = (range.start / BLOCK * BLOCK, range.end.next_multiple_of(BLOCK));
-        self.0.retain(|other| {
-            let is_apart = other.1 < start || end < other.0;
-            if !is_apart {
-                (start, end) = (start.min(other.0), end.max(other.1));
-            }
-            is_apart
-        });
-        self.0.insert(self.0.partition_point(|other| other.0 < start), (start, end));
-        self.close_smallest_gap();
     }
 
     /// Releases the blocks that lie wholly in a range.
     pub fn release(&mut self, range: Range<u64>) {
-        let (start, end) =
-            (range.start.min(MAX_FILE_BYTES).next_multiple_of(BLOCK), range.end / BLOCK * BLOCK);
-        if start < end {
-            let kept = self.parts_of(0..start).chain(self.parts_of(end..u64::MAX));
-            self.0 = kept.map(|part| (part.start, part.end)).collect();
-            self.close_smallest_gap();
-        }
+        self.0.remove(range.start.min(MAX_FILE_BYTES).next_multiple_of(BLOCK)..range.end / BLOCK * BLOCK);
+        self.limit_ranges();
     }
 
-    fn close_smallest_gap(&mut self) {
-        if self.0.len() > MAX_RESERVED_RANGES
-            && let Some(at) =
-                (1..self.0.len()).min_by_key(|&at| self.0[at].0.saturating_sub(self.0[at - 1].1))
-        {
-            self.0[at - 1].1 = self.0.remove(at).1;
+    fn limit_ranges(&mut self) {
+        if self.0.len() > MAX_RESERVED_RANGES {
+            self.0.close_shortest_gap();
         }
     }
 }
@@ -129,7 +107,6 @@ mod tests {
                 reservation.bytes(),
                 blocks.iter().filter(|is_reserved| **is_reserved).count() as u64 * BLOCK
             );
-            assert!(reservation.0.windows(2).all(|pair| pair[0].1 < pair[1].0), "{reservation:?}");
         }
     }
 
@@ -140,7 +117,7 @@ mod tests {
             reservation.reserve(nth * 10 * BLOCK..nth * 10 * BLOCK + 1);
         }
         reservation.reserve(2 * BLOCK..3 * BLOCK);
-        assert_eq!((reservation.0.len(), reservation.0[0]), (MAX_RESERVED_RANGES, (0, 3 * BLOCK)));
+        assert_eq!((reservation.0.len(), reservation.0.iter().next()), (MAX_RESERVED_RANGES, Some(0..3 * BLOCK)));
         reservation.reserve(u64::MAX - 1..u64::MAX);
         reservation.release(0..u64::MAX);
         assert_eq!(reservation, Reservation::default());

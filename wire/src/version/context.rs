@@ -3,11 +3,11 @@
 
 use std::cell::Cell;
 
-use super::OLDEST_VERSION;
+use super::FORMAT_BASE;
 
 thread_local! {
     /// The version of the value that this thread is encoding or decoding.
-    static VERSION: Cell<u16> = const { Cell::new(OLDEST_VERSION) };
+    static VERSION: Cell<u16> = const { Cell::new(FORMAT_BASE) };
     /// The version that the last failed field asked for.
     static REQUIRED: Cell<u16> = const { Cell::new(0) };
 }

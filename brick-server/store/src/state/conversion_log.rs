@@ -17,7 +17,7 @@ use std::time::Duration;
 use wire::codec;
 use wire::job::Segment;
 use wire::publish::publish;
-use wire::version::OLDEST_VERSION;
+use wire::version::FORMAT_BASE;
 
 const DIR: &str = "conversions";
 /// How long a segment stays.
@@ -76,7 +76,7 @@ pub fn ids(dir: &Path) -> io::Result<Vec<u64>> {
 /// Decodes a segment. Its first byte is 1 for the oldest protocol version, and one more for each later one.
 pub fn decode(segment: &[u8]) -> Option<Segment> {
     let (format, body) = segment.split_first()?;
-    codec::decode_body(OLDEST_VERSION + u16::from(format.checked_sub(1)?), body).ok()
+    codec::decode_body(FORMAT_BASE + u16::from(format.checked_sub(1)?), body).ok()
 }
 
 fn expire(dir: &Path) -> io::Result<()> {

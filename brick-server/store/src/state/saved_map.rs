@@ -13,6 +13,7 @@
 //! | 3 | 0.1.0 | adds zero padding, so that the map can grow on a full disk |
 //! | 4 | 0.2.0 | adds compact tables and revoked credentials |
 //! | 5 | 0.3.0 | protocol version 4: adds the cluster version and pools |
+//! | 6 | 0.4.0 | protocol version 5 |
 //!
 //! 1. A new map goes to a second file, and the two are exchanged once it is durable. A crash leaves one of them
 //!    (`newest_map_survives_a_crash`).
@@ -31,23 +32,23 @@ use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use rustix::io::Errno;
 use wire::codec;
 use wire::map::ClusterMap;
-use wire::version::{OLDEST_VERSION, PROTOCOL_VERSION};
+use wire::version::{FORMAT_BASE, PROTOCOL_VERSION};
 
 /// The file in a brick's directory.
 pub const MAP_FILE: &str = "map";
 /// The second file. It holds the previous map, and receives the next one.
 const NEW_FILE: &str = "map.new";
 const MAGIC: &[u8; 8] = b"BYSEENMP";
-/// The version of a map of [`OLDEST_VERSION`]. Each later protocol version has the next one.
+/// The version of a map of [`FORMAT_BASE`]. Each later protocol version has the next one.
 const FIRST_VERSION: u32 = 4;
-const NEWEST_VERSION: u32 = FIRST_VERSION + (PROTOCOL_VERSION - OLDEST_VERSION) as u32;
+const NEWEST_VERSION: u32 = FIRST_VERSION + (PROTOCOL_VERSION - FORMAT_BASE) as u32;
 const HEAD_BYTES: usize = 16;
 /// A file has space for a map that is a quarter longer, rounded up to this many bytes.
 const SIZE_STEP: usize = 16 << 10;
 
 /// The content of a file with this map of this protocol version, padded to at least `len` bytes.
 fn encode(map: &[u8], protocol: u16, len: usize) -> Vec<u8> {
-    let version = FIRST_VERSION + u32::from(protocol - OLDEST_VERSION);
+    let version = FIRST_VERSION + u32::from(protocol - FORMAT_BASE);
     let mut body = map.to_vec();
     body.resize(map.len().max(len.saturating_sub(HEAD_BYTES)), 0);
     [&MAGIC[..], &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
@@ -64,10 +65,10 @@ fn decode(bytes: &[u8]) -> Result<Option<ClusterMap>, u32> {
     }
     // The fields that later versions have appended are empty or 0, which is one zero byte each.
     let (protocol, lacks): (u16, &[u8]) = match number(bytes, MAGIC.len()) {
-        Some(1) => (OLDEST_VERSION, &[0; 4]),
-        Some(2 | 3) => (OLDEST_VERSION, &[0; 2]),
+        Some(1) => (FORMAT_BASE, &[0; 4]),
+        Some(2 | 3) => (FORMAT_BASE, &[0; 2]),
         Some(version @ FIRST_VERSION..=NEWEST_VERSION) => {
-            (OLDEST_VERSION + (version - FIRST_VERSION) as u16, &[])
+            (FORMAT_BASE + (version - FIRST_VERSION) as u16, &[])
         }
         Some(later) if later > NEWEST_VERSION => return Err(later),
         _ => return Ok(None),

@@ -75,6 +75,8 @@ pub(crate) fn blank_attr(ino: Ino) -> Attr {
         kept: false,
         layered: false.into(),
         is_volume: false.into(),
+        data: Default::default(),
+        written: Default::default(),
     }
 }
 

@@ -65,6 +65,8 @@ fn attr_of(dir: &Attr) -> Attr {
         kept: false,
         layered: false.into(),
         is_volume: false.into(),
+        data: Default::default(),
+        written: Default::default(),
         ..*dir
     }
 }

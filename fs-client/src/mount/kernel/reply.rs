@@ -401,6 +401,8 @@ pub(super) mod tests {
             kept: false,
             layered: false.into(),
             is_volume: false.into(),
+            data: Default::default(),
+            written: Default::default(),
         }
     }
 

@@ -75,6 +75,10 @@ fn role_allows(role: Role, request: &MetaRequest) -> bool {
             | C::Backup(_)
             | C::Journal(_),
         ) => role == Role::Admin,
+        MetaRequest::Cluster(C::ReportLoss(report)) => match report.0 {
+            wire::meta::LossReport::Read(_) => client || worker,
+            wire::meta::LossReport::Checked { .. } => role == Role::Admin,
+        },
         MetaRequest::Cluster(C::Credentials(CredentialRequest::Renew(_))) => true,
         MetaRequest::Cluster(C::Credentials(_)) => role == Role::Admin,
         MetaRequest::Cluster(C::AddServer { .. }) => matches!(role, Role::Namespace | Role::Admin),
@@ -180,7 +184,7 @@ impl Auth {
             ClusterRequest::Renew { open: Some(open), .. } => {
                 self.guard(peer, session, |guard| guard.admit_opens(open))
             }
-            ClusterRequest::Pools(_) => Err(Status::Denied),
+            ClusterRequest::Pools(_) | ClusterRequest::ReportLoss(_) => Err(Status::Denied),
             ClusterRequest::LockWaiters if peer.restrictions.dir.is_some() => Err(Status::Denied),
             _ => Ok(()),
         }

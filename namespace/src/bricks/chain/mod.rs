@@ -139,6 +139,18 @@ fn successor(chain: &Chain, brick: BrickId) -> BrickId {
     first(ReplicaState::Waiting).or_else(|| first(ReplicaState::Offline)).unwrap_or(brick)
 }
 
+/// The administrator has given up the complete copy of a chain that does not serve. An outdated replica takes its place.
+pub fn continue_from(chain: &mut Chain, successor: BrickId) {
+    change(chain, |replica| {
+        replica.state = match (replica.brick == successor, replica.state) {
+            (true, ReplicaState::Offline) => ReplicaState::LastServing,
+            (true, _) => ReplicaState::Serving,
+            (false, ReplicaState::Serving | ReplicaState::LastServing) => ReplicaState::Offline,
+            (false, other) => other,
+        };
+    });
+}
+
 /// The head reports that the brick has finished its resync.
 ///
 /// # Errors
@@ -226,11 +238,12 @@ fn begin_leaving(chain: &mut Chain, brick: BrickId) -> bool {
     })
 }
 
-/// Removes a replica without a replacement, if it does not serve and another one does. Returns whether the chain
+/// Removes a replica without a replacement, if it does not serve and another one is complete. Returns whether the chain
 /// changed.
 pub fn expel(chain: &mut Chain, brick: BrickId) -> bool {
     let serves = matches!(chain.state_of(brick), Some(ReplicaState::Serving));
-    !serves && chain.head().is_some() && remove(chain, brick)
+    let has_other = chain.with_all().any(|other| other != brick);
+    !serves && has_other && remove(chain, brick)
 }
 
 fn remove(chain: &mut Chain, brick: BrickId) -> bool {

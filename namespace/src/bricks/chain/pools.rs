@@ -1,15 +1,15 @@
 //! The rules of pools: which bricks can hold one, and what the loss of a disk means for it. The functions are pure.
 //!
 //! 1. A pool that its bricks cannot hold is rejected with the numbers (`pool_needs_its_bricks_and_hosts`).
-//! 2. From cluster version 4 on, a chain never continues from an empty disk, which would read as zeros. It becomes
+//! 2. From cluster version 5 on, a chain never continues from an empty disk, which would read as zeros. It becomes
 //!    [lost](Chain::is_lost) (`lost_scratch_chain_never_serves_again`, `lone_pool_loses_its_chains_too`).
 
 use std::collections::BTreeMap;
 
-use wire::id::{BrickId, ChainId, PoolId};
-use wire::map::{BrickInfo, Chain, ClusterMap, MAX_COPIES, Pool, Redundancy};
+use wire::id::{BrickId, ChainId, MapEpoch, PoolId};
+use wire::map::{BrickInfo, Chain, ClusterMap, MAX_COPIES, Pool, Redundancy, ReplicaState};
 use wire::meta::{MAX_CLASS_NAME_BYTES, PoolRejection};
-use wire::version::POOLS;
+use wire::version::{LOSS_DETECTION, POOLS};
 
 use super::{groups, has_only_complete_copy};
 
@@ -103,12 +103,26 @@ pub fn check_fit(
 /// an outdated replica, if it has one.
 pub fn lost_with(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
     let is_lost = |chain: &&Chain| {
-        has_only_complete_copy(chain, brick) && (chain.members.len() == 1 || map.replicas_of(chain.id) == 1)
+        let has_no_successor = match map.version() {
+            ..LOSS_DETECTION => chain.members.len() == 1,
+            _ => successor(map, chain).is_none(),
+        };
+        has_only_complete_copy(chain, brick) && (has_no_successor || map.replicas_of(chain.id) == 1)
     };
     map.chains_of(brick)
         .filter(|chain| map.version() >= POOLS && is_lost(chain))
         .map(|chain| chain.id)
         .collect()
+}
+
+/// The outdated replica from which a chain can continue, with the first epoch whose writes it lacks. A running replica
+/// is preferred, and then the one that has missed the least.
+pub fn successor(map: &ClusterMap, chain: &Chain) -> Option<(BrickId, MapEpoch)> {
+    let outdated = chain.members.iter().filter_map(|replica| {
+        let since = map.missed.replicas.get(&(chain.id, replica.brick))?;
+        Some((replica.state != ReplicaState::Offline, *since, replica.brick))
+    });
+    outdated.max().map(|(_, since, brick)| (brick, since))
 }
 
 /// Whether the loss of a brick's disk loses data of this chain.

@@ -135,11 +135,15 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
         if alive {
             return Ok(Some(BrickRejection::Alive));
         }
-        // A dead brick is never a head, so a chain with a head has another complete copy.
         let mut expendable = pools::lost_with(&txn.map, brick);
         expendable.retain(|id| chain::groups::is_expendable(&txn.map, *id));
-        let unserved = txn.map.chains_of(brick).filter(|c| c.head().is_none()).map(|c| c.id);
-        let only: Vec<ChainId> = unserved.filter(|id| !expendable.contains(id)).collect();
+        // Below that version, a replica leaves only a chain that serves.
+        let needs_head = txn.map.version() < wire::version::LOSS_DETECTION;
+        let is_needed = |chain: &&wire::map::Chain| {
+            chain::has_only_complete_copy(chain, brick) || (needs_head && chain.head().is_none())
+        };
+        let needed = txn.map.chains_of(brick).filter(is_needed).map(|chain| chain.id);
+        let only: Vec<ChainId> = needed.filter(|id| !expendable.contains(id)).collect();
         if !only.is_empty() {
             return Ok(Some(BrickRejection::OnlyCopy(only)));
         }

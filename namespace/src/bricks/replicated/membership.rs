@@ -3,14 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use wire::id::{BootId, BrickId, ChainEpoch, ChainId, PoolId, StoreId};
 use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{BrickRegistration, BrickRejection};
 use wire::status::Status;
+use wire::version::Since;
 
 use crate::bricks::chain::tables::{self, Choice, Forms};
 use crate::bricks::chain::{self, NotSynced, Replaced, growth, pools};
-use crate::bricks::replicated::{desired_state, high_water, truncations};
+use crate::bricks::replicated::{desired_state, high_water, losses, truncations};
 use crate::command::bricks::{Incarnation, PartitionVerdict};
 use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult, load};
@@ -115,7 +117,7 @@ pub fn register(
         txn.put(keys::FORMER_STORES.to_vec(), &former)?;
         set_accepted_loss(txn, id, None)?;
         truncations::forget_brick(txn, id)?;
-        lose_disk(txn, id);
+        lose_disk(txn, id)?;
     } else if !before.alive {
         admit(txn, id)?;
     } else if before.boot != brick.boot && before.boot != BootId(0) {
@@ -127,9 +129,8 @@ pub fn register(
 }
 
 /// Applies the replacement of a brick's disk to its chains.
-fn lose_disk(txn: &mut Txn<'_>, brick: BrickId) {
-    let chains = pools::lost_with(&txn.map, brick);
-    lose_chains(txn, brick, &chains);
+fn lose_disk(txn: &mut Txn<'_>, brick: BrickId) -> TxnResult<()> {
+    losses::give_up(txn, brick, &[])?;
     let mut lost = Vec::new();
     for chain in txn.change_map().chains.values_mut() {
         if chain::replaced(chain, brick) == Replaced::Lost {
@@ -137,6 +138,7 @@ fn lose_disk(txn: &mut Txn<'_>, brick: BrickId) {
         }
     }
     txn.effects.lost_chains.extend(lost);
+    Ok(())
 }
 
 /// Declares chains lost with a brick. New files avoid them from this command on.
@@ -167,16 +169,26 @@ pub fn check_replacement(state: &dyn Read, map: &ClusterMap, brick: &BrickRegist
         return Err(Status::OtherDisk.into());
     }
     let accepted: AcceptedLosses = load(state, keys::LOSSY_REPLACEMENTS)?.unwrap_or_default();
-    let may_lose = accepted.get(&brick.brick) == Some(&brick.store);
-    if may_lose || sole_copies(map, brick.brick).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
+    let accepted = accepted.get(&brick.brick).filter(|accepted| accepted.store == brick.store);
+    if sole_copies(map, brick.brick, accepted).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
 }
 
-/// For each brick, the new disk for which the administrator has accepted a loss of data.
-type AcceptedLosses = BTreeMap<BrickId, StoreId>;
+/// The loss of data that the administrator has accepted for a new disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AcceptedLoss {
+    /// The new disk.
+    pub store: StoreId,
+    /// The pools that may lose data. An empty list stands for all pools.
+    pub pools: Since<5, Vec<PoolId>>,
+}
 
-/// The chains whose data only this brick has.
-fn sole_copies(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
-    map.chains.values().filter(|chain| pools::loses_data(map, chain, brick)).map(|chain| chain.id).collect()
+type AcceptedLosses = BTreeMap<BrickId, AcceptedLoss>;
+
+/// The chains whose data only this brick has, and whose loss is not accepted.
+fn sole_copies(map: &ClusterMap, brick: BrickId, accepted: Option<&AcceptedLoss>) -> Vec<ChainId> {
+    let is_accepted = |pool| accepted.is_some_and(|loss| loss.pools.is_empty() || loss.pools.contains(&pool));
+    let sole = map.chains.values().filter(|chain| pools::loses_data(map, chain, brick));
+    sole.map(|chain| chain.id).filter(|chain| !is_accepted(chain.pool())).collect()
 }
 
 /// Announces a new disk for a brick. Only the permission to lose data is stored, because the registration checks again
@@ -184,26 +196,25 @@ fn sole_copies(map: &ClusterMap, brick: BrickId) -> Vec<ChainId> {
 pub fn replace(
     txn: &mut Txn<'_>,
     brick: BrickId,
-    store: StoreId,
-    lose_data: bool,
+    accepted: Option<AcceptedLoss>,
 ) -> TxnResult<Option<BrickRejection>> {
     if !txn.map.bricks.contains_key(&brick) {
         return Ok(Some(BrickRejection::Unknown));
     }
-    let only = sole_copies(&txn.map, brick);
-    if !lose_data && !only.is_empty() {
+    let only = sole_copies(&txn.map, brick, accepted.as_ref());
+    if !only.is_empty() {
         return Ok(Some(BrickRejection::OnlyCopy(only)));
     }
-    set_accepted_loss(txn, brick, lose_data.then_some(store))?;
+    set_accepted_loss(txn, brick, accepted)?;
     Ok(None)
 }
 
 /// Stores the new disk for which the brick may lose data, or with `None` deletes that permission.
-pub fn set_accepted_loss(txn: &mut Txn<'_>, brick: BrickId, store: Option<StoreId>) -> TxnResult<()> {
+pub fn set_accepted_loss(txn: &mut Txn<'_>, brick: BrickId, loss: Option<AcceptedLoss>) -> TxnResult<()> {
     let before: AcceptedLosses = txn.load(keys::LOSSY_REPLACEMENTS)?.unwrap_or_default();
     let mut after = before.clone();
-    match store {
-        Some(store) => after.insert(brick, store),
+    match loss {
+        Some(loss) => after.insert(brick, loss),
         None => after.remove(&brick),
     };
     if after == before { Ok(()) } else { txn.put(keys::LOSSY_REPLACEMENTS.to_vec(), &after) }

@@ -3,6 +3,7 @@
 pub mod desired_state;
 pub mod groups;
 pub mod high_water;
+pub mod losses;
 pub mod map_history;
 pub mod membership;
 pub mod pools;

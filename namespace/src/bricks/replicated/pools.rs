@@ -149,15 +149,11 @@ pub fn set_disk_class(txn: &mut Txn<'_>, bricks: &[BrickId], class: Option<&str>
     Ok(membership::grow(txn)?)
 }
 
-/// Declares the chains lost whose only replica is on a dead brick.
-pub fn lose_data(txn: &mut Txn<'_>, brick: BrickId) -> Result<(), Failure> {
+/// Gives up the data that only a dead brick has, in these pools. An empty list stands for all pools.
+pub fn lose_data(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> Result<(), Failure> {
     match txn.map.bricks.get(&brick) {
         None => Err(PoolRejection::UnknownBrick(brick).into()),
         Some(info) if info.alive => Err(PoolRejection::Alive(brick).into()),
-        Some(_) => {
-            let chains = pools::lost_with(&txn.map, brick);
-            membership::lose_chains(txn, brick, &chains);
-            Ok(())
-        }
+        Some(_) => Ok(super::losses::give_up(txn, brick, only)?),
     }
 }

@@ -15,6 +15,19 @@ impl Bricks {
         Ok(self.ctx.map_reply())
     }
 
+    /// Records evidence of lost data. A client's report changes nothing while a loss is known.
+    pub(crate) async fn report_loss(&self, report: wire::meta::LossReport) -> Result<ClusterReply, Status> {
+        if let wire::meta::LossReport::Read(file) = report {
+            let known = crate::bricks::replicated::losses::read(&*self.ctx.db);
+            if known.map_err(|error| self.ctx.store_failed(&error))?.is_any() {
+                return Ok(ClusterReply::Done);
+            }
+            tracing::error!(%file, "a client has found that data of a file is lost; run `brickyard check`");
+        }
+        self.ctx.propose(Op::ReportLoss(wire::version::Added(report))).await?;
+        Ok(ClusterReply::Done)
+    }
+
     /// Removes a brick. A live brick that still has chunks of its former chains is rejected, because it may have the
     /// last good copy of a block.
     pub(crate) async fn remove_brick(&self, brick: BrickId, force: bool) -> Result<ClusterReply, Status> {

@@ -41,6 +41,7 @@ impl Bricks {
             snapshots: Default::default(),
             jobs: Default::default(),
             pools: pools.into(),
+            loss: crate::bricks::replicated::losses::read(&*self.ctx.db)?.into(),
             map: map.as_ref().clone(),
             bricks: reports,
             desired,

@@ -119,6 +119,8 @@ fn replace_data(txn: &mut Txn<'_>, ino: Ino, source: &Inode, backing: Backing) -
     let whole = backing.limit.next_multiple_of(BLOCK_BYTES.into());
     inode.allocated_bytes = if is_coded { whole } else { source.allocated_bytes.min(whole) };
     inode.layout = source.layout;
+    inode.data = source.data.within(0..backing.limit).into();
+    inode.epochs = Default::default();
     inode.written = true;
     touch_mtime(&mut inode, txn.at);
     layers::set_stack(txn, ino, &mut inode, Stack { top: None, backing: Some(backing) })?;

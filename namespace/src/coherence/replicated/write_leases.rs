@@ -9,12 +9,14 @@
 //!    reported (`lost_writer_changes_the_ctime`).
 
 use wire::id::{DataVersion, Ino, MapEpoch, SessionId};
+use wire::layer::Layer;
 use wire::meta::{
-    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, LegacyFlush, MAX_LEASE_BATCH, Storage,
-    Timestamp, WriteMode, Written,
+    Denial, FileLease, FileState, Flush, FsReply, LeaseRequest, LegacyFlush, MAX_DATA_RANGES,
+    MAX_FLUSHED_RANGES, MAX_LEASE_BATCH, Storage, Timestamp, WriteMode, Written,
 };
+use wire::ranges::Ranges;
 use wire::status::{FsError, Status};
-use wire::version::ORDERED_DATA;
+use wire::version::{Added, LOSS_DETECTION, ORDERED_DATA};
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -136,13 +138,14 @@ fn acquire(
 }
 
 fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsReply> {
-    let Flush { ino, grant, ref storage, written, ref then, release } = *flush;
+    let Flush { ino, grant, ref storage, written, ref data, ref then, release } = *flush;
     let (inode, mut lease) = (regular(txn, ino)?, get(txn, ino)?);
     if !lease.holds(session, grant) {
         return Ok(FsReply::Superseded);
     }
     let truncates = then.is_some_and(|then| then.changes.size.is_some());
-    if (truncates || storage.is_some()) && lease.mode == WriteMode::Shared {
+    let needs_exclusive = truncates || storage.is_some();
+    if (needs_exclusive && lease.mode == WriteMode::Shared) || data.len() > MAX_FLUSHED_RANGES {
         return Err(Status::Malformed.into());
     }
     if matches!(storage, Some(Storage::Inline(_)))
@@ -150,7 +153,7 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
     {
         return Ok(FsReply::NotInline(inode.attr(ino)));
     }
-    if truncates {
+    if truncates || matches!(storage, Some(Storage::Forget(_))) {
         lease.versions.truncations += 1;
         txn.put(keys::file_lease(ino), &lease)?;
     }
@@ -182,13 +185,38 @@ fn flush(txn: &mut Txn<'_>, session: SessionId, flush: &Flush) -> TxnResult<FsRe
                 truncations::expect_nothing(txn, stack.top.unwrap_or(ino))?;
                 truncations::record(txn, ino, &inode, 0, truncations::Targets::AllBricks)?;
             }
-            txn.put_inode(ino, &Inode { layout: *layout, allocated_bytes: 0, ..inode.clone() })?;
+            let emptied = Inode { data: Default::default(), epochs: Default::default(), ..inode.clone() };
+            txn.put_inode(ino, &Inode { layout: *layout, allocated_bytes: 0, ..emptied })?;
+        }
+        Some(Storage::Forget(Added((start, end)))) => {
+            let mut inode = inode.clone();
+            inode.data.remove(*start..*end);
+            // The new ctime supersedes every reply that still has the range.
+            inode.ctime = inode.ctime.next();
+            txn.put_inode(ino, &inode)?;
         }
         None => {}
+    }
+    if let Some(written) = written.filter(|_| txn.map.version() >= LOSS_DETECTION) {
+        record_writes(txn, ino, data, written.end)?;
     }
     let report = written.map_or(LegacyFlush::NOTHING, |written| to_legacy_flush(written, inode.ctime));
     files::apply_flush(txn, session, ino, &report, then.as_ref(), release)?;
     reply(txn, session, ino)
+}
+
+/// Records where the bricks have committed data, and under which map. The file is about to grow to `end`.
+fn record_writes(txn: &mut Txn<'_>, ino: Ino, data: &Ranges, end: u64) -> TxnResult<()> {
+    let mut inode = txn.inode(ino)?;
+    if inode.is_inline() {
+        return Ok(());
+    }
+    let size = inode.size.max(end);
+    inode.data.extend(data.iter().map(|range| range.start..range.end.min(size)));
+    inode.data.keep_longest(MAX_DATA_RANGES);
+    let top = Layer { written: inode.epochs, ..Layer::base(ino, inode.layout) };
+    inode.epochs = txn.map.written_now(&top, inode.size).into();
+    txn.put_inode(ino, &inode)
 }
 
 /// A change of the mtime recalls the lease, so a holder's writes came after every such change up to `ctime`.

@@ -21,8 +21,10 @@ use crate::sync::lock;
 /// The entries of all pages in a reply take about this many bytes at most. A frame also has space for one more entry
 /// and the attributes of each directory.
 const BATCH_BYTES: usize = 640 << 10;
-/// An upper bound of an entry's size with its attributes and versions, without its name.
-const ENTRY_BYTES: usize = 200;
+/// An upper bound of an entry's size with its attributes and versions, without its name and its ranges of data.
+const ENTRY_BYTES: usize = 220;
+/// An upper bound of the size of such a range.
+const RANGE_BYTES: usize = 18;
 /// The entries of a page that no program has asked for yet.
 const PAGE_AHEAD: u32 = 256;
 
@@ -43,8 +45,10 @@ impl Pages {
     }
 
     fn push(&mut self, page: LeasedPage) {
-        self.bytes +=
-            page.page.entries.iter().map(|entry| ENTRY_BYTES + entry.name.as_bytes().len()).sum::<usize>();
+        for entry in &page.page.entries {
+            let ranges = entry.attr.as_ref().map_or(0, |attr| attr.data.len());
+            self.bytes += ENTRY_BYTES + entry.name.as_bytes().len() + ranges * RANGE_BYTES;
+        }
         self.pages.push(page);
     }
 

@@ -8,12 +8,15 @@ use wire::id::{Ino, SnapshotId};
 use wire::layer::{MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 use wire::meta::{CheckReply, CheckRequest, FileKind, InodeSummary};
+use wire::ranges::Ranges;
 use wire::status::Status;
+use wire::version::Added;
 
 use crate::config::CHECK_FILES;
 use crate::error::Error;
 use crate::fsck::Fsck;
 use crate::fsck::requests::long_checks::{LastPoll, WhileWanted};
+use crate::fsck::requests::readers;
 use crate::fsck::scan::{Report, verify};
 use crate::store::layers::{self, LayerId, Owner, SealedLayer, User};
 use crate::store::records::{Inode, PendingTruncation, decode};
@@ -47,6 +50,12 @@ impl Fsck {
                 self.start_check(|last_poll| async move { this.repair(last_poll).await }).await
             }
             CheckRequest::Await(number) => self.await_check(number).await,
+            CheckRequest::Readers(Added(query)) => {
+                let page = self
+                    .ctx
+                    .read_blocking(move |ctx| ctx.db.with_snapshot(|moment| readers::page(moment, &query)));
+                Ok(CheckReply::Readers(Added(page.await?)))
+            }
             CheckRequest::Files { after, max } => {
                 self.ctx
                     .read_blocking(move |ctx| ctx.db.with_snapshot(|moment| files(moment, after, max)))
@@ -165,7 +174,27 @@ fn summary(
         coded: coded.into(),
         open_for_write: owner.may_grow(state)?,
         truncating: state.get(&keys::pending_truncation(data))?.is_some(),
+        data: own_data(state, owner)?.into(),
+        written: match owner {
+            Owner::File(_, inode) => inode.epochs,
+            Owner::Layer(_, layer) => layer.written,
+        },
     })
+}
+
+/// The known data of a file or a layer, without that of the layers below it.
+fn own_data(state: &dyn Read, owner: &Owner) -> Result<Ranges, Error> {
+    let (mut own, backing) = match owner {
+        Owner::File(ino, inode) => (inode.data.0.clone(), layers::stack_of(state, *ino, inode)?.backing),
+        Owner::Layer(_, layer) => (layer.known.0.clone(), layer.backing),
+    };
+    if let Some(backing) = backing
+        && let Some(lower) = layers::sealed(state, backing.layer)?
+    {
+        lower.known.parts_of(0..backing.limit).for_each(|inherited| own.remove(inherited));
+        own.keep_longest(wire::meta::MAX_DATA_RANGES);
+    }
+    Ok(own)
 }
 
 /// The data numbers from `first` to `last` that have a pending truncation and no owner.
@@ -187,6 +216,8 @@ fn deleted(state: &dyn Read, first: Ino, last: Option<Ino>) -> Result<Vec<InodeS
                 open_for_write: false,
                 truncating: true,
                 coded: None.into(),
+                data: Default::default(),
+                written: Default::default(),
             });
         }
         Ok(ControlFlow::Continue(()))

@@ -2,4 +2,5 @@
 
 mod check;
 pub mod long_checks;
+pub mod readers;
 mod repair;

@@ -200,7 +200,7 @@ pub fn add_target(
     job: Option<JobKey>,
 ) -> TxnResult<LayerId> {
     let (target, released) = (LayerId(next_number(txn)), Ticket::default());
-    let copy = SealedLayer { data, placement, size, allocated_bytes: 0, backing: None, released, job };
+    let copy = SealedLayer { data, placement, size, allocated_bytes: 0, backing: None, released, job, known: Default::default(), written: Default::default() };
     layers::put_layer(txn, target, &copy).map(|()| target)
 }
 
@@ -232,7 +232,8 @@ pub fn task(
         file: conversion.file,
         layers,
         size,
-        to: Layer { data, limit, placement },
+        to: Layer { data, limit, placement, written: Default::default() },
+        data: if limit == 0 { source.known.within(0..size).into() } else { Default::default() },
     }))
 }
 
@@ -285,10 +286,11 @@ pub fn swap(
     layers::delete_layer(txn, source, &old);
     layers::delete_layer(txn, target, &copy);
     let backing = old.backing.filter(|_| !scope.flattens());
+    let known = old.known.within(0..copy.size).into();
     layers::put_layer(
         txn,
         source,
-        &SealedLayer { allocated_bytes, backing, released: old.released, job: None, ..copy },
+        &SealedLayer { allocated_bytes, backing, released: old.released, job: None, known, ..copy },
     )?;
     layers::put_layer(txn, target, &SealedLayer { backing: None, job: None, ..old })?;
     if matches!(copy.placement, Placement::Coded(_)) && old.allocated_bytes < old.size {

@@ -121,13 +121,17 @@ pub fn finish(
     if direction == Direction::Down && upper.size > upper.limit() {
         return requeue(txn, lower_id, upper_id, Direction::Up);
     }
-    let (source, destination) = source_and_destination(direction, lower, upper);
+    let (source, destination) = source_and_destination(direction, lower.clone(), upper.clone());
     layers::delete_layer(txn, lower_id, &lower);
     layers::delete_layer(txn, upper_id, &upper);
-    let retired = SealedLayer { data: source.data, backing: None, allocated_bytes: 0, job: None, ..upper };
     let backing = lower.backing.map(|backing| backing.up_to(upper.limit()));
+    let mut written = destination.written;
+    if txn.map.has_outdated(&source.listed(), source.size) {
+        written.first = written.first.min(source.written.first);
+    }
+    let retired = SealedLayer { data: source.data, backing: None, allocated_bytes: 0, job: None, ..upper };
     layers::put_layer(txn, lower_id, &retired)?;
-    layers::put_layer(txn, upper_id, &SealedLayer { data: destination.data, backing, ..retired })?;
+    layers::put_layer(txn, upper_id, &SealedLayer { data: destination.data, backing, written, ..retired })?;
 
     let now = layers::new_ticket(txn);
     layers::release(txn, lower_id, now)?;

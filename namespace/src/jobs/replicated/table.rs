@@ -26,9 +26,10 @@ use wire::status::Status;
 
 use crate::error::Error;
 use crate::jobs::replicated::{conversions, merges, rebuilds};
-use crate::store::jobs::{Assignment, JobKey, JobRecord, Queue, Work, assignment, assignments, job, queued};
+use crate::store::jobs::{Assignment, Direction, JobKey, JobRecord, Queue, Work, assignment, assignments, job, queued};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::next_number;
+use crate::tree::replicated::layers;
 use crate::txn::{Txn, TxnResult};
 
 /// Whether a worker can run a job.
@@ -166,10 +167,13 @@ pub fn report(txn: &mut Txn<'_>, session: SessionId, report: &JobReport) -> TxnR
     match (record.work, &report.outcome) {
         (Work::Merge { lower, upper, direction }, JobOutcome::Done { .. }) => {
             remove(txn, key, record);
+            let destination = if direction == Direction::Down { lower } else { upper };
+            layers::note_job_writes(txn, destination, order.map)?;
             merges::finish(txn, lower, upper, direction)?;
         }
         (Work::Merge { .. }, _) | (_, JobOutcome::Running { .. }) => return Err(Status::Malformed.into()),
         (Work::Convert(conversion), JobOutcome::Done { allocated_bytes }) => {
+            layers::note_job_writes(txn, conversion.target, order.map)?;
             let Task::Convert(order) = &order.task else { return Err(Status::Malformed.into()) };
             remove(txn, key, record);
             conversions::finish(txn, conversion, order, *allocated_bytes)?;

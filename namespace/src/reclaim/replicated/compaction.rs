@@ -143,6 +143,7 @@ fn unseal(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer, ino: Ino) -> TxnR
     if let Placement::Replicated(layout) = layer.placement {
         inode.layout = layout;
     }
+    inode.epochs = layer.written;
     layers::set_stack(txn, ino, &mut inode, Stack { top: Some(layer.data), backing })
 }
 

@@ -145,6 +145,8 @@ pub fn new_inode(
         reserved: Default::default(),
         layered: false.into(),
         is_volume: false.into(),
+        data: Default::default(),
+        epochs: Default::default(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

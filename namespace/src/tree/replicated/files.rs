@@ -98,6 +98,10 @@ fn resize(txn: &mut Txn<'_>, session: SessionId, ino: Ino, inode: &mut Inode, si
     }
     if size <= inode.size {
         inode.reserved.release(size..u64::MAX);
+        inode.data.remove(size..u64::MAX);
+    }
+    if size == 0 {
+        inode.epochs = Default::default();
     }
     if inode.is_inline() {
         inline_data::resize(txn, ino, inode, size)?;

@@ -154,9 +154,13 @@ pub fn end_move(
 ) -> TxnResult<FsReply> {
     let mut inode = txn.inode(ino)?;
     let content: Option<InlineRecord> = txn.load(&keys::inline_data(ino))?;
-    if inode.is_inline() && inode.ctime == base_ctime && content.is_some_and(|c| c.moved_by == Some(session))
-    {
+    let is_current = inode.is_inline() && inode.ctime == base_ctime;
+    if let Some(content) = content.filter(|content| is_current && content.moved_by == Some(session)) {
         delete(txn, ino, &mut inode);
+        if txn.map.version() >= wire::version::LOSS_DETECTION {
+            inode.data.insert(0..inode.size.min(content.bytes.len() as u64));
+            inode.epochs = txn.map.written_now(&inode.attr(ino).plain_layer(), 0).into();
+        }
         // The new ctime supersedes every reply that shows the file as inline.
         inode.ctime = inode.ctime.next();
         txn.put_inode(ino, &inode)?;

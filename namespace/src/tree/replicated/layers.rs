@@ -9,11 +9,12 @@
 //! 4. A top has the layout of its inode. That layout changes only while the top has no chunks.
 //! 5. A file whose only layer has its inode number has no record here.
 
-use wire::id::Ino;
+use wire::id::{Ino, MapEpoch};
 use wire::layer::{Layer, MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::status::FsError;
+use wire::version::LOSS_DETECTION;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
@@ -30,11 +31,26 @@ pub fn list(state: &dyn Read, stack: Stack, layout: FileLayout, size: u64) -> Tx
 
 /// The layers of a live file, as clients get them. The list is empty for a file that is not layered.
 pub fn of_file(state: &dyn Read, ino: Ino, inode: &Inode) -> TxnResult<Vec<Layer>> {
-    if *inode.layered {
-        list(state, layers::stack(state, ino)?, inode.layout, inode.size)
-    } else {
-        Ok(Vec::new())
+    if *inode.layered { list_below(state, layers::stack(state, ino)?, inode, inode.size) } else { Ok(Vec::new()) }
+}
+
+/// The layers of a stack, whose top belongs to the inode `live` if there is one.
+pub fn list_below(state: &dyn Read, stack: Stack, live: &Inode, size: u64) -> TxnResult<Vec<Layer>> {
+    let mut layers = list(state, stack, live.layout, size)?;
+    if let Some(top) = layers.first_mut().filter(|_| stack.top.is_some()) {
+        top.written = live.epochs;
     }
+    Ok(layers)
+}
+
+/// Records that a job has written the chunks of a layer, under the maps since `began`.
+pub fn note_job_writes(txn: &mut Txn<'_>, id: LayerId, began: MapEpoch) -> TxnResult<()> {
+    let Some(layer) = layers::sealed(txn, id)?.filter(|_| txn.map.version() >= LOSS_DETECTION) else {
+        return Ok(());
+    };
+    let mut written = txn.map.written_now(&layer.listed(), layer.size);
+    written.first = written.first.min(began);
+    txn.put(keys::layer(id), &SealedLayer { written: written.into(), ..layer })
 }
 
 /// Adds a user to the layer that `backing` refers to.
@@ -136,6 +152,8 @@ pub fn seal(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<Option<
         backing,
         released: Ticket::default(),
         job: None,
+        known: inode.data.clone(),
+        written: std::mem::take(&mut inode.epochs),
     };
     let sealed = Backing { layer: LayerId(next_number(txn)), limit: inode.size };
     set_stack(txn, ino, inode, Stack { top: None, backing: Some(sealed) })?;

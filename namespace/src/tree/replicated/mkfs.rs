@@ -61,6 +61,8 @@ pub(crate) fn create(
         reserved: Default::default(),
         layered: false.into(),
         is_volume: false.into(),
+        data: Default::default(),
+        epochs: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

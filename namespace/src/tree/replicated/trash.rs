@@ -267,6 +267,8 @@ fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode
         parent,
         next_cookie: FIRST_COOKIE,
         is_volume: false.into(),
+        data: Default::default(),
+        epochs: Default::default(),
         ..model.clone()
     };
     for (attribute, value) in access_xattrs(txn, like, model)? {

@@ -50,7 +50,7 @@ impl<'a> View<'a> {
         }
         // The inode's own flag and layout are those of another moment than the stack. Only the live stack has a top.
         let live: Option<Inode> = load(self.live, &keys::inode(ino))?;
-        layers::list(self.live, stack(self, ino)?, live.as_ref().unwrap_or(inode).layout, inode.size)
+        layers::list_below(self.live, stack(self, ino)?, live.as_ref().unwrap_or(inode), inode.size)
     }
 
     /// Whether a live record without a saved value was there at the snapshot. An orphan's records were all saved with its

@@ -9,7 +9,7 @@ use wire::codec;
 use wire::fuzz::Random;
 use wire::id::{CallSeq, MapEpoch, SessionId};
 use wire::meta::Timestamp;
-use wire::version::{Added, OLDEST_VERSION};
+use wire::version::{Added, FORMAT_BASE};
 
 use super::replay::{BIRTH, Replay};
 use super::values::{RecordCache, Values};
@@ -46,7 +46,7 @@ pub fn generate(version: u16, seed: u64) -> Vec<Command> {
         log: Vec::new(),
     };
     generator.extend_to(COMMANDS / 3);
-    if version > OLDEST_VERSION {
+    if version > FORMAT_BASE {
         generator.offer(Command { at: generator.now, caller: None, op: Op::RaiseVersion(Added(version)) });
     }
     generator.extend_to(COMMANDS);
@@ -112,7 +112,7 @@ impl Generator {
                     later.current = later.tables.keys().next_back().copied();
                 }
                 let (bytes, _) = codec::encode_body(&later, |_| Vec::new()).unwrap();
-                *adopted = codec::take_body(OLDEST_VERSION, &bytes).unwrap().0;
+                *adopted = codec::take_body(FORMAT_BASE, &bytes).unwrap().0;
             }
             Op::Repair(_) if !allows_repair => return None,
             _ => {}

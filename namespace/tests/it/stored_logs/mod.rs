@@ -14,7 +14,7 @@ use wire::codec;
 use wire::meta::FsRequest;
 use wire::schema::{Schema, UPDATE_VARIABLE};
 use wire::status::Status;
-use wire::version::{OLDEST_VERSION, PROTOCOL_VERSION, RELEASED_VERSION};
+use wire::version::{FORMAT_BASE, PROTOCOL_VERSION, RELEASED_VERSION};
 
 use replay::{Entry, Replay, hash_reply};
 
@@ -130,7 +130,7 @@ impl Coverage {
 /// Invariant 6 of `machine`.
 #[test]
 fn stored_logs_give_their_replies_and_states() {
-    for version in OLDEST_VERSION..=PROTOCOL_VERSION {
+    for version in FORMAT_BASE..=PROTOCOL_VERSION {
         let mut coverage = Coverage::default();
         for seed in SEEDS {
             if version > RELEASED_VERSION && std::env::var_os(UPDATE_VARIABLE).is_some() {

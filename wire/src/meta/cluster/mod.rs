@@ -3,6 +3,7 @@
 mod backup;
 mod bricks;
 mod clock;
+mod loss;
 mod pools;
 mod reply;
 mod request;
@@ -17,6 +18,7 @@ pub use bricks::{
     SettingsChange, is_full,
 };
 pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
+pub use loss::{Loss, LossReport};
 pub use pools::{
     Class, ClassSetting, Cold, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES, MAX_MAP_BYTES,
     PoolChange, PoolRejection, PoolReply, PoolRequest, PoolStatus,

@@ -103,7 +103,7 @@ pub enum PoolChange {
         /// The disk class.
         class: Option<String>,
     },
-    /// Declares the chains lost whose only replica is on this dead brick. The brick can then be removed.
+    /// Gives up the data that only this dead brick has. The brick can then be removed.
     LoseData(BrickId),
     /// Creates or changes a class.
     PutClass {
@@ -125,6 +125,8 @@ pub enum PoolChange {
         /// The name of the class. With `None`, the directory has its parent's class.
         class: Option<String>,
     },
+    /// As `LoseData`, for the chains of these pools.
+    LoseDataIn(crate::version::Added<5, (BrickId, Vec<PoolId>)>),
 }
 
 /// The replies to [`PoolRequest`].

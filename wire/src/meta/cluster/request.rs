@@ -215,6 +215,8 @@ pub enum ClusterRequest {
         store: StoreId,
         /// Accepts the loss of data that only the old disk has. The namespace remembers it until the new disk registers.
         lose_data: bool,
+        /// Accepts that loss only in these pools, unless the list is empty.
+        pools: crate::version::Since<5, Vec<crate::id::PoolId>>,
     },
     /// Changes the limits of the change journal, and reads its state. -> `Journal`
     Journal(JournalLimits),
@@ -295,6 +297,8 @@ pub enum ClusterRequest {
     RefillChain(Added<4, ChainId>),
     /// Changes pools and storage classes, or lists the classes. -> `Pools`
     Pools(Added<4, super::PoolRequest>),
+    /// Reports lost data, or the result of a search for it. -> `Done`
+    ReportLoss(Added<5, super::LossReport>),
 }
 
 #[cfg(test)]

@@ -74,6 +74,8 @@ pub struct ClusterStatus {
     pub jobs: Since<4, JobStatus>,
     /// The space and the health of each pool. It is empty until the upgrade is finalized.
     pub pools: Since<4, Vec<super::PoolStatus>>,
+    /// The evidence of lost file data.
+    pub loss: Since<5, super::Loss>,
 }
 
 /// A session, for listings.

@@ -216,6 +216,8 @@ impl Trees {
             kept: false,
             layered: false.into(),
             is_volume: false.into(),
+            data: Default::default(),
+            written: Default::default(),
         };
         self.modify(parent, when, (1, is_dir.into()));
         if is_dir {

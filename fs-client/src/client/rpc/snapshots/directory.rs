@@ -48,6 +48,8 @@ impl Rpc {
             kept: false,
             layered: false.into(),
             is_volume: false.into(),
+            data: Default::default(),
+            written: Default::default(),
         }
     }
 

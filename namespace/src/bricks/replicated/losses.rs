@@ -1,0 +1,101 @@
+//! Gives up the data that only a dead disk has, and keeps the evidence of lost data.
+//!
+//! 1. A chain continues only from a replica that was complete once and still has its disk. Otherwise it is lost
+//!    (`chain_never_continues_from_an_empty_disk`).
+//! 2. Such a chain gets a gap from the epoch at which that replica stopped serving
+//!    (`outdated_replica_continues_with_a_gap`).
+//! 3. A check clears only the evidence that existed at its start (`check_clears_only_what_it_has_examined`).
+
+use wire::id::{BrickId, ChainId, MapEpoch, PoolId};
+use wire::map::{Chain, ClusterMap, Epochs, MissedWrites, ReplicaState};
+use wire::meta::{Loss, LossReport};
+use wire::version::LOSS_DETECTION;
+
+use crate::bricks::chain::{self, pools};
+use crate::bricks::replicated::membership;
+use crate::error::Error;
+use crate::store::records::load;
+use crate::store::{Read, keys};
+use crate::txn::{Txn, TxnResult};
+
+/// The evidence of lost data.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn read(state: &dyn Read) -> Result<Loss, Error> {
+    Ok(load(state, keys::LOSS)?.unwrap_or_default())
+}
+
+/// Applies a report of a client or of a check.
+pub fn report(txn: &mut Txn<'_>, report: LossReport) -> TxnResult<()> {
+    let mut loss = read(txn)?;
+    match report {
+        LossReport::Read(_) => loss.events += 1,
+        LossReport::Checked { events, files } if (loss.checked..=loss.events).contains(&events) => {
+            loss.checked = events;
+            loss.files = files;
+        }
+        LossReport::Checked { .. } => return Ok(()),
+    }
+    txn.put(keys::LOSS.to_vec(), &loss)
+}
+
+/// Gives up the data that only this brick has, in these pools. An empty list stands for all pools.
+pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> TxnResult<()> {
+    let is_named = |chain: ChainId| only.is_empty() || only.contains(&chain.pool());
+    let map = txn.map.clone();
+    let mut lost = pools::lost_with(&map, brick);
+    lost.retain(|chain| is_named(*chain));
+    if map.version() < LOSS_DETECTION {
+        membership::lose_chains(txn, brick, &lost);
+        return Ok(());
+    }
+    let loses_data = |chain: &&Chain| is_named(chain.id) && pools::loses_data(&map, chain, brick);
+    let mut is_any_given_up = false;
+    for chain in map.chains_of(brick).filter(loses_data) {
+        is_any_given_up = true;
+        if let Some((successor, since)) = pools::successor(&map, chain).filter(|_| !lost.contains(&chain.id)) {
+            let changed = txn.change_map();
+            let gap = Epochs { first: since, last: changed.epoch };
+            changed.missed.gaps.entry(chain.id).or_default().push(gap);
+            changed.chains.entry(chain.id).and_modify(|chain| chain::continue_from(chain, successor));
+            txn.effects.lost_chains.push((chain.id, brick));
+        }
+    }
+    membership::lose_chains(txn, brick, &lost);
+    if is_any_given_up {
+        let loss = read(txn)?;
+        txn.put(keys::LOSS.to_vec(), &Loss { events: loss.events + 1, ..loss })?;
+    }
+    Ok(())
+}
+
+/// Records the replicas that have stopped serving in the present command. An adopted map has its own records.
+pub fn follow(txn: &mut Txn<'_>, before: &ClusterMap) {
+    if txn.map.version() < LOSS_DETECTION || txn.map.epoch != MapEpoch(before.epoch.0 + 1) {
+        return;
+    }
+    let missed = missed_writes(&txn.map, before);
+    *txn.change_map().missed = missed;
+}
+
+fn missed_writes(map: &ClusterMap, before: &ClusterMap) -> MissedWrites {
+    let is_complete =
+        |state| matches!(state, ReplicaState::Serving | ReplicaState::LastServing | ReplicaState::Leaving);
+    let store_in = |map: &ClusterMap, brick| map.bricks.get(&brick).map(|info| info.store);
+    let mut missed = MissedWrites { gaps: map.missed.gaps.clone(), ..MissedWrites::default() };
+    missed.gaps.retain(|chain, _| map.chains.get(chain).is_some_and(|chain| !chain.is_lost()));
+    for chain in map.chains.values() {
+        for replica in chain.members.iter().filter(|replica| !is_complete(replica.state)) {
+            let key = (chain.id, replica.brick);
+            let earlier = before.chains.get(&chain.id).and_then(|chain| chain.state_of(replica.brick));
+            let since = match earlier {
+                _ if store_in(map, replica.brick) != store_in(before, replica.brick) => None,
+                Some(state) if is_complete(state) => Some(map.epoch),
+                _ => before.missed.replicas.get(&key).copied(),
+            };
+            missed.replicas.extend(since.map(|since| (key, since)));
+        }
+    }
+    missed
+}
