@@ -50,6 +50,8 @@ pub struct Request<'a> {
     pub change: WriteOp,
     /// What lies below the chunk.
     pub below: &'a Below,
+    /// The least length of the chunk, unless it has lost data.
+    pub follows: u32,
     /// The replicas that already have the payload.
     pub fed: Option<&'a Pipelined>,
     /// The result of the check of its grants.
@@ -148,6 +150,9 @@ async fn carry_out(
         // The write was applied before, but perhaps not by all replicas.
         let members = reconcile_all(&writes.resync, view, key).await?;
         return Ok(finish(writes, &request, Done::of(&header, members, 0)));
+    }
+    if header.map_or(0, |header| header.len) < request.follows {
+        return Err(Status::DataLost(Added(())));
     }
     if changes_nothing(&change, header.as_ref()) {
         // The reply is recorded too, because a duplicate could find data to remove.

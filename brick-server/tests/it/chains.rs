@@ -213,6 +213,7 @@ async fn misdirected_calls_are_refused() {
         answered_below: CallSeq(0),
         change,
         below: Default::default(),
+        follows: Default::default(),
     };
     let member = cluster.call(1, request, Bytes::from_static(b"x")).await;
     assert_eq!(status(member), Status::WrongMember);
@@ -357,6 +358,7 @@ async fn a_trim_comes_with_its_map() {
         answered_below: CallSeq(0),
         change,
         below: Default::default(),
+        follows: Default::default(),
     };
     let late =
         cluster.raw(&cluster.net(Role::Client), head, before, request, Bytes::from_static(b"late")).await;
@@ -478,4 +480,27 @@ async fn a_member_settles_all_its_marks_unasked() {
     }
     cluster.until_equal(0, 1).await;
     assert_eq!(cluster.holds(1).await.len(), 1);
+}
+
+/// The lost bytes before the write would otherwise read as zeros.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_behind_lost_data_is_rejected() {
+    let cluster = Cluster::pair().await;
+    cluster.write(key(1, 0), 0, b"data").await;
+    let append = async |key, offset: u32| {
+        let request = BrickRequest::Write {
+            chain: cluster.chain(CHAIN),
+            key,
+            writer: cluster.writer(),
+            answered_below: CallSeq(0),
+            change: WriteOp::Write { offset },
+            below: Default::default(),
+            follows: offset.into(),
+        };
+        cluster.call(0, request, Bytes::from_static(b"more")).await
+    };
+    let lost = Status::DataLost(wire::version::Added(()));
+    assert_eq!(status(append(key(1, 0), 5).await), lost);
+    assert_eq!(status(append(key(2, 0), 4).await), lost);
+    append(key(1, 0), 4).await.unwrap();
 }

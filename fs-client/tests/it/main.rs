@@ -29,6 +29,7 @@ mod inline;
 mod layers;
 mod leases;
 mod locks;
+mod losses;
 mod lost_leases;
 mod model;
 mod pools;

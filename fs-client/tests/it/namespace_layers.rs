@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use wire::id::{Ino, SessionId};
 use wire::job::{ConvertTask, Job, JobOutcome, MergeTask, Task};
-use wire::layer::{Layer, Placement, visible};
+use wire::layer::{Holes, Layer, Placement, visible};
 use wire::meta::CloneFile;
 
 use crate::cluster::until;
@@ -36,7 +36,9 @@ impl Inner {
             return false;
         }
         self.node(from).unwrap().is_sealed = true;
+        let known = self.nodes[&from].attr.data.within(0..len);
         let clone = self.node(to).unwrap();
+        clone.attr.data = known.into();
         (clone.layers, clone.is_sealed) = (layers, true);
         clone.lease.versions.data.0 += 1;
         let attr = &mut clone.attr;
@@ -58,6 +60,10 @@ impl Inner {
 }
 
 impl FakeNamespace {
+    pub fn known_data(&self, ino: Ino) -> wire::ranges::Ranges {
+        self.inner.lock().unwrap().node(ino).unwrap().attr.data.0.clone()
+    }
+
     pub fn layers_of(&self, ino: Ino) -> Vec<Layer> {
         self.inner.lock().unwrap().nodes[&ino].stack()
     }
@@ -164,14 +170,23 @@ impl FakeNamespace {
         };
         let size = inner.nodes.values().map(shown).max().unwrap().max(1);
         let limit = layers.iter().map(|layer| layer.limit).min().unwrap();
-        ConvertTask { file, layers, size, to: Layer { data, limit, placement: place(size) } }
+        let to = Layer { data, limit, placement: place(size), written: Default::default() };
+        let node = &inner.nodes[&file];
+        let known = if layers == node.stack() { node.attr.data.within(0..size) } else { Default::default() };
+        ConvertTask { file, layers, size, to, data: known.into(), holes: node.holes.clone().into() }
     }
 
     /// Has a session run a conversion, and uses the new layer if that succeeds.
     pub async fn convert(&self, session: SessionId, task: &ConvertTask) -> JobOutcome {
         let outcome = self.run_job(session, Task::Convert(task.clone())).await;
-        if matches!(outcome, JobOutcome::Done { .. }) {
+        if let JobOutcome::Done { allocated_bytes } = outcome {
             self.replace(&task.layers, task.to);
+            let data = task.data.touched_blocks();
+            let has_holes = matches!(task.to.placement, Placement::Coded(_)) && allocated_bytes < task.size;
+            let holes =
+                Holes { ranges: data.complement(0..task.size), is_exact: data.bytes() == allocated_bytes };
+            self.inner.lock().unwrap().node(task.file).unwrap().holes =
+                if has_holes { holes } else { Holes::default() };
         }
         outcome
     }

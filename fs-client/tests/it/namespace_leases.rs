@@ -35,6 +35,7 @@ impl Node {
             }
             None => {}
         }
+        attr.data.remove(size..u64::MAX);
         (attr.size, attr.mtime) = (size, attr.ctime);
         self.lease.versions.truncations += 1;
     }
@@ -51,6 +52,11 @@ impl Node {
                 (attr.kept, attr.size, attr.allocated_bytes) = (true, bytes.len() as u64, BLOCK_BYTES.into());
             }
             Storage::Moving | Storage::Reserve(_) => {}
+            Storage::Forget(range) => {
+                attr.data.remove(range.0.0..range.0.1);
+                attr.ctime = attr.ctime.next();
+                self.lease.versions.truncations += 1;
+            }
             Storage::Moved => (self.content, attr.kept, attr.ctime) = (None, false, attr.ctime.next()),
             Storage::Layout(_) if attr.kept || inherits => return Err(FsError::Invalid.into()),
             Storage::Layout(layout) => {
@@ -59,6 +65,7 @@ impl Node {
                     self.layers = vec![Layer::base(top, *layout)];
                 }
                 (attr.layout, attr.allocated_bytes) = (*layout, 0);
+                attr.data = Default::default();
             }
         }
         Ok(())
@@ -155,6 +162,7 @@ impl Inner {
             reserved: Default::default(),
             has_quota: quota_bytes.is_some().into(),
             layers: node.layers.clone().into(),
+            holes: node.holes.clone().into(),
             attr: node.attr.clone(),
             versions: node.lease.versions,
             mode: node.lease.mode,
@@ -189,7 +197,7 @@ impl Inner {
     }
 
     fn flush(&mut self, world: &World, session: SessionId, flush: &Flush) -> Answer {
-        let Flush { ino, grant, ref storage, written, then, release } = *flush;
+        let Flush { ino, grant, ref storage, written, ref data, then, release } = *flush;
         let (now, declines_inline) = (self.now(), self.declines_inline);
         let node = self.node(ino)?;
         if then.is_some() && node.flags().any() {
@@ -215,6 +223,8 @@ impl Inner {
             // Only an mtime that `utimes` has set can be later than the ctime.
             let mtime = written.mtime.min(now).max(attr.mtime.next().min(attr.ctime));
             let allocated_delta_bytes = if attr.kept { 0 } else { written.allocated_delta_bytes };
+            attr.written = world.map.borrow().written_now(&attr.plain_layer(), attr.size).into();
+            attr.data.extend(data.iter());
             Written { mtime, allocated_delta_bytes, ..written }.apply_to(attr);
         }
         if let Some(then) = then {

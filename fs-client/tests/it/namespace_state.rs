@@ -35,6 +35,8 @@ pub struct Node {
     pub layers: Vec<Layer>,
     /// Another file shares its first layer.
     pub is_sealed: bool,
+    /// The holes of its lowest layer.
+    pub holes: wire::layer::Holes,
 }
 
 #[derive(Default)]
@@ -155,6 +157,7 @@ impl Inner {
                 lease: FileLease::default(),
                 layers: Vec::new(),
                 is_sealed: false,
+                holes: Default::default(),
                 has_dirty_tail: false,
             },
         );

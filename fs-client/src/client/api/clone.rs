@@ -14,8 +14,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use wire::brick::WriteOp;
 use wire::id::SessionId;
-use wire::layout::FileLayout;
+use wire::layout::{FileLayout, Piece};
 use wire::meta::AttrChanges;
+use wire::ranges::Ranges;
 use wire::status::Status;
 use wire::version::LAYERS;
 
@@ -37,6 +38,20 @@ pub(super) struct Span {
     pub(super) from: u64,
     pub(super) to: u64,
     pub(super) len: u64,
+}
+
+/// The [known data](wire::meta::Attr::data) in the source of a clone, at one count of its truncations.
+struct KnownSource {
+    data: Ranges,
+    truncations: u64,
+}
+
+impl KnownSource {
+    fn of(from: &File, span: Span) -> KnownSource {
+        let stored = &from.inode.state().stored;
+        let data = stored.attr.data.within(span.from..span.from + span.len);
+        KnownSource { data, truncations: stored.versions.truncations }
+    }
 }
 
 impl Client {
@@ -138,8 +153,10 @@ impl Client {
             self.use_chunks((to, &turn)).await?;
             // No earlier write may be replayed over the clone.
             self.files.sync(vec![inode.clone()]).await?;
+            self.files.forget_data((to, &turn), &(span.to..span.to + span.len)).await?;
             let (losses, attr) =
                 self.files.update(inode, |state| (state.writeback.losses(), state.stored.attr.clone()));
+            let known = KnownSource::of(from, span);
             let (source_stack, stack) = (self.files.stack(&from.inode).await?, inode.state().stack(inode));
             // The source may have been truncated since the last round.
             let source_size = source.size.min(from.inode.state().size());
@@ -152,13 +169,25 @@ impl Client {
                 return Ok(0);
             }
             let _budget = self.admit_clone(inode, span.len).await?;
-            let changes = self.plan_clone([from, to], &source_stack, span).await?;
+            let Some(changes) = self.plan_clone([from, to], &source_stack, &known, span).await? else {
+                // The copy that follows fails if the data is lost.
+                return Ok(0);
+            };
             let cloned = self.files.share_blocks(|| self.clone_target(to), changes, &mut deltas).await;
             // A source whose layer has been merged and freed would have given holes.
             let cloned = cloned.and_then(|()| self.rpc().check_layers(&source_stack));
             let delta = deltas.values_mut().map(std::mem::take).sum();
+            let is_known = cloned.is_ok()
+                && !known.data.is_empty()
+                && self.files.keeps_known_data(&from.inode, known.truncations).await.is_ok_and(|keeps| keeps);
             self.change_cache((to, &turn), |state, now| {
-                state.writeback.modify(span.to + span.len, delta, now)
+                state.writeback.modify(span.to + span.len, delta, now);
+                if is_known && state.writeback.losses() == losses {
+                    let moved = |at: u64| at - span.from + span.to;
+                    state
+                        .writeback
+                        .add_committed_data(known.data.iter().map(|part| moved(part.start)..moved(part.end)));
+                }
             })
             .await?;
             match cloned {
@@ -179,20 +208,35 @@ impl Client {
         self.files.change_attributes((&file.inode, turn), Some(file), &changes).await
     }
 
-    /// One request for each chunk of the range that exists in the source or in the destination.
-    async fn plan_clone(&self, files: [&File; 2], source: &Stack, span: Span) -> Result<Vec<Change>, Error> {
+    /// One request for each chunk of the range that exists in the source or in the destination. `None` if the source
+    /// lacks a chunk with known data.
+    async fn plan_clone(
+        &self,
+        [from, to]: [&File; 2],
+        source: &Stack,
+        known: &KnownSource,
+        span: Span,
+    ) -> Result<Option<Vec<Change>>, Error> {
         let chunk_bytes = u64::from(source.layout.chunk_bytes);
         let pieces: Vec<_> = source.layout.pieces(span.from, span.len, source.layout.chunk_bytes).collect();
-        let mut existing = BTreeSet::new();
-        for (file, first) in files.into_iter().zip([span.from / chunk_bytes, span.to / chunk_bytes]) {
+        let chunks_of = async |file: &File, offset: u64| -> Result<BTreeSet<u64>, Error> {
+            let first = offset / chunk_bytes;
             let mut chunks = FileChunks::new(&self.files, &file.inode, first..first + pieces.len() as u64);
-            existing.extend(chunks.next_batch(pieces.len()).await?.iter().map(|chunk| chunk.index - first));
+            Ok(chunks.next_batch(pieces.len()).await?.iter().map(|chunk| chunk.index - first).collect())
+        };
+        let mut existing = chunks_of(from, span.from).await?;
+        let has_data = |piece: &Piece| {
+            known.data.overlaps(span.from + piece.at..span.from + piece.at + u64::from(piece.len))
+        };
+        if (0..).zip(&pieces).any(|(nth, piece)| has_data(piece) && !existing.contains(&nth)) {
+            return Ok(None);
         }
+        existing.extend(chunks_of(to, span.to).await?);
         let changes = (0..).zip(pieces).filter(|(nth, _)| existing.contains(nth)).map(|(nth, piece)| {
             let op = WriteOp::Clone { from: source.key(piece.index), offset: piece.offset, len: piece.len };
             Change { source: Some(source.file), ..Change::new(span.to / chunk_bytes + nth, op, Bytes::new()) }
         });
-        Ok(changes.collect())
+        Ok(Some(changes.collect()))
     }
 
     /// The session and the layers for a round of clone requests.

@@ -1,4 +1,5 @@
-//! Writes to a file whose layout has a [lost](wire::map::Chain::is_lost) chain.
+//! Writes to a file whose layout has a [lost](wire::map::Chain::is_lost) chain, or one with [old bytes](wire::map::MissedWrites)
+//! of the file.
 //!
 //! 1. A write to such a chain fails at once, because many programs ignore the result of `close`
 //!    (`lost_chain_fails_at_once_and_never_reads_as_zeros`).
@@ -23,7 +24,14 @@ impl Client {
             return Ok(());
         }
         let (map, chunk_bytes) = (self.rpc().map(), u64::from(layout.chunk_bytes));
-        let is_lost = |index: &u64| layout.chain(&map, *index).is_some_and(|chain| map.is_lost(chain));
+        let attr = &state.stored.attr;
+        let is_outdated = |chain| {
+            map.is_outdated(chain, *attr.written)
+                && layout.chains_of(&map, 0..attr.size).any(|used| used == chain)
+        };
+        let is_lost = |index: &u64| {
+            layout.chain(&map, *index).is_some_and(|chain| map.is_lost(chain) || is_outdated(chain))
+        };
         let lost = (bytes.start / chunk_bytes..bytes.end.div_ceil(chunk_bytes)).find(is_lost);
         lost.map_or(Ok(()), |index| Err(Error::Lost { key: ChunkKey { ino, index } }))
     }

@@ -59,15 +59,50 @@ impl Client {
     }
 
     pub(super) async fn seek(&self, file: &File, offset: u64, sought: Sought) -> Result<u64, Error> {
-        let Attr { layout, kept, size, .. } = self.settled(&file.inode).await?;
-        if offset >= size {
+        let attr = self.settled(&file.inode).await?;
+        if offset >= attr.size {
             return Err(Error::NoData);
         }
-        if kept || !layout.is_valid() {
+        if attr.kept || !attr.layout.is_valid() {
             // An inline file has no holes.
-            return Ok(if sought == Sought::Data { offset } else { size });
+            return Ok(if sought == Sought::Data { offset } else { attr.size });
         }
-        let chunk_bytes = u64::from(layout.chunk_bytes.max(1));
+        // Known data needs no request. It is no hole even if it is lost, so that a copy does not skip it.
+        let known_from = |at: u64| attr.data.parts_of(at..attr.size).next();
+        if sought == Sought::Data {
+            let Some(known) = known_from(offset) else {
+                return self.seek_chunks(file, &attr, offset, sought).await;
+            };
+            if known.start == offset {
+                return Ok(offset);
+            }
+            return match self
+                .seek_chunks(file, &Attr { size: known.start, ..attr.clone() }, offset, sought)
+                .await
+            {
+                Err(Error::NoData) => Ok(known.start),
+                found => found,
+            };
+        }
+        let mut at = offset;
+        loop {
+            if let Some(known) = known_from(at).filter(|known| known.start == at) {
+                at = known.end.next_multiple_of(BLOCK_BYTES.into());
+            }
+            if at >= attr.size {
+                return Ok(attr.size);
+            }
+            at = self.seek_chunks(file, &attr, at, sought).await?;
+            if known_from(at).is_none_or(|known| known.start > at) {
+                return Ok(at);
+            }
+        }
+    }
+
+    /// Seeks in the chunks that the bricks have, up to the size in `attr`.
+    async fn seek_chunks(&self, file: &File, attr: &Attr, offset: u64, sought: Sought) -> Result<u64, Error> {
+        let size = attr.size;
+        let chunk_bytes = u64::from(attr.layout.chunk_bytes.max(1));
         let found = |at: u64| match sought {
             Sought::Data if at >= size => Err(Error::NoData),
             Sought::Data | Sought::Hole => Ok(at.min(size)),
@@ -134,7 +169,8 @@ impl Client {
         }
         let chunk_bytes = u64::from(layout.chunk_bytes);
         for index in bytes.start / chunk_bytes..bytes.end.div_ceil(chunk_bytes) {
-            let (start, extents) = (index * chunk_bytes, self.files.extents(inode, index).await?);
+            let (start, extents) =
+                (index * chunk_bytes, self.files.used_extents(inode, index, &bytes).await?);
             if let Some(hole) = find(Sought::Hole, bytes.start.max(start), start, chunk_bytes, &extents) {
                 return Ok(hole < bytes.end);
             }

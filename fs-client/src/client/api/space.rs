@@ -142,26 +142,24 @@ impl Client {
     }
 
     /// Changes the write-back cache once all earlier writes are sent.
-    pub(super) async fn change_cache(
+    pub(super) async fn change_cache<T>(
         &self,
         (file, turn): (&File, &Turn<'_>),
-        change: impl Fn(&mut State, Timestamp),
-    ) -> Result<(), Error> {
+        change: impl Fn(&mut State, Timestamp) -> T,
+    ) -> Result<T, Error> {
         loop {
             self.files.send(&file.inode).await?;
             self.files.lease_again(&file.inode, turn).await?;
             let now = self.now();
-            let is_done = self.files.update(&file.inode, |state| {
+            let changed = self.files.update(&file.inode, |state| {
                 state.admit(Some(file))?;
                 let is_ready = state.is_exclusive() && state.writeback.has_sent(&state.writeback.barrier());
-                if is_ready {
-                    change(state, now);
-                    state.version += 1;
-                }
-                Ok::<_, Error>(is_ready)
+                let changed = is_ready.then(|| change(state, now));
+                state.version += u64::from(is_ready);
+                Ok::<_, Error>(changed)
             });
-            if is_done? {
-                return Ok(());
+            if let Some(changed) = changed? {
+                return Ok(changed);
             }
         }
     }
@@ -217,10 +215,17 @@ impl Client {
             };
             let within =
                 |index: &u64| range.start.max(index * chunk_bytes)..range.end.min((index + 1) * chunk_bytes);
-            self.change_cache((file, &turn), |state, now| {
-                state.writeback.punch(batch.iter().map(within), now)
-            })
-            .await?;
+            // A commit in the background can make earlier writes known at any time.
+            let punch_unless_known = |state: &mut State, now| {
+                let is_unknown = !state.has_known_data(&range);
+                if is_unknown {
+                    state.writeback.punch(batch.iter().map(within), now);
+                }
+                is_unknown
+            };
+            while !self.change_cache((file, &turn), punch_unless_known).await? {
+                self.files.forget_data((file, &turn), &range).await?;
+            }
             self.files.send(inode).await?;
             file.report_to_write()?;
             if batch.len() < BATCH || existing.is_none() {

@@ -130,13 +130,23 @@ impl Files {
             let Some((barrier, extra)) = prepare(state)? else { return Ok(None) };
             state.is_restructuring =
                 extra.storage.is_some() || extra.then.is_some_and(|then| then.size.is_some());
-            Ok(Some((grant, state.writeback.flushing(&barrier), extra)))
+            let flushing = state.writeback.flushing(&barrier);
+            Ok(Some((grant, flushing, state.writeback.committed_data(&flushing), extra)))
         });
-        let Some((grant, flushing, Extra { storage, then })) = prepared? else { return Ok(false) };
+        let Some((grant, flushing, committed, Extra { storage, then })) = prepared? else { return Ok(false) };
+        let records_data = self.rpc.map().version() >= wire::version::LOSS_DETECTION;
+        let data = if records_data { committed.clone().into() } else { Default::default() };
         let is_inline = matches!(storage, Some(Storage::Inline(_)));
         let (written, late) = (flushing.written, changes_after(&flushing, then, self.rpc.clock.now()));
-        let flush =
-            Flush { ino: inode.ino, grant: grant.version, storage, written, then: late, release: false };
+        let flush = Flush {
+            ino: inode.ino,
+            grant: grant.version,
+            storage,
+            written,
+            data,
+            then: late,
+            release: false,
+        };
         let mut in_flight = InFlight { files: self, inode, is_answered: false };
         let reply =
             self.namespace.fs_in(grant.session, FsRequest::Lease(LeaseRequest::Flush(Box::new(flush)))).await;
@@ -148,6 +158,7 @@ impl Files {
                     state.writeback.stored_inline(&flushing);
                 }
                 state.writeback.flushed(&flushing);
+                state.writeback.drop_committed_data(committed.iter());
                 state.writeback.lease.flushed(file.others_write);
                 state.own_mtime = Some(file.attr.mtime);
                 state.store(*file, false);

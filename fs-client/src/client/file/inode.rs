@@ -198,7 +198,7 @@ impl State {
         self.foreign_writes += u64::from(is_foreign);
         self.version +=
             u64::from(is_foreign || (old.size, old.mtime, old.kept) != (new.size, new.mtime, new.kept));
-        if (new.layered, &file.layers) != (old.layered, &self.stored.layers) {
+        if !self.has_layers_of(&file) {
             self.layers_confirmed = None;
         }
         self.saw(new);

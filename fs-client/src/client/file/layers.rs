@@ -32,7 +32,8 @@ impl State {
             // The state is made from attributes. This list has expired from the start.
             return Stack::new(inode.ino, layout, &[Layer::base(inode.ino, layout)], Validity::Unconfirmed);
         }
-        Stack::new(inode.ino, layout, &self.stored.layers, self.validity())
+        Stack::of(inode.ino, &self.stored.attr, &self.stored.layers, self.validity())
+            .with_holes(self.stored.holes.0.clone())
     }
 
     fn validity(&self) -> Validity {
@@ -49,9 +50,17 @@ impl State {
         self.stored.attr.layered.0 && self.validity().is_old()
     }
 
+    /// Whether a reply has the stored list of layers.
+    pub(super) fn has_layers_of(&self, file: &FileState) -> bool {
+        let stored = &self.stored.layers;
+        file.attr.layered == self.stored.attr.layered
+            && file.layers.len() == stored.len()
+            && file.layers.iter().zip(stored.iter()).all(|(new, old)| new.is_same(old))
+    }
+
     /// Notes the layers in the reply to a request of this time.
     pub(super) fn confirm_layers(&mut self, file: &FileState, asked: RequestTime) {
-        if (file.attr.layered, &file.layers) == (self.stored.attr.layered, &self.stored.layers) {
+        if self.has_layers_of(file) {
             self.layers_confirmed = Some(asked);
         }
     }
@@ -104,6 +113,28 @@ impl Files {
         self.with_layers(inode, |stack| async move { self.rpc.extents(&stack, index).await }).await
     }
 
+    /// [`Files::extents`] for the usage. Within `bytes` of the file it has no hole of a coded layer, even if that takes a
+    /// read.
+    pub(crate) async fn used_extents(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        index: u64,
+        bytes: &Range<u64>,
+    ) -> Result<Vec<Extent>, Error> {
+        self.with_layers(inode, |stack| async move {
+            match self.rpc.extents(&stack.clone().probing(bytes.clone()), index).await {
+                // Bytes that this client cannot read count as data.
+                Err(
+                    Error::Lost { .. }
+                    | Error::Corrupt { .. }
+                    | Error::Refused { status: Status::Denied, .. },
+                ) => self.rpc.extents(&stack, index).await,
+                extents => extents,
+            }
+        })
+        .await
+    }
+
     /// Takes the data past `size` off the allocated bytes of a sparse file that is about to be truncated. The bricks report
     /// nothing of the lower layers, which the truncation only hides. The caller has the exclusive lease.
     pub(crate) async fn uncount_from(self: &Arc<Self>, inode: &Arc<Inode>, size: u64) -> Result<(), Error> {
@@ -123,7 +154,7 @@ impl Files {
         while let Some(Existing { index, fill }) = chunks.next().await? {
             let extents = match fill {
                 Fill::Empty => Vec::new(),
-                Fill::Part => self.extents(inode, index).await?,
+                Fill::Part => self.used_extents(inode, index, &removed).await?,
                 Fill::Whole => vec![Extent { offset: 0, len: attr.layout.chunk_bytes }],
             };
             let in_file =

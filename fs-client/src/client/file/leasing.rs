@@ -331,6 +331,8 @@ impl State {
         let grant = Grant { session, version: file.versions.data, mode: file.mode };
         self.writeback.lease.granted(grant, Instant::now());
         self.is_inline_declined = false;
+        // Another client, or the end of the session, may have removed that data.
+        self.writeback.drop_committed_data(std::iter::once(0..u64::MAX));
         self.store(file, is_new_version);
     }
 

@@ -32,6 +32,7 @@ mod handle;
 mod inline;
 mod inode;
 mod jobs;
+mod known;
 mod layers;
 mod leasing;
 mod locks;

@@ -208,7 +208,7 @@ impl Files {
             let (content, is_wanted) = (&content, &is_wanted);
             let write = |current: Stack| async move {
                 // The top layer changes only with the lease.
-                if current.top() != stack.top() {
+                if !current.top().is_same(&stack.top()) {
                     return Err(Error::SessionOver);
                 }
                 let change = self.overlay(&current, piece, content).await?;

@@ -359,7 +359,10 @@ impl Rpc {
             .ask_members((stack, Route::Layout(layout), key), (0, || vec![Need::Extents(ino)]), list)
             .await?
         {
-            (BrickReply::Chunks { chunks, end }, _) => Ok((chunks, end)),
+            (BrickReply::Chunks { chunks, end }, _) => {
+                self.check_current(stack, stack.layer(ino), lane)?;
+                Ok((chunks, end))
+            }
             _ => Err(Error::unexpected("a brick", "chunks")),
         }
     }
@@ -395,6 +398,10 @@ impl Rpc {
         let (key, number) = (stack.key(index), self.loads.number());
         let writer = WriterId { session, seq: CallSeq(number.seq) };
         let route = chain.map_or(Route::Layout(stack.layout), Route::Chain);
+        let follows = Since(match op {
+            WriteOp::Write { offset } | WriteOp::Clone { offset, .. } => stack.known_before(index, offset),
+            WriteOp::Punch { .. } | WriteOp::Overlay(_) | WriteOp::Merge(_) => 0,
+        });
         let mut attempts = Attempts::new(self, stack.file);
         let request = |chain: ChainRef, current: SessionId| {
             if current != session || !is_wanted() {
@@ -402,7 +409,7 @@ impl Rpc {
             }
             attempts.add(AbandonedWrite { chain, key, writer });
             let (answered_below, below) = (number.answered_below(), Since(below.clone()));
-            Ok(BrickRequest::Write { chain, key, writer, answered_below, change: op, below })
+            Ok(BrickRequest::Write { chain, key, writer, answered_below, change: op, below, follows })
         };
         let file_of = |need: &Need| source.filter(|_| matches!(need, Need::Read(_))).unwrap_or(stack.file);
         let needs = || {

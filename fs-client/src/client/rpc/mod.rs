@@ -10,10 +10,12 @@ mod commits;
 mod detours;
 mod extents;
 mod grants;
+mod holes;
 mod layered;
 mod leaderless;
 mod loads;
 mod long_poll;
+mod losses;
 mod namespace;
 mod outages;
 mod remote;
@@ -106,6 +108,7 @@ pub(crate) struct Rpc {
     batches: commits::Batches,
     cells: cells::Cells,
     outages: outages::Outages,
+    last_loss_report: losses::LastReport,
     writing: throttle::Throttle,
     reading: throttle::Throttle,
     listener: OnceLock<Weak<dyn Listener>>,
@@ -153,6 +156,7 @@ impl Rpc {
             batches: commits::Batches::default(),
             cells: cells::Cells::default(),
             outages: outages::Outages::default(),
+            last_loss_report: losses::LastReport::default(),
             writing: throttle::Throttle::new(throttle::WRITE_HORIZON),
             reading: throttle::Throttle::new(throttle::READ_HORIZON),
             listener: OnceLock::new(),

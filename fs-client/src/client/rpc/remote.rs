@@ -86,7 +86,13 @@ fn stack_of(RemoteRead { index, remote, .. }: &RemoteRead) -> Stack {
     let start = index * u64::from(remote.chunk_bytes);
     let limits = remote.layers.iter().skip(1).map(|(below, _)| start + u64::from(below.visible_bytes));
     let layers = remote.layers.iter().zip(limits.chain([0]));
-    let layers: Vec<_> =
-        layers.map(|(&(layer, placement), limit)| Layer { data: layer.data, limit, placement }).collect();
+    let layers: Vec<_> = layers
+        .map(|(&(layer, placement), limit)| Layer {
+            data: layer.data,
+            limit,
+            placement,
+            written: Default::default(),
+        })
+        .collect();
     Stack::new(Ino(0), remote.layout(), &layers, Validity::Lasting)
 }

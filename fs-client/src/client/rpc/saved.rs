@@ -117,6 +117,7 @@ impl Rpc {
             batches: _,
             cells: _,
             outages: _,
+            last_loss_report: _,
             writing: _,
             reading: _,
             listener: _,

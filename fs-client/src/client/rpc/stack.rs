@@ -7,14 +7,17 @@
 //!    a cluster with pools, rule 1 therefore also covers each reply about a plain file that lacks some bytes
 //!    (`idle_reader_follows_a_conversion`).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use wire::brick::Remote;
 use wire::chunk::ChunkKey;
 use wire::coded::CodedLayout;
 use wire::id::Ino;
-use wire::layer::{self, ChunkLayer, LIST_LIFETIME, Layer, Placement};
+use wire::layer::{self, ChunkLayer, Holes, LIST_LIFETIME, Layer, Placement};
 use wire::layout::FileLayout;
+use wire::meta::Attr;
+use wire::ranges::Ranges;
 
 use super::Rpc;
 use super::session::{RequestTime, slept};
@@ -61,12 +64,20 @@ pub(crate) struct Stack {
     pub(crate) file: Ino,
     /// The layout of a leased top layer. All replicated layers have its chunk size.
     pub(crate) layout: FileLayout,
-    layers: Vec<Layer>,
+    pub(super) layers: Vec<Layer>,
     /// Whether the file has no list of layers.
     pub(super) is_plain: bool,
-    validity: Validity,
+    pub(super) validity: Validity,
     /// Whether its reads [share the timeout](super::outages) of an outage.
     pub(super) shares_timeout: bool,
+    /// See [`Attr::data`].
+    pub(super) known: Ranges,
+    /// The size that the layers' last writes have reached, as far as it is known.
+    pub(super) stored_size: u64,
+    /// The holes of its lowest layer, if that is coded.
+    pub(super) holes: Holes,
+    /// The bytes in which a query for data [reads that layer](super::holes) to find them.
+    pub(super) probed: Range<u64>,
 }
 
 impl Stack {
@@ -79,7 +90,45 @@ impl Stack {
     pub(crate) fn new(file: Ino, layout: FileLayout, layers: &[Layer], validity: Validity) -> Stack {
         let is_plain = layers.is_empty();
         let layers = if is_plain { vec![Layer::base(file, layout)] } else { layers.to_vec() };
-        Stack { file, layout, layers, is_plain, validity, shares_timeout: false }
+        let known = Ranges::default();
+        Stack {
+            file,
+            layout,
+            layers,
+            is_plain,
+            validity,
+            shares_timeout: false,
+            known,
+            stored_size: u64::MAX,
+            holes: Holes::default(),
+            probed: 0..0,
+        }
+    }
+
+    /// The layers of a file with these stored attributes. The list is empty for a file that is not layered.
+    pub(crate) fn of(file: Ino, attr: &Attr, layers: &[Layer], validity: Validity) -> Stack {
+        let mut stack = Stack::new(file, attr.layout, layers, validity);
+        if stack.is_plain {
+            stack.layers[0].written = attr.written;
+        }
+        Stack { stored_size: attr.size, ..stack.with_data(attr.data.0.clone()) }
+    }
+
+    /// The same layers, which have data in these bytes unless it is lost.
+    pub(crate) fn with_data(self, known: Ranges) -> Stack {
+        Stack { known, ..self }
+    }
+
+    /// The layer with this data number.
+    pub(super) fn layer(&self, data: Ino) -> Option<&Layer> {
+        self.layers.iter().find(|layer| layer.data == data)
+    }
+
+    /// The layers that are visible in a chunk, with their placements.
+    pub(super) fn layers_in(&self, index: u64) -> impl Iterator<Item = &Layer> {
+        let start = self.start_of(index);
+        let shown = self.layers.iter().zip(self.visible()).take_while(move |(_, (_, end))| start < *end);
+        shown.map(|(layer, _)| layer)
     }
 
     /// The same layers for the read of a program.
@@ -155,7 +204,7 @@ impl Stack {
     /// The highest `count` layers, unless that is none.
     pub(crate) fn upper(&self, count: usize) -> Option<Stack> {
         let layers = self.layers.get(..count).filter(|layers| !layers.is_empty())?.to_vec();
-        Some(Stack { layers, ..*self })
+        Some(Stack { layers, known: Ranges::default(), ..self.clone() })
     }
 
     /// See [`Validity::is_old`]. Most reads of a plain file need no confirmation, so it gets none in advance.

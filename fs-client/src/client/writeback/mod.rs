@@ -27,7 +27,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use wire::chunk::BLOCK_BYTES;
 use wire::durability::{Holders, Verdict};
-use wire::meta::{Attr, AttrChanges, FileState, Timestamp, WriteMode, Written};
+use wire::meta::{Attr, AttrChanges, FileState, MAX_FLUSHED_RANGES, Timestamp, WriteMode, Written};
+use wire::ranges::Ranges;
 
 pub(crate) use attributes::{Barrier, Flushing, joined};
 pub(crate) use unstable::Content;
@@ -99,6 +100,8 @@ pub(crate) struct Writeback {
     stored: (u64, u64),
     /// All writes up to this one are committed, since the lease was last lost.
     committed: u64,
+    /// The data that the bricks have committed under the present grant, and that no flush has reported.
+    committed_data: Ranges,
     acks: u64,
     losses: u64,
 }
@@ -368,6 +371,14 @@ impl Writeback {
         if let Some(write) = round.covers.filter(|_| is_durable && round.losses == self.losses) {
             self.committed = self.committed.max(write);
         }
+        let is_confirmed = |stage: &Stage| {
+            matches!(stage, Stage::Acknowledged { holders, ack }
+                if *ack <= round.ack && round.holders.contains(holders) && judge(holders) == Verdict::Durable)
+        };
+        let data = self.unstable.within(&(0..u64::MAX)).filter(|(_, extent)| extent.content.data_bytes() > 0);
+        let confirmed = data.filter(|(_, extent)| is_confirmed(&extent.stage));
+        let confirmed: Ranges = confirmed.map(|(at, extent)| at..at + extent.content.len()).collect();
+        self.add_committed_data(confirmed.iter());
         let size = self.stored.0;
         self.unstable.advance(|stage, end| match &stage {
             Stage::Acknowledged { holders, ack } if *ack <= round.ack && round.holders.contains(holders) => {
@@ -384,6 +395,28 @@ impl Writeback {
     /// What to flush for the writes up to a barrier.
     pub(crate) fn flushing(&self, barrier: &Barrier) -> Flushing {
         self.unflushed.flushing(barrier)
+    }
+
+    /// Records bytes that the bricks have committed, for the next flush.
+    pub(crate) fn add_committed_data(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
+        self.committed_data.extend(ranges);
+        self.committed_data.keep_longest(MAX_FLUSHED_RANGES);
+    }
+
+    /// Whether a flush may report data in this range.
+    pub(crate) fn has_committed_data(&self, range: Range<u64>) -> bool {
+        self.committed_data.overlaps(range)
+    }
+
+    /// The committed data that a flush reports. The end of a session would remove any that is past the stored size.
+    pub(crate) fn committed_data(&self, flushing: &Flushing) -> Ranges {
+        let end = flushing.written.map_or(0, |written| written.end.max(self.stored.0));
+        self.committed_data.within(0..end)
+    }
+
+    /// No later flush reports these bytes, unless they are written again.
+    pub(crate) fn drop_committed_data(&mut self, ranges: impl IntoIterator<Item = Range<u64>>) {
+        ranges.into_iter().for_each(|range| self.committed_data.remove(range));
     }
 
     /// The namespace has stored a flush. [`Writeback::stored`] follows.
@@ -405,6 +438,7 @@ impl Writeback {
         let (size, truncations) = (file.attr.size, file.versions.truncations);
         if std::mem::replace(&mut self.stored, (size, truncations)).1 != truncations {
             self.unstable.cut(&(size..u64::MAX));
+            self.committed_data.remove(size..u64::MAX);
             self.unflushed.truncated(size, self.dirty.end());
         }
         self.unstable.advance(|stage, end| (stage != Stage::Durable || end > size).then_some(stage));

@@ -4,7 +4,8 @@
 //!    The cache includes unstable data, so the restart of a brick hides nothing
 //!    (`what_restarted_bricks_have_lost_is_read`).
 //! 2. A read that overlaps a truncation never returns zeros in place of the removed bytes, nor the bytes of a lower
-//!    layer that they have hidden (`truncation_uncovers_no_lower_layer`).
+//!    layer that they have hidden (`truncation_uncovers_no_lower_layer`). Nor does it take those bytes, or a new hole, for
+//!    lost data (`hole_is_never_taken_for_lost_data`).
 
 mod next_files;
 mod plan;
@@ -141,15 +142,23 @@ impl Client {
             let read = |_| async move {
                 let plan = Plan::new(&file.inode, offset, len);
                 self.read_ahead(file, &plan, reader);
-                self.pieces(file, &plan, reader).await.map(|parts| (plan, parts))
+                match self.pieces(file, &plan, reader).await {
+                    Err(error) if !matches!(error, Error::Lost { .. }) => Err(error),
+                    parts => Ok((plan, parts)),
+                }
             };
             let (plan, parts) = self.files.with_layers(&file.inode, read).await?;
             let wanted: usize = plan.wanted.iter().map(|wanted| wanted.piece.len as usize).sum();
-            let is_short = parts.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() < wanted;
-            if !(is_short || plan.inherits())
+            let is_whole = |parts: &Vec<(u64, Bytes)>| {
+                parts.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() >= wanted
+            };
+            if (parts.as_ref().is_ok_and(is_whole) && !plan.inherits())
                 || self.files.truncations(&file.inode).await? == plan.file.truncations
             {
-                return Ok(self.counted(plan.assemble(&parts)));
+                if parts.is_err() {
+                    Box::pin(self.rpc().report_loss(file.ino())).await;
+                }
+                return Ok(self.counted(plan.assemble(&parts?)));
             }
         }
     }
@@ -222,7 +231,7 @@ impl Client {
         let piece = Piece { offset: wanted.piece.offset - before, len, ..wanted.piece };
         let bytes = match self.rpc().read_piece(stack, piece).await {
             // The damage may lie outside the range.
-            Err(Error::Corrupt { .. }) if wider != range => {
+            Err(Error::Corrupt { .. } | Error::Lost { .. }) if wider != range => {
                 return self.rpc().read_piece(stack, wanted.piece).await;
             }
             read => read?,

@@ -91,8 +91,7 @@ impl Client {
             self.runtime().spawn(read_inline(self.namespace().clone(), inline));
         }
         for (attr, done) in on_bricks {
-            let (rpc, stack) =
-                (self.rpc().clone(), Stack::new(attr.ino, attr.layout, &[], Validity::Unconfirmed));
+            let (rpc, stack) = (self.rpc().clone(), Stack::of(attr.ino, &attr, &[], Validity::Unconfirmed));
             let Some(piece) = attr.layout.pieces(0, attr.size, FIRST_BYTES as u32).next() else { continue };
             self.runtime().spawn(async move {
                 tokio::select! {

@@ -1,0 +1,120 @@
+//! Lost data gives an error, and a hole never does.
+
+use std::sync::Arc;
+
+use brickyard_fs_client::{Client, Error, FallocateMode, File, OpenOptions};
+use wire::brick::{BrickRequest, WriteOp};
+use wire::id::{Ino, MapEpoch};
+use wire::map::Epochs;
+use wire::version::LOSS_DETECTION;
+
+use crate::cluster::{Cluster, pattern, until};
+use crate::operations::create;
+
+const MIB: u64 = 1 << 20;
+
+async fn start() -> Cluster {
+    let cluster = Cluster::start().await;
+    cluster.world.map.send_modify(|map| map.raise_version(LOSS_DETECTION));
+    cluster
+}
+
+/// A file with a MiB of data at each of these offsets.
+async fn written(client: &Client, name: &str, offsets: &[u64]) -> Arc<File> {
+    let file = create(client, name).await;
+    for offset in offsets {
+        client.write_at(&file, *offset, &pattern(*offset, MIB as usize)).await.unwrap();
+    }
+    client.fsync(&file).await.unwrap();
+    file
+}
+
+async fn is_lost(client: &Client, ino: Ino, offset: u64) -> bool {
+    let file = client.open(ino, OpenOptions::read_only()).await.unwrap();
+    let read = client.read_at(&file, offset, 4096).await;
+    assert!(matches!(read, Ok(_) | Err(Error::Lost { .. })), "{read:?}");
+    read.is_err()
+}
+
+#[tokio::test(start_paused = true)]
+async fn absent_data_fails_and_holes_do_not() {
+    let cluster = start().await;
+    let writer = cluster.client().await;
+    let file = written(&writer, "sparse", &[0, MIB, 9 * MIB]).await;
+    cluster.world.trim(file.ino(), MIB + 100);
+    let reader = cluster.client().await;
+    for (offset, expected) in [(0, false), (MIB, true), (2 * MIB, false), (8 * MIB, false), (9 * MIB, true)] {
+        assert_eq!(is_lost(&reader, file.ino(), offset).await, expected, "at {offset}");
+    }
+    // A copy must neither skip the lost data nor turn it into holes.
+    let source = reader.open(file.ino(), OpenOptions::read_only()).await.unwrap();
+    assert_eq!(reader.seek_hole(&source, 0).await.unwrap(), 2 * MIB);
+    assert_eq!(reader.seek_data(&source, 2 * MIB).await.unwrap(), 9 * MIB);
+    let copy = create(&reader, "copy").await;
+    let copied = reader.copy_range(&source, 8 * MIB, &copy, 0, 2 * MIB).await;
+    assert!(!matches!(copied, Ok(bytes) if bytes == 2 * MIB), "{copied:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn loss_below_a_higher_layer_fails() {
+    let cluster = start().await;
+    let client = cluster.client().await;
+    let file = written(&client, "file", &[0]).await;
+    let snapshot = create(&client, "snapshot").await;
+    cluster.namespace.take_snapshot(file.ino(), snapshot.ino()).await;
+    client.write_at(&file, 8192, &pattern(7, 4096)).await.unwrap();
+    client.fsync(&file).await.unwrap();
+    cluster.world.trim(file.ino(), 0);
+    let reader = cluster.client().await;
+    let opened =
+        reader.open(file.ino(), OpenOptions { direct: true, ..OpenOptions::read_only() }).await.unwrap();
+    assert_eq!(reader.read_at(&opened, 8192, 4096).await.unwrap(), pattern(7, 4096));
+    assert!(matches!(reader.read_at(&opened, 4096, 8192).await, Err(Error::Lost { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hole_is_never_taken_for_lost_data() {
+    let cluster = start().await;
+    let writer = cluster.client().await;
+    let file = written(&writer, "file", &[0, MIB]).await;
+    // A client can crash at any time after its request for a hole, so the namespace must have forgotten the range by then.
+    let namespace = cluster.namespace.clone();
+    let ino = file.ino();
+    let known_at_punch = Arc::new(std::sync::Mutex::new(Vec::new()));
+    let seen = known_at_punch.clone();
+    cluster.world.fault(move |_, request| {
+        if matches!(request, BrickRequest::Write { change: WriteOp::Punch { .. }, .. }) {
+            seen.lock().unwrap().push(namespace.known_data(ino));
+        }
+        None
+    });
+    writer.fallocate(&file, FallocateMode::PunchHole, MIB + 10, MIB).await.unwrap();
+    assert_eq!(*known_at_punch.lock().unwrap(), [(0..MIB).into()]);
+
+    // Data that is punched before its commit is never reported.
+    writer.write_at(&file, 3 * MIB, &pattern(3, MIB as usize)).await.unwrap();
+    writer.fallocate(&file, FallocateMode::PunchHole, 3 * MIB, MIB).await.unwrap();
+    writer.fsync(&file).await.unwrap();
+    assert_eq!(cluster.namespace.known_data(ino), (0..MIB).into());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outdated_chain_serves_only_unchanged_files() {
+    let cluster = start().await;
+    let writer = cluster.client().await;
+    let unchanged = written(&writer, "unchanged", &[0]).await;
+    let changed = written(&writer, "changed", &[0]).await;
+    cluster.world.map.send_modify(|map| map.epoch.0 += 1);
+    writer.write_at(&changed, 0, b"newer").await.unwrap();
+    writer.fsync(&changed).await.unwrap();
+    cluster.world.map.send_modify(|map| {
+        let gap = Epochs { first: map.epoch, last: MapEpoch(map.epoch.0 + 1) };
+        map.missed.gaps = map.chains.keys().map(|chain| (*chain, vec![gap])).collect();
+        map.epoch = gap.last;
+    });
+    let reader = cluster.client().await;
+    assert!(!is_lost(&reader, unchanged.ino(), 0).await);
+    assert!(is_lost(&reader, changed.ino(), 0).await);
+    until("the writer has the map", || !writer.map().missed.gaps.is_empty()).await;
+    assert!(matches!(writer.write_at(&changed, 0, b"more").await, Err(Error::Lost { .. })));
+}
