@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use cli::admin::bricks;
+use cli::admin::losses;
 use cli::admin::pools::{self, DiskClass};
 use cli::connect::address::{addresses, ensure_local, reachable};
 use cli::connect::connection::Admin;
@@ -151,10 +151,10 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
             let obtained = async {
                 first.prepare()?;
                 let file = first.credential_file();
-                let replaces = options
-                    .bricks
-                    .replace
-                    .map(|brick| Replaced { brick: BrickId(brick), lose_data: options.bricks.lose_data });
+                let replaces = options.bricks.replace.map(|brick| Replaced {
+                    brick: BrickId(brick),
+                    lose_data: options.bricks.lose_data.is_some(),
+                });
                 let request = joining::JoinRequest { role: Role::Brick, host: &host, replaces };
                 joining::obtain(&file, namespaces, &token, request, joining::RETRY_LIMIT).await
             };
@@ -184,15 +184,17 @@ async fn prepare(options: &Options, scanned: Scan) -> Result<Prepared> {
             let admin = Admin::over(net.clone(), credential.namespaces().to_vec())?;
             let store = brick_dir.pending_store_id()?;
             let number = match options.bricks.replace {
-                Some(brick) => request_replacement(&admin, BrickId(brick), store, options.bricks.lose_data)
-                    .await
-                    .map_err(|error| {
-                        dirs::remove_created(&made);
-                        match is_new_here {
-                            false => error,
-                            true => anyhow!("{}", failed_after_join(&error, &brick_dir)),
-                        }
-                    })?,
+                Some(brick) => {
+                    request_replacement(&admin, BrickId(brick), store, options.bricks.lose_data.as_deref())
+                        .await
+                        .map_err(|error| {
+                            dirs::remove_created(&made);
+                            match is_new_here {
+                                false => error,
+                                true => anyhow!("{}", failed_after_join(&error, &brick_dir)),
+                            }
+                        })?
+                }
                 None => request_number(&admin, store, &server, &credential).await?,
             };
             // A retry repeats this only while the directory is unformatted.
@@ -317,13 +319,13 @@ async fn request_number(
     }
 }
 
-/// Requests the number of a brick whose disk is lost. The brick must exist and be down. Without `lose_data`, other
-/// bricks must have all its data. The namespace checks that now, and again when the new disk registers.
+/// Requests the number of a brick whose disk is lost. The brick must exist and be down. Other bricks must have
+/// all its data, except in the pools of `lose_data`. The namespace checks that now, and again when the new disk registers.
 async fn request_replacement(
     admin: &Admin,
     brick: BrickId,
     store: StoreId,
-    lose_data: bool,
+    lose_data: Option<&[String]>,
 ) -> Result<BrickId> {
     let unknown = || anyhow!("--replace {brick}: the cluster has no brick {brick}; see `brickyard status`");
     let map = admin.map().await?;
@@ -335,16 +337,31 @@ async fn request_replacement(
         known.host,
         known.endpoint
     );
-    match admin.cluster(ClusterRequest::ReplaceBrick { brick, store, lose_data }).await? {
-        ClusterReply::Done => Ok(brick),
-        ClusterReply::Rejected(BrickRejection::OnlyCopy(only)) => bail!(
-            "--replace {brick}: no other brick has all data of {}: bring the old disk back (`brickyard salvage` \
-             extracts its files), or add --lose-data to discard that data",
-            bricks::named(&only)
-        ),
-        ClusterReply::Rejected(_) => Err(unknown()),
-        other => bail!("unexpected reply from the namespace: {other:?}"),
+    let accepted = lose_data.map(|names| losses::pools_named(&map, names)).transpose()?;
+    // The chains whose loss the request does not accept.
+    let ask = async |accepted: Option<Vec<_>>| {
+        let lose_data = accepted.is_some();
+        let pools = accepted.unwrap_or_default().into();
+        match admin.cluster(ClusterRequest::ReplaceBrick { brick, store, lose_data, pools }).await? {
+            ClusterReply::Done => Ok(Vec::new()),
+            ClusterReply::Rejected(BrickRejection::OnlyCopy(only)) => Ok(only),
+            ClusterReply::Rejected(_) => Err(unknown()),
+            other => bail!("unexpected reply from the namespace: {other:?}"),
+        }
+    };
+    let only = ask(None).await?;
+    let is_refused =
+        if accepted.is_some() { !ask(accepted.clone()).await?.is_empty() } else { !only.is_empty() };
+    if is_refused {
+        bail!(
+            "--replace {brick}: {}",
+            losses::refusal(&map, brick, &only, accepted.as_deref().unwrap_or_default())
+        );
     }
+    for consequence in losses::consequences(&map, &only) {
+        eprintln!("brickyard: warning: {consequence}");
+    }
+    Ok(brick)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::{Context, Result};
-use cli::admin::status::pools::unavailable;
+use cli::admin::status::health::unavailable;
 use cli::roles::MetricsOptions;
 use dashboard::http::{Scrape, serve_metrics};
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};

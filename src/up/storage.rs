@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use cli::admin::pools::{self, DiskClass};
-use cli::admin::status::pools::unavailable;
+use cli::admin::status::health::unavailable;
 use cli::admin::status::{is_removed, rollback_as_text};
 use cli::connect::connection::Admin;
 use cli::dirs::namespace_dir::open_error;
@@ -371,7 +371,12 @@ fn prepare_brick(data_dir: &UpDir, path: &Path, cluster: ClusterId, brick: Brick
 async fn replace_disk(admin: &Net, namespace: &Endpoint, brick: BrickId, dir: &Path) -> Result<()> {
     // Starting the brick reports an unreadable directory.
     let Ok(identity) = dir::identify(dir) else { return Ok(()) };
-    let request = ClusterRequest::ReplaceBrick { brick, store: identity.store, lose_data: true };
+    let request = ClusterRequest::ReplaceBrick {
+        brick,
+        store: identity.store,
+        lose_data: true,
+        pools: Default::default(),
+    };
     match ask(admin, namespace, request).await? {
         // The namespace of a new cluster does not know the brick yet.
         ClusterReply::Done | ClusterReply::Rejected(BrickRejection::Unknown) => Ok(()),

@@ -11,20 +11,23 @@
 //! 6. With `--data-too`, every block matches its checksum, and the replicas have the same content.
 //! 7. All namespace servers find the same problems.
 //! 8. A coded layer has all its fragments on the chains that serve (*incomplete*): see [`fragments`].
+//! 9. Every file can be read, also in each snapshot: see [`damage`] and [`unreadable`]. The namespace keeps the result.
 //!
 //! A brick restores a block that fails its checksum from another replica. The check waits for that, and reports the
 //! block as *repaired*, or as *corrupt* if no replica has it. Other repairs need `--repair`: see [`repair`].
 //!
 //! The cluster may be in use, so a problem is reported only if consecutive passes find it.
 
+pub(crate) mod damage;
 mod findings;
 mod fragments;
 mod pages;
 mod paths;
 mod repair;
 mod servers;
+pub(crate) mod unreadable;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -35,15 +38,18 @@ use wire::brick::{BrickReply, BrickRequest, ChunkSummary};
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, Ino};
 use wire::map::ClusterMap;
-use wire::meta::{CheckReply, CheckRequest, ClusterStatus, InodeSummary};
+use wire::meta::{CheckReply, CheckRequest, ClusterRequest, ClusterStatus, InodeSummary, Loss, LossReport};
+use wire::version::{Added, LOSS_DETECTION};
 
-use crate::admin::status::pools;
+use crate::admin::status::{health, pools};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::errors;
 use crate::term::show::counted;
 
+use damage::{Cause, Damage};
 use findings::{Findings, OutdatedReplica, Problem};
 use pages::{Copies, Listings};
+use unreadable::{Affected, FileKey};
 
 /// The most passes. The check ends earlier when two consecutive passes find the same problems.
 const ROUNDS: u32 = 6;
@@ -76,14 +82,19 @@ pub struct CheckOptions {
 pub fn run(options: &CheckOptions) -> Result<ExitCode> {
     let scanned: Result<_> = connection::runtime()?.block_on(async {
         let admin = Admin::of(&options.cluster)?;
+        let before = admin.status().await?;
         let mut findings = scan_until_stable(&admin, options.data_too).await?;
         if options.repair && findings.can_repair() {
-            let repairs_done = repair::run(&admin, &findings).await?;
+            let mut repairs_done = repair::run(&admin, &findings).await?;
             let before = findings;
             findings = scan_until_stable(&admin, options.data_too).await?;
             findings.repaired.extend(before.repaired);
+            repairs_done.confirm(&findings);
             findings.repairs_done = repairs_done.lines;
             findings.notes.extend(repairs_done.notes);
+        }
+        if before.map.version() >= LOSS_DETECTION {
+            report_loss(&admin, *before.loss, &findings).await?;
         }
         let status = admin.status().await?;
         let paths = paths::of_data(&admin, &status.map, &findings.files()).await?;
@@ -96,12 +107,14 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
             return Ok(ExitCode::from(2));
         }
     };
+    let judgement = health::judge(&status);
     if options.cluster.json {
         let object = json!({
             "inodes": findings.inodes, "entries": findings.entries, "chunks": findings.chunks,
             "problems": findings.problem_lines(&paths), "repaired": findings.repaired_lines(&paths),
             "notes": findings.note_lines(&paths), "repairable": findings.can_repair(),
             "data_lost": findings.reports_loss(), "pools": pools::as_json(&status),
+            "unreadable": as_json(&findings.unreadable), "health": judgement.condition.name(),
         });
         println!("{object:#}");
     } else {
@@ -116,6 +129,9 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
         }
         for problem in findings.problem_lines(&paths) {
             println!("problem: {problem}");
+        }
+        if judgement.condition != dashboard::storage::Condition::Healthy {
+            println!("status: {}", judgement.summary);
         }
         println!(
             "{}: {}, {}, {} checked, {}{}",
@@ -138,11 +154,54 @@ pub fn run(options: &CheckOptions) -> Result<ExitCode> {
     Ok(ExitCode::from(findings.exit_code()))
 }
 
+/// Affected files as JSON.
+pub(crate) fn as_json(files: &BTreeMap<FileKey, Affected>) -> serde_json::Value {
+    let one = |(file, affected): (&FileKey, &Affected)| {
+        json!({
+            "path": affected.path,
+            "inode": file.ino.0,
+            "in_snapshot": file.snapshot.0 != 0,
+            "cause": affected.cause.map(Cause::name),
+        })
+    };
+    files.iter().map(one).collect()
+}
+
+/// Rule 9. The bricks report corrupt blocks themselves. Data that is unavailable may be lost too, so it clears nothing.
+async fn report_loss(admin: &Admin, before: Loss, findings: &Findings) -> Result<()> {
+    let files = findings.count_unreadable(Cause::Absent) as u64;
+    let is_complete = findings.count_unreadable(Cause::Corrupt) == findings.unreadable.len();
+    if (files > 0 || is_complete) && (before.is_unchecked() || before.files != files) {
+        let report = LossReport::Checked { events: before.events, files };
+        admin.cluster(ClusterRequest::ReportLoss(Added(report))).await?;
+    }
+    Ok(())
+}
+
+/// The files that have data on these bricks, and those that cannot be read without them.
+pub(crate) async fn without_bricks(
+    admin: &Admin,
+    bricks: &BTreeSet<BrickId>,
+) -> Result<BTreeMap<FileKey, Affected>> {
+    let mut status = admin.status().await?;
+    let mut damage = Damage::default();
+    for chain in status.map.chains.values_mut() {
+        for replica in chain.members.iter_mut().filter(|replica| bricks.contains(&replica.brick)) {
+            replica.state = wire::map::ReplicaState::Offline;
+            damage.watched_chains.insert(chain.id);
+        }
+    }
+    status.map.bricks.values_mut().for_each(|brick| brick.alive &= !bricks.contains(&brick.id));
+    let mut findings = Findings::default();
+    scan_chunks(admin, &status, false, damage, &mut findings).await?;
+    Ok(findings.unreadable)
+}
+
 /// Repeats the check, and keeps only the findings of consecutive passes.
 async fn scan_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
     let mut last = scan(admin, data_too).await?;
     for _ in 1..ROUNDS {
-        if last.problems.is_empty() && last.empty.is_empty() {
+        if last.problems.is_empty() && last.empty.is_empty() && last.unreadable.is_empty() {
             break;
         }
         tokio::time::sleep(PAUSE).await;
@@ -152,6 +211,10 @@ async fn scan_until_stable(admin: &Admin, data_too: bool) -> Result<Findings> {
         now.outdated = now.outdated.intersection(&last.outdated).copied().collect();
         now.incomplete = now.incomplete.intersection(&last.incomplete).copied().collect();
         now.empty.retain(|file, _| last.empty.contains_key(file));
+        now.unreadable.retain(|file, affected| {
+            let is_repeated = |before: &Affected| before.truncations == affected.truncations;
+            affected.cause != Some(Cause::Absent) || last.unreadable.get(file).is_some_and(is_repeated)
+        });
         now.repaired.append(&mut last.repaired);
         last = now;
         if stable {
@@ -179,7 +242,7 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     for brick in map.bricks.values().filter(|brick| !brick.alive) {
         findings.notes.insert(format!("brick {} is down: its chunks were not checked", brick.id));
     }
-    let unavailable = pools::unavailable(map, |chain| chain.head().is_some());
+    let unavailable = health::unavailable(map, |chain| chain.head().is_some());
     for chain in &unavailable {
         let what = format!(
             "unavailable: no brick serves chain {chain}; `brickyard status` shows which one it waits for"
@@ -190,12 +253,11 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
         let (serving, all) = (group.serving(map), group.chains.len());
         findings.notes.insert(format!("group {} has {serving} of {all} chains in service", group.id));
     }
-    scan_chunks(admin, &status, data_too, &mut findings).await?;
+    scan_chunks(admin, &status, data_too, Damage::default(), &mut findings).await?;
     // A brick that is down may hold the missing chunks.
     if map.bricks.values().any(|brick| !brick.alive) || !unavailable.is_empty() {
         findings.empty.clear();
     }
-    findings.empty.retain(|file, _| !findings.given_up.contains(file));
     if findings.lost > 0 {
         findings.notes.insert(format!(
             "{} of files whose names were lost in a namespace rollback, or with their records: kept until `brickyard namespace free-lost`; \
@@ -206,16 +268,20 @@ async fn scan(admin: &Admin, data_too: bool) -> Result<Findings> {
     Ok(findings)
 }
 
-/// Rules 2 to 6, and 8. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
+/// Rules 2 to 6, 8 and 9. Chunks are listed before their files, so that a new file's chunk does not pass for leaked.
 async fn scan_chunks(
     admin: &Admin,
     status: &ClusterStatus,
     data_too: bool,
+    mut damage: Damage,
     findings: &mut Findings,
 ) -> Result<()> {
+    // A verification updates what a brick knows of a chunk's corrupt blocks.
+    for (brick, key, _) in unreadable::bad_blocks(admin, &status.map).await? {
+        verified_hash(admin, &status.map, key, brick, findings).await?;
+    }
     let is_lost = |ino| status.lost_inodes.iter().any(|(first, last)| (*first..=*last).contains(&ino));
     let (mut listings, mut seen) = (Listings::new(&status.map), fragments::Seen::default());
-    let has_lost_chains = status.map.chains.values().any(|chain| chain.is_lost());
     // The last file of the previous chunks. It has a chunk, and may have more among the next.
     let mut previous = Ino(0);
     loop {
@@ -236,6 +302,9 @@ async fn scan_chunks(
                     seen.add(&status.map, &layout, *key, &copies);
                 }
                 check_chunk(&status.map, &files, *key, &copies, findings);
+                if let Some(file) = files.get(&key.ino) {
+                    damage.add(&status.map, file, &copies);
+                }
                 if data_too {
                     compare_content(admin, &status.map, *key, &copies, findings).await?;
                 }
@@ -243,18 +312,25 @@ async fn scan_chunks(
             // The file `until` may have further chunks.
             for file in files.values().filter(|file| (previous..until).contains(&file.ino)) {
                 seen.finish(&status.map, file, findings);
-                if has_lost_chains && !file.truncating && fragments::has_lost_data(&status.map, file) {
-                    findings.given_up.insert(file.ino);
-                }
+                damage.finish(&status.map, file, findings.corrupt.contains(&file.ino));
             }
             findings.empty.extend(
                 empty(&files, &copies).into_iter().filter(|(ino, _)| previous < *ino && *ino <= until),
             );
             after = covered;
         }
-        let Some(last) = last else { return Ok(()) };
+        let Some(last) = last else { break };
         previous = last;
     }
+    for (_, key, blocks) in unreadable::bad_blocks(admin, &status.map).await? {
+        damage.corrupt.entry(key).or_default().extend(unreadable::bytes_of(&blocks));
+    }
+    // A file that knows where it has data gets a certain verdict.
+    findings
+        .empty
+        .retain(|data, _| damage.suspects.get(data).is_none_or(|suspect| !suspect.is_judged(&status.map)));
+    findings.unreadable = unreadable::find(admin, &status.map, damage).await?;
+    Ok(())
 }
 
 /// The files that were written but have no chunk on any brick, except those being written or truncated.
@@ -404,6 +480,7 @@ async fn verified_hash(
             let what =
                 format!("corrupt: chunk {key} on brick {brick} has {bad} that no other replica could repair");
             findings.add_problem(key.ino, what);
+            findings.corrupt.insert(key.ino);
             return Ok(None);
         }
         tokio::time::sleep(REPAIR_PAUSE).await;
@@ -441,6 +518,8 @@ mod tests {
             open_for_write: false,
             truncating: false,
             coded: Default::default(),
+            data: Default::default(),
+            written: Default::default(),
         }
     }
 

@@ -155,7 +155,11 @@ async fn change_and_show(
     let Some(pool) = status.map.pool_named(name) else { bail!("the pool {name} has just been removed") };
     let disks = pool.disks.map_or("any disks".to_owned(), |class| format!("{class} disks"));
     let text = format!("the pool {name} has {} on {disks}{advice}", shown::redundancy(pool.redundancy));
-    print_result(cluster, shown::pool_as_json(&status, &shown::chain_health(&status), &pool), &text)
+    print_result(
+        cluster,
+        shown::pool_as_json(&status, &crate::admin::status::health::judge(&status), &pool),
+        &text,
+    )
 }
 
 /// Sends a request that a cluster of 0.2.0 does not know.

@@ -1,5 +1,6 @@
 //! `brickyard status`: pools, bricks, chains and mounts, as text or JSON.
 
+pub mod health;
 mod note;
 pub(crate) mod observed;
 pub mod pools;
@@ -43,7 +44,7 @@ fn report_of(status: &ClusterStatus, brick: wire::id::BrickId) -> BrickReport {
     status.bricks.iter().find(|(id, _)| *id == brick).map(|(_, report)| report.clone()).unwrap_or_default()
 }
 
-fn state_name(state: ReplicaState) -> &'static str {
+pub(crate) fn state_name(state: ReplicaState) -> &'static str {
     match state {
         ReplicaState::Serving => "serving",
         ReplicaState::Syncing => "syncing",
@@ -97,74 +98,6 @@ pub fn stuck_chains(status: &ClusterStatus, brick: BrickId) -> Vec<(ChainId, Rep
     status.stuck.iter().filter(|(chain, _)| mine(chain)).copied().collect()
 }
 
-/// The number of a chain's replicas that serve and are reachable.
-fn copies(status: &ClusterStatus, chain: &Chain) -> usize {
-    let is_reached = |brick: &BrickId| !status.unreachable_ms.iter().any(|(unreached, _)| unreached == brick);
-    chain.serving().filter(is_reached).count()
-}
-
-/// The cluster's health: the word for JSON, and the summary for the first line.
-pub fn health(status: &ClusterStatus) -> (&'static str, String) {
-    let map = &status.map;
-    if let Some(behind) = &status.rollback {
-        return ("behind", rollback_as_text(map.epoch, behind));
-    }
-    if let Some(damage) = &status.damage {
-        return ("damaged", damage_as_text(damage));
-    }
-    let all = map.chains.len();
-    let chains = pools::chain_health(status);
-    let [unserved, short] = [Health::Degraded, Health::Whole]
-        .map(|least| chains.values().filter(|health| **health < least).count());
-    if all == 0 {
-        let up = map.bricks.values().filter(|b| b.alive).count();
-        let text = match status.desired.initial_bricks {
-            0 => format!(
-                "waiting for bricks on {}; {} registered",
-                counted(map.replicas, "machine", "machines"),
-                counted(up, "brick has", "bricks have")
-            ),
-            wanted => format!("waiting for bricks: {up} of {wanted} have registered"),
-        };
-        return ("waiting", text);
-    }
-    match (short, unserved) {
-        (0, _) => whole(status),
-        (_, 0) => ("degraded", format!("degraded: {short} of {all} chains lack a copy")),
-        (_, n) => ("unavailable", format!("DATA UNAVAILABLE: {n} of {all} chains have no serving copy")),
-    }
-}
-
-/// The summary for a damaged namespace disk.
-fn damage_as_text(damage: &str) -> String {
-    format!(
-        "DAMAGED: the namespace cannot read or write all of its own state ({damage}): operations that need the \
-         rest fail with an I/O error. Check its disk; if that is damaged, restore the namespace from a backup"
-    )
-}
-
-/// The health of a cluster in which no chain is known to lack a replica.
-fn whole(status: &ClusterStatus) -> (&'static str, String) {
-    let (awaited, unhealthy) = (status.awaiting_heartbeat.len(), quorum::unhealthy(&status.servers));
-    if awaited > 0 {
-        let text = format!(
-            "waiting to hear from {awaited} of {}: the namespace has just started, or changed its leader; a brick \
-             without a heartbeat is marked dead in a few seconds",
-            counted(status.map.bricks.len(), "brick", "bricks")
-        );
-        return ("waiting", text);
-    }
-    if unhealthy > 0 {
-        let text = format!(
-            "degraded: every chain has all its copies, but {unhealthy} of {} of the namespace {} down or far behind",
-            counted(status.servers.len(), "server", "servers"),
-            if unhealthy == 1 { "is" } else { "are" }
-        );
-        return ("degraded", text);
-    }
-    ("healthy", "healthy: every chain has all its copies".to_owned())
-}
-
 /// Formats brick numbers as the options take them.
 pub fn numbers<'a>(bricks: impl IntoIterator<Item = &'a BrickId>) -> String {
     bricks.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
@@ -179,7 +112,7 @@ pub fn is_removed(now: &ClusterStatus, brick: BrickId) -> bool {
 /// Why a rolled-back namespace stays so although all bricks have reported.
 pub const LACKS_CONVERSIONS: &str = "files have moved between pools since, and no running brick has the whole log of that: \
     start the stopped bricks, or restore a newer backup; `brickyard namespace adopt --lose-data` resumes without the log, \
-    and those files can then read as zeros";
+    and reads of those files can then fail";
 
 /// The summary for a rolled-back namespace, with the bricks that it waits for.
 pub fn rollback_as_text(here: MapEpoch, behind: &Rollback) -> String {
@@ -318,7 +251,8 @@ pub fn bricks_as_text(status: &ClusterStatus) -> String {
 }
 
 fn as_json(status: &ClusterStatus) -> Value {
-    let (map, chain_health) = (&status.map, pools::chain_health(status));
+    let map = &status.map;
+    let judgement = health::judge(status);
     let chains: Vec<Value> = map
         .chains
         .values()
@@ -332,7 +266,7 @@ fn as_json(status: &ClusterStatus) -> Value {
                 "id": chain.id.0,
                 "epoch": chain.epoch.0,
                 "pool": pools::name_of(map, chain.id.pool()),
-                "whole": chain_health.get(&chain.id) == Some(&Health::Whole),
+                "whole": judgement.chains.get(&chain.id) == Some(&Health::Whole),
                 "lost": chain.is_lost(),
                 "takes_new_files": note::takes_new_files(map, chain.id),
                 "members": members,
@@ -348,7 +282,8 @@ fn as_json(status: &ClusterStatus) -> Value {
         "cluster": map.cluster.to_string(),
         "map_epoch": map.epoch.0,
         "replicas": map.replicas,
-        "health": health(status).0,
+        "health": judgement.condition.name(),
+        "data_lost": judgement.loss.is_some(),
         "behind": status.rollback.as_ref().map(|behind| json!({
             "newest_map": behind.newest.0,
             "brick": behind.by.0,
@@ -400,10 +335,11 @@ fn apart_as_text(status: &ClusterStatus, [a, b]: [BrickId; 2], since: Duration) 
 
 fn as_text(status: &ClusterStatus) -> String {
     let map = &status.map;
+    let judgement = health::judge(status);
     let mut text = format!(
         "cluster {}, {}\n{}, map epoch {}, {}, {} unlinked but kept, {} being freed\n\n",
         map.cluster,
-        health(status).1,
+        judgement.summary,
         counted(map.replicas, "replica", "replicas"),
         map.epoch,
         counted(status.inodes, "inode", "inodes"),
@@ -428,15 +364,14 @@ fn as_text(status: &ClusterStatus) -> String {
         let why = if status.desired.rebalancing { "; rebalancing" } else { "" };
         text.push_str(&format!("\n{}{why}\n", resyncs_as_text(status)));
     }
-    let chain_health = pools::chain_health(status);
-    let lacks_replica = |chain: &&Chain| chain_health.get(&chain.id) != Some(&Health::Whole);
+    let lacks_replica = |chain: &&Chain| judgement.chains.get(&chain.id) != Some(&Health::Whole);
     if map.chains.values().any(|chain| lacks_replica(&chain)) {
         let mut chains = Table::new(&["chain", ">epoch", "replicas"]);
         for chain in map.chains.values().filter(lacks_replica) {
             let members: Vec<_> =
                 chain.members.iter().map(|m| format!("{} {}", m.brick, state_name(m.state))).collect();
             let members = if chain.is_lost() { "lost".to_owned() } else { members.join(", ") };
-            let members = members + &pools::chain_remark(map, &chain_health, chain.id);
+            let members = members + &pools::chain_remark(status, &judgement, chain.id);
             chains.row([chain.id.to_string(), chain.epoch.to_string(), members]);
         }
         text.push_str("\nchains that lack a replica:\n");
@@ -467,6 +402,7 @@ pub(crate) mod tests {
             snapshots: Default::default(),
             pools: Default::default(),
             jobs: Default::default(),
+            loss: Default::default(),
             rollback: None,
             lost_inodes: Vec::new(),
             awaiting_heartbeat: BTreeSet::new(),
@@ -520,6 +456,9 @@ pub(crate) mod tests {
         let whole = || with([ReplicaState::Serving, ReplicaState::Serving]);
         let mut no_chains = whole();
         no_chains.map.chains.clear();
+        let mut crowded = whole();
+        crowded.map.bricks = pools::tests::map_without(&[]).bricks;
+        crowded.map.bricks.entry(BrickId(1)).and_modify(|brick| brick.host = "h0".to_owned());
         let away = ServerInfo {
             id: 1,
             endpoint: Endpoint::Memory(1),
@@ -541,12 +480,14 @@ pub(crate) mod tests {
             with([ReplicaState::LastServing, ReplicaState::Waiting]),
             ClusterStatus { awaiting_heartbeat: BTreeSet::from([BrickId(0)]), ..whole() },
             ClusterStatus { servers: vec![away; 2], ..whole() },
+            ClusterStatus { loss: wire::meta::Loss { events: 1, checked: 0, files: 0 }.into(), ..whole() },
+            crowded,
             ClusterStatus { rollback: Some(behind), ..whole() },
             ClusterStatus { damage: Some("a table is corrupt".to_owned()), ..whole() },
         ];
         let mut explained = BTreeSet::new();
         for status in &all {
-            let summary = health(status).1;
+            let summary = health::judge(status).summary;
             let meant: Vec<&str> = rows.iter().copied().filter(|row| matches_row(row, &summary)).collect();
             assert_eq!(meant.len(), 1, "{summary:?} is explained by {meant:?}");
             explained.extend(meant);

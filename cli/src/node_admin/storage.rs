@@ -129,7 +129,7 @@ impl Storage for Connection {
             };
             let in_use = map.bricks.keys().copied().filter(|brick| map.chains_of(*brick).next().is_some());
             try_join_all(in_use.map(ping)).await?;
-            let (word, _) = status::health(&self.admin.status().await?);
+            let word = status::health::judge(&self.admin.status().await?).condition.name();
             ensure!(word == "healthy", "the filesystem is {word}; `brickyard status` says more");
             Ok(())
         })

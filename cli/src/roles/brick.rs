@@ -67,9 +67,10 @@ pub struct Bricks {
     /// Use the new directory in place of this brick's lost disk, and resync it from the replicas
     #[arg(long, value_name = "BRICK", requires = "join")]
     pub replace: Option<u32>,
-    /// With --replace: continue even if the lost disk held the only complete replica, and discard that data
-    #[arg(long, requires = "replace")]
-    pub lose_data: bool,
+    /// With --replace: give up the data that only the lost disk had, in these pools or in all; reads of it then fail
+    /// with an I/O error
+    #[arg(long, requires = "replace", value_name = "POOL,...", num_args = 0.., require_equals = true, value_delimiter = ',')]
+    pub lose_data: Option<Vec<String>>,
     /// Name of the machine; replicas are placed on different machines [default: the host name]; saved for later starts
     #[arg(long, value_name = "NAME", value_parser = host_name)]
     pub host: Option<String>,

@@ -143,6 +143,10 @@ fn storage(data: &Data, rules: &Rules) -> Report {
     let [unserved, short] = [Health::Degraded, Health::Whole].map(|least| data.chains_below(least));
     let all = data.chains.len();
     unavailable(data, &mut report);
+    if let Some(loss) = &data.loss {
+        // No pool can have this name.
+        report.find(Kind::DataUnavailable, "lost.data", Severity::Critical, format!("data is lost: {loss}"));
+    }
     for brick in &data.bricks {
         let (id, name) = (brick.id.to_string(), format!("brick {} on {}", brick.id, brick.host));
         let free_percent = 100.0 * brick.free_bytes as f64 / brick.total_bytes.max(brick.disk_bytes) as f64;

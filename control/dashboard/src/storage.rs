@@ -31,6 +31,8 @@ pub struct Server {
 pub struct Data {
     /// The summary of `brickyard status`.
     pub summary: String,
+    /// Why file data counts as lost, and what to do.
+    pub loss: Option<String>,
     /// The replicas that a chain of the default pool should have.
     pub replicas: usize,
     /// By their numbers.
@@ -166,12 +168,40 @@ pub struct Chain {
     pub replicas: Vec<(u32, &'static str)>,
 }
 
+/// The condition of the whole filesystem.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
+pub enum Condition {
+    /// All data has its redundancy, and none is known to be lost.
+    Healthy,
+    /// The namespace has not heard from enough bricks yet.
+    Waiting,
+    /// All data can be read, but some part lacks redundancy.
+    Degraded,
+    /// Some file data is lost, or may be.
+    Lost,
+    /// Some data cannot be read until bricks return.
+    Unavailable,
+    /// The namespace cannot read all of its own state.
+    Damaged,
+    /// The namespace was rolled back, and serves nothing yet.
+    Behind,
+}
+
+impl Condition {
+    /// The word that programs read.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
 /// The condition of a chain, from the worst to the best.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// Its data can be neither read nor decoded.
     Unavailable,
-    /// It lacks a replica, or its fragments must be decoded from the rest of their group.
+    /// It lacks a replica or some fragments, or all its replicas share a machine.
     Degraded,
     /// All its replicas serve and can be reached.
     #[default]

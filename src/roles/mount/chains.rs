@@ -76,7 +76,7 @@ impl Unserved {
         let served = |chain: &Chain| chain.head().is_some_and(|head| reachable.contains(&head));
         let mut unserved = Unserved { chains: 0, bricks: BTreeMap::new() };
         for chain in
-            cli::admin::status::pools::unavailable(map, served).iter().filter_map(|id| map.chains.get(id))
+            cli::admin::status::health::unavailable(map, served).iter().filter_map(|id| map.chains.get(id))
         {
             unserved.chains += 1;
             for brick in chain.with_all().filter(|brick| !reachable.contains(brick)) {

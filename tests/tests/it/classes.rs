@@ -11,6 +11,7 @@ use brickyard_tests::classes::Administered;
 use brickyard_tests::cluster::binary;
 use brickyard_tests::page::{Step, steps};
 use brickyard_tests::{Cluster, Options, Run, seed, status, uncached, wait};
+use rustix::fs::{AtFlags, FallocateFlags, StatxFlags};
 use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -158,6 +159,50 @@ impl Story {
         ensure_content(&path, &bytes).map(|()| (path, bytes))
     }
 
+    /// The namespace knows all extents of the first file, but only some of the second. Each is followed by a hole.
+    fn holes_stay_out_of_the_usage(&self) -> Result<()> {
+        const STEP: u64 = 64 << 10;
+        let Story { cluster, scratch, home } = self;
+        for extents in [10, 40] {
+            let path = home.join(format!("sparse{extents}"));
+            let file = File::create(&path)?;
+            let data = seed::bytes(3, 0, 2 * STEP as usize);
+            (0..extents).try_for_each(|nth| file.write_all_at(&data, 3 * nth * STEP))?;
+            file.set_len(3 * extents * STEP)?;
+            let uses = |steps: u64, after: &str| {
+                file.sync_all()?;
+                // The kernel may have older attributes.
+                let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+                let used = rustix::fs::statx(&file, "", flags, StatxFlags::BLOCKS)?.stx_blocks * 512;
+                ensure!(used == steps * STEP, "{extents} extents use {used} bytes after {after}");
+                Ok(())
+            };
+            uses(2 * extents, "the writes")?;
+            cluster.json("class apply --cold", Some(&path))?;
+            ensure!(cluster.files_by_pool(&path)? == in_pools([("archive", 1)]));
+            uses(2 * extents, "the coding")?;
+            let last = 3 * (extents - 1) * STEP;
+            file.write_all_at(&data, last - 2 * STEP)?;
+            uses(2 * extents + 1, "a write over data and a hole")?;
+            let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            rustix::fs::fallocate(&file, punch, STEP, 3 * STEP)?;
+            uses(2 * extents - 1, "a punch across a hole")?;
+            file.set_len(last + STEP)?;
+            uses(2 * extents - 2, "a truncation")?;
+
+            let bytes = uncached::read(&path)?;
+            let moved = scratch.join("sparse");
+            fs::rename(&path, &moved)?;
+            cluster.json("class apply", Some(&moved))?;
+            ensure!(cluster.files_by_pool(&moved)? == in_pools([("single", 1)]));
+            ensure_content(&moved, &bytes)?;
+            file.write_all_at(&data, last - 4 * STEP)?;
+            uses(2 * extents - 1, "the conversion back, and a write over a hole")?;
+            fs::remove_file(moved)?;
+        }
+        Ok(())
+    }
+
     /// No conversion takes a deleted file out of its pool while it is open.
     fn a_pool_with_files_is_not_removed(&self) -> Result<()> {
         let Story { cluster, scratch, .. } = self;
@@ -202,6 +247,7 @@ fn pools_and_classes_work_on_one_machine() -> Result<()> {
     story.each_pool_shows_its_space_and_tolerance()?;
     story.copies_and_moves_get_the_new_class()?;
     let (path, bytes) = story.a_conversion_keeps_the_file()?;
+    story.holes_stay_out_of_the_usage()?;
     story.copies_change_online()?;
     story.a_missing_brick_is_rebuilt()?;
     ensure_content(&path, &bytes)?;

@@ -29,6 +29,7 @@ mod hosts_clones;
 mod hosts_coherence;
 mod hosts_crashes;
 mod hosts_credentials;
+mod hosts_damage;
 mod hosts_dashboard;
 mod hosts_delegations;
 mod hosts_disks;

@@ -7,7 +7,9 @@ use wire::brick::ChainRef;
 use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainEpoch, ChainId, Ino};
 
-use crate::term::show::counted;
+use super::damage::Cause;
+use super::unreadable::{Affected, FileKey};
+use crate::term::show::{counted, plain};
 
 /// The exit code for a cluster that is consistent after repairs.
 pub(super) const REPAIRED: u8 = 3;
@@ -49,8 +51,10 @@ pub(super) struct Findings {
     pub lost: u64,
     /// The files that were written but have no chunks, with their written bytes.
     pub empty: BTreeMap<Ino, u64>,
-    /// The files with data on chains that were given up.
-    pub given_up: BTreeSet<Ino>,
+    /// The files whose reads fail.
+    pub unreadable: BTreeMap<FileKey, Affected>,
+    /// The data numbers that have blocks without an intact copy.
+    pub corrupt: BTreeSet<Ino>,
     /// The serving chains that lack fragments.
     pub incomplete: BTreeSet<ChainId>,
     /// The number of repaired blocks in each chunk replica.
@@ -89,7 +93,7 @@ impl Findings {
     pub fn files(&self) -> Vec<Ino> {
         let wrong = self.problems.iter().take(MAX_LISTED).filter_map(|problem| problem.file);
         let repaired = self.repaired.keys().take(MAX_LISTED).map(|(key, _)| key.ino);
-        let empty = self.empty.keys().take(MAX_LISTED).chain(self.given_up.iter().take(MAX_LISTED)).copied();
+        let empty = self.empty.keys().take(MAX_LISTED).copied();
         wrong.chain(repaired).chain(empty).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -101,20 +105,24 @@ impl Findings {
             );
             with_path(&line, Some(*file), paths)
         };
-        let given_up = |file: &Ino| {
-            with_path(
-                &format!("file {file} had data on a disk that was given up, and reads of that fail"),
-                Some(*file),
-                paths,
-            )
+        let unreadable = |(file, affected): (&FileKey, &Affected)| {
+            let what = match affected.cause? {
+                Cause::GivenUp => "had data on a disk that was given up",
+                Cause::Outdated => "had writes that only a disk that was given up had received",
+                Cause::Absent => "had data that the bricks have freed",
+                Cause::Corrupt => "has blocks without an intact copy",
+                Cause::Unavailable => "has data on bricks that are down",
+            };
+            let path = affected.path.as_deref().map(|path| format!(": {}", plain(path))).unwrap_or_default();
+            Some(format!("file {} {what}, and reads of that fail{path}", file.ino))
         };
         let lost = self.empty.iter().take(MAX_LISTED).map(line);
-        self.notes
-            .iter()
-            .cloned()
-            .chain(lost)
-            .chain(self.given_up.iter().take(MAX_LISTED).map(given_up))
-            .collect()
+        self.notes.iter().cloned().chain(lost).chain(self.unreadable.iter().filter_map(unreadable)).collect()
+    }
+
+    /// The number of files whose reads fail for a cause up to this one.
+    pub fn count_unreadable(&self, up_to: Cause) -> usize {
+        self.unreadable.values().filter(|file| file.cause.is_some_and(|cause| cause <= up_to)).count()
     }
 
     pub fn problem_lines(&self, paths: &Paths) -> Vec<String> {
@@ -139,7 +147,7 @@ impl Findings {
 
     /// Whether the notes report lost or possibly lost data.
     pub fn reports_loss(&self) -> bool {
-        self.lost > 0 || !self.empty.is_empty() || !self.given_up.is_empty()
+        self.lost > 0 || !self.empty.is_empty() || self.count_unreadable(Cause::Corrupt) > 0
     }
 
     /// The summary in a word.

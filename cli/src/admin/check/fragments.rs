@@ -29,19 +29,6 @@ pub(super) fn is_in_transit(map: &ClusterMap, layout: &CodedLayout, chain: Chain
     map.is_lost(chain) || groups.any(|group| group.rebuilds.values().any(|new| *new == chain))
 }
 
-/// Whether a file has data that was given up with its disks.
-pub(super) fn has_lost_data(map: &ClusterMap, file: &InodeSummary) -> bool {
-    if file.allocated_bytes == 0 {
-        return false;
-    }
-    let Some(layout) = *file.coded else {
-        return file.layout.chains_of(map, 0..file.size).any(|id| map.is_lost(id));
-    };
-    let lost = |chains: &[ChainId]| chains.iter().filter(|id| map.is_lost(**id)).count();
-    let mut groups = layout.groups().iter().filter_map(|id| map.group(*id));
-    groups.any(|group| lost(&group.chains) > usize::from(layout.code.parity))
-}
-
 /// The whole fragments that the head of each chain has listed, for the layers whose listing has not ended.
 #[derive(Default)]
 pub(super) struct Seen(BTreeMap<Ino, BTreeMap<ChainId, u64>>);
@@ -57,7 +44,9 @@ impl Seen {
     ) {
         let Some(chain) = chain_of(map, layout, key.index).and_then(|id| map.chains.get(&id)) else { return };
         let is_whole = |(brick, copy): &(BrickId, ChunkSummary)| {
-            Some(*brick) == chain.head() && copy.len == layout.fragment_bytes()
+            Some(*brick) == chain.head()
+                && copy.len == layout.fragment_bytes()
+                && copy.allocated_bytes >= copy.len
         };
         *self.0.entry(key.ino).or_default().entry(chain.id).or_default() +=
             u64::from(copies.iter().any(is_whole));
@@ -103,7 +92,7 @@ mod tests {
 
     use super::super::tests::{chunk, file};
     use super::*;
-    use crate::admin::status::pools::tests::{CODE, FRAGMENTS, GROUP, SINGLE, map_without};
+    use crate::admin::status::pools::tests::{CODE, FRAGMENTS, GROUP, map_without};
 
     /// Two stripes.
     fn layout() -> CodedLayout {
@@ -116,7 +105,8 @@ mod tests {
         let incomplete = |down: &[u32], lengths: [u32; 6], open_for_write| {
             let (map, mut seen, mut findings) = (map_without(down), Seen::default(), Findings::default());
             for (index, len) in (0..).zip(lengths).filter(|(_, len)| *len > 0) {
-                let copies = [(BrickId(index as u32 % 3), chunk(2, 1, len))];
+                let copies =
+                    [(BrickId(index as u32 % 3), ChunkSummary { allocated_bytes: len, ..chunk(2, 1, len) })];
                 seen.add(&map, &layout, ChunkKey { ino: Ino(2), index }, &copies);
             }
             seen.finish(
@@ -136,16 +126,5 @@ mod tests {
         let mut findings = Findings::default();
         Seen::default().finish(&map_without(&[]), &abandoned, &mut findings);
         assert!(findings.problems.is_empty());
-    }
-
-    #[test]
-    fn data_is_lost_beyond_the_parity() {
-        let (mut map, coded) = (map_without(&[]), InodeSummary { coded: Since(Some(layout())), ..file(2) });
-        for (id, expected) in
-            [(FRAGMENTS[0], [false, false]), (SINGLE, [true, false]), (FRAGMENTS[2], [true, true])]
-        {
-            map.chains.get_mut(&id).unwrap().members.clear();
-            assert_eq!([file(3), coded].map(|file| has_lost_data(&map, &file)), expected);
-        }
     }
 }

@@ -10,7 +10,7 @@ use wire::map::{BrickInfo, Chain, ClusterMap, ReplicaState};
 use wire::meta::{ClusterStatus, RejectedBrick, RepairObstacle};
 use wire::status::Status;
 
-use super::{chain_count, pools, report_of, stuck_chains, sync_of};
+use super::{chain_count, report_of, stuck_chains, sync_of};
 use crate::admin::bricks::named;
 use crate::term::show::counted;
 
@@ -109,7 +109,7 @@ fn down_notes(status: &ClusterStatus, brick: BrickId, missed: Duration) -> Vec<S
         return if draining { Vec::new() } else { vec![format!("{text} {brick}`")] };
     }
     // A fragment that its group can decode is rebuilt, and not waited for.
-    let unavailable = pools::unavailable(&status.map, |chain| chain.head().is_some());
+    let unavailable = super::health::unavailable(&status.map, |chain| chain.head().is_some());
     let last = |chain: &&Chain| {
         chain.state_of(brick) == Some(ReplicaState::LastServing) && unavailable.contains(&chain.id)
     };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use dashboard::storage::{Brick, Chain, Data, Server, Storage};
+use dashboard::storage::{Brick, Chain, Condition, Data, Server, Storage};
 use wire::id::{BootId, PoolId};
 use wire::map::BrickInfo;
 use wire::meta::ClusterStatus;
@@ -51,22 +51,22 @@ fn with_leader(status: &ClusterStatus) -> Storage {
         };
         Server { address: member.endpoint.to_string(), state, is_well, log: member.last_log_index }
     };
-    let chain_health = pools::chain_health(status);
+    let judgement = health::judge(status);
     let chain = |chain: &wire::map::Chain| Chain {
         id: chain.id.0,
         pool: match chain.id.pool() {
             PoolId::DEFAULT => String::new(),
             other => pools::name_of(&status.map, other),
         },
-        health: chain_health.get(&chain.id).copied().unwrap_or_default(),
+        health: judgement.chains.get(&chain.id).copied().unwrap_or_default(),
         replicas: chain.members.iter().map(|member| (member.brick.0, state_name(member.state))).collect(),
     };
-    let (word, summary) = health(status);
-    let (pools, jobs) = pools::observed(status, &chain_health);
+    let (pools, jobs) = pools::observed(status, &judgement);
     let data = Data {
         pools,
         jobs,
-        summary: summary.clone(),
+        summary: judgement.summary.clone(),
+        loss: judgement.loss.clone(),
         replicas: status.map.replicas.into(),
         bricks: status.map.bricks.values().map(|info| brick(status, info)).collect(),
         chains: status.map.chains.values().map(chain).collect(),
@@ -79,7 +79,8 @@ fn with_leader(status: &ClusterStatus) -> Storage {
             .collect(),
         snapshots: snapshots::observed(&status.snapshots),
     };
-    let outage = ["behind", "damaged"].contains(&word).then_some(summary);
+    let outage =
+        matches!(judgement.condition, Condition::Behind | Condition::Damaged).then_some(judgement.summary);
     Storage { servers: status.servers.iter().map(server).collect(), data: Some(data), outage }
 }
 

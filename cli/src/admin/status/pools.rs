@@ -1,10 +1,4 @@
-//! The part of the status that describes pools, and the health of chains, which depends on their pools.
-//!
-//! 1. A fragment's chain is judged by its placement group (`fragments_are_judged_by_their_group`).
-//! 2. A replicated chain whose data was given up counts as whole, because nothing will change it
-//!    (`lost_chain_is_not_waited_for`).
-
-use std::collections::{BTreeMap, BTreeSet};
+//! The part of the status that describes pools, conversions and rebuilds.
 
 use dashboard::finding::Kind;
 use dashboard::storage::{self, Failures, Health, Jobs, Problem};
@@ -15,40 +9,8 @@ use wire::job::RebuildStatus;
 use wire::map::{Chain, ClusterMap, Pool, Redundancy};
 use wire::meta::{ClusterStatus, PoolStatus};
 
-use super::copies;
+use super::health::{Judgement, judge};
 use crate::term::show::{Table, counted, plain};
-
-/// The health of every chain.
-pub(crate) type ChainHealth = BTreeMap<ChainId, Health>;
-
-/// The chains whose data can be neither read nor decoded while only the chains with `serves` answer. Lost chains are
-/// not among them.
-pub fn unavailable(map: &ClusterMap, serves: impl Fn(&Chain) -> bool) -> BTreeSet<ChainId> {
-    let down = map.chains.values().filter(|chain| !chain.is_lost() && !serves(chain));
-    let mut down = BTreeSet::from_iter(down.map(|chain| chain.id));
-    for group in map.pools.groups.values() {
-        let serving = group.chains.iter().filter_map(|id| map.chains.get(id)).filter(|chain| serves(chain));
-        let code = map.pool(group.id.pool()).and_then(|pool| pool.redundancy.code());
-        let can_decode = code.is_some_and(|code| serving.count() >= usize::from(code.data));
-        for id in group.chains.iter().filter(|_| can_decode).chain(group.rebuilds.values()) {
-            down.remove(id);
-        }
-    }
-    down
-}
-
-pub(crate) fn chain_health(status: &ClusterStatus) -> ChainHealth {
-    let map = &status.map;
-    let unavailable = unavailable(map, |chain| copies(status, chain) > 0);
-    let is_coded = |id: ChainId| map.pool(id.pool()).is_some_and(|pool| pool.redundancy.code().is_some());
-    let health = |chain: &Chain| match chain.id {
-        id if unavailable.contains(&id) => Health::Unavailable,
-        id if chain.is_lost() && !is_coded(id) => Health::Whole,
-        id if copies(status, chain) < usize::from(map.replicas_of(id)) => Health::Degraded,
-        _ => Health::Whole,
-    };
-    map.chains.values().map(|chain| (chain.id, health(chain))).collect()
-}
 
 /// The name of a pool, or its number if it has been removed.
 pub(crate) fn name_of(map: &ClusterMap, pool: PoolId) -> String {
@@ -56,8 +18,12 @@ pub(crate) fn name_of(map: &ClusterMap, pool: PoolId) -> String {
 }
 
 /// What follows the replicas of a chain that lacks one. It is empty in a cluster with one pool.
-pub(super) fn chain_remark(map: &ClusterMap, health: &ChainHealth, chain: ChainId) -> String {
-    let is_decoded = health.get(&chain) == Some(&Health::Degraded)
+pub(super) fn chain_remark(status: &ClusterStatus, health: &Judgement, chain: ChainId) -> String {
+    let map = &status.map;
+    if status.jobs.incomplete.contains(&chain) {
+        return format!(" (pool {}; it lacks fragments or blocks)", name_of(map, chain.pool()));
+    }
+    let is_decoded = health.chains.get(&chain) == Some(&Health::Degraded)
         && map.group_of(chain).is_some_and(|(group, _)| {
             let code = map.pool(chain.pool()).and_then(|pool| pool.redundancy.code());
             code.is_some_and(|code| group.serving(map) >= usize::from(code.data))
@@ -76,22 +42,13 @@ pub(crate) fn redundancy(redundancy: Redundancy) -> String {
     }
 }
 
-fn worst(health: &ChainHealth, pool: PoolId) -> Health {
-    health.iter().filter(|(id, _)| id.pool() == pool).map(|(_, health)| *health).min().unwrap_or_default()
-}
-
 /// The namespace reports no space until the upgrade is finalized.
 fn space(status: &ClusterStatus, pool: PoolId) -> Option<&PoolStatus> {
     status.pools.iter().find(|space| space.pool == pool)
 }
 
-fn survives(status: &ClusterStatus, health: &ChainHealth, pool: PoolId) -> Option<Failures> {
-    let tolerance = status.map.tolerance(pool).filter(|_| worst(health, pool) != Health::Unavailable)?;
-    Some(Failures { disks: tolerance.disks.into(), hosts: tolerance.hosts.into() })
-}
-
-fn survives_as_text(status: &ClusterStatus, health: &ChainHealth, pool: PoolId) -> String {
-    match survives(status, health, pool) {
+fn survives_as_text(status: &ClusterStatus, health: &Judgement, pool: PoolId) -> String {
+    match health.survives.get(&pool).copied() {
         None if status.map.chains_in(pool).all(Chain::is_lost) => "- (it has no chains)".to_owned(),
         None => "- (DATA UNAVAILABLE)".to_owned(),
         Some(Failures { disks: 0, .. }) => "no disk".to_owned(),
@@ -102,12 +59,12 @@ fn survives_as_text(status: &ClusterStatus, health: &ChainHealth, pool: PoolId) 
     }
 }
 
-pub(crate) fn pool_as_json(status: &ClusterStatus, health: &ChainHealth, pool: &Pool<'_>) -> Value {
+pub(crate) fn pool_as_json(status: &ClusterStatus, health: &Judgement, pool: &Pool<'_>) -> Value {
     let (copies, per_host) = match pool.redundancy {
         Redundancy::Copies(copies) => (Some(copies), None),
         Redundancy::Coded { per_host, .. } => (None, Some(per_host)),
     };
-    let (space, survives) = (space(status, pool.id), survives(status, health, pool.id));
+    let (space, survives) = (space(status, pool.id), health.survives.get(&pool.id).copied());
     json!({
         "name": pool.name,
         "copies": copies,
@@ -115,7 +72,7 @@ pub(crate) fn pool_as_json(status: &ClusterStatus, health: &ChainHealth, pool: &
         "per_host": per_host,
         "disks": pool.disks,
         "bricks": status.map.bricks_for(pool.id).count(),
-        "health": match worst(health, pool.id) {
+        "health": match health.of_pool(pool.id) {
             Health::Whole => "healthy",
             Health::Degraded => "degraded",
             Health::Unavailable => "unavailable",
@@ -129,13 +86,13 @@ pub(crate) fn pool_as_json(status: &ClusterStatus, health: &ChainHealth, pool: &
 }
 
 pub(crate) fn as_json(status: &ClusterStatus) -> Value {
-    let health = chain_health(status);
+    let health = judge(status);
     status.map.all_pools().map(|pool| pool_as_json(status, &health, &pool)).collect()
 }
 
 /// The pools as a table.
 pub(crate) fn as_text(status: &ClusterStatus) -> String {
-    let health = chain_health(status);
+    let health = judge(status);
     let mut table =
         Table::new(&["pool", "redundancy", "disks", ">bricks", ">stored", ">free", "survives the loss of"]);
     for pool in status.map.all_pools() {
@@ -232,15 +189,15 @@ pub(super) fn jobs_as_json(status: &ClusterStatus) -> Value {
 }
 
 /// For the dashboard and the health checks.
-pub(super) fn observed(status: &ClusterStatus, health: &ChainHealth) -> (Vec<storage::Pool>, Jobs) {
+pub(super) fn observed(status: &ClusterStatus, health: &Judgement) -> (Vec<storage::Pool>, Jobs) {
     let pool = |pool: Pool<'_>| storage::Pool {
         name: pool.name.to_owned(),
         redundancy: redundancy(pool.redundancy),
         disks: pool.disks.unwrap_or("any").to_owned(),
         total_bytes: space(status, pool.id).map_or(0, |space| space.total_bytes),
         free_bytes: space(status, pool.id).map_or(0, |space| space.free_bytes),
-        survives: survives(status, health, pool.id),
-        is_degraded: worst(health, pool.id) != Health::Whole,
+        survives: health.survives.get(&pool.id).copied(),
+        is_degraded: health.of_pool(pool.id) != Health::Whole,
     };
     let jobs = Jobs {
         conversions: status.jobs.conversions_waiting + status.jobs.conversions_running,
@@ -252,13 +209,15 @@ pub(super) fn observed(status: &ClusterStatus, health: &ChainHealth) -> (Vec<sto
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use std::collections::BTreeMap;
+
     use wire::coded::Code;
     use wire::id::{BootId, BrickId, ChainEpoch, ClusterId, GroupId, NodeId, StoreId};
     use wire::map::{BrickInfo, Group, PoolRecord, Replica, ReplicaState};
     use wire::net::Endpoint;
 
     use super::*;
-    use crate::admin::status::{health, tests::of};
+    use crate::admin::status::tests::of;
 
     pub(crate) const CODE: Code = Code { data: 2, parity: 1 };
     pub(crate) const GROUP: GroupId = GroupId(1_000_001);
@@ -303,22 +262,26 @@ pub(crate) mod tests {
         ] {
             let mut status = of(map_without(down));
             status.down_ms = down.iter().map(|brick| (BrickId(*brick), 1000)).collect();
-            assert_eq!((health(&status).0, as_json(&status)[1]["health"].as_str()), (word, Some(word)));
+            assert_eq!((health(&status), as_json(&status)[1]["health"].as_str()), (word, Some(word)));
             assert!(as_text(&status).trim_end().ends_with(survives), "{}", as_text(&status));
-            let remarks = FRAGMENTS.map(|id| chain_remark(&status.map, &chain_health(&status), id)).concat();
+            let remarks = FRAGMENTS.map(|id| chain_remark(&status, &judge(&status), id)).concat();
             assert_eq!(remarks.contains("(pool archive; reads decode"), word == "degraded", "{remarks}");
             let notes = crate::admin::status::bricks_as_text(&status);
             assert_eq!(notes.contains("bring it back"), word == "unavailable", "{notes}");
         }
     }
 
+    fn health(status: &ClusterStatus) -> &'static str {
+        judge(status).condition.name()
+    }
+
     #[test]
     fn lost_chain_is_not_waited_for() {
         let mut status = of(map_without(&[3]));
-        assert_eq!(health(&status).0, "unavailable");
+        assert_eq!(health(&status), "unavailable");
         for (id, word) in [(SINGLE, "healthy"), (FRAGMENTS[0], "degraded")] {
             status.map.chains.entry(id).and_modify(|chain| chain.members.clear());
-            assert_eq!(health(&status).0, word);
+            assert_eq!(health(&status), word);
         }
     }
 }
