@@ -23,7 +23,7 @@ use crate::disk::pool::PoolError;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
 use crate::read::{Reads, data, list, stale, version_query};
-use crate::repair::{Repair, blocks, drain, handoff, paths, scrub};
+use crate::repair::{Repair, blocks, drain, handoff, paths, recheck, scrub};
 use crate::resync::dirty_ranges::DirtyRangeLog;
 use crate::resync::{
     Needs, Resync, differences, digests, dirty_range_saver, heal, patch, peering, reconcile, removal, syncing,
@@ -105,6 +105,7 @@ impl Brick {
             Box::pin(saved_map::run(cluster.clone(), stop.clone())),
             Box::pin(drain::run(repair.clone(), stop.clone())),
             Box::pin(scrub::run(repair.clone(), stop.clone())),
+            Box::pin(recheck::run(repair.clone(), stop.clone())),
             Box::pin(paths::run(repair.clone(), stop.clone())),
             Box::pin(version_query::run(reads.clone(), stop.clone())),
             Box::pin(peering::run(resync.clone(), stop.clone())),
@@ -127,7 +128,7 @@ impl Brick {
         let Brick { disk, cluster, repair, reads, resync, writes, truncations, .. } = self;
         let map = call.map;
         let reply = match call.request {
-            R::Write { chain, key, writer, answered_below, change, below } => {
+            R::Write { chain, key, writer, answered_below, change, below, follows } => {
                 let request = head::Request {
                     chain,
                     key,
@@ -135,6 +136,7 @@ impl Brick {
                     answered_below,
                     change,
                     below: &below,
+                    follows: *follows,
                     fed,
                     admission,
                 };
@@ -202,6 +204,7 @@ impl Brick {
                 return blocks::read_copy(repair, map, chain, key, offset, len).await;
             }
             R::Scrub { begin } => Ok(scrub::request(repair, begin)),
+            R::ListBadBlocks(Added(after)) => Ok(recheck::list(repair, after).await),
             R::Verify { key } => scrub::verify(repair, key).await,
             R::Handoff { chain, key, offset } => {
                 handoff::accept(repair, map, chain, key, offset, payload).await

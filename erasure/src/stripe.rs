@@ -83,31 +83,6 @@ impl Header {
         if is_intact { Ok(header) } else { Err(Error::WrongPiece { position }) }
     }
 
-    /// The fragment at the position `wanted`, from k whole fragments with their positions. They must be divided into
-    /// parts in the same way, at multiples of 64 bytes. The result has those parts too.
-    ///
-    /// # Errors
-    /// [`Error::WrongDecode`], and those of [`decode`].
-    pub fn rebuild(
-        &self,
-        sources: &[(usize, &[impl AsRef<[u8]>])],
-        wanted: usize,
-    ) -> Result<Vec<Vec<u8>>, Error> {
-        let decode_part = |number: usize| {
-            let ranges = sources.iter().filter_map(|(at, parts)| Some((*at, parts.get(number)?.as_ref())));
-            decode(self.code(), &Vec::from_iter(ranges), wanted)
-        };
-        let count = sources.first().map_or(0, |(_, parts)| parts.len());
-        let mut parts: Vec<_> = (0..count).map(decode_part).collect::<Result<_, _>>()?;
-        // The code does not cover the header.
-        match parts.first_mut().and_then(|first| first.get_mut(..HEADER_BYTES as usize)) {
-            Some(block) => block.copy_from_slice(&self.encode()),
-            None => return Err(Error::Pieces(self.code())),
-        }
-        let is_right = self.has_parts(wanted, without_header(&parts));
-        if is_right { Ok(parts) } else { Err(Error::WrongDecode { position: wanted }) }
-    }
-
     /// Checks all k+m fragments of this stripe. It also decodes the first m pieces, which uses all the parity.
     ///
     /// # Errors
@@ -181,20 +156,11 @@ mod tests {
 
     /// The wrong parity has the right hash, as if the encoder had failed.
     #[test]
-    fn wrong_decode_is_rejected() {
+    fn wrong_parity_fails_the_verification() {
         let mut stripe = stripe();
         stripe.parity[1][5] ^= 1;
         stripe.header.hashes[5] = *blake3::hash(&stripe.parity[1]).as_bytes();
         let fragments: Vec<_> = (0..6).map(|position| stripe.fragment(position)).collect();
         assert_eq!(verify(&stripe.header, &fragments), Err(Error::WrongDecode { position: 0 }));
-        let mut divided = Vec::from_iter(fragments.iter().map(|fragment| parts(fragment)));
-        let rebuild = |divided: &[Vec<&[u8]>], positions: [usize; 4]| {
-            stripe.header.rebuild(&positions.map(|position| (position, &divided[position][..])), 0)
-        };
-        assert_eq!(rebuild(&divided, [1, 2, 3, 4]).unwrap(), divided[0]);
-        assert_eq!(rebuild(&divided, [1, 2, 3, 5]), Err(Error::WrongDecode { position: 0 }));
-        divided[1].pop();
-        assert_eq!(rebuild(&divided, [1, 2, 3, 4]), Err(Error::WrongDecode { position: 0 }));
-        assert_eq!(rebuild(&divided, [2, 1, 3, 4]), Err(Error::Pieces(stripe.header.code())));
     }
 }

@@ -36,7 +36,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainId, TableVersion};
-use crate::map::{BrickInfo, Chain, ClusterMap, Group, MissedWrites, PoolRecord, Pools, Redundancy, ReplicaState};
+use crate::map::{
+    BrickInfo, Chain, ClusterMap, Group, MissedWrites, PoolRecord, Pools, Redundancy, ReplicaState,
+};
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

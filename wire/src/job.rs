@@ -11,10 +11,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ChainId, GroupId, Ino, MapEpoch};
-use crate::layer::{Layer, Placement};
+use crate::layer::{Holes, Layer, Placement};
 use crate::layout::FileLayout;
 use crate::ranges::Ranges;
-use crate::version::Since;
+use crate::version::{Added, Since};
 
 /// The most data numbers in [`JobOutcome::Undecodable`].
 pub const MAX_UNDECODABLE: usize = 4096;
@@ -41,6 +41,19 @@ pub enum Task {
     Convert(ConvertTask),
     /// The worker of a brick server runs it.
     Rebuild(RebuildTask),
+    /// Any worker runs it, under the rules of a merge.
+    Prune(Added<5, PruneTask>),
+}
+
+/// Frees the blocks of a sealed, replicated layer that no file or snapshot shows any more.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneTask {
+    /// The layer's data number.
+    pub data: Ino,
+    /// Its layout.
+    pub layout: FileLayout,
+    /// The blocks.
+    pub hidden: Ranges,
 }
 
 /// Gives one of two adjacent sealed layers the blocks that the other covers.
@@ -78,6 +91,8 @@ pub struct ConvertTask {
     /// The bytes in which the sources are [known to have data](crate::meta::Attr::data). It is empty unless the sources
     /// include the lowest layer.
     pub data: Since<5, Ranges>,
+    /// The holes of the lowest source, if that is coded.
+    pub holes: Since<5, Holes>,
 }
 
 /// Decodes the fragments of one position of a group that a chain lacks, and writes them to that chain.
@@ -110,7 +125,7 @@ pub enum JobOutcome {
     },
     /// The bricks have committed all writes of the job, and none of its requests can still take effect.
     Done {
-        /// The bytes that a conversion's new layer takes on one replica.
+        /// The bytes that a conversion's new layer takes on one replica, without the [`Holes`] of a coded one.
         allocated_bytes: u64,
     },
     /// A rebuild has committed all fragments but those of some stripes that it cannot decode.

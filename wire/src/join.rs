@@ -241,7 +241,7 @@ pub enum JoinRejection {
     /// The brick to replace has the only complete replica of some chains.
     #[error(
         "--replace {0}: no other brick has all data of some chains of brick {0}: bring the old disk back (`brickyard salvage` gets files off \
-         it), or add --lose-data to discard that data"
+         it), or add --lose-data to discard that data; `brickyard brick files {0}` lists the files"
     )]
     OnlyCopy(BrickId),
 }

@@ -19,6 +19,7 @@ use crate::coded::{CodedLayout, FRAGMENT_CHUNK_BYTES};
 use crate::id::{ChainId, Ino, PoolId};
 use crate::layout::FileLayout;
 use crate::map::{ClusterMap, Epochs};
+use crate::ranges::Ranges;
 use crate::version::Since;
 
 /// The most layers of one file.
@@ -82,10 +83,25 @@ pub struct Layer {
 }
 
 impl Layer {
+    /// Whether both have the same chunks and the same limit, whenever those were written.
+    pub fn is_same(&self, other: &Layer) -> bool {
+        (self.data, self.limit, self.placement) == (other.data, other.limit, other.placement)
+    }
+
     /// A replicated layer without lower ones. A file without a list of layers has only this one, under its inode number.
     pub fn base(data: Ino, layout: FileLayout) -> Layer {
         Layer { data, limit: 0, placement: Placement::Replicated(layout), written: Since::default() }
     }
+}
+
+/// The blocks of a coded layer that were holes before it was coded. Its fragments have zeros there, which count in no
+/// file's usage.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Holes {
+    /// Whole blocks, which include all the holes.
+    pub ranges: Ranges,
+    /// Whether all those blocks are holes. Otherwise only those are that have nothing but zeros.
+    pub is_exact: bool,
 }
 
 /// A layer within one chunk of a file.

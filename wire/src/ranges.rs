@@ -6,6 +6,8 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::chunk::BLOCK_BYTES;
+
 /// A set of bytes. Each range is stored as its start and its end.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -59,6 +61,19 @@ impl Ranges {
     /// The bytes of the set that lie in a range.
     pub fn within(&self, range: Range<u64>) -> Ranges {
         Ranges(self.parts_of(range).map(|part| (part.start, part.end)).collect())
+    }
+
+    /// The whole blocks that have a byte of the set.
+    pub fn touched_blocks(&self) -> Ranges {
+        let block = u64::from(BLOCK_BYTES);
+        self.iter()
+            .map(|part| part.start / block * block..part.end.div_ceil(block).saturating_mul(block))
+            .collect()
+    }
+
+    /// The bytes of a range that are not in the set.
+    pub fn complement(&self, range: Range<u64>) -> Ranges {
+        self.gaps_in(range).into_iter().collect()
     }
 
     /// Adds the bytes of a range.
@@ -142,7 +157,8 @@ mod tests {
                 set.remove(range);
             }
             bitmap[start..end].fill(adds);
-            let expected: Vec<u64> = (0..).zip(bitmap).filter(|(_, is_set)| *is_set).map(|(at, _)| at).collect();
+            let expected: Vec<u64> =
+                (0..).zip(bitmap).filter(|(_, is_set)| *is_set).map(|(at, _)| at).collect();
             assert_eq!(set.iter().flatten().collect::<Vec<_>>(), expected);
             assert!(set.0.windows(2).all(|pair| pair[0].1 < pair[1].0), "{set:?}");
         }

@@ -64,6 +64,15 @@ pub const POOLS: u16 = 4;
 /// From this cluster version on, files know [where they have data](crate::meta::Attr::data), and the map knows
 /// [which writes a chain has missed](crate::map::MissedWrites).
 pub const LOSS_DETECTION: u16 = 5;
+/// From this cluster version on, a rebuild writes the decodable blocks of a stripe that has lost others, and a chain
+/// keeps its job while it is [incomplete](crate::job::JobStatus::incomplete).
+pub const PARTIAL_REBUILDS: u16 = 5;
+/// From this cluster version on, only a [forced](crate::meta::DesiredState::forced) drain moves data so that it survives
+/// the loss of fewer hosts.
+pub const KEPT_HOSTS: u16 = 5;
+/// From this cluster version on, a coded layer has [holes](crate::layer::Holes), and the bricks free the bytes of a sealed
+/// layer that [no user shows](crate::job::PruneTask).
+pub const LEAN_LAYERS: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

@@ -39,6 +39,7 @@ pub fn permitted(role: Role, request: &BrickRequest) -> bool {
             matches!(role, Role::Namespace | Role::Admin)
         }
         R::StoreSegment(_) | R::ReadSegment(_) | R::RecheckGrants(_) => role == Role::Namespace,
+        R::ListBadBlocks(_) => role == Role::Admin,
         R::Scrub { .. } | R::Verify { .. } => matches!(role, Role::Admin | Role::Brick | Role::Namespace),
     }
 }

@@ -15,6 +15,7 @@ use crate::disk::locks::ChunkGuard;
 use crate::error::status_of;
 use crate::mutex::lock;
 use crate::repair::blocks::{Unanswered, repair_blocks};
+use crate::repair::holes;
 
 /// How often a read tries to confirm a chunk that keeps changing.
 const ATTEMPTS: usize = 4;
@@ -36,6 +37,7 @@ pub async fn read(
     reads.cluster.admit(map, chain, Access::Read).await?;
     let (_lock, view) = lock_confirmed(reads, chain, key).await?;
     let found = read_with_repair(reads, &view, key, Extent { offset, len }).await?;
+    holes::reject(&reads.disk, &view, key, offset, &found).await?;
     // The disk may have been slow, or the process may have stalled.
     reads.cluster.admit_now(chain, Access::Read)?;
     reads.metrics.reads.add(1);

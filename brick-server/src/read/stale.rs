@@ -20,6 +20,7 @@ use crate::config::LIST_MAX;
 use crate::disk::locks::ChunkGuard;
 use crate::disk::summary;
 use crate::mutex::lock;
+use crate::repair::holes;
 
 /// Answers under the brick's last map.
 ///
@@ -36,6 +37,7 @@ pub async fn read(reads: &Reads, chain: ChainRef, look: StaleRead) -> Result<(Br
             let _lock = chunks.lock(key).await?;
             // No repair is possible now. The client tries another replica.
             let found = reads.disk.run(move |store| store.read(key, offset, len)).await?;
+            holes::reject(&reads.disk, &view, key, offset, &found).await?;
             (BrickReply::Read { version: found.version }, found.data)
         }
         StaleRead::Extents { key } => {

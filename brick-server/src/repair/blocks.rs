@@ -12,8 +12,9 @@ use wire::map::ReplicaState;
 use wire::net::CallError;
 use wire::status::Status;
 
-use super::Repair;
 use super::fragments::{Missing, Siblings};
+use super::lost::Cause;
+use super::{Repair, holes};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
 use crate::mutex::lock;
@@ -50,7 +51,7 @@ pub async fn repair_blocks(
     blocks: &[u32],
     unanswered: Unanswered,
 ) -> Result<(), Status> {
-    repair.metrics.corrupt_blocks.add(lock(&repair.lost).unknown(key, version, blocks).len() as u64);
+    repair.metrics.corrupt_blocks.add(lock(&repair.lost).unknown(key, blocks).len() as u64);
     let siblings = Siblings::of(repair, &view.map, view.chain.id, key);
     let mut fetch = Fetch { repair, view, key, version, silent: Vec::new(), siblings };
     let (mut at, mut worst) = (0, Fate::Repaired);
@@ -126,11 +127,11 @@ impl Fetch<'_> {
                 Err(Missing::Lost) => {}
             }
         }
-        if count == 1 && !lock(&repair.lost).unknown(key, version, &[first]).is_empty() {
+        if count == 1 && !lock(&repair.lost).unknown(key, &[first]).is_empty() {
             tracing::error!(brick = %repair.cluster.id, chunk = %key, block = first,
                 "a block is corrupt, and no reachable replica has a good copy: it is unreadable until one has, or \
                  until it is overwritten");
-            lock(&repair.lost).note(key, version, [first]);
+            lock(&repair.lost).note(key, version, Cause::Checksum, [first]);
         }
         Ok(fate)
     }
@@ -185,7 +186,9 @@ pub async fn read_copy(
     if len > MAX_IO_BYTES {
         return Err(Status::Malformed);
     }
-    repair.cluster.admit(map, chain, Access::Inspect).await?;
+    let view = repair.cluster.admit(map, chain, Access::Inspect).await?;
     let found = repair.disk.run(move |store| store.read(key, offset, len)).await?;
+    // A resync that meets a hole repeats its read with `ReadDamaged`.
+    holes::reject(&repair.disk, &view, key, offset, &found).await?;
     Ok((BrickReply::Read { version: found.version }, found.data))
 }

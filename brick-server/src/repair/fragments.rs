@@ -85,7 +85,7 @@ impl<'a> Siblings<'a> {
             .ok_or(Missing::Lost)
     }
 
-    /// The range of the first k other fragments that have it.
+    /// The range of the first k other fragments that have it. One is enough for the header.
     async fn read_enough(&mut self, wanted: usize, range: Extent) -> Result<Vec<(usize, Bytes)>, Missing> {
         let (stripe, mut reads) = (self.code.fragment_of(self.key.index).0, FuturesUnordered::new());
         let mut missing = if self.silent.is_empty() { Missing::Lost } else { Missing::Unanswered };
@@ -97,7 +97,8 @@ impl<'a> Siblings<'a> {
             }
         }
         let mut sources = Vec::new();
-        while sources.len() < self.code.data.into() {
+        let needed = if range.end() <= HEADER_BYTES { 1 } else { self.code.data.into() };
+        while sources.len() < needed {
             match reads.next().await.ok_or(missing)? {
                 (position, Ok(bytes)) => sources.push((position, bytes)),
                 (_, Err(Missing::Lost)) => {}

@@ -5,20 +5,25 @@ pub mod blocks;
 pub mod drain;
 mod fragments;
 pub mod handoff;
+pub mod holes;
 mod lost;
 pub mod paths;
+pub mod recheck;
 pub mod scrub;
 mod stripes;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use wire::chunk::ChunkKey;
+use wire::id::ChunkVersion;
+
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
 use crate::metrics::Metrics;
 use crate::mutex::lock;
-use lost::LostBlocks;
+use lost::{Cause, LostBlocks};
 use scrub::Scrubber;
 
 /// The state of repair and scrub. The settings have their meaning in [`Config`].
@@ -51,15 +56,13 @@ impl Repair {
         }
     }
 
-    /// The number of known blocks that no replica can read. Blocks on the disk.
+    /// The number of known blocks that no replica can read.
     pub fn lost_blocks(&self) -> u64 {
-        let chunks = lock(&self.lost).chunks();
-        for (key, version) in chunks {
-            // A chunk whose header cannot be read keeps its count.
-            if self.disk.store.chunk(key).is_ok_and(|now| now.is_none_or(|now| now.version != version)) {
-                lock(&self.lost).forget(key, version);
-            }
-        }
         lock(&self.lost).count()
+    }
+
+    /// Records the blocks that a resync could copy only as unreadable ones.
+    pub fn note_copied_as_lost(&self, key: ChunkKey, version: ChunkVersion, blocks: Vec<u32>) {
+        lock(&self.lost).note(key, version, Cause::Checksum, blocks);
     }
 }

@@ -256,7 +256,7 @@ async fn left(repair: &Repair, key: ChunkKey, offset: u32, len: u32) -> Result<u
 }
 
 /// The current view of a chain.
-fn view_of(repair: &Repair, chain: ChainId) -> Option<ChainView> {
+pub(super) fn view_of(repair: &Repair, chain: ChainId) -> Option<ChainView> {
     let map = repair.cluster.map();
     let epoch = map.epoch_of(chain)?;
     Some(ChainView { map, chain: ChainRef { id: chain, epoch } })
@@ -308,9 +308,8 @@ pub async fn verify(repair: &Repair, key: ChunkKey) -> Result<BrickReply, Status
     match repair.disk.chunk(key).await? {
         Some(header) if corrupt_blocks > 0 => repair_chunk(repair, key, header.chain).await?,
         Some(header) if stripes::is_fragment(repair, &header) => {
-            if stripes::is_wrong(repair, key, stripes::read(repair, key, header.len).await?).await? {
+            if stripes::check(repair, key, header).await? {
                 corrupt_blocks = header.blocks;
-                stripes::rewrite(repair, key, header).await?;
             }
         }
         Some(_) | None => {}

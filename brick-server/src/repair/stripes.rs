@@ -20,7 +20,9 @@ use wire::version::Added;
 
 use super::Repair;
 use super::fragments::{Siblings, ask_head};
+use super::lost::Cause;
 use crate::disk::Cost;
+use crate::mutex::lock;
 
 /// Chunks of another chain that are listed at a time.
 const PAGE: u32 = 1024;
@@ -53,8 +55,20 @@ fn ranges(len: u32) -> impl Iterator<Item = Extent> {
         .map(move |offset| Extent { offset, len: MAX_IO_BYTES.min(len - offset) })
 }
 
+/// Reads a fragment, and [rewrites](rewrite) it if it differs from its hash. Returns whether it did differ.
+pub async fn check(repair: &Repair, key: ChunkKey, found: store::Header) -> Result<bool, Status> {
+    let differs =
+        is_fragment(repair, &found) && is_wrong(repair, key, read(repair, key, found.len).await?).await?;
+    if differs {
+        rewrite(repair, key, found).await?;
+    } else {
+        lock(&repair.lost).forget(key);
+    }
+    Ok(differs)
+}
+
 /// Reads a whole chunk.
-pub async fn read(repair: &Repair, key: ChunkKey, len: u32) -> Result<Vec<Bytes>, Status> {
+async fn read(repair: &Repair, key: ChunkKey, len: u32) -> Result<Vec<Bytes>, Status> {
     let _lock = repair.disk.lock_shared(key).await?;
     let read = move |store: &dyn ChunkStore| {
         ranges(len).map(|range| store.read(key, range.offset, range.len).map(|found| found.data)).collect()
@@ -73,7 +87,12 @@ pub async fn rewrite(repair: &Repair, key: ChunkKey, found: store::Header) -> Re
     // The chunk keeps its version, so no other replica may have it.
     let chain = map.chains.get(&found.chain).filter(|chain| chain.members.len() == 1);
     let Some((chain, parts)) = chain.zip(decoded) else {
-        tracing::error!(%brick, chunk = %key, "a fragment differs from the hash in its header, and cannot be repaired now");
+        let mut lost = lock(&repair.lost);
+        if lost.get(key).is_none() {
+            tracing::error!(%brick, chunk = %key, "a fragment differs from the hash in its header, and cannot be repaired now");
+        }
+        lost.note(key, found.version, Cause::Hash, 0..found.blocks);
+        lost.confirm(key, found.version, Vec::new());
         return Ok(false);
     };
     let stage = move |store: &dyn ChunkStore| {
@@ -87,6 +106,7 @@ pub async fn rewrite(repair: &Repair, key: ChunkKey, found: store::Header) -> Re
     let switch =
         move |store: &dyn ChunkStore| store.switch(key, found.chain, found.version, found.len, staged);
     repair.cluster.run_in_epoch(ChainRef { id: chain.id, epoch: chain.epoch }, switch).await?;
+    lock(&repair.lost).forget(key);
     repair.metrics.repaired_blocks.add(found.blocks.into());
     tracing::warn!(%brick, chunk = %key, "repaired a fragment that differed from the hash in its header");
     Ok(true)
@@ -118,7 +138,7 @@ pub async fn find_absent(repair: &Repair) -> Result<(), Status> {
             let Some(code) = code_of(&map, own).filter(|_| is_own) else { continue };
             for &other in group.chains.iter().filter(|other| **other != own) {
                 let Some(key) = first_absent(repair, &map, (code, position), other).await? else { continue };
-                tracing::info!(%brick, chain = %own, chunk = %key, "a fragment is absent or short; asking for a rebuild");
+                tracing::info!(%brick, chain = %own, chunk = %key, "a fragment is absent or incomplete; asking for a rebuild");
                 let request = ClusterRequest::RefillChain(Added(own));
                 if let Err(error) = repair.cluster.namespace.ask(request).await {
                     tracing::warn!(%brick, chain = %own, %error, "could not ask for a rebuild; `brickyard check --repair` starts one");
@@ -130,8 +150,8 @@ pub async fn find_absent(repair: &Repair) -> Result<(), Status> {
     Ok(())
 }
 
-/// The first fragment at a position that is absent here, or shorter than the one on the `other` chain. A chain that does
-/// not answer shows none.
+/// The first fragment at a position that is absent here, has a hole, or is shorter than the one on the `other` chain. A
+/// chain that does not answer shows none.
 async fn first_absent(
     repair: &Repair,
     map: &ClusterMap,
@@ -149,7 +169,7 @@ async fn first_absent(
             for theirs in &chunks {
                 let index = code.chunk_of(code.fragment_of(theirs.key.index).0, position);
                 let key = ChunkKey { index, ..theirs.key };
-                if store.chunk(key)?.is_none_or(|own| own.blocks * BLOCK_BYTES < theirs.allocated_bytes) {
+                if store.chunk(key)?.is_none_or(|own| own.blocks * BLOCK_BYTES < theirs.len) {
                     return Ok(Some(key));
                 }
             }

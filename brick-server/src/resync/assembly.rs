@@ -31,12 +31,14 @@ pub struct Assembly {
     extents: Vec<Extent>,
     next: u32,
     staged: Staged,
+    /// The blocks that are staged as unreadable.
+    lost: Vec<u32>,
 }
 
 impl Assembly {
     /// Starts a copy of `to` with these [valid](are_extents_of) extents, and this mask.
     pub fn new(to: ChunkSummary, extents: Vec<Extent>, mask: Mask) -> Assembly {
-        Assembly { to, extents, next: 0, staged: Staged::masked(to.key, mask) }
+        Assembly { to, extents, next: 0, staged: Staged::masked(to.key, mask), lost: Vec::new() }
     }
 
     /// The copy that is being built.
@@ -131,6 +133,7 @@ impl Assembly {
         if checksum::of(&block) == lost.checksum {
             store.stage(&mut self.staged, offset, &Bytes::from(block).slice(..len))
         } else {
+            self.lost.push(lost.block);
             store.stage_lost(&mut self.staged, lost)
         }
     }
@@ -159,8 +162,8 @@ impl Assembly {
         self.staged.digest() == self.to.digest
     }
 
-    /// The staged content, for the store to switch to.
-    pub fn done(self) -> (ChunkSummary, Staged) {
-        (self.to, self.staged)
+    /// The staged content, for the store to switch to, and its unreadable blocks.
+    pub fn done(self) -> (ChunkSummary, Staged, Vec<u32>) {
+        (self.to, self.staged, self.lost)
     }
 }

@@ -175,9 +175,10 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
     if view.chain()?.state_of(resync.cluster.id) == Some(ReplicaState::Serving) {
         resync.reads.set_pending(key, chain, version);
     }
-    let (to, staged) = copy.assembly.done();
+    let (to, staged, lost) = copy.assembly.done();
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain.id, to.version, to.len, staged);
     resync.cluster.run_in_epoch(chain, switch).await?;
+    resync.repair.note_copied_as_lost(key, to.version, lost);
     Ok(())
 }
 

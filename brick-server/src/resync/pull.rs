@@ -134,9 +134,10 @@ async fn pull_version(
     if !assembly.is_right() {
         return Ok(None);
     }
-    let (to, staged) = assembly.done();
+    let (to, staged, lost) = assembly.done();
     let chain = view.chain.id;
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain, to.version, to.len, staged);
     resync.cluster.run_in_epoch(view.chain, switch).await?;
+    resync.repair.note_copied_as_lost(key, to.version, lost);
     resync.disk.chunk(key).await
 }

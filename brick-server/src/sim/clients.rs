@@ -166,6 +166,7 @@ impl Client {
                     answered_below: writer.seq,
                     change,
                     below: Default::default(),
+                    follows: Default::default(),
                 };
                 match self.call(head, request, payload.clone()).await {
                     Ok((BrickReply::Written { replicas: members, .. }, _)) => {

@@ -756,6 +756,27 @@ fn damaged_blocks_are_decoded_one_by_one() {
     assert!(tree(out.path()) == BTreeMap::from([(PathBuf::from("ino-8"), content)]));
 }
 
+/// A rebuild has left a hole in the first fragment.
+#[test]
+fn hole_in_a_fragment_is_not_salvaged_as_zeros() {
+    let punch = |position: usize, store: &FileStore| {
+        if position == 0 {
+            let base = store.chunk(key(8, 0)).unwrap().unwrap();
+            let hole = WriteOp::Punch { offset: 2 * 4096, len: 4096 };
+            let prepared = store.prepare(key(8, 0), base.version, hole, &Bytes::new()).unwrap();
+            store.publish(prepared, base.chain, None, ChunkVersion(base.version.0 + 1)).unwrap();
+        }
+    };
+    let (bricks, content) = coded_bricks(8 * 4096, 4 * 4096, punch);
+    let out = tempfile::tempdir().unwrap();
+    let undecoded = |brick: usize| {
+        let report = run(bricks[brick].path(), out.path());
+        report.partial.values().map(|partial| partial.undecoded_bytes / 4096).sum::<u64>()
+    };
+    assert_eq!([0, 1, 2].map(undecoded), [5, 1, 0]);
+    assert!(tree(out.path()) == BTreeMap::from([(PathBuf::from("ino-8"), content)]));
+}
+
 /// The hint of the top layer is from before the conversion.
 #[test]
 fn coded_layer_lies_below_later_writes() {

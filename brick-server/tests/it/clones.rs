@@ -135,6 +135,7 @@ async fn invalid_clones_are_rejected() {
         answered_below: CallSeq(0),
         change: WriteOp::Write { offset: 0 },
         below: Default::default(),
+        follows: Default::default(),
     };
     cluster.call(0, foreign, Bytes::from_static(b"on another chain")).await.unwrap();
     for (from, payload) in [(key(3, 0), &b""[..]), (key(5, 0), b""), (key(1, 0), b"payload")] {
@@ -361,6 +362,7 @@ async fn a_chain_leaves_the_chunks_of_another_alone() {
             answered_below: CallSeq(0),
             change: WriteOp::Write { offset: 0 },
             below: Default::default(),
+            follows: Default::default(),
         };
         cluster.call(holder, write, Bytes::from_static(b"moved")).await.unwrap();
         let before = (cluster.holds(0).await, cluster.holds(1).await);

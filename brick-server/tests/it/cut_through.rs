@@ -67,6 +67,7 @@ impl HalfWrite {
             answered_below: CallSeq(0),
             change: WriteOp::Write { offset: 0 },
             below: Default::default(),
+            follows: Default::default(),
         };
         let (net, call) = (cluster.net(Role::Client), BrickCall::new(BrickId(0), map.epoch, request));
         let enough = cluster.metrics(last).fed_bytes + 400_000;

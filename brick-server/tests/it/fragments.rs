@@ -58,8 +58,16 @@ impl Bed {
     }
 
     async fn write_to_stripe(&self, stripe: u64, position: u32, fragment: &[u8]) {
+        self.change(stripe, position, WriteOp::Write { offset: 0 }, fragment).await;
+    }
+
+    async fn punch(&self, position: u32, block: u32) {
+        self.change(1, position, WriteOp::Punch { offset: block * 4096, len: 4096 }, &[]).await;
+    }
+
+    async fn change(&self, stripe: u64, position: u32, change: WriteOp, fragment: &[u8]) {
         let (chain, writer) = (self.cluster.chain(chain(position)), self.cluster.writer());
-        let (key, change) = (key(8, 3 * stripe + u64::from(position)), WriteOp::Write { offset: 0 });
+        let key = key(8, 3 * stripe + u64::from(position));
         let write = BrickRequest::Write {
             chain,
             key,
@@ -67,6 +75,7 @@ impl Bed {
             answered_below: CallSeq(0),
             change,
             below: Default::default(),
+            follows: Default::default(),
         };
         let send =
             async || self.cluster.call(position, write.clone(), Bytes::copy_from_slice(fragment)).await;
@@ -82,8 +91,12 @@ impl Bed {
     }
 
     async fn read(&self, position: u32) -> Result<Bytes, CallError> {
+        self.read_range(position, 0, 1 << 20).await
+    }
+
+    async fn read_range(&self, position: u32, offset: u32, len: u32) -> Result<Bytes, CallError> {
         let (chain, key) = (self.cluster.chain(chain(position)), key(8, 3 + u64::from(position)));
-        let read = BrickRequest::Read { chain, key, offset: 0, len: 1 << 20 };
+        let read = BrickRequest::Read { chain, key, offset, len };
         Ok(self.cluster.call(self.cluster.head(chain.id), read, Bytes::new()).await?.1)
     }
 
@@ -134,6 +147,38 @@ async fn corrupt_blocks_are_decoded_from_the_other_fragments() {
         .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hole_in_a_fragment_is_unreadable() {
+    let bed = Bed::new().await;
+    let cluster = &bed.cluster;
+    bed.punch(1, 2).await;
+    bed.change(1, 1, WriteOp::Write { offset: 3 * 4096 }, &[0; 4096]).await;
+    let check = async || {
+        for (offset, len) in [(0, 1 << 20), (8192, 4096), (8000, 200), (12_287, 2)] {
+            assert_eq!(status(bed.read_range(1, offset, len).await), Status::Corrupt, "{offset}");
+        }
+        assert!(bed.read_range(1, 0, 8192).await.unwrap() == bed.fragments[1][..8192]);
+        assert!(bed.read_range(1, 12_288, 4096).await.unwrap() == [0; 4096][..], "written zeros are data");
+    };
+    check().await;
+
+    cluster.namespace.set_chain(chain(1), &[(1, ReplicaState::Serving), (3, ReplicaState::Syncing)]);
+    until("the new replica serves", || async {
+        cluster.namespace.map().chains[&chain(1)].serving().count() == 2
+    })
+    .await;
+    cluster.namespace.set_chain(chain(1), &[(3, ReplicaState::Serving)]);
+    until("it answers", || async { bed.read_range(1, 0, 1).await.is_ok() }).await;
+    check().await;
+    bed.scrub(3).await;
+    assert_eq!(*cluster.namespace.refills.lock().unwrap(), [chain(1)]);
+
+    // One other fragment is enough for a header.
+    bed.punch(1, 0).await;
+    bed.flip(0, 0);
+    assert!(bed.read(0).await.unwrap() == bed.fragments[0]);
+}
+
 /// The parity is wrong, although its brick has the right checksums for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_decode_repairs_nothing() {
@@ -170,10 +215,12 @@ async fn scrubber_rewrites_a_wrong_fragment() {
     let report = bed.scrub(0).await;
     assert_eq!((report.bad_chunks, report.lost_blocks), (1, 5));
     assert!(bed.read(0).await.unwrap() == wrong[0]);
+    assert_eq!(bed.cluster.bad_blocks(0).await, [(key(8, 3), vec![0, 1, 2, 3, 4])]);
 
     bed.write(2, &bed.fragments[2]).await;
     let report = bed.scrub(0).await;
-    assert_eq!((report.bad_chunks, report.lost_blocks), (1, 0));
+    assert_eq!(report.lost_blocks, 0);
+    assert_eq!(bed.cluster.bad_blocks(0).await, []);
     assert!(bed.read(0).await.unwrap() == bed.fragments[0]);
     assert_eq!(bed.scrub(0).await.bad_chunks, 0);
 }

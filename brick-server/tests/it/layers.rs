@@ -31,7 +31,15 @@ async fn growth(cluster: &Cluster, change: WriteOp, payload: &[u8]) -> i64 {
     let elsewhere = vec![Extent { offset: 2 * 4096, len: 4096 }, Extent { offset: 6 * 4096, len: 4097 }];
     let below = Below { layers: layers().split_off(1), elsewhere, ..Below::default() }.into();
     let (chain, writer) = (cluster.chain(CHAIN), cluster.writer());
-    let write = BrickRequest::Write { chain, key: UPPER, writer, answered_below: CallSeq(0), change, below };
+    let write = BrickRequest::Write {
+        chain,
+        key: UPPER,
+        writer,
+        answered_below: CallSeq(0),
+        change,
+        below,
+        follows: Default::default(),
+    };
     match cluster.call(0, write, Bytes::copy_from_slice(payload)).await.unwrap().0 {
         BrickReply::Written { allocated_delta_bytes, .. } => allocated_delta_bytes / BLOCK as i64,
         other => panic!("{other:?}"),

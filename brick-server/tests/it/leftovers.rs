@@ -143,6 +143,7 @@ async fn what_nobody_can_be_asked_about_is_kept() {
             answered_below: writer.seq,
             change,
             below: Default::default(),
+            follows: Default::default(),
         };
         cluster.call(2, request, Bytes::from_static(b"of the other")).await.is_ok()
     })
@@ -202,7 +203,15 @@ async fn chunks_of_lost_and_removed_chains_are_freed() {
         until("the chunk is written", async || {
             let (chain, writer, change) = (cluster.chain(id), cluster.writer(), WriteOp::Write { offset: 0 });
             let (key, answered_below, below) = (key(ino, 0), writer.seq, Default::default());
-            let request = BrickRequest::Write { chain, key, writer, answered_below, change, below };
+            let request = BrickRequest::Write {
+                chain,
+                key,
+                writer,
+                answered_below,
+                change,
+                below,
+                follows: Default::default(),
+            };
             cluster.call(0, request, Bytes::from_static(b"data")).await.is_ok()
         })
         .await;

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::brick::{BrickReply, BrickRequest, ScrubReport};
+use wire::fuzz::Random;
+use wire::map::ReplicaState::{Offline, Serving, Syncing};
 use wire::net::Role;
 
-use crate::support::{Cluster, flip, key, until};
+use crate::support::{CHAIN, Cluster, flip, key, until};
 
 async fn scrubber(cluster: &Cluster, begin: bool) -> ScrubReport {
     let (net, epoch) = (cluster.net(Role::Admin), cluster.namespace.map().epoch);
@@ -79,4 +81,43 @@ async fn a_scrub_goes_on_after_a_restart() {
     until("the round is through", || async { scrubber(&cluster, false).await.rounds == 1 }).await;
     assert_eq!(scrubber(&cluster, false).await.done_bytes, 4 << 20);
     assert!(cluster.metrics(1).scrubbed_bytes < 4 << 20);
+}
+
+/// Blocks 1, 2 and 3 are corrupt on brick 0. Only block 3 is intact on brick 1.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_block_is_listed_until_it_is_gone() {
+    let cluster = Cluster::start(3).await;
+    cluster.namespace.set_chain(CHAIN, &[(0, Serving), (1, Serving)]);
+    cluster.until_readable(&[0, 1]).await;
+    let chunk = key(1, 0);
+    let data = Random(1).bytes(300_000);
+    cluster.write(chunk, 0, &data).await;
+    for (brick, blocks) in [(0, 1..4), (1, 1..3)] {
+        cluster.commit(brick).await;
+        blocks.for_each(|block| assert_eq!(flip(&cluster.dir_of(brick), &data[block * 4096..][..16]), 1));
+    }
+    let until_reported = async |brick, count| {
+        let reported = || cluster.namespace.report(brick).map(|report| report.lost_blocks);
+        until("the brick reports its lost blocks", || async { reported() == Some(count) }).await;
+    };
+    let set_chain = async |members: &[_]| {
+        cluster.namespace.set_chain(CHAIN, members);
+        until("the head has the map", || async { cluster.epoch_of(0) == cluster.namespace.map().epoch })
+            .await;
+    };
+    set_chain(&[(0, Serving), (1, Offline)]).await;
+    cluster.holds(0).await;
+    assert_eq!(cluster.bad_blocks(0).await, [(chunk, vec![1, 2, 3])]);
+    set_chain(&[(0, Serving), (1, Serving)]).await;
+    until_reported(0, 2).await;
+
+    cluster.write(chunk, 9 * 4096, &[1; 4096]).await;
+    assert_eq!(cluster.bad_blocks(0).await, [(chunk, vec![1, 2])]);
+    cluster.write(chunk, 4096, &[1; 4096]).await;
+    assert_eq!(cluster.bad_blocks(0).await, [(chunk, vec![2])]);
+
+    set_chain(&[(0, Serving), (2, Syncing)]).await;
+    until_reported(2, 1).await;
+    cluster.trim(0, 1, 0).await;
+    until_reported(0, 0).await;
 }

@@ -392,6 +392,7 @@ impl Cluster {
             answered_below: CallSeq(0),
             change,
             below: Default::default(),
+            follows: Default::default(),
         };
         let sent = self.call(self.head(CHAIN), request, Bytes::copy_from_slice(data)).await;
         sent.map(|(reply, _)| reply)
@@ -573,4 +574,15 @@ pub fn flip(dir: &Path, pattern: &[u8]) -> usize {
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     file.write_all_at(&data, 0).unwrap();
     found
+}
+
+impl Cluster {
+    /// The blocks that a brick knows to be lost.
+    pub async fn bad_blocks(&self, brick: u32) -> Vec<(ChunkKey, Vec<u32>)> {
+        let request = BrickRequest::ListBadBlocks(wire::version::Added(None));
+        match self.raw(&self.net(Role::Admin), brick, MapEpoch(0), request, Bytes::new()).await {
+            Ok((BrickReply::BadBlocks(blocks), _)) => blocks.0,
+            other => panic!("{other:?}"),
+        }
+    }
 }

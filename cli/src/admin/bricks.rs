@@ -19,7 +19,7 @@ use wire::meta::{
 };
 
 use crate::admin::pools::{self, DiskClass};
-use crate::admin::status;
+use crate::admin::{losses, placement, status};
 use crate::connect::connection::{self, Admin, ClusterOptions};
 use crate::term::progress::{DrainProgress, Progress};
 use crate::term::show::{self, counted};
@@ -40,6 +40,10 @@ const WAIT_LIMIT: Duration = Duration::from_secs(60);
 pub enum Command {
     /// Show all bricks
     List(ClusterOptions),
+    /// List the files that have data on these bricks, and say which cannot be read without them
+    Files(placement::FilesOptions),
+    /// Show the bricks that have a file's data
+    Locate(placement::LocateOptions),
     /// Move all data off a brick, so that it can be removed
     Drain(DrainOptions),
     /// Remove a drained or permanently lost brick from the cluster
@@ -78,6 +82,9 @@ pub struct DrainOptions {
     /// Cancel the drain
     #[arg(long)]
     pub undo: bool,
+    /// Drain the brick even if its data then survives the loss of fewer machines
+    #[arg(long, conflicts_with = "undo")]
+    pub force: bool,
     /// Show the progress until the brick is empty; fail if no other brick can take the remaining chains
     #[arg(long, conflicts_with = "undo")]
     pub wait: bool,
@@ -94,9 +101,10 @@ pub struct RemoveOptions {
     /// Remove it even if it is in chains; it must be dead, and other bricks must serve all its data
     #[arg(long)]
     pub force: bool,
-    /// With --force: give up the data that only this brick has; reads of it then fail with an I/O error
-    #[arg(long, requires = "force")]
-    pub lose_data: bool,
+    /// With --force: give up the data that only this brick has, in these pools or in all; reads of it then fail with
+    /// an I/O error
+    #[arg(long, requires = "force", value_name = "POOL,...", num_args = 0.., require_equals = true, value_delimiter = ',')]
+    pub lose_data: Option<Vec<String>>,
     #[command(flatten)]
     cluster: ClusterOptions,
 }
@@ -171,6 +179,8 @@ pub fn run(command: Command) -> Result<ExitCode> {
     connection::runtime()?.block_on(async {
         match command {
             Command::List(cluster) => list(&cluster).await,
+            Command::Files(options) => placement::files(&options).await,
+            Command::Locate(options) => placement::locate(&options).await,
             Command::Drain(options) => drain(&options).await,
             Command::Remove(options) => remove(&options).await,
             Command::TakeBack(options) => take_back(&options).await,
@@ -220,7 +230,10 @@ async fn take_back(options: &TakeBackOptions) -> Result<ExitCode> {
 async fn drain(options: &DrainOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
-    send(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo }).await?;
+    // Below that version, every drain is a forced one.
+    let force = options.force && admin.map().await?.version() >= wire::version::KEPT_HOSTS;
+    send(&admin, brick, ClusterRequest::DrainBrick { brick, drain: !options.undo, force: force.into() })
+        .await?;
     if options.undo {
         return print_result(
             &options.cluster,
@@ -337,7 +350,11 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
         ));
     }
     for (what, text) in [
-        (RepairObstacle::NoBrick, "every other brick has a replica already, or is draining too; add a brick"),
+        (
+            RepairObstacle::NoBrick,
+            "every other brick has a replica already, is draining too, or is on a machine that has enough of \
+             the data; add a brick",
+        ),
         (RepairObstacle::BricksDown, "the bricks with free space are down; start them"),
         (
             RepairObstacle::Unserved,
@@ -352,7 +369,8 @@ fn stuck_text(brick: BrickId, stuck: &[(ChainId, RepairObstacle)]) -> String {
     let why = reasons.join("; and ");
     format!(
         "brick {brick} is not empty: {} cannot move: {why}. The drain then continues, and `brickyard brick drain \
-         {brick} --undo` cancels it",
+         {brick} --undo` cancels it. Without --force, a drain uses no brick on which the data would survive the loss \
+         of fewer machines",
         named(&chains)
     )
 }
@@ -361,11 +379,30 @@ async fn remove(options: &RemoveOptions) -> Result<ExitCode> {
     let admin = Admin::of(&options.cluster)?;
     let brick = BrickId(options.brick);
     // Only a forced removal takes a brick that has chains.
-    let warnings = if options.force { pools::short_without(&admin.map().await?, brick) } else { Vec::new() };
-    if options.lose_data {
-        pools::change(&admin, PoolChange::LoseData(brick)).await?;
+    let map = admin.map().await?;
+    let mut warnings = if options.force { pools::short_without(&map, brick) } else { Vec::new() };
+    let accepted = options.lose_data.as_deref().map(|names| losses::pools_named(&map, names)).transpose()?;
+    let request = || ClusterRequest::RemoveBrick { brick, force: options.force };
+    let mut reply = admin.cluster(request()).await?;
+    if let ClusterReply::Rejected(BrickRejection::OnlyCopy(chains)) = &reply {
+        let covers =
+            |pools: &&Vec<_>| pools.is_empty() || chains.iter().all(|chain| pools.contains(&chain.pool()));
+        let Some(pools) = accepted.as_ref().filter(covers) else {
+            bail!("{}", losses::refusal(&map, brick, chains, accepted.as_deref().unwrap_or_default()));
+        };
+        let change = match pools[..] {
+            [] => PoolChange::LoseData(brick),
+            _ => PoolChange::LoseDataIn(wire::version::Added((brick, pools.clone()))),
+        };
+        pools::change(&admin, change).await?;
+        warnings.extend(losses::consequences(&map, chains));
+        reply = admin.cluster(request()).await?;
     }
-    send(&admin, brick, ClusterRequest::RemoveBrick { brick, force: options.force }).await?;
+    match reply {
+        ClusterReply::Done => {}
+        ClusterReply::Rejected(why) => bail!("{}", rejection(brick, &why)),
+        other => bail!("unexpected reply from the namespace: {other:?}"),
+    }
     for warning in warnings {
         eprintln!("brickyard: warning: {warning}");
     }
@@ -576,7 +613,8 @@ fn rejection(brick: BrickId, why: &BrickRejection) -> String {
         }
         BrickRejection::OnlyCopy(chains) => format!(
             "no other brick has all data of {}: removing brick {brick} would lose it; bring it back, or the brick \
-             whose replica is `last-serving`, or add --lose-data to give that data up",
+             whose replica is `last-serving`. Until `brickyard upgrade finalize`, only a new disk with --replace gives \
+             up a chain that has several replicas",
             named(chains)
         ),
         BrickRejection::TooFewBricks { remaining: left, replicas } => {
@@ -585,6 +623,9 @@ fn rejection(brick: BrickId, why: &BrickRejection) -> String {
                 counted(*left, "brick", "bricks"),
                 counted(*replicas, "replica", "replicas")
             )
+        }
+        BrickRejection::Pool(wire::version::Added(why @ wire::meta::PoolRejection::FewerHosts(_))) => {
+            format!("without brick {brick}, {why}, or give --force")
         }
         BrickRejection::Pool(why) => format!("without brick {brick}, {}", why.0),
         BrickRejection::HandoffPending(Some(chunks)) => leftovers_text(brick, *chunks),

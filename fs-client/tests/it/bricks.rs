@@ -38,6 +38,8 @@ type FaultRule = Arc<dyn Fn(BrickId, &BrickRequest) -> Option<Fault> + Send + Sy
 pub struct FakeChunk {
     pub data: Vec<u8>,
     pub blocks: BTreeSet<u32>,
+    /// The blocks that fail their checksums.
+    pub corrupt: BTreeSet<u32>,
     /// The blocks in which it hides lower layers.
     mask: BTreeSet<u32>,
     chain: Option<ChainId>,
@@ -375,13 +377,27 @@ impl World {
         let mut bricks = self.bricks.lock().unwrap();
         let mine = bricks.get_mut(&call.brick).unwrap();
         match &call.request {
-            BrickRequest::Read { chain, key, offset, len } => {
+            BrickRequest::Read { chain, key, offset, len }
+            | BrickRequest::ReadDamaged { chain, key, offset, len } => {
                 check(chain)?;
                 self.reads.fetch_add(1, Ordering::Relaxed);
-                let data = mine.memory.get(key).map(|c| c.data.as_slice()).unwrap_or_default();
-                let from = (*offset as usize).min(data.len());
-                let to = ((offset + len) as usize).min(data.len());
-                Ok((BrickReply::Read { version: ChunkVersion(1) }, Bytes::copy_from_slice(&data[from..to])))
+                let absent = FakeChunk::default();
+                let chunk = mine.memory.get(key).unwrap_or(&absent);
+                let from = (*offset as usize).min(chunk.data.len());
+                let to = ((offset + len) as usize).min(chunk.data.len());
+                let blocks =
+                    (from as u32 / BLOCK_BYTES..(to as u32).div_ceil(BLOCK_BYTES)).filter(|_| from < to);
+                let corrupt = blocks.clone().filter(|block| chunk.corrupt.contains(block));
+                let lost = Vec::from_iter(corrupt.map(|block| wire::brick::LostBlock { block, checksum: 0 }));
+                let has_hole = map.group_of(chain.id).is_some()
+                    && blocks.clone().any(|block| !chunk.blocks.contains(&block));
+                let version = ChunkVersion(1);
+                let reply = match call.request {
+                    BrickRequest::ReadDamaged { .. } => BrickReply::Damaged { version, lost },
+                    _ if has_hole || !lost.is_empty() => return Err(Status::Corrupt),
+                    _ => BrickReply::Read { version },
+                };
+                Ok((reply, Bytes::copy_from_slice(&chunk.data[from..to])))
             }
             BrickRequest::Write { chain, key, change, writer, .. } => {
                 let chain = check(chain)?;

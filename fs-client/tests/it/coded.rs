@@ -15,7 +15,7 @@ use wire::status::Status;
 
 use crate::bricks::Fault;
 use crate::cluster::{read_write, until};
-use crate::coded_pool::{Bed, CODED_BRICKS, PIECE, take_down};
+use crate::coded_pool::{Bed, CODED_BRICKS, Damage, PIECE, take_down};
 use crate::operations::{content, create, write_synced};
 
 /// Two stripes and a part of a third.
@@ -140,6 +140,29 @@ async fn missing_fragment_is_never_a_hole() {
     bed.expect(0, 100).await;
     for offset in [1, 2, 3].map(|pieces| pieces * PIECE - 100) {
         assert!(matches!(bed.read(offset, 100).await, Err(Error::Lost { .. })), "{offset}");
+    }
+}
+
+/// No fragment of the first stripe is whole.
+#[tokio::test(start_paused = true)]
+async fn each_block_is_read_from_any_k_fragments() {
+    let bed = Bed::coded(SIZE, PIECE).await;
+    take_down(&bed.cluster, &[3]);
+    bed.damage(1, 2, Damage::Corrupt);
+    bed.damage(2, 3, Damage::Hole);
+    bed.damage(3, 16, Damage::End);
+    bed.damage(4, 7, Damage::Hole);
+    bed.damage(5, 8, Damage::Corrupt);
+    bed.expect(0, SIZE).await;
+    bed.expect(4000, 5000).await;
+
+    take_down(&bed.cluster, &[]);
+    bed.damage(0, 2, Damage::Hole);
+    bed.damage(5, 2, Damage::Hole);
+    for piece in [0, PIECE] {
+        assert!(matches!(bed.read(piece + 4096, 4096).await, Err(Error::Lost { .. })));
+        bed.expect(piece, 4096).await;
+        bed.expect(piece + 8192, PIECE - 8192).await;
     }
 }
 

@@ -124,3 +124,28 @@ pub fn take_down(cluster: &Cluster, down: &[u32]) {
         cluster.world.set_state(BrickId(brick), state);
     }
 }
+
+impl Bed {
+    /// Damages a block of a fragment of the first stripe. Block 0 is the header.
+    pub fn damage(&self, position: u32, block: u32, how: Damage) {
+        let key = self.key(position.into());
+        self.on_brick(CODED_BRICKS.start + position, |chunks| {
+            let chunk = chunks.get_mut(&key).unwrap();
+            chunk.data[block as usize * 4096..][..4096].fill(0);
+            match how {
+                Damage::Corrupt => drop(chunk.corrupt.insert(block)),
+                Damage::Hole => drop(chunk.blocks.remove(&block)),
+                Damage::End => chunk.cut(block as usize * 4096),
+            }
+        });
+    }
+}
+
+/// How a fragment lacks a block.
+#[derive(Clone, Copy)]
+pub enum Damage {
+    Corrupt,
+    Hole,
+    /// The fragment ends before it.
+    End,
+}

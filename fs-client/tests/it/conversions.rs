@@ -1,7 +1,7 @@
 //! The worker's conversions, and the clients that use a file meanwhile.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use brickyard_fs_client::{ClientConfig, OpenOptions, Sharing};
@@ -9,10 +9,12 @@ use tokio::time::{Instant, sleep};
 use wire::brick::BrickRequest;
 use wire::fuzz::Campaign;
 use wire::id::{BrickId, SessionId};
-use wire::job::{JobOutcome, Task};
+use wire::job::{JobOutcome, PruneTask, Task};
 use wire::layer::{Placement, RETIRED_LAYER_LIFETIME};
+use wire::ranges::Ranges;
+use wire::version::{Added, LEAN_LAYERS};
 
-use crate::cluster::until;
+use crate::cluster::{pattern, until};
 use crate::coded_pool::{
     Bed, CODED_BRICKS, PIECE, SPARE, WORKER, cluster_with_pools, coded, elsewhere, take_down,
 };
@@ -153,4 +155,90 @@ async fn cancelled_job_stops() {
     let sessions = namespace.sessions();
     bed.worker.stop().await.unwrap();
     assert_eq!(namespace.sessions(), sessions - 1);
+}
+
+const BLOCK: u64 = 4096;
+
+/// A cluster whose files know their data. The file has two blocks of data at the start of every four.
+async fn sparse_bed(extents: u64) -> Bed {
+    let mut bed = Bed::new(2 * BLOCK as usize, u64::MAX).await;
+    bed.cluster.world.map.send_modify(|map| {
+        map.raise_version(LEAN_LAYERS);
+        map.epoch.0 += 1;
+    });
+    sleep(Duration::from_secs(5)).await;
+    let file = bed.client.open(bed.ino, OpenOptions::read_write()).await.unwrap();
+    for offset in (0..extents).map(|nth| nth * 4 * BLOCK) {
+        bed.client.write_at(&file, offset, &pattern(offset + 1, 2 * BLOCK as usize)).await.unwrap();
+    }
+    bed.client.fsync(&file).await.unwrap();
+    bed.client.release(file).await.unwrap();
+    bed.content = content(&bed.client, bed.ino).await;
+    bed
+}
+
+/// The namespace knows all data of the first file, and none of the second, as if an older release had written it.
+#[tokio::test(start_paused = true)]
+async fn coded_file_keeps_its_holes() {
+    for is_known in [true, false] {
+        let bed = sparse_bed(10).await;
+        let namespace = &bed.cluster.namespace;
+        if !is_known {
+            namespace.recall_for_reader(None, bed.ino).await.unwrap();
+            namespace.inner.lock().unwrap().node(bed.ino).unwrap().attr.data = Default::default();
+        }
+        let outcome = namespace.convert(WORKER, &bed.to_coded(PIECE).await).await;
+        assert_eq!(outcome, JobOutcome::Done { allocated_bytes: 20 * BLOCK });
+
+        let replaced = Arc::new(AtomicU32::new(0));
+        let seen = replaced.clone();
+        bed.cluster.world.fault(move |_, request| {
+            if let BrickRequest::Write { below, .. } = request {
+                seen.store(below.elsewhere.iter().map(|extent| extent.len).sum(), Ordering::SeqCst);
+            }
+            None
+        });
+        let client = bed.cluster.client().await;
+        let file = client.open(bed.ino, OpenOptions::read_write()).await.unwrap();
+        let hole = client.seek_hole(&file, 0).await.unwrap();
+        assert_eq!(hole, if is_known { 2 * BLOCK } else { 38 * BLOCK });
+        client.write_at(&file, BLOCK, &pattern(7, 4 * BLOCK as usize)).await.unwrap();
+        client.fsync(&file).await.unwrap();
+        client.release(file).await.unwrap();
+        assert_eq!(u64::from(replaced.load(Ordering::SeqCst)), 2 * BLOCK, "two of the blocks were holes");
+
+        let expected = content(&client, bed.ino).await;
+        let back = namespace.conversion(bed.ino, 0..2, |_| elsewhere(&bed.cluster)).await;
+        assert_eq!(namespace.convert(WORKER, &back).await, JobOutcome::Done { allocated_bytes: 22 * BLOCK });
+        assert!(content(&bed.cluster.client().await, bed.ino).await == expected);
+    }
+}
+
+/// The bricks lack the whole chunk, or its end.
+#[tokio::test(start_paused = true)]
+async fn lost_data_fails_a_conversion() {
+    for (left_bytes, is_coded) in [(0, true), (0, false), (5 * BLOCK, true), (5 * BLOCK, false)] {
+        let bed = sparse_bed(3).await;
+        bed.cluster.world.trim(bed.ino, left_bytes);
+        let place = |size| if is_coded { coded(size, PIECE) } else { elsewhere(&bed.cluster) };
+        let task = bed.cluster.namespace.conversion(bed.ino, 0..1, place).await;
+        let changes = bed.cluster.world.changes.load(Ordering::SeqCst);
+        let outcome = bed.cluster.namespace.convert(WORKER, &task).await;
+        assert!(matches!(&outcome, JobOutcome::Failed(reason) if reason.contains("is lost")), "{outcome:?}");
+        assert_eq!(bed.cluster.world.changes.load(Ordering::SeqCst), changes, "nothing is copied");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pruning_frees_only_the_hidden_blocks() {
+    let chunk = u64::from(crate::bricks::CHUNK_BYTES);
+    let mut bed = Bed::new(3 * chunk as usize, u64::MAX).await;
+    let hidden = Ranges::from_iter([BLOCK..2 * BLOCK, chunk - BLOCK..2 * chunk + BLOCK]);
+    hidden.iter().for_each(|range| bed.content[range.start as usize..range.end as usize].fill(0));
+    let task = PruneTask { data: bed.ino, layout: bed.cluster.namespace.attr_of(bed.ino).layout, hidden };
+    bed.cluster.namespace.run_job(WORKER, Task::Prune(Added(task))).await;
+    let client = bed.cluster.client().await;
+    assert!(content(&client, bed.ino).await == bed.content);
+    let file = client.open(bed.ino, OpenOptions::read_only()).await.unwrap();
+    assert_eq!(client.seek_data(&file, chunk - BLOCK).await.unwrap(), 2 * chunk + BLOCK);
 }

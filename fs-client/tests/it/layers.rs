@@ -12,7 +12,6 @@ use wire::id::Ino;
 use wire::layer::RETIRED_LAYER_LIFETIME;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::status::Status;
-use wire::version::LAYERS;
 
 use crate::bricks::{CHUNK_BYTES, Fault};
 use crate::cluster::{Cluster, FIRST, SECOND, pattern, read_write, until};
@@ -22,7 +21,7 @@ const CHUNK: u64 = CHUNK_BYTES as u64;
 
 async fn start() -> Cluster {
     let cluster = Cluster::start().await;
-    cluster.world.map.send_modify(|map| map.raise_version(LAYERS));
+    cluster.world.map.send_modify(|map| map.raise_version(wire::version::LOSS_DETECTION));
     cluster
 }
 

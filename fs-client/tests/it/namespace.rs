@@ -56,6 +56,8 @@ pub struct FakeNamespace {
     pub no_dirs: AtomicBool,
     /// So many ends of sessions are answered as by a member that does not lead.
     pub refused_ends: AtomicU64,
+    /// The chains for which a rebuild was requested.
+    pub refills: Mutex<Vec<wire::id::ChainId>>,
     /// Asks clients to tell what they have open.
     pub tell_open: AtomicU64,
     holds: Holds,
@@ -90,6 +92,7 @@ impl FakeNamespace {
             last_call: Mutex::default(),
             no_dirs: AtomicBool::new(false),
             refused_ends: AtomicU64::new(0),
+            refills: Mutex::default(),
             tell_open: AtomicU64::new(0),
             holds: Holds::default(),
             questions: Mutex::default(),
@@ -350,6 +353,10 @@ impl FakeNamespace {
                     }
                 }
                 Ok(ClusterReply::Map(self.world.map.borrow().clone()))
+            }
+            ClusterRequest::RefillChain(chain) => {
+                self.refills.lock().unwrap().push(chain.0);
+                Ok(ClusterReply::Done)
             }
             ClusterRequest::CloseSession if take_one(&self.refused_ends) => Err(Status::NotLeader(None)),
             ClusterRequest::CloseSession => {

@@ -9,9 +9,10 @@ use wire::chunk::ChunkKey;
 use wire::id::{BrickId, ChainId};
 use wire::job::{JobOutcome, RebuildTask, Task};
 use wire::status::{FsError, Status};
+use wire::version::PARTIAL_REBUILDS;
 
 use crate::bricks::Fault;
-use crate::coded_pool::{Bed, GROUPS, PIECE, SPARE, WORKER, add_chain, take_down};
+use crate::coded_pool::{Bed, Damage, GROUPS, PIECE, SPARE, WORKER, add_chain, take_down};
 
 const DONE: JobOutcome = JobOutcome::Done { allocated_bytes: 0 };
 
@@ -87,6 +88,56 @@ async fn rebuild_continues_an_earlier_attempt() {
     });
     assert_eq!(bed.rebuild(chain).await, DONE);
     assert!(bed.fragments_on(SPARE) == bed.fragments_on(4));
+}
+
+/// The pieces have 4 blocks. No source of the first stripe is whole, and two of them lack block 3.
+#[tokio::test(start_paused = true)]
+async fn rebuild_leaves_out_only_the_undecodable_blocks() {
+    let bed = bed().await;
+    let key = bed.key(1);
+    let expected = bed.fragments_on(4);
+    let intact = bed.on_brick(8, |chunks| chunks.clone());
+    bed.damage(0, 0, Damage::Corrupt);
+    bed.damage(0, 1, Damage::Hole);
+    bed.damage(2, 2, Damage::Corrupt);
+    bed.damage(3, 4, Damage::End);
+    bed.damage(4, 3, Damage::Corrupt);
+    bed.damage(5, 3, Damage::Hole);
+    let chain = bed.begin_rebuild(&[4]);
+    let undecodable = JobOutcome::Undecodable { data: vec![key.ino], more: false };
+    assert_eq!(bed.rebuild(chain).await, undecodable);
+    assert!(!bed.fragments_on(SPARE).contains_key(&key), "an older brick would read the hole as zeros");
+
+    bed.cluster.world.map.send_modify(|map| {
+        map.raise_version(PARTIAL_REBUILDS);
+        map.epoch.0 += 1;
+    });
+    assert_eq!(bed.rebuild(chain).await, undecodable);
+    assert_eq!(bed.on_brick(SPARE, |chunks| chunks[&key].blocks.clone()), [0, 1, 2, 4].into());
+    let changes = || bed.cluster.world.changes.load(Ordering::SeqCst);
+    let before = changes();
+    assert_eq!(bed.rebuild(chain).await, undecodable);
+    assert_eq!(changes(), before);
+
+    // Block 3 returns, and block 1 is now left only on the new chain.
+    bed.on_brick(8, |chunks| *chunks = intact);
+    bed.damage(2, 1, Damage::Hole);
+    assert_eq!(bed.rebuild(chain).await, DONE);
+    assert_eq!(changes(), before + 1);
+    assert!(bed.fragments_on(SPARE) == expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuild_reports_other_incomplete_chains() {
+    let bed = bed().await;
+    let absent = [12, 24].map(|index| bed.key(index));
+    bed.on_brick(3, |chunks| chunks.retain(|key, _| !absent.contains(key)));
+    bed.damage(5, 2, Damage::Hole);
+    assert_eq!(bed.rebuild(bed.begin_rebuild(&[4])).await, DONE);
+    let chains = bed.cluster.world.map.borrow().group(GROUPS[0]).unwrap().chains.clone();
+    let mut refills = bed.cluster.namespace.refills.lock().unwrap().clone();
+    refills.sort();
+    assert_eq!(refills, [chains[0], chains[5]]);
 }
 
 /// In stripe 0 a source has a wrong byte. In stripe 2 the parity is wrong and has the right hash, as if the codec had

@@ -29,20 +29,17 @@ pub fn status(
     reports: &[(BrickId, BrickReport)],
     sizes: &BTreeMap<ChainId, u64>,
 ) -> PoolStatus {
-    let stored = map.chains_in(pool.id).filter_map(|chain| sizes.get(&chain.id));
-    let stored = stored.fold(0u64, |sum, bytes| sum.saturating_add(*bytes));
+    let size = |chain: &ChainId| sizes.get(chain).copied();
+    let stored_bytes = match pool.redundancy.code() {
+        // The chains of a group have the same size, so one that is up stands for those that are not.
+        Some(code) => (map.groups_in(pool.id))
+            .filter_map(|group| group.chains.iter().filter_map(size).max())
+            .fold(0, u64::saturating_add)
+            .saturating_mul(code.data.into()),
+        None => map.chains_in(pool.id).filter_map(|chain| size(&chain.id)).fold(0, u64::saturating_add),
+    };
     let (total_bytes, free_bytes) = total_and_free(map, pool, reports);
-    PoolStatus {
-        pool: pool.id,
-        total_bytes,
-        free_bytes,
-        stored_bytes: if pool.redundancy.code().is_some() {
-            pool.redundancy.usable_bytes(stored)
-        } else {
-            stored
-        },
-        tolerance: map.tolerance(pool.id),
-    }
+    PoolStatus { pool: pool.id, total_bytes, free_bytes, stored_bytes, tolerance: map.tolerance(pool.id) }
 }
 
 /// The total and the free bytes of a pool, in bytes of files. `df` shows their difference as used.
@@ -129,6 +126,11 @@ const LOW_DIVISOR: u64 = 20;
 /// Space is also low below this many free bytes, or below a quarter of the capacity if that is less.
 const LOW_BYTES: u64 = 1 << 30;
 
+/// The free bytes below which this capacity counts as low.
+pub fn low_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / LOW_DIVISOR).max(LOW_BYTES.min(total_bytes / 4))
+}
+
 /// The pools for new data in which space is low.
 #[derive(Debug, Clone, Default)]
 pub struct Shortfall {
@@ -164,8 +166,8 @@ fn shortfall_bytes(map: &ClusterMap, pool: &Pool<'_>, reports: &[(BrickId, Brick
     }
     let own = capacities.iter().filter(|(brick, _)| map.accepts(pool.id, **brick));
     let total = pool.redundancy.usable_bytes(own.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes)));
-    let (free, threshold) =
-        (free_bytes(map, pool, reports), (total / LOW_DIVISOR).max(LOW_BYTES.min(total / 4)));
+    let free = free_bytes(map, pool, reports);
+    let threshold = low_bytes(total);
     // The extra quarter keeps space from becoming low again at once.
     if free < threshold { (threshold + threshold / 4).saturating_sub(free) } else { 0 }
 }
@@ -198,7 +200,7 @@ mod tests {
         let report = |free_bytes| BrickReport { total_bytes: 6000, free_bytes, ..BrickReport::default() };
         let of = |free: [u64; 6]| (0..6).map(BrickId).zip(free.map(report)).collect::<Vec<_>>();
         let reports = of([0, 0, 0, 4000, 4000, 1600]);
-        let sizes = map.chains.keys().map(|chain| (*chain, 10)).collect();
+        let sizes: BTreeMap<ChainId, u64> = map.chains.keys().map(|chain| (*chain, 10)).collect();
         let figures = |pool| {
             let status = status(&map, &map.pool(pool).unwrap(), &reports, &sizes);
             (status.total_bytes, status.free_bytes, status.stored_bytes)
@@ -206,6 +208,10 @@ mod tests {
         assert_eq!(figures(PoolId::DEFAULT), (9000, 0, 30));
         assert_eq!(figures(scratch), (18_000, 9600, 120));
         assert_eq!(figures(archive), (8800, 3200, 160));
+        let mut reported = sizes.clone();
+        reported.retain(|chain, _| map.chains[chain].head() != Some(BrickId(4)));
+        let degraded = status(&map, &map.pool(archive).unwrap(), &reports, &reported);
+        assert_eq!(degraded.stored_bytes, 160, "a brick that is down takes no data away");
         assert_eq!(shortfall(&map, &reports).pools, [PoolId::DEFAULT].into());
         assert_eq!(shortfall(&map, &of([6000, 6000, 6000, 0, 0, 0])).pools, [scratch].into());
         map.bricks.get_mut(&BrickId(4)).unwrap().alive = false;

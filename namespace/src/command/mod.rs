@@ -149,6 +149,8 @@ pub enum Op {
         brick: BrickId,
         /// True to start, false to cancel.
         drain: bool,
+        /// Accepts that the brick's data then survives the loss of fewer hosts.
+        force: wire::version::Since<5, bool>,
     },
     /// Removes a brick from the map.
     RemoveBrick {

@@ -43,6 +43,17 @@ impl Failure {
     }
 }
 
+/// The last failure of a rebuild.
+#[derive(Debug, Clone)]
+pub struct RebuildFailure {
+    /// Its reason and its pause.
+    pub failure: Failure,
+    /// The epochs of the group. Other epochs end the pause.
+    pub epochs: u64,
+    /// The layers in use that it could not decode. The pause also ends when none of them is in use any more.
+    pub layers: Vec<Ino>,
+}
+
 /// What the workers have reported.
 #[derive(Debug, Default)]
 pub struct Attempts {
@@ -50,8 +61,8 @@ pub struct Attempts {
     pub progress: HashMap<u64, u64>,
     /// The failed conversions.
     pub files: HashMap<Ino, Failure>,
-    /// The failed rebuilds, each with the epochs of its group. Other epochs end the pause.
-    pub chains: HashMap<ChainId, (Failure, u64)>,
+    /// The failed rebuilds.
+    pub chains: HashMap<ChainId, RebuildFailure>,
     /// When the replay of the conversion log has last missed a segment.
     pub log_missed: Option<Instant>,
 }
@@ -64,9 +75,16 @@ impl Attempts {
     }
 
     /// Records a failed rebuild.
-    pub fn chain_failed(&mut self, chain: ChainId, epochs: u64, reason: &str, now: Instant) {
-        let failure = Failure::after(self.chains.get(&chain).map(|(failure, _)| failure), reason, now);
-        self.chains.insert(chain, (failure, epochs));
+    pub fn chain_failed(
+        &mut self,
+        chain: ChainId,
+        epochs: u64,
+        layers: Vec<Ino>,
+        reason: &str,
+        now: Instant,
+    ) {
+        let failure = Failure::after(self.chains.get(&chain).map(|last| &last.failure), reason, now);
+        self.chains.insert(chain, RebuildFailure { failure, epochs, layers });
     }
 
     /// Whether so many conversions have failed that this file's failure could not be remembered.
@@ -77,7 +95,7 @@ impl Attempts {
     /// Forgets the failures that nothing has repeated.
     pub fn expire(&mut self, now: Instant) {
         self.files.retain(|_, failure| now < failure.at + 2 * LONGEST_PAUSE);
-        self.chains.retain(|_, (failure, _)| now < failure.at + 2 * LONGEST_PAUSE);
+        self.chains.retain(|_, last| now < last.failure.at + 2 * LONGEST_PAUSE);
     }
 }
 

@@ -7,6 +7,7 @@ mod leader;
 mod loops;
 pub mod replicated;
 mod requests;
+mod space;
 
 use std::sync::{Arc, Mutex};
 

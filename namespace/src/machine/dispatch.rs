@@ -6,6 +6,8 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::auth::replicated::{credentials, tokens};
+use crate::bricks::replicated::losses;
+use crate::bricks::replicated::membership::AcceptedLoss;
 use crate::bricks::replicated::{desired_state, high_water, membership, truncations};
 use crate::coherence::replicated::dedup::NumberedFlush;
 use crate::coherence::replicated::{clones, delegations, locks, sessions, write_leases};
@@ -20,8 +22,6 @@ use crate::store::keys;
 use crate::tree::replicated::{
     dirs, files, flags, inode_numbers, journal, recheck, rename, retired, trash, usage, xattrs,
 };
-use crate::bricks::replicated::losses;
-use crate::bricks::replicated::membership::AcceptedLoss;
 use crate::txn::{Txn, TxnResult};
 use crate::upgrade::replicated::raise_version;
 
@@ -73,7 +73,9 @@ pub(super) fn run(txn: &mut Txn<'_>, caller: Option<Caller>, op: &Op) -> TxnResu
         Op::ForgetTokens { now } => tokens::sweep(txn, *now).map(|()| Outcome::Done),
         Op::Collect(chunks) => garbage::collect(txn, chunks).map(Outcome::Collected),
         Op::AddBrick(brick) => desired_state::add(txn, brick).map(Outcome::Added),
-        Op::DrainBrick { brick, drain } => desired_state::drain(txn, *brick, *drain).map(brick_outcome),
+        Op::DrainBrick { brick, drain, force } => {
+            desired_state::drain(txn, *brick, *drain, **force).map(brick_outcome)
+        }
         Op::RemoveBrick { brick, force } => desired_state::remove(txn, *brick, *force).map(brick_outcome),
         Op::Rebalance { on } => desired_state::rebalance(txn, *on).map(|()| Outcome::Done),
         Op::Configure(change) => desired_state::configure(txn, change).map(|()| Outcome::Done),

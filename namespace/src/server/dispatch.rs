@@ -215,7 +215,9 @@ impl Namespace {
             }
             C::ReportLoss(report) => self.bricks.report_loss(report.0).await,
             C::Suspect { brick, boot } => Ok(self.bricks.suspect(brick, boot)),
-            C::DrainBrick { brick, drain } => self.ctx.propose_admin(Op::DrainBrick { brick, drain }).await,
+            C::DrainBrick { brick, drain, force } => {
+                self.ctx.propose_admin(Op::DrainBrick { brick, drain, force }).await
+            }
             C::RemoveBrick { brick, force } => self.bricks.remove_brick(brick, force).await,
             C::Rebalance { on } => self.ctx.propose_admin(Op::Rebalance { on }).await,
             C::Configure(change) => self.ctx.propose_admin(Op::Configure(change)).await,

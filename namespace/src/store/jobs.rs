@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use wire::id::{ChainId, Ino, SessionId};
 use wire::job::Job;
 pub use wire::job::{Replacement, Scope, Segment};
+use wire::version::Added;
 
 use crate::error::Error;
 use crate::store::layers::LayerId;
@@ -19,7 +20,7 @@ pub enum Queue {
     UrgentConversions,
     /// Other conversions, by their highest layer.
     Conversions,
-    /// Merges, by their lower layer.
+    /// Merges, by their lower layer, and prunings.
     Merges,
 }
 
@@ -69,6 +70,8 @@ pub enum Work {
         /// The layers that the last attempt could not decode.
         undecodable_layers: u64,
     },
+    /// It frees the [hidden blocks](crate::store::layers::SealedLayer::pruned) of a layer.
+    Prune(Added<5, LayerId>),
 }
 
 /// The direction in which a job of a merge shares blocks.

@@ -9,8 +9,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, SnapshotId};
-use wire::layer::{Layer, MAX_LAYERS, Placement};
+use wire::layer::{Holes, Layer, MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 use wire::map::Epochs;
 use wire::ranges::Ranges;
@@ -18,11 +19,11 @@ use wire::version::Since;
 
 use crate::error::Error;
 use crate::store::jobs::JobKey;
-use crate::store::records::{Inode, decode, load};
+use crate::store::records::{Inode, Overwrites, decode, load};
 use crate::store::{Read, keys};
 
 /// A search for the files on a layer reads at most this many users.
-const USERS_SEARCHED: usize = 1024;
+pub const USERS_SEARCHED: usize = 1024;
 
 /// Identifies a sealed layer. It is drawn from the inode numbers, and stays when a job changes the data number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -79,7 +80,7 @@ pub struct SealedLayer {
     pub placement: Placement,
     /// The offset at which its data ends.
     pub size: u64,
-    /// The bytes allocated for one replica, or 0 if they are unknown.
+    /// The bytes allocated for one replica, or 0 if they are unknown. The holes of a coded layer do not count.
     pub allocated_bytes: u64,
     /// The next lower layer.
     pub backing: Option<Backing>,
@@ -91,12 +92,26 @@ pub struct SealedLayer {
     pub known: Since<5, Ranges>,
     /// When its chunks were last written.
     pub written: Since<5, Epochs>,
+    /// The bytes of the lower layers that it has replaced, or that none of its users shows.
+    pub overwrites: Since<5, Overwrites>,
+    /// The blocks that its last [pruning](crate::jobs::replicated::prunes) frees or has freed.
+    pub pruned: Since<5, Ranges>,
 }
 
 impl SealedLayer {
     /// The offset up to which it shows the next lower layer.
     pub fn limit(&self) -> u64 {
         self.backing.map_or(0, |backing| backing.limit)
+    }
+
+    /// The holes of a coded layer. All its known bytes are data, so it has no other data if the sums are equal.
+    pub fn holes(&self) -> Holes {
+        if !matches!(self.placement, Placement::Coded(_)) || self.allocated_bytes >= self.size {
+            return Holes::default();
+        }
+        let data = self.known.touched_blocks();
+        let ranges = data.complement(0..self.size.next_multiple_of(BLOCK_BYTES.into()));
+        Holes { ranges, is_exact: data.bytes() == self.allocated_bytes }
     }
 
     /// The layer as clients get it.
@@ -176,6 +191,18 @@ pub fn owner(state: &dyn Read, data: Ino) -> Result<Option<Owner>, Error> {
         Some(User::Snapshot(..)) | None => {
             inode(data)?.filter(|inode| !*inode.layered).map(|inode| Owner::File(data, inode))
         }
+    })
+}
+
+/// The holes of the last layer in a list.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn holes_of(state: &dyn Read, layers: &[Layer]) -> Result<Holes, Error> {
+    let coded = layers.last().filter(|layer| matches!(layer.placement, Placement::Coded(_)));
+    Ok(match coded.map(|layer| owner(state, layer.data)).transpose()?.flatten() {
+        Some(Owner::Layer(_, layer)) => layer.holes(),
+        _ => Holes::default(),
     })
 }
 
@@ -305,7 +332,19 @@ mod tests {
         let (released, job) = (Ticket(8), Some(JobKey { queue: Queue::Merges, number: 7 }));
         let placement = Placement::Replicated(layout);
         golden(
-            SealedLayer { data: Ino(5), placement, size: 4, allocated_bytes: 3, backing, released, job, known: Since::default(), written: Since::default() },
+            SealedLayer {
+                data: Ino(5),
+                placement,
+                size: 4,
+                allocated_bytes: 3,
+                backing,
+                released,
+                job,
+                known: Since::default(),
+                written: Since::default(),
+                overwrites: Since::default(),
+                pruned: Since::default(),
+            },
             "01050001090280804004030107ac0208010307",
         );
         golden(User::File(Ino(5)), "010005");

@@ -17,10 +17,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use wire::codec::{self, CodecError};
 use wire::handshake::Role;
-use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
+use wire::id::{BootId, BrickId, DirCookie, Ino, MapEpoch, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
-use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
 use wire::map::Epochs;
+use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
 use wire::ranges::Ranges;
 use wire::status::FsError;
 use wire::version::{FORMAT_BASE, Since};
@@ -90,6 +90,17 @@ pub struct Inode {
     pub data: Since<5, Ranges>,
     /// When the chunks of the file's top were last written.
     pub epochs: Since<5, Epochs>,
+    /// The bytes of its sealed layers that the file's top has replaced.
+    pub overwrites: Since<5, Overwrites>,
+}
+
+/// Bytes of lower layers that no reader sees through a certain layer. There may be others.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Overwrites {
+    /// The bytes.
+    pub ranges: Ranges,
+    /// The epoch of the cluster map at their last change.
+    pub recorded: MapEpoch,
 }
 
 impl Inode {
@@ -453,6 +464,7 @@ pub(crate) mod tests {
                 is_volume: false.into(),
                 data: Default::default(),
                 epochs: Default::default(),
+                overwrites: Default::default(),
                 parent: Ino(1),
                 next_cookie: DirCookie(16),
                 target: Bytes::from_static(b"ab"),
@@ -553,6 +565,7 @@ pub(crate) mod tests {
                 rebalancing: true,
                 repair_after_ms: 1000,
                 syncs_per_brick: 2,
+                forced: Default::default(),
             },
             "0106ac02010201e80702",
         );

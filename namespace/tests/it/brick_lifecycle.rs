@@ -134,7 +134,10 @@ fn number_of_chains_stays_bounded() {
     assert_eq!(world.op(Op::Rebalance { on: true }), Ok(Outcome::Done));
     // Simulates years of adding and removing bricks.
     for id in 8..48 {
-        assert_eq!(world.op(Op::DrainBrick { brick: BrickId(id - 8), drain: true }), Ok(Outcome::Done));
+        assert_eq!(
+            world.op(Op::DrainBrick { brick: BrickId(id - 8), drain: true, force: false.into() }),
+            Ok(Outcome::Done)
+        );
         for chain in world.machine.map().chains_of(BrickId(id - 8)).cloned().collect::<Vec<_>>() {
             let to = (id - 7..id).map(BrickId).find(|to| chain.state_of(*to).is_none()).unwrap();
             let (chain, brick) = (chain.id, BrickId(id - 8));
@@ -205,13 +208,22 @@ fn brick_removal_never_loses_the_only_copy() {
 fn drain_that_cannot_finish_is_rejected() {
     let mut world = six_bricks();
     for id in 0..4 {
-        assert_eq!(world.op(Op::DrainBrick { brick: BrickId(id), drain: true }), Ok(Outcome::Done));
+        assert_eq!(
+            world.op(Op::DrainBrick { brick: BrickId(id), drain: true, force: false.into() }),
+            Ok(Outcome::Done)
+        );
     }
-    let last = world.op(Op::DrainBrick { brick: BrickId(4), drain: true });
+    let last = world.op(Op::DrainBrick { brick: BrickId(4), drain: true, force: false.into() });
     assert_eq!(last, Ok(Outcome::Rejected(BrickRejection::TooFewBricks { remaining: 1, replicas: 2 })));
     assert_eq!(desired_state(&world).draining, (0..4).map(BrickId).collect());
-    assert_eq!(world.op(Op::DrainBrick { brick: BrickId(0), drain: false }), Ok(Outcome::Done));
-    assert_eq!(world.op(Op::DrainBrick { brick: BrickId(4), drain: true }), Ok(Outcome::Done));
+    assert_eq!(
+        world.op(Op::DrainBrick { brick: BrickId(0), drain: false, force: false.into() }),
+        Ok(Outcome::Done)
+    );
+    assert_eq!(
+        world.op(Op::DrainBrick { brick: BrickId(4), drain: true, force: false.into() }),
+        Ok(Outcome::Done)
+    );
     world.reopen();
     assert_eq!(desired_state(&world).draining, (1..5).map(BrickId).collect());
 }
@@ -343,7 +355,7 @@ async fn until_drained(cluster: &Cluster, id: u32) {
 async fn brick_is_drained_and_removed() {
     let mut cluster = Cluster::new(6, quick).await;
     cluster.bricks[2].chunk_count.store(5, Ordering::SeqCst);
-    let drain = ClusterRequest::DrainBrick { brick: BrickId(2), drain: true };
+    let drain = ClusterRequest::DrainBrick { brick: BrickId(2), drain: true, force: false.into() };
     assert_eq!(cluster.request(drain).await, Ok(ClusterReply::Done));
     until("the first move is under way", async || {
         cluster.map().await.chains.values().any(|c| c.syncing().next().is_some()).then_some(())

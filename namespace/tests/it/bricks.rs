@@ -249,7 +249,7 @@ fn replaced_disk_resyncs_and_old_disk_is_rejected() {
     let register = Op::RegisterBrick { brick: last.clone(), survivors: BTreeSet::new() };
     let replace = |store: u8, lose_data: bool| {
         let store = StoreId([store; 16]);
-        Op::ReplaceBrick { brick: BrickId(1), store, lose_data }
+        Op::ReplaceBrick { brick: BrickId(1), store, lose_data, pools: Default::default() }
     };
     assert_eq!(world.op(register.clone()), Err(Status::OnlyDisk));
     let rejected = world.op(replace(98, false));

@@ -128,7 +128,7 @@ fn cluster_requests(cluster: &Cluster) -> Vec<ClusterRequest> {
         ClusterRequest::Status,
         ClusterRequest::AddBricks(vec![registration]),
         ClusterRequest::Suspect { brick, boot },
-        ClusterRequest::DrainBrick { brick, drain: true },
+        ClusterRequest::DrainBrick { brick, drain: true, force: false.into() },
         ClusterRequest::Rebalance { on: true },
         ClusterRequest::Paths(vec![Ino(1), Ino(2)]),
         ClusterRequest::Holdings { brick, boot, bytes: vec![(ChainId(1), 1 << 30)] },

@@ -17,6 +17,7 @@ mod inline_data;
 mod journal;
 mod listing;
 mod locks;
+mod losses;
 mod model;
 mod pools;
 mod posix;

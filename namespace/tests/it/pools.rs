@@ -214,10 +214,41 @@ fn rejected_change_changes_nothing() {
         assert_eq!(change(&mut world, refused), Err(why));
         assert_eq!(world.machine.map(), before);
     }
-    let drain = world.op(Op::DrainBrick { brick: BrickId(0), drain: true });
+    let drain = world.op(Op::DrainBrick { brick: BrickId(0), drain: true, force: false.into() });
     assert_eq!(drain, Ok(Outcome::Rejected(BrickRejection::Pool(Added(few("archive", None, 6, 5))))));
     let made = (0..6).map(|n| change(&mut world, create(&format!("p{n}"), Redundancy::Copies(1))));
     assert_eq!(made.last(), Some(Err(R::TooManyPools)));
+}
+
+/// Each host has two bricks, and the pool `three` needs all three hosts.
+#[test]
+fn change_that_costs_a_machine_is_rejected() {
+    let mut world = finalized();
+    world.op(Op::RaiseVersion(Added(wire::version::KEPT_HOSTS))).unwrap();
+    let ssd = |bricks: std::ops::Range<u32>, class: Option<&str>| PoolChange::SetDiskClass {
+        bricks: bricks.map(BrickId).collect(),
+        class: class.map(str::to_owned),
+    };
+    change(&mut world, ssd(0..6, Some("ssd"))).unwrap();
+    let three = PoolChange::CreatePool {
+        name: "three".into(),
+        disks: Some("ssd".into()),
+        redundancy: Redundancy::Copies(3),
+    };
+    change(&mut world, three).unwrap();
+    let fewer = PoolRejection::FewerHosts(Added("three".into()));
+    assert_eq!(change(&mut world, ssd(4..6, None)), Err(fewer.clone()));
+
+    let mut drain = |brick, drain, force: bool| {
+        world.op(Op::DrainBrick { brick: BrickId(brick), drain, force: force.into() }).unwrap()
+    };
+    let rejected = Outcome::Rejected(BrickRejection::Pool(Added(fewer)));
+    assert_eq!(drain(4, true, false), Outcome::Done);
+    assert_eq!(drain(5, true, false), rejected);
+    assert_eq!(drain(5, true, true), Outcome::Done);
+    assert_eq!(drain(5, true, false), Outcome::Done, "a repeated command keeps the drain forced");
+    assert_eq!(drain(5, false, false), Outcome::Done);
+    assert_eq!(drain(5, true, false), rejected);
 }
 
 #[test]
@@ -253,7 +284,14 @@ fn lost_scratch_chain_never_serves_again() {
     let lost = [on(&world, 0), on(&world, 1)].concat();
     kill(&mut world, &[0, 1]);
     assert_eq!(register_new_disk(&mut world, 0), Err(Status::OnlyDisk));
-    world.op(Op::ReplaceBrick { brick: BrickId(0), store: StoreId([100; 16]), lose_data: true }).unwrap();
+    world
+        .op(Op::ReplaceBrick {
+            brick: BrickId(0),
+            store: StoreId([100; 16]),
+            lose_data: true,
+            pools: Default::default(),
+        })
+        .unwrap();
     register_new_disk(&mut world, 0).unwrap();
     let remove = Op::RemoveBrick { brick: BrickId(1), force: true };
     assert_eq!(world.op(remove.clone()), Ok(Outcome::Rejected(BrickRejection::OnlyCopy(on(&world, 1)))));
@@ -280,7 +318,14 @@ fn lone_pool_loses_its_chains_too() {
         }
         let held: Vec<_> = world.machine.map().chains_of(BrickId(0)).map(|chain| chain.id).collect();
         kill(&mut world, &[0]);
-        world.op(Op::ReplaceBrick { brick: BrickId(0), store: StoreId([100; 16]), lose_data: true }).unwrap();
+        world
+            .op(Op::ReplaceBrick {
+                brick: BrickId(0),
+                store: StoreId([100; 16]),
+                lose_data: true,
+                pools: Default::default(),
+            })
+            .unwrap();
         register_new_disk(&mut world, 0).unwrap();
         let map = world.machine.map();
         map.verify().unwrap();
@@ -300,7 +345,12 @@ fn disk_with_fragments_is_replaced_while_its_groups_can_be_decoded() {
     let map = world.machine.map();
     assert!(map.groups_in(PoolId(1)).all(|group| group.serving(&map) == 4));
     kill(&mut world, &[2]);
-    match world.op(Op::ReplaceBrick { brick: BrickId(2), store: StoreId([102; 16]), lose_data: false }) {
+    match world.op(Op::ReplaceBrick {
+        brick: BrickId(2),
+        store: StoreId([102; 16]),
+        lose_data: false,
+        pools: Default::default(),
+    }) {
         Ok(Outcome::Rejected(BrickRejection::OnlyCopy(chains))) => {
             assert_eq!(chains.iter().filter(|chain| chain.pool() == PoolId(1)).count(), 8);
         }

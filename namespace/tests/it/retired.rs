@@ -228,7 +228,7 @@ fn stored_answers_of_protocol_1_are_returned_to_retries() {
         layered: false.into(),
         is_volume: false.into(),
         data: Default::default(),
-        epochs: Default::default(),
+        written: Default::default(),
     };
     let stored_attr =
         &[7, 0, 0xa4, 3, 1, 10, 20, 0, 9, 0, 2, 5, 2, 5, 2, 5, 2, 5, 0, 0, 0, 0x80, 0x80, 0x80, 2, 0, 0][..];

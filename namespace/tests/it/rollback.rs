@@ -138,7 +138,7 @@ fn adoption_reuses_no_lost_number() {
     let newest = world.machine.map();
     let (before, map_before) = (counters(&restored), restored.machine.map());
 
-    restored.op(Op::DrainBrick { brick: BrickId(0), drain: true }).unwrap();
+    restored.op(Op::DrainBrick { brick: BrickId(0), drain: true, force: false.into() }).unwrap();
     restored.op(Op::Adopt(Box::new(newest.as_ref().clone()))).unwrap();
     restored.assert_consistent();
     let (after, map) = (counters(&restored), restored.machine.map());

@@ -213,6 +213,61 @@ async fn lasting_failure_is_reported_with_its_reason() {
     assert_eq!(client.pool_of(file).await, ARCHIVE);
 }
 
+/// A brick of 1000 GiB keeps 50 GiB for users, and 62.5 GiB when a conversion starts.
+async fn set_free_gib(cluster: &Cluster, gib: u64) {
+    cluster.bricks.iter().for_each(|brick| brick.free_bytes.store(gib << 30, Ordering::SeqCst));
+    until("the leader has the reports", async || {
+        let bricks = cluster.status().await.bricks;
+        (bricks.iter().filter(|(_, report)| report.free_bytes == gib << 30).count() == 4).then_some(())
+    })
+    .await;
+}
+
+/// A copy of either file takes about 25 GiB on each brick.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversion_starts_only_with_space_for_users() {
+    let (cluster, client, _) = site().await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    let files = [client.file("f", 66 << 30).await, client.file("g", 66 << 30).await];
+    set_free_gib(&cluster, 70).await;
+    let refused = counts(&cluster, ROOT, ScanAction::Retry).await;
+    assert_eq!((refused.failed.files, cluster.status().await.jobs.conversions_waiting), (2, 0));
+    assert!(refused.failures[0].1.starts_with("pool archive is too full: the copy needs"), "{refused:?}");
+
+    set_free_gib(&cluster, 100).await;
+    let page = scan(&cluster, TreeCursor::at(ROOT), ScanAction::Retry).await;
+    assert!(page.next.is_some() && page.counts.failed.files == 0, "the second file waits: {page:?}");
+    assert_eq!(counts(&cluster, files[1], ScanAction::Count).await.waiting.files, 1);
+    assert_eq!(cluster.status().await.jobs.conversions_waiting, 1);
+    let worker = worker(&cluster, 0).await;
+    worker.report(worker.next_job().await.id, DONE).await;
+    counts(&cluster, files[1], ScanAction::Convert).await;
+    assert_eq!(counts(&cluster, files[1], ScanAction::Count).await.converting.files, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conversion_ends_when_users_need_its_space() {
+    let (cluster, client, _) = site().await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    let file = client.file("f", 66 << 30).await;
+    let worker = worker(&cluster, 0).await;
+    counts(&cluster, file, ScanAction::Retry).await;
+    let job = worker.next_job().await;
+    let Task::Convert(task) = &job.task else { panic!("{job:?}") };
+    set_free_gib(&cluster, 60).await;
+    assert_eq!(worker.report(job.id, JobOutcome::Running { copied_bytes: 60 << 30 }).await, FsReply::Done);
+    set_free_gib(&cluster, 51).await;
+    assert_eq!(
+        worker.report(job.id, JobOutcome::Running { copied_bytes: 60 << 30 }).await,
+        FsReply::Superseded
+    );
+    assert_eq!(worker.report(job.id, DONE).await, FsReply::Superseded);
+    until("the copy is freed", async || cluster.truncated_by(task.to.data, 0).pop_first()).await;
+    let failures = counts(&cluster, file, ScanAction::Count).await.failures;
+    assert!(failures[0].1.contains("too full"), "{failures:?}");
+    cluster.assert_consistent().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failure_of_a_deleted_file_is_forgotten() {
     let (cluster, client, scratch) = site().await;
@@ -255,6 +310,37 @@ async fn workers_rebuild_the_chains_of_a_lost_brick() {
     })
     .await;
     assert_eq!(cluster.status().await.jobs.rebuilds, []);
+}
+
+/// The pause after a failure is longer than the test, so each repetition has another cause.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_refill_is_repeated_on_request_and_when_its_layer_is_unused() {
+    let (mut cluster, client, _) = site_with(Some(Duration::from_secs(3600))).await;
+    assert_eq!(ask(&cluster, set_class(ROOT, Some("cold"))).await, PoolReply::Done);
+    let file = client.file("f", SIZE).await;
+    counts(&cluster, file, ScanAction::Retry).await;
+    let first = worker(&cluster, 0).await;
+    let job = first.next_job().await;
+    let Task::Convert(task) = &job.task else { panic!("{job:?}") };
+    first.report(job.id, DONE).await;
+    let undecodable = JobOutcome::Undecodable { data: vec![task.to.data], more: false };
+    let chain = cluster.map().await.groups_in(ARCHIVE).next().unwrap().chains[0];
+    for _ in 0..2 {
+        cluster.request(ClusterRequest::RefillChain(Added(chain))).await.unwrap();
+        assert_eq!(first.report(first.next_job().await.id, undecodable.clone()).await, FsReply::Done);
+        let jobs = cluster.status().await.jobs.0;
+        assert_eq!((&jobs.incomplete[..], jobs.rebuilds[0].undecodable_layers), (&[chain][..], 1));
+    }
+    // The file gives up its layer. A new worker takes the place of the sweep.
+    client.set_size(file, 0).await.unwrap();
+    let _second = worker(&cluster, 1).await;
+    first.report(first.next_job().await.id, undecodable).await;
+    assert_eq!(cluster.status().await.jobs.rebuilds, []);
+    assert_eq!(*cluster.status().await.jobs.incomplete, []);
+
+    cluster.request(ClusterRequest::RefillChain(Added(chain))).await.unwrap();
+    cluster.restart().await;
+    assert_eq!(*cluster.status().await.jobs.incomplete, [chain]);
 }
 
 /// No merge frees a layer below a top in another pool, so a check expects its chunks.
@@ -302,7 +388,7 @@ async fn conversion_log_follows_a_drain() {
     let segments = |brick: usize| cluster.bricks[brick].segments.lock().unwrap().clone();
     assert_eq!(segments(0).len(), 2);
     cluster.bricks[1..].iter().for_each(|brick| brick.segments.lock().unwrap().clear());
-    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
+    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true, force: false.into() };
     assert_eq!(cluster.request(drain).await, Ok(ClusterReply::Done));
     until("the other bricks have the log", async || {
         (1..4).all(|id| segments(id) == segments(0)).then_some(())

@@ -390,7 +390,7 @@ async fn steady_truncations_do_not_block_a_rejoin() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn steady_truncations_do_not_block_a_drain() {
     let cluster = Cluster::new(3, |_| {}).await;
-    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true };
+    let drain = ClusterRequest::DrainBrick { brick: BrickId(0), drain: true, force: false.into() };
     assert_resync_during_truncations(&cluster, async { drop(cluster.request(drain).await.unwrap()) }).await;
 }
 
@@ -432,7 +432,10 @@ async fn during_steady_removals(cluster: &Cluster, test: impl Future<Output = ()
 async fn steady_removals_do_not_block_a_drain() {
     let cluster = Cluster::new(3, |config| config.brick_grace = Duration::from_secs(1)).await;
     let drain = async {
-        cluster.request(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true }).await.unwrap();
+        cluster
+            .request(ClusterRequest::DrainBrick { brick: BrickId(0), drain: true, force: false.into() })
+            .await
+            .unwrap();
         until_one_is_syncing(&cluster).await;
     };
     during_steady_removals(&cluster, drain).await;

@@ -14,14 +14,14 @@ use wire::meta::*;
 use wire::net::typed::Typed;
 use wire::net::{CallError, Endpoint, NetError, Role, Service};
 use wire::status::Status;
-use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD, Since};
+use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD};
 
 use crate::cluster::{FakeBrick, until};
-use crate::harness::{CLUSTER, ROOT, World, name, registration};
+use crate::harness::{CLUSTER, ROOT, World, registration};
 use crate::raft_harness::{Caller, RaftCluster, address};
 
 /// The format of a directory that the last release opens.
-const OLD_FORMAT: u64 = 1;
+const OLD_FORMAT: u64 = 2;
 
 fn format_of(dir: &Path) -> u64 {
     let identity = std::fs::read(dir.join(identity::FILE)).unwrap();
@@ -231,14 +231,13 @@ async fn newer_command_is_not_proposed() {
     cluster.kill(0).await;
     cluster.start_speaking(0, NEW).await;
     let mount = cluster.mount(10, NEW).await;
-    let check = KernelCheck { uid: 0, groups: None, source: SeenEntry::Unknown, target: SeenEntry::Unknown };
-    let newer = FsRequest::Rmdir { parent: ROOT, name: name("dir"), checked: Since(Some(Box::new(check))) };
-    assert_eq!(mount.fs(newer.clone()).await, Err(Status::Malformed));
+    let newer = ClusterRequest::ReportLoss(Added(LossReport::Read(ROOT)));
+    assert_eq!(mount.cluster(newer.clone()).await, Err(Status::Malformed));
     mount.lookup("dir").await.unwrap();
     cluster.assert_is_old();
 
     assert_eq!(cluster.upgrade(UpgradeRequest::Finalize { force: false }).await.cluster, NEW);
-    mount.fs(newer).await.unwrap();
+    mount.cluster(newer).await.unwrap();
 }
 
 #[test]

@@ -107,7 +107,15 @@ fn read(chain: ChainRef, key: ChunkKey) -> BrickRequest {
 fn punch(chain: ChainRef, key: ChunkKey) -> BrickRequest {
     let (writer, change) =
         (WriterId { session: SessionId(1 << 40), seq: CallSeq(1) }, WriteOp::Punch { offset: 0, len: 4096 });
-    BrickRequest::Write { chain, key, writer, answered_below: CallSeq(0), change, below: Default::default() }
+    BrickRequest::Write {
+        chain,
+        key,
+        writer,
+        answered_below: CallSeq(0),
+        change,
+        below: Default::default(),
+        follows: Default::default(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -81,6 +81,7 @@ impl Chunk {
             answered_below: CallSeq(0),
             change,
             below: Default::default(),
+            follows: Default::default(),
         }
     }
 }

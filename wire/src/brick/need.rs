@@ -225,7 +225,15 @@ mod tests {
     fn write_remote(key: ChunkKey, change: WriteOp, below: &[(u64, u32)], remote: Remote) -> BrickRequest {
         let writer = WriterId { session: SESSION, seq: CallSeq(1) };
         let below = Below { layers: in_chunk(below), elsewhere: Vec::new(), remote }.into();
-        BrickRequest::Write { chain: CHAIN, key, writer, answered_below: CallSeq(0), change, below }
+        BrickRequest::Write {
+            chain: CHAIN,
+            key,
+            writer,
+            answered_below: CallSeq(0),
+            change,
+            below,
+            follows: Default::default(),
+        }
     }
 
     fn passes(grants: &[GrantClaims], request: &BrickRequest) -> bool {
@@ -339,7 +347,12 @@ mod tests {
     #[test]
     fn coded_layer_is_covered_only_as_a_remote_one() {
         let layout = CodedLayout::new(Code { data: 2, parity: 1 }, 4 << 20, &[GroupId(1)]).unwrap();
-        let coded = [Layer { data: Ino(7), limit: 0, placement: Placement::Coded(layout) }];
+        let coded = [Layer {
+            data: Ino(7),
+            limit: 0,
+            placement: Placement::Coded(layout),
+            written: Default::default(),
+        }];
         let end = u64::from(CHUNK) + 10;
         let alone = [claims(&coded, end, Right::Read)];
         let below = [claims(&[layer(9, end, 0), coded[0]], u64::MAX, Right::Read)];

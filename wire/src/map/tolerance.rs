@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::ClusterMap;
-use crate::id::{BrickId, PoolId};
+use super::{Chain, ClusterMap};
+use crate::id::{BrickId, ChainId, PoolId};
 
 /// The further failures after which all data of a pool is still readable, whichever disks or hosts fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,14 +22,28 @@ impl ClusterMap {
     /// The tolerance of a pool. `None` if it has no chains, or if some of its data is unavailable now. Lost chains of
     /// a replicated pool do not count, because they never return.
     pub fn tolerance(&self, pool: PoolId) -> Option<Tolerance> {
+        self.tolerance_with(pool, |_, _| true)
+    }
+
+    /// The tolerance of a pool if only those serving replicas count for which `counts` holds.
+    pub fn tolerance_with(
+        &self,
+        pool: PoolId,
+        counts: impl Fn(ChainId, BrickId) -> bool,
+    ) -> Option<Tolerance> {
+        let counted =
+            |chain: &Chain| Vec::from_iter(chain.serving().filter(|brick| counts(chain.id, *brick)));
         let each: Option<Vec<Tolerance>> = match self.pool(pool)?.redundancy.code() {
             None => {
                 let chains = self.chains_in(pool).filter(|chain| !chain.is_lost());
-                chains.map(|chain| self.tolerance_of(chain.serving(), 1)).collect()
+                chains.map(|chain| self.tolerance_of(counted(chain).into_iter(), 1)).collect()
             }
             Some(code) => (self.groups_in(pool))
                 .map(|group| {
-                    let heads = group.chains.iter().filter_map(|chain| self.chains.get(chain)?.head());
+                    let heads = group
+                        .chains
+                        .iter()
+                        .filter_map(|chain| counted(self.chains.get(chain)?).first().copied());
                     self.tolerance_of(heads, code.data)
                 })
                 .collect(),
@@ -40,7 +54,7 @@ impl ClusterMap {
     }
 
     /// The tolerance of data that is readable from any `needed` of these bricks.
-    fn tolerance_of(&self, bricks: impl Iterator<Item = BrickId>, needed: u8) -> Option<Tolerance> {
+    pub fn tolerance_of(&self, bricks: impl Iterator<Item = BrickId>, needed: u8) -> Option<Tolerance> {
         let mut by_host: BTreeMap<&str, u8> = BTreeMap::new();
         for brick in bricks.filter_map(|brick| self.bricks.get(&brick)) {
             *by_host.entry(&brick.host).or_default() += 1;
@@ -60,7 +74,6 @@ impl ClusterMap {
 #[allow(clippy::unwrap_used)]
 mod tests {
     use super::*;
-    use crate::id::ChainId;
     use crate::map::ReplicaState;
     use crate::map::pools::tests::{ARCHIVE, SCRATCH, with_pools};
 

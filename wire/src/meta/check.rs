@@ -78,6 +78,8 @@ pub struct FileVersion {
     pub path: Option<Bytes>,
     /// Its size, in bytes.
     pub size: u64,
+    /// See [`FileVersions::truncations`](super::FileVersions::truncations). It is 0 in a snapshot.
+    pub truncations: u64,
     /// See [`Attr::data`](super::Attr::data).
     pub data: Ranges,
     /// Its layers, from the top.

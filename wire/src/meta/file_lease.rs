@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{DataVersion, Ino, MapEpoch, SessionId};
 use crate::job::{Job, JobReport};
-use crate::layer::Layer;
+use crate::layer::{Holes, Layer};
 use crate::layout::FileLayout;
 use crate::meta::volume::SnapshotRef;
 use crate::meta::{Access, Attr, DeferredSetAttr, FileFlags, Reservation, ReservationChange, Timestamp};
@@ -142,6 +142,8 @@ pub struct FileState {
     /// The layers of a file that is [`Attr::layered`]. The first one is writable only while a session holds the write
     /// lease. Otherwise it can be shared, and can have data past the size.
     pub layers: Since<4, Vec<Layer>>,
+    /// The holes of the last of those layers, if it is coded.
+    pub holes: Since<5, Holes>,
 }
 
 impl FileState {
@@ -159,6 +161,7 @@ impl FileState {
             reserved,
             has_quota,
             layers,
+            holes: Since::default(),
             map,
         }
     }

@@ -117,7 +117,10 @@ mod tests {
             reservation.reserve(nth * 10 * BLOCK..nth * 10 * BLOCK + 1);
         }
         reservation.reserve(2 * BLOCK..3 * BLOCK);
-        assert_eq!((reservation.0.len(), reservation.0.iter().next()), (MAX_RESERVED_RANGES, Some(0..3 * BLOCK)));
+        assert_eq!(
+            (reservation.0.len(), reservation.0.iter().next()),
+            (MAX_RESERVED_RANGES, Some(0..3 * BLOCK))
+        );
         reservation.reserve(u64::MAX - 1..u64::MAX);
         reservation.release(0..u64::MAX);
         assert_eq!(reservation, Reservation::default());

@@ -35,6 +35,7 @@ fn mangled_messages_are_decoded_or_rejected() {
             answered_below: CallSeq(7),
             change,
             below: Default::default(),
+            follows: Default::default(),
         },
         BrickRequest::Commit,
         BrickRequest::QueryVersions { chain, keys: vec![key; 3], wait: true },

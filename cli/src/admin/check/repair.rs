@@ -35,6 +35,25 @@ const REFILL_PAUSE: Duration = Duration::from_millis(250);
 pub(super) struct Repairs {
     pub lines: Vec<String>,
     pub notes: Vec<String>,
+    /// The chains whose rebuild has ended.
+    refilled: BTreeSet<ChainId>,
+}
+
+impl Repairs {
+    /// Reports the rebuilds by the findings of a later check. A worker does not notice a stripe of which nothing is left.
+    pub fn confirm(&mut self, after: &Findings) {
+        for chain in std::mem::take(&mut self.refilled) {
+            if after.incomplete.contains(&chain) {
+                self.notes.push(not_restored(chain));
+            } else {
+                self.lines.push(format!("the fragments of chain {chain} were decoded again"));
+            }
+        }
+    }
+}
+
+fn not_restored(chain: ChainId) -> String {
+    format!("chain {chain} stays incomplete: too few other fragments have some of its blocks")
 }
 
 /// Repairs the problems that have an unambiguous fix.
@@ -67,13 +86,20 @@ async fn refill(admin: &Admin, mut chains: BTreeSet<ChainId>, repairs_done: &mut
     let until = Instant::now() + REFILL_LIMIT;
     while !chains.is_empty() && Instant::now() < until {
         tokio::time::sleep(REFILL_PAUSE).await;
-        let rebuilds = admin.status().await?.jobs.0.rebuilds;
-        let (left, done): (BTreeSet<_>, BTreeSet<_>) =
-            chains.into_iter().partition(|chain| rebuilds.iter().any(|rebuild| rebuild.task.chain == *chain));
-        repairs_done
-            .lines
-            .extend(done.iter().map(|chain| format!("the fragments of chain {chain} were decoded again")));
-        chains = left;
+        let jobs = admin.status().await?.jobs.0;
+        chains.retain(|chain| {
+            match jobs.rebuilds.iter().find(|rebuild| rebuild.task.chain == *chain) {
+                // The request has cleared the failure of any earlier attempt.
+                Some(job)
+                    if job.undecodable_layers > 0 && job.failure.is_some() && job.copied_bytes.is_none() =>
+                {
+                    repairs_done.notes.push(not_restored(*chain));
+                }
+                None if !jobs.incomplete.contains(chain) => drop(repairs_done.refilled.insert(*chain)),
+                Some(_) | None => return true,
+            }
+            false
+        });
     }
     let note = |chain| {
         format!("the fragments of chain {chain} are not restored yet; `brickyard status` shows the rebuild")
@@ -133,5 +159,18 @@ async fn copy(admin: &Admin, map: &ClusterMap, outdated: &OutdatedReplica, repai
             "chunk {key} on brick {member} was not restored from brick {head}: {}",
             errors::one_line(&error)
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chain_that_stays_incomplete_is_not_reported_as_repaired() {
+        let mut repairs = Repairs { refilled: [ChainId(1), ChainId(2)].into(), ..Repairs::default() };
+        repairs.confirm(&Findings { incomplete: [ChainId(2)].into(), ..Findings::default() });
+        assert_eq!(repairs.lines, ["the fragments of chain 1 were decoded again"]);
+        assert_eq!(repairs.notes, [not_restored(ChainId(2))]);
     }
 }

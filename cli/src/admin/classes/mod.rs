@@ -2,7 +2,7 @@
 //!
 //! A path must be on a mount of the credential's cluster, because its inode number would name another file elsewhere.
 
-mod tree;
+pub(crate) mod tree;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -33,7 +33,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// The inode at a path on a mount of this cluster. The mount sends its pending creates and renames first.
-pub(super) async fn inode(admin: &Admin, path: &Path) -> Result<Ino> {
+pub(crate) async fn inode(admin: &Admin, path: &Path) -> Result<Ino> {
     let real = path.canonicalize().with_context(|| shown(path))?;
     let found = real.metadata().with_context(|| shown(path))?;
     ensure!(found.is_dir() || found.is_file(), "{} is neither a directory nor a regular file", shown(path));

@@ -1,5 +1,5 @@
-//! The worker that gives one [layer](wire::layer) the blocks of another. The leader assigns such jobs to any client that
-//! may write all files. The bricks do the work, and no data passes through the client.
+//! The worker that gives one [layer](wire::layer) the blocks of another, or frees its hidden blocks. The leader assigns
+//! such jobs to any client that may write all files. The bricks do the work, and no data passes through the client.
 //!
 //! The destination can become writable again once the job is reported. A request of the job would then overwrite newer data.
 //!
@@ -17,8 +17,9 @@ use tokio::sync::{OwnedRwLockWriteGuard, RwLock, Semaphore};
 use tokio::time::sleep;
 use wire::brick::{Merge, WriteOp};
 use wire::chunk::ChunkKey;
-use wire::id::{MapEpoch, SessionId};
-use wire::job::{JobOutcome, JobReport, MergeTask};
+use wire::id::{Ino, MapEpoch, SessionId};
+use wire::job::{JobOutcome, JobReport, MergeTask, PruneTask};
+use wire::layout::FileLayout;
 use wire::meta::{FsRequest, LeaseRequest};
 use wire::version::Added;
 
@@ -56,21 +57,54 @@ impl Merges {
     }
 }
 
+/// A job that changes a sealed layer in place.
+pub(super) enum InPlace {
+    Merge(MergeTask),
+    Prune(PruneTask),
+}
+
+/// The layers of such a job.
+struct Layers {
+    layout: FileLayout,
+    /// The layer for whose chunks the job sends requests.
+    listed: Ino,
+    /// The layer that those change.
+    changed: Ino,
+}
+
+impl InPlace {
+    fn layers(&self) -> Layers {
+        match self {
+            InPlace::Merge(job) => {
+                Layers { layout: job.layout, listed: job.upper.data, changed: job.lower.data }
+            }
+            InPlace::Prune(job) => Layers { layout: job.layout, listed: job.data, changed: job.data },
+        }
+    }
+
+    fn changes(&self, chunk: &Existing) -> Vec<Change> {
+        match self {
+            InPlace::Merge(job) => vec![merge_of(job, chunk)],
+            InPlace::Prune(job) => punches_of(job, chunk),
+        }
+    }
+}
+
 /// A job in progress.
 struct Worker {
     files: Arc<Files>,
     session: SessionId,
     id: u64,
     map: MapEpoch,
-    job: MergeTask,
-    /// The chunks before this index are merged.
+    job: InPlace,
+    /// The chunks before this index are done.
     next: u64,
     listing: Option<ChunkListing>,
 }
 
 impl Files {
-    /// Returns when the merge is reported, or its session has ended.
-    pub(super) async fn merge(self: &Arc<Self>, assignment: Assignment, job: MergeTask) {
+    /// Returns when the job is reported, or its session has ended.
+    pub(super) async fn merge(self: &Arc<Self>, assignment: Assignment, job: InPlace) {
         let Assignment { session, id, map } = assignment;
         Worker { files: self.clone(), session, id, map, job, next: 0, listing: None }.run().await;
     }
@@ -101,27 +135,28 @@ impl Worker {
     }
 
     async fn pause_after(&self, error: &Error) {
-        let (upper, lower) = (self.job.upper.data, self.job.lower.data);
+        let Layers { listed, changed, .. } = self.job.layers();
         if self.is_assigned() {
-            tracing::warn!(%upper, %lower, %error, "could not merge two layers; trying again");
+            tracing::warn!(%listed, %changed, %error, "could not merge or prune a layer; trying again");
             sleep(RETRY_AFTER).await;
         }
     }
 
-    /// Merges the next chunks durably. Returns false if none was left.
+    /// Changes the next chunks durably. Returns false if none was left.
     async fn merge_batch(&mut self) -> Result<bool, Error> {
-        let (rpc, MergeTask { layout, upper, lower }) = (&self.files.rpc, self.job);
+        let rpc = &self.files.rpc;
+        let Layers { layout, listed, changed } = self.job.layers();
         rpc.reach_map(self.map).await?;
         let mut listing = match self.listing.take() {
             Some(listing) => listing,
-            None => ChunkListing::begin(rpc, Stack::plain(upper.data, layout), self.next..u64::MAX).await?,
+            None => ChunkListing::begin(rpc, Stack::plain(listed, layout), self.next..u64::MAX).await?,
         };
         let chunks = listing.next_batch(BATCH).await?;
         let Some(last) = chunks.last() else { return Ok(false) };
-        let changes = chunks.iter().map(|chunk| merge_of(&self.job, chunk)).collect();
+        let changes = chunks.iter().flat_map(|chunk| self.job.changes(chunk)).collect();
         let target = || {
             self.is_assigned()
-                .then(|| (self.session, Stack::plain(lower.data, layout)))
+                .then(|| (self.session, Stack::plain(changed, layout)))
                 .ok_or(Error::SessionOver)
         };
         self.files.share_blocks(target, changes, &mut BTreeMap::new()).await?;
@@ -131,7 +166,7 @@ impl Worker {
 
     /// Rule 1.
     async fn report(&self) {
-        self.files.rpc.abandoned.until_cancelled(self.job.lower.data).await;
+        self.files.rpc.abandoned.until_cancelled(self.job.layers().changed).await;
         let report = JobReport { id: self.id, outcome: JobOutcome::Done { allocated_bytes: 0 } };
         let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
         while self.is_assigned()
@@ -147,4 +182,17 @@ fn merge_of(job: &MergeTask, &Existing { index, .. }: &Existing) -> Change {
     let takes_mask = index.saturating_mul(job.layout.chunk_bytes.into()) < job.merged().limit;
     let merge = Merge { from: ChunkKey { ino: job.upper.data, index }, takes_mask };
     Change::new(index, WriteOp::Merge(Added(merge)), Bytes::new())
+}
+
+/// The requests that free the hidden blocks of one chunk.
+fn punches_of(job: &PruneTask, &Existing { index, .. }: &Existing) -> Vec<Change> {
+    let chunk_bytes = u64::from(job.layout.chunk_bytes);
+    let start = index.saturating_mul(chunk_bytes);
+    let hidden = job.hidden.parts_of(start..start.saturating_add(chunk_bytes));
+    // Each part lies within the chunk.
+    let punches = hidden.map(|part| WriteOp::Punch {
+        offset: (part.start - start) as u32,
+        len: (part.end - part.start) as u32,
+    });
+    punches.map(|punch| Change::new(index, punch, Bytes::new())).collect()
 }

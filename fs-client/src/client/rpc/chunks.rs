@@ -195,7 +195,9 @@ impl ChunkListing {
                 let layout = match *placement {
                     Placement::Replicated(layout) => layout,
                     Placement::Coded(layout) => {
-                        lanes.fill_without_holes(layout.size / u64::from(chunk_bytes));
+                        let first_hole =
+                            self.stack.holes.ranges.iter().next().map_or(u64::MAX, |hole| hole.start);
+                        lanes.fill_without_holes(layout.size.min(first_hole) / u64::from(chunk_bytes));
                         continue;
                     }
                 };

@@ -8,17 +8,21 @@
 //! 3. A brick that is silent for [`HEDGE_AFTER`] delays a read no longer (`silent_brick_is_bypassed_after_a_second`). A
 //!    brick that answers other requests is not late, so a slow link does not multiply its own load.
 //! 4. A stream reads each range of a degraded stripe once (`degraded_stream_reads_each_range_once`).
+//! 5. A read succeeds if each of its blocks has k intact fragments. A range that too few fragments have whole is read in
+//!    halves (`each_block_is_read_from_any_k_fragments`).
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use erasure::Fragment;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use wire::brick::{BrickReply, BrickRequest, ChainRef};
+use wire::brick::{BrickReply, BrickRequest, ChainRef, ChunkSummary, Extent};
 use wire::chunk::{BLOCK_BYTES, ChunkKey, MAX_IO_BYTES};
 use wire::coded::{CodedLayout, HEADER_BYTES, PieceSpan};
 use wire::id::{BrickId, ChainId, Ino};
@@ -56,6 +60,17 @@ impl Wanted<'_> {
         ChunkKey { ino: self.data, index: self.layout.code.chunk_of(self.span.stripe, position) }
     }
 
+    /// The same bytes in two narrower reads, unless they lie in one block.
+    fn halves(self) -> Option<[Self; 2]> {
+        let PieceSpan { offset, len, .. } = self.span;
+        let middle = (offset / BLOCK_BYTES + (offset + len).div_ceil(BLOCK_BYTES)) / 2 * BLOCK_BYTES;
+        let part = |from: u32, to: u32| Wanted {
+            span: PieceSpan { offset: from, len: to - from, ..self.span },
+            ..self
+        };
+        (middle > offset).then(|| [part(offset, middle), part(middle, offset + len)])
+    }
+
     /// The range to ask of each piece.
     fn asked(&self) -> Range<u32> {
         let (PieceSpan { offset, len, .. }, unit) =
@@ -67,8 +82,10 @@ impl Wanted<'_> {
 /// Why a fragment has not supplied its range.
 #[derive(Debug)]
 enum Miss {
-    /// It is lost, corrupt, short or absent.
-    Bad,
+    /// Its chain is lost, or it ends before the range.
+    Absent,
+    /// It lacks some blocks of the range, and may have the others.
+    Damaged,
     /// It may answer later.
     Unavailable(String),
     /// No retry can help.
@@ -78,7 +95,7 @@ enum Miss {
 impl Miss {
     fn of(brick: BrickId, error: CallError) -> Miss {
         match (error.advice(), &error) {
-            (_, CallError::Status(Status::Corrupt)) => Miss::Bad,
+            (_, CallError::Status(Status::Corrupt)) => Miss::Damaged,
             (Advice::GiveUp, CallError::Status(_)) => {
                 Miss::Fatal(Error::of_call(format!("brick {brick}"), error))
             }
@@ -156,7 +173,7 @@ impl Round<'_> {
         else {
             let is_lost = id.is_some_and(|id| self.map.is_lost(id));
             let why = format!("position {position} of group {group} has no serving replica");
-            return (position, Err(if is_lost { Miss::Bad } else { Miss::Unavailable(why) }));
+            return (position, Err(if is_lost { Miss::Absent } else { Miss::Unavailable(why) }));
         };
         let key = self.wanted.key(position);
         let read = async {
@@ -183,7 +200,8 @@ impl Round<'_> {
             BrickRequest::Read { chain: ChainRef { id: chain.id, epoch: chain.epoch }, key, offset, len };
         let whole = |answer: (BrickReply, Bytes)| match answer {
             (BrickReply::Read { .. }, bytes) if bytes.len() == len as usize => Ok(bytes),
-            _ => Err(Miss::Bad),
+            (BrickReply::Read { .. }, bytes) if !bytes.is_empty() => Err(Miss::Damaged),
+            _ => Err(Miss::Absent),
         };
         let (mut retry, mut members) =
             (Retry::until(&rpc.metrics, self.deadline), rpc.loads.rank(chain.serving().collect()));
@@ -198,7 +216,7 @@ impl Round<'_> {
                 Ok(bytes) => return Ok(bytes),
                 Err(miss) => miss,
             };
-            if matches!(miss, Miss::Bad) {
+            if matches!(miss, Miss::Absent | Miss::Damaged) {
                 tracing::warn!(chunk = %key, %brick, "a fragment is corrupt, short or absent; decoding from the others");
                 add(&rpc.metrics.bad_copies, 1);
             }
@@ -243,7 +261,7 @@ impl Rpc {
         Ok(if let [only] = &parts[..] { only.clone() } else { parts.concat().into() })
     }
 
-    async fn read_span(&self, wanted: Wanted<'_>) -> Result<Bytes, Error> {
+    async fn read_span(&self, mut wanted: Wanted<'_>) -> Result<Bytes, Error> {
         let (Wanted { stack, layout, span, .. }, mut retry) = (wanted, self.retry());
         let key = wanted.key(span.position);
         let mut standing = Standing::New;
@@ -260,15 +278,25 @@ impl Rpc {
             };
             // The fragments of an expired layer may have been freed.
             self.check_layers(stack)?;
-            let (mut bad, mut last) = (0, String::new());
+            let (mut absent, mut damaged) = (0, 0);
+            let mut last = String::new();
             for miss in misses {
                 match miss {
-                    Miss::Bad => bad += 1,
+                    Miss::Absent => absent += 1,
+                    Miss::Damaged => damaged += 1,
                     Miss::Unavailable(why) => last = why,
                     Miss::Fatal(error) => return Err(error),
                 }
             }
-            if bad > layout.code.parity {
+            // The trouble may lie in a part of the cell that this read does not need.
+            if std::mem::take(&mut wanted.is_shared) {
+                continue;
+            }
+            if let Some(halves) = wanted.halves().filter(|_| damaged > 0 && absent <= layout.code.parity) {
+                let parts = try_join_all(halves.map(|half| Box::pin(self.read_span(half)))).await?;
+                return Ok(parts.concat().into());
+            }
+            if absent + damaged > layout.code.parity {
                 return Err(Error::Lost { key });
             }
             standing = Standing::Again;
@@ -304,5 +332,45 @@ impl Rpc {
             reads.push(self.ask_members((&stack, Route::Chain(chain), key), (len, Vec::new), read));
         }
         Ok(try_join_all(reads).await?.into_iter().map(|(_, bytes)| bytes).collect())
+    }
+
+    /// The blocks of a listed fragment that its brick can read or repair. Only a brick's credential may ask for them.
+    pub(crate) async fn read_intact(&self, chain: ChainId, chunk: ChunkSummary) -> Result<Fragment, Error> {
+        let key = chunk.key;
+        let stack = Stack::plain(key.ino, FileLayout::default());
+        let target = (&stack, Route::Chain(chain), key);
+        let mut extents = vec![Extent { offset: 0, len: chunk.len }];
+        // Holes are only ever filled, so the bytes that are read afterwards have all these extents.
+        if chunk.allocated_bytes < chunk.len {
+            let request = |chain| BrickRequest::Extents { chain, key };
+            match self.ask_members(target, (0, Vec::new), request).await? {
+                (BrickReply::Extents { extents: found, .. }, _) => extents = found,
+                _ => return Err(Error::unexpected("a brick", "extents")),
+            }
+        }
+        let mut reads = Vec::new();
+        for offset in (0..chunk.len).step_by(MAX_IO_BYTES as usize) {
+            let len = MAX_IO_BYTES.min(chunk.len - offset);
+            let read = move |chain| BrickRequest::ReadDamaged { chain, key, offset, len };
+            reads.push(self.ask_members(target, (len, Vec::new), read));
+        }
+        let mut parts = Vec::new();
+        let mut corrupt = BTreeSet::new();
+        for (reply, part) in try_join_all(reads).await? {
+            let BrickReply::Damaged { lost, .. } = reply else {
+                return Err(Error::unexpected("a brick", "the readable blocks"));
+            };
+            corrupt.extend(lost.iter().map(|lost| lost.block));
+            let is_last = part.len() != MAX_IO_BYTES as usize;
+            parts.push(part);
+            if is_last {
+                break;
+            }
+        }
+        let is_intact = move |block: u32| {
+            let has = |extent: &Extent| (extent.offset..extent.end()).contains(&(block * BLOCK_BYTES));
+            !corrupt.contains(&block) && extents.iter().any(has)
+        };
+        self.compute(move || Fragment::new(key, parts.concat(), is_intact)).await
     }
 }

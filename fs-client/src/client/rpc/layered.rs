@@ -2,7 +2,7 @@
 //! client descends to the next run only for the blocks that are left.
 //!
 //! 1. A block comes from the highest layer that covers it, wherever that is (`converted_files_match_their_copies`).
-//! 2. A coded layer has data everywhere below its size.
+//! 2. A coded layer covers everything below its size, and has data there except in its [holes](super::holes).
 //! 3. A restricted client has one brick do all that (`tests/whitebox`: `restricted_client_uses_a_coded_file`).
 
 use std::ops::Range;
@@ -13,6 +13,7 @@ use wire::chunk::{BLOCK_BYTES, MAX_CHUNK_BYTES};
 use wire::coded::CodedLayout;
 use wire::layer::{ChunkLayer, Placement};
 use wire::layout::{FileLayout, Piece};
+use wire::status::Status;
 use wire::version::Added;
 
 use super::bricks::Route;
@@ -54,14 +55,27 @@ fn assemble(offset: u32, parts: &[(u32, Bytes)]) -> Bytes {
     all.freeze()
 }
 
-/// The visible data of a coded layer in the chunk that begins at `start`.
+/// The visible bytes of a coded layer in the chunk that begins at `start`.
 fn coded_data(layout: &CodedLayout, layer: &ChunkLayer, start: u64) -> Vec<Extent> {
     extent(0..layout.size.saturating_sub(start).min(layer.visible_bytes.into()) as u32).into_iter().collect()
 }
 
 impl Rpc {
     /// The bytes of a piece. Missing bytes at the end are zeros.
+    ///
+    /// # Errors
+    /// Among others [`Error::Lost`] if known data is absent. A concurrent truncation or hole punch has that effect too.
     pub(crate) async fn read_piece(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
+        let bytes = self.read_present(stack, piece).await?;
+        self.check_current(stack, stack.layers_in(piece.index), piece.index)?;
+        // No reply is longer than its request.
+        let present = bytes.len() as u32;
+        stack
+            .check_absent(piece.index, Extent { offset: piece.offset + present, len: piece.len - present })?;
+        Ok(bytes)
+    }
+
+    async fn read_present(&self, stack: &Stack, piece: Piece) -> Result<Bytes, Error> {
         let (key, Piece { index, offset, len, .. }) = (stack.key(piece.index), piece);
         if !stack.is_flat_from(stack.start_of(index)) {
             let range = Extent { offset, len };
@@ -95,6 +109,8 @@ impl Rpc {
 
     pub(super) async fn read_runs(&self, stack: &Stack, index: u64, range: Extent) -> Result<Bytes, Error> {
         let (runs, mut gaps, mut parts) = (stack.runs(index), vec![range], Vec::new());
+        // A higher layer can have data behind the lost blocks of a lower one, so the length shows no loss.
+        let mut unconfirmed: Vec<Extent> = stack.known_in(index, range).collect();
         for (depth, run) in runs.iter().enumerate() {
             let visible_bytes = match run {
                 Run::Replicated(_, layers) => layers.first().map_or(0, |top| top.visible_bytes),
@@ -105,7 +121,7 @@ impl Rpc {
             let span = Extent { offset: first.offset, len: last.end() - first.offset };
             let (bytes, covered) = match run {
                 Run::Replicated(layout, layers) => {
-                    let is_last = depth + 1 == runs.len();
+                    let is_last = depth + 1 == runs.len() && unconfirmed.is_empty();
                     let query =
                         if is_last { LayerQuery::Bytes(span) } else { LayerQuery::CoveredBytes(span) };
                     bytes_of(self.ask_layers(stack, *layout, layers, index, query).await?, span.len)?
@@ -121,12 +137,23 @@ impl Rpc {
                 parts.push((gap.offset, bytes.slice(from..from + gap.len as usize)));
             }
             gaps = without(&gaps, &covered);
+            unconfirmed = without(&unconfirmed, &covered);
+        }
+        if !unconfirmed.is_empty() {
+            return Err(Error::Lost { key: stack.key(index) });
         }
         Ok(assemble(range.offset, &parts))
     }
 
-    /// Where a chunk holds data.
+    /// Where a chunk holds data. That includes lost data, whose read then fails.
     pub(crate) async fn extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
+        let mut extents = self.present_extents(stack, index).await?;
+        self.check_current(stack, stack.layers_in(index), index)?;
+        extents.extend(stack.known_in(index, Extent { offset: 0, len: stack.layout.chunk_bytes }));
+        Ok(union(extents))
+    }
+
+    async fn present_extents(&self, stack: &Stack, index: u64) -> Result<Vec<Extent>, Error> {
         if !stack.is_flat_from(stack.start_of(index)) {
             return Box::pin(self.data_of(stack, &stack.runs(index), index)).await;
         }
@@ -145,6 +172,9 @@ impl Rpc {
             }
             data.extend(self.ask_run(stack, run, index, LayerQuery::Data).await?);
             data = union(data);
+            if matches!(run, Run::Coded(..)) {
+                data = without(&data, &self.coded_holes(stack, index).await?);
+            }
         }
         Ok(data)
     }
@@ -163,7 +193,15 @@ impl Rpc {
         let runs = stack.runs(index);
         let [Run::Replicated(_, layers), lower @ ..] = &runs[..] else { return Ok(Below::default()) };
         let bytes = blocks.start * BLOCK_BYTES..(blocks.end * BLOCK_BYTES).min(MAX_CHUNK_BYTES);
-        let elsewhere = within(&self.data_of(stack, lower, index).await?, bytes);
+        let in_file = |offset: u32| stack.start_of(index).saturating_add(offset.into());
+        let probing = stack.clone().probing(in_file(bytes.start)..in_file(bytes.end));
+        let elsewhere = match self.data_of(&probing, lower, index).await {
+            // Bytes that this client cannot read must not keep it from replacing them. The write counts as new data.
+            Err(
+                Error::Lost { .. } | Error::Corrupt { .. } | Error::Refused { status: Status::Denied, .. },
+            ) if !stack.holes.ranges.is_empty() => Vec::new(),
+            data => within(&data?, bytes),
+        };
         let remote = if self.needs_grants() { stack.local_and_remote(index).1 } else { Remote::default() };
         Ok(Below { layers: layers[1..].to_vec(), elsewhere, remote })
     }

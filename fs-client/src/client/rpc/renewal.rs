@@ -63,7 +63,11 @@ impl Rpc {
     }
 
     /// One attempt of such a call.
-    async fn cluster_once(&self, request: ClusterRequest, deadline: Instant) -> Result<ClusterReply, Error> {
+    pub(crate) async fn cluster_once(
+        &self,
+        request: ClusterRequest,
+        deadline: Instant,
+    ) -> Result<ClusterReply, Error> {
         match self.meta_once(&self.cluster_call(request), deadline).await {
             Ok(MetaReply::Cluster(reply)) => Ok(reply),
             Ok(_) => Err(Error::unexpected("the namespace", "a cluster reply")),

@@ -23,6 +23,7 @@
 pub mod absence;
 pub mod groups;
 pub mod growth;
+pub mod hosts;
 pub mod plan;
 pub mod pools;
 pub mod tables;

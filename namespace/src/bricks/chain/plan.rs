@@ -27,8 +27,11 @@
 //! 10. A chain has the copies and the disk class of its pool. Loads and limits count all pools together
 //!     (`histories_keep_every_group`).
 //! 11. One plan admits at most one brick to a placement group, so the map alone decides whether [`groups`] allows it.
+//!     A group has one move at a time.
+//! 12. No move lowers the number of hosts that a chain or a group survives, unless it is forced ([`separation`]).
 
 mod rebuilds;
+mod separation;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +40,7 @@ use wire::id::{BootId, BrickId, ChainId, GroupId};
 use wire::map::{Chain, ClusterMap, Group, ReplicaState};
 use wire::meta::{BrickReport, DesiredState, RepairObstacle, is_full};
 
-use crate::bricks::chain::{self, groups};
+use crate::bricks::chain::{self, groups, hosts};
 use crate::command::bricks::{ChainStep, RebuildStep};
 
 /// The weight of the largest brick. Other weights are proportional to size. The scale is coarse, so that small changes
@@ -256,7 +259,9 @@ impl<'a> Planner<'a> {
         }
         // A chain without a head stays unchanged until it has one.
         for chain in map.chains.values().filter(|c| c.head().is_some()) {
-            while planner.planned_replicas(chain.id).len() > planner.replicas(chain) {
+            while planner.planned_replicas(chain.id).len() > planner.replicas(chain)
+                || !planner.leaves_room_for_hosts(chain, planner.planned_replicas(chain.id))
+            {
                 let Some(surplus) = planner.least_needed(chain.id) else { break };
                 planner.drop_from(chain.id, surplus);
             }
@@ -286,7 +291,10 @@ impl<'a> Planner<'a> {
 
     /// Whether the brick should stay in the chain, unless the chain has too many replicas.
     fn stays(&self, chain: &Chain, brick: BrickId) -> bool {
-        self.suits(brick, chain) && !self.is_long_partitioned(chain, brick) && !self.is_too_full(chain, brick)
+        self.suits(brick, chain)
+            && !self.is_long_partitioned(chain, brick)
+            && !self.is_too_full(chain, brick)
+            && !self.weakens_group(chain, brick, hosts::holder)
     }
 
     /// Whether the brick is syncing in the chain and has long been partitioned from the head.
@@ -383,7 +391,7 @@ impl<'a> Planner<'a> {
         RelativeLoad { shares: shares + self.share_of(chain), weight }
     }
 
-    /// The planned replica that the chain needs least: one that is leaving, then one that shares a host, then the one
+    /// The planned replica that the chain needs least: one that shares a host, then one that is leaving, then the one
     /// with the highest relief. In a tie it is the oldest, because the others may have joined to replace it.
     fn least_needed(&self, chain: ChainId) -> Option<BrickId> {
         let planned = self.planned_replicas(chain);
@@ -394,7 +402,7 @@ impl<'a> Planner<'a> {
         // `max_by` returns the last of equal elements.
         planned.iter().rev().copied().max_by(|a, b| {
             let hosts = self.is_crowded(chain, *a, planned).cmp(&self.is_crowded(chain, *b, planned));
-            leaves(*a).cmp(&leaves(*b)).then(hosts).then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
+            hosts.then(leaves(*a).cmp(&leaves(*b))).then(self.relief(*a, chain).cmp(&self.relief(*b, chain)))
         })
     }
 
@@ -417,7 +425,7 @@ impl<'a> Planner<'a> {
                 let has_replacements = !self.stays(chain, brick)
                     && self.planned_replicas(chain.id).len() >= self.replicas(chain);
                 let wait = is_catching_up && serving < self.replicas(chain) && !has_replacements;
-                if self.planned_replicas(chain.id).contains(&brick) || wait {
+                if self.planned_replicas(chain.id).contains(&brick) || wait || !self.can_spare(chain, brick) {
                     continue;
                 }
                 if chain::leave(&mut chain.clone(), brick, self.map.replicas_of(chain.id)) {
@@ -432,7 +440,7 @@ impl<'a> Planner<'a> {
     /// Removes or resyncs a leaving replica that has the current map.
     fn finish_leaving(&mut self, chain: &Chain, brick: BrickId) {
         let (id, epoch) = (chain.id, chain.epoch);
-        let wanted = self.planned_replicas(id).contains(&brick);
+        let wanted = self.planned_replicas(id).contains(&brick) || !self.can_spare(chain, brick);
         let step = if !wanted && chain::leave(&mut chain.clone(), brick, self.map.replicas_of(chain.id)) {
             ChainStep::Leave { chain: id, epoch, brick }
         } else {
@@ -448,6 +456,7 @@ impl<'a> Planner<'a> {
             && up <= self.replicas(chain)
             && !self.steps.contains_key(&chain.id)
             && !self.is_being_filled(chain.id)
+            && !self.is_group_moving(chain.id)
             && self.places.get(&chain.id).is_none_or(|(group, _)| !self.admitting.contains(&group.id))
     }
 
@@ -485,6 +494,7 @@ impl<'a> Planner<'a> {
             && chain.head().is_none_or(|head| !self.facts.partitioned.contains(&pair(head, brick)))
             && self.has_space(brick, chain)
             && self.is_admitted(brick, chain)
+            && !self.weakens_group(chain, brick, hosts::holder)
     }
 
     fn is_up(&self, brick: BrickId) -> bool {
@@ -522,7 +532,7 @@ impl<'a> Planner<'a> {
         let all = || self.map.bricks.keys().copied();
         let lightest =
             |a: &BrickId, b: &BrickId| self.cost(*a, chain.id).cmp(&self.cost(*b, chain.id)).then(a.cmp(b));
-        let now = || all().filter(|b| self.can_join(*b, chain));
+        let now = || all().filter(|b| self.can_join(*b, chain) && self.keeps_hosts(chain, *b));
         if let Some(best) = now().filter(on_other_host).min_by(lightest) {
             return Some(best);
         }
@@ -559,7 +569,10 @@ impl<'a> Planner<'a> {
     /// Why no brick can take a replica of the chain, or `None` if one can.
     fn why_no_brick(&self, chain: &Chain) -> Option<RepairObstacle> {
         let is_other = |b: &BrickId| {
-            self.suits(*b, chain) && chain.state_of(*b).is_none() && self.is_admitted(*b, chain)
+            self.suits(*b, chain)
+                && chain.state_of(*b).is_none()
+                && self.is_admitted(*b, chain)
+                && self.keeps_hosts(chain, *b)
         };
         let others = || self.map.bricks.keys().copied().filter(is_other);
         if others().next().is_none() {
@@ -598,7 +611,7 @@ impl<'a> Planner<'a> {
         for chain in self.map.chains.values() {
             let planned = self.planned_replicas(chain.id).to_vec();
             let crowded = planned.iter().any(|b| self.is_crowded(chain.id, *b, &planned));
-            if !crowded || !self.is_at_rest(chain) || self.is_group_moving(chain.id) {
+            if !crowded || !self.is_at_rest(chain) {
                 continue;
             }
             let now = self.map.bricks.keys().copied().filter(|b| self.can_join(*b, chain));

@@ -30,6 +30,7 @@ pub fn brick(id: u32, host: u32) -> BrickInfo {
 /// A map with one brick for each element of `hosts`, and no chains.
 pub fn bricks(hosts: &[u32], replicas: u8) -> ClusterMap {
     let mut map = ClusterMap::new(ClusterId([1; 16]), replicas);
+    map.raise_version(wire::version::KEPT_HOSTS);
     for (id, host) in (0..).zip(hosts) {
         map.bricks.insert(BrickId(id), brick(id, *host));
     }
@@ -283,6 +284,41 @@ fn shared_host_is_the_last_resort() {
     facts.lost.insert(BrickId(3));
     assert_eq!(settle(&mut map, &desired(), &facts), 1);
     assert_eq!(members(&map, chain), [0, 1].into());
+}
+
+/// Brick 2 is on the host of brick 0, and brick 3 is the only one that keeps the second host.
+#[test]
+fn drain_waits_for_another_host() {
+    let mut map = bricks(&[0, 1, 0, 2], 2);
+    let chain = add_chain(&mut map, &[0, 1]);
+    let mut desired = desired();
+    desired.draining.insert(BrickId(1));
+    let obstacle = |map: &ClusterMap, facts: &Facts| {
+        let planned = plan(map, &desired, facts);
+        assert_eq!(planned.steps, []);
+        planned.stuck[0].1
+    };
+    let mut full = facts(&map);
+    full.space.insert(BrickId(3), Space { total_bytes: 100 * GIB, free_bytes: 0, disk_bytes: 0 });
+    assert!(matches!(obstacle(&map, &full), RepairObstacle::NoSpace { .. }));
+    let mut facts = facts(&map);
+    map.bricks.get_mut(&BrickId(3)).unwrap().alive = false;
+    assert_eq!(obstacle(&map, &facts), RepairObstacle::BricksDown);
+    facts.lost.insert(BrickId(3));
+    assert_eq!(obstacle(&map, &facts), RepairObstacle::NoBrick);
+
+    // A repair has added brick 2 while the draining brick was lost.
+    add_replica(&mut map, chain, 2);
+    settle(&mut map, &desired, &facts);
+    assert!(members(&map, chain).contains(&1) && members(&map, chain).len() == 2);
+    desired.forced.insert(BrickId(1));
+    settle(&mut map, &desired, &facts);
+    assert_eq!(members(&map, chain), [0, 2].into());
+}
+
+fn add_replica(map: &mut ClusterMap, chain: ChainId, brick: u32) {
+    let replica = Replica { brick: BrickId(brick), state: ReplicaState::Serving };
+    map.chains.get_mut(&chain).unwrap().members.push(replica);
 }
 
 /// Invariant 6, with no other brick, none with space, and none alive. A suitable brick then joins.

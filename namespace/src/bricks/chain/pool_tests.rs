@@ -110,6 +110,19 @@ impl World {
         self.grow();
     }
 
+    /// The hosts whose loss a chain or its group survives, up to the number that its pool is meant for.
+    fn hosts_survived(&self, chain: ChainId) -> Option<u8> {
+        let map = &self.map;
+        let tolerance = match map.pool(chain.pool())?.redundancy.code() {
+            Some(code) => {
+                let heads = map.group_of(chain)?.0.chains.iter().filter_map(|id| map.chains[id].head());
+                map.tolerance_of(heads, code.data)?.hosts
+            }
+            None => map.tolerance_of(map.chains[&chain].serving(), 1)?.hosts.min(map.replicas_of(chain) - 1),
+        };
+        Some(tolerance)
+    }
+
     /// Applies one plan, of which every step must fit.
     fn plan(&mut self) -> Plan {
         self.facts.having_map =
@@ -121,8 +134,11 @@ impl World {
         }
         for step in &planned.steps {
             let mut chain = self.map.chains[&step.chain()].clone();
+            let is_forced = chain.serving().any(|brick| self.desired.forced.contains(&brick));
+            let before = self.hosts_survived(chain.id);
             assert!(apply_step(&self.map, &mut chain, &self.desired, &BTreeSet::new(), step), "{step:?}");
             self.map.chains.insert(chain.id, chain);
+            assert!(is_forced || self.hosts_survived(step.chain()) >= before, "{step:?} cost a host");
         }
         let map = &self.map;
         self.complete
@@ -215,7 +231,11 @@ fn history(seed: u64) {
     map.pools.disk_classes = map.bricks.keys().map(|brick| (*brick, class(brick))).collect();
     let home = add_pool(&mut map, Some("ssd"), Redundancy::Copies(2));
     add_pool(&mut map, None, Redundancy::Copies(1));
-    add_pool(&mut map, Some("hdd"), [coded(4, 2, 2), coded(2, 1, 1), coded(2, 2, 1)][rng.index(3)]);
+    add_pool(
+        &mut map,
+        Some("hdd"),
+        [coded(4, 2, 2), coded(2, 1, 1), coded(2, 2, 1), coded(2, 2, 2)][rng.index(4)],
+    );
     let mut world = World::new(map);
     for _ in 0..60 {
         let chosen = BrickId(rng.index(world.map.bricks.len()) as u32);
@@ -259,6 +279,27 @@ fn histories_keep_every_group() {
     for seed in number("BRICKYARD_SEED").map_or(all, |seed| seed..seed + 1) {
         assert!(std::panic::catch_unwind(|| history(seed)).is_ok(), "BRICKYARD_SEED={seed} repeats it");
     }
+}
+
+/// The limit of two fragments on a host allows moves that cost the groups their second host.
+#[test]
+fn group_keeps_more_hosts_than_its_limit_demands() {
+    let mut map = bricks(&hosts(6, 1), 1);
+    let pool = add_pool(&mut map, None, coded(4, 2, 2));
+    map.bricks.extend([6, 7].map(|id| (BrickId(id), brick(id, id - 6))));
+    let mut world = World::new(map);
+    let hosts = |world: &World| world.map.tolerance(pool).unwrap().hosts;
+    world.desired.rebalancing = true;
+    assert!(world.settle().even);
+    assert!(hosts(&world) == 2 && world.map.chains_of(BrickId(6)).any(|chain| chain.id.pool() == pool));
+
+    world.desired.rebalancing = false;
+    world.desired.draining.insert(BrickId(5));
+    assert_eq!(world.settle().stuck.len(), world.map.groups_in(pool).count());
+    world.desired.forced.insert(BrickId(5));
+    assert_eq!(world.settle().stuck, []);
+    assert_eq!(hosts(&world), 1);
+    world.check_healthy();
 }
 
 #[test]

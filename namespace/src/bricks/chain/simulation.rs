@@ -33,7 +33,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut rng = Random(seed);
         let bricks = 4 + rng.index(4) as u32;
-        let per_host = 1 + rng.index(2) as u32;
+        let per_host = 1 + rng.index(3) as u32;
         let replicas = 1 + rng.index(3) as u8;
         let hosts: Vec<u32> = (0..bricks).map(|b| b / per_host).collect();
         let map = cluster(&hosts, replicas);
@@ -168,6 +168,7 @@ impl World {
         for step in &planned.steps {
             let mut chain = self.map.chains[&step.chain()].clone();
             let up_to_date = chain.serving().count();
+            let hosts = self.protecting_hosts(&chain);
             assert!(
                 apply_step(&self.map, &mut chain, &self.desired, &self.facts.truncating, step),
                 "{step:?} {chain:?}"
@@ -177,12 +178,22 @@ impl World {
                 chain.serving().count() >= up_to_date.min(wanted),
                 "{step:?} removed a copy of {chain:?}"
             );
+            assert!(self.hosts_of(chain.serving()) >= hosts.min(wanted), "{step:?} cost a host of {chain:?}");
             self.map.chains.insert(chain.id, chain);
         }
         if planned.even {
             self.desired.rebalancing = false;
         }
         planned.steps.len()
+    }
+
+    fn hosts_of(&self, bricks: impl Iterator<Item = BrickId>) -> usize {
+        bricks.map(|brick| &self.map.bricks[&brick].host).collect::<BTreeSet<_>>().len()
+    }
+
+    /// The hosts that serve a chain, without those that a forced drain may take from it.
+    fn protecting_hosts(&self, chain: &Chain) -> usize {
+        self.hosts_of(chain.serving().filter(|brick| !self.desired.forced.contains(brick)))
     }
 
     fn fault(&mut self) {
@@ -200,8 +211,10 @@ impl World {
                 self.facts.lost.insert(brick);
             }
             15 => {
+                self.desired.forced.remove(&brick);
                 if !self.desired.draining.remove(&brick) && self.desired.draining.len() < 2 {
                     self.desired.draining.insert(brick);
+                    self.desired.forced.extend(self.rng.one_in(3).then_some(brick));
                 }
             }
             16 => self.desired.rebalancing = !self.desired.rebalancing,
@@ -209,6 +222,10 @@ impl World {
             18 if self.rng.index(4) == 0 => self.step_back(),
             25 if self.rng.index(2) == 0 => self.lose_power(),
             18 => self.cut_off(),
+            28 => {
+                let space = self.facts.space.get_mut(&brick).unwrap();
+                space.free_bytes = if space.is_full() { space.total_bytes / 2 } else { 0 };
+            }
             19..24 => self.sync(false),
             24..28 => {
                 self.plan();
@@ -252,11 +269,29 @@ impl World {
     /// Stops the faults, and checks that the cluster heals and then stays unchanged.
     fn heal(&mut self) {
         self.is_healing = true;
+        self.facts.space = facts(&self.map).space;
         for brick in self.map.bricks.keys().copied().collect::<Vec<_>>() {
             if !self.is_up(brick) {
                 self.come_back(brick);
             }
         }
+        self.settle();
+        // A drain that would cost a host waits for the administrator.
+        for (chain, _) in plan(&self.map, &self.desired, &self.facts).stuck {
+            assert!(self.map.chains[&chain].serving().any(|brick| self.desired.draining.contains(&brick)));
+        }
+        let forced = std::mem::replace(&mut self.desired.forced.0, self.desired.draining.clone());
+        if self.hosts_of(self.map.bricks.keys().copied().filter(|b| !self.desired.draining.contains(b)))
+            < usize::from(self.map.replicas)
+        {
+            self.settle();
+        }
+        self.desired.forced.0 = forced;
+        self.is_healing = false;
+        self.check_healed();
+    }
+
+    fn settle(&mut self) {
         let mut quiet = 0;
         for _ in 0..10_000 {
             let steps = self.plan();
@@ -269,7 +304,9 @@ impl World {
             }
         }
         assert_eq!(quiet, 2, "the plans do not converge");
-        self.is_healing = false;
+    }
+
+    fn check_healed(&self) {
         let keeps = |b: &&wire::map::BrickInfo| !self.desired.draining.contains(&b.id);
         let wanted = usize::from(self.map.replicas);
         let usable = self.map.bricks.values().filter(keeps).count();
@@ -305,6 +342,7 @@ fn histories_keep_every_copy() {
                 world.heal();
                 if round == 1 {
                     world.desired.draining.clear();
+                    world.desired.forced.clear();
                     world.desired.rebalancing = true;
                     world.heal();
                 }

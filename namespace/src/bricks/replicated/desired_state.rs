@@ -15,7 +15,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::bricks::chain::pools::{self, Copies};
-use crate::bricks::chain::{self, plan};
+use crate::bricks::chain::{self, hosts, plan};
 use crate::bricks::replicated::{membership, truncations};
 use crate::command::bricks::ChainStep;
 use crate::error::Error;
@@ -91,19 +91,26 @@ pub fn add(txn: &mut Txn<'_>, new: &NewBrick) -> TxnResult<BrickId> {
     Ok(id)
 }
 
-/// Starts or cancels the drain of a brick.
-pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> TxnResult<Option<BrickRejection>> {
+/// Starts or cancels the drain of a brick. A drain stays forced until it is cancelled.
+pub fn drain(
+    txn: &mut Txn<'_>,
+    brick: BrickId,
+    drain: bool,
+    force: bool,
+) -> TxnResult<Option<BrickRejection>> {
     if !txn.map.bricks.contains_key(&brick) {
         return Ok(Some(BrickRejection::Unknown));
     }
     let mut desired = load(txn)?;
     if drain {
+        desired.forced.extend(force.then_some(brick));
         if let Some(rejection) = obstacle_to_drain(&txn.map, &desired, brick) {
             return Ok(Some(rejection));
         }
         desired.draining.insert(brick);
     } else {
         desired.draining.remove(&brick);
+        desired.forced.remove(&brick);
     }
     store(txn, &desired)?;
     Ok(None)
@@ -113,8 +120,10 @@ pub fn drain(txn: &mut Txn<'_>, brick: BrickId, drain: bool) -> TxnResult<Option
 fn obstacle_to_drain(map: &ClusterMap, desired: &DesiredState, brick: BrickId) -> Option<BrickRejection> {
     let stays = |other: &BrickInfo| other.id != brick && !desired.draining.contains(&other.id);
     let held: BTreeSet<PoolId> = map.chains_of(brick).map(|chain| chain.id.pool()).collect();
-    let mut held = held.into_iter().filter_map(|pool| map.pool(pool));
-    let rejection = held.find_map(|pool| pools::check_fit(map, &pool, Copies::Anywhere, stays).err())?;
+    let mut held = held.iter().filter_map(|pool| map.pool(*pool));
+    let rejection = (held.clone())
+        .find_map(|pool| pools::check_fit(map, &pool, Copies::Anywhere, stays).err())
+        .or_else(|| held.find_map(|pool| hosts::check_kept(map, desired, &pool, |id| id == brick).err()))?;
     Some(match rejection {
         PoolRejection::TooFewBricks { found, disks: None, .. } if !map.has_pools() => {
             BrickRejection::TooFewBricks { remaining: found, replicas: map.replicas }
@@ -158,6 +167,7 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
     txn.change_map().pools.disk_classes.remove(&brick);
     let mut desired = load(txn)?;
     desired.draining.remove(&brick);
+    desired.forced.remove(&brick);
     store(txn, &desired)?;
     Ok(None)
 }

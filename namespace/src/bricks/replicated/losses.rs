@@ -54,7 +54,8 @@ pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> TxnResult<
     let mut is_any_given_up = false;
     for chain in map.chains_of(brick).filter(loses_data) {
         is_any_given_up = true;
-        if let Some((successor, since)) = pools::successor(&map, chain).filter(|_| !lost.contains(&chain.id)) {
+        if let Some((successor, since)) = pools::successor(&map, chain).filter(|_| !lost.contains(&chain.id))
+        {
             let changed = txn.change_map();
             let gap = Epochs { first: since, last: changed.epoch };
             changed.missed.gaps.entry(chain.id).or_default().push(gap);

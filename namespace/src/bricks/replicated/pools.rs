@@ -9,6 +9,7 @@ use wire::id::{BrickId, PoolId};
 use wire::map::{BrickInfo, ClusterMap, MAX_POOLS, Pool, PoolRecord, Redundancy};
 use wire::meta::{MAX_MAP_BYTES, PoolRejection};
 
+use crate::bricks::chain::hosts;
 use crate::bricks::chain::pools::{self, Copies};
 use crate::bricks::replicated::{desired_state, membership};
 use crate::error::Error;
@@ -55,6 +56,16 @@ fn check_fit(txn: &Txn<'_>, name: &str) -> Result<(), Failure> {
     let desired = desired_state::load(txn)?;
     let usable = |brick: &BrickInfo| brick.alive && !desired.draining.contains(&brick.id);
     Ok(pools::check_fit(&txn.map, &named(&txn.map, name)?, Copies::Apart, usable)?)
+}
+
+/// Checks that no data survives fewer hosts once it has left the bricks that its pool has accepted `before`.
+fn check_hosts(txn: &Txn<'_>, before: &ClusterMap) -> Result<(), Failure> {
+    let desired = desired_state::load(txn)?;
+    for pool in txn.map.all_pools() {
+        let departs = |brick| before.accepts(pool.id, brick) && !txn.map.accepts(pool.id, brick);
+        hosts::check_kept(&txn.map, &desired, &pool, departs)?;
+    }
+    Ok(())
 }
 
 /// Creates a pool with its chains.
@@ -120,6 +131,7 @@ pub fn set(
     if disks != pool.disks || redundancy.width() >= pool.redundancy.width() {
         check_fit(txn, name)?;
     }
+    check_hosts(txn, &before)?;
     Ok(membership::grow(txn)?)
 }
 
@@ -146,6 +158,7 @@ pub fn set_disk_class(txn: &mut Txn<'_>, bricks: &[BrickId], class: Option<&str>
             })?;
         }
     }
+    check_hosts(txn, &before)?;
     Ok(membership::grow(txn)?)
 }
 

@@ -113,14 +113,16 @@ fn replace_data(txn: &mut Txn<'_>, ino: Ino, source: &Inode, backing: Backing) -
         inline_data::delete(txn, ino, &mut inode);
     }
     inode.size = backing.limit;
-    // A coded layer has no holes, though a snapshot's inode may be from before the conversion.
-    let is_coded =
-        sealed(txn, backing.layer)?.is_some_and(|layer| matches!(layer.placement, Placement::Coded(_)));
+    // Release 0.3.0 has filled the holes of a coded layer, and a snapshot's inode may be from before that.
+    let is_filled = sealed(txn, backing.layer)?.is_some_and(|layer| {
+        matches!(layer.placement, Placement::Coded(_)) && layer.allocated_bytes >= layer.size
+    });
     let whole = backing.limit.next_multiple_of(BLOCK_BYTES.into());
-    inode.allocated_bytes = if is_coded { whole } else { source.allocated_bytes.min(whole) };
+    inode.allocated_bytes = if is_filled { whole } else { source.allocated_bytes.min(whole) };
     inode.layout = source.layout;
     inode.data = source.data.within(0..backing.limit).into();
     inode.epochs = Default::default();
+    inode.overwrites = Default::default();
     inode.written = true;
     touch_mtime(&mut inode, txn.at);
     layers::set_stack(txn, ino, &mut inode, Stack { top: None, backing: Some(backing) })?;

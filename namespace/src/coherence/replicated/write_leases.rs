@@ -20,7 +20,7 @@ use wire::version::{Added, LOSS_DETECTION, ORDERED_DATA};
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
-use crate::store::layers::stack_of;
+use crate::store::layers::{holes_of, stack_of};
 use crate::store::records::{InlineRecord, Inode};
 use crate::store::{Read, keys};
 use crate::tree::replicated::files::{self, is_unleased, regular};
@@ -70,6 +70,7 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
     let (inode, lease) = (regular(state, ino)?, get(state, ino)?);
     let content: Option<InlineRecord> =
         if inode.is_inline() { load(state, &keys::inline_data(ino))? } else { None };
+    let layers = layers::of_file(state, ino, &inode)?;
     Ok(FileState {
         attr: inode.attr(ino),
         versions: lease.versions,
@@ -80,7 +81,8 @@ pub fn describe(state: &dyn Read, session: SessionId, ino: Ino, map: MapEpoch) -
         is_full: false,
         reserved: inode.reserved.clone(),
         has_quota: false.into(),
-        layers: layers::of_file(state, ino, &inode)?.into(),
+        holes: holes_of(state, &layers)?.into(),
+        layers: layers.into(),
         map,
     })
 }
@@ -216,7 +218,7 @@ fn record_writes(txn: &mut Txn<'_>, ino: Ino, data: &Ranges, end: u64) -> TxnRes
     inode.data.keep_longest(MAX_DATA_RANGES);
     let top = Layer { written: inode.epochs, ..Layer::base(ino, inode.layout) };
     inode.epochs = txn.map.written_now(&top, inode.size).into();
-    txn.put_inode(ino, &inode)
+    layers::note_overwrites(txn, ino, &mut inode, data)
 }
 
 /// A change of the mtime recalls the lease, so a holder's writes came after every such change up to `ctime`.

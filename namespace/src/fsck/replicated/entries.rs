@@ -265,6 +265,7 @@ pub fn recreate_dir(txn: &mut Txn<'_>, lost: &LostDir, repairs: &mut Repairs) ->
         is_volume: txn.get(&keys::volume(ino))?.is_some().into(),
         data: Default::default(),
         epochs: Default::default(),
+        overwrites: Default::default(),
         parent: parent.unwrap_or(Ino::ROOT),
         next_cookie: lost.next_cookie.max(FIRST_COOKIE),
         target: Bytes::new(),

@@ -11,6 +11,7 @@ use wire::meta::volume::{MAX_VOLUMES, SNAPSHOTS_NAME, SnapshotInfo, SnapshotRef}
 use wire::meta::{FileVersion, Readers, ReadersQuery};
 use wire::status::{FsError, Status};
 
+use crate::coherence::replicated::write_leases;
 use crate::config::PATHS_BYTES;
 use crate::error::Error;
 use crate::store::layers::{Owner, User, owner, users};
@@ -110,7 +111,10 @@ impl Finder<'_> {
                 listed => listed.unwrap_or_default(),
             };
             let path = queries::path(self.state, ino, &mut self.dirs)?;
-            versions.extend(version(ino, LIVE, &inode, path, layers));
+            let truncations = write_leases::get(self.state, ino)?.versions.truncations;
+            versions.extend(
+                version(ino, LIVE, &inode, path, layers).map(|live| FileVersion { truncations, ..live }),
+            );
         }
         if let (None, Some(snapshot)) = (volume, saved_in) {
             volume = self.volume_of(snapshot)?;
@@ -122,7 +126,12 @@ impl Finder<'_> {
         Ok(versions)
     }
 
-    fn in_snapshot(&mut self, ino: Ino, volume: Ino, info: &SnapshotInfo) -> Result<Option<FileVersion>, Error> {
+    fn in_snapshot(
+        &mut self,
+        ino: Ino,
+        volume: Ino,
+        info: &SnapshotInfo,
+    ) -> Result<Option<FileVersion>, Error> {
         let snapshot = SnapshotRef { volume, id: info.id };
         let Some(view) = unless_stale(View::with_inode(self.state, snapshot, ino))? else { return Ok(None) };
         let Some(inode) = load::<Inode>(&view, &keys::inode(ino))? else { return Ok(None) };
@@ -157,5 +166,13 @@ fn version(
 ) -> Option<FileVersion> {
     let path = path.filter(|path| path.len() <= MAX_PATH_BYTES).map(Bytes::from);
     let data = inode.data.0.clone();
-    inode.has_chunks().then_some(FileVersion { ino, snapshot, path, size: inode.size, data, layers })
+    inode.has_chunks().then_some(FileVersion {
+        ino,
+        snapshot,
+        path,
+        size: inode.size,
+        truncations: 0,
+        data,
+        layers,
+    })
 }

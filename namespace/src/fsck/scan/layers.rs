@@ -144,6 +144,7 @@ fn check_job(state: &dyn Read, report: &mut Report, key: &[u8], job: JobRecord) 
             passes(layer(state, source)?, |layer| takes_part(&layer))
                 && passes(layer(state, target)?, |layer| takes_part(&layer))
         }
+        Work::Prune(id) => passes(layer(state, id.0)?, |layer| takes_part(&layer)),
         Work::Rebuild { .. } => true,
     };
     report.check(fits, || format!("the job for layer {number} disagrees with its layers"));

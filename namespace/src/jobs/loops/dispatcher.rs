@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::warn;
-use wire::id::SessionId;
+use wire::id::{ChainId, SessionId};
 use wire::map::ClusterMap;
 use wire::version::Added;
 
@@ -91,7 +91,8 @@ pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
             () = jobs.added.notified() => false,
             Ok(()) = ended.changed() => false,
             Ok(()) = maps.changed() => {
-                if jobs.ctx.map().pools.groups.values().all(|group| group.rebuilds.is_empty()) {
+                let has_failed = !lock(&jobs.attempts).chains.is_empty();
+                if !has_failed && jobs.ctx.map().pools.groups.values().all(|group| group.rebuilds.is_empty()) {
                     continue;
                 }
                 false
@@ -161,13 +162,9 @@ impl Dispatcher {
         workers: &[SessionId],
         choices: &mut Choices,
     ) -> Result<(), Error> {
-        let (ctx, now) = (&self.jobs.ctx, Instant::now());
-        for rebuild in rebuilds::all(&*ctx.db, map)? {
+        for rebuild in rebuilds::all(&*self.jobs.ctx.db, map)? {
             let chain = rebuild.task.chain;
-            let pauses = lock(&self.jobs.attempts).chains.get(&chain).is_some_and(|(failure, epochs)| {
-                *epochs == rebuilds::epochs(map, chain) && !failure.is_due(ctx.config.sweep, now)
-            });
-            let is_waiting = rebuild.record.assignment.is_none() && !pauses;
+            let is_waiting = rebuild.record.assignment.is_none() && !self.pauses(map, chain)?;
             if is_waiting && matches!(rebuilds::readiness(map, chain), Readiness::Ready(_)) {
                 // A group that survives no further failure does not wait for another group's rebuild to end.
                 let most = if rebuild.margin == 0 && choices.may_share { 2 } else { 1 };
@@ -178,6 +175,26 @@ impl Dispatcher {
             }
         }
         Ok(())
+    }
+
+    /// Whether a failed rebuild would only fail again.
+    fn pauses(&self, map: &ClusterMap, chain: ChainId) -> Result<bool, Error> {
+        let ctx = &self.jobs.ctx;
+        let Some(last) = lock(&self.jobs.attempts).chains.get(&chain).cloned() else { return Ok(false) };
+        if last.epochs != rebuilds::epochs(map, chain)
+            || last.failure.is_due(ctx.config.sweep, Instant::now())
+        {
+            return Ok(false);
+        }
+        for data in &last.layers {
+            if rebuilds::is_in_use(&*ctx.db, *data)? {
+                return Ok(true);
+            }
+        }
+        if !last.layers.is_empty() {
+            lock(&self.jobs.attempts).chains.remove(&chain);
+        }
+        Ok(last.layers.is_empty())
     }
 
     fn choose_conversions(

@@ -5,8 +5,8 @@
 //!
 //! The invariants are tested by `files_survive_conversions_and_rebuilds`.
 //!
-//! 1. A conversion changes no byte, inode number or time of any file. It changes a file's usage only by the holes that
-//!    coding fills with zeros (`filled_holes_count_as_used`).
+//! 1. A conversion changes no byte, inode number or time of any file. It changes no file's usage
+//!    (`coding_keeps_holes_out_of_the_usage`), except before cluster version 5 (`filled_holes_count_as_used`).
 //! 2. The copy replaces its sources only if they and its groups are as they were when the worker got its order.
 //! 3. The old chunks stay for a grace, because clients may still have them in their lists.
 //! 4. A writer never waits for a conversion. It gets a new top, in the pool of the file's class.
@@ -20,6 +20,7 @@ use wire::layout::FileLayout;
 use wire::map::ClusterMap;
 use wire::meta::FileKind;
 use wire::status::FsError;
+use wire::version::LEAN_LAYERS;
 
 use crate::bricks::replicated::truncations;
 use crate::coherence::replicated::write_leases;
@@ -43,7 +44,7 @@ pub struct Destination {
     /// The layout for new data.
     layout: FileLayout,
     /// The placement of the copy.
-    copy: Option<Placement>,
+    pub copy: Option<Placement>,
 }
 
 /// Chooses chains that all serve. `open_groups` are the groups with free space.
@@ -200,7 +201,19 @@ pub fn add_target(
     job: Option<JobKey>,
 ) -> TxnResult<LayerId> {
     let (target, released) = (LayerId(next_number(txn)), Ticket::default());
-    let copy = SealedLayer { data, placement, size, allocated_bytes: 0, backing: None, released, job, known: Default::default(), written: Default::default() };
+    let copy = SealedLayer {
+        data,
+        placement,
+        size,
+        allocated_bytes: 0,
+        backing: None,
+        released,
+        job,
+        known: Default::default(),
+        written: Default::default(),
+        overwrites: Default::default(),
+        pruned: Default::default(),
+    };
     layers::put_layer(txn, target, &copy).map(|()| target)
 }
 
@@ -228,8 +241,10 @@ pub fn task(
     } else {
         (Some(vec![source.listed()]), source.limit())
     };
-    Ok(layers.map(|layers| ConvertTask {
+    let Some(layers) = layers else { return Ok(None) };
+    Ok(Some(ConvertTask {
         file: conversion.file,
+        holes: stored::holes_of(state, &layers)?.into(),
         layers,
         size,
         to: Layer { data, limit, placement, written: Default::default() },
@@ -287,13 +302,23 @@ pub fn swap(
     layers::delete_layer(txn, target, &copy);
     let backing = old.backing.filter(|_| !scope.flattens());
     let known = old.known.within(0..copy.size).into();
+    let overwrites = if backing.is_some() { old.overwrites.clone() } else { Default::default() };
     layers::put_layer(
         txn,
         source,
-        &SealedLayer { allocated_bytes, backing, released: old.released, job: None, known, ..copy },
+        &SealedLayer {
+            allocated_bytes,
+            backing,
+            released: old.released,
+            job: None,
+            known,
+            overwrites,
+            ..copy
+        },
     )?;
     layers::put_layer(txn, target, &SealedLayer { backing: None, job: None, ..old })?;
-    if matches!(copy.placement, Placement::Coded(_)) && old.allocated_bytes < old.size {
+    let fills_holes = matches!(copy.placement, Placement::Coded(_)) && txn.map.version() < LEAN_LAYERS;
+    if fills_holes && old.allocated_bytes < old.size {
         count_filled_holes(txn, source, old.size - old.allocated_bytes)?;
     }
     let now = release(txn, source, target)?;
@@ -303,8 +328,8 @@ pub fn swap(
     Ok(now)
 }
 
-/// Adds the former holes of a coded layer to the usage of its files, because a write over them counts as a replacement.
-/// The layer had at most `holes` bytes of them.
+/// Adds the former holes of a coded layer to the usage of its files, because a client of release 0.3.0 counts a write
+/// over them as a replacement. The layer had at most `holes` bytes of them.
 fn count_filled_holes(txn: &mut Txn<'_>, id: LayerId, holes: u64) -> TxnResult<()> {
     for FileOnLayer { ino, visible_bytes, .. } in stored::files_on(txn, id)? {
         let Some(inode) = txn.load::<Inode>(&keys::inode(ino))? else { continue };
@@ -323,6 +348,13 @@ pub fn cancel(txn: &mut Txn<'_>, conversion: Conversion) -> TxnResult<()> {
     layers::end_job(txn, conversion.source)?;
     release(txn, conversion.source, conversion.target)?;
     misplaced::note(txn, conversion.file)
+}
+
+/// Frees the copy of a cancelled conversion at once, because its worker stops. Its record stays for the grace, after which
+/// the bricks also free what has arrived late.
+pub fn free_failed_copy(txn: &mut Txn<'_>, conversion: Conversion) -> TxnResult<()> {
+    let copy = sealed(txn, conversion.target)?.filter(|_| txn.map.version() >= LEAN_LAYERS);
+    copy.map_or(Ok(()), |copy| truncations::record_for_layer(txn, &copy, 0))
 }
 
 /// Queues the target to be freed, and the layers whose compaction the job may have held up. Returns the target's ticket.

@@ -16,6 +16,7 @@
 
 use std::collections::BTreeSet;
 
+use wire::chunk::BLOCK_BYTES;
 use wire::id::{Ino, SessionId};
 use wire::layer::Placement;
 use wire::layout::FileLayout;
@@ -82,6 +83,11 @@ fn replace(txn: &mut Txn<'_>, replacement: &Replacement) -> TxnResult<()> {
     if let Some(job) = sealed(txn, source)?.and_then(|layer| layer.job) {
         table::cancel(txn, job)?;
     }
+    // The lost state may have changed the data, so the known bytes of this state must not pass for all of it.
+    let known = sealed(txn, source)?.map(|layer| layer.known.within(0..size).touched_blocks().bytes());
+    let seems_exact =
+        matches!(placement, Placement::Coded(_)) && known == Some(allocated_bytes) && allocated_bytes < size;
+    let allocated_bytes = allocated_bytes + if seems_exact { BLOCK_BYTES.into() } else { 0 };
     let target = conversions::add_target(txn, data, placement, size, None)?;
     conversions::swap(txn, source, target, scope, allocated_bytes)?;
     misplaced::note(txn, file)

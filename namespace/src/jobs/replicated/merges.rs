@@ -129,7 +129,17 @@ pub fn finish(
     if txn.map.has_outdated(&source.listed(), source.size) {
         written.first = written.first.min(source.written.first);
     }
-    let retired = SealedLayer { data: source.data, backing: None, allocated_bytes: 0, job: None, ..upper };
+    let overwrites = upper.overwrites.with(&txn.map, lower.overwrites.valid_in(&txn.map).iter()).into();
+    let pruned = Default::default();
+    let retired = SealedLayer {
+        data: source.data,
+        backing: None,
+        allocated_bytes: 0,
+        job: None,
+        overwrites,
+        pruned,
+        ..upper
+    };
     layers::put_layer(txn, lower_id, &retired)?;
     layers::put_layer(txn, upper_id, &SealedLayer { data: destination.data, backing, written, ..retired })?;
 

@@ -4,6 +4,7 @@ pub mod conversions;
 pub mod log;
 pub mod merges;
 pub mod policy;
+pub mod prunes;
 pub mod rebuilds;
 pub mod table;
 pub mod walk;

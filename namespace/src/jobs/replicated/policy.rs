@@ -9,23 +9,28 @@
 //! 2. A layer that clones share moves only if all of them want that. A file that needs another pool gets its own copy
 //!    (`clone_in_another_class_gets_its_own_copy`).
 //! 3. A move into a weaker class takes no redundancy from a snapshot (`snapshot_keeps_its_copies`).
+//! 4. A coded layer is rewritten when half of it is hidden, or when it is cold and its end is
+//!    (`coded_layer_loses_its_hidden_bytes`).
 
 use std::collections::BTreeSet;
 
+use wire::chunk::BLOCK_BYTES;
 use wire::coded::MIN_CODED_BYTES;
 use wire::id::{Ino, PoolId};
 use wire::layer::{MAX_LAYERS, Placement};
 use wire::map::ClusterMap;
 use wire::meta::{Class, Timestamp};
+use wire::ranges::Ranges;
 use wire::status::FsError;
+use wire::version::LEAN_LAYERS;
 
 use crate::bricks::replicated::truncations;
 use crate::store::jobs::{JobKey, Scope};
 use crate::store::layers::{LayerId, User, sealed, stack_of, users};
 use crate::store::records::{Classes, Inode, Trashes, load};
 use crate::store::{Read, keys};
-use crate::tree::replicated::history;
 use crate::tree::replicated::misplaced::ClassFinder;
+use crate::tree::replicated::{hidden, history};
 use crate::txn::TxnResult;
 
 /// The most users of a shared layer whose classes are compared.
@@ -81,6 +86,8 @@ pub struct Transfer {
     pub size: u64,
     /// The pool of the copy.
     pub pool: PoolId,
+    /// Whether a code may suit the copy: it has no parent, and its users show most of it.
+    may_code: bool,
 }
 
 /// One layer of a file.
@@ -90,6 +97,8 @@ struct Level {
     id: Option<LayerId>,
     placement: Placement,
     size: u64,
+    /// See [`SealedLayer::allocated_bytes`](crate::store::layers::SealedLayer::allocated_bytes).
+    allocated_bytes: u64,
     /// The offset up to which it shows the next lower layer.
     limit: u64,
     job: Option<JobKey>,
@@ -153,7 +162,15 @@ impl<'a> Judge<'a> {
         if stack.top.is_some() {
             let (placement, limit) =
                 (Placement::Replicated(inode.layout), next.map_or(0, |below| below.limit));
-            levels.push(Level { id: None, placement, size: inode.size, limit, job: None, is_private: true });
+            levels.push(Level {
+                id: None,
+                placement,
+                size: inode.size,
+                allocated_bytes: 0,
+                limit,
+                job: None,
+                is_private: true,
+            });
         }
         while let Some(backing) = next {
             let layer = sealed(self.state, backing.layer)?.filter(|_| levels.len() < MAX_LAYERS);
@@ -163,6 +180,7 @@ impl<'a> Judge<'a> {
                 id: Some(backing.layer),
                 placement: layer.placement,
                 size: layer.size,
+                allocated_bytes: layer.allocated_bytes,
                 limit: layer.limit(),
                 job: layer.job,
                 is_private: users(self.state, backing.layer, 2)?.len() == 1,
@@ -188,7 +206,7 @@ impl<'a> Judge<'a> {
 
     fn plan(&mut self, file: &Subject<'_>, levels: &[Level]) -> TxnResult<Option<Plan>> {
         let (hot, mut chosen) = (file.class.pool, None);
-        for (index, transfer) in self.wishes(file, levels) {
+        for (index, transfer) in self.wishes(file, levels)? {
             chosen = self.with_consent(file, levels, index, transfer)?;
             if chosen.is_some() {
                 break;
@@ -209,34 +227,75 @@ impl<'a> Judge<'a> {
         Ok(Some(Plan { hot, transfer: Some(transfer), seals: changes_layout || index == 0, is_busy }))
     }
 
+    /// The bytes of a level that none of its users shows.
+    fn hidden(&self, level: &Level) -> TxnResult<Ranges> {
+        let Some(id) = level.id else { return Ok(Ranges::default()) };
+        let layer = sealed(self.state, id)?.ok_or(FsError::Stale)?;
+        Ok(hidden::blocks(self.state, self.map, id, &layer)?.within(0..level.size))
+    }
+
+    /// The copy of a tail whose highest layer is this one.
+    fn copy_of_tail(&self, file: &Subject<'_>, highest: &Level) -> TxnResult<Transfer> {
+        let mut size = file.inode.size;
+        let mut may_code = true;
+        if !highest.is_private {
+            let shown = self.hidden(highest)?.complement(0..highest.size);
+            size = shown.iter().last().map_or(highest.size.min(BLOCK_BYTES.into()), |last| last.end);
+            // A code would keep the hidden blocks, which a pruning can free.
+            may_code = shown.bytes() > size / 2;
+        }
+        let pool = self.wanted_pool(file, may_code.then_some(size));
+        Ok(Transfer { source: None, scope: Scope::Tail, size, pool, may_code })
+    }
+
+    /// Whether writes and holes hide half of the lowest layer of a tail, and no pruning can free that.
+    fn is_half_replaced(&self, file: &Subject<'_>, tail: &[Level], base: &Level) -> TxnResult<bool> {
+        if !self.is_lean_code(base) {
+            return Ok(false);
+        }
+        let is_written_alone = tail.len() > 1 && tail.iter().all(|level| level.is_private);
+        let is_half_punched = is_written_alone && file.inode.allocated_bytes <= base.allocated_bytes / 2;
+        Ok(is_half_punched || self.hidden(base)?.bytes() >= base.size.div_ceil(2))
+    }
+
+    /// Whether invariant 4 applies to a level.
+    fn is_lean_code(&self, level: &Level) -> bool {
+        matches!(level.placement, Placement::Coded(_)) && self.map.version() >= LEAN_LAYERS
+    }
+
     /// The conversions that a file wants, from the bottom, each with the index of its highest layer.
-    fn wishes(&self, file: &Subject<'_>, levels: &[Level]) -> Vec<(usize, Transfer)> {
-        let Some((base, uppers)) = levels.split_last() else { return Vec::new() };
+    fn wishes(&self, file: &Subject<'_>, levels: &[Level]) -> TxnResult<Vec<(usize, Transfer)>> {
+        let Some((base, uppers)) = levels.split_last() else { return Ok(Vec::new()) };
         // A warm file leaves its layers in the cold pool.
         let moves = |level: &Level, wanted| {
             let pool = level.placement.pool();
             pool != wanted && (wanted != file.class.pool || !file.class.uses(pool))
         };
-        let wish = |index: usize, scope, size, pool| {
+        let wish = |index: usize, transfer| {
             let source = levels[index].id.filter(|_| index > 0);
-            (index, Transfer { source, scope, size, pool })
+            (index, Transfer { source, ..transfer })
         };
         let tail = levels.iter().rposition(|level| !level.is_private).unwrap_or(0);
-        let size = if levels[tail].is_private { file.inode.size } else { levels[tail].size };
-        let pool = self.wanted_pool(file, Some(size));
+        let copy = self.copy_of_tail(file, &levels[tail])?;
         // Merges and truncations reclaim the hidden bytes only within one layout.
-        let shown = uppers[tail..].iter().fold(size, |shown, level| shown.min(level.limit));
-        let is_half_hidden =
-            shown <= base.size / 2 && base.placement != Placement::Replicated(file.inode.layout);
+        let shown = uppers[tail..].iter().fold(copy.size, |shown, level| shown.min(level.limit));
+        let is_half_hidden = (shown <= base.size / 2
+            && base.placement != Placement::Replicated(file.inode.layout))
+            || self.is_half_replaced(file, &levels[tail..], base)?;
         let is_split = uppers[tail..].iter().any(|level| level.placement != base.placement);
+        let is_shortened = shown < base.size && self.is_lean_code(base);
+        let stays = base.placement.pool() == copy.pool;
         let mut wishes = Vec::new();
-        if moves(base, pool) || is_half_hidden || (is_split && base.placement.pool() == pool) {
-            wishes.push(wish(tail, Scope::Tail, size, pool));
+        if moves(base, copy.pool) || is_half_hidden || (stays && (is_split || is_shortened)) {
+            wishes.push(wish(tail, copy));
         }
         let pool = self.wanted_pool(file, None);
-        let misplaced = uppers.iter().enumerate().rev().filter(|(_, level)| moves(level, pool));
-        wishes.extend(misplaced.map(|(index, level)| wish(index, Scope::Layer, level.size, pool)));
-        wishes
+        for (index, level) in uppers.iter().enumerate().rev().filter(|(_, level)| moves(level, pool)) {
+            let copy =
+                Transfer { source: None, scope: Scope::Layer, size: level.size, pool, may_code: false };
+            wishes.push(wish(index, copy));
+        }
+        Ok(wishes)
     }
 
     /// A wish if the layer's other users agree. Otherwise the file's own copy if it needs one (invariants 2 and 3).
@@ -258,7 +317,8 @@ impl<'a> Judge<'a> {
             return Ok(Some((index, transfer)));
         }
         let (size, pool) = (file.inode.size, self.wanted_pool(file, Some(file.inode.size)));
-        Ok(foreign_spare.map(|_| (0, Transfer { source: None, scope: Scope::OwnCopy, size, pool })))
+        Ok(foreign_spare
+            .map(|_| (0, Transfer { source: None, scope: Scope::OwnCopy, size, pool, may_code: true })))
     }
 
     /// Whether the other files on a layer want the same pool for it.
@@ -287,7 +347,7 @@ impl<'a> Judge<'a> {
     fn wants(&mut self, ino: Ino, transfer: Transfer) -> TxnResult<bool> {
         let Some(inode) = load::<Inode>(self.state, &keys::inode(ino))? else { return Ok(true) };
         let Some(class) = self.classes.of_file(ino, &inode)? else { return Ok(true) };
-        let base_bytes = transfer.scope.flattens().then_some(transfer.size);
+        let base_bytes = transfer.may_code.then_some(transfer.size);
         Ok(self.wanted_pool(&Subject { ino, inode: &inode, class }, base_bytes) == transfer.pool)
     }
 }

@@ -7,20 +7,23 @@
 //!    can return (`rebuild_waits_for_disks_that_can_return`).
 //! 2. No layer with fragments in a group comes into use during a rebuild, because its conversion fails
 //!    (`files_survive_conversions_and_rebuilds`).
+//! 3. A member that may lack blocks of a layer in use has a job, until a worker has restored them or the layer has no user
+//!    (`chains_that_take_their_positions_incomplete_keep_their_jobs`).
 
 use std::collections::BTreeMap;
 
-use wire::id::{BrickId, ChainId};
+use wire::id::{BrickId, ChainId, Ino};
 use wire::job::{JobOutcome, RebuildTask, Task};
 use wire::map::{ClusterMap, Group};
 use wire::status::FsError;
+use wire::version::PARTIAL_REBUILDS;
 
 use crate::bricks::replicated::groups::finish_rebuild;
 use crate::error::Error;
 use crate::jobs::replicated::table::{self, Readiness};
+use crate::store::Read;
 use crate::store::jobs::{JobKey, JobRecord, Queue, Work, job, queued};
-use crate::store::layers::{Owner, owner};
-use crate::store::{Read, keys};
+use crate::store::layers::{Owner, owner, users};
 use crate::txn::{Txn, TxnResult};
 
 fn key_of(chain: ChainId) -> JobKey {
@@ -77,6 +80,32 @@ pub fn all(state: &dyn Read, map: &ClusterMap) -> Result<Vec<Rebuild>, Error> {
     Ok(rebuilds)
 }
 
+/// The members of groups that may lack a fragment, or blocks of one (invariant 3).
+///
+/// # Errors
+/// The state cannot be read.
+pub fn incomplete(state: &dyn Read, map: &ClusterMap) -> Result<Vec<ChainId>, Error> {
+    let chains = all(state, map)?.into_iter().map(|rebuild| rebuild.task.chain);
+    Ok(chains.filter(|chain| keeps_job(map, *chain)).collect())
+}
+
+/// Whether invariant 3 applies to the chain.
+fn keeps_job(map: &ClusterMap, chain: ChainId) -> bool {
+    map.version() >= PARTIAL_REBUILDS
+        && map.group_of(chain).is_some_and(|(group, _)| group.chains.contains(&chain))
+}
+
+/// Whether a file, a snapshot or another layer uses the layer with this data number.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn is_in_use(state: &dyn Read, data: Ino) -> Result<bool, Error> {
+    match owner(state, data)? {
+        Some(Owner::Layer(id, _)) => Ok(!users(state, id, 1)?.is_empty()),
+        Some(Owner::File(..)) | None => Ok(false),
+    }
+}
+
 /// The chains that a decode needs.
 fn needed(map: &ClusterMap, group: &Group) -> usize {
     map.pool(group.id.pool())
@@ -93,19 +122,20 @@ fn is_hopeless(map: &ClusterMap, chain: ChainId) -> bool {
 }
 
 /// Ends an obsolete rebuild. An empty chain replaces a lost one that nothing can restore, so the group takes new data.
-pub fn cancel(txn: &mut Txn<'_>, chain: ChainId) {
+pub fn cancel(txn: &mut Txn<'_>, chain: ChainId) -> TxnResult<()> {
     let map = txn.map.clone();
     let old = map.group_of(chain).and_then(|(group, position)| group.chains.get(usize::from(position)));
-    if is_hopeless(&map, chain) && old.is_some_and(|old| map.is_lost(*old)) {
-        finish_rebuild(txn, chain);
+    let is_given_up = is_hopeless(&map, chain) && old.is_some_and(|old| map.is_lost(*old));
+    if is_given_up && finish_rebuild(txn, chain) && keeps_job(&txn.map, chain) {
+        refill(txn, chain)?;
     }
+    Ok(())
 }
 
 /// A rebuild is ready while its chain and enough others serve.
 pub fn readiness(map: &ClusterMap, chain: ChainId) -> Readiness {
-    let Some((group, position)) =
-        map.group_of(chain).filter(|_| !map.is_lost(chain) && !is_hopeless(map, chain))
-    else {
+    let is_obsolete = map.is_lost(chain) || (is_hopeless(map, chain) && !keeps_job(map, chain));
+    let Some((group, position)) = map.group_of(chain).filter(|_| !is_obsolete) else {
         return Readiness::Obsolete;
     };
     let sources = (0..=u8::MAX).zip(&group.chains).filter(|(at, id)| *at != position && map.is_served(**id));
@@ -140,25 +170,26 @@ pub fn refill_brick(txn: &mut Txn<'_>, brick: BrickId) -> TxnResult<()> {
     members.try_for_each(|chain| refill(txn, chain.id))
 }
 
-/// Puts a filled chain into its group, or adds its job again (invariant 1). `chain_epochs` is from the assignment.
+/// Puts a filled chain into its group, and adds its job again if it is incomplete (invariants 1 and 3).
+/// `chain_epochs` is from the assignment.
 pub fn finish(txn: &mut Txn<'_>, chain: ChainId, outcome: &JobOutcome, chain_epochs: u64) -> TxnResult<()> {
     let mut undecodable_layers = 0;
     if let JobOutcome::Undecodable { data, more } = outcome {
         undecodable_layers += u64::from(*more);
         for data in data {
-            if let Some(Owner::Layer(id, _)) = owner(txn, *data)? {
-                undecodable_layers += u64::from(txn.any(&keys::layer_users(id))?);
-            }
+            undecodable_layers += u64::from(is_in_use(txn, *data)?);
         }
     }
     let map = txn.map.clone();
     let was_asked = |id: &ChainId| map.is_served(*id) || map.is_lost(*id);
     let is_final = chain_epochs == epochs(&map, chain)
         && map.group_of(chain).is_some_and(|(group, _)| group.chains.iter().all(was_asked));
-    if undecodable_layers > 0 && !is_final {
-        return table::add(txn, key_of(chain), Work::Rebuild { chain, undecodable_layers });
+    if undecodable_layers == 0 || is_final {
+        // A chain that is a member already needs no change of the map.
+        finish_rebuild(txn, chain);
     }
-    // A chain that is a member already needs no change of the map.
-    finish_rebuild(txn, chain);
+    if undecodable_layers > 0 && (!is_final || keeps_job(&txn.map, chain)) {
+        table::add(txn, key_of(chain), Work::Rebuild { chain, undecodable_layers })?;
+    }
     Ok(())
 }

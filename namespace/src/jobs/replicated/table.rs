@@ -14,7 +14,7 @@
 //! 1. A job gets another worker only after the first has reported or its session has ended. The order names a map that
 //!    fences that session.
 //! 2. Only the final report of the session that has the job completes it.
-//! 3. A merge that has a worker is never cancelled, because its requests would change a layer that is writable again.
+//! 3. A merge or a pruning that has a worker is never cancelled, because its requests would change a layer that is writable again.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +25,10 @@ use wire::meta::FsReply;
 use wire::status::Status;
 
 use crate::error::Error;
-use crate::jobs::replicated::{conversions, merges, rebuilds};
-use crate::store::jobs::{Assignment, Direction, JobKey, JobRecord, Queue, Work, assignment, assignments, job, queued};
+use crate::jobs::replicated::{conversions, merges, prunes, rebuilds};
+use crate::store::jobs::{
+    Assignment, Direction, JobKey, JobRecord, Queue, Work, assignment, assignments, job, queued,
+};
 use crate::store::{Read, keys};
 use crate::tree::replicated::inode_numbers::next_number;
 use crate::tree::replicated::layers;
@@ -57,6 +59,7 @@ pub fn readiness(state: &dyn Read, map: &ClusterMap, work: Work) -> Result<Readi
         Work::Merge { lower, upper, direction } => merges::readiness(state, map, (lower, upper), direction),
         Work::Convert(conversion) => conversions::readiness(state, map, conversion),
         Work::Rebuild { chain, .. } => Ok(rebuilds::readiness(map, chain)),
+        Work::Prune(layer) => prunes::readiness(state, layer.0),
     }
 }
 
@@ -71,7 +74,7 @@ enum Fate {
 fn fate(state: &dyn Read, map: &ClusterMap, record: JobRecord) -> Result<Fate, Error> {
     let running = record.assignment.map(|id| assignment(state, id)).transpose()?.flatten();
     let is_obsolete = match (record.work, &running) {
-        (Work::Merge { .. }, _) => false,
+        (Work::Merge { .. } | Work::Prune(_), _) => false,
         (Work::Convert(conversion), Some(Assignment { order, .. })) => {
             conversions::task(state, map, conversion)?.map(Task::Convert).as_ref() != Some(&order.task)
         }
@@ -110,7 +113,7 @@ pub fn review(txn: &mut Txn<'_>, key: JobKey) -> TxnResult<()> {
     let Some(record) = find(txn, key)? else { return Ok(()) };
     match (fate(txn, &txn.map, record)?, record.work) {
         (Fate::Continues, _) => Ok(()),
-        (Fate::Obsolete, _) | (Fate::Abandoned, Work::Convert(_)) => cancel(txn, key),
+        (Fate::Obsolete, _) | (Fate::Abandoned, Work::Convert(_) | Work::Prune(_)) => cancel(txn, key),
         (Fate::Abandoned, Work::Rebuild { .. }) => take_back(txn, key, record),
         (Fate::Abandoned, Work::Merge { lower, upper, direction }) => {
             remove(txn, key, record);
@@ -129,7 +132,7 @@ pub fn restart_all(txn: &mut Txn<'_>) -> TxnResult<()> {
                     remove(txn, key, record);
                     merges::restart(txn, lower, upper)?;
                 }
-                Work::Convert(_) => cancel(txn, key)?,
+                Work::Convert(_) | Work::Prune(_) => cancel(txn, key)?,
                 Work::Rebuild { .. } => take_back(txn, key, record)?,
             }
         }
@@ -171,14 +174,23 @@ pub fn report(txn: &mut Txn<'_>, session: SessionId, report: &JobReport) -> TxnR
             layers::note_job_writes(txn, destination, order.map)?;
             merges::finish(txn, lower, upper, direction)?;
         }
-        (Work::Merge { .. }, _) | (_, JobOutcome::Running { .. }) => return Err(Status::Malformed.into()),
+        (Work::Prune(layer), JobOutcome::Done { .. }) => {
+            remove(txn, key, record);
+            prunes::finish(txn, layer.0)?;
+        }
+        (Work::Merge { .. } | Work::Prune(_), _) | (_, JobOutcome::Running { .. }) => {
+            return Err(Status::Malformed.into());
+        }
         (Work::Convert(conversion), JobOutcome::Done { allocated_bytes }) => {
             layers::note_job_writes(txn, conversion.target, order.map)?;
             let Task::Convert(order) = &order.task else { return Err(Status::Malformed.into()) };
             remove(txn, key, record);
             conversions::finish(txn, conversion, order, *allocated_bytes)?;
         }
-        (Work::Convert(_), _) => cancel(txn, key)?,
+        (Work::Convert(conversion), _) => {
+            cancel(txn, key)?;
+            conversions::free_failed_copy(txn, conversion)?;
+        }
         (Work::Rebuild { .. }, JobOutcome::Failed(_)) => take_back(txn, key, record)?,
         (Work::Rebuild { chain, .. }, outcome) => {
             remove(txn, key, record);
@@ -203,10 +215,8 @@ pub fn cancel(txn: &mut Txn<'_>, key: JobKey) -> TxnResult<()> {
     match record.work {
         Work::Merge { lower, upper, .. } => merges::cancel(txn, lower, upper),
         Work::Convert(conversion) => conversions::cancel(txn, conversion),
-        Work::Rebuild { chain, .. } => {
-            rebuilds::cancel(txn, chain);
-            Ok(())
-        }
+        Work::Prune(layer) => prunes::cancel(txn, layer.0),
+        Work::Rebuild { chain, .. } => rebuilds::cancel(txn, chain),
     }
 }
 

@@ -11,13 +11,20 @@ use wire::version::Added;
 use crate::coherence::requests::dispatch::RequestHeader;
 use crate::command::snapshots::LayerOp;
 use crate::command::{Caller, Op, Outcome};
+use crate::error::Error;
 use crate::jobs::Jobs;
-use crate::store::jobs::{Assignment, assignment, job};
+use crate::jobs::replicated::rebuilds;
+use crate::jobs::space::{Bulk, Ledger};
+use crate::store::jobs::{Assignment, JobRecord, Work, assignment, job};
 use crate::sync::lock;
 
 impl Jobs {
     /// Serves a worker's report.
-    pub(crate) async fn report(&self, header: RequestHeader, report: JobReport) -> Result<FsReply, Status> {
+    pub(crate) async fn report(
+        &self,
+        header: RequestHeader,
+        mut report: JobReport,
+    ) -> Result<FsReply, Status> {
         let session = self.coherence.session(header.session)?;
         if matches!(&report.outcome, JobOutcome::Undecodable { data, .. } if data.len() > MAX_UNDECODABLE) {
             return Err(Status::Malformed);
@@ -26,16 +33,20 @@ impl Jobs {
         self.ctx.log.read_lease().await?;
         let running = assignment(&*self.ctx.db, report.id).map_err(|error| self.ctx.store_failed(&error))?;
         let running = running.filter(|running| running.worker == session);
+        let is_final = report.outcome.is_final();
         if let JobOutcome::Running { copied_bytes } = report.outcome {
-            if running.is_none() {
-                return Ok(FsReply::Superseded);
-            }
-            lock(&self.attempts).progress.insert(report.id, copied_bytes);
-            return Ok(FsReply::Done);
+            let Some(running) = &running else { return Ok(FsReply::Superseded) };
+            let lack =
+                self.lack_of_space(running, copied_bytes).map_err(|error| self.ctx.store_failed(&error))?;
+            let Some(reason) = lack else {
+                lock(&self.attempts).progress.insert(report.id, copied_bytes);
+                return Ok(FsReply::Done);
+            };
+            report.outcome = JobOutcome::Failed(reason);
         }
         // The failure is recorded first, so that no loop repeats the work without a pause.
         if let Some(running) = &running {
-            self.record(running, &report.outcome);
+            self.record(running, &report.outcome).map_err(|error| self.ctx.store_failed(&error))?;
         }
         let caller = Caller { session, seq: header.seq, answered_below: header.answered_below };
         let request = FsRequest::Lease(LeaseRequest::ReportJob(Added(report)));
@@ -50,10 +61,29 @@ impl Jobs {
             lock(&self.attempts).chains.remove(&task.chain);
             info!(group = %task.group, position = task.position, chain = %task.chain, "rebuilt a chain of fragments");
         }
-        Ok(reply)
+        Ok(if is_final { reply } else { FsReply::Superseded })
     }
 
-    fn record(&self, running: &Assignment, outcome: &JobOutcome) {
+    /// Why a conversion must not continue.
+    fn lack_of_space(&self, running: &Assignment, copied_bytes: u64) -> Result<Option<String>, Error> {
+        let db = &*self.ctx.db;
+        let Some(JobRecord { work: Work::Convert(conversion), .. }) = job(db, running.key)? else {
+            return Ok(None);
+        };
+        let map = self.ctx.map();
+        let ledger = Ledger::new(&map, self.bricks.heartbeats().reports());
+        let shortage =
+            Bulk::of(db, conversion)?.and_then(|copy| ledger.shortage_of_rest(&map, &copy, copied_bytes));
+        Ok(shortage.map(|shortage| shortage.describe(&map)))
+    }
+
+    fn record(&self, running: &Assignment, outcome: &JobOutcome) -> Result<(), Error> {
+        let mut layers = Vec::new();
+        if let JobOutcome::Undecodable { data, .. } = outcome {
+            for data in data {
+                layers.extend(rebuilds::is_in_use(&*self.ctx.db, *data)?.then_some(*data));
+            }
+        }
         let (mut attempts, now) = (lock(&self.attempts), Instant::now());
         attempts.progress.remove(&running.order.id);
         let reason = match outcome {
@@ -69,15 +99,18 @@ impl Jobs {
             }
             (Task::Rebuild(task), Some(reason)) => {
                 warn!(group = %task.group, chain = %task.chain, reason, "could not rebuild all fragments of a chain");
-                attempts.chain_failed(task.chain, running.chain_epochs, reason, now);
+                attempts.chain_failed(task.chain, running.chain_epochs, layers, reason, now);
             }
-            (Task::Rebuild(_), None) | (Task::Merge(_), _) => {}
+            (Task::Rebuild(_), None) | (Task::Merge(_) | Task::Prune(_), _) => {}
         }
+        Ok(())
     }
 
-    /// Serves [`ClusterRequest::RefillChain`](wire::meta::ClusterRequest::RefillChain).
+    /// Serves [`ClusterRequest::RefillChain`](wire::meta::ClusterRequest::RefillChain). A job that has failed is
+    /// repeated at once.
     pub(crate) async fn refill(&self, chain: ChainId) -> Result<ClusterReply, Status> {
         let reply = self.ctx.propose_admin(Op::Layers(Added(LayerOp::Refill(chain)))).await;
+        lock(&self.attempts).chains.remove(&chain);
         self.added.notify_one();
         reply
     }

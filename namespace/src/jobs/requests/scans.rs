@@ -4,6 +4,7 @@
 //! 1. Each queue of conversions has at most about [`WAITING_CONVERSIONS`] jobs. A page ends at a file for which its
 //!    queue has no room (`tree_is_converted_through_a_short_queue`).
 //! 2. A file outside its class gets a conversion, or an entry in the list of misplaced files.
+//! 3. A page also ends at a file whose copy has to wait for [space](crate::jobs::space).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -26,6 +27,7 @@ use crate::jobs::Jobs;
 use crate::jobs::replicated::conversions::destination;
 use crate::jobs::replicated::policy::{Ages, Judge, Plan, Verdict};
 use crate::jobs::replicated::walk;
+use crate::jobs::space::{Bulk, Fit, Ledger};
 use crate::store::jobs::{JobKey, Queue, job, queued};
 use crate::store::records::{Inode, load};
 use crate::store::{Read, keys};
@@ -44,7 +46,7 @@ pub struct Findings {
     pub placing: Placing,
     /// The files whose write leases are in the way, with the holders.
     leased: BTreeMap<Ino, Vec<SessionId>>,
-    /// Whether a queue has had no room for a file.
+    /// Whether a queue, or a brick, has had no room for a file yet.
     pub is_stalled: bool,
 }
 
@@ -68,6 +70,7 @@ pub struct Examiner<'a> {
     action: ScanAction,
     /// How many more jobs each queue takes.
     room: BTreeMap<Queue, usize>,
+    ledger: Ledger,
     /// The result so far.
     pub findings: Findings,
 }
@@ -135,26 +138,31 @@ impl Examiner<'_> {
         plan: &Plan,
     ) -> TxnResult<Examined> {
         let file = FileCount { files: 1, bytes: inode.size };
-        let obstacle = self.obstacle((ino, inode), plan);
+        let copy = self.copy_of((ino, inode), plan);
         let (sweep, now) = (self.jobs.ctx.config.sweep, Instant::now());
         let is_due = lock(&self.jobs.attempts).files.get(&ino).map(|failure| failure.is_due(sweep, now));
         let (has_failed, pauses) = (is_due.is_some(), is_due == Some(false));
-        let starts = self.action != ScanAction::Count && obstacle.is_none() && !pauses && !plan.is_busy;
-        if starts {
+        let starts = self.action != ScanAction::Count && copy.is_ok() && !pauses && !plan.is_busy;
+        if starts && let Ok(copy) = &copy {
             let queue = if verdict.is_underprotected { Queue::UrgentConversions } else { Queue::Conversions };
             let (room, needed) = (self.room.entry(queue).or_default(), usize::from(plan.transfer.is_some()));
-            self.findings.is_stalled |= *room < needed;
-            if *room < needed || self.findings.placing.files.len() >= SCAN_STEPS {
+            let waits =
+                *room < needed || copy.is_some_and(|copy| self.ledger.fit(self.map, &copy) != Fit::Now);
+            self.findings.is_stalled |= waits;
+            if waits || self.findings.placing.files.len() >= SCAN_STEPS {
                 return Ok(Examined::Postponed);
             }
             *room -= needed;
+            if let Some(copy) = copy {
+                self.ledger.promise(self.map, copy);
+            }
             self.findings.placing.files.push(ino);
             let writers = if plan.seals { self.state.all(&keys::writers(ino))? } else { Vec::new() };
             for holder in writers.iter().filter_map(|(key, _)| keys::second(key)) {
                 self.findings.leased.entry(ino).or_default().push(SessionId(holder));
             }
         }
-        match obstacle.or_else(|| self.lasting_failure(ino)) {
+        match copy.err().or_else(|| self.lasting_failure(ino)) {
             Some(reason) => self.count_failure(ino, file, reason),
             None => self.findings.counts.waiting += file,
         }
@@ -166,13 +174,23 @@ impl Examiner<'_> {
         lock(&self.jobs.attempts).files.remove(&ino);
     }
 
-    /// Why a plan cannot start until the cluster changes.
-    fn obstacle(&self, (ino, inode): (Ino, &Inode), plan: &Plan) -> Option<String> {
-        if let Err(pool) = destination(self.map, (ino, inode), plan, &self.findings.placing.open_groups) {
-            let name = self.map.pool(pool).map_or("?", |pool| pool.name);
-            return Some(format!("pool {name} is full, or bricks that it needs are down"));
+    /// The copy that a plan makes, or why the plan cannot start until the cluster changes.
+    fn copy_of(&self, (ino, inode): (Ino, &Inode), plan: &Plan) -> Result<Option<Bulk>, String> {
+        let place = destination(self.map, (ino, inode), plan, &self.findings.placing.open_groups).map_err(
+            |pool| {
+                let name = self.map.pool(pool).map_or("?", |pool| pool.name);
+                format!("bricks that pool {name} needs are down; see `brickyard status`")
+            },
+        )?;
+        if lock(&self.jobs.attempts).rejects(ino) {
+            return Err("too many other conversions have failed".to_owned());
         }
-        lock(&self.jobs.attempts).rejects(ino).then(|| "too many other conversions have failed".to_owned())
+        let Some((placement, transfer)) = place.copy.zip(plan.transfer) else { return Ok(None) };
+        let copy = Bulk { placement, size: transfer.size, data_bytes: inode.allocated_bytes };
+        match self.ledger.fit(self.map, &copy) {
+            Fit::Never(shortage) => Err(shortage.describe(self.map)),
+            Fit::Now | Fit::Later => Ok(Some(copy)),
+        }
     }
 
     /// Why a file's conversions keep failing. The file counts as failed even while one is repeated.
@@ -239,11 +257,13 @@ impl Jobs {
         page: impl FnOnce(&dyn Read, &mut Examiner<'_>) -> TxnResult<T> + Send + 'static,
     ) -> Result<(T, Findings), Status> {
         let (jobs, map) = (self.clone(), self.ctx.map());
-        let coded = map.all_pools().filter(|pool| pool.redundancy.code().is_some());
-        let open_groups: Vec<GroupId> = coded.flat_map(|pool| self.bricks.open_groups(pool.id)).collect();
+        let mut ledger = Ledger::new(&map, self.bricks.heartbeats().reports());
+        let progress = lock(&self.attempts).progress.clone();
+        let open_groups = self.open_groups(&map, &ledger);
         let ages = Ages { now: self.ctx.read_clock().time, cold_until };
         let read = move |state: &dyn Read| -> TxnResult<(T, Findings)> {
             let (classes, trashes) = (classes::read(state)?, trash::read(state)?);
+            ledger.enter(state, &map, &progress)?;
             let mut room = BTreeMap::new();
             for queue in [Queue::UrgentConversions, Queue::Conversions] {
                 let waiting =
@@ -255,12 +275,27 @@ impl Jobs {
                 Judge::new(state, &map, (&classes, &trashes), ages),
                 Findings { placing, ..Findings::default() },
             );
-            let mut examiner = Examiner { jobs: &jobs, state, map: &map, judge, action, room, findings };
+            let mut examiner =
+                Examiner { jobs: &jobs, state, map: &map, judge, action, room, ledger, findings };
             Ok((page(state, &mut examiner)?, examiner.findings))
         };
         self.ctx
             .read_blocking(move |ctx| Ok(ctx.to_status(ctx.db.with_snapshot(|state| read(state)))))
             .await?
+    }
+
+    /// The groups for new coded layers. A pool without space offers all, so that the ledger names the reason.
+    fn open_groups(&self, map: &ClusterMap, ledger: &Ledger) -> Vec<GroupId> {
+        let mut groups = Vec::new();
+        for pool in map.all_pools().filter(|pool| pool.redundancy.code().is_some()) {
+            let mut open = self.bricks.open_groups(pool.id);
+            open.retain(|group| ledger.has_space(map, *group));
+            if open.is_empty() {
+                open.extend(map.groups_in(pool.id).map(|group| group.id));
+            }
+            groups.append(&mut open);
+        }
+        groups
     }
 
     /// Recalls the write leases that are in the way, and proposes the command.

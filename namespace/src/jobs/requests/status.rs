@@ -31,7 +31,7 @@ impl Jobs {
                 Work::Rebuild { undecodable_layers, .. } => undecodable_layers,
                 _ => 0,
             },
-            failure: attempts.chains.get(&task.chain).map(|(failure, _)| failure.reason.clone()),
+            failure: attempts.chains.get(&task.chain).map(|last| last.failure.reason.clone()),
         };
         Ok(JobStatus {
             conversions_waiting: (conversions.len() - running) as u64,
@@ -39,6 +39,7 @@ impl Jobs {
             conversions_failed: attempts.files.values().filter(|failure| failure.is_lasting()).count() as u64,
             rebuilds: rebuilds.iter().take(MAX_REBUILDS).map(describe).collect(),
             workers,
+            incomplete: rebuilds::incomplete(db, &map)?.into(),
         })
     }
 }

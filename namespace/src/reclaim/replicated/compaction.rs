@@ -9,7 +9,8 @@
 //! | several, or a snapshot | It stays. |
 //!
 //! A layer also stays below a layer with another placement, and outside the pool of its file's layout. Only a
-//! [conversion](crate::jobs::replicated::conversions) joins those.
+//! [conversion](crate::jobs::replicated::conversions) joins those. A layer that stays loses its [`hidden`] blocks, by a
+//! [pruning](prunes) or, if it is coded, by a conversion.
 //!
 //! The invariants are tested by `snapshots_and_clones_equal_their_copies`.
 //!
@@ -22,11 +23,11 @@ use wire::map::ClusterMap;
 
 use crate::bricks::replicated::truncations;
 use crate::error::Error;
-use crate::jobs::replicated::{log, merges, table};
-use crate::store::layers::{LayerId, SealedLayer, Stack, Ticket, User, sealed, stack, users};
+use crate::jobs::replicated::{log, merges, prunes, table};
+use crate::store::layers::{LayerId, SealedLayer, Stack, Ticket, User, file_with, sealed, stack, users};
 use crate::store::records::{Inode, load};
 use crate::store::{Read, keys};
-use crate::tree::replicated::layers;
+use crate::tree::replicated::{hidden, layers, misplaced};
 use crate::txn::{Txn, TxnResult};
 
 /// The next step for a released layer.
@@ -113,7 +114,7 @@ pub fn compact(txn: &mut Txn<'_>, ticket: Ticket, id: LayerId) -> TxnResult<()> 
     if let Some(layer) = sealed(txn, id)? {
         match next_step(txn, &txn.map, id, &layer)? {
             Step::Wait(_) => return Ok(()),
-            Step::Keep => {}
+            Step::Keep => free_hidden(txn, id, layer)?,
             Step::Free => free(txn, id, &layer)?,
             Step::Unseal(ino) => unseal(txn, id, &layer, ino)?,
             Step::SealAndMerge(ino) => seal_and_merge(txn, id, ino)?,
@@ -134,6 +135,16 @@ fn free(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer) -> TxnResult<()> {
     layer.backing.map_or(Ok(()), |backing| layers::release(txn, backing.layer, layer.released))
 }
 
+fn free_hidden(txn: &mut Txn<'_>, id: LayerId, layer: SealedLayer) -> TxnResult<()> {
+    let Some(blocks) = hidden::to_free(txn, &txn.map, id, &layer)?.filter(|_| layer.job.is_none()) else {
+        return Ok(());
+    };
+    match layer.placement {
+        Placement::Replicated(_) => prunes::begin(txn, id, layer, blocks),
+        Placement::Coded(_) => file_with(txn, layer.data)?.map_or(Ok(()), |ino| misplaced::note(txn, ino)),
+    }
+}
+
 fn unseal(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer, ino: Ino) -> TxnResult<()> {
     let Some(mut inode) = txn.load::<Inode>(&keys::inode(ino))? else { return Ok(()) };
     layers::delete_layer(txn, id, layer);
@@ -144,7 +155,9 @@ fn unseal(txn: &mut Txn<'_>, id: LayerId, layer: &SealedLayer, ino: Ino) -> TxnR
         inode.layout = layout;
     }
     inode.epochs = layer.written;
-    layers::set_stack(txn, ino, &mut inode, Stack { top: Some(layer.data), backing })
+    inode.overwrites = layer.overwrites.clone();
+    layers::set_stack(txn, ino, &mut inode, Stack { top: Some(layer.data), backing })?;
+    backing.map_or(Ok(()), |backing| hidden::note(txn, backing.layer))
 }
 
 fn seal_and_merge(txn: &mut Txn<'_>, lower: LayerId, ino: Ino) -> TxnResult<()> {

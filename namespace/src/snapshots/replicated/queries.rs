@@ -15,6 +15,7 @@ use crate::config::PATHS_BYTES;
 use crate::error::Error;
 use crate::snapshots::replicated::{diff, schedules};
 use crate::store::jobs::{self, JobKey, Queue};
+use crate::store::layers::holes_of;
 use crate::store::records::{BackLink, InlineRecord, Listed, load};
 use crate::store::volumes::{Volume, all_visible, deleted, listing, volume, volumes};
 use crate::store::{Read, keys};
@@ -155,10 +156,12 @@ pub(super) fn file(view: &View<'_>, ino: Ino) -> TxnResult<FileState> {
     let inode = files::regular(view, ino)?;
     let stored: Option<InlineRecord> =
         if inode.is_inline() { load(view, &keys::inline_data(ino))? } else { None };
+    let layers = view.layers(ino, &inode)?;
     Ok(FileState {
         inline: inode.is_inline().then(|| stored.map(|stored| stored.bytes).unwrap_or_default()),
         flags: flags::of(view, ino, &inode)?,
-        layers: view.layers(ino, &inode)?.into(),
+        holes: holes_of(view, &layers)?.into(),
+        layers: layers.into(),
         ..FileState::of(inode.attr(ino))
     })
 }

@@ -147,6 +147,7 @@ pub fn new_inode(
         is_volume: false.into(),
         data: Default::default(),
         epochs: Default::default(),
+        overwrites: Default::default(),
         parent,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

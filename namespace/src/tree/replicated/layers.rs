@@ -9,10 +9,12 @@
 //! 4. A top has the layout of its inode. That layout changes only while the top has no chunks.
 //! 5. A file whose only layer has its inode number has no record here.
 
+use wire::chunk::MAX_FILE_BYTES;
 use wire::id::{Ino, MapEpoch};
 use wire::layer::{Layer, MAX_LAYERS, Placement};
 use wire::layout::FileLayout;
 use wire::map::ClusterMap;
+use wire::ranges::Ranges;
 use wire::status::FsError;
 use wire::version::LOSS_DETECTION;
 
@@ -21,6 +23,7 @@ use crate::error::Error;
 use crate::store::layers::{self, Backing, LayerId, SealedLayer, Stack, Ticket, User};
 use crate::store::records::Inode;
 use crate::store::{Read, keys};
+use crate::tree::replicated::hidden;
 use crate::tree::replicated::inode_numbers::next_number;
 use crate::txn::{Txn, TxnResult};
 
@@ -31,7 +34,11 @@ pub fn list(state: &dyn Read, stack: Stack, layout: FileLayout, size: u64) -> Tx
 
 /// The layers of a live file, as clients get them. The list is empty for a file that is not layered.
 pub fn of_file(state: &dyn Read, ino: Ino, inode: &Inode) -> TxnResult<Vec<Layer>> {
-    if *inode.layered { list_below(state, layers::stack(state, ino)?, inode, inode.size) } else { Ok(Vec::new()) }
+    if *inode.layered {
+        list_below(state, layers::stack(state, ino)?, inode, inode.size)
+    } else {
+        Ok(Vec::new())
+    }
 }
 
 /// The layers of a stack, whose top belongs to the inode `live` if there is one.
@@ -154,6 +161,8 @@ pub fn seal(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<Option<
         job: None,
         known: inode.data.clone(),
         written: std::mem::take(&mut inode.epochs),
+        overwrites: std::mem::take(&mut inode.overwrites),
+        pruned: Default::default(),
     };
     let sealed = Backing { layer: LayerId(next_number(txn)), limit: inode.size };
     set_stack(txn, ino, inode, Stack { top: None, backing: Some(sealed) })?;
@@ -170,6 +179,12 @@ pub fn ensure_top(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<(
     if list(txn, stack, inode.layout, inode.size)?.len() >= MAX_LAYERS {
         return Err(FsError::NoSpace.into());
     }
+    // Reads ask the top first, so a top on a lost chain would hide the intact layers below it.
+    let is_damaged = inode.layout.chains_of(&txn.map, 0..MAX_FILE_BYTES).any(|chain| txn.map.is_lost(chain));
+    if is_damaged && txn.map.version() >= LOSS_DETECTION {
+        let table = txn.map.pool(inode.layout.pool()).and_then(|pool| pool.current);
+        inode.layout.table = table.unwrap_or(inode.layout.table);
+    }
     let top = Some(Ino(next_number(txn)));
     set_stack(txn, ino, inode, Stack { top, ..stack })
 }
@@ -179,11 +194,24 @@ pub fn hide_from(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, size: u64) -> T
     let stack = layers::stack_of(txn, ino, inode)?;
     let Some(backing) = stack.backing.filter(|backing| size < backing.limit) else { return Ok(()) };
     if size > 0 {
-        return set_stack(txn, ino, inode, Stack { backing: Some(backing.up_to(size)), ..stack });
+        set_stack(txn, ino, inode, Stack { backing: Some(backing.up_to(size)), ..stack })?;
+        return hidden::note(txn, backing.layer);
     }
     set_stack(txn, ino, inode, Stack { backing: None, ..stack })?;
     let ticket = new_ticket(txn);
     release(txn, backing.layer, ticket)
+}
+
+/// Records that the bricks have committed these bytes in the top of a file, and writes the inode.
+pub fn note_overwrites(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode, data: &Ranges) -> TxnResult<()> {
+    let backing = layers::stack_of(txn, ino, inode)?.backing;
+    let Some(backing) = backing.filter(|backing| data.overlaps(0..backing.limit)) else {
+        return txn.put_inode(ino, inode);
+    };
+    let after = inode.overwrites.with(&txn.map, data.parts_of(0..backing.limit));
+    let before = std::mem::replace(&mut *inode.overwrites, after);
+    txn.put_inode(ino, inode)?;
+    if before == *inode.overwrites { Ok(()) } else { hidden::note(txn, backing.layer) }
 }
 
 /// Deletes the stack of a file that is being freed.

@@ -63,6 +63,7 @@ pub(crate) fn create(
         is_volume: false.into(),
         data: Default::default(),
         epochs: Default::default(),
+        overwrites: Default::default(),
         parent: Ino::ROOT,
         next_cookie: FIRST_COOKIE,
         target: Bytes::new(),

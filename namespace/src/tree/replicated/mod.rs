@@ -6,6 +6,7 @@ pub mod classes;
 pub mod dirs;
 pub mod files;
 pub mod flags;
+pub mod hidden;
 pub mod history;
 pub mod inline_data;
 pub mod inode_numbers;

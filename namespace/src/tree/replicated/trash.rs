@@ -269,6 +269,7 @@ fn make(txn: &mut Txn<'_>, parent: Ino, name: &Name, (like, model): (Ino, &Inode
         is_volume: false.into(),
         data: Default::default(),
         epochs: Default::default(),
+        overwrites: Default::default(),
         ..model.clone()
     };
     for (attribute, value) in access_xattrs(txn, like, model)? {

@@ -47,6 +47,12 @@ impl Bricks {
             return inline.first().copied().into_iter().collect();
         }
         let layers = layers_of(file);
+        for hole in file.holes.ranges.iter().filter(|_| file.holes.is_exact) {
+            let lowest = &layers[layers.len() - 1..];
+            assert!(
+                (chunks(hole.start)..chunks(hole.end)).all(|index| self.covered(lowest, index) == Some(0))
+            );
+        }
         (0..chunks(file.attr.size)).map(|index| self.covered(&layers, index).unwrap_or(0)).collect()
     }
 

@@ -8,6 +8,7 @@
 
 mod class_rules;
 mod classes;
+mod freeing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +32,9 @@ use wire::job::{JobOutcome, JobReport, Task};
 use wire::layer::Placement;
 use wire::meta::volume::*;
 use wire::meta::*;
+use wire::ranges::Ranges;
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, LEAN_LAYERS};
 
 use super::bricks::{Bricks, CHUNK, Data, chunks, layers_of};
 use super::copy::{Reader, Tree, diff, patch, paths};
@@ -85,6 +87,10 @@ impl Simulation {
         let (mut world, volume) = World::with_volume();
         let (outside, worker) = (world.mkdir(ROOT, "outside"), world.open_session(2));
         let random = Random(seed);
+        // The other histories are those of a cluster whose upgrade is not finalized.
+        if seed % 4 != 3 {
+            world.op(Op::RaiseVersion(Added(LEAN_LAYERS))).unwrap();
+        }
         if seed.is_multiple_of(3) {
             world.enable_trash(ROOT);
         }
@@ -281,6 +287,13 @@ impl Simulation {
 
     fn write_chunk(&mut self, ino: Ino, index: u64, value: u8) {
         let top = self.lease_chunks(ino);
+        let bytes = index * CHUNK..(index + 1) * CHUNK;
+        let knows_data = self.world.machine.map().version() >= LEAN_LAYERS;
+        if knows_data && value == 0 {
+            let storage = Some(Storage::Forget(Added((bytes.start, bytes.end))));
+            self.flush(ino, |empty| Flush { storage, ..empty });
+        }
+        let data = if knows_data && value > 0 { Ranges::from(bytes) } else { Ranges::default() }.into();
         self.bricks.chunks.insert((top, index), value);
         let content = self.contents.get_mut(&ino).unwrap();
         content.resize(content.len().max(index as usize + 1), 0);
@@ -288,7 +301,7 @@ impl Simulation {
         let allocated_delta_bytes = if is_new { CHUNK as i64 } else { 0 };
         let written =
             Some(Written { end: (index + 1) * CHUNK, mtime: self.world.at(), allocated_delta_bytes });
-        self.flush(ino, |empty| Flush { written, ..empty });
+        self.flush(ino, |empty| Flush { written, data, ..empty });
     }
 
     fn empty(&mut self, ino: Ino) {
@@ -491,11 +504,24 @@ impl Simulation {
         self.world.as_session(session, |world| world.fs(report)).unwrap()
     }
 
-    /// Merges some chunks, or all of them and reports that.
+    /// Merges or prunes some chunks, or all of them and reports that.
     fn work(&mut self, completes: bool) -> Option<()> {
         let mut running = assignments(self.world.store()).unwrap();
         running.retain(|job| job.worker == self.worker && job.key.queue == Queue::Merges);
         let Assignment { key, order, worker, .. } = self.pick(running)?;
+        if let Task::Prune(Added(task)) = &order.task {
+            for (index, _) in self.bricks.chunks_of(task.data) {
+                if task.hidden.overlaps(index * CHUNK..index * CHUNK + 1)
+                    && (completes || self.random.one_in(2))
+                {
+                    self.bricks.chunks.remove(&(task.data, index));
+                    self.count("pruned chunk");
+                }
+            }
+            let reporter = if completes { worker } else { self.world.session };
+            self.report(reporter, order.id, JobOutcome::Done { allocated_bytes: 0 });
+            return Some(());
+        }
         let Work::Merge { direction, .. } = job(self.world.store(), key).unwrap()?.work else {
             panic!("{order:?}")
         };

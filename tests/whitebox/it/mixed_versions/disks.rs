@@ -12,12 +12,12 @@ use namespace::store::{Read, keys};
 use super::network::has_newer_value;
 
 // The formats that the last release writes.
-const NAMESPACE_DIRECTORY: u64 = 1;
+const NAMESPACE_DIRECTORY: u64 = 2;
 const RAFT_LOG: u32 = 1;
-const RECORD: u8 = 1;
-const MAP_RECORD: u8 = 5;
+const RECORD: u8 = 2;
+const MAP_RECORD: u8 = 6;
 const BRICK_DIRECTORY: u64 = 3;
-const SAVED_MAP: u32 = 4;
+const SAVED_MAP: u32 = 5;
 
 fn format_of_json(file: &Path) -> Result<u64> {
     let identity: serde_json::Value = serde_json::from_slice(&fs::read(file)?)?;
@@ -45,7 +45,7 @@ pub fn newer_in_namespace(dir: &Path) -> Result<Vec<String>> {
     let db = Db::open_with(dir, Durability::Log, DirGuard::default())?;
     for tag in b'A'..=b'z' {
         for (key, value) in db.all(&[tag])? {
-            if value.first() != Some(if key == keys::MAP { &MAP_RECORD } else { &RECORD }) {
+            if value.first() > Some(if key == keys::MAP { &MAP_RECORD } else { &RECORD }) {
                 newer.push(format!("record {}", key.escape_ascii()));
             }
         }

@@ -127,6 +127,8 @@ pub struct DesiredState {
     /// The most new replicas that one brick helps to fill at a time. Resyncs of chains that it was in do not count.
     #[serde(rename = "syncs_a_brick")]
     pub syncs_per_brick: u32,
+    /// The draining bricks whose data may move to places where it survives the loss of fewer hosts.
+    pub forced: crate::version::Since<5, BTreeSet<BrickId>>,
 }
 
 impl DesiredState {
@@ -139,6 +141,7 @@ impl DesiredState {
             rebalancing: false,
             repair_after_ms: 300_000,
             syncs_per_brick: 2,
+            forced: Default::default(),
         }
     }
 }

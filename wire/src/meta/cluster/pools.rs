@@ -276,6 +276,13 @@ pub enum PoolRejection {
     /// The brick is alive.
     #[error("brick {0} is alive; drain it instead")]
     Alive(BrickId),
+    /// Data of this pool would have to move to fewer hosts.
+    #[error(
+        "the pool {pool} would have its bricks on too few machines, so that its data would survive the loss of fewer \
+         machines than now; add a brick on another machine",
+        pool = .0 .0
+    )]
+    FewerHosts(crate::version::Added<5, String>),
 }
 
 fn of_class(disks: Option<&str>) -> String {

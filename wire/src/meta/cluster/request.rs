@@ -144,6 +144,8 @@ pub enum ClusterRequest {
         brick: BrickId,
         /// `true` starts the drain, and `false` cancels it.
         drain: bool,
+        /// Accepts that the brick's data then survives the loss of fewer hosts.
+        force: crate::version::Since<5, bool>,
     },
     /// Removes a brick that is in no chain. -> `Done` or `Rejected`
     RemoveBrick {

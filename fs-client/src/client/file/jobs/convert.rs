@@ -4,6 +4,7 @@
 //!    (`converted_files_match_their_copies`).
 //! 2. The worker reports success only after it has committed everything and has read it back. It also decodes each
 //!    stripe with all its parity (`wrong_copy_is_never_committed`, `conversion_replays_what_a_brick_has_lost`).
+//! 3. Lost data never becomes zeros or a hole. The job fails instead (`lost_data_fails_a_conversion`).
 
 use std::ops::Range;
 
@@ -15,7 +16,9 @@ use wire::chunk::{BLOCK_BYTES, MAX_IO_BYTES};
 use wire::job::{ConvertTask, JobOutcome};
 use wire::layer::Placement;
 use wire::layout::{FileLayout, Piece};
-use wire::version::Added;
+use wire::meta::FsReply;
+use wire::ranges::Ranges;
+use wire::version::{Added, LEAN_LAYERS};
 
 use super::{Copier, fragment_writes};
 use crate::client::rpc::{Change, ChunkListing, Existing, Fill, Stack, Validity, without};
@@ -37,18 +40,26 @@ fn in_blocks(bytes: u64) -> u64 {
 
 impl Copier {
     pub(super) async fn convert(&self, task: &ConvertTask) -> Result<JobOutcome, Error> {
+        // The leader ends a job whose space users have taken while it has waited.
+        if self.report(JobOutcome::Running { copied_bytes: 0 }).await == Some(FsReply::Superseded) {
+            return Ok(JobOutcome::Failed("the job is cancelled".to_owned()));
+        }
         let replicated =
             |placement| if let Placement::Replicated(layout) = placement { Some(layout) } else { None };
         let layout = task.layers.iter().chain([&task.to]).find_map(|layer| replicated(layer.placement));
-        let source = Stack::new(task.file, layout.unwrap_or_default(), &task.layers, Validity::Lasting);
+        let source = Stack::new(task.file, layout.unwrap_or_default(), &task.layers, Validity::Lasting)
+            .with_data(task.data.0.clone())
+            .with_holes(task.holes.0.clone());
         let has_source = !task.layers.is_empty() && source.layout.is_valid();
         let allocated_bytes = match task.to.placement {
             Placement::Replicated(layout)
                 if has_source && layout.chunk_bytes == source.layout.chunk_bytes =>
             {
-                self.replicate(task, &source, layout).await?
+                self.survey(task, &source).await?;
+                self.replicate(task, &source.probing(0..task.size), layout).await?
             }
             Placement::Coded(layout) if has_source && layout.is_valid() && task.to.limit == 0 => {
+                let data_bytes = self.survey(task, &source.clone().probing(0..task.size)).await?;
                 let replaces = task.layers.iter().map(|layer| layer.data).collect();
                 let origin = Origin { data: task.to.data, layout, file: task.file, replaces };
                 for stripe in 0..layout.stripes() {
@@ -57,11 +68,46 @@ impl Copier {
                     self.paced(bytes.end - start, self.code_stripe(&source, (&origin, stripe), bytes))
                         .await?;
                 }
-                in_blocks(layout.size)
+                let keeps_holes = self.files.rpc.map().version() >= LEAN_LAYERS;
+                // A layer without any bytes would count as an abandoned copy.
+                in_blocks(if keeps_holes { data_bytes.max(1) } else { layout.size })
             }
             _ => return Err(Error::unexpected("the namespace", "a valid conversion")),
         };
         Ok(JobOutcome::Done { allocated_bytes })
+    }
+
+    /// Returns the bytes of the blocks in which the sources have data. It fails, before anything is copied, if they lack
+    /// a block with known data.
+    async fn survey(&self, task: &ConvertTask, source: &Stack) -> Result<u64, Error> {
+        // With the known data, the extents would include what is lost.
+        let source = &source.clone().with_data(Ranges::default());
+        let chunk_bytes = u64::from(source.layout.chunk_bytes);
+        let mut listing =
+            ChunkListing::begin(&self.files.rpc, source.clone(), 0..task.size.div_ceil(chunk_bytes)).await?;
+        let mut absent = task.data.0.clone();
+        let mut data_bytes = 0;
+        while let Some(chunk) = listing.next_batch(1).await?.pop() {
+            let start = source.start_of(chunk.index);
+            let in_file = |offset: u32| (start + u64::from(offset)).min(task.size);
+            let extents = self.data_in(source, chunk).await?;
+            let data: Ranges =
+                extents.iter().map(|extent| in_file(extent.offset)..in_file(extent.end())).collect();
+            let blocks = data.touched_blocks();
+            blocks.iter().for_each(|range| absent.remove(range));
+            data_bytes += blocks.bytes();
+        }
+        let first_absent = absent.iter().next();
+        first_absent
+            .map_or(Ok(data_bytes), |lost| Err(Error::Lost { key: source.key(lost.start / chunk_bytes) }))
+    }
+
+    async fn data_in(&self, source: &Stack, chunk: Existing) -> Result<Vec<Extent>, Error> {
+        match chunk.fill {
+            Fill::Whole => Ok(vec![Extent { offset: 0, len: source.layout.chunk_bytes }]),
+            Fill::Part => self.files.rpc.extents(source, chunk.index).await,
+            Fill::Empty => Ok(Vec::new()),
+        }
     }
 
     /// The bytes of these pieces, each with its whole length.
@@ -151,11 +197,7 @@ impl Copier {
         chunk: Existing,
     ) -> Result<Vec<Part>, Error> {
         let (rpc, start) = (&self.files.rpc, source.start_of(chunk.index));
-        let mut data = match chunk.fill {
-            Fill::Whole => vec![Extent { offset: 0, len: source.layout.chunk_bytes }],
-            Fill::Part => rpc.extents(source, chunk.index).await?,
-            Fill::Empty => Vec::new(),
-        };
+        let mut data = self.data_in(source, chunk).await?;
         for extent in &mut data {
             extent.len = extent.len.next_multiple_of(BLOCK_BYTES);
         }

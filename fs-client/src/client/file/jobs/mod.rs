@@ -25,6 +25,7 @@ use wire::rate_limit::RateLimit;
 use wire::version::Added;
 
 use super::Files;
+use super::merges::InPlace;
 use crate::client::rpc::{Change, Stack};
 use crate::error::Error;
 use crate::locked;
@@ -104,7 +105,8 @@ impl Files {
                 Arc::new(Copier { files: files.clone(), assignment, copied_bytes: AtomicU64::new(0) });
             let work = async {
                 match task {
-                    Task::Merge(task) => files.merge(assignment, task).await,
+                    Task::Merge(task) => files.merge(assignment, InPlace::Merge(task)).await,
+                    Task::Prune(task) => files.merge(assignment, InPlace::Prune(task.0)).await,
                     Task::Convert(task) => copier.run(Box::pin(copier.convert(&task))).await,
                     Task::Rebuild(task) => copier.run(Box::pin(copier.rebuild(task))).await,
                 }

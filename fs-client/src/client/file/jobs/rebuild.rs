@@ -1,31 +1,37 @@
 //! Decodes the fragments of one position of a placement group that a chain lacks, and writes them to that chain. It finds
 //! the stripes in the listings of the other chains.
 //!
-//! 1. The worker uses only sources that match their hashes, and writes only a piece that matches its hash
-//!    (`wrong_decode_is_never_committed`).
+//! 1. The worker writes every block that [`Sources`] can decode, and leaves holes for the others
+//!    (`rebuild_leaves_out_only_the_undecodable_blocks`, `wrong_decode_is_never_committed`).
 //! 2. It skips the fragments that an earlier attempt has completed. They count only if their brick has not restarted
 //!    between the listing and the last commit (`rebuild_continues_an_earlier_attempt`).
-//! 3. A chain that serves reads gets each part of a fragment only after the one before it is durable. An unfinished
-//!    fragment is then short, and has no hole.
+//! 3. Below [`PARTIAL_REBUILDS`], a brick may read a hole as zeros. The worker then writes only complete fragments. A
+//!    chain that serves reads gets each part after the one before it is durable (`member_gets_its_absent_fragments_back`).
+//! 4. The worker asks for a rebuild of each other chain that lacks blocks of a stripe that it has completed. That stripe
+//!    is not visited again, so two chains never keep asking for each other (`rebuild_reports_other_incomplete_chains`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use erasure::Header;
+use erasure::{Fragment, Restored, Sources};
 use futures_util::future::{join_all, try_join_all};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use wire::brick::ChunkSummary;
-use wire::chunk::ChunkKey;
+use wire::brick::{ChunkSummary, WriteOp};
+use wire::chunk::{ChunkKey, MAX_IO_BYTES};
 use wire::coded::{Code, FRAGMENT_CHUNK_BYTES};
 use wire::durability::{Holders, Verdict};
 use wire::id::{ChainId, Ino};
 use wire::job::{JobOutcome, MAX_UNDECODABLE, RebuildTask};
 use wire::layout::FileLayout;
+use wire::meta::ClusterRequest;
+use wire::version::{Added, PARTIAL_REBUILDS};
 
-use super::{Copier, fragment_writes};
+use super::Copier;
+use crate::client::rpc::Change;
 use crate::error::Error;
+use crate::locked;
 
 /// The chunks of each chain that are listed at a time.
 const PAGE: u32 = 1024;
@@ -34,8 +40,29 @@ const MAX_STRIPES: usize = 4;
 
 /// A layer's data number, and the number of one of its stripes.
 type StripeKey = (Ino, u64);
-/// The fragments of a stripe that have no hole, each with its chain.
-type Fragments = Vec<(ChainId, ChunkSummary)>;
+
+/// The listed fragments of a stripe.
+struct Fragments {
+    /// The one on the chain that is being filled.
+    own: Option<ChunkSummary>,
+    /// The others, each with its chain.
+    others: Vec<(ChainId, ChunkSummary)>,
+    /// The other chains that were listed.
+    listed: Arc<[ChainId]>,
+}
+
+impl Fragments {
+    fn longest(&self) -> u32 {
+        self.others.iter().map(|(_, chunk)| chunk.len).max().unwrap_or(0)
+    }
+
+    /// The other chains whose fragment is absent, is short or has a hole.
+    fn incomplete(&self) -> Vec<ChainId> {
+        let whole = self.others.iter().filter(|(_, chunk)| chunk.allocated_bytes == self.longest());
+        let whole = Vec::from_iter(whole.map(|(chain, _)| *chain));
+        self.listed.iter().copied().filter(|chain| !whole.contains(chain)).collect()
+    }
+}
 
 /// A rebuild in progress.
 #[derive(Clone)]
@@ -43,6 +70,8 @@ struct Rebuild {
     copier: Arc<Copier>,
     task: RebuildTask,
     code: Code,
+    /// The other chains for which it has asked for a rebuild.
+    reported: Arc<Mutex<BTreeSet<ChainId>>>,
 }
 
 impl Copier {
@@ -51,7 +80,8 @@ impl Copier {
         let code = rpc.map().pool(task.group.pool()).and_then(|pool| pool.redundancy.code());
         let code = code.filter(|code| code.is_valid() && usize::from(task.position) < code.width());
         let code = code.ok_or_else(|| Error::unexpected("the namespace", "a position in a coded pool"))?;
-        let (rebuild, mut retry) = (Rebuild { copier: self.clone(), task, code }, rpc.retry());
+        let rebuild = Rebuild { copier: self.clone(), task, code, reported: Arc::default() };
+        let mut retry = rpc.retry();
         loop {
             let (seen, begun) = (rpc.map().epoch, Instant::now());
             let holders = rebuild.holders()?;
@@ -124,12 +154,13 @@ impl Rebuild {
         Ok(undecodable)
     }
 
-    /// The next stripes whose fragment the new chain lacks, and the last stripe of the page unless the listings end.
+    /// The next stripes in which the new chain lacks blocks, and the last stripe of the page unless the listings end.
     async fn page(
         &self,
         after: Option<StripeKey>,
     ) -> Result<(BTreeMap<StripeKey, Fragments>, Option<StripeKey>), Error> {
         let (rpc, code, mut chains) = (&self.copier.files.rpc, self.code, self.sources()?);
+        let listed: Arc<[ChainId]> = chains.as_slice().into();
         chains.push(self.task.chain);
         let after =
             after.map(|(ino, stripe)| ChunkKey { ino, index: code.chunk_of(stripe, code.width() - 1) });
@@ -141,100 +172,129 @@ impl Rebuild {
         let mut stripes: BTreeMap<StripeKey, Fragments> = BTreeMap::new();
         for (chain, (chunks, _)) in chains.into_iter().zip(pages) {
             for chunk in chunks.into_iter().filter(|chunk| last.is_none_or(|last| stripe_of(chunk) <= last)) {
-                let is_whole = chunk.allocated_bytes == chunk.len && chunk.len <= FRAGMENT_CHUNK_BYTES;
-                stripes.entry(stripe_of(&chunk)).or_default().extend(is_whole.then_some((chain, chunk)));
+                let fragments = (stripes.entry(stripe_of(&chunk))).or_insert_with(|| Fragments {
+                    own: None,
+                    others: Vec::new(),
+                    listed: listed.clone(),
+                });
+                match chunk.len {
+                    ..=FRAGMENT_CHUNK_BYTES if chain == self.task.chain => fragments.own = Some(chunk),
+                    ..=FRAGMENT_CHUNK_BYTES => fragments.others.push((chain, chunk)),
+                    _ => {}
+                }
             }
         }
         stripes.retain(|_, fragments| {
-            let own = fragments.pop_if(|(chain, _)| *chain == self.task.chain);
-            own.is_none_or(|(_, own)| fragments.iter().any(|(_, other)| other.len > own.len))
+            fragments.own.is_none_or(|own| own.allocated_bytes < own.len.max(fragments.longest()))
         });
         Ok((stripes, last))
     }
 
-    /// Rebuilds one fragment. Returns its layer if that is impossible.
+    /// Rebuilds one fragment. Returns its layer if it stays incomplete.
     async fn stripe(self, (data, stripe): StripeKey, fragments: Fragments) -> Result<Option<Ino>, Error> {
+        if fragments.others.len() < self.code.data.into() {
+            return Ok(Some(data));
+        }
         let key = ChunkKey { ino: data, index: self.code.chunk_of(stripe, self.task.position.into()) };
-        let bytes = fragments
-            .first()
-            .filter(|_| fragments.len() >= self.code.data.into())
-            .map_or(0, |(_, chunk)| chunk.len);
+        let bytes = fragments.longest();
+        let others = fragments.incomplete();
         let work = async {
-            let Some(fragment) = self.decode(key, fragments).await? else { return Ok(Some(data)) };
-            let (layer, writes) =
-                ((data, FileLayout::default()), fragment_writes(self.task.chain, key, fragment));
-            let map = self.copier.files.rpc.map();
-            let is_read =
-                map.group(self.task.group).is_some_and(|group| group.chains.contains(&self.task.chain));
-            // Rule 3.
-            for batch in writes.chunks(if is_read { 1 } else { writes.len() }) {
-                self.copier.write(layer, batch.to_vec()).await?;
+            let Some(restored) = self.decode(key, fragments).await? else { return Ok(Some(data)) };
+            let incomplete = (!restored.is_complete).then_some(data);
+            if restored.is_complete && !restored.new.is_empty() {
+                self.report_incomplete(others).await;
             }
-            Ok(None)
+            self.write(key, restored).await?;
+            Ok(incomplete)
         };
         self.copier.paced(bytes.into(), work).await
     }
 
-    /// The parts of the fragment with this key, unless too few intact ones are left (rule 1).
-    async fn decode(&self, key: ChunkKey, mut candidates: Fragments) -> Result<Option<Vec<Vec<u8>>>, Error> {
-        let (rpc, k) = (&self.copier.files.rpc, usize::from(self.code.data));
-        let (mut sources, mut failure): (Vec<Source>, _) = (Vec::new(), None);
-        while sources.len() < k {
-            if sources.len() + candidates.len() < k {
-                return failure.map_or(Ok(None), Err);
-            }
-            let reads: Vec<_> =
-                candidates.drain(..k - sources.len()).map(|(chain, chunk)| self.read(chain, chunk)).collect();
-            for read in join_all(reads).await {
-                match read {
-                    Ok(source) => sources.extend(source),
-                    Err(error) => failure = Some(error),
-                }
+    /// Asks the leader for a rebuild of other chains (rule 4).
+    async fn report_incomplete(&self, mut chains: Vec<ChainId>) {
+        let rpc = &self.copier.files.rpc;
+        chains.retain(|chain| locked(&self.reported).insert(*chain));
+        for chain in chains {
+            if let Err(error) =
+                rpc.cluster_once(ClusterRequest::RefillChain(Added(chain)), rpc.deadline()).await
+            {
+                tracing::warn!(%chain, %error, "could not ask for a rebuild; `brickyard check --repair` starts one");
+                locked(&self.reported).remove(&chain);
             }
         }
-        let (code, position) = (self.code, self.task.position.into());
-        let decode = move || {
-            let fragments: Vec<_> =
-                sources.iter().map(|source| (code.fragment_of(source.index).1, &source.parts[..])).collect();
-            sources[0].header.rebuild(&fragments, position)
+    }
+
+    /// Writes the new blocks of a fragment (rule 3).
+    async fn write(&self, key: ChunkKey, restored: Restored) -> Result<(), Error> {
+        let map = self.copier.files.rpc.map();
+        let allows_holes = map.version() >= PARTIAL_REBUILDS;
+        if restored.new.is_empty() || !(restored.is_complete || allows_holes) {
+            return Ok(());
+        }
+        let bytes = Bytes::from(restored.bytes);
+        let mut writes = Vec::new();
+        for range in restored.new {
+            for start in range.clone().step_by(MAX_IO_BYTES as usize) {
+                let part = bytes.slice(start..range.end.min(start + MAX_IO_BYTES as usize));
+                let write = Change::new(key.index, WriteOp::Write { offset: start as u32 }, part);
+                writes.push(Change { chain: Some(self.task.chain), ..write });
+            }
+        }
+        let is_read = map.group(self.task.group).is_some_and(|group| group.chains.contains(&self.task.chain));
+        for batch in writes.chunks(if is_read && !allows_holes { 1 } else { writes.len() }) {
+            self.copier.write((key.ino, FileLayout::default()), batch.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// What the other fragments add to the one with this key, unless the result differs from its hash.
+    async fn decode(&self, key: ChunkKey, fragments: Fragments) -> Result<Option<Restored>, Error> {
+        let sources = self.read_sources(fragments.others).await?;
+        let own = match fragments.own {
+            Some(chunk) => self.read(self.task.chain, chunk).await?,
+            None => Fragment::new(key, Vec::new(), |_| false),
         };
-        let fragment = rpc.compute(decode).await?;
-        Ok(fragment
+        let restored = self.copier.files.rpc.compute(move || sources.restore(&own)).await?;
+        Ok(restored
             .inspect_err(|error| tracing::error!(chunk = %key, %error, "cannot rebuild a fragment"))
             .ok())
     }
 
-    /// A fragment, unless it is damaged.
-    async fn read(
-        &self,
-        chain: ChainId,
-        ChunkSummary { key, len, .. }: ChunkSummary,
-    ) -> Result<Option<Source>, Error> {
+    /// Reads fragments until each block has k sources, or none is left.
+    async fn read_sources(&self, mut candidates: Vec<(ChainId, ChunkSummary)>) -> Result<Sources, Error> {
+        // A hash confirms only a whole fragment, so those come first.
+        candidates.sort_by_key(|(_, chunk)| std::cmp::Reverse(chunk.allocated_bytes));
+        let mut sources = Sources::new(self.code);
+        let mut failure = None;
+        while let count @ 1.. = sources.lacking().min(candidates.len()) {
+            let batch: Vec<_> = candidates.drain(..count).collect();
+            let reads: Vec<_> = batch.iter().map(|(chain, chunk)| self.read(*chain, *chunk)).collect();
+            for (read, (chain, chunk)) in join_all(reads).await.into_iter().zip(batch) {
+                match read {
+                    Ok(fragment) => {
+                        let add = move || {
+                            if let Err(error) = sources.add(fragment) {
+                                tracing::warn!(chunk = %chunk.key, %chain, %error, "a rebuild skips a bad fragment");
+                            }
+                            sources
+                        };
+                        sources = self.copier.files.rpc.compute(add).await?;
+                    }
+                    Err(Error::Corrupt { .. } | Error::Lost { .. }) => {}
+                    Err(error) => failure = Some(error),
+                }
+            }
+        }
+        failure.filter(|_| sources.lacking() > 0).map_or(Ok(sources), Err)
+    }
+
+    async fn read(&self, chain: ChainId, chunk: ChunkSummary) -> Result<Fragment, Error> {
         let rpc = &self.copier.files.rpc;
         if !rpc.map().is_served(chain) {
             return Err(unavailable(format!("chain {chain} has no serving replica")));
         }
-        let parts = match rpc.read_fragment(chain, key, len).await {
-            Err(Error::Corrupt { .. } | Error::Lost { .. }) => return Ok(None),
-            parts => parts?,
-        };
-        let check =
-            move || Header::of_fragment(key, &parts).map(|header| Source { header, index: key.index, parts });
-        let source = rpc.compute(check).await?;
-        Ok(source
-            .inspect_err(
-                |error| tracing::warn!(chunk = %key, %chain, %error, "a rebuild skips a bad fragment"),
-            )
-            .ok())
+        rpc.read_intact(chain, chunk).await
     }
-}
-
-/// An intact fragment.
-struct Source {
-    header: Header,
-    /// The index of its chunk.
-    index: u64,
-    parts: Vec<Bytes>,
 }
 
 fn finished(done: Result<Result<Option<Ino>, Error>, tokio::task::JoinError>) -> Result<Option<Ino>, Error> {

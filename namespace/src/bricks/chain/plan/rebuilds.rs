@@ -12,7 +12,7 @@ use wire::map::{Chain, Group};
 use wire::meta::RepairObstacle;
 
 use super::{Planner, Space};
-use crate::bricks::chain::groups;
+use crate::bricks::chain::{groups, hosts};
 use crate::command::bricks::RebuildStep;
 
 impl Planner<'_> {
@@ -37,9 +37,11 @@ impl Planner<'_> {
         self.places.contains_key(&chain.id) && (chain.head().is_none() || self.is_being_filled(chain.id))
     }
 
-    /// Whether a replica moves in the chain's group. A crowded host may have room when that move has ended.
+    /// Whether another chain of the chain's group moves. That move changes which hosts have room.
     pub(super) fn is_group_moving(&self, chain: ChainId) -> bool {
-        let moves = |id: &ChainId| self.map.chains.get(id).is_some_and(|chain| chain.members.len() > 1);
+        let moves = |id: &ChainId| {
+            *id != chain && self.map.chains.get(id).is_some_and(|other| other.members.len() > 1)
+        };
         self.places.get(&chain).is_some_and(|(group, _)| group.chains.iter().any(moves))
     }
 
@@ -90,7 +92,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Chooses a brick for the chain's position. Returns whether it did.
+    /// Chooses a brick for the chain's position, with which the group survives the most hosts. Returns whether it did.
     fn begin_rebuild(&mut self, group: &Group, old: &Chain) -> bool {
         if self.admitting.contains(&group.id) {
             return false;
@@ -98,7 +100,10 @@ impl Planner<'_> {
         let candidates = self.map.bricks.keys().copied().filter(|brick| self.can_hold(*brick, old));
         let lightest =
             |a: &BrickId, b: &BrickId| self.cost(*a, old.id).cmp(&self.cost(*b, old.id)).then(a.cmp(b));
-        let Some(brick) = candidates.min_by(lightest) else { return false };
+        let place = self.places.get(&old.id).copied();
+        let survived = |brick: &BrickId| hosts::survived_with(self.map, place?, *brick, hosts::holder);
+        let best = candidates.min_by(|a, b| survived(b).cmp(&survived(a)).then_with(|| lightest(a, b)));
+        let Some(brick) = best else { return false };
         *self.load.entry(brick).or_default() += self.share_of(old.id);
         self.reserve(brick, self.size_of(old));
         self.admitting.insert(group.id);

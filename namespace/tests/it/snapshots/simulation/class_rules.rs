@@ -20,8 +20,11 @@ use crate::harness::{ROOT, file_state, name, truncation};
 const DEFAULT: PoolId = PoolId::DEFAULT;
 
 /// A simulation with the directories `home` and `scratch` in its volume, which have those classes.
-fn site() -> (Simulation, Ino, Ino) {
-    let mut site = Simulation::with_classes(1);
+pub fn site() -> (Simulation, Ino, Ino) {
+    site_of(Simulation::with_classes(1))
+}
+
+fn site_of(mut site: Simulation) -> (Simulation, Ino, Ino) {
     let [home, scratch] = ["home", "scratch"].map(|class| {
         let dir = site.world.mkdir(site.roots[0], class);
         site.set_class(dir, class);
@@ -33,7 +36,7 @@ fn site() -> (Simulation, Ino, Ino) {
 
 impl Simulation {
     /// A closed file of three chunks.
-    fn file(&mut self, dir: Ino, text: &str) -> Ino {
+    pub fn file(&mut self, dir: Ino, text: &str) -> Ino {
         let ino = self.world.file(dir, text);
         self.contents.insert(ino, Vec::new());
         (0..3).for_each(|index| self.write_chunk(ino, index, 1 + index as u8));
@@ -41,26 +44,26 @@ impl Simulation {
         ino
     }
 
-    fn coded_file(&mut self, home: Ino) -> Ino {
+    pub fn coded_file(&mut self, home: Ino) -> Ino {
         let ino = self.file(home, "f");
         self.cool();
         assert_eq!(self.pools_of(ino), [ARCHIVE]);
         ino
     }
 
-    fn cool(&mut self) {
+    pub fn cool(&mut self) {
         self.world.now += 1000;
         self.converge(true);
     }
 
-    fn clone_into(&mut self, from: Ino, dir: Ino, text: &str) -> Option<Ino> {
+    pub fn clone_into(&mut self, from: Ino, dir: Ino, text: &str) -> Option<Ino> {
         let (to, len) = (self.world.file(dir, text), self.world.attr(from).size);
         let is_made = self.world.fs(clone_file(from, None, to, len)).unwrap() != FsReply::Superseded;
         self.contents.insert(to, if is_made { self.contents[&from].clone() } else { Vec::new() });
         is_made.then_some(to)
     }
 
-    fn keep_snapshot(&mut self) -> SnapshotRef {
+    pub fn keep_snapshot(&mut self) -> SnapshotRef {
         self.take_snapshot();
         *self.snapshots.keys().next_back().unwrap()
     }
@@ -105,8 +108,22 @@ fn conversion_changes_no_attribute_and_no_usage() {
 }
 
 #[test]
-fn filled_holes_count_as_used() {
+fn coding_keeps_holes_out_of_the_usage() {
     let (mut site, home, _) = site();
+    let [first, ..] = code_sparse_clones(&mut site, home, [4, 4, 5, 4]);
+    let holes = wire::layer::Holes { ranges: (3 * CHUNK..4 * CHUNK).into(), is_exact: true };
+    assert_eq!(*site.reader(None).file(first).holes, holes);
+}
+
+/// The upgrade from 0.3.0 is not finalized.
+#[test]
+fn filled_holes_count_as_used() {
+    let (mut site, home, _) = site_of(Simulation::with_classes(7));
+    code_sparse_clones(&mut site, home, [5, 5, 6, 5]);
+}
+
+/// Codes a file with a hole, two clones and a snapshot. The files must then use so many chunks.
+fn code_sparse_clones(site: &mut Simulation, home: Ino, expected: [u64; 4]) -> [Ino; 4] {
     let file = site.file(home, "f");
     site.write_chunk(file, 4, 9);
     site.release(file);
@@ -120,9 +137,10 @@ fn filled_holes_count_as_used() {
     assert_eq!(site.pools_of(file), [ARCHIVE]);
     let restored = site.world.file(home, "restored");
     site.world.fs(clone_file(file, Some(snapshot), restored, 5 * CHUNK)).unwrap();
-    let used = [file, same, longer, restored].map(|ino| site.world.attr(ino).allocated_bytes / CHUNK);
-    assert_eq!(used, [5, 5, 6, 5]);
+    let files = [file, same, longer, restored];
+    assert_eq!(files.map(|ino| site.world.attr(ino).allocated_bytes / CHUNK), expected);
     site.verify_all();
+    files
 }
 
 #[test]
@@ -293,6 +311,34 @@ fn groups_become_whole_after_their_data_is_given_up() {
     let map = site.world.machine.map();
     assert!(map.pools.groups.values().all(|group| group.is_whole(&map)));
     assert_eq!(site.numbers(b"j"), [0u64; 0]);
+}
+
+/// The code is 2+2. With two lost disks, a third fragment is missing on a disk that stays.
+#[test]
+fn chains_that_take_their_positions_incomplete_keep_their_jobs() {
+    for lost_disks in [2, 3] {
+        let (mut site, home, _) = site();
+        let file = site.coded_file(home);
+        let old = site.first_group(file);
+        site.bricks.fragments.retain(|(.., chain), _| *chain != old[2].0);
+        for (_, brick) in &old[..lost_disks] {
+            site.stop_brick(*brick);
+            site.lose_brick(*brick);
+        }
+        old[..lost_disks].iter().for_each(|(_, brick)| site.start_brick(*brick, true));
+        for _ in 0..4 {
+            site.plan_rebuilds();
+            site.finish_all();
+        }
+        let map = site.world.machine.map();
+        assert!(map.pools.groups.values().all(|group| group.is_whole(&map)));
+        let incomplete = rebuilds::incomplete(site.world.store(), &map).unwrap();
+        assert!(site.first_group(file)[..lost_disks].iter().all(|(new, _)| incomplete.contains(new)));
+
+        site.empty(file);
+        site.converge(false);
+        assert_eq!(rebuilds::incomplete(site.world.store(), &site.world.machine.map()).unwrap(), []);
+    }
 }
 
 #[test]

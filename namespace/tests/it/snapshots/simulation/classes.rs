@@ -23,9 +23,9 @@ use wire::meta::conversion::TreeCursor;
 use wire::meta::*;
 use wire::net::Endpoint;
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, LEAN_LAYERS};
 
-use super::super::bricks::{Data, chunks, layers_of};
+use super::super::bricks::{CHUNK, Data, chunks, layers_of};
 use super::super::copy::Tree;
 use super::Simulation;
 use crate::harness::{ROOT, World, registration};
@@ -201,7 +201,7 @@ impl Simulation {
         let outcome = match &job.task {
             Task::Convert(task) => self.convert(task, completes),
             Task::Rebuild(task) => self.rebuild(*task, completes),
-            Task::Merge(_) => panic!("{job:?}"),
+            Task::Merge(_) | Task::Prune(_) => panic!("{job:?}"),
         };
         self.drop_lost_fragments();
         outcome
@@ -258,7 +258,8 @@ impl Simulation {
                 self.bricks.fragments.insert((task.to.data, index, chain), content.clone());
             }
         }
-        JobOutcome::Done { allocated_bytes: task.size }
+        let is_counted = |value: &&u8| **value > 0 || map.version() < LEAN_LAYERS;
+        JobOutcome::Done { allocated_bytes: content.iter().filter(is_counted).count().max(1) as u64 * CHUNK }
     }
 
     fn rebuild(&mut self, task: RebuildTask, completes: bool) -> JobOutcome {
