@@ -1,4 +1,7 @@
 //! The settings of the client and of the mount.
+//!
+//! Programs may name every field of [`ClientConfig`] and [`MountConfig`], so those two gain none. A new setting is a field
+//! of [`ClientSettings`] or [`MountSettings`], and gets its default in their `From`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +13,21 @@ use wire::net::Endpoint;
 /// The growing buffers of a mount take at most the memory divided by this.
 const MEMORY_DIVISOR: usize = 16;
 
-/// The settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
+/// All settings of a [`Client`](crate::Client). Make it from a [`ClientConfig`], and then assign to its fields.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ClientSettings {
+    /// The basic settings.
+    pub config: ClientConfig,
+}
+
+impl From<ClientConfig> for ClientSettings {
+    fn from(config: ClientConfig) -> Self {
+        Self { config }
+    }
+}
+
+/// The basic settings of a [`Client`](crate::Client). [`ClientConfig::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
     /// The client's id, which stays the same across restarts. Opening a session ends the earlier session with this id.
@@ -109,7 +126,23 @@ impl ClientConfig {
     }
 }
 
-/// The settings of a [`Mount`](crate::Mount).
+/// All settings of a [`Mount`](crate::Mount). Make it from a [`MountConfig`], and then assign to its fields.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct MountSettings {
+    /// The basic settings.
+    pub config: MountConfig,
+    /// SELinux options for the kernel, such as `context="..."`. Only root can set them. Default none.
+    pub contexts: Vec<String>,
+}
+
+impl From<MountConfig> for MountSettings {
+    fn from(config: MountConfig) -> Self {
+        Self { config, contexts: Vec::new() }
+    }
+}
+
+/// The basic settings of a [`Mount`](crate::Mount).
 #[derive(Debug, Clone)]
 pub struct MountConfig {
     /// The source that `/proc/mounts`, `df` and `findmnt` show. Default `brickyard`.

@@ -10,10 +10,13 @@
 //! | [`volume`] | manages volumes and snapshots through a mount |
 //! | [`handover`] | replaces the process of a mount that is in use |
 //! | [`Error`] | all errors; [`Error::errno`] maps them to error numbers |
-//! | [`Metrics`], [`Stuck`] | counters, and the reasons why operations hang |
+//! | [`ClientSettings`], [`MountSettings`] | the settings |
+//! | [`Counter`], [`Stuck`] | counters, and the reasons why operations hang |
 //!
 //! The namespace decides about metadata, and the bricks decide about replicas. The kernel checks permissions
 //! (`default_permissions`).
+//!
+//! A released struct or enum gains a public field or a variant only if it is `#[non_exhaustive]` (`tests/it/api_0_3_0.rs`).
 
 mod client;
 mod config;
@@ -28,9 +31,9 @@ mod stuck;
 pub use client::{
     Client, Created, DirPage, FallocateMode, File, LayerReader, Lock, LockList, OpenOptions, SyncMode, Worker,
 };
-pub use config::{ClientConfig, MountConfig, SessionClass, Sharing};
+pub use config::{ClientConfig, ClientSettings, MountConfig, MountSettings, SessionClass, Sharing};
 pub use error::{Error, MountProblem};
-pub use metrics::{Metrics, Snapshot};
+pub use metrics::{Counter, Metrics, Snapshot};
 pub use mount::{Mount, SYNC_XATTR, handover, mount_that_has, volume, watch_from, watch_position};
 pub use stuck::Stuck;
 

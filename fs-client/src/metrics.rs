@@ -2,24 +2,39 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-macro_rules! metrics {
-    ($($(#[doc = $doc:literal])* $name:ident,)*) => {
-        /// Counters since the client started. Those that end in `_now` are gauges, and the others only grow.
+/// One of the client's counters at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counter {
+    /// A name that ends in `_now` is a gauge. The other counters only grow.
+    pub name: &'static str,
+    /// One sentence about it.
+    pub help: &'static str,
+    /// Its value.
+    pub value: u64,
+}
+
+/// Declares the client's counters. [`Metrics`] and [`Snapshot`] are frozen, so they have only those of the first list.
+macro_rules! counters {
+    (frozen { $($frozen:tt)* } later { $($later:tt)* }) => {
+        counters!(all $($frozen)* $($later)*);
+        counters!(public $($frozen)*);
+    };
+    (all $($(#[doc = $doc:literal])* $name:ident,)*) => {
+        /// All counters since the client started.
         #[derive(Debug, Default)]
-        pub struct Metrics {
-            $($(#[doc = $doc])* pub $name: AtomicU64,)*
+        pub(crate) struct Counters {
+            $($(#[doc = $doc])* pub(crate) $name: AtomicU64,)*
         }
 
-        /// The counters at one moment.
-        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-        pub struct Snapshot {
-            $($(#[doc = $doc])* pub $name: u64,)*
-        }
-
-        impl Metrics {
+        impl Counters {
             /// Reads all counters. The result is not atomic across counters.
-            pub fn snapshot(&self) -> Snapshot {
-                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
+            pub(crate) fn list(&self) -> Vec<Counter> {
+                vec![$(Counter {
+                    name: stringify!($name),
+                    help: concat!($($doc),*),
+                    value: self.$name.load(Ordering::Relaxed),
+                },)*]
             }
 
             /// Raises the counter with this name, if there is one.
@@ -28,6 +43,33 @@ macro_rules! metrics {
                     $(stringify!($name) => add(&self.$name, value),)*
                     _ => {}
                 }
+            }
+        }
+    };
+    (public $($(#[doc = $doc:literal])* $name:ident,)*) => {
+        /// The fields of [`Snapshot`] as atomic numbers.
+        #[derive(Debug, Default)]
+        pub struct Metrics {
+            $($(#[doc = $doc])* pub $name: AtomicU64,)*
+        }
+
+        /// Counters at one moment. Those that end in `_now` are gauges, and the others only grow. The struct gains no
+        /// fields: [`Client::counters`](crate::Client::counters) also has the counters of later releases.
+        #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+        pub struct Snapshot {
+            $($(#[doc = $doc])* pub $name: u64,)*
+        }
+
+        impl Counters {
+            pub(crate) fn snapshot(&self) -> Snapshot {
+                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
+            }
+        }
+
+        impl Metrics {
+            /// Reads all counters. The result is not atomic across counters.
+            pub fn snapshot(&self) -> Snapshot {
+                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
         }
 
@@ -43,7 +85,7 @@ macro_rules! metrics {
     };
 }
 
-metrics! {
+counters! { frozen {
     /// Calls to the namespace.
     meta_calls,
     /// Calls to bricks.
@@ -98,9 +140,11 @@ metrics! {
     bad_copies,
     /// Ranges of erasure-coded files that were decoded, because their fragment was unavailable, bad or late.
     degraded_reads,
-}
+} later {
+    // A new counter goes here.
+} }
 
-impl Metrics {
+impl Counters {
     /// Counts a write of `bytes` bytes that was discarded.
     pub(crate) fn lost(&self, bytes: u64) {
         add(&self.lost_pieces, 1);

@@ -206,7 +206,9 @@ pub fn bricks(running: &brick_server::Running, net: &Net) -> Vec<Sample> {
 
 /// The metrics of a mount.
 pub fn mount(client: &fs_client::Client, net: &Net) -> Vec<Sample> {
-    described(client.metrics().each(), fs_client::Snapshot::HELP).chain(network(net)).collect()
+    let own =
+        client.counters().into_iter().map(|counter| sample((counter.name, counter.value, counter.help)));
+    own.chain(network(net)).collect()
 }
 
 #[cfg(test)]

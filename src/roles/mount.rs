@@ -41,7 +41,7 @@ use cli::term::errors;
 use cli::term::logging::{self, LogFormat, LogOptions};
 use cli::{dirs, println};
 use fs_client::handover::Origin;
-use fs_client::{Client, ClientConfig, Mount, MountConfig, MountProblem};
+use fs_client::{Client, ClientConfig, ClientSettings, Mount, MountConfig, MountProblem, MountSettings};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::time::Instant;
 use wire::net::{Credential, Endpoint, MemoryHub, Net, NetConfig, Role};
@@ -196,6 +196,15 @@ fn mount_config(options: &MountArgs) -> MountConfig {
         threads: options.threads.unwrap_or(defaults.threads),
         ..defaults
     }
+}
+
+fn mount_settings(options: &MountArgs) -> MountSettings {
+    let mut settings = MountSettings::from(mount_config(options));
+    // A kernel without SELinux would reject the options. mount(8) drops them too.
+    if Path::new(SELINUX).exists() {
+        settings.contexts.clone_from(&options.contexts);
+    }
+    settings
 }
 
 /// Changes the options of an existing mount.
@@ -359,17 +368,22 @@ fn network(credential: &Credential, file: &Path) -> Result<Net> {
     Ok(net)
 }
 
-fn client_config(options: &MountArgs, credential: &Credential, host: &str, mountpoint: &str) -> ClientConfig {
+fn client_settings(
+    options: &MountArgs,
+    credential: &Credential,
+    host: &str,
+    mountpoint: &str,
+) -> ClientSettings {
     let client = credential.identity().node.for_purpose(&format!("mount of {host}: {mountpoint}"));
     let namespaces = options.namespaces.iter().copied().map(Endpoint::Tls).collect();
-    ClientConfig {
+    ClientSettings::from(ClientConfig {
         class: options.class,
         streams: options.streams,
         buffers_direct_writes: options.buffer_direct,
         host: host.to_owned(),
         mount: mountpoint.to_owned(),
         ..ClientConfig::for_mount(client, namespaces)
-    }
+    })
 }
 
 fn follow_server_names(client: &Client, options: &MountArgs) {
@@ -387,8 +401,8 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
     let net = network(&credential, &file)?;
     let restrictions = credential.holder().restrictions;
     let mountpoint = options.mountpoint.canonicalize().unwrap_or_else(|_| options.mountpoint.clone());
-    let config = client_config(options, &credential, &host, &mountpoint.display().to_string());
-    let client = match tokio::time::timeout_at(until, connect(config, &net)).await {
+    let settings = client_settings(options, &credential, &host, &mountpoint.display().to_string());
+    let client = match tokio::time::timeout_at(until, connect(settings, &net)).await {
         Ok(connected) => connected
             .with_context(|| format!("cannot open a session with the namespace as {}", file.display()))?,
         Err(_) => {
@@ -397,16 +411,14 @@ async fn mount(options: &MountArgs) -> Result<Mounted> {
         }
     };
     follow_server_names(&client, options);
-    // A kernel without SELinux would reject the options. mount(8) drops them too.
-    let contexts = if Path::new(SELINUX).exists() { options.contexts.clone() } else { Vec::new() };
     let started = async {
         if restrictions.dir.is_some() {
             ensure_inside(&client, &options.root).await?;
         }
         chains::wait(&client, &net, until, options.wait).await?;
-        let config =
-            MountConfig { read_only: options.read_only || restrictions.read_only, ..mount_config(options) };
-        Ok(Mount::start_with_contexts(client.clone(), &options.mountpoint, config, contexts).await?)
+        let mut settings = mount_settings(options);
+        settings.config.read_only |= restrictions.read_only;
+        Ok(Mount::start_with(client.clone(), &options.mountpoint, settings).await?)
     }
     .await;
     match started {
@@ -440,9 +452,9 @@ async fn ensure_inside(client: &Client, root: &Path) -> Result<()> {
 }
 
 /// Opens a session. It retries after the client's own timeout, because `-o wait` may be longer.
-async fn connect(config: ClientConfig, net: &Net) -> Result<Client, fs_client::Error> {
+async fn connect(settings: ClientSettings, net: &Net) -> Result<Client, fs_client::Error> {
     loop {
-        match Client::connect(config.clone(), net.clone()).await {
+        match Client::connect_with(settings.clone(), net.clone()).await {
             Err(late @ fs_client::Error::Deadline { .. }) => {
                 tracing::info!("cannot open a session yet: {late}; trying again");
             }

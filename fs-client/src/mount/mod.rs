@@ -56,7 +56,7 @@ pub use self::kernel::{watch_from, watch_position};
 use self::root::Root;
 pub use self::xattrs::SYNC_XATTR;
 use crate::client::Client;
-use crate::config::MountConfig;
+use crate::config::{MountConfig, MountSettings};
 use crate::error::{Error, MountProblem};
 
 /// The time limit of the kernel's handshake.
@@ -93,10 +93,22 @@ impl Mount {
     /// # Errors
     /// [`Error::MountPoint`] with the problem and its remedy, also if [`MountConfig::root`] does not exist.
     pub async fn start(client: Client, mountpoint: &Path, config: MountConfig) -> Result<Mount, Error> {
-        Mount::start_with_contexts(client, mountpoint, config, Vec::new()).await
+        Mount::start_with(client, mountpoint, config.into()).await
     }
 
-    /// As [`Mount::start`], with SELinux options for the kernel, such as `context="..."`. Only root can set them.
+    /// As [`Mount::start`], with all settings.
+    ///
+    /// # Errors
+    /// As [`Mount::start`].
+    pub async fn start_with(
+        client: Client,
+        mountpoint: &Path,
+        settings: MountSettings,
+    ) -> Result<Mount, Error> {
+        Mount::start_boxed(client, mountpoint, settings).await
+    }
+
+    /// As [`Mount::start`], with [`MountSettings::contexts`].
     ///
     /// # Errors
     /// As [`Mount::start`].
@@ -106,7 +118,7 @@ impl Mount {
         config: MountConfig,
         contexts: Vec<String>,
     ) -> Result<Mount, Error> {
-        Mount::start_boxed(client, mountpoint, config, contexts).await
+        Mount::start_with(client, mountpoint, MountSettings { contexts, ..config.into() }).await
     }
 
     /// The future is boxed so that the FUSE adapter is compiled here, and not in each caller.
@@ -114,18 +126,17 @@ impl Mount {
     fn start_boxed(
         client: Client,
         mountpoint: &Path,
-        config: MountConfig,
-        contexts: Vec<String>,
+        settings: MountSettings,
     ) -> BoxFuture<'_, Result<Mount, Error>> {
-        Box::pin(Mount::attach_and_serve(client, mountpoint, config, contexts))
+        Box::pin(Mount::attach_and_serve(client, mountpoint, settings))
     }
 
     async fn attach_and_serve(
         client: Client,
         mountpoint: &Path,
-        config: MountConfig,
-        contexts: Vec<String>,
+        settings: MountSettings,
     ) -> Result<Mount, Error> {
+        let MountSettings { config, contexts } = settings;
         let root = Root { ino: root(&client, &config.root).await?, is_bound: config.binds_root };
         let wanted = mountpoint.to_owned();
         let allow_non_empty = config.allow_non_empty;

@@ -168,8 +168,8 @@ fn take_over_from(predecessor: &Predecessor, options: &MountArgs) -> Result<(Mou
     let origin = predecessor.origin().clone();
     let credential = Credential::load(&origin.credential)?;
     let net = super::network(&credential, &origin.credential)?;
-    let config = super::client_config(options, &credential, predecessor.host(), predecessor.mount());
-    let mut successor = predecessor.prepare(config, net.clone(), &super::mount_config(options))?;
+    let settings = super::client_settings(options, &credential, predecessor.host(), predecessor.mount());
+    let mut successor = predecessor.prepare_with(settings, net.clone(), &super::mount_settings(options))?;
     let attached = Attached::of(successor.take_descriptors())?;
     let exporter = Exporter::inherit(attached.descriptors.get(METRICS))?;
     let (client, mount) = successor.take_over()?;

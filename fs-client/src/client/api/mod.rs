@@ -52,9 +52,9 @@ pub(crate) use write::Position;
 use super::file::Files;
 use super::lease::{Borrower, Namespace};
 use super::rpc::Rpc;
-use crate::config::{ClientConfig, Sharing};
+use crate::config::{ClientConfig, ClientSettings, Sharing};
 use crate::error::Error;
-use crate::metrics::Snapshot;
+use crate::metrics::{Counter, Snapshot};
 use crate::stuck::Stuck;
 
 /// Operations younger than this are not stuck.
@@ -83,12 +83,21 @@ impl Client {
     /// # Errors
     /// [`Error::Deadline`] if no server replies, and [`Error::Net`] if one rejects the connection.
     pub async fn connect(config: ClientConfig, net: Net) -> Result<Client, Error> {
-        Client::connect_boxed(config, net).await
+        Client::connect_with(config.into(), net).await
+    }
+
+    /// As [`Client::connect`], with all settings.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub async fn connect_with(settings: ClientSettings, net: Net) -> Result<Client, Error> {
+        Client::connect_boxed(settings, net).await
     }
 
     /// The future is boxed so that the client's background tasks are compiled here, and not in each caller.
     #[inline(never)]
-    fn connect_boxed(config: ClientConfig, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
+    fn connect_boxed(settings: ClientSettings, net: Net) -> BoxFuture<'static, Result<Client, Error>> {
+        let ClientSettings { config } = settings;
         Box::pin(async {
             let files = Files::new(Rpc::connect(config, net).await?);
             files.start();
@@ -109,9 +118,14 @@ impl Client {
         self.rpc().config.sharing
     }
 
-    /// The client's counters.
+    /// The counters that are fields of [`Snapshot`].
     pub fn metrics(&self) -> Snapshot {
         self.rpc().metrics.snapshot()
+    }
+
+    /// All of the client's counters.
+    pub fn counters(&self) -> Vec<Counter> {
+        self.rpc().metrics.list()
     }
 
     /// Counts a request of a mount's kernel.

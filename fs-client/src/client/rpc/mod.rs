@@ -57,7 +57,7 @@ pub(crate) use stack::{Stack, Validity};
 use crate::config::ClientConfig;
 use crate::error::Error;
 use crate::locked;
-use crate::metrics::Metrics;
+use crate::metrics::Counters;
 use crate::stuck::Operations;
 
 /// The most bytes in one request to a brick. Every chunk size is a multiple of it.
@@ -84,7 +84,7 @@ pub(crate) trait Listener: Send + Sync {
 /// A client's connection to the cluster.
 pub(crate) struct Rpc {
     pub(crate) config: ClientConfig,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: Counters,
     pub(crate) runtime: Handle,
     pub(crate) session: session::Session,
     pub(crate) clock: clock::Clock,
@@ -118,7 +118,7 @@ pub(crate) struct Rpc {
 impl Rpc {
     /// Opens a session. [`Rpc::start`] keeps it alive.
     pub(crate) async fn connect(config: ClientConfig, net: Net) -> Result<Arc<Rpc>, Error> {
-        let (members, metrics) = (NamespaceServers::new(config.namespaces.clone()), Metrics::default());
+        let (members, metrics) = (NamespaceServers::new(config.namespaces.clone()), Counters::default());
         let grant =
             session::open((&config, &metrics), (&members, &net), Instant::now() + config.deadline).await?;
         let rpc = Rpc::new((config, metrics), (members, net), session::Session::new(grant));
@@ -129,7 +129,7 @@ impl Rpc {
     }
 
     fn new(
-        (config, metrics): (ClientConfig, Metrics),
+        (config, metrics): (ClientConfig, Counters),
         (members, net): (NamespaceServers, Net),
         session: session::Session,
     ) -> Rpc {

@@ -21,7 +21,7 @@ use super::session::{NO_SESSION, RequestTime, Session};
 use super::{Rpc, Stack, Validity};
 use crate::config::ClientConfig;
 use crate::error::Error;
-use crate::metrics::Metrics;
+use crate::metrics::Counters;
 
 /// How long a read waits for bricks. The restricted client repeats it, so this is shorter than that client's attempt.
 const DEADLINE: Duration = Duration::from_secs(8);
@@ -45,7 +45,7 @@ impl LayerReader {
             let usual = ClientConfig::new(self.net.holder().identity.node, self.namespaces.clone());
             let grant = SessionGrant { session: NO_SESSION, ttl_ms: 0, renew_ms: 0, map: map.clone() };
             let rpc = Rpc::new(
-                (ClientConfig { deadline: DEADLINE, ..usual }, Metrics::default()),
+                (ClientConfig { deadline: DEADLINE, ..usual }, Counters::default()),
                 (NamespaceServers::new(self.namespaces.clone()), self.net.clone()),
                 Session::new((grant, RequestTime::now())),
             );

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::Error;
-use crate::metrics::{Metrics, add};
+use crate::metrics::{Counters, add};
 use crate::stuck;
 
 const FIRST_WAIT: Duration = Duration::from_millis(5);
@@ -15,7 +15,7 @@ const LONGEST_WAIT: Duration = Duration::from_millis(500);
 
 /// One operation's patience.
 pub(crate) struct Retry<'a> {
-    metrics: &'a Metrics,
+    metrics: &'a Counters,
     begun: Instant,
     deadline: Instant,
     wait: Duration,
@@ -23,7 +23,7 @@ pub(crate) struct Retry<'a> {
 
 impl<'a> Retry<'a> {
     /// Patience until `deadline`.
-    pub(crate) fn until(metrics: &'a Metrics, deadline: Instant) -> Self {
+    pub(crate) fn until(metrics: &'a Counters, deadline: Instant) -> Self {
         Self { metrics, begun: Instant::now(), deadline, wait: FIRST_WAIT }
     }
 

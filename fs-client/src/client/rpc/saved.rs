@@ -24,7 +24,7 @@ use super::retry::Retry;
 use super::session::{SavedSession, Session};
 use crate::config::ClientConfig;
 use crate::error::Error;
-use crate::metrics::Metrics;
+use crate::metrics::Counters;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -70,7 +70,7 @@ async fn fetch_map(
 ) -> Result<ClusterMap, Error> {
     let request = MetaRequest::Cluster(ClusterRequest::GetMap { after: MapEpoch(0), wait_ms: 0 });
     let call = MetaCall { session: None, seq: CallSeq(0), answered_below: CallSeq(0), request };
-    let metrics = Metrics::default();
+    let metrics = Counters::default();
     let mut retry = Retry::until(&metrics, deadline);
     loop {
         match members.request(net, &call, Bytes::new(), retry.attempt(attempt_timeout)).await {
@@ -124,7 +124,7 @@ impl Rpc {
             stopping: _,
             tasks: _,
         } = self;
-        let counters = metrics.snapshot().each().into_iter().filter(|(name, _)| !name.ends_with("_now"));
+        let counters = metrics.list().into_iter().filter(|counter| !counter.name.ends_with("_now"));
         SavedRpc {
             session: session.save(),
             clock: clock.save(),
@@ -132,7 +132,7 @@ impl Rpc {
             map: session.map().epoch,
             voters: voters.load(Ordering::Relaxed),
             has_room: has_room.load(Ordering::Relaxed),
-            counters: counters.map(|(name, value)| (name.to_owned(), value)).collect(),
+            counters: counters.map(|counter| (counter.name.to_owned(), counter.value)).collect(),
         }
     }
 
@@ -148,7 +148,7 @@ impl Rpc {
         if map.epoch < saved.map {
             return Err(Error::unexpected("the namespace", "a cluster map that is as new as the mount's"));
         }
-        let metrics = Metrics::default();
+        let metrics = Counters::default();
         saved.counters.iter().for_each(|(name, value)| metrics.add_by_name(name, *value));
         let rpc = Rpc::new((config, metrics), (members, net), Session::restore(&saved.session, map));
         rpc.clock.restore(&saved.clock);

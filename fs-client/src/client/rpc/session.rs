@@ -27,7 +27,7 @@ use super::retry::Retry;
 use crate::config::ClientConfig;
 use crate::error::Error;
 use crate::locked;
-use crate::metrics::{Metrics, add};
+use crate::metrics::{Counters, add};
 use crate::saved::boot_time;
 
 /// A successor skips this many request numbers, because the renewals of a frozen session may still take some.
@@ -320,7 +320,7 @@ fn ttl_of(grant: &SessionGrant) -> Duration {
 
 /// Opens a session; tries until `deadline` unless something has to be mended. Also when it was asked for.
 pub(super) async fn open(
-    (config, metrics): (&ClientConfig, &Metrics),
+    (config, metrics): (&ClientConfig, &Counters),
     (members, net): (&NamespaceServers, &Net),
     deadline: Instant,
 ) -> Result<(SessionGrant, RequestTime), Error> {
