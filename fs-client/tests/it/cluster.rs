@@ -124,7 +124,11 @@ impl Cluster {
     }
 
     pub async fn client_with(&self, config: ClientConfig) -> Client {
-        Client::connect(config, net(&self.authority, &self.hub, Role::Client, 5)).await.unwrap()
+        Client::connect(config, self.client_net()).await.unwrap()
+    }
+
+    pub fn client_net(&self) -> Net {
+        net(&self.authority, &self.hub, Role::Client, 5)
     }
 
     pub async fn worker(&self, bytes_per_second: u64) -> Worker {

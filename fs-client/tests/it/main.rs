@@ -15,6 +15,7 @@ mod namespace_state;
 mod operations;
 
 // The tests.
+mod api_0_3_0;
 mod appends;
 mod clones;
 mod coded;
@@ -25,6 +26,7 @@ mod failures;
 mod files;
 mod flags;
 mod fuse;
+mod handover;
 mod inline;
 mod layers;
 mod leases;

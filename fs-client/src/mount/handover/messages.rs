@@ -79,3 +79,35 @@ pub(super) struct State {
 /// The commit point.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Go {}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// 0.3.0 refuses a field that it lacks, and a mount goes back to it until the finalization.
+    #[test]
+    fn format_1_has_exactly_the_fields_of_0_3_0() {
+        let released = include_str!("../../../../tests/released/0.3.0/handover.json");
+        let mut released: Value = serde_json::from_str(released).unwrap();
+        // The recorded mount had none of these. They have the form that 0.3.0's source gives them.
+        for (part, value) in [
+            (
+                "client/files/inodes/0/failures",
+                json!({ "count": 1, "is_unreported": true, "rule": "NoSpace", "text": "full" }),
+            ),
+            ("client/namespace/delegations/losses/of", json!({ "7": { "number": 1, "is_told": false } })),
+            ("process_trees/trees/0/3", json!({ "Cgroup": "/job" })),
+            ("shared_memory", json!([7])),
+        ] {
+            *released.pointer_mut(&format!("/state/adapter/{part}")).unwrap() = value;
+        }
+        let offer = Offer::deserialize(&released["offer"]).unwrap();
+        assert_eq!(offer.servers.len(), 3);
+        let state = State::deserialize(&released["state"]).unwrap();
+        assert_eq!(state.format, FORMAT);
+        assert_eq!(serde_json::to_value(&state).unwrap(), released["state"]);
+    }
+}
