@@ -54,7 +54,10 @@ pub struct Finalized {
 
 /// Raises the cluster version.
 pub async fn finalize(admin: &Admin, root: Option<&Path>, force: bool) -> Result<Finalized> {
-    let before = Listing::complete(admin, &until_all_have_reported(admin).await?, root).await?;
+    let reported = until_all_have_reported(admin).await?;
+    let before = Listing::complete(admin, &reported, root).await?;
+    // An older leader would finalize the upgrade to its own version, and evict mounts for that.
+    ensure!(!versions::has_old_leader(&reported), "{}", rejection(&before));
     let is_blocked = before.blockers().any(|entry| matches!(entry.kind, Kind::Daemon | Kind::Image));
     ensure!(force || !is_blocked || before.cluster >= PROTOCOL_VERSION, "{}", rejection(&before));
     let after = versions::request(admin, UpgradeRequest::Finalize { force }).await?;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Args;
 use serde_json::{Value, json};
-use wire::meta::{Process, Versions};
+use wire::meta::Versions;
 use wire::version::PROTOCOL_VERSION;
 
 use super::listing::{Entry, Kind, Listing, RootOption};
@@ -59,16 +59,13 @@ fn note_on_down(entries: &[Entry]) -> Option<String> {
 }
 
 fn next_step(versions: &Versions, listing: &Listing) -> String {
-    let has_old_leader = versions
-        .blockers(PROTOCOL_VERSION)
-        .any(|entry| matches!(entry.process, Process::Namespace { leads: true, .. }));
     let (images, processes): (Vec<_>, Vec<_>) =
         listing.blockers().partition(|entry| entry.kind == Kind::Image);
     let is_finalized = listing.cluster >= PROTOCOL_VERSION;
     let then = if is_finalized { "." } else { ", and then run: brickyard upgrade finalize" };
     // After the finalization, only a daemon can still run an older program.
     let count = processes.iter().filter(|entry| !is_finalized || entry.kind == Kind::Daemon).count();
-    if has_old_leader {
+    if versions::has_old_leader(versions) {
         "Upgrade the namespace servers first. The versions of mounts are known once the leader is upgraded."
             .to_owned()
     } else if count > 0 {
@@ -85,7 +82,7 @@ fn next_step(versions: &Versions, listing: &Listing) -> String {
 #[cfg(test)]
 mod tests {
     use wire::id::BrickId;
-    use wire::meta::ProcessVersion;
+    use wire::meta::{Process, ProcessVersion};
 
     use super::*;
 

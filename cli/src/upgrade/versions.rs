@@ -5,14 +5,23 @@ use futures_util::future::join_all;
 use wire::meta::{ClusterReply, ClusterRequest, Process, ProcessVersion, UpgradeRequest, Versions};
 use wire::net::{CallError, Endpoint, Service};
 use wire::status::Status;
-use wire::version::{Added, release_of};
+use wire::version::{Added, PROTOCOL_VERSION, release_of};
 
 use crate::connect::connection::Admin;
 use crate::term::show::plain;
 
 /// The versions of the cluster and of its processes.
 pub async fn fetch(admin: &Admin) -> Result<Versions> {
-    request(admin, UpgradeRequest::Status).await
+    let versions = request(admin, UpgradeRequest::Status).await?;
+    // A leader sees no version above its own, so it takes the upgraded processes for old ones.
+    if has_old_leader(&versions) { ask_servers(admin).await } else { Ok(versions) }
+}
+
+/// Whether the leader runs an older release than this program.
+pub fn has_old_leader(versions: &Versions) -> bool {
+    versions
+        .blockers(PROTOCOL_VERSION)
+        .any(|entry| matches!(entry.process, Process::Namespace { leads: true, .. }))
 }
 
 /// Sends a request to the leader. A leader of 0.2.0 does nothing, and this asks the servers for their versions instead.

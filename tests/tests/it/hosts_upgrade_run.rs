@@ -77,7 +77,8 @@ fn an_upgrade_replaces_the_processes_in_order() -> Result<()> {
 
     let status = cluster.admin("upgrade status")?.ok()?.text();
     for name in ["master on server1", "master on server2", "agent on node1", "node daemon on server2"] {
-        ensure!(status.lines().any(|line| line.starts_with(name) && !line.contains("0.2.0")), "{status}");
+        let is_current = |line: &str| line.starts_with(name) && line.contains(env!("CARGO_PKG_VERSION"));
+        ensure!(status.lines().any(is_current), "{status}");
     }
     let version =
         cluster.sh("node1", &format!("getfattr --only-values -n user.brickyard.cluster_version {MOUNT}"))?;

@@ -104,8 +104,8 @@ fn new_setting(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<Op
 
 /// Refuses valid settings that need a newer cluster version. `texts` are their files.
 pub fn check_settings(layout: &Layout, settings: &Settings, texts: &Texts) -> Result<()> {
-    // Every command comes here, and the checks parse the files again.
-    if version::allows(layout.root(), version::PROGRAM)? {
+    // Every command comes here, and the checks parse the files again. None of them needs a later version than this.
+    if version::allows(layout.root(), version::SCHEDULER)? {
         return Ok(());
     }
     check_resources(layout, settings, settings.queues.iter().flat_map(|queue| queue.limits.keys()))?;

@@ -1,7 +1,7 @@
 //! Upgrades from the last release, whose program `BRICKYARD_RELEASED_BIN` names. `./dev test --upgrade` runs them.
 
+mod layers;
 mod load;
-mod pools;
 mod vms;
 
 use std::path::{Path, PathBuf};
@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use brickyard_tests::cluster::binary;
 use brickyard_tests::figure;
-use brickyard_tests::fleet::ROOT;
 use brickyard_tests::managed::{AGENT, BRICK, DAEMON, MASTER, MOUNT, Managed, NAMESPACE};
 use load::Load;
 
-/// The last release, and the cluster version that it creates.
-const RELEASE: (&str, u64) = ("0.2.0", 3);
+/// The last release.
+const RELEASE: &str = "0.3.0";
+/// The cluster version that it creates.
+const RELEASED_VERSION: u64 = 4;
 const MOUNTS: [&str; 4] = ["server1", "server2", "node1", "node2"];
 
 /// A cluster of the last release, under load.
@@ -36,44 +37,12 @@ impl Story {
     fn restart(&mut self, machine: &str, unit: &str) -> Result<()> {
         eprintln!("{machine}: restarting {unit}");
         if unit == MOUNT {
-            self.remount(machine)?;
+            self.cluster.sh(machine, &format!("brickyard upgrade mount {MOUNT}"))?;
         } else {
             self.cluster.systemctl(machine, "restart", unit)?;
         }
         self.cluster.await_health()?;
         self.load.advance()
-    }
-
-    /// Unmounts once the machine's jobs have ended, as the manual says.
-    fn remount(&mut self, machine: &str) -> Result<()> {
-        if self.load.machine == machine {
-            self.load.move_to(&self.cluster, if machine == "node1" { "node2" } else { "node1" })?;
-        }
-        let cluster = &mut self.cluster;
-        let mut units = vec![AGENT, MASTER, DAEMON];
-        units.retain(|unit| cluster.running(unit).iter().any(|running| running == machine));
-        let has_agent = units.contains(&AGENT);
-        if has_agent {
-            cluster.sh("server1", &format!("brickyard qmod -d '*@{machine}'"))?;
-            // The master has obeyed once the command's file is gone.
-            cluster.until(
-                "server1",
-                &format!("ls {ROOT}/jobs/incoming | grep -q ^cmd || echo obeyed"),
-                "obeyed",
-            )?;
-            cluster.until(
-                "server1",
-                &format!("jobs=$(brickyard qstat -u '*'); [[ $jobs = *@{machine}* ]] || echo idle"),
-                "idle",
-            )?;
-        }
-        units.iter().try_for_each(|unit| cluster.systemctl(machine, "stop", unit))?;
-        cluster.systemctl(machine, "restart", MOUNT)?;
-        units.iter().try_for_each(|unit| cluster.systemctl(machine, "start", unit))?;
-        if has_agent {
-            cluster.sh("server1", &format!("brickyard qmod -e '*@{machine}'"))?;
-        }
-        Ok(())
     }
 
     /// Replaces every process by the other release, one at a time.
@@ -83,11 +52,8 @@ impl Story {
         followers.retain(|machine| *machine != leader);
         self.load.take_longest_step();
         followers.iter().try_for_each(|machine| self.restart(machine, NAMESPACE))?;
-        // A leader of 0.2.0 does not transfer its leadership when it stops.
         if is_upgrade {
-            self.cluster
-                .admin(&format!("namespace lead {}:7000", self.cluster.address(&followers[0])?))?
-                .ok()?;
+            self.old_leader_is_the_only_old_server()?;
         }
         self.restart(&leader, NAMESPACE)?;
         let direction = if is_upgrade { "upgrade" } else { "downgrade" };
@@ -99,7 +65,21 @@ impl Story {
             self.cluster.running(unit).iter().try_for_each(|machine| self.restart(machine, unit))?;
         }
         self.cluster.sh("server1", &load::submit(&self.old.to_string_lossy()))?;
-        MOUNTS.iter().try_for_each(|machine| self.restart(machine, MOUNT))
+        MOUNTS.iter().try_for_each(|machine| self.restart(machine, MOUNT))?;
+        layers::verify(&self.cluster)
+    }
+
+    /// The leader itself cannot tell that its followers are newer.
+    fn old_leader_is_the_only_old_server(&self) -> Result<()> {
+        let status = self.cluster.admin("upgrade status")?.ok()?.text();
+        let error = self.cluster.admin("upgrade finalize")?.run()?.exited_with(&[1])?.error_text();
+        for clauses in [status.split("\n"), error.split("; ")] {
+            let is_old_server =
+                |clause: &&str| clause.contains("namespace server tls") && clause.contains(RELEASE);
+            let old: Vec<&str> = clauses.filter(is_old_server).collect();
+            ensure!(old.len() == 1 && old[0].contains("(leader)"), "{status}\n{error}");
+        }
+        Ok(())
     }
 
     /// The cluster version, and the kinds of the processes that run the last release.
@@ -109,7 +89,7 @@ impl Story {
             .as_array()
             .context("no processes")?
             .iter()
-            .filter(|process| process["release"] == RELEASE.0);
+            .filter(|process| process["release"] == RELEASE);
         let mut kinds: Vec<String> =
             old.filter_map(|process| process["kind"].as_str().map(str::to_owned)).collect();
         kinds.dedup();
@@ -138,8 +118,11 @@ impl Story {
             self.restart(machine, unit)?;
             let error = self.cluster.admin("upgrade finalize")?.run()?.exited_with(&[1])?.error_text();
             let is_named =
-                |clause: &str| clause.contains(name) && clause.contains(&format!("runs {}", RELEASE.0));
-            ensure!(error.split("; ").any(is_named) && self.versions()?.0 == RELEASE.1, "{unit}: {error}");
+                |clause: &str| clause.contains(name) && clause.contains(&format!("runs {RELEASE}"));
+            ensure!(
+                error.split("; ").any(is_named) && self.versions()?.0 == RELEASED_VERSION,
+                "{unit}: {error}"
+            );
             self.cluster.install(machine, &self.new)?;
             self.restart(machine, unit)?;
         }
@@ -168,9 +151,13 @@ impl Story {
             self.cluster.systemctl("server3", "start", unit)?;
             self.cluster.await_health()?;
         }
-        self.cluster.until("server1", &format!("ls {ROOT}/master"), "require-proofs")?;
-        ensure!(self.refusal("server1", &load::submit(&old))?.contains("first-id"));
-        Ok(())
+        // The scheduler's commands need only a mount, and their formats have not changed.
+        self.cluster.sh("server1", &load::submit(&old))?;
+
+        self.cluster.install("node1", &self.old)?;
+        says_what_to_do(self.refusal("node1", &format!("brickyard upgrade mount {MOUNT}"))?)?;
+        self.cluster.install("node1", &self.new)?;
+        self.load.advance()
     }
 
     fn finish(self) -> Result<()> {
@@ -185,25 +172,18 @@ impl Story {
 fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
     let mut story = Story::begin()?;
     story.cluster.manage("node1")?;
-    pools::write_large_files(&story.cluster)?;
-    pools::are_refused(&story.cluster)?;
+    layers::create(&story.cluster)?;
     story.roll(true)?;
-    pools::are_refused(&story.cluster)?;
-    ensure!(story.versions()? == (RELEASE.1, Vec::new()), "{:?}", story.versions()?);
-    let gated = [
-        "echo true | brickyard qsub -l h_locks=9 -h -w v",
-        "brickyard qconf -mattr queue h_descriptors 4096 all.q",
-        "brickyard node set node1 --disk WD-1",
-    ];
-    for script in gated {
-        ensure!(story.refusal("server1", script)?.contains("upgrade finalize"));
-    }
+    ensure!(story.versions()? == (RELEASED_VERSION, Vec::new()), "{:?}", story.versions()?);
+    // The last release has to read what this one writes before the finalization.
+    layers::write(&story.cluster, layers::BEFORE_FINALIZATION)?;
 
+    story.load.move_to(&story.cluster, "node1")?;
     story.roll(false)?;
-    // A leader of 0.2.0 does not know the versions of mounts.
+    // An old leader does not know the versions of mounts.
     let (version, old) = story.versions()?;
     ensure!(
-        version == RELEASE.1 && old == ["namespace", "brick", "master", "agent", "node"],
+        version == RELEASED_VERSION && old == ["namespace", "brick", "master", "agent", "node"],
         "{version} {old:?}"
     );
     story.cluster.sh("server1", &format!("brickyard check --join {}", story.cluster.namespaces()))?;
@@ -211,13 +191,13 @@ fn a_cluster_is_upgraded_taken_back_and_upgraded_under_load() -> Result<()> {
     story.roll(true)?;
     story.each_old_process_blocks_the_finalization()?;
     story.cluster.admin("upgrade finalize")?.ok()?;
-    ensure!(story.versions()? == (RELEASE.1 + 1, Vec::new()), "{:?}", story.versions()?);
+    ensure!(story.versions()? == (RELEASED_VERSION + 1, Vec::new()), "{:?}", story.versions()?);
     story.old_programs_are_refused()?;
-    gated.iter().try_for_each(|script| story.cluster.sh("server1", script).map(drop))?;
 
-    // From now on, neither a mount nor a leader needs any preparation.
-    story.cluster.sh(&story.load.machine, &format!("brickyard upgrade mount {MOUNT}"))?;
-    pools::convert_old_files(&story.cluster)?;
+    story.restart("node1", MOUNT)?;
+    layers::write(&story.cluster, layers::AFTER_FINALIZATION)?;
+    layers::add_a_copy(&story.cluster)?;
+    layers::verify(&story.cluster)?;
     story.load.advance()?;
     story.load.take_longest_step();
     for _ in 0..3 {
@@ -237,7 +217,7 @@ fn upgrade_run_takes_over_from_the_daemons_of_the_last_release() -> Result<()> {
     let (told, error) = (done.text(), done.error_text());
     eprintln!("{told}\n{error}");
     ensure!(
-        told.matches(": mounted again").count() == 3 && error.contains("the cluster version stays"),
+        told.matches("the mount has handed over").count() == 3 && error.contains("the cluster version stays"),
         "{told}\n{error}"
     );
     let left: Vec<_> = told.lines().filter(|line| line.starts_with("not reached: ")).collect();
@@ -248,7 +228,7 @@ fn upgrade_run_takes_over_from_the_daemons_of_the_last_release() -> Result<()> {
     );
     story.load.advance()?;
 
-    for (machine, units) in [("server3", &[NAMESPACE, BRICK][..]), ("node2", &[MOUNT])] {
+    for (machine, units) in [("server3", &[NAMESPACE, BRICK][..]), ("node2", &[MOUNT, AGENT])] {
         story.cluster.install(machine, &story.new)?;
         units.iter().try_for_each(|unit| story.restart(machine, unit))?;
     }

@@ -40,9 +40,6 @@ fn a_vm_keeps_its_hardware_between_hosts_of_both_releases() -> Result<()> {
     cluster.sh("node1", &migrate("node1"))?;
     ensure!(cluster.sh("node1", &hardware_of("a"))? == hardware);
     cluster.sh("server1", "brickyard vm run blank --name b --memory 64M --host node1")?;
-    let refused =
-        cluster.script("server1", "brickyard vm run blank --name c --cpu host")?.run()?.exited_with(&[1])?;
-    ensure!(refused.error_text().contains("needs cluster version 4"), "{}", refused.error_text());
     cluster.sh("node1", "brickyard vm delete a b")?;
     cluster.finish()
 }
