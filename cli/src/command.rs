@@ -423,6 +423,9 @@ mod tests {
         command.build();
         surface(&command, "brickyard", &mut lines);
         let released = include_str!("../../tests/released/commands.txt").lines();
+        // These lines go into the list at the next release.
+        let is_new = |line: &&String| !released.clone().any(|old| old == *line);
+        lines.iter().filter(is_new).for_each(|line| println!("{line}"));
         let missing: Vec<_> = released.filter(|line| !lines.iter().any(|now| now == line)).collect();
         assert_eq!(missing, [""; 0]);
     }

@@ -20,12 +20,15 @@ const BACKUP: &str = "/srv/brickyard/backup";
 
 struct Release {
     version: &'static str,
+    /// The version of its clusters. A map of 0.1.0 names none, which means 3.
+    cluster_version: u16,
     /// The day on which its archives were written, in UTC.
     day: &'static str,
 }
 
-const V0_1_0: Release = Release { version: "0.1.0", day: "2026-12-30" };
-const V0_2_0: Release = Release { version: "0.2.0", day: "2026-12-31" };
+const V0_1_0: Release = Release { version: "0.1.0", cluster_version: 3, day: "2026-12-30" };
+const V0_2_0: Release = Release { version: "0.2.0", cluster_version: 3, day: "2026-12-31" };
+const V0_3_0: Release = Release { version: "0.3.0", cluster_version: 4, day: "2027-01-02" };
 
 /// The host `node1`, on which the archives of one release are unpacked.
 struct Node {
@@ -113,6 +116,13 @@ impl Node {
         self.expect(&format!("cd {dir}; sha256sum --quiet --strict -c '{RELEASED}/{list}'"), "")
     }
 
+    /// Reads the files of a list past the kernel's cache, except those whose names match the pattern `changed`.
+    fn verify_sums_except(&self, dir: &str, list: &str, changed: &str) -> Result<()> {
+        let others = format!("grep -vE ' ({changed})$' '{RELEASED}/{list}'");
+        let uncached = "while read -r _ file; do dd if=$file iflag=nocache count=0 status=none; done";
+        self.expect(&format!("cd {dir}; {others} | {uncached}; {others} | sha256sum --quiet --strict -c"), "")
+    }
+
     fn verify_tree(&self, dir: &str) -> Result<()> {
         self.verify_sums(dir, "tree.sha256")?;
         for (line, expected) in [
@@ -133,10 +143,13 @@ impl Node {
         self.expect("cd tree; echo new >written && sync written && cat written", "new")
     }
 
-    /// The released data is in the pool `default`. This moves the tree's two large files to a new pool.
+    /// The released tree is in the pool `default`. This moves its two large files to a new pool.
     fn verify_pools(&self, cluster: &str, redundancy: &str) -> Result<()> {
-        let default = json!({ "pools": [{ "name": "default", "copies": 2, "health": "healthy" }] });
-        eventually(|| self.expect_json(&format!("pool list {cluster}"), &default))?;
+        let mut pools = vec![json!({ "name": "default", "copies": 2, "health": "healthy" })];
+        if self.release.cluster_version >= V0_3_0.cluster_version {
+            pools.push(json!({ "name": "archive", "health": "healthy" }));
+        }
+        eventually(|| self.expect_json(&format!("pool list {cluster}"), &json!({ "pools": pools })))?;
         self.shell(&format!(
             "brickyard pool create other {redundancy} {cluster}
             brickyard class create aged --pool default --cold other --after 365d {cluster}
@@ -165,13 +178,34 @@ impl Node {
     }
 
     fn verify_clones(&self) -> Result<()> {
-        self.verify_sums("clones", "0.2.0/clones.sha256")?;
+        self.verify_sums("clones", "clones.sha256")?;
         self.expect("lsattr clones/same | cut -d' ' -f1 | tr -d -", "i")?;
         // A write to shared blocks must not show in the clones.
         self.shell("cd clones; printf other | dd of=source conv=notrunc,fsync status=none")?;
-        let clones = format!("grep -v ' source$' '{RELEASED}/0.2.0/clones.sha256'");
-        let uncached = "for file in *; do dd if=$file iflag=nocache count=0 status=none; done";
-        self.expect(&format!("cd clones; {uncached}; {clones} | sha256sum --quiet --strict -c"), "")
+        self.verify_sums_except("clones", "clones.sha256", "source")
+    }
+
+    /// Verifies the snapshots, the large clone and the coded files that the clusters have since 0.3.0.
+    fn verify_layers(&self) -> Result<()> {
+        self.verify_sums("history", "history.sha256")?;
+        self.expect("ls history/.snapshots", "first\nsecond")?;
+        self.expect("ls history/.snapshots/second", "edited\nlarge\nsmall")?;
+        self.verify_sums("cold", "cold.sha256")
+    }
+
+    /// Writes over those files, and deletes a snapshot. All other bytes must stay.
+    fn change_layers(&self) -> Result<()> {
+        self.shell(
+            "cp cold/coded /srv/coded
+            for file in history/large cold/coded /srv/coded; do
+                printf other | dd of=$file bs=5 seek=1000 conv=notrunc,fsync status=none
+            done
+            brickyard snapshot delete history first",
+        )?;
+        self.verify_sums_except("history", "history.sha256", "large|.snapshots/first/.*")?;
+        self.expect("cd history; cmp -l large .snapshots/second/large | awk '$1 < 5001 || $1 > 5005'", "")?;
+        self.expect("dd if=history/large bs=5 skip=1000 count=1 status=none", "other")?;
+        self.expect("dd if=cold/coded iflag=nocache count=0 status=none; cmp cold/coded /srv/coded", "")
     }
 }
 
@@ -212,7 +246,7 @@ fn open_one_machine(node: &Node) -> Result<Process> {
         ("getfattr --only-values -n user.brickyard.quota home", r#"{"bytes":1073741824,"files":null}"#),
         ("getfattr --only-values -n user.brickyard.trash home | cut -d' ' -f1", "365d"),
         ("brickyard qacct -j 1 | awk '$1 == \"exit_status\" { print $2 }'", "7"),
-        ("brickyard qstat | awk 'NR > 2 { print $1, $5 }'", "2 hqw\n3 hqw"),
+        ("brickyard qstat | awk 'NR > 2 { print $1, $5 }' | head -2", "2 hqw\n3 hqw"),
     ] {
         node.expect(line, expected)?;
     }
@@ -249,11 +283,40 @@ fn the_one_machine_cluster_of_0_1_0_opens_whole() -> Result<()> {
 fn the_one_machine_cluster_of_0_2_0_opens_whole() -> Result<()> {
     let node = Node::new(V0_2_0)?;
     let up = open_one_machine(&node)?;
+    verify_additions_of_0_2_0(&node)?;
+    verify_backup(&node, ["2026-12-31T20:35:35Z", "2026-12-31T20:35:42Z"])?;
+    close_one_machine(&node, up)
+}
+
+#[test]
+fn the_one_machine_cluster_of_0_3_0_opens_whole() -> Result<()> {
+    let node = Node::new(V0_3_0)?;
+    let up = open_one_machine(&node)?;
+    run_held_jobs_of_sbatch(&node)?;
+    verify_additions_of_0_2_0(&node)?;
+    verify_backup(&node, ["2027-01-02T12:05:21Z", "2027-01-02T12:05:25Z"])?;
+    verify_backup_of_snapshot(&node)?;
+    node.verify_layers()?;
+    node.change_layers()?;
+    close_one_machine(&node, up)
+}
+
+/// Job 4 is a held array, and job 5 waits for its success.
+fn run_held_jobs_of_sbatch(node: &Node) -> Result<()> {
+    let jobs = "brickyard squeue -h -j 4,5 -o '%i %t %r' | sort";
+    node.expect(jobs, "4_[1,5] PD JobHeldUser\n5 PD Dependency")?;
+    node.shell("brickyard scontrol release 4")?;
+    eventually(|| node.expect("brickyard sacct -nXP -j 4,5 -o state", "COMPLETED\nCOMPLETED\nCOMPLETED"))?;
+    node.expect("cd jobs; ls first.* after", "after\nfirst.1\nfirst.5")
+}
+
+/// Verifies what the one-machine clusters have since 0.2.0, and runs jobs 2 and 3.
+fn verify_additions_of_0_2_0(node: &Node) -> Result<()> {
     node.verify_clones()?;
     node.expect("brickyard trash restore home/removed >/dev/null; cat home/removed", "gone")?;
 
     node.expect("brickyard qstat -j 3 | awk '$1 == \"jid_predecessor_list:\" { print $2 }'", "2")?;
-    run_held_jobs(&node, "2")?;
+    run_held_jobs(node, "2")?;
     node.expect("cat jobs/held.o2 jobs/array.o3.{1,2,3}", "ran 1 hello\ntask 1\ntask 2\ntask 3")?;
 
     let sleeper = json!([{ "name": "sleeper", "state": "up", "definition": "command = \"sleep 100000\"\n" }]);
@@ -273,14 +336,11 @@ fn the_one_machine_cluster_of_0_2_0_opens_whole() -> Result<()> {
     for disk in ["/srv/exported", ".cluster/vms/big/disk"] {
         node.shell(&format!("yes 'a disk of text' | head -c 2M | cmp - {disk}"))?;
     }
-
-    verify_backup(&node)?;
-    close_one_machine(&node, up)
+    Ok(())
 }
 
-/// Adds a version to the backup of 0.2.0, and restores all three. The backup's cluster must be running.
-fn verify_backup(node: &Node) -> Result<()> {
-    let [first, second] = ["2026-12-31T20:35:35Z", "2026-12-31T20:35:42Z"];
+/// Adds a version to the release's backup, and restores all three. The backup's cluster must be running.
+fn verify_backup(node: &Node, [first, second]: [&str; 2]) -> Result<()> {
     node.unpack("backup", BACKUP)?;
     node.expect_json(&format!("restore {BACKUP} --list"), &json!({ "versions": [first, second] }))?;
     // `extra` has each file that the version has beside the tree, with its content.
@@ -301,6 +361,23 @@ fn verify_backup(node: &Node) -> Result<()> {
     node.expect_json(&format!("backup /mnt/brickyard/tree {BACKUP} --data /srv/brickyard"), &report)?;
     verify_version("", "written:new")?;
     verify_released_versions()
+}
+
+/// Continues a backup from the snapshot that the release has left in the volume `saved`, and restores both versions.
+fn verify_backup_of_snapshot(node: &Node) -> Result<()> {
+    let backup = "/srv/brickyard/backup-of-snapshot";
+    let restore = |at: &str| {
+        format!("rm -rf /srv/f; brickyard restore {backup} /srv/f {at} >/dev/null; cd /srv/f; grep -H '' *")
+    };
+    node.unpack("backup-of-snapshot", backup)?;
+    node.expect(&restore(""), "f:one")?;
+    node.expect("ls saved/.snapshots", "backup-20270102T120526Z-b88d7311")?;
+
+    node.shell("echo two >saved/g")?;
+    let report = json!({ "scanned": false, "copied": 1, "failed": 0 });
+    node.expect_json(&format!("backup /mnt/brickyard/saved {backup} --data /srv/brickyard"), &report)?;
+    node.expect(&restore(""), "f:one\ng:two")?;
+    node.expect(&restore("--at 2027-01-02T12:05:26Z"), "f:one")
 }
 
 /// The processes of a cluster with three namespace servers.
@@ -362,14 +439,63 @@ fn the_three_member_cluster_of_0_1_0_opens_whole() -> Result<()> {
 }
 
 #[test]
-fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metrics() -> Result<()> {
+fn the_three_member_cluster_of_0_2_0_opens_whole() -> Result<()> {
     let node = Node::new(V0_2_0)?;
     let mut cluster = open_three_members(&node)?;
     node.verify_clones()?;
+    node.expect(
+        "brickyard volume create tree 2>&1 | grep -o 'until its upgrade is finalized'",
+        "until its upgrade is finalized",
+    )?;
+    let create = format!("brickyard pool create other --copies 1 {} 2>&1", admin());
+    node.expect(&format!("{create} | grep -o 'finalized upgrade'"), "finalized upgrade")?;
+    finalize(&node, &mut cluster)?;
+    cluster.mount.stop()?;
+    verify_credentials(&node)?;
+
+    cluster.mount.start()?;
+    snapshot_three_members(&node)?;
+    cluster.mount.stop()?;
+
+    verify_inline_files_and_stop(&node, cluster)
+}
+
+#[test]
+fn the_three_member_cluster_of_0_3_0_opens_whole_and_exports_the_released_metrics() -> Result<()> {
+    let node = Node::new(V0_3_0)?;
+    let mut cluster = open_three_members(&node)?;
+    node.verify_clones()?;
+    node.verify_layers()?;
     verify_metric_names(&node)?;
     finalize(&node, &mut cluster)?;
     cluster.mount.stop()?;
+    verify_credentials(&node)?;
 
+    restore_namespace(&node, &mut cluster)?;
+    cluster.mount.start()?;
+    node.verify_tree("tree")?;
+    node.expect("test ! -e tree/written", "")?;
+    node.verify_layers()?;
+    cluster.mount.stop()?;
+    verify_inline_files_and_stop(&node, cluster)
+}
+
+/// Replaces the namespace servers by one with the release's backup. The bricks have seen the finalization.
+fn restore_namespace(node: &Node, cluster: &mut ThreeMembers) -> Result<()> {
+    stop(&mut cluster.servers)?;
+    node.unpack("namespace-backup", BACKUP)?;
+    node.shell(&format!(
+        "rm -r /srv/brickyard/ns?
+        brickyard namespace verify {BACKUP}
+        brickyard namespace restore {BACKUP} --dir /srv/brickyard/ns1 --listen 127.0.0.1:7001"
+    ))?;
+    cluster.servers = vec![node.spawn("namespace --dir /srv/brickyard/ns1")?];
+    eventually(|| node.expect_json(&format!("status {}", admin()), &json!({ "health": "healthy" })))?;
+    node.expect_json(&format!("upgrade status {}", admin()), &json!({ "cluster_version": node.protocol()? }))
+}
+
+/// Mounts with the revoked and with the read-only credential. The cluster's own mount must be stopped.
+fn verify_credentials(node: &Node) -> Result<()> {
     let revoked = node.script(&format!("brickyard {}", mount("/mnt/brickyard", "revoked")));
     let error = revoked.run()?.exited_with(&[32])?.error_text();
     ensure!(error.replace("revoked.cred", "").contains("revoked"), "{error}");
@@ -379,13 +505,11 @@ fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metric
     for write in ["touch new", "truncate -s 0 tree/sizes/4097"] {
         node.expect(&format!("{write} 2>&1 | grep -o 'Read-only file system'"), "Read-only file system")?;
     }
-    read_only.stop()?;
+    read_only.stop()
+}
 
-    cluster.mount.start()?;
-    snapshot_three_members(&node)?;
-    cluster.mount.stop()?;
-
-    // The namespace stores inline files, so a mount with an empty cache reads them while all bricks are down.
+/// The namespace stores inline files, so a mount with an empty cache reads them while all bricks are down.
+fn verify_inline_files_and_stop(node: &Node, mut cluster: ThreeMembers) -> Result<()> {
     cluster.mount.start()?;
     stop(&mut cluster.bricks)?;
     let inline = format!("grep -E ' (sizes/(1|4096)|many/[0-9]{{1,2}})$' '{RELEASED}/tree.sha256'");
@@ -397,23 +521,20 @@ fn the_three_member_cluster_of_0_2_0_opens_whole_and_exports_the_released_metric
 /// A cluster keeps its version and its directories' format, also over a restart, until the administrator finalizes.
 fn finalize(node: &Node, cluster: &mut ThreeMembers) -> Result<()> {
     let formats = "grep -ho '\"format\": *[0-9]*' /srv/brickyard/ns?/state/namespace.json | tr -dc 0-9";
+    // Cluster version 3 has format 1, and each later version has the next.
+    let formats_of = |version: u16| (version - 2).to_string().repeat(3);
     let status = format!("upgrade status {}", admin());
+    let previous = node.release.cluster_version;
     cluster.servers[0].stop()?;
     cluster.servers[0].start()?;
-    node.expect_json(&status, &json!({ "cluster_version": 3 }))?;
-    node.expect(formats, "111")?;
-    node.expect(
-        "brickyard volume create tree 2>&1 | grep -o 'until its upgrade is finalized'",
-        "until its upgrade is finalized",
-    )?;
-    let create = format!("brickyard pool create other --copies 1 {} 2>&1", admin());
-    node.expect(&format!("{create} | grep -o 'finalized upgrade'"), "finalized upgrade")?;
+    node.expect_json(&status, &json!({ "cluster_version": previous }))?;
+    node.expect(formats, &formats_of(previous))?;
 
     let protocol = node.protocol()?;
-    let finalized = json!({ "cluster_version": protocol, "previous": 3, "evicted": [] });
+    let finalized = json!({ "cluster_version": protocol, "previous": previous, "evicted": [] });
     eventually(|| node.expect_json(&format!("upgrade finalize {}", admin()), &finalized))?;
     node.expect_json(&status, &json!({ "cluster_version": protocol }))?;
-    eventually(|| node.expect(formats, "222"))?;
+    eventually(|| node.expect(formats, &formats_of(protocol)))?;
     node.verify_mount()
 }
 
