@@ -12,6 +12,8 @@
 //!    (`attributes_that_the_backup_disk_rejects_are_restored`).
 //! 4. The copies of a VM's disks show one moment, or the run reports a failure
 //!    (`a_disk_that_changes_fails_and_keeps_its_previous_copy`, `all_disks_come_from_one_snapshot`).
+//! 5. The next run compares each entry that a run could not read or see, without an event
+//!    (`an_unreadable_file_is_reported_and_tried_again`, `an_entry_is_copied_once_its_mount_has_ended`).
 //!
 //! `docs/admin/backup.md` describes the format and the limits.
 

@@ -10,6 +10,9 @@ pub trait Monitor {
     /// The run could not copy an entry, or has found that a mirror's copy differs. It continues.
     fn failed(&mut self, path: &Path, error: &anyhow::Error);
 
+    /// Another filesystem is mounted on an entry. The backup keeps the previous copy, and the next run looks again.
+    fn hidden(&mut self, _path: &Path) {}
+
     /// A file that is not a disk changed during its copy, which can therefore mix old and new data.
     fn changed_during_copy(&mut self, _path: &Path) {}
 

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use rustix::fs::{self, AtFlags, Mode, OFlags};
+use rustix::fs::{self, AtFlags, Mode, OFlags, StatxAttributes, StatxFlags};
 use rustix::io::Errno;
 
 /// The name of a directory that keeps removed files.
@@ -52,6 +52,18 @@ impl Node {
     /// The absolute path at which the inode is now.
     pub fn real_path(&self) -> Result<PathBuf> {
         std::fs::read_link(self.handle()).context("cannot read /proc/self/fd; is /proc mounted?")
+    }
+
+    /// Whether a mount shows this inode in place of an entry of `parent`. Linux before 5.8 reveals no bind mount within
+    /// one filesystem.
+    pub fn is_mounted_in(&self, parent: &Node) -> io::Result<bool> {
+        if self.meta.dev() != parent.meta.dev() {
+            return Ok(true);
+        }
+        match fs::statx(&self.fd, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty()) {
+            Err(Errno::NOSYS) => Ok(false),
+            found => Ok(found?.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)),
+        }
     }
 
     /// The entry with that name, if there is one.

@@ -213,6 +213,9 @@ impl Update<'_> {
             return Ok(None);
         };
         ensure!(slot.path.iter().count() <= MAX_DEPTH, TooDeep);
+        if let Some(found) = &found {
+            ensure!(!found.is_mounted_in(slot.parent)?, "a mount hides it in the target");
+        }
         let found = found.filter(|found| found.meta.file_type() == original.meta.file_type());
         let inode = self.goal.volume.inode(&original.meta);
         if original.meta.is_dir() {

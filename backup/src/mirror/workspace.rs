@@ -132,7 +132,7 @@ pub(super) fn directory(root: &Node) -> io::Result<Option<Node>> {
     Ok(root.child(DIRECTORY)?.filter(|directory| is_private(&directory.meta)))
 }
 
-/// Removes an entry with everything below it, whatever their flags. It enters no other filesystem.
+/// Removes an entry with everything below it, whatever their flags. It enters no mount.
 pub(super) fn remove(parent: &Node, name: &OsStr) -> Result<()> {
     let mut pending = vec![name.to_owned()];
     while let Some(name) = pending.pop() {
@@ -149,7 +149,7 @@ fn remove_levels(
     (top, pending): (&Node, &mut Vec<OsString>),
 ) -> Result<()> {
     let Some(node) = parent.child(name)? else { return Ok(()) };
-    ensure!(node.meta.dev() == parent.meta.dev(), "another filesystem is mounted at {name:?}");
+    ensure!(!node.is_mounted_in(parent)?, "a mount hides {name:?} in the target");
     Flags::clear(&node)?;
     if !node.meta.is_dir() {
         return Ok(fs::unlinkat(&parent.fd, name, AtFlags::empty())?);

@@ -7,6 +7,8 @@ mod plan;
 mod state;
 mod version;
 
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +24,7 @@ pub(crate) use state::{Position, Series, State};
 pub use version::Version;
 
 use crate::Monitor;
-use crate::fs::{Node, Syncer};
+use crate::fs::{Node, Syncer, sync_unless_local};
 
 /// The mirror of the newest version.
 pub(crate) const CURRENT: &str = "current";
@@ -34,6 +36,9 @@ pub(crate) const FILES: &str = "files";
 const INCOMING: &str = "incoming";
 /// Marks a version that a later pass of the same run has completed. It serves only to reconstruct older versions.
 const PARTIAL: &str = "partial";
+/// Names the last version whose run has listed its mount points in [`State::retry`]. Releases up to 0.3.0 list none, and
+/// ignore this file. A new format of the state would keep them from restoring the backup.
+const MOUNTS_LISTED: &str = "mounts-listed";
 
 /// A backup directory that this process has locked.
 pub(crate) struct Repository {
@@ -76,6 +81,12 @@ impl Repository {
         self.state.store(&self.root)
     }
 
+    /// Whether the state lists the mount points that the newest version's run has met.
+    pub fn lists_mounts(&self) -> Result<bool> {
+        let listed = self.root.read(MOUNTS_LISTED).with_context(|| format!("cannot read {MOUNTS_LISTED}"))?;
+        Ok(listed == self.state.newest.map(|version| version.to_string().into_bytes()))
+    }
+
     /// Discards the work of an uncommitted run, and returns an empty directory for the next one.
     pub fn begin(&mut self, monitor: &mut dyn Monitor) -> Result<Node> {
         self.finish_committed(monitor)?;
@@ -95,6 +106,10 @@ impl Repository {
 
     /// Commits the plan in `incoming` and applies it. Once `next` is stored, a crash only delays the plan.
     pub fn commit(&mut self, incoming: &Node, next: &State, monitor: &mut dyn Monitor) -> Result<()> {
+        let version = next.newest.context("the plan has no version")?;
+        let mark = |mut file: File| write!(file, "{version}").and_then(|()| sync_unless_local(&file));
+        let marked = incoming.create(MOUNTS_LISTED).and_then(mark);
+        marked.with_context(|| format!("cannot write {MOUNTS_LISTED}"))?;
         self.sync()?;
         monitor.checkpoint()?;
         next.store(incoming)?;
@@ -107,6 +122,9 @@ impl Repository {
         let Some(next) = State::load(&incoming)? else { return Ok(()) };
         apply::plan(&self.root, &incoming, self.state.newest, &next.overflow, monitor)?;
         index::install(&self.root, &incoming, monitor)?;
+        if incoming.child(MOUNTS_LISTED)?.is_some() {
+            incoming.rename(MOUNTS_LISTED, &self.root, MOUNTS_LISTED)?;
+        }
         self.sync()?;
         monitor.checkpoint()?;
         incoming.rename(state::FILE, &self.root, state::FILE)?;

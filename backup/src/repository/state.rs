@@ -27,7 +27,7 @@ pub(crate) struct State {
     pub newest: Option<Version>,
     /// `None` if the next run must scan.
     pub position: Option<Position>,
-    /// The paths that the last run could not copy.
+    /// The paths that the last run could not copy, and the mount points that it has met.
     pub retry: Vec<Bytes>,
     /// The attributes that the copies in the mirror cannot hold.
     #[serde(default, skip_serializing_if = "Overflow::is_empty")]

@@ -35,6 +35,8 @@ pub enum ScanReason {
     JournalIncomplete,
     /// The previous run read no snapshot, had too many failures to list, or its snapshot was deleted.
     NoSnapshot,
+    /// The previous run did not list its mount points, so the mirror can lack the entries that they hid.
+    OlderRelease,
 }
 
 impl fmt::Display for ScanReason {
@@ -47,6 +49,7 @@ impl fmt::Display for ScanReason {
             ScanReason::SourceReplaced => "the directory was replaced",
             ScanReason::JournalIncomplete => "the change journal does not reach back to the previous backup",
             ScanReason::NoSnapshot => "the volume has no snapshot of the previous backup",
+            ScanReason::OlderRelease => "an older release made the previous backup",
         })
     }
 }
@@ -92,6 +95,9 @@ pub(super) fn since(
         (_, None) => return Ok(Changes::Unknown(ScanReason::NoPosition)),
         (Some((journal, end)), Some(start)) => (journal, start, end),
     };
+    if !repository.lists_mounts()? {
+        return Ok(Changes::Unknown(ScanReason::OlderRelease));
+    }
     if start.source_inode != end.source_inode {
         return Ok(Changes::Unknown(ScanReason::SourceReplaced));
     }

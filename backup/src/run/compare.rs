@@ -11,10 +11,11 @@ use anyhow::{Context, Result, anyhow};
 use super::disks::{self, Disk};
 use super::listings::Listings;
 use super::selection::Selection;
-use super::source::{self, child};
+use super::source::{self, Found, child};
 use super::staging::Staging;
 use super::stamp::Mirror;
 use crate::Monitor;
+use crate::encoding::Bytes;
 use crate::fs::{Attributes, MAX_DEPTH, Node};
 use crate::repository::{Index, Overflow, PlanWriter, Step};
 
@@ -31,7 +32,9 @@ pub(super) struct Outcome {
     pub bytes: u64,
     pub read_bytes: u64,
     pub failed: u64,
-    pub retry: BTreeSet<PathBuf>,
+    retry: BTreeSet<PathBuf>,
+    /// The mount points. No event announces that a mount has ended.
+    mounts: BTreeSet<PathBuf>,
     pub listings: Listings,
 }
 
@@ -39,6 +42,11 @@ impl Outcome {
     /// Whether the next run can rely on `retry`, and needs no scan.
     pub fn lists_all_failures(&self) -> bool {
         self.retry.len() as u64 == self.failed
+    }
+
+    /// The subtrees that the next run must compare, even if nothing changes in them.
+    pub fn unfinished(&self) -> Vec<Bytes> {
+        self.retry.union(&self.mounts).map(|path| path.as_path().into()).collect()
     }
 }
 
@@ -160,9 +168,19 @@ impl<'a> Comparison<'a> {
         let old = mirror.map_or(Ok(None), |mirror| mirror.child(name))?;
         let mut attempts = 0;
         loop {
-            let source = match child(parent, name) {
-                Ok(Some(source)) => source,
-                Ok(None) => return self.remove(path, old.as_ref()),
+            let (source, selection) = match source::examine(parent, name) {
+                Ok(Found::Entry(source)) => (source, selection),
+                Ok(Found::Bound(source)) => {
+                    self.outcome.mounts.insert(path.to_owned());
+                    (source, &Selection::Subtree)
+                }
+                Ok(Found::Hidden) => {
+                    if self.outcome.mounts.insert(path.to_owned()) {
+                        self.monitor.hidden(path);
+                    }
+                    return Ok(());
+                }
+                Ok(Found::Nothing) => return self.remove(path, old.as_ref()),
                 Err(error) => return self.report(path, error.into()),
             };
             let attempt = if path.iter().count() > MAX_DEPTH {

@@ -107,7 +107,7 @@ pub fn backup(
         // A further pass follows only moves, so the position stays at the start of the run.
         next.position = position.filter(|_| outcome.lists_all_failures());
         next.snapshots = next.snapshots.map(|series| Series { newest: None, ..series });
-        next.retry = outcome.retry.iter().map(|path| path.as_path().into()).collect();
+        next.retry = outcome.unfinished();
         repository.commit(&incoming, &next, monitor)?;
         passes += 1;
 

@@ -87,7 +87,7 @@ pub fn backup_snapshot(
     let newest = outcome.lists_all_failures().then(|| snapshot.name.clone());
     let series = Series { newest, source_inode: source.meta.ino(), ..series };
     (next.cluster, next.newest, next.position) = (cluster.or(next.cluster), Some(version), None);
-    next.retry = outcome.retry.iter().map(|path| path.as_path().into()).collect();
+    next.retry = outcome.unfinished();
     next.snapshots = Some(series.clone());
     repository.commit(&incoming, &next, monitor)?;
 

@@ -12,10 +12,33 @@ use crate::fs::{Node, TRASH, is_trash};
 const STALE_RETRIES: u32 = 500;
 const STALE_PAUSE: Duration = Duration::from_millis(10);
 
-/// The entry with that name, unless a backup omits it. The journal does not cover other mounts.
+/// What a name in the source leads to.
+pub(super) enum Found {
+    /// No entry, or a trash.
+    Nothing,
+    Entry(Node),
+    /// A bind mount of the source's filesystem. The journal reports its changes under other paths.
+    Bound(Node),
+    /// Another filesystem, which hides the entry.
+    Hidden,
+}
+
+pub(super) fn examine(parent: &Node, name: &OsStr) -> io::Result<Found> {
+    Ok(match look_up(parent, || parent.child(name))? {
+        None => Found::Nothing,
+        Some(node) if node.meta.dev() != parent.meta.dev() => Found::Hidden,
+        Some(node) if is_trash(name, &node) => Found::Nothing,
+        Some(node) if node.is_mounted_in(parent)? => Found::Bound(node),
+        Some(node) => Found::Entry(node),
+    })
+}
+
+/// The entry with that name, unless a backup omits it.
 pub(super) fn child(parent: &Node, name: &OsStr) -> io::Result<Option<Node>> {
-    let found = look_up(parent, || parent.child(name))?;
-    Ok(found.filter(|node| !is_trash(name, node) && node.meta.dev() == parent.meta.dev()))
+    Ok(match examine(parent, name)? {
+        Found::Entry(node) | Found::Bound(node) => Some(node),
+        Found::Nothing | Found::Hidden => None,
+    })
 }
 
 /// `ESTALE` does not prove that an entry is gone. Linux also returns it for a directory that another machine has moved,

@@ -122,16 +122,21 @@ impl Journal for LiveJournal<'_> {
 /// Collects failures, and calls a function at each checkpoint.
 pub struct Hook<F> {
     pub failures: Vec<String>,
+    pub hidden: Vec<PathBuf>,
     at_checkpoint: F,
 }
 
 pub fn hook<F: FnMut() -> Result<()>>(at_checkpoint: F) -> Hook<F> {
-    Hook { failures: Vec::new(), at_checkpoint }
+    Hook { failures: Vec::new(), hidden: Vec::new(), at_checkpoint }
 }
 
 impl<F: FnMut() -> Result<()>> Monitor for Hook<F> {
     fn failed(&mut self, path: &Path, error: &anyhow::Error) {
         self.failures.push(format!("{}: {error:#}", path.display()));
+    }
+
+    fn hidden(&mut self, path: &Path) {
+        self.hidden.push(path.to_owned());
     }
 
     fn changed_during_copy(&mut self, _: &Path) {}

@@ -8,6 +8,7 @@ mod disks;
 mod fixture;
 mod interruption;
 mod mirror;
+mod mounts;
 mod operations;
 mod random;
 mod refusals;

@@ -13,6 +13,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::fixture::{Fixture, hook};
+use crate::mounts::{Mount, with_own_mounts};
 use crate::random::{Operation, perform};
 use crate::snapshot;
 use crate::volume::{BLOCK, FakeVolume, Fuse, Race, Raced};
@@ -458,6 +459,31 @@ fn an_entry_that_cannot_be_copied_is_tried_again() -> Result<()> {
     pair.options.force = true;
     pair.try_run(&pair.options)?;
     snapshot::ensure_equal(&tree(pair.source.volume.root())?, &tree(pair.target.volume.root())?)
+}
+
+#[test]
+fn a_mount_in_the_target_fails_its_entry_and_gets_no_copy() -> Result<()> {
+    with_own_mounts(|| {
+        let changes = ["echo new > one/deep/large", "echo new > one/deep/new", "rm -r one"];
+        for (change, is_bound) in changes.into_iter().flat_map(|change| [(change, false), (change, true)]) {
+            let fuse = Fuse::default();
+            let pair = Pair::new(&fuse)?;
+            pair.source.sh(FILL)?;
+            pair.run()?;
+            let hidden = pair.target.volume.root().join("one");
+            let other = tempfile::tempdir_in(pair.target.files.temporary.path())?;
+            let mount = if is_bound { Mount::bind(other.path(), &hidden)? } else { Mount::tmpfs(&hidden)? };
+            pair.target.sh("mkdir one/deep; echo foreign > one/deep/large")?;
+            let foreign = snapshot::take(&hidden)?;
+            pair.source.sh(change)?;
+            let failures = pair.run_beside("")?;
+            assert!(failures.iter().any(|line| line.starts_with("one: a mount hides")), "{failures:?}");
+            snapshot::ensure_equal(&foreign, &snapshot::take(&hidden)?)?;
+            drop(mount);
+            pair.run()?;
+        }
+        Ok(())
+    })
 }
 
 #[test]

@@ -253,6 +253,10 @@ impl backup::Monitor for Messages<'_> {
         self.say(path, &errors::one_line(error));
     }
 
+    fn hidden(&mut self, path: &Path) {
+        self.say(path, "skipped, because another filesystem is mounted on it; any previous copy is kept");
+    }
+
     fn changed_during_copy(&mut self, path: &Path) {
         self.say(path, "the file changed during its copy; the next backup copies it again");
     }

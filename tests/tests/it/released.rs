@@ -296,8 +296,8 @@ fn verify_backup(node: &Node) -> Result<()> {
     };
     verify_released_versions()?;
 
-    // The run continues from the released journal position, and so copies only `written`.
-    let report = json!({ "scanned": false, "copied": 1, "failed": 0 });
+    // The run scans for entries that a mount hid from the release. It keeps the released copies, and adds `written`.
+    let report = json!({ "scanned": true, "copied": 1, "failed": 0 });
     node.expect_json(&format!("backup /mnt/brickyard/tree {BACKUP} --data /srv/brickyard"), &report)?;
     verify_version("", "written:new")?;
     verify_released_versions()

@@ -309,6 +309,8 @@ fn a_lost_block_fails_one_file() -> Result<()> {
     site.sh(&format!(
         "mkdir ../copy; brickyard volume create ../copy; head -c 6M /dev/urandom > file; cp -p file $LOCAL/old; {MIRROR}"
     ))?;
+    let backups = ["brickyard backup $PWD $LOCAL/frozen", "brickyard backup $PWD $LOCAL/live --no-snapshot"];
+    site.sh(&backups.join("; "))?;
     std::fs::write(site.cluster.workshop().path().join("new"), seed::bytes(7, 0, 2 << 20))?;
     let rewrite = "dd if=$LOCAL/new of=file bs=2M seek=2 conv=notrunc,fsync";
     site.sh(&format!("printf x | dd of=file conv=notrunc; {rewrite}; echo copied > other"))?;
@@ -320,7 +322,14 @@ fn a_lost_block_fails_one_file() -> Result<()> {
 
     site.ensure_refused(0, MIRROR, "copy/file: Input/output error")?;
     site.sh("cmp other ../copy/other; cmp $LOCAL/old ../copy/file; test ! ../copy/file -nt $LOCAL/old")?;
+    for backup in backups.repeat(2) {
+        site.ensure_refused(0, backup, "/file: cannot copy the data: Input/output error")?;
+    }
+    let compare =
+        |file: &str| format!("cmp {file} $LOCAL/frozen/current/file; cmp {file} $LOCAL/live/current/file");
+    site.sh(&compare("$LOCAL/old"))?;
     site.sh(&format!("{rewrite}; {MIRROR} --verify; cmp file ../copy/file"))?;
+    site.sh(&format!("{}; {}", backups.join("; "), compare("file")))?;
     site.cluster.finish()
 }
 
