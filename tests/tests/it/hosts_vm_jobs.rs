@@ -1,7 +1,7 @@
 //! Jobs in VMs, and elastic queues.
 
 use anyhow::{Result, ensure};
-use brickyard_tests::fleet::{Fleet, ROOT, WORK};
+use brickyard_tests::fleet::{Fleet, Node, ROOT, WORK};
 use brickyard_tests::guests::{NODE, SMALL, as_user};
 use brickyard_tests::machine::Machine;
 
@@ -27,15 +27,39 @@ fn a_job_in_a_vm_gets_its_input_and_qdel_leaves_nothing() -> Result<()> {
         "{results}"
     );
 
+    changes_come_back_or_fail_the_job(node, &qsub)?;
+
     node.sh(&format!("mkdir empty; cd empty; {qsub} -o ../out -b y 'echo begun; sleep 1000'"))?;
     node.patiently("until grep -qs begun out; do sleep 0.2; done")?;
     ensure!(node.qemus()?.len() == 1);
-    node.sh("brickyard qdel 2")?;
+    node.sh("brickyard qdel 4")?;
     fleet.drain(0)?;
     ensure!(node.qemus()?.is_empty());
     node.until_nothing_is_left()?;
     fleet.storage.check(false)?;
     fleet.finish()
+}
+
+fn changes_come_back_or_fail_the_job(node: &Node, qsub: &str) -> Result<()> {
+    let fill = "mkdir -p project/run/kept project/logs; cd project/run; touch stamp old gone one; ln one two; \
+                ln -s ../stamp kept/link; touch -d @1000 stamp kept";
+    let submit = |script: &str| {
+        node.patiently(&format!("cd project/run; {qsub} -sync y -o ../out -j y -b y '{script}' >&2; echo $?"))
+    };
+    node.sh(fill)?;
+    let inside = "touch stamp; mv old new; rm gone; echo x >>one; chmod 700 .; mkdir empty; \
+                  mkdir -p ../logs ~/.cache; touch ~/.cache/x /tmp/x";
+    ensure!(submit(inside)? == "0", "{}", node.sh("cat project/out")?);
+    let found =
+        node.sh("cd project/run; echo * $(cat two ../out) $(stat -c %a .) $(find . ! -newermt @2000)")?;
+    ensure!(found == "empty kept new one stamp two x 700 ./kept", "{found}");
+
+    ensure!(submit("mv new ..; echo 1 >$PWD/../summary; echo 2 >~/result; echo 3 >inside")? == "255");
+    let said = node.sh("cd project; test -e run/new && test -e run/inside && cat out")?;
+    for name in ["/project/new", "/project/summary", "/root/result"] {
+        ensure!(said.contains(&format!("{name}\": it is outside the job's directory")), "{said}");
+    }
+    Ok(())
 }
 
 /// The keys of an `[[elastic]]` that both providers need.

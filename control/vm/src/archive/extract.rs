@@ -8,9 +8,13 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use files::disk::{self, UNFINISHED};
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT};
 use tar::{Archive, Entry, EntryType};
 
 use super::{SPECIAL, name_of};
+
+/// The set-ID bits and the sticky bit of a mode.
+pub(super) const SPECIAL_BITS: u32 = 0o7000;
 
 /// The entries that were not copied, each with its name and the reason.
 #[derive(Debug, Default)]
@@ -60,31 +64,53 @@ struct Extraction {
     failed: HashSet<PathBuf>,
 }
 
-impl Extraction {
-    /// The path of an entry, unless its name or a symbolic link leads out of the directory.
-    fn path_of(&self, name: &Path) -> io::Result<PathBuf> {
-        let outside = || io::Error::other("it is outside the directory");
-        let Some(Component::Normal(last)) = name.components().next_back() else { return Err(outside()) };
-        let parent = self.top.join(name.parent().ok_or_else(outside)?).canonicalize()?;
-        if parent.starts_with(&self.top) { Ok(parent.join(last)) } else { Err(outside()) }
-    }
+/// The path of an entry, unless its name or a symbolic link leads out of `top`, which has no symbolic links.
+pub(super) fn path_in(top: &Path, name: &Path) -> io::Result<PathBuf> {
+    let outside = || io::Error::other("it is outside the directory");
+    let Some(Component::Normal(last)) = name.components().next_back() else { return Err(outside()) };
+    let parent = top.join(name.parent().ok_or_else(outside)?).canonicalize()?;
+    if parent.starts_with(top) { Ok(parent.join(last)) } else { Err(outside()) }
+}
 
+/// Sets a mode that a guest has chosen. The guest can keep [`SPECIAL_BITS`], but add none.
+pub(super) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    let allowed = 0o777 | (path.metadata()?.permissions().mode() & SPECIAL_BITS);
+    fs::set_permissions(path, Permissions::from_mode(mode & allowed))
+}
+
+/// Sets the modification time of any entry. It follows no symbolic link.
+pub(super) fn set_modified(path: &Path, seconds: u64) -> io::Result<()> {
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
+        // An archive has a time before 1970 in two's complement.
+        last_modification: Timespec { tv_sec: seconds.cast_signed(), tv_nsec: 0 },
+    };
+    Ok(rustix::fs::utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+impl Extraction {
     fn add<R: Read>(&mut self, name: &Path, entry: &mut Entry<'_, R>) -> io::Result<()> {
-        let (path, mode, size) = (self.path_of(name)?, entry.header().mode()? & 0o777, entry.size());
+        let path = path_in(&self.top, name)?;
+        let mode = entry.header().mode()?;
+        let mtime = entry.header().mtime()?;
+        let size = entry.size();
         let target = entry.link_name()?.unwrap_or_default().into_owned();
         match entry.header().entry_type() {
             EntryType::Directory => self.add_directory(path, mode),
-            EntryType::Symlink => replace(&path, |new| std::os::unix::fs::symlink(&target, new)),
+            EntryType::Symlink => replace(&path, |new| {
+                std::os::unix::fs::symlink(&target, new).and_then(|()| set_modified(new, mtime))
+            }),
             EntryType::Link if self.failed.contains(&name_of(&target)) => {
                 Err(io::Error::other("it is a link to a file that has failed"))
             }
-            EntryType::Link => replace(&path, |new| fs::hard_link(self.path_of(&name_of(&target))?, new)),
+            EntryType::Link => {
+                replace(&path, |new| fs::hard_link(path_in(&self.top, &name_of(&target))?, new))
+            }
             _ => replace_file(&path, mode, |file| {
                 if io::copy(entry, file)? < size {
                     return Err(ErrorKind::UnexpectedEof.into());
                 }
-                let modified =
-                    SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(entry.header().mtime()?));
+                let modified = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(mtime));
                 modified.map_or(Ok(()), |time| file.set_modified(time))
             }),
         }
@@ -128,7 +154,7 @@ pub(crate) fn extract(
         }
     }
     for (path, mode) in work.directories.iter().rev() {
-        if let Err(error) = fs::set_permissions(path, Permissions::from_mode(*mode)) {
+        if let Err(error) = set_mode(path, *mode) {
             omissions.failed.push(format!("{:?}: {error}", path.strip_prefix(&work.top).unwrap_or(path)));
         }
     }

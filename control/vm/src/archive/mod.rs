@@ -4,35 +4,48 @@
 //! 2. A file is replaced whole or not at all (`a_file_that_arrives_in_part_keeps_its_old_content`).
 //! 3. Each entry that does not come back is named (`only_changes_come_back_and_the_rest_is_named`).
 
+#[cfg(test)]
+mod change_tests;
+mod changes;
 mod extract;
+mod listing;
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use files::{At, Result, disk};
-use tar::{Archive, Builder, Header};
+use tar::{Builder, EntryType, Header};
 
+pub(crate) use changes::apply_changes;
 pub(crate) use extract::{Omissions, extract, replace_file};
+pub(crate) use listing::{Listing, list};
 
 const SPECIAL: &str = "it is a device, a socket or a named pipe";
 
-/// A checksum of the type, mode and content of each entry.
-pub(crate) type Digests = HashMap<PathBuf, blake3::Hash>;
+#[derive(PartialEq, Eq, Hash)]
+struct Inode {
+    device: u64,
+    number: u64,
+}
 
-pub(crate) struct Packer<W: Write>(Builder<BufWriter<W>>);
+pub(crate) struct Packer<W: Write> {
+    builder: Builder<BufWriter<W>>,
+    /// The name under which each file with several links was added.
+    first_links: HashMap<Inode, PathBuf>,
+}
 
 impl<W: Write> Packer<W> {
     pub fn new(to: W) -> Packer<W> {
-        Packer(Builder::new(BufWriter::new(to)))
+        Packer { builder: Builder::new(BufWriter::new(to)), first_links: HashMap::new() }
     }
 
     /// Adds a file of exactly `size` bytes, even if its source grows or shrinks meanwhile.
     pub fn add(&mut self, name: &Path, mut header: Header, size: u64, content: impl Read) -> io::Result<()> {
         header.set_size(size);
-        self.0.append_data(&mut header, name, content.chain(io::repeat(0)).take(size))
+        self.builder.append_data(&mut header, name, content.chain(io::repeat(0)).take(size))
     }
 
     /// Adds the directories, regular files and symbolic links below `top`. Returns a line for each other entry.
@@ -54,15 +67,44 @@ impl<W: Write> Packer<W> {
         Ok(skipped)
     }
 
+    /// Adds `top` itself and its tree, so that the archive has the attributes of `top` too.
+    pub fn add_top_and_tree(&mut self, top: &Path) -> Result<()> {
+        self.add_entry(&top.join("."), Path::new(".")).at("copy", top)?;
+        self.add_tree(top).map(drop)
+    }
+
+    /// Adds the directories of another archive below `top`, without their entries. BusyBox's tar sets the time of a
+    /// directory before it creates those entries. Extracted afterwards, this archive corrects the times.
+    pub fn add_directories(&mut self, top: &Path, listing: &Listing) -> io::Result<()> {
+        for (name, item) in listing.iter().filter(|(_, item)| item.kind.is_dir()) {
+            let mut header = Header::new_gnu();
+            header.set_entry_type(EntryType::Directory);
+            header.set_mode(item.mode);
+            header.set_mtime(item.mtime);
+            self.add(&top.join(name), header, 0, io::empty())?;
+        }
+        Ok(())
+    }
+
     fn add_entry(&mut self, path: &Path, name: &Path) -> io::Result<std::fs::FileType> {
         let (found, mut header) = (path.symlink_metadata()?, Header::new_gnu());
         header.set_metadata(&found);
         header.set_uid(0);
         header.set_gid(0);
-        if found.is_file() {
+        // Not every tar reads a time before 1970.
+        header.set_mtime(found.mtime().try_into().unwrap_or(0));
+        let inode = Inode { device: found.dev(), number: found.ino() };
+        if let Some(first) = self.first_links.get(&inode).filter(|_| found.nlink() > 1) {
+            header.set_entry_type(EntryType::Link);
+            header.set_size(0);
+            self.builder.append_link(&mut header, name, first)?;
+        } else if found.is_file() {
             self.add(name, header, found.len(), File::open(path)?)?;
+            if found.nlink() > 1 {
+                self.first_links.insert(inode, name.to_owned());
+            }
         } else if found.is_symlink() {
-            self.0.append_link(&mut header, name, path.read_link()?)?;
+            self.builder.append_link(&mut header, name, path.read_link()?)?;
         } else if found.is_dir() {
             self.add(name, header, 0, io::empty())?;
         }
@@ -70,7 +112,7 @@ impl<W: Write> Packer<W> {
     }
 
     pub fn finish(self) -> io::Result<()> {
-        self.0.into_inner()?.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
+        self.builder.into_inner()?.into_inner().map(drop).map_err(io::IntoInnerError::into_error)
     }
 }
 
@@ -82,51 +124,13 @@ fn name_of(path: &Path) -> PathBuf {
     path.components().filter(|part| !matches!(part, Component::CurDir | Component::RootDir)).collect()
 }
 
-pub(crate) fn digests(archive: &File) -> io::Result<Digests> {
-    let mut digests = Digests::new();
-    for entry in Archive::new(from_start(archive)?).entries()? {
-        let (mut entry, mut hasher) = (entry?, blake3::Hasher::new());
-        let (kind, mode) = (entry.header().entry_type(), entry.header().mode()? & 0o777);
-        hasher.update(&[kind.as_byte()]).update(&mode.to_le_bytes());
-        hasher.update(entry.link_name()?.unwrap_or_default().as_os_str().as_bytes());
-        io::copy(&mut entry, &mut hasher)?;
-        digests.insert(name_of(&entry.path()?), hasher.finalize());
-    }
-    Ok(digests)
-}
-
-/// Extracts the entries that differ from `before`. It deletes nothing that the archive lacks.
-pub(crate) fn extract_changes(archive: &File, before: &Digests, dir: &Path) -> io::Result<Omissions> {
-    let after = digests(archive)?;
-    let mut omissions = extract(from_start(archive)?, dir, |name| before.get(name) != after.get(name))?;
-    let is_deleted = |name: &Path| before.contains_key(name) && !after.contains_key(name);
-    let mut deleted: Vec<_> = before
-        .keys()
-        .filter(|name| is_deleted(name) && !name.parent().is_some_and(is_deleted))
-        .map(|name| format!("{name:?}: it was deleted in the guest, and is kept here"))
-        .collect();
-    deleted.sort();
-    omissions.skipped.extend(deleted);
-    Ok(omissions)
-}
-
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use tar::EntryType;
-
     use super::*;
 
     fn write(dir: &Path, name: &str, text: &str) {
         std::fs::write(dir.join(name), text).unwrap();
-    }
-
-    fn pack(dir: &Path) -> File {
-        let file = tempfile::tempfile().unwrap();
-        let mut packer = Packer::new(&file);
-        packer.add_tree(dir).unwrap();
-        packer.finish().unwrap();
-        file
     }
 
     /// Each entry has a name, a type, and its content or the target of its link. The names are not checked.
@@ -144,37 +148,6 @@ mod tests {
             builder.append(&header, content.as_bytes()).unwrap();
         }
         builder.into_inner().unwrap()
-    }
-
-    #[test]
-    fn only_changes_come_back_and_the_rest_is_named() {
-        let [host, guest] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let (host, guest) = (host.path(), guest.path());
-        for dir in [host, guest] {
-            ["kept", "changed"].into_iter().for_each(|name| write(dir, name, "old"));
-        }
-        write(host, "deleted", "old");
-        let before = digests(&pack(host)).unwrap();
-        write(host, "kept", "by another job");
-        std::fs::create_dir(guest.join("sub")).unwrap();
-        ["changed", "sub/new"].into_iter().for_each(|name| write(guest, name, "new"));
-        for number in 0..30 {
-            write(guest, &format!("{number}"), "a file");
-            std::fs::create_dir(host.join(format!("{number}"))).unwrap();
-        }
-        rustix::fs::mkfifoat(rustix::fs::CWD, guest.join("pipe"), rustix::fs::Mode::RWXU).unwrap();
-        let packed = tempfile::NamedTempFile::new().unwrap();
-        let mut tar = std::process::Command::new("tar");
-        assert!(tar.arg("-cf").arg(packed.path()).arg("-C").arg(guest).arg(".").status().unwrap().success());
-
-        let Omissions { failed, skipped } = extract_changes(packed.as_file(), &before, host).unwrap();
-        let read = |name| std::fs::read_to_string(host.join(name)).unwrap();
-        assert_eq!(
-            ["kept", "changed", "sub/new", "deleted"].map(read),
-            ["by another job", "new", "new", "old"]
-        );
-        assert_eq!((failed.len(), disk::paths(host).unwrap().len()), (30, 34), "{failed:?}");
-        assert!(skipped.len() == 2 && skipped[0].contains("pipe") && skipped[1].contains("deleted"));
     }
 
     #[test]

@@ -5,8 +5,10 @@
 //! | the guest's disk | content |
 //! |---|---|
 //! | `root` | the clone |
-//! | `job` | a tar archive with the script and standard input |
+//! | `job` | a tar archive with the script and standard input, and with the attributes of the input's directories |
 //! | `input`, `output` | tar archives of the job's directory, before and after |
+
+mod outside;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -23,7 +25,7 @@ use ha::hook;
 use ha::stream::Frame;
 use queue::grant::JobVm;
 
-use crate::archive::{self, Digests, Omissions, Packer};
+use crate::archive::{self, Listing, Omissions, Packer};
 use crate::guest::Guest;
 use crate::image::{DISK, Firmware, Format, INITRD, Image, KERNEL, UEFI_CODE, UEFI_VARS};
 use crate::paths::VmPaths;
@@ -76,7 +78,9 @@ pub struct Booting {
     /// QEMU's standard error, and the guest's console.
     messages: File,
     command: String,
-    input: Digests,
+    /// Shell code that chooses where to look for writes outside the directory.
+    choose_trees: String,
+    input: Listing,
     output: File,
     directory: PathBuf,
     /// The directory whose quota counts the clone.
@@ -107,28 +111,31 @@ fn device(name: &str) -> String {
 }
 
 impl Job<'_> {
-    fn pack_job(&self) -> Result<File> {
+    fn pack_job(&self, input: &Listing) -> Result<File> {
         let file = unnamed_file(self.scratch)?;
         let pack = || {
             let (mut packer, mut header, stdin) =
                 (Packer::new(&file), tar::Header::new_gnu(), self.stdin.metadata()?);
             header.set_mode(0o755);
+            // GNU tar warns of the time 0.
+            header.set_mtime(1);
             packer.add(Path::new("script"), header.clone(), self.script.len() as u64, &self.script[..])?;
             packer.add(Path::new("stdin"), header, stdin.len(), &self.stdin)?;
+            packer.add_directories(Path::new("work"), input)?;
             packer.finish()
         };
         pack().at("write an archive in", self.scratch).map(|()| file)
     }
 
-    fn pack_input(&self) -> Result<(File, Digests)> {
+    fn pack_input(&self) -> Result<(File, Listing)> {
         let file = unnamed_file(self.scratch)?;
         let mut packer = Packer::new(&file);
         if self.has_input {
-            packer.add_tree(self.directory)?;
+            packer.add_top_and_tree(self.directory)?;
         }
-        let digests =
-            packer.finish().and_then(|()| archive::digests(&file)).at("write an archive in", self.scratch)?;
-        Ok((file, digests))
+        let listing =
+            packer.finish().and_then(|()| archive::list(&file)).at("write an archive in", self.scratch)?;
+        Ok((file, listing))
     }
 
     /// The shell code that runs the job. The directory also has its path on the host, unless the guest uses that.
@@ -147,7 +154,7 @@ impl Job<'_> {
             (quote(&self.directory.to_string_lossy()), self.words.iter().map(|word| quote(word)));
         format!(
             "cd {HOME}/work\n\
-             [ -e {dir} ] || {{ mkdir -p \"$(dirname {dir})\" && ln -s {HOME}/work {dir} && cd {dir}; }}\n\
+             [ -e {dir} ] || {{ mkdir -p {dir} && mount -o bind {HOME}/work {dir} && cd {dir}; }}\n\
              {exports}export HOME=/root TMPDIR=/tmp\n{} <{HOME}/stdin\n",
             words.collect::<Vec<_>>().join(" ")
         )
@@ -161,6 +168,8 @@ impl Job<'_> {
         if image.description.iso {
             return refuse(format!("the image {} is an ISO, and a job needs a disk", image.name));
         }
+        let home = self.environment.get("HOME").map(Path::new);
+        let choose_trees = outside::choose_trees(home, self.directory)?;
         image.clone_file(DISK, &mut clone)?;
         let (mut seed, output, (packed, input)) =
             (qemu::memory_file()?, unnamed_file(self.scratch)?, self.pack_input()?);
@@ -175,7 +184,7 @@ impl Job<'_> {
         let mut qemu = Qemu::new(&self.hostname, (*cpus, None), *memory, None, hypervisor)?;
         qemu.disk(ROOT_DISK, clone, image.description.format)?;
         for (name, file) in
-            [(seed::DISK, seed), ("job", self.pack_job()?), ("input", packed), ("output", shared)]
+            [(seed::DISK, seed), ("job", self.pack_job(&input)?), ("input", packed), ("output", shared)]
         {
             qemu.disk(name, file, Format::Raw)?;
         }
@@ -202,6 +211,7 @@ impl Job<'_> {
             guest,
             messages,
             command,
+            choose_trees,
             input,
             output,
             directory: self.directory.to_owned(),
@@ -210,16 +220,30 @@ impl Job<'_> {
     }
 }
 
+/// How a job has ended in its guest.
+struct Ended {
+    status: i32,
+    /// The result of [`outside::find_writes`].
+    outside: Option<Vec<String>>,
+}
+
 impl Booting {
     /// Runs the job and returns its exit status. It names each entry that does not come back on `stderr`.
     pub fn finish(mut self, stdout: &File, mut stderr: &File) -> Result<i32> {
         reserve_space(stderr);
-        let status = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
-        let status = status.map_err(|error| self.explain(&error));
+        let ended = self.wait_for_boot().and_then(|()| self.attend(stdout, stderr));
+        let ended = ended.map_err(|error| self.explain(&error));
         self.qemu.kill().and_then(|()| self.qemu.wait()).at("end the QEMU of", &self.directory)?;
-        let (status, what) = (status?, "copy the job's files to");
-        let Omissions { failed, skipped } =
-            archive::extract_changes(&self.output, &self.input, &self.directory).at(what, &self.directory)?;
+        let Ended { status, outside } = ended?;
+        let may_delete = outside.as_ref().is_some_and(Vec::is_empty);
+        let applied = archive::apply_changes(&self.output, &self.input, &self.directory, may_delete);
+        let Omissions { mut failed, mut skipped } = applied.at("copy the job's files to", &self.directory)?;
+        match outside {
+            Some(lines) => failed.extend(lines),
+            None => {
+                skipped.push("any file outside the job's directory: the guest needs find to name them".into())
+            }
+        }
         for line in failed.iter().chain(&skipped) {
             let line = format!("brickyard: not copied back: {line}\n");
             stderr.write_all(line.as_bytes()).at("write the job's output in", &self.directory)?;
@@ -260,7 +284,7 @@ impl Booting {
         })
     }
 
-    fn attend(&self, mut stdout: &File, mut stderr: &File) -> Result<i32> {
+    fn attend(&self, mut stdout: &File, mut stderr: &File) -> Result<Ended> {
         let mut run = |script: &str| {
             self.guest.run(script, |frame| {
                 match frame {
@@ -277,15 +301,18 @@ impl Booting {
         } else {
             format!(" && tar -xf {} -C work", device("input"))
         };
-        if run(&format!("mkdir -p {HOME}/work && cd {HOME} && tar -xmf {}{input}", device("job")))? != 0 {
+        let unpack = format!("mkdir -p {HOME}/work && cd {HOME}{input} && tar -xf {}", device("job"));
+        if run(&format!("{unpack} && {} || exit\n{}; exit 0", self.choose_trees, outside::record()))? != 0 {
             return refuse(
                 "the guest could not unpack the job's directory: does it fit on the image's disk?".into(),
             );
         }
         let status = run(&self.command)?;
-        if run(&format!("tar -cf {} -C {HOME}/work . && sync", device("output")))? != 0 {
+        let dir = quote(&self.directory.to_string_lossy());
+        let unmount = format!("[ ! {dir} -ef {HOME}/work ] || umount -l {dir}");
+        if run(&format!("{unmount}; tar -cf {} -C {HOME}/work . && sync", device("output")))? != 0 {
             return refuse("the guest could not pack the job's directory".into());
         }
-        Ok(status)
+        Ok(Ended { status, outside: outside::find_writes(&self.guest)? })
     }
 }
