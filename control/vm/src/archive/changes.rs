@@ -131,7 +131,7 @@ impl<'a> Changes<'a> {
         Ok(())
     }
 
-    /// Invariant 2. It also removes the directories whose names other entries take.
+    /// Deletes the entries that the guest has deleted, and the directories whose names other entries take.
     fn delete(&mut self, is_due: impl Fn(&Path) -> bool) {
         let may_delete = self.may_delete && self.omissions.failed.is_empty();
         let is_deleted = |name: &Path, old: &Item| {

@@ -240,9 +240,8 @@ impl Booting {
         let Omissions { mut failed, mut skipped } = applied.at("copy the job's files to", &self.directory)?;
         match outside {
             Some(lines) => failed.extend(lines),
-            None => {
-                skipped.push("any file outside the job's directory: the guest needs find to name them".into())
-            }
+            None => skipped
+                .push("any file outside the job's directory: the guest lacks find, sort or uniq".into()),
         }
         for line in failed.iter().chain(&skipped) {
             let line = format!("brickyard: not copied back: {line}\n");

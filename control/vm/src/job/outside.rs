@@ -56,7 +56,7 @@ pub(super) fn record() -> String {
 /// space on the guest's disk.
 pub(super) fn find_writes(guest: &Guest) -> Result<Option<Vec<String>>> {
     let script = format!(
-        "command -v find >/dev/null || exit 1; {}\n\
+        "for program in find sort uniq; do command -v $program >/dev/null || exit 1; done; {}\n\
          {{ list | sort -u | sort - {HOME}/listed {HOME}/listed | uniq -u; list ! -type d -newer {HOME}/listed; }} \
          | head -c {REPORT_MAX_BYTES}",
         lister()
