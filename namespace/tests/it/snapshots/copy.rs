@@ -21,7 +21,7 @@ pub struct Node {
 
 /// The attributes that programs see. The others say where the data is.
 fn visible(attr: &Attr) -> Attr {
-    Attr { layered: false.into(), layout: Default::default(), ..attr.clone() }
+    Attr { layered: false.into(), layout: Default::default(), written: Default::default(), ..attr.clone() }
 }
 
 /// The inodes that a root reaches.

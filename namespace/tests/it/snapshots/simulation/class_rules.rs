@@ -96,7 +96,7 @@ fn conversion_changes_no_attribute_and_no_usage() {
     let observe = |site: &mut Simulation| {
         let usage = site.world.fs(FsRequest::GetQuota(QuotaOf::Dir(home)));
         let FileState { attr, versions, .. } = site.reader(None).file(file);
-        (Attr { layered: false.into(), ..attr }, versions, usage)
+        (Attr { layered: false.into(), written: Default::default(), ..attr }, versions, usage)
     };
     let before = observe(&mut site);
     site.cool();
