@@ -77,10 +77,10 @@ impl Bed {
             below: Default::default(),
             follows: Default::default(),
         };
-        let send =
-            async || self.cluster.call(position, write.clone(), Bytes::copy_from_slice(fragment)).await;
+        let head = self.cluster.head(chain.id);
+        let send = async || self.cluster.call(head, write.clone(), Bytes::copy_from_slice(fragment)).await;
         until("the fragment is written", || async { send().await.is_ok() }).await;
-        self.cluster.commit(position).await;
+        self.cluster.commit(head).await;
     }
 
     fn flip(&self, position: u32, block: usize) {
