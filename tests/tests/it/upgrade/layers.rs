@@ -14,8 +14,10 @@ const BEFORE_UPGRADE: usize = 0;
 pub const BEFORE_FINALIZATION: usize = 1;
 pub const AFTER_FINALIZATION: usize = 2;
 
-/// A file has data at its start and from here on, so its second chunk is a hole.
-const TAIL_AT: usize = 8 << 20;
+/// The data at a file's start. A file that is more than half holes is not coded.
+const HEAD_BYTES: usize = 8 << 20;
+/// The file has data again from here on, so its third chunk is a hole.
+const TAIL_AT: usize = 12 << 20;
 
 /// Bytes that a stage writes into a file.
 struct Piece {
@@ -31,7 +33,7 @@ fn volume() -> String {
 fn pieces(file: usize, stage: usize) -> Vec<Piece> {
     let piece = |at: usize, len| Piece { at, bytes: seed::bytes((3 * file + stage) as u64, at as u64, len) };
     if stage == file {
-        vec![piece(0, 1 << 20), piece(TAIL_AT, 70_000)]
+        vec![piece(0, HEAD_BYTES), piece(TAIL_AT, 70_000)]
     } else {
         vec![piece(5000 * stage, 3000)]
     }
