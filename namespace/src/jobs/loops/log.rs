@@ -20,6 +20,7 @@ use wire::status::Status;
 use wire::version::Added;
 
 use crate::bricks::replicated::desired_state;
+use crate::bricks::requests::first_heartbeats::until_all_reported;
 use crate::command::Op;
 use crate::command::snapshots::LayerOp;
 use crate::config::SEGMENT_CONVERSIONS;
@@ -37,6 +38,9 @@ const SEGMENT_SOURCES: usize = 16_384;
 /// Runs until the leader term ends.
 pub async fn run(jobs: Arc<Jobs>, mut stop: Stop) {
     let rounds = async {
+        // Only the bricks show that this state was rolled back. A segment from before that would fork the log, and the
+        // replay would never find it among the predecessors of the bricks' last segment.
+        until_all_reported(&jobs.bricks).await;
         loop {
             let stored = if jobs.ctx.is_rolled_back() { Ok(false) } else { store_segment(&jobs).await };
             let has_more =
