@@ -54,9 +54,9 @@ fn changes_come_back_or_fail_the_job(node: &Node, qsub: &str) -> Result<()> {
         node.sh("cd project/run; echo * $(cat two ../out) $(stat -c %a .) $(find . ! -newermt @2000)")?;
     ensure!(found == "empty kept new one stamp two x 700 ./kept", "{found}");
 
-    ensure!(submit("mv new ..; echo 1 >$PWD/../summary; echo 2 >~/result; echo 3 >inside")? == "255");
+    ensure!(submit("mv new ../logs; echo 1 >$PWD/../summary; echo 2 >~/result; echo 3 >inside")? == "255");
     let said = node.sh("cd project; test -e run/new && test -e run/inside && cat out")?;
-    for name in ["/project/new", "/project/summary", "/root/result"] {
+    for name in ["/project/logs", "/project/summary", "/root/result"] {
         ensure!(said.contains(&format!("{name}\": it is outside the job's directory")), "{said}");
     }
     Ok(())

@@ -58,7 +58,8 @@ pub(super) fn find_writes(guest: &Guest) -> Result<Option<Vec<String>>> {
     let script = format!(
         "for program in find sort uniq; do command -v $program >/dev/null || exit 1; done; {}\n\
          {{ list | sort -u | sort - {HOME}/listed {HOME}/listed | uniq -u; list ! -type d -newer {HOME}/listed; }} \
-         | head -c {REPORT_MAX_BYTES}",
+         | while IFS= read -r path; do [ -L \"$path\" ] || [ ! -d \"$path\" ] || path=$path/; \
+         printf '%s\\n' \"$path\"; done | head -c {REPORT_MAX_BYTES}",
         lister()
     );
     let mut report = Vec::new();
@@ -69,8 +70,9 @@ pub(super) fn find_writes(guest: &Guest) -> Result<Option<Vec<String>>> {
         Ok(())
     })?;
     let report = String::from_utf8_lossy(&report);
-    // `mkdir -p` of a directory that the host has would have changed nothing there.
-    let paths: BTreeSet<&Path> = report.lines().map(Path::new).filter(|path| !path.is_dir()).collect();
+    // A directory ends in a slash. `mkdir -p` of one that the host has would have changed nothing there.
+    let is_lost = |line: &&str| !(line.ends_with('/') && Path::new(line).is_dir());
+    let paths: BTreeSet<&Path> = report.lines().filter(is_lost).map(Path::new).collect();
     let tops = paths.iter().filter(|path| path.parent().is_none_or(|parent| !paths.contains(parent)));
     let lines = tops.map(|path| format!("{path:?}: it is outside the job's directory"));
     Ok((status == 0).then(|| lines.collect()))
