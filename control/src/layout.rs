@@ -36,6 +36,7 @@
 //! jobs/journal/TERM.PART   append-only log of the active master
 //! jobs/state               snapshot of the queue, replaced by rename
 //! jobs/spool/ID            the submission of a job that has outlasted its claim
+//! rollback.COUNT/          0700: the held jobs and the lost files of a rollback of the namespace
 //! accounting               one line per finished run
 //! ```
 //!

@@ -103,7 +103,13 @@ pub fn store_saved(path: &Path, value: &impl Serialize) -> Result<()> {
     Ok(())
 }
 
+/// Removes a daemon's record if a rollback of the namespace has left it without its data.
+pub fn remove_if_lost(path: &Path) -> Result<()> {
+    if files::rollback::has_lost_data(path)? { remove(path) } else { Ok(()) }
+}
+
 fn open_lock(path: &Path) -> Result<File> {
+    ha::contender::break_rolled_back(path)?;
     let opened = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
     opened.with_context(|| format!("cannot open {}", path.display()))
 }
@@ -133,6 +139,7 @@ pub fn try_lock(path: &Path) -> Result<Option<File>> {
 
 /// Whether the lock is held. Two callers of this do not disturb each other.
 pub fn is_locked(path: &Path) -> Result<bool> {
+    ha::contender::break_rolled_back(path)?;
     match optional(File::open(path)).with_context(|| format!("cannot open {}", path.display()))? {
         Some(file) => Ok(!was_granted(file.try_lock_shared(), path)?),
         None => Ok(false),

@@ -7,13 +7,15 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::time::Duration;
 
 use files::clock::now_ms;
 use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::user_key::UserKey;
 use files::users::{self, Person};
-use files::{At, drop_box, names, version};
+use files::watch::POLL;
+use files::{At, drop_box, names, rollback, version};
 use plan::admission::Rejection;
 use plan::config::settings::Settings;
 use plan::ids::plain_number;
@@ -33,6 +35,8 @@ use crate::{Failure, UNABLE, exported, find, outcomes, request, view, warn};
 
 /// A claimed number older than this is not used, because the master abandons a claim after an hour.
 const CLAIM_USE_MAX_S: i64 = 600;
+/// How long a submission waits for the rebuild after a rollback of the namespace.
+const REBUILD_WITHIN: Duration = Duration::from_secs(30);
 /// The most job numbers to try. An attempt fails if the host stalls after the claim, or if the file name is taken.
 const CLAIMS_MAX: u32 = 100;
 /// Grid Engine's exit code for a user who has too many jobs.
@@ -60,6 +64,10 @@ pub(crate) struct Submitter {
 impl Submitter {
     pub fn find() -> Result<Submitter, Failure> {
         let layout = find::layout()?;
+        // A master that is running needs a moment for the rebuild.
+        files::request::wait_within(layout.root(), POLL, REBUILD_WITHIN, || {
+            rollback::is_pending(layout.root()).map(|is_pending| (!is_pending).then_some(()))
+        })?;
         Ok(Submitter {
             settings: view::settings(&layout)?,
             layout,
@@ -268,6 +276,8 @@ fn store(
     script: &[u8],
     within_limit: impl Fn(JobId) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    let rollbacks = rollback::count(layout.root())?;
+    rollback::check_rebuilt(layout.root())?;
     let key = own_key(layout)?;
     for _ in 0..CLAIMS_MAX {
         let begin = boot_seconds();
@@ -294,6 +304,11 @@ fn store(
             Some(claim) => claim.fill(&Disk::default(), layout, &bytes)?,
             None if publish_unsigned(layout, spec.id, &bytes)? => {}
             None => continue,
+        }
+        if rollback::count(layout.root())? != rollbacks {
+            return Err(Failure::new(
+                "the namespace was rolled back during the submission: submit the job again",
+            ));
         }
         if boot_seconds() - begin > CLAIM_USE_MAX_S {
             return Err(Failure::new(format!(

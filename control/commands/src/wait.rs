@@ -60,7 +60,11 @@ impl<'a> Start<'a> {
     /// # Errors
     /// The job cannot start, or not now. It is deleted.
     pub fn progress(&mut self) -> Result<Progress, Failure> {
-        let queue = &self.follower.catch_up(self.layout)?.queue;
+        let found = self.follower.catch_up(self.layout)?;
+        if let Some(fate) = found.fate_in_rollback(self.job) {
+            return Err(Failure::new(fate));
+        }
+        let queue = &found.queue;
         let (job, now) = (queue.jobs.get(&self.job), Instant::now());
         let why = match job {
             None if queue.accepted.contains(self.job.0) => return Ok(Progress::Over),
@@ -153,7 +157,7 @@ pub(crate) fn until_over(
     let mut watch = Watch::new(Stop::new());
     watch.add(&layout.journal(), (), Interest::Everything);
     watch.add(layout.root(), (), Interest::Everything);
-    let mut follower = recover::Follower::default();
+    let mut follower = recover::Follower::from_now(layout)?;
     let mut vanished = 0;
     let mut ended: Option<Instant> = None;
     let mut news = ErrorNews::default();
@@ -164,6 +168,9 @@ pub(crate) fn until_over(
         }
         // The mount may be away for a moment; the job isn't.
         if let Ok(found) = follower.catch_up(layout) {
+            if let Some(fate) = found.fate_in_rollback(id) {
+                return Err(Failure::new(fate));
+            }
             let finished = found.queue.finished.iter().find(|f| f.new.id == id);
             if let Some(finished) = finished {
                 // The caller may run `qacct` next. The job's line follows shortly, unless the master has died or the file is truncated.

@@ -112,6 +112,11 @@ impl Error {
         matches!(self, Error::Io { .. }) && !self.is_outage()
     }
 
+    /// True when a file's data cannot be read. The cause is an outage, or else the data is lost for good.
+    pub fn is_unreadable(&self) -> bool {
+        matches!(self, Error::Io { act: "read", why, .. } if why.raw_os_error() == Some(Errno::IO.raw_os_error()))
+    }
+
     /// True when the mount lives but cannot reach its cluster, or has just lost its session.
     pub fn is_outage(&self) -> bool {
         let outage = [Errno::IO, Errno::ROFS, Errno::NOLCK].map(|errno| Some(errno.raw_os_error()));

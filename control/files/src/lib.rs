@@ -17,6 +17,7 @@
 //! | [`watch`] | waiting for a change in a directory |
 //! | [`request`] | waiting for the effect of a request |
 //! | [`version`] | the cluster version, which gates new formats |
+//! | [`rollback`] | noticing a rollback of the namespace, and the files that it has left without data |
 //! | [`mounts`] | the kernel's mount table |
 //! | [`host_list`] | expanding and compressing lists such as `n[01-64]` |
 //! | [`names`], [`pattern`], [`users`], [`clock`] | valid names, wildcards, the user database, time |
@@ -42,6 +43,7 @@ pub mod mounts;
 pub mod names;
 pub mod pattern;
 pub mod request;
+pub mod rollback;
 pub mod saved;
 pub mod sealed;
 pub mod staging;

@@ -40,6 +40,9 @@ pub(crate) fn read_from(file: impl Read, path: &Path) -> Result<String> {
     if bytes.len() as u64 > MESSAGE_MAX {
         return Err(refuse(path, None, "it is larger than 1 MiB"));
     }
+    if !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0) {
+        return Err(refuse(path, None, "it has lost its data, and reads as zeros: write it again"));
+    }
     let text = std::str::from_utf8(&bytes).map_err(|error| {
         refuse(
             path,

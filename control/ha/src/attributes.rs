@@ -17,6 +17,8 @@ const GUARD: &str = "user.brickyard.lock.guard";
 const WAIT: &str = "user.brickyard.lock.guard.wait";
 /// An ordinary attribute. It lives in the namespace, so a heartbeat does not depend on any brick.
 const HEARTBEAT: &str = "user.ha.heartbeat";
+/// The lock generations that the namespace skips for each step of the count of rollbacks.
+const GENERATIONS_PER_ROLLBACK: u64 = 1 << 44;
 /// The kernel's limit for a value.
 const VALUE_MAX: usize = 64 << 10;
 
@@ -87,6 +89,13 @@ pub(crate) fn holders(file: &File) -> Result<Option<Vec<Holder>>> {
 /// The generation of this process's lock.
 pub(crate) fn generation(file: &File) -> Result<u64> {
     get_json(file, TOKEN)?.ok_or(Errno::NOLCK)
+}
+
+/// Whether a lock was granted before the last rollback of the namespace. The namespace may have forgotten such a lock, or
+/// its release.
+pub(crate) fn predates_rollback(file: &File, generation: u64) -> Result<bool> {
+    let count: Option<u64> = get_json(file, files::rollback::COUNT)?;
+    Ok(count.is_some_and(|count| generation / GENERATIONS_PER_ROLLBACK < count))
 }
 
 /// Breaks a lock, and returns when its holder is fenced. It is no error if the lock has ended already.

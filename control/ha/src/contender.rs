@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use files::{At, Result, shown};
+use files::{At, Result, disk, shown};
 use rustix::fs::{Mode, OFlags};
 
 use crate::attributes::{self, Heartbeat, Holder};
@@ -60,6 +60,21 @@ pub fn fence(path: &Path) -> Result<()> {
     holders
         .iter()
         .try_for_each(|holder| attributes::break_lock(&file, holder.generation).at("break the lock of", path))
+}
+
+/// Breaks the locks on a file that were granted before the last rollback of the namespace. A rollback brings back locks
+/// that were released since, and nothing else ends such a lock if it has no heartbeat.
+pub fn break_rolled_back(path: &Path) -> Result<()> {
+    let Some(file) = disk::optional(File::open(path).at("open", path))? else { return Ok(()) };
+    if !attributes::predates_rollback(&file, 0).at("query", path)? {
+        return Ok(());
+    }
+    for holder in attributes::holders(&file).at("list the locks of", path)?.unwrap_or_default() {
+        if attributes::predates_rollback(&file, holder.generation).at("query", path)? {
+            attributes::break_lock(&file, holder.generation).at("break the lock of", path)?;
+        }
+    }
+    Ok(())
 }
 
 impl Contender {
@@ -122,7 +137,9 @@ impl Contender {
         let holders = attributes::holders(file).at("list the locks of", path)?.unwrap_or_default();
         let Some(holder) = holders.first().cloned() else { return Ok(false) };
         let heartbeat = attributes::heartbeat(file).at("read the heartbeat of", path)?;
-        let heartbeat = heartbeat.filter(|heartbeat| heartbeat.generation == holder.generation);
+        // Such a lock may have been released long ago, and its successor may still be writing the heartbeat.
+        let is_rolled_back = attributes::predates_rollback(file, holder.generation).at("query", path)?;
+        let heartbeat = heartbeat.filter(|beat| is_rolled_back || beat.generation == holder.generation);
         let sign = self.sign_of_life.as_ref().filter(|_| heartbeat.is_none());
         let replaced = sign.and_then(|sign| sign.metadata().ok()).map(|meta| meta.ino());
         let silent = self.silence.observe(Pulse { holders, heartbeat, replaced }, Instant::now());
@@ -136,7 +153,8 @@ impl Contender {
             attributes::break_lock(file, holder.generation).at("break the lock of", path)?;
             return Ok(false);
         }
-        Ok(silent < SUSPECT_AFTER)
+        // A mount delays a request that conflicts with a lock which it has released, and that would slow the count.
+        Ok(is_rolled_back || silent < SUSPECT_AFTER)
     }
 }
 

@@ -96,10 +96,15 @@ pub struct FailoverFile {
 impl FailoverFile {
     /// Reads the file again. A mistake is logged once.
     pub fn reload(&mut self, layout: &Layout) -> Result<()> {
+        let is_unusable = |error: &Error| matches!(error, Error::Config(_)) || error.is_unreadable();
         (self.now, self.text) = match read_saved(layout) {
-            Err(error @ Error::Config(_)) => {
+            Err(error) if is_unusable(&error) => {
                 self.warn_once.warn("the previous settings stay in force", &error);
-                read(&layout.master().join(ACCEPTED), text_file::read)?
+                match read(&layout.master().join(ACCEPTED), text_file::read) {
+                    // A rollback of the namespace can lose the data of both files.
+                    Err(error) if is_unusable(&error) => return Ok(()),
+                    other => other?,
+                }
             }
             other => other.inspect(|_| self.warn_once.clear())?,
         };

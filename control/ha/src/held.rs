@@ -53,6 +53,8 @@ pub enum Loss {
     Unmounted(Errno),
     /// Its file was removed or renamed, so others can lock a new file of the same name.
     Removed,
+    /// The namespace was rolled back, and may have forgotten it.
+    RolledBack,
     /// This process has released it.
     Released,
 }
@@ -74,6 +76,7 @@ impl fmt::Display for Loss {
             Loss::InDoubt => f.write_str("the lock could not be confirmed in time"),
             Loss::Unmounted(error) => write!(f, "the mount has ended: {error}"),
             Loss::Removed => f.write_str("the lock file was removed or renamed"),
+            Loss::RolledBack => f.write_str("the namespace was rolled back"),
             Loss::Released => f.write_str("the lock was released"),
         }
     }
@@ -265,6 +268,10 @@ impl Pacemaker {
             }
             if has_lost_its_name(file, path) {
                 return tenure.end(Loss::Removed);
+            }
+            // An error is left to the heartbeat.
+            if self.generation.is_some_and(|own| attributes::predates_rollback(file, own) == Ok(true)) {
+                return tenure.end(Loss::RolledBack);
             }
             match self.beat(file, tenure) {
                 Ok(()) => {}

@@ -5,6 +5,7 @@
 //! A user's read locks on a dead entry cannot make a test of it fail either, however many they are.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use files::disk::{self, Disk};
@@ -21,6 +22,7 @@ const MAX_LISTINGS: usize = 4;
 #[derive(Debug)]
 pub struct Presence {
     path: PathBuf,
+    inode: u64,
     _locked: File,
 }
 
@@ -99,8 +101,9 @@ impl Presence {
         let file = File::from(rustix::fs::open(&new, flags, 0o600.into()).at("create", &new)?);
         set_lock(&file, libc::F_WRLCK).at("lock", &new)?;
         rustix::fs::fchmod(&file, 0o644.into()).at("set the mode of", &new)?;
+        let inode = file.metadata().at("stat", &new)?.ino();
         Disk::default().rename(&new, &path)?;
-        Ok(Presence { path, _locked: file })
+        Ok(Presence { path, inode, _locked: file })
     }
 
     /// Gives the entry another name in one step.
@@ -115,9 +118,12 @@ impl Presence {
         Ok(())
     }
 
-    /// Enters again if the entry was removed, or its lock was lost with the mount's session.
+    /// Enters again if the entry was removed or replaced, or its lock was lost with the mount's session.
     pub fn renew(&mut self) -> Result<()> {
-        if is_alive(&self.path)? != Some(true) {
+        // A rollback of the namespace can bring back an earlier entry of this name, with its lock.
+        let named = disk::optional(self.path.symlink_metadata().at("stat", &self.path))?;
+        let is_own = named.is_some_and(|named| named.ino() == self.inode);
+        if !is_own || is_alive(&self.path)? != Some(true) {
             *self = Presence::enter(self.path.clone())?;
         }
         Ok(())

@@ -368,6 +368,14 @@ impl Queue {
         self.jobs.insert(job.new.id, job);
     }
 
+    /// Removes a job without an outcome. No record does this, so the caller has to store a snapshot.
+    pub fn forget(&mut self, id: JobId) {
+        if let Some(job) = self.jobs.remove(&id) {
+            self.index.remove(&job.new);
+            self.index.unregister(&job.new);
+        }
+    }
+
     /// The live run of this name.
     pub fn live(&self, key: RunKey) -> Option<(&Job, &Run)> {
         let job = self.jobs.get(&key.job)?;

@@ -92,7 +92,7 @@ fn below_first_id(layout: &Layout) -> Result<Ranges> {
 }
 
 /// The numbers in `closed/ranges`, or those below `first-id` without it.
-fn closed_ranges(layout: &Layout) -> Result<Ranges> {
+pub fn closed_ranges(layout: &Layout) -> Result<Ranges> {
     let bytes = message::read_latest(&layout.closed_ids(), RANGES)?;
     match bytes.map(|bytes| sealed::open_json(RANGES_KIND, &bytes, &layout.closed_ids().join(RANGES))) {
         // A power failure can damage it. The claims from `first-id` on are still there.

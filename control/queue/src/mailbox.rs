@@ -28,6 +28,19 @@ const KIND: Kind = Kind { name: "mailbox", version: 4 };
 pub struct Mailbox {
     /// By their names.
     pub runs: BTreeMap<RunKey, Entry>,
+    /// When it was written. A master before release 0.4.0 gives none.
+    pub stamp: Option<Stamp>,
+}
+
+/// Orders the mailboxes of a host. Only a rollback of the namespace makes a lower one follow a higher one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stamp {
+    /// The count of rollbacks at the start of the master's term.
+    pub rollbacks: u64,
+    /// That term.
+    pub term: u64,
+    /// The master's last journal record.
+    pub seq: u64,
 }
 
 /// One run in a mailbox.
@@ -80,6 +93,8 @@ struct Stored {
     /// For the runs that have some.
     #[serde(default, skip_serializing_if = "is_default")]
     amendments: BTreeMap<String, Amendments>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    stamp: Option<Stamp>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -123,7 +138,7 @@ impl Stored {
             let amendments = self.amendments.get(name).cloned().unwrap_or_default();
             Some((key, Entry { state, orders: orders.clone(), amendments }))
         };
-        Some(Mailbox { runs: self.runs.iter().map(entry).collect::<Option<_>>()? })
+        Some(Mailbox { runs: self.runs.iter().map(entry).collect::<Option<_>>()?, stamp: self.stamp })
     }
 }
 
@@ -138,7 +153,7 @@ impl Mailbox {
 
     /// Replaces the mailbox in `dir`. That is durable after the next [`Disk::sync_dir`].
     pub fn publish(self, disk: &Disk, dir: &Path) -> Result<()> {
-        let mut stored = Stored::default();
+        let mut stored = Stored { stamp: self.stamp, ..Stored::default() };
         for (key, Entry { state, orders, amendments }) in self.runs {
             stored.amendments.extend((!is_default(&amendments)).then(|| (key.to_string(), amendments)));
             let state = match state {

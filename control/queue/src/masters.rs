@@ -78,6 +78,19 @@ impl Registration {
     }
 }
 
+/// Removes the entries of all other processes, and a request to step down. For the rebuild after a rollback, which brings
+/// back the locks of processes that have ended. A standby enters again by itself.
+pub fn forget_others(layout: &Layout, host: &str) -> Result<()> {
+    let disk = Disk::default();
+    let own = format!("{host}.{}", std::process::id());
+    for name in disk::names(&layout.master_processes())? {
+        if name != own && !name.starts_with(&format!("{own}.v")) {
+            disk.remove(&layout.master_processes().join(name))?;
+        }
+    }
+    disk.remove(&layout.master().join(STEP_DOWN))
+}
+
 /// The master processes that run, each with its protocol version.
 pub fn processes(layout: &Layout) -> Result<Vec<(Process, u16)>> {
     let names = presence::alive(&layout.master_processes())?;

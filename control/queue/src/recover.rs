@@ -3,7 +3,7 @@
 
 use files::disk::Disk;
 use files::layout::Layout;
-use files::{Error, Result};
+use files::{Error, Result, rollback};
 use plan::{JobId, Ledger, Queue, Record};
 
 use crate::journal::{self, Cursor};
@@ -26,6 +26,8 @@ pub struct Recovered {
     pub tail: u64,
     /// Accounting lines of runs that ended behind the snapshot, with their jobs: perhaps not yet in the accounting file.
     pub ledgers: Vec<(JobId, Ledger)>,
+    /// The namespace was rolled back while this reader followed the queue.
+    pub is_rolled_back: bool,
 }
 
 /// Keeps a copy of the queue up to date by reading only what the journal has gained.
@@ -33,11 +35,22 @@ pub struct Recovered {
 pub struct Follower {
     /// The queue, and the part being read if there is one.
     state: Option<(Recovered, Option<Cursor>)>,
+    /// The mount's count of rollbacks at the last read.
+    rollbacks: Option<u64>,
+    /// That count has changed since the first read.
+    is_rolled_back: bool,
 }
 
 impl Follower {
+    /// A follower that also notices a rollback before its first successful read.
+    pub fn from_now(layout: &Layout) -> Result<Follower> {
+        let is_rolled_back = rollback::is_pending(layout.root())?;
+        Ok(Follower { state: None, rollbacks: rollback::count(layout.root())?, is_rolled_back })
+    }
+
     /// The queue as it is now. Safe beside a working master.
     pub fn catch_up(&mut self, layout: &Layout) -> Result<&Recovered> {
+        rollback::check_rebuilt(layout.root())?;
         let state = self.read(layout)?;
         Ok(&self.state.insert(state).0)
     }
@@ -52,6 +65,11 @@ impl Follower {
     }
 
     fn read(&mut self, layout: &Layout) -> Result<(Recovered, Option<Cursor>)> {
+        let count = rollback::count(layout.root())?.unwrap_or(0);
+        if self.rollbacks.replace(count).is_some_and(|before| before != count) {
+            self.state = None;
+            self.is_rolled_back = true;
+        }
         if let Some((mut found, Some(cursor))) = self.state.take() {
             match advance(layout, &mut found, Some(cursor)) {
                 Ok(cursor) => return Ok((found, cursor)),
@@ -61,7 +79,8 @@ impl Follower {
         let mut attempts = 1;
         loop {
             let Snapshot { queue, seq, term } = snapshot::load(layout)?;
-            let mut found = Recovered { queue, seq, term, tail: 0, ledgers: Vec::new() };
+            let is_rolled_back = self.is_rolled_back;
+            let mut found = Recovered { queue, seq, term, tail: 0, ledgers: Vec::new(), is_rolled_back };
             match advance(layout, &mut found, None) {
                 // A part is gone, or the parts begin after this snapshot: there is a newer one.
                 Err(error)
@@ -78,6 +97,7 @@ impl Follower {
 
 /// Reads the queue once. Safe beside a working master.
 pub fn view(layout: &Layout) -> Result<Recovered> {
+    rollback::check_rebuilt(layout.root())?;
     Ok(Follower::default().read(layout)?.0)
 }
 
@@ -97,6 +117,21 @@ fn advance(layout: &Layout, found: &mut Recovered, from: Option<Cursor>) -> Resu
 }
 
 impl Recovered {
+    /// Why a job will have no outcome that its waiter can report, after a rollback during the wait.
+    pub fn fate_in_rollback(&self, id: JobId) -> Option<String> {
+        if !self.is_rolled_back || !self.queue.accepted.contains(id.0) {
+            return None;
+        }
+        let fate = match self.queue.jobs.get(&id) {
+            Some(job) if job.new.hold && job.runs.is_empty() => "is held, because it may have run",
+            None if self.queue.finished.iter().all(|finished| finished.new.id != id) => {
+                "is lost: its outcome is unknown"
+            }
+            _ => return None,
+        };
+        Some(format!("the namespace was rolled back, and job {id} {fate}"))
+    }
+
     fn apply(&mut self, seq: u64, record: Record) -> Result<()> {
         if seq <= self.seq {
             return Ok(());

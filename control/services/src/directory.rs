@@ -256,10 +256,11 @@ impl Files {
 
     /// Replaces a file in the service's directory, unless it has this text already.
     pub fn update(&self, name: &str, text: &str, mode: u32) -> Result<()> {
-        if self.read(name)?.is_some_and(|old| old == text) {
-            return Ok(());
+        match self.read(name) {
+            Ok(Some(old)) if old == text => Ok(()),
+            Err(error) if !error.is_unreadable() => Err(error),
+            _ => Disk::default().publish(&self.dir(), name, text.as_bytes(), mode),
         }
-        Disk::default().publish(&self.dir(), name, text.as_bytes(), mode)
     }
 
     /// The text of a file in the service's directory. `None` if it is missing.

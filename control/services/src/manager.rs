@@ -50,7 +50,7 @@ impl Supervisors {
                 // The agent itself reports a mount that is away.
                 let read =
                     self.read().inspect_err(|error| tracing::debug!(%error, "the services stay as they are"));
-                outdated = read.is_err();
+                outdated = !matches!(read, Ok(true));
             }
             match self.adjust() {
                 Ok(()) => warn_once.clear(),
@@ -61,14 +61,25 @@ impl Supervisors {
         self.children.stop();
     }
 
-    /// Finds the services that concern this host, and logs each mistake in a service file once.
-    fn read(&mut self) -> Result<()> {
+    /// Finds the services that concern this host, and logs each mistake in a service file once. Returns whether it
+    /// could read all files.
+    fn read(&mut self) -> Result<bool> {
+        let mut is_complete = true;
         let (host, mut wanted, mut mistakes) = (&self.config.hostname, BTreeSet::new(), BTreeMap::new());
         for name in directory::names(&self.layout)? {
             let (valid, mistake) = match Files::new(&self.layout, &name) {
-                Ok(files) => {
-                    disk::optional(files.definition())?.map_or((None, None), |d| (d.valid, d.mistake))
-                }
+                Ok(files) => match disk::optional(files.definition()) {
+                    // Its data may be lost for good, which must not hold up the other services.
+                    Err(error) if error.is_unreadable() => {
+                        let mut warn_once = self.mistakes.remove(&name).unwrap_or_default();
+                        warn_once.warn("a service stays as it is", &error);
+                        mistakes.insert(name.clone(), warn_once);
+                        wanted.extend(self.wanted.get(&name).cloned());
+                        is_complete = false;
+                        continue;
+                    }
+                    found => found?.map_or((None, None), |d| (d.valid, d.mistake)),
+                },
                 Err(mistake) => (None, Some(mistake)),
             };
             if let Some(mistake) = mistake {
@@ -88,7 +99,7 @@ impl Supervisors {
             }
         }
         (self.wanted, self.mistakes) = (wanted, mistakes);
-        Ok(())
+        Ok(is_complete)
     }
 
     fn adjust(&mut self) -> Result<()> {

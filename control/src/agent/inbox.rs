@@ -8,7 +8,7 @@ use files::watch::Changes;
 use files::{Error, Result, WarnOnce, sealed, shown};
 use plan::slurm::Amendments;
 use plan::{Order, RunKey};
-use queue::mailbox::{self, Mailbox, Offer, State};
+use queue::mailbox::{self, Mailbox, Offer, Stamp, State};
 use queue::message::{ASSIGNMENT, Assignment, LOCK_SUFFIX, PING, parse_assigned};
 
 use super::Dir;
@@ -17,8 +17,10 @@ use super::Dir;
 #[derive(Debug)]
 pub(super) struct Inbox {
     pub dir: PathBuf,
-    /// `None` until it has been read, and while it is damaged.
+    /// `None` until it has been read, and while it is damaged or rolled back.
     mailbox: Option<Mailbox>,
+    /// The highest stamp of any mailbox so far.
+    pub newest: Option<Stamp>,
     files: BTreeSet<RunKey>,
     order_files: BTreeSet<(RunKey, Order)>,
     warn_once: WarnOnce,
@@ -27,7 +29,7 @@ pub(super) struct Inbox {
 impl Inbox {
     pub fn new(dir: PathBuf) -> Inbox {
         let (mailbox, files, order_files, warn_once) = Default::default();
-        Inbox { dir, mailbox, files, order_files, warn_once }
+        Inbox { dir, mailbox, newest: None, files, order_files, warn_once }
     }
 
     /// Reads what has changed. Returns whether the master asks for a heartbeat.
@@ -58,8 +60,15 @@ impl Inbox {
                 self.warn_once.warn("the agent waits until the master replaces its mailbox", &error);
                 None
             }
+            // A mount learns of a rollback a moment after it shows the old files, whose offers this host has run.
+            Ok(Mailbox { stamp: stamp @ Some(_), .. }) if stamp < self.newest => {
+                self.warn_once
+                    .warn("the agent waits until the master replaces its mailbox", &"it is rolled back");
+                None
+            }
             other => Some(other?),
         };
+        self.newest = self.newest.max(self.mailbox.as_ref().and_then(|mailbox| mailbox.stamp));
         Ok(())
     }
 
@@ -109,5 +118,28 @@ impl Inbox {
             }
             Err(error) => Err(error),
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use files::disk::Disk;
+
+    use super::*;
+
+    #[test]
+    fn rolled_back_mailbox_is_not_obeyed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut inbox = Inbox::new(dir.path().to_owned());
+        let mut obeys = |stamp| {
+            Mailbox { stamp, ..Mailbox::default() }.publish(&Disk::default(), dir.path()).unwrap();
+            inbox.read_mailbox().unwrap();
+            inbox.is_known()
+        };
+        assert!(obeys(Some(Stamp { rollbacks: 0, term: 2, seq: 50 })));
+        assert!(!obeys(Some(Stamp { rollbacks: 0, term: 2, seq: 49 })));
+        assert!(obeys(None), "a master of an earlier release has taken over");
+        assert!(obeys(Some(Stamp { rollbacks: 1, term: 1, seq: 7 })));
     }
 }

@@ -8,14 +8,15 @@ use files::disk::{self, Disk};
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, Watch};
-use files::{At, Error, Result, Stop, WarnOnce, shown};
+use files::{At, Error, Result, Stop, WarnOnce, rollback, shown};
 use ha::attributes::Reach;
 use ha::background::Background;
-use ha::contender::Contender;
+use ha::contender::{self, Contender};
 use ha::failover::FailoverFile;
 use ha::held::{self, HeldLock, Loss, Terms};
 use monitor::sampler::Sampler;
 use monitor::{custom, export};
+use queue::mailbox::Stamp;
 use queue::paths::QueuePaths;
 use rustix::thread::CapabilitySet;
 use services::paths::ServicePaths;
@@ -55,17 +56,22 @@ pub fn run(config: &AgentConfig, stop: &Stop) -> Result<()> {
         spool,
         managers: None,
         surveyor: Surveyor::default(),
+        newest_mailbox: None,
         warn_once: WarnOnce::default(),
     };
     while !stop.is_set() {
         match process.serve() {
             Ok(()) => break,
             // Only at the start do these mean a mistake. Later they mean that the mount is away, or that the
-            // namespace has not ended the mount's last session yet.
-            Err(error @ (Error::Config(_) | Error::Held { .. })) if process.managers.is_none() => {
+            // namespace has not ended the mount's last session yet, or that it was just rolled back.
+            Err(error @ (Error::Config(_) | Error::Held { .. } | Error::Format { .. }))
+                if process.managers.is_none() =>
+            {
                 return Err(error);
             }
-            Err(error @ (Error::Io { .. } | Error::Config(_) | Error::Held { .. })) => {
+            Err(
+                error @ (Error::Io { .. } | Error::Config(_) | Error::Held { .. } | Error::Format { .. }),
+            ) => {
                 process.warn_once.warn("the agent tries again", &error);
                 stop.wait(RETRY_PAUSE);
             }
@@ -106,6 +112,7 @@ pub(super) fn take_host(config: &AgentConfig, spool: &Spool) -> Result<(Layout, 
     held::lift_guards(&layout)?;
     disk.make_dir(&layout.host(host), 0o755)?;
     let path = host_lock(&layout, host);
+    contender::break_rolled_back(&path)?;
     // A new contender has seen no silence yet, so it breaks no lock. The guard does not cover the jobs.
     let held =
         Contender::new(&path, RETRY_PAUSE)?.private()?.try_take(Terms::without_heartbeat(Reach::Process))?;
@@ -123,18 +130,28 @@ struct Process<'a> {
     /// The threads for services and VMs. They are started once this agent has had its host's lock.
     managers: Option<[Background; 2]>,
     surveyor: Surveyor,
+    /// The highest stamp of any mailbox that this process has read.
+    newest_mailbox: Option<Stamp>,
     warn_once: WarnOnce,
 }
 
 impl Process<'_> {
     /// Works on one mount under one lock, until `stop` is set.
     fn serve(&mut self) -> Result<()> {
+        // Before the lock, which a later rollback may forget.
+        let rollbacks = disk::optional(rollback::count(&self.config.root))?.flatten();
         let (layout, held) = take_host(self.config, &self.spool)?;
         if self.managers.is_none() {
             let config = self.config.for_managers();
             self.managers = Some([services::manage(&config)?, vm::host::manage(&config)?]);
         }
-        self.work(&layout, &held)?;
+        while rollback::is_pending(layout.root())? {
+            self.warn_once.warn("the agent waits for a master", &Loss::RolledBack);
+            if self.stop.wait(RETRY_PAUSE) {
+                return Ok(());
+            }
+        }
+        self.work(&layout, &held, rollbacks)?;
         match held.tenure().loss() {
             None => Ok(()),
             Some(Loss::Unmounted(errno)) => Err(errno).at("use", layout.root()),
@@ -143,8 +160,8 @@ impl Process<'_> {
         }
     }
 
-    /// Returns at `stop`, and at the end of the lock.
-    fn work(&mut self, layout: &Layout, held: &HeldLock) -> Result<()> {
+    /// Returns at `stop`, and at the end of the lock. It fails when the count of rollbacks is no longer `rollbacks`.
+    fn work(&mut self, layout: &Layout, held: &HeldLock, rollbacks: Option<u64>) -> Result<()> {
         let mut watch = Watch::new(self.stop.clone()).resting_when_quiet();
         watch.add(&layout.assign(&self.config.hostname), Dir::Assignments, Interest::Everything);
         watch.add(&layout.config(), Dir::Config, Interest::Everything);
@@ -152,6 +169,7 @@ impl Process<'_> {
         let mut agent =
             Agent::open(self.config.clone(), layout.clone(), Disk::default(), self.spool.clone())?;
         agent.is_guarded = held.is_guarded();
+        agent.inbox.newest = self.newest_mailbox;
         let (mut failover, mut clock) = (FailoverFile::default(), SteadyClock::start());
         let (mut changes, mut next_beat) = (Changes::everything(), Instant::now());
         let mut meter = vm::host::Meter::new(&self.config.for_managers());
@@ -164,6 +182,9 @@ impl Process<'_> {
         while !self.stop.is_set() {
             if held.tenure().loss().is_some() {
                 return Ok(());
+            }
+            if rollback::count(layout.root())? != rollbacks {
+                return Err(std::io::Error::other(Loss::RolledBack.to_string())).at("use", layout.root());
             }
             if changes.touches(&Dir::Config) {
                 workstation.configure(layout, &self.config.hostname)?;
@@ -182,8 +203,10 @@ impl Process<'_> {
                 agent.beat(true)?;
                 clock.report_jump();
             }
-            let next_step = export::AGENT_ROUNDS
-                .observe_closure_duration(|| agent.step(&mut self.shepherds, &changes))?;
+            let next_step =
+                export::AGENT_ROUNDS.observe_closure_duration(|| agent.step(&mut self.shepherds, &changes));
+            self.newest_mailbox = agent.inbox.newest;
+            let next_step = next_step?;
             self.shepherds.reap();
             self.warn_once.clear();
             changes = watch.wait(next_step.min(next_beat.saturating_duration_since(Instant::now())), &lost);

@@ -25,6 +25,7 @@ mod owners;
 mod process;
 mod proofs;
 mod provider;
+mod rebuild;
 pub mod repair;
 mod reports;
 mod sweeper;
@@ -50,6 +51,7 @@ pub use proofs::shut_out_old_masters;
 use files::clock::{SteadyClock, now_ms};
 use files::disk::Disk;
 use files::layout::Layout;
+use files::rollback::Rollbacks;
 use files::watch::{Changes, POLL};
 use files::{Error, Result, WarnOnce, sealed, version};
 use ha::failover::FailoverFile;
@@ -101,6 +103,8 @@ pub(crate) struct Master {
     failover: FailoverFile,
     queue: Queue,
     seq: u64,
+    /// The count of rollbacks at the start of the term.
+    rollbacks: u64,
     /// Records behind the last snapshot.
     tail: u64,
     journal: Journal,
@@ -166,6 +170,7 @@ impl Master {
             vms: vms::Vms::read(&layout)?,
             nodes: elastic::Nodes::read(&layout)?,
             mail: mail::Outbox::default(),
+            rollbacks: Rollbacks::read(layout.root())?.latest(),
             administrator: layout.administrator()?,
             claims: backlog::Backlog::of_claims(layout.ids()),
             closed: Default::default(),

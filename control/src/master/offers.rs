@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use files::clock::now_ms;
 use files::{Error, Result, disk};
 use plan::{Delivery, Exit, Job, Lane, NewJob, Order, Phase, Record, Run, RunKey, planner};
-use queue::mailbox::{Entry, Mailbox, Offer, State, lane_name};
+use queue::mailbox::{Entry, Mailbox, Offer, Stamp, State, lane_name};
 use queue::paths::QueuePaths;
 
 use super::Master;
@@ -108,7 +108,8 @@ impl Master {
 
     fn publish_mailbox(&self, host: &str, mailbox: Mailbox) -> Result<()> {
         let dir = self.layout.assign(host);
-        let published = mailbox.publish(&self.disk, &dir);
+        let stamp = Stamp { rollbacks: self.rollbacks, term: self.term(), seq: self.seq };
+        let published = Mailbox { stamp: Some(stamp), ..mailbox }.publish(&self.disk, &dir);
         let synced = published.and_then(|()| if self.is_guarded { Ok(()) } else { self.disk.sync_dir(&dir) });
         if disk::optional(synced)?.is_none() {
             tracing::warn!(host, "the host's directory is missing, so it gets no message");

@@ -3,12 +3,11 @@
 //! | state | it leaves when | and then |
 //! |---|---|---|
 //! | standby: follows the journal | it gets the lock | is active |
-//! | active | it is asked to step down, or the mount fails | is a standby again |
+//! | active | it is asked to step down, the mount fails, or the namespace is rolled back | is a standby again |
 //! | active | its lock is lost or broken | exits |
 
 use std::time::{Duration, Instant};
 
-use files::disk::Disk;
 use files::layout::Layout;
 use files::names::check_host_name;
 use files::watch::{Changes, Interest, POLL, Watch};
@@ -92,6 +91,8 @@ fn serve(config: &MasterConfig, layout: &Layout, stop: &Stop) -> Result<()> {
         // A lost lock explains any later failure.
         match held.confirm() {
             None => outcome?,
+            // The next term begins with the rebuild.
+            Some(Loss::RolledBack) => continue,
             Some(Loss::Unmounted(errno)) => return Err(errno).at("use", layout.root()),
             Some(_) => {
                 held.abandon();
@@ -155,7 +156,7 @@ fn lead(
     watch.add(&layout.vms(), Dir::Vms, Interest::Everything);
     watch.add(&layout.vm_requests(), Dir::VmRequests, Interest::Arrivals);
     watch.add(&layout.vm_reports(), Dir::VmReports, Interest::Arrivals);
-    let mut master = Master::open(config.clone(), layout.clone(), Disk::default(), follower)?;
+    let mut master = Master::open_or_rebuild(config.clone(), layout, follower, &|| held.note_progress())?;
     master.is_guarded = held.is_guarded();
     let mut metrics = Metrics::start(&master)?;
     let lost: Vec<_> = held.tenure().ended().fd().into_iter().collect();

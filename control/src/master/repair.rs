@@ -20,6 +20,7 @@ use queue::journal::{self, Journal, Part};
 use queue::ledger::LedgerFile;
 use queue::limits::SUBMISSION_MAX;
 use queue::paths::QueuePaths;
+use queue::recover::{Follower, Recovered};
 use queue::snapshot::{self, Snapshot};
 use queue::{claims, recover, submission};
 use serde::Serialize;
@@ -45,10 +46,10 @@ pub struct Recovery {
 }
 
 /// The queue being rebuilt.
-struct Merge {
-    state: Snapshot,
+pub(super) struct Merge {
+    pub state: Snapshot,
     ledgers: Vec<Ledger>,
-    report: Recovery,
+    pub report: Recovery,
 }
 
 /// Recovers the queue if it cannot be read. With `dry_run` it only says what it would do.
@@ -62,7 +63,7 @@ pub fn recover(root: &Path, dry_run: bool) -> Result<Recovery> {
     let mut merge = Merge::from_snapshot(&layout, problem)?;
     let parts = journal::parts(&layout.journal())?;
     merge.apply_parts(&layout, &parts)?;
-    merge.adopt_spooled(&layout)?;
+    merge.adopt_spooled(&layout, &|| {})?;
     merge.report.jobs = merge.state.queue.jobs.len();
     if !dry_run {
         merge.report.backup = Some(back_up(&layout, &parts)?);
@@ -130,6 +131,25 @@ fn describe(record: &Record) -> String {
 }
 
 impl Merge {
+    /// The queue of a directory that may lack any of its files. Submissions that no record has accepted are held.
+    pub fn of_what_is_left(layout: &Layout, note_progress: &dyn Fn()) -> Result<Merge> {
+        let mut merge = match Follower::default().take_over(&Disk::default(), layout) {
+            Ok(Recovered { queue, seq, term, ledgers, .. }) => Merge {
+                state: Snapshot { term, seq, queue },
+                ledgers: ledgers.into_iter().map(|(_, ledger)| ledger).collect(),
+                report: Recovery::default(),
+            },
+            Err(error @ (Error::InvalidRecord { .. } | Error::Format { .. })) => {
+                let mut merge = Merge::from_snapshot(layout, error.to_string())?;
+                merge.apply_parts(layout, &journal::parts(&layout.journal())?)?;
+                merge
+            }
+            Err(error) => return Err(error),
+        };
+        merge.adopt_spooled(layout, note_progress)?;
+        Ok(merge)
+    }
+
     fn from_snapshot(layout: &Layout, problem: String) -> Result<Merge> {
         let mut report = Recovery { problem: Some(problem), ..Recovery::default() };
         let state = match snapshot::load(layout) {
@@ -174,13 +194,14 @@ impl Merge {
     }
 
     /// Queues the submissions in the spool and in the claims that no record has accepted.
-    fn adopt_spooled(&mut self, layout: &Layout) -> Result<()> {
+    fn adopt_spooled(&mut self, layout: &Layout, note_progress: &dyn Fn()) -> Result<()> {
         let (queue, mut keys, mut files) =
             (&mut self.state.queue, submission::Keys::default(), BTreeSet::new());
         for (is_claim, dir) in [(false, layout.spool()), (true, layout.ids())] {
             files.extend(disk::names(&dir)?.iter().filter_map(|name| Some((plain_number(name)?, is_claim))));
         }
         for (id, is_claim) in files {
+            note_progress();
             let path = if is_claim { layout.claim(JobId(id)) } else { layout.spooled(JobId(id)) };
             let job = disk::read_bounded(&path, SUBMISSION_MAX).and_then(|found| {
                 let job = submission::describe(&found, &path)?;
@@ -216,7 +237,7 @@ impl Merge {
     }
 
     /// A crash at any step leaves files on which the recovery can be repeated.
-    fn store(&self, layout: &Layout) -> Result<()> {
+    pub fn store(&self, layout: &Layout) -> Result<()> {
         let (disk, Snapshot { term, seq, queue }) = (Disk::default(), &self.state);
         LedgerFile::open(&disk, layout)?.redo(layout, self.ledgers.iter())?;
         let part = Part { term: term + 1, part: 1 };

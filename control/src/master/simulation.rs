@@ -622,7 +622,7 @@ impl World {
             }
         }
         assert_eq!(lines, runs, "accounting lines and runs disagree");
-        assert_eq!(Mailbox::read(&self.layout.assign(HOST)).unwrap(), Mailbox::default());
+        assert_eq!(Mailbox::read(&self.layout.assign(HOST)).unwrap().runs, Mailbox::default().runs);
         let found = recover::view(&self.layout).unwrap().queue;
         let (a, b) = (&found, &self.master.as_ref().unwrap().queue);
         assert_eq!((&a.jobs, &a.accepted, &a.finished), (&b.jobs, &b.accepted, &b.finished));

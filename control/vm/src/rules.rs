@@ -19,6 +19,8 @@ use crate::state::{Goal, Machines, Phase, Refusal, Run, Vm};
 
 /// The pause before a VM whose QEMU has failed is started again.
 const RETRY_AFTER_MS: i64 = 5_000;
+/// More runs than a cluster has between two rollbacks of the namespace.
+const RUNS_PER_ROLLBACK: u64 = 1_000_000_000;
 const REFUSALS_KEPT: usize = 64;
 pub(crate) const MS_PER_HOUR: f64 = 3_600_000.0;
 /// The note of a VM that has ignored the power button.
@@ -163,6 +165,20 @@ impl Machines {
         self.last_run += 1;
         let host = allocation.shares.first().map(|share| share.host.clone()).unwrap_or_default();
         Run { number: self.last_run, host, allocation, since_ms: now_ms, ..Run::default() }
+    }
+
+    /// Adapts the records of a backup to what may have happened since. `reported` has the runs whose report is left: a host
+    /// starts no such run again, and reports it as lost unless it still runs.
+    pub fn follow_rollback(&mut self, rollbacks: u64, reported: &[u64], now_ms: i64) {
+        self.last_run = self.last_run.max(rollbacks * RUNS_PER_ROLLBACK);
+        for vm in self.vms.values_mut() {
+            // The owner may have extended the lifetime, so its end only stops the VM.
+            vm.protected |= vm.expires_ms.is_some();
+            let was_migrating = vm.incoming.take().is_some();
+            if was_migrating || vm.run.as_ref().is_some_and(|run| !reported.contains(&run.number)) {
+                vm.ended(&End::Lost("the namespace was rolled back".into()), now_ms);
+            }
+        }
     }
 
     /// Records why a request has failed, and forgets the oldest refusals.

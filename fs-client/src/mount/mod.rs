@@ -24,6 +24,7 @@ mod process;
 mod quota_attributes;
 mod recheck;
 mod removed;
+mod rollback_attribute;
 mod root;
 mod same_call;
 mod sqlite;

@@ -13,7 +13,7 @@ use super::convert::errno;
 use super::fs::{Adapter, hides_privileges};
 use super::kernel::Reply;
 use super::lookups::Caller;
-use super::{lock_attributes, quota_attributes, trash, version_attribute};
+use super::{lock_attributes, quota_attributes, rollback_attribute, trash, version_attribute};
 use crate::client::CAPABILITIES;
 use crate::error::Error;
 
@@ -118,6 +118,9 @@ impl Adapter {
     ) {
         if is_foreign(attribute) {
             return reply.error(Errno::OPNOTSUPP);
+        }
+        if attribute == rollback_attribute::NAME {
+            return answer_xattr(reply, size, Ok(rollback_attribute::get(&self.client)));
         }
         if attribute == version_attribute::NAME {
             return answer_xattr(reply, size, Ok(version_attribute::get(&self.client)));

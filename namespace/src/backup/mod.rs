@@ -22,6 +22,7 @@ pub(crate) use export::Exports;
 use crate::backup::file::{BackupError, Contents};
 use crate::error::Error;
 use crate::fsck::scan;
+use crate::machine::adoption;
 use crate::store::db::{Db, Durability};
 use crate::store::hold::DirGuard;
 use crate::store::{Changes, Write, identity};
@@ -57,6 +58,7 @@ pub fn restore(
         return Err(BackupError::Damaged("it has changed during the restore"));
     }
     db.write(&batch)?;
+    adoption::skip_lost_numbers(&db)?;
     db.flush()?;
     Ok(db.with_snapshot(|state| scan::verify(state))?.problems)
 }

@@ -7,6 +7,8 @@
 //!    (`chunks_of_lost_inodes_are_kept`).
 //! 3. Snapshots that the lost states deleted stay deleted, and jobs begin again
 //!    (`rollback_keeps_unchanged_files_and_snapshots`).
+//! 4. Every rollback raises the highest blocked session number by [`LOST_SESSIONS`], and the lock generations by as many
+//!    times [`LOST_LOCKS`]. That holds for a second restore of the same backup too (`every_rollback_raises_the_count`).
 
 use std::collections::BTreeSet;
 
@@ -20,18 +22,49 @@ use crate::bricks::replicated::map_history::knows;
 use crate::bricks::replicated::{desired_state, membership, truncations};
 use crate::coherence::replicated::sessions;
 use crate::command::Outcome;
+use crate::error::Error;
 use crate::jobs::replicated::table;
 use crate::snapshots;
-use crate::store::records::{Session, decode};
-use crate::store::{Read, keys};
+use crate::store::maps::{decode_map, encode_map};
+use crate::store::records::{Counters, Session, decode, encode};
+use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
-use crate::txn::{Txn, TxnResult};
+use crate::txn::{Txn, TxnResult, load};
 
 /// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
 pub const LOST_SESSIONS: u64 = 1 << 32;
 
 /// The number of lock generations that lost states may have issued. Locks can be taken as fast as files are created.
 pub const LOST_LOCKS: u64 = 1 << 44;
+
+/// How often the states before this map have skipped lost numbers. Mounts show it as `user.brickyard.rollbacks`.
+fn rollbacks(map: &ClusterMap) -> u64 {
+    map.blocked.each().last().map_or(0, |(_, last, _)| last.0 / LOST_SESSIONS)
+}
+
+/// Skips the session numbers and lock generations that a lost state may have issued, in the state of a stopped server
+/// that has no peers. Mounts thus learn of a restore or a recovery even if the bricks have seen no later map.
+///
+/// # Errors
+/// The store fails, or has an invalid record.
+pub fn skip_lost_numbers(store: &impl Write) -> Result<(), Error> {
+    let (Some(mut counters), Some(map)) = (load::<Counters>(store, keys::COUNTERS)?, store.get(keys::MAP)?)
+    else {
+        return Ok(());
+    };
+    let mut map = decode_map(keys::MAP, &map)?;
+    let first_lost = SessionId(counters.next_session);
+    counters.next_session += LOST_SESSIONS;
+    map.epoch.0 += 1;
+    map.blocked.insert_all(first_lost, SessionId(counters.next_session - 1), map.epoch);
+    let locks: LockGeneration = load(store, keys::LOCK_GENERATION)?.unwrap_or_default();
+    store.write(&Changes::from([
+        (keys::COUNTERS.to_vec(), Some(encode(&counters)?)),
+        (keys::MAP.to_vec(), Some(encode_map(&map)?)),
+        (keys::fingerprint(map.epoch), Some(encode(&MapFingerprint::of(&map))?)),
+        (keys::LOCK_GENERATION.to_vec(), Some(encode(&LockGeneration(locks.0 + LOST_LOCKS))?)),
+    ]))
+}
 
 /// Adopts a map that bricks have seen. A map that this state already knows changes nothing.
 pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
@@ -55,7 +88,10 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
         group.epoch = skip(group.epoch.max(known), ROLLBACK_EPOCH_GAP)?;
     }
     map.pools.last = map.pools.last.max(before.pools.last);
-    let lost = (txn.counters.next_session, skip(txn.counters.next_session, LOST_SESSIONS)?);
+    // The lost states may have had rollbacks of their own, and have skipped numbers for each.
+    let skips = 1 + rollbacks(newest).saturating_sub(txn.counters.next_session / LOST_SESSIONS);
+    let lost_sessions = LOST_SESSIONS.saturating_mul(skips);
+    let lost = (txn.counters.next_session, skip(txn.counters.next_session, lost_sessions)?);
     map.blocked.extend(&before.blocked);
     map.revoked.extend(&before.revoked);
     map.raise_version(before.version());
@@ -65,7 +101,10 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     inode_numbers::skip_to(txn, next)?;
     map.inodes_below = next + inode_numbers::BLOCK;
     let locks: LockGeneration = txn.load(keys::LOCK_GENERATION)?.unwrap_or_default();
-    txn.put(keys::LOCK_GENERATION.to_vec(), &LockGeneration(skip(locks.0, LOST_LOCKS)?))?;
+    txn.put(
+        keys::LOCK_GENERATION.to_vec(),
+        &LockGeneration(skip(locks.0, LOST_LOCKS.saturating_mul(skips))?),
+    )?;
     // The fingerprints belong to a history that the bricks have not followed.
     for (key, _) in txn.all(keys::FINGERPRINTS)? {
         txn.delete(key);

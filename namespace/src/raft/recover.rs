@@ -16,7 +16,7 @@ use wire::net::BoxFuture;
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::machine::Machine;
+use crate::machine::{Machine, adoption};
 use crate::metrics::Metrics;
 use crate::raft::journal::{Owner, high_water_path};
 use crate::raft::log_store::Store;
@@ -69,6 +69,7 @@ async fn apply_and_retire_log(config: &Config, cluster: ClusterId) -> Result<u64
             observe: Box::new(|_| {}),
         })?;
         applied = replica.catch_up(store).await.map_err(io(&log))?;
+        adoption::skip_lost_numbers(&*db)?;
         db.flush()?;
         // The high-water mark belongs to the old log. The new log starts from nothing.
         let mark_path = high_water_path(&log);

@@ -172,6 +172,38 @@ fn adoption_reuses_no_lost_number() {
 }
 
 #[test]
+fn every_rollback_raises_the_count() {
+    let count = |world: &World| {
+        let map = world.machine.map();
+        let highest = map.blocked.each().last().map_or(0, |(_, last, _)| last.0);
+        let locks: Option<wire::id::LockGeneration> =
+            namespace::txn::load(&**world.machine.store(), keys::LOCK_GENERATION).unwrap();
+        assert_eq!(locks.unwrap_or_default().0 / adoption::LOST_LOCKS, highest / adoption::LOST_SESSIONS);
+        highest / adoption::LOST_SESSIONS
+    };
+    let backup = with_bricks(2);
+    let restore = || {
+        let mut restored = copy(&backup);
+        adoption::skip_lost_numbers(&**restored.machine.store()).unwrap();
+        restored.reopen();
+        restored.assert_consistent();
+        restored
+    };
+    let mut lost = restore();
+    assert_eq!((count(&backup), count(&lost)), (0, 1));
+    assert!(is_known(&lost, seen_map(&backup)), "an unchanged map needs no adoption");
+    for expected in 2..5 {
+        let session = lost.open_session(7);
+        lost.op(Op::EndSession { session, clean: true }).unwrap();
+        let mut restored = restore();
+        restored.op(Op::Adopt(Box::new(lost.machine.map().as_ref().clone()))).unwrap();
+        assert_eq!(count(&restored), expected);
+        assert!(counters(&restored).next_session > session.0);
+        lost = restored;
+    }
+}
+
+#[test]
 fn chunks_of_lost_inodes_are_kept() {
     let mut world = with_bricks(2);
     let deleted = world.written_file(ROOT, "gone", 100);

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use files::Stop;
+use files::rollback::Rollbacks;
 use files::watch::{Changes, Interest, Watch};
 
 use crate::exec::Exchange;
@@ -55,6 +56,8 @@ pub struct Daemon {
     lock: Option<File>,
     /// When the directories of nodes and users had last changed at the last successful sync.
     synced: Option<[SystemTime; 2]>,
+    /// The rollbacks at the last announcement.
+    rollbacks: Option<Rollbacks>,
 }
 
 fn modified(dir: &Path) -> Result<SystemTime> {
@@ -75,24 +78,40 @@ impl Daemon {
         watch.add(&site.commands(), Dir::Commands, Interest::Arrivals);
         let line = |path| anyhow::Ok(records::text(&machine.sysroot.join(path))?.trim().to_owned());
         let (id, image) = (line(BOOT_ID)?, Some(line(IMAGE_FILE)?).filter(|name| !name.is_empty()));
+        if Rollbacks::read(site.root())?.is_pending() {
+            records::remove_if_lost(&site.boot(&machine.host))?;
+        }
         let earlier = records::load::<Boot>(&site.boot(&machine.host))?.filter(|earlier| earlier.id == id);
         let boot =
             Boot { version: Version, id, image, protocol: Some(files::version::PROGRAM), ..Boot::default() };
-        let mut daemon = Daemon { site, machine, stop, watch, boot, lock: None, synced: None };
+        let mut daemon =
+            Daemon { site, machine, stop, watch, boot, lock: None, synced: None, rollbacks: None };
         daemon.sync();
         // A restart of the daemon repeats only a script that has failed.
         if earlier.is_none_or(|earlier| earlier.post_boot_error.is_some()) {
             daemon.boot.post_boot_error = daemon.post_boot().err().map(|error| format!("{error:#}"));
         }
-        let (site, host) = (&daemon.site, &daemon.machine.host);
-        match &daemon.boot.post_boot_error {
-            None => hold::release_after_boot(site, host, &daemon.boot.id)?,
-            Some(error) => tracing::error!(error, "the post-boot script has failed"),
+        if let Some(error) = &daemon.boot.post_boot_error {
+            tracing::error!(error, "the post-boot script has failed");
         }
-        records::store(&site.boot(host), &daemon.boot)?;
-        records::remove(&site.report(host))?;
-        daemon.renew_lock()?;
+        daemon.announce()?;
         Ok(daemon)
+    }
+
+    /// Shows that the machine has booted. A rollback of the namespace takes that back, so it is repeated after each.
+    fn announce(&mut self) -> Result<()> {
+        let site = &self.site;
+        let host = &self.machine.host;
+        let rollbacks = Rollbacks::read(site.root())?;
+        // The rebuild discards the commands that wait for the master.
+        if self.boot.post_boot_error.is_none() && !rollbacks.is_pending() {
+            hold::release_after_boot(site, host, &self.boot.id)?;
+        }
+        records::store(&site.boot(host), &self.boot)?;
+        records::remove(&site.report(host))?;
+        self.renew_lock()?;
+        self.rollbacks = Some(rollbacks);
+        Ok(())
     }
 
     fn post_boot(&self) -> Result<()> {
@@ -136,6 +155,9 @@ impl Daemon {
     }
 
     fn handle(&mut self, changes: &Changes<Dir>) -> Result<()> {
+        if changes.scan && self.rollbacks != Some(Rollbacks::read(self.site.root())?) {
+            self.announce()?;
+        }
         if changes.scan || self.lock.is_none() {
             self.renew_lock()?;
         }

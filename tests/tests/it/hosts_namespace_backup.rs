@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use brickyard_tests::cluster::{Workshop, binary};
+use brickyard_tests::fleet::{Fleet, ROOT};
 use brickyard_tests::hosts::Process;
 use brickyard_tests::machine::Machine;
 use brickyard_tests::netns::World;
 use brickyard_tests::page::{Step, steps};
 use brickyard_tests::{Cluster, HostCluster, Options, Run, Shape, seed, uncached, wait};
 use serde_json::Value;
+
+use crate::scheduler_rollback::Workload;
 
 const LIMIT: Duration = Duration::from_secs(90);
 /// Epochs of adopted maps are beyond this.
@@ -53,26 +56,8 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The cluster is that of the install page, up to its first mount. The mount stays through the restore.
-#[test]
-fn the_backup_page_is_true() -> Result<()> {
-    let (workshop, mut world, mut machines) = (Workshop::new()?, World::new()?, BTreeMap::new());
-    for name in ["master1", "disk1", "disk2", "disk3", "node1"] {
-        let mut machine = Machine::new(name, &world.host()?, &workshop.dir(name)?)?;
-        machine.shell("mkdir /srv/brickyard/disk1")?;
-        machines.insert(name.to_owned(), machine);
-    }
-    let mut all = steps("admin/install.md")?;
-    let mount = all.iter().position(|step| matches!(step, Step::Run(_, line) if line.starts_with("mount ")));
-    all.truncate(mount.context("the page mounts nothing")? + 1);
-    let on_client = |line: &str| Step::Run("node1".into(), line.into());
-    all.push(on_client("seq 100000 >/mnt/brickyard/file && sync /mnt/brickyard/file"));
-    all.extend(steps("admin/backup-restore.md")?);
-    all.extend(
-        ["dd if=/mnt/brickyard/file iflag=direct bs=1M | cmp - <(seq 100000)", "touch /mnt/brickyard/new"]
-            .map(on_client),
-    );
-    all.extend([on_client("umount /mnt/brickyard"), Step::Run("master1".into(), "brickyard check".into())]);
+/// Carries out steps of a page, and returns their output.
+fn follow(machines: &mut BTreeMap<String, Machine>, all: Vec<Step>) -> Result<String> {
     let mut transcript = String::new();
     for step in all {
         match step {
@@ -97,26 +82,79 @@ fn the_backup_page_is_true() -> Result<()> {
             other => bail!("not expected on this page: {other:?}"),
         }
     }
+    Ok(transcript)
+}
+
+/// The cluster is that of the install page, up to its first mount. The mount stays through the restore. Master and agent
+/// stop before it, so the backup has their locks, and the files of its queue have lost their data.
+#[test]
+fn the_backup_page_is_true() -> Result<()> {
+    let (workshop, mut world, mut machines) = (Workshop::new()?, World::new()?, BTreeMap::new());
+    for name in ["master1", "disk1", "disk2", "disk3", "node1"] {
+        let mut machine = Machine::new(name, &world.host()?, &workshop.dir(name)?)?;
+        machine.shell("mkdir /srv/brickyard/disk1")?;
+        machines.insert(name.to_owned(), machine);
+    }
+    let mut all = steps("admin/install.md")?;
+    let mount = all.iter().position(|step| matches!(step, Step::Run(_, line) if line.starts_with("mount ")));
+    all.truncate(mount.context("the page mounts nothing")? + 1);
+    let on_client = |line: &str| Step::Run("node1".into(), line.into());
+    all.push(on_client("seq 100000 >/mnt/brickyard/file && sync /mnt/brickyard/file"));
+    let systemctl = |verb: &str| {
+        ["master", "agent"].map(|role| on_client(&format!("systemctl {verb} brickyard-{role}"))).into()
+    };
+    follow(&mut machines, all)?;
+    follow(&mut machines, systemctl("start"))?;
+    Workload(&machines["node1"]).before_backup()?;
+
+    let mut backup = steps("admin/backup-restore.md")?;
+    let mut from = |command: &str| {
+        let at = backup.iter().position(|step| matches!(step, Step::Run(_, line) if line.contains(command)));
+        at.map(|at| backup.split_off(at)).with_context(|| format!("the page has no {command:?}"))
+    };
+    let review = from("/held")?;
+    let restore = from("systemctl stop")?;
+    let mut transcript = follow(&mut machines, backup)?;
+    Workload(&machines["node1"]).after_backup()?;
+    follow(&mut machines, systemctl("stop"))?;
+    transcript += &follow(&mut machines, restore)?;
+    let refusal = Workload(&machines["node1"]).sh("! brickyard qstat 2>&1")?;
+    ensure!(refusal.contains("start a master"), "{refusal}");
+    follow(&mut machines, systemctl("start"))?;
+    Workload(&machines["node1"]).after_restore(&[])?;
+    follow(&mut machines, review)?;
+    follow(&mut machines, systemctl("stop"))?;
+
+    let last = [
+        "dd if=/mnt/brickyard/file iflag=direct bs=1M | cmp - <(seq 100000)",
+        "touch /mnt/brickyard/new",
+        "rm -r /mnt/brickyard/.cluster/rollback.*",
+        "umount /mnt/brickyard",
+    ];
+    follow(&mut machines, last.map(on_client).into())?;
+    // The code 4 is for the files that the scheduler has created since the backup.
+    follow(&mut machines, vec![Step::Run("master1".into(), "brickyard check || [ $? = 4 ]".into())])?;
     for promised in ["is intact", "restored /mnt/backup", "healthy"] {
         ensure!(transcript.contains(promised), "{promised:?} is not in:\n{transcript}");
     }
     machines.values_mut().try_for_each(Machine::stop)
 }
 
-/// A writer runs during the backup, and a brick joins after it.
+/// A writer runs during the backup, and a brick joins after it. Master, agent, a service and a job run through the restore.
 #[test]
 fn three_lost_servers_are_restored_from_a_backup() -> Result<()> {
     let mut cluster = HostCluster::prepare_with_bricks(Shape { bricks: 2, replicas: 2 })?;
-    for line in [
-        "state is older than what bricks have seen",
-        "a brick has seen a map that this state does not know",
-        "adopted the newest map that bricks have seen",
-        "could not renew the session",
-    ] {
-        cluster.allow_log(line);
-    }
+    cluster.allow_log("a brick has seen a map that this state does not know");
     (1..3).try_for_each(|number| cluster.add_member(number))?;
     cluster.start_mount()?;
+    let mut fleet = Fleet::on(cluster, &["standard"])?;
+    fleet.start_masters(&[0], "")?;
+    fleet.start_agents(&[0])?;
+    let workload = Workload(&fleet.nodes[0].machine);
+    workload.before_backup()?;
+    workload.sh("waiter long 'until [ -e open ]; do sleep 0.1; done; exit 5'")?;
+    workload.until("cat ran", "long")?;
+    let cluster = &mut fleet.storage;
     let (dest, dir) =
         (cluster.workshop().path().join("backups"), cluster.workshop().path().join("namespace"));
     let (written, is_done, mount) =
@@ -138,6 +176,7 @@ fn three_lost_servers_are_restored_from_a_backup() -> Result<()> {
         is_done.store(true, Ordering::SeqCst);
         writer.join().ok().context("the writer panicked")?.and(before)
     })?;
+    workload.after_backup()?;
     cluster.add_brick(2)?;
     let (host, program) = (cluster.namespace.host().clone(), binary()?);
     let listen = cluster.namespace_address().to_string();
@@ -165,7 +204,11 @@ fn three_lost_servers_are_restored_from_a_backup() -> Result<()> {
     verify(&mount, before)?;
     cluster.add_member(3)?;
     write(&mount, 1_000_000)?;
-    cluster.finish()
+    workload.after_restore(&["long"])?;
+    workload.sh("touch open")?;
+    workload.until("cat long.waiter", "waiter exits with 5")?;
+    workload.until(&format!("cat {ROOT}/rollback.*/held"), "3\n4")?;
+    fleet.finish()
 }
 
 /// Also: a killed backup, a full destination and a damaged backup cost no earlier backup.

@@ -89,6 +89,7 @@ mod processors;
 mod quotas;
 mod released;
 mod salvage;
+mod scheduler_rollback;
 mod schedulers;
 mod snapshot_commands;
 mod snapshots;

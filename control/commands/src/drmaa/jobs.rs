@@ -257,7 +257,12 @@ pub(super) fn wait(ids: &[TaskRef], all: bool, timeout: Option<Duration>) -> Res
             for id in &open {
                 match lookup.progress(*id) {
                     Progress::Absent if found.queue.accepted.contains(id.job.0) => return Err(id.unknown()),
-                    Progress::Absent | Progress::Live => {}
+                    Progress::Live => {
+                        if let Some(fate) = found.fate_in_rollback(id.job) {
+                            return Err(Error::new(Code::InvalidJob, fate));
+                        }
+                    }
+                    Progress::Absent => {}
                     end => _ = ended.insert(*id, end),
                 }
             }

@@ -53,6 +53,8 @@ pub(super) struct Vms {
     unfinished: BTreeMap<String, requests::Progress>,
     site: Site,
     round_due: Instant,
+    /// No VM is placed before this time, because it may have a run that a rollback has taken out of the records.
+    pub place_after: Instant,
 }
 
 impl Vms {
@@ -73,6 +75,7 @@ impl Vms {
             unfinished,
             site: Site::default(),
             round_due: now,
+            place_after: now,
         })
     }
 }
@@ -129,6 +132,9 @@ impl Master {
 
     fn place_vms(&mut self) {
         self.vms.tenants = self.vms.state.tenants();
+        if Instant::now() < self.vms.place_after {
+            return;
+        }
         let is_due = |vm: &Vm| vm.is_waiting() && vm.not_before_ms <= now_ms();
         let mut waiting: Vec<_> = self.vms.state.vms.iter().filter(|(_, vm)| is_due(vm)).collect();
         waiting.sort_by_key(|(_, vm)| (!vm.has_run, vm.created_ms));

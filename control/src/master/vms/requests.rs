@@ -78,7 +78,8 @@ impl Master {
                 return Ok(false);
             }
             match self.carry_out_request(&actor, &vm, action) {
-                Err(error) if error.is_outage() => return Err(error),
+                // A file of the VM may have lost its data, and must not hold up the master.
+                Err(error) if error.is_outage() && !error.is_unreadable() => return Err(error),
                 // Every user can read the reasons, and a user decides how long they are.
                 Err(error) if progress.reasons.len() < REASONS_MAX => {
                     progress.reasons.push(format!("{vm:.63}: {:.500}", error.to_string()))
@@ -138,7 +139,7 @@ impl Master {
                 dir.and_then(|dir| self.define(&name, &dir, &Action::Start)),
                 self.vms.state.vms.get_mut(&name),
             ) {
-                (Err(error), _) if error.is_outage() => return Err(error),
+                (Err(error), _) if error.is_outage() && !error.is_unreadable() => return Err(error),
                 (Err(error), Some(vm)) => {
                     (vm.restart, vm.failed, vm.note) = (false, true, format!("{:.500}", error.to_string()))
                 }

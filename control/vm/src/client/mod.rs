@@ -67,7 +67,9 @@ impl Client {
     /// `root` is not a control directory.
     pub fn new(root: &Path) -> Result<Client> {
         let layout = Layout::new(root);
-        layout.cluster_id().map(|_| Client { layout })
+        layout.cluster_id()?;
+        files::rollback::check_rebuilt(root)?;
+        Ok(Client { layout })
     }
 
     pub(crate) fn layout(&self) -> &Layout {

@@ -107,6 +107,9 @@ impl Supervisors {
 
     fn adjust(&mut self, changes: &Changes<Dir>) -> Result<()> {
         self.children.reap();
+        if changes.touches(&Dir::Assignments) || !self.assigned.is_empty() {
+            files::rollback::check_rebuilt(self.layout.root())?;
+        }
         if changes.touches(&Dir::Assignments) {
             self.assigned = runs_in(&self.layout.vm_assignments(&self.config.hostname))?;
             self.over.retain(|run| self.assigned.contains(run));

@@ -17,7 +17,7 @@ use files::watch::{Interest, POLL, Watch};
 use files::{At, Error, Result, Stop, WarnOnce, refuse, sealed, users, version};
 use ha::ProcessTree;
 use ha::command::Supervised;
-use ha::contender::Contender;
+use ha::contender::{self, Contender};
 use ha::held::{HeldLock, Terms};
 use ha::hook;
 use ha::stage::Launch;
@@ -77,6 +77,7 @@ pub fn run(config: &Config, stop: &Stop) -> Result<()> {
     let tree = Arc::new(ProcessTree::new()?);
     let timeout = first.spec.ha.then_some(first.lock_timeout);
     let terms = Terms { timeout, ..Terms::without_heartbeat(tree.supervisor_reach()) };
+    contender::break_rolled_back(&files.lock())?;
     let Some(held) = Contender::new(&files.lock(), POLL)?.try_take(terms)? else { return Ok(()) };
     // Again, after the lock: see `Master::publish_assignments`.
     let Some(assignment) = read()? else { return Ok(()) };
