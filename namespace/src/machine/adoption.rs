@@ -89,7 +89,9 @@ pub fn adopt(txn: &mut Txn<'_>, newest: &ClusterMap) -> TxnResult<Outcome> {
     }
     map.pools.last = map.pools.last.max(before.pools.last);
     // The lost states may have had rollbacks of their own, and have skipped numbers for each.
-    let skips = 1 + rollbacks(newest).saturating_sub(txn.counters.next_session / LOST_SESSIONS);
+    let missed = rollbacks(newest).saturating_sub(txn.counters.next_session / LOST_SESSIONS);
+    let skips =
+        if map.version().max(before.version()) >= wire::version::LOSS_DETECTION { 1 + missed } else { 1 };
     let lost_sessions = LOST_SESSIONS.saturating_mul(skips);
     let lost = (txn.counters.next_session, skip(txn.counters.next_session, lost_sessions)?);
     map.blocked.extend(&before.blocked);

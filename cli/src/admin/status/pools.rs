@@ -118,12 +118,13 @@ fn problems(status: &ClusterStatus) -> Vec<Problem> {
     for pool in status.map.all_pools() {
         let own = || jobs.rebuilds.iter().filter(move |rebuild| rebuild.task.group.pool() == pool.id);
         let layers = own().map(|rebuild| rebuild.undecodable_layers).max().unwrap_or(0);
-        let undecodable = (layers > 0).then(|| {
-            format!(
-                "it cannot decode {}; bring the missing bricks back, or give them up with --lose-data",
-                counted(layers, "file", "files")
-            )
-        });
+        let advice =
+            match status.map.chains_in(pool.id).all(|chain| chain.is_lost() || chain.head().is_some()) {
+                true => "restore or delete the files that `brickyard check` names",
+                false => "bring the missing bricks back, or give them up with --lose-data",
+            };
+        let undecodable =
+            (layers > 0).then(|| format!("it cannot decode {}; {advice}", counted(layers, "file", "files")));
         if let Some(why) =
             undecodable.or_else(|| own().find_map(|rebuild| rebuild.failure.as_deref().map(plain)))
         {
@@ -141,7 +142,9 @@ fn problems(status: &ClusterStatus) -> Vec<Problem> {
             format!("the conversion of {files} has failed; `brickyard class status DIR` says why"),
         );
     }
-    if jobs.workers == 0 && (jobs.conversions_waiting > 0 || !jobs.rebuilds.is_empty()) {
+    // A rebuild that could not decode everything pauses without a worker.
+    let needs_worker = jobs.rebuilds.iter().any(|rebuild| rebuild.undecodable_layers == 0);
+    if jobs.workers == 0 && (jobs.conversions_waiting > 0 || needs_worker) {
         stalled("workers", "conversions or rebuilds wait for a brick server to start a worker".to_owned());
     }
     problems

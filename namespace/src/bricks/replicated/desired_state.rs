@@ -145,7 +145,8 @@ pub fn remove(txn: &mut Txn<'_>, brick: BrickId, force: bool) -> TxnResult<Optio
             return Ok(Some(BrickRejection::Alive));
         }
         let mut expendable = pools::lost_with(&txn.map, brick);
-        expendable.retain(|id| chain::groups::is_expendable(&txn.map, *id));
+        let sole = super::losses::sole_copies(txn, &txn.map, brick)?;
+        expendable.retain(|id| !sole.contains(id));
         // Below that version, a replica leaves only a chain that serves.
         let needs_head = txn.map.version() < wire::version::LOSS_DETECTION;
         let is_needed = |chain: &&wire::map::Chain| {

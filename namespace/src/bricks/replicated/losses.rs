@@ -14,6 +14,7 @@ use wire::version::LOSS_DETECTION;
 use crate::bricks::chain::{self, pools};
 use crate::bricks::replicated::membership;
 use crate::error::Error;
+use crate::store::jobs::{Queue, queued};
 use crate::store::records::load;
 use crate::store::{Read, keys};
 use crate::txn::{Txn, TxnResult};
@@ -40,6 +41,29 @@ pub fn report(txn: &mut Txn<'_>, report: LossReport) -> TxnResult<()> {
     txn.put(keys::LOSS.to_vec(), &loss)
 }
 
+/// The chains that lose data with a brick's disk. A fragment is expendable only if k whole chains of its group serve.
+///
+/// # Errors
+/// The state cannot be read.
+pub fn sole_copies(state: &dyn Read, map: &ClusterMap, brick: BrickId) -> Result<Vec<ChainId>, Error> {
+    let refills = if map.version() < LOSS_DETECTION { Vec::new() } else { queued(state, Queue::Rebuilds)? };
+    let is_whole =
+        |id: ChainId| map.is_served(id) && refills.iter().all(|(job, _)| job.number != u64::from(id.0));
+    let is_needed_fragment = |chain: &Chain| {
+        let Some((group, _)) = map.group_of(chain.id).filter(|(group, _)| group.chains.contains(&chain.id))
+        else {
+            return false;
+        };
+        let others = group.chains.iter().filter(|other| **other != chain.id && is_whole(**other)).count();
+        let code = map.pool(chain.id.pool()).and_then(|pool| pool.redundancy.code());
+        chain::has_only_complete_copy(chain, brick) && code.is_some_and(|code| others < code.data.into())
+    };
+    let sole = map
+        .chains_of(brick)
+        .filter(|chain| pools::loses_data(map, chain, brick) || is_needed_fragment(chain));
+    Ok(sole.map(|chain| chain.id).collect())
+}
+
 /// Gives up the data that only this brick has, in these pools. An empty list stands for all pools.
 pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> TxnResult<()> {
     let is_named = |chain: ChainId| only.is_empty() || only.contains(&chain.pool());
@@ -50,10 +74,9 @@ pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> TxnResult<
         membership::lose_chains(txn, brick, &lost);
         return Ok(());
     }
-    let loses_data = |chain: &&Chain| is_named(chain.id) && pools::loses_data(&map, chain, brick);
-    let mut is_any_given_up = false;
-    for chain in map.chains_of(brick).filter(loses_data) {
-        is_any_given_up = true;
+    let mut given_up = sole_copies(txn, &map, brick)?;
+    given_up.retain(|chain| is_named(*chain));
+    for chain in given_up.iter().filter_map(|id| map.chains.get(id)) {
         if let Some((successor, since)) = pools::successor(&map, chain).filter(|_| !lost.contains(&chain.id))
         {
             let changed = txn.change_map();
@@ -64,7 +87,7 @@ pub fn give_up(txn: &mut Txn<'_>, brick: BrickId, only: &[PoolId]) -> TxnResult<
         }
     }
     membership::lose_chains(txn, brick, &lost);
-    if is_any_given_up {
+    if !given_up.is_empty() {
         let loss = read(txn)?;
         txn.put(keys::LOSS.to_vec(), &Loss { events: loss.events + 1, ..loss })?;
     }

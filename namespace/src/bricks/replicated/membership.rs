@@ -170,7 +170,8 @@ pub fn check_replacement(state: &dyn Read, map: &ClusterMap, brick: &BrickRegist
     }
     let accepted: AcceptedLosses = load(state, keys::LOSSY_REPLACEMENTS)?.unwrap_or_default();
     let accepted = accepted.get(&brick.brick).filter(|accepted| accepted.store == brick.store);
-    if sole_copies(map, brick.brick, accepted).is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
+    let only = unaccepted_losses(state, map, brick.brick, accepted)?;
+    if only.is_empty() { Ok(()) } else { Err(Status::OnlyDisk.into()) }
 }
 
 /// The loss of data that the administrator has accepted for a new disk.
@@ -185,10 +186,16 @@ pub struct AcceptedLoss {
 type AcceptedLosses = BTreeMap<BrickId, AcceptedLoss>;
 
 /// The chains whose data only this brick has, and whose loss is not accepted.
-fn sole_copies(map: &ClusterMap, brick: BrickId, accepted: Option<&AcceptedLoss>) -> Vec<ChainId> {
+fn unaccepted_losses(
+    state: &dyn Read,
+    map: &ClusterMap,
+    brick: BrickId,
+    accepted: Option<&AcceptedLoss>,
+) -> TxnResult<Vec<ChainId>> {
     let is_accepted = |pool| accepted.is_some_and(|loss| loss.pools.is_empty() || loss.pools.contains(&pool));
-    let sole = map.chains.values().filter(|chain| pools::loses_data(map, chain, brick));
-    sole.map(|chain| chain.id).filter(|chain| !is_accepted(chain.pool())).collect()
+    let mut sole = losses::sole_copies(state, map, brick)?;
+    sole.retain(|chain| !is_accepted(chain.pool()));
+    Ok(sole)
 }
 
 /// Announces a new disk for a brick. Only the permission to lose data is stored, because the registration checks again
@@ -201,7 +208,7 @@ pub fn replace(
     if !txn.map.bricks.contains_key(&brick) {
         return Ok(Some(BrickRejection::Unknown));
     }
-    let only = sole_copies(&txn.map, brick, accepted.as_ref());
+    let only = unaccepted_losses(txn, &txn.map, brick, accepted.as_ref())?;
     if !only.is_empty() {
         return Ok(Some(BrickRejection::OnlyCopy(only)));
     }

@@ -125,8 +125,8 @@ fn compare_entry(old: &mut Side<'_>, new: &mut Side<'_>, key: &[u8]) -> TxnResul
 fn compare_inode(old: &mut Side<'_>, new: &mut Side<'_>, ino: Ino) -> TxnResult<Option<InodeChange>> {
     let (Some(old_path), Some(new_path)) = (old.path(ino)?, new.path(ino)?) else { return Ok(None) };
     let (before, after) = (old.attr(ino)?, new.attr(ino)?);
-    // A conversion can change the layout, and nothing else.
-    if before == (Attr { layout: before.layout, ..after.clone() }) {
+    // A conversion or a clone can change where the data is, and nothing else.
+    if before == (Attr { layout: before.layout, written: before.written, ..after.clone() }) {
         return Ok(None);
     }
     let has_new_data = before.kind == FileKind::File && {
