@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use wire::id::{BrickId, ChainId, Ino};
 use wire::map::ClusterMap;
+use wire::meta::volume::SNAPSHOTS_NAME;
 use wire::meta::{ClusterReply, ClusterRequest, FileVersion};
 use wire::version::{Added, LOSS_DETECTION};
 
@@ -94,15 +95,14 @@ pub(super) async fn locate(options: &LocateOptions) -> Result<ExitCode> {
     let path = &options.file;
     let map = admin.map().await?;
     ensure!(map.version() >= LOSS_DETECTION, "this command needs `brickyard upgrade finalize`");
-    let ino = inode(&admin, path).await?;
+    let in_snapshot = || format!("{} is in a snapshot; give a live file", shown(path));
+    let is_below_snapshots = path.iter().any(|name| name.as_encoded_bytes() == SNAPSHOTS_NAME);
+    let ino = inode(&admin, path).await;
+    let ino = if is_below_snapshots && path.exists() { ino.with_context(in_snapshot)? } else { ino? };
     ensure!(path.is_file(), "{} is a directory; give a regular file", shown(path));
     // The namespace has the size of a file only after its writes.
     std::fs::File::open(path).and_then(|file| file.sync_all()).with_context(|| shown(path))?;
-    ensure!(
-        admin.paths(&[ino]).await?.contains_key(&ino),
-        "{} is in a snapshot; give a live file",
-        shown(path)
-    );
+    ensure!(admin.paths(&[ino]).await?.contains_key(&ino), in_snapshot());
     let mut chains = BTreeSet::new();
     if let Some(file) = stored(&admin, ino).await? {
         chains.extend(unreadable::shown(&file).flat_map(|(layer, end)| layer.placement.chains(&map, 0..end)));

@@ -179,12 +179,11 @@ fn storage(data: &Data, rules: &Rules) -> Report {
         report.find(problem.kind, &problem.subject, severity, problem.message.clone());
     }
     if short > unserved {
-        report.find(
-            Kind::ReplicasMissing,
-            "",
-            Severity::Warning,
-            format!("{short} of {all} chains lack a replica"),
-        );
+        let message = match short.saturating_sub(data.chains_on_one_machine) {
+            0 => format!("{short} of {all} chains have all their copies on one machine"),
+            lacking => format!("{lacking} of {all} chains lack a replica"),
+        };
+        report.find(Kind::ReplicasMissing, "", Severity::Warning, message);
     }
     let (up, (free, total)) = (data.bricks.iter().filter(|brick| !brick.is_down).count(), data.space());
     let figures = [

@@ -33,6 +33,8 @@ pub struct Data {
     pub summary: String,
     /// Why file data counts as lost, and what to do.
     pub loss: Option<String>,
+    /// How many chains are degraded only because all their replicas share a machine.
+    pub chains_on_one_machine: usize,
     /// The replicas that a chain of the default pool should have.
     pub replicas: usize,
     /// By their numbers.

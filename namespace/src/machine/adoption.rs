@@ -25,22 +25,14 @@ use crate::command::Outcome;
 use crate::error::Error;
 use crate::jobs::replicated::table;
 use crate::snapshots;
-use crate::store::maps::{decode_map, encode_map};
+use crate::store::maps::{LOST_SESSIONS, decode_map, encode_map, rollbacks};
 use crate::store::records::{Counters, Session, decode, encode};
 use crate::store::{Changes, Read, Write, keys};
 use crate::tree::replicated::inode_numbers::{self, LOST_INODES};
 use crate::txn::{Txn, TxnResult, load};
 
-/// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
-pub const LOST_SESSIONS: u64 = 1 << 32;
-
 /// The number of lock generations that lost states may have issued. Locks can be taken as fast as files are created.
 pub const LOST_LOCKS: u64 = 1 << 44;
-
-/// How often the states before this map have skipped lost numbers. Mounts show it as `user.brickyard.rollbacks`.
-fn rollbacks(map: &ClusterMap) -> u64 {
-    map.blocked.each().last().map_or(0, |(_, last, _)| last.0 / LOST_SESSIONS)
-}
 
 /// Skips the session numbers and lock generations that a lost state may have issued, in the state of a stopped server
 /// that has no peers. Mounts thus learn of a restore or a recovery even if the bricks have seen no later map.

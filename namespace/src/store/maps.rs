@@ -27,6 +27,14 @@ use crate::store::records::{decode_from, encode_from};
 /// The format of a map whose cluster version is the oldest one.
 pub const MAP_FORMAT: u8 = 5;
 
+/// The number of session ids that lost states may have issued: a thousand a second for seven weeks.
+pub const LOST_SESSIONS: u64 = 1 << 32;
+
+/// How often the states before this map have skipped lost numbers. Mounts show it as `user.brickyard.rollbacks`.
+pub fn rollbacks(map: &ClusterMap) -> u64 {
+    map.blocked.each().last().map_or(0, |(_, last, _)| last.0 / LOST_SESSIONS)
+}
+
 /// A map of format 1 or 2. They differ in how they store ended sessions.
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(Serialize))]

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use wire::codec::{self, CodecError};
 use wire::handshake::Role;
-use wire::id::{BootId, BrickId, DirCookie, Ino, MapEpoch, NodeId, SessionId, SnapshotId};
+use wire::id::{BootId, BrickId, DirCookie, Ino, NodeId, SessionId, SnapshotId};
 use wire::layout::FileLayout;
 use wire::map::Epochs;
 use wire::meta::{Attr, Class, FileKind, Limits, Name, Reservation, Timestamp, TrashRule, Usage};
@@ -99,8 +99,8 @@ pub struct Inode {
 pub struct Overwrites {
     /// The bytes.
     pub ranges: Ranges,
-    /// The epoch of the cluster map at their last change.
-    pub recorded: MapEpoch,
+    /// The number of [rollbacks](super::maps::rollbacks) before their last change.
+    pub rollbacks: u64,
 }
 
 impl Inode {

@@ -46,6 +46,7 @@ fn replace(world: &mut World, id: u32) {
 fn write(world: &mut World, ino: Ino, data: Ranges) -> Attr {
     let end = data.iter().last().map_or(0, |last| last.end);
     let written = written(end, Timestamp::default());
+    world.acquire(ino);
     world.flush(ino, |empty| Flush { written, data: data.into(), release: true, ..empty }).attr
 }
 
@@ -132,6 +133,31 @@ fn outdated_replica_continues_with_a_gap() {
 }
 
 #[test]
+fn survivor_leaves_its_lost_chains() {
+    let (mut world, volume) = pair();
+    let [saved, empty] = ["saved", "empty"].map(|name| world.file(volume, name));
+    let plain = world.file(ROOT, "plain");
+    [saved, plain].into_iter().for_each(|file| drop(write(&mut world, file, (0..100).into())));
+    world.snapshot(volume, "before");
+    let old = world.attr(plain).layout;
+    kill(&mut world, &[0, 1]);
+    replace(&mut world, 0);
+    replace(&mut world, 1);
+    world.op(Op::AddBricks((2..4).map(|id| registration(id, 1, Endpoint::Memory(1))).collect())).unwrap();
+    let table = world.machine.map().pool(old.pool()).unwrap().current.unwrap();
+    assert_ne!(table, old.table);
+
+    for (file, limits) in [(plain, &[100][..]), (saved, &[100]), (empty, &[])] {
+        let state = world.acquire(file);
+        assert_eq!(state.attr.layout.table, table);
+        assert_eq!(state.layers.len().saturating_sub(1), limits.len());
+        assert!(state.layers.iter().zip(limits).all(|(upper, limit)| upper.limit == *limit));
+        world.release(file);
+    }
+    world.assert_consistent();
+}
+
+#[test]
 fn known_data_follows_truncations_holes_and_clones() {
     let (mut world, _) = pair();
     let file = world.file(ROOT, "file");
@@ -148,7 +174,6 @@ fn known_data_follows_truncations_holes_and_clones() {
     assert_eq!((data.len(), data.iter().next()), (MAX_DATA_RANGES, Some(0..4096)));
 
     let clone = world.file(ROOT, "clone");
-    world.release(clone);
     world.fs(clone_file(file, None, clone, 13_000)).unwrap();
     assert_eq!(*world.attr(clone).data, Ranges::from_iter([0..4096, 12_288..13_000]));
 }
@@ -177,7 +202,6 @@ fn readers_are_listed_with_their_snapshots() {
     let mut expected = vec!["/v/.snapshots/first/file".to_owned()];
     for name in (0..CLONES).map(|number| format!("clone{number}")) {
         let clone = world.file(ROOT, &name);
-        world.release(clone);
         world.fs(clone_file(file, None, clone, 100)).unwrap();
         expected.push(format!("/{name}"));
     }

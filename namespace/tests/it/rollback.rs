@@ -8,6 +8,7 @@ use namespace::bricks::replicated::map_history::{self, knows};
 use namespace::command::{Op, Outcome};
 use namespace::machine::adoption;
 use namespace::reclaim::replicated::garbage::as_garbage;
+use namespace::store::maps::LOST_SESSIONS;
 use namespace::store::records::Counters;
 use namespace::store::{Write, keys};
 use namespace::tree::replicated::inode_numbers;
@@ -154,7 +155,7 @@ fn adoption_reuses_no_lost_number() {
     assert!(map.inodes_below > after.next_ino);
     assert!(lost_file.0 >= before.next_ino && lost_file.0 < after.next_ino);
     let new_session = restored.open_session(8);
-    assert!(new_session.0 >= before.next_session + adoption::LOST_SESSIONS && new_session > lost_session);
+    assert!(new_session.0 >= before.next_session + LOST_SESSIONS && new_session > lost_session);
     for session in [ended, lost_session, SessionId(new_session.0 - 1)] {
         assert!(map.blocked.contains_key(&session), "session {session} is not blocked");
     }
@@ -178,10 +179,13 @@ fn every_rollback_raises_the_count() {
         let highest = map.blocked.each().last().map_or(0, |(_, last, _)| last.0);
         let locks: Option<wire::id::LockGeneration> =
             namespace::txn::load(&**world.machine.store(), keys::LOCK_GENERATION).unwrap();
-        assert_eq!(locks.unwrap_or_default().0 / adoption::LOST_LOCKS, highest / adoption::LOST_SESSIONS);
-        highest / adoption::LOST_SESSIONS
+        assert_eq!(locks.unwrap_or_default().0 / adoption::LOST_LOCKS, highest / LOST_SESSIONS);
+        highest / LOST_SESSIONS
     };
-    let backup = with_bricks(2);
+    let mut backup = with_bricks(2);
+    for version in [4, wire::version::LOSS_DETECTION] {
+        backup.op(Op::RaiseVersion(wire::version::Added(version))).unwrap();
+    }
     let restore = || {
         let mut restored = copy(&backup);
         adoption::skip_lost_numbers(&**restored.machine.store()).unwrap();

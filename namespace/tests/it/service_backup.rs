@@ -13,7 +13,7 @@ use wire::id::{BrickId, Ino, NodeId};
 use wire::meta::*;
 use wire::net::{Endpoint, Net, NetConfig, Role};
 use wire::status::Status;
-use wire::version::Added;
+use wire::version::{Added, PROTOCOL_VERSION};
 
 use crate::cluster::{Client, Cluster, call, until};
 use crate::harness::{name, registration};
@@ -220,7 +220,7 @@ async fn backup_from_before_the_finalization_adopts_the_higher_version() {
     cluster.request(ClusterRequest::AddBricks(vec![brick.clone()])).await.unwrap();
     let newest = cluster.map().await;
     restore(&mut cluster, &backup).await;
-    assert_eq!((cluster.map().await.version(), newest.version()), (3, 4));
+    assert_eq!((cluster.map().await.version(), newest.version()), (3, PROTOCOL_VERSION));
     let seen = Some(SeenMap { epoch: newest.epoch, fingerprint: MapFingerprint::of(&newest) });
     let register = ClusterRequest::Register { brick, incarnations: Vec::new(), seen, records: 0 };
     assert_eq!(cluster.request(register).await, Ok(ClusterReply::RolledBack { send_map: true }));
@@ -228,7 +228,7 @@ async fn backup_from_before_the_finalization_adopts_the_higher_version() {
     assert_eq!(refused, Err(Status::NamespaceBehind));
     cluster.request(ClusterRequest::ReportMap { brick: BrickId(0), map: Box::new(newest) }).await.unwrap();
     until("the map is adopted", async || cluster.status().await.rollback.is_none().then_some(())).await;
-    assert_eq!(cluster.map().await.version(), 4);
+    assert_eq!(cluster.map().await.version(), PROTOCOL_VERSION);
     cluster.assert_consistent().await;
     cluster.stop().await;
 }

@@ -333,7 +333,7 @@ async fn failed_refill_is_repeated_on_request_and_when_its_layer_is_unused() {
     }
     // The file gives up its layer. A new worker takes the place of the sweep.
     client.set_size(file, 0).await.unwrap();
-    let _second = worker(&cluster, 1).await;
+    worker(&cluster, 1).await.recalls(20).await;
     first.report(first.next_job().await.id, undecodable).await;
     assert_eq!(cluster.status().await.jobs.rebuilds, []);
     assert_eq!(*cluster.status().await.jobs.incomplete, []);

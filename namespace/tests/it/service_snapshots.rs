@@ -130,7 +130,8 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     let snapshot = taken(volume, first.fs(take(volume, "s")).await);
     let granted = first.acquire(file).await;
     let [upper, lower] = granted.layers[..] else { panic!("{granted:?}") };
-    assert_eq!((upper.limit, lower), (SIZE, Layer::base(file, granted.attr.layout)));
+    assert_eq!(upper.limit, SIZE);
+    assert!(lower.is_same(&Layer::base(file, granted.attr.layout)), "{lower:?}");
     let layered = Some(LayeredFile { ino: file, layers: vec![upper, lower] });
     let reply =
         cluster.request(ClusterRequest::LayeredFiles(Added(vec![upper.data, lower.data, volume]))).await;
@@ -184,7 +185,8 @@ async fn clone_recalls_the_writers_of_both_files() {
     caller.until_recalled(to, CREATORS_GRANT).await;
     caller.fs(release(to, CREATORS_GRANT)).await.unwrap();
     let clone = file_state(cloning.await.unwrap());
-    assert_eq!(*clone.layers, [Layer::base(from, clone.attr.layout)]);
+    let [shared] = clone.layers[..] else { panic!("{clone:?}") };
+    assert!(shared.is_same(&Layer::base(from, clone.attr.layout)), "{shared:?}");
 }
 
 /// A check compares this list with the chunks on the bricks.

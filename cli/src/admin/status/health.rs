@@ -29,6 +29,8 @@ pub struct Judgement {
     pub loss: Option<String>,
     /// The health of every chain. A lost chain of a replicated pool counts as whole, because nothing will change it.
     pub chains: BTreeMap<ChainId, Health>,
+    /// How many chains are degraded only because all their copies share a machine.
+    pub on_one_machine: usize,
     /// The further failures that all data of a pool survives. A pool without chains or with unavailable data has no entry.
     pub survives: BTreeMap<PoolId, Failures>,
 }
@@ -72,11 +74,13 @@ pub fn judge(status: &ClusterStatus) -> Judgement {
         _ if replicas.is_short(chain) || replicas.share_a_machine(chain) => Health::Degraded,
         _ => Health::Whole,
     };
+    let is_on_one_machine = |chain: &&Chain| health(chain) == Health::Degraded && !replicas.is_short(chain);
     let mut judgement = Judgement {
         condition: Condition::Healthy,
         summary: String::new(),
         loss: loss(status),
         chains: map.chains.values().map(|chain| (chain.id, health(chain))).collect(),
+        on_one_machine: map.chains.values().filter(is_on_one_machine).count(),
         survives: BTreeMap::new(),
     };
     for pool in map.all_pools().map(|pool| pool.id) {
@@ -86,7 +90,7 @@ pub fn judge(status: &ClusterStatus) -> Judgement {
             judgement.survives.insert(pool, failures.unwrap_or_default());
         }
     }
-    (judgement.condition, judgement.summary) = summarize(status, &replicas, &judgement);
+    (judgement.condition, judgement.summary) = summarize(status, &judgement);
     judgement
 }
 
@@ -158,7 +162,7 @@ fn loss(status: &ClusterStatus) -> Option<String> {
     }
 }
 
-fn summarize(status: &ClusterStatus, replicas: &Replicas<'_>, judgement: &Judgement) -> (Condition, String) {
+fn summarize(status: &ClusterStatus, judgement: &Judgement) -> (Condition, String) {
     let map = &status.map;
     if let Some(behind) = &status.rollback {
         return (Condition::Behind, rollback_as_text(map.epoch, behind));
@@ -180,9 +184,7 @@ fn summarize(status: &ClusterStatus, replicas: &Replicas<'_>, judgement: &Judgem
         return (Condition::Unavailable, text);
     }
     let degraded = judgement.count_below(Health::Whole);
-    let lacks_copy =
-        |chain: &&Chain| judgement.chains[&chain.id] != Health::Whole && replicas.is_short(chain);
-    let degradation = match map.chains.values().filter(lacks_copy).count() {
+    let degradation = match degraded - judgement.on_one_machine {
         _ if degraded == 0 => None,
         0 => Some(format!("{degraded} of {all} chains have all their copies on one machine")),
         short => Some(format!("{short} of {all} chains lack a copy")),

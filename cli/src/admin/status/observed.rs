@@ -66,6 +66,7 @@ fn with_leader(status: &ClusterStatus) -> Storage {
         pools,
         jobs,
         summary: judgement.summary.clone(),
+        chains_on_one_machine: judgement.on_one_machine,
         loss: judgement.loss.clone(),
         replicas: status.map.replicas.into(),
         bricks: status.map.bricks.values().map(|info| brick(status, info)).collect(),

@@ -132,6 +132,10 @@ fn acquire(
         lease.granted_at = txn.at.into();
     }
     txn.put(keys::file_lease(ino), &lease)?;
+    // A client that resumes its grant can have chunks beyond the size.
+    if resume.is_none() {
+        layers::leave_lost_chains(txn, ino, &mut inode)?;
+    }
     files::add_writer(txn, session, ino, &mut inode)?;
     txn.put_inode(ino, &inode)?;
     // Requests that wait for an earlier grant of this session now have to recall this one.

@@ -11,13 +11,14 @@
 use std::ops::Range;
 
 use wire::chunk::BLOCK_BYTES;
-use wire::map::{ClusterMap, ROLLBACK_EPOCH_GAP};
+use wire::map::ClusterMap;
 use wire::meta::MAX_DATA_RANGES;
 use wire::ranges::Ranges;
 use wire::version::LEAN_LAYERS;
 
 use crate::error::Error;
 use crate::store::layers::{LayerId, SealedLayer, USERS_SEARCHED, User, sealed, users};
+use crate::store::maps::rollbacks;
 use crate::store::records::{Inode, Overwrites, load};
 use crate::store::{Read, keys};
 use crate::tree::replicated::{history, layers};
@@ -29,8 +30,7 @@ const MIN_FREED_BYTES: u64 = 1 << 20;
 impl Overwrites {
     /// The bytes, unless the namespace has been rolled back since (invariant 2).
     pub fn valid_in(&self, map: &ClusterMap) -> Ranges {
-        let is_valid = map.epoch.0.saturating_sub(self.recorded.0) < ROLLBACK_EPOCH_GAP;
-        if is_valid { self.ranges.clone() } else { Ranges::default() }
+        if self.rollbacks == rollbacks(map) { self.ranges.clone() } else { Ranges::default() }
     }
 
     /// The same with these bytes. Only the longest ranges are kept.
@@ -38,7 +38,11 @@ impl Overwrites {
         let mut ranges = self.valid_in(map);
         ranges.extend(added);
         ranges.keep_longest(MAX_DATA_RANGES);
-        if ranges.is_empty() { Overwrites::default() } else { Overwrites { ranges, recorded: map.epoch } }
+        if ranges.is_empty() {
+            Overwrites::default()
+        } else {
+            Overwrites { ranges, rollbacks: rollbacks(map) }
+        }
     }
 }
 

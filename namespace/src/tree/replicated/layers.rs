@@ -179,14 +179,25 @@ pub fn ensure_top(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<(
     if list(txn, stack, inode.layout, inode.size)?.len() >= MAX_LAYERS {
         return Err(FsError::NoSpace.into());
     }
-    // Reads ask the top first, so a top on a lost chain would hide the intact layers below it.
-    let is_damaged = inode.layout.chains_of(&txn.map, 0..MAX_FILE_BYTES).any(|chain| txn.map.is_lost(chain));
-    if is_damaged && txn.map.version() >= LOSS_DETECTION {
-        let table = txn.map.pool(inode.layout.pool()).and_then(|pool| pool.current);
-        inode.layout.table = table.unwrap_or(inode.layout.table);
-    }
     let top = Some(Ino(next_number(txn)));
     set_stack(txn, ino, inode, Stack { top, ..stack })
+}
+
+/// Gives a file the table for new files if its layout has a lost chain, and seals its data. The file can then grow, and
+/// needs its old chains only below its old size (`survivor_leaves_its_lost_chains`). The caller writes the inode.
+pub fn leave_lost_chains(txn: &mut Txn<'_>, ino: Ino, inode: &mut Inode) -> TxnResult<()> {
+    let (map, layout) = (txn.map.clone(), inode.layout);
+    let has_lost = || layout.chains_of(&map, 0..MAX_FILE_BYTES).any(|chain| map.is_lost(chain));
+    if map.version() >= LOSS_DETECTION
+        && let Some(table) = map.pool(layout.pool()).and_then(|pool| pool.current)
+        && table != layout.table
+        && has_lost()
+        && can_seal(txn, &map, ino)?
+    {
+        seal(txn, ino, inode)?;
+        inode.layout.table = table;
+    }
+    Ok(())
 }
 
 /// Hides a file's sealed layers from `size` on, for a truncation. The file drops them if none stays visible.

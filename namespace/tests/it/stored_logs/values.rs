@@ -131,7 +131,7 @@ impl<'a> Values<'a> {
         }
         let chain = self.map.chains.values().nth(self.random.index(self.map.chains.len())).cloned();
         let brick = match &chain {
-            Some(chain) if !self.random.one_in(3) => self.pick(&chain.members).brick,
+            Some(chain) if !chain.is_lost() && !self.random.one_in(3) => self.pick(&chain.members).brick,
             _ => BrickId(self.random.below(7) as u32),
         };
         self.subject = Subject { ino, parent, name, chain, brick };

@@ -310,6 +310,9 @@ fn groups_become_whole_after_their_data_is_given_up() {
     }
     let map = site.world.machine.map();
     assert!(map.pools.groups.values().all(|group| group.is_whole(&map)));
+    // The new chains keep their jobs as long as the damaged file has its layer.
+    site.empty(file);
+    site.converge(false);
     assert_eq!(site.numbers(b"j"), [0u64; 0]);
 }
 

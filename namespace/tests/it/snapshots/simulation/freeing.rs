@@ -104,6 +104,9 @@ fn rollback_forgets_the_overwrites() {
     site.empty(other);
     site.converge(false);
     site.restore(backup);
+    // The map is unchanged, so no adoption follows this step of `brickyard namespace restore`.
+    namespace::machine::adoption::skip_lost_numbers(&**site.world.machine.store()).unwrap();
+    site.world.reopen();
     site.contents.remove(&other);
     site.converge(false);
 }
