@@ -13,7 +13,6 @@ use wire::net::CallError;
 use wire::status::Status;
 
 use super::fragments::{Missing, Siblings};
-use super::lost::Cause;
 use super::{Repair, holes};
 use crate::cluster::ChainView;
 use crate::cluster::rules::Access;
@@ -127,11 +126,8 @@ impl Fetch<'_> {
                 Err(Missing::Lost) => {}
             }
         }
-        if count == 1 && !lock(&repair.lost).unknown(key, &[first]).is_empty() {
-            tracing::error!(brick = %repair.cluster.id, chunk = %key, block = first,
-                "a block is corrupt, and no reachable replica has a good copy: it is unreadable until one has, or \
-                 until it is overwritten");
-            lock(&repair.lost).note(key, version, Cause::Checksum, [first]);
+        if count == 1 {
+            repair.note_lost(key, version, &[first]);
         }
         Ok(fate)
     }

@@ -61,8 +61,14 @@ impl Repair {
         lock(&self.lost).count()
     }
 
-    /// Records the blocks that a resync could copy only as unreadable ones.
-    pub fn note_copied_as_lost(&self, key: ChunkKey, version: ChunkVersion, blocks: Vec<u32>) {
-        lock(&self.lost).note(key, version, Cause::Checksum, blocks);
+    /// Records corrupt blocks that no replica could supply, and logs each once.
+    pub fn note_lost(&self, key: ChunkKey, version: ChunkVersion, blocks: &[u32]) {
+        let unknown = lock(&self.lost).unknown(key, blocks);
+        for block in &unknown {
+            tracing::error!(brick = %self.cluster.id, chunk = %key, block,
+                "a block is corrupt, and no reachable replica has a good copy: it is unreadable until one has, or \
+                 until it is overwritten");
+        }
+        lock(&self.lost).note(key, version, Cause::Checksum, unknown);
     }
 }

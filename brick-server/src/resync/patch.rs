@@ -178,7 +178,7 @@ async fn take(resync: &Resync, chain: ChainRef, mut part: PatchPart, payload: By
     let (to, staged, lost) = copy.assembly.done();
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain.id, to.version, to.len, staged);
     resync.cluster.run_in_epoch(chain, switch).await?;
-    resync.repair.note_copied_as_lost(key, to.version, lost);
+    resync.repair.note_lost(key, to.version, &lost);
     Ok(())
 }
 

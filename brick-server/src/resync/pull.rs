@@ -138,6 +138,6 @@ async fn pull_version(
     let chain = view.chain.id;
     let switch = move |store: &dyn ChunkStore| store.switch(key, chain, to.version, to.len, staged);
     resync.cluster.run_in_epoch(view.chain, switch).await?;
-    resync.repair.note_copied_as_lost(key, to.version, lost);
+    resync.repair.note_lost(key, to.version, &lost);
     resync.disk.chunk(key).await
 }

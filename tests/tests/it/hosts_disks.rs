@@ -125,8 +125,9 @@ fn a_replacement_is_judged_again_when_it_comes_up() -> Result<()> {
     cluster.bricks[1].start()?;
     new.start()?;
     cluster.wait_whole(LIMIT)?;
-    // What the other one lacked is gone; reading ends, and what is written from now on stays.
-    uncached::read(&file)?;
+    // The other brick has only the older content, so the read fails. What is written from now on stays.
+    let failed = uncached::read(&file).err().and_then(|error| error.raw_os_error());
+    ensure!(failed == Some(rustix::io::Errno::IO.raw_os_error()), "reading the outdated file: {failed:?}");
     write(4)?;
     ensure!(uncached::read(&file)? == vec![4; 3_000_000], "what was written since reads wrong");
     new.stop()?;

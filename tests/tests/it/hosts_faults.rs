@@ -660,8 +660,9 @@ fn what_was_given_up_is_served_from_what_is_left() -> Result<()> {
     cluster.bricks[1].start()?;
     cluster.wait_whole(LIMIT)?;
     ensure!(uncached::read(root.join("old"))? == old, "what the other one had reads wrong");
-    // What only the lost one had is gone; reading it ends.
-    uncached::read(root.join("new"))?;
+    // What only the lost one had is gone.
+    let failed = uncached::read(root.join("new")).err().and_then(|error| error.raw_os_error());
+    ensure!(failed == Some(rustix::io::Errno::IO.raw_os_error()), "reading the lost file: {failed:?}");
     let again = store("again", 3)?;
     ensure!(uncached::read(root.join("again"))? == again);
     cluster.check_of_loss()?;
