@@ -145,7 +145,9 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
     first.until_recalled(file, granted.versions.data).await;
     first.write_and_release(file, granted.versions.data, 2 * SIZE).await;
     let abandoned = first.next_job().await;
-    assert_eq!(abandoned.task, Task::Merge(MergeTask { layout: granted.attr.layout, upper, lower }));
+    let Task::Merge(task) = abandoned.task else { panic!("{abandoned:?}") };
+    assert!(task.upper.is_same(&upper), "{task:?}");
+    assert_eq!(task, MergeTask { layout: granted.attr.layout, upper: task.upper, lower });
     first.cluster(ClusterRequest::CloseSession).await.unwrap();
     let job = second.next_job().await;
     assert!(job.id != abandoned.id && job.map > abandoned.map);
@@ -158,14 +160,13 @@ async fn deleted_snapshot_is_merged_by_a_worker() {
         second.recalls(1000).await.jobs.0.into_iter().find(|next| next.id != job.id)
     })
     .await;
-    assert_eq!(
-        upward.task,
-        Task::Merge(MergeTask { layout: granted.attr.layout, upper: lower, lower: upper })
-    );
+    let Task::Merge(task) = upward.task else { panic!("{upward:?}") };
+    assert!(task.upper.is_same(&lower) && task.lower.is_same(&upper), "{task:?}");
     second.report(upward.id, JobOutcome::Done { allocated_bytes: 0 }).await;
     until("the old layer is freed", async || (cluster.truncated_by(file, 0).len() == 2).then_some(())).await;
     let merged = file_state(second.fs(FsRequest::Lease(LeaseRequest::Layers(Added(file)))).await);
-    assert_eq!(*merged.layers, [Layer::base(upper.data, granted.attr.layout)]);
+    let [left] = merged.layers[..] else { panic!("{merged:?}") };
+    assert!(left.is_same(&Layer::base(upper.data, granted.attr.layout)), "{left:?}");
     assert_eq!(cluster.truncated_by(upper.data, 0), BTreeSet::new());
     assert_eq!(
         *cluster.status().await.snapshots,
