@@ -46,6 +46,7 @@ pub mod leader;
 pub mod map;
 pub mod meta;
 pub mod net;
+mod outdated_layers;
 pub mod ping;
 #[cfg(test)]
 mod pinned;
