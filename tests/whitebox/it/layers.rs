@@ -17,8 +17,8 @@ use wire::layer::ChunkLayer;
 use wire::map::ROLLBACK_EPOCH_GAP;
 use wire::meta::volume::{NewSnapshot, SnapshotRef, VolumeReply, VolumeRequest};
 use wire::meta::{
-    AttrChanges, CloneFile, ClusterRequest, FsReply, FsRequest, LeaseRequest, MetaCall, MetaProtocol,
-    MetaReply, MetaRequest, Name, NewInode, WriteMode,
+    AttrChanges, CloneFile, ClusterRequest, Flush, FsReply, FsRequest, LeaseRequest, MetaCall, MetaProtocol,
+    MetaReply, MetaRequest, Name, NewInode, Storage, WriteMode,
 };
 use wire::net::{Authority, Credential, Endpoint, MemoryHub, Net, NetConfig, Restrictions, Role};
 use wire::version::Added;
@@ -413,6 +413,17 @@ async fn plain_punch_uncovers_no_lower_layer() -> Result<()> {
     let FsReply::File(file) = program.fs(FsRequest::Lease(acquire)).await? else { bail!("no lease") };
     let (chunk, grant) =
         (program.chunk(file.layers[0].data, file.attr.layout)?, [program.grant(ino, true).await??]);
+    // A hole in known data would read as lost data.
+    let forget = Flush {
+        ino,
+        grant: file.versions.data,
+        storage: Some(Storage::Forget(Added((0, file.attr.layout.chunk_bytes.into())))),
+        written: None,
+        data: Default::default(),
+        then: None,
+        release: false,
+    };
+    program.fs(FsRequest::Lease(LeaseRequest::Flush(Box::new(forget)))).await?;
     let punch = WriteOp::Punch { offset: 0, len: file.attr.layout.chunk_bytes };
     assert_eq!(program.send(chunk, chunk.write(program.session, punch), &grant).await?, SERVED);
     program.fs(FsRequest::Lease(LeaseRequest::Release(vec![(ino, file.versions.data)]))).await?;
