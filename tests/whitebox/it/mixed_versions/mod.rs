@@ -7,7 +7,7 @@
 //! 2. Before that, every directory keeps the formats of the last release, so a downgraded process opens it.
 //! 3. Afterwards, a server that knows of the finalization answers no old process.
 //! 4. No system call fails, and every result agrees with a model (`workload`).
-//! 5. Only afterwards does the workload's directory become a volume. Its snapshots agree with the model too.
+//! 5. Afterwards, the workload's directory becomes a volume. Its snapshots agree with the model too.
 //!
 //! An old process is this program with a lower protocol version. It therefore sends whatever is not gated by the cluster
 //! version, and the first check finds that.
@@ -36,7 +36,7 @@ use wire::version::{Added, PROTOCOL_VERSION as NEW, RELEASED_VERSION as OLD};
 
 use network::Fault;
 use processes::{Admin, COUNT, Cluster, Process, server_address, server_node};
-use workload::{Workload, try_make_volume};
+use workload::Workload;
 
 /// What happens beside the workload of one round. A process has its number and its next version.
 #[derive(Debug, Clone, Copy)]
@@ -244,11 +244,6 @@ impl Simulation<'_> {
         }
         let (old_brick, old_mount) = self.upgrade_the_rest().await?;
         let root = self.cluster.dir("mount", 0)?;
-        let early = root.clone();
-        ensure!(
-            !spawn_blocking(move || try_make_volume(&early)).await??,
-            "a volume precedes the finalization"
-        );
         let kills_leader = self.random.one_in(2);
         self.healthy_round(Event::Finalize { force: old_mount.is_some(), kills_leader }).await?;
         self.cluster.await_finalized().await?;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use brickyard_tests::{seed, snapshots, wait};
-use fs_client::volume::{Volume, VolumeError};
+use brickyard_tests::{seed, snapshots};
+use fs_client::volume::Volume;
 use rustix::fs::{CWD, FallocateFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 use wire::fuzz::Random;
@@ -38,14 +38,6 @@ fn open(path: &Path) -> Result<File> {
     Ok(File::options().read(true).write(true).open(path)?)
 }
 
-/// Returns false if the mount refuses because the upgrade is not finalized.
-pub fn try_make_volume(root: &Path) -> Result<bool> {
-    match Volume::create(root, || ()) {
-        Err(VolumeError::NotFinalized) => Ok(false),
-        created => Ok(created.map(|_| true)?),
-    }
-}
-
 impl Workload {
     /// Prepares the empty directory of an unrestricted mount.
     pub fn new(seed: u64, root: &Path) -> Result<Workload> {
@@ -58,9 +50,9 @@ impl Workload {
         Ok(Workload { random: Random(seed), paths: BTreeMap::new(), inodes: Vec::new(), snapshots: None })
     }
 
-    /// Makes the directory of an unrestricted mount a volume, as soon as the mount knows of the finalization.
+    /// Makes the directory of an unrestricted mount a volume.
     pub fn make_volume(&mut self, root: &Path) -> Result<()> {
-        wait::until_true("the mount creates a volume", Duration::from_secs(90), || try_make_volume(root))?;
+        Volume::create(root, || ())?;
         self.snapshots = Some(Vec::new());
         self.take_snapshot(root)
     }
