@@ -2,6 +2,7 @@
 
 use wire::frame::Frame;
 use wire::net::{HandshakeRejection, NetConfig, NetError, Role, Service};
+use wire::version::PROTOCOL_VERSION;
 
 use crate::support::*;
 
@@ -40,7 +41,7 @@ async fn raised_cluster_version_ends_old_connections() {
                 }
             }
         });
-        assert_eq!(refusal.await, HandshakeRejection::OtherVersion { theirs: 4 });
+        assert_eq!(refusal.await, HandshakeRejection::OtherVersion { theirs: PROTOCOL_VERSION });
         assert_eq!(pair.watched.begun(), 2);
 
         pair.client = new;
