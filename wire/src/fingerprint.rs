@@ -9,6 +9,7 @@
 //! pools   last | class | n (pool) | n (group) | n (brick, length class) | nothing or last segment
 //! pool    number | length name | class | redundancy | next chain | current | n (table) | n (compact table)
 //! missed  n (chain, brick, epoch) | n (chain, n (first epoch, last epoch)); it follows the pools
+//! background  nothing | bytes per second, which are 0 in a pause; it comes last
 //! class   0 | 1 length name
 //! redundancy  0 copies 1 | 1 k 1 m 1 per host 1
 //! group   number | number | epoch | n (chain) | n (position 1, chain)
@@ -39,6 +40,7 @@ use crate::id::{ChainId, TableVersion};
 use crate::map::{
     BrickInfo, Chain, ClusterMap, Group, MissedWrites, PoolRecord, Pools, Redundancy, ReplicaState,
 };
+use crate::rate_limit::BackgroundRate;
 
 /// A 64-bit hash of a cluster map that is stable across versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -71,6 +73,7 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
         finalized,
         pools,
         missed,
+        background,
     } = map;
     let mut input = HashInput(Vec::new());
     input.bytes(&cluster.0);
@@ -118,6 +121,11 @@ fn hash_input(map: &ClusterMap) -> Vec<u8> {
     }
     if **missed != MissedWrites::default() {
         input.missed(missed);
+    }
+    match **background {
+        BackgroundRate::Normal => {}
+        BackgroundRate::Limited { bytes_per_second } => input.number(bytes_per_second),
+        BackgroundRate::Paused => input.number(0),
     }
     input.0
 }

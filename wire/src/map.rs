@@ -27,6 +27,7 @@ use crate::handshake::{Identity, Role};
 use crate::id::{
     BootId, BrickId, ChainEpoch, ChainId, ClusterId, MapEpoch, NodeId, PoolId, StoreId, TableVersion,
 };
+use crate::rate_limit::BackgroundRate;
 use crate::version::{FORMAT_BASE, Since};
 
 pub use crate::coded::Code;
@@ -188,6 +189,8 @@ pub struct ClusterMap {
     pub pools: Since<4, Pools>,
     /// The writes that replicas and chains have missed.
     pub missed: Since<5, MissedWrites>,
+    /// The administrator's limit on background work.
+    pub background: Since<5, BackgroundRate>,
 }
 
 fn serialize_finalized<S: Serializer>(version: &Since<4, Option<u16>>, to: S) -> Result<S::Ok, S::Error> {
@@ -213,6 +216,7 @@ impl ClusterMap {
             finalized: Since(None),
             pools: Since::default(),
             missed: Since::default(),
+            background: Since::default(),
         }
     }
 

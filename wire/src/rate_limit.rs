@@ -1,36 +1,105 @@
-//! A rate limit for background work.
+//! The limits of background work: the fixed rate of each kind of work, and the administrator's limit on all of it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+
+/// The administrator's limit on background work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub enum BackgroundRate {
+    /// Each kind of work has only its own limit.
+    #[default]
+    Normal,
+    /// All background work of one brick, or of one worker, shares a rate.
+    Limited {
+        /// The rate. It is not 0.
+        bytes_per_second: u64,
+    },
+    /// No background work runs.
+    Paused,
+}
+
+/// Applies a [`BackgroundRate`] that can change at any time.
+#[derive(Debug, Default)]
+pub struct BackgroundLimit {
+    rate: watch::Sender<BackgroundRate>,
+    pace: Pace,
+}
+
+impl BackgroundLimit {
+    /// Sets the rate. A change ends the waits that the previous limit has caused.
+    pub fn set(&self, rate: BackgroundRate) {
+        self.rate.send_if_modified(|known| {
+            let is_new = std::mem::replace(known, rate) != rate;
+            if is_new {
+                self.pace.reset();
+            }
+            is_new
+        });
+    }
+
+    /// Counts `bytes`, and waits until the work may continue. A pause can last for days, so the caller must hold no lock.
+    pub async fn passed(&self, bytes: u64) {
+        let mut rates = self.rate.subscribe();
+        loop {
+            let rate = *rates.borrow_and_update();
+            let waited = async {
+                match rate {
+                    BackgroundRate::Normal => {}
+                    BackgroundRate::Limited { bytes_per_second } => self.pace.passed(bytes, bytes_per_second).await,
+                    BackgroundRate::Paused => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = waited => return,
+                // The sender lives in `self`.
+                _ = rates.changed() => {}
+            }
+        }
+    }
+}
 
 /// Limits bytes per second, with bursts of up to 100 ms.
 #[derive(Debug)]
 pub struct RateLimit {
     bytes_per_second: u64,
-    /// When the bytes so far will have used up their time.
-    paid: Mutex<Option<Instant>>,
+    pace: Pace,
+}
+
+impl RateLimit {
+    /// At least one byte a second.
+    pub fn new(bytes_per_second: u64) -> RateLimit {
+        RateLimit { bytes_per_second, pace: Pace::default() }
+    }
+
+    /// Counts `bytes`, and waits until the rate is within the limit again.
+    pub async fn passed(&self, bytes: u64) {
+        self.pace.passed(bytes, self.bytes_per_second).await;
+    }
 }
 
 /// How far a caller may run ahead of the limit.
 const BURST: Duration = Duration::from_millis(100);
 
-impl RateLimit {
-    /// At least one byte a second.
-    pub fn new(bytes_per_second: u64) -> RateLimit {
-        RateLimit { bytes_per_second: bytes_per_second.max(1), paid: Mutex::new(None) }
+/// When the bytes so far will have used up their time.
+#[derive(Debug, Default)]
+struct Pace(Mutex<Option<Instant>>);
+
+impl Pace {
+    fn reset(&self) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Counts `bytes`, and waits until the rate is within the limit again.
-    pub async fn passed(&self, bytes: u64) {
+    async fn passed(&self, bytes: u64, bytes_per_second: u64) {
         let until = {
-            let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
-            let cost = Duration::from_nanos(
-                (bytes as u128 * 1_000_000_000 / u128::from(self.bytes_per_second)) as u64,
-            );
+            let mut paid = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second.max(1));
             let now = Instant::now();
-            let next = paid.unwrap_or(now).max(now) + cost;
+            let next = paid.unwrap_or(now).max(now) + Duration::from_nanos(nanoseconds as u64);
             *paid = Some(next);
             next
         };
@@ -54,5 +123,24 @@ mod tests {
         }
         let took = begun.elapsed().as_millis();
         assert!((4_800..=5_010).contains(&took), "{took} ms");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_work_follows_a_new_rate() {
+        let limit = BackgroundLimit::default();
+        let begun = Instant::now();
+        limit.set(BackgroundRate::Paused);
+        let changes = async {
+            let slow = BackgroundRate::Limited { bytes_per_second: 1 };
+            for rate in [slow, BackgroundRate::Limited { bytes_per_second: 100 }] {
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                limit.set(rate);
+            }
+        };
+        tokio::join!(limit.passed(1000), changes);
+        assert_eq!(begun.elapsed().as_secs(), 129);
+        limit.set(BackgroundRate::Normal);
+        limit.passed(u64::MAX).await;
+        assert_eq!(begun.elapsed().as_secs(), 129);
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::endpoint::Endpoint;
 use crate::id::{ChainEpoch, ChunkVersion, MapEpoch};
-use crate::version::Added;
+use crate::version::{Added, DISK_HEALTH};
 
 /// What the caller should do about a [`Status`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,9 +124,18 @@ pub enum Status {
     /// The chunk has lost bytes that lie before the write. They would become a hole.
     #[error("the chunk has lost data before this write")]
     DataLost(Added<5, ()>),
+    /// The service makes progress, but its queue is too long for new work. The request had no effect. The caller retries
+    /// for as long as it gets this answer.
+    #[error("overloaded")]
+    Overloaded(Added<5, ()>),
 }
 
 impl Status {
+    /// The answer of an overloaded service, as the callers of this cluster version understand it.
+    pub fn overloaded(cluster_version: u16) -> Status {
+        if cluster_version >= DISK_HEALTH { Status::Overloaded(Added(())) } else { Status::Busy }
+    }
+
     /// How the caller should react.
     pub fn advice(self) -> Advice {
         match self {
@@ -139,6 +148,7 @@ impl Status {
             | Status::OnlyDisk
             | Status::Unreached
             | Status::NeedsGrant(_)
+            | Status::Overloaded(_)
             | Status::NamespaceBehind => Advice::Retry,
             Status::OldMap(_) | Status::ChainChanged(_) | Status::WrongMember => Advice::RefreshMap,
             Status::SessionGone => Advice::NewSession,

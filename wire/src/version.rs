@@ -73,6 +73,15 @@ pub const KEPT_HOSTS: u16 = 5;
 /// From this cluster version on, a coded layer has [holes](crate::layer::Holes), and the bricks free the bytes of a sealed
 /// layer that [no user shows](crate::job::PruneTask).
 pub const LEAN_LAYERS: u16 = 5;
+/// From this cluster version on, bricks and namespace servers report the health of their disks, and a service can answer
+/// [`Overloaded`](crate::status::Status::Overloaded).
+pub const DISK_HEALTH: u16 = 5;
+/// From this cluster version on, the namespace accepts [orders](crate::meta::Order) for hosts and for background work.
+pub const ORDERS: u16 = 5;
+/// From this cluster version on, large bricks get more chains, and a new file is striped over a limited number of them.
+pub const SMALL_CHAINS: u16 = 5;
+/// From this cluster version on, repairs and the change journal scale with the size of the namespace.
+pub const SCALED_UPKEEP: u16 = 5;
 
 /// The release that speaks this version as its newest.
 pub fn release_of(version: u16) -> Option<&'static str> {

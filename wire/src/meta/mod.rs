@@ -37,7 +37,7 @@ pub use check::{
 pub use cluster::{
     AdoptRejection, AuthorityText, BackupReply, BackupRequest, BrickRegistration, BrickRejection,
     BrickReport, Class, ClassSetting, ClockReading, ClockSkew, ClusterReply, ClusterRequest, ClusterStatus,
-    Cold, DesiredState, Downtime, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES,
+    Cold, DesiredState, DiskSpace, Downtime, Order, ServerDisk, SlowDisk, Loss, LossReport, MAX_CLASS_NAME_BYTES, MAX_CLASS_SETTINGS, MAX_CLASSES,
     MAX_CLOCK_STEP, MAX_MAP_BYTES, MAX_PATHS, NewBrick, PoolChange, PoolRejection, PoolReply, PoolRequest,
     PoolStatus, Process, ProcessVersion, RejectedBrick, RenewalNews, RenewalQuery, RepairObstacle, Rollback,
     SeenMap, ServerInfo, ServerRejection, SessionAttempt, SessionClass, SessionGrant, SessionStatus,
@@ -151,5 +151,9 @@ impl Protocol for MetaProtocol {
             MetaRequest::Check(_) => "check",
             MetaRequest::Peer => "peer",
         }
+    }
+
+    fn proves_liveness(call: &MetaCall) -> bool {
+        matches!(call.request, MetaRequest::Cluster(ClusterRequest::Heartbeat { .. } | ClusterRequest::Renew { .. }))
     }
 }

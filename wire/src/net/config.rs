@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rustix::process::{Resource, getrlimit};
+
 use crate::version::PROTOCOL_VERSION;
 
 /// The settings of a [`Net`](crate::net::Net). The defaults suit a cluster at one site.
@@ -36,7 +38,8 @@ pub struct NetConfig {
     pub payload_in_progress_bytes: usize,
     /// The length of a connection's send queue, in frames. Callers wait when it is full. Default 64.
     pub queue_frames: usize,
-    /// The number of connections that one listener accepts. It rejects further ones. Default 4096.
+    /// The number of connections that one listener accepts. It rejects further ones. A TLS listener keeps one in 64 for
+    /// namespace servers and administrators. Default: seven eighths of the process's limit on open files, and at least 4096.
     pub connections_most: usize,
     /// The largest UDP payload of QUIC. Default 6500, at most 6550: ten packets form one batch of the kernel's
     /// segmentation offload, which is limited to 64 KiB. Larger batches fail and look like a black hole. MTU
@@ -55,6 +58,12 @@ pub struct NetConfig {
     pub protocol_version: u16,
 }
 
+/// The connections for which the limit on open files suffices. The other descriptors are for the disks and for calls.
+fn connections_for_open_files() -> usize {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (files / 8 * 7).clamp(4096, 1 << 20) as usize
+}
+
 impl Default for NetConfig {
     fn default() -> Self {
         NetConfig {
@@ -69,7 +78,7 @@ impl Default for NetConfig {
             calls_in_progress: 1024,
             payload_in_progress_bytes: 32 << 20,
             queue_frames: 64,
-            connections_most: 4096,
+            connections_most: connections_for_open_files(),
             quic_mtu_bytes: 6500,
             udp_buffer_bytes: 4 << 20,
             quic_send_window_bytes: 4 << 20,

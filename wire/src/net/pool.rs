@@ -129,10 +129,12 @@ struct Slots {
 pub(crate) enum Lane {
     Small,
     Bulk,
+    /// Heartbeats. A service stops reading from a connection that has too many calls in progress.
+    Liveness,
 }
 
 impl Lane {
-    const ALL: [Lane; 2] = [Lane::Small, Lane::Bulk];
+    const ALL: [Lane; 3] = [Lane::Small, Lane::Bulk, Lane::Liveness];
 
     /// The lane of a call whose request or reply has a payload of this size.
     pub(crate) fn of(payload_bytes: usize) -> Lane {
@@ -142,7 +144,7 @@ impl Lane {
     /// The calls in progress that crowd one connection.
     fn crowd(self) -> usize {
         match self {
-            Lane::Small => 64,
+            Lane::Small | Lane::Liveness => 64,
             Lane::Bulk => 4,
         }
     }
@@ -222,8 +224,8 @@ impl Pool {
             peers.retain(|_, slots| now.duration_since(slots.last_use) < unused);
         }
         let wanted = match to {
-            Endpoint::Tls(_) => self.context.config.tls_connections.clamp(1, 16),
-            Endpoint::Quic(_) | Endpoint::Memory(_) => 1,
+            Endpoint::Tls(_) if *lane != Lane::Liveness => self.context.config.tls_connections.clamp(1, 16),
+            Endpoint::Tls(_) | Endpoint::Quic(_) | Endpoint::Memory(_) => 1,
         };
         let entry = peers.entry(key).or_insert_with(|| Slots {
             slots: Vec::new(),

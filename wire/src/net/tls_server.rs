@@ -18,7 +18,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor};
 use tracing::{debug, error, warn};
 
 use crate::frame::{Frame, FrameKind};
-use crate::handshake::Answer;
+use crate::handshake::{Answer, Role};
 use crate::join::{
     JOIN_VERSION, JoinAnswer, JoinMessageError, JoinRejection, JoinRequest, MAX_JOIN_BYTES, decode, encode,
 };
@@ -44,6 +44,8 @@ const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The limit on one listener's concurrent join requests. Each may cost a disk flush.
 const MAX_CONCURRENT_JOINS: usize = 16;
+/// A listener keeps its connections divided by this for namespace servers and administrators.
+const RESERVE_DIVISOR: usize = 64;
 
 /// A connection before it has completed the handshake.
 type HandshakeStream = TlsStream<ByRecord<TcpStream>>;
@@ -74,8 +76,9 @@ async fn accept(shared: Arc<ServingShared>, listener: TcpListener) {
         certified: shared.context().crypto.server(),
         joiners: shared.joiner().map(|joiner| (shared.context().crypto.joining(), joiner)),
         joining: Arc::new(Semaphore::new(MAX_CONCURRENT_JOINS)),
+        permits: Arc::new(Semaphore::new(shared.config().connections_most.max(1))),
     };
-    let permits = Arc::new(Semaphore::new(shared.config().connections_most.max(1)));
+    let permits = acceptor.permits.clone();
     let mut connections = JoinSet::new();
     let mut phase = shared.phase();
     loop {
@@ -111,6 +114,8 @@ struct Acceptor {
     certified: Arc<ServerConfig>,
     joiners: Option<(Arc<ServerConfig>, Arc<dyn JoinHandler>)>,
     joining: Arc<Semaphore>,
+    /// One for each connection that the listener may still accept.
+    permits: Arc<Semaphore>,
 }
 
 /// How a connection ended that will carry no calls.
@@ -226,6 +231,7 @@ async fn handshake(
         return Err(NotAdmitted::Closed);
     }
     let secrets = Arc::default();
+    let uses_reserve = acceptor.permits.available_permits() < shared.config().connections_most / RESERVE_DIVISOR;
     let mut stream = acceptor.accept(shared, ByRecord::new(stream), &secrets, from).await?;
     let certified = match peer_holder(stream.get_ref().1.peer_certificates()) {
         Ok(holder) => holder,
@@ -234,6 +240,10 @@ async fn handshake(
             return Err(NotAdmitted::Closed);
         }
     };
+    if uses_reserve && !matches!(certified.identity.role, Role::Namespace | Role::Admin) {
+        reject(&"too many connections; raise the limit on open files");
+        return Err(NotAdmitted::Closed);
+    }
     let exchange = async {
         let hello = read_message(&mut stream).await?;
         let answer = shared.answer_hello(&hello, &certified.identity, &from.to_string());

@@ -36,6 +36,11 @@ pub trait Protocol: 'static {
     fn reply_bytes(_request: &Self::Request) -> usize {
         0
     }
+
+    /// Whether the service declares the caller dead if this request is late. Such requests have their own connection.
+    fn proves_liveness(_request: &Self::Request) -> bool {
+        false
+    }
 }
 
 /// A typed call failed.
@@ -111,7 +116,11 @@ impl Net {
         deadline: Instant,
     ) -> Result<(P::Reply, Bytes), CallError> {
         let header = codec::encode(request).map_err(|e| malformed("request", &e))?;
-        let lane = Lane::of(payload.len().max(P::reply_bytes(request)));
+        let lane = if P::proves_liveness(request) {
+            Lane::Liveness
+        } else {
+            Lane::of(payload.len().max(P::reply_bytes(request)))
+        };
         let frame = Frame { header: header.into(), payload };
         let reply = self.call_in(to, (P::SERVICE, lane), frame, deadline).await?;
         let decoded: Result<P::Reply, Status> =

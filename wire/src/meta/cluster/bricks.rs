@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::fingerprint::MapFingerprint;
 use crate::id::{BootId, BrickId, ChainId, MapEpoch, NodeId, StoreId};
 use crate::net::Endpoint;
+use crate::version::Since;
 
 /// The identity and address with which a brick registers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +65,11 @@ pub struct BrickReport {
     pub scrub_rounds: u64,
     /// The number of its last durable journal record, or 0 if it keeps no count. It never decreases.
     pub records: u64,
+    /// The mean time in which its disk has recently served one request, in microseconds, or 0 if it is unknown. The time
+    /// in a queue does not count.
+    pub service_time_us: Since<5, u32>,
+    /// The age of the current scrub round in seconds, if that is over twice its period. Otherwise 0.
+    pub late_scrub_s: Since<5, u64>,
 }
 
 impl BrickReport {
@@ -128,8 +134,19 @@ pub struct DesiredState {
     #[serde(rename = "syncs_a_brick")]
     pub syncs_per_brick: u32,
     /// The draining bricks whose data may move to places where it survives the loss of fewer hosts.
-    pub forced: crate::version::Since<5, BTreeSet<BrickId>>,
+    pub forced: Since<5, BTreeSet<BrickId>>,
+    /// The hosts in maintenance. Their bricks are not replaced while they are down, and get no new replicas.
+    pub maintenance: Since<5, BTreeSet<String>>,
+    /// Whether only the administrator starts a rebalance.
+    pub manual_rebalancing: Since<5, bool>,
+    /// See [`DesiredState::restart_wait_ms`].
+    pub restart_after_ms: Since<5, Option<u64>>,
 }
+
+/// The default of [`DesiredState::repair_after_ms`].
+const REPAIR_AFTER_MS: u64 = 5 * 60_000;
+/// The default of [`DesiredState::restart_wait_ms`].
+const RESTART_WAIT_MS: u64 = 30 * 60_000;
 
 impl DesiredState {
     /// The defaults: repair after 5 minutes, and two new replicas at a time for each brick.
@@ -139,10 +156,20 @@ impl DesiredState {
             next_brick: 0,
             draining: BTreeSet::new(),
             rebalancing: false,
-            repair_after_ms: 300_000,
+            repair_after_ms: REPAIR_AFTER_MS,
             syncs_per_brick: 2,
-            forced: Default::default(),
+            forced: Since::default(),
+            maintenance: Since::default(),
+            manual_rebalancing: Since::default(),
+            restart_after_ms: Since::default(),
         }
+    }
+
+    /// How long a brick that is expected back may be dead before its chains get other replicas, in milliseconds. An
+    /// administrator who has changed only [`DesiredState::repair_after_ms`] has set both times.
+    pub fn restart_wait_ms(&self) -> u64 {
+        let implied = if self.repair_after_ms == REPAIR_AFTER_MS { RESTART_WAIT_MS } else { self.repair_after_ms };
+        self.restart_after_ms.unwrap_or(implied)
     }
 }
 
@@ -154,6 +181,33 @@ pub struct SettingsChange {
     /// See [`DesiredState::syncs_per_brick`]. The range is 1 to 64.
     #[serde(rename = "syncs_a_brick")]
     pub syncs_per_brick: Option<u32>,
+    /// See [`DesiredState::manual_rebalancing`].
+    pub manual_rebalancing: Since<5, Option<bool>>,
+    /// See [`DesiredState::restart_wait_ms`].
+    pub restart_after_ms: Since<5, Option<u64>>,
+}
+
+/// An administrator's order for a whole host or for the whole cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Order {
+    /// Starts or cancels the drains of all bricks of a host. It drains all of them or none.
+    DrainHost {
+        /// The host.
+        host: String,
+        /// `true` starts the drains, and `false` cancels them.
+        drain: bool,
+        /// Accepts that the data then survives the loss of fewer hosts.
+        force: bool,
+    },
+    /// Begins or ends the [maintenance](DesiredState::maintenance) of a host.
+    Maintenance {
+        /// The host.
+        host: String,
+        /// `true` begins the maintenance, and `false` ends it.
+        on: bool,
+    },
+    /// Pauses, limits or resumes background work.
+    Background(crate::rate_limit::BackgroundRate),
 }
 
 /// Why the namespace rejected a command about a brick. Nothing was changed.

@@ -14,7 +14,7 @@ mod upgrade;
 
 pub use backup::{BackupReply, BackupRequest};
 pub use bricks::{
-    AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, NewBrick, SeenMap,
+    AdoptRejection, BrickRegistration, BrickRejection, BrickReport, DesiredState, NewBrick, Order, SeenMap,
     SettingsChange, is_full,
 };
 pub use clock::{ClockReading, ClockSkew, MAX_CLOCK_STEP, slewed};
@@ -25,9 +25,9 @@ pub use pools::{
 };
 pub use reply::ClusterReply;
 pub use request::{ClusterRequest, MAX_PATHS};
-pub use servers::{AuthorityText, Downtime, ServerInfo, ServerRejection};
+pub use servers::{AuthorityText, DiskSpace, Downtime, ServerDisk, ServerInfo, ServerRejection};
 pub use sessions::{
     RenewalNews, RenewalQuery, SessionAttempt, SessionClass, SessionGrant, Sharing, WORKER_MOUNT,
 };
-pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus};
+pub use status::{ClusterStatus, RejectedBrick, RepairObstacle, Rollback, SessionStatus, SlowDisk};
 pub use upgrade::{Process, ProcessVersion, UpgradeRequest, Versions};

@@ -301,6 +301,8 @@ pub enum ClusterRequest {
     Pools(Added<4, super::PoolRequest>),
     /// Reports lost data, or the result of a search for it. -> `Done`
     ReportLoss(Added<5, super::LossReport>),
+    /// Gives an order for a host or for background work. -> `Done` or `Rejected`
+    Order(Added<5, super::Order>),
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::net::Endpoint;
+use crate::version::Since;
 
 /// A namespace server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +23,60 @@ pub struct ServerInfo {
     /// Set if it does not answer the leader. Only a reply from the leader sets it.
     #[serde(rename = "away")]
     pub down: Option<Downtime>,
+    /// Its disk, as the server has last reported it. The leader knows those of all servers, and a follower only its own.
+    pub disk: Since<5, Option<ServerDisk>>,
+}
+
+/// The disk of a namespace server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ServerDisk {
+    /// The size of its filesystem, in bytes.
+    pub total_bytes: u64,
+    /// The free space of that filesystem, in bytes.
+    pub free_bytes: u64,
+    /// The size of the namespace's state, in bytes.
+    pub state_bytes: u64,
+    /// How long the disk has hung, in milliseconds, or 0 if it works. A server whose disk hangs does not lead.
+    pub hung_ms: u64,
+}
+
+/// How short of disk space a namespace server is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskSpace {
+    /// It has enough.
+    Ample,
+    /// Small files go to bricks.
+    Low,
+    /// The leader rejects mutations that add to the state.
+    Exhausted,
+}
+
+impl DiskSpace {
+    /// The space of the voter that has the least. All of them store the same state.
+    pub fn of_voters(servers: &[ServerInfo]) -> DiskSpace {
+        let voters = servers.iter().filter(|server| server.votes);
+        voters.filter_map(|server| *server.disk).map(|disk| disk.space()).max().unwrap_or(DiskSpace::Ample)
+    }
+}
+
+impl ServerDisk {
+    /// Space is low below 10 %, and exhausted below 3 %. A small disk needs more, because the log and the database grow
+    /// in steps. A large disk that other programs share needs less.
+    pub fn space(&self) -> DiskSpace {
+        let total = self.total_bytes;
+        let exhausted_below = (total / 100 * 3).clamp((total / 4).min(256 << 20), 4 << 30);
+        let low_below = (total / 10).clamp((total / 3).min(512 << 20), 16 << 30);
+        match self.free_bytes {
+            free if free < exhausted_below => DiskSpace::Exhausted,
+            free if free < low_below => DiskSpace::Low,
+            _ => DiskSpace::Ample,
+        }
+    }
+
+    /// Whether the disk could not take a snapshot beside its state. The server may need one after an outage.
+    pub fn lacks_space_for_snapshot(&self) -> bool {
+        self.free_bytes < self.state_bytes
+    }
 }
 
 /// How long a namespace server has been out of contact.
@@ -81,5 +136,25 @@ pub struct AuthorityText(pub String);
 impl std::fmt::Debug for AuthorityText {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("AuthorityText(...)")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thresholds_of_space_follow_the_size_of_the_disk() {
+        let (mib, gib) = (1 << 20, 1 << 30);
+        for (total_bytes, low, exhausted) in [
+            (120 * mib, 40 * mib, 30 * mib),
+            (2 * gib, 512 * mib, 256 * mib),
+            (100 * gib, 10 * gib, 3 * gib),
+            (4000 * gib, 16 * gib, 4 * gib),
+        ] {
+            let space = |free_bytes| ServerDisk { total_bytes, free_bytes, ..ServerDisk::default() }.space();
+            let found = [low, low - 1, exhausted, exhausted - 1].map(space);
+            assert_eq!(found, [DiskSpace::Ample, DiskSpace::Low, DiskSpace::Low, DiskSpace::Exhausted]);
+        }
     }
 }

@@ -76,6 +76,25 @@ pub struct ClusterStatus {
     pub pools: Since<4, Vec<super::PoolStatus>>,
     /// The evidence of lost file data.
     pub loss: Since<5, super::Loss>,
+    /// The bricks whose disks are much slower than the others of their class.
+    pub slow_disks: Since<5, Vec<SlowDisk>>,
+    /// The dead bricks that have stopped cleanly or with their whole host. See [`DesiredState::restart_wait_ms`].
+    pub restarting: Since<5, BTreeSet<BrickId>>,
+    /// The pools whose largest chain fits on no other brick, so that a lost disk would not be repaired.
+    pub too_full_to_repair: Since<5, Vec<crate::id::PoolId>>,
+}
+
+/// A brick whose disk is slow. New files avoid it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowDisk {
+    /// The brick.
+    pub brick: BrickId,
+    /// See [`BrickReport::service_time_us`].
+    pub service_time_us: u32,
+    /// The median of that time among the other bricks of its disk class.
+    pub usual_time_us: u32,
+    /// Whether the leader has taken it out of its chains. It stays out until it is restarted, or a chain needs it.
+    pub is_evicted: bool,
 }
 
 /// A session, for listings.
